@@ -129,7 +129,9 @@ class Channel(asyncio.Protocol):
         parts = []
         try:
             while self._in.pending:
-                parts.append(self._tls.read(_RECORD_BYTES))
+                if not (part := self._tls.read(_RECORD_BYTES)):  # its end; whatever follows stays pending for ever
+                    raise ssl.SSLZeroReturnError
+                parts.append(part)
         except ssl.SSLWantReadError:  # half a record, or one that was for TLS itself
             pass
         except ssl.SSLZeroReturnError:  # the other side has said that nothing follows

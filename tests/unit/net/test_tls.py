@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import ssl
 from contextlib import suppress
 from functools import partial
 from typing import Any
@@ -70,6 +71,17 @@ async def test_a_damaged_record_behind_a_request_ends_the_link_and_nothing_else(
     assert house.door.messages[:1] == [Status(1)]
     assert house.door.lost[0].code == "tls"
     assert not raised
+
+
+async def test_bytes_behind_the_end_of_tls_end_the_link(house: House) -> None:
+    """OpenSSL takes none of them: who reads until all are taken never ends."""
+    guest = await house.guest()
+    channel: Any = guest.writer.transport
+    with suppress(ssl.SSLWantReadError):
+        channel._tls.unwrap()
+    send(guest, channel._out.read() + b"more")
+    await house.door.until(lambda: bool(house.door.lost))
+    assert not house.door.messages
 
 
 async def test_a_few_handshakes_begin_in_one_turn() -> None:
