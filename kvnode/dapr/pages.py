@@ -5,6 +5,8 @@ Decides: the pages' paths, and that nothing comes from another host.  The look i
 
 from __future__ import annotations
 
+from importlib.metadata import distribution
+from pathlib import Path
 from typing import Any
 
 from starlette.applications import Starlette
@@ -81,7 +83,6 @@ def _response(answer: Answer) -> Response:
     return response
 
 
-def _swagger() -> Any:
-    from swagger_ui_bundle import swagger_ui_path
-
-    return swagger_ui_path
+def _swagger() -> Path:
+    """Return where its files are; importing their package would load Flask."""
+    return Path(str(distribution("flask-swagger-ui").locate_file("flask_swagger_ui/dist")))
