@@ -1,21 +1,23 @@
 """The cluster's certificates: made, and made anew before they end (S2, S3).
 
 Decides: what they say, how long they last, and which of them are due.  Leaves to others: using them (`credentials`),
-and bringing them to their hosts.  The only module that needs `cryptography`: a node loads it when it starts for the
-first time on a laptop.
+and bringing them to their hosts.  A node loads this, and `cryptography`, only when it first starts on a laptop.
 
 Whoever holds `ca.key` can be everybody.  A certificate says who has it in a URI (`kvclient.tls.uri_of`); a node's may
-serve and dial, a user's only dial, so no user can pass for a node's address.
+serve and dial, a user's only dial, so no user can pass for a node's address.  Those that serve name their hosts as
+well, for curl, browsers and whoever else knows nothing of our URIs.
 """
 
 from __future__ import annotations
 
 import fcntl
+import ipaddress
 import secrets
 from collections.abc import Iterable
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature
@@ -26,7 +28,8 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from kvclient.errors import ConfigError
 from kvclient.tls import uri_of
 from kvnode import files
-from kvnode.config import Config
+from kvnode.config import GATEWAY_SERVER, Config
+from kvnode.schema import first_twice
 
 CA_DAYS: Final = 3650
 DAYS: Final = 365
@@ -34,24 +37,57 @@ _SKEW: Final = timedelta(hours=1)
 """So far another machine's clock may be behind."""
 _DUE: Final = 1 / 3
 """Of its life is left when a certificate is made anew."""
+_DIAL, _SERVE = ExtendedKeyUsageOID.CLIENT_AUTH, ExtendedKeyUsageOID.SERVER_AUTH
+_USES: Final = {"node": [_DIAL, _SERVE], "user": [_DIAL], "gateway": [_SERVE]}
+_SIGNS_CERTIFICATES: Final = x509.KeyUsage(False, False, False, False, False, True, False, False, False)
+"""Strict verifiers, as Python's is from 3.13 on, want this of a CA, and the identifiers of keys."""
 
 Key = ec.EllipticCurvePrivateKey
 
 
+class _Owner(NamedTuple):
+    role: str
+    name: str
+    names: x509.SubjectAlternativeName
+
+
 def make(config: Config, days: int = DAYS, users: Iterable[str] = ()) -> list[str]:
-    """Make the CA if there is none, and certificates for all nodes and users of the cluster file, and for more `users`,
-    who have none, or one that is near its end or of another CA; return for whom.  Raises ConfigError or OSError."""
+    """Make the CA if there is none, and certificates for the nodes, users and gateway of the cluster file, and for more
+    `users`, who have none, or one that is near its end, of another CA or for other hosts; return for whom.
+
+    Raises ConfigError or OSError.
+    """
     files.make_private(config.ca.parent)
     with files.open_own(config.ca.with_suffix(".lock")) as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)  # every node of a laptop may be the first
         key, ca = _authority(config)
-        owners = [("node", node.id) for node in config.nodes]
-        owners += [("user", name) for name in dict.fromkeys([*config.users, *users])]
-        made = [(role, name) for role, name in owners if _is_due(config.pair(name)[0], ca)]
-        for role, name in made:
-            uri = uri_of(config.cluster_name, role, name)
-            _issue(*config.pair(name), uri, key, ca, days)
-    return [name for _, name in made]
+        due = [owner for owner in _owners(config, users) if _is_due(config.pair(owner.name)[0], owner, ca)]
+        for owner in due:
+            _issue(*config.pair(owner.name), owner, key, ca, days)
+    return [owner.name for owner in due]
+
+
+def _owners(config: Config, users: Iterable[str]) -> list[_Owner]:
+    def owner(role: str, name: str, hosts: Iterable[str] = ()) -> _Owner:
+        uri = x509.UniformResourceIdentifier(uri_of(config.cluster_name, role, name))
+        return _Owner(role, name, x509.SubjectAlternativeName([uri, *map(_host_name, dict.fromkeys(hosts))]))
+
+    owners = [owner("node", node.id, [node.host]) for node in config.nodes]
+    owners += [owner("user", name) for name in dict.fromkeys([*config.users, *users])]
+    if config.gateway.has_tls and not config.gateway.cert:
+        owners.append(owner("gateway", GATEWAY_SERVER, config.gateway_hosts))
+    if path := first_twice([str(config.ca), *(str(config.pair(each.name)[0]) for each in owners)]):
+        raise ConfigError(f"two certificates would be {path}: give nodes and users names of their own")
+    return owners
+
+
+def _host_name(host: str) -> x509.GeneralName:
+    with suppress(ValueError):
+        return x509.IPAddress(ipaddress.ip_address(host))
+    try:
+        return x509.DNSName(host.encode("idna").decode())
+    except UnicodeError as error:
+        raise ConfigError(f'the host "{host}" is neither an address nor a name: mend it in the cluster file') from error
 
 
 def _authority(config: Config) -> tuple[Key, x509.Certificate]:
@@ -75,6 +111,8 @@ def begin_authority(config: Config) -> None:
     made = (
         _draft(name, name, key, CA_DAYS)
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
+        .add_extension(_SIGNS_CERTIFICATES, critical=True)
+        .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
         .sign(key, hashes.SHA256())
     )
     before = config.ca.read_bytes() if config.ca.exists() else b""
@@ -88,7 +126,7 @@ def end_old_authorities(config: Config) -> None:
     files.replace(config.ca, ca.public_bytes(serialization.Encoding.PEM))
 
 
-def _is_due(path: Path, ca: x509.Certificate) -> bool:
+def _is_due(path: Path, owner: _Owner, ca: x509.Certificate) -> bool:
     if not path.exists():
         return True
     try:
@@ -97,17 +135,18 @@ def _is_due(path: Path, ca: x509.Certificate) -> bool:
     except (InvalidSignature, ValueError):  # it is broken, or of another CA
         return True
     begins, ends = found.not_valid_before_utc, found.not_valid_after_utc
-    return ends - datetime.now(UTC) < (ends - begins) * _DUE
+    has_names = any(extension.value == owner.names for extension in found.extensions)
+    return not has_names or ends - datetime.now(UTC) < (ends - begins) * _DUE
 
 
-def _issue(cert: Path, key: Path, uri: str, ca_key: Key, ca: x509.Certificate, days: int) -> None:
+def _issue(cert: Path, key: Path, owner: _Owner, ca_key: Key, ca: x509.Certificate, days: int) -> None:
     own = ec.generate_private_key(ec.SECP256R1())
-    uses = [ExtendedKeyUsageOID.CLIENT_AUTH] + [ExtendedKeyUsageOID.SERVER_AUTH] * ("/node/" in uri)
-    name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, uri.rpartition("/")[2])])
+    name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, owner.name)])
     made = (
         _draft(name, ca.subject, own, days)
-        .add_extension(x509.SubjectAlternativeName([x509.UniformResourceIdentifier(uri)]), critical=False)
-        .add_extension(x509.ExtendedKeyUsage(uses), critical=False)
+        .add_extension(owner.names, critical=False)
+        .add_extension(x509.ExtendedKeyUsage(_USES[owner.role]), critical=False)
+        .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(ca_key.public_key()), critical=False)
         .sign(ca_key, hashes.SHA256())
     )
     files.replace(key, _pem(own))

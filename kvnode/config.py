@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import ipaddress
 import json
+import os
 import re
 import tomllib
 from collections.abc import Mapping
@@ -19,6 +20,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
+from kvclient.credentials import token_in_file
 from kvclient.errors import ConfigError
 from kvclient.wire.values import STORE_BYTES_MAX, TTL_MS_MAX
 from kvnode.schema import (
@@ -51,6 +53,8 @@ _ANYWHERE = ("0.0.0.0", "::", "[::]", "*")
 _HOST = re.compile(r"(?:[A-Za-z0-9_.-]{1,253}|\[[0-9A-Fa-f:.]{2,45}\])(?::[0-9]{1,5})?")
 TOKEN_VARIABLE = "DAPR_API_TOKEN"
 """Environment variable with what callers of the gateway must send."""
+GATEWAY_SERVER = "gateway-tls"
+"""The name of the certificate with which the gateway serves; that of its user may only dial (S2)."""
 
 
 def is_loopback(host: str) -> bool:
@@ -187,6 +191,9 @@ class GatewayConfig:
     http_port: int = port(3500)
     grpc_port: int = port(50001)
     user: str = text(1, 64, "gateway")
+    tls: str = choice("auto", "on", "off")
+    cert: str = text(0, 4096, "")
+    key: str = text(0, 4096, "")
     app_id: str = text(0, 64, "")
     resources_path: str = text(0, 4096, "")
     allowed_hosts: tuple[str, ...] = texts(64)
@@ -202,15 +209,26 @@ class GatewayConfig:
     def address(self) -> str:
         """Where it listens, as people write it."""
         host = f"[{self.host}]" if ":" in self.host else self.host
-        return f"http://{host}:{self.http_port}, grpc {host}:{self.grpc_port}"
+        return f"{'https' if self.has_tls else 'http'}://{host}:{self.http_port}, grpc {host}:{self.grpc_port}"
 
-    def check_token(self, token: str) -> None:
-        """Raise ConfigError if other machines can reach it and nobody would have to show a token."""
+    @property
+    def has_tls(self) -> bool:
+        """Whether its callers speak TLS."""
+        return self.tls == "on" or (self.tls == "auto" and not is_loopback(self.host))
+
+    def token(self) -> str:
+        """Return what callers must send, as the environment says; "": nothing.
+
+        Raises ConfigError if other machines can reach it and nobody would have to show a token.
+        """
+        token = os.environ.get(TOKEN_VARIABLE) or token_in_file(f"{TOKEN_VARIABLE}_FILE")
         if not token and not is_loopback(self.host):
             raise ConfigError(
                 f'[gateway] host = "{self.host}" can be reached from other machines, and whoever does could read and'
-                f' change everything: set {TOKEN_VARIABLE}, which callers then must send, or host = "127.0.0.1"'
+                f" change everything: set {TOKEN_VARIABLE} or {TOKEN_VARIABLE}_FILE, a token that callers then must"
+                ' send, or host = "127.0.0.1"'
             )
+        return token
 
 
 @dataclass(frozen=True)
@@ -250,6 +268,19 @@ class Config:
         """Return the certificate and the key of a node or a user."""
         cert, key = (self._certs / file.replace("{id}", name) for file in (self.security.cert, self.security.key))
         return cert, key
+
+    @property
+    def gateway_pair(self) -> tuple[Path, Path]:
+        """The certificate that the gateway shows its callers, and its key."""
+        cert, key = self.gateway.cert, self.gateway.key
+        return (self._certs / cert, self._certs / key) if cert else self.pair(GATEWAY_SERVER)
+
+    @property
+    def gateway_hosts(self) -> list[str]:
+        """The names under which the gateway may be called; one that listens anywhere may run beside any node."""
+        own = [node.host for node in self.nodes] if self.gateway.host in _ANYWHERE else [self.gateway.host]
+        allowed = [re.sub(r":[0-9]+$", "", name).strip("[]") for name in self.gateway.allowed_hosts]
+        return [*own, *allowed, "localhost", "127.0.0.1", "::1"]
 
     def check_gateway_user(self) -> None:
         """Raise ConfigError if the nodes would not let the gateway in."""
@@ -503,6 +534,8 @@ def _check_gateway(gateway: GatewayConfig, nodes: tuple[NodeConfig, ...]) -> Non
                 f'[gateway] allowed_hosts has "{name:.80}"; a name is expected, with a port if only that one is meant,'
                 ' such as "shop.example" or "localhost:5173"'
             )
+    if bool(gateway.cert) != bool(gateway.key):
+        raise ConfigError("[gateway] has only one of cert and key; set both, or neither for those of `kvnode certs`")
     if gateway.bodies_bytes_max < gateway.body_bytes_max:
         raise ConfigError(
             f"[gateway] bodies_bytes_max = {gateway.bodies_bytes_max} is less than body_bytes_max ="

@@ -56,9 +56,7 @@ class Credentials:
                     f"{path} is missing: run `kvnode certs` where ca.key is, and copy {ca.name}, {cert.name} and"
                     f" {key.name} to {ca.parent} here"
                 )
-        if key.stat().st_mode & files.UMASK:
-            raise ConfigError(f"other users of this machine can read {key}, and be this node: chmod 600 {key}")
-        read = [path.read_bytes() for path in self._paths]
+        read = [ca.read_bytes(), cert.read_bytes(), files.read_key(key)]
         if read == self._read:
             return False
         try:

@@ -14,8 +14,11 @@ import os
 import stat
 from collections.abc import Container
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import IO
+
+from kvclient.errors import ConfigError
 
 UMASK = 0o077
 _ROOT = 0
@@ -61,7 +64,7 @@ def replace(path: Path, data: bytes) -> None:
     draft = path.with_name(path.name + ".new")
     draft.unlink(missing_ok=True)
     try:
-        with draft.open("xb") as file:
+        with open(draft, "xb", opener=partial(os.open, mode=0o600)) as file:
             file.write(data)
             file.flush()
             os.fsync(file.fileno())
@@ -121,3 +124,10 @@ def stranger(path: Path) -> str:
 def _trusted() -> set[int]:
     before_sudo = os.environ.get("SUDO_UID", "") if os.geteuid() == _ROOT else ""
     return {_ROOT, os.geteuid(), *([int(before_sudo)] if before_sudo.isdecimal() else [])}
+
+
+def read_key(path: Path) -> bytes:
+    """Return a private key.  Raises ConfigError if others can read it too (S8), or OSError."""
+    if path.stat().st_mode & UMASK:
+        raise ConfigError(f"other users of this machine can read {path}, and pass for its owner: chmod 600 {path}")
+    return path.read_bytes()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json as jsons
 import pickle
+import ssl
 import subprocess
 import sys
 import threading
@@ -37,7 +38,16 @@ class Gateway:
     @property
     def url(self) -> str:
         """The beginning of every path."""
-        return f"http://{self.address}"
+        return f"{'https' if self.settings.tls else 'http'}://{self.address}"
+
+    @property
+    def trust(self) -> ssl.SSLContext:
+        """What a strict caller needs; the CA lies beside the certificate."""
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        context.verify_flags |= ssl.VERIFY_X509_STRICT
+        if self.settings.tls:
+            context.load_verify_locations(self.settings.tls[0].with_name("ca.pem"))
+        return context
 
 
 def settings_of(cluster: RealCluster, **changes: Any) -> GatewaySettings:
@@ -80,7 +90,7 @@ class Http(httpx.Client):
     """A client of one gateway."""
 
     def __init__(self, gateway: Gateway) -> None:
-        super().__init__(base_url=gateway.url, timeout=30)
+        super().__init__(base_url=gateway.url, timeout=30, verify=gateway.trust)
 
     def save(self, *items: Any, store: str = "statestore", **options: Any) -> httpx.Response:
         """Save items."""

@@ -48,6 +48,8 @@ def connect(gateway: Gateway, request: bytes = b"") -> socket.socket:
     """Connect, and send what there is of a request."""
     host, port = gateway.address.rsplit(":", 1)
     connection = socket.create_connection((host, int(port)), timeout=30)
+    if gateway.settings.tls:
+        connection = gateway.trust.wrap_socket(connection, server_hostname=host)
     connection.sendall(request)
     return connection
 

@@ -62,7 +62,7 @@ def find(ca: File = "", cert: File = "", key: File = "", token: str = "", *, kno
     given = [os.fspath(value) for value in (cert, key, token)]
     if not any(given):
         given = [os.environ.get(name, "") for name in VARIABLES[1:4]]
-        given[2] = given[2] or _token_in(os.environ.get("KVNODE_TOKEN_FILE", ""))
+        given[2] = given[2] or token_in_file("KVNODE_TOKEN_FILE")
     found = Credentials(os.fspath(ca) or os.environ.get("KVNODE_CA", "") or known_ca, *given)
     if any(given) and not found.ca:
         raise InvalidRequest("a certificate or a token is shown over TLS only: give ca=..., or set KVNODE_CA")
@@ -70,8 +70,16 @@ def find(ca: File = "", cert: File = "", key: File = "", token: str = "", *, kno
     return found
 
 
-def _token_in(file: str) -> str:
+def token_in_file(variable: str) -> str:
+    """Return the token in the file that an environment variable names; "" if it is not set.  Raises ConfigError."""
+    if not (file := os.environ.get(variable)):
+        return ""
     try:
-        return Path(file).read_text().strip() if file else ""
+        token = Path(file).read_text("utf-8-sig").strip()
     except OSError as error:
-        raise ConfigError(f"KVNODE_TOKEN_FILE is {file}, which cannot be read: {error.strerror}") from error
+        raise ConfigError(f"{variable} is {file}, which cannot be read: {error.strerror}") from error
+    except UnicodeDecodeError:
+        token = ""
+    if not token:  # who has named a file does not mean to do without
+        raise ConfigError(f"{variable} is {file}, which holds no token: one line of text is expected")
+    return token

@@ -72,10 +72,8 @@ def gateway(config: Path | None, data_dir: Path | None, allow_shutdown: bool, **
     Programs in any language use the cluster through it: with Dapr's SDKs, which need no sidecar then, or with plain
     HTTP requests (http://127.0.0.1:3500/docs shows them).  Its stores are those of [stores.*] and
     of the component files.
-    If DAPR_API_TOKEN is set, callers must send it as the header dapr-api-token.
+    If DAPR_API_TOKEN or DAPR_API_TOKEN_FILE is set, callers must send that token as the header dapr-api-token.
     """
-    import os
-
     from kvnode.descriptors import gateway_connections
 
     _needs_extra()
@@ -84,9 +82,7 @@ def gateway(config: Path | None, data_dir: Path | None, allow_shutdown: bool, **
     table = replace(table, connections_max=gateway_connections(table.connections_max, len(loaded.nodes)))
     loaded.check_gateway_user()
     target.come_as(loaded, table.user)
-    token = os.environ.get(configuration.TOKEN_VARIABLE, "")
-    table.check_token(token)
-    settings = _settings(loaded, table, token, allow_shutdown=allow_shutdown)
+    settings = _settings(replace(loaded, gateway=table), allow_shutdown=allow_shutdown)
 
     import uvloop
 
@@ -96,9 +92,10 @@ def gateway(config: Path | None, data_dir: Path | None, allow_shutdown: bool, **
     uvloop.run(run(settings))
 
 
-def _settings(config: Config, table: GatewayConfig, token: str, *, allow_shutdown: bool) -> GatewaySettings:
+def _settings(config: Config, *, allow_shutdown: bool) -> GatewaySettings:
     from kvnode.dapr.settings import Bounds, GatewaySettings
 
+    table = config.gateway
     return GatewaySettings(
         seeds=tuple(node.address for node in config.nodes),
         cluster=config.cluster_name,
@@ -109,10 +106,20 @@ def _settings(config: Config, table: GatewayConfig, token: str, *, allow_shutdow
         grpc_port=table.grpc_port,
         is_local=configuration.is_loopback(table.host),
         allowed_hosts=table.allowed_hosts,
-        token=token,
+        token=table.token(),
+        tls=_certificate_of(config) if table.has_tls else None,
         allow_shutdown=allow_shutdown,
         bounds=msgspec.convert(table, Bounds, from_attributes=True),
     )
+
+
+def _certificate_of(config: Config) -> tuple[Path, Path]:
+    """Return its certificate and key, which on a cluster of one machine are made unasked, as those of nodes are."""
+    if config.is_local and not config.gateway_pair[0].exists():
+        from kvnode import certificates
+
+        certificates.make(config, certificates.CA_DAYS)
+    return config.gateway_pair
 
 
 def stores_of(config: Config, table: GatewayConfig) -> dict[str, DaprStore]:
@@ -150,6 +157,7 @@ def component(socket: Path | None, memory: Path | None, config: Path | None, dat
     _needs_extra()
     loaded = configuration.load(target.find_config(config, data_dir))
 
+    loaded.check_gateway_user()
     target.come_as(loaded, loaded.gateway.user)
 
     import uvloop

@@ -13,7 +13,7 @@ that nobody can register, which are those without a dot (localhost, containers, 
 .localhost or .internal (host.docker.internal); and what the configuration names.  Who answers for names on the very
 network of this machine could still lead one without a dot here: against him there is the token.  Only a gateway that
 this machine alone can reach looks at it: others have a token, which no page knows.  gRPC needs none of this: no browser
-speaks HTTP/2 without TLS.
+speaks HTTP/2 without TLS, and with it no page can send gRPC's headers.
 """
 
 from __future__ import annotations

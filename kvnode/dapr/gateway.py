@@ -30,6 +30,7 @@ from kvnode.dapr.http import NO_ROUTE, Api
 from kvnode.dapr.listening import BACKLOG, listen
 from kvnode.dapr.settings import GatewaySettings
 from kvnode.dapr.state import States
+from kvnode.dapr.tls import ServerCertificate
 
 DRAIN_TIMEOUT_S = 10
 """How long requests under way may take to end; a request to the cluster takes 5 seconds at most."""
@@ -40,18 +41,19 @@ _log = logging.getLogger("kvnode.dapr")
 async def run(settings: GatewaySettings) -> None:
     """Serve until SIGTERM or SIGINT, then drain and stop; prints one line when it serves.
 
-    Raises AddressError if an address cannot be had, and kvclient.InvalidRequest for a store whose settings are out of
-    bounds.
+    Raises AddressError if an address cannot be had, ConfigError for a certificate that cannot be used, and
+    kvclient.InvalidRequest for a store whose settings are out of bounds.
     """
     stopped = asyncio.Event()
     loop = asyncio.get_running_loop()
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, stopped.set)
+    loop.add_signal_handler(signal.SIGHUP, _log.info, "nothing to reload: certificates are read for each connection")
 
     def announce(http: str, grpc: str) -> None:
         gc.collect()
         gc.freeze()
-        logs.announce(f"kvnode gateway serves HTTP on {http} and gRPC on {grpc}")
+        logs.announce(f"kvnode gateway serves {'HTTPS' if settings.tls else 'HTTP'} on {http} and gRPC on {grpc}")
 
     await serve(settings, stopped, announce)
 
@@ -67,6 +69,7 @@ async def serve(settings: GatewaySettings, stopped: asyncio.Event, announce: Cal
             raise errors.no_shutdown()
         stopped.set()
 
+    certificate = ServerCertificate(*settings.tls) if settings.tls else None
     about = About(settings)
     document = openapi.document(settings.stores, has_token=bool(settings.token))
     admission = Admission(settings.bounds)
@@ -74,8 +77,8 @@ async def serve(settings: GatewaySettings, stopped: asyncio.Event, announce: Cal
     calls = Runtime(about, stop)
     async with (
         contextlib.AsyncExitStack() as last,
-        _http(api, settings, admission, stopped) as (http, http_address),
-        serving(calls, settings, admission) as grpc_address,
+        _http(api, settings, Guard(admission, certificate), stopped) as (http, http_address),
+        serving(calls, settings, admission, certificate) as grpc_address,
     ):
         kv = await connected(settings.seeds, settings.cluster, stopped)
         if kv is not None:
@@ -104,14 +107,13 @@ class _Server(uvicorn.Server):
 
 @contextlib.asynccontextmanager
 async def _http(
-    api: Api, settings: GatewaySettings, admission: Admission, stopped: asyncio.Event
+    api: Api, settings: GatewaySettings, guard: Guard, stopped: asyncio.Event
 ) -> AsyncIterator[tuple[uvicorn.Server, str]]:
     """Serve HTTP within the block; gives the address as well.  The end of the block waits for requests under way.
 
     A server that ends by itself sets `stopped`, and raises why at the end of the block.
     """
     sockets = listen(settings.host, settings.http_port, "http_port")
-    guard = Guard(admission)
     server = _Server(
         uvicorn.Config(
             api,

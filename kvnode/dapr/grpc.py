@@ -27,6 +27,7 @@ from kvnode.dapr.protos import runtime_pb2
 from kvnode.dapr.rpc import Caller, Fault, Route, Service, cut, error_info, facts_of
 from kvnode.dapr.settings import GatewaySettings
 from kvnode.dapr.state import States, StateStore
+from kvnode.dapr.tls import ServerCertificate
 
 SERVICE = "dapr.proto.runtime.v1.Dapr"
 DRAIN_TIMEOUT_S = 10.0
@@ -169,7 +170,9 @@ def _operation(operation: runtime_pb2.TransactionalStateOperation, store: StateS
 
 
 @contextlib.asynccontextmanager
-async def serving(runtime: Runtime, settings: GatewaySettings, admission: Admission) -> AsyncIterator[str]:
+async def serving(
+    runtime: Runtime, settings: GatewaySettings, admission: Admission, certificate: ServerCertificate | None = None
+) -> AsyncIterator[str]:
     """Serve within the block; gives the address.  The end of the block waits for calls under way.
 
     `admission` is what other servers of the process hold as well.  Raises AddressError if the address cannot be had.
@@ -178,10 +181,15 @@ async def serving(runtime: Runtime, settings: GatewaySettings, admission: Admiss
     server = rpc.server([service], settings.bounds)
     check(settings.host, settings.grpc_port, "grpc_port")  # the library tells of a failure in lines of its own
     host = f"[{settings.host}]" if ":" in settings.host else settings.host
+    address = f"{host}:{settings.grpc_port}"
     try:
-        port = server.add_insecure_port(f"{host}:{settings.grpc_port}")
+        port = (
+            server.add_secure_port(address, certificate.for_grpc())
+            if certificate
+            else server.add_insecure_port(address)
+        )
     except RuntimeError as error:
-        reason = f"cannot listen on {host}:{settings.grpc_port}; choose another grpc_port"
+        reason = f"cannot listen on {address}; choose another grpc_port"
         raise AddressError(reason) from error
     try:
         await server.start()

@@ -24,6 +24,7 @@ from uvicorn.server import ServerState
 
 from kvnode.dapr.admission import Admission
 from kvnode.dapr.errors import RETRY_AFTER_S
+from kvnode.dapr.tls import ServerCertificate
 
 PIPELINE_MAX = 64
 """Requests that one connection may send before the first of them is answered."""
@@ -37,8 +38,9 @@ _HEADER_EXTRA = 4
 class Guard:
     """All connections of one server.  Enter it while the server runs; `protocol` is what uvicorn makes for each."""
 
-    def __init__(self, admission: Admission) -> None:
-        """Answers that wait for their readers count in `admission`."""
+    def __init__(self, admission: Admission, certificate: ServerCertificate | None = None) -> None:
+        """Answers that wait for their readers count in `admission`.  With a certificate all speak TLS."""
+        self._certificate = certificate
         self.bounds = admission.bounds
         self.admission = admission
         self.connections: set[GuardedProtocol] = set()
@@ -58,9 +60,10 @@ class Guard:
         server_state: ServerState,
         app_state: dict[str, Any],
         _loop: asyncio.AbstractEventLoop | None = None,
-    ) -> GuardedProtocol:
+    ) -> asyncio.Protocol:
         """Return the protocol of a new connection: `uvicorn.Config(http=guard.protocol)`."""
-        return GuardedProtocol(self, config, server_state, app_state)
+        protocol = GuardedProtocol(self, config, server_state, app_state)
+        return self._certificate.before(protocol) if self._certificate else protocol
 
     def make_room(self) -> bool:
         """Close the connection that has been idle longest; False if all have had a request of late."""

@@ -12,6 +12,7 @@ Starlette's objects for request and response.  The path is taken escaped (`raw_p
 
 from __future__ import annotations
 
+import base64
 import hmac
 import logging
 from collections.abc import Awaitable, Callable, Mapping
@@ -38,7 +39,7 @@ BINARY = b"application/octet-stream"
 _HEADERS = frozenset({
     b"content-length", b"transfer-encoding", b"content-type", b"if-match", b"if-none-match", b"consistency",
     b"concurrency", b"cache-control", b"dapr-api-token", b"host", b"origin", b"sec-fetch-site", b"sec-fetch-mode",
-    b"sec-fetch-dest",
+    b"sec-fetch-dest", b"authorization",
 }) | MISPLACED_HEADERS  # fmt: skip
 _SESSION = f"metadata.{SESSION_NAME}".lower().encode()
 _WRITES = frozenset({"POST", "PUT"})
@@ -104,8 +105,11 @@ class Api:
             raise NotImplementedError(f"the gateway speaks HTTP, not {scope['type']}")
         parts = parts_of(scope["raw_path"].decode("latin-1"))
         if not (parts and parts[0].startswith("v1.0")):
-            if complaint := self._browsers.complaint(scope["method"], _headers_of(scope)):
+            headers = _headers_of(scope)
+            if complaint := self._browsers.complaint(scope["method"], headers):
                 await _send(answers.of_error(errors.foreign_page(complaint)), send)
+            elif not self._is_token(headers.get(b"dapr-api-token") or _password_in(headers)):
+                await _send(_log_in(), send)
             else:
                 await self._pages(scope, receive, send)
             return
@@ -144,7 +148,7 @@ class Api:
         is_health = parts[1:2] == ["healthz"]
         if not is_health and (complaint := self._browsers.complaint(request.scope["method"], headers)):
             raise errors.foreign_page(complaint)
-        if self._token and not is_health and not hmac.compare_digest(headers.get(b"dapr-api-token", b""), self._token):
+        if not is_health and not self._is_token(headers.get(b"dapr-api-token", b"")):
             return answers.of_text(401, "invalid api token")
         method: str = request.scope["method"]
         route = self._route(method, parts, headers)
@@ -166,6 +170,9 @@ class Api:
         answer = await route.handler(request, store, decoded(parts[3]) if len(parts) == 4 else "")
         token = store.session_token
         return answer._replace(headers=[*answer.headers, (_SESSION, token.encode())]) if token else answer
+
+    def _is_token(self, shown: bytes) -> bool:
+        return not self._token or hmac.compare_digest(shown, self._token)
 
     def _route(self, method: str, parts: list[str], headers: Mapping[bytes, bytes]) -> _Route | None:
         """Return what answers requests for state, or None if this is not one."""
@@ -281,6 +288,20 @@ class Api:
 def _headers_of(scope: Scope) -> dict[bytes, bytes]:
     """Return the headers that mean something here; of several with one name the first."""
     return {name: text for name, text in reversed(scope["headers"]) if name in _HEADERS}
+
+
+def _password_in(headers: Mapping[bytes, bytes]) -> bytes:
+    """Return the password of HTTP's basic authentication: the only way in which a browser opens a page with a token."""
+    scheme, _, encoded = headers.get(b"authorization", b"").partition(b" ")
+    try:
+        return base64.b64decode(encoded).partition(b":")[2] if scheme.lower() == b"basic" else b""
+    except ValueError:
+        return b""
+
+
+def _log_in() -> Answer:
+    answer = answers.of_text(401, "invalid api token: send it as dapr-api-token, or as the password of any user name")
+    return answer._replace(headers=[*answer.headers, (b"www-authenticate", b'Basic realm="kvnode", charset="UTF-8"')])
 
 
 async def _send(answer: Answer, send: Send) -> None:

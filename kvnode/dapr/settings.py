@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from kvclient import Consistency
@@ -70,7 +70,9 @@ class GatewaySettings:
     """Whether only this machine can reach `host`."""
     allowed_hosts: tuple[str, ...] = ()
     """More names, each with a port or for any, under which browsers may call it."""
-    token: str = ""
+    tls: tuple[Path, Path] | None = None
+    """The certificate that callers are shown, and its key; None: no TLS."""
+    token: str = field(default="", repr=False)
     """What callers must send as `dapr-api-token`; "": nothing."""
     allow_shutdown: bool = False
     """Whether a request may stop the gateway (`POST /v1.0/shutdown`)."""

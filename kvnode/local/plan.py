@@ -49,7 +49,7 @@ def make(file: Path | None = None, data_dir: Path | None = None, nodes: int | No
     before keeps its number, whatever the machine has become.
     Raises ConfigError, LocalError or StorageError with a sentence for the user.
     """
-    source = _source(file, data_dir)
+    source = source_of(file, data_dir)
     if source is None:
         config = configuration.local(nodes or NODES_DEFAULT, data_dir or DEFAULT_DATA_DIR)
     else:
@@ -102,7 +102,8 @@ def by_ring(config: Config, note: Mapping[str, Any], before: tuple[NodeConfig, .
     return replace(config, nodes=tuple(nodes), partitions=note["partitions"], stores=stores)
 
 
-def _source(file: Path | None, data_dir: Path | None) -> Path | None:
+def source_of(file: Path | None, data_dir: Path | None) -> Path | None:
+    """Return the cluster file that `up` goes by with these options, if any.  Raises LocalError for a stranger's."""
     if file is not None:
         return file
     before = (data_dir / CONFIG_FILE) if data_dir is not None else None
@@ -222,7 +223,7 @@ def check_addresses(config: Config, *, with_gateway: bool = False) -> None:
             raise LocalError(_address_trouble(node, error)) from error
     if with_gateway:
         config.check_gateway_user()
-        config.gateway.check_token(os.environ.get(configuration.TOKEN_VARIABLE, ""))
+        config.gateway.token()
         _check_gateway_addresses(config.gateway)
 
 

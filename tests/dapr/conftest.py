@@ -7,11 +7,14 @@ import uuid
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 from gateways import Gateway, Http, run_gateway, settings_of
 from processes import RealCluster, cluster, own_packages, run_cluster
 
+from kvnode import certificates
+from kvnode.config import Config, GatewayConfig, local
 from kvnode.dapr.settings import GatewaySettings
 
 __all__ = ["cluster", "own_packages"]
@@ -48,6 +51,14 @@ def http(gateway: Gateway) -> Iterator[Http]:
     """A client of the shared gateway."""
     with Http(gateway) as client:
         yield client
+
+
+@pytest.fixture
+def certified(tmp_path: Path) -> Config:
+    """A configuration whose gateway has its certificate: `new_gateway(tls=certified.gateway_pair)`."""
+    config = replace(local(1, tmp_path), gateway=GatewayConfig(tls="on", allowed_hosts=("shop.example:443",)))
+    certificates.make(config)
+    return config
 
 
 @pytest.fixture

@@ -143,10 +143,12 @@ def test_announced_bytes_keep_nobody_out(new_gateway: Any, key: str) -> None:
 # -- answers
 
 
-def test_answers_that_nobody_reads_count(new_gateway: Any, key: str) -> None:
+@pytest.mark.parametrize("has_tls", [False, True])
+def test_answers_that_nobody_reads_count(new_gateway: Any, key: str, certified: Any, has_tls: bool) -> None:
+    tls = certified.gateway_pair if has_tls else None
     with (
-        new_gateway(bounds=Bounds(bodies_bytes_max=8 * MIB)) as gateway,
-        httpx.Client(base_url=gateway.url, timeout=30) as http,
+        new_gateway(bounds=Bounds(bodies_bytes_max=8 * MIB), tls=tls) as gateway,
+        httpx.Client(base_url=gateway.url, timeout=30, verify=gateway.trust) as http,
         ExitStack() as opened,
     ):
         assert http.post(STORE, json=[{"key": key, "value": "x" * 3 * MIB}]).status_code == 204

@@ -29,6 +29,17 @@ def test_what_is_there_and_good_for_a_while_stays(config: Config) -> None:
     assert certificates.make(config) == ["n2"]
 
 
+def test_a_node_with_another_host_gets_another_certificate(config: Config) -> None:
+    certificates.make(config)
+    assert certificates.make(replace(config, nodes=(config.nodes[0], NodeConfig("n2", "bücher", 1)))) == ["n2"]
+
+
+@pytest.mark.parametrize("name", ["n1", "ca"])
+def test_no_user_gets_the_files_of_another(config: Config, name: str) -> None:
+    with pytest.raises(ConfigError, match=name):
+        certificates.make(config, users=[name])
+
+
 def test_one_near_its_end_is_made_anew(config: Config) -> None:
     certificates.make(config, days=365)
     credentials = Credentials(config, "n1")

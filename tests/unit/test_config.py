@@ -88,12 +88,31 @@ def test_names_for_browsers_are_read_written_and_checked(tmp_path: Path) -> None
 
 
 @pytest.mark.parametrize("host", ["0.0.0.0", "::", "192.0.2.1", "shop.example", "127.evil.example"])
-def test_a_gateway_that_others_can_reach_needs_a_token(host: str) -> None:
-    GatewayConfig(host=host).check_token("secret")
+def test_a_gateway_that_others_can_reach_needs_a_token_and_speaks_tls(
+    host: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delenv("DAPR_API_TOKEN", raising=False)
     with pytest.raises(ConfigError, match="set DAPR_API_TOKEN"):
-        GatewayConfig(host=host).check_token("")
+        GatewayConfig(host=host).token()
     for local in ("127.0.0.1", "127.1.2.3", "::1", "localhost"):
-        GatewayConfig(host=local).check_token("")
+        assert (GatewayConfig(host=local).token(), GatewayConfig(host=local).has_tls) == ("", False)
+    monkeypatch.setenv("DAPR_API_TOKEN", "secret")
+    assert GatewayConfig(host=host).token() == "secret"
+    assert GatewayConfig(host=host).address.startswith("https://")
+    assert not GatewayConfig(host=host, tls="off").has_tls
+
+
+def test_a_file_without_a_token_opens_no_gateway(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("DAPR_API_TOKEN", raising=False)
+    monkeypatch.setenv("DAPR_API_TOKEN_FILE", str(file := tmp_path / "token"))
+    with pytest.raises(ConfigError, match="cannot be read"):
+        GatewayConfig().token()
+    for content in (b"\n", b"\xff\xfe"):
+        file.write_bytes(content)
+        with pytest.raises(ConfigError, match="holds no token"):
+            GatewayConfig().token()
+    file.write_text("secret\n")
+    assert GatewayConfig().token() == "secret"
 
 
 def test_defaults_are_filled_in_and_data_dir_is_relative_to_the_file(tmp_path: Path) -> None:

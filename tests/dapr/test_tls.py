@@ -1,0 +1,96 @@
+"""A gateway that others can reach: TLS, and a token for its pages too (S4, S7)."""
+
+from __future__ import annotations
+
+import socket
+import ssl
+from collections.abc import Iterator
+from typing import Any
+
+import grpc
+import httpx
+import pytest
+from gateways import Gateway, Http
+
+from kvclient.errors import ConfigError
+from kvnode import certificates
+from kvnode.config import Config
+from kvnode.dapr.grpc import SERVICE
+from kvnode.dapr.settings import Bounds
+from kvnode.dapr.tls import ServerCertificate
+
+
+@pytest.fixture
+def sealed(new_gateway: Any, certified: Config) -> Iterator[Gateway]:
+    with new_gateway(tls=certified.gateway_pair) as running:
+        yield running
+
+
+def dial(gateway: Gateway) -> socket.socket:
+    return socket.create_connection(("127.0.0.1", int(gateway.address.rpartition(":")[2])), timeout=30)
+
+
+def check_both_serve(gateway: Gateway, config: Config) -> None:
+    with Http(gateway) as http:
+        assert http.get("/v1.0/metadata").json()["id"] == "app"
+    with grpc.secure_channel(gateway.grpc_address, grpc.ssl_channel_credentials(config.ca.read_bytes())) as channel:
+        assert b"statestore" in channel.unary_unary(f"/{SERVICE}/GetMetadata")(b"", timeout=30)
+
+
+def test_who_speaks_no_tls_is_told_so_and_changes_nothing(sealed: Gateway, key: str) -> None:
+    answer = httpx.post(f"http://{sealed.address}/v1.0/state/statestore", json=[{"key": key, "value": 1}])
+    assert (answer.status_code, answer.text) == (400, "this gateway speaks TLS: call it with https://\n")
+    with grpc.insecure_channel(sealed.grpc_address) as channel, pytest.raises(grpc.RpcError):
+        channel.unary_unary(f"/{SERVICE}/GetMetadata")(b"", timeout=30)
+    with Http(sealed) as http:
+        assert http.read(key).status_code == 204
+
+
+def test_the_certificate_has_the_names_of_the_gateway_and_no_others(sealed: Gateway) -> None:
+    for name in ("localhost", "shop.example"):
+        sealed.trust.wrap_socket(dial(sealed), server_hostname=name).close()
+    with pytest.raises(ssl.SSLCertVerificationError):
+        sealed.trust.wrap_socket(dial(sealed), server_hostname="bank.example")
+
+
+def test_new_files_count_without_a_restart_and_broken_ones_do_not(
+    sealed: Gateway, certified: Config, caplog: pytest.LogCaptureFixture
+) -> None:
+    certified.gateway_pair[0].write_text("broken")
+    check_both_serve(sealed, certified)
+    assert caplog.text.count("the certificate of before is still shown") == 1
+    certificates.begin_authority(certified)
+    certificates.make(certified)
+    certificates.end_old_authorities(certified)
+    check_both_serve(sealed, certified)
+
+
+def test_a_handshake_that_does_not_go_on_is_ended(new_gateway: Any, certified: Config) -> None:
+    with new_gateway(tls=certified.gateway_pair, bounds=Bounds(request_timeout_s=0.1)) as sealed, dial(sealed) as slow:
+        slow.sendall(b"\x16\x03")
+        assert slow.recv(1) == b""
+
+
+def test_files_that_cannot_be_used_are_refused_at_the_start(certified: Config) -> None:
+    cert, key = certified.gateway_pair
+    with pytest.raises(ConfigError, match="no certificate with its key"):
+        ServerCertificate(cert, certified.pair("n1")[1])
+    cert.unlink()
+    with pytest.raises(ConfigError, match=r"gateway-tls\.pem is missing.*kvnode certs"):
+        ServerCertificate(cert, key)
+    certificates.make(certified, days=0)
+    with pytest.raises(ConfigError, match="has expired"):
+        ServerCertificate(cert, key)
+    key.chmod(0o644)
+    with pytest.raises(ConfigError, match="chmod 600"):
+        ServerCertificate(cert, key)
+
+
+def test_pages_want_the_token_which_a_browser_sends_as_a_password(new_gateway: Any) -> None:
+    with new_gateway(token="se:sam") as gateway, Http(gateway) as http:
+        for path in ("/docs", "/openapi.json"):
+            assert http.get(path).headers["www-authenticate"].startswith("Basic ")
+            assert http.get(path, auth=("se", "sam")).status_code == 401
+            assert http.get(path, headers={"authorization": "Basic x"}).status_code == 401
+            assert http.get(path, auth=("ada", "se:sam")).status_code == 200
+            assert http.get(path, headers={"dapr-api-token": "se:sam"}).status_code == 200
