@@ -260,7 +260,7 @@ def up(
         show.remark(f"a node that may have lost acknowledged writes says in its log in {log} which")
     if detach:
         more = [*start_options, *(["--proxied"] if proxied else []), *(["--no-gateway"] if no_gateway else [])]
-        _up_detached(planned, config, nodes, more)
+        _up_detached(planned, plan.source_of(config, data_dir), nodes, more)
         return
     network = Network(planned) if proxied else None
     supervisor = supervision.Supervisor(

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from processes import kvnode
 
 from kvnode import config as configuration
 from kvnode.config import Config
@@ -229,3 +230,13 @@ async def test_a_data_directory_with_a_long_path_still_has_a_control_socket(tmp_
         assert not state.socket.startswith(str(deep))
         assert (await running.ask(do="status"))["nodes"][0]["id"] == "n1"
     assert not Path(state.socket).parent.exists()
+
+
+def test_a_detached_start_goes_by_the_file_as_it_has_been_edited(tmp_path: Path) -> None:
+    """Not by what the data directory was started with before, which may have let everybody in."""
+    config = plan.on_free_ports(configuration.local(1, tmp_path / "data"))
+    for audit in ("access", "writes"):
+        (tmp_path / "cluster.toml").write_text(config.to_toml().replace('"access"', f'"{audit}"'))
+        assert kvnode("up", "--detach", "--no-gateway", cwd=tmp_path).returncode == 0
+        assert kvnode("down", cwd=tmp_path).returncode == 0
+        assert configuration.load(config.data_dir / "cluster.toml").security.audit == audit
