@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import ssl
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from typing import Any, Final, cast
 from urllib.parse import quote
 
@@ -72,7 +73,7 @@ class Channel(asyncio.Protocol):
         self._judge = judge
         self._in, self._out = ssl.MemoryBIO(), ssl.MemoryBIO()
         self._tls = context.wrap_bio(self._in, self._out, server_side=is_server)
-        self._is_through = self._has_ended = False
+        self._is_through = self._has_ended = self._is_shut = False
         self._early: list[bytes] = []
         self._error: TlsError | None = None
         self._transport: asyncio.Transport
@@ -111,6 +112,7 @@ class Channel(asyncio.Protocol):
         """Send the end behind everything that was written."""
         self._has_ended = True
         if self._is_through:
+            self._is_shut = True
             self._transport.write_eof()
 
     def data_received(self, data: bytes) -> None:
@@ -138,8 +140,7 @@ class Channel(asyncio.Protocol):
             self._transport.close()
         except ssl.SSLError as error:
             self._fail(_trouble(error))
-        if self._out.pending:
-            self._transport.write(self._out.read())
+        self._send_own()
         return parts[0] if len(parts) == 1 else b"".join(parts)
 
     def _shake_hands(self) -> None:
@@ -154,20 +155,25 @@ class Channel(asyncio.Protocol):
             self._is_through = not complaint
             if complaint:
                 self._fail(complaint)
-        if self._out.pending:
-            self._transport.write(self._out.read())
+        self._send_own()
         if self._is_through:
             early, self._early = self._early, []
             for data in early:
                 self.write(data)
             if self._has_ended:
-                self._transport.write_eof()
+                with suppress(OSError):  # the other side has reset the connection, which the transport will find
+                    self.write_eof()
+
+    def _send_own(self) -> None:
+        """Send what TLS itself has to say.  The other side can make it speak at any time, also behind our end, where a
+        transport would raise."""
+        if self._out.pending and (data := self._out.read()) and not self._is_shut:
+            self._transport.write(data)
 
     def _fail(self, text: str) -> None:
         """End the connection; the alert that says why, if there is one, leaves first, and nothing more."""
         self._error, self._is_through = TlsError(text), False
-        if self._out.pending:
-            self._transport.write(self._out.read())
+        self._send_own()
         self._transport.close()
 
 

@@ -161,6 +161,16 @@ def test_a_handshake_that_breaks_off_harms_nobody(guarded: RealCluster, data: by
         kv.put("alive", 1, consistency="strong")
 
 
+def test_a_broken_record_behind_the_goodbye_harms_nobody(guarded: RealCluster) -> None:
+    """TLS wants to answer it with an alert, and the node's half of the connection is shut."""
+    raw = Raw(guarded.addresses[0], context_of(ssl.PROTOCOL_TLS_CLIENT, str(guarded.config.ca)))
+    raw.say(node_hello(guarded))
+    assert [message.code for message in raw.hear()] == [m.DENIED]
+    os.write(raw.socket.fileno(), b"\x17\x03\x03\x00\x20" + bytes(32))
+    told = json.loads(guarded.kvnode("status", "--json").stdout)
+    assert [node["state"] for node in told["nodes"]] == ["serving"] * 3
+
+
 def test_a_node_whose_certificate_is_missing_or_anothers_does_not_start_and_says_why(
     guarded: RealCluster, tmp_path: Path, command: Callable[..., subprocess.CompletedProcess[str]]
 ) -> None:
