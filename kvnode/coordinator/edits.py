@@ -5,7 +5,7 @@ Decides: which values, times and steps this node takes.  Leaves to others: what 
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Any, Final
 
 import msgpack  # type: ignore[import-untyped]
 
@@ -45,14 +45,7 @@ class Edits:
 
     def of_steps(self, placement: Placement, packed: bytes, issued_at_ms: int) -> tuple[Edit, ...]:
         """Return the steps that the content of a TRANSACT has.  Raises BadField."""
-        try:
-            steps = msgpack.unpackb(packed, max_array_len=STEPS_MAX)
-        except (ValueError, msgpack.exceptions.UnpackException) as error:
-            raise BadField(f"a transaction of at most {STEPS_MAX} steps was expected: {error}") from None
-        if type(steps) is not list or not steps:
-            raise BadField("a transaction needs at least one step")
-        if any(type(step) is not list or tuple(map(type, step)) != _FIELDS for step in steps):
-            raise BadField("a step of a transaction is action, check, etag, content, ttl in milliseconds")
+        steps = steps_in(packed)
         if len(steps) > 1 and placement.store.type in TYPES:
             raise BadField(f"the values of store {placement.store.name!r} merge: they take one step at a time")
         return tuple([
@@ -109,6 +102,37 @@ class Edits:
             raise BadField(f"content tag {content[0]} is unknown; 0 is bytes, 1 is JSON")
         if not 0 <= ttl_ms <= TTL_MS_MAX:
             raise BadField(f"the ttl is {ttl_ms} ms; allowed: 0 (never expires) to {TTL_MS_MAX} ms")
+
+
+def parts_of(mutate: m.Mutate) -> tuple[int, list[tuple[bytes, int, bytes]]]:
+    """Take an ATOMIC apart: since when its caller tries, in milliseconds, and of each key, the decider first, its name,
+    its mark and its packed steps.  Raises BadField.
+
+    Permissions are judged by this and the work is done by this, so no content can mean different things to the two.
+    """
+    try:
+        since_ms, parts = msgpack.unpackb(mutate.content, max_array_len=STEPS_MAX)
+        if type(since_ms) is not int or any(tuple(map(type, part)) != (bytes, int, bytes) for part in parts):
+            raise ValueError("a field is of another type")
+    except (TypeError, ValueError, msgpack.exceptions.UnpackException) as error:
+        raise BadField(f"a transaction is [since_ms, [[name, first_open, steps], ...]]: {error}") from None
+    names = [name for name, _, _ in parts]
+    if len(names) < 2 or len(set(names)) < len(names) or names[0] != mutate.name:
+        raise BadField("a transaction over several keys names each of them once, and the decider first")
+    return since_ms, [tuple(part) for part in parts]
+
+
+def steps_in(packed: bytes) -> list[list[Any]]:
+    """Take the steps of one key apart: each is action, check, etag, content and ttl_ms.  Raises BadField."""
+    try:
+        steps = msgpack.unpackb(packed, max_array_len=STEPS_MAX)
+    except (ValueError, msgpack.exceptions.UnpackException) as error:
+        raise BadField(f"a transaction of at most {STEPS_MAX} steps was expected: {error}") from None
+    if type(steps) is not list or not steps:
+        raise BadField("a transaction needs at least one step")
+    if any(type(step) is not list or tuple(map(type, step)) != _FIELDS for step in steps):
+        raise BadField("a step of a transaction is action, check, etag, content, ttl in milliseconds")
+    return steps
 
 
 def _checked_version(check: int, etag: str) -> Version:

@@ -9,12 +9,11 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-import msgpack  # type: ignore[import-untyped]
-
 from kvclient.wire import messages as m
+from kvclient.wire.sums import INTEGER_MIN, operand_pack
 from kvnode.audit import Audit
 from kvnode.cluster.peers import ClientLink
-from kvnode.coordinator.edits import STEPS_MAX
+from kvnode.coordinator.edits import BadField, parts_of, steps_in
 from kvnode.core.access import ADMIN, COUNT, READ, WRITE, User
 
 _WANTED: Final[dict[type[m.Message], str]] = {
@@ -29,6 +28,8 @@ _WANTED: Final[dict[type[m.Message], str]] = {
 }
 """What is not here is for those who may do everything."""
 _OF_ONE_KEY: Final = (m.PUT, m.DELETE, m.TRANSACT, m.ADD, m.REMOVE)
+_NEXT_TOKEN: Final = operand_pack(1, INTEGER_MIN)
+"""Who could add anything else, or let the counter expire, would make the tokens of others' locks repeat (R81)."""
 
 
 class Permission:
@@ -49,8 +50,10 @@ class Permission:
         return ""
 
     def _note(self, link: ClientLink, wanted: str, name: bytes, message: Any) -> None:
-        if wanted == ADMIN:
-            self._audit.note("repair" if isinstance(message, m.Compare) else "change", link)
+        if isinstance(message, m.Compare):
+            self._audit.note("repair", link, store=message.store)
+        elif isinstance(message, m.Change) and not message.options & m.CHANGE_TRY:
+            self._audit.note("change", link, what=message.what, of=message.node)
         elif self._audit.notes_writes and wanted in (WRITE, COUNT):
             store, _, key = name.decode("utf-8", "replace").partition("\0")
             self._audit.note("write", link, store=store, key=key)
@@ -63,32 +66,28 @@ def _needs(message: Any) -> list[tuple[str, bytes]]:
             return []
         case m.Scan():  # of no store: the names of all, which is for whoever may read all
             return [(READ, f"{message.store}\0{message.prefix}".encode() if message.store else b"")]
-        case m.Mutate(action=m.ADD):
+        case m.Mutate(action=m.ADD, ttl_ms=0) if message.content == _NEXT_TOKEN:
             return [(COUNT, message.name)]
         case m.Mutate(action=m.ATOMIC):
-            return _of_each_key(message.content)
+            return _of_each_key(message)
         case m.Mutate() if message.action not in _OF_ONE_KEY:  # it may name others in its content
             return [(ADMIN, b"")]
     wanted = _WANTED.get(type(message), ADMIN)
     return [(wanted, b"" if wanted == ADMIN else message.name)]
 
 
-def _of_each_key(content: bytes) -> list[tuple[str, bytes]]:
+def _of_each_key(mutate: m.Mutate) -> list[tuple[str, bytes]]:
     """Return what a transaction over several keys needs: to write each, or to read one that it only checks.
 
     Of one that is malformed nothing can be said, and only an admin is told what is wrong with it.
     """
     try:
-        _, parts = msgpack.unpackb(content, max_array_len=STEPS_MAX)
-        needs = []
-        for name, _, packed in parts:
-            steps = msgpack.unpackb(packed, max_array_len=STEPS_MAX)
-            if type(name) is not bytes:
-                raise TypeError("a name is bytes")
-            needs.append((READ if all(step[0] == m.KEEP for step in steps) else WRITE, name))
-    except (TypeError, ValueError, LookupError, msgpack.exceptions.UnpackException):
+        return [
+            (READ if all(action == m.KEEP for action, *_ in steps_in(packed)) else WRITE, name)
+            for name, _, packed in parts_of(mutate)[1]
+        ]
+    except BadField:
         return [(ADMIN, b"")]
-    return needs or [(ADMIN, b"")]
 
 
 def refusal(user: User, wanted: str, name: bytes) -> str:

@@ -24,7 +24,7 @@ from kvclient.wire import messages as m
 from kvclient.wire.values import Version
 from kvnode.cluster.conversations import Conversation, Conversations, Steps
 from kvnode.config import Limits
-from kvnode.coordinator.edits import STEPS_MAX, BadField, Edits
+from kvnode.coordinator.edits import STEPS_MAX, BadField, Edits, parts_of
 from kvnode.coordinator.holds import Errand, Errands, Holds
 from kvnode.coordinator.key_queue import FOR_EVER_MS
 from kvnode.coordinator.requests import Request, answer_of
@@ -126,15 +126,7 @@ class Transactions:
             raise BadField(f"attempt {mutate.attempt} of a transaction; allowed: up to {ATTEMPT_MAX}")
         if len(mutate.content) > self._bytes_max:
             raise BadField(f"a transaction has at most {self._bytes_max} bytes, not {len(mutate.content)}")
-        try:
-            since_ms, parts = msgpack.unpackb(mutate.content, max_array_len=STEPS_MAX)
-            if type(since_ms) is not int or any(tuple(map(type, part)) != (bytes, int, bytes) for part in parts):
-                raise ValueError("a field is of another type")
-        except (TypeError, ValueError, msgpack.exceptions.UnpackException) as error:
-            raise BadField(f"a transaction is [since_ms, [[name, first_open, steps], ...]]: {error}") from None
-        names = [name for name, _, _ in parts]
-        if len(names) < 2 or len(set(names)) < len(names) or names[0] != mutate.name:
-            raise BadField("a transaction over several keys names each of them once, and the decider first")
+        since_ms, parts = parts_of(mutate)
         count = 0
         for name, mark, packed in parts:
             place = view.of(name)
@@ -149,7 +141,7 @@ class Transactions:
         if count > STEPS_MAX or not all(0 <= mark <= mutate.sequence for mark in work.marks):
             raise BadField(f"a transaction has at most {STEPS_MAX} steps, not {count}, and marks up to its sequence")
         work.since_ms = min(since_ms, mutate.issued_at_ms) if since_ms > 0 else mutate.issued_at_ms
-        work.digest = xxh3_64_digest(msgpack.packb([names, work.packed]))
+        work.digest = xxh3_64_digest(msgpack.packb([[name for name, _, _ in parts], work.packed]))
 
     # -- the conversation
 

@@ -16,7 +16,7 @@ READ: Final = "read"
 WRITE: Final = "write"
 ADMIN: Final = "admin"
 COUNT: Final = "count"
-"""Add to the counter from which a store's locks have their tokens: whoever writes a key of a store may lock it."""
+"""Add 1 to the counter from which a store's locks have their tokens: whoever writes a key of a store may lock it."""
 LOCK_TOKENS: Final = b"\0lock-tokens"
 
 

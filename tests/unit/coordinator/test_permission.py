@@ -9,6 +9,7 @@ import pytest
 from world import Call, World
 
 from kvclient.wire import messages as m
+from kvclient.wire.sums import INTEGER_MIN, operand_pack
 from kvnode.core.access import User, user_of
 
 NAME = b"orders\0eu-1"
@@ -99,3 +100,25 @@ def test_a_refusal_says_nothing_of_earlier_attempts() -> None:
         world.hosts[0].node.on_batch(call, [mutate])
         assert call.refusal == ("denied", "not applied", int(attempt == 1))
         assert call.answer.text == 'user "nobody" may not write "eu-1" of store "orders"'
+
+
+@pytest.mark.parametrize(("amount", "ttl_ms", "may"), [(1, 0, True), (-1, 0, False), (2**62, 0, False), (1, 5, False)])
+def test_who_may_lock_takes_the_next_token_and_cannot_spoil_the_counter(amount: int, ttl_ms: int, may: bool) -> None:
+    """R81: the locks of other users count there too."""
+    operand = operand_pack(amount, INTEGER_MIN)
+    add = m.Mutate(1, b"orders\0lock-tokens", b"session1", 1, 1, 1, 1, 5001, m.ADD, 0, "", operand, ttl_ms, 0)
+    assert (asked(World(), user_of("shop", [("write", "orders", "eu-")]), add) != m.DENIED) == may
+
+
+def test_the_audit_log_says_what_was_asked_of_the_cluster_but_not_what_was_only_tried(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    """S12"""
+    caplog.set_level("INFO", "kvnode.audit")
+    for request in (
+        m.Compare(1, 1, "orders"),
+        *(m.Change(1, "leave", "n9", "", how, b"") for how in (m.CHANGE_TRY, 0)),
+    ):
+        asked(World(), user_of("admin", [("admin", "", "")]), request)
+    repair, change = (record.audit for record in caplog.records if hasattr(record, "audit"))
+    assert (repair["store"], change["what"], change["of"]) == ("orders", "leave", "n9")
