@@ -220,9 +220,9 @@ class GuardedProtocol(HttpToolsProtocol):
 
     def end_if_slow(self, now_s: float) -> None:
         """Close the connection if its client has taken too long for what it began."""
-        if self._since_s is None or now_s - self._since_s <= self._guard.bounds.request_timeout_s or self._is_closing():
+        if self._since_s is None or now_s - self._since_s <= self._guard.bounds.request_timeout_s:
             return
-        if self.flow.write_paused or self._last_refusal is not None or not self._may_speak():
+        if self._is_closing() or self.flow.write_paused or self._last_refusal is not None or not self._may_speak():
             self.transport.abort()  # an answer is due or under way: nothing can be said in between
         else:
             self._refuse(408, f"the request did not arrive within {self._guard.bounds.request_timeout_s:g} s")

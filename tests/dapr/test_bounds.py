@@ -159,3 +159,19 @@ def test_answers_that_nobody_reads_count(new_gateway: Any, key: str, certified: 
         opened.close()
         while http.get(path).status_code != 200:  # as soon as they have gone
             time.sleep(0.01)
+
+
+def test_an_unread_answer_is_dropped_also_if_it_is_the_last_of_its_connection(new_gateway: Any, key: str) -> None:
+    """A connection that is closed waits until all is sent."""
+    with (
+        new_gateway(bounds=Bounds(bodies_bytes_max=8 * MIB, request_timeout_s=3)) as gateway,
+        httpx.Client(base_url=gateway.url, timeout=30) as http,
+        ExitStack() as opened,
+    ):
+        assert http.post(STORE, json=[{"key": key, "value": "x" * 3 * MIB}]).status_code == 204
+        path = f"{STORE}/{key}"
+        get = f"GET {path} HTTP/1.1\r\nhost: x\r\n"
+        lazy = f"{get}\r\n{get}connection: close\r\n\r\n".encode()  # the first answer fills the system's buffers
+        until_refused(http, path, lambda: opened.enter_context(closing(connect(gateway, lazy))))
+        while http.get(path).status_code != 200:
+            time.sleep(0.1)
