@@ -1,9 +1,10 @@
 """The audit log: who came in as whom, who was turned away, and what users were refused (S12).
 
-Decides: what is worth a line, and that nobody can fill the log: of what one address is refused, one line a second is
-written, with the number of those left out.  Leaves to others: how a line looks (`logs`), which adds time and node.
+Decides: what is worth a line, and that nobody can fill the log: of what one user, or nobody, at one address is
+refused, one line a second is written, with the number of those left out.  Leaves to others: how a line looks
+(`logs`), which adds time and node.
 
-Never a token, never a value.  Where nobody is asked who he is, there is nothing to tell but that.
+Never a token, never a value.
 """
 
 from __future__ import annotations
@@ -26,8 +27,8 @@ class Audit:
     def __init__(self, level: str, now_s: Callable[[], float]) -> None:
         self.notes_writes = level == "writes"
         self._is_on, self._now_s = level != "off", now_s
-        self._refused: dict[str, tuple[float, int]] = {}
-        """When a line was written of an address, and how many were not since."""
+        self._refused: dict[tuple[str, str], tuple[float, int]] = {}
+        """When a line was written of an address and a user, and how many were not since: no stranger hides a user."""
 
     def note(self, event: str, client: ClientLink | None = None, **facts: Any) -> None:
         """Write a line."""
@@ -39,11 +40,12 @@ class Audit:
 
     def refuse(self, event: str, client: ClientLink, why: str) -> None:
         """Write a line of somebody who did not get what he wanted, unless there was one just now."""
-        last_s, more = self._refused.pop(client.address, (-_PERIOD_S, 0))
+        who = client.address, client.user.name if client.user else ""
+        last_s, more = self._refused.pop(who, (-_PERIOD_S, 0))
         if self._now_s() - last_s < _PERIOD_S:
-            self._refused[client.address] = last_s, more + 1
+            self._refused[who] = last_s, more + 1
             return
         if len(self._refused) >= _ADDRESSES_MAX:
             del self._refused[next(iter(self._refused))]
-        self._refused[client.address] = self._now_s(), 0
+        self._refused[who] = self._now_s(), 0
         self.note(event, client, why=why, **({"more": more} if more else {}))

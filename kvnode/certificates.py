@@ -61,7 +61,7 @@ def make(config: Config, days: int = DAYS, users: Iterable[str] = ()) -> list[st
     with files.open_own(config.ca.with_suffix(".lock")) as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)  # every node of a laptop may be the first
         key, ca = _authority(config)
-        due = [owner for owner in _owners(config, users) if _is_due(config.pair(owner.name)[0], owner, ca)]
+        due = [owner for owner in _owners(config, users) if _is_due(*config.pair(owner.name), owner, ca)]
         for owner in due:
             _issue(*config.pair(owner.name), owner, key, ca, days)
     return [owner.name for owner in due]
@@ -76,7 +76,7 @@ def _owners(config: Config, users: Iterable[str]) -> list[_Owner]:
     owners += [owner("user", name) for name in dict.fromkeys([*config.users, *users])]
     if config.gateway.has_tls and not config.gateway.cert:
         owners.append(owner("gateway", GATEWAY_SERVER, config.gateway_hosts))
-    if path := first_twice([str(config.ca), *(str(config.pair(each.name)[0]) for each in owners)]):
+    if path := first_twice([str(config.ca), *(str(file) for each in owners for file in config.pair(each.name))]):
         raise ConfigError(f"two certificates would be {path}: give nodes and users names of their own")
     return owners
 
@@ -97,10 +97,17 @@ def _authority(config: Config) -> tuple[Key, x509.Certificate]:
         raise ConfigError(f"{path} is missing: run this where the CA was made, for only that key makes certificates")
     if not path.exists():
         begin_authority(config)
-    key = serialization.load_pem_private_key(path.read_bytes(), None)
-    ca = x509.load_pem_x509_certificates(config.ca.read_bytes())[0]
+    try:
+        key = serialization.load_pem_private_key(path.read_bytes(), None)
+        ca = x509.load_pem_x509_certificates(config.ca.read_bytes())[0]
+    except (TypeError, ValueError) as error:
+        raise ConfigError(
+            f"{config.ca} or {path.name} is broken, or has a password: put both back as they were"
+        ) from error
     if not isinstance(key, Key) or key.public_key() != ca.public_key():
         raise ConfigError(f"{path} is not the key of the first certificate in {config.ca}: put both back as they were")
+    if ca.not_valid_after_utc < datetime.now(UTC):
+        raise ConfigError(f"the CA in {config.ca} has expired: begin another with `kvnode certs --new-ca`")
     return key, ca
 
 
@@ -115,24 +122,44 @@ def begin_authority(config: Config) -> None:
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
         .sign(key, hashes.SHA256())
     )
+    files.make_private(config.ca.parent)
     before = config.ca.read_bytes() if config.ca.exists() else b""
     files.replace(config.ca.with_suffix(".key"), _pem(key))
     files.replace(config.ca, made.public_bytes(serialization.Encoding.PEM) + before)
 
 
 def end_old_authorities(config: Config) -> None:
-    """Let only the newest CA count."""
+    """Let only the newest CA count.  Raises ConfigError if that would lock a node out."""
     _, ca = _authority(config)
+    if old := [node.id for node in config.nodes if not _signed_by(ca, config.pair(node.id)[0])]:
+        raise ConfigError(
+            f"without the old CA {', '.join(old)} would be locked out: run `kvnode certs` first, and let the nodes take"
+            " what it makes"
+        )
     files.replace(config.ca, ca.public_bytes(serialization.Encoding.PEM))
 
 
-def _is_due(path: Path, owner: _Owner, ca: x509.Certificate) -> bool:
-    if not path.exists():
-        return True
+def _signed_by(ca: x509.Certificate, path: Path) -> x509.Certificate | None:
+    """Return the certificate in a file; None if it is missing, broken, or of another CA."""
     try:
         found = x509.load_pem_x509_certificate(path.read_bytes())
         found.verify_directly_issued_by(ca)
-    except (InvalidSignature, ValueError):  # it is broken, or of another CA
+    except (FileNotFoundError, InvalidSignature, ValueError):
+        return None
+    return found
+
+
+def _is_key_of(certificate: x509.Certificate, path: Path) -> bool:
+    try:
+        return serialization.load_pem_private_key(path.read_bytes(), None).public_key() == certificate.public_key()
+    except (TypeError, ValueError):  # it has a password, or is broken
+        return False
+
+
+def _is_due(cert: Path, key: Path, owner: _Owner, ca: x509.Certificate) -> bool:
+    """A key that is missing was moved to its host; one that does not fit is what a crash in `_issue` leaves."""
+    found = _signed_by(ca, cert)
+    if found is None or (key.exists() and not _is_key_of(found, key)):
         return True
     begins, ends = found.not_valid_before_utc, found.not_valid_after_utc
     has_names = any(extension.value == owner.names for extension in found.extensions)

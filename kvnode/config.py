@@ -282,6 +282,16 @@ class Config:
         allowed = [re.sub(r":[0-9]+$", "", name).strip("[]") for name in self.gateway.allowed_hosts]
         return [*own, *allowed, "localhost", "127.0.0.1", "::1"]
 
+    def check_reload(self, edited: Config) -> None:
+        """Raise ConfigError unless nodes that run with this may take the users of an edited file (S7)."""
+        if edited.cluster_name != self.cluster_name:
+            raise ConfigError(f'the file is of cluster "{edited.cluster_name}", not of "{self.cluster_name}"')
+        if edited.security.clients != self.security.clients:
+            raise ConfigError(
+                f'[security] clients = "{edited.security.clients}" counts only from a start on: start the nodes again,'
+                f' or set it back to "{self.security.clients}"'
+            )
+
     def check_gateway_user(self) -> None:
         """Raise ConfigError if the nodes would not let the gateway in."""
         if self.security.clients == "users" and self.gateway.user not in self.users:

@@ -1,7 +1,7 @@
 """What a node shows to others, and by what it knows them: its certificate, its key, and the cluster's CAs (S2, S7).
 
 Decides: that nodes meet over TLS only, which files are good enough to be used, and that new ones count for new links.
-Leaves to others: making them (`certificates`), the handshake (`kvclient.tls`), and who may come in as what (`node`).
+Leaves to others: making them (`certificates`), the handshake (`kvclient.tls`), and who may come in as what (`gate`).
 
 New files are tried before they count: one end shakes hands with the other, which shows at once whether the key fits, a
 CA of ours has signed, and the time is right.
@@ -70,9 +70,12 @@ class Credentials:
             raise ConfigError(f"{cert} with {key.name} and {ca.name} cannot be used: {why}") from error
         if (uri := uri_in(shown)) != self._uri_of(self._name):
             raise ConfigError(f"{cert} is the certificate of {uri or 'nobody'}, not of {self._uri_of(self._name)}")
-        self._accepting, self._dialling, self._read = accepting, dialling, read
-        self._issuers = [ca["subject"] for ca in dialling.get_ca_certs()]
-        self._begins_s, self.ends_s = (ssl.cert_time_to_seconds(shown[key]) for key in ("notBefore", "notAfter"))
+        issuers: dict[Any, Any] = {each["subject"]: each for each in dialling.get_ca_certs()}
+        if shown["issuer"] not in issuers:  # `trusts` could not tell when it counts no more
+            raise ConfigError(f"{cert} is signed by an intermediate CA that is not in {ca}: add it there")
+        self._accepting, self._dialling, self._read, self._issuers = accepting, dialling, read, issuers
+        self._begins_s = ssl.cert_time_to_seconds(shown["notBefore"])
+        self.ends_s = min(ssl.cert_time_to_seconds(each["notAfter"]) for each in (shown, issuers[shown["issuer"]]))
         return True
 
     def accepted(self, link: Link) -> asyncio.Protocol:

@@ -9,6 +9,7 @@ nothing of others.
 
 from __future__ import annotations
 
+import ssl
 from collections.abc import Callable, Iterable, Mapping
 from hashlib import sha256
 from typing import Any
@@ -30,16 +31,16 @@ class DeniedError(Exception):
 class Gate:
     """Judges the HELLO of everybody, before anything else looks at it."""
 
-    def __init__(self, config: Config, audit: Audit) -> None:
-        self._cluster, self._audit = config.cluster_name, audit
-        self._is_asked = False
+    def __init__(self, config: Config, audit: Audit, trusts: Callable[[Mapping[str, Any]], bool]) -> None:
+        """`trusts` says whether the CA of a certificate counts now: TLS went by those of when the link began."""
+        self._cluster, self._audit, self._trusts = config.cluster_name, audit, trusts
+        self._is_asked = config.security.clients == "users"
         self._by_uri: dict[str, User] = {}
         self._by_digest: dict[str, User] = {}
         self.go_by(config)
 
     def go_by(self, config: Config) -> None:
         """Let the users of a cluster file in from now on, and no others."""
-        self._is_asked = config.security.clients == "users"
         users = [
             (settings, user_of(name, [(rule.do, rule.store, rule.prefix) for rule in settings.may]))
             for name, settings in config.users.items()
@@ -50,6 +51,7 @@ class Gate:
     def refusal(self, link: Link, hello: dict[str, Any]) -> str:
         """Return why somebody may not come in as what he says, or ""; a client's link has its `user` then."""
         try:
+            self._check_issuer(link)
             if hello["role"] == "node":
                 self._check_node(link, hello["name"])
             else:
@@ -63,17 +65,24 @@ class Gate:
             self._audit.note("admitted", link)
         return ""
 
-    def judge_again(self, links: Iterable[Link], trusts: Callable[[Mapping[str, Any]], bool]) -> None:
-        """End the links of those who would not be let in any more; `trusts` says whether a certificate still counts."""
-        self._audit.note("reloaded")
+    def judge_again(self, links: Iterable[Link], now_s: float) -> None:
+        """End the links of those who would not be let in any more; `now_s` is this machine's Unix time.
+
+        A node's link outlasts its certificate: those of all nodes end together, and a cluster would stop at a stroke.
+        """
         for link in links:
             try:
-                if not trusts(link.certificate):
-                    raise DeniedError("the CA of the certificate that was shown counts no more")
+                self._check_issuer(link)
                 if link.kind == "client":
+                    _check_time(link.certificate, now_s)
                     self._recognize(link)
             except DeniedError as denied:
+                self._audit.refuse("refused", link, str(denied))
                 link.close(DENIED, str(denied))
+
+    def _check_issuer(self, link: Link) -> None:
+        if not self._trusts(link.certificate):
+            raise DeniedError("the CA that has signed this certificate is not in the node's file of CAs: get a new one")
 
     def _check_node(self, link: Link, name: str) -> None:
         uri = uri_in(link.certificate)
@@ -98,6 +107,11 @@ class Gate:
         if (user := shown.pop()) is None:
             raise DeniedError(f"no [users.*] of the cluster file has {f'the name of {uri}' if uri else 'this token'}")
         return user
+
+
+def _check_time(certificate: Mapping[str, Any], now_s: float) -> None:
+    if certificate and ssl.cert_time_to_seconds(certificate["notAfter"]) < now_s:
+        raise DeniedError(f"this certificate has expired on {certificate['notAfter']}: `kvnode certs` makes a new one")
 
 
 def digest_of(token: str) -> str:

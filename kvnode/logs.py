@@ -74,6 +74,7 @@ def begin(name: str, level: str, *, as_json: bool, is_kept: bool) -> None:
     root = logging.getLogger()
     root.handlers[:] = [handler]
     root.setLevel(level.upper())
+    logging.getLogger("kvnode.audit").setLevel(logging.INFO)  # [security] audit says what is noted, not the level
     logging.captureWarnings(True)
     # The C part of gRPC writes past `logging`, lines of its own; what fails a call is raised, and logged, all the same.
     os.environ.setdefault("GRPC_VERBOSITY", "INFO" if level == "debug" else "NONE")

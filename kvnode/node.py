@@ -110,8 +110,8 @@ class Node:
         self.age = DirectoryAge(engine, clock)
         self.age.on_put = self._keep_time
         self._credentials = credentials
-        audit = Audit(config.security.audit, clock.monotonic_s)
-        self.gate, self._permission = Gate(config, audit), Permission(audit)
+        self.audit = audit = Audit(config.security.audit, clock.monotonic_s)
+        self.gate, self._permission = Gate(config, audit, credentials.trusts), Permission(audit)
         self.identities = Identities(config, self.view, identity, engine, self.age, is_new=is_new)
         self.statistics = Statistics(clock)
         self._table: dict[type[Message], Callable[[Any, Any], None]] = {}
@@ -143,6 +143,7 @@ class Node:
         nodes, view, limits, runtime = self.config.nodes, self.view, self.config.limits, self.runtime
         home, credentials = nodes[view.home], self._credentials
         self.listener = Listener(home.listens_on, home.port, self, limits, runtime, credentials.accepted)
+        self.listener.on_tls_failure = lambda link: self.audit.refuse("refused", link, link.reason)
         self._dialled = dialled
         self.dialer = Dialer(
             self._addresses(), self, limits, runtime, lambda link: credentials.dialled(link, view.names[link.index])
@@ -406,7 +407,7 @@ class Node:
     def judge_again(self) -> None:
         """End the links of all whom the gate would not let in any more (S7)."""
         links = (*self.listener.links, *(link for link in self.dialer.links if link is not None))
-        self.gate.judge_again(links, self._credentials.trusts)
+        self.gate.judge_again(links, self.clock.machine_ms() / 1000)
 
     def _welcome(self, *, to_client: bool, user: User | None = None) -> dict[str, Any]:
         """Return what another node is told, or a client, who sees the stores that he has a rule for."""

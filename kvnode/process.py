@@ -22,7 +22,8 @@ import resource
 import signal
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -43,6 +44,7 @@ from kvnode.storage.rocks import RocksEngine
 SWITCH_INTERVAL_S = 0.0005
 """The storage thread needs the interpreter for a moment after each sync; with the default of 5 ms a busy loop would
 keep every acknowledgement waiting for that long."""
+RENEWED = "goes by what the files hold now"
 RENEW_S = 60.0
 """Between two looks at the certificates."""
 CLOCK_OFFSET_VARIABLE = "KVNODE_CLOCK_OFFSET_MS"
@@ -164,18 +166,32 @@ def _loss_text(directory: DataDirectory) -> str:
 
 
 def _renew(node: Node, credentials: Credentials, reread: Callable[[], Config] | None = None) -> None:
-    """Go by the certificates, and the users, that files hold now; if anything is wrong with them, by those before."""
+    """Go by the certificates, and the users, that files hold now; by those before, where anything is wrong with them.
+
+    The two are taken apart: a broken certificate must not keep a user in.
+    """
+    taken = []
+    with _or_as_before():
+        if credentials.renew():
+            taken.append("certificates")
+    if reread:
+        with _or_as_before():
+            config = reread()
+            node.config.check_reload(config)
+            node.gate.go_by(config)
+            taken.append("users")
+    node.judge_again()  # also if nothing is new: certificates expire
+    if taken:
+        node.audit.note("reloaded", what=taken)
+        _log.info("%s: %s", RENEWED, " and ".join(taken))
+
+
+@contextmanager
+def _or_as_before() -> Iterator[None]:
     try:
-        config = reread() if reread else None
-        is_new = credentials.renew()
+        yield
     except (ConfigError, OSError) as error:
         _log.error("what stands in the files now is not used, and what stood there before is: %s", error)
-        return
-    if config is not None:
-        node.gate.go_by(config)
-    if is_new or config is not None:
-        node.judge_again()
-        _log.info("goes by what the files of users and certificates hold now")
 
 
 async def _serve(
@@ -190,9 +206,11 @@ async def _serve(
     node.on_left = leave
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, stopped.set)
-    loop.add_signal_handler(signal.SIGHUP, renew, reread)
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     await node.start()
+    loop.add_signal_handler(signal.SIGHUP, renew, reread)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGHUP])  # the command has held it back until now
+    node.audit.note("started", clients=node.config.security.clients, listens_on=node.listener.addresses)
     _warn_of_reach(node)
     gc.collect()
     gc.freeze()

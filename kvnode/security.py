@@ -26,6 +26,8 @@ from kvnode.schema import (
 )
 
 _DIGEST = re.compile(r"[0-9a-f]{64}")
+_NAME_MAX = 64
+"""Of a common name in X.509."""
 
 
 @dataclass(frozen=True)
@@ -90,8 +92,7 @@ def check_users(security: SecurityConfig, users: Mapping[str, UserConfig]) -> No
             ' [{ do = "admin" }]'
         )
     for name, user in users.items():
-        if not NAME.fullmatch(name):
-            raise ConfigError(f'[users."{name}"] is not a name; use letters, digits, ".", "_" and "-"')
+        check_user_name(name)
         for digest in user.token_sha256:
             if not _DIGEST.fullmatch(digest):
                 raise ConfigError(
@@ -102,6 +103,12 @@ def check_users(security: SecurityConfig, users: Mapping[str, UserConfig]) -> No
     if (twice := first_twice(digest for user in users.values() for digest in user.token_sha256)) is not None:
         both = " and ".join(name for name, user in users.items() if twice in user.token_sha256)
         raise ConfigError(f"{both} have the same token: `kvnode token NAME` makes one for each")
+
+
+def check_user_name(name: str) -> None:
+    """Raise ConfigError unless a user can be called so: his name stands in those of files, and in a certificate."""
+    if not NAME.fullmatch(name) or len(name) > _NAME_MAX:
+        raise ConfigError(f'[users."{name}"] is not a name; use letters, digits, ".", "_" and "-", {_NAME_MAX} at most')
 
 
 def _check_rule(user: str, rule: Rule) -> None:

@@ -15,3 +15,6 @@ class Unsealed:
 
     def dialled(self, link: Link, name: str = "") -> asyncio.Protocol:
         return link
+
+    def trusts(self, certificate: object) -> bool:
+        return True

@@ -18,6 +18,7 @@ from kvclient.errors import ConfigError, InvalidRequest
 from kvclient.tls import Channel, context_of, role_in
 
 VARIABLES = ("KVNODE_CA", "KVNODE_CERT", "KVNODE_KEY", "KVNODE_TOKEN", "KVNODE_TOKEN_FILE")
+_PEM_EXPECTED = "PEM files are expected, and with a certificate its own key (key=..., KVNODE_KEY), without a password"
 File = str | os.PathLike[str]
 
 
@@ -29,13 +30,18 @@ class Credentials(NamedTuple):
     key: str = ""
     token: str = ""
 
+    def __repr__(self) -> str:
+        """Without the token: debuggers and error trackers show the variables of a traceback."""
+        return f"Credentials(ca={self.ca!r}, cert={self.cert!r}, key={self.key!r}, has_token={bool(self.token)})"
+
     def context(self) -> ssl.SSLContext | None:
         """Return what TLS needs, or None if there is to be none.  Raises ConfigError."""
         try:
             return context_of(ssl.PROTOCOL_TLS_CLIENT, self.ca, self.cert, self.key) if self.ca else None
         except OSError as error:
             files = ", ".join(filter(None, self[:3]))
-            raise ConfigError(f"no TLS can be made of {files}: {error.strerror or error}") from error
+            why = _PEM_EXPECTED if isinstance(error, ssl.SSLError) else error.strerror
+            raise ConfigError(f"no TLS can be made of {files}: {why}") from error
 
     def behind(self, inner: asyncio.Protocol) -> asyncio.Protocol:
         """Return what stands between a link and its transport.  Raises ConfigError."""

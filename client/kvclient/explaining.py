@@ -11,6 +11,7 @@ from typing import Any
 
 from kvclient.cluster import Cluster
 from kvclient.connection import Request
+from kvclient.errors import AccessDenied
 from kvclient.retries import error_of
 from kvclient.wire.messages import Explain, Result
 
@@ -24,15 +25,20 @@ Facts = dict[str, Any]
 async def ask_each(
     cluster: Cluster, names: Iterable[str], request: Callable[[], Request], deadline_s: float
 ) -> tuple[dict[str, Facts], dict[str, str]]:
-    """Ask nodes for facts, all at once; return what they say, and why the others say nothing, by name."""
+    """Ask nodes for facts, all at once; return what they say, and why the others say nothing, by name.
+
+    Raises AccessDenied.
+    """
     asked = {name: (link, link.ask(request(), deadline_s)) for name in names if (link := cluster.links.get(name))}
     told: dict[str, Facts] = {}
     silent = {name: "no connection" for name in names if name not in asked}
     for name, (link, answer) in asked.items():
         if isinstance(got := await answer, Result):
             told[name] = got.facts
+        elif isinstance(error := error_of(link, got), AccessDenied):
+            raise error
         else:
-            silent[name] = str(error_of(link, got))
+            silent[name] = str(error)
     return told, silent
 
 

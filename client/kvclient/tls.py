@@ -52,7 +52,7 @@ def context_of(role: int, ca: str, cert: str = "", key: str = "") -> ssl.SSLCont
     context.set_ecdh_curve("prime256v1")  # of all groups that it knows, OpenSSL 3.0 takes three times as long to agree
     context.load_verify_locations(ca)
     if cert:
-        context.load_cert_chain(cert, key or None)
+        context.load_cert_chain(cert, key or None, password="")  # else OpenSSL would wait for one at the terminal
     return context
 
 
@@ -139,7 +139,7 @@ class Channel(asyncio.Protocol):
         except ssl.SSLZeroReturnError:  # the other side has said that nothing follows
             self._transport.close()
         except ssl.SSLError as error:
-            self._fail(_trouble(error))
+            self._fail(trouble_of(error))
         self._send_own()
         return parts[0] if len(parts) == 1 else b"".join(parts)
 
@@ -149,7 +149,7 @@ class Channel(asyncio.Protocol):
         except ssl.SSLWantReadError:
             pass
         except ssl.SSLError as error:
-            self._fail(_trouble(error))
+            self._fail(trouble_of(error))
         else:
             complaint = self._judge(uri_in(self._tls.getpeercert()))
             self._is_through = not complaint
@@ -177,7 +177,7 @@ class Channel(asyncio.Protocol):
         self._transport.close()
 
 
-def _trouble(error: ssl.SSLError) -> str:
+def trouble_of(error: ssl.SSLError) -> str:
     """Return in words what is wrong with the other side."""
     reason = error.reason or str(error)
     if isinstance(error, ssl.SSLCertVerificationError):

@@ -16,6 +16,7 @@ import asyncio
 import difflib
 import logging
 import os
+import signal
 import sys
 from collections.abc import Callable
 from pathlib import Path
@@ -197,6 +198,7 @@ def node(node_id: str, config: Path, accept_data_loss: bool) -> None:
     """
     from kvnode import config as configuration
 
+    signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGHUP])  # a reload waits for a node that starts, and ends none
     loaded = configuration.load(config)
     loaded.node(node_id)
 

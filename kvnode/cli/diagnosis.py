@@ -191,7 +191,7 @@ def _security(nodes: Sequence[Facts]) -> Iterator[str]:
         if "certificate_days" in node:
             yield (
                 f"the certificate of {node['node']} ends in {node['certificate_days']:g} days: run `kvnode certs` where"
-                " ca.key is, and bring it the new one"
+                " ca.key is, and bring it the new one (if none is made, it is the CA that ends: docs/security.md)"
             )
 
 

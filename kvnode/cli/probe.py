@@ -13,8 +13,9 @@ from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 
 from kvclient import credentials
+from kvclient.errors import AccessDenied
 from kvclient.routing import Table
-from kvclient.tls import uri_in
+from kvclient.tls import trouble_of, uri_in
 from kvclient.wire import messages as m
 from kvclient.wire.frames import Decoder, FrameError, encode
 
@@ -51,14 +52,14 @@ async def welcome(host: str, port: int, cluster: str = "", timeout_s: float = TI
 
 
 async def table(addresses: Iterable[tuple[str, int]], cluster: str = "") -> Table:
-    """Return who owns what, as the first of these nodes says that answers.  Raises the last one's ProbeError."""
-    silent = ProbeError("no node was asked")
+    """Return who owns what, as the first of these nodes says that answers.  Raises ProbeError."""
+    errors = []
     for host, port in addresses:
         try:
             return Table(await welcome(host, port, cluster))
         except ProbeError as error:
-            silent = error
-    raise silent
+            errors.append(error)
+    raise _most_telling(errors)
 
 
 async def repair(host: str, port: int, cluster: str, begin: int, store: str, timeout_s: float = TIMEOUT_S) -> Facts:
@@ -68,13 +69,18 @@ async def repair(host: str, port: int, cluster: str, begin: int, store: str, tim
 
 async def change(addresses: Iterable[tuple[str, int]], cluster: str, wish: m.Change) -> Facts:
     """Change the set of nodes, or ask how things are, at the first of these nodes that serves.  Raises ProbeError."""
-    silent = ProbeError("no node was asked")
+    errors = []
     for host, port in addresses:
         try:
             return dict((await ask(host, port, cluster, wish, CHANGE_TIMEOUT_S)).message.facts)
         except ProbeError as error:
-            silent = error
-    raise silent
+            errors.append(error)
+    raise _most_telling(errors)
+
+
+def _most_telling(errors: list[ProbeError]) -> ProbeError:
+    """Return the last one; but a node that is down must not hide why the others refuse."""
+    return min(reversed(errors), key=lambda error: error.state == "down", default=ProbeError("no node was asked"))
 
 
 def asks_to_join(facts: Mapping[str, Any], name: str, started_s: float) -> bool:
@@ -120,7 +126,7 @@ async def ask(host: str, port: int, cluster: str, question: m.Message | None, ti
     except FrameError as error:
         raise ProbeError(f"what listens on {address} is not a kvnode: {error}") from error
     except ssl.SSLError as error:
-        raise ProbeError(f"{address} cannot be asked over TLS: {error.reason}") from error
+        raise ProbeError(f"{address} cannot be asked over TLS: {trouble_of(error)}") from error
     except socket.gaierror as error:
         raise ProbeError(f"the host of {address} does not resolve: {error.strerror}") from error
     except OSError as error:
@@ -154,5 +160,7 @@ async def _exchange(
                     return Answer(welcome, message)
                 case m.Goodbye():
                     raise ProbeError(message.reason, "other cluster" if message.code == "cluster" else "unreachable")
+                case m.Failed(code=m.DENIED):  # every other node would say the same
+                    raise AccessDenied(message.text)
                 case m.Failed():
                     raise ProbeError(message.text)

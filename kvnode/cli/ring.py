@@ -155,8 +155,8 @@ loss_option = click.option(
 def join(node: str, cluster: Cluster, **how: bool) -> None:
     """Let NODE into the cluster, which goes on serving: it gets its share of the data from the others.
 
-    In a cluster of `kvnode up` this starts the node, too.  Elsewhere start it before, with `kvnode node NODE` and a
-    cluster file that names it beside the others.
+    In a cluster of `kvnode up` this starts the node, too.  Elsewhere start it before, with `kvnode node NODE`, a
+    cluster file that names it beside the others, and its certificate, which `kvnode certs` makes.
     """
     Changing(cluster.target, Wish("join", node), **how).run(node)
 

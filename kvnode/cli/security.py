@@ -6,6 +6,7 @@ Decides: what people are told to do with it.  Leaves to others: what certificate
 from __future__ import annotations
 
 import secrets
+from dataclasses import replace
 from pathlib import Path
 
 import click
@@ -19,6 +20,7 @@ from kvnode.cli.operations import config_option, data_dir_option
 from kvnode.config import Config
 from kvnode.gate import digest_of
 from kvnode.local import plan, statefile
+from kvnode.security import check_user_name
 
 TOKEN_BYTES = 32
 
@@ -40,10 +42,18 @@ def certs(
     """
     from kvnode import certificates
 
+    if new_ca + end_old_ca + bool(users) > 1:
+        raise click.UsageError("--new-ca, --end-old-ca and --user are steps of their own: give one of them")
     loaded = configuration.load(target.find_config(config, data_dir))
+    if source := plan.source_of(config, data_dir):  # a cluster that runs does not know yet who was added there
+        loaded = replace(loaded, users=configuration.load(source).users)
+    for name in users:
+        check_user_name(name)
     if new_ca or end_old_ca:
         (certificates.begin_authority if new_ca else certificates.end_old_authorities)(loaded)
         show.say(f"copy {loaded.ca} to every host and client, and let nodes take it with `kvnode reload`")
+        if new_ca:
+            show.say("when all have it, `kvnode certs` is the next step")
         return
     if unknown := [name for name in users if name not in loaded.users]:
         show.remark(f"no [users.{unknown[0]}] says what {unknown[0]} may do yet: until then nodes refuse it")
@@ -66,6 +76,7 @@ def token(name: str, out: Path | None) -> None:
 
     The cluster file has only its digest: the line for it is printed to stderr.  Two may be there while one is replaced.
     """
+    check_user_name(name)
     made = secrets.token_urlsafe(TOKEN_BYTES)
     if out is None:
         show.say(made)
@@ -73,21 +84,28 @@ def token(name: str, out: Path | None) -> None:
         raise ConfigError(f"{out} is there already: name another file, or move it away")
     else:
         files.replace(out, made.encode() + b"\n")
-    show.say(f'[users.{name}]\ntoken_sha256 = ["{digest_of(made)}"]', err=True)
+    table = f'"{name}"' if "." in name else name  # in TOML a bare dot begins another table
+    show.say(f'[users.{table}]\ntoken_sha256 = ["{digest_of(made)}"]', err=True)
 
 
 @command(short_help="Let nodes read users and certificates again.")
+@click.argument("node", default="", metavar="[NODE]")
 @config_option
 @data_dir_option
-def reload(config: Path | None, data_dir: Path | None) -> None:
-    """Let the nodes of a local cluster go by the users and certificates that the files hold now.
+def reload(node: str, config: Path | None, data_dir: Path | None) -> None:
+    """Let NODE, or all nodes of a local cluster, go by the users and certificates that the files hold now.
 
     Who may not use it any more is disconnected at once.  On other hosts, send SIGHUP to each node.
     """
     directory = target.find_directory(config, data_dir)
-    file = config or (plan.DEFAULT_CONFIG if plan.DEFAULT_CONFIG.exists() and data_dir is None else None)
-    statefile.ask(directory, 10.0, do="reload", config=str(file.absolute()) if file else "")
-    show.say("every node reads users and certificates again; its log says so, or what is wrong with them")
+    file = plan.source_of(config, data_dir) or directory / statefile.CONFIG_FILE
+    answer = statefile.ask(directory, 10.0, do="reload", config=str(file.absolute()), node=node)
+    show.say(
+        f"{node or 'every node'} reads its certificates again, and the users of {file}; its log says how that went"
+    )
+    for each in answer["nodes"]:
+        if each["state"] in ("down", "paused") and node in ("", each["id"]):
+            show.remark(f"{each['id']} is {each['state']}, and does so when it runs again")
 
 
 COMMANDS = (certs, token, reload)

@@ -11,6 +11,7 @@ from typing import Any, Final
 
 from kvclient.wire import messages as m
 from kvclient.wire.sums import INTEGER_MIN, operand_pack
+from kvclient.wire.values import KEY_BYTES_MAX, STORE_BYTES_MAX
 from kvnode.audit import Audit
 from kvnode.cluster.peers import ClientLink
 from kvnode.coordinator.edits import BadField, parts_of, steps_in
@@ -28,6 +29,8 @@ _WANTED: Final[dict[type[m.Message], str]] = {
 }
 """What is not here is for those who may do everything."""
 _OF_ONE_KEY: Final = (m.PUT, m.DELETE, m.TRANSACT, m.ADD, m.REMOVE)
+_NAME_BYTES_MAX: Final = STORE_BYTES_MAX + 1 + KEY_BYTES_MAX
+"""A longer one is refused, but only after it was noted."""
 _NEXT_TOKEN: Final = operand_pack(1, INTEGER_MIN)
 """Who could add anything else, or let the counter expire, would make the tokens of others' locks repeat (R81)."""
 
@@ -55,7 +58,7 @@ class Permission:
         elif isinstance(message, m.Change) and not message.options & m.CHANGE_TRY:
             self._audit.note("change", link, what=message.what, of=message.node)
         elif self._audit.notes_writes and wanted in (WRITE, COUNT):
-            store, _, key = name.decode("utf-8", "replace").partition("\0")
+            store, _, key = name[:_NAME_BYTES_MAX].decode("utf-8", "replace").partition("\0")
             self._audit.note("write", link, store=store, key=key)
 
 

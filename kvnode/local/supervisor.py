@@ -294,7 +294,7 @@ class Supervisor:
             case "start":
                 await self._start_or_add(str(request["node"]), str(request["like"]))
             case "reload":
-                self._reload(str(request["config"]))
+                self._reload(str(request["config"]), str(request.get("node", "")))
             case "restart":
                 await self._restart(self._child(request["node"]))
             case "cut" | "slow" | "reset" | "heal":
@@ -337,15 +337,21 @@ class Supervisor:
         self.save()
         self._say(f"{child.title} (pid {pid}) {what}, as asked")
 
-    def _reload(self, file: str) -> None:
-        """Let every node read its certificates and the users again; `file`: the cluster file that has these, or ""."""
-        if file:
-            said = configuration.load(file)
-            self.config = plan.checked(replace(self.config, security=said.security, users=said.users))
-            self._write_config()
-        for node in self.nodes.values():
-            if node.pid and node.settled.is_set():  # else it is about to read them, and would end of the signal
-                node.send(signal.SIGHUP)
+    def _reload(self, file: str, name: str) -> None:
+        """Let a node, or all (""), read its certificates again, and the users of a cluster file ("": its own)."""
+        nodes = [self._child(name)] if name else list(self.nodes.values())
+        said = configuration.load(file or self.config_path)
+        self.config.check_reload(said)
+        self.config = plan.checked(replace(self.config, users=said.users))
+        self._write_config()
+        for node in nodes:
+            self._group.create_task(self._hang_up(node))
+
+    @staticmethod
+    async def _hang_up(node: Child) -> None:
+        await node.settled.wait()  # one that starts may have read the file of before, or may end of the signal yet
+        if node.pid:
+            node.send(signal.SIGHUP)
 
     async def _start_or_add(self, name: str, like: str) -> None:
         child = self.nodes.get(name) or await self._add(name, like)

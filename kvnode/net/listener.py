@@ -80,6 +80,8 @@ class Listener:
         """Admitted links, of clients and nodes."""
         self.turned_away = 0
         """Connections that found no place, or had to give up theirs."""
+        self.on_tls_failure: Callable[[Link], None] = lambda link: None
+        """Called with a link that TLS has ended before the handler could judge it."""
         self._server: asyncio.Server | None = None
         self._logged_s = float("-inf")
         self._unlogged = 0
@@ -189,6 +191,8 @@ class Listener:
     def on_ended(self, link: Link) -> None:
         """Tell the handler, or the log if the link was never admitted."""
         if not link.is_admitted:
+            if link.code == "tls" and not link.was_dismissed:
+                self.on_tls_failure(link)
             if not link.was_dismissed and link.code != "lost":
                 self._log(f"turned a connection away: {link.code}: {link.reason}")
             return

@@ -152,7 +152,7 @@ class RingChange:
         if change.what == "join":
             membership.check_new(epoch, change.node)
             if change.node not in waiting:
-                raise Refusal(f"{change.node} does not ask to join: start it with `kvnode node {change.node}`")
+                raise _not_asking(change.node)
             return membership.joined(epoch, waiting[change.node])
         if change.what == "leave":
             is_dead = bool(change.options & m.CHANGE_DEAD)
@@ -173,7 +173,7 @@ class RingChange:
                     " its place to another node"
                 )
             if by not in waiting:
-                raise Refusal(f"{by} does not ask to join: start it, with an empty data directory, and try again")
+                raise _not_asking(by)
             return membership.replaced(epoch, change.node, waiting[by], is_dead=not is_up, accepts_loss=loses)
         if change.what == "apply":
             return membership.applied(epoch, _wanted(change.ring), waiting)
@@ -345,6 +345,13 @@ class RingChange:
         if all(voters.are_enough(part) or not voters.old.are_enough(up) for voters in self._view.voters):
             self._served_s = now_s
         return now_s - self._served_s > _WITHOUT_QUORUM_S
+
+
+def _not_asking(name: str) -> Refusal:
+    return Refusal(
+        f"{name} does not ask to join: start it with `kvnode node {name}`, an empty data directory, and a certificate"
+        " of this cluster, which `kvnode certs` makes once the cluster file names it"
+    )
 
 
 def _wanted(packed: bytes) -> RingRecord:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import signal
 import socket
 import ssl
 import subprocess
@@ -23,6 +24,7 @@ from kvclient.wire import messages as m
 from kvclient.wire.frames import Decoder, encode
 from kvnode import certificates, files
 from kvnode import config as configuration
+from kvnode.cli import probe
 from kvnode.config import Config
 from kvnode.gate import digest_of
 from kvnode.security import Rule, UserConfig
@@ -175,6 +177,9 @@ def test_a_node_whose_certificate_is_missing_or_anothers_does_not_start_and_says
     guarded: RealCluster, tmp_path: Path, command: Callable[..., subprocess.CompletedProcess[str]]
 ) -> None:
     config = other(guarded.config, tmp_path)
+    config = replace(
+        config, nodes=tuple(replace(node, host="192.0.2.1") for node in config.nodes)
+    )  # else it mends them
     file = tmp_path / "cluster.toml"
     file.write_text(config.to_toml())
     cert, key = config.pair("n1")
@@ -211,6 +216,8 @@ def test_a_user_gets_what_his_rules_allow(guarded: RealCluster) -> None:
                 pass
             with pytest.raises(kvclient.AccessDenied):
                 kv.get("eu-1")
+            with pytest.raises(kvclient.AccessDenied):
+                orders.explain("us-1")
 
 
 @pytest.mark.parametrize(
@@ -260,13 +267,19 @@ def test_no_secret_is_anywhere_but_in_the_hands_of_who_has_it(guarded: RealClust
         assert "a marked value" not in text
 
 
+def noted(cluster: RealCluster, event: str = "") -> list[dict[str, Any]]:
+    """Return what the audit logs of all nodes have, or have of one event."""
+    lines = [line for log in cluster.directory.glob("logs/n*.log") for line in log.read_text().splitlines()]
+    notes = [json.loads(line) for line in lines if line.startswith('{"time"')]
+    return [note for note in notes if event in ("", note["event"])]
+
+
 def test_the_audit_log_says_who_came_and_what_was_refused(guarded: RealCluster) -> None:
     """S12"""
     how = {"ca": str(guarded.config.ca), "token": TOKEN}
     with kvclient.sync.connect(guarded.addresses, **how) as kv, pytest.raises(kvclient.AccessDenied):
         kv.get("secret")
-    lines = [line for name in ("n1", "n2", "n3") for line in (guarded.directory / f"logs/{name}.log").open()]
-    notes = [json.loads(line) for line in lines if line.startswith('{"time"')]
+    notes = noted(guarded)
     assert {(note["event"], note["user"]) for note in notes if note.get("user") == "shop"} >= {("admitted", "shop")}
     assert any(note["event"] == "denied" and note["address"] == "127.0.0.1" for note in notes)
 
@@ -296,6 +309,59 @@ async def test_a_user_who_is_taken_out_is_out_at_once(tmp_path: Path) -> None:
         with pytest.raises(kvclient.KvError):
             await kv.store("orders").put("eu-1", 1, timeout=1)
         await kv.close()
+
+
+async def test_a_reload_takes_what_is_good_and_opens_nothing(tmp_path: Path) -> None:
+    with run_cluster(tmp_path / "cluster", nodes=1, users=USERS) as cluster:
+        config, log = cluster.config, cluster.directory / "logs/n1.log"
+        assert [note["clients"] for note in noted(cluster, "started")] == ["users"]
+        kv = await kvclient.connect(cluster.addresses, ca=str(config.ca), token=TOKEN)
+        pid = json.loads(cluster.kvnode("status", "--json").stdout)["nodes"][0]["pid"]
+
+        opened = replace(config, users={}, security=replace(config.security, clients="open"))
+        (cluster.directory / "cluster.toml").write_text(opened.to_toml())
+        assert "counts only from a start on" in cluster.kvnode("reload", "n1").stderr
+        os.kill(pid, signal.SIGHUP)
+        await until(lambda: "counts only from a start on" in log.read_text())
+        with pytest.raises(kvclient.AccessDenied):
+            await kv.get("secret")
+
+        config.pair("n1")[0].write_text("broken")
+        reload(cluster, replace(config, users={"admin": USERS["admin"]}))
+        await until(lambda: not kv._cluster.links and noted(cluster, "reloaded"))
+        assert [note["what"] for note in noted(cluster, "reloaded")] == [["users"]]
+        await kv.close()
+
+
+async def test_who_keeps_his_hello_until_his_ca_has_ended_is_refused(tmp_path: Path) -> None:
+    with run_cluster(tmp_path / "cluster", nodes=1, users=USERS, handshake_timeout_s=60.0) as cluster:
+        config = cluster.config
+        old = context_of(ssl.PROTOCOL_TLS_CLIENT, *pair(config, "admin"))
+        old.verify_mode = ssl.CERT_NONE
+        waiting = Raw(cluster.addresses[0], old)
+        certificates.begin_authority(config)
+        certificates.make(config)
+        certificates.end_old_authorities(config)
+        reload(cluster, config)
+        await until(lambda: noted(cluster, "reloaded"))
+
+        assert not Raw(cluster.addresses[0], old).hear()
+        await until(lambda: noted(cluster, "refused"))
+        assert noted(cluster, "refused")[0]["address"] == "127.0.0.1", "S12: also who fails in the handshake"
+        waiting.say(m.Hello({"protocol": m.PROTOCOL_VERSION, "role": "client", "cluster": ""}))
+        assert [message.code for message in waiting.hear()] == [m.DENIED]
+
+
+def test_a_node_that_is_down_hides_no_refusal(guarded: RealCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    addresses = [("127.0.0.1", guarded.config.nodes[0].port), ("127.0.0.1", 1)]
+    leave = m.Change(1, "leave", "n2", "", 0, b"")
+    monkeypatch.setenv("KVNODE_CA", str(guarded.config.ca))
+    monkeypatch.setenv("KVNODE_TOKEN", TOKEN)
+    with pytest.raises(kvclient.AccessDenied, match='do = "admin"'):
+        asyncio.run(probe.change(addresses, "", leave))
+    monkeypatch.setenv("KVNODE_TOKEN", "wrong")
+    with pytest.raises(probe.ProbeError, match="this token"):
+        asyncio.run(probe.change(addresses, "", leave))
 
 
 async def test_certificates_and_their_ca_are_exchanged_under_load_and_nothing_fails(tmp_path: Path) -> None:

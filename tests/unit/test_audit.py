@@ -39,3 +39,12 @@ def test_off_is_off(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO)
     Audit("off", lambda: 0.0).refuse("denied", Client(), "no")  # type: ignore[arg-type]
     assert not caplog.records
+
+
+def test_no_stranger_hides_what_a_user_at_his_address_is_refused(caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.INFO)
+    audit, stranger = Audit("access", lambda: 0.0), Client()
+    stranger.user = None  # type: ignore[assignment]
+    for client in (stranger, Client()):
+        audit.refuse("denied", client, "no")  # type: ignore[arg-type]
+    assert len(caplog.records) == 2

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import time
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -75,7 +76,7 @@ def test_on_one_machine_a_node_that_was_away_meanwhile_comes_back(config: Config
     Credentials(config, "n2")
     certificates.begin_authority(config)
     certificates.make(replace(config, nodes=config.nodes[:1]))
-    certificates.end_old_authorities(config)
+    certificates.end_old_authorities(replace(config, nodes=config.nodes[:1]))
     Credentials(config, "n2")
     config.pair("n2")[0].write_text("broken")
     Credentials(config, "n2")
@@ -93,3 +94,29 @@ def test_where_others_reach_a_node_its_certificate_is_not_made_by_itself(config:
     config = replace(config, nodes=(NodeConfig("n1", "10.0.0.1", 7401),))
     with pytest.raises(ConfigError, match=r"where ca\.key is, and copy ca\.pem, n1\.pem and n1\.key"):
         Credentials(config, "n1")
+
+
+def test_the_old_ca_does_not_end_before_the_nodes_have_certificates_of_the_new_one(config: Config) -> None:
+    certificates.make(config)
+    certificates.begin_authority(config)
+    with pytest.raises(ConfigError, match="n1, n2 would be locked out"):
+        certificates.end_old_authorities(config)
+
+
+def test_a_crash_between_a_key_and_its_certificate_is_mended(config: Config) -> None:
+    certificates.make(config)
+    config.pair("n2")[1].replace(config.pair("n1")[1])
+    assert certificates.make(config) == ["n1"], "a key that is not here may have been moved to its host"
+
+
+def test_a_broken_ca_is_named(config: Config) -> None:
+    certificates.begin_authority(config)
+    config.ca.write_text("broken")
+    with pytest.raises(ConfigError, match=r"ca\.pem or ca\.key is broken"):
+        certificates.make(config)
+
+
+def test_a_certificate_ends_with_its_ca(config: Config, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(certificates, "CA_DAYS", 2)
+    certificates.make(config, days=365)
+    assert Credentials(config, "n1").ends_s <= time.time() + 2 * 86_400

@@ -74,3 +74,16 @@ def test_certs_say_which_files_belong_where_and_commands_find_the_admins(
     target.find(config=file)
     admin = [str(path) for path in configuration.load(file).pair("admin")]
     assert [os.environ[name] for name in VARIABLES[1:3]] == admin
+
+
+@pytest.mark.parametrize("name", ["../shop", "", "x" * 65])
+def test_nothing_is_made_for_what_cannot_be_a_user(tmp_path: Path, name: str) -> None:
+    (file := tmp_path / "cluster.toml").write_text(FILE)
+    for arguments in ((token, name), (certs, "--config", str(file), "--user", name)):
+        with pytest.raises(ConfigError, match="is not a name"):
+            run(*arguments)
+
+
+def test_the_lines_of_a_token_fit_into_the_file_also_with_a_dot_in_the_name(tmp_path: Path) -> None:
+    (file := tmp_path / "cluster.toml").write_text(FILE + run(token, "shop.eu").stderr)
+    assert "shop.eu" in configuration.load(file).users

@@ -57,3 +57,8 @@ def test_a_file_that_cannot_be_used_is_named(config: Config, tmp_path: Path) -> 
         credentials.find(ca=tmp_path / "absent.pem")
     with pytest.raises(ConfigError, match=r"shop\.pem"):
         credentials.find(ca=config.ca, cert=config.pair("shop")[0], key=config.pair("n1")[1])
+
+
+def test_no_traceback_shows_the_token() -> None:
+    """S8"""
+    assert "marked" not in repr(credentials.Credentials("ca.pem", token="marked"))

@@ -1,0 +1,25 @@
+"""Whose links end when a certificate does (S7)."""
+
+from __future__ import annotations
+
+import ssl
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from kvnode.audit import Audit
+from kvnode.config import local
+from kvnode.gate import Gate
+
+ENDS = "Jan  5 09:00:00 2030 GMT"
+
+
+@pytest.mark.parametrize(("kind", "late_s", "ends"), [("client", -1, False), ("client", 1, True), ("node", 1, False)])
+def test_the_link_of_a_client_ends_with_its_certificate(kind: str, late_s: int, ends: bool) -> None:
+    closed: list[str] = []
+    link: Any = SimpleNamespace(kind=kind, certificate={"notAfter": ENDS}, facts={"token": ""}, user=None, address="")
+    link.close = lambda code, reason: closed.append(reason)
+    gate = Gate(local(1), Audit("off", lambda: 0.0), lambda certificate: True)
+    gate.judge_again([link], ssl.cert_time_to_seconds(ENDS) + late_s)
+    assert [f"expired on {ENDS}" in reason for reason in closed] == [True] * ends
