@@ -65,6 +65,8 @@ class WorldLink:
         is_open = self.connection == self.world.connection(self.source, self.index)
         return is_open and self.world.post(self.source, self.index, message)
 
+    send_short = send
+
 
 @dataclass(eq=False)
 class Call:

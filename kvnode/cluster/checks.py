@@ -27,18 +27,28 @@ from kvnode.core.clock import STAMP_MAX
 from kvnode.core.intents import tail_check
 from kvnode.core.merging import does_merge
 from kvnode.core.proposer import ReplicaState
-from kvnode.core.record import Entry, Image, Record, entry_version
-from kvnode.core.version import version_stamp
+from kvnode.core.record import Entry, Image, Record
 from kvnode.core.window import ENTRY_BYTES as WINDOW_ENTRY_BYTES
 
 KEY_BYTES_MIN: Final = 5
 """Partition 2, a store's name of one byte, a zero byte, a key of one byte."""
+_FIRST_BYTE_MAX: Final = STAMP_MAX >> 56
+
+
+def is_ballot(ballot: bytes) -> bool:
+    """Return whether this has the size of a ballot, and a time that a clock can show: one must be found above it."""
+    return len(ballot) == BALLOT_BYTES and ballot[0] <= _FIRST_BYTE_MAX
+
+
+def is_body(body: bytes, at: int = 0) -> bool:
+    """Return the same of a body, which begins at `at`, and the two times of its version."""
+    return len(body) >= at + BODY_HEADER_BYTES and body[at] | body[at + BALLOT_BYTES] <= _FIRST_BYTE_MAX
 
 
 def check_ballot(key: bytes, ballot: bytes) -> None:
     """Raise MessageError unless key and ballot have the sizes that they must have."""
-    if len(ballot) != BALLOT_BYTES or len(key) < KEY_BYTES_MIN:
-        raise m.MessageError(f"a ballot of {len(ballot)} bytes for a key of {len(key)} bytes")
+    if not is_ballot(ballot) or len(key) < KEY_BYTES_MIN:
+        raise m.MessageError(f"a ballot of {len(ballot)} bytes, or of no clock's time, for a key of {len(key)} bytes")
 
 
 def check_parts(key: bytes, ballot: bytes, body: bytes, window: bytes, entry: bytes) -> None:
@@ -54,7 +64,7 @@ def check_parts(key: bytes, ballot: bytes, body: bytes, window: bytes, entry: by
 def check_entry(entry: bytes) -> None:
     """Raise MessageError unless an overlay entry has the size that it must have, and a stamp that a clock can show: one
     must be found above it."""
-    if len(entry) <= BODY_HEADER_BYTES or version_stamp(entry_version(Entry(entry))) > STAMP_MAX:
+    if not is_body(entry, 1):
         raise m.MessageError(f"an overlay entry of {len(entry)} bytes, or of a time that no clock shows")
     merges = does_merge(entry, 1)
     if entry[0] > ENTRY_ABSENT | ENTRY_MERGES or merges != bool(entry[0] & ENTRY_MERGES):
@@ -74,9 +84,11 @@ def _check_state(body: bytes, at: int = 0) -> None:
 def check_record(ballot: bytes, body: bytes, window: bytes) -> None:
     """Raise MessageError unless ballot, body and window have the sizes of a record, or none at all.  In a row, or in a
     round, one of another size would stop this node."""
-    is_record = len(ballot) == BALLOT_BYTES and len(body) >= BODY_HEADER_BYTES
+    is_record = is_ballot(ballot) and is_body(body)
     if not (is_record or not (ballot or body)):
-        raise m.MessageError(f"a record with a ballot of {len(ballot)} bytes and a body of {len(body)}")
+        raise m.MessageError(
+            f"a record with a ballot of {len(ballot)} bytes and a body of {len(body)}, or of no clock's time"
+        )
     if len(window) % WINDOW_ENTRY_BYTES:
         try:
             tail_check(window, WINDOW_ENTRY_BYTES)
@@ -126,13 +138,14 @@ def _check_promise(promise: m.Promise) -> None:
     check_record(promise.committed_ballot, promise.committed_body, promise.committed_window)
     if promise.overlay:
         check_entry(promise.overlay)
-    if len(promise.floor) not in (0, BALLOT_BYTES):
-        raise m.MessageError(f"a promise with a floor of {len(promise.floor)} bytes")
+    for ballot in (promise.floor, promise.promised):
+        if ballot and not is_ballot(ballot):
+            raise m.MessageError(f"a promise with {m.shown(ballot)} for a ballot")
 
 
 def _check_nack(nack: m.Nack) -> None:
-    if len(nack.promised) != BALLOT_BYTES:
-        raise m.MessageError(f"a ballot of {len(nack.promised)} bytes")
+    if not is_ballot(nack.promised):
+        raise m.MessageError(f"a refusal with {m.shown(nack.promised)} for a ballot")
 
 
 CHECKS: Final[dict[type[m.Message], Callable[[Any], None]]] = {

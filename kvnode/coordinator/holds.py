@@ -155,6 +155,8 @@ class Holds:
     ) -> Generator[Any, Any, Result]:
         """Let an owner of a key do a part of a transaction, which may be done again at will, and return its result; if
         nobody answers in time, that nobody can tell."""
+        if not self._peers.view.is_row_key(key):  # an intent or a debt names it, which another node has made
+            return Result(NOT_APPLIED, code="quorum-unreachable")
         refusals = 0
         while (now_s := self._clock.monotonic_s()) < until_s:
             placement = talk.place(key)

@@ -194,6 +194,9 @@ def join(one: bytes, other: bytes) -> bytes:
         return one or other
     if not body_content(one):
         return other
+    one_tag, other_tag = one[BODY_HEADER_BYTES] & ~SHOWS_NOTHING, other[BODY_HEADER_BYTES] & ~SHOWS_NOTHING
+    if one_tag != other_tag:  # no store has both; all replicas keep the same one, where raising would stop them
+        return one if one_tag > other_tag else other
     left, right = decode(body_content(one)), decode(body_content(other))
     seen = _union(left.seen, right.seen)
     if seen == left.seen:

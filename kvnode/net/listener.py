@@ -42,6 +42,7 @@ from kvnode.runtime import Runtime
 
 _IDLE_S_MIN: Final = 5.0
 _LOG_PERIOD_S: Final = 1.0
+_PORT_MAX: Final = 65_535
 _UINT64_MAX: Final = (1 << 64) - 1
 
 _log = logging.getLogger(__name__)
@@ -269,12 +270,15 @@ def greeting_check(kind: str, fields: dict[str, Any], expected: dict[str, type])
         raise MessageError(
             f"the other side speaks protocol {protocol}, this node speaks {PROTOCOL_VERSION}; run one version on both"
         )
-    fields_check(kind, fields, expected)
+    fields_check(kind, {"version": 1, **fields}, {"version": int, **expected})
 
 
 def node_fields_check(kind: str, fields: dict[str, Any]) -> None:
-    """Raise MessageError unless the identity of a node is there and every number of it fits into 64 bits."""
+    """Raise MessageError unless the identity of a node is there, with numbers of 64 bits and a possible address."""
     fields_check(kind, fields, NODE_FIELDS)
     for name, expected_type in NODE_FIELDS.items():
         if expected_type is int and not 0 <= fields[name] <= _UINT64_MAX:
             raise MessageError(f"{kind} has {name} = {shown(fields[name])}, expected a number of 0 to 2^64 - 1")
+    host, port = fields.get("host", ""), fields.get("port", 0)  # earlier versions tell neither
+    if not (type(host) is str and host.isprintable() and type(port) is int and 0 <= port <= _PORT_MAX):
+        raise MessageError(f"{kind} has host = {shown(host)} and port = {shown(port)}, which nobody can dial")

@@ -24,6 +24,7 @@ import msgpack  # type: ignore[import-untyped]
 
 from kvclient.wire import messages as m
 from kvclient.wire.values import NO_BALLOT, Ballot
+from kvnode.cluster.checks import is_ballot
 from kvnode.cluster.conversations import Conversation, Conversations, Steps
 from kvnode.cluster.peers import Link
 from kvnode.cluster.view import EPOCH, RING_PREFIX, Placement
@@ -262,6 +263,8 @@ class HandOver:
             return
         if not 0 <= partition < self._view.partitions:
             raise m.MessageError(f"partition {partition} was handed over; there are {self._view.partitions}")
+        if message.promised and not is_ballot(message.promised):
+            raise m.MessageError(f"partition {partition} was handed over with {m.shown(message.promised)} for a ballot")
         heard = {**self._heard.get(partition, {}), self._view.names[link.index]: message.promised}
         self._heard[partition] = heard
         row = msgpack.packb([message.epoch, {name: bytes(promised) for name, promised in heard.items()}])

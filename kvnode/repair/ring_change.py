@@ -19,6 +19,7 @@ from typing import Any, Final
 
 from kvclient.wire import messages as m
 from kvclient.wire.values import NO_VERSION, Ballot
+from kvnode.cluster.checks import is_ballot
 from kvnode.cluster.conversations import Conversation, Conversations, Steps
 from kvnode.cluster.epochs import Epochs, decided
 from kvnode.cluster.identities import Identities
@@ -370,7 +371,7 @@ def _checked(facts: dict[str, Any]) -> dict[str, Any]:
     numbers = [facts.get(field) for field in ("epoch", "have", "wanted", "leaving")]
     if any(type(number) is not int for number in numbers) or type(facts.get("ids")) is not dict:
         raise m.MessageError("a report without its numbers")
-    if type(facts.get("promised")) is not bytes:
+    if type(promised := facts.get("promised")) is not bytes or (promised and not is_ballot(promised)):
         raise m.MessageError("a report without a ballot")
     if type(facts.get("waiting")) is not list:
         raise m.MessageError("a report without those who wait to be let in")

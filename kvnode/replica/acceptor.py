@@ -18,7 +18,6 @@ from kvclient.wire import messages as m
 from kvclient.wire.messages import Message
 from kvclient.wire.values import (
     BALLOT_BYTES,
-    BODY_HEADER_BYTES,
     NO_BALLOT,
     Ballot,
     Version,
@@ -32,6 +31,7 @@ from kvnode.cluster.checks import (
     check_entry,
     check_record,
     check_records,
+    is_body,
     promise_message,
 )
 from kvnode.cluster.peers import Link
@@ -165,7 +165,7 @@ class Acceptor:
         ):
             self.refuse(link, number, epoch)
             return
-        if len(body) < BODY_HEADER_BYTES or next_ballot <= ballot or len(next_ballot) != BALLOT_BYTES:
+        if not is_body(body) or next_ballot <= ballot or len(next_ballot) != BALLOT_BYTES:
             raise m.MessageError(
                 f"an accept of {len(body)} bytes of body, or with a next ballot that is none or not above its own"
             )

@@ -87,6 +87,8 @@ def test_a_part_of_the_wrong_size_reaches_no_row(short: bytes) -> None:
         m.Accept(1, EPOCH, key, *v, b"", b"", b"\xff" + short, b""),
         m.Commit(EPOCH, key, *v, short),
         m.Commit(EPOCH, key, BALLOT, b"\1", b""),
+        m.Commit(EPOCH, key, BALLOT, short, b""),
+        m.Handed(1, EPOCH, 0, short),
         m.Hints(1, EPOCH, [key, *v, short, b""]),
         m.Records(1, EPOCH, [key, *v, short, b""]),
         m.Entry(1, EPOCH, key, b"\1"),
@@ -97,7 +99,7 @@ def test_a_part_of_the_wrong_size_reaches_no_row(short: bytes) -> None:
     assert world.hosts[0].engine.load(key) is None
 
 
-@pytest.mark.parametrize("short", [b"\1", b"\xff" * 29])
+@pytest.mark.parametrize("short", [b"\1", b"\xff" * 28, b"\xff" * 29])
 def test_a_malformed_answer_ends_its_link_and_no_node(short: bytes) -> None:
     """The third replica is held back, so each malformed answer meets a round that waits for it."""
     world = World(3)

@@ -109,6 +109,9 @@ async def test_an_admission_that_comes_after_the_end_is_ignored(house: House) ->
         ({**NODE_HELLO, "node_id": -1}, "HELLO has node_id = -1, expected a number of 0 to"),
         ({**NODE_HELLO, "name": "x" * 60_000, "epoch": None}, "HELLO has epoch = None"),
         ({**CLIENT_HELLO, "cluster": "malformed"}, "HELLO names a malformed cluster"),
+        ({**CLIENT_HELLO, "version": "4"}, "HELLO has version = '4', expected int"),
+        ({**NODE_HELLO, "host": "h", "port": 1 << 16}, "port = 65536, which nobody can dial"),
+        ({**NODE_HELLO, "host": "h\0", "port": 1}, "which nobody can dial"),
         ({}, "HELLO lacks the field 'protocol'"),
     ],
 )

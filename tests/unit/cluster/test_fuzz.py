@@ -1,0 +1,174 @@
+"""Whole nodes at work are sent well-formed messages with extreme values, and live; also when they start again.
+
+Whatever a client sends, it gets an answer or loses its link, and others are served as before.  A node that lies can
+ruin values, since consensus here is not Byzantine, but the worst that it does to a process is to end a link.  There is
+one exception, on purpose: who is shown two records of one ballot knows that consensus is broken, and stops.
+"""
+
+from __future__ import annotations
+
+import itertools
+from typing import Any
+
+import msgpack  # type: ignore[import-untyped]
+import pytest
+from fuzzing import Fuzzer
+from reaping import compares
+from world import Call, World, name_of, put_over
+
+from kvclient.wire import messages as m
+from kvclient.wire.sums import operand_pack
+from kvnode.core.register import InvariantViolation
+
+SEEDS = range(20)
+STEPS = 150
+TWO_RECORDS = ("two records with one ballot", "another record than was accepted")
+MERGING = {"counter": (m.ADD, b"\x015"), "set": (m.ADD, b'\x01["a"]'), "siblings": (m.PUT, b"\0v")}
+
+
+@pytest.fixture(autouse=True)
+def same_operation_ids(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A seed gives the same run, whichever tests came before."""
+    monkeypatch.setattr("world._sequences", itertools.count(1))
+
+
+class Fuzzed(World):
+    """Four nodes, so that some requests are forwarded, and honest work of every sort for them."""
+
+    def __init__(self, seed: int) -> None:
+        self.fuzzer, self.is_hostile = Fuzzer(seed), False
+        super().__init__(4, seed, merging=tuple(MERGING))
+        compares(self)
+
+    def attack(self) -> None:
+        """Mix work with invented messages, and with absences that leave something to repair."""
+        self.is_hostile = True
+        for step in range(STEPS):
+            if step % 50 == 10:
+                self.cut(0, 1)
+            elif step % 50 == 30:
+                self.mend(0, 1)
+            self.work()
+            self.invent()
+            if self.rng.random() < 0.5:
+                self.run(self.rng.choice((0.0, 0.0, 0.2)))
+        self.run(6.0)
+        self.is_hostile = False
+        for index in range(4):
+            self.crash(index)
+            self.restart(index)
+        for _ in range(STEPS // 5):
+            self.work()
+        self.run(6.0)
+        self.invariants()
+
+    def invent(self) -> None:
+        raise NotImplementedError
+
+    def work(self) -> None:
+        rng = self.rng
+        (key, other), at, store = rng.sample("abcdef", 2), rng.randrange(4), rng.choice(list(MERGING))
+        name, seen = name_of(key), bytes(44)
+        requests = (
+            lambda: self.put(key, b"v", at, ttl_ms=rng.choice((0, 500))),
+            lambda: self.delete(key, at),
+            lambda: self.mutate(key, m.ADD, operand_pack(1, 0), at),
+            lambda: self.mutate(key, m.TRANSACT, msgpack.packb(put_over("", b"t")), at),
+            lambda: self.transact({key: b"t", other: None}, at),
+            lambda: self.write(key, rng.choice((b"e", None)), at, w=rng.randrange(4)),
+            lambda: self.ask(at, m.Get, name, rng.randrange(2), 2, 5000, rng.randrange(2)),
+            lambda: self.ask(at, m.Merge, name_of(key, store), 2, 5000, *MERGING[store], 0, b""),
+            lambda: self.ask(at, m.Get, name_of(key, store), rng.randrange(2), 2, 5000, 0),
+            lambda: self.write_stamped(key, at),
+            lambda: self.ask(at, m.SessionGet, name, seen, 5000, 0),
+            lambda: self.ask(at, m.Watch, name, seen, 1000),
+            lambda: self.ask(at, m.Scan, "default", "", list(range(16)), "", 10, rng.randrange(8)),
+            lambda: self.ask(at, m.Explain, name),
+            lambda: self.ask(at, m.Status),
+            lambda: self.ask(at, m.Compare, 1, ""),
+            lambda: self.ask(at, m.Change, rng.choice(("", "join", "leave", "apply")), "n4", "", m.CHANGE_TRY, b""),
+        )
+        rng.choice(requests)()
+
+    def write_stamped(self, key: str, at: int) -> None:
+        call = self.ask(at, m.Stamp, name_of(key), 5000, b"")
+        self.run()
+        if call.kind is m.Stamped:
+            self.write(key, b"s", at, stamp=call.answer.stamp, token=call.answer.stamp[1:])
+
+
+class HostileClients(Fuzzed):
+    """Nodes are honest, so no link between them may end."""
+
+    def ask(self, index: int, kind: type[m.Message], *fields: Any) -> Call:
+        request = kind(1, *fields)
+        self.fuzzer.learn(request)
+        for _ in range(4 * self.is_hostile):
+            self._send(index, self.fuzzer.spoil(request))
+        return super().ask(index, kind, *fields)
+
+    def invent(self) -> None:
+        self._send(self.rng.randrange(4), self.fuzzer.invent(self.rng.choice(m.CLIENT_REQUESTS)))
+
+    def _send(self, index: int, request: Any) -> None:
+        if type(request) is m.Change:
+            request.options |= m.CHANGE_TRY  # to take a node out is no attack
+        self.hosts[index].node.on_batch(Call(request.number), [request])
+
+
+class HostileNodes(Fuzzed):
+    """Messages are spoilt on their way, so false answers meet rounds that wait for them."""
+
+    ended = 0
+
+    def _start(self, *arguments: Any) -> Any:
+        host = super()._start(*arguments)
+        host.node.conversations.defects.on_defect = lambda defect: None  # a request may fail of a ruined value
+        return host
+
+    def post(self, source: int, target: int, message: Any) -> bool:
+        self.fuzzer.learn(message)
+        if self.is_hostile and self.rng.random() < 0.1:
+            message = self.fuzzer.spoil(message)
+        return super().post(source, target, message)
+
+    def invent(self) -> None:
+        source, target = self.rng.sample(range(4), 2)
+        super().post(source, target, self.fuzzer.invent(self.rng.choice(m.BETWEEN_NODES)))
+
+    def deliver(self, source: int, target: int) -> Any:
+        try:
+            return super().deliver(source, target)
+        except m.MessageError:
+            self.ended += 1
+            self.cut(source, target)
+            self.mend(source, target)
+        except InvariantViolation as violation:
+            if not any(words in str(violation) for words in TWO_RECORDS):
+                raise
+            self.crash(target)
+            self.restart(target)
+        return None
+
+
+@pytest.mark.sampled(5)
+@pytest.mark.parametrize("seed", SEEDS)
+def test_no_request_of_a_client_harms_a_node_or_a_link_between_nodes(seed: int) -> None:
+    world = HostileClients(seed)
+    world.attack()
+    for key in "abcdef":
+        call = world.put(key, b"afterwards", series=b"innocent")
+        world.run(0.5)
+        assert call.kind is m.Applied, call.answer
+        assert world.read(key) == b"afterwards"
+
+
+@pytest.mark.sampled(5)
+@pytest.mark.parametrize("seed", SEEDS)
+def test_no_message_of_a_node_stops_another(seed: int) -> None:
+    world = HostileNodes(seed)
+    world.attack()
+    assert world.ended, "else nothing was malformed"
+    calls = [world.ask(index, m.Status) for index in range(4)]
+    world.run(1.0)
+    assert [call.answer.facts["state"] for call in calls] == ["serving"] * 4
