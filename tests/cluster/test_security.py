@@ -9,6 +9,7 @@ import signal
 import socket
 import ssl
 import subprocess
+import time
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -87,20 +88,21 @@ def other(config: Config, folder: Path, **changes: Any) -> Config:
     return made
 
 
-def expired(config: Config, folder: Path) -> tuple[str, str, str]:
-    """Return a certificate of the cluster's own CA whose time is over."""
+def signed(config: Config, folder: Path, days: int = 1) -> tuple[str, str, str]:
+    """Return one more certificate of the cluster's own CA, for so many days."""
     folder.mkdir(parents=True)
     for path in (config.ca, config.ca.with_suffix(".key")):
         (folder / path.name).write_bytes(path.read_bytes())
     own = replace(config, security=replace(config.security, certs=str(folder)))
-    certificates.make(own, days=-1)
+    certificates.make(own, days=days)
     return pair(own, "n1")
 
 
 IMPOSTORS: dict[str, Callable[[Config, Path], tuple[str, ...]]] = {
     "no certificate": lambda config, folder: (str(config.ca),),
     "one of another CA": lambda config, folder: pair(other(config, folder), "n1"),
-    "one that is over": lambda config, folder: expired(config, folder / "over"),
+    "one that is over": lambda config, folder: signed(config, folder / "over", days=-1),
+    "another cluster's": lambda config, folder: signed(replace(config, cluster_name="other"), folder / "other"),
     "a user's": lambda config, folder: pair(config, "shop"),
     "another node's": lambda config, folder: pair(config, "n2"),
 }
@@ -135,6 +137,19 @@ def test_who_says_that_he_is_a_node_and_cannot_prove_it_is_refused(
     except (ssl.SSLError, ConnectionError):
         return  # the handshake was refused
     assert [message.code for message in raw.hear()] in ([], [m.DENIED])
+
+
+def test_an_impostor_is_logged_once(guarded: RealCluster) -> None:
+    """S12"""
+    log = guarded.directory / "logs/n3.log"
+    for number in range(100):  # within a second of another refusal he is only counted
+        raw = Raw(guarded.addresses[2], None)
+        raw.say(node_hello(guarded, name := f"impostor-{number}-"))
+        raw.hear()
+        time.sleep(0.2)
+        if notes := [line for line in log.read_text().splitlines() if name in line and line.startswith("{")]:
+            break
+    assert [json.loads(note)["event"] for note in notes] == ["refused"]
 
 
 def test_who_proves_it_is_judged_by_who_he_was_before(guarded: RealCluster) -> None:

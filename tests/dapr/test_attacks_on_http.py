@@ -184,3 +184,25 @@ def test_the_name_of_an_attribute_is_no_way_into_a_header(new_gateway: Any) -> N
         assert answer.json["extended"]["a\r\nb\0"] == "x\r\ny\0"
         for path in ("/v1.0/metadata/%FF", "/v1.0/metadata/%ED%A0%80", "/v1.0/metadata/%"):
             assert told(ask(gateway, request("PUT", path, b"x"))) == MALFORMED
+
+
+@pytest.mark.parametrize(
+    "page",
+    [
+        {"Origin": "https://evil.example", "Sec-Fetch-Site": "cross-site"},
+        {"Origin": "https://evil.example"},
+        {"Host": "evil.example", "Sec-Fetch-Site": "same-origin"},
+    ],
+    ids=["of another site", "in an old browser", "whose name now means this machine"],
+)
+def test_a_foreign_page_neither_reads_nor_writes_nor_deletes(http: Http, key: str, page: dict[str, str]) -> None:
+    """S10"""
+    http.save({"key": key, "value": "safe"}, store="strong")
+    delete = {"operations": [{"operation": "delete", "request": {"key": key}}]}
+    answers = (
+        http.read(key, "strong", headers=page),
+        http.save({"key": key, "value": "changed"}, store="strong", headers=page),
+        http.post("/v1.0/state/strong/transaction", json=delete, headers=page),
+    )
+    assert [answer.status_code for answer in answers] == [403] * 3
+    assert http.read(key, "strong").json() == "safe"

@@ -1,0 +1,182 @@
+"""What a stranger on this machine tries against real processes with the default settings (S1, S4, S8, S9, S11).
+
+Those who say that they are nodes: `test_security.py`.  Web pages: `tests/dapr/test_attacks_on_http.py`.
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+from collections import deque
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from typing import Any
+
+import psutil
+import pytest
+from fuzzing import STRANGERS, Fuzzer
+from gateways import Http, run_gateway, settings_of
+from processes import RealCluster, kvnode, run_cluster
+
+from kvclient.wire import messages as m
+from kvclient.wire.frames import Decoder, encode
+
+MIB = 1 << 20
+HELLO = {"protocol": m.PROTOCOL_VERSION, "cluster": "", "role": "client", "version": m.VERSION, "token": ""}
+
+
+class Stranger:
+    """A client that checks nothing of what it sends."""
+
+    def __init__(self, connection: socket.socket, hello: dict[str, Any]) -> None:
+        self.socket = connection
+        self._decoder = Decoder(16 * MIB, m.reader(m.GREETINGS, m.HEARTBEATS, m.CLIENT_ANSWERS))
+        self._heard: deque[Any] = deque()
+        self.greeting = self.ask(m.Hello(hello))
+
+    def say(self, *messages: m.Message) -> None:
+        self.socket.sendall(encode(list(messages), 16 * MIB))
+
+    def hear(self) -> Any:
+        while not self._heard:
+            if not (data := self.socket.recv(MIB)):
+                raise ConnectionResetError
+            self._heard.extend(message for batch in self._decoder.feed(data) for message in batch)
+        return self._heard.popleft()
+
+    def ask(self, message: m.Message) -> Any:
+        self.say(message)
+        return self.hear()
+
+    def put(self, name: bytes, content: bytes) -> None:
+        assert type(self.ask(m.Write(1, name, 3, 30_000, content, 0, b"", b""))) is m.Applied
+
+
+Dial = Callable[..., Stranger]
+
+
+@pytest.fixture(scope="module")
+def attacked(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RealCluster]:
+    """Three nodes of somebody with the usual umask."""
+    before = os.umask(0o022)
+    try:
+        with run_cluster(tmp_path_factory.mktemp("attacked") / "cluster") as running:
+            yield running
+    finally:
+        os.umask(before)
+
+
+@pytest.fixture
+def dial(attacked: RealCluster) -> Iterator[Dial]:
+    """Connects to a node, the first unless told.  Afterwards all must serve, in their first life, without a defect."""
+    with ExitStack() as sockets:
+
+        def connect(at: int = 0, **changes: Any) -> Stranger:
+            node = attacked.config.nodes[at]
+            return Stranger(
+                sockets.enter_context(socket.create_connection((node.host, node.port), 60)), HELLO | changes
+            )
+
+        yield connect
+        sockets.close()
+        for at in range(3):
+            facts = connect(at).ask(m.Status(1)).facts
+            assert (facts["state"], facts["incarnation"], facts["defects"]) == ("serving", 1, 0)
+
+
+def test_a_client_is_not_told_what_nodes_compare_and_is_no_node_by_repeating_the_rest(dial: Dial) -> None:
+    """S1"""
+    told = dial(1).greeting.fields
+    assert not any(told.get(name) for name in ("incarnation", "process", "found", "age", "ring"))
+    assert dial(**{name: told[name] for name in ("cluster", *m.NODE_FIELDS)}, role="node").greeting.code == m.DENIED
+
+
+@pytest.mark.parametrize("command", [("node", "n1"), ("gateway",), ("up",)], ids=" ".join)
+def test_nothing_serves_other_machines_unasked(tmp_path: Path, command: tuple[str, ...]) -> None:
+    """S4"""
+    file = tmp_path / "cluster.toml"
+    file.write_text(
+        '[cluster]\nname = "open"\ndata_dir = "data"\n[stores.default]\nreplicas = 1\n'
+        '[[nodes]]\nid = "n1"\nhost = "192.0.2.1"\nport = 7401\n'
+    )
+    told = kvnode(*command, "--config", str(file))
+    assert told.returncode == 2
+    assert '[security] clients = "local"' in told.stderr
+
+
+def test_data_and_exports_are_their_owners_alone(attacked: RealCluster, tmp_path: Path) -> None:
+    """S8"""
+    attacked.kvnode("export", "--output", str(export := tmp_path / "out.jsonl"))
+    assert [path.stat().st_mode & 0o777 for path in (attacked.directory, export)] == [0o700, 0o600]
+
+
+def test_json_that_is_none_harms_its_reader_alone(attacked: RealCluster, dial: Dial) -> None:
+    """S9"""
+    stranger = dial()
+    stranger.put(b"default\0a", b"\x01\xff\xfe")
+    stranger.put(b"default\0b", b'\x011},{"key":"c","data":"forged"')
+    stranger.put(b"default\0c", b'\x01"good"')
+    for command in (["export"], ["scan", "--values"], ["scan", "--json"]):
+        told = attacked.kvnode(*command)
+        assert (told.returncode, "good" in told.stdout) == (0, True), told.stderr
+    assert "Traceback" not in attacked.kvnode("get", "a").stderr
+    with run_gateway(settings_of(attacked)) as gateway, Http(gateway) as http:
+        items = http.post("/v1.0/state/statestore/bulk", json={"keys": ["b", "c"]}).json()
+    assert [(item["key"], item.get("data"), "error" in item) for item in items] == [
+        ("b", None, True),
+        ("c", "good", False),
+    ]
+
+
+def test_another_client_is_served_in_the_midst_of_a_frame_of_scans(dial: Dial) -> None:
+    """S11 (a): the first scan does not see his write, and a later one does."""
+    busy, other = dial(), dial()
+    busy.say(*(m.Write(n, b"heavy\0k%d" % n, 1, 30_000, b"\0v", 0, b"", b"") for n in range(500)))
+    for _ in range(500):
+        busy.hear()
+    partitions = list(range(len(busy.greeting.fields["preference"])))
+    busy.say(*(m.Scan(n, "heavy", "", partitions, "", 1000, 0) for n in range(300)))
+    pages = (answer for answer in (busy.hear() for _ in range(300)) if type(answer) is m.Page)
+    assert next(pages).rows[0][0] != "a"
+    other.put(b"heavy\0a", b"\0v")
+    assert any(page.rows[0][0] == "a" for page in pages)
+
+
+@pytest.mark.parametrize("what", ["unread answers", "unfinished frames"])
+def test_what_all_clients_make_a_node_hold_is_bounded(attacked: RealCluster, dial: Dial, what: str) -> None:
+    """S11 (b): they ask for four times the bound, and more."""
+    size, process = 8 * MIB - 64, psutil.Process(attacked.node("n1").pid)
+    dial().put(b"large\0k", bytes(size))
+    before = process.memory_info().rss
+    for _ in range(64):
+        stranger = dial()
+        with suppress(ConnectionError):
+            if what == "unread answers":
+                stranger.say(*(m.Get(n, b"large\0k", 0, 1, 30_000, 0) for n in range(8)))
+                stranger.socket.recv(1)
+            else:
+                stranger.socket.sendall((size + 1).to_bytes(4, "big") + bytes(size))
+    assert process.memory_info().rss - before < 2 * attacked.config.limits.clients_bytes_max
+
+
+@pytest.mark.parametrize("name", HELLO)
+def test_a_hello_with_a_field_of_another_type_is_refused(dial: Dial, name: str) -> None:
+    for value in STRANGERS:
+        if type(value) is not type(HELLO[name]):
+            assert dial(**{name: value}).greeting.code == "protocol"
+
+
+def test_requests_with_extreme_values_stop_no_process(dial: Dial) -> None:
+    """`tests/unit/cluster/test_fuzz.py` goes deeper; here are sockets, turns and RocksDB."""
+    fuzzer, stranger = Fuzzer(0), dial()
+    now_ms, name = stranger.greeting.fields["time_ms"], b"fuzzed\0k"
+    fuzzer.learn(m.Mutate(1, name, bytes(8), 1, 1, 0, now_ms, now_ms + 30_000, m.PUT, 0, "", b"\0v", 0, 0))
+    fuzzer.learn(m.Write(1, name, 1, 1000, b"\0v", 0, b"", b""))
+    fuzzer.learn(m.Get(1, name, 1, 1, 1000, 0))
+    fuzzer.learn(m.Scan(1, "fuzzed", "", [], "", 10, 0))
+    for _ in range(100):
+        stranger.say(*map(fuzzer.invent, (*m.CLIENT_REQUESTS, m.Ping)))
+        while type(stranger.hear()) is not m.Pong:
+            pass
+    dial().put(b"fuzzed\0afterwards", b"\0v")
