@@ -400,13 +400,14 @@ class Node:
         link.index = self.view.index_of(hello["name"])
         self.peers.on_epoch()
         self._hear_address(hello["name"], (hello.get("host"), hello.get("port")))
+        self.dialer.on_shown(link.index, link.certificate)
         self.dialer.nudge(link.index)
 
         self.identities.bind(hello, lambda: then(self._welcome(to_client=False)))
 
     def judge_again(self) -> None:
         """End the links of all whom the gate would not let in any more (S7)."""
-        links = (*self.listener.links, *(link for link in self.dialer.links if link is not None))
+        links = (*self.listener.links, *self.dialer.connections)
         self.gate.judge_again(links, self.clock.machine_ms() / 1000)
 
     def _welcome(self, *, to_client: bool, user: User | None = None) -> dict[str, Any]:
@@ -508,6 +509,13 @@ class Node:
         _log.warning("node %s is down: %s", self.view.names[index], link.reason)
         self.peers.on_lost(index)
         self.conversations.on_lost(index)
+
+    def on_peer_relinked(self, index: int) -> Callable[[], None]:
+        """A peer gets a new link (S7).  Its heartbeats vouch for nothing that went over the old one, as after a loss
+        (R32); but who waits for an answer there goes on waiting until that link has ended."""
+        _log.warning("node %s gets a new link, because certificates have changed", self.view.names[index])
+        self.peers.on_lost(index)
+        return partial(self.conversations.on_lost, index, self.conversations.last_number)
 
     def on_heartbeat(self, index: int, pulse: m.Pulse) -> None:
         """A peer has answered a heartbeat, and told its epoch, its load, and the time."""

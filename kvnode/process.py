@@ -173,6 +173,7 @@ def _renew(node: Node, credentials: Credentials, reread: Callable[[], Config] | 
     taken = []
     with _or_as_before():
         if credentials.renew():
+            node.dialer.renew()
             taken.append("certificates")
     if reread:
         with _or_as_before():

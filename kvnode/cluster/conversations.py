@@ -264,10 +264,11 @@ class Conversations:
                 check(reply)
             conversation.on_reply(link.index, reply)
 
-    def on_lost(self, index: int) -> None:
-        """Tell every conversation that a node cannot be reached any more."""
+    def on_lost(self, index: int, last_number: float = math.inf) -> None:
+        """Tell every conversation that a link to a node has ended; or only those that have asked up to a number."""
         for conversation in list(self.open.values()):
-            conversation.on_silence(index, LOST)
+            if conversation.number <= last_number:
+                conversation.on_silence(index, LOST)
 
     def sweep(self, now_s: float) -> None:
         """End the waiting of those that have waited long enough."""

@@ -105,7 +105,13 @@ class PeerHandler(Protocol):
         """Hear that requests may be sent to node `index`; its first heartbeat was answered just before."""
 
     def on_peer_lost(self, index: int, link: Link) -> None:
-        """Hear that a link that was up has ended; what was sent on it has an unknown fate.  Once per `on_peer_up`."""
+        """Hear that a link that was up has ended; what was sent on it has an unknown fate."""
+
+    def on_peer_relinked(self, index: int) -> Callable[[], None]:
+        """Hear, in place of `on_peer_lost`, that a link gives way to another, for which `on_peer_up` follows at once.
+
+        Answers may still come over the old one: return what is to be called when it has ended.
+        """
 
     def on_batch(self, link: Link, batch: list[Any]) -> None:
         """Take the messages of one frame.  Raises MessageError for malformed content: the link is closed with it."""

@@ -4,9 +4,12 @@ Decides: when to dial, when a link counts as up, how far the other's clock is of
 at the other end is the right one (`PeerHandler.accept_welcome`, R1) and what to do about a clock (R4).
 
 Invariants: `links[i]` is set exactly between `on_peer_up(i)` and `on_peer_lost(i)`, and only once the node's clock was
-measured on this very link (R4); at most one connection or attempt per node exists at any moment.  A measured offset
+measured on this very link (R4); at most one connection per node takes requests at any moment.  A measured offset
 outlives its link, and the time that this node goes by: samples are held against the monotonic clock, so when our wall
 clock is set all of them tell of it at once, not one by one.
+
+A link rests on the certificates with which it began.  When either side has a new one, a successor is dialled beside it,
+and takes its place once it is up (S7).  The old link brings the answers that are due, until it ends of its silence.
 
 Where most nodes are silent at once it is this one that is cut off.  It gives them up after two heartbeats, so that
 clients that ask it hear so while they can still ask another.
@@ -56,8 +59,8 @@ class _Peer:
     """What is known of one other node."""
 
     __slots__ = (
-        "attempt", "complaint", "connection", "failures", "host", "index", "is_gone", "port", "rough_ms", "rtt_ms",
-        "samples_ms", "since_s", "timer",
+        "attempt", "complaint", "connection", "failures", "host", "index", "is_gone", "is_stale", "port", "rough_ms",
+        "rtt_ms", "samples_ms", "shown", "since_s", "successor", "timer",
     )  # fmt: skip
 
     def __init__(self, index: int, host: str, port: int, since_s: float) -> None:
@@ -76,6 +79,12 @@ class _Peer:
         """The only one.  An attempt may succeed although it was given up, most easily after a pause of the process; of
         two links the first would lose its place, fall silent, be closed by the other node, and be dialled again."""
         self.timer: TimerHandle | None = None
+        self.shown: Mapping[str, Any] = {}
+        """The certificate with which it has last dialled us."""
+        self.is_stale = False
+        """True: certificates have changed since `connection` began."""
+        self.successor: Link | None = None
+        """What is dialled to take the place of `connection`."""
 
 
 class Dialer:
@@ -103,6 +112,8 @@ class Dialer:
             index: _Peer(index, host, port, runtime.clock.monotonic_s()) for index, (host, port) in addresses.items()
         }
         self._sweep = Sweep(runtime, limits.heartbeat_s, self._heartbeat)
+        self._retired: dict[Link, Callable[[], None]] = {}
+        """Links that have given up their places, and what to call when each has ended."""
         self._cut_off_s = 2 * limits.heartbeat_s
         self._stack = AsyncExitStack()
         self._tasks: asyncio.TaskGroup
@@ -194,16 +205,35 @@ class Dialer:
             peer.failures = 0
             self._dial(peer)
 
+    @property
+    def connections(self) -> list[Link]:
+        """All open links: also those that are not up yet, or have given up their places."""
+        return [link for link in self._sweep.links if link.is_open]
+
+    def renew(self) -> None:
+        """Replace every link without a gap: this node has other certificates now."""
+        for peer in self._peers.values():
+            self._renew(peer)
+
+    def on_shown(self, index: int, certificate: Mapping[str, Any]) -> None:
+        """Hear with which certificate node `index` has dialled us; if that is a new one, replace our link to it."""
+        if (peer := self._peers.get(index)) is not None:
+            before, peer.shown = peer.shown, certificate
+            if before and before != certificate:
+                self._renew(peer)
+
     # -- what links tell their owner
 
     def on_connected(self, link: Link) -> None:
         """Introduce ourselves."""
         self._sweep.links[link] = None
         peer = self._peers[link.index]
-        if self._is_closing or peer.is_gone or peer.connection is not None:
+        if link is peer.successor and not self._is_closing:
+            link.send(Hello(self._handler.hello()))
+        elif self._is_closing or peer.is_gone or peer.connection is not None:
             link.close("shutdown", "the node is shutting down" if self._is_closing else "there is another connection")
         else:
-            peer.connection = link
+            peer.connection, peer.is_stale = link, False
             link.send(Hello(self._handler.hello()))
 
     def on_greeting(self, link: Link, welcome: dict[str, Any]) -> None:
@@ -245,6 +275,12 @@ class Dialer:
             peer.rough_ms.append((ahead_ms, peer.rtt_ms / 2))
         if not link.is_open:
             return
+        if link is peer.successor and peer.connection is not None and peer.connection.is_open:
+            self._retired[peer.connection] = self._handler.on_peer_relinked(link.index)
+            peer.connection, peer.successor, peer.is_stale = link, None, False
+            self.links[link.index] = None
+        if link is not peer.connection:
+            return
         is_first, self.links[link.index] = self.links[link.index] is None, link
         self._handler.on_heartbeat(link.index, pulse)
         if is_first:
@@ -264,9 +300,14 @@ class Dialer:
     def on_ended(self, link: Link) -> None:
         """Tell the handler, and dial again."""
         peer = self._peers[link.index]
+        if link in self._retired:
+            self._retired.pop(link)()
+        if peer.successor is link:
+            peer.successor = None
         if peer.connection is not link:
             return
         peer.connection = None
+        self._drop_successor(peer)
         if self.links[link.index] is link:
             self.links[link.index] = None
             peer.since_s = self._runtime.clock.monotonic_s()
@@ -293,6 +334,26 @@ class Dialer:
                 link.close("silent", f"nothing was heard from most nodes for {link.quiet_s:g} s")
         for link in linked:
             self._ping(link)
+            self._dial_successor(self._peers[link.index])
+
+    def _renew(self, peer: _Peer) -> None:
+        """Give up what was begun with the certificates of before, unless it is in use, and dial anew."""
+        peer.is_stale = True
+        self._drop_successor(peer)
+        if self.links[peer.index] is not None:
+            self._dial_successor(peer)
+        elif peer.connection is not None:
+            peer.connection.close("shutdown", "there are new certificates")
+
+    def _dial_successor(self, peer: _Peer) -> None:
+        if peer.is_stale and peer.successor is None and peer.attempt is None and not self._is_closing:
+            peer.successor = self._attempt(peer)
+
+    def _drop_successor(self, peer: _Peer) -> None:
+        """One that has not connected yet stays if it is needed: it will go by the certificates of that moment."""
+        if peer.successor is not None and (peer.successor.is_open or peer.connection is None):
+            peer.successor.close("shutdown", "another connection is made")
+            peer.successor = None
 
     def _ping(self, link: Link) -> None:
         link.send(Ping(int(self._runtime.clock.monotonic_s() * 1e9)))
@@ -300,10 +361,14 @@ class Dialer:
     def _dial(self, peer: _Peer) -> None:
         peer.timer = None
         if not (self._is_closing or peer.is_gone) and peer.connection is None:
-            peer.attempt = self._tasks.create_task(self._connect(peer), name=f"dial node {peer.index}")
+            self._attempt(peer)
 
-    async def _connect(self, peer: _Peer) -> None:
+    def _attempt(self, peer: _Peer) -> Link:
         link = Link(self, self._limits, dialled_index=peer.index)
+        peer.attempt = self._tasks.create_task(self._connect(peer, link), name=f"dial node {peer.index}")
+        return link
+
+    async def _connect(self, peer: _Peer, link: Link) -> None:
         host, port = peer.host, peer.port
         if peer.failures % 2:
             host, port = self.elsewhere.get(peer.index, (host, port))
@@ -316,6 +381,9 @@ class Dialer:
                         link.connection_lost(None)
                     raise
         except (OSError, UnicodeError) as error:  # a timeout is an OSError
+            if link is peer.successor:  # the link that stands goes on, and its next heartbeat tries again
+                peer.successor = None
+                return
             self._retry(peer, str(error) or "no answer")
             self._handler.on_unreachable(peer.index)
         finally:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass
 from typing import Any
 
@@ -55,6 +55,10 @@ class Caller(Hearing):
     def on_peer_lost(self, index: int, link: Link) -> None:
         self._note("lost", index, link.code)
         self.reasons.append(link.reason)
+
+    def on_peer_relinked(self, index: int) -> Callable[[], None]:
+        self._note("relinked", index)
+        return lambda: self._note("retired", index)
 
     def on_batch(self, link: Link, batch: list[Any]) -> None:
         self._note("batch", link.index, batch)
@@ -160,13 +164,60 @@ async def test_a_peer_is_up_once_it_has_told_the_time() -> None:
         await one.caller.until(lambda: ("batch", 0, [Accepted(1, b"")]) in one.caller.heard)
 
 
+async def test_a_link_is_replaced_without_a_gap_and_still_brings_its_answers() -> None:
+    """S7"""
+    async with street() as one:
+        first = await one.answered()
+        old, ping = one.peers.links[0], await first.hear()
+        one.peers.renew()
+        second = await one.welcomed()
+        assert one.peers.links == [old]
+        await one.come_up(second)
+        new, heartbeats = one.peers.links[0], one.caller.count("heartbeat")
+        assert [each[0] for each in one.caller.heard[-3:]] == ["relinked", "heartbeat", "up"]
+        assert one.peers.connections == [old, new]
+        await first.say(Pulse(ping.sent_ns, 0, 1, 0, 0, 0, 0), Accepted(1, b""))
+        first.hang_up()
+        await one.caller.until(lambda: one.caller.count("retired") == 1)
+        assert ("batch", 0, [Accepted(1, b"")]) in one.caller.heard
+        assert (one.peers.links, one.caller.count("heartbeat"), one.caller.count("lost")) == ([new], heartbeats, 0)
+
+
+async def test_a_link_stays_while_its_successors_fail() -> None:
+    async with street() as one:
+        await one.answered()
+        old, peer = one.peers.links[0], one.peers._peers[0]
+        for serial in "112":
+            assert peer.successor is None
+            one.peers.on_shown(0, {"serialNumber": serial})
+        (await one.call()).hang_up()
+        await settled(lambda: peer.successor is None)
+        assert (one.peers.links, one.caller.unreachable) == ([old], 0)
+        await settled(lambda: peer.attempt is None)
+        one.peers._heartbeat()
+        await one.come_up(await one.welcomed())
+        assert one.caller.count("relinked") == 1
+
+
+async def test_a_link_that_ends_before_its_successor_is_up_is_lost_and_dialled_again() -> None:
+    async with street() as one:
+        first = await one.answered()
+        one.peers.renew()
+        second = await one.call()
+        first.hang_up()
+        assert type(await second.hear()) is Goodbye
+        one.peers.nudge(0)
+        await one.answered()
+        assert (one.caller.count("lost"), one.caller.count("relinked")) == (1, 0)
+
+
 async def test_an_attempt_that_succeeds_though_it_was_given_up_takes_nobodys_place() -> None:
     """Most easily after a pause of the process: its time was up, and the connection there.  Of two links one was never
     asked for a sign of life, was closed as silent, and was dialled again, without end."""
     async with street() as one:
         await one.answered()
         link = one.peers.links[0]
-        await one.peers._connect(one.peers._peers[0])
+        one.peers._attempt(one.peers._peers[0])
         other = await asyncio.wait_for(one.calls.get(), 20)
         assert type(await other.hear()) is Goodbye
         assert await other.hear() is None
