@@ -7,6 +7,9 @@ workers, each with one request in flight, random keys, one second of warming up.
 repetition measures both, one after the other, and the ratio is that of the medians: what a number says about this
 machine cancels out.
 
+Nodes meet over TLS, as always.  With --tls a second cluster runs whose nodes are made to do without (`unsealed/`), and
+each workload is measured on both in turn.
+
 Workloads (all of them unless --workloads names some):
   strong-put     put, consistency strong                    strong-get    get, consistency strong
   first-write    put over the ETag of one's own last put    eventual-get  get, consistency eventual
@@ -23,16 +26,19 @@ import os
 import random
 import re
 import shutil
+import ssl
 import statistics
 import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import AsyncExitStack, ExitStack, contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 from types import MappingProxyType
 from typing import Any, NamedTuple
+from unittest.mock import patch
 
 import psutil  # type: ignore[import-untyped]
 import uvloop
@@ -48,6 +54,9 @@ from scripts import bench_gateway, bench_healing, bench_membership, bench_overlo
 from scripts.measuring import WARM_UP_S, closed_loop, cpu_s, fill, machine, markdown, printed, quantile_ms, write_into
 
 FLOOR = Path(__file__).with_name("floor.py")
+UNSEALED = Path(__file__).resolve().with_name("unsealed")
+WITHOUT_TLS = " without TLS"
+"""Behind the name of a workload."""
 FLOOR_LINE = re.compile(r"floor (put|get): +(\d+) ops/s +p50 +([\d.]+) ms +p99 +([\d.]+) ms")
 NEAREST_FLOOR = {
     "strong-put": "put",
@@ -195,16 +204,50 @@ def run_floor(arguments: argparse.Namespace, concurrency: int) -> dict[str, Resu
     return {name: Result(float(ops), float(p50), float(p99)) for name, ops, p50, p99 in FLOOR_LINE.findall(output)}
 
 
-async def measure_all(arguments: argparse.Namespace, state: State) -> tuple[dict[str, Result], dict[str, Result]]:
-    """Return the medians of every workload and of the floor: "put", "get", and "latency" with one request at a time."""
-    ours: dict[str, list[Result]] = {name: [] for name in arguments.workloads}
+@contextmanager
+def cluster_of(nodes: int) -> Iterator[State]:
+    """Run a cluster on free ports and a temporary directory until the block ends."""
+    with tempfile.TemporaryDirectory(prefix="kvnode-bench-") as directory:
+        config = replace(configuration.local(nodes, directory), partitions=configuration.partitions_for(nodes))
+        with detached.cluster(plan.on_free_ports(config)) as state:
+            yield state
+
+
+@contextmanager
+def unsealed_cluster_of(nodes: int) -> Iterator[State]:
+    """Run one whose nodes do not speak TLS; exit if they do, for then the comparison would show nothing."""
+    path = os.pathsep.join(filter(None, [str(UNSEALED), os.environ.get("PYTHONPATH")]))
+    with ExitStack() as stack:
+        with patch.dict(os.environ, PYTHONPATH=path):
+            state = stack.enter_context(cluster_of(nodes))
+        host, _, port = state.nodes[0].address.rpartition(":")
+        with suppress(ssl.SSLError):
+            ssl.get_server_certificate((host, int(port)), timeout=30)
+            raise SystemExit(f"nodes speak TLS in spite of {UNSEALED}: make it fit kvnode/credentials.py again")
+        yield state
+
+
+async def measure_all(
+    arguments: argparse.Namespace, states: Mapping[str, State]
+) -> tuple[dict[str, Result], dict[str, Result]]:
+    """Return the medians of every workload and of the floor: "put", "get", and "latency" with one request at a time.
+
+    `states` are the clusters, by what is put behind the names of their workloads.
+    """
+    ours: dict[str, list[Result]] = {name + suffix: [] for name in arguments.workloads for suffix in states}
     floor: dict[str, list[Result]] = {}
-    async with kvclient.connect([node.address for node in state.nodes], timeout=10) as kv:
-        bench = Bench(arguments, kv, state)
+    async with AsyncExitStack() as stack:
+        benches = []
+        for suffix, state in states.items():
+            kv = await stack.enter_async_context(kvclient.connect([node.address for node in state.nodes], timeout=10))
+            benches.append((suffix, Bench(arguments, kv, state)))
         for repetition in range(arguments.repeat):
             for name in arguments.workloads:
-                ours[name].append(await bench.workload(name))
-                say(f"{repetition + 1}/{arguments.repeat} {name}: {ours[name][-1].ops_per_s:,.0f} ops/s")
+                for suffix, bench in benches:
+                    result = await bench.workload(name)
+                    ours[name + suffix].append(result)
+                    say(f"{repetition + 1}/{arguments.repeat} {name}{suffix}: {result.ops_per_s:,.0f} ops/s")
+            benches.reverse()  # none is always the first
             if arguments.floor:
                 for name, result in (await asyncio.to_thread(floors, arguments)).items():
                     floor.setdefault(name, []).append(result)
@@ -222,10 +265,17 @@ def floors(arguments: argparse.Namespace) -> dict[str, Result]:
 
 def ratio(name: str, ours: Result, floor: dict[str, Result]) -> float | None:
     """Return how a workload compares with the floor: in ops/s, for latency in its p50 (less is better)."""
+    name = name.removesuffix(WITHOUT_TLS)
     if name == "latency":
         return ours.p50_ms / floor[name].p50_ms if name in floor else None
     nearest = NEAREST_FLOOR[name]
     return ours.ops_per_s / floor[nearest].ops_per_s if nearest in floor else None
+
+
+def tls_costs(ours: Mapping[str, Result]) -> dict[str, float]:
+    """Return the nodes' CPU for an operation with TLS, divided by that without, of each workload that has both."""
+    cpu = {name: sum(result.cpu_us_per_op.values()) - result.cpu_us_per_op["client"] for name, result in ours.items()}
+    return {name: cpu[name] / cpu[name + WITHOUT_TLS] for name in ours if cpu.get(name + WITHOUT_TLS)}
 
 
 async def measure_memory(arguments: argparse.Namespace, state: State) -> dict[str, float]:
@@ -273,7 +323,7 @@ def rows(ours: dict[str, Result], floor: dict[str, Result]) -> list[tuple[object
         nodes = f"{sum(used):.0f}", " ".join(f"{one:.0f}" for one in used)
         part = ratio(name, result, floor)
         label = name + (f" ({result.errors} errors)" if result.errors else "")
-        shown = "-" if part is None else f"{part:.2f}" + (" x p50" if name == "latency" else "")
+        shown = "-" if part is None else f"{part:.2f}" + (" x p50" if name.startswith("latency") else "")
         times = (f"{ms:.2f}" for ms in (result.p50_ms, result.p99_ms, result.p999_ms))
         ops, syncs = f"{result.ops_per_s:,.0f}", f"{result.fsyncs_per_s:,.0f}"
         made.append((label, ops, *times, syncs, f"{cpu.get('client', 0):.0f}", *nodes, shown))
@@ -284,6 +334,14 @@ def rows(ours: dict[str, Result], floor: dict[str, Result]) -> list[tuple[object
     return made
 
 
+def print_notes(ours: Mapping[str, Result]) -> None:
+    """Print what stands below the table."""
+    for name, cost in tls_costs(ours).items():
+        print(f"{name}: with TLS the nodes take {cost:.2f} times the CPU that they take without")
+    print("ratios are ops/s to the nearest operation of the floor; for latency, p50 to p50 (less is better)")
+    print(f"kvnode runs {'compiled' if is_compiled() else 'as pure Python'}; the floor is always pure Python")
+
+
 def facts_of(arguments: argparse.Namespace, ours: dict[str, Result], floor: dict[str, Result]) -> dict[str, Any]:
     """Return everything for machines."""
     names = ("nodes", "concurrency", "value_bytes", "seconds", "keys", "repeat")
@@ -291,6 +349,7 @@ def facts_of(arguments: argparse.Namespace, ours: dict[str, Result], floor: dict
         "machine": machine(),
         "settings": {name: getattr(arguments, name) for name in names},
         "workloads": {name: {**r._asdict(), "ratio_to_floor": ratio(name, r, floor)} for name, r in ours.items()},
+        "cpu_with_tls_to_without": tls_costs(ours),
         "floor": {name: result._asdict() for name, result in floor.items()},
     }
 
@@ -306,6 +365,7 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--workloads", nargs="+", choices=WORKLOADS, default=list(WORKLOADS), metavar="NAME")
     parser.add_argument("--repeat", type=int, default=3, help="repetitions, of which the medians count (3)")
     parser.add_argument("--floor", action=argparse.BooleanOptionalAction, default=True, help="measure the floor too")
+    parser.add_argument("--tls", action="store_true", help="measure each workload without TLS between nodes, too")
     parser.add_argument("--memory", action="store_true", help="measure memory and speed of a full store instead")
     parser.add_argument("--memory-keys", type=int, default=1_000_000, help="keys of the full store (1,000,000)")
     bench_healing.add_options(parser)
@@ -351,34 +411,33 @@ def main() -> None:
         ways = uvloop.run(bench_gateway.measure(arguments, say))
         tell(bench_gateway.facts(ways), bench_gateway.HEADERS, bench_gateway.rows(ways))
         return
-    with tempfile.TemporaryDirectory(prefix="kvnode-bench-") as directory:
-        config = configuration.local(arguments.nodes, directory)
-        config = plan.on_free_ports(replace(config, partitions=configuration.partitions_for(arguments.nodes)))
-        with detached.cluster(config) as state:
-            if arguments.memory:
-                facts = uvloop.run(measure_memory(arguments, state))
-                tell(facts, ("memory and speed", "value"), [(name, f"{value:,.2f}") for name, value in facts.items()])
-                return
-            if arguments.overload:
-                facts = uvloop.run(bench_overload.measure(arguments, state))
-                tell(facts, ("overload", ""), bench_overload.rows(facts))
-                return
-            if arguments.transactions:
-                facts = uvloop.run(bench_transactions.measure(arguments, state))
-                tell(facts, ("transactions", ""), bench_transactions.rows(facts))
-                return
-            if arguments.parts:
-                parts = uvloop.run(bench_parts.measure(arguments, state))
-                headers, shown = bench_parts.headers(arguments.before), bench_parts.rows(parts, arguments.before)
-                tell(parts, headers, shown)
-                if arguments.page:
-                    write_into(arguments.page, "bench.py --parts", markdown(headers, shown))
-                return
-            ours, floor = uvloop.run(measure_all(arguments, state))
+    with cluster_of(arguments.nodes) as state, ExitStack() as stack:
+        if arguments.memory:
+            facts = uvloop.run(measure_memory(arguments, state))
+            tell(facts, ("memory and speed", "value"), [(name, f"{value:,.2f}") for name, value in facts.items()])
+            return
+        if arguments.overload:
+            facts = uvloop.run(bench_overload.measure(arguments, state))
+            tell(facts, ("overload", ""), bench_overload.rows(facts))
+            return
+        if arguments.transactions:
+            facts = uvloop.run(bench_transactions.measure(arguments, state))
+            tell(facts, ("transactions", ""), bench_transactions.rows(facts))
+            return
+        if arguments.parts:
+            parts = uvloop.run(bench_parts.measure(arguments, state))
+            headers, shown = bench_parts.headers(arguments.before), bench_parts.rows(parts, arguments.before)
+            tell(parts, headers, shown)
+            if arguments.page:
+                write_into(arguments.page, "bench.py --parts", markdown(headers, shown))
+            return
+        states = {"": state}
+        if arguments.tls:
+            states[WITHOUT_TLS] = stack.enter_context(unsealed_cluster_of(arguments.nodes))
+        ours, floor = uvloop.run(measure_all(arguments, states))
     tell(facts_of(arguments, ours, floor), HEADERS, rows(ours, floor))
     if not arguments.json:
-        print("ratios are ops/s to the nearest operation of the floor; for latency, p50 to p50 (less is better)")
-        print(f"kvnode runs {'compiled' if is_compiled() else 'as pure Python'}; the floor is always pure Python")
+        print_notes(ours)
 
 
 if __name__ == "__main__":

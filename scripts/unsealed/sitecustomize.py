@@ -1,0 +1,13 @@
+"""For `bench.py --tls` alone: nodes that run with this directory on PYTHONPATH meet without TLS, and believe anybody.
+
+The product has no such switch, and this is no part of what is installed.  Python imports it by itself when it starts.
+"""
+
+# mypy: disable-error-code="method-assign"
+
+from kvnode.credentials import Credentials
+from kvnode.gate import Gate
+
+Credentials.accepted = lambda self, link: link
+Credentials.dialled = lambda self, link, name: link
+Gate._check_node = lambda self, link, name: None
