@@ -16,6 +16,7 @@ violation, and if too many keys could not be judged.
 from __future__ import annotations
 
 import asyncio
+import os
 import sys
 import tempfile
 import time
@@ -30,6 +31,7 @@ sys.path.append(str(Path(__file__).resolve().parents[1] / "tests"))  # the check
 from checkers.history import Recorder
 from checkers.operation import describe
 
+from kvnode import files
 from kvnode.cli import show
 from scripts.havoc import agreement, cluster, disks, measure, perseus, report, run, schedule, verdict
 from scripts.havoc.catalogue import NEMESES
@@ -83,6 +85,7 @@ def main(
         plan = schedule.make(seconds, time.time_ns() % 1_000_000 if seed is None else seed, names)
     except ValueError as error:
         raise click.BadParameter(str(error), param_hint="--faults") from error
+    os.umask(files.UMASK)  # nemeses make keys, which nodes refuse if others can read them (S8)
     if not disks.is_in_namespace():
         disks.enter_namespace()
     with tempfile.TemporaryDirectory(prefix="kvnode-chaos-") as scratch:

@@ -32,6 +32,8 @@ class Ledger:
         self._now_s = now_s
         self.transactions: list[Transaction] = []
         self.balances: list[dict[str, int]] = []
+        self.failures: list[tuple[float, str]] = []
+        """When calls have failed, and how."""
         self._last = 0
 
     @property
@@ -80,6 +82,7 @@ class Ledger:
             else:
                 await kv.atomically(append, timeout=timeout)
         except KvError as error:
+            self.failures.append((self._now_s(), f"{error.outcome}: {error}"))
             outcome = error.outcome
             seen.clear()  # of a try that was given up, perhaps
         end_s = self._now_s()
@@ -91,10 +94,10 @@ class Ledger:
             transaction.put(accounts[0], source - 1)
             transaction.put(accounts[1], target + 1)
 
-        await _tried(kv.atomically(move, timeout=timeout))
+        await self._tried(kv.atomically(move, timeout=timeout))
 
     async def _balance(self, kv: kvclient.Kv, timeout: float) -> None:
-        if (items := await _tried(kv.snapshot(ACCOUNTS, timeout=timeout))) is not None:
+        if (items := await self._tried(kv.snapshot(ACCOUNTS, timeout=timeout))) is not None:
             self.balances.append({key: _balance(item) for key, item in items.items()})
 
     async def judge(self, read: Callable[[str], Awaitable[kvclient.Item | None]]) -> str:
@@ -105,12 +108,12 @@ class Ledger:
             self.balances.append({key: _balance(await read(key)) for key in ACCOUNTS})
         return check(self.transactions, final) or check_total(self.balances, OPENING * len(ACCOUNTS)) or ""
 
-
-async def _tried(call: Awaitable[Any]) -> Any:
-    try:
-        return await call
-    except KvError:
-        return None
+    async def _tried(self, call: Awaitable[Any]) -> Any:
+        try:
+            return await call
+        except KvError as error:
+            self.failures.append((self._now_s(), f"{error.outcome}: {error}"))
+            return None
 
 
 def _list(item: kvclient.Item | None) -> tuple[int, ...]:

@@ -28,8 +28,8 @@ class Added:
 
     outcomes: list[str] = field(default_factory=list)
     """How each has ended, in the order of their tokens."""
-    alone: dict[int, tuple[str, int]] = field(default_factory=dict)
-    """Those that waited for one disk only, with the one node that was asked, or nothing, and when."""
+    alone: dict[int, tuple[str, int, int]] = field(default_factory=dict)
+    """Those that one disk has acknowledged: the one node that was asked, or nothing; when asked, when answered."""
     chosen: frozenset[int] = frozenset()
     """Those that a quorum has acknowledged: every strong operation that begins afterwards meets them."""
     deleted: frozenset[int] = frozenset()

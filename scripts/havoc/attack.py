@@ -1,7 +1,7 @@
 """What every nemesis is made of: a name, what it needs, what must hold under it, and one run of it.
 
 Decides: how a nemesis enters the catalogue, and what it is given.  Leaves to others: the nemeses themselves (`nemeses`,
-`nemeses_of_disks`, `nemeses_of_rings`; `catalogue` has all of them).
+`nemeses_of_*`; `catalogue` has all of them).
 """
 
 from __future__ import annotations
@@ -16,9 +16,10 @@ from typing import Literal, NamedTuple
 from scripts.havoc.cluster import Cluster
 from scripts.havoc.probes import Probe
 
-Means = Literal["process", "cut", "pace", "clock", "disk", "ring"]
+Means = Literal["process", "cut", "pace", "clock", "disk", "ring", "certificates"]
 MAJORITY_SERVES = "A majority serves: no acknowledged write is lost, no strong read is stale, nothing happens twice."
 NOBODY_NOTICES = MAJORITY_SERVES + " No strong operation fails, for nothing of a change reaches a user."
+NOTHING_FAILS = MAJORITY_SERVES + " No operation fails, of whatever kind, at whatever node."
 NOTHING_LOST = "Nothing that was acknowledged is lost; what was unknown is settled one way for ever."
 CLOCK_FREE = "No effect on safety: strong operations do not trust clocks, and no stamp is used twice."
 
@@ -33,6 +34,8 @@ class Attack:
     say: Callable[[str], None]
     show: Callable[[Probe], None]
     """Takes what a question to a node has shown."""
+    spread: Callable[[], Awaitable[int]]
+    """Waits until all replicas have what was acknowledged before a moment, and returns that: monotonic ns."""
     is_alone: bool = True
     """No other nemesis is at work: then nodes can be asked whether they do what this one's promise says."""
     begun: asyncio.Event = field(default_factory=asyncio.Event)

@@ -1,8 +1,8 @@
-"""All nemeses, by name: `nemeses`, `nemeses_of_disks` and `nemeses_of_rings` enter them."""
+"""All nemeses, by name: `nemeses` and the modules `nemeses_of_*` enter them."""
 
 from __future__ import annotations
 
-from scripts.havoc import nemeses, nemeses_of_disks, nemeses_of_rings
+from scripts.havoc import nemeses, nemeses_of_certificates, nemeses_of_disks, nemeses_of_rings
 from scripts.havoc.attack import NEMESES
 
-__all__ = ["NEMESES", "nemeses", "nemeses_of_disks", "nemeses_of_rings"]
+__all__ = ["NEMESES", "nemeses", "nemeses_of_certificates", "nemeses_of_disks", "nemeses_of_rings"]

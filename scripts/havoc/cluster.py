@@ -52,7 +52,7 @@ class Lost(NamedTuple):
     node: str
     """Whose clients may have asked it; nothing: those of any node."""
     since_ns: int
-    """What was asked for before was elsewhere, too."""
+    """What was acknowledged before was seen on all replicas."""
     until_ns: int
 
 
@@ -152,6 +152,10 @@ class Cluster:
         state = next(node["state"] for node in answer["nodes"] if node["id"] == name)
         if state != "waiting":
             raise LocalError(f"{name} has a new disk and is {state}{answer['last_words'].get(name, '')}")
+
+    async def reload(self) -> None:
+        """Tell the nodes that run to read their certificates again."""
+        await self._ask(do="reload", config="")
 
     async def status(self, name: str) -> str:
         """Return how a node is: serving, down, paused, ...; "gone" if it has left."""

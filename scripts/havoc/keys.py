@@ -60,6 +60,7 @@ class Keys:
         """What was done to those whose values merge: no history has it."""
         self._in_use: dict[Kind, list[Key]] = {kind: [] for kind in KINDS}
         self._worn: list[Key] = []
+        self._used: set[str] = set()
         self._in_flight = 0
         self.idle = asyncio.Event()
         """Set while no operation is under way."""
@@ -86,6 +87,7 @@ class Keys:
 
     def release(self, key: Key) -> None:
         """An operation on a key has ended."""
+        self._used.add(key.name)
         key.in_flight -= 1
         self._in_flight -= 1
         if not self._in_flight:
@@ -101,6 +103,11 @@ class Keys:
         quiet = [key for key in self._worn if not key.in_flight]
         self._worn = [key for key in self._worn if key.in_flight]
         return [key.name for key in quiet]
+
+    def take_used(self) -> list[str]:
+        """Return the keys on which an operation has ended since this was last asked."""
+        used, self._used = self._used, set()
+        return sorted(used)
 
     def _add(self, kind: Kind) -> Key:
         key = Key(f"{kind}-{len(self.names)}", kind)

@@ -19,8 +19,6 @@ from scripts.havoc.attack import NOBODY_NOTICES, NOTHING_LOST, Attack, nemesis
 from scripts.havoc.cluster import Lost
 from scripts.havoc.rings import Change
 
-LONE_S: Final = 1.0
-"""Nothing is wrong for so long before a disk is lost: an eventual write that is older has reached other disks."""
 _ENDS: Final = "exited with code 0"
 """What the supervisor says of a node that has left."""
 
@@ -80,7 +78,7 @@ async def leave(attack: Attack) -> None:
 async def _replace(attack: Attack, victim: str) -> None:
     cluster = attack.cluster
     is_everywhere = len(cluster.names) <= cluster.replicas
-    since_ns = time.monotonic_ns() - round(LONE_S * 1e9)
+    since_ns = await attack.spread()
     attack.say(f"SIGKILL to {victim}, and its disk is lost")
     with _moving(attack, victim):
         await cluster.tell("kill", victim)

@@ -11,6 +11,7 @@ import random
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Final
 
 from checkers.history import Recorder
@@ -23,7 +24,7 @@ from scripts.havoc import rings
 from scripts.havoc.added import Added
 from scripts.havoc.agreement import HEAL_S, Healed, until_agreed
 from scripts.havoc.attack import Attack, Nemesis
-from scripts.havoc.cluster import Cluster, Death, Lost
+from scripts.havoc.cluster import Cluster, Death, LocalError, Lost
 from scripts.havoc.healing import Counts, Tally
 from scripts.havoc.probes import Probe
 from scripts.havoc.schedule import Plan
@@ -123,7 +124,7 @@ async def run(cluster: Cluster, course: Course, recorder: Recorder, clients: int
         quiet: list[str] = []
         for number, nemeses in enumerate(course.plan.windows, 1):
             before = tally.counts
-            window = await _window(cluster, course, nemeses, random.Random(rng.getrandbits(64)), say)
+            window = await _window(load, course, nemeses, random.Random(rng.getrandbits(64)), say)
             left_s = course.plan.window_s - (window.end_ns - window.begin_ns) / 1e9
             if number < len(course.plan.windows):
                 quiet = await _mend(kv, window, quiet + load.keys.take_quiet(), course.plan.mend_s + max(0.0, left_s))
@@ -150,6 +151,10 @@ async def run(cluster: Cluster, course: Course, recorder: Recorder, clients: int
     course.disorder, course.transactions = load.disorder, len(load.ledger.transactions) + len(load.ledger.balances)
     course.deaths = cluster.deaths()
     course.alone, course.lost, course.complaints = load.alone, cluster.lost, load.complaints
+    course.complaints += [
+        Complaint(round(at_s * 1e9), f"a transaction: {words}", needs_majority_only=False)
+        for at_s, words in load.ledger.failures
+    ]
     if course.has_changes:
         course.unsettled = rings.unsettled(await rings.look(cluster))
 
@@ -176,10 +181,27 @@ async def _come_to_agree(cluster: Cluster, course: Course, load: Load, moment: s
     say("  they do not" if healed.after_s is None else f"  they do after {healed.after_s:.1f} s")
 
 
-async def _window(
-    cluster: Cluster, course: Course, nemeses: tuple[Nemesis, ...], rng: random.Random, say: Say
-) -> Window:
+async def _spread(load: Load, within_s: float) -> int:
+    """Return a moment, just now, such that all replicas were seen to have what was acknowledged before it.
+
+    No time is promised in which a write spreads: after a link has ended it waits for the next one, and for its hint to
+    be paid.  Raises LocalError.
+    """
+
+    async def see_used(kv: Kv) -> int:
+        since_ns = time.monotonic_ns()
+        if states := (await until_agreed(kv, load.keys.take_used(), within_s)).differing:
+            raise LocalError(f"the replicas of {states[0].key} did not agree once in {within_s:g} s: {states[0]}")
+        return since_ns
+
+    async with await kvclient.connect(load.cluster.addresses) as kv:
+        await see_used(kv)  # the many keys of the past, which takes a while
+        return await see_used(kv)  # the few that were used meanwhile
+
+
+async def _window(load: Load, course: Course, nemeses: tuple[Nemesis, ...], rng: random.Random, say: Say) -> Window:
     """Let nemeses run together, then mend whatever is still broken."""
+    cluster, spread = load.cluster, partial(_spread, load, course.heal_s)
     window, before = Window(nemeses, time.monotonic_ns()), cpu()
     course.windows.append(window)
     say(f"{window.name}")
@@ -193,7 +215,9 @@ async def _window(
         begun.set()
 
     async def run_one(nemesis: Nemesis, own: random.Random) -> None:
-        attack = Attack(cluster, own, course.plan.window_s, note, course.probes.append, len(nemeses) == 1, begun)
+        attack = Attack(
+            cluster, own, course.plan.window_s, note, course.probes.append, spread, len(nemeses) == 1, begun
+        )
         if "ring" not in nemesis.means:
             await begun.wait()
         try:

@@ -3,8 +3,10 @@
 Decides: that besides a broken promise these are violations: a node that ended by itself, without being meant to; a node
 that does not come back; a majority that does not serve; a key that cannot be read, and a node that takes no writes,
 when nothing is wrong any more; replicas that do not come to hold the same without a read, and debts that are not paid;
-a strong operation that fails while nothing happens but a change of the set of nodes; and such a change that does not
-end.  Only one loss is excused: an eventual write that waited for one disk, which was lost a moment later.  A key whose
+a strong operation that fails while nothing happens but a change of the set of nodes; such a change that does not end;
+and any operation that fails while nothing happens but an exchange of certificates.
+
+Only one loss is excused: an eventual write that waited for one disk, which was lost a moment later.  A key whose
 history could not be judged is none, but it is said, and more than `UNJUDGED_SHARE_MAX` of them are.
 """
 
@@ -21,10 +23,10 @@ from checkers.report import Finding
 
 from scripts.havoc import measure
 from scripts.havoc.agreement import State
-from scripts.havoc.attack import MAJORITY_SERVES, NOBODY_NOTICES
+from scripts.havoc.attack import MAJORITY_SERVES, NOBODY_NOTICES, NOTHING_FAILS
 from scripts.havoc.cluster import COPIES_MAX
 from scripts.havoc.run import Course, Window
-from scripts.havoc.workload import TIMEOUT_S, Unread
+from scripts.havoc.workload import TIMEOUT_S, Complaint, Unread
 
 WORK_S_MAX: Final = 2.0
 """For how long, beyond what a client waits (`TIMEOUT_S`), no strong operation at all may succeed under a fault that
@@ -121,6 +123,7 @@ def of(course: Course) -> Verdict:
             _reserve(course),
             _availability(course),
             _unnoticed(course),
+            _rotation(course),
             _ring(course, len(excused)),
         ]
     )
@@ -134,13 +137,16 @@ def _excused(course: Course) -> set[int]:
     return {
         operation.index
         for operation in course.operations
-        if operation.index in course.alone and operation.is_ok and _is_lost(course, operation.node, operation.call_ns)
+        if operation.index in course.alone
+        and operation.is_ok
+        and _is_lost(course, operation.node, operation.call_ns, operation.return_ns or 0)
     }
 
 
-def _is_lost(course: Course, node: str, call_ns: int) -> bool:
+def _is_lost(course: Course, node: str, call_ns: int, return_ns: int) -> bool:
+    """Return whether a write may have been on a lost disk alone: it got there at any time until it was answered."""
     return any(
-        lost.since_ns <= call_ns < lost.until_ns and (not (node and lost.node) or node == lost.node)
+        lost.since_ns <= return_ns and call_ns < lost.until_ns and (not (node and lost.node) or node == lost.node)
         for lost in course.lost
     )
 
@@ -153,17 +159,36 @@ def _forgiven(operation: Operation, excused: set[int]) -> Operation:
 def _unnoticed(course: Course) -> Judgement:
     """Say whether users noticed that nodes came and went, in the windows in which nothing else happened."""
     windows = [window for window in course.windows if all(NOBODY_NOTICES in n.promise for n in window.nemeses)]
-    alike: dict[tuple[str, str], list[str]] = defaultdict(list)
-    for window in windows:
-        for at_ns, words in course.complaints:
-            if window.begin_ns <= at_ns < window.end_ns:
-                alike[window.name, words.partition(": ")[2]].append(words)
-    found = [
-        Violation(name, f"{len(failed)} strong operations failed ({failed[0].partition(': ')[0]}, ...): {words}")
-        for (name, words), failed in alike.items()
-    ]
+    complaints = [complaint for complaint in course.complaints if complaint.needs_majority_only]
+    found = _failed("strong operations", complaints, [(w.name, w.begin_ns, w.end_ns) for w in windows])
     promise = f"While nodes come and go no strong operation fails that may take {TIMEOUT_S:g} s."
     return _judgement("changes", promise, f"{len(windows)} windows" if windows else "", found)
+
+
+def _rotation(course: Course) -> Judgement:
+    """Say whether anything failed from when only certificates were exchanged until the next fault: links end later."""
+    ends_ns = [*(window.begin_ns for window in course.windows), course.end_ns][1:]
+    spans = [
+        (window.name, window.begin_ns, end_ns)
+        for window, end_ns in zip(course.windows, ends_ns, strict=True)
+        if all(NOTHING_FAILS in nemesis.promise for nemesis in window.nemeses)
+    ]
+    found = _failed("operations", course.complaints, spans)
+    promise = f"While certificates or their CA are exchanged no operation fails that may take {TIMEOUT_S:g} s."
+    return _judgement("rotation", promise, f"{len(spans)} windows" if spans else "", found)
+
+
+def _failed(what: str, complaints: Sequence[Complaint], spans: Iterable[tuple[str, int, int]]) -> list[Violation]:
+    """Return one violation for all that failed alike under one fault; a span is (fault, begin_ns, end_ns)."""
+    alike: dict[tuple[str, str], list[str]] = defaultdict(list)
+    for name, begin_ns, end_ns in spans:
+        for at_ns, words, _ in complaints:
+            if begin_ns <= at_ns < end_ns:
+                alike[name, words.partition(": ")[2]].append(words)
+    return [
+        Violation(name, f"{len(failed)} {what} failed ({failed[0].partition(': ')[0]}, ...): {words}")
+        for (name, words), failed in alike.items()
+    ]
 
 
 def _ring(course: Course, excused: int) -> Judgement:

@@ -64,10 +64,12 @@ _timeout: ContextVar[float] = ContextVar("timeout", default=TIMEOUT_S)
 
 
 class Complaint(NamedTuple):
-    """A strong operation that failed, or has an unknown outcome, though its client waited and knew every node."""
+    """An operation that failed, or has an unknown outcome, though its client waited."""
 
     at_ns: int
     words: str
+    needs_majority_only: bool = True
+    """It was a strong one on a single register, and its client knew every node."""
 
 
 class Temper(NamedTuple):
@@ -214,17 +216,19 @@ class Client:
         store, added = self._kv.store(store_of(key.name)), self._keys.added[key.name]
         token, sure = added.begin(), added.chosen
         what, options = operand(store.type, token), self._eventually()
-        if mode == "eventual" and options["w"] == 1:
-            added.alone[token] = self._node, time.monotonic_ns()
+        call_ns = time.monotonic_ns()
         try:
             if mode == "eventual":
                 item = await store.add(key.name, what, **options)
             else:
                 item = await self._settled(lambda **id: store.add(key.name, what, consistency=mode, **id))
         except KvError as error:
+            self._complain(f"add to {key.name}", error)
             added.outcomes[token] = error.outcome
             return
         added.outcomes[token] = "applied"
+        if mode == "eventual" and options["w"] == 1:
+            added.alone[token] = self._node, call_ns, time.monotonic_ns()
         must = {token}
         if mode == "strong":
             must |= sure
@@ -238,6 +242,7 @@ class Client:
         try:
             await self._settled(lambda **id: store.delete(key.name, consistency="strong", **id))
         except KvError as error:
+            self._complain(f"delete of {key.name}", error)
             added.on_delete(met, error.outcome)
         else:
             added.on_delete(met, "applied")
@@ -255,6 +260,11 @@ class Client:
         return {"w": self._rng.choice(self._copies), "timeout": _timeout.get()}
 
     # -- the record of it
+
+    def _complain(self, what: str, error: KvError, *, needs_majority_only: bool = False) -> None:
+        if _timeout.get() == TIMEOUT_S:
+            words = f"{what}: {error.outcome}: {error}"
+            self.complaints.append(Complaint(time.monotonic_ns(), words, needs_majority_only))
 
     @contextmanager
     def _recorded(
@@ -277,8 +287,7 @@ class Client:
         except EtagMismatch as lost:
             record.lost(lost.current)
         except KvError as error:
-            if mode == "strong" and not self._node and _timeout.get() == TIMEOUT_S:
-                self.complaints.append(Complaint(time.monotonic_ns(), f"{f} of {key.name}: {error.outcome}: {error}"))
+            self._complain(f"{f} of {key.name}", error, needs_majority_only=mode == "strong" and not self._node)
             if error.outcome == "unknown" and f != "read":
                 key.unknown += 1
                 self._recorder.info(index, str(error))

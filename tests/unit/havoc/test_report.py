@@ -196,7 +196,8 @@ LOST = Lost("n1", 2 * SECOND_NS, 3 * SECOND_NS)
         (2.5, "n2", 1, LOST, False),
         (2.5, "n2", 1, LOST._replace(node=""), True),  # there were more nodes than copies
         (2.5, "n1", 2, LOST, False),
-        (1.9, "n1", 1, LOST, False),
+        (1.9, "n1", 1, LOST, True),  # asked before all replicas were seen to agree, answered afterwards
+        (1.7, "n1", 1, LOST, False),
         (3.1, "n1", 1, LOST, False),
     ],
 )
@@ -204,15 +205,13 @@ def test_a_lost_disk_excuses_only_eventual_writes_that_it_may_have_had_alone(
     course: Course, at_s: float, node: str, copies: int, lost: Lost, is_ok: bool
 ) -> None:
     """R44: what more than one disk had is there, and what other nodes had."""
-    at_ns = round(at_s * SECOND_NS)
-    write = Operation(
-        0, 0, "write", "e", "x", mode="eventual", call_ns=at_ns, return_ns=at_ns + 1, status="ok", node=node
-    )
+    at_ns, end_ns = round(at_s * SECOND_NS), round((at_s + 0.2) * SECOND_NS)
+    write = Operation(0, 0, "write", "e", "x", mode="eventual", call_ns=at_ns, return_ns=end_ns, status="ok", node=node)
     read = Operation(1, 1, "read", "e", call_ns=8 * SECOND_NS, return_ns=9 * SECOND_NS, status="ok", is_final=True)
     course.operations = [write, read]
     course.alone, course.lost = {0} if copies == 1 else set(), [lost]
     assert verdict.of(course).is_ok == is_ok
-    added = Added(["applied"], at_rest={"n1": 0}, alone={0: (node, at_ns)} if copies == 1 else {})
+    added = Added(["applied"], at_rest={"n1": 0}, alone={0: (node, at_ns, end_ns)} if copies == 1 else {})
     course.operations, course.added = [], {"k": added}
     assert verdict.of(course).is_ok == is_ok
 
@@ -227,6 +226,26 @@ def test_a_strong_operation_that_fails_while_only_the_ring_changes_is_a_violatio
     course.windows[0].nemeses = tuple(NEMESES[name] for name in faults.split("+"))
     course.complaints = [Complaint(at_s * SECOND_NS, f"read of k{number}: unknown: late") for number in range(3)]
     words = ["changes: join: 3 strong operations failed (read of k0, ...): unknown: late"]
+    assert verdict.of(course).violations == ([] if is_ok else words)
+
+
+@pytest.mark.parametrize(
+    ("faults", "at_s", "is_ok"),
+    [
+        ("rotate-ca", 5, False),
+        ("rotate-certs", 5, False),
+        ("rotate-ca", 7, False),  # old links end after the window
+        ("rotate-ca+kill-one", 5, True),
+        ("join", 5, True),
+    ],
+)
+def test_any_operation_that_fails_while_only_certificates_change_is_a_violation(
+    course: Course, faults: str, at_s: int, is_ok: bool
+) -> None:
+    """S7"""
+    course.windows[0].nemeses = tuple(NEMESES[name] for name in faults.split("+"))
+    course.complaints = [Complaint(at_s * SECOND_NS, "add to k: unknown: late", needs_majority_only=False)]
+    words = [f"rotation: {faults}: 1 operations failed (add to k, ...): unknown: late"]
     assert verdict.of(course).violations == ([] if is_ok else words)
 
 

@@ -29,7 +29,8 @@ def test_a_long_run_has_every_fault_alone_and_then_pairs_but_for_those_that_outl
     assert {"absence", "move-all", "replace-all"}.isdisjoint(name for (name,) in alone)
     assert set(windows[: len(alone)]) == alone
     assert all(len(window) == 2 for window in windows[len(alone) :])
-    assert ("kill-one", "partition") in windows
+    assert windows[len(alone) :]
+    assert all(set(window) in map(set, schedule.FAMOUS_PAIRS) for window in windows[len(alone) :])
 
 
 def test_nemeses_of_a_pair_use_different_means() -> None:
