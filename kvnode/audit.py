@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from kvnode.cluster.peers import ClientLink
 
@@ -19,6 +19,13 @@ _PERIOD_S: Final = 1.0
 _ADDRESSES_MAX: Final = 1024
 
 _log = logging.getLogger("kvnode.audit")
+
+
+class Stranger(NamedTuple):
+    """Somebody who has no link, and is no user."""
+
+    address: str
+    user: None = None
 
 
 class Audit:
@@ -30,7 +37,7 @@ class Audit:
         self._refused: dict[tuple[str, str], tuple[float, int]] = {}
         """When a line was written of an address and a user, and how many were not since: no stranger hides a user."""
 
-    def note(self, event: str, client: ClientLink | None = None, **facts: Any) -> None:
+    def note(self, event: str, client: ClientLink | Stranger | None = None, **facts: Any) -> None:
         """Write a line."""
         if not self._is_on:
             return
@@ -38,7 +45,7 @@ class Audit:
             facts = {"user": client.user.name if client.user else None, "address": client.address, **facts}
         _log.info("%s", event, extra={"audit": {"event": event, **facts}})
 
-    def refuse(self, event: str, client: ClientLink, why: str) -> None:
+    def refuse(self, event: str, client: ClientLink | Stranger, why: str) -> None:
         """Write a line of somebody who did not get what he wanted, unless there was one just now."""
         who = client.address, client.user.name if client.user else ""
         last_s, more = self._refused.pop(who, (-_PERIOD_S, 0))

@@ -51,6 +51,9 @@ NODES_MAX = 256
 """Every node keeps a link to every other, and every client one to each: see docs/scaling.md for what that costs."""
 _ANYWHERE = ("0.0.0.0", "::", "[::]", "*")
 _HOST = re.compile(r"(?:[A-Za-z0-9_.-]{1,253}|\[[0-9A-Fa-f:.]{2,45}\])(?::[0-9]{1,5})?")
+METRICS_VARIABLE = "KVNODE_METRICS_AT"
+"""Environment variable with one node's own metrics port, whatever the file says; `kvnode up` sets it.  Names that
+end in _PORT are those that Kubernetes sets for its services."""
 TOKEN_VARIABLE = "DAPR_API_TOKEN"
 """Environment variable with what callers of the gateway must send."""
 GATEWAY_SERVER = "gateway-tls"
@@ -232,6 +235,16 @@ class GatewayConfig:
 
 
 @dataclass(frozen=True)
+class MetricsConfig:
+    """The [metrics] table: where nodes answer /metrics, /livez and /readyz."""
+
+    port: int = integer(-1, 0, 65535)
+    """Of the first node of each host; 0: off.  Where the file does not say, it is on under `kvnode up` only."""
+    host: str = text(0, 255, "")
+    """The address to listen on, if not that of the node."""
+
+
+@dataclass(frozen=True)
 class _ClusterTable:
     """The [cluster] table as the file has it."""
 
@@ -254,6 +267,14 @@ class Config:
     gateway: GatewayConfig = GatewayConfig()
     security: SecurityConfig = field(default_factory=SecurityConfig)
     users: Mapping[str, UserConfig] = field(default_factory=dict)
+    metrics: MetricsConfig = MetricsConfig()
+
+    def metrics_address(self, node_id: str) -> tuple[str, int]:
+        """Return where a node listens for scrapers and probes; port 0: nowhere.  Nodes of one host count up."""
+        node = self.node(node_id)
+        neighbours = [each for each in self.nodes if _address(each.host, 0) == _address(node.host, 0)]
+        port = self.metrics.port + neighbours.index(node) if self.metrics.port > 0 else 0
+        return self.metrics.host or node.listens_on, port
 
     @property
     def ca(self) -> Path:
@@ -327,6 +348,8 @@ class Config:
         tables += [("[[nodes]]", _file_keys(node)) for node in self.nodes]
         tables += [(f"[stores.{_toml(name)}]", _file_keys(store)) for name, store in self.stores.items()]
         tables += [("[gateway]", _file_keys(self.gateway)), ("[security]", _file_keys(self.security))]
+        if said := {key: value for key, value in vars(self.metrics).items() if value != getattr(MetricsConfig, key)}:
+            tables += [("[metrics]", said)]  # only then: the version before refuses this table
         tables += [("[limits]", _file_keys(self.limits))]
         tables += [(f"[users.{_toml(name)}]", vars(user)) for name, user in self.users.items()]
         lines = [line for head, keys in tables for line in ("", head, *(f"{k} = {_toml(v)}" for k, v in keys.items()))]
@@ -385,7 +408,7 @@ def _text_of(path: Path) -> str:
 
 
 def _from_tables(raw: Mapping[str, Any], folder: Path) -> Config:
-    check_keys(raw, ("cluster", "nodes", "stores", "gateway", "security", "users", "limits"), "top level")
+    check_keys(raw, ("cluster", "nodes", "stores", "gateway", "security", "users", "limits", "metrics"), "top level")
     if "cluster" not in raw:
         raise ConfigError("the table [cluster] with the cluster's name is missing")
     cluster = _ClusterTable(**read_table(_ClusterTable, raw["cluster"], "[cluster]"))
@@ -397,6 +420,7 @@ def _from_tables(raw: Mapping[str, Any], folder: Path) -> Config:
         stores=_stores(check_mapping(raw.get("stores", {}), "[stores]")),
         limits=Limits(**read_table(Limits, raw.get("limits", {}), "[limits]")),
         gateway=_gateway(raw.get("gateway", {}), folder),
+        metrics=MetricsConfig(**read_table(MetricsConfig, raw.get("metrics", {}), "[metrics]")),
         security=read_security(raw.get("security", {}), folder),
         users={name: read_user(name, table) for name, table in check_mapping(raw.get("users", {}), "[users]").items()},
     )
@@ -436,6 +460,7 @@ def _checked(config: Config) -> Config:
         _check_grace(store, config.limits)
     _check_limits(config.limits)
     _check_gateway(config.gateway, config.nodes)
+    _check_metrics(config)
     check_users(config.security, config.users)
     return config
 
@@ -551,6 +576,23 @@ def _check_gateway(gateway: GatewayConfig, nodes: tuple[NodeConfig, ...]) -> Non
             f"[gateway] bodies_bytes_max = {gateway.bodies_bytes_max} is less than body_bytes_max ="
             f" {gateway.body_bytes_max}; all bodies together must have room for one"
         )
+
+
+def _check_metrics(config: Config) -> None:
+    metrics, gateway = config.metrics, config.gateway
+    if config.security.clients == "local" and metrics.host and not is_loopback(metrics.host):
+        raise ConfigError(
+            f'[metrics] host = "{metrics.host}" can be reached from other machines, and [security] clients = "local"'
+            ' asks nobody who he is: set clients = "users" (or "open" if others guard this network)'
+        )
+    taken = {_address(node.host, node.port): f"that of node {node.id}" for node in config.nodes}
+    taken |= {_address(gateway.host, port): "the gateway's" for port in (gateway.http_port, gateway.grpc_port)}
+    for node in config.nodes if metrics.port > 0 else ():
+        _, port = config.metrics_address(node.id)
+        if wrong := "above 65535" if port > 65535 else taken.get(_address(node.host, port)):
+            raise ConfigError(
+                f"[metrics] port = {metrics.port} gives {node.id} port {port}, which is {wrong}; choose another"
+            )
 
 
 def _file_keys(table: object) -> dict[str, Any]:

@@ -73,14 +73,14 @@ class Credentials:
         issuers: dict[Any, Any] = {each["subject"]: each for each in dialling.get_ca_certs()}
         if shown["issuer"] not in issuers:  # `trusts` could not tell when it counts no more
             raise ConfigError(f"{cert} is signed by an intermediate CA that is not in {ca}: add it there")
-        self._accepting, self._dialling, self._read, self._issuers = accepting, dialling, read, issuers
+        self.accepting, self._dialling, self._read, self._issuers = accepting, dialling, read, issuers
         self._begins_s = ssl.cert_time_to_seconds(shown["notBefore"])
         self.ends_s = min(ssl.cert_time_to_seconds(each["notAfter"]) for each in (shown, issuers[shown["issuer"]]))
         return True
 
     def accepted(self, link: Link) -> asyncio.Protocol:
         """Return what stands between an accepted link and its transport."""
-        return Doorstep(link, self._accepting, self._porter)
+        return Doorstep(link, self.accepting, self._porter)
 
     def dialled(self, link: Link, name: str) -> asyncio.Protocol:
         """Return the same for a link to the node `name`: nobody else gets to hear anything."""

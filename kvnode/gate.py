@@ -16,7 +16,7 @@ from typing import Any
 
 from kvclient.tls import uri_in, uri_of
 from kvclient.wire.messages import DENIED, fields_check
-from kvnode.audit import Audit
+from kvnode.audit import Audit, Stranger
 from kvnode.config import Config
 from kvnode.core.access import User, user_of
 from kvnode.net.connection import Link
@@ -64,6 +64,15 @@ class Gate:
         if link.user:
             self._audit.note("admitted", link)
         return ""
+
+    def lets_scrape(self, address: str, certificate: Mapping[str, Any], token: str, is_sealed: bool) -> bool:
+        """Return whether somebody at the metrics port is a user (S14); why not goes to the audit log."""
+        try:
+            self._user(uri_in(certificate), digest_of(token), is_sealed)
+        except DeniedError as denied:
+            self._audit.refuse("refused", Stranger(address), f"/metrics: {denied}")
+            return False
+        return True
 
     def judge_again(self, links: Iterable[Link], now_s: float) -> None:
         """End the links of those who would not be let in any more; `now_s` is this machine's Unix time.

@@ -1,15 +1,23 @@
-"""What a node counts and times of its clients' requests: for `status`, and for the repair budget.
+"""What a node counts and times of its clients' requests: for `status`, for metrics, and for the repair budget.
 
 Decides: which requests are timed.  Leaves to others: everything that follows from the numbers.
+
+Every request is counted.  Histograms and hot keys look at all requests of a quiet node, and at a sample of those of a
+busy one, each of which stands for all since the last.  The gaps are irregular: of a client that reads and writes in
+turn, a fixed stride could see the reads alone.
 """
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections import deque
 from collections.abc import Callable
 from itertools import islice
 from typing import Final
 
+from kvclient.wire.merged import TYPES
+from kvclient.wire.messages import DENIED
+from kvnode.core.hot import HotKeys
 from kvnode.runtime import Clock
 
 _SAMPLES: Final = 1024
@@ -17,6 +25,53 @@ _SAMPLE_EVERY: Final = 8
 STATUS: Final = "status"
 """The kind of request that is no operation: who watches a node must not see the watching, nor count a write twice that
 asks for its stamp first."""
+NO_STORE: Final = "none"
+"""The class of a request that is about no single key, or that ended before its store was looked up."""
+TURNED_AWAY: Final = "turned away"
+"""The outcome of a request that was not even admitted."""
+_OUTCOMES: Final = ("ok", "conflict", "not applied", "unknown", TURNED_AWAY)
+_REASONS: Final = (
+    "overloaded", "quorum-unreachable", "deadline-exceeded", "not-connected", "clock-skew", "invalid-request", DENIED,
+    "internal", "other",
+)  # fmt: skip
+BOUNDS_S: Final = [
+    0.0001,
+    0.00025,
+    0.0005,
+    0.001,
+    0.0025,
+    0.005,
+    0.01,
+    0.025,
+    0.05,
+    0.1,
+    0.25,
+    0.5,
+    1.0,
+    2.5,
+    5.0,
+    10.0,
+]
+_SAMPLES_PER_S: Final = 100
+_QUIET_S: Final = 1.0
+_STEP: Final = 0.02
+"""By how much of themselves the gaps grow from one sample to the next, at most."""
+_GAP_MAX: Final = 512
+_GOLDEN: Final = 0.6180339887498949
+"""Its multiples fall evenly between whole numbers, without a period."""
+
+
+class Histogram:
+    """How many times were at most each of `BOUNDS_S` and above the bound before it; last, those above all."""
+
+    def __init__(self) -> None:
+        self.counts = [0] * (len(BOUNDS_S) + 1)
+        self.sum_s = 0.0
+
+    def add(self, took_s: float, weight: int) -> None:
+        """Count a time that stands for `weight`."""
+        self.counts[bisect_left(BOUNDS_S, took_s)] += weight
+        self.sum_s += took_s * weight
 
 
 class Statistics:
@@ -27,7 +82,16 @@ class Statistics:
         self.in_flight = 0
         self.value_bytes_in_flight = 0
         """Bytes of the large values among them: each goes to every owner, so they must fit into the outboxes."""
-        self.done: dict[str, int] = {}
+        self._answers: dict[str, dict[str, dict[str, int]]] = {
+            outcome: {store_class: {} for store_class in (NO_STORE, "value", *TYPES)} for outcome in _OUTCOMES
+        }
+        self.refusals: dict[str, int] = dict.fromkeys(_REASONS, 0)
+        self.durations: dict[str, Histogram] = {}
+        self.queued, self.lateness = Histogram(), Histogram()
+        self.hot = HotKeys(clock.monotonic_s())
+        self.until_sample = 1
+        """Whoever begins a request counts this down, and calls `sample` at 0."""
+        self._gap, self._phase, self._spread, self._sampled_s = 1, 0.0, 0.0, 0.0
         self.repairs = 0
         self.on_idle: Callable[[], object] = lambda: None
         """Called whenever no request is left in flight."""
@@ -39,17 +103,72 @@ class Statistics:
         self._observed = 0
         self._rates: tuple[float, dict[str, int], dict[str, float]] = (clock.monotonic_s(), {}, {})
 
-    def on_answer(self, kind: str, started_s: float) -> None:
+    def sample(self, kind: str, name: bytes, started_s: float) -> int:
+        """Note the key of a request that begins now, and how long it has waited; return for how many it stands."""
+        now_s, weight = self._clock.monotonic_s(), self._gap
+        due = (now_s - self._sampled_s) * _SAMPLES_PER_S  # above 1: samples are too rare, and the gaps shrink
+        self._spread = min(float(_GAP_MAX), (self._spread + _STEP * (self._spread + 1)) / (1 + _STEP * due))
+        self._sampled_s, self._phase = now_s, (self._phase + _GOLDEN) % 1.0
+        self.until_sample = self._gap = 1 + int(self._phase * self._spread)
+        if kind == STATUS:
+            return 0
+        self.queued.add(now_s - started_s, weight)
+        self.hot.add(name, weight, now_s)
+        return weight
+
+    def time(self, kind: str, started_s: float, weight: int) -> None:
+        """Note how long a sampled request has taken."""
+        if kind not in self.durations:
+            self.durations[kind] = Histogram()
+        self.durations[kind].add(self._clock.monotonic_s() - started_s, weight)
+
+    def on_sweep(self, now_s: float, late_s: float) -> None:
+        """Note how late the event loop is.  A node that has become quiet looks at every request again."""
+        self.lateness.add(late_s, 1)
+        if now_s - self._sampled_s > _QUIET_S:
+            self.until_sample, self._gap, self._spread = 1, 1, 0.0
+
+    def on_refusal(self, code: str) -> None:
+        """Count why a request was not applied."""
+        self.refusals[code if code in self.refusals else "other"] += 1
+
+    def on_turned_away(self, kind: str, code: str) -> None:
+        """Count a request that is not admitted."""
+        self.on_refusal(code)
+        if kind != STATUS:
+            counts = self._answers[TURNED_AWAY][NO_STORE]
+            counts[kind] = counts.get(kind, 0) + 1
+
+    def on_answer(self, kind: str, started_s: float, store_class: str = NO_STORE, outcome: str = "ok") -> None:
         """Count an operation's answer; every few of them, time it."""
         self.in_flight -= 1
         if not self.in_flight:
             self.on_idle()
         if kind == STATUS:
             return
-        self.done[kind] = self.done.get(kind, 0) + 1
+        counts = self._answers[outcome][store_class]
+        counts[kind] = counts.get(kind, 0) + 1
         self.answered = count = self.answered + 1
         if not count % _SAMPLE_EVERY:
             self._latencies_s.append(self._clock.monotonic_s() - started_s)
+
+    def requests(self) -> dict[tuple[str, str, str], int]:
+        """Return how many were answered since start, by kind, class of store and outcome."""
+        return {
+            (kind, store_class, outcome): count
+            for outcome, classes in self._answers.items()
+            for store_class, counts in classes.items()
+            for kind, count in counts.items()
+        }
+
+    @property
+    def done(self) -> dict[str, int]:
+        """Operations that were admitted and answered since start, by kind."""
+        done: dict[str, int] = {}
+        for (kind, _, outcome), count in self.requests().items():
+            if outcome != TURNED_AWAY:
+                done[kind] = done.get(kind, 0) + count
+        return done
 
     @property
     def samples(self) -> int:
@@ -71,7 +190,7 @@ class Statistics:
         then_s, before, rates = self._rates
         if now_s - then_s >= 0.5:
             rates = {kind: (count - before.get(kind, 0)) / (now_s - then_s) for kind, count in self.done.items()}
-            self._rates = (now_s, self.done.copy(), rates)
+            self._rates = (now_s, self.done, rates)
         return rates
 
     def latency_ms(self) -> dict[str, float]:

@@ -549,17 +549,28 @@ class Node:
     def _state_shown(self) -> str:
         return "waiting" if self.state == "joining" and self._said else self.state
 
+    def why_not_ready(self) -> str:
+        """Return why this node cannot carry out strong operations on all keys that it owns, or ""."""
+        if self.state != "serving":
+            return f"this node is {self._state_shown}"
+        short = self.peers.without_quorum()
+        return f"{short} of this node's partitions have no quorum" if short else ""
+
     def facts(self) -> dict[str, Any]:
         """Return what STATUS shows."""
         clock, statistics, config = self.runtime.clock, self.statistics, self.config
         node, own_ms = config.nodes[self.view.home], self.clock.machine_ms() - clock.wall_ms()
-        rates = statistics.rates()
+        rates, without_quorum = statistics.rates(), self.peers.without_quorum()
+        have, wanted = self.repair.handover.progress()
         middle_ms = median_low([own_ms, *(offset for offset, _ in self.peers.offsets_ms())])
         return {
             "node": node.id,
             "state": self._state_shown,
             "address": f"{node.host}:{node.port}",
+            "is_ready": self.state == "serving" and not without_quorum,
+            "without_quorum": without_quorum,
             "epoch": self.view.epoch,
+            "change": {"is_joint": self.view.membership.is_joint, "have": have, "wanted": wanted},
             "bytes": self.engine.stored_bytes(),
             "disk": {
                 "free_bytes": self.engine.free_bytes(),
@@ -573,7 +584,9 @@ class Node:
             "turned_away": self.listener.turned_away,
             "in_flight": statistics.in_flight,
             "watchers": self.eventual.watches.count,
-            "ops": dict(statistics.done),
+            "ops": statistics.done,
+            "refusals": dict(statistics.refusals),
+            "rounds": self.strong.facts(),
             "ops_per_s": round(sum(rates.values()), 1),
             "rates": {kind: round(rate, 1) for kind, rate in rates.items()},
             "merging": {

@@ -22,8 +22,8 @@ import resource
 import signal
 import sys
 import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import asynccontextmanager, closing, contextmanager
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -32,9 +32,11 @@ from typing import Any, NoReturn
 from kvclient.errors import ConfigError
 from kvnode import __version__, files, founding, logs
 from kvnode.cluster.identities import ProcessIdentity
-from kvnode.config import Config, is_loopback
+from kvnode.config import METRICS_VARIABLE, Config, is_loopback
 from kvnode.credentials import Credentials
 from kvnode.descriptors import fitted
+from kvnode.monitoring.routes import Routes
+from kvnode.monitoring.server import Server
 from kvnode.node import Node
 from kvnode.runtime import RealClock, Runtime, real_runtime
 from kvnode.storage.directory import DataDirectory
@@ -80,7 +82,7 @@ async def run(config: Config, node_id: str, reread: Callable[[], Config], *, acc
     loop = asyncio.get_running_loop()
     _warn_of_faults()
     runtime = real_runtime(int(os.environ.get(CLOCK_OFFSET_VARIABLE, "0")))
-    config.node(node_id)
+    metrics_address = _metrics_address(config, node_id)
     config = replace(config, limits=fitted(config.limits, len(config.nodes)))
     credentials = Credentials(config, node_id)
     open_engine = _engine_opener(node_id, runtime)
@@ -122,10 +124,32 @@ async def run(config: Config, node_id: str, reread: Callable[[], Config], *, acc
         node.on_waiting = lambda text: logs.announce(f"kvnode {node_id} waits to be let in: {text}")
         node.on_serving = lambda: _announce(node, directory)
         node.on_ring = lambda: directory.note_ring(founding.note_of(node.view.membership))
-        await _serve(node, loop, partial(_renew, node, credentials), reread)
+        async with _monitored(node, credentials, *metrics_address):
+            await _serve(node, loop, partial(_renew, node, credentials), reread)
         directory.mark_clean()
     finally:
         directory.close()
+
+
+def _metrics_address(config: Config, node_id: str) -> tuple[str, int]:
+    """Return where scrapers and probes are answered; port 0: nowhere.  Raises ConfigError."""
+    host, port = config.metrics_address(node_id)
+    said = os.environ.get(METRICS_VARIABLE) or str(port)
+    if not said.isdecimal() or int(said) > 65535:
+        raise ConfigError(f"{METRICS_VARIABLE} is {said!r}; a port from 1 to 65535 is expected, or 0 for none")
+    return host, int(said)
+
+
+@asynccontextmanager
+async def _monitored(node: Node, credentials: Credentials, host: str, port: int) -> AsyncIterator[None]:
+    """Answer scrapers and probes from before the node serves until it has drained."""
+    if not port:
+        yield
+        return
+    server = Server(Routes(node).answer, lambda: credentials.accepting, node.config.limits.handshake_timeout_s)
+    with closing(await server.listen(host, port)):
+        _log.info("answers /metrics, /livez and /readyz on %s, port %d", host, port)
+        yield
 
 
 def _warn_of_faults() -> None:
@@ -268,7 +292,8 @@ def process_facts() -> dict[str, Any]:
 def _facts_of_security(config: Config, credentials: Credentials) -> dict[str, Any]:
     """Return what somebody should know: who may come in, and how long the certificate lasts once that is not long."""
     days = round((credentials.ends_s - time.time()) / 86_400, 1)
-    return {"clients": config.security.clients} | ({"certificate_days": days} if credentials.is_ending else {})
+    facts = {"clients": config.security.clients, "certificate_ends_s": credentials.ends_s}
+    return facts | ({"certificate_days": days} if credentials.is_ending else {})
 
 
 def die(reason: str) -> NoReturn:

@@ -28,6 +28,7 @@ from kvclient.errors import ConfigError, EtagMismatch, InvalidRequest, KvError, 
 from kvnode import __version__, files, is_compiled, logs
 from kvnode.cli import faults, gateway, operations, ring, security, show, target, wording
 from kvnode.cli.command import Command
+from kvnode.cli.hot import hot
 from kvnode.cli.init import NodeCount, init
 from kvnode.cli.lock import lock
 from kvnode.cli.operations import config_option, data_dir_option
@@ -45,7 +46,7 @@ DONE, FAILED, USAGE, MISMATCH, REFUSED, UNKNOWN = range(6)
 
 
 SECTIONS = {
-    "A cluster": ("up", "down", "status", "repair", "init"),
+    "A cluster": ("up", "down", "status", "hot", "repair", "init"),
     "Its nodes": ("ring", "join", "leave", "replace", "plan", "apply", "abort"),
     "Keys": ("get", "watch", "put", "add", "remove", "delete", "transact", "scan", "lock", "explain"),
     "Stores": ("stores", "export", "import"),
@@ -101,7 +102,7 @@ def cli() -> None:
 for _commands in (operations, ring, faults, gateway, security):
     for _command in _commands.COMMANDS:
         cli.add_command(_command)
-for _command in (transact, lock, status, init, repair):
+for _command in (transact, lock, status, hot, init, repair):
     cli.add_command(_command)
 
 
@@ -298,6 +299,8 @@ def _say_who_serves(directory: Path, answer: dict[str, Any], complain: Callable[
     children = statefile.children_of(answer)
     rows = [(child.id, child.state, child.address, child.pid or "-", child.log) for child in children]
     _say(show.table(("node", "state", "address", "pid", "log"), rows))
+    for name, url in answer.get("metrics", {}).items():
+        _say(f"metrics of {name}: {url}")
     for child in children:
         if child.state != "serving":
             reason = answer["last_words"].get(child.id) or " and said nothing"

@@ -57,7 +57,7 @@ def status(cluster: Cluster, as_json: bool, wide: bool, watch: bool) -> None:
     found = cluster.target
     try:
         while True:
-            picture = asyncio.run(_picture(found))
+            picture = asyncio.run(picture_of(found))
             if watch and show.is_terminal(sys.stdout):
                 show.say(show.Drawn("\033[H\033[2J"))
             show.say(picture.as_json() if as_json else picture.text(wide=wide))
@@ -88,7 +88,7 @@ class Picture:
 
         self._cluster, self._ring = cluster, ring
         roles = {node["name"]: node["state"] for node in ring["nodes"]} if ring else {}
-        self._nodes = [with_role(node, roles) for node in nodes]
+        self.nodes = [with_role(node, roles) for node in nodes]
         self._gateway = state.gateway if state else None
         self._problems = diagnosis.problems(table, nodes, is_local=state is not None)
         if self._gateway is not None and self._gateway.state != "serving":
@@ -106,7 +106,7 @@ class Picture:
         """Return it for machines."""
         gateway = self._gateway
         shown = None if gateway is None else {"state": gateway.state, "pid": gateway.pid, "address": gateway.address}
-        facts = {"cluster": self._cluster or None, "problems": self._problems, "nodes": self._nodes, "gateway": shown}
+        facts = {"cluster": self._cluster or None, "problems": self._problems, "nodes": self.nodes, "gateway": shown}
         if self._ring is not None:
             facts["ring"] = {name: self._ring[name] for name in ("epoch", "is_joint", "what", "waits_for", "differs")}
         return show.as_json(facts)
@@ -114,11 +114,11 @@ class Picture:
     def text(self, *, wide: bool) -> str:
         """Return it for people."""
         columns = (*COLUMNS, *WIDE) if wide else COLUMNS
-        rows = [[_cell(node, column) for column in columns] for node in self._nodes]
+        rows = [[_cell(node, column) for column in columns] for node in self.nodes]
         lines = [*self._summary, show.table([name for name, _ in columns], rows, turns=True)]
         if wide:
-            lines += [line for node in self._nodes for line in use_lines(node)]
-            lines += [*status_notes(self._nodes), *(line for node in self._nodes for line in owed_lines(node))]
+            lines += [line for node in self.nodes for line in use_lines(node)]
+            lines += [*status_notes(self.nodes), *(line for node in self.nodes for line in owed_lines(node))]
         if self._gateway is not None:
             lines.append(f"gateway: {self._gateway.state} on {self._gateway.address}")
         return show.paragraphs(lines)
@@ -258,7 +258,7 @@ def owed_lines(node: Facts) -> list[str]:
 # -- what is asked
 
 
-async def _picture(found: target.Target) -> Picture:
+async def picture_of(found: target.Target) -> Picture:
     """Ask every node; of one that is silent the supervisor and the socket tell."""
     state = _local_state(found)
     nodes = await _ask(found, state)

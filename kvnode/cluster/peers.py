@@ -202,6 +202,7 @@ class Peers:
         """Suspect those that are silent; after a time in which this node stood still itself, it blames nobody."""
         late_s = 0.0 if self._swept_s is None else now_s - self._swept_s - SWEEP_S
         self._swept_s = now_s
+        self._statistics.on_sweep(now_s, max(0.0, late_s))
         self._loop_s += _SMOOTHING * (min(max(0.0, late_s), _LATE_S_MAX) - self._loop_s)
         if late_s > self._pause_s:
             self.detector.forgive(late_s)
@@ -219,6 +220,14 @@ class Peers:
         return [offset for index in self.view.others if (offset := self._measures.offset_ms(index)) is not None]
 
     # -- facts
+
+    def without_quorum(self) -> int:
+        """Return in how many partitions this node owns keys for whose rounds too few owners are linked and heard."""
+        view, heard = self.view, self.up & ~self.suspected
+        short = {voters for voters in view.voters if voters.members & view.home_bit and not voters.are_enough(heard)}
+        if not short:
+            return 0
+        return len({at for at in range(view.partitions) for each in view.placements(at) if each.voters in short})
 
     def facts(self, now_s: float) -> dict[str, Any]:
         """Return what STATUS shows of every other node, as far as it is known, and of this node's load."""

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Final, Protocol
+from typing import Any, Final, Protocol, cast
 
 from kvclient.wire import messages as m
 from kvclient.wire.merged import TAG_COUNTER, TYPES
@@ -32,6 +32,7 @@ from kvnode.coordinator.requests import ForwardLink, Request
 from kvnode.coordinator.scan import Scans
 from kvnode.coordinator.strong import Strong
 from kvnode.coordinator.transactions import Transactions
+from kvnode.core.access import READ, User
 from kvnode.core.clock import is_credible
 from kvnode.core.operation import CHECK_NONE, Operation, Result, read_operation
 from kvnode.core.version import version_stamp
@@ -39,6 +40,7 @@ from kvnode.metrics import STATUS, Statistics
 from kvnode.runtime import Runtime
 
 _FORWARD_GRACE_S: Final = 0.25
+_HOT_KEYS_MAX: Final = 20
 Then = Callable[[Result], None]
 
 
@@ -114,6 +116,7 @@ class Admission:
         """Take a client's request, if its user may ask that."""
         if link.user is not None and (why_not := self._permission.refusal(link, link.user, message)):
             link.send(m.Failed(message.number, m.DENIED, "not applied", int(_is_only_attempt(message)), why_not))
+            self._statistics.on_turned_away(_kind_of(message), m.DENIED)
         else:
             self._admit(link, message, is_forwarded=False)
 
@@ -125,6 +128,7 @@ class Admission:
         statistics, kind, number = self._statistics, type(message), message.number
         if self._backlog.is_shut and kind in _PATHS:
             link.send(m.Failed(number, "overloaded", "not applied", 0, TEXT))
+            statistics.on_turned_away(_kind_of(message), "overloaded")
             return
         statistics.in_flight += 1
         link.requests += 1
@@ -153,7 +157,12 @@ class Admission:
                 self._look(request, message)
                 return
             placement = self._peers.view.of(message.name)
+            request.store_class = placement.store.type
             if placement.is_home:
+                statistics = self._statistics
+                statistics.until_sample -= 1
+                if not statistics.until_sample:
+                    request.stands_for = statistics.sample(request.kind, message.name, request.started_s)
                 path(self, request, placement, message)
             else:
                 self._forward(request, placement, message)
@@ -168,6 +177,7 @@ class Admission:
         if isinstance(message, m.Status):
             self._questions.ask(request, partial(self._status, request))
         elif isinstance(message, m.Scan):
+            request.stands_for = 1
             self._questions.ask(request, partial(self._scans.scan, request, message))
         elif isinstance(message, m.Change):
             self._questions.ask(request, partial(self._upkeep.change, request, message))
@@ -177,7 +187,17 @@ class Admission:
     # -- paths
 
     def _status(self, request: Request) -> None:
-        request.answer(m.Result(request.number, self._facts()))
+        hot = [] if request.is_forwarded else self._hot_keys(cast(ClientLink, request.link).user)
+        request.answer(m.Result(request.number, {**self._facts(), "hot": hot}))
+
+    def _hot_keys(self, user: User | None) -> list[dict[str, Any]]:
+        """Return the keys that are asked for most, of those that a user may read (S6)."""
+        hot: list[dict[str, Any]] = []
+        for name, per_s in self._statistics.hot.rates(self._clock.monotonic_s()):
+            if len(hot) < _HOT_KEYS_MAX and (user is None or user.may(READ, name)):
+                store, _, key = name.decode().partition("\0")
+                hot.append({"store": store, "key": key, "per_s": round(per_s, 1)})
+        return hot
 
     def _compare(self, request: Request, message: m.Compare) -> None:
         if message.begin:
@@ -314,6 +334,7 @@ class Admission:
     # -- forwarding
 
     def _forward(self, request: Request, placement: Placement, message: Any) -> None:
+        request.kind = _kind_of(message)
         if request.is_forwarded or isinstance(message, m.Watch):
             request.fail(
                 "not-connected", "this node holds no copy of the key, and forwards only once; the rings differ"
@@ -352,6 +373,11 @@ class Admission:
                 request.fail("deadline-exceeded" if answer is EXPIRED else "quorum-unreachable")
             return
         request.fail("quorum-unreachable")
+
+
+def _kind_of(message: Any) -> str:
+    """Return what a request is counted as that is not looked at any closer."""
+    return "strong get" if isinstance(message, m.Get) and message.strong else _KINDS[type(message)]
 
 
 def _answer_sent_on(request: Request, why: str, result: Result) -> None:

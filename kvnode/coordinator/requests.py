@@ -13,9 +13,10 @@ from kvclient.wire.messages import Message
 from kvnode.cluster.peers import Link
 from kvnode.core import operation as op
 from kvnode.core.operation import Result
-from kvnode.metrics import Statistics
+from kvnode.metrics import NO_STORE, Statistics
 
 _LARGE_BYTES: Final = 64 * 1024
+_SETBACKS: Final = frozenset((m.Failed, m.Conflict, m.Fenced))
 
 _UNREAD: Final = (
     "the answers before this one were not read yet, and take too much memory; ask for fewer large values at once"
@@ -50,8 +51,10 @@ class Request:
         "kind",
         "link",
         "number",
+        "stands_for",
         "started_s",
         "statistics",
+        "store_class",
     )
 
     def __init__(
@@ -63,6 +66,9 @@ class Request:
         self.started_s = started_s
         self.statistics = statistics
         self.is_forwarded = is_forwarded
+        self.store_class = NO_STORE
+        self.stands_for = 0
+        """For how many requests this one is timed."""
         self.is_explained = False
         self.has_left = False
         """True once something was sent, or written, that may take effect."""
@@ -80,11 +86,26 @@ class Request:
         if not self.is_open:
             return
         if not self.link.send(message) and isinstance(message, m.Item):  # first: what cannot be packed is no answer
-            self.link.send_short(m.Failed(self.number, "overloaded", "not applied", 0, _UNREAD))
+            message = m.Failed(self.number, "overloaded", "not applied", 0, _UNREAD)
+            self.link.send_short(message)
         self.is_open = False
         self.link.requests -= 1
-        self.statistics.value_bytes_in_flight -= self._value_bytes
-        self.statistics.on_answer(self.kind, self.started_s)
+        statistics = self.statistics
+        if self._value_bytes:
+            statistics.value_bytes_in_flight -= self._value_bytes
+        if self.stands_for:
+            statistics.time(self.kind, self.started_s, self.stands_for)
+        outcome = self._setback(message) if type(message) in _SETBACKS else "ok"
+        statistics.on_answer(self.kind, self.started_s, self.store_class, outcome)
+
+    def _setback(self, message: Message) -> str:
+        """Return the outcome of what has not succeeded, and count the reason of a refusal."""
+        if not isinstance(message, m.Failed):
+            return "conflict"
+        if message.outcome != "not applied":
+            return "unknown"
+        self.statistics.on_refusal(message.code)
+        return "not applied"
 
     def fail(self, code: str, text: str = "", *, is_final: bool = False) -> None:
         """Answer that nothing was applied, by this attempt or, with `is_final`, by any attempt of the operation."""

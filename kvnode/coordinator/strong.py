@@ -17,7 +17,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 from math import inf
-from typing import Final
+from typing import Any, Final
 
 from kvclient.wire import messages as m
 from kvclient.wire.values import NO_BALLOT
@@ -95,6 +95,16 @@ class Strong:
         """Keys whose first operation waits for `start_ready`."""
         self.round_s = 0.0
         """How long rounds have taken lately."""
+        self._begun = self._retried = self._prepares_avoided = 0
+
+    def facts(self) -> dict[str, Any]:
+        """Return what STATUS shows of rounds, since start."""
+        return {
+            "begun": self._begun,
+            "retried": self._retried,
+            "prepares_avoided": self._prepares_avoided,
+            "takes_ms": round(self.round_s * 1e3, 3),
+        }
 
     # -- what comes
 
@@ -282,7 +292,9 @@ class Strong:
             return
         queue.since_s = self._clock.monotonic_s()
         round_ = self._make_round(queue)
+        self._begun += 1
         if round_.sent:
+            self._prepares_avoided += 1
             self._propose(queue, round_)
         else:
             queue.talk.ask(queue.placement.owners, inf, m.Prepare, queue.key, round_.ballot)
@@ -384,6 +396,7 @@ class Strong:
         """Let the operations wait again, for a round above everything seen, after a random, growing pause (R18)."""
         queue.seen = max(queue.seen, round_.seen)
         queue.attempts += 1
+        self._retried += 1
         code = self._why_hopeless(queue, round_)
         if not code:
             queue.complaint, queue.refusers = "", 0

@@ -36,6 +36,7 @@ AUTO = 0
 """Instead of a number of nodes: one for each core, for a node is one process and keeps one core busy."""
 CPU_QUOTA = Path("/sys/fs/cgroup/cpu.max")
 """Microseconds of CPU time, and in how many."""
+METRICS_PORT = 9401
 FREE_PORTS = range(12_000, 32_000)
 """Below the ports that kernels give to outgoing connections, so that a free one stays free until its node starts."""
 
@@ -178,7 +179,7 @@ def on_free_ports(config: Config) -> Config:
         replace(node, host="127.0.0.1", listen="", port=port) for node, port in zip(config.nodes, ports, strict=True)
     )
     gateway = replace(config.gateway, host="127.0.0.1", http_port=http_port, grpc_port=grpc_port)
-    return replace(config, nodes=tuple(moved), gateway=gateway)
+    return replace(config, nodes=tuple(moved), gateway=gateway, metrics=replace(config.metrics, host=""))
 
 
 def free_ports(count: int) -> list[int]:
@@ -193,6 +194,28 @@ def free_ports(count: int) -> list[int]:
         if len(ports) == count:
             return ports
     raise LocalError(f"{count} free ports between {FREE_PORTS.start} and {FREE_PORTS.stop} were not found")
+
+
+def claim_metrics_port(config: Config, host: str) -> socket.socket:
+    """Return a socket whose port is the first free one for a node's metrics, and stays so until it is closed.
+
+    It is the UDP port of that number: a lock among the supervisors of this machine that leaves the TCP port to the
+    node, and holds while that is down.  Raises LocalError.
+    """
+    first = config.metrics.port if config.metrics.port > 0 else METRICS_PORT
+    planned = {config.gateway.http_port, config.gateway.grpc_port, *(node.port for node in config.nodes)}
+    for port in (port for port in range(first, 65536) if port not in planned):
+        claim = socket.socket(type=socket.SOCK_DGRAM)
+        try:
+            claim.bind(("127.0.0.1", port))
+            listen_once(host, port)
+        except OSError as error:
+            claim.close()
+            if error.errno != errno.EADDRINUSE:
+                raise LocalError(f"cannot listen on {host}:{port}: {error.strerror}; change [metrics]") from error
+        else:
+            return claim
+    raise LocalError(f"no port from {first} on is free for metrics; lower [metrics] port")
 
 
 def _started_with(config: Config) -> Config | None:

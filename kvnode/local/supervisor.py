@@ -23,7 +23,7 @@ import signal
 import sys
 import tempfile
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import nullcontext
+from contextlib import ExitStack, nullcontext
 from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
@@ -31,7 +31,7 @@ from typing import Any
 from kvclient.errors import ConfigError
 from kvnode import config as configuration
 from kvnode import files, logs
-from kvnode.config import Config
+from kvnode.config import METRICS_VARIABLE, Config, NodeConfig
 from kvnode.local import plan, statefile
 from kvnode.local.child import Child, Phase, Say
 from kvnode.local.network import Network
@@ -83,6 +83,9 @@ class Supervisor:
         self._starting = asyncio.Lock()
         self._hurry = asyncio.Event()
         self._socket = ""
+        self._metrics: dict[str, NodeConfig] = {}
+        """Of each node, where it answers scrapers."""
+        self._claims = ExitStack()
         self._grace_s = config.limits.drain_timeout_s + STOP_GRACE_S
 
     async def run(self, on_started: Callable[[Supervisor], None]) -> int:
@@ -92,7 +95,9 @@ class Supervisor:
         Raises LocalError before anything was started; a taken port before anything was written.
         """
         plan.prepare(self.config, with_gateway=self.gateway is not None)
-        with statefile.lock(self.directory):
+        with statefile.lock(self.directory), self._claims:
+            for node in self.config.nodes:
+                self._plan_metrics(node)
             names = ", ".join(self.nodes)
             logs.say_version(f"supervises {names} of cluster {self.config.cluster_name}, data in {self.directory}")
             self._write_config()
@@ -146,9 +151,17 @@ class Supervisor:
                 return
             command = [*self._command(child.name, self.config_path), *options]
             is_hurt = self.network is not None and child is not self.gateway  # clients still reach every node
-            await child.start(command, self.network.variables() if self.network and is_hurt else {})
+            variables = self.network.variables() if self.network and is_hurt else {}
+            port = self._metrics[child.name].port if child.name in self._metrics else 0
+            await child.start(command, {**variables, METRICS_VARIABLE: str(port)})
         self.save()
         self._group.create_task(self._watch(child))
+
+    def _plan_metrics(self, node: NodeConfig) -> None:
+        if self.config.metrics.port and node.id not in self._metrics:
+            host = self.config.metrics.host or node.listens_on
+            claim = self._claims.enter_context(plan.claim_metrics_port(self.config, host))
+            self._metrics[node.id] = replace(node, host=host, port=claim.getsockname()[1])
 
     async def _watch(self, child: Child) -> None:
         await child.watch(self._say, self.save)
@@ -167,6 +180,7 @@ class Supervisor:
             self._child(like)  # else a slip in its name would add a node
         config = plan.with_node(self.config, name, like)
         node = config.node(name)
+        self._plan_metrics(node)
         if self.network is not None:
             await self.network.add(name, (node.host, node.port))
         self.config = config
@@ -307,7 +321,11 @@ class Supervisor:
 
     def facts(self) -> dict[str, Any]:
         """Return what every answer tells: how each process is, and what those that do not serve said last."""
+        scheme = "https" if self.config.security.clients == "users" else "http"
         return {
+            "metrics": {
+                at.id: f"{scheme}://{at.address}/metrics" for at in self._metrics.values() if at.id in self.nodes
+            },
             "nodes": [asdict(node.facts()) for node in self.nodes.values()],
             "gateway": asdict(self.gateway.facts()) if self.gateway else None,
             "last_words": {child.name: child.last_words() for child in self.children if not child.settled_well},

@@ -1,0 +1,53 @@
+"""`kvnode hot`: the keys that are asked for most, summed over the nodes."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import Sequence
+from typing import Any
+
+import click
+
+from kvnode.cli import show
+from kvnode.cli.command import command
+from kvnode.cli.operations import Cluster, json_option, target_options
+from kvnode.cli.status import Facts, picture_of
+
+
+@command(short_help="Show the keys that are asked for most.")
+@target_options
+@json_option
+@click.option("--limit", type=click.IntRange(1, 20), default=10, show_default=True, help="Show at most so many keys.")
+def hot(cluster: Cluster, as_json: bool, limit: int) -> None:
+    """Show the keys with the most requests in the last 5 to 10 seconds, and the nodes that answered them.
+
+    The rates are estimates, and only of keys that you may read.  Exit code 1 if no node answers.
+    """
+    from kvnode.cli.probe import ProbeError
+
+    nodes = asyncio.run(picture_of(cluster.target)).nodes
+    missing = {node["node"]: node.get("error", "it runs an earlier version") for node in nodes if "hot" not in node}
+    for name, why in missing.items():
+        show.remark(f"{name} is not counted: {why}")
+    if len(missing) == len(nodes):
+        raise ProbeError("no node has told its hot keys; see `kvnode status`")
+    keys = hottest(nodes)[:limit]
+    if as_json:
+        show.say(json.dumps({"hot": keys, "not_counted": list(missing)}))
+    elif keys:
+        rows = [(key["store"], key["key"], key["per_s"], ", ".join(key["nodes"])) for key in keys]
+        show.say(show.table(("store", "key", "requests/s", "nodes"), rows))
+    else:
+        show.say("no key stands out in the last seconds")
+
+
+def hottest(nodes: Sequence[Facts]) -> list[dict[str, Any]]:
+    """Return `store`, `key`, `per_s` and `nodes` of every key that is hot at some node, the hottest first."""
+    found: dict[tuple[str, str], dict[str, Any]] = {}
+    for node in nodes:
+        for key in node.get("hot", ()):
+            total = found.setdefault((key["store"], key["key"]), {**key, "per_s": 0.0, "nodes": []})
+            total["per_s"] = round(total["per_s"] + key["per_s"], 1)
+            total["nodes"].append(node["node"])
+    return sorted(found.values(), key=lambda key: -key["per_s"])

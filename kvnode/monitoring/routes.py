@@ -1,0 +1,66 @@
+"""What `/livez`, `/readyz` and `/metrics` answer, and to whom (S14).
+
+Decides: when a node is ready, and that its metrics are for those who may ask for its status.  Leaves to others: HTTP
+(`server`), who is who (`kvnode.gate`), and the metrics themselves (`exposition`).
+"""
+
+from __future__ import annotations
+
+import math
+import re
+import time
+from http import HTTPStatus
+from typing import Final
+
+from kvnode.monitoring.server import Request, Response
+from kvnode.node import Node
+
+FRESH_S: Final = 0.5
+"""For so long all who ask get the same metrics: many scrapers cost what one does, and keep no probe waiting."""
+_ADDRESS: Final = re.compile(r"[0-9.]*|\[[0-9a-f:.]+\]")
+_TEXT_FORMAT: Final = "text/plain; version=0.0.4; charset=utf-8"
+
+
+class Routes:
+    """The answers of one node."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._host = node.config.nodes[node.view.home].host.lower()
+        self._text, self._made_s = "", -math.inf
+
+    def answer(self, request: Request) -> Response:
+        """Return the answer to a GET."""
+        match request.path:
+            case "/livez":
+                return Response(HTTPStatus.OK, "ok\n")
+            case "/readyz":
+                why_not = self._node.why_not_ready()
+                return Response(HTTPStatus.SERVICE_UNAVAILABLE if why_not else HTTPStatus.OK, f"{why_not or 'ok'}\n")
+            case "/metrics":
+                return self._refusal(request) or self._metrics()
+        return Response(HTTPStatus.NOT_FOUND, "there are /metrics, /livez and /readyz\n")
+
+    def _refusal(self, request: Request) -> Response | None:
+        if self._node.config.security.clients == "users":
+            scheme, _, token = request.headers.get("authorization", "").partition(" ")
+            token = token.strip() if scheme.lower() == "bearer" else ""
+            if self._node.gate.lets_scrape(request.address, request.certificate, token, request.is_sealed):
+                return None
+            text = "metrics are for users of the cluster: use https, with a user's Bearer token or certificate\n"
+            return Response(HTTPStatus.UNAUTHORIZED, text)
+        # A web page can have its own name resolve to this machine (DNS rebinding), but it cannot hide that name.
+        host = re.sub(r":[0-9]{1,5}$", "", request.headers.get("host", "").lower())
+        if host in ("localhost", self._host, self._node.config.metrics.host.lower()) or _ADDRESS.fullmatch(host):
+            return None
+        text = f"{host!r:.80} is no name of this node: use its address, or its host in the cluster file\n"
+        return Response(HTTPStatus.FORBIDDEN, text)
+
+    def _metrics(self) -> Response:
+        from kvnode.monitoring import exposition  # and with it `prometheus_client`, for which no start has to wait
+
+        if self._node.state == "stopped":  # its rows are being closed
+            return Response(HTTPStatus.SERVICE_UNAVAILABLE, "this node is stopped\n")
+        if time.monotonic() - self._made_s > FRESH_S:
+            self._text, self._made_s = exposition.text_of(self._node), time.monotonic()
+        return Response(HTTPStatus.OK, self._text, _TEXT_FORMAT)

@@ -1,0 +1,186 @@
+"""As much HTTP as a scraper and a probe need, plain or over TLS on one port, within bounds (S14).
+
+Decides: what a stranger can cost a node.  Leaves to others: what is answered (`routes`).
+
+A connection carries one request without a body, so there is no framing to disagree about.  The servers of
+`prometheus_client` and of the standard library are not used: they start a thread for whoever connects, without a limit.
+
+Invariants: no exception reaches the event loop, where it would end the node; handshakes, parsing and answers take at
+most `SHARE` of the node's time.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import re
+import ssl
+import time
+from collections import Counter
+from collections.abc import Callable, Mapping
+from http import HTTPStatus
+from typing import Any, Final, NamedTuple, cast
+
+from kvclient.tls import FIRST_BYTE, Channel
+from kvnode.net.listener import AddressError
+
+CONNECTIONS_MAX: Final = 16
+"""With as many that wait to be accepted they fit into the descriptors that a node keeps for itself."""
+BYTES_MAX: Final = 32 * 1024
+"""Received on one connection: a handshake with a chain of certificates, and a browser's headers."""
+SHARE: Final = 0.1
+_LINE: Final = re.compile(r"([A-Z]+) (/[^ ?]*)(?:\?[^ ]*)? HTTP/1\.[01]")
+_HEADERS: Final = {
+    HTTPStatus.UNAUTHORIZED: "WWW-Authenticate: Bearer\r\n",
+    HTTPStatus.METHOD_NOT_ALLOWED: "Allow: GET, HEAD\r\n",
+}
+
+_log = logging.getLogger("kvnode")
+
+
+class Request(NamedTuple):
+    """What is asked, and by whom.  Names of headers are in lower case; `certificate` is verified, or empty."""
+
+    path: str
+    headers: Mapping[str, str]
+    address: str
+    is_sealed: bool
+    certificate: Mapping[str, Any]
+
+
+class Response(NamedTuple):
+    """What is answered."""
+
+    status: HTTPStatus
+    text: str
+    content_type: str = "text/plain; charset=utf-8"
+
+
+class Server:
+    """Listens, and gives its connections their turns."""
+
+    def __init__(
+        self, answer: Callable[[Request], Response], context: Callable[[], ssl.SSLContext], timeout_s: float
+    ) -> None:
+        """`context` returns the TLS of now.  A connection is ended `timeout_s` after it began, whatever it does."""
+        self.answer, self.context, self._timeout_s = answer, context, timeout_s
+        self._loop = asyncio.get_running_loop()
+        self._open: dict[_Connection, asyncio.TimerHandle] = {}
+        self._waiting: dict[_Connection, bytes] = {}
+        self._is_resting = self._has_failed = False
+
+    async def listen(self, host: str, port: int) -> asyncio.Server:
+        """Begin to listen; the caller closes what is returned.  Raises AddressError."""
+        try:
+            return await self._loop.create_server(lambda: _Connection(self), host, port, backlog=CONNECTIONS_MAX)
+        except (OSError, OverflowError, UnicodeError) as error:
+            raise AddressError(f"cannot listen on {host}:{port}: {error}; change [metrics] port or host") from error
+
+    def enter(self, connection: _Connection) -> None:
+        """Take a connection.  If there is no room, the address that has most loses its oldest: a probe gets in."""
+        self._open[connection] = self._loop.call_later(self._timeout_s, self.end, connection)
+        if len(self._open) > CONNECTIONS_MAX:
+            held = Counter(each.address for each in self._open)
+            self.end(max(self._open, key=lambda each: held[each.address]))
+
+    def end(self, connection: _Connection) -> None:
+        """Close a connection at once, if it is still open, and forget it."""
+        self._waiting.pop(connection, None)
+        if timer := self._open.pop(connection, None):
+            timer.cancel()
+            connection.transport.abort()
+
+    def take(self, connection: _Connection, data: bytes) -> None:
+        """Keep what has come until it is this connection's turn."""
+        self._waiting[connection] = self._waiting.get(connection, b"") + data
+        connection.transport.pause_reading()
+        if not self._is_resting:
+            self._work()
+
+    def _work(self) -> None:
+        self._is_resting = bool(self._waiting)
+        if not self._waiting:
+            return
+        connection, began_s = next(iter(self._waiting)), time.thread_time()
+        try:
+            if not connection.transport.is_closing():
+                connection.feed(self._waiting[connection])
+        except Exception:
+            if not self._has_failed:  # once: nobody can fill the log
+                _log.exception("a request at the metrics port has failed; later failures are not logged")
+            self._has_failed = True
+            self.end(connection)
+        self._waiting.pop(connection, None)
+        self._loop.call_later((time.thread_time() - began_s) * (1 / SHARE - 1), self._work)
+
+
+class _Connection(asyncio.Protocol):
+    """The bytes of one caller; the first says whether they are TLS."""
+
+    def __init__(self, server: Server) -> None:
+        self._server = server
+        self._received = 0
+        self._reader: asyncio.Protocol | None = None
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self.transport = cast(asyncio.Transport, transport)
+        self.address: str = (transport.get_extra_info("peername") or ("",))[0]
+        self._server.enter(self)
+
+    def data_received(self, data: bytes) -> None:
+        self._received += len(data)
+        if self._received > BYTES_MAX:
+            self._server.end(self)
+        else:
+            self._server.take(self, data)
+
+    def feed(self, data: bytes) -> None:
+        self.transport.resume_reading()
+        if self._reader is None:
+            self._reader = _Exchange(self._server.answer, self.address)
+            if data[0] == FIRST_BYTE:
+                self._reader = Channel(self._reader, self._server.context(), is_server=True)
+            self._reader.connection_made(self.transport)
+        self._reader.data_received(data)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._server.end(self)
+        if self._reader is not None:
+            self._reader.connection_lost(exc)
+
+
+class _Exchange(asyncio.Protocol):
+    """One request and its answer."""
+
+    def __init__(self, answer: Callable[[Request], Response], address: str) -> None:
+        self._answer, self._address = answer, address
+        self._received = ""
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast(asyncio.Transport, transport)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        del self._transport  # with TLS a cycle, for which a node seldom looks
+
+    def data_received(self, data: bytes) -> None:
+        self._received += data.decode("latin-1")
+        head, is_whole, _ = self._received.partition("\r\n\r\n")
+        if not is_whole:
+            return
+        status, text, content_type = self._response(*head.split("\r\n"))
+        body = text.encode()
+        lines = (
+            f"HTTP/1.1 {status.value} {status.phrase}\r\nContent-Type: {content_type}\r\n{_HEADERS.get(status, '')}"
+            f"Content-Length: {len(body)}\r\nX-Content-Type-Options: nosniff\r\nConnection: close\r\n\r\n"
+        )
+        self._transport.write(lines.encode() + (b"" if head.startswith("HEAD ") else body))
+        self._transport.close()
+
+    def _response(self, first: str, *lines: str) -> Response:
+        if not (asked := _LINE.fullmatch(first)):
+            return Response(HTTPStatus.BAD_REQUEST, "this port speaks HTTP/1.1\n")
+        if asked[1] not in ("GET", "HEAD"):
+            return Response(HTTPStatus.METHOD_NOT_ALLOWED, "use GET or HEAD\n")
+        headers = {name.lower(): value.strip() for name, _, value in (line.partition(":") for line in lines)}
+        is_sealed, certificate = map(self._transport.get_extra_info, ("ssl_object", "peercert"))
+        return self._answer(Request(asked[2], headers, self._address, bool(is_sealed), certificate or {}))

@@ -1,0 +1,74 @@
+# Alert rules for Prometheus, which is to scrape the nodes as job "kvnode".  docs/monitoring.md has a section for each.
+groups:
+  - name: kvnode
+    rules:
+      - alert: KvnodeDown
+        expr: up{job="kvnode"} == 0 or kvnode_peer_up == 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} {{ with $labels.peer }}cannot reach {{ . }}{{ else }}cannot be scraped{{ end }}"
+          description: Run `kvnode status`. Start the node or mend the network; if its disk is lost, use `kvnode replace`.
+          runbook: docs/monitoring.md#kvnodedown
+      - alert: KvnodeNoQuorum
+        expr: kvnode_partitions_without_quorum > 0 or max by (job) (up{job="kvnode"}) == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Strong operations fail at {{ or $labels.instance \"every node\" }}"
+          description: Bring back the nodes that `kvnode status` names, with their data directories.
+          runbook: docs/monitoring.md#kvnodenoquorum
+      - alert: KvnodeRequestsFailing
+        expr: >
+          sum by (job, instance) (rate(kvnode_requests_total{outcome!~"ok|conflict"}[5m]))
+          / sum by (job, instance) (rate(kvnode_requests_total[5m])) > 0.05
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $value | humanizePercentage }} of the requests to {{ $labels.instance }} fail"
+          description: Look at kvnode_refusals_total by reason.
+          runbook: docs/monitoring.md#kvnoderequestsfailing
+      - alert: KvnodeSlow
+        expr: >
+          histogram_quantile(0.99,
+          sum by (job, instance, le) (rate(kvnode_request_duration_seconds_bucket{kind!="scan"}[5m]))) > 0.25
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The p99 of {{ $labels.instance }} is {{ $value | humanizeDuration }}"
+          description: Compare queue time, sync time and round trips, and run `kvnode hot`.
+          runbook: docs/monitoring.md#kvnodeslow
+      - alert: KvnodeDiskFilling
+        expr: >
+          kvnode_disk_free_bytes < 2 * kvnode_disk_reserve_bytes
+          or predict_linear(kvnode_disk_free_bytes[1h], 4 * 3600) < kvnode_disk_reserve_bytes
+        for: 10m
+        labels: {severity: critical}
+        annotations:
+          summary: "The disk of {{ $labels.instance }} is nearly full, or will be in four hours"
+          description: Enlarge the disk, or add a node with `kvnode join`.
+          runbook: docs/monitoring.md#kvnodediskfilling
+      - alert: KvnodeHealingStuck
+        expr: kvnode_hints > 0 or kvnode_tombstones_blocked > 0 or kvnode_ring_changing == 1
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has waited an hour to deliver hints, purge deletes or change the ring"
+          description: "`kvnode status --wide` and `kvnode ring` say which node it waits for."
+          runbook: docs/monitoring.md#kvnodehealingstuck
+      - alert: KvnodeClockSkew
+        expr: abs(kvnode_clock_offset_seconds) > 0.25
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The clock of {{ $labels.instance }} is {{ $value | humanizeDuration }} from the others"
+          description: Mend time synchronization on that host.
+          runbook: docs/monitoring.md#kvnodeclockskew
+      - alert: KvnodeCertificateExpiring
+        expr: (kvnode_certificate_expiry_timestamp_seconds - time()) / 86400 < 14
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The certificate of {{ $labels.instance }} has {{ $value | humanize }} days left"
+          description: Run `kvnode certs` where the CA's key is, and copy the new files to the node.
+          runbook: docs/monitoring.md#kvnodecertificateexpiring

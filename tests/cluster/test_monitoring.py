@@ -1,0 +1,195 @@
+"""Metrics, health, alerts and hot keys of real processes (S14)."""
+
+from __future__ import annotations
+
+import json
+import re
+import shutil
+import ssl
+import subprocess
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import httpx
+import pytest
+import yaml
+from processes import ROOT, RealCluster, run_cluster
+from prometheus_client.parser import text_string_to_metric_families
+from prometheus_client.samples import Sample
+
+import kvclient
+import kvclient.sync
+from kvnode.gate import digest_of
+from kvnode.local import statefile
+from kvnode.monitoring.routes import FRESH_S
+from kvnode.security import Rule, UserConfig
+
+ALERTS = ROOT / "scripts/deploy/alerts.yaml"
+RULES = yaml.safe_load(ALERTS.read_text())["groups"][0]["rules"]
+PAGE = ROOT / "docs/monitoring.md"
+
+
+def urls(cluster: RealCluster) -> list[str]:
+    return list(statefile.ask(cluster.directory, 60, do="status")["metrics"].values())
+
+
+def get(url: str, verify: Any = False, **headers: str) -> httpx.Response:
+    return httpx.get(url, headers=headers, verify=verify, trust_env=False, timeout=30)
+
+
+def scraped(*where: str) -> list[Sample]:
+    time.sleep(FRESH_S)
+    return [
+        each for url in where for family in text_string_to_metric_families(get(url).text) for each in family.samples
+    ]
+
+
+def total(samples: list[Sample], name: str, **labels: str) -> float:
+    return sum(
+        each.value for each in samples if each.name == f"kvnode_{name}" and labels.items() <= each.labels.items()
+    )
+
+
+def until(holds: Callable[[], object]) -> None:
+    deadline_s = time.monotonic() + 60
+    while not holds():
+        assert time.monotonic() < deadline_s
+        time.sleep(0.05)
+
+
+@pytest.fixture(scope="module")
+def samples(shared_cluster: RealCluster) -> list[Sample]:
+    """What all nodes say after 20 strong puts, a conflict, and an addition to a counter."""
+    with kvclient.sync.connect(shared_cluster.addresses) as kv:
+        store = kv.store("default")
+        etags = [store.put("ada", number, consistency="strong").etag for number in range(20)]
+        with pytest.raises(kvclient.EtagMismatch):
+            store.put("ada", 0, etag=etags[0], consistency="strong")
+        kv.store("counters").add("views", 1)
+    until(lambda: all("\nkvnode_keys " in get(url).text for url in urls(shared_cluster)))
+    return scraped(*urls(shared_cluster))
+
+
+def test_a_scrape_counts_what_was_done_as_status_does(shared_cluster: RealCluster, samples: list[Sample]) -> None:
+    assert total(samples, "requests_total", kind="strong put", store_class="value", outcome="ok") == 20
+    assert total(samples, "requests_total", outcome="conflict") == 1
+    assert total(samples, "requests_total", store_class="counter", outcome="ok") == 1
+    assert total(samples, "request_duration_seconds_count", kind="strong put") >= 20
+    assert 0 < total(samples, "prepares_avoided_total") < total(samples, "rounds_total")
+    nodes = json.loads(shared_cluster.kvnode("status", "--json").stdout)["nodes"]
+    assert sum(sum(node["ops"].values()) for node in nodes) == total(samples, "requests_total")
+
+
+def test_alerts_use_the_names_and_labels_of_a_real_scrape(samples: list[Sample]) -> None:
+    labels = {each.name: set(each.labels) for each in samples}
+    assert len(RULES) == 8
+    for rule in RULES:
+        used = re.findall(r"(kvnode_\w+)(?:\{(.*?)\})?", rule["expr"])
+        assert used
+        for name, matchers in used:
+            assert set(re.findall(r"(\w+)[!=]", matchers)) <= labels[name]
+
+
+def test_the_page_has_every_metric_and_alert_and_no_other(samples: list[Sample]) -> None:
+    def families(text: str) -> set[str]:
+        return set(re.findall(r"\b((?:kvnode|process)_\w+?)(?:_bucket|_count|_sum)?\b", text))
+
+    assert families(PAGE.read_text()) == families(" ".join(each.name for each in samples))
+    assert re.findall(r"^### (Kvnode\w+)", PAGE.read_text(), re.MULTILINE) == [rule["alert"] for rule in RULES]
+
+
+TROUBLES = [
+    ("", "^$", ""),
+    ("KvnodeDown", "kvnode_peer_up", "0x70"),
+    ("KvnodeNoQuorum", "kvnode_partitions_without_quorum", "9x70"),
+    ("KvnodeRequestsFailing", "kvnode_requests_total.*unknown", "0+60x70"),
+    ("KvnodeSlow", r'kvnode_request_duration_seconds_bucket.*le="(10.0|\+Inf)"', "99+60x70"),
+    ("KvnodeDiskFilling", "kvnode_disk_free_bytes", "9000000000-50000000x70"),
+    ("KvnodeHealingStuck", "kvnode_hints{", "5x70"),
+    ("KvnodeClockSkew", "kvnode_clock_offset_seconds", "-1x70"),
+    ("KvnodeCertificateExpiring", "kvnode_certificate_expiry", "86400x70"),
+]
+"""The alert that is to fire, the series of a real scrape that are changed for it, and their values over 70 minutes."""
+
+
+@pytest.mark.skipif(not shutil.which("promtool"), reason="promtool, which comes with Prometheus, is not installed")
+def test_prometheus_fires_each_alert_for_its_trouble_alone(
+    shared_cluster: RealCluster, samples: list[Sample], tmp_path: Path
+) -> None:
+    text = max((get(url).text for url in urls(shared_cluster)), key=len)
+    subprocess.run(["promtool", "check", "metrics"], input=text, text=True, check=True)
+    well = {
+        f"{name}{{{','.join(f'{label}={json.dumps(said)}' for label, said in labels.items())}}}": f"{value:f}x70"
+        for name, labels, value, *_ in samples
+    } | {'kvnode_requests_total{outcome="unknown"}': "0x70", 'up{job="kvnode"}': "1x70"}
+    firing = {"expr": 'group by (alertname) (ALERTS{alertstate="firing"})', "eval_time": "70m"}
+    tests = []
+    for alert, changed, values in TROUBLES:
+        series = [{"series": name, "values": values if re.match(changed, name) else well[name]} for name in well]
+        expected = [{"labels": f'{{alertname="{alert}"}}', "value": 1}] if alert else []
+        tests.append(
+            {"interval": "1m", "input_series": series, "promql_expr_test": [firing | {"exp_samples": expected}]}
+        )
+    (tmp_path / "tests.yaml").write_text(json.dumps({"rule_files": [str(ALERTS)], "tests": tests}))
+    subprocess.run(["promtool", "test", "rules", tmp_path / "tests.yaml"], check=True)
+
+
+@pytest.mark.parametrize(
+    ("host", "status"),
+    [("evil.example:80", 403), ("127.0.0.1.evil.example", 403), ("localhost:1", 200), ("[::1]", 200)],
+)
+def test_a_page_whose_name_resolves_to_the_node_gets_nothing(
+    shared_cluster: RealCluster, host: str, status: int
+) -> None:
+    assert get(urls(shared_cluster)[0], host=host).status_code == status
+
+
+def test_a_node_is_ready_while_it_has_a_quorum_and_alive_without(cluster: RealCluster) -> None:
+    before = urls(cluster)
+    ready, live = (before[0].replace("metrics", path) for path in ("readyz", "livez"))
+    cluster.tell("kill", "n3")
+    until(lambda: total(scraped(before[0]), "peer_up") == 1 and get(ready).status_code == 200)
+    with kvclient.sync.connect(cluster.addresses) as kv:
+        store = kv.store("default")
+        with cluster.start("hot", "--json") as asking:
+            while asking.poll() is None:
+                store.get("ada", consistency="strong")
+            told = json.loads(asking.communicate()[0])
+        assert ([key["key"] for key in told["hot"]], told["not_counted"]) == (["ada"], ["n3"])
+        cluster.tell("kill", "n2")
+        until(lambda: get(ready).status_code == 503)
+        assert (get(ready).text, get(live).status_code) == ("256 of this node's partitions have no quorum\n", 200)
+        with pytest.raises(kvclient.KvError):
+            store.put("ada", 1, consistency="strong", timeout=1)
+    found = scraped(before[0])
+    assert total(found, "refusals_total", reason="quorum-unreachable") > 0
+    assert total(found, "requests_total", outcome="not applied") > 0
+    cluster.tell("restart", "n2")
+    until(lambda: get(ready).status_code == 200)
+    assert get(before[1]).status_code == 200
+
+
+def test_metrics_are_for_users_and_hot_keys_for_their_readers(tmp_path: Path) -> None:
+    users = {
+        "admin": UserConfig(may=(Rule("admin"),)),
+        "shop": UserConfig((digest_of("secret"),), (Rule("read", "orders", "eu-"),)),
+    }
+    with run_cluster(tmp_path / "cluster", nodes=1, users=users) as cluster:
+        (url,), ca, (cert, key) = urls(cluster), str(cluster.config.ca), map(str, cluster.config.pair("admin"))
+        plain, context = url.replace("https", "http"), ssl.create_default_context(cafile=ca)
+        assert get(plain.replace("metrics", "readyz")).status_code == 200
+        assert get(plain, authorization="Bearer secret").status_code == 401
+        for said, status in (("", 401), ("Bearer wrong", 401), ("Basic secret", 401), ("Bearer secret", 200)):
+            assert get(url, context, authorization=said).status_code == status
+        context.load_cert_chain(cert, key)
+        assert get(url, context).status_code == 200
+        with (
+            kvclient.sync.connect(cluster.addresses, ca=ca, cert=cert, key=key) as admin,
+            kvclient.sync.connect(cluster.addresses, ca=ca, token="secret") as shop,
+        ):
+            for name in ("us-1", "us-1", "eu-1") * 3:
+                admin.store("orders").get(name)
+            seen = [[hot["key"] for hot in kv.status()["n1"]["hot"]] for kv in (admin, shop)]
+        assert seen == [["us-1", "eu-1"], ["eu-1"]]

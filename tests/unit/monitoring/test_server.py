@@ -1,0 +1,105 @@
+"""No stranger at the metrics port hurts a node (S14), on the event loop that nodes use."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import socket
+import ssl
+import struct
+from collections.abc import Callable
+from contextlib import ExitStack, closing, suppress
+from http import HTTPStatus
+
+import pytest
+import uvloop
+
+from kvnode.monitoring.server import BYTES_MAX, CONNECTIONS_MAX, Request, Response, Server
+
+GET = b"GET /a?b HTTP/1.1\r\n\r\n"
+Address = tuple[str, int]
+
+
+def answer(request: Request) -> Response:
+    if request.path == "/defect":
+        raise RuntimeError
+    return Response(HTTPStatus.OK, request.path)
+
+
+def heard(caller: socket.socket) -> bytes:
+    """Return all that comes until the connection ends."""
+    with suppress(ConnectionError), caller.makefile("rb") as file:
+        return file.read()
+    return b""
+
+
+def ask(address: Address, data: bytes) -> bytes:
+    with socket.create_connection(address, 30) as caller:
+        caller.sendall(data)
+        return heard(caller)
+
+
+def visited(visit: Callable[[Address], object], timeout_s: float = 600) -> object:
+    """Return what a visitor found, of whom nothing has reached the event loop."""
+    escaped: list[object] = []
+
+    async def serve() -> object:
+        asyncio.get_running_loop().set_exception_handler(lambda _, context: escaped.append(context))
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        with closing(await Server(answer, lambda: context, timeout_s).listen("127.0.0.1", 0)) as listening:
+            found = await asyncio.to_thread(visit, listening.sockets[0].getsockname())
+        await listening.wait_closed()
+        return found
+
+    found = uvloop.run(serve())
+    assert not escaped
+    return found
+
+
+@pytest.mark.parametrize(
+    ("data", "status", "body"),
+    [
+        (GET, b"200", b"/a"),
+        (GET + GET, b"200", b"/a"),
+        (b"HEAD /a HTTP/1.0\r\n\r\n", b"200", b""),
+        (b"POST /a HTTP/1.1\r\n\r\n", b"405", b"use GET or HEAD\n"),
+        (b"\xff\0\r\n\r\n", b"400", b"this port speaks HTTP/1.1\n"),
+        (b"GET /" + b"a" * BYTES_MAX, b"", b""),
+    ],
+    ids=["get", "two", "head", "post", "noise", "endless"],
+)
+def test_a_connection_gets_one_answer_at_most(data: bytes, status: bytes, body: bytes) -> None:
+    found = visited(lambda address: ask(address, data))
+    assert (found[9:12], found.partition(b"\r\n\r\n")[2]) == (status, body)
+
+
+def test_who_never_finishes_is_closed() -> None:
+    assert visited(lambda address: ask(address, b"GET /"), timeout_s=0.05) == b""
+
+
+def test_a_defect_ends_its_connection_alone_and_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
+    broken = b"GET /defect HTTP/1.1\r\n\r\n"
+    assert visited(lambda address: [ask(address, data)[-2:] for data in (broken, broken, GET)]) == [b"", b"", b"/a"]
+    assert caplog.text.count("metrics port has failed") == 1
+
+
+def test_idlers_give_way_to_a_probe() -> None:
+    def visit(address: Address) -> tuple[bytes, bytes]:
+        with ExitStack() as stack:
+            idlers = [stack.enter_context(socket.create_connection(address, 30)) for _ in range(CONNECTIONS_MAX)]
+            return ask(address, GET)[-2:], heard(idlers[0])
+
+    assert visited(visit) == (b"/a", b"")
+
+
+def test_noise_and_resets_leave_it_answering() -> None:
+    def visit(address: Address) -> None:
+        rng = random.Random(1)
+        for _ in range(30):
+            for begin in (b"", GET, GET[:9], b"\x16", b"\x16\x03\x01\x00\x10"):
+                with socket.create_connection(address, 30) as caller:
+                    caller.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", rng.randrange(2), 0))
+                    caller.sendall(begin + rng.randbytes(rng.randrange(40)))
+            assert ask(address, GET).endswith(b"/a")
+
+    visited(visit)
