@@ -7,7 +7,7 @@ hands out the others.
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Generator, Iterable
+from collections.abc import AsyncIterator, Callable, Generator, Iterable
 from dataclasses import asdict
 from typing import Any, NoReturn
 
@@ -19,6 +19,7 @@ from kvclient.credentials import Credentials, File
 from kvclient.errors import InvalidRequest, NotConnected
 from kvclient.explaining import ask_each
 from kvclient.health import Health, judge
+from kvclient.item import Item
 from kvclient.memory import BYTES_MAX
 from kvclient.merging import MergingStore
 from kvclient.operation_ids import SERIES_BYTES, OperationId
@@ -270,3 +271,29 @@ class Kv(Session):
 
     async def __aexit__(self, *_: object) -> None:
         await self.close()
+
+
+class Partitions:
+    """Everything that a cluster holds, in parts that can be read side by side: for tools such as `kvnode backup`."""
+
+    def __init__(self, kv: Kv) -> None:
+        self._kv = kv
+        self.table = kv._cluster.table
+        """How many there are, and the nodes and stores, as they were when this was made."""
+
+    async def pages(self, partition: int, keys_max: int) -> AsyncIterator[tuple[str, list[Item]]]:
+        """Yield a complete scan (R71) of a partition as names of stores, each with some of its items, or none.
+
+        A node is asked for `keys_max` keys at a time.  Raises what a scan does, and refuses who may not read all.
+        """
+        cluster, timeout_s, only = self._kv._cluster, self._kv._timeout_s, [partition]
+        names = set(await scans.stores(cluster, complete=True, timeout_s=timeout_s, partitions=only))
+        usual = cluster.table.settings(DEFAULT_STORE)
+        for name in cluster.table.stores:
+            settings = cluster.table.settings(name)
+            if (settings.replicas, settings.q2) != (usual.replicas, usual.q2):  # those asked may be no quorum of it
+                names.add(name)
+        for name in sorted(names):
+            read = self._kv.store(name)._strong_reader(timeout_s)
+            async for items in scans.pages(cluster, name, read, timeout_s, partitions=only, keys_max=keys_max):
+                yield name, items

@@ -6,15 +6,19 @@ key that the stream had received.  So no key comes twice, and memory holds one p
 eventual, see `Store.scan`.
 
 One that must be complete reads each partition from as many replicas as a strong read asks, and a key in which they
-differ strongly: a node that was away lacks what was acknowledged meanwhile, until it has been sent that.
+differ strongly: a node that was away lacks what was acknowledged meanwhile, until it has been sent that (R71).
+
+Invariant: a stream asks for its next page only when all keys up to the end of its last one were given out.  So the
+streams of a partition show each key from different nodes, however often they move.
 """
 
 from __future__ import annotations
 
-import heapq
-from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
+from bisect import bisect_right
+from collections import Counter, defaultdict
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
+from operator import itemgetter
 from typing import Any, TypeVar
 
 from kvclient.cluster import Cluster
@@ -23,17 +27,24 @@ from kvclient.errors import InternalError, InvalidRequest, KvError, NotConnected
 from kvclient.item import Item, item_of_body
 from kvclient.options import prefix_check
 from kvclient.retries import DEATHS_MAX, REFUSALS_MAX, error_of
-from kvclient.wire.messages import MORE_BEHIND, SCAN_COMPLETE, SCAN_STEPS, SCAN_VALUES, Failed, Page, Scan
+from kvclient.wire.messages import (
+    KNOWS_UNDECIDED,
+    MORE_BEHIND,
+    SCAN_COMPLETE,
+    SCAN_STEPS,
+    SCAN_UNDECIDED,
+    SCAN_VALUES,
+    Failed,
+    Page,
+    Scan,
+)
 from kvclient.wire.values import NO_VERSION
 
 CHUNK = 256
-"""Keys of a complete scan that are looked at together, for those that have to be read; items that one hand-over between
-the threads of `sync` brings."""
+"""Items that one hand-over between the threads of `sync` brings."""
 T = TypeVar("T")
-_Row = tuple[str, bytes | None]
-"""A key and its body; None: replicas differ."""
-
-
+_Row = tuple[str, bytes]
+"""A key and its body; in a complete scan that is empty if only a strong read can tell."""
 Read = Callable[[list[str]], Awaitable[Mapping[str, Item | KvError | None]]]
 
 
@@ -58,34 +69,43 @@ def scan(
     prefix_check("after", after)
     if read is None:
         return _Scan(cluster, store, prefix, SCAN_VALUES if values else 0, limit, timeout_s).items(after)
-    options = SCAN_VALUES | SCAN_COMPLETE
-    rows = _Scan(cluster, store, prefix, options, None, timeout_s, _read_quorum(cluster, store)).rows(after)
-    return _settled(rows, limit, read)
+    return _first(limit, pages(cluster, store, read, timeout_s, prefix=prefix, after=after))
 
 
-async def stores(cluster: Cluster, *, complete: bool, timeout_s: float) -> list[str]:
-    """Return the names of the stores that hold a key."""
-    copies = _read_quorum(cluster, "") if complete else 1
-    return [name async for name, _ in _Scan(cluster, "", "", 0, None, timeout_s, copies).rows("")]
+async def pages(
+    cluster: Cluster, store: str, read: Read, timeout_s: float, *, prefix: str = "", after: str = "",
+    partitions: Sequence[int] = (), keys_max: int | None = None,
+) -> AsyncIterator[list[Item]]:  # fmt: skip
+    """Yield the items of a complete scan of some partitions, or all, as they arrive; a page may be empty."""
+    options, copies = SCAN_VALUES | SCAN_COMPLETE, read_quorum(cluster, store)
+    async for rows in _Scan(cluster, store, prefix, options, keys_max, timeout_s, copies).rows(after, partitions):
+        unsure = [key for key, body in rows if not body]
+        found = await read(unsure) if unsure else {}
+        for result in found.values():
+            if isinstance(result, KvError):
+                raise result
+        items = [item_of_body(key, body) if body else found[key] for key, body in rows]
+        yield [item for item in items if isinstance(item, Item)]
 
 
-def _read_quorum(cluster: Cluster, store: str) -> int:
+async def stores(cluster: Cluster, *, complete: bool, timeout_s: float, partitions: Sequence[int] = ()) -> list[str]:
+    """Return the names of the stores that hold a key in some partitions, or in any, at the owners of "default"."""
+    options, copies = (SCAN_COMPLETE, read_quorum(cluster, "")) if complete else (0, 1)
+    listing = _Scan(cluster, "", "", options, None, timeout_s, copies)
+    return [name async for rows in listing.rows("", partitions) for name, _ in rows]
+
+
+def read_quorum(cluster: Cluster, store: str) -> int:
+    """Return among how many replicas one has each strong write, and each that a majority has acknowledged."""
     settings = cluster.table.settings(store)
-    return settings.replicas - settings.q2 + 1
+    return settings.replicas - min(settings.q2, settings.majority) + 1
 
 
-async def _settled(rows: AsyncIterator[_Row], limit: int | None, read: Read) -> AsyncIterator[Item]:
-    """Yield the items of rows, those in which replicas differ as a strong read finds them."""
-    left = limit
-    while (batch := await next_chunk(rows)) and left != 0:
-        found = await read([key for key, body in batch if body is None])
-        for key, body in batch:
-            item = found[key] if body is None else item_of_body(key, body)
-            if isinstance(item, KvError):
-                raise item
-            if item is not None and left != 0:
-                yield item
-                left = None if left is None else left - 1
+async def _first(limit: int | None, found: AsyncIterator[list[Item]]) -> AsyncIterator[Item]:
+    while limit != 0 and (page := await anext(found, None)) is not None:
+        for item in page[:limit]:
+            yield item
+        limit = None if limit is None else max(0, limit - len(page))
 
 
 async def next_chunk(items: AsyncIterator[T], count: int = CHUNK) -> list[T]:
@@ -98,15 +118,14 @@ async def next_chunk(items: AsyncIterator[T], count: int = CHUNK) -> list[T]:
     return chunk
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False)
 class _Stream:
     """Pages of some partitions from one node."""
 
     link: Link
     partitions: list[int]
     after: str
-    rows: list[tuple[str, bytes]] = field(default_factory=list)
-    at: int = 0
+    rows: list[_Row] = field(default_factory=list)
     is_last: bool = False
 
     def take(self, page: Page) -> None:
@@ -118,7 +137,13 @@ class _Stream:
             self.after = rows[-1][0]
         if more == MORE_BEHIND:
             rows.pop()
-        self.rows, self.at, self.is_last = rows, 0, not more
+        self.rows, self.is_last = rows, not more
+
+    def give(self, last: str | None) -> list[_Row]:
+        """Take out the rows up to a key; None: all."""
+        count = len(self.rows) if last is None else bisect_right(self.rows, last, key=itemgetter(0))
+        given, self.rows = self.rows[:count], self.rows[count:]
+        return given
 
 
 @dataclass
@@ -133,69 +158,63 @@ class _Scan:
     """From how many replicas each partition is read."""
 
     def __post_init__(self) -> None:
-        table = self.cluster.table
-        self._replicas = table.settings(self.store).replicas
-        self._read_at: list[set[str]] = [set() for _ in range(table.partitions)]
+        self._replicas = self.cluster.table.settings(self.store).replicas
+        self._read_at: defaultdict[int, set[str]] = defaultdict(set)
         """The nodes from which each partition is being read."""
-        self._heads: list[tuple[str, int, _Stream]] = []
         self._refusals: dict[str, int] = {}
-        self._number = 0
 
     async def items(self, after: str) -> AsyncIterator[Item]:
         """Yield the items whose key is greater than `after`, in key order."""
         self.cluster.check_loop()
         if self.limit == 0:
             return
-        async for key, body in self.rows(after):
-            assert body is not None  # with one copy nothing differs
-            item = item_of_body(key, body) if self.options & SCAN_VALUES else Item(key, NO_VERSION, b"", 0, 0)
-            if item is None:
-                continue
-            yield item
-            if self.limit is not None:
-                self.limit -= 1
-                if self.limit == 0:
-                    return
+        async for rows in self.rows(after):
+            for key, body in rows:
+                item = item_of_body(key, body) if self.options & SCAN_VALUES else Item(key, NO_VERSION, b"", 0, 0)
+                if item is None:
+                    continue
+                yield item
+                if self.limit is not None:
+                    self.limit -= 1
+                    if self.limit == 0:
+                        return
 
-    async def rows(self, after: str) -> AsyncIterator[_Row]:
-        """Yield each key behind `after` with the body that all copies of it have."""
-        await self._read(after, [*range(self.cluster.table.partitions)] * self.copies)
-        heads = self._heads
-        while heads:
-            key, streams = heads[0][0], []
-            while heads and heads[0][0] == key:
-                streams.append(heapq.heappop(heads)[2])
-            bodies = [stream.rows[stream.at][1] for stream in streams]
-            yield key, bodies[0] if bodies == [bodies[0]] * self.copies else None
-            for stream in streams:
-                stream.at += 1
-                await self._advance(stream)
+    async def rows(self, after: str, partitions: Sequence[int] = ()) -> AsyncIterator[list[_Row]]:
+        """Yield the keys behind `after` in order, each time as far as all streams have come."""
+        streams = await self._read(after, [*(partitions or range(self.cluster.table.partitions))] * self.copies)
+        while True:
+            last = min((stream.after for stream in streams if not stream.is_last), default=None)
+            yield self._merged([stream.give(last) for stream in streams])
+            if last is None:
+                return
+            spent = [stream for stream in streams if stream.after == last and not stream.is_last]
+            for stream in spent:
+                self._leave(stream)
+                streams.remove(stream)
+            streams += await self._read(last, [number for stream in spent for number in stream.partitions])
 
-    async def _advance(self, stream: _Stream) -> None:
-        if stream.at == len(stream.rows) and not stream.is_last:
-            self._leave(stream)
-            await self._read(stream.after, stream.partitions)
-        else:
-            self._push(stream)
+    def _merged(self, parts: list[list[_Row]]) -> list[_Row]:
+        """Return each key once, with the body that all copies of it have."""
+        if parts == parts[:1] * self.copies:
+            return parts[0]
+        found = defaultdict(list)
+        for part in parts:
+            for key, body in part:
+                found[key].append(body)
+        return sorted((key, bodies[0] if bodies == bodies[:1] * self.copies else b"") for key, bodies in found.items())
 
     def _leave(self, stream: _Stream) -> None:
         """Let other streams read these partitions from its node."""
         for partition in stream.partitions:
             self._read_at[partition].discard(stream.link.name)
 
-    def _push(self, stream: _Stream) -> None:
-        if stream.at < len(stream.rows):
-            self._number += 1
-            heapq.heappush(self._heads, (stream.rows[stream.at][0], self._number, stream))
-
-    async def _read(self, after: str, partitions: Iterable[int]) -> None:
-        """Read on until these partitions have shown a key each, or have no more; from as many nodes as it takes, all
-        at once."""
+    async def _read(self, after: str, todo: list[int]) -> list[_Stream]:
+        """Return streams with the next page of these partitions; from as many nodes as it takes, all at once."""
         deadline_s = self.cluster.loop.time() + self.timeout_s
-        todo = [(after, list(partitions))]
+        read = []
         deaths: Counter[int] = Counter()
         while todo:
-            streams = [stream for part in todo for stream in await self._share_out(*part, deadline_s)]
+            streams = await self._share_out(after, todo, deadline_s)
             asked = [(stream, self._ask(stream, deadline_s)) for stream in streams]
             todo, last = [], None
             for stream, future in asked:
@@ -204,26 +223,27 @@ class _Scan:
                     stream.take(answer)
                     self._refusals.pop(stream.link.name, None)
                     deadline_s = self.cluster.loop.time() + self.timeout_s  # it goes on
-                    if not stream.rows and not stream.is_last:
-                        self._leave(stream)
-                        todo.append((stream.after, stream.partitions))
-                    self._push(stream)
+                    read.append(stream)
                 else:
                     self._leave(stream)
                     last = self._refused(stream, answer)
-                    todo.append((stream.after, stream.partitions))
+                    todo += stream.partitions
                     if answer is LOST and stream.link.has_died:
                         deaths.update(stream.partitions)
             if deaths and max(deaths.values()) >= DEATHS_MAX:
                 raise InternalError(f"{DEATHS_MAX} connections died while this scan waited there: see the nodes' logs")
-            if last is not None and self._is_hopeless([number for _, part in todo for number in part]):
+            if last is not None and self._is_hopeless(todo):
                 raise last
+        return read
 
     def _ask(self, stream: _Stream, deadline_s: float) -> Any:
         limit = self.cluster.table.scan_page_max
         if self.limit is not None:
             limit = min(limit, self.limit)
-        message = Scan(0, self.store, self.prefix, stream.partitions, stream.after, limit, self.options | SCAN_STEPS)
+        options = self.options | SCAN_STEPS
+        if options & SCAN_COMPLETE and stream.link.version >= KNOWS_UNDECIDED:
+            options |= SCAN_UNDECIDED
+        message = Scan(0, self.store, self.prefix, stream.partitions, stream.after, limit, options)
         return stream.link.ask(message, deadline_s)
 
     def _refused(self, stream: _Stream, answer: Answer) -> KvError:

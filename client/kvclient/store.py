@@ -205,14 +205,18 @@ class Store:
 
         A replica that was away lacks what was written meanwhile until it has been sent that, and one that was killed
         may not know what became of the last writes before.  `complete`: each partition is read from as many replicas as
-        a strong read asks, and each key in which they differ strongly.  So what was acknowledged a second before the
+        a strong read asks, and each key in which they differ strongly.  So what was acknowledged by a quorum before the
         scan is there, for twice the work; without a quorum it ends with QuorumUnreachable.
         """
         timeout_s = self._timeout_s if timeout is None else self._checked_timeout(timeout)
-        read = partial(self.get_many, consistency="strong", timeout=timeout_s, max_age=0) if complete else None
+        read = self._strong_reader(timeout_s) if complete else None
         return scans.scan(
             self._cluster, self._name, prefix, after=after, values=values, limit=limit, timeout_s=timeout_s, read=read
         )
+
+    def _strong_reader(self, timeout_s: float) -> scans.Read:
+        copies = scans.read_quorum(self._cluster, self._name)
+        return partial(self.get_many, consistency="strong", r=copies, timeout=timeout_s, max_age=0)
 
     def watch(self, key: str, *, timeout: float | None = None) -> AsyncIterator[Item | None]:
         """Iterate over the states of `key`: the item as it is now (None: absent), then each latest one, without end.

@@ -89,19 +89,24 @@ class Scans:
     def _scan(self, request: Request, scan: m.Scan) -> None:
         if scan.store:
             self._make_page(request, scan, frozenset())
-        else:
-            self._stores.ask(request, sorted(set(scan.partitions)), scan.prefix, scan.after, scan.limit)
+        elif self._answers(request, scan):
+            self._stores.ask(request, scan)
+
+    def _answers(self, request: Request, scan: m.Scan) -> bool:
+        """Return whether this node has the rows of all partitions that are asked for; refuse the request if not."""
+        if all(self._view.answers_for(scan.store, number) for number in scan.partitions):
+            return True
+        request.fail("quorum-unreachable", _ELSEWHERE)
+        return False
 
     def _make_page(self, request: Request, scan: m.Scan, told: frozenset[bytes]) -> None:
         """Make a page.  If keys in doubt are met the others are asked for them, and it is made anew; of what is `told`
         nobody can say more (R65)."""
-        if not all(self._view.answers_for(scan.store, number) for number in scan.partitions):
-            request.fail("quorum-unreachable", _ELSEWHERE)
+        if not self._answers(request, scan):
             return
         with_values = scan.options & m.SCAN_VALUES
-        head, prefix, after = scan.store.encode() + b"\0", scan.prefix.encode(), scan.after.encode()
         doubtful: list[bytes] = []
-        streams = [self._keys(number, head, prefix, after, doubtful) for number in sorted(set(scan.partitions))]
+        streams = [self._keys(number, scan, doubtful) for number in sorted(set(scan.partitions))]
         page: list[tuple[str, bytes]] = []
         size, steps, more, reached = 0, 0, m.NO_MORE, b""
         for key, body, row_bytes in heapq.merge(*streams, key=lambda row: row[0]):
@@ -113,7 +118,7 @@ class Scans:
                 break
             steps += 1 + row_bytes // _STEP_BYTES
             reached = key
-            if body:
+            if body is not None:
                 page.append((key.decode(), body if with_values else b""))
                 size += len(key) + (len(body) if with_values else 0)
         for stream in streams:
@@ -143,11 +148,12 @@ class Scans:
         self._decisions.learn_all(keys, request.started_s + self._timeout_s, on_told)
 
     def _keys(
-        self, partition: int, head: bytes, prefix: bytes, after: bytes, doubtful: list[bytes]
-    ) -> Generator[tuple[bytes, bytes, int], None, None]:
-        """Yield the keys of one partition from `after` on, each with the body that it shows (empty: none) and the size
-        of its row; note those in doubt."""
-        base = partition.to_bytes(2, "big") + head
+        self, partition: int, scan: m.Scan, doubtful: list[bytes]
+    ) -> Generator[tuple[bytes, bytes | None, int], None, None]:
+        """Yield the keys of one partition that a scan asks for, each with the body that it shows (None: it is absent;
+        empty: see SCAN_UNDECIDED) and the size of its row; note those in doubt."""
+        prefix, after, with_undecided = scan.prefix.encode(), scan.after.encode(), scan.options & m.SCAN_UNDECIDED
+        base = partition.to_bytes(2, "big") + scan.store.encode() + b"\0"
         start = base + (after + b"\0" if after >= prefix and after else prefix)
         now_ms = self._clock.wall_ms()
         rows = self._registers.rows(start, base + prefix + b"\xff" * 8)
@@ -155,7 +161,11 @@ class Scans:
             for row_key, image in rows:
                 if self._registers.is_in_doubt(row_key, image):
                     doubtful.append(row_key)
-                yield row_key[len(base) :], self._registers.visible(row_key, image, now_ms), held_bytes(image)
+                if with_undecided and self._registers.may_hide(row_key, image):
+                    body: bytes | None = b""
+                else:
+                    body = self._registers.visible(row_key, image, now_ms) or None
+                yield row_key[len(base) :], body, held_bytes(image)
         finally:
             rows.close()
 
@@ -163,17 +173,19 @@ class Scans:
 class _Names:
     """The first `limit` names after `after`, over some partitions; what it has found so far."""
 
-    __slots__ = ("end", "heads", "known", "limit", "more", "names", "request", "todo")
+    __slots__ = ("end", "heads", "known", "limit", "more", "names", "request", "todo", "with_undecided")
 
-    def __init__(self, request: Request, partitions: list[int], prefix: bytes, after: bytes, limit: int) -> None:
+    def __init__(self, request: Request, scan: m.Scan) -> None:
+        prefix, after = scan.prefix.encode(), scan.after.encode()
         self.request = request
         self.end = prefix + b"\xff"  # a name is UTF-8, which has no such byte
-        self.limit = limit
+        self.limit = scan.limit
+        self.with_undecided = bool(scan.options & m.SCAN_UNDECIDED)
         self.names: list[bytes] = []
         self.known: set[bytes] = set()
         self.more = 0
         start = max(prefix, _behind(after)) if after else prefix
-        self.todo = [(number.to_bytes(2, "big"), start) for number in partitions]
+        self.todo = [(number.to_bytes(2, "big"), start) for number in sorted(set(scan.partitions))]
         """Partitions, and from where on each is to be looked through."""
         self.heads: list[tuple[bytes, bytes]] = []
         """The next name of the other partitions, each with its partition."""
@@ -211,9 +223,9 @@ class Stores:
         self._defects = defects
         self._open: deque[_Names] = deque()  # each is a request in flight, of which there is a greatest number
 
-    def ask(self, request: Request, partitions: list[int], prefix: str, after: str, limit: int) -> None:
-        """Answer with a PAGE of names, in order, of stores with a key in these partitions."""
-        self._open.append(_Names(request, partitions, prefix.encode(), after.encode(), limit))
+    def ask(self, request: Request, scan: m.Scan) -> None:
+        """Answer with a PAGE of names, in order, of stores with a key in the partitions of a scan."""
+        self._open.append(_Names(request, scan))
         if len(self._open) == 1:
             self._runtime.timers.call_soon(self._work)
 
@@ -242,7 +254,8 @@ class Stores:
             for key, image in islice(rows, ROWS):
                 name = key[2 : key.index(b"\0", 2)]
                 is_there = name in question.known or self._registers.visible(key, image, now_ms)
-                if is_there or self._registers.is_in_doubt(key, image):  # a scan will find out
+                may_be = question.with_undecided and self._registers.may_hide(key, image)
+                if is_there or may_be or self._registers.is_in_doubt(key, image):  # a scan will find out
                     question.known.add(name)
                     heapq.heappush(question.heads, (name, partition))
                     return

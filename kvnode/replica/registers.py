@@ -36,6 +36,7 @@ from kvclient.wire.values import (
 from kvnode.config import Limits
 from kvnode.core.record import EMPTY_IMAGE, Image, Record
 from kvnode.core.register import Register, Verdict, digest_of, visible_body
+from kvnode.core.window import is_held
 from kvnode.storage.engine import Engine
 
 MISSED: Final = Ballot(b"\xff" * BALLOT_BYTES)
@@ -196,6 +197,16 @@ class Registers:
         (R65)."""
         register = self._cache.get(key)
         return bool(stored.accepted_ballot if register is None else register.doubt)
+
+    def may_hide(self, key: bytes, stored: Image) -> bool:
+        """Return whether a key whose row holds `stored` may have an acknowledged write that it does not show (R71): in
+        a proposal, in an intent, or among operations that merge and add up to nothing here."""
+        register = self._cache.get(key)
+        image = stored if register is None else register.durable
+        overlay, tag_at = image.overlay, 1 + BODY_HEADER_BYTES
+        if image.accepted_ballot or is_held(image):
+            return True
+        return len(overlay) > tag_at and overlay[tag_at] >= SHOWS_NOTHING
 
     def visible(self, key: bytes, stored: Image, now_ms: int) -> bytes:
         """Return the body that a reader sees of a key (R8) whose row holds `stored`; empty if it is absent.

@@ -20,15 +20,17 @@ from msgspec import Meta, Struct, msgpack
 from kvclient.wire.values import Ballot, Version
 
 PROTOCOL_VERSION: Final = 1
-VERSION: Final = 4
+VERSION: Final = 5
 """What a node understands beyond the first messages of its protocol, told in WELCOME (absent: 1), and what a client
 does, in HELLO.  2: ADD, WATCH, MERGE and SESSION_GET.  3: changes of the ring; a client takes another WELCOME.
-4: ATOMIC."""
+4: ATOMIC.  5: SCAN_UNDECIDED."""
 
 KNOWS_CHANGES: Final = 3
 """The version from which on nodes and clients can hear of another ring."""
 KNOWS_ATOMIC: Final = 4
 """That from which on nodes take part in transactions over several keys: all must (R58)."""
+KNOWS_UNDECIDED: Final = 5
+"""That from which on a node takes SCAN_UNDECIDED."""
 
 BATCH_MESSAGES_MAX: Final = 8192
 """Messages of one frame."""
@@ -121,6 +123,8 @@ CHECK_NONE, CHECK_ETAG, CHECK_ABSENT = 0, 1, 2
 SCAN_VALUES, SCAN_COMPLETE, SCAN_STEPS = 1, 2, 4
 """With values; fail where nobody can say what a restarted node holds, instead of going by what it knows (R65); the page
 may end before it has found anything, and then says how far it has come (MORE_BEHIND)."""
+SCAN_UNDECIDED: Final = 8
+"""A key that may hold more than the replica shows is listed, with an empty body, and so is its store (R71)."""
 
 
 class Get(Message, tag=10):
