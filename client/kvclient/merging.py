@@ -90,7 +90,8 @@ class MergingStore(Store):
         """
         if beside:
             read = encode(State(TAG_SIBLINGS, {}, {}))
-            return await self._operate(key, PUT, value, **{**options, "consistency": "eventual"}, read=read)
+            consistency = "quorum" if options.get("consistency") == "quorum" else "eventual"
+            return await self._operate(key, PUT, value, **{**options, "consistency": consistency}, read=read)
         if self._is_strong(**options):
             return await super().put(key, value, **{**options, "consistency": "strong"})
         return await self._operate(key, PUT, value, **options)

@@ -49,7 +49,7 @@ SECTIONS = {
     "A cluster": ("up", "down", "status", "hot", "repair", "init"),
     "Its nodes": ("ring", "join", "leave", "replace", "plan", "apply", "abort"),
     "Keys": ("get", "watch", "put", "add", "remove", "delete", "transact", "scan", "lock", "explain"),
-    "Stores": ("stores", "export", "import"),
+    "Stores": ("stores", "export", "import", "backup", "restore"),
     "Who may use it": ("certs", "token", "reload"),
     "Faults, on purpose": ("kill", "pause", "resume", "restart", "partition", "heal"),
     "Single processes": ("node", "gateway", "component"),

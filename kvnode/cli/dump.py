@@ -13,8 +13,8 @@ import fcntl
 import os
 import sys
 import time
-from collections.abc import Callable, Mapping
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from itertools import islice
 from pathlib import Path
@@ -87,28 +87,32 @@ async def export(kv: Kv, job: ExportJob) -> Exported:
     """
     if job.output is None:
         return await _to_stdout(kv, job)
-    partial = partial_path(job)
+    with drafted(job.output, partial_path(job), "export") as file:
+        last, count = _cut_to_whole_lines(file)
+        if last is not None:
+            show.remark(f"going on after the {show.counted(count, 'line')} of an export that was interrupted")
+        return await _write(kv, job, lambda line: file.write(line.encode() + b"\n"), last, count)
+
+
+@contextmanager
+def drafted(output: Path, draft: Path, command: str) -> Iterator[IO[bytes]]:
+    """Open and lock `draft`, which becomes `output`, durably, if the block ends well.  Raises ConfigError."""
     try:
-        with files.open_own(partial) as file:
-            _lock(file, job.output)
-            last, count = _cut_to_whole_lines(file)
-            if last is not None:
-                show_count = show.counted(count, "line")
-                show.remark(f"going on after the {show_count} of an export that was interrupted")
-            exported = await _write(kv, job, lambda line: file.write(line.encode() + b"\n"), last, count)
+        if output.exists() and not output.is_file():  # a device would be replaced, not written to
+            raise ConfigError(f"{output} is no regular file: name another")
+        with files.open_own(draft) as file:
+            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            if not os.path.samestat(os.fstat(file.fileno()), draft.stat()):  # it has just become another's output
+                raise BlockingIOError
+            yield file
             file.flush()
             os.fsync(file.fileno())
-            partial.replace(job.output)
-    except OSError as error:
-        raise ConfigError(f"cannot write {job.output}: {error.strerror or error}; choose another --output") from error
-    return exported
-
-
-def _lock(file: IO[bytes], output: Path) -> None:
-    try:
-        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            draft.replace(output)
+        files.sync_folder(output.parent)
     except BlockingIOError as error:
-        raise ConfigError(f"another export is writing {output}: wait for it, or choose another --output") from error
+        raise ConfigError(f"another {command} is writing {output}: wait for it, or name another file") from error
+    except OSError as error:
+        raise ConfigError(f"cannot write {output}: {error.strerror or error}; name another file") from error
 
 
 async def _to_stdout(kv: Kv, job: ExportJob) -> Exported:
@@ -149,7 +153,7 @@ async def _write(kv: Kv, job: ExportJob, write: Write, last: lines.Line | None, 
     """Write the lines behind `last`, of which `count` are there already: stores and keys come in order."""
     exported = Exported(before=count)
     stores = await kv.stores(complete=job.is_complete)
-    names = [job.store] if job.store else [name for name, facts in stores.items() if facts["has_keys"]]
+    names = [job.store] if job.store else list(stores)  # `has_keys` may miss a store with quorums of its own
     if last is not None:
         names = [name for name in names if name.encode() >= last.store.encode()]
     with show.progress("export", None, count) as advance:
@@ -163,5 +167,6 @@ async def _write(kv: Kv, job: ExportJob, write: Write, last: lines.Line | None, 
                 write(lines.dump(item, text, store="" if job.store else name, says_never=says_never))
                 written += 1
                 advance(exported.lines + written, "keys")
-            exported.stores[name] = written
+            if written:
+                exported.stores[name] = written
     return exported

@@ -10,7 +10,8 @@ A line is an object of one of these, with its key:
     "base64"    bytes; also what only says that it is JSON
     "siblings"  a list of objects with one of these each, the latest last: what clients have written at the same time
 
-and, where there is something to say, "store" and "expires_at": a time, or null for never.
+and, where there is something to say, "store" and "expires_at": a time, or null for never.  A backup adds
+"created_at", and a first and a last line of its own (`archive`): an import passes over these.
 """
 
 from __future__ import annotations
@@ -28,7 +29,9 @@ from kvclient.errors import InvalidRequest
 from kvnode.cli.show import as_json
 
 CONTENTS = ("value", "json", "base64")
-LINE_FIELDS = {"key", *CONTENTS, "siblings", "store", "expires_at"}
+LINE_FIELDS = {"key", *CONTENTS, "siblings", "store", "expires_at", "created_at"}
+BEGIN, END = "backup", "end_of_backup"
+"""The only field of a backup's first line, and of its last."""
 INCOMPLETE = "incomplete"
 """The only field of the last line of an export that was interrupted."""
 NEVER = 0
@@ -83,10 +86,12 @@ def _refuse_constant(name: str) -> None:
 
 
 def parse(raw: bytes) -> Line | None:
-    """Return what a line of an import says; None for a blank one.  Raises InvalidRequest."""
+    """Return what a line of an import says; None if it is about no key.  Raises InvalidRequest."""
     if not raw.strip():
         return None
     fields, text = fields_of(raw)
+    if len(fields) == 1 and (BEGIN in fields or END in fields):
+        return None
     _check_fields(fields)
     *older, value = _siblings_of(fields, text) if "siblings" in fields else [content_of(fields, text)]
     return Line(fields["key"], value, fields.get("store", ""), _expiry_of(fields), tuple(older))
@@ -200,7 +205,7 @@ def dump(item: Item, text: RawJson | None, *, store: str = "", says_never: bool 
     """
     head = f'"store":{as_json(store)},' if store else ""
     expires = item.expires_at
-    expiry = f',"expires_at":{as_json(expires and expires.isoformat())}' if expires or says_never else ""
+    expiry = f',"expires_at":{as_json(expires.isoformat()) if expires else "null"}' if expires or says_never else ""
     siblings = item.apart()
     content = _content(item, text) if len(siblings) < 2 else f'"siblings":[{",".join(map(_sibling, siblings))}]'
     return f'{{{head}"key":{as_json(item.key)},{content}{expiry}}}'

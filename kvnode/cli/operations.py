@@ -1,7 +1,7 @@
-"""Commands for single operations and whole files: get, put, add, remove, delete, scan, stores, import, export, explain.
+"""Commands for single operations and whole files: get, put, delete, scan, import, export, backup and their like.
 
 Decides: how values are written on a command line, and what is printed.  Leaves to others: the operations (`kvclient`),
-whole files (`transfer`, `dump`), exit codes (`commands`), and the look of tables (`show`).
+whole files (`transfer`, `dump`, `backup`, `restore`), exit codes (`commands`), and the look of tables (`show`).
 
 VALUE is JSON if it parses as JSON, otherwise the text itself: `put k 1` stores a number, `put k hello` a string.
 JSON is stored untouched.  What comes from a file or stdin is stored as bytes, so that `get` gives the same bytes back.
@@ -542,6 +542,70 @@ def export(prefix: str, cluster: Cluster, every: bool, consistency: str, output:
     show.say(exported.sentence(output), err=True)
 
 
+@command(short_help="Write everything into one file.")
+@click.argument("file", type=click.Path(path_type=Path, dir_okay=False))
+@target_options
+@timeout_option
+@click.option(
+    "--pace",
+    type=click.IntRange(1, 100),
+    default=20,
+    show_default=True,
+    metavar="PERCENT",
+    help="The part of the time in which it reads; 100 is as fast as it can, and clients will notice.",
+)
+@json_option
+def backup(file: Path, cluster: Cluster, pace: int, as_json: bool) -> None:
+    """Write every key of every store into FILE, compressed and with checksums, while the cluster serves.
+
+    Whatever a quorum had acknowledged when it began is in it, also if a replica lags or is dead.  It is no snapshot:
+    each write between its beginning and its end may be in it or not.
+
+    FILE appears, or is replaced, when it is complete.  Without a quorum, or for a user who is no admin, it fails.
+    """
+    from kvnode.cli.backup import take
+
+    if str(file) == "-":
+        raise click.UsageError("a backup needs a FILE; `kvnode export --all` writes to stdout")
+    summary = cluster.run(lambda kv: take(kv, file, pace / 100))
+    show.say(show.as_json(summary.facts()) if as_json else f"{file}: {summary.sentence()}")
+
+
+@command(short_help="Fill an empty cluster from a backup.")
+@click.argument("file", type=click.Path(dir_okay=False))
+@target_options
+@timeout_option
+@click.option("--check", is_flag=True, help="Only check FILE and say what it holds; needs no cluster.")
+@click.option("--concurrency", type=click.IntRange(1, 4096), default=512, show_default=True, help="Writes in flight.")
+@click.option(
+    "--progress", type=click.Path(path_type=Path), help="Where to note progress.  Default: FILE.kvnode-restore."
+)
+@json_option
+def restore(file: str, cluster: Cluster, check: bool, concurrency: int, progress: Path | None, as_json: bool) -> None:
+    """Fill an empty cluster of any size from FILE, which `kvnode backup` wrote.  Keep clients away until it is done.
+
+    Nothing is written if FILE is damaged or the cluster holds a key.  In the end everything is read back and compared
+    with the backup.  After an interruption the same command goes on where it stopped.
+
+    The key lock-tokens of each store is raised by 2^32, so that no lock gets a token that was given after the backup.
+    """
+    from kvnode.cli import archive, transfer
+    from kvnode.cli.restore import fill
+
+    tried_s = cluster.timeout or transfer.TIMEOUT_S
+    job = transfer.ImportJob(file, "default", True, tried_s, "strong", concurrency, False, progress, again=False)
+    with transfer.opened(file) as opened:
+        summary = archive.check(opened, file)
+        if check:
+            show.say(show.as_json(summary.facts()) if as_json else f"{file} is whole: {summary.sentence()}")
+            return
+        show.remark(f"{file}: {summary.sentence()}")
+        report = cluster.run(lambda kv: fill(kv, cluster.target, job, opened, summary))
+    verdict = "; counts and digests are those of the backup" if report.is_complete else ""
+    show.say(show.as_json(report.facts()) if as_json else report.sentence() + verdict)
+    sys.exit(report.exit_code)
+
+
 def _is_given(option: str) -> bool:
     """Return whether an option of this command was typed."""
     return click.get_current_context().get_parameter_source(option) is ParameterSource.COMMANDLINE
@@ -564,4 +628,18 @@ def stores(cluster: Cluster, as_json: bool) -> None:
         show.say(show.table(show.STORE_HEADERS, show.store_rows(found)))
 
 
-COMMANDS: tuple[click.Command, ...] = (get, watch, put, add, remove, delete, scan, stores, import_, export, explain)
+COMMANDS: tuple[click.Command, ...] = (
+    get,
+    watch,
+    put,
+    add,
+    remove,
+    delete,
+    scan,
+    stores,
+    import_,
+    export,
+    backup,
+    restore,
+    explain,
+)

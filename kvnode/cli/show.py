@@ -75,9 +75,12 @@ def paragraphs(parts: Iterable[str]) -> Drawn:
     return Drawn("\n".join(part if isinstance(part, Drawn) else visible(part) for part in parts))
 
 
+_to_json = json.JSONEncoder(ensure_ascii=False, separators=(",", ":")).encode
+
+
 def as_json(facts: Any) -> str:
     """Return facts as one line of JSON."""
-    return json.dumps(facts, ensure_ascii=False, separators=(",", ":"))
+    return _to_json(facts)
 
 
 def table(headers: Sequence[str], rows: Rows, *, turns: bool = False) -> Drawn:

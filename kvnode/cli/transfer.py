@@ -31,6 +31,7 @@ import kvclient
 from kvclient import Consistency, Kv, Store
 from kvclient.client import CONNECT_TIMEOUT_S
 from kvclient.errors import InvalidRequest, KvError, OutcomeUnknown, QuorumUnreachable
+from kvclient.operation_ids import OperationId
 from kvclient.options import Ttl
 from kvnode.cli import dump, journal, lines, probe, show, wording
 from kvnode.cli.journal import Journal, Source
@@ -131,12 +132,13 @@ class Report:
 
 def run_import(job: ImportJob, target: Target) -> Report:
     """Import a file and return what became of it.  Raises InvalidRequest, ConfigError or NotConnected at the start."""
-    with _opened(job.file) as file:
+    with opened(job.file) as file:
         return asyncio.run(_import(job, target, file))
 
 
 @contextmanager
-def _opened(name: str) -> Iterator[IO[bytes]]:
+def opened(name: str) -> Iterator[IO[bytes]]:
+    """Open a file for reading, or stdin.  Raises InvalidRequest, also if it cannot be read later."""
     if name == STDIN:
         yield sys.stdin.buffer
         return
@@ -157,8 +159,9 @@ async def _import(job: ImportJob, target: Target, file: IO[bytes]) -> Report:
         kept.save()
         if kept.done:
             show.remark(f"going on after line {kept.done:,}, where the import of {job.file} was interrupted")
-        importer = Importer(job, kv, kept, file)
-        return await importer.run()
+        report = await Importer(job, kv, kept, file).run("import")
+        kept.end(is_complete=report.is_complete)
+        return report
 
 
 async def _journal(job: ImportJob, target: Target, file: IO[bytes]) -> Journal:
@@ -168,7 +171,7 @@ async def _journal(job: ImportJob, target: Target, file: IO[bytes]) -> Journal:
     if job.file == STDIN or not file.seekable():
         return Journal(None, Source("", 0, job.store, job.consistency, {}))
     digest, count = await asyncio.to_thread(_digest, file)
-    source = Source(digest, count, job.store, job.consistency, await _identities(target, job.timeout))
+    source = Source(digest, count, job.store, job.consistency, await identities(target, job.timeout))
     path = job.progress or Path(job.file + ".kvnode-import")
     old = None if job.again else journal.load(path)
     if old is not None and old.source.is_same(source):
@@ -190,7 +193,9 @@ def _digest(file: IO[bytes]) -> tuple[str, int]:
     return digest.hexdigest(), count + (last != b"\n")
 
 
-async def _identities(target: Target, timeout_s: float) -> dict[str, int]:
+async def identities(target: Target, timeout_s: float) -> dict[str, int]:
+    """Return the node id of each node that answers, by name."""
+
     async def one(host: str, port: int) -> tuple[str, int] | None:
         try:
             facts = await probe.welcome(host, port, target.cluster, min(timeout_s, probe.TIMEOUT_S))
@@ -217,15 +222,14 @@ class Importer:
         self._bad_at = 0
         self._last_of_key: dict[tuple[str, str], asyncio.Event] = {}
         self._is_stopping = False
-        self._has_ended = False
         self.report = Report(job.store, before=kept.done - kept.bad, bad=kept.bad)
 
-    async def run(self) -> Report:
+    async def run(self, title: str) -> Report:
         """Write every line that is not done; return what became of them."""
         started = time.monotonic()
         total = self._journal.source.lines or None
         try:
-            with show.progress(f"import {Path(self._job.file).name}", total, self._journal.done) as self._advance:
+            with show.progress(f"{title} {Path(self._job.file).name}", total, self._journal.done) as self._advance:
                 async with asyncio.TaskGroup() as group:
                     for _ in range(self._job.concurrency):
                         group.create_task(self._work())
@@ -236,15 +240,12 @@ class Importer:
             raise
         finally:
             self.report.seconds = time.monotonic() - started
-            if not self._has_ended:
-                self._journal.save()
+            self._journal.save()
         return self.report
 
     def _note_end(self) -> None:
-        self._has_ended = True
         is_read = self._is_stopping or next(self._lines, None) is not None
         self.report.is_complete = not (is_read or self._failed_at)
-        self._journal.end(is_complete=self.report.is_complete)
         if self._bad_at and self._bad_at == self._failed_at:
             self.report.mend = f"mend line {self._bad_at:,}, or use --keep-going"
         elif self._journal.path is None:
@@ -296,19 +297,32 @@ class Importer:
         store = self._store(line.store or self._job.store)
         if line.older and store.type != "siblings":
             raise InvalidRequest(f"store {store.name!r} has no siblings: its type is set in the cluster file")
+        # A sibling that is sent again would stand there twice.  So each try begins anew, and replaces what is there.
+        made = None if line.older else self._kv.new_operation_id(timeout=self._job.timeout)
+        if await self._persist(partial(self._try, store, line, made)):
+            self.report.stores[store.name] = self.report.stores.get(store.name, 0) + 1
+        else:
+            self.report.expired += 1
+
+    async def _try(self, store: Store, line: lines.Line, made: OperationId | None, left_s: float) -> bool:
+        """Write the values of a line, under the id of all its tries if it has one; return False if it has expired."""
         for number, value in enumerate((*line.older, line.value)):
-            made = self._kv.new_operation_id(timeout=self._job.timeout)
-            ttl = _ttl(line, made.issued_at_ms)
+            operation_id = made or self._kv.new_operation_id(timeout=left_s)
+            ttl = _ttl(line, operation_id.issued_at_ms)
             if ttl == EXPIRED:
-                self.report.expired += 1
-                return
-            options: dict[str, Any] = {"ttl": ttl}
-            if number:  # the first has replaced what stood there
-                options["beside"] = True
-            elif self._is_strong:  # so that a line that is tried again is written once
-                options["operation_id"] = made
-            await self._persist(partial(_put, store, line.key, value, options))
-        self.report.stores[store.name] = self.report.stores.get(store.name, 0) + 1
+                return False
+            options: dict[str, Any] = {"ttl": ttl, "timeout": left_s}
+            if line.older:
+                options["concurrency"] = "last-write"
+            if number:
+                options |= {"beside": True, "consistency": "quorum" if self._is_strong else self._job.consistency}
+            elif self._is_strong:
+                options["operation_id"] = operation_id
+            await self._put(store, line, value, options)
+        return True
+
+    async def _put(self, store: Store, line: lines.Line, value: Any, options: dict[str, Any]) -> None:
+        await store.put(line.key, value, **options)
 
     async def _persist(self, operation: Callable[[float], Awaitable[Any]]) -> Any:
         """Try until it is done or the time is up.  Raises OutcomeUnknown if any try may have taken effect."""
@@ -376,10 +390,6 @@ class Importer:
         report = self.report
         trouble = report.bad + report.refused + report.unknown
         return f"{show.counted(trouble, 'line')} in trouble" if trouble else ""
-
-
-async def _put(store: Store, key: str, value: Any, options: dict[str, Any], left_s: float) -> None:
-    await store.put(key, value, timeout=left_s, **options)
 
 
 def _ttl(line: lines.Line, now_ms: int) -> Ttl | None:

@@ -424,3 +424,12 @@ def test_the_two_commands_of_the_readme_make_certificates_and_say_nothing_of_the
         assert cluster.config.ca == config.ca
         assert config.ca.with_suffix(".key").stat().st_mode & 0o777 == 0o600
         assert "certs" not in (cluster.directory / "logs/n1.log").read_text()
+
+
+def test_who_may_not_read_everything_gets_no_backup(
+    guarded: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("KVNODE_TOKEN", TOKEN)
+    done = guarded.kvnode("backup", str(tmp_path / "backup.gz"))
+    assert (done.returncode, list(tmp_path.iterdir())) == (4, [])
+    assert 'it takes a rule with do = "admin"' in done.stderr

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import re
+import shutil
 import signal
 import subprocess
 import sys
@@ -61,12 +62,14 @@ async def fill(kv: kvclient.Kv) -> None:
     await kv.delete("deleted", consistency="strong")
 
 
-async def everything(kv: kvclient.Kv) -> dict[tuple[str, str], tuple[list[tuple[bytes, bool]], Any]]:
+async def everything(
+    kv: kvclient.Kv, complete: bool = False
+) -> dict[tuple[str, str], tuple[list[tuple[bytes, bool]], Any]]:
     """Return what each key of each store holds, as it is stored, and until when."""
     return {
         (store, item.key): ([(each.raw, each.is_json) for each in item.apart()], item.expires_at)
-        for store in await kv.stores()
-        async for item in kv.store(store).scan()
+        for store in await kv.stores(complete=complete)
+        async for item in kv.store(store).scan(complete=complete)
     }
 
 
@@ -254,3 +257,43 @@ def test_a_file_that_is_not_there_is_refused(shared_cluster: Any, tmp_path: Path
     missing = shared_cluster.kvnode("import", str(tmp_path / "missing"))
     assert missing.returncode == 2
     assert "No such file" in missing.stderr
+
+
+async def test_a_backup_is_restored_after_every_disk_is_deleted(
+    new_cluster: Callable[..., Any], tmp_path: Path
+) -> None:
+    """R90.  It is taken with one node dead and one stale; the restore is killed, and its cluster has another size."""
+    file, cut = tmp_path / "backup.gz", tmp_path / "cut.gz"
+    with new_cluster("cluster") as old:
+        old.tell("kill", "n3")
+        async with kvclient.connect(old.addresses, consistency="quorum", timeout=30) as kv:
+            await fill(kv)
+            await kv.store("counters").put_many({f"k{number}": number for number in range(1, 2000)})
+            await kv.store("sets").add("set", ["a", "b"])
+            await kv.add("lock-tokens", 7)
+            await kv.store("siblings").get("cart", consistency="strong")
+            wanted = await everything(kv, complete=True)
+        old.tell("kill", "n1")
+        assert old.kvnode("backup", str(file), "--timeout", "1").returncode == 4
+        old.tell("restart", "n3")
+        done = old.kvnode("backup", str(file), "--json", "--pace", "90", "--timeout", "30")
+        assert (done.returncode, done.stderr, report_of(done)["keys"]) == (0, "", len(wanted))
+    shutil.rmtree(old.directory)
+    cut.write_bytes(file.read_bytes()[:-1])
+    with new_cluster("cluster", nodes=1, store={"ttl_s": 100}) as new:
+        assert "it is cut off" in new.kvnode("restore", str(cut)).stderr
+        restorer, journal = new.start("restore", str(file), "--concurrency", "2"), Path(f"{file}.kvnode-restore")
+        while not journal.exists() or json.loads(journal.read_text())["done"] == 0:
+            assert restorer.poll() is None
+            time.sleep(0.01)
+        restorer.kill()
+        restorer.communicate()
+        done = new.kvnode("restore", str(file), "--json")
+        assert (done.returncode, "going on after" in done.stderr) == (0, True), done.stderr
+        assert report_of(done)["before"] + report_of(done)["written"] == len(wanted)
+        async with kvclient.connect(new.addresses) as kv:
+            for store, given in {"default": 7, "statestore": 0, "forever": 0, "mortal/é \x01": 0}.items():
+                wanted[store, "lock-tokens"] = [(b"%d" % (given + 2**32), True)], None
+            assert await everything(kv) == wanted
+        again = new.kvnode("restore", str(file))
+        assert (again.returncode, "not empty" in again.stderr) == (2, True)

@@ -1,0 +1,166 @@
+"""`kvnode restore`: an import into an empty cluster, which is read back (R90).
+
+Decides: which cluster may be filled, what becomes of the tokens of locks, and when a cluster equals a backup.  Leaves
+to others: whether the file is whole (`archive`), the writes and their progress (`transfer`, `journal`).
+
+Every step may be done again: keys are created, never added to or overwritten.  The journal is there before the first
+write and goes after the comparison, so whatever is interrupted in between is known to be this restore's own work.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from itertools import islice
+from pathlib import Path
+from typing import IO, Any
+
+from kvclient import Item, Kv, Store
+from kvclient.batches import IN_FLIGHT_MAX, each
+from kvclient.content import encode
+from kvclient.errors import EtagMismatch, InvalidRequest, KvError
+from kvclient.item import content_of
+from kvclient.locks import TOKENS
+from kvnode.cli import archive, journal, show, transfer
+from kvnode.cli.archive import Summary, Tally
+from kvnode.cli.backup import survey
+from kvnode.cli.journal import Journal, Source
+from kvnode.cli.lines import Line, parse
+from kvnode.cli.target import Target
+from kvnode.cli.transfer import Importer, ImportJob, Report
+
+TOKENS_SKIPPED = 2**32
+"""More than were given since the backup: a thousand locks a second take 49 days for it."""
+
+
+async def fill(kv: Kv, target: Target, job: ImportJob, file: IO[bytes], summary: Summary) -> Report:
+    """Restore a file that `archive.check` has passed, and return what became of it; if complete, it was compared.
+
+    Raises InvalidRequest if the cluster does not fit (nothing is written) or differs in the end, ConfigError, and what
+    reads and writes do.
+    """
+    names = sorted({*await kv.stores(complete=True), *summary.stores})
+    wanted = {name: summary.stores.get(name, Tally("")) for name in names}
+    for name, tally in wanted.items():
+        if tally.keys and tally.type != kv.store(name).type:
+            raise InvalidRequest(
+                f"store {name!r} has type {tally.type!r} in the backup and {kv.store(name).type!r} in this cluster:"
+                " start one with the [stores] of the old cluster file"
+            )
+    nodes = await transfer.identities(target, job.timeout)
+    kept = await _journal(kv, job, names, Source(summary.sha256, summary.keys + 2, "", job.consistency, nodes))
+    kept.save()
+    # First, so that the old count never stands there: the key's own line will find it taken.
+    await _raise_tokens(kv, {name: tally for name, tally in wanted.items() if tally.lock_tokens is not None})
+    report = await _Restorer(job, kv, kept, archive.unpacked(file)).run("restore")
+    report.before = min(max(0, report.before - 1), summary.keys)  # the first line and the last are no keys
+    if report.is_complete:
+        await _compare(kv, wanted)
+        if any(tally.expiring for tally in wanted.values()):
+            await _compare_expiring(kv, file, wanted, job.timeout)
+        await _raise_tokens(kv, wanted)  # a store may have had its first lock after the backup
+    elif report.bad:
+        report.mend = "give the cluster the [limits] of the old one, and run the same command again to go on"
+    kept.end(is_complete=report.is_complete)
+    return report
+
+
+async def _journal(kv: Kv, job: ImportJob, stores: list[str], source: Source) -> Journal:
+    """Return a new journal for an empty cluster, or the one of this backup in this cluster.  Raises InvalidRequest."""
+    path = job.progress or Path(job.file + ".kvnode-restore")
+    old = journal.load(path)
+    for store in stores:
+        async for item in kv.store(store).scan(complete=True, limit=1):
+            if old is None or not old.source.is_same(source):
+                raise InvalidRequest(
+                    f"the cluster is not empty (store {store!r} holds {item.key!r:.80}), and {path} notes no restore"
+                    " of this backup into it: restore into a new cluster; docs/backup.md says how to import a backup"
+                )
+            show.remark(f"going on after line {old.done:,}, where the restore was interrupted")
+            return old
+    if old is not None:
+        old.release()
+    return Journal(path, source)
+
+
+async def _raise_tokens(kv: Kv, stores: dict[str, Tally]) -> None:
+    for name, tally in stores.items():
+        if kv.store(name).type == "value":
+            with suppress(EtagMismatch):
+                await kv.store(name).put(TOKENS, _raised(tally), create=True, ttl="never")
+
+
+def _raised(tally: Tally) -> int:
+    return (tally.lock_tokens or 0) + TOKENS_SKIPPED
+
+
+class _Restorer(Importer):
+    """An import that leaves alone what is there: an earlier run wrote that, or the comparison will tell."""
+
+    async def _write(self, line: Line) -> None:
+        if line.older:  # siblings take several writes: a part of them is replaced, a stranger's value is not
+            store = self._store(line.store)
+            found = await self._persist(lambda left_s: store.get(line.key, timeout=left_s))
+            if found is not None and not set(_held(found)) <= set(_said(line)):
+                return
+        await super()._write(line)
+
+    async def _put(self, store: Store, line: Line, value: Any, options: dict[str, Any]) -> None:
+        with suppress(EtagMismatch):
+            await store.put(line.key, value, create=not line.older, **options)
+
+
+def _held(item: Item) -> list[bytes]:
+    return [content_of(sibling) for sibling in item.apart()]
+
+
+def _said(line: Line) -> list[bytes]:
+    return [encode(value) for value in (*line.older, line.value)]
+
+
+async def _compare(kv: Kv, wanted: dict[str, Tally]) -> None:
+    """Raise InvalidRequest unless each store has the count and the digest that it had."""
+    found, empty = await survey(kv, "compare"), Tally("")
+    for name in sorted({*wanted, *found}):
+        was, now = wanted.get(name, empty), found.get(name, empty)
+        if (now.lasting, now.digest) != (was.lasting, was.digest):
+            keys = show.counted(now.lasting, "lasting key")
+            raise _differs(name, f"{keys} with digest {now.digest}, not {was.lasting:,} with {was.digest}")
+        if now.expiring > was.expiring:
+            raise _differs(name, f"{show.counted(now.expiring, 'key')} with an expiry, not {was.expiring:,}")
+        if now.lock_tokens is not None and now.lock_tokens < _raised(was):
+            raise _differs(name, f"{TOKENS} {now.lock_tokens}, not {_raised(was)}")
+
+
+async def _compare_expiring(kv: Kv, file: IO[bytes], wanted: dict[str, Tally], spare_s: float) -> None:
+    """Raise InvalidRequest unless each key with an expiry is as it was, or its time is up.
+
+    `spare_s`: how long a write may have taken; the expiry of siblings counts from their arrival.
+    """
+
+    async def compare(line: Line) -> None:
+        item = await kv.store(line.store).get(line.key, consistency="strong")
+        expires_s = (line.expires_ms or 0) / 1000
+        if item is None:
+            is_right = expires_s <= kv.new_operation_id().issued_at_ms / 1000 + spare_s
+        else:
+            is_on_time = item.expires_at is not None and abs(item.expires_at.timestamp() - expires_s) <= spare_s
+            is_right = is_on_time and _held(item) == _said(line)
+        if not is_right:
+            raise _differs(line.store, f"{'another value or expiry' if item else 'nothing'} under {line.key!r:.80}")
+
+    expiring = (
+        line
+        for line in map(parse, archive.unpacked(file))
+        if line and line.expires_ms and (line.key != TOKENS or wanted[line.store].lock_tokens is None)
+    )
+    while some := list(islice(expiring, IN_FLIGHT_MAX)):
+        for result in (await each(some, compare)).values():
+            if isinstance(result, KvError):
+                raise result
+
+
+def _differs(store: str, what: str) -> InvalidRequest:
+    return InvalidRequest(
+        f"the cluster differs from the backup: store {store!r} has {what}; keep clients away from a new cluster, and"
+        " restore into that"
+    )

@@ -1,0 +1,175 @@
+"""Backups (R71, R90): what is in one, which files are refused, and what a restore makes of interruptions."""
+
+from __future__ import annotations
+
+import gzip
+import io
+import json
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from schedule import catch
+from scripted import ScriptedCluster
+
+import kvclient
+from kvclient.addresses import seeds_of
+from kvclient.errors import ConfigError, InvalidRequest
+from kvclient.wire import messages as m
+from kvnode.cli import archive, backup, lines, restore, transfer
+from kvnode.cli.target import Target
+
+
+@pytest.fixture
+def file(tmp_path: Path) -> Path:
+    return tmp_path / "backup.gz"
+
+
+async def running() -> AsyncIterator[ScriptedCluster]:
+    scripted = ScriptedCluster(merging=("counter", "set", "siblings"))
+    await scripted.start()
+    yield scripted
+    await scripted.close()
+
+
+cluster = pytest.fixture(running, name="cluster")
+new = pytest.fixture(running, name="new")
+
+
+async def taken(kv: kvclient.Kv, file: Path) -> dict[str, Any]:
+    await backup.take(kv, file, 1.0)
+    return {line.key: line.value for line in map(lines.parse, gzip.decompress(file.read_bytes()).splitlines()) if line}
+
+
+async def restored(cluster: Any, file: Path) -> transfer.Report:
+    job = transfer.ImportJob(str(file), "default", True, 5.0, "strong", 1, False, None, again=False)
+    target, data = (
+        Target(seeds_of([node.address for node in cluster.nodes]).addresses, ()),
+        io.BytesIO(file.read_bytes()),
+    )
+    return await restore.fill(await cluster.connect(), target, job, data, archive.check(data, job.file))
+
+
+def refuse(cluster: Any, kind: type[m.Message], key: bytes) -> None:
+    def rule(message: Any) -> Any:
+        is_meant = type(message) is kind and message.name.endswith(b"\0" + key)
+        return cluster.nodes[0].failed(message, "invalid-request") if is_meant else None
+
+    cluster.everywhere(rule)
+
+
+@pytest.mark.parametrize("behind", [0, 1, 2])
+async def test_what_a_replica_has_missed_is_in_a_backup(cluster: Any, kv: kvclient.Kv, file: Path, behind: int) -> None:
+    await kv.put_many({"changed": b"old", "deleted": b"old"}, w=3)
+    for other in {0, 1, 2} - {behind}:
+        cluster.world.cut(behind, other)
+    await kv.delete("deleted", consistency="strong")
+    await kv.put("changed", b"new", consistency="quorum")
+    await kv.store("young").put("made", b"new", consistency="strong")
+    assert await taken(kv, file) == {"changed": b"new", "made": b"new"}
+
+
+async def test_a_write_that_only_its_coordinator_knows_to_be_chosen_is_in_a_backup(
+    cluster: Any, kv: kvclient.Kv, file: Path
+) -> None:
+    catch(cluster.world, m.Commit, m.Commits, m.Hints)
+    for key in "abcdefghijkl":
+        await kv.store(key).put(key, b"v", consistency="strong")
+    await cluster.nodes[0].stop()
+    assert await taken(kv, file) == dict.fromkeys("abcdefghijkl", b"v")
+
+
+async def test_a_transaction_of_which_followers_have_not_heard_the_end_is_in_a_backup(
+    cluster: Any, kv: kvclient.Kv, file: Path
+) -> None:
+    catch(cluster.world, m.Finish)
+    await kv.transact({key: kvclient.Put(b"v") for key in "abcdef"})
+    assert await taken(kv, file) == dict.fromkeys("abcdef", b"v")
+
+
+async def test_a_backup_that_fails_leaves_the_one_before(cluster: Any, kv: kvclient.Kv, file: Path) -> None:
+    file.write_bytes(b"before")
+    cluster.everywhere(lambda message: cluster.nodes[0].failed(message, "overloaded"))
+    with pytest.raises(kvclient.Overloaded):
+        await taken(kv, file)
+    assert [path.read_bytes() for path in file.parent.iterdir()] == [b"before"]
+    with pytest.raises(ConfigError, match="no regular file"):
+        await taken(kv, file.parent)
+
+
+async def test_a_file_that_is_cut_off_or_changed_anywhere_is_refused(kv: kvclient.Kv, file: Path) -> None:
+    await kv.put_many({"a": 1, "b": 2}, w=3)
+    await taken(kv, file)
+    whole = file.read_bytes()
+    text = gzip.decompress(whole).splitlines(keepends=True)
+    assert archive.check(io.BytesIO(gzip.compress(b"".join(text))), "file").keys == 2
+    cut = [whole[:end] for end in range(len(whole))]
+    header_bytes = 10  # gzip's own, which say nothing of the content
+    flipped = [whole[:at] + bytes([whole[at] ^ 255]) + whole[at + 1 :] for at in range(header_bytes, len(whole))]
+    without_a_line = [gzip.compress(b"".join(text[:at] + text[at + 1 :])) for at in range(len(text))]
+    for damaged in (*cut, *flipped, *without_a_line, whole + whole, whole + b"more"):
+        with pytest.raises(InvalidRequest, match=r"is no backup|nothing was written"):
+            archive.check(io.BytesIO(damaged), "file")
+
+
+async def test_lines_that_are_restored_twice_count_once(kv: kvclient.Kv, new: Any, file: Path) -> None:
+    await kv.store("counter").add("count", 7, w=3)
+    await kv.store("set").add("set", ["a", "b"], w=3)
+    for value in (1, 2, 3):
+        await kv.store("siblings").put("cart", value, beside=True, w=3)
+    await kv.add("lock-tokens", 5)
+    await kv.put("mortal", 1, ttl=3600, w=3)
+    before = await taken(kv, file)
+    refuse(new, m.Merge, b"cart")  # after its first sibling
+    assert not (await restored(new, file)).is_complete
+    refuse(new, m.Get, b"mortal")  # in the comparison
+    with pytest.raises(InvalidRequest):
+        await restored(new, file)
+    new.everywhere(None)
+    journal = Path(f"{file}.kvnode-restore")
+    journal.write_text(json.dumps(json.loads(journal.read_text()) | {"done": 0}))  # as after a crash
+    assert (await restored(new, file)).written == 5
+    copy = await new.connect()
+    assert (await copy.store("siblings").get("cart", r=3)).siblings == [1, 2, 3]
+    assert await taken(copy, file) == before | {"lock-tokens": str(2**32 + 5)}
+    assert not journal.exists()
+
+
+@pytest.mark.parametrize(
+    ("key", "ttl"), [("lasting", None), ("mortal", 3600), ("more", None), ("more", 3600), ("lock-tokens", None)]
+)
+async def test_what_a_stranger_wrote_meanwhile_is_found_and_not_overwritten(
+    kv: kvclient.Kv, new: Any, file: Path, key: str, ttl: int | None
+) -> None:
+    await kv.put_many({"lasting": 1, "lock-tokens": 1}, w=3)
+    await kv.put("mortal", 1, ttl=3600, w=3)
+    await taken(kv, file)
+    refuse(new, m.Mutate, b"lasting")
+    assert not (await restored(new, file)).is_complete
+    new.everywhere(None)
+    stranger = await new.connect()
+    await stranger.put(key, 2, ttl=ttl, consistency="strong")
+    with pytest.raises(InvalidRequest, match="differs from the backup: store 'default'"):
+        await restored(new, file)
+    assert (await stranger.get(key, consistency="strong")).value == 2
+
+
+async def test_a_restore_does_not_go_on_with_another_backup(kv: kvclient.Kv, new: Any, file: Path) -> None:
+    await kv.put_many({"k": 1, "lock-tokens": 1}, w=3)
+    await taken(kv, file)
+    refuse(new, m.Mutate, b"k")
+    await restored(new, file)
+    await kv.put("k", 2, w=3)
+    await taken(kv, file)
+    with pytest.raises(InvalidRequest, match="not empty"):
+        await restored(new, file)
+
+
+async def test_a_store_of_another_type_is_refused_before_any_write(kv: kvclient.Kv, new: Any, file: Path) -> None:
+    await kv.store("counter").add("count", 7, w=3)
+    await taken(kv, file)
+    file.write_bytes(gzip.compress(gzip.decompress(file.read_bytes()).replace(b'"type":"counter"', b'"type":"value"')))
+    with pytest.raises(InvalidRequest, match="'value' in the backup and 'counter' in this cluster"):
+        await restored(new, file)
+    assert not new.requests(m.Mutate)
