@@ -64,7 +64,10 @@ class CompileHook(BuildHookInterface[Any]):
 
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:
         """Compile, and tell the builder where the results are.  `version` is "standard" or "editable"."""
-        if version == "editable" or _switch() == "0":
+        if version == "editable":
+            return
+        build_data["force_include"][str(ROOT / "client/kvnode.pth")] = "kvnode.pth"
+        if _switch() == "0":
             return
         obstacle = _obstacle() or self._compile(build_data)
         if obstacle and _switch() == "1":
@@ -80,7 +83,9 @@ class CompileHook(BuildHookInterface[Any]):
             return f"the compiler failed with exit code {code}, see above"
         library = Path(scratch, "library")
         for module in sorted(library.rglob("*.so")):
-            build_data["force_include"][str(module)] = str(module.relative_to(library))
+            path = module.relative_to(library)
+            beside_source = "kvnode/_client" / path if path.parts[0] == "kvclient" else path
+            build_data["force_include"][str(module)] = str(beside_source)
         build_data["pure_python"] = False
         build_data["infer_tag"] = True
         return ""

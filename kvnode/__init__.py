@@ -4,12 +4,30 @@ Decides nothing itself; see ARCHITECTURE.md for the rooms and docs/protocol.md f
 (R1-R89).
 """
 
+import sys
 from importlib.util import find_spec
-
-from kvclient import __version__ as __version__
+from pathlib import Path
 
 
 def is_compiled() -> bool:
     """Return whether the busiest modules run compiled (`hatch_build.py`), not as Python."""
     spec = find_spec("kvnode.core.register")
     return spec is not None and not str(spec.origin).endswith(".py")
+
+
+def _import_client() -> str:
+    """Import the client that this package was built with, and return the version of both (docs/decisions/0009)."""
+    own = Path(__file__).with_name("_client")  # only a wheel has it
+    if own.is_dir():
+        sys.path.insert(0, str(own))
+    import kvclient
+
+    if own.is_dir() and not own.samefile(Path(kvclient.__file__).parents[1]):
+        from importlib.metadata import version
+
+        if kvclient.__version__ != version("kvnode") or any(own.rglob("*.so")):
+            raise ImportError(f"kvnode was not built with {kvclient.__file__}: import kvnode before kvclient")
+    return kvclient.__version__
+
+
+__version__ = _import_client()

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 REQUIRED = ("google.protobuf", "google.rpc", "grpc", "grpc_reflection", "httptools", "starlette", "uvicorn", "yaml")
 """What the extra `gateway` of `pyproject.toml` brings, by the names that are imported."""
-HOW_TO_GET_IT = "`pip install '.[gateway]'` in the checkout, or `pip install 'kvnode[gateway]'`, adds it"
+HOW_TO_GET_IT = "`pip install '.[gateway]'` in the checkout, or `pip install 'FILE.whl[gateway]'`, adds it"
 
 
 def is_installed() -> bool:
