@@ -127,7 +127,13 @@ def _trusted() -> set[int]:
 
 
 def read_key(path: Path) -> bytes:
-    """Return a private key.  Raises ConfigError if others can read it too (S8), or OSError."""
-    if path.stat().st_mode & UMASK:
-        raise ConfigError(f"other users of this machine can read {path}, and pass for its owner: chmod 600 {path}")
+    """Return a private key.  Raises ConfigError if others can read it too (S8), or OSError.
+
+    Root may lend a key to a service through its group, as with PostgreSQL.  Kubernetes mounts secrets in no other way.
+    """
+    found = path.stat()
+    is_lent = found.st_uid == _ROOT != os.geteuid()
+    if found.st_mode & UMASK & ~(stat.S_IRGRP if is_lent else 0):
+        mend = f"chgrp {os.getegid()} and chmod 640" if is_lent else "chmod 600"
+        raise ConfigError(f"other users of this machine can read {path}, and pass for its owner: {mend} {path}")
     return path.read_bytes()
