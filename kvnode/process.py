@@ -30,7 +30,7 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 from kvclient.errors import ConfigError
-from kvnode import __version__, files, founding, logs
+from kvnode import __version__, files, founding, logs, systemd
 from kvnode.cluster.identities import ProcessIdentity
 from kvnode.config import METRICS_VARIABLE, Config, is_loopback
 from kvnode.credentials import Credentials
@@ -121,7 +121,7 @@ async def run(config: Config, node_id: str, reread: Callable[[], Config], *, acc
             _log.warning("%s", difference)
         node.on_refusal = die
         node.process_facts = lambda: process_facts() | _facts_of_security(config, credentials)
-        node.on_waiting = lambda text: logs.announce(f"kvnode {node_id} waits to be let in: {text}")
+        node.on_waiting = lambda text: _tell(f"kvnode {node_id} waits to be let in: {text}")
         node.on_serving = lambda: _announce(node, directory)
         node.on_ring = lambda: directory.note_ring(founding.note_of(node.view.membership))
         async with _monitored(node, credentials, *metrics_address):
@@ -232,11 +232,13 @@ async def _serve(
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, stopped.set)
     sys.setswitchinterval(SWITCH_INTERVAL_S)
+    systemd.notify(STATUS="waits for the other nodes")
     await node.start()
     loop.add_signal_handler(signal.SIGHUP, renew, reread)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGHUP])  # the command has held it back until now
     node.audit.note("started", clients=node.config.security.clients, listens_on=node.listener.addresses)
     _warn_of_reach(node)
+    systemd.notify(READY=1)
     gc.collect()
     gc.freeze()
     gc.set_threshold(20_000, 20, 100)  # nearly nothing here is cyclic; the default looks at it 30 times as often
@@ -246,6 +248,7 @@ async def _serve(
         except TimeoutError:
             renew()
     _log.info("draining")
+    systemd.notify(STOPPING=1, STATUS="draining")
     await node.stop()
 
 
@@ -274,7 +277,12 @@ def _announce(node: Node, directory: DataDirectory) -> None:
     directory.note_ring(founding.note_of(node.view.membership))  # first: a directory that has served is never without
     directory.mark_bound()
     address = node.config.nodes[node.view.home]
-    logs.announce(f"kvnode {address.id} serves on {address.address}")
+    _tell(f"kvnode {address.id} serves on {address.address}")
+
+
+def _tell(state: str) -> None:
+    logs.announce(state)
+    systemd.notify(STATUS=state)
 
 
 def process_facts() -> dict[str, Any]:
