@@ -1,0 +1,224 @@
+#!/usr/bin/env python3
+"""Checks the files of this folder by running what they say, without a container engine.
+
+    sudo .venv/bin/python scripts/deploy/check.py
+
+The Dockerfile's steps run in a bare Debian root, which stands in for the base images.  Then three network namespaces
+are three hosts, with the commands, users and mounts of compose.yaml, of kubernetes.yaml, and of kvnode@.service.
+Needs Linux, root, debootstrap, iproute2, and a few minutes.  With KVNODE_COMPILE=1 the image is compiled.
+What needs none of that is in tests/cluster/test_packages.py.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+import click
+import yaml
+
+from kvnode.process import RENEWED
+from scripts.deploy.containers import Container, Image, build, make_hosts, run
+
+HERE = Path(__file__).resolve().parent
+PATIENCE_S = 90
+NODES = 3
+
+
+@dataclass
+class Deployment:
+    """Three nodes as one of the files describes them."""
+
+    nodes: list[Container]
+    names: list[str]
+    """Under which the platform lets them find each other."""
+    live: list[str]
+    ready: list[str]
+    certify: Callable[[], object]
+    """Makes the certificates that are missing in the folder `authority`, and hands them out."""
+
+
+def compose(image: Image, folder: Path) -> Deployment:
+    """Return what compose.yaml describes."""
+    services = yaml.safe_load((HERE / "compose.yaml").read_text())["services"]
+
+    def container(host: int, name: str) -> Container:
+        service, mounts = services[name], []
+        for source, target, *options in (re.split("[:,]", volume) for volume in service["volumes"]):
+            path = (HERE if source.startswith(".") else folder) / source
+            if not path.exists():
+                run("cp", "-a", image.at(target), path)
+            mounts.append((path, target, "ro" in options))
+        command = service.get("entrypoint", image.commands["ENTRYPOINT"]) + service.get("command", [])
+        return Container(image, host, mounts, command)
+
+    certs, nodes = container(0, "certs"), [name for name in services if name != "certs"]
+    return Deployment(
+        [container(*each) for each in enumerate(nodes)],
+        [services[name]["networks"]["default"]["aliases"][0] for name in nodes],
+        _get(9401, "/livez"),
+        image.commands["HEALTHCHECK"],
+        lambda: run(*certs.inside(*certs.command)),
+    )
+
+
+def kubernetes(image: Image, folder: Path) -> Deployment:
+    """Return what kubernetes.yaml describes, its volumes laid out as the kubelet does."""
+    *_, stateful = yaml.safe_load_all((HERE / "kubernetes.yaml").read_text())
+    pod = stateful["spec"]["template"]["spec"]
+    (spec,), group = pod["containers"], pod["securityContext"]["fsGroup"]
+    image = replace(image, user="{runAsUser}:{runAsGroup}".format(**pod["securityContext"]))
+    _project([HERE / "cluster.toml"], folder / "config", group, 0o644)
+    (folder / "config/certs").mkdir()
+    nodes, names = [], []
+    for host in range(stateful["spec"]["replicas"]):
+        name = f"{stateful['metadata']['name']}-{host}"
+        volumes = {"config": folder / "config", "certs": folder / "certs", "data": folder / name}
+        run("install", "-d", f"--group={group}", "--mode=2775", volumes["data"])
+        mounts = [(volumes[at["name"]], at["mountPath"], at.get("readOnly", False)) for at in spec["volumeMounts"]]
+        arguments = [each.replace("$(POD_NAME)", name) for each in spec["args"]]
+        nodes.append(Container(image, host, mounts, image.commands["ENTRYPOINT"] + arguments))
+        names.append(f"{name}.{stateful['spec']['serviceName']}")
+    ports = {port["name"]: port["containerPort"] for port in spec["ports"]}
+    probes = (spec[probe]["httpGet"] for probe in ("livenessProbe", "readinessProbe"))
+    live, ready = (_get(ports[probe["port"]], probe["path"]) for probe in probes)
+    (mode,) = (volume["secret"]["defaultMode"] for volume in pod["volumes"] if "secret" in volume)
+    return Deployment(nodes, names, live, ready, lambda: _project(_certificates(folder), folder / "certs", group, mode))
+
+
+def systemd(image: Image, folder: Path) -> Deployment:
+    """Return what kvnode@.service runs; of its sandbox only the user and the read-only root."""
+    unit = dict(re.findall(r"^(\w+)=(.*)", (HERE / "kvnode@.service").read_text(), re.MULTILINE))
+    owner, group = image.user.split(":")
+    shared = [(HERE / "cluster.toml", "/etc/kvnode/cluster.toml", True), (folder / "certs", "/etc/kvnode/certs", True)]
+    nodes, ids = [], [f"kvnode-{host}" for host in range(NODES)]
+    for host, name in enumerate(ids):
+        run("install", "-d", "-o", owner, "-m", unit["StateDirectoryMode"], folder / name)
+        mounts = [*shared, (folder / name, f"/var/lib/{unit['StateDirectory']}", False)]
+        command = unit["ExecStart"].replace("%i", name).split()
+        nodes.append(Container(replace(image, user=unit["User"]), host, mounts, command))
+    return Deployment(
+        nodes,
+        [f"{name}.kvnode" for name in ids],
+        _get(9401, "/livez"),
+        _get(9401, "/readyz"),
+        lambda: run("install", "-D", "-g", group, "-m", "640", "-t", folder / "certs", *_certificates(folder)),
+    )
+
+
+def _get(port: int, path: str) -> list[str]:
+    return ["python", "-c", f"import urllib.request as r; r.urlopen('http://127.0.0.1:{port}{path}', timeout=5)"]
+
+
+def _certificates(folder: Path) -> list[Path]:
+    (folder / "cluster.toml").write_text((HERE / "cluster.toml").read_text().replace('"certs"', '"authority"'))
+    run(sys.executable, "-m", "kvnode", "certs", "--config", folder / "cluster.toml")
+    return [path for path in (folder / "authority").iterdir() if path.name != "ca.key"]
+
+
+def _project(files: Iterable[Path], volume: Path, group: int, mode: int) -> None:
+    """Fill the volume of a Secret or a ConfigMap: root's files, behind a link that an update turns elsewhere."""
+    version = f"..{time.time_ns()}"
+    for file in files:
+        run("install", "-D", f"--group={group}", f"--mode={mode:o}", file, volume / version / file.name)
+        run("ln", "-sf", f"..data/{file.name}", volume)
+    run("ln", "-sfn", version, volume / "..data")
+
+
+def expect(claim: str, holds: Callable[[], bool]) -> None:
+    """Wait until a claim holds.  Raises ClickException if it does not."""
+    deadline_s = time.monotonic() + PATIENCE_S
+    while not holds():
+        if time.monotonic() > deadline_s:
+            raise click.ClickException(f"not so after {PATIENCE_S} s: {claim}")
+        time.sleep(0.5)
+    click.echo(f"  {click.style('ok', fg='green')}  {claim}")
+
+
+def exercise(deployment: Deployment, addresses: list[str], folder: Path) -> None:
+    """Take a deployment through its first start, a dead node, a new address, a new key and its end."""
+    first, second, third = nodes = deployment.nodes
+
+    def start(node: Container) -> subprocess.Popen[bytes]:
+        with (folder / f"{nodes.index(node)}.log").open("ab") as log:
+            return subprocess.Popen(node.inside(*node.command), stdout=log, stderr=log)
+
+    def passes(node: Container, *command: str) -> bool:
+        return subprocess.run(node.inside(*command), capture_output=True, check=False).returncode == 0
+
+    def publish(names: list[str]) -> None:
+        lines = (f"{addresses[node.host]} {name}\n" for node, name in zip(nodes, names, strict=False))
+        first.image.at("/etc/hosts").write_text("".join(lines))
+
+    deployment.certify()
+    publish([])
+    processes = [start(first)]
+    expect("the first node lives while no name resolves", lambda: passes(first, *deployment.live))
+    expect("alone it is not ready", lambda: not passes(first, *deployment.ready))
+    expect("it does not have the CA's key", lambda: passes(first, "sh", "-c", "cd certs && test ! -e ca.key"))
+    expect("its root is read-only", lambda: not passes(first, "touch", "/tmp/file"))
+    processes += [start(second), start(third)]
+    publish(deployment.names)
+    expect("all are ready once names resolve", lambda: all(passes(node, *deployment.ready) for node in nodes))
+    processes[2].kill()
+    processes.pop().wait()
+    strong = "--consistency=strong"
+    expect("a write succeeds with one node dead", lambda: passes(first, "kvnode", "put", "ada", "1815", strong))
+    third.host = NODES
+    processes.append(start(third))
+    publish(deployment.names)
+    expect("all is well when it is back at another address", lambda: passes(third, "kvnode", "status"))
+    expect("the write is read there", lambda: "1815" in run(*third.inside("kvnode", "get", "ada", strong)))
+    run("rm", *folder.glob("authority/kvnode-0.*"))
+    deployment.certify()
+    processes[0].send_signal(signal.SIGHUP)
+    expect("a running node takes a new key", lambda: f"{RENEWED}: certificates" in (folder / "0.log").read_text())
+    for process in processes:
+        process.terminate()
+    expect("SIGTERM ends all with code 0", lambda: all(process.poll() == 0 for process in processes))
+
+
+@click.command(help=__doc__)
+@click.option("--base", type=click.Path(path_type=Path), help="Where the bare root is kept for the next run.")
+@click.option("--scratch", type=click.Path(path_type=Path), hidden=True)
+def main(base: Path | None, scratch: Path | None) -> None:
+    """Run again in namespaces of its own, whose mounts and processes end with it, and there run the checks."""
+    if os.geteuid() != 0 or not all(map(shutil.which, ("debootstrap", "ip", "unshare"))):
+        raise click.ClickException("this needs root, and on Debian: apt install debootstrap iproute2")
+    if scratch is None:
+        with tempfile.TemporaryDirectory(prefix="kvnode-deploy.") as made:
+            apart = ["unshare", "--pid", "--kill-child", "--mount-proc"]
+            sys.exit(subprocess.call([*apart, sys.executable, *sys.argv, "--scratch", made]))
+    os.umask(0o022)
+    base = (base or scratch / "base").absolute()
+    compiler = ",gcc,python3-dev" if os.environ.setdefault("KVNODE_COMPILE", "0") == "1" else ""
+    if not base.exists():
+        click.secho("a bare root", bold=True)
+        run("debootstrap", "--variant=minbase", f"--include=python3-venv,python-is-python3{compiler}", "bookworm", base)
+    click.secho("Dockerfile", bold=True)
+    image = build(HERE / "Dockerfile", HERE.parents[1], base, scratch)
+    expect("it does not run as root", lambda: int(run(*image.inside("id", "-u"))) != 0)
+    addresses = make_hosts(NODES + 1)
+    for describe in (compose, kubernetes, systemd):
+        click.secho(describe.__name__, bold=True)
+        folder = scratch / describe.__name__
+        folder.mkdir()
+        try:
+            exercise(describe(image, folder), addresses, folder)
+        except Exception:
+            for log in sorted(folder.glob("*.log")):
+                click.echo(f"-- node {log.stem}\n{log.read_text()}", err=True)
+            raise
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,42 @@
+# Three nodes on one machine (docs/install.md):
+#   docker compose up --detach --wait
+#   docker compose exec kvnode-0 kvnode status
+name: kvnode
+
+x-container: &container
+  build: { context: ../.., dockerfile: scripts/deploy/Dockerfile }
+  read_only: true
+  cap_drop: [ALL]
+  security_opt: ["no-new-privileges:true"]
+
+x-node: &node
+  <<: *container
+  depends_on: { certs: { condition: service_completed_successfully } }
+  restart: unless-stopped
+  stop_grace_period: 30s
+
+services:
+  # Makes the certificates that are missing or near their end, as the nodes' user, and hands on all but the CA's key.
+  certs:
+    <<: *container
+    entrypoint: [sh, -c, "kvnode certs && find certs -type f ! -name ca.key -exec cp -pu -t /var/lib/kvnode {} +"]
+    healthcheck: { disable: true }
+    network_mode: none
+    volumes: ["./cluster.toml:/etc/kvnode/cluster.toml:ro,z", "authority:/etc/kvnode/certs", "certs:/var/lib/kvnode"]
+  kvnode-0:
+    <<: *node
+    command: [node, kvnode-0]
+    networks: { default: { aliases: [kvnode-0.kvnode] } }
+    volumes: ["./cluster.toml:/etc/kvnode/cluster.toml:ro,z", "certs:/etc/kvnode/certs:ro", "data-0:/var/lib/kvnode"]
+  kvnode-1:
+    <<: *node
+    command: [node, kvnode-1]
+    networks: { default: { aliases: [kvnode-1.kvnode] } }
+    volumes: ["./cluster.toml:/etc/kvnode/cluster.toml:ro,z", "certs:/etc/kvnode/certs:ro", "data-1:/var/lib/kvnode"]
+  kvnode-2:
+    <<: *node
+    command: [node, kvnode-2]
+    networks: { default: { aliases: [kvnode-2.kvnode] } }
+    volumes: ["./cluster.toml:/etc/kvnode/cluster.toml:ro,z", "certs:/etc/kvnode/certs:ro", "data-2:/var/lib/kvnode"]
+
+volumes: { authority: {}, certs: {}, data-0: {}, data-1: {}, data-2: {} }

@@ -1,0 +1,97 @@
+# Three nodes.  They need your image, the ConfigMap "kvnode" and the Secret "kvnode-certs": docs/install.md.
+apiVersion: v1
+kind: Service
+metadata:
+  name: kvnode
+spec:
+  clusterIP: None
+  publishNotReadyAddresses: true  # a node is ready only after it has found the others
+  selector: { app.kubernetes.io/name: kvnode }
+  ports:
+    - { name: kvnode, port: 7401 }
+    - { name: metrics, port: 9401 }
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: kvnode
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels: { app.kubernetes.io/name: kvnode }
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: kvnode
+spec:
+  serviceName: kvnode
+  replicas: 3
+  podManagementPolicy: Parallel  # the first is never ready alone; updates still go one by one
+  minReadySeconds: 10  # for clients to come back to a node before the next one goes
+  selector:
+    matchLabels: { app.kubernetes.io/name: kvnode }
+  template:
+    metadata:
+      labels: { app.kubernetes.io/name: kvnode }
+    spec:
+      automountServiceAccountToken: false
+      enableServiceLinks: false
+      terminationGracePeriodSeconds: 30
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 10001
+        runAsGroup: 10001
+        fsGroup: 10001
+        fsGroupChangePolicy: OnRootMismatch
+        seccompProfile: { type: RuntimeDefault }
+      topologySpreadConstraints:
+        # Strict, because a volume stays in the zone of its first start.  Remove this one if machines have no zones.
+        - topologyKey: topology.kubernetes.io/zone
+          maxSkew: 1
+          whenUnsatisfiable: DoNotSchedule
+          labelSelector:
+            matchLabels: { app.kubernetes.io/name: kvnode }
+        - topologyKey: kubernetes.io/hostname
+          maxSkew: 1
+          whenUnsatisfiable: DoNotSchedule
+          nodeTaintsPolicy: Honor
+          labelSelector:
+            matchLabels: { app.kubernetes.io/name: kvnode }
+      containers:
+        - name: kvnode
+          image: localhost/kvnode  # where you have pushed it
+          imagePullPolicy: IfNotPresent
+          args: [node, $(POD_NAME), --log-json]
+          env:
+            - name: POD_NAME
+              valueFrom: { fieldRef: { fieldPath: metadata.name } }
+          ports:
+            - { name: kvnode, containerPort: 7401 }
+            - { name: metrics, containerPort: 9401 }
+          startupProbe: { httpGet: { path: /livez, port: metrics }, periodSeconds: 2, failureThreshold: 300 }
+          livenessProbe: { httpGet: { path: /livez, port: metrics }, timeoutSeconds: 5, failureThreshold: 6 }
+          readinessProbe: { httpGet: { path: /readyz, port: metrics }, timeoutSeconds: 5, periodSeconds: 5 }
+          resources:
+            requests: { cpu: "1", memory: 1Gi }
+            limits: { memory: 2Gi }
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: { drop: [ALL] }
+          volumeMounts:  # no subPath: such a mount never shows renewed certificates
+            - { name: config, mountPath: /etc/kvnode, readOnly: true }
+            - { name: certs, mountPath: /etc/kvnode/certs, readOnly: true }
+            - { name: data, mountPath: /var/lib/kvnode }
+      volumes:
+        - name: config
+          configMap: { name: kvnode }
+        - name: certs
+          secret: { secretName: kvnode-certs, defaultMode: 288 }  # 0440
+  volumeClaimTemplates:
+    - metadata:
+        name: data
+      spec:
+        accessModes: [ReadWriteOnce]
+        resources:
+          requests: { storage: 10Gi }

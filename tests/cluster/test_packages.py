@@ -1,0 +1,168 @@
+"""The wheels and the files of scripts/deploy.  What needs root or minutes is left to check.py there."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import socket
+import subprocess
+import sys
+import sysconfig
+from contextlib import ExitStack
+from pathlib import Path
+from zipfile import ZipFile
+
+import kubernetes_validate
+import pytest
+import yaml
+
+from kvclient.errors import ConfigError
+from kvnode import __version__, files, systemd
+from kvnode import config as configuration
+from kvnode.local import plan
+
+ROOT = Path(__file__).parents[2]
+DEPLOY = ROOT / "scripts/deploy"
+
+
+def run(*command: str | Path) -> subprocess.CompletedProcess[str]:
+    return subprocess.run(command, capture_output=True, text=True, timeout=120)
+
+
+# -- wheels
+
+
+@pytest.fixture(scope="module")
+def wheels(tmp_path_factory: pytest.TempPathFactory) -> dict[str, ZipFile]:
+    folder = tmp_path_factory.mktemp("wheels")
+    for project in (ROOT, ROOT / "client"):
+        build = [sys.executable, "-m", "hatchling", "build", "--target", "wheel", "--directory", folder]
+        subprocess.run(build, cwd=project, env=os.environ | {"KVNODE_COMPILE": "0"}, check=True)
+    return {path.name.partition("-")[0]: ZipFile(path) for path in folder.iterdir()}
+
+
+def python_with(site: Path, code: str) -> subprocess.CompletedProcess[str]:
+    """Run code that sees what is installed in `site`, and our dependencies, but not the checkout."""
+    paths = f"import site, sys; site.addsitedir({str(site)!r}); sys.path.append({sysconfig.get_path('purelib')!r})"
+    return run(sys.executable, "-I", "-S", "-c", f"{paths}; {code}")
+
+
+def test_the_wheels_have_no_file_in_common(wheels: dict[str, ZipFile]) -> None:
+    assert not set(wheels["kvnode"].namelist()) & set(wheels["kvclient"].namelist())
+
+
+@pytest.mark.parametrize("name", ["kvnode", "kvclient"])
+def test_each_wheel_alone_gives_programs_a_client(wheels: dict[str, ZipFile], name: str, tmp_path: Path) -> None:
+    wheels[name].extractall(tmp_path)
+    assert python_with(tmp_path, "import kvclient; print(kvclient.__file__)").stdout.startswith(str(tmp_path))
+
+
+def test_a_node_never_runs_with_a_client_of_another_version(wheels: dict[str, ZipFile], tmp_path: Path) -> None:
+    for wheel in wheels.values():
+        wheel.extractall(tmp_path)
+    assert python_with(tmp_path, "import kvclient, kvnode").returncode == 0
+    (tmp_path / "kvclient/__init__.py").write_text("__version__ = '99'")
+    assert python_with(tmp_path, "import kvclient; print(kvclient.__version__)").stdout == "99\n"
+    assert python_with(tmp_path, "import kvnode, kvclient; print(kvclient.__version__)").stdout == f"{__version__}\n"
+    assert "import kvnode before kvclient" in python_with(tmp_path, "import kvclient, kvnode").stderr
+
+
+# -- keys
+
+
+@pytest.mark.parametrize(
+    ("owner", "reader", "mode", "mend"),
+    [
+        (0, 7, 0o440, ""),
+        (0, 7, 0o640, ""),
+        (0, 7, 0o644, "chmod 640"),
+        (0, 7, 0o660, "chmod 640"),
+        (0, 0, 0o640, "chmod 600"),
+        (7, 7, 0o640, "chmod 600"),
+        (8, 7, 0o640, "chmod 600"),
+    ],
+)
+def test_only_root_may_lend_a_key_to_a_group(owner: int, reader: int, mode: int, mend: str, tmp_path: Path) -> None:
+    """S8."""
+    key = tmp_path / "n1.key"
+    key.write_bytes(b"secret")
+    with pytest.MonkeyPatch.context() as patch:  # only root could give the file away
+        patch.setattr(Path, "stat", lambda _: os.stat_result((mode, 0, 0, 1, owner, 7, 0, 0, 0, 0)))
+        patch.setattr(os, "geteuid", lambda: reader)
+        if mend:
+            with pytest.raises(ConfigError, match=mend):
+                files.read_key(key)
+        else:
+            assert files.read_key(key) == b"secret"
+
+
+# -- systemd
+
+
+@pytest.mark.skipif(not shutil.which("systemd-analyze"), reason="needs systemd-analyze")
+def test_systemd_finds_no_fault_with_the_unit(tmp_path: Path) -> None:
+    unit = tmp_path / "kvnode@n1.service"
+    text = (DEPLOY / "kvnode@.service").read_text().replace("/opt/kvnode/bin", sysconfig.get_path("scripts"))
+    unit.write_text(text)
+    unit.chmod(0o644)
+    verified = run("systemd-analyze", "verify", unit)
+    assert (verified.returncode, unit.name in verified.stderr) == (0, False), verified.stderr
+    unit.write_text(text.replace("ProtectHome", "ProtectHouse"))  # that is only a warning
+    assert unit.name in run("systemd-analyze", "verify", unit).stderr
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs abstract sockets")
+def test_a_node_is_ready_alone_and_tells_systemd_when_it_serves_and_stops(tmp_path: Path) -> None:
+    file = tmp_path / "cluster.toml"
+    file.write_text(plan.on_free_ports(configuration.local(3, tmp_path / "data")).to_toml())
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager, ExitStack() as stack:
+
+        def start(name: str, address: str) -> subprocess.Popen[bytes]:
+            command = [sys.executable, "-m", "kvnode", "node", name, "--config", file]
+            process = stack.enter_context(subprocess.Popen(command, env=os.environ | {"NOTIFY_SOCKET": address}))
+            stack.callback(process.kill)
+            return process
+
+        manager.bind("")
+        manager.settimeout(60)
+        first = start("n1", "@" + manager.getsockname()[1:].decode())
+        assert manager.recv(1024) == b"STATUS=waits for the other nodes"
+        assert manager.recv(1024) == b"READY=1"
+        start("n2", "")
+        start("n3", "")
+        assert manager.recv(1024).startswith(b"STATUS=kvnode n1 serves on")
+        first.terminate()
+        assert manager.recv(1024) == b"STOPPING=1\nSTATUS=draining"
+        assert first.wait(60) == 0
+
+
+def test_a_manager_that_is_gone_is_only_logged(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setenv("NOTIFY_SOCKET", "/nowhere")
+    systemd.notify(READY=1)
+    assert "NOTIFY_SOCKET=/nowhere" in caplog.text
+
+
+# -- Kubernetes
+
+
+def test_the_manifest_fits_its_schema() -> None:
+    version = kubernetes_validate.utils.latest_version()
+    for resource in yaml.safe_load_all((DEPLOY / "kubernetes.yaml").read_text()):
+        kubernetes_validate.validate(resource, version, strict=True)
+    resource["spec"]["template"]["spec"]["containers"][0]["readynessProbe"] = {}
+    with pytest.raises(kubernetes_validate.ValidationError, match="readynessProbe"):
+        kubernetes_validate.validate(resource, version, strict=True)
+
+
+def test_pods_find_each_other_before_they_are_ready() -> None:
+    service, budget, stateful = yaml.safe_load_all((DEPLOY / "kubernetes.yaml").read_text())
+    config, spec = configuration.load(DEPLOY / "cluster.toml"), stateful["spec"]
+    assert (spec["podManagementPolicy"], service["spec"]["publishNotReadyAddresses"]) == ("Parallel", True)
+    assert spec["serviceName"] == service["metadata"]["name"]
+    labels = spec["template"]["metadata"]["labels"]
+    assert labels == service["spec"]["selector"] == budget["spec"]["selector"]["matchLabels"]
+    pods = [f"{stateful['metadata']['name']}-{number}" for number in range(spec["replicas"])]
+    assert {node.id: node.host for node in config.nodes} == {pod: f"{pod}.{spec['serviceName']}" for pod in pods}
+    assert spec["template"]["spec"]["terminationGracePeriodSeconds"] > config.limits.drain_timeout_s
