@@ -207,12 +207,20 @@ class GatewayConfig:
     requests_in_flight_max: int = integer(4096, 1, 1 << 20)
     request_timeout_s: float = number(30.0, 0.1, 3600, "seconds")
     keep_alive_s: float = number(75.0, 0.1, 3600, "seconds")
+    live_pages_max: int = integer(16, 0, 1024)
 
     @property
     def address(self) -> str:
         """Where it listens, as people write it."""
-        host = f"[{self.host}]" if ":" in self.host else self.host
-        return f"{'https' if self.has_tls else 'http'}://{host}:{self.http_port}, grpc {host}:{self.grpc_port}"
+        return f"{self.url}, grpc {self._at(self.grpc_port)}"
+
+    @property
+    def url(self) -> str:
+        """Where it serves HTTP."""
+        return f"{'https' if self.has_tls else 'http'}://{self._at(self.http_port)}"
+
+    def _at(self, number: int) -> str:
+        return f"[{self.host}]:{number}" if ":" in self.host else f"{self.host}:{number}"
 
     @property
     def has_tls(self) -> bool:

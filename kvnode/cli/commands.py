@@ -305,6 +305,8 @@ def _say_who_serves(directory: Path, answer: dict[str, Any], complain: Callable[
         if child.state != "serving":
             reason = answer["last_words"].get(child.id) or " and said nothing"
             complain(f"{child.id} does not serve{reason}")
+    if answer.get("page"):
+        _say(f"live page: {answer['page']}")
     running = any(child.pid for child in children)
     _say(f"cluster on {directory}" if running else f"no node of the cluster on {directory} could be started")
     return running

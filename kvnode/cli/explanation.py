@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator, Mapping
 from datetime import UTC, datetime
-from typing import Any
+from typing import Any, NamedTuple
 
 from kvnode.cli.show import as_json, paragraphs, table
 from kvnode.visible import on_one_line
@@ -22,24 +22,37 @@ _VERSION = re.compile(r"(no strong change|\S+) \+ (\d+)\.\d+@.*")
 Facts = Mapping[str, Any]
 
 
+class Parts(NamedTuple):
+    """An explanation before it is laid out."""
+
+    title: str
+    rows: list[list[object]]
+    """Under `HEADERS`."""
+    notes: list[str]
+
+
 def text_of(facts: Facts) -> str:
-    """Return an explanation for people."""
+    """Return an explanation for a terminal."""
+    title, rows, notes = parts_of(facts)
+    return paragraphs((title, table(HEADERS, rows), *notes))
+
+
+def parts_of(facts: Facts) -> Parts:
+    """Return an explanation in words."""
     names = _Names(facts)
-    replicas = facts["replicas"]
     first, *others = facts["preference"]
-    rows = [row for replica in replicas for row in _rows(replica, names)]
-    return paragraphs(
-        (
-            f"key {as_json(facts['key'])} of store {facts['store']!r} is in partition {facts['partition']}:"
-            f" {', '.join([f'{first} (its primary)', *others])}",
-            table(HEADERS, rows),
+    return Parts(
+        f"key {on_one_line(as_json(facts['key']))} of store {facts['store']!r} is in partition {facts['partition']}:"
+        f" {', '.join([f'{first} (its primary)', *others])}",
+        [row for replica in facts["replicas"] for row in _rows(replica, names)],
+        [
             *names.legend(),
             *_operations(facts),
             *_transactions(facts),
             _agreement(facts),
             _eventual(facts),
             _strong(facts, names),
-        )
+        ],
     )
 
 

@@ -71,7 +71,7 @@ def gateway(config: Path | None, data_dir: Path | None, allow_shutdown: bool, **
 
     Programs in any language use the cluster through it: with Dapr's SDKs, which need no sidecar then, or with plain
     HTTP requests (http://127.0.0.1:3500/docs shows them).  Its stores are those of [stores.*] and
-    of the component files.
+    of the component files.  http://127.0.0.1:3500/ is a live page of the cluster.
     If DAPR_API_TOKEN or DAPR_API_TOKEN_FILE is set, callers must send that token as the header dapr-api-token.
     """
     from kvnode.descriptors import gateway_connections
@@ -82,14 +82,16 @@ def gateway(config: Path | None, data_dir: Path | None, allow_shutdown: bool, **
     table = replace(table, connections_max=gateway_connections(table.connections_max, len(loaded.nodes)))
     loaded.check_gateway_user()
     target.come_as(loaded, table.user)
-    settings = _settings(replace(loaded, gateway=table), allow_shutdown=allow_shutdown)
+    loaded = replace(loaded, gateway=table)
+    settings = _settings(loaded, allow_shutdown=allow_shutdown)
 
     import uvloop
 
+    from kvnode.cli.console import Commands
     from kvnode.dapr.gateway import run
 
     logs.say_version(f"gateway of cluster {loaded.cluster_name}, whose nodes are at {', '.join(settings.seeds)}")
-    uvloop.run(run(settings))
+    uvloop.run(run(settings, Commands(loaded) if table.live_pages_max else None))
 
 
 def _settings(config: Config, *, allow_shutdown: bool) -> GatewaySettings:

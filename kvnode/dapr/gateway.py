@@ -28,6 +28,7 @@ from kvnode.dapr.guard import Guard
 from kvnode.dapr.health import Quorums
 from kvnode.dapr.http import NO_ROUTE, Api
 from kvnode.dapr.listening import BACKLOG, listen
+from kvnode.dapr.live import Console, Live
 from kvnode.dapr.settings import GatewaySettings
 from kvnode.dapr.state import States
 from kvnode.dapr.tls import ServerCertificate
@@ -38,7 +39,7 @@ DRAIN_TIMEOUT_S = 10
 _log = logging.getLogger("kvnode.dapr")
 
 
-async def run(settings: GatewaySettings) -> None:
+async def run(settings: GatewaySettings, console: Console | None = None) -> None:
     """Serve until SIGTERM or SIGINT, then drain and stop; prints one line when it serves.
 
     Raises AddressError if an address cannot be had, ConfigError for a certificate that cannot be used, and
@@ -55,13 +56,19 @@ async def run(settings: GatewaySettings) -> None:
         gc.freeze()
         logs.announce(f"kvnode gateway serves {'HTTPS' if settings.tls else 'HTTP'} on {http} and gRPC on {grpc}")
 
-    await serve(settings, stopped, announce)
+    await serve(settings, stopped, announce, console)
 
 
-async def serve(settings: GatewaySettings, stopped: asyncio.Event, announce: Callable[[str, str], None]) -> None:
+async def serve(
+    settings: GatewaySettings,
+    stopped: asyncio.Event,
+    announce: Callable[[str, str], None],
+    console: Console | None = None,
+) -> None:
     """Serve until `stopped` is set, then drain.
 
-    `announce` is called with the addresses of HTTP and gRPC once the cluster is served.
+    `announce` is called with the addresses of HTTP and gRPC once the cluster is served.  Without a `console` there is no
+    live page.
     """
 
     def stop() -> None:
@@ -73,7 +80,8 @@ async def serve(settings: GatewaySettings, stopped: asyncio.Event, announce: Cal
     about = About(settings)
     document = openapi.document(settings.stores, has_token=bool(settings.token))
     admission = Admission(settings.bounds)
-    api = Api(settings, about, stop, pages.make(document, NO_ROUTE), admission)
+    live = Live(settings, console) if console else None
+    api = Api(settings, about, stop, pages.make(document, NO_ROUTE, live), admission)
     calls = Runtime(about, stop)
     async with (
         contextlib.AsyncExitStack() as last,
@@ -87,7 +95,8 @@ async def serve(settings: GatewaySettings, stopped: asyncio.Event, announce: Cal
             api.begin(states, Quorums(kv, (store.store for store in settings.stores.values())))
             calls.begin(states)
             announce(http_address, grpc_address)
-            await stopped.wait()
+            async with live.watching(kv) if live else contextlib.nullcontext():
+                await stopped.wait()
             _log.info("draining")
             api.end()
         http.should_exit = True  # it begins to drain beside gRPC, and not after it

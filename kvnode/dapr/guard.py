@@ -31,6 +31,8 @@ PIPELINE_MAX = 64
 SWEEP_S = 1.0
 IDLE_S_MIN = 5.0
 """A connection that has had no request for so long may be closed for another; HTTP allows that at any time."""
+IS_STREAM = "kvnode.is_stream"
+"""Set in the scope of a request whose answer is not worth waiting for when the server stops."""
 _HEADER_EXTRA = 4
 """": " and the line's end, which count as well."""
 
@@ -217,6 +219,13 @@ class GuardedProtocol(HttpToolsProtocol):
         super().resume_writing()
         self._since_s = None
         self._let_go()
+
+    def shutdown(self) -> None:
+        """The server stops: finish what is under way, but wait for nobody to read a stream."""
+        if self.scope and self.scope.get(IS_STREAM) and self.transport.get_write_buffer_size():
+            self.transport.abort()
+        else:
+            super().shutdown()
 
     def end_if_slow(self, now_s: float) -> None:
         """Close the connection if its client has taken too long for what it began."""

@@ -1,10 +1,12 @@
-"""What people see of the gateway in a browser: `/docs`, an interactive page of the API, and `/openapi.json`.
+"""What people see of the gateway in a browser: the live page, `/docs` to try the API, and `/openapi.json`.
 
-Decides: the pages' paths, and that nothing comes from another host.  The look is Swagger UI's, from its package.
+Decides: the pages' paths, and that nothing comes from another host.  Leaves to others: what the live page is told
+(`live`), and the look of `/docs` (Swagger UI, from its package).
 """
 
 from __future__ import annotations
 
+from functools import partial
 from importlib.metadata import distribution
 from pathlib import Path
 from typing import Any
@@ -14,7 +16,10 @@ from starlette.requests import Request
 from starlette.responses import FileResponse, HTMLResponse, JSONResponse, RedirectResponse, Response
 from starlette.routing import Route
 
-from kvnode.dapr.answers import Answer
+from kvclient import AccessDenied, InvalidRequest, KvError
+from kvnode.dapr.answers import Answer, of_error, of_json
+from kvnode.dapr.errors import StateError
+from kvnode.dapr.live import Live
 
 _ASSETS = {
     "swagger-ui.css": "text/css",
@@ -41,9 +46,19 @@ _START = """SwaggerUIBundle({url: "openapi.json", dom_id: "#page", deepLinking: 
 """
 _POLICY = "default-src 'self'; img-src 'self' data:; style-src 'self' 'unsafe-inline'; frame-ancestors 'none'"
 _HEADERS = {"content-security-policy": _POLICY, "x-content-type-options": "nosniff"}
+_LIVE_FILES = {
+    "/": ("live.html", "text/html"),
+    "/live/live.css": ("live.css", "text/css"),
+    "/live/live.js": ("live.js", "text/javascript"),
+}
+_LIVE_POLICY = (
+    "default-src 'self'; img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none';"
+    " require-trusted-types-for 'script'"  # the browser refuses to make markup of any text
+)
+_LIVE_HEADERS = {**_HEADERS, "content-security-policy": _LIVE_POLICY, "cache-control": "no-cache"}
 
 
-def make(document: dict[str, Any], not_found: Answer) -> Starlette:
+def make(document: dict[str, Any], not_found: Answer, live: Live | None = None) -> Starlette:
     """Return the application of the pages; `not_found` is the answer to any other path."""
 
     async def other(request: Request, error: Exception) -> Response:
@@ -68,13 +83,34 @@ def make(document: dict[str, Any], not_found: Answer) -> Starlette:
         return RedirectResponse("/docs")
 
     routes = [
-        Route("/", home),
+        *(_live_routes(live) if live else [Route("/", home)]),
         Route("/docs", docs),
         Route("/docs/start.js", start),
         Route("/docs/{name}", asset),
         Route("/openapi.json", openapi),
     ]
-    return Starlette(routes=routes, exception_handlers={404: other, 405: other})
+    return Starlette(
+        routes=routes, exception_handlers={404: other, 405: other, StateError: _refusal, KvError: _refusal}
+    )
+
+
+def _live_routes(live: Live) -> list[Route]:
+    async def file(name: str, media_type: str, request: Request) -> Response:
+        return FileResponse(Path(__file__).with_name("static") / name, media_type=media_type, headers=_LIVE_HEADERS)
+
+    return [
+        *(Route(path, partial(file, *which)) for path, which in _LIVE_FILES.items()),
+        Route("/live/events", live, methods=["GET"]),
+        Route("/live/explain", live.explain),
+        Route("/live/faults/{what}", live.hurt, methods=["POST"]),
+    ]
+
+
+async def _refusal(request: Request, error: Exception) -> Response:
+    if isinstance(error, StateError):
+        return _response(of_error(error))
+    status = 403 if isinstance(error, AccessDenied) else 400 if isinstance(error, InvalidRequest) else 503
+    return _response(of_json(status, {"message": str(error)}))
 
 
 def _response(answer: Answer) -> Response:

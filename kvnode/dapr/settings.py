@@ -49,6 +49,8 @@ class Bounds:
     """Seconds that a client may take to send one request; then its connection is closed."""
     keep_alive_s: float = 75.0
     """Seconds that an idle connection stays open."""
+    live_pages_max: int = 16
+    """Live pages that are open at once; 0: there is no live page."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -75,6 +75,7 @@ class State:
     nodes: tuple[NodeState, ...]
     gateway: NodeState | None = None
     version: int = STATE_VERSION
+    is_proxied: bool = False
 
     def orphans(self) -> tuple[NodeState, ...]:
         """Return the nodes, and the gateway, that still run; orphans if the supervisor does not."""

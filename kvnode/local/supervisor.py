@@ -253,7 +253,15 @@ class Supervisor:
         started = statefile.process_started(os.getpid()) or ""
         nodes = tuple(node.facts() for node in self.nodes.values())
         gateway = self.gateway.facts() if self.gateway else None
-        state = statefile.State(os.getpid(), started, str(self.config_path), self._socket, nodes, gateway)
+        state = statefile.State(
+            os.getpid(),
+            started,
+            str(self.config_path),
+            self._socket,
+            nodes,
+            gateway,
+            is_proxied=self.network is not None,
+        )
         try:
             statefile.save(self.directory, state)
         except OSError as error:
@@ -329,6 +337,7 @@ class Supervisor:
             "nodes": [asdict(node.facts()) for node in self.nodes.values()],
             "gateway": asdict(self.gateway.facts()) if self.gateway else None,
             "last_words": {child.name: child.last_words() for child in self.children if not child.settled_well},
+            "page": f"{self.config.gateway.url}/" if self.gateway and self.gateway.pid else "",
             "cuts": self.network.cuts if self.network else [],
         }
 

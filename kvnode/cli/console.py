@@ -1,0 +1,128 @@
+"""`status`, `explain` and the faults, for the gateway's live page (`kvnode.dapr.live.Console`).
+
+Decides: which facts of a node reach a browser, and who has buttons.  Leaves to others: the sentences (`diagnosis`,
+`status`, `explanation`), and doing harm (`kvnode.local.supervisor`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections import Counter
+from collections.abc import Sequence
+
+import kvclient
+from kvclient.addresses import seeds_of
+from kvclient.health import judge
+from kvclient.routing import Table
+from kvclient.wire.messages import Change
+from kvnode.cli import diagnosis, explanation, probe, status
+from kvnode.cli.status import Facts
+from kvnode.config import Config, is_loopback
+from kvnode.local import partition, statefile
+
+FAULTS = ("kill", "restart", "pause", "resume", "cut", "heal")
+FAULT_TIMEOUT_S = 8.0
+"""Less than the gateway has to drain; the supervisor goes on with what takes longer."""
+_SHOWN = ("node", "state", "address", "keys", "bytes", "ops_per_s", "latency_ms", "peers", "hints", "repairs")
+
+
+class Commands:
+    """The commands, for one cluster."""
+
+    def __init__(self, config: Config) -> None:
+        self._config = config
+        self._table: Table | None = None
+        self._ring: Facts = {}
+        self._is_admin: bool | None = None if config.security.clients == "users" else True
+        self._hurting = asyncio.Lock()
+
+    async def describe(self, kv: kvclient.Kv, nodes: Sequence[Facts]) -> Facts:
+        """Return what the page shows of nodes that say this of themselves (docs/live-page.md has the fields)."""
+        await self._follow_ring(nodes)
+        state, table = self._supervised(), self._table
+        if self._is_admin is None and self._is_playground(state):
+            await self._ask_if_admin(kv)
+        known = {node.id: node.state for node in state.nodes if node.state != "serving"} if state else {}
+        nodes = [{**node, "state": known.get(node["node"], node["state"])} for node in nodes]
+        problems = diagnosis.problems(table, nodes, is_local=state is not None)
+        roles = {node["name"]: node["state"] for node in self._ring.get("nodes", ())}
+        change = [f"{self._ring['what']}; `kvnode ring` says how far that is"] if self._ring.get("is_joint") else []
+        return {
+            "cluster": self._config.cluster_name,
+            "has_quorum": bool(table and judge(table, list(table.stores), {node["node"]: node for node in nodes}).ok),
+            "problems": problems,
+            "well": diagnosis.all_is_well(table, nodes) if table and not problems else "",
+            "ring": table and {"epoch": table.epoch, "partitions": table.partitions, "arcs": _arcs(table)},
+            "nodes": [status.with_role({name: node.get(name) for name in _SHOWN}, roles) for node in nodes],
+            "healing": [*change, *(line for n in nodes for line in status.owed_lines(n)), *status.status_notes(nodes)],
+            "tombstones": sum(node.get("tombstones", {}).get("waiting", 0) for node in nodes),
+            "has_faults": self._is_playground(state) and bool(self._is_admin),
+        }
+
+    def explain(self, facts: Facts) -> Facts:
+        """Return what `kvnode explain` says."""
+        return {"headers": explanation.HEADERS, **explanation.parts_of(facts)._asdict()}
+
+    async def hurt(self, kv: kvclient.Kv, what: str, node: str) -> None:
+        """Have the supervisor do one of `FAULTS`.  Raises kvclient.AccessDenied, kvclient.InvalidRequest."""
+        state = self._supervised()
+        if state is None or not self._is_playground(state):
+            raise kvclient.AccessDenied("faults need `kvnode up --proxied`, and a gateway on the loopback address")
+        await self._ask_if_admin(kv)
+        if not self._is_admin:
+            raise kvclient.AccessDenied('faults need a gateway whose user has a rule with do = "admin"')
+        names = [child.id for child in state.nodes]
+        if what not in FAULTS:
+            raise kvclient.InvalidRequest(f"there is no fault {what!r:.80}; there are {', '.join(FAULTS)}")
+        if what != "heal" and node not in names:
+            raise kvclient.InvalidRequest(f"there is no node {node!r:.80}; the nodes are {', '.join(names)}")
+        if self._hurting.locked():
+            raise kvclient.InvalidRequest("another fault is under way: try again in a moment")
+        async with self._hurting:
+            cuts = partition.cuts_of(partition.sides_of(node, names)) if what == "cut" else ()
+            before = (await self._ask(do="status"))["cuts"] if cuts else ()
+            await self._ask(do=what, node=node, links=[*before, *cuts])
+
+    async def _ask(self, **request: object) -> Facts:
+        try:
+            return await asyncio.to_thread(statefile.ask, self._config.data_dir, FAULT_TIMEOUT_S, **request)
+        except statefile.LocalError as error:
+            raise kvclient.InvalidRequest(str(error)) from error
+
+    async def _follow_ring(self, nodes: Sequence[Facts]) -> None:
+        """Ask for the ring only when it has changed: a new connection costs a handshake and a line in the audit log."""
+        latest = max(nodes, key=lambda node: node.get("epoch", -1))
+        if latest.get("epoch", -1) > self._ring.get("epoch", -1):
+            addresses, name = seeds_of(latest["address"]).addresses, self._config.cluster_name
+            with contextlib.suppress(probe.ProbeError):  # the next look asks again
+                self._table = await probe.table(addresses, name)
+                self._ring = await probe.change(addresses, name, Change(1, "", "", "", 0, b""))
+
+    async def _ask_if_admin(self, kv: kvclient.Kv) -> None:
+        """Let the nodes judge, for only they know whose a token is: nobody but an admin may list the stores.
+
+        If they cannot say, their last word stands, or a cluster that was killed could not be started again.
+        """
+        if self._config.security.clients == "users":
+            try:
+                await kv.stores(timeout=probe.TIMEOUT_S)
+                self._is_admin = True
+            except kvclient.AccessDenied:
+                self._is_admin = False
+            except kvclient.KvError:
+                pass
+
+    def _supervised(self) -> statefile.State | None:
+        directory = self._config.data_dir
+        return statefile.load(directory) if statefile.is_supervised(directory) else None
+
+    def _is_playground(self, state: statefile.State | None) -> bool:
+        return state is not None and state.is_proxied and is_loopback(self._config.gateway.host)
+
+
+def _arcs(table: Table) -> list[tuple[list[str], int]]:
+    """Return each list of owners in the default store, primary first, and how many partitions have it."""
+    copies = table.settings("default").replicas
+    counts = Counter(tuple(order[:copies]) for order in table.preference)
+    return [([table.names[index] for index in owners], count) for owners, count in sorted(counts.items())]

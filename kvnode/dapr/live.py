@@ -1,0 +1,175 @@
+"""What the live page is told: a stream of the cluster's state, a key's copies, what came of a button.
+
+Decides: how often the nodes are asked, and which keys are shown: only those that the gateway's callers can ask for,
+under the names that they use.  Leaves to others: what the facts mean (`Console`), who is let in (`http`), the look
+(`static/`).
+
+One task asks, over the gateway's own connections, however many people watch.  A stream has no queue: whoever is slow
+gets the latest state next.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import logging
+import time
+from collections import Counter, deque
+from collections.abc import AsyncIterator, Mapping, Sequence
+from typing import Any, Protocol
+
+from starlette.requests import Request
+from starlette.responses import JSONResponse, Response, StreamingResponse
+from starlette.types import Receive, Scope, Send
+
+import kvclient
+from kvnode.dapr import errors
+from kvnode.dapr.guard import IS_STREAM
+from kvnode.dapr.options import check_key
+from kvnode.dapr.settings import SEPARATOR, GatewaySettings
+from kvnode.visible import on_one_line
+
+WATCHED_S = 1.0
+"""Between two looks, for every `NODES_PER_S` nodes; also how long a node has to answer."""
+NODES_PER_S = 4
+UNWATCHED_S = 5.0
+"""On top of that while nobody watches: whoever opens the page sees the minutes before."""
+HISTORY_S = 300
+STREAM_S = 300
+"""Then a stream ends, and the browser opens the next: a reader that has vanished gives its place back."""
+HOT_MAX = 8
+_PRIVATE = {"cache-control": "no-store", "x-content-type-options": "nosniff", "x-accel-buffering": "no"}
+
+Facts = Mapping[str, Any]
+_log = logging.getLogger("kvnode.dapr")
+
+
+class Console(Protocol):
+    """What the commands know and do; the gateway may not import them."""
+
+    async def describe(self, kv: kvclient.Kv, nodes: Sequence[Facts]) -> Facts:
+        """Return what the page shows of nodes that say this of themselves; it names no key and no store."""
+
+    def explain(self, facts: Facts) -> Facts:
+        """Return what `Store.explain` has found, in words."""
+
+    async def hurt(self, kv: kvclient.Kv, what: str, node: str) -> None:
+        """Do what a button says.  Raises kvclient.AccessDenied or kvclient.InvalidRequest."""
+
+
+class Live:
+    """The page's server.  As an ASGI application it is the stream."""
+
+    def __init__(self, settings: GatewaySettings, console: Console) -> None:
+        self._settings, self._console = settings, console
+        self._kv: kvclient.Kv | None = None
+        self._history: deque[tuple[float, float, float | None]] = deque(maxlen=int(HISTORY_S / WATCHED_S))
+        self._state = b""
+        self._streams: set[asyncio.Event] = set()
+        self._watched = asyncio.Event()
+
+    @contextlib.asynccontextmanager
+    async def watching(self, kv: kvclient.Kv) -> AsyncIterator[None]:
+        """Look at the cluster within the block; its end is that of all streams."""
+        async with asyncio.TaskGroup() as group:
+            self._kv = kv
+            task = group.create_task(self._watch(kv))
+            yield
+            task.cancel()
+            self._kv = None
+            self._publish(b"")
+
+    async def _watch(self, kv: kvclient.Kv) -> None:
+        nodes: list[Facts] = []
+        while True:
+            try:
+                nodes = list((await kv.status(timeout=WATCHED_S)).values())
+                self._history.append(point := (round(time.time(), 1), *load_of(nodes)))
+                if self._streams:
+                    own = {"point": point, "hot": hot_of(nodes, self._settings), "stores": list(self._settings.stores)}
+                    self._publish(_event("state", {**await self._console.describe(kv, nodes), **own}))
+            except kvclient.KvError as error:
+                self._publish(_event("trouble", str(error)))
+            except Exception:  # the API must not end with the page
+                _log.exception("the live page failed for a reason that nobody foresaw")
+                self._publish(_event("trouble", "the gateway has a defect, which its log describes"))
+            await asyncio.sleep(WATCHED_S * max(1, len(nodes) / NODES_PER_S))
+            if not self._streams:
+                self._watched.clear()
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(UNWATCHED_S):
+                        await self._watched.wait()
+
+    def _publish(self, state: bytes) -> None:
+        self._state = state
+        for news in self._streams:
+            news.set()
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        """Send server-sent events: `history` once, then `state` or `trouble` after each look."""
+        self._connected()
+        if len(self._streams) >= (most := self._settings.bounds.live_pages_max):
+            text = f"{most} live pages are open, which is the limit: close one, or raise [gateway] live_pages_max"
+            raise errors.StateError(errors.Kind.UNAVAILABLE, text, retry_after_s=errors.RETRY_AFTER_S)
+        scope[IS_STREAM] = True
+        self._streams.add(news := asyncio.Event())
+        self._watched.set()
+        try:
+            await StreamingResponse(self._events(news), 200, _PRIVATE, "text/event-stream")(scope, receive, send)
+        finally:
+            self._streams.discard(news)
+
+    async def _events(self, news: asyncio.Event) -> AsyncIterator[bytes]:
+        yield b"retry: 500\n" + _event("history", list(self._history))
+        until_s = time.monotonic() + STREAM_S
+        while self._kv is not None and time.monotonic() < until_s:
+            await news.wait()
+            news.clear()
+            yield self._state
+
+    async def explain(self, request: Request) -> Response:
+        """Answer with the copies of `key` in `store`.  Raises StateError, kvclient.KvError."""
+        name, key = request.query_params.get("store", ""), request.query_params.get("key", "")
+        if (store := self._settings.stores.get(name)) is None:
+            raise errors.no_store(name, self._settings.app_id, is_any_served=bool(self._settings.stores))
+        facts = await self._connected().store(store.store).explain(check_key(name, store.key_prefix, key))
+        # A transaction names its other keys, which may be anybody's.
+        shown = {**facts, "store": name, "key": key, "held_by": None, "owes": None}
+        return JSONResponse(self._console.explain(shown), headers=_PRIVATE)
+
+    async def hurt(self, request: Request) -> Response:
+        """Do `what` to `node`.  Raises StateError, kvclient.KvError."""
+        await self._console.hurt(self._connected(), request.path_params["what"], request.query_params.get("node", ""))
+        return Response(status_code=204)
+
+    def _connected(self) -> kvclient.Kv:
+        if self._kv is None:
+            raise errors.not_connected(None)
+        return self._kv
+
+
+def load_of(nodes: Sequence[Facts]) -> tuple[float, float | None]:
+    """Return requests a second of all nodes, and the highest p99 in milliseconds of those that have any."""
+    busy = [node for node in nodes if node.get("ops_per_s")]
+    p99_ms = max((node["latency_ms"]["p99"] for node in busy), default=0)
+    return round(sum(node["ops_per_s"] for node in busy), 1), p99_ms or None
+
+
+def hot_of(nodes: Sequence[Facts], settings: GatewaySettings) -> list[Facts]:
+    """Return the hottest keys that callers can ask for, as they would: `store`, `key`, `label`, `per_s`."""
+    rates: Counter[tuple[str, str]] = Counter()
+    for hot in (hot for node in nodes for hot in node.get("hot", ())):
+        for name, store in settings.stores.items():
+            key = hot["key"].removeprefix(store.key_prefix)
+            if hot["store"] == store.store and hot["key"].startswith(store.key_prefix) and SEPARATOR not in key:
+                rates[name, key] += hot["per_s"]
+                break
+    return [
+        {"store": name, "key": key, "label": on_one_line(key), "per_s": per_s}
+        for (name, key), per_s in rates.most_common(HOT_MAX)
+    ]
+
+
+def _event(name: str, data: object) -> bytes:
+    return f"event: {name}\ndata: {json.dumps(data, separators=(',', ':'))}\n\n".encode()
