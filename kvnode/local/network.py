@@ -70,9 +70,9 @@ class Network:
                 proxy = Proxy(link, self.links[target, source], self._targets[target], self._tasks)
                 self._proxies[source, target] = proxy
                 await proxy.start()
-        told: dict[str, dict[str, list[Any]]] = {}
+        told: dict[str, dict[str, list[Any]]] = {name: {} for name in self._targets}
         for (source, target), proxy in self._proxies.items():
-            told.setdefault(source, {})[target] = [proxy.host, proxy.port]
+            told[source][target] = [proxy.host, proxy.port]
         files.replace(self._file, json.dumps(told).encode())
 
     @staticmethod
