@@ -38,21 +38,19 @@ class Commands:
         self._hurting = asyncio.Lock()
 
     async def describe(self, kv: kvclient.Kv, nodes: Sequence[Facts]) -> Facts:
-        """Return what the page shows of nodes that say this of themselves (docs/live-page.md has the fields)."""
+        """Return what the page shows of nodes that say this of themselves."""
         await self._follow_ring(nodes)
         state, table = self._supervised(), self._table
         if self._is_admin is None and self._is_playground(state):
             await self._ask_if_admin(kv)
         known = {node.id: node.state for node in state.nodes if node.state != "serving"} if state else {}
         nodes = [{**node, "state": known.get(node["node"], node["state"])} for node in nodes]
-        problems = diagnosis.problems(table, nodes, is_local=state is not None)
         roles = {node["name"]: node["state"] for node in self._ring.get("nodes", ())}
         change = [f"{self._ring['what']}; `kvnode ring` says how far that is"] if self._ring.get("is_joint") else []
         return {
             "cluster": self._config.cluster_name,
-            "has_quorum": bool(table and judge(table, list(table.stores), {node["node"]: node for node in nodes}).ok),
-            "problems": problems,
-            "well": diagnosis.all_is_well(table, nodes) if table and not problems else "",
+            # Its work grows with the square of the nodes, and requests must not wait for it.
+            **await asyncio.to_thread(_verdict, table, nodes, is_local=state is not None),
             "ring": table and {"epoch": table.epoch, "partitions": table.partitions, "arcs": _arcs(table)},
             "nodes": [status.with_role({name: node.get(name) for name in _SHOWN}, roles) for node in nodes],
             "healing": [*change, *(line for n in nodes for line in status.owed_lines(n)), *status.status_notes(nodes)],
@@ -119,6 +117,15 @@ class Commands:
 
     def _is_playground(self, state: statefile.State | None) -> bool:
         return state is not None and state.is_proxied and is_loopback(self._config.gateway.host)
+
+
+def _verdict(table: Table | None, nodes: Sequence[Facts], *, is_local: bool) -> Facts:
+    problems = diagnosis.problems(table, nodes, is_local=is_local)
+    return {
+        "has_quorum": table and judge(table, list(table.stores), {node["node"]: node for node in nodes}).ok,
+        "problems": problems,
+        "well": diagnosis.all_is_well(table, nodes) if table and not problems else "",
+    }
 
 
 def _arcs(table: Table) -> list[tuple[list[str], int]]:

@@ -67,8 +67,8 @@ async def serve(
 ) -> None:
     """Serve until `stopped` is set, then drain.
 
-    `announce` is called with the addresses of HTTP and gRPC once the cluster is served.  Without a `console` there is no
-    live page.
+    `announce` is called with the addresses of HTTP and gRPC once the cluster is served.  Without a `console` there is
+    no live page.
     """
 
     def stop() -> None:
@@ -80,7 +80,7 @@ async def serve(
     about = About(settings)
     document = openapi.document(settings.stores, has_token=bool(settings.token))
     admission = Admission(settings.bounds)
-    live = Live(settings, console) if console else None
+    live = Live(settings, console, admission) if console else None
     api = Api(settings, about, stop, pages.make(document, NO_ROUTE, live), admission)
     calls = Runtime(about, stop)
     async with (

@@ -222,7 +222,8 @@ class GuardedProtocol(HttpToolsProtocol):
 
     def shutdown(self) -> None:
         """The server stops: finish what is under way, but wait for nobody to read a stream."""
-        if self.scope and self.scope.get(IS_STREAM) and self.transport.get_write_buffer_size():
+        cycle: RequestResponseCycle | None = self.cycle
+        if cycle is not None and IS_STREAM in cycle.scope and self.transport.get_write_buffer_size():
             self.transport.abort()
         else:
             super().shutdown()

@@ -25,17 +25,19 @@ from starlette.types import Receive, Scope, Send
 
 import kvclient
 from kvnode.dapr import errors
+from kvnode.dapr.admission import Admission, Held
 from kvnode.dapr.guard import IS_STREAM
 from kvnode.dapr.options import check_key
 from kvnode.dapr.settings import SEPARATOR, GatewaySettings
 from kvnode.visible import on_one_line
 
-WATCHED_S = 1.0
-"""Between two looks, for every `NODES_PER_S` nodes; also how long a node has to answer."""
-NODES_PER_S = 4
-UNWATCHED_S = 5.0
-"""On top of that while nobody watches: whoever opens the page sees the minutes before."""
-HISTORY_S = 300
+ANSWER_S = 1.0
+REST_S = 0.25
+"""After each look, for each node: the larger the cluster, the dearer a look."""
+WATCHED_S, UNWATCHED_S = 1.25, 5.0
+"""On top of that, unless a page opens or a button is pressed.  Unwatched, so that a page has the minutes before it."""
+POINTS_MAX = 300
+"""More than the five minutes that the page draws."""
 STREAM_S = 300
 """Then a stream ends, and the browser opens the next: a reader that has vanished gives its place back."""
 HOT_MAX = 8
@@ -61,13 +63,13 @@ class Console(Protocol):
 class Live:
     """The page's server.  As an ASGI application it is the stream."""
 
-    def __init__(self, settings: GatewaySettings, console: Console) -> None:
-        self._settings, self._console = settings, console
+    def __init__(self, settings: GatewaySettings, console: Console, admission: Admission) -> None:
+        self._settings, self._console, self._admission = settings, console, admission
         self._kv: kvclient.Kv | None = None
-        self._history: deque[tuple[float, float, float | None]] = deque(maxlen=int(HISTORY_S / WATCHED_S))
+        self._history: deque[tuple[float, float, float | None]] = deque(maxlen=POINTS_MAX)
         self._state = b""
         self._streams: set[asyncio.Event] = set()
-        self._watched = asyncio.Event()
+        self._wanted = asyncio.Event()
 
     @contextlib.asynccontextmanager
     async def watching(self, kv: kvclient.Kv) -> AsyncIterator[None]:
@@ -84,7 +86,7 @@ class Live:
         nodes: list[Facts] = []
         while True:
             try:
-                nodes = list((await kv.status(timeout=WATCHED_S)).values())
+                nodes = list((await kv.status(timeout=ANSWER_S)).values())
                 self._history.append(point := (round(time.time(), 1), *load_of(nodes)))
                 if self._streams:
                     own = {"point": point, "hot": hot_of(nodes, self._settings), "stores": list(self._settings.stores)}
@@ -94,12 +96,11 @@ class Live:
             except Exception:  # the API must not end with the page
                 _log.exception("the live page failed for a reason that nobody foresaw")
                 self._publish(_event("trouble", "the gateway has a defect, which its log describes"))
-            await asyncio.sleep(WATCHED_S * max(1, len(nodes) / NODES_PER_S))
-            if not self._streams:
-                self._watched.clear()
-                with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(UNWATCHED_S):
-                        await self._watched.wait()
+            await asyncio.sleep(REST_S * max(1, len(nodes)))
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(WATCHED_S if self._streams else UNWATCHED_S):
+                    await self._wanted.wait()
+            self._wanted.clear()
 
     def _publish(self, state: bytes) -> None:
         self._state = state
@@ -114,7 +115,7 @@ class Live:
             raise errors.StateError(errors.Kind.UNAVAILABLE, text, retry_after_s=errors.RETRY_AFTER_S)
         scope[IS_STREAM] = True
         self._streams.add(news := asyncio.Event())
-        self._watched.set()
+        self._wanted.set()
         try:
             await StreamingResponse(self._events(news), 200, _PRIVATE, "text/event-stream")(scope, receive, send)
         finally:
@@ -133,7 +134,12 @@ class Live:
         name, key = request.query_params.get("store", ""), request.query_params.get("key", "")
         if (store := self._settings.stores.get(name)) is None:
             raise errors.no_store(name, self._settings.app_id, is_any_served=bool(self._settings.stores))
-        facts = await self._connected().store(store.store).explain(check_key(name, store.key_prefix, key))
+        held = Held(self._admission)
+        held.admit(0, None)
+        try:
+            facts = await self._connected().store(store.store).explain(check_key(name, store.key_prefix, key))
+        finally:
+            held.let_go()
         # A transaction names its other keys, which may be anybody's.
         shown = {**facts, "store": name, "key": key, "held_by": None, "owes": None}
         return JSONResponse(self._console.explain(shown), headers=_PRIVATE)
@@ -141,6 +147,7 @@ class Live:
     async def hurt(self, request: Request) -> Response:
         """Do `what` to `node`.  Raises StateError, kvclient.KvError."""
         await self._console.hurt(self._connected(), request.path_params["what"], request.query_params.get("node", ""))
+        self._wanted.set()
         return Response(status_code=204)
 
     def _connected(self) -> kvclient.Kv:

@@ -171,7 +171,7 @@ function drawHealing({ nodes, healing, tombstones }) {
 }
 
 function drawHot({ hot, stores }) {
-  show($("store"), ...stores.map((name) => html("option", { value: name }, name)));
+  showEach($("store"), stores, () => html("option", {}), (option, name) => show(filled(option, { value: name }), name));
   if ($("hot").querySelector(":focus-visible")) return; // Enter must choose the key that Tab has reached
   $("no-hot").hidden = hot.length > 0;
   showEach($("hot"), hot, () => html("li", {}, html("button", {})), ({ firstChild: button }, { store, key, label, per_s }) => {
@@ -190,8 +190,8 @@ function draw(state) {
   show($("cluster"), state.cluster);
   show($("seen"), `as of ${new Date().toLocaleTimeString()}`);
   if (state.well) drawVerdict("good", "All is well", [state.well.replace("all is well: ", "")]);
-  else if (state.has_quorum) drawVerdict("warn", "Serving, but needs attention", state.problems);
-  else drawVerdict("bad", "No quorum", state.problems);
+  else if (state.has_quorum) drawVerdict("warn", "Needs attention", state.problems);
+  else drawVerdict("bad", state.ring ? "Quorum lost" : "No node describes the ring", state.problems);
   for (const card of [drawRing, drawCharts, drawNodes, drawHealing, drawHot]) card(state);
   expect(SILENCE_MS + 250 * state.nodes.length); // a large cluster is asked less often
 }

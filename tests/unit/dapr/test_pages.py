@@ -31,7 +31,7 @@ async def test_the_document_describes_the_api(client: httpx.AsyncClient) -> None
     assert set(document["paths"]["/v1.0/state/{store}/{key}"]) == {"parameters", "get", "delete", "post", "put"}
 
 
-async def test_the_front_door_leads_to_the_page(client: httpx.AsyncClient) -> None:
+async def test_without_a_live_page_the_front_door_leads_to_the_api(client: httpx.AsyncClient) -> None:
     answer = await client.get("/")
     assert (answer.status_code, answer.headers["location"]) == (307, "/docs")
 

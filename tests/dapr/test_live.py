@@ -1,0 +1,187 @@
+"""The live page of real clusters: over HTTP, and in headless Chromium where that is installed."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import shutil
+from collections.abc import AsyncIterator, Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from itertools import islice
+from pathlib import Path
+from typing import Any
+
+import httpx
+import pytest
+from playwright.async_api import Page, async_playwright, expect
+from processes import RealCluster
+
+import kvclient
+from kvnode import config as configuration
+from kvnode.cli.console import Commands
+from kvnode.dapr import gateway as process
+from kvnode.dapr.settings import Bounds, GatewaySettings
+from kvnode.local import detached, plan
+from kvnode.security import Rule, SecurityConfig, UserConfig
+
+TOKEN = "sesame"
+MARKUP = "<img src=x onerror=alert(1)>"
+ADMIN = UserConfig(may=(Rule("admin"),))
+CHROMIUM = next(filter(None, map(shutil.which, ("chromium", "chromium-browser", "google-chrome"))), None)
+
+
+@contextmanager
+def proxied(directory: Path, nodes: int, **changes: Any) -> Iterator[RealCluster]:
+    config = plan.on_free_ports(configuration.local(nodes, directory / "cluster"))
+    config = replace(config, gateway=replace(config.gateway, app_id="app"), **changes)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("DAPR_API_TOKEN", TOKEN)
+        with detached.cluster(config, "--proxied", with_gateway=True):
+            patch.undo()
+            yield RealCluster(config)
+
+
+@pytest.fixture(scope="module")
+def playground(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RealCluster]:
+    with proxied(tmp_path_factory.mktemp("live"), 3) as running:
+        yield running
+
+
+def caller(cluster: RealCluster) -> httpx.Client:
+    return httpx.Client(base_url=cluster.config.gateway.url, headers={"dapr-api-token": TOKEN}, timeout=30)
+
+
+def state_of(http: httpx.Client) -> Any:
+    with http.stream("GET", "/live/events") as stream:
+        _history, state = islice((line for line in stream.iter_lines() if line.startswith("data:")), 2)
+        return json.loads(state.removeprefix("data:"))
+
+
+@pytest.mark.parametrize(
+    ("method", "path"), [("GET", "/"), ("GET", "/live/events"), ("GET", "/live/explain"), ("POST", "/live/faults/heal")]
+)
+def test_nothing_is_served_without_the_token_or_to_other_sites(playground: RealCluster, method: str, path: str) -> None:
+    with caller(playground) as http:
+        assert http.request(method, path, headers={"dapr-api-token": "guess"}).status_code == 401
+        assert http.request(method, path, headers={"origin": "https://evil.example"}).status_code == 403
+
+
+@pytest.mark.parametrize(
+    ("method", "path", "status", "words"),
+    [
+        ("GET", "explain?store=secret&key=k", 400, "secret is not found"),
+        ("GET", "explain?store=default&key=other||k", 400, "||"),
+        ("GET", "explain?store=default", 400, "required"),
+        ("GET", "faults/kill?node=n1", 404, ""),  # a link must do no harm
+        ("POST", "faults/down?node=n1", 400, "no fault 'down'"),
+        ("POST", "faults/kill?node=gateway", 400, "the nodes are n1, n2, n3"),
+    ],
+)
+def test_wrong_requests_are_refused(playground: RealCluster, method: str, path: str, status: int, words: str) -> None:
+    with caller(playground) as http:
+        answer = http.request(method, f"/live/{path}")
+    assert answer.status_code == status
+    assert words in answer.json()["message"]
+
+
+@pytest.mark.parametrize("is_admin", [True, False])
+def test_the_page_may_do_what_the_user_of_the_gateway_may(tmp_path: Path, is_admin: bool) -> None:
+    users = {"admin": ADMIN, "gateway": ADMIN if is_admin else UserConfig(may=(Rule("write", "default", "app||a"),))}
+    with proxied(tmp_path, 1, security=SecurityConfig("users"), users=users) as cluster, caller(cluster) as http:
+        assert state_of(http)["has_faults"] is is_admin
+        assert http.get("/live/explain?store=default&key=a").status_code == 200
+        assert http.get("/live/explain?store=default&key=b").status_code == (200 if is_admin else 403)
+        assert http.post("/live/faults/kill?node=n1").status_code == (204 if is_admin else 403)
+        assert state_of(http)["nodes"][0]["state"] == ("down" if is_admin else "serving")
+        assert http.post("/live/faults/heal").status_code == (204 if is_admin else 403)  # also with no node to ask
+
+
+async def test_faults_need_proxies_and_a_local_gateway(real_cluster: RealCluster, playground: RealCluster) -> None:
+    public = replace(playground.config, gateway=replace(playground.config.gateway, host="192.0.2.1"))
+    for config in (real_cluster.config, public):
+        async with kvclient.connect(config.nodes[0].address) as kv:
+            assert not (await Commands(config).describe(kv, list((await kv.status()).values())))["has_faults"]
+            with pytest.raises(kvclient.AccessDenied, match="--proxied"):
+                await Commands(config).hurt(kv, "resume", "n1")
+
+
+@pytest.mark.parametrize("padding", [0, 16 << 20], ids=["read", "more-than-sockets-hold"])
+async def test_streams_are_bounded_and_do_not_hold_up_a_drain(
+    real_cluster: RealCluster, settings: GatewaySettings, caplog: pytest.LogCaptureFixture, padding: int
+) -> None:
+    stores = {"s" + "s" * padding: settings.stores["statestore"]}  # every state names the stores
+    settings = replace(settings, stores=stores, bounds=Bounds(live_pages_max=1))
+    stopped, served = asyncio.Event(), asyncio.Queue[str]()
+    async with asyncio.TaskGroup() as group, httpx.AsyncClient(timeout=30) as http:
+        console = Commands(real_cluster.config)
+        group.create_task(process.serve(settings, stopped, lambda at, _: served.put_nowait(at), console))
+        url = httpx.URL(f"http://{await served.get()}/live/events")
+        reader, writer = await asyncio.open_connection(url.host, url.port)
+        writer.write(b"GET /live/events HTTP/1.1\r\nhost: localhost\r\n\r\n")
+        await reader.readuntil(b"event: state")
+        assert "live_pages_max" in (await http.get(url)).json()["message"]
+        stopped.set()
+    writer.close()
+    assert "timeout graceful shutdown exceeded" not in caplog.text
+
+
+# -- in a browser
+
+
+@pytest.fixture
+async def page(playground: RealCluster) -> AsyncIterator[Page]:
+    """The open page; it may neither raise nor ask another host."""
+    if CHROMIUM is None:
+        pytest.skip("Chromium is not installed")
+    url, wrong = playground.config.gateway.url, list[object]()
+    expect.set_options(timeout=60_000)
+    async with async_playwright() as playwright, await playwright.chromium.launch(executable_path=CHROMIUM) as browser:
+        page = await browser.new_page(http_credentials={"username": "anybody", "password": TOKEN})
+        page.on("pageerror", lambda error: wrong.append(error))
+        page.on("request", lambda request: None if request.url.startswith(url) else wrong.append(request))
+        await page.goto(url)
+        await expect(page.locator("#headline")).to_have_text("All is well")
+        yield page
+    assert wrong == []
+
+
+async def test_a_hot_key_leads_to_its_copies_and_its_markup_stays_text(page: Page, playground: RealCluster) -> None:
+    key = MARKUP + "k" * 200
+    async with kvclient.connect(playground.addresses) as kv, asyncio.timeout(60):
+        await kv.put(f"app||{key}", MARKUP, consistency="strong")
+        while not await page.locator("#hot button").count():
+            await asyncio.gather(
+                *(kv.get(name) for name in [f"app||{key}"] * 50 + ["other||k"] * 99), asyncio.sleep(0.1)
+            )
+    await page.locator("#hot button").press("Enter")
+    await expect(page.locator("#hot bdi")).to_have_text([key])
+    await expect(page.locator("#copies table")).to_contain_text(MARKUP[:20])
+    await expect(page.locator("img")).to_have_count(0)
+    for width in (400, 800, 1600):
+        await page.set_viewport_size({"width": width, "height": 900})
+        await page.evaluate("new Promise(requestAnimationFrame)")
+        assert await page.evaluate("document.documentElement.scrollWidth") <= width
+
+
+async def test_faults_are_made_and_mended_by_keyboard(page: Page, playground: RealCluster) -> None:
+    headline = page.locator("#headline")
+    await page.get_by_label("Kill n3").press("Enter")
+    await expect(page.locator("#problems")).to_contain_text("n3 is down")
+    await expect(headline).to_have_text("Needs attention")
+    await expect(page.get_by_label("Restart n3")).to_be_focused()
+    await page.keyboard.press("Shift+Tab")  # cuts n2 off
+    await page.keyboard.press("Enter")
+    await expect(headline).to_have_text("Quorum lost")
+    await expect(page.locator("#ring line.broken")).to_have_count(1)
+    for name in ("Heal the network", "Restart n3", "Pause n1", "Resume n1"):
+        await page.get_by_role("button", name=name).press("Enter")
+        await expect(page.locator("#outcome")).to_contain_text(f"{name}: done")
+    await expect(headline).to_have_text("All is well")
+
+
+async def test_the_page_says_that_its_gateway_is_gone_and_comes_back(page: Page, playground: RealCluster) -> None:
+    playground.tell("kill", "gateway")
+    await expect(page.locator("#headline")).to_have_text("Not live")
+    playground.tell("restart", "gateway")
+    await expect(page.locator("#headline")).to_have_text("All is well")
