@@ -6,6 +6,7 @@ handed; an option wins over the file.  Leaves to others: everything else (`kvnod
 
 from __future__ import annotations
 
+import os
 from dataclasses import replace
 from importlib.util import find_spec
 from pathlib import Path
@@ -14,6 +15,7 @@ from typing import TYPE_CHECKING
 import click
 import msgspec
 
+from kvclient.credentials import VARIABLES
 from kvnode import config as configuration
 from kvnode import logs, schema
 from kvnode.cli import target
@@ -80,8 +82,7 @@ def gateway(config: Path | None, data_dir: Path | None, allow_shutdown: bool, **
     loaded = configuration.load(target.find_config(config, data_dir))
     table = replace(loaded.gateway, **given_of(**said))
     table = replace(table, connections_max=gateway_connections(table.connections_max, len(loaded.nodes)))
-    loaded.check_gateway_user()
-    target.come_as(loaded, table.user)
+    _come_as_its_user(loaded)
     loaded = replace(loaded, gateway=table)
     settings = _settings(loaded, allow_shutdown=allow_shutdown)
 
@@ -92,6 +93,17 @@ def gateway(config: Path | None, data_dir: Path | None, allow_shutdown: bool, **
 
     logs.say_version(f"gateway of cluster {loaded.cluster_name}, whose nodes are at {', '.join(settings.seeds)}")
     uvloop.run(run(settings, Commands(loaded) if table.live_pages_max else None))
+
+
+def _come_as_its_user(config: Config) -> None:
+    """On one machine it may start before the first node has made the certificates: then it makes them itself."""
+    config.check_gateway_user()
+    needs_pair = config.security.clients == "users" and not any(name in os.environ for name in VARIABLES[1:])
+    if needs_pair and config.is_local and not all(path.exists() for path in config.pair(config.gateway.user)):
+        from kvnode import certificates
+
+        certificates.make(config, certificates.CA_DAYS)
+    target.come_as(config, config.gateway.user)
 
 
 def _settings(config: Config, *, allow_shutdown: bool) -> GatewaySettings:
@@ -159,8 +171,7 @@ def component(socket: Path | None, memory: Path | None, config: Path | None, dat
     _needs_extra()
     loaded = configuration.load(target.find_config(config, data_dir))
 
-    loaded.check_gateway_user()
-    target.come_as(loaded, loaded.gateway.user)
+    _come_as_its_user(loaded)
 
     import uvloop
 
