@@ -10,16 +10,20 @@ from __future__ import annotations
 import argparse
 import asyncio
 import random
+import sys
 import tempfile
 from pathlib import Path
 
 import httpx
 import psutil  # type: ignore[import-untyped]
-from measuring import cpu_s
 
 import kvclient
 from kvnode import config as configuration
 from kvnode.local import detached, plan, statefile
+
+sys.path.insert(0, str(Path(__file__).parents[1]))
+
+from scripts.measuring import cpu_s
 
 WORKERS = 64
 LOOKS = 200
