@@ -2,7 +2,7 @@
 
 Decides: which import a journal belongs to.  Leaves to others: the writes themselves (`transfer`).
 
-It notes after every `STEP` lines that all before are done.  Whoever goes on after a crash writes those once more, and
+It notes after every `step` lines that all before are done.  Whoever goes on after a crash writes those once more, and
 what was under way; an import that ended by itself goes on where it was.  A journal is locked for as long as its import
 runs.
 """
@@ -52,13 +52,15 @@ class Journal:
         """All lines up to this one are done."""
         self.bad = 0
         """So many of them were left out."""
+        self.step = STEP
+        """After so many lines it is put on disk."""
         self._noted = 0
         self._held: IO[bytes] | None = None  # the locked file
 
     def note(self, done: int) -> None:
         """Note that all lines up to this one are done.  Raises ConfigError."""
         self.done = done
-        if done - self._noted >= STEP:
+        if done - self._noted >= self.step:
             self.save()
 
     def end(self, *, is_complete: bool) -> None:

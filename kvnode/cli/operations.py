@@ -592,7 +592,7 @@ def restore(file: str, cluster: Cluster, check: bool, concurrency: int, progress
     from kvnode.cli import archive, transfer
     from kvnode.cli.restore import fill
 
-    tried_s = cluster.timeout or transfer.TIMEOUT_S
+    cluster.timeout = tried_s = cluster.timeout or transfer.TIMEOUT_S
     job = transfer.ImportJob(file, "default", True, tried_s, "strong", concurrency, False, progress, again=False)
     with transfer.opened(file) as opened:
         summary = archive.check(opened, file)

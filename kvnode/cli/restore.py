@@ -48,6 +48,7 @@ async def fill(kv: Kv, target: Target, job: ImportJob, file: IO[bytes], summary:
             )
     nodes = await transfer.identities(target, job.timeout)
     kept = await _journal(kv, job, names, Source(summary.sha256, summary.keys + 2, "", job.consistency, nodes))
+    kept.step += 4 * job.concurrency  # a line that is written again changes nothing, and notes cost a tenth of the time
     kept.save()
     # First, so that the old count never stands there: the key's own line will find it taken.
     await _raise_tokens(kv, {name: tally for name, tally in wanted.items() if tally.lock_tokens is not None})
