@@ -93,7 +93,7 @@ class Statistics:
         """Whoever begins a request counts this down, and calls `sample` at 0."""
         self._gap, self._phase, self._spread, self._sampled_s = 1, 0.0, 0.0, 0.0
         self.repairs = 0
-        self.on_idle: Callable[[], object] = lambda: None
+        self.on_idle: Callable[[], object] | None = None
         """Called whenever no request is left in flight."""
         self.joined = 0
         """Reads that showed more than any replica had (R87)."""
@@ -142,7 +142,7 @@ class Statistics:
     def on_answer(self, kind: str, started_s: float, store_class: str = NO_STORE, outcome: str = "ok") -> None:
         """Count an operation's answer; every few of them, time it."""
         self.in_flight -= 1
-        if not self.in_flight:
+        if self.on_idle is not None and not self.in_flight:
             self.on_idle()
         if kind == STATUS:
             return

@@ -95,6 +95,8 @@ class Admission:
         self._statistics = statistics
         self._clock = runtime.clock
         self._limits = limits
+        self._timeout_ms_max = int(limits.timeout_s_max * 1000)
+        self._value_bytes_in_flight_max = limits.outbox_bytes_max // 4
         self._edits = Edits(limits)
         self._facts = facts
         self._permission = permission
@@ -137,7 +139,7 @@ class Admission:
             request.fail("not-connected", "this node does not serve yet, or is shutting down; ask another one")
         elif statistics.in_flight > self._limits.requests_in_flight_max:
             request.fail("overloaded", f"this node works on {self._limits.requests_in_flight_max} requests already")
-        elif statistics.value_bytes_in_flight > self._limits.outbox_bytes_max // 4:
+        elif statistics.value_bytes_in_flight > self._value_bytes_in_flight_max:
             request.fail(
                 "overloaded", f"{statistics.value_bytes_in_flight} bytes of large values are in flight already"
             )
@@ -206,7 +208,7 @@ class Admission:
 
     def _get(self, request: Request, placement: Placement, get: m.Get) -> None:
         key, r, timeout_ms = placement.prefix + get.name, get.r, get.timeout_ms
-        request.is_explained = bool(get.explain)
+        request.is_explained = get.explain != 0
         self._check_timeout(timeout_ms)
         if not 0 <= r <= placement.store.replicas:
             raise BadField(f"r is {r}; this store has {placement.store.replicas} replicas")
@@ -236,7 +238,7 @@ class Admission:
     def _get_for_session(self, request: Request, placement: Placement, get: m.SessionGet) -> None:
         """Answer from here if that contains what the session has seen, else as a strong read does (R49)."""
         self._check_timeout(get.timeout_ms)
-        request.is_explained = bool(get.explain)
+        request.is_explained = get.explain != 0
         key = placement.prefix + get.name
         if reason := self._eventual.answer_alone(request, key, get.seen):
             request.kind = "session get, sent on"
@@ -328,7 +330,7 @@ class Admission:
     # -- checks
 
     def _check_timeout(self, timeout_ms: int) -> None:
-        if not 0 < timeout_ms <= self._limits.timeout_s_max * 1000:
+        if not 0 < timeout_ms <= self._timeout_ms_max:
             raise BadField(f"the timeout is {timeout_ms} ms; allowed: 1 ms to {self._limits.timeout_s_max:g} s")
 
     # -- forwarding

@@ -384,7 +384,7 @@ class Eventual:
             defects.run(request, partial(self.read, request, key, placement, 1, deadline_s))
 
         statistics.in_flight -= 1
-        if not statistics.in_flight:
+        if statistics.on_idle is not None and not statistics.in_flight:
             statistics.on_idle()
         self.watches.add(key, seen, wait_s, answer)
 

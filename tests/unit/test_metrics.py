@@ -35,6 +35,13 @@ def test_a_key_that_was_sampled_once_is_not_hot() -> None:
     assert not hot.rates(1.0)
 
 
+def test_under_even_load_no_key_is_hot() -> None:
+    hot, rng = HotKeys(0.0), random.Random(1)
+    for _ in range(800):
+        hot.add(b"%d" % rng.randrange(2000), 100, 0.0)
+    assert not hot.rates(1.0)
+
+
 def test_a_bucket_includes_its_bound() -> None:
     histogram = Histogram()
     for took_s, weight in ((0.0001, 2), (0.00011, 3), (99.0, 1)):
