@@ -105,6 +105,7 @@ class Link(asyncio.Protocol):
         """Done with the reason when the connection has ended."""
         self.on_news: Callable[[dict[str, Any]], None] = lambda facts: None
         """Called with another WELCOME: the set of nodes has changed.  May raise NotConnected if it is unusable."""
+        self._has_all_answers = False
         self.was_idle = False
         """True if the node closed it because nothing had been asked for a while."""
         self._cluster = cluster
@@ -305,6 +306,7 @@ class Link(asyncio.Protocol):
         elif isinstance(message, m.Goodbye):
             self.is_refused = message.code in ("protocol", m.DENIED)
             self.was_idle = message.code == m.IDLE
+            self._has_all_answers = message.code in (m.IDLE, m.DRAINED)
             self.close(f"it said goodbye ({message.code}): {message.reason}")
             return False
         else:
@@ -405,7 +407,7 @@ class Link(asyncio.Protocol):
         self.is_open = self.is_serving = False
         if self._sweeper is not None:
             self._sweeper.cancel()
-        unsent = set(self._pending) if self.was_idle else {message.number for message in self._out}
+        unsent = set(self._pending) if self._has_all_answers else {message.number for message in self._out}
         self._out = []
         pending, self._pending = self._pending, {}
         for number, (future, *_) in pending.items():

@@ -22,6 +22,7 @@ from typing import Any, Final
 from kvclient.wire.frames import client_frame_bytes_max
 from kvclient.wire.messages import (
     HELLO_FIELDS,
+    DRAINED,
     IDLE,
     NODE_FIELDS,
     PROTOCOL_VERSION,
@@ -137,6 +138,9 @@ class Listener:
     async def close(self) -> None:
         """Say GOODBYE on every link and disconnect."""
         self.stop_accepting()
+        for link in self.clients:
+            if not link.requests:  # so what is on its way may go to another node, also what must never count twice
+                link.close(DRAINED, "the node is shutting down")
         await self._sweep.close("shutdown", "the node is shutting down")
 
     # -- what links tell their owner
@@ -158,10 +162,6 @@ class Listener:
             raise MessageError(f'HELLO has role = {shown(role)}, expected "client" or "node"')
         if role == "node":
             node_fields_check("HELLO", hello)
-        elif self._clients >= self._limits.connections_max and not self._make_room(self._sweep.links):
-            self.turned_away += 1
-            link.close("overloaded", f"this node serves {self._clients} clients, its limit; try another node")
-            return
         link.kind, link.facts = role, hello
         self._handler.admit(link, hello, partial(self._answer, link))
 
@@ -236,6 +236,11 @@ class Listener:
         if 2 * len(own) >= limits.connections_max and not self._make_room(own):
             self.turned_away += 1
             link.close("overloaded", f"this user has {len(own)} connections here, half of all that there may be")
+            return
+        is_full = link.kind == "client" and self._clients >= limits.connections_max
+        if is_full and not self._make_room(self._sweep.links):  # only now: nobody gives way to who is then refused
+            self.turned_away += 1
+            link.close("overloaded", f"this node serves {self._clients} clients, its limit; try another node")
             return
         self.connections += 1
         if link.kind == "client":

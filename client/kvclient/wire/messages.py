@@ -102,6 +102,8 @@ class Pulse(Message, tag=5):
 IDLE: Final = "idle"
 """Code of a GOODBYE to a client that has asked nothing for a while.  Everything that came before it is answered, and
 nothing that comes after it will be done."""
+DRAINED: Final = "drained"
+"""The same from a node that stops (R21); the client dials again without waiting until it has something to ask."""
 
 DENIED: Final = "denied"
 """Code of a GOODBYE, or of FAILED, to somebody who may not do this (S4, S6)."""

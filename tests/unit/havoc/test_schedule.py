@@ -30,6 +30,7 @@ def test_a_long_run_has_every_fault_alone_and_then_pairs_but_for_those_that_outl
     assert set(windows[: len(alone)]) == alone
     assert all(len(window) == 2 for window in windows[len(alone) :])
     assert windows[len(alone) :]
+    assert ("kill-one", "partition") in names(schedule.make(700, 3))
     assert all(set(window) in map(set, schedule.FAMOUS_PAIRS) for window in windows[len(alone) :])
 
 

@@ -575,7 +575,7 @@ async def test_shutdown_goes_in_stages(house: House) -> None:
     assert (await guest.hear()).number == 1
 
     closing = asyncio.ensure_future(house.listener.close())
-    assert await guest.hear() == Goodbye("shutdown", "the node is shutting down")
+    assert await guest.hear() == Goodbye("drained", "the node is shutting down")
     guest.hang_up()
     async with passing(house.timers):
         await closing
@@ -593,3 +593,11 @@ async def test_drain_gives_up_after_its_timeout() -> None:
             await asyncio.sleep(0)
         async with passing(house.timers):
             assert await house.listener.drain() is False
+
+
+async def test_at_a_stop_only_who_has_all_answers_hears_that_nothing_else_was_done(house: House) -> None:
+    """R21."""
+    guests = [await house.guest(), await house.guest()]
+    house.door.links[1].requests = 1
+    await house.listener.close()
+    assert [(await guest.hear()).code for guest in guests] == ["drained", "shutdown"]
