@@ -67,6 +67,13 @@ def is_up(table: Table | None, nodes: Sequence[Facts]) -> bool:
     return table is not None and all(node["state"] == SERVING for node in nodes) and _judged(table, nodes).ok
 
 
+def is_settled(table: Table | None, nodes: Sequence[Facts]) -> bool:
+    """Return whether the next node may be stopped: all are up and linked, and none is owed writes that it missed."""
+    return is_up(table, nodes) and all(
+        not node.get("hints") and all(link == UP for link in node["peers"].values()) for node in nodes
+    )
+
+
 def _judged(table: Table, nodes: Sequence[Facts]) -> Health:
     return judge(table, list(table.stores), {str(node["node"]): node for node in nodes})
 

@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from kvnode.config import Config
 
 WATCH_INTERVAL_S = 1.0
+_WAIT_INTERVAL_S = 0.25
 _LEFT_S = 10.0
 """Who coordinates a transaction, or whoever finds what he has left, needs less."""
 _UNDECIDED_NOTED = 1000
@@ -40,7 +41,14 @@ Facts = Mapping[str, Any]
 @json_option
 @click.option("--wide", is_flag=True, help="Show more of each node: latency, clock, what heals.")
 @click.option("--watch", is_flag=True, help="Show it again every second until Ctrl-C.")
-def status(cluster: Cluster, as_json: bool, wide: bool, watch: bool) -> None:
+@click.option(
+    "--wait",
+    "wait_s",
+    type=click.IntRange(1, 86_400),
+    metavar="SECONDS",
+    help="First wait, at most so long, until all nodes serve, reach each other and have what they missed.",
+)
+def status(cluster: Cluster, as_json: bool, wide: bool, watch: bool, wait_s: int | None) -> None:
     """Say whether all is well with the cluster, or what is not and what to do; then show every node.
 
     Keys are those with a value that the node keeps a copy of, "-" until it has counted them after its start; data is
@@ -52,12 +60,16 @@ def status(cluster: Cluster, as_json: bool, wide: bool, watch: bool) -> None:
     comparisons that the node has begun (of two nodes the first begins), and budget is the part in use of what it may
     spend on healing.  Below the table: sessions, watchers, and stores whose values merge, where they are used.
 
-    Exit code 0 if every node serves and every key has its quorum, else 1.
+    Exit code 0 if every node serves and every key has its quorum, else 1; also 1 if --wait has waited in vain.
     """
     found = cluster.target
+    deadline_s = time.monotonic() + (wait_s or 0)
     try:
         while True:
             picture = asyncio.run(picture_of(found))
+            if not picture.is_settled and time.monotonic() < deadline_s:
+                time.sleep(_WAIT_INTERVAL_S)
+                continue
             if watch and show.is_terminal(sys.stdout):
                 show.say(show.Drawn("\033[H\033[2J"))
             show.say(picture.as_json() if as_json else picture.text(wide=wide))
@@ -68,6 +80,10 @@ def status(cluster: Cluster, as_json: bool, wide: bool, watch: bool) -> None:
         if watch:  # this is how a watch ends
             return
         raise
+    if wait_s and not picture.is_settled:
+        raise click.ClickException(
+            f"the cluster has not settled within {wait_s} s: --wide shows links, and what is owed"
+        )
     sys.exit(0 if picture.is_up else 1)
 
 
@@ -94,6 +110,7 @@ class Picture:
         if self._gateway is not None and self._gateway.state != "serving":
             self._problems.append(f"the gateway is {self._gateway.state}: `kvnode restart gateway` starts it")
         self.is_up = diagnosis.is_up(table, nodes)
+        self.is_settled = diagnosis.is_settled(table, nodes)
         self._summary = [*self._problems] or ([diagnosis.all_is_well(table, nodes)] if table else [])
         if ring is not None:
             if ring["is_joint"]:
@@ -169,6 +186,7 @@ COLUMNS: tuple[Column, ...] = (
     ("data", lambda node: size(node.get("bytes", 0))),
     ("free", _free),
     ("ops/s", lambda node: f"{node.get('ops_per_s', 0):.0f}"),
+    ("version", lambda node: node.get("version")),
 )
 """They fit into 80 characters."""
 WIDE: tuple[Column, ...] = (
@@ -176,7 +194,6 @@ WIDE: tuple[Column, ...] = (
     ("p99 ms", lambda node: _milliseconds(node, "p99")),
     ("up", lambda node: duration(node.get("uptime_s", 0))),
     ("pid", lambda node: node.get("pid")),
-    ("version", lambda node: node.get("version")),
     ("epoch", lambda node: node["epoch"]),
     ("clock", lambda node: f"{node.get('clock_offset_ms', 0):+d} ms"),
     ("peers", _peers),

@@ -21,8 +21,8 @@ from typing import Any, Final
 
 from kvclient.wire.frames import client_frame_bytes_max
 from kvclient.wire.messages import (
-    HELLO_FIELDS,
     DRAINED,
+    HELLO_FIELDS,
     IDLE,
     NODE_FIELDS,
     PROTOCOL_VERSION,

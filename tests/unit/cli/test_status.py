@@ -56,6 +56,13 @@ def test_a_cluster_without_a_problem_is_well_and_says_what_may_fail() -> None:
         assert "as long as none of them fails" in diagnosis.all_is_well(made, cluster(count))
 
 
+@pytest.mark.parametrize("news", [{"hints": 1}, {"peers": {"n2": "down", "n3": "up"}}, {"state": "joining"}])
+def test_the_next_node_may_go_only_when_all_are_linked_and_have_caught_up(news: dict[str, Any]) -> None:
+    first, *others = cluster()
+    assert diagnosis.is_settled(table(), [first, *others])
+    assert not diagnosis.is_settled(table(), [first | news, *others])
+
+
 def test_a_node_that_is_down_is_named_with_what_to_do_and_what_may_no_more_fail() -> None:
     first, second = problems(cluster(n2="down"))
     assert first.startswith("n2 is down: `kvnode restart n2`")

@@ -344,16 +344,18 @@ async def test_nothing_is_left_running_after_close(cluster: Any) -> None:
     gc.collect()
 
 
-async def test_a_node_that_needs_the_place_of_an_idle_client_costs_it_no_error(cluster: Any, kv: kvclient.Kv) -> None:
-    """What crossed its goodbye on the way was not done, and is asked again; it is dialled when there is a reason."""
+@pytest.mark.parametrize("code", [m.IDLE, m.DRAINED])
+async def test_a_node_that_has_answered_all_and_says_goodbye_costs_no_error(
+    cluster: Any, kv: kvclient.Kv, code: str
+) -> None:
+    """R21: what crossed its goodbye on the way was not done, and is asked again, also what is never sent twice."""
     node = cluster.primary("k")
-    for message in ([m.Write], [m.Mutate]):
-        node.rule = lambda asked, kind=message[0]: m.Goodbye(m.IDLE, "somebody else") if asked[0] == kind else None
-        await kv.put("k", 1, consistency="strong" if type(message) is m.Mutate else "eventual")
-        node.rule = None
-        while not node.peers:
-            await kv.get("k")
-            await asyncio.sleep(0.01)
+    node.rule = lambda asked: m.Goodbye(code, "goodbye") if type(asked) is m.Write else None
+    await kv.put("k", 1, exactly_once=False)
+    await node.received(1, m.Write)
+    while not node.peers:
+        await kv.get("k")
+        await asyncio.sleep(0.01)
 
 
 async def test_an_idle_client_does_not_come_back_until_it_has_something_to_ask(cluster: Any, kv: kvclient.Kv) -> None:

@@ -1,0 +1,84 @@
+"""A program that uses a cluster in every way until its input ends; any failed or lost operation ends it with an error.
+
+`test_upgrade.py` runs it with this version's client and with that of before: `upgrade_load.py CLUSTER.TOML`.  To each
+line of input it answers with the number of adds to counters whose outcome is unknown so far, once every kind of work
+has got further.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections import Counter
+from itertools import count
+
+import kvclient
+from kvclient import Kv, Put
+
+OWN = kvclient.__version__
+STEPS = 30
+KEYS = 16
+"""Enough for each node to be the primary of some."""
+
+unknown: list[int] = []
+
+
+async def strong(kv: Kv, step: int) -> None:
+    await kv.put(f"{OWN}/strong/{step}", step, create=True)
+    assert (await kv.get(f"{OWN}/strong/{step // 2}", consistency="strong")).value == step // 2
+
+
+async def eventual(kv: Kv, step: int) -> None:
+    await kv.put(f"{OWN}/eventual/{step}", step)
+    await kv.get(f"{OWN}/eventual/{step}")
+
+
+async def add(kv: Kv, step: int) -> None:
+    assert (await kv.add(f"{OWN}/sum/{step % KEYS}", 1)).value == step // KEYS + 1
+
+
+async def merge(kv: Kv, step: int) -> None:
+    try:
+        await kv.store("counters").add(f"{OWN}/{step % KEYS}", 1)
+    except kvclient.OutcomeUnknown:  # 0.1 knows no GOODBYE `drained` (R21)
+        unknown.append(step)
+
+
+async def transact(kv: Kv, step: int) -> None:
+    keys = [f"{OWN}/{side}/{step % KEYS}" for side in ("left", "right")]
+    await kv.transact(dict.fromkeys(keys, Put(step)))
+    assert [(await kv.get(key, consistency="strong")).value for key in keys] == [step, step]
+
+
+async def main(cluster: str) -> None:
+    kinds, done, is_over = (strong, eventual, add, merge, transact), Counter(), asyncio.Event()
+
+    async def repeat(kind) -> None:
+        for step in count():
+            await kind(kv, step)
+            done[kind] += 1
+            await asyncio.sleep(0.005)
+            if is_over.is_set():
+                return
+
+    lines = asyncio.StreamReader()
+    await asyncio.get_running_loop().connect_read_pipe(lambda: asyncio.StreamReaderProtocol(lines), sys.stdin)
+    async with kvclient.connect(cluster, timeout=60) as kv:
+        async with asyncio.TaskGroup() as tasks:
+            for kind in kinds:
+                tasks.create_task(repeat(kind))
+            async for _ in lines:
+                before = done.copy()
+                while any(done[kind] < before[kind] + STEPS for kind in kinds):
+                    await asyncio.sleep(0.01)
+                print(len(unknown), flush=True)
+            is_over.set()
+        for kind in (strong, eventual):
+            for step in range(done[kind]):
+                assert (await kv.get(f"{OWN}/{kind.__name__}/{step}", r=3)).value == step
+        counted = sum([(await kv.store("counters").get(f"{OWN}/{key}", r=3)).value for key in range(KEYS)])
+        assert done[merge] - len(unknown) <= counted <= done[merge]
+
+
+if __name__ == "__main__":
+    asyncio.run(main(sys.argv[1]))
