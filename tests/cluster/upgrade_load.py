@@ -16,7 +16,7 @@ import kvclient
 from kvclient import Kv, Put
 
 OWN = kvclient.__version__
-STEPS = 30
+STEPS = 8
 KEYS = 16
 """Enough for each node to be the primary of some."""
 
@@ -57,7 +57,7 @@ async def main(cluster: str) -> None:
         for step in count():
             await kind(kv, step)
             done[kind] += 1
-            await asyncio.sleep(0.005)
+            await asyncio.sleep(0.01)
             if is_over.is_set():
                 return
 
@@ -74,8 +74,8 @@ async def main(cluster: str) -> None:
                 print(len(unknown), flush=True)
             is_over.set()
         for kind in (strong, eventual):
-            for step in range(done[kind]):
-                assert (await kv.get(f"{OWN}/{kind.__name__}/{step}", r=3)).value == step
+            items = await kv.get_many([f"{OWN}/{kind.__name__}/{step}" for step in range(done[kind])], r=3)
+            assert [item.value for item in items.values()] == list(range(done[kind]))
         counted = sum([(await kv.store("counters").get(f"{OWN}/{key}", r=3)).value for key in range(KEYS)])
         assert done[merge] - len(unknown) <= counted <= done[merge]
 

@@ -599,5 +599,7 @@ async def test_at_a_stop_only_who_has_all_answers_hears_that_nothing_else_was_do
     """R21."""
     guests = [await house.guest(), await house.guest()]
     house.door.links[1].requests = 1
-    await house.listener.close()
+    closing = asyncio.ensure_future(house.listener.close())
     assert [(await guest.hear()).code for guest in guests] == ["drained", "shutdown"]
+    async with passing(house.timers):
+        await closing
