@@ -57,10 +57,10 @@ def test_one_near_its_end_is_made_anew(config: Config) -> None:
 def test_a_ca_is_exchanged_in_three_steps_and_nobody_is_strange_between_them(config: Config) -> None:
     certificates.make(config)
     nodes = Credentials(config, "n1"), Credentials(config, "n2")
-    first = nodes[0]._accepting.get_ca_certs()
+    first = nodes[0].accepting.get_ca_certs()
     certificates.begin_authority(config)
     assert [node.renew() for node in nodes] == [True, True]
-    assert len(nodes[0]._accepting.get_ca_certs()) == 2
+    assert len(nodes[0].accepting.get_ca_certs()) == 2
     assert certificates.make(config) == ["n1", "n2"]
     assert [node.renew() for node in nodes] == [True, True]
     old = {"issuer": first[0]["subject"]}

@@ -44,7 +44,7 @@ class Sealed:
     def __init__(self, folder: Path) -> None:
         credentials = Credentials(local(1, folder), "n1")
         self.accepted, self._dialled = credentials.accepted, credentials.dialled
-        self._contexts = {True: credentials._accepting, False: credentials._dialling}
+        self._contexts = {True: credentials.accepting, False: credentials._dialling}
 
     def dialled(self, link: Link) -> asyncio.Protocol:
         return self._dialled(link, "n1")
