@@ -193,6 +193,14 @@ class Statistics:
             self._rates = (now_s, self.done, rates)
         return rates
 
+    def latency_buckets(self) -> list[list[float]]:
+        """Return the durations of all kinds since start: from seconds, to seconds, how many.  The last has no width."""
+        edges_s = [0.0, *BOUNDS_S, BOUNDS_S[-1]]
+        return [
+            [edges_s[at], edges_s[at + 1], float(sum(took.counts[at] for took in self.durations.values()))]
+            for at in range(len(BOUNDS_S) + 1)
+        ]
+
     def latency_ms(self) -> dict[str, float]:
         """Return p50 and p99 of the sampled latencies in milliseconds; zeros before the first."""
         ordered = sorted(self._latencies_s) or [0.0]

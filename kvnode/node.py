@@ -595,6 +595,7 @@ class Node:
                 "siblings_max": self.merges.siblings_max,
             },
             "latency_ms": statistics.latency_ms(),
+            "latency_buckets": statistics.latency_buckets(),
             "syncs": self.engine.syncs,
             **self.peers.facts(clock.monotonic_s()),
             **self.hints.facts(),

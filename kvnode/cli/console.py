@@ -24,7 +24,7 @@ from kvnode.local import partition, statefile
 FAULTS = ("kill", "restart", "pause", "resume", "cut", "heal")
 FAULT_TIMEOUT_S = 8.0
 """Less than the gateway has to drain; the supervisor goes on with what takes longer."""
-_SHOWN = ("node", "state", "address", "keys", "bytes", "ops_per_s", "latency_ms", "peers", "hints", "repairs")
+_SHOWN = ("node", "state", "address", "keys", "bytes", "ops_per_s", "p99_ms", "peers", "hints", "repairs")
 
 
 class Commands:

@@ -1,8 +1,8 @@
 """What the live page is told: a stream of the cluster's state, a key's copies, what came of a button.
 
 Decides: how often the nodes are asked, and which keys are shown: only those that the gateway's callers can ask for,
-under the names that they use.  Leaves to others: what the facts mean (`Console`), who is let in (`http`), the look
-(`static/`).
+under the names that they use (S15).  Leaves to others: what the facts mean (`Console`), who is let in (`http`), the
+look (`static/`).
 
 One task asks, over the gateway's own connections, however many people watch.  A stream has no queue: whoever is slow
 gets the latest state next.
@@ -44,6 +44,8 @@ HOT_MAX = 8
 _PRIVATE = {"cache-control": "no-store", "x-content-type-options": "nosniff", "x-accel-buffering": "no"}
 
 Facts = Mapping[str, Any]
+Buckets = Counter[tuple[float, float]]
+"""How many requests took from so many seconds to so many."""
 _log = logging.getLogger("kvnode.dapr")
 
 
@@ -67,6 +69,7 @@ class Live:
         self._settings, self._console, self._admission = settings, console, admission
         self._kv: kvclient.Kv | None = None
         self._history: deque[tuple[float, float, float | None]] = deque(maxlen=POINTS_MAX)
+        self._told: Mapping[str, Facts] = {}
         self._state = b""
         self._streams: set[asyncio.Event] = set()
         self._wanted = asyncio.Event()
@@ -83,24 +86,29 @@ class Live:
             self._publish(b"")
 
     async def _watch(self, kv: kvclient.Kv) -> None:
-        nodes: list[Facts] = []
         while True:
             try:
-                nodes = list((await kv.status(timeout=ANSWER_S)).values())
-                self._history.append(point := (round(time.time(), 1), *load_of(nodes)))
-                if self._streams:
-                    own = {"point": point, "hot": hot_of(nodes, self._settings), "stores": list(self._settings.stores)}
-                    self._publish(_event("state", {**await self._console.describe(kv, nodes), **own}))
+                await self._look(kv)
             except kvclient.KvError as error:
                 self._publish(_event("trouble", str(error)))
             except Exception:  # the API must not end with the page
                 _log.exception("the live page failed for a reason that nobody foresaw")
                 self._publish(_event("trouble", "the gateway has a defect, which its log describes"))
-            await asyncio.sleep(REST_S * max(1, len(nodes)))
+            await asyncio.sleep(REST_S * max(1, len(self._told)))
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(WATCHED_S if self._streams else UNWATCHED_S):
                     await self._wanted.wait()
             self._wanted.clear()
+
+    async def _look(self, kv: kvclient.Kv) -> None:
+        before, self._told = self._told, await kv.status(timeout=ANSWER_S)
+        timed = {name: timed_between(before.get(name, {}), node) for name, node in self._told.items()}
+        nodes = [{**node, "p99_ms": p99_ms(timed[name])} for name, node in self._told.items()]
+        per_s = round(sum(node.get("ops_per_s", 0) for node in self._told.values()), 1)
+        self._history.append(point := (round(time.time(), 1), per_s, p99_ms(sum(timed.values(), Buckets()))))
+        if self._streams:
+            own = {"point": point, "hot": hot_of(nodes, self._settings), "stores": list(self._settings.stores)}
+            self._publish(_event("state", {**await self._console.describe(kv, nodes), **own}))
 
     def _publish(self, state: bytes) -> None:
         self._state = state
@@ -156,11 +164,20 @@ class Live:
         return self._kv
 
 
-def load_of(nodes: Sequence[Facts]) -> tuple[float, float | None]:
-    """Return requests a second of all nodes, and the highest p99 in milliseconds of those that have any."""
-    busy = [node for node in nodes if node.get("ops_per_s")]
-    p99_ms = max((node["latency_ms"]["p99"] for node in busy), default=0)
-    return round(sum(node["ops_per_s"] for node in busy), 1), p99_ms or None
+def timed_between(before: Facts, now: Facts) -> Buckets:
+    """Return how long a node's requests took between two looks; nothing unless it told at both."""
+    pairs = zip(before.get("latency_buckets", ()), now.get("latency_buckets", ()), strict=False)
+    return Counter({(low_s, high_s): count - old for (*_, old), (low_s, high_s, count) in pairs if count > old})
+
+
+def p99_ms(buckets: Buckets) -> float | None:
+    """Return the 99th percentile, as if times were spread evenly within each bucket; None without requests."""
+    left = 0.99 * buckets.total()
+    for (low_s, high_s), count in sorted(buckets.items()):
+        if left <= count:
+            return round(1e3 * (low_s + (high_s - low_s) * left / count), 2)
+        left -= count
+    return None
 
 
 def hot_of(nodes: Sequence[Facts], settings: GatewaySettings) -> list[Facts]:

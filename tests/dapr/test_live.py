@@ -1,4 +1,4 @@
-"""The live page of real clusters: over HTTP, and in headless Chromium where that is installed."""
+"""The live page of real clusters (S15): over HTTP, and in headless Chromium where that is installed."""
 
 from __future__ import annotations
 
@@ -150,7 +150,7 @@ async def test_a_hot_key_leads_to_its_copies_and_its_markup_stays_text(page: Pag
     key = MARKUP + "k" * 200
     async with kvclient.connect(playground.addresses) as kv, asyncio.timeout(60):
         await kv.put(f"app||{key}", MARKUP, consistency="strong")
-        while not await page.locator("#hot button").count():
+        while not (await page.locator("#hot button").count() and await page.locator("#p99 polyline").count()):
             await asyncio.gather(
                 *(kv.get(name) for name in [f"app||{key}"] * 50 + ["other||k"] * 99), asyncio.sleep(0.1)
             )

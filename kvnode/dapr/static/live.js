@@ -151,7 +151,7 @@ function drawNodes({ nodes, has_faults }) {
     show(row.querySelector("b"), node.node);
     show(row.querySelector(".state"), node.state);
     show(row.querySelector(".address"), node.address);
-    const p99 = number((node.ops_per_s && node.latency_ms.p99) || null);
+    const p99 = number(node.p99_ms);
     show(row.querySelector("dl"), ...figures({ keys: number(node.keys), data: size(node.bytes), "requests/s": number(node.ops_per_s), "p99 ms": p99 }));
     row.querySelector(".faults").hidden = !has_faults;
     const faults = [node.state === "down" ? "restart" : "kill", node.state === "paused" ? "resume" : "pause", "cut"];

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvnode.dapr.live import hot_of, load_of
+from kvnode.dapr.live import hot_of, p99_ms, timed_between
 from kvnode.dapr.settings import DaprStore, GatewaySettings
 
 SETTINGS = GatewaySettings((), "c", {"shop": DaprStore("shop", "a", "app||"), "bare": DaprStore("bare", "b")})
@@ -17,7 +17,9 @@ def test_only_keys_that_callers_can_ask_for_are_hot_and_their_rates_add_up() -> 
     ]
 
 
-def test_the_latency_of_a_node_without_requests_does_not_count() -> None:
-    idle, *busy = ({"ops_per_s": rate, "latency_ms": {"p99": p99}} for rate, p99 in [(0, 90), (5, 2), (7, 3)])
-    assert load_of([idle, *busy, {"state": "unreachable"}]) == (12, 3)
-    assert load_of([idle]) == (0, None)
+def test_the_p99_is_that_of_the_requests_between_two_looks() -> None:
+    before = {"latency_buckets": [[0, 0.001, 10], [0.001, 0.003, 0], [0.003, 1, 500]]}
+    now = {"latency_buckets": [[0, 0.001, 108], [0.001, 0.003, 2], [0.003, 1, 500]]}
+    assert p99_ms(timed_between(before, now)) == 2
+    for idle_restarted_or_silent in ((now, now), (now, before), ({}, now), (now, {})):
+        assert p99_ms(timed_between(*idle_restarted_or_silent)) is None
