@@ -12,7 +12,6 @@ from collections import Counter
 from collections.abc import Sequence
 
 import kvclient
-from kvclient.addresses import seeds_of
 from kvclient.health import judge
 from kvclient.routing import Table
 from kvclient.wire.messages import Change
@@ -92,10 +91,11 @@ class Commands:
         """Ask for the ring only when it has changed: a new connection costs a handshake and a line in the audit log."""
         latest = max(nodes, key=lambda node: node.get("epoch", -1))
         if latest.get("epoch", -1) > self._ring.get("epoch", -1):
-            addresses, name = seeds_of(latest["address"]).addresses, self._config.cluster_name
+            host, _, port = latest["address"].rpartition(":")
+            addresses, name = [(host, int(port))], self._config.cluster_name
             with contextlib.suppress(probe.ProbeError):  # the next look asks again
-                self._table = await probe.table(addresses, name)
-                self._ring = await probe.change(addresses, name, Change(1, "", "", "", 0, b""))
+                ring = await probe.change(addresses, name, Change(1, "", "", "", 0, b""))
+                self._ring, self._table = ring, await probe.table(addresses, name)  # the table is never the older
 
     async def _ask_if_admin(self, kv: kvclient.Kv) -> None:
         """Let the nodes judge, for only they know whose a token is: nobody but an admin may list the stores.
