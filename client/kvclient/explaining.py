@@ -85,4 +85,5 @@ def _reads(usable: list[str], told: Mapping[str, Facts]) -> Facts:
         "strong_read_by": by if able else "",
         "eventual_read_by": usable[0] if usable else "",
         "together": told[by].get("together") if by else None,
+        **{name: told[by][name] for name in ("held_by", "owes") if by and name in told[by]},
     }

@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Iterable
 from functools import reduce
 from operator import itemgetter
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import msgspec
 from xxhash import xxh3_64_intdigest
@@ -21,8 +21,10 @@ from kvclient.wire.merged import TAG_SIBLINGS, decode
 from kvclient.wire.values import BODY_HEADER_BYTES, NO_BALLOT, Ballot, body_expires_ms, etag_of
 from kvnode.cluster.checks import image_of, state_of
 from kvnode.cluster.conversations import EXPIRED, Conversation, Conversations, Silence, Steps
+from kvnode.cluster.peers import ClientLink
 from kvnode.cluster.view import Placement
 from kvnode.coordinator.requests import Request
+from kvnode.core.access import READ
 from kvnode.core.merging import does_merge, join
 from kvnode.core.proposer import ReplicaState
 from kvnode.core.quorum import Quorums
@@ -88,12 +90,12 @@ class Explanations:
             "differ": differ,
             "strong_read": _strong_read(states, placement.quorums),
             "together": _together(states.values()),
-            **_transactions(states, self._clock.wall_ms()),
+            **_transactions(request, states, self._clock.wall_ms()),
         }
         request.answer(m.Result(request.number, told))
 
 
-def _transactions(states: dict[int, ReplicaState], now_ms: int) -> dict[str, Any]:
+def _transactions(request: Request, states: dict[int, ReplicaState], now_ms: int) -> dict[str, Any]:
     """Return which transaction holds the key, and whose followers it may still owe the news (R54, R55)."""
     _, record = max((state.greatest for state in states.values()), key=itemgetter(0), default=(NO_BALLOT, NO_RECORD))
     window, told = Window.decode(record.window), dict[str, Any]()
@@ -101,15 +103,20 @@ def _transactions(states: dict[int, ReplicaState], now_ms: int) -> dict[str, Any
         told["held_by"] = {
             "transaction": f"{intent.series.hex()}/{intent.sequence}",
             "for_s": max(0, now_ms - intent.issued_ms) / 1000,
-            "decided_at": _shown_key(intent.decider),
+            "decided_at": _shown_key(request, intent.decider),
             "only_checks": not intent.body,
         }
     if window.debts:
-        told["owes"] = [_shown_key(key) for debt in window.debts.values() for key in debt.keys[:_EXPLAINED_MAX]]
+        told["owes"] = [
+            _shown_key(request, key) for debt in window.debts.values() for key in debt.keys[:_EXPLAINED_MAX]
+        ]
     return told
 
 
-def _shown_key(key: bytes) -> str:
+def _shown_key(request: Request, key: bytes) -> str:
+    """Name a key only to somebody who may read it (S6); who has asked is not known behind a node that forwards."""
+    if request.is_forwarded or ((user := cast(ClientLink, request.link).user) and not user.may(READ, key[2:])):
+        return "another key"
     return key[2:].replace(b"\0", b"/", 1).decode(errors="replace")
 
 

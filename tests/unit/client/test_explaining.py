@@ -63,3 +63,8 @@ async def test_a_node_that_is_lost_while_another_is_awaited_has_its_own_reason(c
     slow.release()
     facts = await asking
     assert facts[lost.name]["error"] == "the connection to n2 was lost while the request waited for its answer"
+
+
+def test_what_a_node_says_of_transactions_is_passed_on() -> None:
+    news = {"held_by": {"decided_at": "users/ada"}, "owes": ["users/bob"]}
+    assert explaining._reads(["n2"], {"n2": CUT["n2"] | news}).items() >= news.items()

@@ -13,6 +13,7 @@ from world import Call, World, keep, name_of, put_over
 from kvclient.item import item_of_body
 from kvclient.wire import messages as m
 from kvclient.wire.frames import pack
+from kvnode.core.access import user_of
 from kvnode.core.window import Window, intent_on
 
 
@@ -91,6 +92,19 @@ def test_many_that_cross_are_all_applied_and_the_key_shows_the_last(world: World
     world.run(5.0)
     assert {call.kind for call in calls} == {m.Committed}
     assert not tails(world)
+
+
+def test_explain_names_the_decider_only_to_who_may_read_it(world: World) -> None:
+    """S6."""
+    decider, follower = key_at(world, 0), key_at(world, 1)
+    world.on_post = lambda source, target, message: not isinstance(message, m.Forwarded)
+    world.transact({decider: b"1", follower: b"1"})
+    world.run()
+    for prefix, shown in (("", f"default/{decider}"), (follower, "another key")):
+        call = Call(1, user=user_of("reader", [("read", "default", prefix)]))
+        world.hosts[1].node.on_batch(call, [m.Explain(1, name_of(follower))])
+        world.run()
+        assert call.answer.facts["held_by"]["decided_at"] == shown
 
 
 def test_who_dies_before_the_decision_leaves_nothing(world: World) -> None:
