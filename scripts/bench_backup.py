@@ -79,7 +79,7 @@ async def latencies(kv: kvclient.Kv, config: Config, file: str, options: argpars
 
     async def back_up() -> None:
         while True:
-            await run(config, "backup", file)
+            await run(config, "backup", file, *options.pace)
 
     rounds = []
     for _ in range(options.rounds):
@@ -98,7 +98,7 @@ async def measure(folder: Path, options: argparse.Namespace) -> dict[str, Any]:
         async with kvclient.connect([node.address for node in config.nodes], consistency="strong", timeout=30) as kv:
             await fill((f"key{number:08}" for number in range(keys)), lambda key: kv.put(key, os.urandom(VALUE_BYTES)))
             commands["backup --pace 100"] = await timed(config, keys, "backup", file, "--pace", "100")
-            commands["backup"] = await timed(config, keys, "backup", file)
+            commands[" ".join(["backup", *options.pace])] = await timed(config, keys, "backup", file, *options.pace)
             rounds = await latencies(kv, config, str(folder / "other.gz"), options)
     with three_nodes(folder / "new") as config:
         commands["restore"] = await timed(config, keys, "restore", file)
@@ -112,6 +112,7 @@ def main() -> None:
     parser.add_argument("--clients", type=int, default=8, help="operations in flight while latencies are taken")
     parser.add_argument("--rounds", type=int, default=3, help="of latencies without a backup and with one")
     parser.add_argument("--seconds", type=float, default=4.0, help="of each half of a round")
+    parser.add_argument("--pace", type=lambda text: ["--pace", text], default=[], help="in place of the default one")
     parser.add_argument("--json", action="store_true", help="print JSON")
     options = parser.parse_args()
     if min(options.keys, options.clients, options.rounds, options.seconds) <= 0:
@@ -125,7 +126,7 @@ def main() -> None:
     print(markdown(["command", "keys/s", "its CPU, µs a key", "all nodes' CPU, µs a key"], rows))
     ratio = statistics.median(during / without for without, during in facts["p99_ms"])
     rounds = ", ".join(f"{without:.1f} -> {during:.1f}" for without, during in facts["p99_ms"])
-    print(f"\np99 during a backup at the default pace: {ratio:.2f} times that without (ms: {rounds})")
+    print(f"\np99 during the paced backup: {ratio:.2f} times that without (ms: {rounds})")
 
 
 if __name__ == "__main__":
