@@ -549,7 +549,7 @@ def export(prefix: str, cluster: Cluster, every: bool, consistency: str, output:
 @click.option(
     "--pace",
     type=click.IntRange(1, 100),
-    default=20,
+    default=50,
     show_default=True,
     metavar="PERCENT",
     help="The part of the time in which it reads; 100 is as fast as it can, and clients will notice.",
