@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import Any, Final
 
 from kvclient.wire import messages as m
+from kvclient.wire.frames import pack
 from kvclient.wire.messages import Message
 from kvnode.cluster.peers import Link
 from kvnode.core import operation as op
@@ -16,6 +17,7 @@ from kvnode.core.operation import Result
 from kvnode.metrics import NO_STORE, Statistics
 
 _LARGE_BYTES: Final = 64 * 1024
+_SHORT_BYTES: Final = 512
 _SETBACKS: Final = frozenset((m.Failed, m.Conflict, m.Fenced))
 
 _UNREAD: Final = (
@@ -85,8 +87,8 @@ class Request:
         """Send the answer; a second one is dropped (the deadline sweep may have been first)."""
         if not self.is_open:
             return
-        if not self.link.send(message) and isinstance(message, m.Item):  # first: what cannot be packed is no answer
-            message = m.Failed(self.number, "overloaded", "not applied", 0, _UNREAD)
+        if not self.link.send(message):  # first: what cannot be packed is no answer
+            message = self._shortened(message)
             self.link.send_short(message)
         self.is_open = False
         self.link.requests -= 1
@@ -97,6 +99,14 @@ class Request:
             statistics.time(self.kind, self.started_s, self.stands_for)
         outcome = self._setback(message) if type(message) in _SETBACKS else "ok"
         statistics.on_answer(self.kind, self.started_s, self.store_class, outcome)
+
+    def _shortened(self, message: Message) -> Message:
+        """Return what a full link is told in place of an answer: after a GOODBYE, none would mean not applied (R21)."""
+        if isinstance(message, m.Item | m.Page | m.Result) and not self.has_left:
+            return m.Failed(self.number, "overloaded", "not applied", 0, _UNREAD)
+        if isinstance(message, m.Failed) or len(pack(message)) <= _SHORT_BYTES:
+            return message
+        return m.Failed(self.number, "outcome-unknown", "unknown", 0, _UNREAD)
 
     def _setback(self, message: Message) -> str:
         """Return the outcome of what has not succeeded, and count the reason of a refusal."""
