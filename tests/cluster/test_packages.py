@@ -12,7 +12,6 @@ from contextlib import ExitStack
 from pathlib import Path
 from zipfile import ZipFile
 
-import kubernetes_validate
 import pytest
 import yaml
 
@@ -148,6 +147,7 @@ def test_a_manager_that_is_gone_is_only_logged(
 
 
 def test_the_manifest_fits_its_schema() -> None:
+    kubernetes_validate = pytest.importorskip("kubernetes_validate", reason="needs .ci/requirements.lock")
     version = kubernetes_validate.utils.latest_version()
     for resource in yaml.safe_load_all((DEPLOY / "kubernetes.yaml").read_text()):
         kubernetes_validate.validate(resource, version, strict=True)

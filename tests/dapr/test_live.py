@@ -6,7 +6,7 @@ import asyncio
 import json
 import shutil
 from collections.abc import AsyncIterator, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from itertools import islice
 from pathlib import Path
@@ -14,7 +14,6 @@ from typing import Any
 
 import httpx
 import pytest
-from playwright.async_api import Page, async_playwright, expect
 from processes import RealCluster
 
 import kvclient
@@ -24,6 +23,9 @@ from kvnode.dapr import gateway as process
 from kvnode.dapr.settings import Bounds, GatewaySettings
 from kvnode.local import detached, plan
 from kvnode.security import Rule, SecurityConfig, UserConfig
+
+with suppress(ImportError):  # `page` skips who needs it
+    from playwright.async_api import Page, async_playwright, expect
 
 TOKEN = "sesame"
 MARKUP = "<img src=x onerror=alert(1)>"
@@ -136,6 +138,7 @@ async def page(playground: RealCluster) -> AsyncIterator[Page]:
         pytest.skip("Chromium is not installed")
     url, wrong = playground.config.gateway.url, list[object]()
     expect.set_options(timeout=60_000)
+    pytest.importorskip("playwright", reason="needs .ci/requirements.lock")
     async with async_playwright() as playwright, await playwright.chromium.launch(executable_path=CHROMIUM) as browser:
         page = await browser.new_page(http_credentials={"username": "anybody", "password": TOKEN})
         page.on("pageerror", lambda error: wrong.append(error))
