@@ -6,10 +6,11 @@ Decides: when a detached start counts as done, and how long a stop may take.  Le
 
 from __future__ import annotations
 
+import os
 import subprocess
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
@@ -30,10 +31,10 @@ LOG_NAME = "supervisor.log"
 NO_GATEWAY = "--no-gateway"
 
 
-def start(config: Config, options: list[str]) -> dict[str, Any]:
+def start(config: Config, options: list[str], variables: Mapping[str, str] | None = None) -> dict[str, Any]:
     """Start `kvnode up` with these options in the background; return its answer once each node serves or has failed.
 
-    `config` is what the options mean; its data directory is absolute.
+    `config` is what the options mean; its data directory is absolute.  `variables` are added to the environment.
 
     Raises LocalError with the supervisor's own words if it gives up.
     """
@@ -47,8 +48,18 @@ def start(config: Config, options: list[str]) -> dict[str, Any]:
             stdin=subprocess.DEVNULL,
             stdout=subprocess.DEVNULL,
             stderr=output,
+            env={**os.environ, **(variables or {})},
             start_new_session=True,
         )
+    try:
+        return _wait_for_nodes(directory, supervisor, log, log_from)
+    except KeyboardInterrupt:  # which does not reach a session of its own
+        supervisor.terminate()
+        supervisor.wait()
+        raise
+
+
+def _wait_for_nodes(directory: Path, supervisor: subprocess.Popen[bytes], log: Path, log_from: int) -> dict[str, Any]:
     _wait_for_control(directory, supervisor, log, log_from)
     try:
         return statefile.ask(directory, START_TIMEOUT_S, do="wait")
@@ -105,7 +116,9 @@ def _drain_timeout_s(directory: Path) -> float:
 
 
 @contextmanager
-def cluster(config: Config, *options: str, with_gateway: bool = False) -> Iterator[statefile.State]:
+def cluster(
+    config: Config, *options: str, with_gateway: bool = False, variables: Mapping[str, str] | None = None
+) -> Iterator[statefile.State]:
     """Run a cluster of this configuration, with a supervisor of its own, until the block ends.
 
     `options` are more options of `kvnode up`.  For scripts and tests.
@@ -116,7 +129,7 @@ def cluster(config: Config, *options: str, with_gateway: bool = False) -> Iterat
     config = replace(config, data_dir=directory)
     plan.prepare(config, with_gateway=with_gateway)
     files.replace(directory / statefile.CONFIG_FILE, config.to_toml().encode())
-    answer = start(config, ["--data-dir", str(directory), *options, *([] if with_gateway else [NO_GATEWAY])])
+    answer = start(config, ["--data-dir", str(directory), *options, *([] if with_gateway else [NO_GATEWAY])], variables)
     try:
         idle = [child.id for child in statefile.children_of(answer) if child.state != "serving"]
         if idle:

@@ -1,6 +1,6 @@
 """A real cluster that can be hurt in every way: `kvnode up --proxied`, with faults on purpose.
 
-Decides: how each thing is done to a node, and that everything can be undone.  Leaves to others: what to do when.
+Decides: which deaths are findings.  Leaves to others: the faults themselves (`kvnode.local.faulty`), what to do when.
 
 Whatever kills a node that nobody meant to kill is a finding: `deaths` returns every death, and `excuse` says beforehand
 which one is meant and which words its log must then have, until `end_excuses`.
@@ -11,27 +11,22 @@ The set of nodes may change (`rings`): `names` has those that there are now.
 from __future__ import annotations
 
 import asyncio
-import json
-import os
 import re
 import shutil
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from kvnode import config as configuration
-from kvnode import files, logs
+from kvnode import logs
 from kvnode.config import Config
-from kvnode.local import detached, plan, statefile
-from kvnode.local.partition import Pair
+from kvnode.local import detached, faulty, plan, statefile
 from kvnode.local.statefile import LocalError
-from kvnode.process import FAULTS_VARIABLE
 from scripts.havoc.agreement import REPAIR_INTERVAL_S
 from scripts.havoc.disks import SmallDisk
 
-ASK_TIMEOUT_S = 90.0
 COPIES_MAX = 5
 """Of each key, however many nodes there are."""
 GC_GRACE_S = 60
@@ -56,24 +51,16 @@ class Lost(NamedTuple):
     until_ns: int
 
 
-class Cluster:
+class Cluster(faulty.Cluster):
     """A running cluster and its faults; made by `running`."""
 
-    def __init__(self, config: Config, faults: Path, small_disk: SmallDisk | None) -> None:
-        self.config = config
-        self.directory = config.data_dir
-        self.names = [node.id for node in config.nodes]
-        """The nodes of the ring, those that just come or go among them."""
+    def __init__(self, config: Config, small_disk: SmallDisk | None) -> None:
+        super().__init__(config)
         self.moving: set[str] = set()
         """Those that come or go: they need not serve."""
         self.lost: list[Lost] = []
         self.small_disk = small_disk
         """The disk of the first node, if it could be given one of its own."""
-        self._addresses = {node.id: node.address for node in config.nodes}
-        """Of all nodes that there ever were."""
-        self._faults = faults
-        self._offsets_ms: dict[str, int] = {}
-        self._disks: dict[str, dict[str, Any]] = {}
         self._excuses: list[Death] = []
         """Deaths that are meant: of which node, with which words in its log."""
         self._deaths: list[Death] = []
@@ -91,18 +78,9 @@ class Cluster:
         return self.config.stores["default"].replicas
 
     @property
-    def addresses(self) -> list[str]:
-        """Where all nodes listen."""
-        return [self._addresses[name] for name in self.names]
-
-    @property
     def hosts(self) -> list[tuple[str, int]]:
         """The same as pairs of host and port."""
         return [(host, int(port)) for host, _, port in (address.rpartition(":") for address in self.addresses)]
-
-    def address(self, name: str) -> str:
-        """Where a node listens, or has listened."""
-        return self._addresses[name]
 
     def follow(self, addresses: Mapping[str, str]) -> None:
         """Hear which nodes there are now, and where they listen."""
@@ -119,15 +97,6 @@ class Cluster:
         """The folder of a node's rows."""
         return self.directory / name / "rows"
 
-    # -- processes
-
-    async def _ask(self, **request: Any) -> dict[str, Any]:
-        return await asyncio.to_thread(statefile.ask, self.directory, ASK_TIMEOUT_S, **request)
-
-    async def tell(self, what: str, *names: str) -> None:
-        """Kill, pause or resume nodes, all at once; one that is down already stays down."""
-        await asyncio.gather(*(self._ask(do=what, node=name) for name in names), return_exceptions=True)
-
     async def restart(self, *names: str) -> None:
         """Start nodes again, after draining them if they run.  Raises LocalError, with what the node said.
 
@@ -137,7 +106,7 @@ class Cluster:
 
     async def _restart(self, name: str) -> None:
         try:
-            await self._ask(do="restart", node=name)
+            await super().restart(name)
         except LocalError:
             if name in self.names and name not in self.moving:
                 raise
@@ -157,57 +126,11 @@ class Cluster:
         """Tell the nodes that run to read their certificates again."""
         await self._ask(do="reload", config="")
 
-    async def status(self, name: str) -> str:
-        """Return how a node is: serving, down, paused, ...; "gone" if it has left."""
-        answer = await self._ask(do="status")
-        return str(next((node["state"] for node in answer["nodes"] if node["id"] == name), "gone"))
-
-    # -- network
-
-    async def cut(self, pairs: Iterable[Pair]) -> None:
-        """Cut exactly these links."""
-        await self._ask(do="cut", links=sorted(pairs))
-
-    async def slow(self, pairs: Iterable[Pair], delay_ms: int, jitter_ms: int = 0, bytes_per_s: int = 0) -> None:
-        """Make exactly these links slow."""
-        await self._ask(do="slow", links=sorted(pairs), delay_ms=delay_ms, jitter_ms=jitter_ms, bytes_per_s=bytes_per_s)
-
-    async def reset(self, pairs: Iterable[Pair]) -> None:
-        """Break the connections dialled along these links."""
-        await self._ask(do="reset", links=sorted(pairs))
-
-    # -- clocks and disks
-
-    def set_clock(self, name: str, offset_ms: int = 0) -> None:
-        """Make a node's clock wrong by so much; 0: right."""
-        self._offsets_ms[name] = offset_ms
-        self._write(name)
-
-    def set_disk(self, name: str, **facts: Any) -> None:
-        """Make a node's disk go wrong in exactly this way; without facts it is healthy."""
-        self._disks[name] = facts
-        self._write(name)
-
-    def _write(self, name: str) -> None:
-        facts = {"clock_offset_ms": self._offsets_ms.get(name, 0), **self._disks.get(name, {})}
-        files.replace(self._faults / f"{name}.json", json.dumps(facts).encode())
-
-    # -- afterwards
-
     async def restore(self) -> None:
-        """Undo everything: every link mended, every disk and clock healthy, every node serving."""
-        await self._ask(do="heal")
+        """Undo everything, a full disk too."""
         if self.small_disk is not None:
             self.small_disk.free()
-        for name in self.names:
-            self.set_clock(name)
-            self.set_disk(name)
-        for name in self.names:
-            state = await self.status(name)
-            if state == "paused":
-                await self.tell("resume", name)
-            elif state != "serving":
-                await self.restart(name)
+        await super().restore()
 
     def excuse(self, node: str, words: str) -> None:
         """Say that a node may die from now on, if its log then has these words."""
@@ -261,13 +184,11 @@ def plan_cluster(directory: Path, nodes: int) -> Config:
 def running(directory: Path, nodes: int, *, small_disk: bool) -> Iterator[Cluster]:
     """Run a cluster until the block ends.  `small_disk`: give its first node a disk of its own, which can be full."""
     config = plan_cluster(directory, nodes)
-    faults = directory / "faults"
-    faults.mkdir(parents=True)
-    os.environ[FAULTS_VARIABLE] = str(faults)  # for every process that we start
+    directory.mkdir(parents=True, exist_ok=True)
     disk = SmallDisk.mount(config.data_dir / config.nodes[0].id) if small_disk else None
     try:
-        with detached.cluster(config, "--proxied"):
-            yield Cluster(config, faults, disk)
+        with faulty.running(config):
+            yield Cluster(config, disk)
     finally:
         if disk is not None:
             disk.unmount()

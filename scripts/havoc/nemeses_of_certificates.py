@@ -17,9 +17,10 @@ from kvnode import certificates
 from kvnode import config as configuration
 from kvnode.config import Config
 from kvnode.local import statefile
+from kvnode.local.faulty import ASK_TIMEOUT_S
 from kvnode.process import RENEWED
 from scripts.havoc.attack import NOTHING_FAILS, Attack, nemesis
-from scripts.havoc.cluster import ASK_TIMEOUT_S, Cluster, LocalError
+from scripts.havoc.cluster import Cluster, LocalError
 
 _POLL_S: Final = 0.5
 
