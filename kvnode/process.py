@@ -57,6 +57,8 @@ PEERS_VARIABLE = "KVNODE_PEERS"
 Clients are still told the addresses.  With it `kvnode up --proxied` leads links through its proxies."""
 FAULTS_VARIABLE = "KVNODE_FAULTS"
 """Environment variable that names a directory of faults on purpose (`faults`), for tests."""
+TAP_VARIABLE = "KVNODE_TAP"
+"""Environment variable that names a file in which the node records its messages (`tap`), for the lab."""
 
 _BESIDE_NODES = (
     "certs",
@@ -84,7 +86,7 @@ async def run(config: Config, node_id: str, reread: Callable[[], Config], *, acc
     runtime = real_runtime(int(os.environ.get(CLOCK_OFFSET_VARIABLE, "0")))
     metrics_address = _metrics_address(config, node_id)
     config = replace(config, limits=fitted(config.limits, len(config.nodes)))
-    credentials = Credentials(config, node_id)
+    credentials = _credentials(config, node_id)
     open_engine = _engine_opener(node_id, runtime)
     directory = DataDirectory.open(
         config.data_dir / node_id,
@@ -157,6 +159,17 @@ def _warn_of_faults() -> None:
     for variable in (CLOCK_OFFSET_VARIABLE, FAULTS_VARIABLE):
         if value := os.environ.get(variable):
             _log.warning("%s=%s: this node goes wrong on purpose, for tests; unset it in production", variable, value)
+
+
+def _credentials(config: Config, node_id: str) -> Credentials:
+    """Return the TLS of the node's links: with a tap inside, where the lab asks for that."""
+    tape = os.environ.get(TAP_VARIABLE)
+    if not tape:
+        return Credentials(config, node_id)
+    from kvnode.tap import Tapped
+
+    _log.warning("%s=%s: this node records keys and values there; unset it in production", TAP_VARIABLE, tape)
+    return Tapped(config, node_id, Path(tape))
 
 
 def _engine_opener(node_id: str, runtime: Runtime) -> Callable[..., Engine]:

@@ -30,6 +30,7 @@ from kvnode.cli import faults, gateway, operations, ring, security, show, target
 from kvnode.cli.command import Command
 from kvnode.cli.hot import hot
 from kvnode.cli.init import NodeCount, init
+from kvnode.cli.lab import lab
 from kvnode.cli.lock import lock
 from kvnode.cli.operations import config_option, data_dir_option
 from kvnode.cli.repair import repair
@@ -52,6 +53,7 @@ SECTIONS = {
     "Stores": ("stores", "export", "import", "backup", "restore"),
     "Who may use it": ("certs", "token", "reload"),
     "Faults, on purpose": ("kill", "pause", "resume", "restart", "partition", "heal"),
+    "Learning": ("lab",),
     "Single processes": ("node", "gateway", "component"),
 }
 
@@ -102,7 +104,7 @@ def cli() -> None:
 for _commands in (operations, ring, faults, gateway, security):
     for _command in _commands.COMMANDS:
         cli.add_command(_command)
-for _command in (transact, lock, status, hot, init, repair):
+for _command in (transact, lock, status, hot, init, repair, lab):
     cli.add_command(_command)
 
 

@@ -1,0 +1,98 @@
+"""`kvnode lab`: list the experiments, or run one before its reader."""
+
+from __future__ import annotations
+
+import asyncio
+import difflib
+import os
+import signal
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import click
+
+from kvnode.cli import show
+from kvnode.cli.command import command
+from kvnode.visible import visible
+
+_COLOURS = {"seen": "green", "failed": "red", "guess": "yellow", "code": "cyan"}
+
+
+@command(short_help="See a pattern of replicated state, or a mistake, happen.")
+@click.argument("name", required=False)
+@click.option("--no-input", is_flag=True, help="Do not wait for guesses.")
+@click.option(
+    "--report", type=click.Path(dir_okay=False, path_type=Path), help="Also write the lesson as an HTML page."
+)
+@click.option("--seed", type=int, default=1, show_default=True, help="Of the experiment's random choices.")
+def lab(name: str | None, no_input: bool, report: Path | None, seed: int) -> None:
+    """Run the experiment NAME on a temporary cluster of real processes; without NAME, list the experiments.
+
+    Exit code 1 if what it claims is not what happens.
+    """
+    from kvnode.lab import drawing, experiments
+    from kvnode.lab.frame import Lab, Setup
+
+    found = experiments.find()
+    if name is None:
+        show.say(show.table(("experiment", "what you see"), [(key, experiments.summary(found[key])) for key in found]))
+        show.remark("begin with `kvnode lab stale-read`")
+        return
+    if name not in found:
+        near = difflib.get_close_matches(name, found, 1)
+        hint = f"did you mean {near[0]}?" if near else f"there are {', '.join(found)}"
+        raise click.UsageError(f'there is no experiment "{name}"; {hint}')
+    if report:
+        report.touch()  # a wrong path should show before the lesson, not after it
+    for number in (signal.SIGTERM, signal.SIGHUP):  # they must stop the cluster too
+        signal.signal(number, _interrupt)
+    run = Lab(_Terminal(asks=not no_input and show.is_terminal(sys.stdin) and show.is_terminal(sys.stdout)), seed)
+    try:
+        run.heading(f"{name}: {experiments.summary(found[name])}")
+        run.perform(found[name].run, getattr(found[name], "SETUP", Setup()))
+    finally:
+        if report:
+            report.write_text(drawing.page(f"kvnode lab {name}", run.html), "utf-8")
+            show.remark(f"the report is in {report}")
+
+
+def _interrupt(number: int, frame: Any) -> None:
+    """Do what Ctrl-C does now: while asyncio runs, that is to cancel its main task."""
+    handler = signal.getsignal(signal.SIGINT)
+    (handler if callable(handler) else signal.default_int_handler)(number, frame)
+
+
+class _Terminal:
+    """The reader, at stdout and stdin."""
+
+    def __init__(self, *, asks: bool) -> None:
+        self._asks = asks
+
+    def show(self, text: str, style: str = "") -> None:
+        if show.is_terminal(sys.stdout) and not os.environ.get("NO_COLOR"):
+            text = show.Drawn(click.style(visible(text), fg=_COLOURS.get(style), bold=style == "heading"))
+        show.say(text)
+
+    def table(self, headers: Sequence[str], rows: Sequence[Sequence[Any]]) -> None:
+        show.say(show.table(headers, rows))
+        show.say()
+
+    async def choose(self, count: int) -> int | None:
+        loop = asyncio.get_running_loop()
+        while self._asks:
+            show.say(f"Your guess (1 to {count}, or Enter to skip):")
+            typed = asyncio.Event()
+            loop.add_reader(sys.stdin, typed.set)  # `input` would stall the clients, and in a thread outlast Ctrl-C
+            try:
+                await typed.wait()
+            finally:
+                loop.remove_reader(sys.stdin)
+            answer = sys.stdin.readline().strip()
+            show.say()
+            if not answer:
+                break
+            if answer.isdecimal() and 1 <= int(answer) <= count:
+                return int(answer) - 1
+        return None

@@ -1,0 +1,125 @@
+"""From the tape (`kvnode.tap`) to the arrows of a diagram: which messages are shown, and in which words."""
+
+from __future__ import annotations
+
+import json
+import re
+from io import BytesIO
+from typing import Any, NamedTuple
+
+import msgpack  # type: ignore[import-untyped]
+
+from kvclient import content
+from kvclient.item import item_of_body
+from kvclient.wire import messages as m
+from kvclient.wire.frames import pack
+from kvclient.wire.sums import OPERAND_BYTES, operand_unpack
+from kvnode.tap import Record
+
+OF_CLIENTS: m.Kinds = (m.Get, m.SessionGet, m.Write, m.Mutate, m.Merge)
+USUAL: m.Kinds = (*OF_CLIENTS, m.Forward, m.Read, m.Entry, m.Prepare, m.Accept, m.Intend, m.Ask, m.Finish)
+"""The requests that carry out a call.  Heartbeats, stamps, commits and repairs would bury them."""
+_ANSWERS: m.Kinds = (
+    *m.CLIENT_ANSWERS, m.Promise, m.Accepted, m.Nack, m.Unseen, m.Refused, m.Digest, m.Digests, m.Written, m.Forwarded,
+    m.Purged, m.Hinted, m.TreeDiffer, m.TreeLacks, m.Recorded, m.Checked, m.Report,
+)  # fmt: skip
+_CHECKS = {m.CHECK_NONE: "(strong)", m.CHECK_ETAG: "if unchanged", m.CHECK_ABSENT: "if absent"}
+_WORDS: dict[type, str] = {m.Applied: "ok", m.Promise: "its state"}  # a PROMISE answers a READ too
+_read = m.reader(m.GREETINGS, m.HEARTBEATS, m.CLIENT_REQUESTS, m.CLIENT_ANSWERS, m.BETWEEN_NODES)
+
+
+class Arrow(NamedTuple):
+    """One message; or, without source and target, a note across the diagram."""
+
+    source: str
+    target: str
+    label: str
+    has_arrived: bool = True
+    message: Any = None
+
+    @property
+    def is_answer(self) -> bool:
+        """Whether it answers a request."""
+        return isinstance(self.message, _ANSWERS)
+
+
+def arrows_of(tape: bytes, nodes: list[str], kinds: m.Kinds) -> list[Arrow]:
+    """Return the notes, the requests of these kinds, and their answers.
+
+    A message stands where it arrived, or where it was sent if it has not arrived.
+    """
+    arrows: list[Arrow | None] = []
+    asked: set[tuple[str, str, int]] = set()
+    under_way: dict[tuple[str, str, bytes], list[int]] = {}
+    for source, target, has_arrived, payload in map(Record._make, msgpack.Unpacker(BytesIO(tape))):
+        if not source:
+            arrows.append(Arrow("", "", payload.decode()))
+            continue
+        for message in _read(payload):
+            number = getattr(message, "number", 0)
+            is_awaited = isinstance(message, _ANSWERS) and (target, source, number) in asked
+            if not (is_awaited or isinstance(message, kinds)):
+                continue
+            sent = under_way.setdefault((source, target, pack(message)), [])
+            if not has_arrived:
+                sent.append(len(arrows))
+            elif sent:
+                arrows[sent.pop(0)] = None
+            elif source in nodes:  # it was sent before the recording began
+                continue
+            if not is_awaited:
+                asked.add((source, target, number))
+            arrows.append(Arrow(source, target, label_of(message), has_arrived or target not in nodes, message))
+    return [arrow for arrow in arrows if arrow]
+
+
+def label_of(message: m.Message) -> str:
+    """Return a message in a few words."""
+    match message:
+        case m.Get():
+            how = " (strong)" if message.strong else f" (r={message.r})" if message.r > 1 else ""
+            return f"get {_key(message.name)}{how}"
+        case m.SessionGet():
+            return f"get {_key(message.name)} (session)"
+        case m.Write():
+            return _change(m.PUT if message.content else m.DELETE, message)
+        case m.Merge():
+            return _change(message.action, message)
+        case m.Mutate():
+            return f"{_change(message.action, message)} {_CHECKS[message.check]}"
+        case m.Forward(request=inner) | m.Forwarded(answer=inner):
+            return label_of(inner)
+        case m.Item():
+            return _value(message.body)
+        case m.Conflict() | m.ConflictAt():
+            return f"refused: it is {_value(message.body)}"
+        case m.Failed() | m.Refused():
+            return f"error: {message.code}"
+        case m.Entry():
+            return f"copy {_value(message.entry[1:])}"
+        case m.Accept():
+            return f"accept {_value(message.body)}"
+    return _WORDS.get(type(message)) or re.sub(r"\B(?=[A-Z])", " ", type(message).__name__).lower()
+
+
+def _change(action: int, message: m.Write | m.Merge | m.Mutate) -> str:
+    key, operand = _key(message.name), message.content
+    if action not in (m.PUT, m.ADD, m.REMOVE):
+        return f"delete {key}" if action == m.DELETE else "transaction"
+    is_sum = action == m.ADD and len(operand) == OPERAND_BYTES and not content.is_json(operand)
+    value = _short(operand_unpack(operand)[0] if is_sum else content.decode(operand))
+    return {m.PUT: f"put {key} = {value}", m.ADD: f"add {value} to {key}", m.REMOVE: f"remove {value}"}[action]
+
+
+def _key(name: bytes) -> str:
+    return name.partition(b"\0")[2].decode()
+
+
+def _value(body: bytes) -> str:
+    item = item_of_body("", body)
+    return "nothing" if item is None else _short(item.value)
+
+
+def _short(value: Any) -> str:
+    text = json.dumps(sorted(value) if isinstance(value, set | frozenset) else value, default=repr)
+    return text if len(text) <= 24 else f"{text[:21]}..."

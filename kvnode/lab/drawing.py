@@ -1,0 +1,91 @@
+"""Sequence diagrams as text and as SVG, and the page of a report, which needs no other file."""
+
+from __future__ import annotations
+
+from html import escape
+
+from kvnode.lab.arrows import Arrow
+
+LEGEND = (
+    "Time runs down. Solid arrows are requests, dashed ones are answers, and x marks a message that did not arrive."
+)
+_CHARACTER_PX, _ROW_PX = 8, 28
+_STYLE = """
+body { font: 17px/1.55 system-ui, sans-serif; color: #1f2328; max-width: 52rem; margin: 2rem auto; padding: 0 1rem }
+svg { max-width: 100%; height: auto } table { border-collapse: collapse } h2 { margin-top: 2em }
+td, th { padding: .3em 1.2em .3em 0; border-bottom: 1px solid #d0d7de; text-align: left }
+pre, .seen, .failed, .guess { padding: .6em 1em; background: #f6f8fa; overflow-x: auto; white-space: pre-wrap }
+.seen { background: #dafbe1 } .failed { background: #ffebe9 } .guess { background: #fff8c5 } .aside { color: #59636e }
+"""
+
+
+def _columns(lanes: list[str], arrows: list[Arrow]) -> dict[str, int]:
+    """Return where each lane is, in characters: as far left as the labels allow."""
+    columns: dict[str, int] = {}
+    for lane in lanes:
+        least = [at + max(10, len(other), len(lane)) + 2 for other, at in columns.items()]
+        for arrow in arrows:
+            for one, other in ((arrow.source, arrow.target), (arrow.target, arrow.source)):
+                if one == lane and other in columns:
+                    least.append(columns[other] + len(arrow.label) + 7)
+        columns[lane] = max(least, default=len(lane) // 2 + 2)
+    return columns
+
+
+def text(lanes: list[str], arrows: list[Arrow]) -> list[str]:
+    """Return a diagram in ASCII: a line with the names, then one for each arrow."""
+    columns = _columns(lanes, arrows)
+    head = empty = ""
+    for lane, at in columns.items():
+        head, empty = head.ljust(at - len(lane) // 2) + lane, empty.ljust(at) + "|"
+    lines = [head]
+    for arrow in arrows:
+        if not arrow.source:
+            lines.append("  " + f" {arrow.label} ".center(len(empty), "="))
+            continue
+        left, right = sorted((columns[arrow.source], columns[arrow.target]))
+        shaft = f" {arrow.label} ".center(right - left - 2, "." if arrow.is_answer else "-")
+        tips = "<>" if arrow.has_arrived else "xx"
+        drawn = shaft + tips[1] if columns[arrow.source] == left else tips[0] + shaft
+        lines.append(empty[: left + 1] + drawn + empty[right:])
+    return lines
+
+
+def svg(lanes: list[str], arrows: list[Arrow], title: str) -> str:
+    """Return a diagram as an SVG element that is also a whole file."""
+    columns = {lane: at * _CHARACTER_PX for lane, at in _columns(lanes, arrows).items()}
+    span = min(columns.values()) + max(columns.values())
+    width = max([span, *(len(arrow.label) * _CHARACTER_PX for arrow in arrows)]) + 48
+    xs, height = {lane: x + (width - span) // 2 for lane, x in columns.items()}, (len(arrows) + 2) * _ROW_PX + 8
+    parts = [
+        f'<svg xmlns="http://www.w3.org/2000/svg" width="{width}" height="{height}" viewBox="0 0 {width} {height}"'
+        f' role="img" font-family="monospace" font-size="13" text-anchor="middle"><title>{escape(title)}</title>',
+        f'<rect width="{width}" height="{height}" rx="6" fill="#fff" stroke="#d0d7de"/>',
+    ]
+    for lane, x in xs.items():
+        parts.append(f'<path d="M{x} 32V{height - 8}" stroke="#d0d7de" stroke-width="2"/>')
+        parts.append(f'<text x="{x}" y="24" font-size="15" font-weight="bold">{escape(lane)}</text>')
+    for row, arrow in enumerate(arrows):
+        y, label = (row + 2) * _ROW_PX + 6, escape(arrow.label)
+        if not arrow.source:
+            parts.append(f'<rect x="8" y="{y - 18}" width="{width - 16}" height="22" rx="4" fill="#fff1b8"/>')
+            parts.append(f'<text x="{width // 2}" y="{y - 3}">{label}</text>')
+            continue
+        start, end = xs[arrow.source], xs[arrow.target]
+        back = 8 if end < start else -8
+        colour, tip = "#1a7f37" if arrow.is_answer else "#0550ae", f"m{back} -4l{-back} 4l{back} 4"
+        if not arrow.has_arrived:
+            colour, tip, end = "#cf222e", "m-5 -5l10 10m0 -10l-10 10", end + 2 * back
+        parts.append(
+            f'<g stroke="{colour}" stroke-width="1.5" fill="none"><path d="M{end} {y}{tip}"/>'
+            f'<path d="M{start} {y}H{end}" stroke-dasharray="{4 if arrow.is_answer else 0}"/></g>'
+            f'<text x="{(start + end) // 2}" y="{y - 6}" fill="{colour}" stroke="#fff" stroke-width="4"'
+            f' paint-order="stroke">{label}</text>'
+        )
+    return "\n".join([*parts, "</svg>"])
+
+
+def page(title: str, parts: list[str]) -> str:
+    """Return a page made of these pieces of HTML."""
+    head = '<!doctype html><html lang="en"><meta charset="utf-8"><meta name="viewport" content="width=device-width">'
+    return "\n".join([head, f"<title>{escape(title)}</title><style>{_STYLE}</style>", *parts, "</html>\n"])

@@ -1,0 +1,229 @@
+"""What an experiment works with: a cluster of its own, named clients, faults, and diagrams of what was sent.
+
+Decides: when a cluster is ready, and that nothing of it stays behind.  Leaves to others: the faults themselves
+(`local.faulty`) and the words (`telling`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import tempfile
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Any, TypeVar
+
+from kvclient import KvError
+from kvclient.addresses import Address, seeds_of
+from kvclient.client import Kv
+from kvclient.cluster import Cluster
+from kvclient.credentials import Credentials
+from kvclient.options import Options
+from kvclient.store import Store
+from kvclient.wire.messages import Kinds
+from kvnode import config as configuration
+from kvnode import tap
+from kvnode.config import StoreConfig
+from kvnode.lab.arrows import USUAL, Arrow, arrows_of
+from kvnode.lab.telling import ClaimError, Reader, Teller
+from kvnode.local import faulty, plan
+from kvnode.local.partition import cuts_of, sides_of
+from kvnode.process import TAP_VARIABLE
+
+PATIENCE_S = 60.0
+"""For what must happen, even on a very busy machine."""
+POLL_S = 0.05
+STRAGGLERS_S = 0.5
+"""How long a diagram waits for messages that are still on their way."""
+
+T = TypeVar("T")
+
+
+@dataclass(frozen=True)
+class Setup:
+    """The cluster of an experiment: nodes n1, n2, ...; stores beside the usual ones; fields of `config.Limits`."""
+
+    nodes: int = 3
+    stores: Sequence[StoreConfig] = ()
+    limits: Mapping[str, Any] = field(default_factory=dict)
+
+
+class _Pinned(Cluster):
+    """The links of a client that can reach only the nodes that it was given."""
+
+    def _keep(self, address: Address) -> None:
+        if address in self.seeds.addresses:
+            super()._keep(address)
+
+
+class Lab(Teller):
+    """One run of an experiment.  `random` is seeded; `cluster` has more faults, such as `slow`, which draw no note."""
+
+    cluster: faulty.Cluster
+
+    def __init__(self, reader: Reader, seed: int) -> None:
+        super().__init__(reader)
+        self.random = random.Random(seed)
+        self._clients = AsyncExitStack()
+        self._homes: dict[str, Sequence[str]] = {}
+        self._dead: set[str] = set()
+        self._cut = ""
+
+    def perform(self, run: Callable[[Lab], Awaitable[None]], setup: Setup) -> None:
+        """Start a cluster, run an experiment on it, and remove it.  Raises ClaimError, LocalError and KvError."""
+
+        async def attended() -> None:
+            async with self._clients:
+                self._observer = await self.client("lab")
+                await self.ready()
+                await run(self)
+
+        with tempfile.TemporaryDirectory(prefix="kvnode-lab-") as directory:
+            self._tape = Path(directory, "tape")
+            config = configuration.local(setup.nodes, Path(directory, "cluster"))
+            stores = {**config.stores, **{store.name: store for store in setup.stores}}
+            limits: dict[str, Any] = {
+                "timeout_s": 20.0,
+                "drain_timeout_s": 0.2,
+                "reconnect_max_s": 0.25,
+                **setup.limits,
+            }
+            config = plan.on_free_ports(replace(config, stores=stores, limits=replace(config.limits, **limits)))
+            with faulty.running(config, {TAP_VARIABLE: str(self._tape)}) as self.cluster:
+                asyncio.run(attended())
+
+    async def client(self, name: str, *nodes: str, **options: Any) -> Kv:
+        """Return a client that has this name in diagrams, and reaches only `nodes` (none: all).
+
+        `options` are the defaults of its calls, as for `kvclient.connect`.  The lab closes it.
+        """
+
+        class Named(Credentials):
+            @property
+            def greeting(self) -> dict[str, str]:
+                return {"name": name}
+
+        self._homes[name] = nodes = nodes or tuple(self.cluster.names)
+        links = await _Pinned.open(seeds_of(map(self.cluster.address, nodes)), PATIENCE_S, Named())
+        links.options = Options(**options)
+        return await self._clients.enter_async_context(Kv(links, links.options))
+
+    # -- looking and waiting
+
+    @staticmethod
+    async def value(store: Store, key: str, **options: Any) -> Any:
+        """Return the value that `store.get` finds; None if there is none."""
+        item = await store.get(key, **options)
+        return None if item is None else item.value
+
+    @staticmethod
+    async def attempt(call: Awaitable[T]) -> T | KvError:
+        """Return the result of a call, or its error."""
+        try:
+            return await call
+        except KvError as error:
+            return error
+
+    async def until(self, condition: Callable[[], Awaitable[object]], what: str) -> None:
+        """Wait until `condition()` is true; a KvError means not yet.  Raises ClaimError after PATIENCE_S."""
+        deadline_s = time.monotonic() + PATIENCE_S
+        while isinstance(found := await self.attempt(condition()), KvError) or not found:
+            if time.monotonic() > deadline_s:
+                raise ClaimError(f"waited {PATIENCE_S:g} s in vain until {what}; the last answer was {found!r}")
+            await asyncio.sleep(POLL_S)
+
+    async def ready(self) -> None:
+        """Wait until all nodes that were not killed serve and hear each other."""
+
+        async def are_linked() -> bool:
+            facts, alive = await self._observer.status(), set(self.cluster.names) - self._dead
+            return all(
+                facts[node]["state"] == "serving" and all(facts[node]["peers"][peer] == "up" for peer in alive - {node})
+                for node in alive
+            )
+
+        await self.until(are_linked, "the nodes hear each other")
+
+    async def agreed(self, key: str, store: str = "default") -> None:
+        """Wait until all copies of a key are the same."""
+
+        async def agree() -> object:
+            return (await self._observer.store(store).explain(key))["agree"]
+
+        await self.until(agree, f"all copies of {key} are the same")
+
+    # -- faults; each is a note in the diagram that is being recorded
+
+    async def partition(self, sides: str) -> None:
+        """Cut the links between nodes: "n3", or "n1,n2/n3".  Messages are held back; clients keep their nodes."""
+        apart = sides_of(sides, self.cluster.names)
+        await self.cluster.cut(cuts_of(apart))
+        self._cut = "the network is cut: " + " / ".join(sorted(", ".join(sorted(side)) for side in apart))
+        self.note(self._cut)
+
+    async def heal(self) -> None:
+        """Mend every link, and wait until the nodes have noticed."""
+        self._cut = ""
+        self.note("the network is whole again")
+        await self.cluster.heal()
+        await self.ready()
+
+    async def kill(self, *nodes: str) -> None:
+        """Kill nodes with SIGKILL."""
+        await self.cluster.tell("kill", *nodes)
+        self._dead.update(nodes)
+        self.note(f"killed: {', '.join(nodes)}")
+
+    async def restart(self, *nodes: str) -> None:
+        """Start nodes again; unless there is a partition, wait until the others hear them."""
+        self.note(f"started again: {', '.join(nodes)}")
+        await self.cluster.restart(*nodes)
+        self._dead.difference_update(nodes)
+        if not self._cut:
+            await self.ready()
+
+    def set_clock(self, node: str, offset_ms: int) -> None:
+        """Make a node's clock wrong.  It follows a moment later: wait for `clock_offset_ms` in its status."""
+        self.cluster.set_clock(node, offset_ms)
+        self.note(f"the clock of {node} is off by {offset_ms:+} ms")
+
+    # -- diagrams
+
+    def note(self, text: str) -> None:
+        """Write across the diagram that is being recorded, if any."""
+        tap.append(self._tape, tap.Record("", "", True, text.encode()))
+
+    @asynccontextmanager
+    async def diagram(self, title: str, kinds: Kinds = USUAL, *, rows_max: int = 36) -> AsyncIterator[list[Arrow]]:
+        """Record what is sent during the block, then draw the requests of these kinds, and their answers.
+
+        Afterwards the list that it yields has every arrow, also those beyond `rows_max`.  Blocks do not nest.
+        """
+        arrows: list[Arrow] = []
+        self._tape.touch(exist_ok=False)
+        try:
+            if self._cut:
+                self.note(self._cut)
+            yield arrows
+            deadline_s = time.monotonic() + STRAGGLERS_S
+            while True:
+                await asyncio.sleep(POLL_S)
+                arrows[:] = arrows_of(self._tape.read_bytes(), self.cluster.names, kinds)
+                if all(arrow.has_arrived for arrow in arrows) or time.monotonic() > deadline_s:
+                    break
+        finally:
+            self._tape.unlink()
+        shown, half = arrows, rows_max // 2
+        if len(arrows) > rows_max:
+            shown = [*arrows[:half], Arrow("", "", f"{len(arrows) - 2 * half:,} rows left out"), *arrows[-half:]]
+        self.draw(title, self._lanes(shown), shown)
+
+    def _lanes(self, arrows: list[Arrow]) -> list[str]:
+        """Return the nodes, with the clients that reach the first one on their left and the others on their right."""
+        nodes = self.cluster.names
+        clients = sorted({end for arrow in arrows for end in (arrow.source, arrow.target)} - {"", *nodes})
+        left = [name for name in clients if nodes[0] in self._homes.get(name, nodes)]
+        return [*left, *nodes, *(name for name in clients if name not in left)]

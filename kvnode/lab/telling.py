@@ -1,0 +1,100 @@
+"""How a lesson is told: everything goes to the reader at once, and into the report."""
+
+from __future__ import annotations
+
+import re
+import shutil
+import textwrap
+from collections.abc import Iterable, Sequence
+from html import escape
+from typing import Any, Protocol
+
+from kvnode.lab import drawing
+from kvnode.lab.arrows import Arrow
+from kvnode.local.statefile import LocalError
+
+
+class ClaimError(LocalError):
+    """What an experiment claims is not what happened."""
+
+
+class Reader(Protocol):
+    """Whoever follows a lesson."""
+
+    def show(self, text: str, style: str = "") -> None:
+        """Show lines.  Styles: "heading", "seen", "failed", "guess", "aside", "code"."""
+
+    def table(self, headers: Sequence[str], rows: Sequence[Sequence[Any]]) -> None:
+        """Show a table."""
+
+    async def choose(self, count: int) -> int | None:
+        """Return which of so many options the reader takes, from 0, or None."""
+
+
+class Teller:
+    """The voice of an experiment.  `html` has the pieces of its report."""
+
+    def __init__(self, reader: Reader) -> None:
+        self.html: list[str] = []
+        self._reader = reader
+        self._solution, self._legend = "", drawing.LEGEND
+
+    def _tell(self, text: str, style: str = "", tag: str = "p") -> None:
+        width = min(100, shutil.get_terminal_size((100, 0)).columns)
+        lines = (textwrap.fill(line, width, break_on_hyphens=False) for line in text.splitlines())
+        self._reader.show("\n".join([*lines, ""]), style)
+        marked = re.sub(r"`(.+?)`", r"<code>\1</code>", escape(text))
+        self.html.append(f'<{tag} class="{style}">{marked}</{tag}>')
+
+    def heading(self, text: str) -> None:
+        """Begin a part of the lesson; the first heading is its title."""
+        self._tell(text, "heading", "h2" if self.html else "h1")
+
+    def say(self, text: str) -> None:
+        """Tell paragraphs, which blank lines separate.  Other line breaks and indentation do not count."""
+        for paragraph in re.split(r"\n\s*\n", text.strip()):
+            self._tell(" ".join(paragraph.split()))
+
+    async def guess(self, question: str, *options: str, answer: str) -> None:
+        """Let the reader guess, which may take minutes.  `answer`, one of the options, is told after the next claim."""
+        right = options.index(answer)
+        listed = "".join(f"\n  {number}. {option}" for number, option in enumerate(options, 1))
+        self._tell(f"Guess: {question}{listed}", "guess")
+        taken = await self._reader.choose(len(options))
+        verdict = "" if taken is None else "You were right. " if taken == right else f"You guessed {taken + 1}. "
+        self._solution = f"{verdict}The answer is {right + 1}: {answer}"
+
+    def claim(self, holds: object, text: str) -> None:
+        """Tell what was seen.  Raises ClaimError unless it `holds`."""
+        if not holds:
+            self._tell(f"NOT seen: {text}", "failed")
+            raise ClaimError(f"the experiment did not show what it claims: {text}")
+        self._tell(f"Seen: {text}", "seen")
+        if self._solution:
+            self._tell(self._solution, "guess")
+            self._solution = ""
+
+    def table(self, headers: Sequence[str], rows: Iterable[Sequence[Any]]) -> None:
+        """Show a table."""
+        rows = list(rows)
+        self._reader.table(headers, rows)
+        lines = [("th", headers), *(("td", row) for row in rows)]
+        cells = ("".join(f"<{tag}>{escape(str(cell))}</{tag}>" for cell in line) for tag, line in lines)
+        self.html.append(f"<table><tr>{'</tr><tr>'.join(cells)}</tr></table>")
+
+    def copy(self, *lines: str) -> None:
+        """End with lines of code to take home."""
+        self.heading("To copy")
+        code = "\n".join(lines)
+        self._reader.show(textwrap.indent(code, "    "), "code")
+        self.html.append(f"<pre>{escape(code)}</pre>")
+
+    def draw(self, title: str, lanes: list[str], arrows: list[Arrow]) -> None:
+        """Show a sequence diagram; the first one says how to read it."""
+        self._tell(f"{title}. {self._legend}".strip(), "aside")
+        self._legend = ""
+        styles = ("guess" if not arrow.source else "" if arrow.has_arrived else "failed" for arrow in arrows)
+        for line, style in zip(drawing.text(lanes, arrows), ["heading", *styles], strict=True):
+            self._reader.show(line, style)
+        self._reader.show("")
+        self.html.append(drawing.svg(lanes, arrows, title))

@@ -1,0 +1,71 @@
+"""`kvnode lab`: every experiment shows what it claims, and nothing of it stays behind."""
+
+import os
+import pty
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from kvnode.lab import experiments
+from kvnode.local import statefile
+
+LAB = (sys.executable, "-m", "kvnode", "lab")
+
+
+def lab(*arguments: str) -> subprocess.CompletedProcess[str]:
+    return subprocess.run([*LAB, *arguments], capture_output=True, text=True, check=False)
+
+
+@pytest.mark.parametrize("name", experiments.find())
+def test_an_experiment_shows_what_it_claims(name: str, tmp_path: Path) -> None:
+    done = lab(name, "--no-input", "--report", str(tmp_path / "report.html"))
+    assert done.returncode == 0, done.stdout + done.stderr
+    page = (tmp_path / "report.html").read_text("utf-8")
+    for part in ("Guess: ", "Seen: ", "The answer is ", "To copy"):
+        assert part in done.stdout
+        assert part in page
+    assert "<svg" in page
+    assert "\x1b" not in done.stdout
+
+
+def test_every_experiment_is_listed_and_documented() -> None:
+    listed, page = lab().stdout, (Path(__file__).parents[2] / "docs/lab.md").read_text("utf-8")
+    assert [name for name in experiments.find() if name not in listed or f"`{name}`" not in page] == []
+
+
+def test_a_slip_in_the_name_is_answered_with_the_right_one() -> None:
+    done = lab("stale_read")
+    assert done.returncode == 2
+    assert "did you mean stale-read?" in done.stderr
+
+
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGHUP])
+def test_a_reader_who_guesses_and_then_leaves_leaves_nothing_behind(number: int, tmp_path: Path) -> None:
+    ours, theirs = pty.openpty()
+    with (
+        subprocess.Popen(
+            [*LAB, "stale-read"],
+            stdin=theirs,
+            stdout=theirs,
+            env={**os.environ, "TMPDIR": str(tmp_path)},
+            preexec_fn=lambda: signal.signal(signal.SIGINT, signal.SIG_DFL),  # background jobs ignore it
+        ) as process,
+        open(ours, encoding="utf-8") as screen,
+    ):
+        os.close(theirs)
+        for shown, typed in (
+            ("Your guess", b"7\n"),
+            ("Your guess", b"2\n"),
+            ("You were right", b""),
+            ("Your guess", b""),
+        ):
+            assert any(shown in line for line in screen)
+            os.write(ours, typed)
+        nodes = statefile.running(next(tmp_path.glob("*/cluster"))).nodes
+        process.send_signal(number)
+        assert process.wait(60) == 130
+    assert [statefile.process_started(node.pid) for node in nodes] == [None] * 3
+    assert list(tmp_path.iterdir()) == []
