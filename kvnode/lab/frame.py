@@ -30,7 +30,7 @@ from kvnode.config import StoreConfig
 from kvnode.lab.arrows import USUAL, Arrow, arrows_of
 from kvnode.lab.telling import ClaimError, Reader, Teller
 from kvnode.local import faulty, plan
-from kvnode.local.partition import cuts_of, sides_of
+from kvnode.local.partition import cuts_of, describe, sides_of
 from kvnode.process import TAP_VARIABLE
 
 PATIENCE_S = 60.0
@@ -127,13 +127,14 @@ class Lab(Teller):
         except KvError as error:
             return error
 
-    async def until(self, condition: Callable[[], Awaitable[object]], what: str) -> None:
-        """Wait until `condition()` is true; a KvError means not yet.  Raises ClaimError after PATIENCE_S."""
+    async def until(self, condition: Callable[[], Awaitable[T]], what: str) -> T:
+        """Return the first true result of `condition()`; a KvError means not yet.  Raises ClaimError after PATIENCE_S."""
         deadline_s = time.monotonic() + PATIENCE_S
         while isinstance(found := await self.attempt(condition()), KvError) or not found:
             if time.monotonic() > deadline_s:
                 raise ClaimError(f"waited {PATIENCE_S:g} s in vain until {what}; the last answer was {found!r}")
             await asyncio.sleep(POLL_S)
+        return found
 
     async def ready(self) -> None:
         """Wait until all nodes that were not killed serve and hear each other."""
@@ -162,6 +163,8 @@ class Lab(Teller):
         apart = sides_of(sides, self.cluster.names)
         await self.cluster.cut(cuts_of(apart))
         self._cut = "the network is cut: " + " / ".join(sorted(", ".join(sorted(side)) for side in apart))
+        if sum(map(len, apart)) > len(self.cluster.names):  # some node is on both sides
+            self._cut = "cut only between " + describe(cuts_of(apart)).replace("|", "and")
         self.note(self._cut)
 
     async def heal(self) -> None:

@@ -1,0 +1,53 @@
+"""A diagram shows what is on the tape, and a claim can fail."""
+
+from pathlib import Path
+from xml.etree import ElementTree
+
+import pytest
+
+from kvclient.wire import messages as m
+from kvclient.wire.frames import HEADER_BYTES, encode
+from kvnode import tap
+from kvnode.cli.lab import _Terminal
+from kvnode.lab import drawing
+from kvnode.lab.arrows import USUAL, Arrow, arrows_of
+from kvnode.lab.telling import ClaimError, Teller
+
+
+def test_a_message_is_drawn_once_and_crossed_out_unless_it_arrived(tmp_path: Path) -> None:
+    tape, nodes = tmp_path / "tape", ["n1", "n2", "n3"]
+    read, digest = m.Read(7, 1, b"k", m.READ_DIGEST), m.Digest(7, b"")
+    tape.touch()
+    for source, target, has_arrived, messages in (
+        ("n3", "n2", True, [read]),  # sent before the recording
+        ("n2", "n3", False, [digest]),
+        ("n1", "n2", False, [m.Ping(0), read]),
+        ("n1", "n3", False, [read]),
+        ("n1", "n2", True, [m.Ping(0), read]),
+        ("n2", "n1", False, [digest]),
+        ("n2", "n1", True, [digest]),
+    ):
+        tap.append(tape, tap.Record(source, target, has_arrived, encode(messages, 1024)[HEADER_BYTES:]))
+    assert drawing.text(nodes, arrows_of(tape.read_bytes(), nodes, USUAL)) == [
+        "  n1           n2          n3",
+        "   |--------- read --------x|",
+        "   |--- read -->|           |",
+        "   |<.. digest .|           |",
+    ]
+
+
+def test_nothing_is_recorded_without_a_tape(tmp_path: Path) -> None:
+    tap.append(tmp_path / "tape", tap.Record("n1", "n2", True, b"secret"))
+    assert list(tmp_path.iterdir()) == []
+
+
+def test_labels_stay_text_in_a_picture() -> None:
+    picture = drawing.svg(["<a>", "n1"], [Arrow("<a>", "n1", "<b>&"), Arrow("", "", "<c>")], "<d>")
+    assert {"<a>", "<b>&", "<c>", "<d>"} <= set(ElementTree.fromstring(picture).itertext())
+
+
+def test_a_claim_that_does_not_hold_ends_the_experiment_and_is_in_its_report() -> None:
+    teller = Teller(_Terminal(asks=False))
+    with pytest.raises(ClaimError, match="Bob read 10"):
+        teller.claim(False, "Bob read 10.")
+    assert "NOT seen: Bob read 10." in teller.html[-1]
