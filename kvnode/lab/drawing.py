@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from html import escape
+from textwrap import wrap
 
 from kvnode.lab.arrows import Arrow
 
@@ -10,6 +11,7 @@ LEGEND = (
     "Time runs down. Solid arrows are requests, dashed ones are answers, and x marks a message that did not arrive."
 )
 _CHARACTER_PX, _ROW_PX = 8, 28
+_LABEL_MIN, _LABEL_MAX = 8, 80
 _STYLE = """
 body { font: 17px/1.55 system-ui, sans-serif; color: #1f2328; max-width: 52rem; margin: 2rem auto; padding: 0 1rem }
 svg { max-width: 100%; height: auto } table { border-collapse: collapse } h2 { margin-top: 2em }
@@ -19,7 +21,7 @@ pre, .seen, .failed, .guess { padding: .6em 1em; background: #f6f8fa; overflow-x
 """
 
 
-def _columns(lanes: list[str], arrows: list[Arrow]) -> dict[str, int]:
+def _columns(lanes: list[str], arrows: list[Arrow], label_max: int = _LABEL_MAX) -> dict[str, int]:
     """Return where each lane is, in characters: as far left as the labels allow."""
     columns: dict[str, int] = {}
     for lane in lanes:
@@ -27,14 +29,17 @@ def _columns(lanes: list[str], arrows: list[Arrow]) -> dict[str, int]:
         for arrow in arrows:
             for one, other in ((arrow.source, arrow.target), (arrow.target, arrow.source)):
                 if one == lane and other in columns:
-                    least.append(columns[other] + len(arrow.label) + 7)
+                    least.append(columns[other] + min(len(arrow.label), label_max) + 7)
         columns[lane] = max(least, default=len(lane) // 2 + 2)
     return columns
 
 
-def text(lanes: list[str], arrows: list[Arrow]) -> list[str]:
-    """Return a diagram in ASCII: a line with the names, then one for each arrow."""
-    columns = _columns(lanes, arrows)
+def text(lanes: list[str], arrows: list[Arrow], width: int = 120) -> list[str]:
+    """Return a diagram in ASCII: the names, then a text for each arrow.  Labels are wrapped to fit `width` columns."""
+    for label_max in range(_LABEL_MAX, _LABEL_MIN, -1):
+        columns = _columns(lanes, arrows, label_max)
+        if columns[lanes[-1]] + len(lanes[-1]) < width:
+            break
     head = empty = ""
     for lane, at in columns.items():
         head, empty = head.ljust(at - len(lane) // 2) + lane, empty.ljust(at) + "|"
@@ -44,10 +49,12 @@ def text(lanes: list[str], arrows: list[Arrow]) -> list[str]:
             lines.append("  " + f" {arrow.label} ".center(len(empty), "="))
             continue
         left, right = sorted((columns[arrow.source], columns[arrow.target]))
-        shaft = f" {arrow.label} ".center(right - left - 2, "." if arrow.is_answer else "-")
+        *above, label = wrap(arrow.label, right - left - 6)
+        shaft = f" {label} ".center(right - left - 2, "." if arrow.is_answer else "-")
         tips = "<>" if arrow.has_arrived else "xx"
         drawn = shaft + tips[1] if columns[arrow.source] == left else tips[0] + shaft
-        lines.append(empty[: left + 1] + drawn + empty[right:])
+        rows = (empty[: left + 1] + row.center(len(drawn)) + empty[right:] for row in (*above, drawn))
+        lines.append("\n".join(rows))
     return lines
 
 

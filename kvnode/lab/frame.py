@@ -128,7 +128,10 @@ class Lab(Teller):
             return error
 
     async def until(self, condition: Callable[[], Awaitable[T]], what: str) -> T:
-        """Return the first true result of `condition()`; a KvError means not yet.  Raises ClaimError after PATIENCE_S."""
+        """Return the first true result of `condition()`; a KvError means not yet.
+
+        Raises ClaimError after PATIENCE_S.
+        """
         deadline_s = time.monotonic() + PATIENCE_S
         while isinstance(found := await self.attempt(condition()), KvError) or not found:
             if time.monotonic() > deadline_s:

@@ -31,6 +31,10 @@ class Reader(Protocol):
         """Return which of so many options the reader takes, from 0, or None."""
 
 
+def _width() -> int:
+    return shutil.get_terminal_size((120, 0)).columns
+
+
 class Teller:
     """The voice of an experiment.  `html` has the pieces of its report."""
 
@@ -40,7 +44,7 @@ class Teller:
         self._solution, self._legend = "", drawing.LEGEND
 
     def _tell(self, text: str, style: str = "", tag: str = "p") -> None:
-        width = min(100, shutil.get_terminal_size((100, 0)).columns)
+        width = min(100, _width())
         lines = (textwrap.fill(line, width, break_on_hyphens=False) for line in text.splitlines())
         self._reader.show("\n".join([*lines, ""]), style)
         marked = re.sub(r"`(.+?)`", r"<code>\1</code>", escape(text))
@@ -94,7 +98,7 @@ class Teller:
         self._tell(f"{title}. {self._legend}".strip(), "aside")
         self._legend = ""
         styles = ("guess" if not arrow.source else "" if arrow.has_arrived else "failed" for arrow in arrows)
-        for line, style in zip(drawing.text(lanes, arrows), ["heading", *styles], strict=True):
+        for line, style in zip(drawing.text(lanes, arrows, _width()), ["heading", *styles], strict=True):
             self._reader.show(line, style)
         self._reader.show("")
         self.html.append(drawing.svg(lanes, arrows, title))

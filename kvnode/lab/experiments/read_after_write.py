@@ -68,7 +68,7 @@ async def _sessions(lab: Lab, form: Kv, page: Kv) -> None:
     await lab.heal()
     bob = await lab.client("Bob", "n3")
     await hers.put("home", "London", w=3)
-    await lab.agreed("home")
+    await lab.until(lambda: bob.get("home"), "n3 shows London")
     await lab.guess("Bob looks it up in his session. What does he see?", "Surrey", "London", answer="London")
     await lab.partition("n3")
     await hers.put("home", "Surrey")

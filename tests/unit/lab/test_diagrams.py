@@ -36,6 +36,13 @@ def test_a_message_is_drawn_once_and_crossed_out_unless_it_arrived(tmp_path: Pat
     ]
 
 
+def test_a_narrow_terminal_gets_every_word_of_a_label() -> None:
+    label = "put balance = 110 if unchanged"
+    _, drawn = drawing.text(["Ada", "n1"], [Arrow("Ada", "n1", label)], 30)
+    assert max(map(len, drawn.splitlines())) <= 30
+    assert " ".join(line.strip(" |->") for line in drawn.splitlines()) == label
+
+
 def test_nothing_is_recorded_without_a_tape(tmp_path: Path) -> None:
     tap.append(tmp_path / "tape", tap.Record("n1", "n2", True, b"secret"))
     assert list(tmp_path.iterdir()) == []
