@@ -36,10 +36,8 @@ def _columns(lanes: list[str], arrows: list[Arrow], label_max: int = _LABEL_MAX)
 
 def text(lanes: list[str], arrows: list[Arrow], width: int = 120) -> list[str]:
     """Return a diagram in ASCII: the names, then a text for each arrow.  Labels are wrapped to fit `width` columns."""
-    for label_max in range(_LABEL_MAX, _LABEL_MIN, -1):
-        columns = _columns(lanes, arrows, label_max)
-        if columns[lanes[-1]] + len(lanes[-1]) < width:
-            break
+    layouts = [_columns(lanes, arrows, label_max) for label_max in range(_LABEL_MAX, _LABEL_MIN, -1)]
+    columns = next((each for each in layouts if each[lanes[-1]] + len(lanes[-1]) < width), layouts[-1])
     head = empty = ""
     for lane, at in columns.items():
         head, empty = head.ljust(at - len(lane) // 2) + lane, empty.ljust(at) + "|"
