@@ -3,7 +3,7 @@
   return      one of three nodes is down while others' clients write; when it is back, how long until all replicas are
               equal, and what do clients notice
   stale       one node returns with 5 % of its keys stale or missing, and hash trees alone find them: time and bytes
-  difference  what it costs to find d differing keys among 1,000,000 (`bench_trees.py`)
+  difference  what it costs to find d differing keys among 1,000,000 (`kvnode.lab.trees`)
   idle        what a healthy cluster with many keys spends on its health
 
 Whether replicas are equal is asked of their hash trees (STATUS shows the roots), without reading a key.
@@ -40,9 +40,9 @@ from kvclient.errors import KvError
 from kvnode import config as configuration
 from kvnode.cli import probe
 from kvnode.config import Config, StoreConfig
+from kvnode.lab import trees
 from kvnode.local import detached, plan, statefile
 from kvnode.local.statefile import State
-from scripts import bench_trees
 from scripts.measuring import cpu_s, fill, quantile, quantile_ms
 
 MEASURES = ("return", "stale", "idle", "difference")
@@ -368,7 +368,9 @@ async def measure(arguments: argparse.Namespace) -> dict[str, Facts]:
         with running() as cluster:
             found["idle"] = await measure_idle(int(1_000_000 * scale), cluster, size)
     if "difference" in arguments.measures:
-        found["difference"] = bench_trees.measure(int(1_000_000 * scale))
+        keys = int(1_000_000 * scale)
+        costs = trees.measure(keys, random.Random(1))
+        found["difference"] = {f"of {keys:,} keys {count:,} differ": cost for count, cost in costs.items()}
     return found
 
 

@@ -13,12 +13,13 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, field, replace
+from itertools import islice
 from pathlib import Path
 from typing import Any, TypeVar
 
 from kvclient import KvError
 from kvclient.addresses import Address, seeds_of
-from kvclient.client import Kv
+from kvclient.client import Kv, Partitions
 from kvclient.cluster import Cluster
 from kvclient.credentials import Credentials
 from kvclient.options import Options
@@ -79,7 +80,10 @@ class Lab(Teller):
             async with self._clients:
                 self._observer = await self.client("lab")
                 await self.ready()
-                await run(self)
+                try:
+                    await run(self)
+                except ExceptionGroup as group:  # of a TaskGroup: the first error ended the other tasks
+                    raise group.exceptions[0] from group
 
         with tempfile.TemporaryDirectory(prefix="kvnode-lab-") as directory:
             self._tape = Path(directory, "tape")
@@ -98,7 +102,8 @@ class Lab(Teller):
     async def client(self, name: str, *nodes: str, **options: Any) -> Kv:
         """Return a client that has this name in diagrams, and reaches only `nodes` (none: all).
 
-        `options` are the defaults of its calls, as for `kvclient.connect`.  The lab closes it.
+        `options` are the defaults of its calls, as for `kvclient.connect`.  The lab closes it.  One that is named
+        "lab" is left out of diagrams.
         """
 
         class Named(Credentials):
@@ -126,6 +131,14 @@ class Lab(Teller):
             return await call
         except KvError as error:
             return error
+
+    def keys_at(self, nodes: Sequence[str], count: int, prefix: str, store: str = "default") -> list[str]:
+        """Return `count` keys whose first copies are on these nodes, in any order; one node: it is their primary."""
+        table = Partitions(self._observer).table
+        firsts = [{table.names[index] for index in order[: len(nodes)]} for order in table.preference]
+        keys = (f"{prefix}-{number}" for number in range(100 * count * table.partitions))
+        fitting = (key for key in keys if firsts[table.partition(f"{store}\0{key}".encode())] == set(nodes))
+        return list(islice(fitting, count))
 
     async def until(self, condition: Callable[[], Awaitable[T]], what: str) -> T:
         """Return the first true result of `condition()`; a KvError means not yet.
@@ -217,7 +230,8 @@ class Lab(Teller):
             deadline_s = time.monotonic() + STRAGGLERS_S
             while True:
                 await asyncio.sleep(POLL_S)
-                arrows[:] = arrows_of(self._tape.read_bytes(), self.cluster.names, kinds)
+                sent = arrows_of(self._tape.read_bytes(), self.cluster.names, kinds)
+                arrows[:] = [arrow for arrow in sent if "lab" not in (arrow.source, arrow.target)]
                 if all(arrow.has_arrived for arrow in arrows) or time.monotonic() > deadline_s:
                     break
         finally:

@@ -14,14 +14,15 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
-from itertools import count, pairwise, permutations
+from itertools import count, permutations
 from pathlib import Path
 from typing import Final, NamedTuple
 
 from kvclient import Kv, KvError
 from kvnode.cli import show
+from kvnode.lab.outages import PUBLISHED, longest_gap_s
 from scripts.havoc import cluster as clusters
 from scripts.havoc.cluster import Cluster
 from scripts.havoc.workload import connect_to
@@ -32,13 +33,6 @@ TIMEOUT_S: Final = 1.0
 OUTAGE_S: Final = 1.0
 """What Perseus counts as an outage."""
 PAUSE_S: Final = 0.002
-PUBLISHED: Final = (
-    ("Gryadka", "0 s", "0 s"),
-    ("etcd", "1 s", "1 s"),
-    ("Riak, strong", "8 s", "1 s"),
-    ("Consul", "14 s", "8 s"),
-)
-"""Full outage on isolation and on rejoin, as its page has them; of a leader, where there is one."""
 
 
 class Success(NamedTuple):
@@ -62,11 +56,11 @@ class Measurement:
 
     def outage_s(self, begin_s: float, end_s: float) -> float:
         """Return the longest time within a span in which nothing succeeded anywhere."""
-        return _gap_s((success.at_s for success in self.successes), begin_s, end_s)
+        return longest_gap_s((success.at_s for success in self.successes), begin_s, end_s)
 
     def gap_s(self, node: str, kind: str, begin_s: float, end_s: float) -> float:
         """Return the longest time within a span in which one kind of operation did not succeed at one node."""
-        return _gap_s(
+        return longest_gap_s(
             (success.at_s for success in self.successes if (success.node, success.kind) == (node, kind)), begin_s, end_s
         )
 
@@ -75,11 +69,6 @@ class Measurement:
         off, at isolation or at rejoin."""
         nodes = [node for node in self.nodes if node != self.victim]
         return max(self.gap_s(node, kind, *span) for node in nodes for kind in KINDS for span in _spans(self))
-
-
-def _gap_s(moments: Iterable[float], begin_s: float, end_s: float) -> float:
-    within = sorted(at_s for at_s in moments if begin_s <= at_s < end_s)
-    return max(later - earlier for earlier, later in pairwise([begin_s, *within, end_s]))
 
 
 def main(directory: Path, seconds: float, victim: str = "n1") -> bool:

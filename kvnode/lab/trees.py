@@ -1,4 +1,4 @@
-"""What finding differences costs: hash trees of two replicas over a million keys, of which d differ (`difference`).
+"""What finding differences costs: hash trees of two replicas over a million keys, of which d differ.
 
 No cluster: the trees and the walk are the product's (`kvnode.core.merkle`), the bytes those of its packed messages
 (`kvnode.repair.packing`).  Each range that differs takes one question and one answer a level, and one each
@@ -19,7 +19,7 @@ from kvnode.repair import packing
 RANGES = 256
 DIFFERING = (0, 1, 10, 100, 1000, 10_000)
 _SALT = 0x9E3779B97F4A7C15
-_KEY_BYTES = len(packing.pack_key(0, 0, EMPTY_IMAGE))
+KEY_BYTES = len(packing.pack_key(0, 0, EMPTY_IMAGE))
 
 
 class Replica:
@@ -31,37 +31,42 @@ class Replica:
 
     def change(self, key: int, old: int, new: int) -> None:
         """Let a key have another state: 0 is none."""
-        position = xxh3_64_intdigest(key.to_bytes(8, "big"))
+        position = _position(key)
         self.trees[key % RANGES].replace(position, _item(key, old), _item(key, new))
         self.keys_of[key % RANGES][position >> (64 - BITS_MAX)] += not old
+
+
+def _position(key: int) -> int:
+    return xxh3_64_intdigest(key.to_bytes(8, "big"))
 
 
 def _item(key: int, state: int) -> int:
     return xxh3_64_intdigest(key.to_bytes(8, "big"), state) if state else 0
 
 
-def measure(keys: int) -> dict[str, dict[str, int]]:
-    """Return, for each number of differing keys, what a comparison sends."""
+def measure(keys: int, rng: random.Random) -> dict[int, dict[str, int]]:
+    """Return, for each number of differing keys, what a comparison sends, and how many of them it finds."""
     one, other = Replica(), Replica()
     for key in range(keys):
         one.change(key, 0, 1)
     for mine, theirs in zip(one.trees, other.trees, strict=True):
         theirs.leaves, theirs.root, theirs.count = array("Q", mine.leaves), mine.root, mine.count
-    chosen = random.Random(1).sample(range(keys), min(keys, max(DIFFERING)))
-    found: dict[str, dict[str, int]] = {}
+    chosen = rng.sample(range(keys), min(keys, max(DIFFERING)))
+    found: dict[int, dict[str, int]] = {}
     changed = 0
     for differing in DIFFERING:
         for key in chosen[changed:differing]:
             other.change(key, 1, 2)
         changed = min(differing, len(chosen))
-        found[f"of {keys:,} keys {changed:,} differ"] = _compare(one, other)
+        found[changed] = _compare(one, other, chosen[:changed])
     return found
 
 
-def _compare(one: Replica, other: Replica) -> dict[str, int]:
+def _compare(one: Replica, other: Replica, changed: list[int]) -> dict[str, int]:
     roots = packing.pack_roots((1, number, tree.root) for number, tree in enumerate(one.trees))
     messages, size, nodes, listed = 1, len(roots), 0, 0
-    for mine, theirs, keys_of in zip(one.trees, other.trees, one.keys_of, strict=True):
+    reached: set[tuple[int, int]] = set()
+    for at, (mine, theirs, keys_of) in enumerate(zip(one.trees, other.trees, one.keys_of, strict=True)):
         if mine.root == theirs.root:
             continue
         level, numbers = 0, [0]
@@ -73,4 +78,7 @@ def _compare(one: Replica, other: Replica) -> dict[str, int]:
             size += len(packing.pack_nodes(sent)) + len(packing.pack_numbers(numbers))
         keys = children(level, BITS_MAX, numbers)
         messages, listed = messages + 2, listed + sum(keys_of[leaf] for leaf in keys)
-    return {"messages": messages, "nodes": nodes, "keys listed": listed, "bytes": size + listed * _KEY_BYTES}
+        reached.update((at, leaf) for leaf in keys)
+    found = sum((key % RANGES, _position(key) >> (64 - BITS_MAX)) in reached for key in changed)
+    size += listed * KEY_BYTES
+    return {"found": found, "messages": messages, "hashes below roots": nodes, "keys listed": listed, "bytes": size}

@@ -1,0 +1,101 @@
+"""Two copies find a thousand differences among a million keys, without listing them all."""
+
+import asyncio
+import json
+import sys
+
+from kvclient.wire import messages as m
+from kvnode.lab import trees
+from kvnode.lab.frame import Lab, Setup
+
+SETUP = Setup(nodes=2, limits={"hint_bytes_max": 0, "link_silence_s": 600.0, "repair_interval_s": 86_400.0})
+MILLION, KEYS, MISSED = 1_000_000, 5_000, 5
+
+
+async def run(lab: Lab) -> None:
+    """Compare trees over a million keys in this process, then repair real nodes that have fewer."""
+    lab.say(f"""
+        Two copies of a million keys differ in a thousand, and nobody knows in which. A list of all keys and their
+        versions would take {MILLION * trees.KEY_BYTES / 1e6:.0f} MB. So each copy keeps hash trees (Merkle trees), one
+        for each of {trees.RANGES} ranges of keys. A leaf is a hash of a few keys and their versions, a branch combines
+        the hashes below it, and the root stands for the whole range. Below two equal hashes nobody needs to look.
+
+        Writing a million keys to real nodes takes too long for a lesson. This first part therefore runs without nodes:
+        it builds kvnode's own trees in this process, and counts the bytes of hashes and keys as nodes would pack them.
+    """)
+    await lab.guess("How many keys must be listed?", "about 2,000", "about 50,000", "half", answer="about 2,000")
+    costs = await asyncio.to_thread(trees.measure, MILLION, lab.random)
+    lab.table(("keys that differ", *costs[0]), [(differing, *cost.values()) for differing, cost in costs.items()])
+    found, listed, size = (costs[1000][name] for name in ("found", "keys listed", "bytes"))
+    lab.claim(
+        found == 1000 and listed < 3000,
+        f"All {found:,} differences were among {listed:,} listed keys. Finding them took {size / 1000:.0f} kB.",
+    )
+    lab.claim(costs[0]["messages"] == 1, "Where nothing differs, sending the roots is all that it takes.")
+    await repair(lab)
+
+    lab.heading("When to use which")
+    lab.table(
+        ("way to heal", "what it finds", "when it runs"),
+        [
+            ("hints", "writes that a node is known to have missed", "by itself, when that node is back"),
+            ("read repair", "an old copy of a key that is read", "with a read of two or more copies"),
+            ("hash trees", "any difference, also in unread keys", "every ten minutes, and when a node is back"),
+            ("kvnode repair", "the same, at once", "run it before you take a disk away"),
+        ],
+    )
+    lab.copy(
+        "kvnode explain item-7  # what each copy holds of one key",
+        "kvnode repair  # compare all copies now, and send what differs",
+        "kvnode status  # what is still owed, and what was repaired",
+    )
+
+
+async def repair(lab: Lab) -> None:
+    """Let a real node miss some writes, and run `kvnode repair`."""
+    lab.heading(f"The same on two real nodes, with {KEYS:,} keys")
+    lab.say(f"""
+        n1 and n2 hold the same keys. Then n2's disk is full for a moment, and it misses {MISSED} writes: again one key
+        in a thousand. Normally n1 would keep a note of each, called a hint, and send it later. We have turned hints
+        off, as if they had expired.
+    """)
+    n1, n2 = await lab.client("Ada", "n1"), await lab.client("Bob", "n2")
+
+    async def is_calm(*, is_full: bool) -> bool:
+        """Nodes compare once when they meet.  That must be over, or it would do the repair."""
+        healing, disk = (await n1.status())["n1"]["anti_entropy"], (await n2.status())["n2"]["disk"]
+        return bool(healing["comparisons"] and not healing["comparing"] and disk["is_full"] == is_full)
+
+    await lab.until(lambda: is_calm(is_full=False), "the nodes have met")
+    keys = [f"item-{number}" for number in range(KEYS)]
+    for at in range(0, KEYS, 250):
+        await asyncio.gather(*(n1.put(key, "old", w=2) for key in keys[at : at + 250]))
+    missed = lab.random.sample(keys, MISSED)
+
+    async def has_noticed() -> bool:
+        await n1.put(missed[0], "old")  # A node looks at its free space only when it writes.
+        return await is_calm(is_full=True)
+
+    lab.cluster.set_disk("n2", is_full=True)
+    await lab.until(has_noticed, "the disk is full")
+    await asyncio.gather(*(n1.put(key, "new") for key in missed))
+    await n1.get("another", r=2)  # Links keep order: once n2 answers this, it has refused those.
+    lab.cluster.set_disk("n2")
+    await lab.until(lambda: is_calm(is_full=False), "the disk has room")
+    values = [await lab.value(n2, key) for key in missed]
+    lab.claim(values == ["old"] * MISSED, f"n2 has room again, and still holds {MISSED} old values.")
+
+    async with lab.diagram("`kvnode repair`", (m.TreeRoots, m.TreeNodes, m.TreeList, m.Records), rows_max=20):
+        words = "-m", "kvnode", "repair", "--json", "--address", lab.cluster.address("n1")
+        command = await asyncio.create_subprocess_exec(sys.executable, *words, stdout=asyncio.subprocess.PIPE)
+        told = json.loads((await command.communicate())[0])["nodes"][0]
+    lab.say("""
+        n1 begins with its roots, twice, because a write may just be on its way. For each range that differs it sends
+        the hashes below the root (tree nodes), then the keys below those that differ (tree list), then the records
+        that n2 lacks. At the end it checks the roots again.
+    """)
+    values = [await lab.value(n2, key) for key in missed]
+    lab.claim(
+        values == ["new"] * MISSED and told.get("sent") == MISSED,
+        f"n1 sent {told.get('sent')} of its {KEYS:,} records, and n2 has every new value.",
+    )

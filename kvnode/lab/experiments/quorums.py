@@ -1,0 +1,113 @@
+"""What N, R and W cost and buy, and why R + W > N is not strong consistency."""
+
+import asyncio
+import time
+from statistics import median
+from typing import Any
+
+from kvclient import KvError, Store
+from kvnode.config import StoreConfig
+from kvnode.lab.arrows import OF_CLIENTS
+from kvnode.lab.frame import PATIENCE_S, Lab, Setup
+
+SETUP = Setup(5, [StoreConfig(f"copies-{n}", replicas=n) for n in (1, 3, 5)], {"link_silence_s": 600.0})
+N_R_W = [(1, 1, 1), (3, 1, 1), (3, 1, 2), (3, 2, 1), (3, 2, 2), (3, 1, 3), (3, 3, 1), (5, 1, 1), (5, 3, 3)]
+SETTINGS: list[tuple[int, int, int, Any]] = [*((*each, "eventual") for each in N_R_W), (3, 2, 2, "strong")]
+KEYS, TURNS = 20, 12
+
+
+async def run(lab: Lab) -> None:
+    """Measure every setting, make a quorum read go back in time, and kill one node after the other."""
+    lab.say(f"""
+        There are five nodes, and a key has N copies, here on the first N nodes. A write goes to all copies and waits
+        for W of them. A read waits for R and takes the newest. R and W are called quorums.
+
+        For each setting Ada writes {KEYS * TURNS} times at n1, and after each write Bob reads at the last copy's node.
+        His read is stale if it lacks that write. Messages from n1 to n3 and n5 are delayed by 40 ms.
+    """)
+    await lab.guess("With N=3, which is never stale?", "R=1, W=2", "R=2, W=1", "R=2, W=2", answer="R=2, W=2")
+    ada, bobs = await lab.client("Ada", "n1"), {n: await lab.client("Bob", f"n{n}") for n in (1, 3, 5)}
+    await lab.cluster.slow([("n1", "n3"), ("n1", "n5")], 40)
+    rows, used = [], []
+    for n, r, w, how in SETTINGS:
+        hers, his = (kv.store(f"copies-{n}", consistency=how, r=r, w=w) for kv in (ada, bobs[n]))
+        keys = lab.keys_at(lab.cluster.names[:n], KEYS, f"{how}-{r}-{w}", hers.name)
+        turns = [await asyncio.gather(*(write_and_read(hers, his, key, turn) for key in keys)) for turn in range(TURNS)]
+        write_ms, read_ms, stale = zip(*(each for turn in turns for each in turn), strict=True)
+        rows.append((n, r, w, how, round(median(write_ms), 1), round(median(read_ms), 1), sum(stale)))
+        used.append((n, hers, keys[0]))
+    lab.table(("N", "R", "W", "consistency", "median write ms", "median read ms", "stale reads"), rows)
+    lab.claim(not any(row[-1] for row in rows if row[1] + row[2] > row[0]), "With R + W > N no read was stale.")
+    lab.say("If R + W > N, one of the R copies must be among the W. In any other row a 0 is luck.")
+    await lab.heal()
+    await back_in_time(lab)
+
+    lab.heading("How many copies may be dead?")
+    lab.say("We kill n5, n4, n3 and n2 in turn. After each, Ada tries a read and a write with every setting.")
+    survived = [[0, 0] for _ in SETTINGS]
+    for alive in (4, 3, 2, 1):
+        await lab.kill(f"n{alive + 1}")
+        calls = [call for _, store, key in used for call in (store.get(key), store.put(key, 0))]
+        for at, answer in enumerate(await asyncio.gather(*map(lab.attempt, calls))):
+            if not isinstance(answer, KvError):
+                survived[at // 2][at % 2] = max(0, used[at // 2][0] - alive)
+    found = [(*setting, *dead) for setting, dead in zip(SETTINGS, survived, strict=True)]
+    lab.table(("N", "R", "W", "consistency", "dead copies: reads work", "writes work"), found)
+    lab.claim(survived == [[n - r, n - w] for n, r, w, _ in SETTINGS], "Reads survive N - R dead copies, writes N - W.")
+
+    lab.heading("When to use which")
+    lab.say("""
+        Take R = W = 1 where any answer is better than none, as in a feed. Take majorities where a finished write must
+        be seen and must survive a lost disk. Take `strong` where a decision rests on the value, as with stock or
+        money: it needs no more nodes than majorities do. Take N = 5 if two nodes may be down at once.
+    """)
+    lab.copy(
+        'await kv.put("price", 12, w=2)  # on two disks when it returns',
+        'await kv.get("price", r=2)  # with N=3, sees that write once it has finished',
+        'await kv.get("price", consistency="strong")  # and never goes back in time',
+    )
+
+
+async def write_and_read(writer: Store, reader: Store, key: str, value: int) -> tuple[float, float, bool]:
+    """Return the milliseconds of a write and of the read after it, and whether that was stale."""
+    began_s = time.monotonic()
+    await writer.put(key, value)
+    written_s = time.monotonic()
+    is_stale = await Lab.value(reader, key) != value
+    return (written_s - began_s) * 1000, (time.monotonic() - written_s) * 1000, is_stale
+
+
+async def back_in_time(lab: Lab) -> None:
+    """Let two quorum reads, one after the other, overlap a slow quorum write."""
+    lab.heading("R + W > N is not enough")
+    lab.say("""
+        It is often said that R + W > N gives strong consistency: the copies behave like a single one (they are
+        linearizable). Take N=5, R=3, W=3. Ada changes a price from 10 to 12, and her messages are held up.
+    """)
+    await lab.guess("Meanwhile Bob reads 12. Can his next read give 10?", "yes", "no", answer="yes")
+    places = ("Ada", "n1"), ("Bob", "n2"), ("Bob", "n5"), ("lab", "n1"), ("lab", "n2")
+    clients = [await lab.client(*place, r=3, w=3, timeout=PATIENCE_S) for place in places]
+    ada, bob, bob_again, n1, n2 = (kv.store("copies-5") for kv in clients)
+    await ada.put("price", 10, w=5)
+
+    async def has_reached_n1() -> bool:
+        return bool(await lab.value(n1, "price", r=1) == 12)
+
+    async with lab.diagram("The calls and their answers", OF_CLIENTS), asyncio.TaskGroup() as calls:
+        await lab.partition("n1/n2,n3/n4,n5")
+        calls.create_task(ada.put("price", 12))
+        reading = calls.create_task(lab.value(bob, "price"))
+        await lab.until(has_reached_n1, "n1 has the new price")
+        await clients[1].status()  # Links keep order: n2 has Bob's read now,
+        await n2.get("price", r=2)  # and now n3's answer to it.
+        lab.note("n2 waits for a third copy: we let it reach n1 instead of n3")
+        await lab.partition("n1,n2/n3,n4,n5")
+        first, second = await reading, await lab.value(bob_again, "price")
+        strong = await lab.attempt(bob.get("price", consistency="strong", timeout=0.5))
+        await lab.heal()
+    lab.claim((first, second) == (12, 10), f"Bob read {first} and then {second}, each time from three of five copies.")
+    lab.say("""
+        His first read heard n2, n3 and then n1, which had the 12. His second heard n3, n4 and n5. R + W > N says
+        nothing about an unfinished write. A strong read answers only once a majority holds what it will show.
+    """)
+    lab.claim(isinstance(strong, KvError), "A strong read at n2 failed rather than show the 12 of a minority.")
