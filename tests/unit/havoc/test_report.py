@@ -296,7 +296,7 @@ def test_slowness_is_what_a_process_waits_for_a_cpu_beside_what_it_computes() ->
 def test_the_words_of_the_supervisor_about_a_death_are_understood(tmp_path: Path) -> None:
     """Else no death would ever be seen."""
     config = cluster.plan_cluster(tmp_path, 3)
-    hurt = cluster.Cluster(config, tmp_path, None)
+    hurt = cluster.Cluster(config, None)
     log = hurt.directory / statefile.LOGS / detached.LOG_NAME
     log.parent.mkdir(parents=True)
     nodes = [Child(node.id, f"node {node.id}", node.address, hurt.directory) for node in config.nodes]
