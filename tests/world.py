@@ -20,7 +20,6 @@ from dataclasses import dataclass
 from typing import Any
 
 import msgpack  # type: ignore[import-untyped]
-from unsealed import Unsealed
 from world_time import Scheduler, WorldClock, WorldTimers
 
 from kvclient.wire import messages as m
@@ -33,6 +32,7 @@ from kvnode.core.membership import Epoch
 from kvnode.core.register import Register
 from kvnode.node import Node
 from kvnode.runtime import Runtime
+from kvnode.simulation.unsealed import Unsealed
 from kvnode.storage.memory import MemoryDisk, MemoryEngine
 
 SERIES = b"session1"

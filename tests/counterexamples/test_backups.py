@@ -11,7 +11,8 @@ from collections.abc import Awaitable, Callable
 from mutants import durability
 from schedule import Case, both_ways, claim
 from simulation.small import put, read, run, world_of
-from simulation.world import SimWorld
+
+from kvnode.simulation.world import SimWorld
 
 Between = Callable[[SimWorld], Awaitable[None]]
 

@@ -12,8 +12,6 @@ from dataclasses import dataclass
 from typing import Any, Final, Literal
 
 from checkers.operation import describe
-from simulation.clocks import WALL_EPOCH_MS
-from simulation.loop import EPOCH_S
 from simulation.rest import own_key
 from simulation.run import Trial, problems
 from simulation.scenario import Scenario
@@ -24,6 +22,8 @@ from kvclient.wire.frames import Decoder
 from kvclient.wire.values import BODY_HEADER_BYTES, body_content, body_version
 from kvnode.core.record import Image
 from kvnode.core.register import digest_parse
+from kvnode.simulation.clocks import WALL_EPOCH_MS
+from kvnode.simulation.loop import EPOCH_S
 
 Sort = Literal["fault", "client", "message", "disk", "verdict"]
 

@@ -15,7 +15,8 @@ from typing import Final
 
 from checkers.history import Operation
 from simulation.scenario import Scenario
-from simulation.world import SimHost, SimWorld
+
+from kvnode.simulation.world import SimHost, SimWorld
 
 UNVOUCHED_S: Final = 3.0
 """How long after an operation something of it may not be vouched for, beyond the silence that ends a link: a

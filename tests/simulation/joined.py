@@ -15,12 +15,12 @@ from typing import Any, Final
 from checkers.tokens import TOKENS_MAX, applied, miscounts, operand, times
 from simulation.scenario import Act
 from simulation.violation import broken
-from simulation.world import SimWorld
 
 import kvclient
 from kvclient.errors import KvError, OutcomeUnknown
 from kvclient.item import item_of_body
 from kvnode.core.register import visible_body
+from kvnode.simulation.world import SimWorld
 
 TYPES: Final = ("counter", "set", "siblings")
 """Of the stores with these names; the number of a key says in which it is."""

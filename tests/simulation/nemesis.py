@@ -14,8 +14,8 @@ from math import inf
 
 from simulation.faults import ALL_GROUPS, Weather, weather_of
 from simulation.scenario import Fault, Scenario
-from simulation.world import SimHost, SimWorld
 
+from kvnode.simulation.world import SimHost, SimWorld
 from kvnode.storage.engine import StorageError
 from kvnode.storage.rows import META_PREFIX
 

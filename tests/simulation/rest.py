@@ -24,7 +24,6 @@ from simulation.scenario import Scenario
 from simulation.violation import broken
 from simulation.watchers import SHOWN_S
 from simulation.workload import Watch
-from simulation.world import SimHost
 
 import kvclient
 from kvclient.errors import KvError
@@ -33,6 +32,7 @@ from kvnode.core.record import Image
 from kvnode.core.register import visible_body
 from kvnode.core.version import version_text
 from kvnode.core.window import ENTRY_BYTES
+from kvnode.simulation.world import SimHost
 
 READ_TIMEOUT_S: Final = 10.0
 """Within which a read must succeed."""

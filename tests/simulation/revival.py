@@ -16,10 +16,10 @@ from typing import Any, Final
 
 from simulation.nemesis import Nemesis
 from simulation.violation import broken
-from simulation.world import SimHost, SimWorld
 
 import kvclient
 from kvclient.errors import KvError
+from kvnode.simulation.world import SimHost, SimWorld
 
 TIMEOUT_S: Final = 10.0
 HEARD_S: Final = 1.0

@@ -16,13 +16,13 @@ from typing import Any, Final
 from simulation.nemesis import Nemesis
 from simulation.scenario import Change, Scenario
 from simulation.violation import broken
-from simulation.world import SimHost, SimWorld
 
 import kvclient
 from kvclient.wire import messages as m
 from kvnode.cluster.view import EPOCH
 from kvnode.core.membership import Epoch, pack_ring
 from kvnode.core.quorum import Quorums
+from kvnode.simulation.world import SimHost, SimWorld
 
 ASK_S: Final = 0.05
 ANSWER_S: Final = 8.0

@@ -19,11 +19,9 @@ from typing import Any, Final
 from checkers.history import Operation
 from checkers.judge import judge
 from checkers.operation import describe
-from simulation.clocks import WALL_EPOCH_MS
 from simulation.haste import hastened, kept_ms
 from simulation.hints_only import stop_comparing
 from simulation.joined import TYPES
-from simulation.loop import EPOCH_S, SimDefect, SimStuck
 from simulation.nemesis import Nemesis, client_name
 from simulation.oracle import Oracle
 from simulation.rest import POLL_S, Rest, clocks_are_right
@@ -32,11 +30,13 @@ from simulation.scenario import Act, Cluster, Scenario
 from simulation.violation import Violation, broken
 from simulation.witness import witness
 from simulation.workload import Watch, Worker
-from simulation.world import SimHost, SimWorld
 
 from kvclient.wire.values import etag_parse
 from kvnode.config import Config, Limits, NodeConfig, StoreConfig, local
 from kvnode.core.register import InvariantViolation
+from kvnode.simulation.clocks import WALL_EPOCH_MS
+from kvnode.simulation.loop import EPOCH_S, SimDefect, SimStuck
+from kvnode.simulation.world import SimHost, SimWorld
 
 PARTITIONS: Final = 8
 EXCEPTION: Final = "an exception"

@@ -8,10 +8,9 @@ from functools import wraps
 from inspect import Signature, signature
 from typing import Any
 
-from simulation.world import SimWorld
-
 import kvclient
 from kvnode.config import Config, StoreConfig, local
+from kvnode.simulation.world import SimWorld
 
 CONFIG = replace(local(3), partitions=4)
 VOLATILE = replace(CONFIG, stores={"default": StoreConfig(durability="os")})

@@ -8,12 +8,12 @@ from random import Random
 from typing import Any
 
 import pytest
-from simulation.disks import SimDisk, SimEngine
-from simulation.loop import SimLoop
 from simulation.small import inside, run
 
 from kvclient.wire.values import Ballot
 from kvnode.core.record import EMPTY_IMAGE, Image
+from kvnode.simulation.disks import SimDisk, SimEngine
+from kvnode.simulation.loop import SimLoop
 from kvnode.storage.engine import DamagedRow
 
 A, B = b"\0\0s\0a", b"\0\0s\0b"

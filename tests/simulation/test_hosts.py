@@ -6,13 +6,13 @@ import asyncio
 from functools import partial
 
 import pytest
-from simulation.loop import SimDefect
 from simulation.small import VOLATILE, inside, put, read, run, serving
-from simulation.world import SimWorld
 from world import Call
 
 import kvclient
 from kvclient.wire import messages as m
+from kvnode.simulation.loop import SimDefect
+from kvnode.simulation.world import SimWorld
 from kvnode.storage.engine import DamagedRow, StorageError
 
 

@@ -8,9 +8,10 @@ from random import Random
 from typing import Any
 
 import pytest
-from simulation.lives import Life
-from simulation.loop import EPOCH_S, SimDefect, SimLoop, SimStuck
 from simulation.small import inside, run
+
+from kvnode.simulation.lives import Life
+from kvnode.simulation.loop import EPOCH_S, SimDefect, SimLoop, SimStuck
 
 
 class Bench:

@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 from simulation.run import config_of
 from simulation.scenario import Cluster
-from simulation.world import SimWorld
 
 import kvclient
 from kvclient import clock
+from kvnode.simulation.world import SimWorld
 
 pytestmark = pytest.mark.patches
 TTL_S = 2.0

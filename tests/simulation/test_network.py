@@ -9,11 +9,12 @@ from random import Random
 from typing import Any, cast
 
 import pytest
-from simulation.lives import Life
-from simulation.loop import SimLoop
-from simulation.network import SOCKET_BYTES, SimNetwork
 from simulation.small import inside
-from simulation.transport import SimTransport
+
+from kvnode.simulation.lives import Life
+from kvnode.simulation.loop import SimLoop
+from kvnode.simulation.network import SOCKET_BYTES, SimNetwork
+from kvnode.simulation.transport import SimTransport
 
 ADDRESS = ("host", 1)
 

@@ -6,12 +6,12 @@ import asyncio
 from dataclasses import replace
 
 from simulation.small import CONFIG, inside, serving
-from simulation.world import SimWorld
 
 import kvclient
 from kvclient.wire import messages as m
 from kvnode.cluster.view import RING_PREFIX
 from kvnode.config import local
+from kvnode.simulation.world import SimWorld
 
 FOUR = replace(CONFIG, nodes=local(4).nodes)
 

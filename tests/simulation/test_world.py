@@ -5,11 +5,11 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-from simulation.loop import SimDefect
 from simulation.small import CONFIG, inside, put, read, run, serving, world_of
-from simulation.world import SimWorld
 
 import kvclient
+from kvnode.simulation.loop import SimDefect
+from kvnode.simulation.world import SimWorld
 
 # -- life
 

@@ -10,7 +10,6 @@ from collections.abc import Callable
 from typing import Any
 
 from simulation.oracle import Needed, Oracle
-from simulation.world import SimHost
 
 from kvclient.wire import messages as m
 from kvclient.wire.sums import with_sum
@@ -19,6 +18,7 @@ from kvnode.core.membership import Epoch
 from kvnode.core.operation import APPLIED
 from kvnode.core.record import Entry, Record
 from kvnode.core.register import visible_body
+from kvnode.simulation.world import SimHost
 
 
 class _WitnessedLink:

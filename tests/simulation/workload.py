@@ -18,21 +18,21 @@ from typing import Any, Final, Literal
 from checkers.history import Recorder
 from checkers.operation import Function, Value
 from ledger import Ledger
-from simulation.clocks import WALL_EPOCH_MS
 from simulation.holders import Holders
 from simulation.joined import Joined
-from simulation.loop import EPOCH_S
 from simulation.oracle import Oracle
 from simulation.scenario import Act
 from simulation.violation import broken
 from simulation.watchers import Watcher
-from simulation.world import SimWorld
 
 import kvclient
 from kvclient.errors import EtagMismatch, KvError, OperationRefused, OutcomeUnknown
 from kvclient.wire.values import NO_VERSION, VERSION_BYTES, Version
 from kvnode.coordinator.hint_rows import PREFIX
 from kvnode.core.version import version_text
+from kvnode.simulation.clocks import WALL_EPOCH_MS
+from kvnode.simulation.loop import EPOCH_S
+from kvnode.simulation.world import SimWorld
 from kvnode.storage.rows import meta_key
 
 SLACK_S: Final = 1.0

@@ -10,7 +10,6 @@ from pathlib import Path
 from typing import Any
 
 from unit.fakes import ManualClock, ManualTimers, manual_runtime
-from unsealed import Unsealed
 
 from kvclient.tls import Channel
 from kvclient.wire import messages as m
@@ -20,6 +19,7 @@ from kvnode.config import Limits, local
 from kvnode.credentials import Credentials
 from kvnode.net.connection import Link, Refusal
 from kvnode.net.listener import Listener
+from kvnode.simulation.unsealed import Unsealed
 
 NODE = {"name": "n2", "node_id": 2, "incarnation": 1, "process": 9, "epoch": 1, "found": 3, "age": 4}
 CLIENT_HELLO: dict[str, Any] = {"protocol": PROTOCOL_VERSION, "cluster": "", "role": "client"}

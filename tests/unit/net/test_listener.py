@@ -10,7 +10,6 @@ from typing import Any
 import pytest
 from unit.fakes import manual_runtime
 from unit.net.house import CLIENT_HELLO, NODE_HELLO, WELCOME_FIELDS, House, Stranger, opened, passing, settled
-from unsealed import Unsealed
 
 from kvclient.wire.frames import encode
 from kvclient.wire.messages import (
@@ -31,6 +30,7 @@ from kvclient.wire.messages import (
 from kvnode.config import Limits
 from kvnode.net.connection import LINGER_S, Link, Refusal
 from kvnode.net.listener import AddressError, Listener
+from kvnode.simulation.unsealed import Unsealed
 
 
 async def goodbye(stranger: Stranger) -> tuple[str, str]:

@@ -17,11 +17,11 @@ from collections.abc import Callable
 from math import log
 from random import Random
 
-from simulation.lives import Life, SimHandle
-from simulation.loop import SimLoop
 from xxhash import xxh3_64_intdigest
 
 from kvnode.core.record import EMPTY_IMAGE, Image
+from kvnode.simulation.lives import Life, SimHandle
+from kvnode.simulation.loop import SimLoop
 from kvnode.storage import rows
 from kvnode.storage.engine import StorageError
 from kvnode.storage.groups import Group

@@ -15,9 +15,9 @@ from collections.abc import Callable
 from random import Random
 from typing import Any
 
-from simulation.lives import Life
-from simulation.loop import SimLoop
-from simulation.transport import Flow, OnBytes, SimTransport, Wire
+from kvnode.simulation.lives import Life
+from kvnode.simulation.loop import SimLoop
+from kvnode.simulation.transport import Flow, OnBytes, SimTransport, Wire
 
 SOCKET_BYTES = 128 * 1024
 SYN_AGAIN_S = 0.5

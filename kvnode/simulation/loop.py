@@ -30,10 +30,10 @@ from contextvars import Context
 from heapq import heappop, heappush
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from simulation.lives import LIFE, Life, SimHandle, SimTask
+from kvnode.simulation.lives import LIFE, Life, SimHandle, SimTask
 
 if TYPE_CHECKING:
-    from simulation.network import SimNetwork
+    from kvnode.simulation.network import SimNetwork
 
 T = TypeVar("T")
 
@@ -201,6 +201,7 @@ class SimLoop(asyncio.AbstractEventLoop):
 
         Raises SimStuck, and SimDefect for an exception that nobody has caught.
         """
+        __tracebackhide__ = True  # pytest shows the coroutine, not what ran it
         self._is_over = False
         task = self.start_task(life, coroutine, "main")
         task.add_done_callback(self._finish, context=self.kernel.context)
@@ -356,6 +357,9 @@ class SimLoop(asyncio.AbstractEventLoop):
     def _on_exception(self, life: Life, error: BaseException) -> None:
         if not life.is_dead and not self._is_disposed:
             life.on_defect(life, error)
+
+    def run_in_executor(self, *_: Any) -> Any:  # type: ignore[override]
+        raise NotImplementedError("a simulation has no threads, for no seed decides their order: call it directly")
 
     async def getaddrinfo(self, host: Any, port: Any, **_: Any) -> Any:
         """Return the name itself: the network knows hosts by their names."""

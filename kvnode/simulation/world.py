@@ -32,25 +32,29 @@ from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
 from random import Random
-from typing import Any, NamedTuple, TypeVar
-
-import pytest
-from simulation.clocks import SimClock, sim_runtime
-from simulation.disks import OnRow, SimDisk, SimEngine
-from simulation.lives import Life, SimTask
-from simulation.loop import SimError, SimLoop
-from simulation.network import SOCKET_BYTES, SimNetwork
-from unsealed import Unsealed
+from threading import get_ident
+from typing import Any, NamedTuple, TypeVar, cast
+from unittest.mock import patch
 
 import kvclient
 from kvclient import clock, randomness
 from kvnode.cluster.identities import ProcessIdentity
 from kvnode.config import Config
 from kvnode.coordinator.hints import Hints
+from kvnode.credentials import Credentials
 from kvnode.node import Node
+from kvnode.simulation.clocks import SimClock, sim_runtime
+from kvnode.simulation.disks import OnRow, SimDisk, SimEngine
+from kvnode.simulation.lives import Life, SimTask
+from kvnode.simulation.loop import SimError, SimLoop
+from kvnode.simulation.network import SOCKET_BYTES, SimNetwork
+from kvnode.simulation.unsealed import Unsealed
 from kvnode.storage.engine import StorageError
 
 T = TypeVar("T")
+
+MAIN = "world"
+"""The name of the host on which `SimWorld.run` runs its coroutine."""
 
 STEPS_S = (2e-6, 1e-5, 1e-5, 1e-4)
 """What a call takes, drawn for each world: the slower the machines, the more crashes fall into the middle of things."""
@@ -172,8 +176,9 @@ class SimHost:
         identity = ProcessIdentity(self.name, self.node_id, self.incarnation, self.rng.getrandbits(63))
         runtime = sim_runtime(loop, life, self.clock)
         self.since, self.is_clean = self.since if self.is_clean and self.since else self.incarnation, False
+        unsealed = cast(Credentials, Unsealed())
         self.node = Node(
-            self.config, identity, self.engine, runtime, Unsealed(), is_new=not self.is_bound, since=self.since
+            self.config, identity, self.engine, runtime, unsealed, is_new=not self.is_bound, since=self.since
         )
         self.node.conversations.defects.on_defect = _raise_again
         self.node.on_serving = partial(self._on_serving, life)
@@ -299,7 +304,7 @@ class SimWorld:
         """Hears of disks that are gone for good, by the numbers of their replicas."""
         self.on_event: Callable[..., None] | None = None
         """Hears what happens, for people: kind, time, and what belongs to it, all as text."""
-        self._life = self.loop.new_life("world", self.rng)
+        self._life = self.loop.new_life(MAIN, self.rng)
 
     def stream(self, purpose: str) -> Random:
         """Return a random stream of its own for a purpose, so that one purpose does not disturb another."""
@@ -351,17 +356,33 @@ class SimWorld:
 
         Raises SimStuck if it does not end, SimDefect if an exception reached a loop where it must not.
         """
+        __tracebackhide__ = True  # pytest shows the coroutine, not what ran it
         with self._dealt(), self._overheard():
             return self.loop.run(self._life, coroutine)
 
     @contextmanager
     def _dealt(self) -> Generator[None, None, None]:
-        """Let the client's randomness come from the seed, each life's from its own stream."""
-        with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(randomness, "fraction", lambda: self.loop.current.rng.random())
-            patch.setattr(randomness, "some_bytes", lambda count: self.loop.current.rng.randbytes(count))
-            patch.setattr(clock, "now_s", lambda: self.loop.now_s)
-            patch.setattr(clock, "slept_s", lambda: 0.0)
+        """Let the client's time be virtual and its randomness come from the seed, each life's from its own stream.
+
+        A `kvclient.sync` of the same process may be at work on its thread: that keeps the real ones.
+        """
+        loop, thread = self.loop, get_ident()
+
+        def here(real: Callable[..., T], virtual: Callable[..., T]) -> Callable[..., T]:
+            return lambda *arguments: virtual(*arguments) if get_ident() == thread else real(*arguments)
+
+        def fraction() -> float:
+            return loop.current.rng.random()
+
+        def some_bytes(count: int) -> bytes:
+            return loop.current.rng.randbytes(count)
+
+        with (
+            patch.object(randomness, "fraction", here(randomness.fraction, fraction)),
+            patch.object(randomness, "some_bytes", here(randomness.some_bytes, some_bytes)),
+            patch.object(clock, "now_s", here(clock.now_s, loop.time)),
+            patch.object(clock, "slept_s", here(clock.slept_s, lambda: 0.0)),
+        ):
             yield
 
     @contextmanager

@@ -19,11 +19,11 @@ from math import inf, log
 from random import Random
 from typing import Any, cast
 
-from simulation.lives import Life
-from simulation.loop import SimLoop
 from xxhash import xxh3_64_intdigest
 
 from kvclient.tls import uri_of
+from kvnode.simulation.lives import Life
+from kvnode.simulation.loop import SimLoop
 
 RETRANSMIT_S, RETRANSMIT_S_MAX = 0.2, 5.0
 PIECES_MAX = 64

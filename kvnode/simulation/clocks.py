@@ -9,10 +9,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from simulation.lives import Life, SimHandle
-from simulation.loop import EPOCH_S, SimLoop
-
 from kvnode.runtime import Runtime
+from kvnode.simulation.lives import Life, SimHandle
+from kvnode.simulation.loop import EPOCH_S, SimLoop
 
 WALL_EPOCH_MS = 1_700_000_000_000
 

@@ -1,0 +1,1 @@
+"""Clusters for the tests of people's own programs, who know all this as `kvclient.testing`."""

@@ -1,0 +1,127 @@
+"""What `simulated` promises to the tests of people's own programs."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Callable
+from contextlib import suppress
+
+import pytest
+
+import kvclient
+from kvclient.testing import SimulatedFaults, Simulation, Simulator
+from kvnode.config import local
+from kvnode.simulation.loop import SimStuck
+
+simulated = Simulator(local(3))
+Hurt = Callable[[SimulatedFaults], None]
+ALL = ("n1", "n2", "n3")
+OUTAGES: dict[str, Hurt] = {
+    "kill": lambda faults: faults.kill("n1", "n2"),
+    "pause": lambda faults: faults.pause("n1", "n2"),
+    "partition": lambda faults: faults.partition("n1/n2/n3"),
+    "slow": lambda faults: faults.slow("n1", "n2", delay=6),
+    "disconnect": lambda faults: faults.disconnect(*ALL),
+    "hold_answers": lambda faults: faults.hold_answers(*ALL),
+    "cut_power": lambda faults: faults.cut_power(*ALL),
+    "fill_disk": lambda faults: faults.fill_disk(*ALL),
+    "fail_disk": lambda faults: faults.fail_disk(*ALL),
+}
+
+
+@pytest.mark.parametrize("name", OUTAGES)
+def test_an_outage_stops_strong_writes_until_it_is_healed(name: str) -> None:
+    async def scenario(sim: Simulation) -> None:
+        async with kvclient.connect(sim.address, consistency="strong") as kv:
+            await kv.put("before", 1)
+            OUTAGES[name](sim.faults)
+            with suppress(kvclient.KvError):  # a full disk is noticed by a write
+                await kv.put("k", 1)
+            with pytest.raises(kvclient.KvError):
+                await kv.put("k", 2)
+            sim.faults.heal()
+            await asyncio.sleep(10)
+            await kv.put("k", 3)
+            assert (await kv.get("before")).value == 1
+
+    simulated(scenario, seeds=1)
+
+
+def test_a_seed_decides_the_faults_and_the_programs_own_randomness() -> None:
+    runs, before = [], random.getstate()
+
+    async def scenario(sim: Simulation) -> None:
+        async with kvclient.connect(sim.address) as kv, sim.chaos():
+            while sim.now < 20:
+                await asyncio.sleep(random.random())
+                with suppress(kvclient.KvError):
+                    sim.note((await kv.put("k", 1, consistency="strong")).etag)
+        runs.append(list(sim.events))
+
+    simulated(scenario, seeds=[1, 2, 1])
+    assert runs[0] == runs[2] != runs[1]
+    assert random.getstate() == before
+
+
+@pytest.mark.parametrize(("after_s", "is_killed"), [(1, True), (3, False)])
+def test_a_program_that_is_killed_does_not_clean_up(after_s: float, is_killed: bool) -> None:
+    async def program(address: str) -> None:
+        async with kvclient.connect(address) as kv, kv.lock("lock", ttl=30):
+            await asyncio.sleep(2)
+
+    async def scenario(sim: Simulation) -> None:
+        assert await sim.crash(program(sim.address), after=after_s) == is_killed
+        await asyncio.sleep(5)
+        async with kvclient.connect(sim.address) as kv:
+            assert (await kv.get("lock", consistency="strong") is not None) == is_killed
+
+    simulated(scenario, seeds=1)
+
+
+def test_a_scenario_that_never_ends_fails_with_its_seed() -> None:
+    async def scenario(sim: Simulation) -> None:
+        async with sim.chaos():
+            await asyncio.Event().wait()
+
+    with pytest.raises(SimStuck, match="--kv-seed=7"):
+        simulated(scenario, seeds=[7], timeout=5)
+
+
+@pytest.mark.parametrize(
+    ("hurt", "words"),
+    [
+        (lambda faults: faults.kill("n4"), "no node 'n4'; the nodes are n1, n2, n3"),
+        (lambda faults: faults.cut_power(), "at least one node"),
+        (lambda faults: faults.partition("n1,n2,n3"), "all nodes on one side"),
+        (lambda faults: faults.slow("n1", delay=200), "seconds, not 200"),
+    ],
+)
+def test_a_fault_that_makes_no_sense_is_refused(hurt: Hurt, words: str) -> None:
+    async def scenario(sim: Simulation) -> None:
+        hurt(sim.faults)
+
+    with pytest.raises(ValueError, match=words):
+        simulated(scenario)
+
+
+def test_no_seeds_are_refused() -> None:
+    with pytest.raises(ValueError, match="would run nothing"):
+        simulated(lambda sim: asyncio.sleep(0), seeds=0)
+
+
+def test_a_thread_is_refused() -> None:
+    with pytest.raises(NotImplementedError, match="no threads"):
+        simulated(lambda sim: asyncio.to_thread(print))
+
+
+async def test_a_running_loop_is_refused() -> None:
+    with pytest.raises(RuntimeError, match="its own event loop"):
+        simulated(lambda sim: asyncio.sleep(0))
+
+
+def test_a_client_outside_the_simulation_cannot_reach_a_real_cluster_by_its_address() -> None:
+    async def scenario(sim: Simulation) -> None:
+        assert all(".invalid:" in address for address in sim.address.split(","))
+
+    simulated(scenario, seeds=1)
