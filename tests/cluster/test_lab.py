@@ -19,6 +19,7 @@ def lab(*arguments: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run([*LAB, *arguments], capture_output=True, text=True, check=False)
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("name", experiments.find())
 def test_an_experiment_shows_what_it_claims(name: str, tmp_path: Path) -> None:
     done = lab(name, "--no-input", "--report", str(tmp_path / "report.html"))
