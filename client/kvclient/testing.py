@@ -7,6 +7,8 @@ given a `Simulation`) and `kv_config`; see docs/testing-your-program.md.
 
 It has no entry point on purpose: pytest would then import the client in every run, and before `kvnode`, which must come
 first where both wheels are installed (docs/decisions/0009).
+
+PYTEST_DONT_REWRITE: without this word pytest warns if `conftest.py` also imports a type from here.
 """
 
 try:
