@@ -13,6 +13,7 @@ from typing import Any
 
 import click
 
+from kvclient import credentials
 from kvnode.cli import show
 from kvnode.cli.command import command
 from kvnode.visible import visible
@@ -46,6 +47,8 @@ def lab(name: str | None, no_input: bool, report: Path | None, seed: int) -> Non
         raise click.UsageError(f'there is no experiment "{name}"; {hint}')
     if report:
         report.touch()  # a wrong path should show before the lesson, not after it
+    for variable in credentials.VARIABLES:  # another cluster's: the programs that a lesson starts would insist on TLS
+        os.environ.pop(variable, None)
     for number in (signal.SIGTERM, signal.SIGHUP):  # they must stop the cluster too
         signal.signal(number, _interrupt)
     run = Lab(_Terminal(asks=not no_input and show.is_terminal(sys.stdin) and show.is_terminal(sys.stdout)), seed)

@@ -10,6 +10,7 @@ from dataclasses import replace
 
 import pytest
 
+from kvclient import credentials
 from kvnode.config import Config, local
 from kvnode.testing.faults import Faults
 from kvnode.testing.real import Cluster, Processes, RealFaults
@@ -43,7 +44,14 @@ def _kv_processes(kv_config: Config, tmp_path_factory: pytest.TempPathFactory) -
 
 
 @pytest.fixture
-def kv_cluster(_kv_processes: Processes) -> Cluster:
+def _kv_anonymous(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Hide the credentials of the developer's own cluster: with them a client insists on TLS, which these lack."""
+    for variable in credentials.VARIABLES:
+        monkeypatch.delenv(variable, raising=False)
+
+
+@pytest.fixture
+def kv_cluster(_kv_processes: Processes, _kv_anonymous: None) -> Cluster:
     """Real nodes, all serving and with empty stores: `kvclient.connect(kv_cluster.address)`."""
     return _kv_processes.fresh()
 
@@ -55,7 +63,7 @@ def kv_faults(kv_cluster: Cluster, _kv_processes: Processes) -> Faults:
 
 
 @pytest.fixture
-def simulated(kv_config: Config, request: pytest.FixtureRequest) -> Simulator:
+def simulated(kv_config: Config, request: pytest.FixtureRequest, _kv_anonymous: None) -> Simulator:
     """Runs a coroutine function against a whole cluster on virtual time: `simulated(scenario, seeds=50)`."""
     seed, count = request.config.getoption("kv_seed"), request.config.getoption("kv_seeds")
     file = os.path.relpath(request.path, request.config.invocation_params.dir)

@@ -16,7 +16,8 @@ LAB = (sys.executable, "-m", "kvnode", "lab")
 
 
 def lab(*arguments: str) -> subprocess.CompletedProcess[str]:
-    return subprocess.run([*LAB, *arguments], capture_output=True, text=True, check=False)
+    environment = {**os.environ, "KVNODE_CA": "of-another-cluster.pem"}
+    return subprocess.run([*LAB, *arguments], env=environment, capture_output=True, text=True, check=False)
 
 
 @pytest.mark.sampled(3)
