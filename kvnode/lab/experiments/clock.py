@@ -49,7 +49,7 @@ async def run(lab: Lab) -> None:
         ],
     )
     lab.copy(
-        'await kv.put("door", "shut")  # beats every write that this client or its node has seen',
+        'await kv.put("door", "shut")  # beats every write that its node holds, or this client has just seen',
         'await kv.put("door", "shut", consistency="strong")  # beats every earlier strong write',
         '(await kv.status())["n3"]["clock_offset_ms"]  # how wrong a clock is',
     )

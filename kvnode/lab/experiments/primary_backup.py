@@ -65,6 +65,10 @@ async def run(lab: Lab) -> None:
     lab.say("""
         In the first store no write can succeed without n1, so n1 knows that it has missed none. In the second, n2 and
         n3 could have written without it. The more copies a write waits for, the fewer a read needs.
+
+        We killed the nodes between writes. If one dies in the middle of a write to every copy, that write stays
+        undecided, and reads of its key can fail too until the node is back. And if the primary dies? Here any copy can
+        play that part. Where the primary is fixed, all must wait until a backup is promoted: see `failover`.
     """)
 
     lab.heading("When to use which")
@@ -76,9 +80,9 @@ async def run(lab: Lab) -> None:
         ],
     )
     lab.copy(
-        "[stores.settings]  # in cluster.toml; leave out the next two lines for a majority",
+        "[stores.settings]  # in cluster.toml, before the first start; the default is a majority",
         'q1 = 1  # with consistency="strong", a read needs one copy',
-        "q2 = 3  # and a write needs all three",
+        "q2 = 3  # and a strong write needs all three",
     )
 
 

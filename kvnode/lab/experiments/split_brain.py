@@ -43,7 +43,7 @@ async def run(lab: Lab) -> None:
     lab.table(
         ("write", "during a cut", "afterwards", "use it for"),
         [
-            ("default", "both sides write", "one write is lost", "caches, a sensor's last reading"),
+            ("multi-master", "both sides write", "one write is lost", "caches, a sensor's last reading"),
             ("strong", "only a majority writes", "nothing to resolve", "seats, user names, money"),
             ("counter, set", "both sides write", "merged for you", "likes, views, tags"),
             ("siblings", "both sides write", "your function merges", "carts, shared notes"),
@@ -77,8 +77,9 @@ async def _both_sides_count(lab: Lab, ada: Kv, bob: Kv) -> None:
     lab.heading("Keep both writes: values that merge")
     lab.say("""
         Some stores remember what was done at each node, so two copies can be merged without a loss. Such values are
-        called CRDTs. A counter adds up, a set keeps what either side added, and a store of siblings keeps both values
-        for your program to choose from. We cut n3 off once more.
+        called CRDTs. A counter adds up, and a set keeps what either side added. A store of siblings notices that
+        neither write had seen the other, which is what vector clocks are for, and keeps both values for your program
+        to choose from. We cut n3 off once more.
     """)
     await lab.partition("n3")
     for kv, likes, thing in ((ada, 2, "tea"), (bob, 3, "jam")):

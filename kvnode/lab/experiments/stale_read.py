@@ -24,13 +24,15 @@ async def run(lab: Lab) -> None:
     lab.claim(price == 10, f"Bob read {price} after Ada's write of 12 had succeeded.")
     lab.say("""
         This is a stale read. By default a node answers from its own copy and asks nobody. That is fast, and works as
-        long as one copy can be reached. But n3 cannot know what it has missed.
+        long as one copy can be reached. But n3 cannot know what it has missed. It will catch up once the network is
+        whole, which is called eventual consistency.
     """)
 
     lab.heading("A strong read")
     lab.say("""
         With `consistency="strong"` a node must hear from a majority: two of the three copies. Any two majorities have
-        a node in common, so the read meets every write that a majority has.
+        a node in common, so the read meets every write that a majority has. (A default write waits for only one copy,
+        so even a strong read may miss it. That is why Ada waited for two.)
     """)
     await lab.guess("The network is still cut. What does Bob get now?", "12", "10", "an error", answer="an error")
     async with lab.diagram("Strong reads, on both sides of the cut"):
@@ -73,5 +75,5 @@ async def run(lab: Lab) -> None:
     lab.copy(
         'await kv.get("price")  # fast, but it may be old',
         'await kv.session(token).get("price")  # never older than what this session has seen',
-        'await kv.get("price", consistency="strong")  # the latest, or an error',
+        'await kv.get("price", consistency="strong")  # the latest that a majority has, or an error',
     )

@@ -39,7 +39,7 @@ async def run(lab: Lab) -> None:
     lab.copy(
         'ticket = (await kv.add("tickets", 1)).value  # the client retries with one id by itself',
         "saved = str(kv.new_operation_id())  # store this first if your own process may die",
-        'await kv.add("tickets", 1, operation_id=saved)  # counts once, whoever repeats it',
+        'await kv.add("tickets", 1, operation_id=saved)  # counts once; repeat it within a minute',
     )
 
 
@@ -112,5 +112,6 @@ async def _lose_answers(lab: Lab) -> None:
     lab.say("""
         The ids and results of recent commands are part of the replicated state. So n3 knew the id, and gave the stored
         result. That is what "exactly once" means: sent as often as needed, applied once. The client does this by
-        itself, as with the tickets. An id is remembered until about a minute after the deadline of its call.
+        itself, as with the tickets. An id is remembered until about a minute after the deadline of its call, unless
+        a thousand other clients change the key before that.
     """)
