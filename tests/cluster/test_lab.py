@@ -8,11 +8,12 @@ import sys
 from pathlib import Path
 
 import pytest
+from processes import PROGRAM
 
 from kvnode.lab import experiments
 from kvnode.local import statefile
 
-LAB = (sys.executable, "-m", "kvnode", "lab")
+LAB = (sys.executable, "-c", PROGRAM, "lab")
 
 
 def lab(*arguments: str) -> subprocess.CompletedProcess[str]:
@@ -53,7 +54,6 @@ def test_a_reader_who_guesses_and_then_leaves_leaves_nothing_behind(number: int,
             stdin=theirs,
             stdout=theirs,
             env={**os.environ, "TMPDIR": str(tmp_path)},
-            preexec_fn=lambda: signal.signal(signal.SIGINT, signal.SIG_DFL),  # background jobs ignore it
         ) as process,
         open(ours, encoding="utf-8") as screen,
     ):
