@@ -70,9 +70,9 @@ class Journal:
             self.save()
         elif self.path is not None:
             self.path.unlink(missing_ok=True)
-            self.release()
+            self.close()
 
-    def release(self) -> None:
+    def close(self) -> None:
         """Let another import have the file."""
         held, self._held = self._held, None
         if held is not None:
@@ -95,7 +95,7 @@ class Journal:
             raise ConfigError(
                 f"cannot note the import's progress in {self.path}: {error.strerror}; name another file with --progress"
             ) from error
-        self.release()
+        self.close()
         self._held = held
 
 

@@ -9,7 +9,7 @@ write and goes after the comparison, so whatever is interrupted in between is kn
 
 from __future__ import annotations
 
-from contextlib import suppress
+from contextlib import closing, suppress
 from itertools import islice
 from pathlib import Path
 from typing import IO, Any
@@ -49,19 +49,20 @@ async def fill(kv: Kv, target: Target, job: ImportJob, file: IO[bytes], summary:
     nodes = await transfer.identities(target, job.timeout)
     kept = await _journal(kv, job, names, Source(summary.sha256, summary.keys + 2, "", job.consistency, nodes))
     kept.step += 4 * job.concurrency  # a line that is written again changes nothing, and notes cost a tenth of the time
-    kept.save()
-    # First, so that the old count never stands there: the key's own line will find it taken.
-    await _raise_tokens(kv, {name: tally for name, tally in wanted.items() if tally.lock_tokens is not None})
-    report = await _Restorer(job, kv, kept, archive.unpacked(file)).run("restore")
-    report.before = min(max(0, report.before - 1), summary.keys)  # the first line and the last are no keys
-    if report.is_complete:
-        await _compare(kv, wanted)
-        if any(tally.expiring for tally in wanted.values()):
-            await _compare_expiring(kv, file, wanted, job.timeout)
-        await _raise_tokens(kv, wanted)  # a store may have had its first lock after the backup
-    elif report.bad:
-        report.mend = "give the cluster the [limits] of the old one, and run the same command again to go on"
-    kept.end(is_complete=report.is_complete)
+    with closing(kept):
+        kept.save()
+        # First, so that the old count never stands there: the key's own line will find it taken.
+        await _raise_tokens(kv, {name: tally for name, tally in wanted.items() if tally.lock_tokens is not None})
+        report = await _Restorer(job, kv, kept, archive.unpacked(file)).run("restore")
+        report.before = min(max(0, report.before - 1), summary.keys)  # the first line and the last are no keys
+        if report.is_complete:
+            await _compare(kv, wanted)
+            if any(tally.expiring for tally in wanted.values()):
+                await _compare_expiring(kv, file, wanted, job.timeout)
+            await _raise_tokens(kv, wanted)  # a store may have had its first lock after the backup
+        elif report.bad:
+            report.mend = "give the cluster the [limits] of the old one, and run the same command again to go on"
+        kept.end(is_complete=report.is_complete)
     return report
 
 
@@ -72,6 +73,8 @@ async def _journal(kv: Kv, job: ImportJob, stores: list[str], source: Source) ->
     for store in stores:
         async for item in kv.store(store).scan(complete=True, limit=1):
             if old is None or not old.source.is_same(source):
+                if old is not None:
+                    old.close()
                 raise InvalidRequest(
                     f"the cluster is not empty (store {store!r} holds {item.key!r:.80}), and {path} notes no restore"
                     " of this backup into it: restore into a new cluster; docs/backup.md says how to import a backup"
@@ -79,7 +82,7 @@ async def _journal(kv: Kv, job: ImportJob, stores: list[str], source: Source) ->
             show.remark(f"going on after line {old.done:,}, where the restore was interrupted")
             return old
     if old is not None:
-        old.release()
+        old.close()
     return Journal(path, source)
 
 

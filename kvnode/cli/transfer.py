@@ -177,7 +177,7 @@ async def _journal(job: ImportJob, target: Target, file: IO[bytes]) -> Journal:
     if old is not None and old.source.is_same(source):
         return old
     if old is not None:
-        old.release()
+        old.close()
         show.remark(f"{path} belongs to another import (file, store or cluster changed): starting from the first line")
     return Journal(path, source)
 

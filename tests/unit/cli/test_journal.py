@@ -31,10 +31,10 @@ def test_it_is_written_after_so_many_lines_and_at_the_end(path: Path) -> None:
     assert not path.exists()
     kept.note(STEP)
     kept.note(STEP + 1)
-    kept.release()
+    kept.close()
     assert loaded(path).done == STEP
     kept.end(is_complete=False)
-    kept.release()
+    kept.close()
     again = loaded(path)
     assert (again.done, again.source) == (STEP + 1, SOURCE)
     again.end(is_complete=True)
@@ -49,11 +49,11 @@ def test_two_imports_never_share_a_journal(path: Path) -> None:
     kept.save()
     with pytest.raises(ConfigError, match="another import"):
         journal.load(path)
-    kept.release()
+    kept.close()
     again = loaded(path)
     with pytest.raises(ConfigError, match="another import"):
         journal.load(path)
-    again.release()
+    again.close()
     assert [found.name for found in path.parent.iterdir()] == [path.name]
 
 
