@@ -5,7 +5,7 @@ from __future__ import annotations
 
 import os
 from collections import defaultdict
-from pathlib import Path
+from collections.abc import Generator
 
 import pytest
 from hypothesis import settings
@@ -16,8 +16,6 @@ settings.register_profile("ci", derandomize=True, deadline=None, database=None)
 """Examples are derived from the test, not from the time."""
 settings.register_profile("sample", settings.get_profile("ci"), max_examples=25)
 settings.register_profile("explore", deadline=None, max_examples=5000)
-
-REAL_PROCESSES = (Path(__file__).parent / "cluster", Path(__file__).parent / "dapr")
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -33,18 +31,30 @@ def pytest_configure(config: pytest.Config) -> None:
     settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "sample" if _is_sample(config) else "ci"))
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_xdist_auto_num_workers() -> Generator[None, int, int]:
+    """Take one worker more than there are cores: tests of real processes wait for a third of their time."""
+    return (yield) + 1
+
+
+@pytest.hookimpl(tryfirst=True)  # pytest-xdist reads the groups in this same hook
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Choose, and keep together what shares a cluster: a module with real processes is one group.  pytest-xdist begins
+    """Choose, and keep together the tests of a module that share a fixture, such as a cluster.  pytest-xdist begins
     with the largest groups, so what is small comes last and keeps all cores busy to the end."""
     if _is_sample(config):
         left_out = _beyond_samples(items)
         config.hook.pytest_deselected(items=left_out)
         items[:] = [item for item in items if item not in set(left_out)]
     for item in items:
-        if any(folder in item.path.parents for folder in REAL_PROCESSES):
+        if _shares_with_its_module(item):
             item.add_marker(pytest.mark.xdist_group(item.nodeid.partition("::")[0]))
         if is_compiled() and item.get_closest_marker("patches"):
             item.add_marker(pytest.mark.skip(reason="replaces parts of the product, which is compiled here"))
+
+
+def _shares_with_its_module(item: pytest.Item) -> bool:
+    fixtures = item._fixtureinfo.name2fixturedefs.values() if isinstance(item, pytest.Function) else ()
+    return any(definitions[-1].scope == "module" for definitions in fixtures)
 
 
 def _beyond_samples(items: list[pytest.Item]) -> list[pytest.Item]:
