@@ -19,7 +19,7 @@ import asyncio
 import sys
 import time
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from dataclasses import dataclass, field
 from functools import lru_cache, partial
 from pathlib import Path
@@ -150,18 +150,18 @@ def opened(name: str) -> Iterator[IO[bytes]]:
 
 
 async def _import(job: ImportJob, target: Target, file: IO[bytes]) -> Report:
-    kept = await _journal(job, target, file)
-    where, connect_s = target.address_texts, min(job.timeout, CONNECT_TIMEOUT_S)
-    connecting = kvclient.connect(where, cluster=target.cluster, timeout=job.timeout, connect_timeout=connect_s)
-    async with connecting.once() as kv:
-        if not job.takes_others:
-            await say_if_new(kv, job.store, writes=True)
-        kept.save()
-        if kept.done:
-            show.remark(f"going on after line {kept.done:,}, where the import of {job.file} was interrupted")
-        report = await Importer(job, kv, kept, file).run("import")
-        kept.end(is_complete=report.is_complete)
-        return report
+    with closing(await _journal(job, target, file)) as kept:
+        where, connect_s = target.address_texts, min(job.timeout, CONNECT_TIMEOUT_S)
+        connecting = kvclient.connect(where, cluster=target.cluster, timeout=job.timeout, connect_timeout=connect_s)
+        async with connecting.once() as kv:
+            if not job.takes_others:
+                await say_if_new(kv, job.store, writes=True)
+            kept.save()
+            if kept.done:
+                show.remark(f"going on after line {kept.done:,}, where the import of {job.file} was interrupted")
+            report = await Importer(job, kv, kept, file).run("import")
+            kept.end(is_complete=report.is_complete)
+            return report
 
 
 async def _journal(job: ImportJob, target: Target, file: IO[bytes]) -> Journal:
