@@ -17,7 +17,7 @@ from itertools import islice
 from pathlib import Path
 from typing import Any, TypeVar
 
-from kvclient import KvError
+from kvclient import DeadlineExceeded, KvError, OutcomeUnknown, QuorumUnreachable
 from kvclient.addresses import Address, seeds_of
 from kvclient.client import Kv, Partitions
 from kvclient.cluster import Cluster
@@ -39,6 +39,8 @@ PATIENCE_S = 60.0
 POLL_S = 0.05
 STRAGGLERS_S = 0.5
 """How long a diagram waits for messages that are still on their way."""
+UNAVAILABLE = (QuorumUnreachable, DeadlineExceeded, OutcomeUnknown)
+"""How a call ends whose node cannot reach enough copies."""
 
 T = TypeVar("T")
 
@@ -125,11 +127,11 @@ class Lab(Teller):
         return None if item is None else item.value
 
     @staticmethod
-    async def attempt(call: Awaitable[T]) -> T | KvError:
-        """Return the result of a call, or its error."""
+    async def attempt(call: Awaitable[T], expected: tuple[type[KvError], ...] = UNAVAILABLE) -> T | KvError:
+        """Return the result of a call, or its error.  One that is not `expected` is raised: it proves no lesson."""
         try:
             return await call
-        except KvError as error:
+        except expected as error:
             return error
 
     def keys_at(self, nodes: Sequence[str], count: int, prefix: str, store: str = "default") -> list[str]:
@@ -146,7 +148,7 @@ class Lab(Teller):
         Raises ClaimError after PATIENCE_S.
         """
         deadline_s = time.monotonic() + PATIENCE_S
-        while isinstance(found := await self.attempt(condition()), KvError) or not found:
+        while isinstance(found := await self.attempt(condition(), (KvError,)), KvError) or not found:
             if time.monotonic() > deadline_s:
                 raise ClaimError(f"waited {PATIENCE_S:g} s in vain until {what}; the last answer was {found!r}")
             await asyncio.sleep(POLL_S)

@@ -39,7 +39,7 @@ async def run(lab: Lab) -> None:
     item = await ada.put("balance", 100)
     async with lab.diagram("The same race, with ETags", OF_CLIENTS):
         await ada.put("balance", item.value + 10, etag=item.etag)
-        refused = await lab.attempt(bob.put("balance", item.value + 20, etag=item.etag))
+        refused = await lab.attempt(bob.put("balance", item.value + 20, etag=item.etag), (EtagMismatch,))
         lab.note("Bob begins again")
         item = await bob.update("balance", lambda balance: balance + 20)
     lab.claim(
