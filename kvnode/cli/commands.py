@@ -228,6 +228,7 @@ def node(node_id: str, config: Path, accept_data_loss: bool) -> None:
 @click.option("--detach", is_flag=True, help="Return when every node serves; stop it with `kvnode down`.")
 @click.option("--no-gateway", is_flag=True, help="Do not start the Dapr-compatible API (HTTP on 3500, gRPC on 50001).")
 @click.option("--proxied", is_flag=True, help="Link the nodes through proxies, for `kvnode partition`.")
+@click.option("--owner", type=int, default=0, hidden=True, help="Stop when this parent process ends.")
 @accept_data_loss_option
 def up(
     nodes: int | None,
@@ -236,6 +237,7 @@ def up(
     detach: bool,
     no_gateway: bool,
     proxied: bool,
+    owner: int,
     accept_data_loss: bool,
 ) -> None:
     """Start a cluster on this machine, one process per node and one for the gateway, and supervise it.
@@ -271,7 +273,7 @@ def up(
     supervisor = supervision.Supervisor(
         planned, _note, start_options=start_options, network=network, with_gateway=not no_gateway
     )
-    code = asyncio.run(supervisor.run(_announce))
+    code = asyncio.run(supervisor.run(_announce, owner))
     if code == 0:
         _say("stopped")
     sys.exit(code)

@@ -119,7 +119,7 @@ def _drain_timeout_s(directory: Path) -> float:
 def cluster(
     config: Config, *options: str, with_gateway: bool = False, variables: Mapping[str, str] | None = None
 ) -> Iterator[statefile.State]:
-    """Run a cluster of this configuration, with a supervisor of its own, until the block ends.
+    """Run a cluster of this configuration, with a supervisor of its own, until the block ends or this process dies.
 
     `options` are more options of `kvnode up`.  For scripts and tests.
 
@@ -129,7 +129,8 @@ def cluster(
     config = replace(config, data_dir=directory)
     plan.prepare(config, with_gateway=with_gateway)
     files.replace(directory / statefile.CONFIG_FILE, config.to_toml().encode())
-    answer = start(config, ["--data-dir", str(directory), *options, *([] if with_gateway else [NO_GATEWAY])], variables)
+    ours = ["--data-dir", str(directory), "--owner", str(os.getpid()), *([] if with_gateway else [NO_GATEWAY])]
+    answer = start(config, [*ours, *options], variables)
     try:
         idle = [child.id for child in statefile.children_of(answer) if child.state != "serving"]
         if idle:

@@ -185,7 +185,8 @@ def on_free_ports(config: Config) -> Config:
 def free_ports(count: int) -> list[int]:
     """Return distinct ports of 127.0.0.1 that nobody listens on now."""
     ports: list[int] = []
-    for port in random.sample(FREE_PORTS, len(FREE_PORTS)):
+    # Not the shared generator: test suites seed that alike in all their workers, which would then take the same ports.
+    for port in random.Random().sample(FREE_PORTS, len(FREE_PORTS)):
         try:
             listen_once("127.0.0.1", port)
         except OSError:

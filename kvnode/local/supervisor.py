@@ -43,6 +43,7 @@ LEFT_BEHIND_S = 5.0
 """The same once another has gone: it may be the one that this one waits for."""
 STOP_GRACE_S = 5.0
 """On top of the node's own drain timeout, before it is killed."""
+OWNER_POLL_S = 0.5
 GATEWAY = "gateway"
 
 Command = Callable[[str, Path], list[str]]
@@ -88,9 +89,10 @@ class Supervisor:
         self._claims = ExitStack()
         self._grace_s = config.limits.drain_timeout_s + STOP_GRACE_S
 
-    async def run(self, on_started: Callable[[Supervisor], None]) -> int:
+    async def run(self, on_started: Callable[[Supervisor], None], owner: int = 0) -> int:
         """Start every node, call `on_started` when each serves or has failed, and supervise until told to stop.
 
+        `owner` is the id of the parent process, if the cluster is to end with it.
         Returns an exit code: 0 after a stop that was asked for, 1 if no node could be started.
         Raises LocalError before anything was started; a taken port before anything was written.
         """
@@ -102,6 +104,8 @@ class Supervisor:
             logs.say_version(f"supervises {names} of cluster {self.config.cluster_name}, data in {self.directory}")
             self._write_config()
             self._handle_signals()
+            if owner:
+                self._end_with(owner)
             return await self._supervise(on_started)
 
     @property
@@ -247,6 +251,14 @@ class Supervisor:
         loop = asyncio.get_running_loop()
         for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
             loop.add_signal_handler(number, self.request_stop)
+
+    def _end_with(self, owner: int) -> None:
+        # Polled: a pipe would be kept open by the owner's forks, and PR_SET_PDEATHSIG is for Linux and one thread only.
+        if os.getppid() == owner:
+            asyncio.get_running_loop().call_later(OWNER_POLL_S, self._end_with, owner)
+        else:
+            self._say(f"the program that started this cluster (pid {owner}) has ended: stopping")
+            self._stop.set()
 
     def save(self) -> None:
         """Write the state file; a full disk is reported, the cluster goes on."""

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import os
+import random
 import re
 import shlex
 import subprocess
 import sys
+import time
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
@@ -15,7 +17,7 @@ import pytest
 
 import kvclient.sync
 from kvnode.config import MERGING_STORES, local
-from kvnode.local import statefile
+from kvnode.local import plan, statefile
 from kvnode.testing.real import Processes, RealFaults
 
 PAGE = Path(__file__).parents[2] / "docs" / "testing-your-program.md"
@@ -58,6 +60,25 @@ def test_the_tests_on_real_nodes_share_one_cluster_which_ends_with_them(shop: Pa
     assert "2 passed" in run(shop, "pytest test_real.py")
     (directory,) = (shop / "temp" / "kvnode0").iterdir()
     assert not statefile.is_supervised(directory)
+
+
+def test_the_nodes_end_when_pytest_is_killed_also_one_that_is_paused(shop: Path) -> None:
+    (shop / "test_dies.py").write_text("import os\ndef test(kv_faults): kv_faults.pause('n1'); os.kill(os.getpid(), 9)")
+    run(shop, "pytest test_dies.py", fails=True)
+    (directory,) = (shop / "temp" / "kvnode0").iterdir()
+    deadline_s = time.monotonic() + 120
+    while statefile.is_supervised(directory) and time.monotonic() < deadline_s:
+        time.sleep(statefile.POLL_S)
+    state = statefile.load(directory)
+    assert state is not None
+    assert [node.pid for node in state.nodes] == [0, 0, 0]
+
+
+def test_workers_that_seed_their_randomness_alike_get_ports_of_their_own() -> None:
+    seeded = random.getstate()
+    first = plan.free_ports(3)
+    random.setstate(seeded)
+    assert plan.free_ports(3) != first
 
 
 def test_without_kvnode_the_plugin_says_what_to_install(shop: Path) -> None:
