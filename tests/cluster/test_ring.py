@@ -188,9 +188,9 @@ async def test_a_client_learns_which_nodes_there_are_and_sees_no_error(filled: A
         for command in (["join", "n4"], ["replace", "n1", "n5"], ["leave", "n2"]):
             done = await asyncio.to_thread(filled.kvnode, *command)
             assert done.returncode == 0, done.stderr
-        while set(kv._cluster.links) != {"n3", "n4", "n5"}:
-            await asyncio.sleep(0.1)
-        assert set(kv._cluster.table.names) == {"n3", "n4", "n5"}
+        async with asyncio.timeout(120):  # who leaves may have ended before the news of the ring has come
+            while not set(kv._cluster.links) == set(kv._cluster.table.names) == {"n3", "n4", "n5"}:
+                await asyncio.sleep(0.1)
         for number in range(KEYS):
             await kv.put(f"watched/{number}", "last", consistency="strong")
         assert [await watcher for watcher in watchers] == [["first", "last"]] * KEYS
