@@ -226,7 +226,7 @@ class Node:
         self.merges = merges = Merges(conversations, registers, stamps, since, strong, decisions, hints, runtime)
         defects = conversations.defects
         questions = Questions(runtime, defects)
-        scans = Scans(view, registers, decisions, questions, defects, runtime, limits)
+        scans = Scans(conversations, registers, decisions, questions, runtime, limits)
         self.admission = Admission(
             conversations, strong, eventual, merges, self.transactions, scans, Explanations(conversations, clock),
             questions, self.repair, statistics, runtime, limits, self.facts, self._permission,

@@ -202,9 +202,9 @@ class View:
             _check_utf8(name)
         return self._tables.get(store, self._default)[xxh3_64_intdigest(name) % self.partitions]
 
-    def answers_for(self, store: str, partition: int) -> bool:
-        """Return whether this node is an owner that answers clients about the keys of a store in a partition."""
-        return self._tables.get(store.encode(), self._default)[partition].is_home
+    def of_partition(self, store: str, partition: int) -> Placement:
+        """Return the placement of the keys that a store has in a partition."""
+        return self._tables.get(store.encode(), self._default)[partition]
 
     def owns(self, key: bytes) -> bool:
         """Return whether this node is an owner of a row key, or is to be one."""

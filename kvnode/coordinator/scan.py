@@ -20,8 +20,8 @@ from itertools import islice
 from typing import Final
 
 from kvclient.wire import messages as m
+from kvnode.cluster.conversations import MOVED_S, Conversation, Conversations, Steps
 from kvnode.cluster.defects import Defects
-from kvnode.cluster.view import View
 from kvnode.config import Limits
 from kvnode.coordinator.decisions import Decisions
 from kvnode.coordinator.questions import Questions
@@ -37,13 +37,14 @@ that is some 30 ms, a third of it for finding the beginnings."""
 _STEP_BYTES: Final = 16 * 1024
 
 _CAUGHT_UP_PART: Final = 0.25
-"""Of its time a scan waits so long for what this node has missed."""
+"""Of its time a scan waits so long for what this node has missed, and as long again for the other owners."""
 _IN_DOUBT: Final = (
     "too few replicas answer to say whether this node has everything, and a complete scan was asked for; start the"
     " other nodes (kvnode status shows them) and try again"
 )
 _ELSEWHERE: Final = "other nodes own some of these partitions by now"
 """Without rows of them a page would say that there are no keys."""
+_NO_KEYS: Final[list[bytes]] = []
 LOOKS: Final = 16
 """Of one turn."""
 ROWS: Final = 64
@@ -54,18 +55,19 @@ class Scans:
     """Answers SCAN."""
 
     def __init__(
-        self, view: View, registers: Registers, decisions: Decisions, questions: Questions, defects: Defects,
+        self, conversations: Conversations, registers: Registers, decisions: Decisions, questions: Questions,
         runtime: Runtime, limits: Limits,
     ) -> None:  # fmt: skip
-        self._view = view
+        self._conversations = conversations
+        self._view = conversations.peers.view
         self._registers = registers
         self._decisions = decisions
         self._questions = questions
-        self._defects = defects
+        self._defects = conversations.defects
         self._clock = runtime.clock
         self._timeout_s = limits.timeout_s
         self._page_max = limits.scan_page_max
-        self._stores = Stores(registers, runtime, defects)
+        self._stores = Stores(registers, runtime, self._defects)
 
     def scan(self, request: Request, scan: m.Scan) -> None:
         """Answer with one page of keys, in order, over the partitions asked for; of no store: with names of stores.
@@ -87,6 +89,37 @@ class Scans:
         self._decisions.when_caught_up(request.started_s + _CAUGHT_UP_PART * self._timeout_s, go_on)
 
     def _scan(self, request: Request, scan: m.Scan) -> None:
+        if scan.options & m.SCAN_COMPLETE:
+            talk = self._conversations.begin(request)
+            talk.run(self._confirm_ring(talk, request, scan))
+        else:
+            self._look(request, scan)
+
+    def _confirm_ring(self, talk: Conversation, request: Request, scan: m.Scan) -> Steps:
+        """Go on once so many owners say that they go by this node's ring that no later one has taken a write [J18]."""
+        view, until_s = self._view, self._clock.monotonic_s() + _CAUGHT_UP_PART * self._timeout_s
+        while self._answers(request, scan):
+            placements = [view.of_partition(scan.store, number) for number in set(scan.partitions)]
+            others = tuple(sorted({index for placement in placements for index in placement.others}))
+            lacking = {placement.voters for placement in placements}
+            agreeing, silent, is_changing = view.home_bit, len(others), view.membership.is_joint
+            talk.epoch = view.membership.number
+            talk.ask(others, until_s, m.ReadMany, _NO_KEYS)  # answered in this epoch alone (R40)
+            while (lacking := {voters for voters in lacking if not voters.can_scan(agreeing)}) and silent:
+                index, answer = yield
+                silent -= 1
+                if isinstance(answer, m.Digests):
+                    agreeing |= 1 << index
+                is_changing = is_changing or talk.has_moved(answer)
+            if not lacking:
+                self._questions.ask(request, partial(self._look, request, scan))
+                return
+            if not is_changing or self._clock.monotonic_s() >= until_s:
+                request.fail("quorum-unreachable", _IN_DOUBT)
+                return
+            yield MOVED_S
+
+    def _look(self, request: Request, scan: m.Scan) -> None:
         if scan.store:
             self._make_page(request, scan, frozenset())
         elif self._answers(request, scan):
@@ -94,7 +127,7 @@ class Scans:
 
     def _answers(self, request: Request, scan: m.Scan) -> bool:
         """Return whether this node has the rows of all partitions that are asked for; refuse the request if not."""
-        if all(self._view.answers_for(scan.store, number) for number in scan.partitions):
+        if all(self._view.of_partition(scan.store, number).is_home for number in scan.partitions):
             return True
         request.fail("quorum-unreachable", _ELSEWHERE)
         return False

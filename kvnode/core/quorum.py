@@ -164,3 +164,8 @@ class Voters:
     def can_read(self, heard: int) -> bool:
         """Return whether every accept quorum has a member among these nodes (R20)."""
         return self._tally(self.quorums.read, self.joining_quorums.read).is_won_by(heard)
+
+    def can_scan(self, heard: int) -> bool:
+        """Return whether every accept quorum, and every majority, has a member among these nodes (R71)."""
+        halves = self._tally((self.quorums.n + 1) // 2, (self.joining_quorums.n + 1) // 2)
+        return self.can_read(heard) and halves.is_won_by(heard)

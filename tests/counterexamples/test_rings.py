@@ -9,7 +9,7 @@ from __future__ import annotations
 from changing import HANDING_OVER, Changing, delay, four, shows, step_disk, take_no_part
 from mutants import rings
 from schedule import Case, apart, both_ways, catch, claim, finished, put, seen_by, settle, write
-from world import World, name_of
+from world import Call, World, name_of
 
 from kvclient.wire import messages as m
 from kvnode.config import StoreConfig
@@ -127,6 +127,47 @@ def a_stale_coordinator_reads_nothing() -> None:
     with apart(world, a, c):
         put(world, b"new", b)
         claim(shows(finished(world, world.get("k", c)), b"new"), "a stale value was read")
+
+
+def _scan(world: World, at: int, store: str = "default") -> Call:
+    partition = int.from_bytes(world.row_key("k")[:2], "big")
+    return world.ask(at, m.Scan, store, "", [partition], "", 10, m.SCAN_VALUES | m.SCAN_COMPLETE)
+
+
+def owners_that_missed_the_end_of_a_change_make_no_scan_complete() -> None:
+    """J18: they are a quorum of the old ring, and the others have gone on without them."""
+    world, a, b, c, d = four()
+    world.exchange(c, d, a, b, c, d)
+    settle(world)
+    assert finished(world, _scan(world, c)).kind is m.Page
+    with apart(world, a, c):
+        world.stand(b, d)
+        put(world, b"new", b)
+        kinds = {finished(world, _scan(world, at, store)).kind for at in (a, c) for store in ("default", "")}
+        claim(kinds == {m.Failed}, "a backup lacks an acknowledged write")
+
+
+def an_owner_that_missed_a_whole_change_makes_no_scan_complete() -> None:
+    """J18: a client that has missed it as well would count it, together with a new owner that lags."""
+    world, a, b, c, d = four()
+    catch(world, m.Ring, target=c)
+    world.exchange(c, d, a, b, d)
+    settle(world)
+    world.stand(a, b, d)
+    with apart(world, a, c):
+        put(world, b"new", b)
+        claim(finished(world, _scan(world, c)).kind is m.Failed, "a backup lacks an acknowledged write")
+
+
+def test_a_complete_scan_waits_for_owners_that_are_about_to_adopt_its_ring() -> None:
+    world, a, b, c, d = four()
+    catch(world, m.Ring)
+    world.exchange(c, d, a)
+    call = _scan(world, a)
+    world.run(0.1)
+    assert call.kind is None
+    world.adopt(world.hosts[a].node.view.membership, b)
+    assert finished(world, call).kind is m.Page
 
 
 def an_owner_that_has_handed_over_accepts_nothing_of_before() -> None:
@@ -283,6 +324,8 @@ CASES = [
     Case("R41", a_read_of_a_joint_ring_asks_both_sets, rings.reads_ask_the_old_owners_alone),
     Case("R41", a_write_of_a_joint_ring_is_held_by_both_sets, rings.new_owners_do_not_count),
     Case("R41", nobody_waits_for_the_dead, rings.the_dead_are_waited_for),
+    Case("R71", owners_that_missed_the_end_of_a_change_make_no_scan_complete, rings.scans_believe_their_ring),
+    Case("R71", an_owner_that_missed_a_whole_change_makes_no_scan_complete, rings.scans_believe_their_ring),
 ]
 
 test_the_counterexample_is_excluded, test_it_comes_back_without_its_rule = both_ways(CASES)

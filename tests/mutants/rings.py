@@ -12,6 +12,7 @@ from kvnode.cluster.epochs import Epochs
 from kvnode.cluster.identities import Identities
 from kvnode.cluster.view import View, ring_key
 from kvnode.coordinator.hints import Hints
+from kvnode.coordinator.scan import Scans
 from kvnode.core import membership
 from kvnode.core.proposer import Round
 from kvnode.core.quorum import Quorums, Tally, Voters
@@ -262,7 +263,7 @@ def all_owners_are_waited_for(patch: pytest.MonkeyPatch) -> None:
 
 
 def former_owners_list_keys(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(View, "answers_for", lambda view, store, partition: True)
+    patch.setattr(Scans, "_answers", lambda scans, request, scan: True)
 
 
 def eventual_writes_are_dropped_by_who_leaves(patch: pytest.MonkeyPatch) -> None:
@@ -326,3 +327,7 @@ def cached_promises_outlive_their_ring(patch: pytest.MonkeyPatch) -> None:
 
 def promises_are_not_raised(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Registers, "promise_all", lambda registers, base: None)
+
+
+def scans_believe_their_ring(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Voters, "can_scan", lambda voters, heard: True)
