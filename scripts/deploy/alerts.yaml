@@ -11,7 +11,7 @@ groups:
           description: Run `kvnode status`. Start the node or mend the network; if its disk is lost, use `kvnode replace`.
           runbook: docs/monitoring.md#kvnodedown
       - alert: KvnodeNoQuorum
-        expr: kvnode_partitions_without_quorum > 0 or max by (job) (up{job="kvnode"}) == 0
+        expr: kvnode_partitions_without_quorum > 0 or max by (job) (up{job="kvnode"}) == 0 or absent(up{job="kvnode"})
         for: 1m
         labels: {severity: critical}
         annotations:

@@ -104,6 +104,7 @@ TROUBLES = [
     ("", "^$", ""),
     ("KvnodeDown", "kvnode_peer_up", "0x70"),
     ("KvnodeNoQuorum", "kvnode_partitions_without_quorum", "9x70"),
+    ("KvnodeNoQuorum", "up{", "1x10 stale"),
     ("KvnodeRequestsFailing", "kvnode_requests_total.*unknown", "0+60x70"),
     ("KvnodeSlow", r'kvnode_request_duration_seconds_bucket.*le="(10.0|\+Inf)"', "99+60x70"),
     ("KvnodeDiskFilling", "kvnode_disk_free_bytes", "9000000000-50000000x70"),
