@@ -118,6 +118,8 @@ class Node:
         self._build_network(dialled)
         self._build_rooms(identity, since)
         self._table.update(self._handlers())
+        self._untold: set[peers.Link] = set()
+        """Clients that were not sent the present ring yet."""
         self._table_for_clients = table_for_clients(config, self.view)
         self.state = "joining"
         self.on_serving: Callable[[], None] = lambda: None
@@ -226,7 +228,7 @@ class Node:
         self.merges = merges = Merges(conversations, registers, stamps, since, strong, decisions, hints, runtime)
         defects = conversations.defects
         questions = Questions(runtime, defects)
-        scans = Scans(conversations, registers, decisions, questions, runtime, limits)
+        scans = Scans(conversations, registers, decisions, questions, runtime, limits, self._tell_client)
         self.admission = Admission(
             conversations, strong, eventual, merges, self.transactions, scans, Explanations(conversations, clock),
             questions, self.repair, statistics, runtime, limits, self.facts, self._permission,
@@ -283,6 +285,7 @@ class Node:
         self.strong.on_epoch()
         self._table_for_clients = table_for_clients(self.config, self.view)
         self._said = ""
+        self._untold = {link for link in self.listener.clients if link.facts.get("version", 1) >= m.KNOWS_CHANGES}
         if not self.view.membership.is_joint:
             self._tell_clients()
             self.eventual.watches.leave(lambda key: self.view.of_key(key).is_home)
@@ -293,12 +296,16 @@ class Node:
     def _tell_clients(self) -> None:
         """Let clients know which nodes there are now, spread over a moment; earlier versions are served as before."""
         for link in self.listener.clients:
-            if link.facts.get("version", 1) >= m.KNOWS_CHANGES:
+            if link in self._untold:
                 self.runtime.timers.call_later(_NEWS_S * self.runtime.rng.random(), partial(self._tell_client, link))
 
-    def _tell_client(self, link: Link) -> None:
-        if link.is_open:
-            link.send(m.Welcome(self._welcome(to_client=True, user=link.user)))
+    def _tell_client(self, link: peers.Link) -> bool:
+        """Send a client the present ring, if it lacks that; return whether it has it now."""
+        if link in self._untold:
+            assert isinstance(link, Link)
+            if link.send(m.Welcome(self._welcome(to_client=True, user=link.user))):
+                self._untold.remove(link)
+        return link not in self._untold
 
     def _serve_if_allowed(self) -> None:
         if self.state == "joining" and self.identities.may_serve:

@@ -14,9 +14,11 @@ streams of a partition show each key from different nodes, however often they mo
 
 from __future__ import annotations
 
+import asyncio
 from bisect import bisect_right
 from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from operator import itemgetter
 from typing import Any, TypeVar
@@ -26,7 +28,7 @@ from kvclient.connection import LOST, Answer, Link
 from kvclient.errors import InternalError, InvalidRequest, KvError, NotConnected, QuorumUnreachable
 from kvclient.item import Item, item_of_body
 from kvclient.options import prefix_check
-from kvclient.retries import DEATHS_MAX, REFUSALS_MAX, error_of
+from kvclient.retries import DEATHS_MAX, PAUSE_S, REFUSALS_MAX, error_of
 from kvclient.wire.messages import (
     KNOWS_UNDECIDED,
     MORE_BEHIND,
@@ -77,8 +79,8 @@ async def pages(
     partitions: Sequence[int] = (), keys_max: int | None = None,
 ) -> AsyncIterator[list[Item]]:  # fmt: skip
     """Yield the items of a complete scan of some partitions, or all, as they arrive; a page may be empty."""
-    options, copies = SCAN_VALUES | SCAN_COMPLETE, read_quorum(cluster, store)
-    async for rows in _Scan(cluster, store, prefix, options, keys_max, timeout_s, copies).rows(after, partitions):
+    reading = _Scan(cluster, store, prefix, SCAN_VALUES | SCAN_COMPLETE, keys_max, timeout_s)
+    async for rows in reading.rows(after, partitions):
         unsure = [key for key, body in rows if not body]
         found = await read(unsure) if unsure else {}
         for result in found.values():
@@ -90,8 +92,7 @@ async def pages(
 
 async def stores(cluster: Cluster, *, complete: bool, timeout_s: float, partitions: Sequence[int] = ()) -> list[str]:
     """Return the names of the stores that hold a key in some partitions, or in any, at the owners of "default"."""
-    options, copies = (SCAN_COMPLETE, read_quorum(cluster, "")) if complete else (0, 1)
-    listing = _Scan(cluster, "", "", options, None, timeout_s, copies)
+    listing = _Scan(cluster, "", "", SCAN_COMPLETE if complete else 0, None, timeout_s)
     return [name async for rows in listing.rows("", partitions) for name, _ in rows]
 
 
@@ -146,6 +147,10 @@ class _Stream:
         return given
 
 
+class _RingChanged(Exception):
+    """What was read and not yet given out may be from too few replicas, or from the wrong ones."""
+
+
 @dataclass
 class _Scan:
     cluster: Cluster
@@ -154,14 +159,19 @@ class _Scan:
     options: int
     limit: int | None
     timeout_s: float
-    copies: int = 1
-    """From how many replicas each partition is read."""
 
-    def __post_init__(self) -> None:
+    def _take_ring(self) -> None:
+        self._epoch = self.cluster.table.epoch
+        self.copies = read_quorum(self.cluster, self.store) if self.options & SCAN_COMPLETE else 1
+        """From how many replicas each partition is read."""
         self._replicas = self.cluster.table.settings(self.store).replicas
         self._read_at: defaultdict[int, set[str]] = defaultdict(set)
         """The nodes from which each partition is being read."""
         self._refusals: dict[str, int] = {}
+
+    def _check_ring(self) -> None:
+        if self.cluster.table.epoch != self._epoch:
+            raise _RingChanged
 
     async def items(self, after: str) -> AsyncIterator[Item]:
         """Yield the items whose key is greater than `after`, in key order."""
@@ -180,18 +190,22 @@ class _Scan:
                         return
 
     async def rows(self, after: str, partitions: Sequence[int] = ()) -> AsyncIterator[list[_Row]]:
-        """Yield the keys behind `after` in order, each time as far as all streams have come."""
-        streams = await self._read(after, [*(partitions or range(self.cluster.table.partitions))] * self.copies)
+        """Yield the keys behind `after` in order, each time as far as all streams have come.  In another ring all
+        streams begin anew from there."""
         while True:
-            last = min((stream.after for stream in streams if not stream.is_last), default=None)
-            yield self._merged([stream.give(last) for stream in streams])
-            if last is None:
+            self._take_ring()
+            with suppress(_RingChanged):
+                streams = await self._read(after, [*(partitions or range(self.cluster.table.partitions))] * self.copies)
+                while ends := [stream.after for stream in streams if not stream.is_last]:
+                    after = min(ends)
+                    yield self._merged([stream.give(after) for stream in streams])
+                    spent = [stream for stream in streams if stream.after == after and not stream.is_last]
+                    for stream in spent:
+                        self._leave(stream)
+                        streams.remove(stream)
+                    streams += await self._read(after, [number for stream in spent for number in stream.partitions])
+                yield self._merged([stream.give(None) for stream in streams])
                 return
-            spent = [stream for stream in streams if stream.after == last and not stream.is_last]
-            for stream in spent:
-                self._leave(stream)
-                streams.remove(stream)
-            streams += await self._read(last, [number for stream in spent for number in stream.partitions])
 
     def _merged(self, parts: list[list[_Row]]) -> list[_Row]:
         """Return each key once, with the body that all copies of it have."""
@@ -215,6 +229,8 @@ class _Scan:
         deaths: Counter[int] = Counter()
         while todo:
             streams = await self._share_out(after, todo, deadline_s)
+            if any(stream.link.name in self._refusals for stream in streams):
+                await asyncio.sleep(PAUSE_S)  # it may be about to adopt the ring
             asked = [(stream, self._ask(stream, deadline_s)) for stream in streams]
             todo, last = [], None
             for stream, future in asked:
@@ -232,6 +248,7 @@ class _Scan:
                         deaths.update(stream.partitions)
             if deaths and max(deaths.values()) >= DEATHS_MAX:
                 raise InternalError(f"{DEATHS_MAX} connections died while this scan waited there: see the nodes' logs")
+            self._check_ring()  # a node tells of its ring before it answers
             if last is not None and self._is_hopeless(todo):
                 raise last
         return read
@@ -278,6 +295,7 @@ class _Scan:
     async def _await_owner(self, partition: int, deadline_s: float) -> list[Link]:
         cluster = self.cluster
         while not cluster.is_closed and (left_s := deadline_s - cluster.loop.time()) > 0:
+            self._check_ring()
             if links := self._owners(partition):
                 return links
             await cluster.wait_for_change(left_s)

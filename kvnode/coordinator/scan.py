@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import heapq
 from collections import deque
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 from functools import partial
 from itertools import islice
 from typing import Final
@@ -22,6 +22,7 @@ from typing import Final
 from kvclient.wire import messages as m
 from kvnode.cluster.conversations import MOVED_S, Conversation, Conversations, Steps
 from kvnode.cluster.defects import Defects
+from kvnode.cluster.peers import Link
 from kvnode.config import Limits
 from kvnode.coordinator.decisions import Decisions
 from kvnode.coordinator.questions import Questions
@@ -56,8 +57,10 @@ class Scans:
 
     def __init__(
         self, conversations: Conversations, registers: Registers, decisions: Decisions, questions: Questions,
-        runtime: Runtime, limits: Limits,
+        runtime: Runtime, limits: Limits, tell_ring: Callable[[Link], bool],
     ) -> None:  # fmt: skip
+        """`tell_ring` sends a client the present ring unless it has that; False if it cannot."""
+        self._tell_ring = tell_ring
         self._conversations = conversations
         self._view = conversations.peers.view
         self._registers = registers
@@ -102,7 +105,7 @@ class Scans:
             placements = [view.of_partition(scan.store, number) for number in set(scan.partitions)]
             others = tuple(sorted({index for placement in placements for index in placement.others}))
             lacking = {placement.voters for placement in placements}
-            agreeing, silent, is_changing = view.home_bit, len(others), view.membership.is_joint
+            agreeing, silent, is_changing = view.home_bit, len(others), False
             talk.epoch = view.membership.number
             talk.ask(others, until_s, m.ReadMany, _NO_KEYS)  # answered in this epoch alone (R40)
             while (lacking := {voters for voters in lacking if not voters.can_scan(agreeing)}) and silent:
@@ -111,10 +114,11 @@ class Scans:
                 if isinstance(answer, m.Digests):
                     agreeing |= 1 << index
                 is_changing = is_changing or talk.has_moved(answer)
-            if not lacking:
+            if not lacking and view.takes_part:
                 self._questions.ask(request, partial(self._look, request, scan))
                 return
-            if not is_changing or self._clock.monotonic_s() >= until_s:
+            is_cut_off = bool([voters for voters in lacking if not voters.old.can_scan(agreeing)]) and not is_changing
+            if is_cut_off or self._clock.monotonic_s() >= until_s:
                 request.fail("quorum-unreachable", _IN_DOUBT)
                 return
             yield MOVED_S
@@ -127,7 +131,8 @@ class Scans:
 
     def _answers(self, request: Request, scan: m.Scan) -> bool:
         """Return whether this node has the rows of all partitions that are asked for; refuse the request if not."""
-        if all(self._view.of_partition(scan.store, number).is_home for number in scan.partitions):
+        is_told = self._tell_ring(request.link)  # the ring says how many replicas the client must read [J18]
+        if is_told and all(self._view.of_partition(scan.store, number).is_home for number in scan.partitions):
             return True
         request.fail("quorum-unreachable", _ELSEWHERE)
         return False

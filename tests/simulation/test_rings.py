@@ -9,9 +9,12 @@ from simulation.small import CONFIG, inside, serving
 
 import kvclient
 from kvclient.wire import messages as m
+from kvnode.cli.backup import survey
 from kvnode.cluster.view import RING_PREFIX
-from kvnode.config import local
-from kvnode.simulation.world import SimWorld
+from kvnode.config import StoreConfig, local
+from kvnode.core import membership
+from kvnode.core.quorum import Quorums
+from kvnode.simulation.world import SimHost, SimWorld
 
 FOUR = replace(CONFIG, nodes=local(4).nodes)
 
@@ -32,3 +35,58 @@ async def test_a_node_that_is_killed_while_it_leaves_goes_on_with_that(world: Si
     await leaver.ended
     assert leaver.has_left
     assert not [key for key in leaver.disk.keys if key < RING_PREFIX], "it has kept something to itself"
+
+
+async def _change_quorums(world: SimWorld, quorums: Quorums, *, until_epoch: int = 3) -> None:
+    """Return as soon as the nodes are so far: clients hear of it up to a second later."""
+    epoch = membership.bound(world.hosts[0].node.view.membership, {host.name: host.node_id for host in world.hosts})
+    joint = membership.begin(epoch, epoch.ring._replace(stores={"default": quorums}), {})
+    for host in world.hosts:
+        world.loop.call_soon(host.node.epochs.take, joint, context=host.life.context)
+    while any(host.node.view.epoch < until_epoch for host in world.hosts):
+        await asyncio.sleep(0.001)
+
+
+def _cut(world: SimWorld, host: SimHost, *others: SimHost) -> None:
+    for other in others:
+        world.network.wire(host.name, other.name).is_blocked = True
+        world.network.wire(other.name, host.name).is_blocked = True
+
+
+def _with_copies(count: int, partitions: int = 4) -> SimWorld:
+    limits = replace(CONFIG.limits, scan_page_max=5)
+    stores = {"default": StoreConfig(replicas=count)}
+    return serving(replace(CONFIG, partitions=partitions, stores=stores, limits=limits))
+
+
+@inside(lambda: _with_copies(2))
+async def test_a_complete_scan_reads_as_many_replicas_as_the_present_ring_needs(world: SimWorld) -> None:
+    """R71: of two copies one was enough."""
+    first, second = world.owners(b"default\0k")
+    async with kvclient.connect(world.addresses) as kv:
+        await _change_quorums(world, Quorums(3, 2, 2))
+        _cut(world, first, second)
+        await world.let_at(second, "writer", lambda writer: writer.put("k", 1, consistency="strong"))
+        assert kv._cluster.table.epoch == 1
+        assert [item.key async for item in kv.scan(complete=True)] == ["k"]
+
+
+@inside(lambda: _with_copies(3))
+async def test_a_complete_scan_goes_on_where_it_was_in_a_ring_with_fewer_copies(world: SimWorld) -> None:
+    keys = [f"{number:02}" for number in range(60)]
+    async with kvclient.connect(world.addresses) as kv:
+        await kv.put_many(dict.fromkeys(keys, 1), w=3)
+        items = kv.scan(complete=True)
+        first = await anext(items)
+        await _change_quorums(world, Quorums(1, 1, 1))
+        assert [first.key, *[item.key async for item in items]] == keys
+
+
+@inside(lambda: _with_copies(3, partitions=64))
+async def test_a_backup_does_not_wait_again_and_again_for_a_node_that_is_alone_in_a_joint_ring(world: SimWorld) -> None:
+    async with kvclient.connect(world.addresses) as kv:
+        await kv.put_many(dict.fromkeys(map(str, range(200)), 1), w=3)
+        await _change_quorums(world, Quorums(3, 2, 2), until_epoch=2)
+        _cut(world, *world.hosts)
+        async with asyncio.timeout(15):  # of virtual time
+            assert (await survey(kv, "backup", 0.5))["default"].keys == 200
