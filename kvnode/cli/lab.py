@@ -8,6 +8,7 @@ import os
 import signal
 import sys
 from collections.abc import Sequence
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
@@ -38,7 +39,11 @@ def lab(name: str | None, no_input: bool, report: Path | None, seed: int) -> Non
 
     found = experiments.find()
     if name is None:
+        if report:
+            raise click.UsageError(f"--report needs an experiment: kvnode lab stale-read --report {report}")
         show.say(show.table(("experiment", "what you see"), [(key, experiments.summary(found[key])) for key in found]))
+        show.say()
+        show.say(show.table(("pattern", "use it when", "see"), experiments.PATTERNS))
         show.remark("begin with `kvnode lab stale-read`")
         return
     if name not in found:
@@ -59,6 +64,10 @@ def lab(name: str | None, no_input: bool, report: Path | None, seed: int) -> Non
         if report:
             report.write_text(drawing.page(f"kvnode lab {name}", run.html), "utf-8")
             show.remark(f"the report is in {report}")
+    show.say()
+    if following := dict(pairwise(found)).get(name):
+        show.remark(f"next: `kvnode lab {following}`")
+    show.remark("`kvnode lab` says when to use which pattern")
 
 
 def _interrupt(number: int, frame: Any) -> None:

@@ -25,7 +25,7 @@ def _columns(lanes: list[str], arrows: list[Arrow], label_max: int = _LABEL_MAX)
     """Return where each lane is, in characters: as far left as the labels allow."""
     columns: dict[str, int] = {}
     for lane in lanes:
-        least = [at + max(10, len(other), len(lane)) + 2 for other, at in columns.items()]
+        least = [at + max(min(10, label_max // 3), len(other), len(lane)) + 2 for other, at in columns.items()]
         for arrow in arrows:
             for one, other in ((arrow.source, arrow.target), (arrow.target, arrow.source)):
                 if one == lane and other in columns:

@@ -90,8 +90,10 @@ class Teller:
         """End with lines of code to take home."""
         self.heading("To copy")
         code = "\n".join(lines)
-        self._reader.show(textwrap.indent(code, "    "), "code")
         self.html.append(f"<pre>{escape(code)}</pre>")
+        if max(map(len, lines)) + 4 > _width():
+            code = re.sub(r"(.+)  (# .+)", r"\2\n\1", code)
+        self._reader.show(textwrap.indent(code, "    "), "code")
 
     def draw(self, title: str, lanes: list[str], arrows: list[Arrow]) -> None:
         """Show a sequence diagram; the first one says how to read it."""

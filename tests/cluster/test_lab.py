@@ -17,7 +17,7 @@ LAB = (sys.executable, "-c", PROGRAM, "lab")
 
 
 def lab(*arguments: str) -> subprocess.CompletedProcess[str]:
-    environment = {**os.environ, "KVNODE_CA": "of-another-cluster.pem"}
+    environment = {**os.environ, "KVNODE_CA": "of-another-cluster.pem", "COLUMNS": "80"}
     return subprocess.run([*LAB, *arguments], env=environment, capture_output=True, text=True, check=False)
 
 
@@ -31,12 +31,14 @@ def test_an_experiment_shows_what_it_claims(name: str, tmp_path: Path) -> None:
         assert part in done.stdout
         assert part in page
     assert "<svg" in page
+    assert [line for line in done.stdout.splitlines() if line.endswith("|") and len(line) > 80] == []
     assert "\x1b" not in done.stdout
 
 
 def test_every_experiment_is_listed_and_documented() -> None:
     listed, page = lab().stdout, (Path(__file__).parents[2] / "docs/lab.md").read_text("utf-8")
     assert [name for name in experiments.find() if name not in listed or f"`{name}`" not in page] == []
+    assert {name for *_, name in experiments.PATTERNS} <= set(experiments.find())
 
 
 def test_a_slip_in_the_name_is_answered_with_the_right_one() -> None:

@@ -7,6 +7,22 @@ from types import ModuleType
 
 FIRST = ("stale_read", "lost_update", "read_after_write", "split_brain", "primary_backup", "quorums")
 """These build on each other, and explain the words that the others use."""
+PATTERNS = (
+    ("multi-master", "either of two writes will do", "split-brain"),
+    ("CRDTs", "every write must count, even in a cut", "split-brain"),
+    ("vector clocks", "your program can merge two versions", "split-brain"),
+    ("primary-backup", "reads must be cheap, writes can wait", "primary-backup"),
+    ("quorums", "a finished write must outlive a node", "quorums"),
+    ("sessions", "users must see their own changes", "read-after-write"),
+    ("state machine", "a decision rests on the value", "state-machine"),
+    ("transaction", "keys must change together", "transfer"),
+    ("compensation", "the steps are in different systems", "transfer"),
+    ("read replicas", "there are more reads than one node takes", "hot-shard"),
+    ("cache", "a popular value may be a little old", "hot-shard"),
+    ("sharding", "there are more keys than one node takes", "hot-shard"),
+    ("Merkle trees", "large copies differ in a few keys", "merkle"),
+)
+"""Each with when to use it, and the experiment that shows why."""
 
 
 def find() -> dict[str, ModuleType]:

@@ -37,6 +37,11 @@ async def run(lab: Lab) -> None:
     lab.say("With `max_age=60` the client may reuse an answer for 60 seconds, even one that is still on its way.")
     requests, _ = await load(lab, app, (app.get("star", max_age=60) for _ in range(CALLS)))
     lab.claim(1 <= sum(requests) <= 3, f"Of {CALLS} reads, {sum(requests)} reached the cluster.")
+    lab.say("It is a write-through cache: the app's own writes go into it. Those of other programs show up late.")
+    await app.put("star", "at home", consistency="strong")
+    await (await lab.client("Agent")).put("star", "retired", consistency="strong")
+    cached = await lab.value(app, "star", max_age=60)
+    lab.claim(cached == "at home", f'The app wrote "at home", another program then "retired". The app read "{cached}".')
 
     lab.heading("Hot writes: share the work")
     lab.say("""

@@ -18,6 +18,7 @@ async def run(lab: Lab) -> None:
         In primary-backup replication one node, the primary, takes each write, and says ok only when all its backups
         have it. Here Ada talks to n1, so n1 acts as the primary, and n2 and n3 are the backups. Her store is set to
         write all three copies (`q2 = 3`). In return, a single copy is enough to learn the latest value (`q1 = 1`).
+        For strong calls `q2` is what is elsewhere called W, and `q1` is R.
     """)
     ada = await lab.client("Ada", "n1")
     every_copy, majority = ada.store("every-copy"), ada.store("majority")
@@ -55,7 +56,7 @@ async def run(lab: Lab) -> None:
     lab.claim(stock == 8, f"The write succeeded without n3, and Ada read {stock}.")
 
     lab.heading("The other backup dies too")
-    await lab.guess("Only n1 is left. Which store can be read?", "every copy", "majority", "none", answer="every copy")
+    await lab.guess("Only n1 is left. Which store can be read?", "the first", "the second", "none", answer="the first")
     await _kill(lab, ada, "n2")
     stock, refused_read = await lab.value(every_copy, "stock"), await lab.attempt(majority.get("stock"))
     lab.claim(

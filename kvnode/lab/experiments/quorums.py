@@ -25,7 +25,7 @@ async def run(lab: Lab) -> None:
         For each setting Ada writes {KEYS * TURNS} times at n1, and after each write Bob reads at the last copy's node.
         His read is stale if it lacks that write. Messages from n1 to n3 and n5 are delayed by 40 ms.
     """)
-    await lab.guess("With N=3, which is never stale?", "R=1, W=2", "R=2, W=1", "R=2, W=2", answer="R=2, W=2")
+    await lab.guess("With N=3, which cannot be stale?", "R=1, W=2", "R=2, W=1", "R=2, W=2", answer="R=2, W=2")
     ada, bobs = await lab.client("Ada", "n1"), {n: await lab.client("Bob", f"n{n}") for n in (1, 3, 5)}
     await lab.cluster.slow([("n1", "n3"), ("n1", "n5")], 40)
     rows, used = [], []
@@ -38,12 +38,15 @@ async def run(lab: Lab) -> None:
         used.append((n, hers, keys[0]))
     lab.table(("N", "R", "W", "consistency", "median write ms", "median read ms", "stale reads"), rows)
     lab.claim(not any(row[-1] for row in rows if row[1] + row[2] > row[0]), "With R + W > N no read was stale.")
-    lab.say("If R + W > N, one of the R copies must be among the W. In any other row a 0 is luck.")
+    lab.say("""
+        If R + W > N, one of the R copies must be among the W. In any other row a 0 is luck: the write won a race.
+        A call takes 40 ms or more whenever it has waited for one of the delayed messages.
+    """)
     await lab.heal()
     await back_in_time(lab)
 
     lab.heading("How many copies may be dead?")
-    lab.say("We kill n5, n4, n3 and n2 in turn. After each, Ada tries a read and a write with every setting.")
+    lab.say("We kill n5, n4, n3 and n2 in turn. With how many dead copies does each setting still work?")
     survived = [[0, 0] for _ in SETTINGS]
     for alive in (4, 3, 2, 1):
         await lab.kill(f"n{alive + 1}")
@@ -52,7 +55,7 @@ async def run(lab: Lab) -> None:
             if not isinstance(answer, KvError):
                 survived[at // 2][at % 2] = max(0, used[at // 2][0] - alive)
     found = [(*setting, *dead) for setting, dead in zip(SETTINGS, survived, strict=True)]
-    lab.table(("N", "R", "W", "consistency", "dead copies: reads work", "writes work"), found)
+    lab.table(("N", "R", "W", "consistency", "reads survive", "writes survive"), found)
     lab.claim(survived == [[n - r, n - w] for n, r, w, _ in SETTINGS], "Reads survive N - R dead copies, writes N - W.")
 
     lab.heading("When to use which")
@@ -93,17 +96,20 @@ async def back_in_time(lab: Lab) -> None:
     async def has_reached_n1() -> bool:
         return bool(await lab.value(n1, "price", r=1) == 12)
 
-    async with lab.diagram("The calls and their answers", OF_CLIENTS), asyncio.TaskGroup() as calls:
-        await lab.partition("n1/n2,n3/n4,n5")
-        calls.create_task(ada.put("price", 12))
-        reading = calls.create_task(lab.value(bob, "price"))
-        await lab.until(has_reached_n1, "n1 has the new price")
-        await clients[1].status()  # Links keep order: n2 has Bob's read now,
-        await n2.get("price", r=2)  # and now n3's answer to it.
-        lab.note("n2 waits for a third copy: we let it reach n1 instead of n3")
-        await lab.partition("n1,n2/n3,n4,n5")
-        first, second = await reading, await lab.value(bob_again, "price")
-        strong = await lab.attempt(bob.get("price", consistency="strong", timeout=0.5))
+    async with asyncio.TaskGroup() as calls:
+        async with lab.diagram("The calls and their answers", OF_CLIENTS):
+            await lab.partition("n1/n2,n3/n4,n5")
+            calls.create_task(ada.put("price", 12))
+            await lab.until(has_reached_n1, "n1 has the new price")
+            reading = calls.create_task(lab.value(bob, "price"))
+            await asyncio.sleep(0)
+            await clients[1].status()  # Links keep order: n2 has Bob's read now,
+            await n2.get("price", r=2)  # and now n3's answer to it.
+            lab.note("n2 waits for a third copy: we let it reach n1 instead of n3")
+            await lab.partition("n1,n2/n3,n4,n5")
+            first, second = await reading, await lab.value(bob_again, "price")
+            strong = await lab.attempt(bob.get("price", consistency="strong", timeout=0.5))
+            lab.note("Bob gives up after half a second; Ada still waits")
         await lab.heal()
     lab.claim((first, second) == (12, 10), f"Bob read {first} and then {second}, each time from three of five copies.")
     lab.say("""

@@ -47,8 +47,9 @@ async def _sessions(lab: Lab, form: Kv, page: Kv) -> None:
     lab.heading("A session")
     lab.say("""
         A later page has to read. A session remembers the versions that it has written or read, and its token, a short
-        text for a cookie, takes them to any server. A node that has less must ask the others. We let n3 catch up, and
-        then cut only its link to n1: it misses what n1 writes, but can ask n2. Ada changes her name again, to "King".
+        text for a cookie, takes them to any server. A node that has less must ask the others. The writes of a session
+        are strong, so they need a majority. We let n3 catch up, and then cut only its link to n1: it misses what n1
+        writes, but can ask n2. Ada changes her name again, to "King".
     """)
     await lab.heal()
     await lab.agreed("name")
@@ -80,8 +81,10 @@ async def _sessions(lab: Lab, form: Kv, page: Kv) -> None:
         (in_session, strongly) == ("London", "Surrey"), f"His session gave {in_session}, a strong read {strongly}."
     )
     lab.say("""
-        The session kept its promise: it knows nothing of telephone calls. A strong read promises more. It shows every
-        strong write that ended before it began, whoever made it, and the writes of sessions are strong. This is called
-        linearizability, and etcd and Spanner offer it too. Its price is that a majority must answer: while n3 was
-        alone, a strong read there would have failed rather than say London.
+        The session kept its promise: it knows nothing of telephone calls. Had Ada's token come with the news, Bob
+        could not have read London. That is causal consistency: use it where a message or a job follows from a write.
+
+        A strong read promises more. It shows every strong write that ended before it began, whoever made it. This is
+        called linearizability, and etcd and Spanner offer it too. Its price is that a majority must answer: while n3
+        was alone, a strong read there would have failed rather than say London.
     """)

@@ -100,4 +100,13 @@ async def _both_sides_count(lab: Lab, ada: Kv, bob: Kv) -> None:
     rows = zip(keys, hers, his, merged, strict=True)
     lab.table(("store", "Ada's side", "Bob's side", "after the cut"), ([*map(str, row)] for row in rows))
     lab.claim(merged == await read(bob) == [5, ["jam", "tea"], ["buy jam", "buy tea"]], "All six writes count.")
+
+    lab.say("In one more cut Bob adds tea again. After that Ada, who cannot know, removes tea and jam.")
+    await lab.partition("n3")
+    await bob.store("sets").add("cart", "tea")
+    await ada.store("sets").remove("cart", ["tea", "jam"])
+    await lab.heal()
+    await lab.agreed("cart", "sets")
+    cart = await lab.value(ada.store("sets"), "cart")
+    lab.claim(cart == ["tea"], "The tea stays: in such an observed-remove set, a removal takes only what it has seen.")
     lab.say("The price is that neither side can enforce a limit: with a counter, both would sell the last seat.")

@@ -42,6 +42,7 @@ async def run(lab: Lab) -> None:
     lab.say("""
         Ada's node compared fingerprints (digests) with n2. Then it had a majority agree on the new price for good, in
         two steps, prepare and accept, so that no later strong read can go back to 10. Bob's node heard from nobody.
+        (After five seconds of a cut, nodes stop sending across it and refuse at once. A client then asks once more.)
 
         A node that is cut off can give an answer that may be old, or no answer. No store has a third choice: this is
         the CAP theorem. (Bob is tied to n3 here. A client that can reach the other nodes goes to them.)

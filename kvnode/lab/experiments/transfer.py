@@ -61,8 +61,9 @@ async def run(lab: Lab) -> None:
         await kv.get_many(["ada", "bob"], consistency="strong")  # waits for the decision
     lab.claim(await _audit(lab, kv) in ([70, 130], [100, 100]), "The total is 200: both writes count, or neither.")
     lab.say("""
-        One key is first reserved (intend). Then a single write to the other key decides for both. That decision is
-        stored on a majority, so any node that finds a reserved key can look it up and finish without the program.
+        One key is first reserved (intend; it is repeated because we slowed the network). Then the node that was asked
+        writes the other key, which decides for both and is not drawn. That decision is stored on a majority, so any
+        node that finds a reserved key can look it up and finish without the program.
     """)
 
     lab.heading("When to use which")
