@@ -28,6 +28,7 @@ from collections.abc import AsyncGenerator, Callable, Coroutine, Generator
 from contextlib import contextmanager
 from contextvars import Context
 from heapq import heappop, heappush
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from kvnode.simulation.lives import LIFE, Life, SimHandle, SimTask
@@ -120,7 +121,7 @@ class SimLoop(asyncio.AbstractEventLoop):
     def fail(self, life: Life, error: BaseException) -> None:
         """End the run because of a defect."""
         if self.failure is None:
-            self.failure = SimDefect(f"an exception reached the loop of {life.name}: {error!r}")
+            self.failure = SimDefect(f"nobody caught or awaited this exception in {life.name}: {error!r}")
             self.failure.__cause__ = error
         self._is_over = True
 
@@ -312,7 +313,7 @@ class SimLoop(asyncio.AbstractEventLoop):
     def pending(self) -> str:
         """Return what the lives wait for, for a person."""
         tasks = [(life, task) for life in self.lives if not life.is_dead for task in life.tasks if not task.done()]
-        return "; ".join(f"{life.name}: {task.get_name()} {task.get_coro()!r:.90}" for life, task in tasks[:40])
+        return "\n".join(f"{life.name}: {task.get_name()}: {_waits_in(task.get_coro())}" for life, task in tasks[:40])
 
     def note(self, number: int) -> None:
         """Take something that happened into the digest."""
@@ -380,3 +381,12 @@ def _close(coroutine: Any) -> None:
             return
         except BaseException:
             continue
+
+
+def _waits_in(coroutine: Any) -> str:
+    """Return the calls in which a coroutine stands, the outermost first; `Task.get_stack` has only that one."""
+    calls = []
+    while frame := getattr(coroutine, "cr_frame", None):
+        calls.append(f"{frame.f_code.co_name} ({Path(frame.f_code.co_filename).name}:{frame.f_lineno})")
+        coroutine = coroutine.cr_await
+    return " > ".join(calls) or "in compiled code"

@@ -13,13 +13,14 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any, NoReturn
 
 import kvclient
 from kvnode.config import Config
 from kvnode.local import detached, plan, statefile
 from kvnode.local.partition import Pair
 from kvnode.testing.faults import Action, Faults
+from kvnode.testing.simulated import SimulatedFaults
 
 DELETES_MAX = 500
 """Keys of a store that are deleted at once."""
@@ -106,6 +107,12 @@ class RealFaults(Faults):
     def __init__(self, processes: Processes) -> None:
         super().__init__(processes.nodes)
         self._processes = processes
+
+    if not TYPE_CHECKING:  # else type checkers would take any name for a fault
+
+        def __getattr__(self, name: str) -> NoReturn:
+            hint = ": use the fixture `simulated`" if hasattr(SimulatedFaults, name) else ""
+            raise AttributeError(f"real nodes have no fault {name!r}{hint}")
 
     def heal(self) -> None:
         """Undo every fault.  Raises LocalError, with its last words, if a node does not come back."""

@@ -105,6 +105,11 @@ def test_stores_of_every_type_are_emptied_without_new_nodes(processes: Processes
         assert [store.get("k") for store in stores.values()] == [None] * 4
 
 
+def test_a_fault_of_the_simulator_says_where_it_is_to_be_had(processes: Processes) -> None:
+    with pytest.raises(AttributeError, match="use the fixture `simulated`"):
+        RealFaults(processes).cut_power("n1")
+
+
 def test_each_fault_is_felt_and_healed_and_none_reaches_the_next_test(processes: Processes) -> None:
     cluster, faults = processes.fresh(), RealFaults(processes)
     with kvclient.sync.connect(cluster.address, consistency="strong", timeout=30) as kv:

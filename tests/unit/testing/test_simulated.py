@@ -84,7 +84,7 @@ def test_a_scenario_that_never_ends_fails_with_its_seed() -> None:
         async with sim.chaos():
             await asyncio.Event().wait()
 
-    with pytest.raises(SimStuck, match="--kv-seed=7"):
+    with pytest.raises(SimStuck, match=r"(?s)scenario \(test_simulated.py:\d+\) > wait .*--kv-seed=7"):
         simulated(scenario, seeds=[7], timeout=5)
 
 
