@@ -31,15 +31,15 @@ COMPILED = (
     "client/kvclient/wire/frames.py",
     "client/kvclient/wire/values.py",
     "client/kvclient/connection.py",
-    "kvnode/cluster/*.py",
-    "kvnode/coordinator/*.py",
-    "kvnode/core/*.py",
+    "kvnode/cluster/**/*.py",
+    "kvnode/coordinator/**/*.py",
+    "kvnode/core/**/*.py",
     "kvnode/metrics.py",
     "kvnode/net/connection.py",
     "kvnode/node.py",
     "kvnode/repair/purge.py",
     "kvnode/repair/trees.py",
-    "kvnode/replica/*.py",
+    "kvnode/replica/**/*.py",
     "kvnode/runtime.py",
     "kvnode/storage/groups.py",
     "kvnode/storage/rows.py",
@@ -69,6 +69,7 @@ class CompileHook(BuildHookInterface[Any]):
         build_data["force_include"][str(ROOT / "client/kvnode.pth")] = "kvnode.pth"
         if _switch() == "0":
             return
+        compiled_sources()  # a stale pattern must fail the build, not fall back to pure Python
         obstacle = _obstacle() or self._compile(build_data)
         if obstacle and _switch() == "1":
             raise SystemExit(f"KVNODE_COMPILE=1, but kvnode cannot be compiled: {obstacle}")
@@ -113,6 +114,20 @@ def _obstacle() -> str:
     return ""
 
 
+def compiled_sources() -> list[str]:
+    """Return the files that `COMPILED` matches.
+
+    A pattern that matches nothing is an error. Otherwise a moved module would make the wheel slower without notice.
+    """
+    sources: list[str] = []
+    for pattern in COMPILED:
+        matches = sorted(str(path.relative_to(ROOT)) for path in ROOT.glob(pattern))
+        if not matches:
+            raise SystemExit(f"{pattern} matches no file; update COMPILED in hatch_build.py")
+        sources += matches
+    return sources
+
+
 def compile_to(scratch: Path) -> None:
     """Compile the modules of `COMPILED` into `scratch`/library.  In a process of its own: mypyc keeps global state."""
     from mypyc.build import mypycify
@@ -136,10 +151,9 @@ def compile_to(scratch: Path) -> None:
                 self.compiler.compile = compile_files
 
     os.environ["MYPYPATH"] = "client"
-    sources = [str(path.relative_to(ROOT)) for pattern in COMPILED for path in sorted(ROOT.glob(pattern))]
     options = ["--ignore-missing-imports", "--no-warn-unused-ignores", "--explicit-package-bases"]
     extensions = mypycify(
-        [*options, *sources],
+        [*options, *compiled_sources()],
         opt_level="3",
         debug_level="0",
         multi_file=True,  # as one file it takes the C compiler three times as long

@@ -8,10 +8,13 @@ import sys
 from importlib.util import find_spec
 from pathlib import Path
 
+_COMPILED_SAMPLE = "kvnode.core.register"
+"""One of the modules that `hatch_build.py` compiles."""
+
 
 def is_compiled() -> bool:
     """Return whether the busiest modules run compiled (`hatch_build.py`), not as Python."""
-    spec = find_spec("kvnode.core.register")
+    spec = find_spec(_COMPILED_SAMPLE)
     return spec is not None and not str(spec.origin).endswith(".py")
 
 

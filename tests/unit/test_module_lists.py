@@ -1,0 +1,34 @@
+"""Lists that name modules in strings. A stale entry would otherwise go unnoticed after a move."""
+
+from importlib import import_module
+
+import pytest
+
+import hatch_build
+import kvnode
+from kvnode.cluster import defects
+
+
+@pytest.mark.parametrize("name", defects._COPIES)
+def test_every_module_whose_exceptions_stop_the_node_exists(name):
+    module = import_module(name.removesuffix("."))
+    assert hasattr(module, "__path__") == name.endswith("."), "exactly the packages end with a dot"
+
+
+def test_a_compile_pattern_that_matches_nothing_fails_the_build(monkeypatch):
+    monkeypatch.setattr(hatch_build, "COMPILED", (*hatch_build.COMPILED, "kvnode/moved.py"))
+    with pytest.raises(SystemExit, match=r"kvnode/moved\.py matches no file"):
+        hatch_build.compiled_sources()
+
+
+@pytest.mark.parametrize("package", ["cluster", "coordinator", "core", "replica"])
+def test_subpackages_on_the_request_path_are_compiled(package):
+    modules = {
+        str(path.relative_to(hatch_build.ROOT)) for path in (hatch_build.ROOT / "kvnode" / package).rglob("*.py")
+    }
+    assert modules
+    assert modules <= set(hatch_build.compiled_sources())
+
+
+def test_is_compiled_inspects_a_module_that_is_compiled():
+    assert kvnode._COMPILED_SAMPLE.replace(".", "/") + ".py" in hatch_build.compiled_sources()
