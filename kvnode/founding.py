@@ -26,7 +26,8 @@ from kvnode.core.membership import Epoch
 from kvnode.core.quorum import Quorums
 from kvnode.core.ring import RingNode, RingRecord
 from kvnode.storage import directory
-from kvnode.storage.engine import Engine, StorageError
+from kvnode.storage.engine import Engine
+from kvnode.storage.errors import StorageError
 
 _TYPES = "types"
 _NOWHERE = ("", 0)

@@ -21,14 +21,15 @@ from functools import partial
 from typing import Any, Final, TypeVar
 
 from kvclient import randomness, retries
-from kvclient import transaction as transactions
+from kvclient import transact as transactions
 from kvclient.batches import each, several
 from kvclient.cluster import Cluster
 from kvclient.errors import DeadlineExceeded, EtagMismatch, InvalidRequest, KvError, OutcomeUnknown
 from kvclient.item import Item, item_of_body
 from kvclient.options import Ttl
 from kvclient.sessions import Seen
-from kvclient.transaction import Delete, Operation, Part, Put, Step
+from kvclient.transact import Part, Step
+from kvclient.transaction import Delete, Operation, Put
 from kvclient.updating import RACE_PAUSE_S
 from kvclient.wire.messages import CHECK_ABSENT, CHECK_ETAG, CHECK_NONE, KEEP, Get
 from kvclient.wire.values import NO_VERSION, body_version

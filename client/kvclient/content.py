@@ -17,7 +17,7 @@ from __future__ import annotations
 import json
 from typing import Any, NoReturn
 
-from kvclient.errors import InvalidRequest, KvError
+from kvclient.base_errors import InvalidRequest, KvError
 from kvclient.wire.values import TAG_BYTES, TAG_JSON
 
 NESTING_MAX = 200

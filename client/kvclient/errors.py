@@ -7,20 +7,10 @@ failure.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, ClassVar, Literal
-
-if TYPE_CHECKING:
-    from kvclient.item import Item
-
-Outcome = Literal["applied", "not applied", "unknown"]
-
-
-class KvError(Exception):
-    """Base of every error of this package.  `str(error)` is one sentence: what, with which value, what to do."""
-
-    code: ClassVar[str] = "error"
-    outcome: Outcome = "not applied"
-    retryable: bool = False
+from kvclient.base_errors import InvalidRequest as InvalidRequest  # noqa: PLC0414
+from kvclient.base_errors import KvError as KvError  # noqa: PLC0414
+from kvclient.base_errors import Outcome as Outcome  # noqa: PLC0414
+from kvclient.item import Item
 
 
 class EtagMismatch(KvError):
@@ -106,12 +96,6 @@ class ClockSkew(KvError):
 
     code = "clock-skew"
     retryable = True
-
-
-class InvalidRequest(KvError, ValueError):
-    """An argument is outside its bounds; the message names it and the bound.  Not applied."""
-
-    code = "invalid-request"
 
 
 class AccessDenied(KvError):

@@ -12,19 +12,38 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Generator
 from contextlib import asynccontextmanager, suppress
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final, Protocol
 
 from kvclient import clock
 from kvclient.cluster import Cluster
 from kvclient.errors import EtagMismatch, KvError, LockNotAcquired, NotConnected
-
-if TYPE_CHECKING:
-    from kvclient.store import Store
+from kvclient.item import Item
+from kvclient.options import Ttl
 
 TOKENS: Final = "lock-tokens"
 """The key that counts the tokens of all locks of a store."""
 
 SLEEP_S: Final = 0.1
+
+
+class LockStore(Protocol):
+    """The calls of `Store` that a lock is built on."""
+
+    @property
+    def name(self) -> str:
+        """The name of the store."""
+
+    async def put(self, key: str, value: Any, *, etag: str | None, create: bool, ttl: Ttl, timeout: float) -> Item:  # noqa: ASYNC109
+        """Write `value` if the condition holds; see `Store.put`."""
+
+    async def add(self, key: str, amount: int, *, ttl: Ttl) -> Item:
+        """Increment a counter; see `Store.add`."""
+
+    async def delete(self, key: str, *, etag: str | None) -> None:
+        """Delete a key if the condition holds; see `Store.delete`."""
+
+    def watch(self, key: str) -> AsyncIterator[Item | None]:
+        """Yield the current item and each later one; see `Store.watch`."""
 
 
 class Loss:
@@ -57,7 +76,7 @@ class Lease:
     one there (`update`).  `lost` is true before anybody else can hold the lock: `if lease.lost`, `await lease.lost`.
     """
 
-    def __init__(self, store: Store, key: str, value: Any, ttl_s: float, timeout_s: float, spare_s: float) -> None:
+    def __init__(self, store: LockStore, key: str, value: Any, ttl_s: float, timeout_s: float, spare_s: float) -> None:
         self.token = 0
         self.lost = Loss()
         self._store, self._key, self._value = store, key, value
@@ -142,7 +161,7 @@ class Lease:
 
 @asynccontextmanager
 async def hold(
-    cluster: Cluster, store: Store, key: str, value: Any, ttl_s: float, timeout_s: float, wait_s: float | None
+    cluster: Cluster, store: LockStore, key: str, value: Any, ttl_s: float, timeout_s: float, wait_s: float | None
 ) -> AsyncIterator[Lease]:
     """Hold a lock while the context lasts."""
     until_s = None if wait_s is None else cluster.loop.time() + wait_s
@@ -165,7 +184,7 @@ async def hold(
         await _until_free(store, key, error, until_s)
 
 
-async def _until_free(store: Store, key: str, taken: EtagMismatch, until_s: float | None) -> None:
+async def _until_free(store: LockStore, key: str, taken: EtagMismatch, until_s: float | None) -> None:
     """Wait until nobody holds a lock.  Raises LockNotAcquired."""
     try:
         async with asyncio.timeout_at(until_s):

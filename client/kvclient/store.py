@@ -17,7 +17,7 @@ from typing import Any, NoReturn, TypeVar, overload
 from kvclient import adding, explaining, locks, mutations, reading, results, retries, updating, watching
 from kvclient import content as contents
 from kvclient import scan as scans
-from kvclient import transaction as transactions
+from kvclient import transact as transactions
 from kvclient.atomically import Transaction, Tries
 from kvclient.batches import each, several
 from kvclient.cluster import Cluster
@@ -464,7 +464,7 @@ class Store:
 
         call = Update(key, self._row_name(key), function, default, self._encode, read, r, ttl_ms, timeout_s)
         try:
-            return await updating.run(self._cluster, self._turns, call, operation_id)
+            return await updating.run(self._cluster, self._turns.take, call, operation_id)
         finally:  # others may have read what the function was given, and made what the item is a part of
             if version := self._cluster.seen.version(call.name):
                 self._seen.note(call.name, version)

@@ -20,7 +20,7 @@ import copy
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from types import CoroutineType
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from kvclient import content as contents
 from kvclient import mutations, randomness, results
@@ -31,9 +31,6 @@ from kvclient.mutations import Mutation
 from kvclient.operation_ids import OperationId, operation_id_of
 from kvclient.wire.messages import CHECK_ABSENT, CHECK_ETAG, DELETE, PUT, Applied
 from kvclient.wire.values import Version
-
-if TYPE_CHECKING:
-    from kvclient.turns import Turns
 
 RACE_PAUSE_S: Final = 0.008
 
@@ -136,7 +133,9 @@ class Update:
         return max(0.001, self.deadline_s - self.outcome.get_loop().time())
 
 
-async def run(cluster: Cluster, turns: Turns, call: Update, operation_id: str | OperationId | None) -> Item:
+async def run(
+    cluster: Cluster, submit: Callable[[Update], Awaitable[Item]], call: Update, operation_id: str | OperationId | None
+) -> Item:
     """Return the item that a call makes, or what stands there if an earlier one with this id has made its own."""
     if operation_id is not None:
         operation = operation_id_of(operation_id)
@@ -147,7 +146,7 @@ async def run(cluster: Cluster, turns: Turns, call: Update, operation_id: str | 
             version = await _run_named(cluster, call, operation, is_new=is_new)
         if version:
             return await _standing(call, operation, version)
-    return await turns.take(call)
+    return await submit(call)
 
 
 async def _settle(cluster: Cluster, call: Update, operation: OperationId) -> Version | None:

@@ -26,13 +26,13 @@ import click
 
 from kvclient.errors import ConfigError, EtagMismatch, InvalidRequest, KvError, OperationRefused
 from kvnode import __version__, files, is_compiled, logs
-from kvnode.cli import faults, gateway, operations, ring, security, show, target, wording
+from kvnode.cli import bulk, faults, gateway, operations, ring, security, show, target, wording
 from kvnode.cli.command import Command
 from kvnode.cli.hot import hot
 from kvnode.cli.init import NodeCount, init
 from kvnode.cli.lab import lab
 from kvnode.cli.lock import lock
-from kvnode.cli.operations import config_option, data_dir_option
+from kvnode.cli.options import config_option, data_dir_option
 from kvnode.cli.repair import repair
 from kvnode.cli.status import status
 from kvnode.cli.transact import transact
@@ -101,7 +101,7 @@ def cli() -> None:
     """
 
 
-for _commands in (operations, ring, faults, gateway, security):
+for _commands in (operations, bulk, ring, faults, gateway, security):
     for _command in _commands.COMMANDS:
         cli.add_command(_command)
 for _command in (transact, lock, status, hot, init, repair, lab):

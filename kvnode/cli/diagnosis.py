@@ -11,7 +11,7 @@ from typing import Any
 
 from kvclient.health import SERVING, UP, Health, judge
 from kvclient.routing import Table
-from kvnode.cli.operations import START
+from kvnode.cli.advice import START
 from kvnode.cli.show import counted, duration, size
 from kvnode.config import is_loopback
 

@@ -11,7 +11,7 @@ import click
 
 from kvnode.cli import show, target
 from kvnode.cli.command import command
-from kvnode.cli.operations import config_option, data_dir_option
+from kvnode.cli.options import config_option, data_dir_option
 from kvnode.local import statefile
 
 RESTART_TIMEOUT_S = 700.0

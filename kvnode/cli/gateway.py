@@ -20,7 +20,7 @@ from kvnode import config as configuration
 from kvnode import logs, schema
 from kvnode.cli import target
 from kvnode.cli.command import command
-from kvnode.cli.operations import config_option, data_dir_option, given_of
+from kvnode.cli.options import config_option, data_dir_option, given_of
 
 if TYPE_CHECKING:
     from kvnode.config import Config, GatewayConfig

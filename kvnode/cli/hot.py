@@ -11,7 +11,7 @@ import click
 
 from kvnode.cli import show
 from kvnode.cli.command import command
-from kvnode.cli.operations import Cluster, json_option, target_options
+from kvnode.cli.options import Cluster, json_option, target_options
 from kvnode.cli.status import Facts, picture_of
 
 

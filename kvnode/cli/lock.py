@@ -21,7 +21,7 @@ import click
 
 from kvnode.cli import show
 from kvnode.cli.command import command as a_command
-from kvnode.cli.operations import Cluster, store_options
+from kvnode.cli.options import Cluster, store_options
 
 if TYPE_CHECKING:
     from kvclient import Lease, Store

@@ -10,174 +10,30 @@ JSON is stored untouched.  What comes from a file or stdin is stored as bytes, s
 from __future__ import annotations
 
 import asyncio
-import difflib
 import sys
-from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from dataclasses import dataclass, fields
-from functools import cached_property, wraps
-from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import click
-from click.core import ParameterSource
 
-from kvclient import options
-from kvclient.errors import InvalidRequest, KvError, NotConnected
-from kvnode.cli import show, target
+from kvclient.errors import InvalidRequest
+from kvnode.cli import show
+from kvnode.cli.advice import say_if_new
 from kvnode.cli.command import command
-from kvnode.config import is_loopback
+from kvnode.cli.options import (
+    NOT_FOUND,
+    Cluster,
+    consistency_option,
+    given_of,
+    json_option,
+    store_options,
+    target_options,
+    timeout_option,
+    write_options,
+)
 
 if TYPE_CHECKING:
     from kvclient import Item, Kv, Store
-
-T = TypeVar("T")
-Decorated = TypeVar("Decorated", bound=Callable[..., Any])
-NOT_FOUND = 1
-LOOK_S = 1.0
-"""How long a command looks which stores there are, before it goes on without."""
-TIMEOUT_S_MAX = 3600.0
-"""The most that any cluster can allow."""
-
-config_option = click.option(
-    "--config", type=click.Path(path_type=Path), help="The cluster file.  Default: ./cluster.toml."
-)
-data_dir_option = click.option(
-    "--data-dir", type=click.Path(path_type=Path, file_okay=False), help="Data directory of a cluster started by `up`."
-)
-address_option = click.option(
-    "--address", multiple=True, metavar="HOST:PORT", help="A node to connect to; may be repeated."
-)
-json_option = click.option("--json", "as_json", is_flag=True, help="Print JSON, for machines.")
-
-
-START = "`kvnode up --detach` starts a cluster here"
-
-
-@dataclass
-class Cluster:
-    """Where a command goes: what the options say that name a cluster, a store and a time."""
-
-    config: Path | None
-    address: tuple[str, ...]
-    data_dir: Path | None
-    store: str = ""
-    timeout: float | None = None
-
-    @cached_property
-    def target(self) -> target.Target:
-        """The cluster that is meant.  Raises InvalidRequest, ConfigError or LocalError."""
-        return target.find(self.address, self.config, self.data_dir)
-
-    def use(self, work: Callable[[Store], Awaitable[T]], *, writes: bool = False) -> T:
-        """Connect, run `work` on the store, disconnect, and return what it returned.
-
-        Before that, say so where there is no such store: its name may be mistyped.
-        """
-
-        async def worked(kv: Kv) -> T:
-            await say_if_new(kv, self.store, writes=writes)
-            return await work(kv.store(self.store))
-
-        return self.run(worked)
-
-    def run(self, work: Callable[[Kv], Awaitable[T]]) -> T:
-        """Connect, run `work` on the cluster, disconnect, and return what it returned."""
-        import kvclient
-        from kvclient.client import CONNECT_TIMEOUT_S
-
-        async def connected() -> T:
-            where = self.target
-            connect_s = CONNECT_TIMEOUT_S if self.timeout is None else self.timeout
-            connecting = kvclient.connect(
-                where.address_texts, cluster=where.cluster, timeout=self.timeout, connect_timeout=connect_s
-            )
-            async with connecting.once() as kv:
-                return await work(kv)
-
-        try:
-            return asyncio.run(connected())
-        except NotConnected as error:
-            addresses = self.target.addresses
-            is_here = all(is_loopback(address.host) for address in addresses)
-            if is_here and str(error).count("nobody listens") == len(addresses):
-                raise NotConnected(f"nobody listens at {', '.join(map(str, addresses))}: {START}") from error
-            raise
-
-
-def _options(*options: Callable[[Decorated], Decorated]) -> Callable[[Decorated], Decorated]:
-    def decorate(command: Decorated) -> Decorated:
-        for option in reversed(options):
-            command = option(command)
-        return command
-
-    return decorate
-
-
-def _checked_timeout(context: click.Context, parameter: click.Parameter, timeout: float | None) -> float | None:
-    if timeout is not None:
-        options.seconds("timeout", timeout, TIMEOUT_S_MAX)
-    return timeout
-
-
-def target_options(command: Callable[..., None]) -> Callable[..., None]:
-    """Let a command have a `Cluster` of its options: those which name one, and --store and --timeout if it has them."""
-
-    @wraps(command)
-    def run(**given: Any) -> None:
-        where = {field.name: given.pop(field.name) for field in fields(Cluster) if field.name in given}
-        command(cluster=Cluster(**where), **given)
-
-    return _options(config_option, address_option, data_dir_option)(run)
-
-
-timeout_option = click.option(
-    "--timeout",
-    type=float,
-    metavar="SECONDS",
-    callback=_checked_timeout,
-    help="How long to try.  Default: the cluster's.",
-)
-store_options = _options(
-    target_options,
-    click.option("--store", default="default", show_default=True, help="The store that holds the key."),
-    timeout_option,
-)
-consistency_option = click.option(
-    "--consistency", type=click.Choice(["eventual", "quorum", "strong"]), help="Default: the store's."
-)
-write_options = _options(
-    store_options,
-    consistency_option,
-    click.option("--etag", help="Only if this is the key's current ETag; otherwise exit code 3."),
-    click.option("-w", metavar="N|any", help="Acknowledgements that an eventual write waits for."),
-    json_option,
-)
-
-
-async def say_if_new(kv: Kv, store: str, *, writes: bool = False) -> bool:
-    """Say that no store of this name holds a key, and which one may be meant; return whether it is so.
-
-    `writes`: it will hold one now.
-    """
-    if kv.store(store).is_configured:
-        return False
-    try:
-        known = await kv.stores(timeout=LOOK_S)
-    except KvError:  # this is advice, and must not stand in the way
-        return False
-    if store in known:
-        return False
-    near = difflib.get_close_matches(store, known, 1)
-    what = f"store {store!r} is new with this" if writes else f"there is no store {store!r} yet"
-    meant = f"did you mean {near[0]!r}?" if near else "`kvnode stores` lists those that there are"
-    show.remark(f"{what}{'' if writes and not near else f': {meant}'}")
-    return True
-
-
-def given_of(**options: Any) -> dict[str, Any]:
-    """Return the options that were given: the rest is the store's to decide."""
-    return {name: value for name, value in options.items() if value is not None and value is not False}
 
 
 def _print_value(item: Item, raw: bool) -> None:
@@ -457,160 +313,6 @@ def explain(key: str, cluster: Cluster, as_json: bool) -> None:
     show.say(show.as_json(facts) if as_json else explanation.text_of(facts))
 
 
-@command("import", short_help="Load JSON Lines.")
-@click.argument("file")
-@store_options
-@click.option(
-    "--consistency",
-    type=click.Choice(["eventual", "quorum", "strong"]),
-    default="strong",
-    show_default=True,
-    help="How each line is written.",
-)
-@click.option("--concurrency", type=click.IntRange(1, 4096), default=64, show_default=True, help="Writes in flight.")
-@click.option("--keep-going", is_flag=True, help="Report bad lines and refused writes, and go on with the others.")
-@click.option(
-    "--progress", type=click.Path(path_type=Path), help="Where to note progress.  Default: FILE.kvnode-import."
-)
-@click.option("--again", is_flag=True, help="Forget earlier progress: write every line once more.")
-@json_option
-def import_(file: str, cluster: Cluster, as_json: bool, **choices: Any) -> None:
-    """Load JSON Lines {"key": ..., "value": ...} from FILE, or from stdin if FILE is "-".
-
-    Bytes stand as {"key": ..., "base64": ...}.  If a key occurs several times, its last line wins.  A line of `export
-    --all` names its store, and goes there; any other goes to --store.  With "expires_at" a value expires at that time,
-    and is left out if that has passed; null is never; without it the store's ttl counts.  Nothing is deleted: keys that
-    the file does not name stay as they are.
-
-    Progress is noted in FILE.kvnode-import.  Run the same command again after an interruption and it goes on where it
-    stopped; after a crash the last hundred lines or so are written once more.  Stdin cannot be resumed.
-
-    A bad line (not JSON, a bad key, too large) stops the import, or with --keep-going is reported and left out.  The
-    exit code is 2 for bad lines, 4 if writes were refused, 5 if the outcome of some is unknown.
-    """
-    from kvnode.cli import transfer
-
-    tried_s = transfer.TIMEOUT_S if cluster.timeout is None else cluster.timeout
-    others = not _is_given("store")
-    job = transfer.ImportJob(file=file, store=cluster.store, takes_others=others, timeout=tried_s, **choices)
-    report = transfer.run_import(job, cluster.target)
-    show.say(show.as_json(report.facts()) if as_json else report.sentence())
-    sys.exit(report.exit_code)
-
-
-@command(short_help="Write keys as JSON Lines.")
-@click.argument("prefix", default="")
-@store_options
-@click.option("--all", "every", is_flag=True, help="Every store; each line names its own.")
-@click.option(
-    "--consistency",
-    type=click.Choice(["eventual", "strong"]),
-    default="strong",
-    show_default=True,
-    help="eventual: what single replicas have, also without a quorum.",
-)
-@click.option("--output", type=click.Path(path_type=Path, dir_okay=False), help="Write to this file.  Default: stdout.")
-def export(prefix: str, cluster: Cluster, every: bool, consistency: str, output: Path | None) -> None:
-    """Print every key that begins with PREFIX as JSON Lines {"key": ..., "value": ...}, in the order of the keys.
-
-    `kvnode import` gives them back as they were: each value byte for byte, and with the time when it expires.
-
-    It is no snapshot.  Keys are read one after the other while others write: of two keys that were written together
-    one may be here as it was before.  What was written strongly before it began is in it, though a replica may have
-    been away; an eventual write that only one replica has may be missing.  Deletes, ETags and the outcomes of
-    operations are not part of it.
-
-    With --output the file appears when it is complete; an interrupted export leaves FILE.partial, and the same
-    command, within ten minutes, goes on after its last line.  Keep what goes to stdout only if the exit code is 0.
-    """
-    from kvnode.cli import dump
-
-    if every and _is_given("store"):
-        raise click.UsageError("give either --all or --store")
-    show.remark("keys are read one after the other, while others may write: this is no snapshot")
-    store = "" if every else cluster.store
-    job = dump.ExportJob(store, prefix, output, cluster.target.cluster, consistency == "strong")
-
-    async def work(kv: Kv) -> dump.Exported | None:
-        if not every and await say_if_new(kv, cluster.store):
-            return None
-        return await dump.export(kv, job)
-
-    exported = cluster.run(work)
-    if exported is None:
-        sys.exit(NOT_FOUND)
-    show.say(exported.sentence(output), err=True)
-
-
-@command(short_help="Write everything into one file.")
-@click.argument("file", type=click.Path(path_type=Path, dir_okay=False))
-@target_options
-@timeout_option
-@click.option(
-    "--pace",
-    type=click.IntRange(1, 100),
-    default=50,
-    show_default=True,
-    metavar="PERCENT",
-    help="The part of the time in which it reads; 100 is as fast as it can, and clients will notice.",
-)
-@json_option
-def backup(file: Path, cluster: Cluster, pace: int, as_json: bool) -> None:
-    """Write every key of every store into FILE, compressed and with checksums, while the cluster serves.
-
-    Whatever a quorum had acknowledged when it began is in it, also if a replica lags or is dead.  It is no snapshot:
-    each write between its beginning and its end may be in it or not.
-
-    FILE appears, or is replaced, when it is complete.  Without a quorum, or for a user who is no admin, it fails.
-    """
-    from kvnode.cli.backup import take
-
-    if str(file) == "-":
-        raise click.UsageError("a backup needs a FILE; `kvnode export --all` writes to stdout")
-    summary = cluster.run(lambda kv: take(kv, file, pace / 100))
-    show.say(show.as_json(summary.facts()) if as_json else f"{file}: {summary.sentence()}")
-
-
-@command(short_help="Fill an empty cluster from a backup.")
-@click.argument("file", type=click.Path(dir_okay=False))
-@target_options
-@timeout_option
-@click.option("--check", is_flag=True, help="Only check FILE and say what it holds; needs no cluster.")
-@click.option("--concurrency", type=click.IntRange(1, 4096), default=512, show_default=True, help="Writes in flight.")
-@click.option(
-    "--progress", type=click.Path(path_type=Path), help="Where to note progress.  Default: FILE.kvnode-restore."
-)
-@json_option
-def restore(file: str, cluster: Cluster, check: bool, concurrency: int, progress: Path | None, as_json: bool) -> None:
-    """Fill an empty cluster of any size from FILE, which `kvnode backup` wrote.  Keep clients away until it is done.
-
-    Nothing is written if FILE is damaged or the cluster holds a key.  In the end everything is read back and compared
-    with the backup.  After an interruption the same command goes on where it stopped.
-
-    The key lock-tokens of each store is raised by 2^32, so that no lock gets a token that was given after the backup.
-    """
-    from kvnode.cli import archive, transfer
-    from kvnode.cli.restore import fill
-
-    cluster.timeout = tried_s = cluster.timeout or transfer.TIMEOUT_S
-    job = transfer.ImportJob(file, "default", True, tried_s, "strong", concurrency, False, progress, again=False)
-    with transfer.opened(file) as opened:
-        summary = archive.check(opened, file)
-        if check:
-            show.say(show.as_json(summary.facts()) if as_json else f"{file} is whole: {summary.sentence()}")
-            return
-        show.remark(f"{file}: {summary.sentence()}")
-        report = cluster.run(lambda kv: fill(kv, cluster.target, job, opened, summary))
-    verdict = "; counts and digests are those of the backup" if report.is_complete else ""
-    show.say(show.as_json(report.facts()) if as_json else report.sentence() + verdict)
-    sys.exit(report.exit_code)
-
-
-def _is_given(option: str) -> bool:
-    """Return whether an option of this command was typed."""
-    return click.get_current_context().get_parameter_source(option) is ParameterSource.COMMANDLINE
-
-
 @command(short_help="List them.")
 @target_options
 @timeout_option
@@ -637,9 +339,5 @@ COMMANDS: tuple[click.Command, ...] = (
     delete,
     scan,
     stores,
-    import_,
-    export,
-    backup,
-    restore,
     explain,
 )

@@ -18,8 +18,9 @@ import click
 from kvclient import options
 from kvclient.errors import KvError
 from kvnode.cli import show, target
+from kvnode.cli.advice import LOOK_S, say_if_new
 from kvnode.cli.command import command
-from kvnode.cli.operations import LOOK_S, Cluster, json_option, say_if_new, target_options
+from kvnode.cli.options import Cluster, json_option, target_options
 
 POLL_S = 0.25
 _SILENT_MAX = 20

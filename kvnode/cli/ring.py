@@ -21,8 +21,9 @@ import click
 from kvclient.wire import messages as m
 from kvnode import config as configuration
 from kvnode.cli import show, target
+from kvnode.cli.advice import START
 from kvnode.cli.command import command
-from kvnode.cli.operations import START, Cluster, json_option, target_options
+from kvnode.cli.options import Cluster, json_option, target_options
 from kvnode.local import plan as planning
 from kvnode.local import statefile
 from kvnode.local.statefile import LocalError

@@ -16,7 +16,7 @@ from kvnode import config as configuration
 from kvnode import files
 from kvnode.cli import show, target
 from kvnode.cli.command import command
-from kvnode.cli.operations import config_option, data_dir_option
+from kvnode.cli.options import config_option, data_dir_option
 from kvnode.config import Config
 from kvnode.gate import digest_of
 from kvnode.local import plan, statefile

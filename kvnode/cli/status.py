@@ -17,7 +17,7 @@ import click
 
 from kvnode.cli import show, target
 from kvnode.cli.command import command
-from kvnode.cli.operations import Cluster, json_option, target_options
+from kvnode.cli.options import Cluster, json_option, target_options
 from kvnode.cli.show import counted, duration, size
 from kvnode.local import statefile
 

@@ -13,7 +13,7 @@ import click
 from kvclient.errors import InvalidRequest
 from kvnode.cli import show
 from kvnode.cli.command import command
-from kvnode.cli.operations import Cluster, json_option, store_options
+from kvnode.cli.options import Cluster, json_option, store_options
 
 if TYPE_CHECKING:
     from kvclient.transaction import Operation

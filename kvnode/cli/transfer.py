@@ -34,8 +34,8 @@ from kvclient.errors import InvalidRequest, KvError, OutcomeUnknown, QuorumUnrea
 from kvclient.operation_ids import OperationId
 from kvclient.options import Ttl
 from kvnode.cli import dump, journal, lines, probe, show, wording
+from kvnode.cli.advice import say_if_new
 from kvnode.cli.journal import Journal, Source
-from kvnode.cli.operations import say_if_new
 from kvnode.cli.target import Target
 
 TIMEOUT_S = 30.0

@@ -26,7 +26,7 @@ from typing import Final, Protocol
 
 from kvclient.wire.messages import MessageError
 from kvnode.core.register import InvariantViolation
-from kvnode.storage.engine import StorageError
+from kvnode.storage.errors import StorageError
 
 _FATAL: Final = (InvariantViolation, StorageError, AssertionError, MessageError)
 """Never a request's own: MessageError is for the link."""

@@ -31,7 +31,8 @@ from kvnode.cluster.view import View, types_digest
 from kvnode.config import Config
 from kvnode.core.membership import Candidate
 from kvnode.core.ring import RingNode
-from kvnode.storage.engine import REPLACE_IT, Engine
+from kvnode.storage.engine import Engine
+from kvnode.storage.errors import REPLACE_IT
 
 CANDIDATE: Final = "candidate"
 """Code of a refusal that holds until somebody lets the node in."""

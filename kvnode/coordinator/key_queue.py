@@ -8,7 +8,7 @@ Leaves to others: rounds and reads (`strong`), and how a transaction ends (`hold
 from __future__ import annotations
 
 from math import inf
-from typing import TYPE_CHECKING, Final
+from typing import Final, Protocol
 
 from kvclient.wire.values import NO_BALLOT, Ballot
 from kvnode.cluster.conversations import Conversation
@@ -17,13 +17,20 @@ from kvnode.core.intents import Intent, Name
 from kvnode.core.operation import FENCED, NOT_APPLIED, UNKNOWN, Operation, Result
 from kvnode.core.parts import Ask, Decide, Finish, Intend
 
-if TYPE_CHECKING:
-    from kvnode.coordinator.strong import Strong
-
 BATCH_MAX: Final = 256
 """Operations of one round: bounds the record's window growth and the time of one turn."""
 FOR_EVER_MS: Final = 1 << 62
 _UNKNOWN: Final = Result(UNKNOWN, code="in doubt")
+
+
+class QueueOwner(Protocol):
+    """The component that runs rounds for the operations in a `KeyQueue`."""
+
+    def intent_of(self, queue: KeyQueue) -> Intent | None:
+        """Return the intent that locks the queue's key, or None."""
+
+    def on_defect(self, queue: KeyQueue) -> None:
+        """Fail the operations of the running round after an internal error."""
 
 
 class KeyQueue:
@@ -34,7 +41,7 @@ class KeyQueue:
         "reached", "refusers", "seen", "since_s", "strong", "talk", "until_s", "waiting",
     )  # fmt: skip
 
-    def __init__(self, strong: Strong, key: bytes, placement: Placement) -> None:
+    def __init__(self, strong: QueueOwner, key: bytes, placement: Placement) -> None:
         self.strong = strong
         self.key = key
         self.placement = placement

@@ -23,7 +23,7 @@ from kvnode.core.record import EMPTY_IMAGE, Image
 from kvnode.simulation.lives import Life, SimHandle
 from kvnode.simulation.loop import SimLoop
 from kvnode.storage import rows
-from kvnode.storage.engine import StorageError
+from kvnode.storage.errors import StorageError
 from kvnode.storage.groups import Group
 from kvnode.storage.memory import MemoryDisk, MemoryEngine
 

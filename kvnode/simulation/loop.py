@@ -29,12 +29,9 @@ from contextlib import contextmanager
 from contextvars import Context
 from heapq import heappop, heappush
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, Protocol, TypeVar
 
 from kvnode.simulation.lives import LIFE, Life, SimHandle, SimTask
-
-if TYPE_CHECKING:
-    from kvnode.simulation.network import SimNetwork
 
 T = TypeVar("T")
 
@@ -49,6 +46,18 @@ _LOOK_STEPS = 1 << 12
 _COLLECT_STEPS = 1 << 18
 """How many calls pass between two collections of garbage; a multiple of `_LOOK_STEPS`."""
 _MASK = (1 << 64) - 1
+
+
+class Network(Protocol):
+    """The part of the simulated network that the event loop and its transports use."""
+
+    cluster: str
+
+    def listen(self, life: Life, factory: Any, address: tuple[str, int], /) -> object:
+        """Accept connections at `address` for a simulated process, and return the server."""
+
+    async def connect(self, life: Life, factory: Any, address: tuple[str, int], /) -> object:
+        """Connect a simulated process to `address`, and return the transport and the protocol."""
 
 
 class SimError(Exception):
@@ -75,7 +84,7 @@ class SimLoop(asyncio.AbstractEventLoop):
         self.end_s = EPOCH_S + 86_400.0
         """Limits of a run, looked at now and then."""
         self.trace = 0
-        self.network: SimNetwork
+        self.network: Network
         self.lives: list[Life] = []
         self.failure: SimError | None = None
         self._rng = rng

@@ -49,7 +49,7 @@ from kvnode.simulation.lives import Life, SimTask
 from kvnode.simulation.loop import SimError, SimLoop
 from kvnode.simulation.network import SOCKET_BYTES, SimNetwork
 from kvnode.simulation.unsealed import Unsealed
-from kvnode.storage.engine import StorageError
+from kvnode.storage.errors import StorageError
 
 T = TypeVar("T")
 

@@ -26,7 +26,7 @@ from typing import IO, Any
 from crc32c import crc32c
 
 from kvnode import files
-from kvnode.storage.engine import REPLACE_IT, DamagedRow, StorageError
+from kvnode.storage.errors import REPLACE_IT, DamagedRow, StorageError
 
 IDENTITY_FILE = "identity.json"
 RING_FILE = "ring.json"

@@ -26,7 +26,7 @@ from crc32c import crc32c
 
 from kvclient.wire.values import BALLOT_BYTES, NO_BALLOT
 from kvnode.core.record import NO_ENTRY, NO_RECORD, Entry, Image, Record
-from kvnode.storage.engine import DamagedRow
+from kvnode.storage.errors import DamagedRow
 
 ROW_FORMAT: Final = 1
 META_FORMAT: Final = 2

@@ -21,7 +21,7 @@ from pathlib import Path
 
 from crc32c import crc32c
 
-from kvnode.storage.engine import DamagedRow
+from kvnode.storage.errors import DamagedRow
 
 _BLOCK_BYTES = 32 * 1024
 _HEADER = struct.Struct("<IHB")

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from kvnode.storage.engine import REPLACE_IT
+from kvnode.storage.errors import REPLACE_IT
 from scripts.havoc import disks, probes
 from scripts.havoc.attack import MAJORITY_SERVES, NOTHING_LOST, Attack, nemesis
 from scripts.havoc.cluster import LocalError

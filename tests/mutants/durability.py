@@ -14,7 +14,7 @@ from kvnode.core.proposer import CachedPromise
 from kvnode.core.version import BallotIssuer
 from kvnode.replica.acceptor import Acceptor
 from kvnode.replica.registers import Registers
-from kvnode.storage.engine import StorageError
+from kvnode.storage.errors import StorageError
 from kvnode.storage.memory import MemoryDisk
 
 

@@ -16,7 +16,7 @@ from simulation.faults import ALL_GROUPS, Weather, weather_of
 from simulation.scenario import Fault, Scenario
 
 from kvnode.simulation.world import SimHost, SimWorld
-from kvnode.storage.engine import StorageError
+from kvnode.storage.errors import StorageError
 from kvnode.storage.rows import META_PREFIX
 
 PIECE_BYTES_MAX = 40

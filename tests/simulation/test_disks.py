@@ -14,7 +14,7 @@ from kvclient.wire.values import Ballot
 from kvnode.core.record import EMPTY_IMAGE, Image
 from kvnode.simulation.disks import SimDisk, SimEngine
 from kvnode.simulation.loop import SimLoop
-from kvnode.storage.engine import DamagedRow
+from kvnode.storage.errors import DamagedRow
 
 A, B = b"\0\0s\0a", b"\0\0s\0b"
 

@@ -13,7 +13,7 @@ import kvclient
 from kvclient.wire import messages as m
 from kvnode.simulation.loop import SimDefect
 from kvnode.simulation.world import SimWorld
-from kvnode.storage.engine import DamagedRow, StorageError
+from kvnode.storage.errors import DamagedRow, StorageError
 
 
 @inside(serving)

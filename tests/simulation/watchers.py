@@ -7,8 +7,9 @@ shown at all (`oracle`).
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Final
+from typing import Final, Protocol
 
+from simulation.oracle import Oracle
 from simulation.violation import broken
 
 import kvclient
@@ -16,19 +17,28 @@ from kvclient.errors import KvError
 from kvclient.wire.values import NO_VERSION, Version, version_stamp_ms
 from kvnode.core.version import version_sballot, version_text
 
-if TYPE_CHECKING:
-    from simulation.workload import Watch
-
 WAIT_S: Final = 3.0
 """In place of `watching.WAIT_S`."""
 SHOWN_S: Final = 2 * WAIT_S
 """Within which the last state is shown once everything has come to rest: a wait, and a strong read."""
 
 
+class ReadChecker(Protocol):
+    """Checks the items that clients receive against the oracle."""
+
+    oracle: Oracle
+
+    def row_key(self, key: str) -> bytes:
+        """Return the row key of `key` in the default store."""
+
+    def check_shown(self, key: str, item: kvclient.Item | None, *, is_strong: bool | None) -> None:
+        """Report a violation if a client must not have received `item`."""
+
+
 class Watcher:
     """One watch, begun anew whenever it ends with an error."""
 
-    def __init__(self, watch: Watch, name: str, kv: kvclient.Kv, key: str) -> None:
+    def __init__(self, watch: ReadChecker, name: str, kv: kvclient.Kv, key: str) -> None:
         self.name, self.key = name, key
         self._watch, self._kv = watch, kv
         self._latest = NO_VERSION

@@ -16,7 +16,7 @@ from kvnode.coordinator.hint_rows import HintRows
 from kvnode.core.membership import Epoch
 from kvnode.core.record import EMPTY_IMAGE, Entry
 from kvnode.storage.directory import DataDirectory
-from kvnode.storage.engine import StorageError
+from kvnode.storage.errors import StorageError
 from kvnode.storage.memory import MemoryEngine
 
 Change = Callable[[Config], Config]

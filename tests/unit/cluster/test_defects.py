@@ -15,7 +15,7 @@ from kvnode.coordinator.eventual import Eventual
 from kvnode.core import change
 from kvnode.core.operation import Operation
 from kvnode.core.register import InvariantViolation, Register
-from kvnode.storage.engine import DamagedRow
+from kvnode.storage.errors import DamagedRow
 
 pytestmark = pytest.mark.patches
 POISON = b"poison"

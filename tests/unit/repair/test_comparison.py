@@ -17,7 +17,7 @@ from kvclient.wire.values import Ballot
 from kvnode.config import Limits
 from kvnode.core.record import EMPTY_IMAGE, Record
 from kvnode.repair import comparison, trees
-from kvnode.storage.engine import DamagedRow
+from kvnode.storage.errors import DamagedRow
 
 LIMITS = Limits(repair_interval_s=5.0, tree_rebuild_s=1e6, tree_leaves_max=1 << 12, hint_bytes_max=0)
 TREE_KINDS = {m.TreeRoots, m.TreeDiffer, m.TreeNodes, m.TreeList, m.TreeLacks, m.Records, m.Recorded}

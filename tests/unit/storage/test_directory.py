@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from kvnode.storage.directory import DataDirectory, _write
-from kvnode.storage.engine import DamagedRow, StorageError
+from kvnode.storage.errors import DamagedRow, StorageError
 
 
 class Opener:

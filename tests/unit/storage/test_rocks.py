@@ -16,7 +16,7 @@ import pytest
 from unit.storage.made import LIMITS, image, key, written
 
 from kvnode.config import Limits
-from kvnode.storage.engine import DamagedRow, StorageError
+from kvnode.storage.errors import DamagedRow, StorageError
 from kvnode.storage.rocks import RocksEngine
 
 ROOT = Path(__file__).parents[3]

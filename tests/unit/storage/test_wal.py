@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from rocksdict import Rdict, WriteBatch
 
 from kvnode.config import Limits
-from kvnode.storage.engine import DamagedRow
+from kvnode.storage.errors import DamagedRow
 from kvnode.storage.rocks import _options
 from kvnode.storage.wal import check_logs
 

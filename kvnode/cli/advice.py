@@ -1,0 +1,36 @@
+"""Suggestions that several commands print: how to start a cluster, and which store a mistyped name may mean."""
+
+from __future__ import annotations
+
+import difflib
+from typing import TYPE_CHECKING
+
+from kvclient.errors import KvError
+from kvnode.cli import show
+
+if TYPE_CHECKING:
+    from kvclient import Kv
+
+LOOK_S = 1.0
+"""How long a command looks which stores there are, before it goes on without."""
+START = "`kvnode up --detach` starts a cluster here"
+
+
+async def say_if_new(kv: Kv, store: str, *, writes: bool = False) -> bool:
+    """Say that no store of this name holds a key, and which one may be meant; return whether it is so.
+
+    `writes`: it will hold one now.
+    """
+    if kv.store(store).is_configured:
+        return False
+    try:
+        known = await kv.stores(timeout=LOOK_S)
+    except KvError:  # this is advice, and must not stand in the way
+        return False
+    if store in known:
+        return False
+    near = difflib.get_close_matches(store, known, 1)
+    what = f"store {store!r} is new with this" if writes else f"there is no store {store!r} yet"
+    meant = f"did you mean {near[0]!r}?" if near else "`kvnode stores` lists those that there are"
+    show.remark(f"{what}{'' if writes and not near else f': {meant}'}")
+    return True

@@ -1,0 +1,144 @@
+"""Options that several commands share, and the connection to the cluster that they select."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, fields
+from functools import cached_property, wraps
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, TypeVar
+
+import click
+
+from kvclient import options
+from kvclient.errors import NotConnected
+from kvnode.cli import target
+from kvnode.cli.advice import START, say_if_new
+from kvnode.config import is_loopback
+
+if TYPE_CHECKING:
+    from kvclient import Kv, Store
+
+T = TypeVar("T")
+Decorated = TypeVar("Decorated", bound=Callable[..., Any])
+NOT_FOUND = 1
+TIMEOUT_S_MAX = 3600.0
+"""The most that any cluster can allow."""
+
+config_option = click.option(
+    "--config", type=click.Path(path_type=Path), help="The cluster file.  Default: ./cluster.toml."
+)
+data_dir_option = click.option(
+    "--data-dir", type=click.Path(path_type=Path, file_okay=False), help="Data directory of a cluster started by `up`."
+)
+address_option = click.option(
+    "--address", multiple=True, metavar="HOST:PORT", help="A node to connect to; may be repeated."
+)
+json_option = click.option("--json", "as_json", is_flag=True, help="Print JSON, for machines.")
+
+
+@dataclass
+class Cluster:
+    """Where a command goes: what the options say that name a cluster, a store and a time."""
+
+    config: Path | None
+    address: tuple[str, ...]
+    data_dir: Path | None
+    store: str = ""
+    timeout: float | None = None
+
+    @cached_property
+    def target(self) -> target.Target:
+        """The cluster that is meant.  Raises InvalidRequest, ConfigError or LocalError."""
+        return target.find(self.address, self.config, self.data_dir)
+
+    def use(self, work: Callable[[Store], Awaitable[T]], *, writes: bool = False) -> T:
+        """Connect, run `work` on the store, disconnect, and return what it returned.
+
+        Before that, say so where there is no such store: its name may be mistyped.
+        """
+
+        async def worked(kv: Kv) -> T:
+            await say_if_new(kv, self.store, writes=writes)
+            return await work(kv.store(self.store))
+
+        return self.run(worked)
+
+    def run(self, work: Callable[[Kv], Awaitable[T]]) -> T:
+        """Connect, run `work` on the cluster, disconnect, and return what it returned."""
+        import kvclient
+        from kvclient.client import CONNECT_TIMEOUT_S
+
+        async def connected() -> T:
+            where = self.target
+            connect_s = CONNECT_TIMEOUT_S if self.timeout is None else self.timeout
+            connecting = kvclient.connect(
+                where.address_texts, cluster=where.cluster, timeout=self.timeout, connect_timeout=connect_s
+            )
+            async with connecting.once() as kv:
+                return await work(kv)
+
+        try:
+            return asyncio.run(connected())
+        except NotConnected as error:
+            addresses = self.target.addresses
+            is_here = all(is_loopback(address.host) for address in addresses)
+            if is_here and str(error).count("nobody listens") == len(addresses):
+                raise NotConnected(f"nobody listens at {', '.join(map(str, addresses))}: {START}") from error
+            raise
+
+
+def _options(*options: Callable[[Decorated], Decorated]) -> Callable[[Decorated], Decorated]:
+    def decorate(command: Decorated) -> Decorated:
+        for option in reversed(options):
+            command = option(command)
+        return command
+
+    return decorate
+
+
+def _checked_timeout(context: click.Context, parameter: click.Parameter, timeout: float | None) -> float | None:
+    if timeout is not None:
+        options.seconds("timeout", timeout, TIMEOUT_S_MAX)
+    return timeout
+
+
+def target_options(command: Callable[..., None]) -> Callable[..., None]:
+    """Let a command have a `Cluster` of its options: those which name one, and --store and --timeout if it has them."""
+
+    @wraps(command)
+    def run(**given: Any) -> None:
+        where = {field.name: given.pop(field.name) for field in fields(Cluster) if field.name in given}
+        command(cluster=Cluster(**where), **given)
+
+    return _options(config_option, address_option, data_dir_option)(run)
+
+
+timeout_option = click.option(
+    "--timeout",
+    type=float,
+    metavar="SECONDS",
+    callback=_checked_timeout,
+    help="How long to try.  Default: the cluster's.",
+)
+store_options = _options(
+    target_options,
+    click.option("--store", default="default", show_default=True, help="The store that holds the key."),
+    timeout_option,
+)
+consistency_option = click.option(
+    "--consistency", type=click.Choice(["eventual", "quorum", "strong"]), help="Default: the store's."
+)
+write_options = _options(
+    store_options,
+    consistency_option,
+    click.option("--etag", help="Only if this is the key's current ETag; otherwise exit code 3."),
+    click.option("-w", metavar="N|any", help="Acknowledgements that an eventual write waits for."),
+    json_option,
+)
+
+
+def given_of(**options: Any) -> dict[str, Any]:
+    """Return the options that were given: the rest is the store's to decide."""
+    return {name: value for name, value in options.items() if value is not None and value is not False}
