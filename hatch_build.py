@@ -30,7 +30,7 @@ ROOT = Path(__file__).resolve().parent
 COMPILED = (
     "client/kvclient/wire/frames.py",
     "client/kvclient/wire/values.py",
-    "client/kvclient/connection.py",
+    "client/kvclient/net/connection.py",
     "kvnode/cluster/**/*.py",
     "kvnode/coordinator/**/*.py",
     "kvnode/core/**/*.py",

@@ -26,7 +26,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from kvclient.errors import ConfigError
-from kvclient.tls import uri_of
+from kvclient.net.tls import uri_of
 from kvnode import files
 from kvnode.config import GATEWAY_SERVER, Config
 from kvnode.schema import first_twice

@@ -20,8 +20,8 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
-from kvclient.credentials import token_in_file
 from kvclient.errors import ConfigError
+from kvclient.net.credentials import token_in_file
 from kvclient.wire.values import STORE_BYTES_MAX, TTL_MS_MAX
 from kvnode.schema import (
     NAME,

@@ -17,7 +17,7 @@ from contextlib import suppress
 from typing import Any, Final
 
 from kvclient.errors import ConfigError
-from kvclient.tls import Channel, context_of, uri_in, uri_of
+from kvclient.net.tls import Channel, context_of, uri_in, uri_of
 from kvnode import files
 from kvnode.config import Config
 from kvnode.net.connection import Link

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable, Mapping
 from hashlib import sha256
 from typing import Any
 
-from kvclient.tls import uri_in, uri_of
+from kvclient.net.tls import uri_in, uri_of
 from kvclient.wire.messages import DENIED, fields_check
 from kvnode.audit import Audit, Stranger
 from kvnode.config import Config

@@ -15,7 +15,7 @@ from collections.abc import Callable
 from itertools import islice
 from typing import Final
 
-from kvclient.wire.merged import TYPES
+from kvclient.wire.crdt import TYPES
 from kvclient.wire.messages import DENIED
 from kvnode.core.hot import HotKeys
 from kvnode.runtime import Clock

@@ -22,7 +22,7 @@ import time
 from collections import Counter
 from typing import Any, cast
 
-from kvclient.routing import Table
+from kvclient.net.routing import Table
 from kvclient.wire import messages as m
 from kvclient.wire.frames import Decoder, encode
 from kvnode.local.statefile import State

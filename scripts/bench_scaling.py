@@ -20,7 +20,7 @@ import msgpack  # type: ignore[import-untyped]
 import psutil  # type: ignore[import-untyped]
 
 import kvclient.sync
-from kvclient.routing import Router, Table
+from kvclient.net.routing import Router, Table
 from kvnode import config as configuration
 from kvnode.cli import show
 from kvnode.cluster.view import View, table_for_clients

@@ -36,7 +36,7 @@ It logs through `logging` as "kvclient": at INFO the connections that come and g
 
 import logging
 
-from kvclient.atomically import Transaction
+from kvclient import _moved
 from kvclient.client import Connecting, Kv, Session, connect
 from kvclient.content import RawJson
 from kvclient.errors import (
@@ -57,13 +57,15 @@ from kvclient.errors import (
 )
 from kvclient.health import Health
 from kvclient.item import Item
-from kvclient.locks import Lease
 from kvclient.operation_ids import OperationId
+from kvclient.ops.atomically import Transaction
+from kvclient.ops.lock import Lease
 from kvclient.options import Concurrency, Consistency, Copies, Ttl
 from kvclient.store import Store
 from kvclient.transaction import Add, Check, Delete, Put
 
 logging.getLogger(__name__).addHandler(logging.NullHandler())  # silent unless the program says otherwise
+_moved.install()
 
 __version__ = "0.2.0"
 

@@ -11,22 +11,23 @@ from collections.abc import AsyncIterator, Callable, Generator, Iterable
 from dataclasses import asdict
 from typing import Any, NoReturn
 
-from kvclient import credentials, randomness
-from kvclient import scan as scans
-from kvclient.addresses import Seeds, seeds_of
-from kvclient.cluster import Cluster
-from kvclient.credentials import Credentials, File
+from kvclient import runtime
+from kvclient.crdt_store import MergingStore
 from kvclient.errors import InvalidRequest, NotConnected
-from kvclient.explaining import ask_each
 from kvclient.health import Health, judge
 from kvclient.item import Item
-from kvclient.memory import BYTES_MAX
-from kvclient.merging import MergingStore
+from kvclient.net import credentials
+from kvclient.net.addresses import Seeds, seeds_of
+from kvclient.net.credentials import Credentials, File
+from kvclient.net.pool import Cluster
 from kvclient.operation_ids import SERIES_BYTES, OperationId
+from kvclient.ops import scan as scans
+from kvclient.ops.explain import ask_each
+from kvclient.ops.update_queue import Turns
 from kvclient.options import Concurrency, Consistency, Copies, Options, Ttl, seconds, utf8
-from kvclient.sessions import Seen
+from kvclient.state.read_cache import BYTES_MAX
+from kvclient.state.session import Seen
 from kvclient.store import Store
-from kvclient.turns import Turns
 from kvclient.wire.messages import Status
 
 CONNECT_TIMEOUT_S = 5.0
@@ -218,7 +219,7 @@ class Kv(Session):
                 "no node of the cluster is connected, so the time of the cluster is not known: try again"
             )
         now_ms = link.server_ms(self._loop.time())
-        made = OperationId(randomness.some_bytes(SERIES_BYTES), 1, now_ms, now_ms + max(1, int(timeout_s * 1000)))
+        made = OperationId(runtime.some_bytes(SERIES_BYTES), 1, now_ms, now_ms + max(1, int(timeout_s * 1000)))
         self._cluster.issued.note_issued(made)
         return made
 

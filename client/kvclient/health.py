@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
-from kvclient.routing import Table
+from kvclient.net.routing import Table
 
 SERVING = "serving"
 UP = "up"

@@ -11,7 +11,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Any, Final
 
 from kvclient import content as contents
-from kvclient.wire.merged import TAG_SIBLINGS, decode
+from kvclient.wire.crdt import TAG_SIBLINGS, decode
 from kvclient.wire.values import (
     BODY_HEADER_BYTES,
     SHOWS_NOTHING,

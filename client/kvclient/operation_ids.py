@@ -26,7 +26,7 @@ from collections import OrderedDict
 from hashlib import blake2b
 from typing import NamedTuple
 
-from kvclient import randomness
+from kvclient import runtime
 from kvclient.errors import InvalidRequest
 
 SERIES_BYTES = 8
@@ -108,7 +108,7 @@ class Series:
     """A series of operations of one client, and what is open of it on each name."""
 
     def __init__(self) -> None:
-        self.id = randomness.some_bytes(SERIES_BYTES)
+        self.id = runtime.some_bytes(SERIES_BYTES)
         self._sequence = 0
         # name -> its only open sequence, or several in rising order.  OrderedDict: its first key is found in O(1)
         # however many were removed in front of it, which is not so for dict.

@@ -14,17 +14,22 @@ from contextlib import AbstractAsyncContextManager
 from functools import partial
 from typing import Any, NoReturn, TypeVar, overload
 
-from kvclient import adding, explaining, locks, mutations, reading, results, retries, updating, watching
 from kvclient import content as contents
-from kvclient import scan as scans
-from kvclient import transact as transactions
-from kvclient.atomically import Transaction, Tries
-from kvclient.batches import each, several
-from kvclient.cluster import Cluster
 from kvclient.errors import DeadlineExceeded, InvalidRequest, KvError
 from kvclient.item import Item, item_of_body
-from kvclient.mutations import Mutation
+from kvclient.net.pool import Cluster
+from kvclient.net.routing import Table
 from kvclient.operation_ids import OperationId
+from kvclient.ops import add, lock, results, retry, update, watch, write
+from kvclient.ops import explain as explaining
+from kvclient.ops import read as reading
+from kvclient.ops import scan as scans
+from kvclient.ops import transact as transactions
+from kvclient.ops.atomically import Transaction, Tries
+from kvclient.ops.batch import each, several
+from kvclient.ops.update import Update
+from kvclient.ops.update_queue import Turns
+from kvclient.ops.write import Mutation
 from kvclient.options import (
     SESSION_READ,
     Concurrency,
@@ -42,11 +47,8 @@ from kvclient.options import (
     store_prefix,
     ttl_ms_of,
 )
-from kvclient.routing import Table
-from kvclient.sessions import Seen
+from kvclient.state.session import Seen
 from kvclient.transaction import Operations
-from kvclient.turns import Turns
-from kvclient.updating import Update
 from kvclient.wire.messages import ADD, CHECK_NONE, DELETE, PUT, Conflict, Get
 from kvclient.wire.values import KEY_BYTES_MAX, body_version, version_stamp_ms
 
@@ -156,7 +158,7 @@ class Store:
             max_age_s = 0.0 if explain else max_age_s
             answer = await reading.known(self._cluster, self._seen, message, plan, max_age_s, deadline_s)
         else:
-            answer = await retries.get(self._cluster, message, deadline_s)
+            answer = await retry.get(self._cluster, message, deadline_s)
         body = answer.body
         if body:  # also a tombstone's: an eventual write of this client must not lose to a delete that it has seen
             self._seen.note(name, body_version(body))
@@ -230,7 +232,7 @@ class Store:
         """
         timeout_s = self._timeout_s if timeout is None else self._checked_timeout(timeout)
         name = self._row_name(key)
-        return watching.watch(self._cluster, self._seen.note, key, name, timeout_s)
+        return watch.watch(self._cluster, self._seen.note, key, name, timeout_s)
 
     async def explain(self, key: str, *, timeout: float | None = None) -> dict[str, Any]:  # noqa: ASYNC109
         """Return where `key` lives, what each replica holds of it, and who would answer a read, and how.
@@ -275,9 +277,9 @@ class Store:
         if plan.strong or create or etag is not None or operation_id is not None:
             check = check_of(plan, etag, create)
             change = Mutation(name, PUT, check, etag_on_wire(etag), content, ttl_ms, plan.strong_w)
-            answer, issued_at_ms = await mutations.mutate(self._cluster, change, timeout_s, operation_id)
+            answer, issued_at_ms = await write.mutate(self._cluster, change, timeout_s, operation_id)
             return results.item_applied(self._seen, key, change, answer, issued_at_ms)
-        answer = await mutations.write(self._cluster, name, plan.w, content, ttl_ms, timeout_s, exactly_once=once)
+        answer = await write.write(self._cluster, name, plan.w, content, ttl_ms, timeout_s, exactly_once=once)
         version = answer.version
         self._seen.note(name, version)
         stamp_ms = version_stamp_ms(version)
@@ -349,12 +351,12 @@ class Store:
         if concurrency == "first-write" and etag is None:
             raise InvalidRequest("delete with concurrency='first-write' needs etag=: which version is to be deleted?")
         if not plan.strong and etag is None and operation_id is None:
-            applied = await mutations.write(self._cluster, name, plan.w, b"", 0, timeout_s, exactly_once=once)
+            applied = await write.write(self._cluster, name, plan.w, b"", 0, timeout_s, exactly_once=once)
             self._seen.note(name, applied.version)
             return
         check = CHECK_NONE if etag is None else check_of(plan, etag, create=False)
         change = Mutation(name, DELETE, check, etag_on_wire(etag), b"", 0, plan.strong_w)
-        answer, _ = await mutations.mutate(self._cluster, change, timeout_s, operation_id)
+        answer, _ = await write.mutate(self._cluster, change, timeout_s, operation_id)
         results.version_applied(self._seen, key, change, answer)
 
     async def add(
@@ -380,14 +382,14 @@ class Store:
         `operation_id` as for `put`: who asks again is given the same sum.
         """
         name = self._row_name(key)
-        operand = adding.operand_of(amount, least)
+        operand = add.operand_of(amount, least)
         ttl_ms = self._ttl_ms if ttl is None else ttl_ms_of(ttl)
         timeout_s = self._timeout_s if timeout is None else self._checked_timeout(timeout)
         strong_w = self._plans.write_of(None, None, w).strong_w
-        change = Mutation(name, ADD, CHECK_NONE, "", operand, ttl_ms, strong_w, adding.VERSION)
-        answer, issued_at_ms = await mutations.mutate(self._cluster, change, timeout_s, operation_id)
+        change = Mutation(name, ADD, CHECK_NONE, "", operand, ttl_ms, strong_w, add.VERSION)
+        answer, issued_at_ms = await write.mutate(self._cluster, change, timeout_s, operation_id)
         if isinstance(answer, Conflict):
-            raise adding.refusal(amount, least, results.standing(self._seen, key, change, answer))
+            raise add.refusal(amount, least, results.standing(self._seen, key, change, answer))
         return results.item_applied(self._seen, key, change, answer, issued_at_ms)
 
     async def remove(
@@ -405,7 +407,7 @@ class Store:
 
     def lock(
         self, key: str, *, ttl: float, wait: float | None = None, value: Any = None
-    ) -> AbstractAsyncContextManager[locks.Lease]:
+    ) -> AbstractAsyncContextManager[lock.Lease]:
         """Hold a lock, which one client at a time can: `async with kv.lock("leader", ttl=5) as lease`.
 
         `ttl`: seconds after which it is free if its holder stands still, is cut off or has died; while he lives it is
@@ -421,11 +423,11 @@ class Store:
             raise InvalidRequest(
                 f"the values of store {self._name!r} merge, so nobody can hold a lock there: use another"
             )
-        if key == locks.TOKENS:
+        if key == lock.TOKENS:
             raise InvalidRequest(f"{key!r} counts the tokens of this store's locks: give the lock another name")
         ttl_s = seconds("ttl", ttl, TOTAL_TIMEOUT_S_MAX)
         wait_s = wait if wait is None or wait == 0 else seconds("wait", wait, TOTAL_TIMEOUT_S_MAX)
-        return locks.hold(self._cluster, self, key, value, ttl_s, min(ttl_s, self._timeout_s), wait_s)
+        return lock.hold(self._cluster, self, key, value, ttl_s, min(ttl_s, self._timeout_s), wait_s)
 
     async def update(
         self,
@@ -464,7 +466,7 @@ class Store:
 
         call = Update(key, self._row_name(key), function, default, self._encode, read, r, ttl_ms, timeout_s)
         try:
-            return await updating.run(self._cluster, self._turns.take, call, operation_id)
+            return await update.run(self._cluster, self._turns.take, call, operation_id)
         finally:  # others may have read what the function was given, and made what the item is a part of
             if version := self._cluster.seen.version(call.name):
                 self._seen.note(call.name, version)

@@ -19,20 +19,20 @@ from inspect import iscoroutinefunction
 from typing import Any, Concatenate, NoReturn, ParamSpec, TypeVar, cast, overload
 
 from kvclient import client as aio
-from kvclient.atomically import Transaction as AsyncTransaction
-from kvclient.batches import several
-from kvclient.credentials import File
 from kvclient.errors import InvalidRequest, KvError, NotConnected
 from kvclient.health import Health
 from kvclient.item import Item
-from kvclient.locks import Lease
-from kvclient.memory import BYTES_MAX
+from kvclient.net.credentials import File
 from kvclient.operation_ids import OperationId
+from kvclient.ops.atomically import Transaction as AsyncTransaction
+from kvclient.ops.batch import several
+from kvclient.ops.lock import Lease
+from kvclient.ops.scan import CHUNK, next_chunk
 from kvclient.options import Concurrency, Consistency, Copies, Ttl
-from kvclient.scan import CHUNK, next_chunk
+from kvclient.state.read_cache import BYTES_MAX
 from kvclient.store import NOT_PICKLED
 from kvclient.store import Store as AsyncStore
-from kvclient.thread import Shared, Thread
+from kvclient.sync_runner import Shared, Thread
 from kvclient.transaction import Operations
 
 P = ParamSpec("P")

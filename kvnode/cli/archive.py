@@ -19,7 +19,7 @@ from xxhash import xxh3_64_intdigest
 
 from kvclient import Item
 from kvclient.errors import InvalidRequest
-from kvclient.locks import TOKENS
+from kvclient.ops.lock import TOKENS
 from kvnode.cli import dump, lines, show
 from kvnode.cli.transfer import LINE_BYTES_MAX
 

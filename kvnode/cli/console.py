@@ -13,7 +13,7 @@ from collections.abc import Sequence
 
 import kvclient
 from kvclient.health import judge
-from kvclient.routing import Table
+from kvclient.net.routing import Table
 from kvclient.wire.messages import Change
 from kvnode.cli import diagnosis, explanation, probe, status
 from kvnode.cli.status import Facts

@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from kvclient.health import SERVING, UP, Health, judge
-from kvclient.routing import Table
+from kvclient.net.routing import Table
 from kvnode.cli.advice import START
 from kvnode.cli.show import counted, duration, size
 from kvnode.config import is_loopback

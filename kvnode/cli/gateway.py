@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 import click
 import msgspec
 
-from kvclient.credentials import VARIABLES
+from kvclient.net.credentials import VARIABLES
 from kvnode import config as configuration
 from kvnode import logs, schema
 from kvnode.cli import target

@@ -14,7 +14,7 @@ from typing import Any
 
 import click
 
-from kvclient import credentials
+from kvclient.net import credentials
 from kvnode.cli import show
 from kvnode.cli.command import command
 from kvnode.visible import visible

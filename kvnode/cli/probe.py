@@ -12,10 +12,10 @@ import ssl
 from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 
-from kvclient import credentials
 from kvclient.errors import AccessDenied
-from kvclient.routing import Table
-from kvclient.tls import trouble_of, uri_in
+from kvclient.net import credentials
+from kvclient.net.routing import Table
+from kvclient.net.tls import trouble_of, uri_in
 from kvclient.wire import messages as m
 from kvclient.wire.frames import Decoder, FrameError, encode
 

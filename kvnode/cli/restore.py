@@ -15,11 +15,11 @@ from pathlib import Path
 from typing import IO, Any
 
 from kvclient import Item, Kv, Store
-from kvclient.batches import IN_FLIGHT_MAX, each
 from kvclient.content import encode
 from kvclient.errors import EtagMismatch, InvalidRequest, KvError
 from kvclient.item import content_of
-from kvclient.locks import TOKENS
+from kvclient.ops.batch import IN_FLIGHT_MAX, each
+from kvclient.ops.lock import TOKENS
 from kvnode.cli import archive, journal, show, transfer
 from kvnode.cli.archive import Summary, Tally
 from kvnode.cli.backup import survey

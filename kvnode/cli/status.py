@@ -22,7 +22,7 @@ from kvnode.cli.show import counted, duration, size
 from kvnode.local import statefile
 
 if TYPE_CHECKING:
-    from kvclient.routing import Table
+    from kvclient.net.routing import Table
     from kvnode.cli import probe
     from kvnode.config import Config
 

@@ -12,9 +12,9 @@ import os
 from dataclasses import dataclass
 from pathlib import Path
 
-from kvclient.addresses import Address, seeds_of
-from kvclient.credentials import VARIABLES
 from kvclient.errors import InvalidRequest
+from kvclient.net.addresses import Address, seeds_of
+from kvclient.net.credentials import VARIABLES
 from kvnode import config as configuration
 from kvnode.config import Config
 from kvnode.local import plan, statefile

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from kvclient.wire import messages as m
-from kvclient.wire.merged import decode
+from kvclient.wire.crdt import decode
 from kvclient.wire.values import (
     BALLOT_BYTES,
     BODY_HEADER_BYTES,

@@ -14,7 +14,7 @@ from functools import partial
 from typing import Any, Final, Protocol, cast
 
 from kvclient.wire import messages as m
-from kvclient.wire.merged import TAG_COUNTER, TYPES
+from kvclient.wire.crdt import TAG_COUNTER, TYPES
 from kvclient.wire.messages import Message
 from kvclient.wire.values import VERSION_BYTES
 from kvnode.cluster.conversations import EXPIRED, UNSENT, Conversation, Conversations, Steps

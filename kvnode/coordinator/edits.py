@@ -10,8 +10,8 @@ from typing import Any, Final
 import msgpack  # type: ignore[import-untyped]
 
 from kvclient.wire import messages as m
-from kvclient.wire.merged import TYPES
-from kvclient.wire.sums import OPERAND_BYTES, operand_unpack
+from kvclient.wire.crdt import TYPES
+from kvclient.wire.integers import OPERAND_BYTES, operand_unpack
 from kvclient.wire.values import NO_VERSION, TTL_MS_MAX, Version, etag_parse
 from kvnode.cluster.view import Placement
 from kvnode.config import Limits

@@ -17,7 +17,7 @@ import msgspec
 from xxhash import xxh3_64_intdigest
 
 from kvclient.wire import messages as m
-from kvclient.wire.merged import TAG_SIBLINGS, decode
+from kvclient.wire.crdt import TAG_SIBLINGS, decode
 from kvclient.wire.values import BODY_HEADER_BYTES, NO_BALLOT, Ballot, body_expires_ms, etag_of
 from kvnode.cluster.checks import image_of, state_of
 from kvnode.cluster.conversations import EXPIRED, Conversation, Conversations, Silence, Steps

@@ -12,7 +12,7 @@ from __future__ import annotations
 from functools import partial
 
 from kvclient.wire import messages as m
-from kvclient.wire.merged import TAG_SIBLINGS, decode
+from kvclient.wire.crdt import TAG_SIBLINGS, decode
 from kvclient.wire.values import body_content, body_expires_ms, body_is_absent, body_version
 from kvnode.cluster.conversations import EXPIRED, MOVED_S, Conversation, Conversations, Steps
 from kvnode.cluster.view import Placement

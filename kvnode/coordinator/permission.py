@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import Any, Final
 
 from kvclient.wire import messages as m
-from kvclient.wire.sums import INTEGER_MIN, operand_pack
+from kvclient.wire.integers import INTEGER_MIN, operand_pack
 from kvclient.wire.values import KEY_BYTES_MAX, STORE_BYTES_MAX
 from kvnode.audit import Audit
 from kvnode.cluster.peers import ClientLink

@@ -6,8 +6,8 @@ operation may run at all, and what is remembered of it (`change`, `parts`).
 
 from __future__ import annotations
 
+from kvclient.wire.integers import INTEGER_MAX, integer_content, integer_of, with_sum
 from kvclient.wire.messages import PUT
-from kvclient.wire.sums import INTEGER_MAX, integer_content, integer_of, with_sum
 from kvclient.wire.values import Ballot, Version, body_content, body_expires_ms, body_is_absent, body_pack, body_version
 from kvnode.core import merging
 from kvnode.core import window as windows

@@ -20,7 +20,7 @@ from typing import Any, Final, NamedTuple
 
 from xxhash import xxh3_64_intdigest
 
-from kvclient.wire.merged import (
+from kvclient.wire.crdt import (
     AMOUNT_MAX,
     TAG_COUNTER,
     TAG_SET,

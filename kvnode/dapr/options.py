@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from kvclient import Concurrency, Consistency, InvalidRequest, RawJson, Ttl
 from kvclient.options import key_bytes
-from kvclient.wire.sums import INTEGER_MAX, INTEGER_MIN
+from kvclient.wire.integers import INTEGER_MAX, INTEGER_MIN
 from kvclient.wire.values import KEY_BYTES_MAX
 from kvnode.dapr import errors
 from kvnode.dapr.errors import Call, Kind

@@ -28,8 +28,8 @@ from typing import NamedTuple, TypeVar
 
 import kvclient
 from kvclient import Consistency, Item, KvError, RawJson
-from kvclient.batches import IN_FLIGHT_MAX, each
 from kvclient.content import checked_json, encode
+from kvclient.ops.batch import IN_FLIGHT_MAX, each
 from kvclient.transaction import OPERATIONS_MAX
 from kvclient.wire.values import KEY_BYTES_MAX
 from kvnode.dapr import errors

@@ -21,7 +21,7 @@ import grpc
 from cryptography import x509
 
 from kvclient.errors import ConfigError
-from kvclient.tls import FIRST_BYTE, Channel
+from kvclient.net.tls import FIRST_BYTE, Channel
 from kvnode import files
 
 _NOT_PLAIN = (

@@ -13,7 +13,7 @@ from kvclient import content
 from kvclient.item import item_of_body
 from kvclient.wire import messages as m
 from kvclient.wire.frames import pack
-from kvclient.wire.sums import OPERAND_BYTES, operand_unpack
+from kvclient.wire.integers import OPERAND_BYTES, operand_unpack
 from kvnode.tap import Record
 
 OF_CLIENTS: m.Kinds = (m.Get, m.SessionGet, m.Write, m.Mutate, m.Merge)

@@ -18,10 +18,10 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from kvclient import DeadlineExceeded, KvError, OutcomeUnknown, QuorumUnreachable
-from kvclient.addresses import Address, seeds_of
 from kvclient.client import Kv, Partitions
-from kvclient.cluster import Cluster
-from kvclient.credentials import Credentials
+from kvclient.net.addresses import Address, seeds_of
+from kvclient.net.credentials import Credentials
+from kvclient.net.pool import Cluster
 from kvclient.options import Options
 from kvclient.store import Store
 from kvclient.wire.messages import Kinds

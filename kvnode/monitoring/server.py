@@ -21,7 +21,7 @@ from collections.abc import Callable, Mapping
 from http import HTTPStatus
 from typing import Any, Final, NamedTuple, cast
 
-from kvclient.tls import FIRST_BYTE, Channel
+from kvclient.net.tls import FIRST_BYTE, Channel
 from kvnode.net.listener import AddressError
 
 CONNECTIONS_MAX: Final = 16

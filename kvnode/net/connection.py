@@ -26,7 +26,7 @@ import logging
 from collections.abc import Callable, Mapping
 from typing import Any, Final, NamedTuple, Protocol, cast
 
-from kvclient.tls import TlsError
+from kvclient.net.tls import TlsError
 from kvclient.wire import messages as m
 from kvclient.wire.frames import (
     BATCH_BYTES,

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final, cast
 
-from kvclient.tls import FIRST_BYTE, Channel
+from kvclient.net.tls import FIRST_BYTE, Channel
 from kvnode.net.connection import Link
 
 HANDSHAKES_A_TURN: Final = 4

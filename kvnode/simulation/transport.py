@@ -21,7 +21,7 @@ from typing import Any, cast
 
 from xxhash import xxh3_64_intdigest
 
-from kvclient.tls import uri_of
+from kvclient.net.tls import uri_of
 from kvnode.simulation.lives import Life
 from kvnode.simulation.loop import SimLoop
 

@@ -37,7 +37,8 @@ from typing import Any, NamedTuple, TypeVar, cast
 from unittest.mock import patch
 
 import kvclient
-from kvclient import clock, randomness
+from kvclient import runtime as clock
+from kvclient import runtime as randomness
 from kvnode.cluster.identities import ProcessIdentity
 from kvnode.config import Config
 from kvnode.coordinator.hints import Hints

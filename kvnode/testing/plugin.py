@@ -10,7 +10,7 @@ from dataclasses import replace
 
 import pytest
 
-from kvclient import credentials
+from kvclient.net import credentials
 from kvnode.config import Config, local
 from kvnode.testing.faults import Faults
 from kvnode.testing.real import Cluster, Processes, RealFaults

@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable
 from typing import Final
 
-from kvclient.tls import context_of
+from kvclient.net.tls import context_of
 from kvnode import certificates
 from kvnode import config as configuration
 from kvnode.config import Config

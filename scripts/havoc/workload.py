@@ -28,9 +28,9 @@ from ledger import ACCOUNTS, CALLS, Ledger
 
 import kvclient
 from kvclient import Item, Kv, KvError
-from kvclient.addresses import seeds_of
-from kvclient.cluster import Cluster as Links
 from kvclient.errors import EtagMismatch, OutcomeUnknown
+from kvclient.net.addresses import seeds_of
+from kvclient.net.pool import Cluster as Links
 from kvclient.options import Options
 from scripts.havoc.added import Shown
 from scripts.havoc.cluster import Cluster

@@ -20,7 +20,7 @@ from processes import RealCluster, run_cluster
 
 import kvclient
 import kvclient.sync
-from kvclient.tls import context_of
+from kvclient.net.tls import context_of
 from kvclient.wire import messages as m
 from kvclient.wire.frames import Decoder, encode
 from kvnode import certificates, files

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from kvclient import clock
-from kvclient.locks import Lease
+from kvclient import runtime
+from kvclient.ops.lock import Lease
 
 
 def a_lock_is_held_before_its_first_renewal(patch: pytest.MonkeyPatch) -> None:
@@ -23,6 +23,6 @@ def a_lock_lasts_from_the_answer_on(patch: pytest.MonkeyPatch) -> None:
 
     async def generous(lease: Lease, timeout_s: float) -> None:
         await write(lease, timeout_s)
-        lease.lost.at_s = clock.now_s() + lease._ttl_s
+        lease.lost.at_s = runtime.now_s() + lease._ttl_s
 
     patch.setattr(Lease, "_write", generous)

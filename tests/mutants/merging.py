@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from kvclient import mutations, retries
-from kvclient.connection import UNSENT
-from kvclient.wire.merged import Actor, decode, encode
+from kvclient.net.connection import UNSENT
+from kvclient.ops import retry, write
+from kvclient.wire.crdt import Actor, decode, encode
 from kvclient.wire.messages import REMOVE, Conflict, Item
 from kvclient.wire.values import ENTRY_MERGES, body_content, body_times, body_version
 from kvnode.coordinator import merges
@@ -127,10 +127,10 @@ def others_hear_of_what_is_not_kept(patch: pytest.MonkeyPatch) -> None:
 def lost_operations_are_sent_again(patch: pytest.MonkeyPatch) -> None:
     async def merge(cluster: Any, message: Any, timeout_s: float) -> Any:
         deadline_s = cluster.loop.time() + timeout_s
-        again = retries.Retries(cluster, message, deadline_s, may_repeat=True)
+        again = retry.Retries(cluster, message, deadline_s, may_repeat=True)
         return await again.run(None, UNSENT, Item, Conflict)
 
-    patch.setattr(mutations, "merge", merge)
+    patch.setattr(write, "merge", merge)
 
 
 def accepts_pass_over_what_merges(patch: pytest.MonkeyPatch) -> None:

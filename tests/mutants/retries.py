@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from kvclient.wire.sums import integer_of, with_sum
+from kvclient.wire.integers import integer_of, with_sum
 from kvclient.wire.values import body_pack
 from kvnode.coordinator.eventual import Eventual
 from kvnode.coordinator.strong import Strong

@@ -6,9 +6,11 @@ from typing import Any
 
 import pytest
 
-from kvclient import results, sessions, store
-from kvclient.memory import Memory
-from kvclient.sessions import Seen
+from kvclient import store
+from kvclient.ops import results
+from kvclient.state import session
+from kvclient.state.read_cache import Memory
+from kvclient.state.session import Seen
 from kvclient.wire.values import NO_VERSION, body_version
 from kvnode.coordinator import eventual
 from kvnode.core.reading import why_not_alone
@@ -66,7 +68,7 @@ def deletes_are_not_told(patch: pytest.MonkeyPatch) -> None:
 
 
 def what_a_token_leaves_out_was_never_seen(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(sessions, "TOKEN_KEYS_MAX", 1)
+    patch.setattr(session, "TOKEN_KEYS_MAX", 1)
     patch.setattr(Seen, "is_forgotten", lambda seen, name: False)
 
 

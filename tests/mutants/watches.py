@@ -7,7 +7,8 @@ from typing import Any
 
 import pytest
 
-from kvclient import randomness, watching
+from kvclient import runtime
+from kvclient.ops import watch
 from kvclient.wire import messages as m
 
 
@@ -19,8 +20,8 @@ def any_replica_tells_what_stands(patch: pytest.MonkeyPatch) -> None:
         links = cluster.router.others()
         if not links:
             return body
-        link = links[int(randomness.fraction() * len(links))]
+        link = links[int(runtime.fraction() * len(links))]
         answer = await link.ask(m.Get(0, name, 0, 1, 1000, 0), cluster.loop.time() + 1.0)
         return answer.body if isinstance(answer, m.Item) else body
 
-    patch.setattr(watching, "_news", polled)
+    patch.setattr(watch, "_news", polled)

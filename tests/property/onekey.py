@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 from unit.core.made import ballot
 
-from kvclient.wire.merged import TAG_COUNTER, TAG_SET, TAG_SIBLINGS, decode
+from kvclient.wire.crdt import TAG_COUNTER, TAG_SET, TAG_SIBLINGS, decode
 from kvclient.wire.messages import ADD, PUT, REMOVE
 from kvclient.wire.values import NO_BALLOT, NO_VERSION, Ballot, body_content, body_is_absent
 from kvnode.core import merging

@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvclient.wire.merged import TAG_COUNTER, TAG_SET, TAG_SIBLINGS, decode, encode
+from kvclient.wire.crdt import TAG_COUNTER, TAG_SET, TAG_SIBLINGS, decode, encode
 from kvclient.wire.messages import ADD, PUT, REMOVE
 from kvclient.wire.values import body_content, body_is_absent, body_version
 from kvnode.core.merging import DELETES, Act, Who, done, join, over

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 
-from kvclient.wire.sums import INTEGER_MAX, INTEGER_MIN, integer_content, integer_of, sum_taken, with_sum
+from kvclient.wire.integers import INTEGER_MAX, INTEGER_MIN, integer_content, integer_of, sum_taken, with_sum
 from kvclient.wire.values import (
     BALLOT_BYTES,
     NO_BALLOT,

@@ -16,7 +16,7 @@ from typing import Final
 
 from unit.core.made import MS, ballot
 
-from kvclient.wire.sums import INTEGER_MIN, integer_content, integer_of
+from kvclient.wire.integers import INTEGER_MIN, integer_content, integer_of
 from kvclient.wire.values import NO_VERSION, Version, body_content, body_is_absent, body_pack, body_version
 from kvnode.core import change
 from kvnode.core import transaction as transactions

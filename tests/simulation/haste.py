@@ -14,7 +14,7 @@ from typing import Any, Final
 import pytest
 from simulation.watchers import WAIT_S
 
-from kvclient import watching
+from kvclient.ops import watch
 from kvnode.core import window
 from kvnode.repair import purge, ring_change, row_walk
 
@@ -34,7 +34,7 @@ CROWDED_AFTER_MS: Final = 20
 def hastened(*, is_purged: bool, outcomes: int = 0) -> Iterator[None]:
     """While the context lasts let waits be short if deletes are purged, and each key remember so many outcomes, half of
     them beyond their deadlines (0: as many as ever)."""
-    smaller = [(watching, "WAIT_S", WAIT_S), (ring_change, "_STEP_S", 0.05), *(_WAITS if is_purged else ())]
+    smaller = [(watch, "WAIT_S", WAIT_S), (ring_change, "_STEP_S", 0.05), *(_WAITS if is_purged else ())]
     if outcomes:
         smaller += [(window, "ENTRIES_MAX", outcomes), (window, "KEPT_LATE_MAX", outcomes // 2)]
         smaller += [(window, "CROWDED_AFTER_MS", CROWDED_AFTER_MS)]

@@ -10,7 +10,7 @@ from simulation.run import config_of
 from simulation.scenario import Cluster
 
 import kvclient
-from kvclient import clock
+from kvclient import runtime
 from kvnode.simulation.world import SimWorld
 
 pytestmark = pytest.mark.patches
@@ -201,7 +201,7 @@ def test_what_was_lost_once_stays_lost(world: SimWorld) -> None:
 
     async def hold(kv: kvclient.Kv) -> None:
         async with kv.lock("leader", ttl=TTL_S) as lease:
-            lease.lost.at_s = clock.now_s()
+            lease.lost.at_s = runtime.now_s()
             assert lease.lost
             lease.lost.at_s += TTL_S
             assert lease.lost
@@ -216,7 +216,7 @@ def test_after_a_sleep_of_the_machine_a_lock_ends_with_its_time(world: SimWorld,
         async with kvclient.connect(world.addresses) as kv, kv.lock("leader", ttl=TTL_S) as lease:
             await asyncio.sleep(2 * TTL_S)
             assert not lease.lost
-            monkeypatch.setattr(clock, "slept_s", lambda: 1.0)
+            monkeypatch.setattr(runtime, "slept_s", lambda: 1.0)
             began_s = world.loop.now_s
             assert await lease.lost
             assert world.loop.now_s - began_s <= TTL_S

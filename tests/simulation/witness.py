@@ -12,7 +12,7 @@ from typing import Any
 from simulation.oracle import Needed, Oracle
 
 from kvclient.wire import messages as m
-from kvclient.wire.sums import with_sum
+from kvclient.wire.integers import with_sum
 from kvclient.wire.values import NO_BALLOT, body_version
 from kvnode.core.membership import Epoch
 from kvnode.core.operation import APPLIED

@@ -14,8 +14,8 @@ from schedule import catch
 from scripted import ScriptedCluster
 
 import kvclient
-from kvclient.addresses import seeds_of
 from kvclient.errors import ConfigError, InvalidRequest
+from kvclient.net.addresses import seeds_of
 from kvclient.wire import messages as m
 from kvnode.cli import archive, backup, lines, restore, transfer
 from kvnode.cli.target import Target

@@ -12,8 +12,8 @@ from hypothesis import strategies as st
 from kvclient import Item, RawJson
 from kvclient.content import encode
 from kvclient.errors import InvalidRequest
-from kvclient.wire.merged import TAG_SIBLINGS, Actor, State
-from kvclient.wire.merged import encode as encode_state
+from kvclient.wire.crdt import TAG_SIBLINGS, Actor, State
+from kvclient.wire.crdt import encode as encode_state
 from kvclient.wire.values import NO_VERSION, VERSION_BYTES, Version
 from kvnode.cli import lines
 

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 from click.testing import CliRunner
 
-from kvclient.credentials import VARIABLES
 from kvclient.errors import ConfigError
+from kvclient.net.credentials import VARIABLES
 from kvnode import config as configuration
 from kvnode import files
 from kvnode.cli import target

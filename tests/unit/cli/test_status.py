@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from kvclient.routing import Table
+from kvclient.net.routing import Table
 from kvnode.cli import diagnosis, status
 
 MIB = 1 << 20

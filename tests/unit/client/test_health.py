@@ -9,7 +9,7 @@ import pytest
 
 import kvclient
 from kvclient.health import Health, judge
-from kvclient.routing import Table
+from kvclient.net.routing import Table
 from kvclient.wire import messages as m
 
 NAMES = ["n1", "n2", "n3", "n4", "n5"]

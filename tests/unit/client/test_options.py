@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from kvclient.addresses import Address, seeds_of
 from kvclient.errors import ConfigError, InvalidRequest
+from kvclient.net.addresses import Address, seeds_of
 from kvclient.options import (
     Options,
     ReadPlan,

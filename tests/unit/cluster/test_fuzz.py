@@ -17,7 +17,7 @@ from reaping import compares
 from world import Call, World, name_of, put_over
 
 from kvclient.wire import messages as m
-from kvclient.wire.sums import operand_pack
+from kvclient.wire.integers import operand_pack
 from kvnode.core.register import InvariantViolation
 
 SEEDS = range(20)

@@ -12,7 +12,7 @@ from schedule import catch
 from world import Call, World, name_of
 
 from kvclient.wire import messages as m
-from kvclient.wire.merged import TAG_SIBLINGS, Actor, State, decode, encode
+from kvclient.wire.crdt import TAG_SIBLINGS, Actor, State, decode, encode
 from kvclient.wire.values import body_content
 from kvnode.config import Limits, StoreConfig
 

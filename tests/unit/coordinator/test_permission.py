@@ -9,7 +9,7 @@ import pytest
 from world import Call, World
 
 from kvclient.wire import messages as m
-from kvclient.wire.sums import INTEGER_MIN, operand_pack
+from kvclient.wire.integers import INTEGER_MIN, operand_pack
 from kvnode.core.access import User, user_of
 
 NAME = b"orders\0eu-1"

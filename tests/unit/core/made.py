@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvclient.wire.sums import INTEGER_MIN
+from kvclient.wire.integers import INTEGER_MIN
 from kvclient.wire.values import NO_BALLOT, NO_VERSION, Ballot, Version, body_pack
 from kvnode.core.operation import CHECK_ABSENT, CHECK_ETAG, CHECK_NONE, Edit, Operation
 from kvnode.core.proposer import ReplicaState

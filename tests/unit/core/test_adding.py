@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from unit.core.made import MS, add, ballot, create, delete, operation, put, version
 
-from kvclient.wire.sums import INTEGER_MAX, INTEGER_MIN, sum_taken, with_sum
+from kvclient.wire.integers import INTEGER_MAX, INTEGER_MIN, sum_taken, with_sum
 from kvclient.wire.values import TOMBSTONE, body_pack, body_times
 from kvnode.core import window as windows
 from kvnode.core.change import Change, apply

@@ -11,7 +11,7 @@ from typing import Any
 
 from unit.fakes import ManualClock, ManualTimers, manual_runtime
 
-from kvclient.tls import Channel
+from kvclient.net.tls import Channel
 from kvclient.wire import messages as m
 from kvclient.wire.frames import Decoder, encode
 from kvclient.wire.messages import PROTOCOL_VERSION, Hello, MessageError, Welcome

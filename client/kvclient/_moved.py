@@ -1,0 +1,15 @@
+"""Keeps the 0.2 import paths of modules that define classes which users receive."""
+
+import sys
+
+from kvclient import crdt_store
+from kvclient.ops import atomically, lock
+
+MOVED = {"atomically": atomically, "locks": lock, "merging": crdt_store}
+
+
+def install() -> None:
+    """Register each moved module under its old name, both for `import` and as an attribute of the package."""
+    for old_name, module in MOVED.items():
+        sys.modules[f"kvclient.{old_name}"] = module
+        setattr(sys.modules["kvclient"], old_name, module)

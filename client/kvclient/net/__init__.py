@@ -1,0 +1,1 @@
+"""Connections to the nodes: addresses, TLS, credentials, the connection pool and routing."""

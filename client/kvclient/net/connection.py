@@ -1,0 +1,476 @@
+"""One multiplexed connection to one node: requests out, answers in, nothing of what they mean.
+
+Decides: the number of an exchange, when bytes leave, when an exchange is given up, and whether the node is alive.
+
+- What one loop turn asks leaves in one write.  Content beyond `FLUSH_BYTES` leaves at once, so that the transport's own
+  back-pressure is felt within the turn; while the transport is full, requests are refused with Overloaded, nothing
+  sent.
+- At most `in_flight_max` exchanges are open, and `LARGE_BYTES_MAX` of large values; beyond that, Overloaded, nothing
+  sent.
+- No task and no timer per request.  One timer stands at the earliest deadline and sweeps all that are due.
+- Every exchange gets exactly one answer: the node's, or one of this side's own (`UNSENT`, `LOST`, `EXPIRED`), so a
+  waiter never sees an exception of the socket and an abandoned one leaves nothing to clean up.
+- A node that says nothing for a second while requests wait and a PING is unanswered is *suspected*: what waits there
+  and may be repeated elsewhere is answered with LOST, and routing passes it by until it speaks again.  After
+  `DEAD_TICKS` the connection is cut.  Ticks are counted, not seconds: a stall of our own loop must not look like
+  silence of the node.
+
+Leaves to others: where to connect and when again (`cluster`), what to do with an answer (`retries`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Mapping
+from enum import Enum
+from math import inf
+from typing import Any, Final, cast
+
+from kvclient.errors import NotConnected, Overloaded
+from kvclient.net.addresses import Address
+from kvclient.wire import frames
+from kvclient.wire import messages as m
+
+
+class Silence(Enum):
+    """What this side answers in the place of a node that does not."""
+
+    UNSENT = "the connection was gone before the request left: it cannot have had any effect"
+    LOST = "the request left, and the connection was lost or fell silent before an answer came"
+    EXPIRED = "the request left, and no answer came before its deadline"
+
+
+UNSENT: Final = Silence.UNSENT
+LOST: Final = Silence.LOST
+EXPIRED: Final = Silence.EXPIRED
+Answer = (
+    m.Item | m.Applied | m.Conflict | m.Committed | m.ConflictAt | m.Failed | m.Result | m.Stamped | m.Page | Silence
+)
+Request = (
+    m.Get | m.Mutate | m.Write | m.Stamp | m.Merge | m.Scan | m.Status | m.Explain | m.Compare | m.SessionGet | m.Watch
+)
+
+WELCOME_BYTES_MAX: Final = 4 * 1024 * 1024
+"""A stranger gets this much of our memory: a WELCOME for 65,536 partitions with 7 owners has half a MiB."""
+FLUSH_BYTES: Final = 64 * 1024
+OUTBOX_BYTES_MAX: Final = 16 * 1024 * 1024
+LARGE_BYTES_MAX: Final = 16 * 1024 * 1024
+"""Large contents (beyond `FLUSH_BYTES`) in flight to one node, or a single one of any size.  A node sends each to its
+peers once more, over links with bounds of their own: many at once would only be refused there, later and at more
+cost."""
+TICK_S: Final = 0.25
+SUSPECT_TICKS: Final = 5
+DEAD_TICKS: Final = 24
+_IDLE_TICKS: Final = 20
+_CLOCK_TICKS: Final = 240
+_LATELY_TICKS: Final = 40
+BURST: Final = 4096
+"""So many requests may be asked again, whatever else is refused: as many as are on their way at once."""
+_SWEEP_MIN_S: Final = 0.005
+_read: Final = m.reader(m.GREETINGS, m.HEARTBEATS, m.CLIENT_ANSWERS)
+_NOTHING: Final = frozenset[type[m.Message]]()
+_LAST_ANSWERS: Final = frozenset(m.CLIENT_ANSWERS) - {m.Stamped}
+"""What ends an exchange.  A stamp does not: the write that waits for it follows (`ask`)."""
+_NOBODY: Final[Mapping[str, str]] = {}
+_FULL: Final = f"{OUTBOX_BYTES_MAX} bytes wait to be sent to the node: send less at once"
+
+
+class Link(asyncio.Protocol):
+    """A connection from HELLO to its end.  Made by `dial.dial`."""
+
+    def __init__(
+        self, address: Address, cluster: str, on_change: Callable[[], None], greeting: Mapping[str, str] = _NOBODY
+    ) -> None:
+        """`greeting` is what HELLO says of who this is."""
+        self.address = address
+        self.name = str(address)
+        self.is_open = False
+        self.is_serving = False
+        self.is_suspect = False
+        self.is_refused = False
+        """True if the two do not fit together: trying again would not help."""
+        self.offset_ms = 0.0
+        """Server time is `loop.time() * 1000 + offset_ms`, or up to a round trip before that, never after: what this
+        client writes with a ttl must not expire early, for it may be a lock (R81)."""
+        self.version = 1
+        """What the node understands: see `messages.VERSION`."""
+        self.in_flight_max = 1
+        self.watchers = 0
+        """Of the open exchanges, those that wait for a key to change."""
+        self.overloads = 0
+        """How many requests the node has refused lately because it is asked for too much."""
+        self.loop = asyncio.get_running_loop()
+        self.welcomed: asyncio.Future[dict[str, Any]] = self.loop.create_future()
+        self.lost: asyncio.Future[str] = self.loop.create_future()
+        """Done with the reason when the connection has ended."""
+        self.on_news: Callable[[dict[str, Any]], None] = lambda facts: None
+        """Called with another WELCOME: the set of nodes has changed.  May raise NotConnected if it is unusable."""
+        self._has_all_answers = False
+        self.was_idle = False
+        """True if the node closed it because nothing had been asked for a while."""
+        self._cluster = cluster
+        self._greeting = greeting
+        self._on_change = on_change
+        self._decoder = frames.Decoder(WELCOME_BYTES_MAX, _read)
+        self._frame_bytes_max = WELCOME_BYTES_MAX
+        self._transport: asyncio.Transport | None = None
+        self._pending: dict[int, tuple[asyncio.Future[Answer], float, bool, m.Write | None]] = {}
+        self._large: dict[int, int] = {}  # exchange -> bytes, of those whose content is large
+        self._out: list[Request] = []
+        self._last_id = self._asked_before = 0
+        self._is_full = False
+        self._sweep_at = inf
+        self._sweeper: asyncio.TimerHandle | None = None
+        self._reason = ""
+        self._is_dismissed = False
+        """True once either side has ended it on purpose."""
+        self._hello_at = 0.0
+        self._was_heard = False
+        self._silent_ticks = 0
+        self._ping_ticks = 0
+        self._ticks = 0
+        self._rtt_s = inf
+
+    # -- requests
+
+    def ask(
+        self,
+        message: Request,
+        deadline_s: float,
+        size: int = 0,
+        *,
+        patient: bool = False,
+        write: m.Write | None = None,
+    ) -> asyncio.Future[Answer]:
+        """Send a request, number it, and return the future of its answer.
+
+        `deadline_s` is loop time.  `size` is the length of a large content.  A `patient` request waits out the node's
+        silence, because it may not be repeated elsewhere.  `write`, if `message` asks for a stamp: the WRITE that waits
+        for it, sent as soon as the stamp is there and written into it; its answer is the future's.  Raises Overloaded;
+        nothing was sent then.
+        """
+        pending = self._pending
+        if len(pending) >= self.in_flight_max:
+            raise Overloaded(
+                f"{len(pending)} requests are in flight to {self.name}, which is its limit: send fewer at once"
+            )
+        if self._is_full:
+            raise Overloaded(f"{OUTBOX_BYTES_MAX} bytes wait to be sent to {self.name}: send less at once")
+        future: asyncio.Future[Answer] = self.loop.create_future()
+        if not self.is_open:
+            future.set_result(UNSENT)
+            return future
+        if size > FLUSH_BYTES:
+            self._admit_large(size)
+        self._last_id = message.number = number = self._last_id + 1
+        pending[number] = (future, deadline_s, patient, write)
+        if deadline_s < self._sweep_at:
+            self._sweep_later(deadline_s)
+        out = self._out
+        if not out:
+            self.loop.call_soon(self._flush)
+        out.append(message)
+        if size > FLUSH_BYTES:
+            self._large[number] = size
+            self._flush()
+        return future
+
+    def _admit_large(self, size: int) -> None:
+        held = sum(self._large.values())
+        if held and held + size > LARGE_BYTES_MAX:
+            raise Overloaded(f"values of {held} bytes are in flight to {self.name}: send fewer large values at once")
+
+    @property
+    def is_accepted(self) -> bool:
+        """True once somebody has accepted the connection, whoever it is."""
+        return self._transport is not None
+
+    @property
+    def has_died(self) -> bool:
+        """True if the connection has ended and neither side said why: perhaps its node did."""
+        return self.lost.done() and not self._is_dismissed
+
+    @property
+    def in_flight(self) -> int:
+        """The number of open exchanges."""
+        return len(self._pending)
+
+    @property
+    def is_asked(self) -> bool:
+        """True while the node has something to do, and not only to tell when a key changes."""
+        return len(self._pending) > self.watchers
+
+    @property
+    def is_usable(self) -> bool:
+        """True if requests should go here."""
+        return self.is_open and self.is_serving and not self.is_suspect
+
+    def server_ms(self, now_s: float) -> int:
+        """Return the node's clock at the loop time `now_s`, in milliseconds since 1970."""
+        return int(now_s * 1000 + self.offset_ms)
+
+    def ask_time(self) -> None:
+        """Read the node's clock again: it does not agree with what was read before."""
+        if self.is_open and not self._ping_ticks:
+            self._rtt_s = inf
+            self._ping()
+
+    @property
+    def is_swamped(self) -> bool:
+        """True if most requests were refused lately, beyond those of a burst."""
+        return self.overloads > BURST + (self._last_id - self._asked_before) // 2
+
+    def note_serving(self, is_serving: bool) -> None:
+        """Take notice that the node serves, or does not and is passed by until it says that it does."""
+        if self.is_serving != is_serving:
+            self.is_serving = is_serving
+            self._on_change()
+
+    def close(self, reason: str) -> None:
+        """End the connection; what is in flight is answered with LOST or UNSENT."""
+        self._reason = self._reason or reason
+        self._is_dismissed = self._is_dismissed or not self.lost.done()
+        if self._transport is not None:
+            self._transport.close()
+        self._end()
+
+    def _flush(self) -> None:
+        out, self._out = self._out, []
+        if out and self._transport is not None:
+            self._transport.write(frames.encode(out, self._frame_bytes_max))
+
+    # -- the transport's calls
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Say HELLO."""
+        self._transport = transport = cast(asyncio.Transport, transport)
+        transport.set_write_buffer_limits(high=OUTBOX_BYTES_MAX, low=OUTBOX_BYTES_MAX // 4)
+        self._hello_at = self.loop.time()
+        hello = {"protocol": m.PROTOCOL_VERSION, "cluster": self._cluster, "role": "client", "version": m.VERSION}
+        transport.write(frames.encode([m.Hello({**hello, **self._greeting})], WELCOME_BYTES_MAX))
+
+    def pause_writing(self) -> None:
+        """Refuse requests: the node reads too slowly."""
+        self._is_full = True
+
+    def resume_writing(self) -> None:
+        """Take requests again."""
+        self._is_full = False
+
+    def data_received(self, data: bytes) -> None:
+        """Take the next bytes of the stream."""
+        self._was_heard = True
+        if self.is_suspect:
+            self.is_suspect = False
+            self._on_change()
+        try:
+            self._decoder.take(data)
+            while (batch := self._decoder.next()) is not None:
+                self._receive(batch)
+        except frames.FrameError as error:
+            self._refuse(str(error))
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        """Take the end of the stream."""
+        self._reason = self._reason or (f"the connection broke: {exc}" if exc else "it closed the connection")
+        self._end()
+
+    # -- answers
+
+    def _receive(self, batch: list[Any]) -> None:
+        """Hand each answer to its waiter.  100,000 a second pass here: no call per message beside the future's own."""
+        pending = self._pending
+        answers = _LAST_ANSWERS if self.is_open else _NOTHING
+        for message in batch:
+            if type(message) in answers:
+                held = pending.pop(message.number, None)
+                if self._large:
+                    self._large.pop(message.number, None)
+                if held is not None and not held[0].done():
+                    held[0].set_result(message)
+            elif not self._receive_other(message):
+                return
+
+    def _receive_other(self, message: m.Message) -> bool:
+        """Take a message that answers no request; return False if nothing more may be received."""
+        if isinstance(message, m.Stamped) and self.is_open:
+            self._on_stamp(message)
+        elif isinstance(message, m.Pong):
+            self._learn_time(message.sent_ns / 1e9, message.time_ms)
+        elif isinstance(message, m.Ping):
+            self._write(m.Pong(message.sent_ns, self.server_ms(self.loop.time())))
+        elif isinstance(message, m.Welcome) and self.is_open:
+            self._hear_news(message.fields)
+        elif isinstance(message, m.Welcome) and not self.welcomed.done():
+            self._welcome(message.fields)
+        elif isinstance(message, m.Goodbye):
+            self.is_refused = message.code in ("protocol", m.DENIED)
+            self.was_idle = message.code == m.IDLE
+            self._has_all_answers = message.code in (m.IDLE, m.DRAINED)
+            self.close(f"it said goodbye ({message.code}): {message.reason}")
+            return False
+        else:
+            self._refuse(f"{type(message).__name__.upper()} is not for a client, or not yet")
+            return False
+        return True
+
+    def _on_stamp(self, stamped: m.Stamped) -> None:
+        """Send the write that waited for this stamp, unless nobody waits for it any more: then it never was."""
+        number = stamped.number
+        held = self._pending.pop(number, None)
+        if held is None or held[0].done():
+            self._large.pop(number, None)
+            return
+        future, deadline_s, patient, write = held
+        if write is None or self._is_full:
+            self._large.pop(number, None)
+            future.set_result(stamped if write is None else m.Failed(number, "overloaded", "not applied", 0, _FULL))
+            return
+        self._pending[number] = (future, deadline_s, patient, None)
+        write.number, write.stamp = number, stamped.stamp
+        write.timeout_ms = max(1, int((deadline_s - self.loop.time()) * 1000))
+        if not self._out:
+            self.loop.call_soon(self._flush)
+        self._out.append(write)
+
+    def _welcome(self, facts: dict[str, Any]) -> None:
+        try:
+            self._check_welcome(facts)
+        except (KeyError, TypeError) as error:
+            return self._refuse(f"its WELCOME has no usable {error}")
+        limits = facts["limits"]
+        self.name = facts["name"]
+        self.version = facts.get("version", 1)
+        self.in_flight_max = limits["link_requests_max"]
+        self._frame_bytes_max = frames.client_frame_bytes_max(limits["value_bytes_max"])
+        self._decoder.frame_bytes_max = 4 * limits["value_bytes_max"] + (1 << 20)
+        self._learn_time(self._hello_at, facts["time_ms"])
+        self.is_open = True
+        self.is_serving = facts["serving"]
+        self.welcomed.set_result(facts)
+        return None
+
+    def _hear_news(self, facts: dict[str, Any]) -> None:
+        try:
+            self._check_welcome(facts)
+            self.is_serving = facts["serving"]
+            self.on_news(facts)
+        except (KeyError, TypeError, NotConnected) as error:
+            self._refuse(f"its second WELCOME cannot be used: {error}")
+
+    def _check_welcome(self, facts: dict[str, Any]) -> None:
+        wanted = {
+            **m.WELCOME_FIELDS,
+            "nodes": list,
+            "partitions": int,
+            "preference": list,
+            "stores": dict,
+            "limits": dict,
+            "serving": bool,
+        }
+        for name, kind in wanted.items():
+            if type(facts.get(name)) is not kind:
+                raise KeyError(name)
+        if type(facts.get("version", 1)) is not int:
+            raise KeyError("version")
+        if facts["protocol"] != m.PROTOCOL_VERSION:
+            raise KeyError(f"protocol: it speaks {facts['protocol']}, this client {m.PROTOCOL_VERSION}")
+        if self._cluster and facts["cluster"] != self._cluster:
+            raise KeyError(f"cluster: it is {facts['cluster']!r:.80}, not {self._cluster!r:.80}")
+        for name in ("value_bytes_max", "timeout_s", "timeout_s_max", "link_requests_max", "scan_page_max"):
+            if type(facts["limits"].get(name)) not in (int, float):
+                raise KeyError(f"limits.{name}")
+
+    def _learn_time(self, sent_at_s: float, server_ms: int) -> None:
+        """Take a reading of the node's clock, unless it travelled much longer than the best one."""
+        now = self.loop.time()
+        rtt = max(0.0, now - sent_at_s)
+        if rtt <= 2 * self._rtt_s + 0.001:
+            self._rtt_s = min(rtt, self._rtt_s)
+            self.offset_ms = server_ms + rtt * 1000 - now * 1000
+
+    # -- the end of exchanges
+
+    def _refuse(self, reason: str) -> None:
+        """Close because of what came in."""
+        self.is_refused = True
+        self._write(m.Goodbye("protocol", reason))
+        self.close(reason)
+
+    def _write(self, message: m.Message) -> None:
+        if self._transport is not None:
+            self._transport.write(frames.encode([message], self._frame_bytes_max))
+
+    def _end(self) -> None:
+        if self.lost.done():
+            return
+        self.is_open = self.is_serving = False
+        if self._sweeper is not None:
+            self._sweeper.cancel()
+        unsent = set(self._pending) if self._has_all_answers else {message.number for message in self._out}
+        self._out = []
+        pending, self._pending = self._pending, {}
+        for number, (future, *_) in pending.items():
+            if not future.done():
+                future.set_result(UNSENT if number in unsent else LOST)
+        self.lost.set_result(self._reason)
+        self._on_change()
+
+    def _sweep_later(self, at_s: float) -> None:
+        if self._sweeper is not None:
+            self._sweeper.cancel()
+        self._sweep_at = at_s
+        self._sweeper = self.loop.call_at(at_s, self._sweep)
+
+    def _sweep(self) -> None:
+        now = self.loop.time()
+        next_at = inf
+        for number, (future, deadline_s, *_) in list(self._pending.items()):
+            if deadline_s <= now:
+                del self._pending[number]
+                self._large.pop(number, None)
+                if not future.done():
+                    future.set_result(EXPIRED)
+            elif deadline_s < next_at:
+                next_at = deadline_s
+        self._sweep_at, self._sweeper = inf, None
+        if next_at < inf:
+            self._sweep_later(max(next_at, now + _SWEEP_MIN_S))
+
+    # -- is it alive?
+
+    def tick(self) -> None:
+        """Look after the node's silence.  Called every `TICK_S`."""
+        self._ticks += 1
+        if self._ticks % _LATELY_TICKS == 0:
+            self.overloads, self._asked_before = 0, self._last_id
+        if self._was_heard:
+            self._was_heard = False
+            self._silent_ticks = self._ping_ticks = 0
+            if self._ticks % _CLOCK_TICKS == 0:
+                self._rtt_s = inf
+                self._ping()
+            return
+        self._silent_ticks += 1
+        if self._ping_ticks:
+            self._ping_ticks += 1
+            self._judge_silence()
+        elif self.is_asked or self._silent_ticks >= _IDLE_TICKS:
+            self._ping()
+
+    def _ping(self) -> None:
+        self._ping_ticks = 1
+        self._write(m.Ping(int(self.loop.time() * 1e9)))
+
+    def _judge_silence(self) -> None:
+        if self._ping_ticks > DEAD_TICKS:
+            self._reason = f"it was silent for {DEAD_TICKS * TICK_S:g} seconds"
+            if self._transport is not None:
+                self._transport.abort()
+            self._end()
+        elif self._ping_ticks > SUSPECT_TICKS and not self.is_suspect:
+            self.is_suspect = True
+            for future, _, patient, _ in self._pending.values():
+                if not patient and not future.done():
+                    future.set_result(LOST)
+            self._on_change()

@@ -1,0 +1,120 @@
+"""Connecting to one address and shaking hands.
+
+Decides: how long that may take; that a name's other addresses are tried beside one that is silent (RFC 8305, "happy
+eyeballs"); and the sentence that says what is wrong there: nobody listens, it is silent, it is something else, it
+refuses us.  Leaves to others: the handshake itself (`connection`) and trying again (`cluster`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ipaddress
+import os
+import socket
+from collections import deque
+from collections.abc import Callable, Coroutine
+from typing import Any
+
+from kvclient.errors import ConfigError, NotConnected
+from kvclient.net.addresses import Address
+from kvclient.net.connection import Link
+from kvclient.net.credentials import Credentials
+
+STAGGER_S = 0.25
+"""An address has so long before the next one of its name is tried beside it."""
+
+
+async def dial(
+    address: Address, cluster: str, shown: Credentials, timeout_s: float, on_change: Callable[[], None]
+) -> Link:
+    """Connect, shake hands, and return the link; `link.welcomed` holds the node's facts.
+
+    Raises NotConnected, with a sentence that says what is wrong at this address; `retryable` if that may pass.
+    """
+    deadline_s = asyncio.get_running_loop().time() + timeout_s
+
+    async def attempt(host: str) -> Link | NotConnected:
+        left_s = max(0.0, deadline_s - asyncio.get_running_loop().time())
+        try:
+            link = Link(address, cluster, on_change, shown.greeting)
+            return await _shake_hands(link, shown, host, left_s, timeout_s)
+        except NotConnected as error:
+            return error
+
+    hosts = await _resolve(address, timeout_s)
+    outcome = await (attempt(hosts[0]) if len(hosts) == 1 else _race(attempt, hosts))
+    if isinstance(outcome, Link):
+        return outcome
+    raise outcome
+
+
+async def _resolve(address: Address, timeout_s: float) -> list[str]:
+    """Return the IP addresses of a host, the best first.  Raises NotConnected."""
+    try:
+        ipaddress.ip_address(address.host)
+    except ValueError:
+        pass
+    else:
+        return [address.host]
+    try:
+        async with asyncio.timeout(timeout_s):
+            found = await asyncio.get_running_loop().getaddrinfo(
+                address.host, address.port, type=socket.SOCK_STREAM, proto=socket.IPPROTO_TCP
+            )
+    except TimeoutError as error:
+        raise NotConnected(f"the host of {address} did not resolve within {timeout_s:g} seconds") from error
+    except (OSError, UnicodeError) as error:  # UnicodeError: a name that cannot be one
+        reason = getattr(error, "strerror", None) or error
+        raise NotConnected(f"the host of {address} does not resolve ({reason}): check its name") from error
+    return list(dict.fromkeys(str(info[4][0]) for info in found))
+
+
+async def _race(
+    attempt: Callable[[str], Coroutine[Any, Any, Link | NotConnected]], hosts: list[str]
+) -> Link | NotConnected:
+    """Try hosts one after the other, but beside one that is silent; return the first link, or the last failure."""
+    waiting, trying = deque(hosts), set[asyncio.Task[Link | NotConnected]]()
+    outcomes: list[Link | NotConnected] = []
+    async with asyncio.TaskGroup() as group:
+        while (waiting or trying) and not any(isinstance(outcome, Link) for outcome in outcomes):
+            if waiting:
+                trying.add(group.create_task(attempt(waiting.popleft())))
+            ended, trying = await asyncio.wait(
+                trying, timeout=STAGGER_S if waiting else None, return_when=asyncio.FIRST_COMPLETED
+            )
+            outcomes += [task.result() for task in ended]
+        for task in trying:
+            task.cancel()
+    links = [outcome for outcome in outcomes if isinstance(outcome, Link)]
+    for late in links[1:]:
+        late.close("another address of the name was faster")
+    return links[0] if links else outcomes[-1]
+
+
+async def _shake_hands(link: Link, shown: Credentials, host: str, left_s: float, timeout_s: float) -> Link:
+    """Connect a link to one IP address, of the `timeout_s` that all have within the `left_s` that are left."""
+    address, is_through = link.address, False
+    try:
+        async with asyncio.timeout(left_s):
+            behind = shown.behind(link)
+            await link.loop.create_connection(lambda: behind, host, address.port)
+            await asyncio.wait((link.welcomed, link.lost), return_when=asyncio.FIRST_COMPLETED)
+        if link.is_open:
+            is_through = True
+            return link
+        unusable = NotConnected(f"{address} is not a usable node: {link.lost.result()}")
+        unusable.retryable = not link.is_refused
+        raise unusable
+    except ConfigError as error:  # a file is just being replaced
+        raise NotConnected(str(error)) from error
+    except TimeoutError as error:
+        what = "accepted the connection but did not say it is a kvnode node" if link.is_accepted else "did not answer"
+        raise NotConnected(f"{address} {what} within {timeout_s:g} seconds: check the address") from error
+    except ConnectionRefusedError as error:
+        raise NotConnected(f"nobody listens at {address} (is the node up?)") from error
+    except OSError as error:
+        reason = os.strerror(error.errno) if error.errno else error
+        raise NotConnected(f"{address} cannot be reached: {reason} (is the node up?)") from error
+    finally:
+        if not is_through:
+            link.close("the handshake failed")

@@ -1,0 +1,37 @@
+"""Adding to an integer: the operand that is sent, and what a refusal is called (R72).
+
+Leaves to others: the bytes (`wire.sums`), and the item that an add makes (`results`).
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final, cast
+
+from kvclient.errors import InvalidRequest, OperationRefused
+from kvclient.item import Item, content_of
+from kvclient.wire.integers import INTEGER_MAX, INTEGER_MIN, integer_of, operand_pack
+
+VERSION: Final = 2
+"""What a node must understand (`messages.VERSION`)."""
+
+
+def operand_of(amount: object, least: int | None) -> bytes:
+    """Return the operand of an add.  Raises InvalidRequest."""
+    for name, number in (("amount", amount), ("least", INTEGER_MIN if least is None else least)):
+        if type(number) is not int:
+            raise InvalidRequest(f"{name} must be int, not {number!r:.80}: anything richer than a sum is update()")
+        if not INTEGER_MIN <= number <= INTEGER_MAX:
+            raise InvalidRequest(f"{name} must have at most 64 bits, from {INTEGER_MIN} to {INTEGER_MAX}")
+    return operand_pack(cast(int, amount), INTEGER_MIN if least is None else least)
+
+
+def refusal(amount: Any, least: int | None, current: Item | None) -> OperationRefused:
+    """Return what a refused add raises, with the item that stands there."""
+    stands = "nothing" if current is None else (current.text or repr(current.raw))[:80]
+    number = integer_of(content_of(current))
+    if number is None:
+        why = "which is no integer of 64 bits: put one there, or use another key"
+    else:
+        is_over = least is None or number + amount > INTEGER_MAX
+        why = f"and the sum must {'fit 64 bits' if is_over else f'be at least {least}'}"
+    return OperationRefused(f"{amount} was not added: {stands} stands there, {why}", current)

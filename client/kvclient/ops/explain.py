@@ -1,0 +1,89 @@
+"""What every replica holds of a key: each is asked itself, so that one which is cut off from the others counts as well.
+
+Decides: whose word counts about whom, who would answer a read now, and what it would say.  Leaves to others: the state
+of a replica, and what a strong read through it would do (EXPLAIN, answered by the nodes).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any
+
+from kvclient.errors import AccessDenied
+from kvclient.net.connection import Request
+from kvclient.net.pool import Cluster
+from kvclient.ops.retry import error_of
+from kvclient.wire.messages import Explain, Result
+
+ANSWER_S = 2.0
+"""A node asks the others for a second at most; one that says nothing itself for so long is silent."""
+_REFUSED = "is refused"
+
+Facts = dict[str, Any]
+
+
+async def ask_each(
+    cluster: Cluster, names: Iterable[str], request: Callable[[], Request], deadline_s: float
+) -> tuple[dict[str, Facts], dict[str, str]]:
+    """Ask nodes for facts, all at once; return what they say, and why the others say nothing, by name.
+
+    Raises AccessDenied.
+    """
+    asked = {name: (link, link.ask(request(), deadline_s)) for name in names if (link := cluster.links.get(name))}
+    told: dict[str, Facts] = {}
+    silent = {name: "no connection" for name in names if name not in asked}
+    for name, (link, answer) in asked.items():
+        if isinstance(got := await answer, Result):
+            told[name] = got.facts
+        elif isinstance(error := error_of(link, got), AccessDenied):
+            raise error
+        else:
+            silent[name] = str(error)
+    return told, silent
+
+
+async def explain(cluster: Cluster, store: str, key: str, name: bytes, deadline_s: float) -> Facts:
+    """Ask every owner of a key about it and return what they say together."""
+    table, links = cluster.table, cluster.links
+    partition = table.partition(name)
+    owners = [table.names[index] for index in table.preference[partition]][: table.settings(store).replicas]
+    until_s = min(deadline_s, cluster.loop.time() + ANSWER_S)
+    told, silent = await ask_each(cluster, owners, lambda: Explain(0, name), until_s)
+    usable = [owner for owner in owners if owner in told and (link := links.get(owner)) and link.is_usable]
+    return {
+        "key": key,
+        "store": store,
+        "consistency": table.settings(store).consistency,
+        "partition": partition,
+        "preference": [table.names[index] for index in table.preference[partition]],
+        "node_ids": {name: f"{link.welcomed.result()['node_id']:016x}" for name, link in links.items()},
+        **_together(owners, told, silent),
+        **_reads(usable, told),
+    }
+
+
+def _together(owners: Iterable[str], told: Mapping[str, Facts], silent: Mapping[str, str]) -> Facts:
+    """Return every replica's state: its own word, else what another has heard of it."""
+    replicas = []
+    for owner in owners:
+        words = [*([told[owner]] if owner in told else []), *told.values()]
+        heard = (replica for facts in words for replica in facts["replicas"] if replica["node"] == owner)
+        found = next((replica for replica in heard if "error" not in replica), None)
+        replicas.append(found or {"node": owner, "error": silent.get(owner, "no answer")})
+    known = [replica for replica in replicas if "error" not in replica]
+    differ = len({replica.get("digest") for replica in known}) > 1
+    return {"replicas": replicas, "agree": not differ and len(known) == len(replicas), "differ": differ}
+
+
+def _reads(usable: list[str], told: Mapping[str, Facts]) -> Facts:
+    """Return who would answer a read now, and how: the first that can, in the order in which they are asked."""
+    verdicts = [(owner, str(told[owner]["strong_read"])) for owner in usable]
+    able = [found for found in verdicts if not found[1].startswith(_REFUSED)]
+    by, strong = (able or verdicts or [("", f"{_REFUSED}: no replica answers")])[0]
+    return {
+        "strong_read": strong,
+        "strong_read_by": by if able else "",
+        "eventual_read_by": usable[0] if usable else "",
+        "together": told[by].get("together") if by else None,
+        **{name: told[by][name] for name in ("held_by", "owes") if by and name in told[by]},
+    }

@@ -1,0 +1,305 @@
+"""Scans: every partition's keys merged into one order, read page by page from the nodes that own them.
+
+Decides: which node reads which partitions (each partition at its best reachable owner), one stream of pages per node,
+and where a stream goes on when its node is lost: its partitions are shared out among their next owners, after the last
+key that the stream had received.  So no key comes twice, and memory holds one page per stream.  Caveat: a scan is
+eventual, see `Store.scan`.
+
+One that must be complete reads each partition from as many replicas as a strong read asks, and a key in which they
+differ strongly: a node that was away lacks what was acknowledged meanwhile, until it has been sent that (R71).
+
+Invariant: a stream asks for its next page only when all keys up to the end of its last one were given out.  So the
+streams of a partition show each key from different nodes, however often they move.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from bisect import bisect_right
+from collections import Counter, defaultdict
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from operator import itemgetter
+from typing import Any, TypeVar
+
+from kvclient.errors import InternalError, InvalidRequest, KvError, NotConnected, QuorumUnreachable
+from kvclient.item import Item, item_of_body
+from kvclient.net.connection import LOST, Answer, Link
+from kvclient.net.pool import Cluster
+from kvclient.ops.retry import DEATHS_MAX, PAUSE_S, REFUSALS_MAX, error_of
+from kvclient.options import prefix_check
+from kvclient.wire.messages import (
+    KNOWS_UNDECIDED,
+    MORE_BEHIND,
+    SCAN_COMPLETE,
+    SCAN_STEPS,
+    SCAN_UNDECIDED,
+    SCAN_VALUES,
+    Failed,
+    Page,
+    Scan,
+)
+from kvclient.wire.values import NO_VERSION
+
+CHUNK = 256
+"""Items that one hand-over between the threads of `sync` brings."""
+T = TypeVar("T")
+_Row = tuple[str, bytes]
+"""A key and its body; in a complete scan that is empty if only a strong read can tell."""
+Read = Callable[[list[str]], Awaitable[Mapping[str, Item | KvError | None]]]
+
+
+def scan(
+    cluster: Cluster,
+    store: str,
+    prefix: str,
+    *,
+    after: str,
+    values: bool,
+    limit: int | None,
+    timeout_s: float,
+    read: Read | None = None,
+) -> AsyncIterator[Item]:
+    """Return an iterator over the items of a store.  With `read`, which reads some keys strongly, it is complete.
+
+    Raises InvalidRequest at once, other errors while it runs.
+    """
+    if limit is not None and (type(limit) is not int or limit < 0):
+        raise InvalidRequest(f"limit must be a number of items, 0 or more, not {limit!r:.80}")
+    prefix_check("a prefix", prefix)
+    prefix_check("after", after)
+    if read is None:
+        return _Scan(cluster, store, prefix, SCAN_VALUES if values else 0, limit, timeout_s).items(after)
+    return _first(limit, pages(cluster, store, read, timeout_s, prefix=prefix, after=after))
+
+
+async def pages(
+    cluster: Cluster, store: str, read: Read, timeout_s: float, *, prefix: str = "", after: str = "",
+    partitions: Sequence[int] = (), keys_max: int | None = None,
+) -> AsyncIterator[list[Item]]:  # fmt: skip
+    """Yield the items of a complete scan of some partitions, or all, as they arrive; a page may be empty."""
+    reading = _Scan(cluster, store, prefix, SCAN_VALUES | SCAN_COMPLETE, keys_max, timeout_s)
+    async for rows in reading.rows(after, partitions):
+        unsure = [key for key, body in rows if not body]
+        found = await read(unsure) if unsure else {}
+        for result in found.values():
+            if isinstance(result, KvError):
+                raise result
+        items = [item_of_body(key, body) if body else found[key] for key, body in rows]
+        yield [item for item in items if isinstance(item, Item)]
+
+
+async def stores(cluster: Cluster, *, complete: bool, timeout_s: float, partitions: Sequence[int] = ()) -> list[str]:
+    """Return the names of the stores that hold a key in some partitions, or in any, at the owners of "default"."""
+    listing = _Scan(cluster, "", "", SCAN_COMPLETE if complete else 0, None, timeout_s)
+    return [name async for rows in listing.rows("", partitions) for name, _ in rows]
+
+
+def read_quorum(cluster: Cluster, store: str) -> int:
+    """Return among how many replicas one has each strong write, and each that a majority has acknowledged."""
+    settings = cluster.table.settings(store)
+    return settings.replicas - min(settings.q2, settings.majority) + 1
+
+
+async def _first(limit: int | None, found: AsyncIterator[list[Item]]) -> AsyncIterator[Item]:
+    while limit != 0 and (page := await anext(found, None)) is not None:
+        for item in page[:limit]:
+            yield item
+        limit = None if limit is None else max(0, limit - len(page))
+
+
+async def next_chunk(items: AsyncIterator[T], count: int = CHUNK) -> list[T]:
+    """Return the next `count` items; fewer at the end."""
+    chunk: list[T] = []
+    async for item in items:
+        chunk.append(item)
+        if len(chunk) == count:
+            break
+    return chunk
+
+
+@dataclass(slots=True, eq=False)
+class _Stream:
+    """Pages of some partitions from one node."""
+
+    link: Link
+    partitions: list[int]
+    after: str
+    rows: list[_Row] = field(default_factory=list)
+    is_last: bool = False
+
+    def take(self, page: Page) -> None:
+        """Keep the rows of a page.  Raises KvError for a page that leads nowhere."""
+        rows, more = page.rows, page.more
+        if more and (not rows or rows[-1][0] == self.after):
+            raise KvError(f"{self.link.name} sent an empty page that is not the last, and came no further")
+        if rows:
+            self.after = rows[-1][0]
+        if more == MORE_BEHIND:
+            rows.pop()
+        self.rows, self.is_last = rows, not more
+
+    def give(self, last: str | None) -> list[_Row]:
+        """Take out the rows up to a key; None: all."""
+        count = len(self.rows) if last is None else bisect_right(self.rows, last, key=itemgetter(0))
+        given, self.rows = self.rows[:count], self.rows[count:]
+        return given
+
+
+class _RingChanged(Exception):
+    """What was read and not yet given out may be from too few replicas, or from the wrong ones."""
+
+
+@dataclass
+class _Scan:
+    cluster: Cluster
+    store: str
+    prefix: str
+    options: int
+    limit: int | None
+    timeout_s: float
+
+    def _take_ring(self) -> None:
+        self._epoch = self.cluster.table.epoch
+        self.copies = read_quorum(self.cluster, self.store) if self.options & SCAN_COMPLETE else 1
+        """From how many replicas each partition is read."""
+        self._replicas = self.cluster.table.settings(self.store).replicas
+        self._read_at: defaultdict[int, set[str]] = defaultdict(set)
+        """The nodes from which each partition is being read."""
+        self._refusals: dict[str, int] = {}
+
+    def _check_ring(self) -> None:
+        if self.cluster.table.epoch != self._epoch:
+            raise _RingChanged
+
+    async def items(self, after: str) -> AsyncIterator[Item]:
+        """Yield the items whose key is greater than `after`, in key order."""
+        self.cluster.check_loop()
+        if self.limit == 0:
+            return
+        async for rows in self.rows(after):
+            for key, body in rows:
+                item = item_of_body(key, body) if self.options & SCAN_VALUES else Item(key, NO_VERSION, b"", 0, 0)
+                if item is None:
+                    continue
+                yield item
+                if self.limit is not None:
+                    self.limit -= 1
+                    if self.limit == 0:
+                        return
+
+    async def rows(self, after: str, partitions: Sequence[int] = ()) -> AsyncIterator[list[_Row]]:
+        """Yield the keys behind `after` in order, each time as far as all streams have come.  In another ring all
+        streams begin anew from there."""
+        while True:
+            self._take_ring()
+            with suppress(_RingChanged):
+                streams = await self._read(after, [*(partitions or range(self.cluster.table.partitions))] * self.copies)
+                while ends := [stream.after for stream in streams if not stream.is_last]:
+                    after = min(ends)
+                    yield self._merged([stream.give(after) for stream in streams])
+                    spent = [stream for stream in streams if stream.after == after and not stream.is_last]
+                    for stream in spent:
+                        self._leave(stream)
+                        streams.remove(stream)
+                    streams += await self._read(after, [number for stream in spent for number in stream.partitions])
+                yield self._merged([stream.give(None) for stream in streams])
+                return
+
+    def _merged(self, parts: list[list[_Row]]) -> list[_Row]:
+        """Return each key once, with the body that all copies of it have."""
+        if parts == parts[:1] * self.copies:
+            return parts[0]
+        found = defaultdict(list)
+        for part in parts:
+            for key, body in part:
+                found[key].append(body)
+        return sorted((key, bodies[0] if bodies == bodies[:1] * self.copies else b"") for key, bodies in found.items())
+
+    def _leave(self, stream: _Stream) -> None:
+        """Let other streams read these partitions from its node."""
+        for partition in stream.partitions:
+            self._read_at[partition].discard(stream.link.name)
+
+    async def _read(self, after: str, todo: list[int]) -> list[_Stream]:
+        """Return streams with the next page of these partitions; from as many nodes as it takes, all at once."""
+        deadline_s = self.cluster.loop.time() + self.timeout_s
+        read = []
+        deaths: Counter[int] = Counter()
+        while todo:
+            streams = await self._share_out(after, todo, deadline_s)
+            if any(stream.link.name in self._refusals for stream in streams):
+                await asyncio.sleep(PAUSE_S)  # it may be about to adopt the ring
+            asked = [(stream, self._ask(stream, deadline_s)) for stream in streams]
+            todo, last = [], None
+            for stream, future in asked:
+                answer = await future
+                if isinstance(answer, Page):
+                    stream.take(answer)
+                    self._refusals.pop(stream.link.name, None)
+                    deadline_s = self.cluster.loop.time() + self.timeout_s  # it goes on
+                    read.append(stream)
+                else:
+                    self._leave(stream)
+                    last = self._refused(stream, answer)
+                    todo += stream.partitions
+                    if answer is LOST and stream.link.has_died:
+                        deaths.update(stream.partitions)
+            if deaths and max(deaths.values()) >= DEATHS_MAX:
+                raise InternalError(f"{DEATHS_MAX} connections died while this scan waited there: see the nodes' logs")
+            self._check_ring()  # a node tells of its ring before it answers
+            if last is not None and self._is_hopeless(todo):
+                raise last
+        return read
+
+    def _ask(self, stream: _Stream, deadline_s: float) -> Any:
+        limit = self.cluster.table.scan_page_max
+        if self.limit is not None:
+            limit = min(limit, self.limit)
+        options = self.options | SCAN_STEPS
+        if options & SCAN_COMPLETE and stream.link.version >= KNOWS_UNDECIDED:
+            options |= SCAN_UNDECIDED
+        message = Scan(0, self.store, self.prefix, stream.partitions, stream.after, limit, options)
+        return stream.link.ask(message, deadline_s)
+
+    def _refused(self, stream: _Stream, answer: Answer) -> KvError:
+        name = stream.link.name
+        self._refusals[name] = self._refusals.get(name, 0) + 1
+        error = error_of(stream.link, answer)
+        if isinstance(error, InvalidRequest):
+            raise error
+        if isinstance(answer, Failed) and isinstance(error, NotConnected):
+            stream.link.note_serving(False)
+        return error
+
+    def _is_hopeless(self, partitions: list[int]) -> bool:
+        owners = {link.name for partition in partitions for link in self._owners(partition)}
+        return bool(owners) and all(self._refusals.get(name, 0) >= REFUSALS_MAX for name in owners)
+
+    def _owners(self, partition: int) -> list[Link]:
+        """Return who can be asked for a partition, best first: only an owner has the rows."""
+        links = self.cluster.router.owners(partition, self._replicas)
+        return [link for link in links if link.name not in self._read_at[partition]]
+
+    async def _share_out(self, after: str, partitions: list[int], deadline_s: float) -> list[_Stream]:
+        """Give each partition to its best owner that is not being asked for it, fewest refusals first."""
+        shares: dict[str, _Stream] = {}
+        for partition in partitions:
+            links = self._owners(partition) or await self._await_owner(partition, deadline_s)
+            link = min(links, key=lambda link: self._refusals.get(link.name, 0))
+            self._read_at[partition].add(link.name)
+            shares.setdefault(link.name, _Stream(link, [], after)).partitions.append(partition)
+        return list(shares.values())
+
+    async def _await_owner(self, partition: int, deadline_s: float) -> list[Link]:
+        cluster = self.cluster
+        while not cluster.is_closed and (left_s := deadline_s - cluster.loop.time()) > 0:
+            self._check_ring()
+            if links := self._owners(partition):
+                return links
+            await cluster.wait_for_change(left_s)
+        if self.copies > 1:
+            few = f"fewer than {self.copies} replicas of partition {partition} are connected"
+            raise QuorumUnreachable(f"{few}: the scan cannot be complete")
+        raise NotConnected(f"no replica of partition {partition} is connected: the scan cannot be complete")

@@ -1,0 +1,161 @@
+"""Several operations as one change, on one key or on several: what a caller lists, what is sent, and what came of it.
+
+The steps of a key are msgpack: `[[action, check, etag, content, ttl_ms], ...]`, as MUTATE has them.  They run in order,
+each on the result of the one before; if any check fails, on whatever key, none of them happened.
+
+Decides: at which key a transaction over several is decided (R53).  Leaves to others: the way to an answer
+(`mutations`), and functions that read before they write (`atomically`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+import msgpack  # type: ignore[import-untyped]
+
+from kvclient import content as contents
+from kvclient.errors import InvalidRequest
+from kvclient.item import Item
+from kvclient.net.pool import Cluster
+from kvclient.operation_ids import OperationId
+from kvclient.ops import add, results, write
+from kvclient.ops.write import Mutation
+from kvclient.options import etag_on_wire, ttl_ms_of
+from kvclient.state.session import Seen
+from kvclient.transaction import OPERATIONS_MAX, Add, Check, Delete, Operation, Operations, Put
+from kvclient.wire.messages import (
+    ADD,
+    ATOMIC,
+    CHECK_ABSENT,
+    CHECK_ETAG,
+    CHECK_NONE,
+    DELETE,
+    KEEP,
+    KNOWS_ATOMIC,
+    PUT,
+    TRANSACT,
+    Applied,
+    Committed,
+    Conflict,
+    ConflictAt,
+)
+
+Step = tuple[int, int, str, bytes, int]
+
+
+class Part(NamedTuple):
+    """What a transaction does to one key."""
+
+    said: Any
+    """The key as the caller names it."""
+    key: str
+    name: bytes
+    steps: Sequence[Step]
+
+    @property
+    def stands(self) -> Mutation | None:
+        """What its last change comes to, as if that were alone; None if it only checks."""
+        for action, _, _, content, ttl_ms in reversed(self.steps):
+            if action != KEEP:
+                return Mutation(self.name, action, CHECK_NONE, "", content, ttl_ms)
+        return None
+
+    @property
+    def rank(self) -> int:
+        """The least is the decider, which others need not wait for: best a key that many check and nobody changes."""
+        return 0 if self.stands is None else 2 - any(check != CHECK_NONE for _, check, *_ in self.steps)
+
+
+def steps_of(operations: Operations, ttl_ms: int, *, is_first_write: bool) -> list[Step]:
+    """Return the steps of one key.  Raises InvalidRequest.
+
+    `ttl_ms` is for puts that do not say; `is_first_write`: those that say nothing of it create.
+    """
+    listed = operations if isinstance(operations, Sequence) else (operations,)
+    return [_step(operation, ttl_ms, is_first_write) for operation in listed]
+
+
+async def run(
+    cluster: Cluster,
+    seen: Seen,
+    parts: Sequence[Part],
+    timeout_s: float,
+    operation_id: str | OperationId | None = None,
+    *,
+    since_s: float = 0.0,
+) -> dict[Any, Item | None]:
+    """Run a transaction, and return for each key that it changes what stands there now.  Raises EtagMismatch.
+
+    `since_s`: when its caller began to try, in loop time, if that was before this call.
+    """
+    sent = sorted(parts, key=lambda part: part.rank)
+    packed = [(part.name, msgpack.packb(part.steps)) for part in sent]
+    _check(parts, sum(len(name) + len(steps) for name, steps in packed), cluster.table.value_bytes_max)
+    (name, steps), *others = packed
+    told: Committed | ConflictAt
+    if others:
+        change = Mutation(name, ATOMIC, CHECK_NONE, "", b"", 0, 0, KNOWS_ATOMIC, packed, since_s)
+        told, issued_at_ms = await write.commit(cluster, change, timeout_s, operation_id)
+    else:
+        actions = {action for action, *_ in sent[0].steps}
+        version = KNOWS_ATOMIC if KEEP in actions else add.VERSION if ADD in actions else 1
+        change = Mutation(name, TRANSACT, CHECK_NONE, "", steps, 0, version=version)
+        answer, issued_at_ms = await write.mutate(cluster, change, timeout_s, operation_id)
+        told = ConflictAt(0, 0, answer.body) if isinstance(answer, Conflict) else Committed(0, [answer.version])
+    if isinstance(told, ConflictAt):
+        lost = sent[told.position]
+        check, etag = lost.steps[0][1:3] if len(lost.steps) == 1 else (CHECK_NONE, "")  # of several nobody says which
+        asked = change._replace(name=lost.name, check=check, etag=etag)
+        mismatch = results.mismatch(seen, lost.key, asked, Conflict(0, told.body))
+        mismatch.key = lost.said
+        raise mismatch
+    versions = {part.name: version for part, version in zip(sent, told.versions, strict=True)}
+    made: dict[Any, Item | None] = {}
+    for part in parts:
+        if (stands := part.stands) is not None:
+            applied = Applied(0, versions[part.name], 0)
+            item = results.item_applied(seen, part.key, stands, applied, issued_at_ms)
+            made[part.said] = item if stands.content else None
+    return made
+
+
+def _check(parts: Sequence[Part], size: int, value_bytes_max: int) -> None:
+    """Raise InvalidRequest for a transaction that no node takes."""
+    count = sum(len(part.steps) for part in parts)
+    if not 1 <= count <= OPERATIONS_MAX or not all(part.steps for part in parts):
+        raise InvalidRequest(f"a transaction must have 1 to {OPERATIONS_MAX} operations, and one for each key at least")
+    most = value_bytes_max if len(parts) == 1 else value_bytes_max // 2  # a node keeps old and new values side by side
+    if size > most:
+        raise InvalidRequest(
+            f"a transaction of {size} bytes exceeds the {most} that the cluster takes: make it several"
+        )
+    if len(parts) > 1 and any(action == ADD for part in parts for action, *_ in part.steps):
+        raise InvalidRequest(
+            "over several keys nothing is added: read the number, and put the sum with its ETag, as atomically() does"
+        )
+    if len({part.name for part in parts}) < len(parts):
+        raise InvalidRequest("a key of the transaction is named twice: give all its operations in one list")
+
+
+def _step(operation: Operation, ttl_ms: int, is_first_write: bool) -> Step:
+    if isinstance(operation, Check):
+        return KEEP, _check_of(operation.etag, create=operation.etag is None), etag_on_wire(operation.etag), b"", 0
+    if isinstance(operation, Delete):
+        return DELETE, _check_of(operation.etag, create=False), etag_on_wire(operation.etag), b"", 0
+    if not isinstance(operation, Put | Add):
+        raise InvalidRequest(f"a transaction is made of kvclient.Put, Delete, Add and Check, not {operation!r:.80}")
+    ttl_ms = ttl_ms if operation.ttl is None else ttl_ms_of(operation.ttl)
+    if isinstance(operation, Add):
+        return ADD, CHECK_NONE, "", add.operand_of(operation.amount, operation.least), ttl_ms
+    create = is_first_write and operation.etag is None if operation.create is None else operation.create
+    check = _check_of(operation.etag, create=create)
+    return PUT, check, etag_on_wire(operation.etag), contents.encode(operation.value), ttl_ms
+
+
+def _check_of(etag: str | None, *, create: bool) -> int:
+    if etag is None:
+        return CHECK_ABSENT if create else CHECK_NONE
+    if create or not isinstance(etag, str):
+        raise InvalidRequest(f"etag must be str and without create=True, not {etag!r:.80}")
+    return CHECK_ETAG

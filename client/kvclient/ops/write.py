@@ -1,0 +1,266 @@
+"""Requests with an effect, from their arguments to their definite answer: the strong path and the eventual one.
+
+Decides: what a mutation carries (operation id, times, token, stamp) and when its operation is closed in the
+series. A call that ends in any other way than a definite answer, cancellation included, leaves its operation open
+(`operation_ids`). Leaves to others: what the caller gets (`store`) and what happens after a first failure (`retries`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from typing import NamedTuple, TypeVar
+
+import msgpack  # type: ignore[import-untyped]
+
+from kvclient.errors import InvalidRequest, KvError, OutcomeUnknown
+from kvclient.net.connection import UNSENT
+from kvclient.net.pool import Cluster
+from kvclient.operation_ids import OperationId, operation_id_of
+from kvclient.ops import retry
+from kvclient.options import ReadPlan
+from kvclient.wire.messages import (
+    DELETE,
+    PUT,
+    Applied,
+    Committed,
+    Conflict,
+    ConflictAt,
+    Item,
+    Merge,
+    Message,
+    Mutate,
+    Write,
+)
+from kvclient.wire.values import body_pack, version_stamp_ms
+
+Kind = TypeVar("Kind", bound=Message)
+
+
+class Mutation(NamedTuple):
+    """What a strong mutation does to which name."""
+
+    name: bytes
+    action: int
+    check: int
+    etag: str
+    content: bytes
+    ttl_ms: int
+    w: int = 0
+    """Acknowledgements to wait for, if more than the quorum (R27)."""
+    version: int = 1
+    """What nodes must understand to do it (`messages.VERSION`)."""
+    parts: Sequence[tuple[bytes, bytes]] = ()
+    """Of an ATOMIC one, in the place of `content`: each name with its steps, `name` first."""
+    since_s: float = 0.0
+    """Of an ATOMIC one: when its caller began to try, in loop time (0: with this operation)."""
+
+    @property
+    def names(self) -> Sequence[bytes]:
+        """All that it may change."""
+        return [name for name, _ in self.parts] if self.parts else (self.name,)
+
+
+async def mutate(
+    cluster: Cluster,
+    change: Mutation,
+    timeout_s: float,
+    operation_id: str | OperationId | None = None,
+    *,
+    named: Callable[[OperationId], None] | None = None,
+) -> tuple[Applied | Conflict, int]:
+    """Run one strong mutation; return its answer (APPLIED or CONFLICT) and its time of issue in server milliseconds.
+
+    With `operation_id`, run that operation, or ask for its outcome if it ran.  Without, `named` is told the id of this
+    one before it is sent.
+    """
+    began_s, body = cluster.loop.time(), b""
+    answer: Applied | Conflict
+    try:
+        answer, issued_at_ms = await _mutate(cluster, change, timeout_s, operation_id, named, Applied, Conflict)
+        is_plain = change.action in (PUT, DELETE) and operation_id is None
+        if is_plain and change.name in cluster.memory and cluster.table.type_of(change.name) == "value":
+            body = _body_made(answer, change.content, issued_at_ms, change.ttl_ms)
+        return answer, issued_at_ms
+    finally:
+        cluster.memory.on_written(change.name, began_s, ReadPlan(1, 0), body)
+
+
+async def commit(
+    cluster: Cluster, change: Mutation, timeout_s: float, operation_id: str | OperationId | None = None
+) -> tuple[Committed | ConflictAt, int]:
+    """Run one ATOMIC mutation, as `mutate` does any other."""
+    began_s = cluster.loop.time()
+    try:
+        return await _mutate(cluster, change, timeout_s, operation_id, None, Committed, ConflictAt)
+    finally:
+        for name in change.names:
+            cluster.memory.on_written(name, began_s, ReadPlan(1, 0), b"")
+
+
+def _body_made(answer: Applied | Conflict, content: bytes, created_ms: int, ttl_ms: int) -> bytes:
+    """Return what a write has left under its key; empty if the answer does not tell."""
+    if isinstance(answer, Conflict) or answer.superseded or not answer.version:
+        return b""
+    return body_pack(answer.version, created_ms + ttl_ms if ttl_ms else 0, created_ms, content)
+
+
+async def _mutate(
+    cluster: Cluster,
+    change: Mutation,
+    timeout_s: float,
+    operation_id: str | OperationId | None,
+    named: Callable[[OperationId], None] | None,
+    *wanted: type[Kind],
+) -> tuple[Kind, int]:
+    operation = None if operation_id is None else operation_id_of(operation_id)
+    deadline_s = cluster.loop.time() + timeout_s
+    if operation is not None:
+        is_text = isinstance(operation_id, str)
+        answer = await _mutate_named(cluster, change, deadline_s, operation, *wanted, is_text=is_text)
+        return answer, operation.issued_at_ms
+    name, action, check, etag, content, ttl_ms, w, version, *_ = change
+    cluster.router.check_version(version)
+    link = cluster.router.pick(name) or await retry.NodeChoice(cluster, name, deadline_s).next()
+    now_s = cluster.loop.time()
+    series = cluster.series
+    names = change.names
+    sequence = series.begin(*names)
+    if change.parts:
+        content = _parts_packed(change, series.first_open, link.server_ms(change.since_s) if change.since_s else 0)
+    issued_at_ms = link.server_ms(now_s)
+    deadline_ms = issued_at_ms + max(1, round((deadline_s - now_s) * 1000))
+    message = Mutate(
+        0, name, series.id, sequence, 1, series.first_open(name), issued_at_ms, deadline_ms,
+        action, check, etag, content, ttl_ms, w,
+    )  # fmt: skip
+    if named is not None:
+        named(OperationId(series.id, sequence, issued_at_ms, deadline_ms))
+    try:
+        first = await link.ask(message, deadline_s, len(content))
+        if isinstance(first, wanted):
+            answer = first
+        else:
+            text = str(OperationId(series.id, sequence, issued_at_ms, deadline_ms))
+            again = retry.Retries(cluster, message, deadline_s, may_repeat=True, operation_id=text, series=series)
+            answer = await again.run(link, first, *wanted)
+    except BaseException as error:
+        if isinstance(error, KvError) and error.outcome == "not applied":
+            series.end(sequence, *names)
+        else:
+            cluster.retire(series)
+        raise
+    if series is cluster.series:  # of a retired one others may ask for this operation, too (`turns`)
+        series.end(sequence, *names)
+    return answer, issued_at_ms
+
+
+def _parts_packed(change: Mutation, first_open: Callable[[bytes], int], since_ms: int) -> bytes:
+    """Return the content of an ATOMIC mutation.
+
+    Every attempt repeats it as it is: an earlier first open sequence only lets a node remember for longer.
+    """
+    packed: bytes = msgpack.packb([since_ms, [(name, first_open(name), steps) for name, steps in change.parts]])
+    return packed
+
+
+async def _mutate_named(
+    cluster: Cluster,
+    change: Mutation,
+    deadline_s: float,
+    operation: OperationId,
+    *wanted: type[Kind],
+    is_text: bool,
+) -> Kind:
+    """Run an operation whose id the caller named, or ask for its outcome.
+
+    Unless this client issued the id and it is certain that nobody sent it (`IssuedIds`), it may have been sent before,
+    by anyone: then it begins as a second attempt (whose refusal is recorded, R23), and a refusal of this call alone
+    never says that the operation was not applied.  The first open sequence is 0 either way.
+    """
+    if operation.part:
+        raise InvalidRequest(f"the operation id {operation} is that of an update: only update() can ask with it")
+    await _wait_for_the_first(cluster, operation, deadline_s)
+    attempt = cluster.issued.begin(operation, is_text=is_text)
+    name, action, check, etag, content, ttl_ms, w, version, *_ = change
+    if change.parts:
+        content = _parts_packed(change, lambda name: 0, 0)
+    message = Mutate(
+        0, name, operation.series, operation.sequence, attempt or 2, 0, *operation.times,
+        action, check, etag, content, ttl_ms, w,
+    )  # fmt: skip
+    again = retry.Retries(
+        cluster, message, deadline_s, may_repeat=True, operation_id=str(operation), is_named=not attempt
+    )
+    next_attempt = 0
+    try:
+        try:
+            cluster.router.check_version(version)
+            link = cluster.router.pick(name) or await retry.NodeChoice(cluster, name, deadline_s).next()
+            answer = await link.ask(message, deadline_s, len(content))
+        except KvError as error:
+            if attempt:
+                raise
+            raise again.unknown(error) from error
+        return await again.run(link, answer, *wanted)
+    except KvError as error:
+        if error.outcome == "not applied":
+            next_attempt = again.attempt + 1
+        raise
+    finally:
+        if attempt:
+            cluster.issued.end(operation, next_attempt)
+
+
+async def _wait_for_the_first(cluster: Cluster, operation: OperationId, deadline_s: float) -> None:
+    """Wait while another call of this client is the only one that sent this id.  Raises OutcomeUnknown."""
+    while (ending := cluster.issued.in_flight(operation)) is not None:
+        await asyncio.wait((ending,), timeout=max(0.0, deadline_s - cluster.loop.time()))
+        if not ending.done():
+            raise OutcomeUnknown(
+                f"another call with the operation id {operation} has not ended: ask again later", str(operation)
+            )
+
+
+async def merge(cluster: Cluster, message: Merge, timeout_s: float) -> Item | Conflict:
+    """Run one eventual operation on a value that merges.  It is sent once: what is lost is OutcomeUnknown."""
+    began_s = cluster.loop.time()
+    deadline_s = began_s + timeout_s
+    link = cluster.router.pick(message.name)
+    try:
+        answer = UNSENT if link is None else await retry.send(link, message, deadline_s, may_repeat=False)
+        return await retry.Retries(cluster, message, deadline_s, may_repeat=False).run(link, answer, Item, Conflict)
+    finally:  # what others have done meanwhile is a part of it: it is read again
+        cluster.memory.on_written(message.name, began_s, ReadPlan(0, message.w), b"")
+
+
+async def write(
+    cluster: Cluster, name: bytes, w: int, content: bytes, ttl_ms: int, timeout_s: float, *, exactly_once: bool
+) -> Applied:
+    """Run one eventual write (empty content: a delete).
+
+    With `exactly_once` a node stamps it first, and the same stamp goes into every attempt (R25).  Without, it is sent
+    once: what is lost is OutcomeUnknown.
+    """
+    began_s, body = cluster.loop.time(), b""
+    try:
+        answer = await _write(cluster, name, w, content, ttl_ms, began_s + timeout_s, exactly_once=exactly_once)
+        if name in cluster.memory:
+            body = _body_made(answer, content, version_stamp_ms(answer.version), ttl_ms)
+        return answer
+    finally:
+        cluster.memory.on_written(name, began_s, ReadPlan(0, w), body)
+
+
+async def _write(
+    cluster: Cluster, name: bytes, w: int, content: bytes, ttl_ms: int, deadline_s: float, *, exactly_once: bool
+) -> Applied:
+    may_repeat = exactly_once and retry.can_stamp(cluster, name, w)
+    timeout_ms = max(1, int((deadline_s - cluster.loop.time()) * 1000))
+    message = Write(0, name, w, timeout_ms, content, ttl_ms, cluster.seen.version(name), b"")
+    link = cluster.router.pick(name)
+    answer = UNSENT if link is None else await retry.send(link, message, deadline_s, may_repeat=may_repeat)
+    if isinstance(answer, Applied):
+        return answer
+    again = retry.Retries(cluster, message, deadline_s, may_repeat=may_repeat)
+    return await again.run(link, answer, Applied)

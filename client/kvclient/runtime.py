@@ -1,0 +1,33 @@
+"""The client's only source of randomness and of time outside the event loop.
+
+Call these functions through the module (`runtime.now_s()`), so that the simulator and tests can replace them.
+"""
+
+from __future__ import annotations
+
+import os
+import random
+import time
+
+
+def now_s() -> float:
+    """Return seconds since an arbitrary origin, including time in suspend where the system counts it.
+
+    Leases need this clock (R81), because the event loop's clock stops while the machine is suspended.
+    """
+    return time.clock_gettime(time.CLOCK_BOOTTIME) if hasattr(time, "CLOCK_BOOTTIME") else time.monotonic()
+
+
+def slept_s() -> float:
+    """Return the seconds that the machine has spent in suspend since it booted."""
+    return now_s() - time.monotonic()
+
+
+def fraction() -> float:
+    """Return a random number in [0, 1), used as jitter so that clients do not act at the same moment."""
+    return random.random()
+
+
+def some_bytes(count: int) -> bytes:
+    """Return `count` bytes from the operating system's random source."""
+    return os.urandom(count)

@@ -1,0 +1,408 @@
+"""Connecting, losing connections and finding them again; what is not kvnode is called that."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import logging
+from typing import Any
+
+import pytest
+
+import kvclient
+from kvclient.net import connection
+from kvclient.net.addresses import Address
+from kvclient.wire import frames
+from kvclient.wire import messages as m
+
+
+async def talker(greeting: bytes) -> asyncio.Server:
+    """Start a server that says `greeting` to whatever it is told, and nothing more."""
+
+    async def talk(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.read(1)
+        writer.write(greeting)
+        await reader.read()
+        writer.close()
+
+    return await asyncio.start_server(talk, "127.0.0.1", 0)
+
+
+def port_of(server: asyncio.Server) -> int:
+    return int(server.sockets[0].getsockname()[1])
+
+
+def framed(message: Any) -> bytes:
+    return frames.encode([message], 1 << 20)
+
+
+@pytest.mark.parametrize(
+    ("greeting", "reason"),
+    [
+        (b"HTTP/1.1 400 Bad Request\r\n\r\n", "it speaks HTTP"),
+        (b"SSH-2.0-OpenSSH_9.6\r\n", "exceeds the limit"),
+        (b"\x00\x00\x00\x04junk", "wrong shape"),
+        (framed(m.Page(1, [], 0)), "PAGE is not for a client, or not yet"),
+        (framed(m.Welcome({})), "no usable 'protocol'"),
+        (framed(m.Welcome({"protocol": 99})), "no usable 'cluster'"),
+        (framed(("hello", 1)), "wrong shape"),
+        (framed(m.Goodbye("protocol", "this node speaks 2, you speak 1")), "this node speaks 2, you speak 1"),
+    ],
+)
+async def test_what_is_not_kvnode_is_not_connected_with_a_sentence(greeting: bytes, reason: str) -> None:
+    server = await talker(greeting)
+    with pytest.raises(kvclient.NotConnected, match=f"127.0.0.1:{port_of(server)} is not a usable node: .*{reason}"):
+        await kvclient.connect(f"127.0.0.1:{port_of(server)}")
+    server.close()
+
+
+async def test_silence_is_not_connected() -> None:
+    server = await talker(b"")
+    with pytest.raises(kvclient.NotConnected, match=r"did not say it is a kvnode node within 0\.05 seconds"):
+        await kvclient.connect(f"127.0.0.1:{port_of(server)}", connect_timeout=0.05)
+    server.close()
+
+
+async def test_nobody_listening_names_every_address() -> None:
+    server = await talker(b"")
+    port = port_of(server)
+    server.close()
+    await server.wait_closed()
+    with pytest.raises(kvclient.NotConnected, match=rf"127\.0\.0\.1:{port}.*localhost:{port}"):
+        await kvclient.connect(f"127.0.0.1:{port},localhost:{port}").once()
+
+
+async def test_a_name_that_does_not_resolve_is_named_as_that() -> None:
+    with pytest.raises(kvclient.NotConnected, match=r"nowhere\.invalid:7401 does not resolve") as refused:
+        await kvclient.connect("nowhere.invalid:7401").once()
+    assert "nobody listens" not in str(refused.value)
+
+
+async def test_a_cluster_that_is_still_starting_is_waited_for(cluster: Any) -> None:
+    node = cluster.nodes[0]
+    await node.stop()
+    with pytest.raises(kvclient.NotConnected, match="nobody listens"):
+        await kvclient.connect(node.address, connect_timeout=0.2)
+    waiting = asyncio.ensure_future(kvclient.connect(node.address, connect_timeout=60)._open())
+    await asyncio.wait((waiting,), timeout=0.3)
+    assert not waiting.done()
+    await node.start()
+    await (await waiting).close()
+
+
+@pytest.mark.parametrize("is_refused", [False, True])
+async def test_another_address_of_a_name_is_tried_beside_one_that_is_silent(
+    cluster: Any, monkeypatch: pytest.MonkeyPatch, is_refused: bool
+) -> None:
+    """RFC 8305: the first accepts and says nothing, and so does the last."""
+    port = cluster.nodes[0].port
+    silent = [await asyncio.start_server(lambda *_: None, f"127.0.0.{last}", port) for last in (2, 3)]
+    if is_refused:
+        silent[0].close()
+
+    async def resolve(host: str, port: int, **_: Any) -> list[Any]:
+        assert host == "kvnode.example"
+        return [(0, 0, 0, "", (f"127.0.0.{last}", port)) for last in (2, 1, 3)]
+
+    monkeypatch.setattr(asyncio.get_running_loop(), "getaddrinfo", resolve)
+    async with kvclient.connect(f"kvnode.example:{port}", connect_timeout=60) as kv:
+        await kv.put("k", 1)
+    for server in silent:
+        server.close()
+
+
+async def test_a_cluster_of_another_name_is_refused(cluster: Any) -> None:
+    with pytest.raises(kvclient.NotConnected, match="it is 'test', not 'production'"):
+        await kvclient.connect(cluster.nodes[0].address, cluster="production")
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"preference": [[0, 1, 9]] * 8},
+        {"preference": []},
+        {"partitions": 0, "preference": []},
+        {"nodes": [["n1", "127.0.0.1"]]},
+        {"nodes": 7},
+        {"stores": {"default": 7}},
+        {"limits": {}},
+    ],
+)
+async def test_a_welcome_that_does_not_fit_together_is_refused(cluster: Any, changes: dict[str, Any]) -> None:
+    cluster.nodes[0].welcome_changes = changes
+    with pytest.raises(kvclient.NotConnected):
+        await kvclient.connect(cluster.nodes[0].address)
+
+
+async def test_one_node_is_enough_to_find_the_others_and_requests_go_to_the_primary_of_their_key(cluster: Any) -> None:
+    async with kvclient.connect(cluster.nodes[1].address) as kv:
+        users = kv.store("users")
+        for key in map(str, range(40)):
+            await users.get(key)
+            assert cluster.primary(key, "users").requests[-1].name == b"users\0" + key.encode()
+    assert all(node.requests for node in cluster.nodes)
+    assert [len(node.hellos) for node in cluster.nodes] == [1, 1, 1]
+
+
+async def test_a_node_under_two_addresses_keeps_one_connection(cluster: Any) -> None:
+    node = cluster.nodes[0]
+    async with kvclient.connect([f"localhost:{node.port}", node.address]) as kv:
+        await kv.put("k", 1)
+        while len(node.peers) > 1:  # the second is closed once the node has said who it is
+            await asyncio.sleep(0)
+        assert kv._cluster.links[node.name].is_open
+
+
+async def test_a_node_that_is_down_is_passed_by_and_found_again_and_the_log_says_so(
+    cluster: Any, kv: kvclient.Kv, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level(logging.DEBUG, "kvclient")
+    node = cluster.primary("k")
+    await kv.put("k", 1)
+    await node.stop()
+    await kv.get("k")
+    assert (await kv.get("k")).value == 1
+    await node.start()
+    while node.name not in kv._cluster.links:
+        await kv._cluster.wait_for_change(5)
+    before = len(node.requests)
+    assert (await kv.get("k")).value == 1
+    assert len(node.requests) == before + 1
+    said = [(record.levelname, record.getMessage()) for record in caplog.records]
+    assert any(level == "INFO" and f"connection to {node.name}" in text for level, text in said)
+    assert any(level == "DEBUG" and "request for 'default/k' did not succeed" in text for level, text in said)
+    assert any(level == "INFO" and f"connected to {node.name}" in text for level, text in said)
+
+
+async def test_when_no_node_is_left_calls_end_as_not_connected(cluster: Any, kv: kvclient.Kv) -> None:
+    fresh = kv.new_operation_id()
+    await cluster.stop(kv)
+    for options in ({}, {"create": True}, {"operation_id": fresh}):
+        with pytest.raises(kvclient.NotConnected) as refused:
+            await kv.put("k", 1, timeout=0.1, **options)
+        assert refused.value.outcome == "not applied"
+    with pytest.raises(kvclient.NotConnected):
+        await kv.get("k", timeout=0.1)
+    with pytest.raises(kvclient.NotConnected):
+        _ = [item async for item in kv.scan(timeout=0.1)]
+    with pytest.raises(kvclient.NotConnected):
+        kv.new_operation_id()
+    with pytest.raises(kvclient.OutcomeUnknown):  # others may have sent it
+        await kv.put("k", 1, operation_id=str(fresh), timeout=0.1)
+
+
+async def test_a_call_waits_for_a_node_to_come_back(cluster: Any, kv: kvclient.Kv) -> None:
+    await cluster.stop(kv)
+    calls = [asyncio.ensure_future(kv.put("k", 1, create=True)), asyncio.ensure_future(kv.get("other"))]
+    await asyncio.wait(calls, timeout=0.01)
+    await cluster.nodes[0].start()
+    assert (await calls[0]).value == 1
+    assert await calls[1] is None
+
+
+async def test_a_node_that_does_not_serve_gets_no_requests_until_it_does(cluster: Any) -> None:
+    node = cluster.primary("k")
+    node.welcome_changes = {"serving": False}
+    state = "joining"
+    node.rule = lambda message: m.Result(message.number, {"state": state}) if type(message) is m.Status else None
+    kv = await cluster.connect()
+    await kv.put("k", 1)
+    await node.received(1, m.Status)
+    assert not node.kinds(m.Write)
+    state = "serving"
+    await node.received(2, m.Status)
+    while not kv._cluster.links[node.name].is_serving:
+        await kv._cluster.wait_for_change(5)
+    await kv.put("k", 2)
+    assert len(node.kinds(m.Write)) == 1
+
+
+async def test_a_silent_node_is_passed_by_until_it_speaks(cluster: Any, kv: kvclient.Kv) -> None:
+    """A paused node must not hold calls until their deadline; ticks are driven by hand here."""
+    node = cluster.primary("k")
+    link = kv._cluster.links[node.name]
+    node.answers_pings = False
+    node.rule = lambda message: node.HOLD
+    read, write = asyncio.ensure_future(kv.get("k")), asyncio.ensure_future(kv.put("k", 1))
+    await node.received(2)
+    for _ in range(connection.SUSPECT_TICKS + 3):
+        link.tick()
+    assert link.is_suspect
+    assert await read is None
+    assert not write.done()
+    node.release()
+    assert (await write).value == 1
+    assert not link.is_suspect
+    assert len(node.hellos) == 1
+
+
+async def test_a_node_that_stays_silent_is_cut_off(cluster: Any, kv: kvclient.Kv) -> None:
+    node = cluster.primary("k")
+    link = kv._cluster.links[node.name]
+    node.answers_pings = False
+    node.rule = lambda message: node.HOLD
+    write = asyncio.ensure_future(kv.put("k", 1, exactly_once=False))
+    await node.received(1)
+    for _ in range(connection.DEAD_TICKS + 3):
+        link.tick()
+    with pytest.raises(kvclient.OutcomeUnknown):
+        await write
+
+
+async def test_garbage_on_an_open_connection_closes_it_and_the_client_goes_on(cluster: Any, kv: kvclient.Kv) -> None:
+    node = cluster.primary("k")
+    for garbage in (b"\xff\xff\xff\xff", b"\x00\x00\x00\x01\xc1", frames.encode([m.Status(1)], 1 << 20)):
+        for peer in list(node.peers):
+            peer.transport.write(garbage)
+        await kv.put("k", 1, consistency="strong")
+    assert (await kv.get("k")).value == 1
+
+
+@pytest.mark.parametrize("kind", [m.Page, m.Stamped])
+async def test_a_wrong_kind_of_answer_is_unknown_for_a_write(
+    cluster: Any, kv: kvclient.Kv, kind: type[m.Message]
+) -> None:
+    answer: tuple[Any, ...] = {m.Page: ([], 0), m.Stamped: (bytes(45),)}[kind]
+    cluster.everywhere(lambda message: kind(message.number, *answer) if type(message) is m.Write else None)
+    with pytest.raises(kvclient.OutcomeUnknown):
+        await kv.put("k", 1, exactly_once=False)
+
+
+async def test_large_values_in_flight_are_bounded_and_many_find_their_pace(cluster: Any) -> None:
+    cluster.limits["value_bytes_max"] = connection.LARGE_BYTES_MAX
+    kv = await cluster.connect()
+    node = cluster.primary("k")
+    node.rule = lambda message: node.HOLD
+    value = b"x" * (connection.LARGE_BYTES_MAX // 2 - 1)
+    waiting = [asyncio.ensure_future(kv.put("k", value)) for _ in range(2)]
+    await node.received(2)
+    with pytest.raises(kvclient.Overloaded, match="fewer large values"):
+        await kv.put("k", value)
+    small = asyncio.ensure_future(kv.put("k", 1))
+    await node.received(3)
+    node.release()
+    await asyncio.gather(*waiting, small)
+    done = await kv.put_many({f"k{number}": value for number in range(12)})
+    assert all(isinstance(item, kvclient.Item) for item in done.values())
+
+
+async def test_requests_of_one_turn_leave_in_one_write(cluster: Any, kv: kvclient.Kv) -> None:
+    link = kv._cluster.links["n1"]
+    writes: list[bytes] = []
+    deadline = link.loop.time() + 5
+
+    class Spy:
+        def write(self, data: bytes) -> None:
+            writes.append(data)
+
+        def close(self) -> None:
+            pass
+
+    real, link._transport = link._transport, Spy()  # type: ignore[assignment]
+    for number in range(50):
+        link.ask(m.Get(0, b"default\0%d" % number, 0, 1, 5000, 0), deadline)
+    await asyncio.sleep(0)
+    link._transport = real
+    assert len(writes) == 1
+    (batch,) = frames.Decoder(1 << 20, m.reader(m.CLIENT_REQUESTS)).feed(writes[0])
+    assert len(batch) == 50
+
+
+async def test_deadlines_out_of_order_are_each_kept(cluster: Any, kv: kvclient.Kv) -> None:
+    cluster.everywhere(lambda message: cluster.nodes[0].HOLD)
+    order: list[str] = []
+
+    async def call(key: str, timeout: float) -> None:
+        with pytest.raises(kvclient.DeadlineExceeded):
+            await kv.get("k", timeout=timeout)
+        order.append(key)
+
+    await asyncio.gather(call("late", 0.3), call("soon", 0.05), call("later", 0.5))
+    assert order == ["soon", "late", "later"]
+
+
+async def test_closing_ends_what_is_in_flight_and_is_idempotent(cluster: Any, kv: kvclient.Kv) -> None:
+    cluster.everywhere(lambda message: cluster.nodes[0].HOLD)
+    write = asyncio.ensure_future(kv.put("k", 1, consistency="strong"))
+    read = asyncio.ensure_future(kv.get("k"))
+    await cluster.primary("k").received(2)
+    await kv.close()
+    with pytest.raises(kvclient.OutcomeUnknown):
+        await write
+    with pytest.raises(kvclient.NotConnected, match="closed"):
+        await read
+    with pytest.raises(kvclient.NotConnected, match="closed"):
+        await kv.put("k", 1)
+    await kv.close()
+
+
+async def test_nothing_is_left_running_after_close(cluster: Any) -> None:
+    before = asyncio.all_tasks()
+    async with kvclient.connect(cluster.nodes[0].address) as kv:
+        await kv.put("k", 1)
+    assert asyncio.all_tasks() == before
+    gc.collect()
+
+
+@pytest.mark.parametrize("code", [m.IDLE, m.DRAINED])
+async def test_a_node_that_has_answered_all_and_says_goodbye_costs_no_error(
+    cluster: Any, kv: kvclient.Kv, code: str
+) -> None:
+    """R21: what crossed its goodbye on the way was not done, and is asked again, also what is never sent twice."""
+    node = cluster.primary("k")
+    node.rule = lambda asked: m.Goodbye(code, "goodbye") if type(asked) is m.Write else None
+    await kv.put("k", 1, exactly_once=False)
+    await node.received(1, m.Write)
+    while not node.peers:
+        await kv.get("k")
+        await asyncio.sleep(0.01)
+
+
+async def test_an_idle_client_does_not_come_back_until_it_has_something_to_ask(cluster: Any, kv: kvclient.Kv) -> None:
+    greetings = [len(node.hellos) for node in cluster.nodes]
+    for node in cluster.nodes:
+        for peer in list(node.peers):
+            peer.send(m.Goodbye(m.IDLE, "somebody else"))
+    while len(kv._cluster.resting) < 3:
+        await asyncio.sleep(0.01)
+    assert [len(node.hellos) for node in cluster.nodes] == greetings
+    kv.new_operation_id()
+    assert (await kv.put("k", 1)).value == 1
+    assert set(await kv.status()) == {"n1", "n2", "n3"}
+
+
+async def test_the_time_of_a_node_is_never_thought_to_be_earlier_than_it_is() -> None:
+    """However long its answer lay unread: a lock would expire before its holder knows."""
+    link = connection.Link(Address("n1", 1), "", lambda: None)
+    now_s = link.loop.time()
+    link._learn_time(now_s - 6, 1_000_000)  # told at once, and read six seconds later
+    assert link.server_ms(link.loop.time()) >= 1_006_000
+
+
+async def news(cluster: Any, kv: kvclient.Kv, **changes: Any) -> None:
+    """Let the first node say how the cluster is now, and wait until the client has heard it."""
+    (peer,) = cluster.nodes[0].peers
+    peer.send(m.Welcome({**cluster.nodes[0].welcome(), **changes}))
+    await kv.status()
+
+
+async def test_another_welcome_tells_which_nodes_there_are_now(cluster: Any, kv: kvclient.Kv) -> None:
+    """R39: nothing of a change reaches a user."""
+    assert cluster.nodes[0].hellos[0]["version"] == m.VERSION
+    two = {"nodes": cluster.nodes[0].welcome()["nodes"][:2], "preference": [[1, 0]] * len(cluster.preference)}
+    await news(cluster, kv, epoch=5, **two)
+    assert kv._cluster.table.names == ("n1", "n2")
+    await news(cluster, kv, epoch=4)
+    assert kv._cluster.table.names == ("n1", "n2")
+    await kv.put("k", 1, consistency="strong")
+    assert cluster.nodes[1].kinds(m.Mutate)
+
+
+@pytest.mark.parametrize("changes", [{"preference": [[9]]}, {"nodes": "n1"}, {"limits": {}}])
+async def test_another_welcome_that_makes_no_sense_ends_the_connection_and_changes_nothing(
+    cluster: Any, kv: kvclient.Kv, changes: dict[str, Any]
+) -> None:
+    link, before = kv._cluster.links["n1"], kv._cluster.table
+    await news(cluster, kv, epoch=5, **changes)
+    assert "its second WELCOME cannot be used" in await link.lost
+    assert kv._cluster.table.names == before.names

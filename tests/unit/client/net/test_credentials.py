@@ -1,0 +1,64 @@
+"""As whom a client comes: what is said wins over the environment (S5)."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from kvclient.errors import ConfigError, InvalidRequest
+from kvclient.net import credentials
+from kvclient.net.tls import uri_of
+from kvnode import certificates
+from kvnode.config import Config, local
+
+
+@pytest.fixture(autouse=True)
+def no_variables(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in credentials.VARIABLES:
+        monkeypatch.delenv(name, raising=False)
+
+
+@pytest.fixture
+def config(tmp_path: Path) -> Config:
+    made = local(1, tmp_path)
+    certificates.make(made, users=["shop"])
+    return made
+
+
+def test_what_is_said_wins_over_the_environment_and_that_over_the_file(
+    config: Config, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    ca, (cert, key) = str(config.ca), map(str, config.pair("shop"))
+    assert credentials.find() == ("", "", "", "")
+    assert credentials.find(known_ca=ca).ca == ca
+    (tmp_path / "token").write_text("abc\n")
+    monkeypatch.setenv("KVNODE_TOKEN_FILE", str(tmp_path / "token"))
+    monkeypatch.setenv("KVNODE_CA", ca)
+    assert credentials.find(known_ca="absent") == (ca, "", "", "abc")
+    assert credentials.find(cert=cert, key=key) == (ca, cert, key, ""), "one says who one is in one way"
+
+
+def test_nothing_secret_goes_without_tls(config: Config) -> None:
+    for shown in ({"token": "abc"}, {"cert": config.pair("shop")[0]}):
+        with pytest.raises(InvalidRequest, match="over TLS only: give ca="):
+            credentials.find(**shown)  # type: ignore[arg-type]
+
+
+@pytest.mark.parametrize("cluster", ["local", "node", "a/node/b"])
+def test_only_a_node_is_told_anything(cluster: str) -> None:
+    assert not credentials.judge(uri_of(cluster, "node", "user"))
+    assert "which is no node" in credentials.judge(uri_of(cluster, "user", "node"))
+    assert "that of nobody" in credentials.judge("")
+
+
+def test_a_file_that_cannot_be_used_is_named(config: Config, tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match=r"absent\.pem: No such file"):
+        credentials.find(ca=tmp_path / "absent.pem")
+    with pytest.raises(ConfigError, match=r"shop\.pem"):
+        credentials.find(ca=config.ca, cert=config.pair("shop")[0], key=config.pair("n1")[1])
+
+
+def test_no_traceback_shows_the_token() -> None:
+    """S8"""
+    assert "marked" not in repr(credentials.Credentials("ca.pem", token="marked"))

@@ -1,0 +1,70 @@
+"""What all replicas say of a key together: each speaks for itself, and one that is cut off does not speak for all."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import kvclient
+from kvclient.ops import explain
+from kvclient.wire import messages as m
+
+OWNERS = ["n1", "n2", "n3"]
+REFUSED, AT_ONCE = "is refused: too few replicas answer", "answers at once"
+
+
+def said(strong_read: str, **digests: str) -> dict[str, Any]:
+    """Return one node's EXPLAIN: what it has heard of each replica, "" if nothing."""
+    replicas = [
+        {"node": name, "digest": digest} if digest else {"node": name, "error": "not connected"}
+        for name, digest in digests.items()
+    ]
+    return {"strong_read": strong_read, "replicas": replicas}
+
+
+CUT = {"n1": said(REFUSED, n1="old", n2="", n3=""), "n2": said(AT_ONCE, n1="", n2="new", n3="new")}
+
+
+def test_a_primary_that_is_cut_off_speaks_for_itself_only() -> None:
+    told = {**CUT, "n3": said(AT_ONCE, n1="", n2="new", n3="new")}
+    together = explain._together(OWNERS, told, {})
+    assert [replica["digest"] for replica in together["replicas"]] == ["old", "new", "new"]
+    assert (together["differ"], together["agree"]) == (True, False)
+    assert explain._reads(OWNERS, told) == {
+        "strong_read": AT_ONCE,
+        "strong_read_by": "n2",
+        "eventual_read_by": "n1",
+        "together": None,
+    }
+
+
+def test_of_a_replica_that_does_not_answer_another_may_have_heard() -> None:
+    together = explain._together(OWNERS, CUT, {"n3": "no connection"})
+    assert together["replicas"][2]["digest"] == "new"
+    alone = explain._together(OWNERS, {"n1": CUT["n1"]}, {"n2": "no connection"})
+    assert [replica.get("error") for replica in alone["replicas"]] == [None, "no connection", "no answer"]
+    assert (alone["differ"], alone["agree"]) == (False, False)
+
+
+def test_a_strong_read_is_refused_only_if_every_replica_would_refuse_it() -> None:
+    told = {name: said(REFUSED, n1="x", n2="x", n3="x") for name in OWNERS[:2]}
+    assert explain._reads(OWNERS[:2], told)["strong_read"] == REFUSED
+    assert explain._reads(OWNERS[:2], told)["strong_read_by"] == ""
+    assert explain._reads([], {})["strong_read"].startswith("is refused")
+
+
+async def test_a_node_that_is_lost_while_another_is_awaited_has_its_own_reason(cluster: Any, kv: kvclient.Kv) -> None:
+    slow, lost, _ = cluster.nodes
+    slow.rule, lost.rule = lambda message: slow.HOLD, lambda message: lost.DROP
+    asking = asyncio.ensure_future(kv.status())
+    await slow.received(1, m.Status)
+    while lost.name in kv._cluster.links:
+        await kv._cluster.wait_for_change(5)
+    slow.release()
+    facts = await asking
+    assert facts[lost.name]["error"] == "the connection to n2 was lost while the request waited for its answer"
+
+
+def test_what_a_node_says_of_transactions_is_passed_on() -> None:
+    news = {"held_by": {"decided_at": "users/ada"}, "owes": ["users/bob"]}
+    assert explain._reads(["n2"], {"n2": CUT["n2"] | news}).items() >= news.items()

@@ -1,0 +1,525 @@
+"""Failures: what is sent again, with which id, and what the end is called (R21-R25)."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import pytest
+from msgspec.structs import astuple
+
+import kvclient
+from kvclient.net import connection
+from kvclient.ops import retry
+from kvclient.wire import messages as m
+
+OLD = "0011223344556677/1/1700000000000/1700000005000"
+
+
+def once(node: Any, kind: type[m.Message], answer: Any) -> None:
+    """Let a node answer its next request of a kind with `answer`, HOLD, DROP or an error code, and go on as before."""
+    before = node.rule
+
+    def rule(message: m.Message) -> Any:
+        if type(message) is not kind:
+            return before and before(message)
+        node.rule = before
+        if callable(answer):
+            return answer(message)
+        return answer if answer in (node.HOLD, node.DROP) else node.failed(message, answer)
+
+    node.rule = rule
+
+
+def ids(requests: list[m.Mutate]) -> list[tuple[Any, ...]]:
+    """Return series, sequence, attempt, mark, times of each MUTATE."""
+    return [astuple(request)[2:8] for request in requests]
+
+
+@pytest.mark.parametrize("failure", ["drop", "quorum-unreachable", "not-connected"])
+async def test_a_read_goes_to_another_node(cluster: Any, kv: kvclient.Kv, failure: str) -> None:
+    await kv.put("k", 1)
+    node = cluster.primary("k")
+    once(node, m.Get, failure)
+    assert (await kv.get("k")).value == 1
+    assert len(cluster.requests(m.Get)) == 2
+    assert len(node.kinds(m.Get)) == 1
+
+
+@pytest.mark.parametrize("failure", ["drop", "outcome-unknown"])
+async def test_an_unknown_strong_write_is_asked_for_with_the_same_id(
+    cluster: Any, kv: kvclient.Kv, failure: str
+) -> None:
+    """R23: the retry has the next attempt number and everything else unchanged; the effect happens once."""
+    node = cluster.primary("n")
+
+    def applied_but_lost(message: m.Mutate) -> Any:
+        cluster.answer(message)
+        return node.DROP if failure == "drop" else node.failed(message, "outcome-unknown", "unknown")
+
+    once(node, m.Mutate, applied_but_lost)
+    item = await kv.put("n", 1, consistency="strong")
+    first, second = ids(sorted(cluster.requests(m.Mutate), key=lambda request: request.attempt))
+    assert (first[2], second[2]) == (1, 2)
+    assert first[:2] + first[3:] == second[:2] + second[3:]
+    assert cluster.changes == 1
+    assert item == await kv.get("n")
+
+
+async def test_an_eventual_write_with_a_lost_answer_is_unknown_and_not_sent_again(
+    cluster: Any, kv: kvclient.Kv
+) -> None:
+    """R25: `exactly_once=False` saves the stamp's trip, and this is what it costs."""
+    node = cluster.primary("k")
+    once(node, m.Write, node.DROP)
+    with pytest.raises(kvclient.OutcomeUnknown) as unknown:
+        await kv.put("k", 1, exactly_once=False)
+    assert unknown.value.operation_id == ""
+    assert len(cluster.requests(m.Write)) == 1
+
+
+@pytest.mark.parametrize(("call", "failure"), [("put", "drop"), ("delete", "drop"), ("put", "clock-skew")])
+async def test_a_write_that_was_lost_or_refused_is_repeated_with_its_stamp(
+    cluster: Any, kv: kvclient.Kv, call: str, failure: str
+) -> None:
+    """R25: same V = same write; a killed node costs no user an outcome."""
+    once(cluster.primary("k"), m.Write, failure)
+    await (kv.put("k", 1) if call == "put" else kv.delete("k"))
+    one, other = cluster.requests(m.Write)
+    assert one.stamp == other.stamp != b""
+    assert len(cluster.requests(m.Stamp)) == 1
+
+
+@pytest.mark.parametrize("failure", ["drop", "quorum-unreachable", "not-connected"])
+async def test_a_write_whose_stamp_never_came_begins_anew_elsewhere(
+    cluster: Any, kv: kvclient.Kv, failure: str
+) -> None:
+    """R25: a request for a stamp has no effect, so another node may give another one."""
+    node = cluster.primary("k")
+    once(node, m.Stamp, failure)
+    assert (await kv.put("k", 1)).value == 1
+    assert [len(node.kinds(m.Stamp)), len(cluster.requests(m.Stamp)), len(cluster.requests(m.Write))] == [1, 2, 1]
+
+
+async def test_a_stamp_for_which_nobody_waits_writes_nothing(cluster: Any, kv: kvclient.Kv) -> None:
+    """R25: cancelled before its stamp came, a write was never sent."""
+    node = cluster.primary("k")
+    node.rule = lambda message: node.HOLD
+    task = asyncio.ensure_future(kv.put("k", 1))
+    await node.received(1)
+    task.cancel()
+    await asyncio.wait((task,))
+    node.release()
+    assert await kv.get("k") is None
+    assert not cluster.requests(m.Write)
+
+
+async def test_any_copy_is_written_in_one_trip_where_no_owner_is_in_reach(make_cluster: Any) -> None:
+    """R25, R28: only owners stamp, and a hint must do without them."""
+    cluster = make_cluster(nodes=4)
+    await cluster.start()
+    try:
+        kv = await cluster.connect()
+        await kv.put("k", 1, w="any")
+        assert len(cluster.requests(m.Stamp)) == 1
+        owners = cluster.preference[cluster.partition("default", "k")][:3]
+        (outsider,) = set(range(4)) - set(owners)
+        for owner in owners:
+            await cluster.nodes[owner].stop()
+        await kv.put("k", 2, w="any")
+        assert [request.stamp for request in cluster.nodes[outsider].kinds(m.Write)] == [b""]
+    finally:
+        await cluster.close()
+
+
+async def test_a_refusal_from_every_owner_is_believed_long_before_the_deadline(cluster: Any, kv: kvclient.Kv) -> None:
+    cluster.everywhere(lambda message: cluster.nodes[0].failed(message, "quorum-unreachable"))
+    for call in (
+        kv.put("k", 1, consistency="strong", timeout=60),
+        kv.put("k", 1, timeout=60),
+        kv.get("k", consistency="strong", timeout=60),
+    ):
+        async with asyncio.timeout(10):
+            with pytest.raises(kvclient.QuorumUnreachable) as refused:
+                await call
+        assert refused.value.outcome == "not applied"
+    assert len(cluster.requests(m.Mutate)) == 6
+    assert {request.attempt for request in cluster.requests(m.Mutate)} == {1, 2, 3, 4, 5, 6}
+
+
+REFUSALS = [("quorum-unreachable", 0), ("invalid-request", 0), ("invalid-request", 1)]
+
+
+@pytest.mark.parametrize(("code", "settled"), REFUSALS)
+async def test_a_refusal_after_an_unknown_attempt_does_not_say_not_applied(
+    cluster: Any, kv: kvclient.Kv, code: str, settled: int
+) -> None:
+    """R21: definite only if it is so for every attempt, and one node's limits do not say what another has applied."""
+    node = cluster.primary("k")
+    cluster.everywhere(lambda message: node.failed(message, code, settled=settled))
+    once(node, m.Mutate, node.DROP)
+    with pytest.raises(kvclient.OutcomeUnknown) as unknown:
+        await kv.put("k", 1, consistency="strong", timeout=0.5)
+    cluster.everywhere(None)
+    settled = await kv.put("k", 1, operation_id=unknown.value.operation_id)
+    assert settled == await kv.get("k")
+
+
+async def test_a_settled_refusal_holds_for_every_attempt(cluster: Any, kv: kvclient.Kv) -> None:
+    node = cluster.primary("k")
+    cluster.everywhere(lambda message: node.failed(message, "deadline-exceeded", settled=1))
+    once(node, m.Mutate, lambda message: node.failed(message, "outcome-unknown", "unknown"))
+    with pytest.raises(kvclient.DeadlineExceeded) as late:
+        await kv.put("k", 1, consistency="strong")
+    assert late.value.outcome == "not applied"
+    assert len(cluster.requests(m.Mutate)) == 2
+
+
+async def test_a_settled_unknown_is_not_asked_for_again(cluster: Any, kv: kvclient.Kv) -> None:
+    """R24: later than that nobody can tell."""
+    node = cluster.primary("k")
+    cluster.everywhere(lambda message: node.failed(message, "outcome-unknown", "unknown", settled=1))
+    for options in ({"consistency": "strong"}, {"operation_id": kv.new_operation_id()}, {"operation_id": OLD}):
+        before = len(cluster.requests(m.Mutate))
+        with pytest.raises(kvclient.OutcomeUnknown, match="no node can tell any more") as unknown:
+            await kv.put("k", 1, timeout=60, **options)
+        assert not unknown.value.retryable
+        assert "ask again" not in str(unknown.value)
+        assert len(cluster.requests(m.Mutate)) == before + 1
+
+
+async def test_silence_until_the_deadline_is_unknown_for_a_write_and_late_for_a_read(
+    cluster: Any, kv: kvclient.Kv
+) -> None:
+    cluster.everywhere(lambda message: cluster.nodes[0].HOLD)
+    with pytest.raises(kvclient.OutcomeUnknown) as unknown:
+        await kv.put("k", 1, consistency="strong", timeout=0.05)
+    assert unknown.value.operation_id
+    with pytest.raises(kvclient.OutcomeUnknown):
+        await kv.put("k", 1, timeout=0.05, exactly_once=False)
+    with pytest.raises(kvclient.DeadlineExceeded):  # it waited for its stamp, and so was never sent
+        await kv.put("k", 1, timeout=0.05)
+    with pytest.raises(kvclient.DeadlineExceeded):
+        await kv.get("k", timeout=0.05)
+
+
+async def test_an_invalid_request_is_not_repeated(cluster: Any, kv: kvclient.Kv) -> None:
+    cluster.everywhere(lambda message: cluster.nodes[0].failed(message, "invalid-request", text="no such thing"))
+    for call in (kv.get("k"), kv.put("k", 1), kv.put("k", 1, create=True)):
+        with pytest.raises(kvclient.InvalidRequest, match="no such thing"):
+            await call
+    assert len(cluster.requests()) == 3
+
+
+@pytest.mark.parametrize(("leap_ms", "code"), [(60_000, "deadline-exceeded"), (-7_200_000, "clock-skew")])
+async def test_a_node_whose_clock_was_set_is_asked_for_its_time_again(
+    cluster: Any, kv: kvclient.Kv, leap_ms: int, code: str
+) -> None:
+    """R24: times are said in the node's, so a clock that was set must not make every later write too late, or early."""
+
+    def refuse(node: Any) -> Any:
+        def rule(message: list[Any]) -> Any:
+            is_in_time = (
+                type(message) is not m.Mutate
+                or message.issued_at_ms - 3_600_000 < cluster.now_ms() < message.deadline_ms
+            )
+            return None if is_in_time else node.failed(message, code)
+
+        return rule
+
+    for node in cluster.nodes:
+        node.rule = refuse(node)
+    await kv.put("k", 0, consistency="strong")
+    cluster.clock_ahead_ms += leap_ms
+    with pytest.raises(kvclient.KvError) as refused:
+        await kv.put("k", 1, consistency="strong")
+    assert refused.value.outcome == "not applied"
+    await kv.put("other", 2, consistency="strong")
+
+
+async def test_overload_is_tried_again_at_the_same_node_a_few_times(
+    cluster: Any, kv: kvclient.Kv, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(retry, "OVERLOAD_PAUSE_S_MAX", 0.01)
+    node = cluster.primary("k")
+    cluster.everywhere(lambda message: node.failed(message, "overloaded"))
+    with pytest.raises(kvclient.Overloaded):
+        await kv.put("k", 1, consistency="strong")
+    assert len(node.requests) == retry.OVERLOADS_MAX + 1
+    assert len(cluster.requests()) == retry.OVERLOADS_MAX + 1
+
+
+@pytest.mark.patches
+async def test_where_most_requests_are_refused_nobody_asks_again(
+    cluster: Any, kv: kvclient.Kv, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It would make it worse; a burst is asked again."""
+    monkeypatch.setattr(connection, "BURST", 3)
+    monkeypatch.setattr(retry, "OVERLOAD_PAUSE_S_MAX", 0.01)
+    node = cluster.primary("k")
+    cluster.everywhere(lambda message: node.failed(message, "overloaded"))
+    counts = []
+    for _ in range(4):
+        before = len(node.requests)
+        with pytest.raises(kvclient.Overloaded):
+            await kv.put("k", 1, consistency="strong")
+        counts.append(len(node.requests) - before)
+    assert counts[0] > 1
+    assert counts[-1] == 1
+
+
+async def test_at_the_bound_of_a_link_a_request_is_refused_before_it_is_sent(cluster: Any) -> None:
+    cluster.limits["link_requests_max"] = 2
+    kv = await cluster.connect()
+    node = cluster.primary("k")
+    node.rule = lambda message: node.HOLD
+    waiting = [asyncio.ensure_future(kv.get("k")) for _ in range(2)]
+    await node.received(2)
+    with pytest.raises(kvclient.Overloaded):
+        await kv.get("k")
+    with pytest.raises(kvclient.Overloaded):
+        await kv.put("k", 1, create=True)
+    assert len(cluster.requests()) == 2
+    node.release()
+    assert await asyncio.gather(*waiting) == [None, None]
+
+
+# -- marks (R23)
+
+
+async def test_the_mark_waits_for_the_oldest_in_flight(cluster: Any, kv: kvclient.Kv) -> None:
+    node = cluster.primary("k")
+    once(node, m.Mutate, node.HOLD)
+    held = asyncio.ensure_future(kv.put("k", 1, consistency="strong"))
+    await node.received(1)
+    await kv.put("k", 2, consistency="strong")
+    await kv.put("k", 3, consistency="strong")
+    node.release()
+    await held
+    await kv.put("k", 4, consistency="strong")
+    marks = [(request.sequence, request.first_open) for request in node.kinds(m.Mutate)]
+    assert marks == [(1, 1), (2, 1), (3, 1), (4, 4)]
+
+
+async def test_after_an_unknown_outcome_no_mark_passes_it(cluster: Any, kv: kvclient.Kv) -> None:
+    """The series is retired: what was open in it stays open for ever, and busy keys do not fill their window."""
+    node = cluster.primary("k")
+    once(node, m.Mutate, node.HOLD)
+    with pytest.raises(kvclient.OutcomeUnknown) as unknown:
+        await kv.put("k", 1, consistency="strong", timeout=0.05)
+    await kv.put("k", 2, consistency="strong")
+    lost, later = ids(node.kinds(m.Mutate))
+    assert lost[0] != later[0]
+    assert unknown.value.operation_id == f"{lost[0].hex()}/{lost[1]}/{lost[4]}/{lost[5]}"
+    await kv.put("k", 1, operation_id=unknown.value.operation_id)
+    asked = ids(node.kinds(m.Mutate))[-1]
+    assert (asked[:2], asked[2], asked[3], asked[4:]) == (lost[:2], 2, 0, lost[4:])
+
+
+async def test_a_definite_refusal_releases_the_mark(cluster: Any, kv: kvclient.Kv) -> None:
+    cluster.everywhere(lambda message: cluster.nodes[0].failed(message, "quorum-unreachable"))
+    with pytest.raises(kvclient.QuorumUnreachable):
+        await kv.put("k", 1, consistency="strong")
+    cluster.everywhere(None)
+    with pytest.raises(kvclient.EtagMismatch):
+        await kv.put("k", 1, etag="AAAA")
+    await kv.put("k", 1, consistency="strong")
+    last = cluster.primary("k").kinds(m.Mutate)[-1]
+    assert (last.sequence, last.first_open) == (3, 3)
+    assert not kv._cluster.series._open
+
+
+async def test_a_named_operation_has_its_outcome_from_any_client(cluster: Any, kv: kvclient.Kv) -> None:
+    operation = kv.new_operation_id(timeout=60)
+    first = await kv.put("k", 1, operation_id=operation)
+    other = await cluster.connect()
+    again = await other.put("k", 1, operation_id=str(operation))
+    assert first == again
+    assert first.created_at == again.created_at
+    assert cluster.changes == 1
+    assert all(request.first_open == 0 for request in cluster.requests(m.Mutate))
+
+
+@pytest.mark.parametrize(("code", "settled"), REFUSALS)
+async def test_a_refusal_of_a_named_operation_leaves_earlier_calls_open(
+    cluster: Any, kv: kvclient.Kv, code: str, settled: int
+) -> None:
+    """R21."""
+    cluster.everywhere(lambda message: cluster.nodes[0].failed(message, code, settled=settled))
+    async with asyncio.timeout(10):
+        with pytest.raises(kvclient.OutcomeUnknown) as unknown:
+            await kv.put("k", 1, operation_id=OLD, timeout=60)
+    assert (unknown.value.__cause__.code, unknown.value.operation_id) == (code, OLD)
+    attempts = sorted(request.attempt for request in cluster.requests(m.Mutate))
+    assert attempts == ([2] if code == "invalid-request" else [2, 3, 4, 5, 6, 7])
+
+
+# -- ids that this client issued and nobody sent (R17, R23)
+
+
+async def test_a_refusal_of_a_fresh_id_is_definite_however_often_it_is_tried(cluster: Any, kv: kvclient.Kv) -> None:
+    """R23: attempts go on counting across calls, and the first one only is called the first."""
+    cluster.everywhere(lambda message: cluster.nodes[0].failed(message, "quorum-unreachable"))
+    operation = kv.new_operation_id().with_sequence(7)
+    for _ in range(2):
+        with pytest.raises(kvclient.QuorumUnreachable) as refused:
+            await kv.put("k", 1, operation_id=operation, timeout=60)
+        assert refused.value.outcome == "not applied"
+    attempts = sorted(request.attempt for request in cluster.requests(m.Mutate))
+    assert attempts == list(range(1, 13))
+    cluster.everywhere(None)
+    await kv.put("k", 1, operation_id=operation)
+    assert cluster.changes == 1
+
+
+@pytest.mark.parametrize("end", ["unknown", "cancelled", "applied", "conflict"])
+async def test_once_sent_without_a_certain_refusal_an_id_is_fresh_no_more(
+    cluster: Any, kv: kvclient.Kv, end: str
+) -> None:
+    """R17: a second call never says that it is the first attempt."""
+    operation = kv.new_operation_id()
+    node = cluster.primary("k")
+    if end in ("unknown", "cancelled"):
+        once(node, m.Mutate, node.HOLD)
+    if end == "conflict":
+        await kv.put("k", 0)
+    call = asyncio.ensure_future(
+        kv.put("k", 1, create=end == "conflict", operation_id=operation, timeout=0.05 if end == "unknown" else 5)
+    )
+    await node.received(1, m.Mutate)
+    if end == "cancelled":
+        call.cancel()
+    await asyncio.wait((call,))
+    assert [request.attempt for request in node.kinds(m.Mutate)] == [1]
+    cluster.everywhere(lambda message: node.failed(message, "quorum-unreachable"))
+    with pytest.raises(kvclient.OutcomeUnknown):
+        await kv.put("k", 1, operation_id=operation)
+    assert node.kinds(m.Mutate)[1].attempt == 2
+
+
+async def test_an_id_that_went_through_a_text_may_have_been_sent_by_others(cluster: Any, kv: kvclient.Kv) -> None:
+    operation = kv.new_operation_id()
+    cluster.everywhere(lambda message: cluster.nodes[0].failed(message, "quorum-unreachable"))
+    for given in (str(operation), operation, operation._replace(deadline_ms=operation.deadline_ms + 1)):
+        with pytest.raises(kvclient.OutcomeUnknown):
+            await kv.put("k", 1, operation_id=given)
+    assert min(request.attempt for request in cluster.requests(m.Mutate)) == 2
+
+
+async def test_a_second_call_with_a_fresh_id_waits_for_the_first(cluster: Any, kv: kvclient.Kv) -> None:
+    """R23: beside a second attempt, what the first one says of a refusal would not hold."""
+    operation = kv.new_operation_id()
+    node = cluster.primary("k")
+    once(node, m.Mutate, node.HOLD)
+    first = asyncio.ensure_future(kv.put("k", 1, operation_id=operation))
+    await node.received(1, m.Mutate)
+    with pytest.raises(kvclient.OutcomeUnknown, match="has not ended"):
+        await kv.put("k", 1, operation_id=operation, timeout=0.01)
+    second = asyncio.ensure_future(kv.put("k", 1, operation_id=str(operation)))
+    await asyncio.wait((second,), timeout=0.01)
+    assert len(cluster.requests(m.Mutate)) == 1
+    node.release()
+    assert await first == await second
+    assert [request.attempt for request in cluster.requests(m.Mutate)] == [1, 2]
+
+
+# -- cancellation
+
+
+@pytest.mark.parametrize("options", [{"consistency": "strong"}, {"consistency": "eventual"}, {"exactly_once": True}])
+async def test_a_cancelled_write_leaves_the_connection_whole(
+    cluster: Any, kv: kvclient.Kv, options: dict[str, Any]
+) -> None:
+    node = cluster.primary("k")
+    node.rule = lambda message: node.HOLD
+    task = asyncio.ensure_future(kv.put("k", 1, **options))
+    await node.received(1)
+    task.cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await task
+    node.release()
+    await kv.put("k", 2, **options)
+    assert (await kv.get("k")).value == 2
+    assert len(node.hellos) == 1
+
+
+async def test_a_cancelled_write_that_was_sent_keeps_its_mark(cluster: Any, kv: kvclient.Kv) -> None:
+    node = cluster.primary("k")
+    node.rule = lambda message: node.HOLD
+    tasks = [asyncio.ensure_future(kv.put("k", number, consistency="strong")) for number in range(2)]
+    await node.received(2)
+    tasks[0].cancel()
+    await asyncio.wait(tasks[:1])
+    node.rule = None
+    await kv.put("k", 2, consistency="strong")
+    once(node, m.Mutate, node.DROP)
+    for peer in list(node.peers):
+        peer.transport.abort()
+    await tasks[1]
+    cancelled, other, later = ids(node.kinds(m.Mutate))[:3]
+    retried = ids(cluster.requests(m.Mutate))
+    assert later[0] != cancelled[0] == other[0]
+    assert {request[3] for request in retried if request[0] == cancelled[0]} == {cancelled[1]}
+
+
+async def test_a_write_cancelled_before_it_could_be_sent_costs_nothing(cluster: Any, kv: kvclient.Kv) -> None:
+    await cluster.stop(kv)
+    series = kv._cluster.series
+    task = asyncio.ensure_future(kv.put("k", 1, consistency="strong"))
+    await asyncio.wait((task,), timeout=0.01)
+    task.cancel()
+    await asyncio.wait((task,))
+    assert kv._cluster.series is series
+    assert not series._open
+
+
+async def test_an_answer_that_comes_after_its_deadline_is_dropped(cluster: Any, kv: kvclient.Kv) -> None:
+    node = cluster.primary("k")
+    node.rule = lambda message: node.HOLD
+    with pytest.raises(kvclient.DeadlineExceeded):
+        await kv.get("k", timeout=0.05)
+    node.release()
+    cluster.world.mutate("k", m.PUT, b"\x011")
+    cluster.world.run()
+    assert (await kv.get("k")).value == 1
+
+
+@pytest.mark.parametrize("kind", [m.Get, m.Mutate, m.Scan])
+async def test_a_request_on_which_two_connections_died_is_not_carried_to_a_third_node(
+    cluster: Any, kv: kvclient.Kv, kind: type[m.Message]
+) -> None:
+    """It may be what ends the nodes."""
+    drop = cluster.nodes[0].DROP
+    for node in cluster.nodes:
+        node.rule = lambda message: drop if type(message) is kind else None
+    calls = {
+        m.Get: lambda: kv.get("k"),
+        m.Mutate: lambda: kv.put("k", 1, consistency="strong"),
+        m.Scan: lambda: anext(kv.scan()),
+    }
+    with pytest.raises(kvclient.OutcomeUnknown if kind == m.Mutate else kvclient.InternalError, match="died while"):
+        await calls[kind]()
+    if kind == m.Scan:
+        asked = [partition for request in cluster.requests(kind) for partition in request.partitions]
+        assert max(map(asked.count, asked)) == 2
+    else:
+        assert len(cluster.requests(kind)) == 2
+
+
+async def test_nodes_that_say_goodbye_are_not_counted_as_dead(cluster: Any, kv: kvclient.Kv) -> None:
+    for node in cluster.nodes[:2]:
+        node.rule = lambda message: m.Goodbye("shutdown", "a rolling restart") if type(message) is m.Get else None
+    for _ in range(4):
+        await kv.get("k")
+
+
+async def test_a_refusal_is_no_unknown_outcome_because_the_time_ran_out_between_two_attempts(
+    cluster: Any, kv: kvclient.Kv, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(retry, "OVERLOAD_PAUSE_S", 60.0)
+    monkeypatch.setattr(retry, "OVERLOAD_PAUSE_S_MAX", 60.0)
+    node = cluster.primary("k")
+    cluster.everywhere(lambda message: node.failed(message, "overloaded"))
+    for options in ({"consistency": "strong"}, {"consistency": "eventual"}):
+        with pytest.raises(kvclient.Overloaded):
+            await kv.put("k", 1, timeout=1, **options)

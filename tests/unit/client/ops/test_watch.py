@@ -1,0 +1,136 @@
+"""Watching a key, against nodes whose answers a test decides (R80)."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import pytest
+
+import kvclient
+from kvclient.ops import watch as watching
+from kvclient.wire import messages as m
+
+
+def only_watches(message: Any) -> Any:
+    return "hold" if type(message) is m.Watch else None
+
+
+async def test_the_item_comes_first_and_then_what_replaces_it(cluster: Any, kv: kvclient.Kv) -> None:
+    cluster.everywhere(only_watches)
+    states = kv.watch("k")
+    assert await anext(states) is None
+    for value in (1, 2):
+        next_one = asyncio.ensure_future(anext(states))
+        node = cluster.primary("k")
+        await node.received(value, m.Watch)
+        item = await kv.put("k", value, consistency="strong")
+        node.release()
+        assert await next_one == item
+        cluster.everywhere(only_watches)
+
+
+async def test_a_lost_node_is_nothing_to_the_watch(cluster: Any, kv: kvclient.Kv) -> None:
+    """The next owner is asked, with what was seen last: no strong read is needed."""
+    item = await kv.put("k", 1, consistency="strong")
+    states = kv.watch("k")
+    assert await anext(states) == item
+    cluster.everywhere(only_watches)
+    next_one = asyncio.ensure_future(anext(states))
+    await cluster.primary("k").received(1, m.Watch)
+    reads = len(cluster.requests(m.Get))
+    await cluster.primary("k").stop()
+    while len(cluster.requests(m.Watch)) < 2:
+        await asyncio.sleep(0)
+    assert [watch.seen for watch in cluster.requests(m.Watch)] == [item.version] * 2
+    assert len(cluster.requests(m.Get)) == reads
+    next_one.cancel()
+
+
+async def test_what_a_replica_has_missed_is_found_by_a_strong_read(cluster: Any, kv: kvclient.Kv) -> None:
+    """One that is cut off answers with what it has, when the wait is over."""
+    old = await kv.put("k", 1, consistency="strong")
+    states = kv.watch("k")
+    assert await anext(states) == old
+    body = cluster.body(b"default\0k")
+    cluster.everywhere(lambda message: m.Item(message.number, body, {}) if type(message) is m.Watch else None)
+    new = await kv.put("k", 2, consistency="strong")
+    assert await anext(states) == new
+
+
+async def test_the_wait_ends_with_the_life_of_the_value(cluster: Any, kv: kvclient.Kv) -> None:
+    """An expiry changes nothing by itself (R63)."""
+    await kv.put("k", 1, ttl=2, consistency="strong")
+    cluster.everywhere(only_watches)
+    states = kv.watch("k")
+    await anext(states)
+    next_one = asyncio.ensure_future(anext(states))
+    await cluster.primary("k").received(1, m.Watch)
+    assert 100 <= cluster.requests(m.Watch)[0].timeout_ms <= 2100
+    next_one.cancel()
+
+
+async def test_where_nobody_can_be_waited_for_it_reads_again_and_again(
+    cluster: Any, kv: kvclient.Kv, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(watching, "PAUSE_S", 0.001)
+    cluster.everywhere(
+        lambda message: cluster.nodes[0].failed(message, "overloaded") if type(message) is m.Watch else None
+    )
+    states = kv.watch("k")
+    assert await anext(states) is None
+    next_one = asyncio.ensure_future(anext(states))
+    await cluster.primary("k").received(3, m.Watch)
+    item = await kv.put("k", 1, consistency="strong")
+    assert await next_one == item
+
+
+async def test_a_node_that_cannot_watch_yet_is_not_asked(cluster: Any) -> None:
+    """Another owner is: an old node would end the connection."""
+    cluster.primary("k").welcome_changes["version"] = 1
+    kv = await cluster.connect()
+    cluster.everywhere(only_watches)
+    states = kv.watch("k")
+    assert await anext(states) is None
+    next_one = asyncio.ensure_future(anext(states))
+    while not cluster.requests(m.Watch):
+        await asyncio.sleep(0)
+    assert not cluster.primary("k").kinds(m.Watch)
+    next_one.cancel()
+
+
+async def test_watches_leave_room_for_calls(make_cluster: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Also those that were given up, of which the nodes do not hear: who finds none reads now and then."""
+    monkeypatch.setattr(watching, "PAUSE_S", 0.001)
+    cluster = make_cluster()
+    cluster.limits["link_requests_max"] = 64
+    await cluster.start()
+    kv = await cluster.connect()
+    cluster.everywhere(only_watches)
+    watches = [kv.watch("k") for _ in range(100)]
+    for states in watches:
+        assert await anext(states) is None
+    next_ones = [asyncio.ensure_future(anext(states)) for states in watches]
+    while len(cluster.requests(m.Watch)) < 96:
+        await asyncio.sleep(0)
+    item = await kv.put("k", 1)
+    assert await next(asyncio.as_completed(next_ones)) == item
+    for next_one in next_ones:
+        next_one.cancel()
+    await cluster.close()
+
+
+async def test_a_wrong_key_is_refused_at_once(kv: kvclient.Kv) -> None:
+    with pytest.raises(kvclient.InvalidRequest):
+        kv.watch("")
+
+
+async def test_who_only_watches_asks_for_nothing(cluster: Any, kv: kvclient.Kv) -> None:
+    """Else nodes that closed an idle connection would be dialled again at once, for ever."""
+    cluster.everywhere(only_watches)
+    states = kv.watch("k")
+    await anext(states)
+    next_one = asyncio.ensure_future(anext(states))
+    await cluster.primary("k").received(1, m.Watch)
+    assert not any(link.is_asked for link in kv._cluster.links.values())
+    next_one.cancel()

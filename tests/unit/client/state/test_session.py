@@ -1,0 +1,130 @@
+"""Sessions of a client: what they have seen goes along, also as text (R49-R52)."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import pytest
+from scripted import DROP
+
+import kvclient
+from kvclient.state.session import SEEN_KEYS_MAX, TOKEN_KEYS_MAX, Seen
+from kvclient.wire import messages as m
+from kvclient.wire.values import VERSION_BYTES, Version
+
+
+def version(number: int) -> Version:
+    return Version(number.to_bytes(VERSION_BYTES, "big"))
+
+
+def test_seen_keeps_the_greatest_version_of_the_last_keys_and_knows_that_there_were_others() -> None:
+    seen = Seen()
+    seen.note(b"k", version(2))
+    seen.note(b"k", version(1))
+    for number in range(SEEN_KEYS_MAX - 1):
+        seen.note(b"%d" % number, version(1))
+    assert (seen.version(b"k"), seen.is_forgotten(b"never")) == (version(2), False)
+    seen.note(b"one more", version(1))
+    assert (seen.version(b"k"), seen.is_forgotten(b"k")) == (b"", True)
+    assert (seen.version(b"0"), seen.is_forgotten(b"0")) == (version(1), False)
+
+
+@pytest.mark.parametrize("keys", [0, 1, TOKEN_KEYS_MAX, TOKEN_KEYS_MAX + 1, SEEN_KEYS_MAX + 1])
+def test_a_token_has_the_latest_keys_and_says_whether_there_were_more(keys: int) -> None:
+    """R51: and stays below 2.5 KB, also after many hands."""
+    seen = Seen()
+    for number in range(keys):
+        seen.note(b"%d" % number, version(number + 1))
+    again = Seen(Seen(seen.token).token)
+    assert len(seen.token) < 2500
+    assert again.token == seen.token
+    for number in range(keys):
+        is_listed = number >= keys - TOKEN_KEYS_MAX
+        assert again.version(b"%d" % number) == (version(number + 1) if is_listed else b"")
+    assert again.is_forgotten(b"other") == (keys > TOKEN_KEYS_MAX)
+
+
+def test_of_a_text_that_is_no_token_everything_may_have_been_seen() -> None:
+    """R51: so each key is read strongly, and nothing fails."""
+    seen = Seen()
+    seen.note(b"k", version(5))
+    token = seen.token
+    wrong = [token[:-1], token[1:], token[:40] + "Z" + token[41:], "x", "\ud800", "é", "A" * 100_000]
+    assert all(Seen(text).is_forgotten(b"k") for text in wrong)
+    with pytest.raises(kvclient.InvalidRequest, match="must be str"):
+        Seen(5)  # type: ignore[arg-type]
+
+
+async def test_a_session_reads_what_it_wrote_from_whoever_is_idlest(cluster: Any, kv: kvclient.Kv) -> None:
+    mine = kv.session()
+    users = mine.store("users")
+    made = await users.put("ada", 1)
+    got = await asyncio.gather(*(users.get("ada") for _ in range(6)))
+    assert [item.version for item in got] == [made.version] * 6
+    assert len(cluster.requests(m.Mutate)) == 1
+    assert [len(node.kinds(m.SessionGet)) for node in cluster.nodes] == [2, 2, 2]
+    assert {request.seen for request in cluster.requests(m.SessionGet)} == {made.version}
+
+
+async def test_who_gets_a_token_sees_what_its_giver_saw(cluster: Any, kv: kvclient.Kv) -> None:
+    """R52, across processes: the other client has never met the key."""
+    mine = kv.session()
+    made = await mine.update("k", lambda number: number + 1, default=0)
+    other = (await cluster.connect()).session(mine.token)
+    assert (await other.get("k", explain=True)).value == 1
+    assert cluster.requests(m.SessionGet)[-1].seen == made.version
+    await other.delete("k")
+    assert other.token != mine.token
+    assert await kv.session(other.token).get("k") is None
+
+
+async def test_what_a_token_claims_is_never_the_base_of_an_eventual_write(cluster: Any, kv: kvclient.Kv) -> None:
+    """R50: anybody may have written it; what the nodes told a session is."""
+    claims = Seen()
+    claims.note(b"default\0k", Version(b"\xff" * VERSION_BYTES))
+    mine = kv.session(claims.token)
+    assert await mine.get("k") is None
+    await kv.put("k", 1, consistency="eventual")
+    made = await mine.put("other", 1)
+    await kv.put("other", 2, consistency="eventual")
+    assert [request.token for request in cluster.requests(m.Stamp)] == [b"", made.version]
+
+
+async def test_a_function_that_raised_has_told_its_session_what_it_was_given(cluster: Any, kv: kvclient.Kv) -> None:
+    made = await kv.put("stock", 0, consistency="strong")
+    mine = kv.session()
+    with pytest.raises(ZeroDivisionError):
+        await mine.update("stock", lambda left: 1 // left)
+    await mine.get("stock")
+    assert cluster.requests(m.SessionGet)[-1].seen == made.version
+
+
+@pytest.mark.parametrize("version", [1, 2])
+async def test_a_session_succeeds_where_a_strong_read_would(make_cluster: Any, version: int) -> None:
+    """R49: at a node that knows no sessions, or that has gone."""
+    cluster = make_cluster()
+    for node in cluster.nodes:
+        node.welcome_changes = {"version": version}
+        node.rule = lambda message: DROP if type(message) is m.SessionGet else None
+    await cluster.start()
+    mine = (await cluster.connect()).session()
+    made = await mine.put("k", 1)
+    assert await mine.get("k") == made
+    assert len(cluster.requests(m.SessionGet)) == version - 1
+    assert [get.strong for get in cluster.requests(m.Get)] == [1]
+    await cluster.close()
+
+
+async def test_a_forgotten_key_is_read_strongly(cluster: Any, kv: kvclient.Kv) -> None:
+    await kv.session("no token").get("k")
+    assert [get.strong for get in cluster.requests(m.Get, m.SessionGet)] == [1]
+
+
+async def test_a_client_may_be_one_session(cluster: Any) -> None:
+    kv = await cluster.connect(consistency="session")
+    await kv.put("k", 1)
+    assert (await kv.get("k")).value == 1
+    assert len(cluster.requests(m.Mutate, m.SessionGet)) == 2
+    assert (await kv.get("k", r=3)).value == 1
+    assert [(get.strong, get.r) for get in cluster.requests(m.Get)] == [(1, 3)]
