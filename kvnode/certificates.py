@@ -27,9 +27,9 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from kvclient.errors import ConfigError
 from kvclient.net.tls import uri_of
-from kvnode import files
 from kvnode.config import GATEWAY_SERVER, Config
-from kvnode.schema import first_twice
+from kvnode.config.schema import first_twice
+from kvnode.util import files
 
 CA_DAYS: Final = 3650
 DAYS: Final = 365

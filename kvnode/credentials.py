@@ -18,10 +18,10 @@ from typing import Any, Final
 
 from kvclient.errors import ConfigError
 from kvclient.net.tls import Channel, context_of, uri_in, uri_of
-from kvnode import files
 from kvnode.config import Config
 from kvnode.net.connection import Link
 from kvnode.net.doorstep import Doorstep, Porter
+from kvnode.util import files
 
 _FLIGHTS: Final = 3
 """In which two ends come to terms."""

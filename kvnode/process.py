@@ -30,7 +30,7 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 from kvclient.errors import ConfigError
-from kvnode import __version__, files, founding, logs, systemd
+from kvnode import __version__, founding, systemd
 from kvnode.cluster.identities import ProcessIdentity
 from kvnode.config import METRICS_VARIABLE, Config, is_loopback
 from kvnode.credentials import Credentials
@@ -42,6 +42,7 @@ from kvnode.runtime import RealClock, Runtime, real_runtime
 from kvnode.storage.directory import DataDirectory
 from kvnode.storage.engine import Engine
 from kvnode.storage.rocks import RocksEngine
+from kvnode.util import files, logs
 
 SWITCH_INTERVAL_S = 0.0005
 """The storage thread needs the interpreter for a moment after each sync; with the default of 5 ms a busy loop would

@@ -31,8 +31,8 @@ sys.path.append(str(Path(__file__).resolve().parents[1] / "tests"))  # the check
 from checkers.history import Recorder
 from checkers.operation import describe
 
-from kvnode import files
 from kvnode.cli import show
+from kvnode.util import files
 from scripts.havoc import agreement, cluster, disks, measure, perseus, report, run, schedule, verdict
 from scripts.havoc.catalogue import NEMESES
 

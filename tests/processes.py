@@ -15,8 +15,8 @@ import pytest
 
 from kvnode import config as configuration
 from kvnode.config import Config
+from kvnode.config.security import SecurityConfig, UserConfig
 from kvnode.local import detached, plan, statefile
-from kvnode.security import SecurityConfig, UserConfig
 
 ROOT = Path(__file__).parents[1]
 PROGRAM = """

@@ -12,7 +12,7 @@ from typing import Any
 
 import click
 
-from kvnode import logs
+from kvnode.util import logs
 
 _PROCESSES = {"node": "node", "up": "supervisor", "gateway": "gateway", "component": "component"}
 """Commands that stay, and as whom they log; a node's name stands in for "node".  The others say only what is wrong."""

@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 import click
 
 from kvclient.errors import ConfigError, EtagMismatch, InvalidRequest, KvError, OperationRefused
-from kvnode import __version__, files, is_compiled, logs
+from kvnode import __version__, is_compiled
 from kvnode.cli import bulk, faults, gateway, operations, ring, security, show, target, wording
 from kvnode.cli.command import Command
 from kvnode.cli.hot import hot
@@ -38,6 +38,7 @@ from kvnode.cli.status import status
 from kvnode.cli.transact import transact
 from kvnode.local import statefile
 from kvnode.local.statefile import LocalError
+from kvnode.util import files, logs
 
 if TYPE_CHECKING:
     from kvnode.config import Config

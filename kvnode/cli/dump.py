@@ -24,8 +24,8 @@ import xxhash
 
 from kvclient import Kv
 from kvclient.errors import ConfigError
-from kvnode import files
 from kvnode.cli import lines, show
+from kvnode.util import files
 
 FORMAT = 2
 RESUME_S = 600.0

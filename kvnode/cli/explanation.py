@@ -12,7 +12,7 @@ from datetime import UTC, datetime
 from typing import Any, NamedTuple
 
 from kvnode.cli.show import as_json, paragraphs, table
-from kvnode.visible import on_one_line
+from kvnode.util.sanitize import on_one_line
 
 HEADERS = ("replica", "holds", "ballot", "value", "promised")
 _BALLOT = re.compile(r"(up to )?(\d+)\.(\d+)(?:@([0-9a-f]{16})/(\d+)#(\d+))?")

@@ -17,10 +17,11 @@ import msgspec
 
 from kvclient.net.credentials import VARIABLES
 from kvnode import config as configuration
-from kvnode import logs, schema
 from kvnode.cli import target
 from kvnode.cli.command import command
 from kvnode.cli.options import config_option, data_dir_option, given_of
+from kvnode.config import schema
+from kvnode.util import logs
 
 if TYPE_CHECKING:
     from kvnode.config import Config, GatewayConfig

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import IO, Any
 
 from kvclient.errors import ConfigError
-from kvnode import files
+from kvnode.util import files
 
 FORMAT = 2
 STEP = 64

@@ -17,7 +17,7 @@ import click
 from kvclient.net import credentials
 from kvnode.cli import show
 from kvnode.cli.command import command
-from kvnode.visible import visible
+from kvnode.util.sanitize import visible
 
 _COLOURS = {"seen": "green", "failed": "red", "guess": "yellow", "code": "cyan"}
 

@@ -13,14 +13,14 @@ import click
 
 from kvclient.errors import ConfigError
 from kvnode import config as configuration
-from kvnode import files
 from kvnode.cli import show, target
 from kvnode.cli.command import command
 from kvnode.cli.options import config_option, data_dir_option
 from kvnode.config import Config
+from kvnode.config.security import check_user_name
 from kvnode.gate import digest_of
 from kvnode.local import plan, statefile
-from kvnode.security import check_user_name
+from kvnode.util import files
 
 TOKEN_BYTES = 32
 

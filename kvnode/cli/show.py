@@ -15,7 +15,7 @@ from typing import IO, Any
 
 import click
 
-from kvnode.visible import on_one_line, visible
+from kvnode.util.sanitize import on_one_line, visible
 
 Row = Sequence[object]
 Rows = Sequence[Row]

@@ -26,7 +26,6 @@ from grpc_reflection.v1alpha import reflection
 import kvclient
 from kvclient import ConfigError, InvalidRequest
 from kvclient.transaction import OPERATIONS_MAX
-from kvnode import logs
 from kvnode.dapr import errors, messages, options, rpc, sockets
 from kvnode.dapr.about import CAPABILITIES
 from kvnode.dapr.admission import Admission
@@ -39,6 +38,7 @@ from kvnode.dapr.rpc import Caller, Fault, Route, Service, cut, error_info, fact
 from kvnode.dapr.settings import ComponentSettings
 from kvnode.dapr.state import Entry, StateStore
 from kvnode.dapr.words import SIBLINGS_NAME
+from kvnode.util import logs
 
 log = logging.getLogger(__name__)
 

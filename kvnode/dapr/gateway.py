@@ -18,7 +18,6 @@ from collections.abc import AsyncIterator, Callable, Iterator
 
 import uvicorn
 
-from kvnode import logs
 from kvnode.dapr import errors, openapi, pages
 from kvnode.dapr.about import About
 from kvnode.dapr.admission import Admission
@@ -32,6 +31,7 @@ from kvnode.dapr.live import Console, Live
 from kvnode.dapr.settings import GatewaySettings
 from kvnode.dapr.state import States
 from kvnode.dapr.tls import ServerCertificate
+from kvnode.util import logs
 
 DRAIN_TIMEOUT_S = 10
 """How long requests under way may take to end; a request to the cluster takes 5 seconds at most."""

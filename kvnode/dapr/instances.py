@@ -17,11 +17,11 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from kvclient import ConfigError
-from kvnode import files
 from kvnode.dapr import options
 from kvnode.dapr.errors import Call, StateError
 from kvnode.dapr.settings import DaprStore
 from kvnode.dapr.words import TTL_NAME
+from kvnode.util import files
 
 INSTANCES_MAX = 256
 TEXT_CHARS_MAX = 1024

@@ -29,7 +29,7 @@ from kvnode.dapr.admission import Admission, Held
 from kvnode.dapr.guard import IS_STREAM
 from kvnode.dapr.options import check_key
 from kvnode.dapr.settings import SEPARATOR, GatewaySettings
-from kvnode.visible import on_one_line
+from kvnode.util.sanitize import on_one_line
 
 ANSWER_S = 1.0
 REST_S = 0.25

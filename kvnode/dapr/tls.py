@@ -22,7 +22,7 @@ from cryptography import x509
 
 from kvclient.errors import ConfigError
 from kvclient.net.tls import FIRST_BYTE, Channel
-from kvnode import files
+from kvnode.util import files
 
 _NOT_PLAIN = (
     b"HTTP/1.1 400 Bad Request\r\ncontent-type: text/plain\r\nx-outcome: not-applied\r\nconnection: close\r\n\r\n"

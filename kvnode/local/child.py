@@ -16,9 +16,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Literal
 
-from kvnode import files, logs
 from kvnode.local import statefile
 from kvnode.local.statefile import LocalError, NodeState
+from kvnode.util import files, logs
 
 LOG_LINES = 5
 

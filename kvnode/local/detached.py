@@ -18,10 +18,10 @@ from typing import Any
 
 from kvclient.errors import ConfigError
 from kvnode import config as configuration
-from kvnode import files
 from kvnode.config import Config
 from kvnode.local import plan, statefile
 from kvnode.local.statefile import LocalError
+from kvnode.util import files
 
 START_TIMEOUT_S = 90.0
 """Above the supervisor's own bound for its nodes (supervision.START_TIMEOUT_S)."""

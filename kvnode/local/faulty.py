@@ -11,11 +11,11 @@ from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
-from kvnode import files
 from kvnode.config import Config
 from kvnode.local import detached, statefile
 from kvnode.local.partition import Pair
 from kvnode.process import FAULTS_VARIABLE
+from kvnode.util import files
 
 ASK_TIMEOUT_S = 90.0
 FAULTS = ".faults"

@@ -23,11 +23,11 @@ from itertools import permutations
 from types import TracebackType
 from typing import Any
 
-from kvnode import files
 from kvnode.config import Config
 from kvnode.local.partition import Pair
 from kvnode.local.proxy import CLEAR, Condition, Link, Proxy
 from kvnode.local.statefile import LocalError
+from kvnode.util import files
 
 NODES_MAX = 12
 """Every ordered pair has a listener and about four sockets: beyond this a process may run out of descriptors."""

@@ -24,10 +24,10 @@ from typing import Any
 
 from kvclient.errors import ConfigError
 from kvnode import config as configuration
-from kvnode import files
 from kvnode.config import Config, GatewayConfig, NodeConfig
 from kvnode.local import statefile
 from kvnode.local.statefile import CONFIG_FILE, LOGS, LocalError
+from kvnode.util import files
 
 DEFAULT_CONFIG = Path("cluster.toml")
 DEFAULT_DATA_DIR = Path(".kvnode")

@@ -27,7 +27,7 @@ from typing import Any
 
 import msgspec
 
-from kvnode import files
+from kvnode.util import files
 
 STATE_FILE = "supervisor.json"
 LOCK_FILE = "supervisor.lock"

@@ -30,12 +30,12 @@ from typing import Any
 
 from kvclient.errors import ConfigError
 from kvnode import config as configuration
-from kvnode import files, logs
 from kvnode.config import METRICS_VARIABLE, Config, NodeConfig
 from kvnode.local import plan, statefile
 from kvnode.local.child import Child, Phase, Say
 from kvnode.local.network import Network
 from kvnode.local.statefile import LocalError
+from kvnode.util import files, logs
 
 START_TIMEOUT_S = 60.0
 """A node that does not serve by then is reported; it may still come (a large log to replay, peers that are missing)."""

@@ -25,8 +25,8 @@ from typing import IO, Any
 
 from crc32c import crc32c
 
-from kvnode import files
 from kvnode.storage.errors import REPLACE_IT, DamagedRow, StorageError
+from kvnode.util import files
 
 IDENTITY_FILE = "identity.json"
 RING_FILE = "ring.json"

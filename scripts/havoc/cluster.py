@@ -20,10 +20,10 @@ from pathlib import Path
 from typing import NamedTuple
 
 from kvnode import config as configuration
-from kvnode import logs
 from kvnode.config import Config
 from kvnode.local import detached, faulty, plan, statefile
 from kvnode.local.statefile import LocalError
+from kvnode.util import logs
 from scripts.havoc.agreement import REPAIR_INTERVAL_S
 from scripts.havoc.disks import SmallDisk
 

@@ -17,8 +17,8 @@ from typing import Any
 import pytest
 from crc32c import crc32c
 
-from kvnode import logs
 from kvnode.local import plan
+from kvnode.util import logs
 
 Run = Callable[..., subprocess.CompletedProcess[str]]
 

@@ -12,8 +12,8 @@ import pytest
 
 import kvclient
 from kvclient.errors import KvError
-from kvnode import files
 from kvnode.process import FAULTS_VARIABLE
+from kvnode.util import files
 
 
 class Clocks:

@@ -19,10 +19,10 @@ from processes import RealCluster
 import kvclient
 from kvnode import config as configuration
 from kvnode.cli.console import Commands
+from kvnode.config.security import Rule, SecurityConfig, UserConfig
 from kvnode.dapr import gateway as process
 from kvnode.dapr.settings import Bounds, GatewaySettings
 from kvnode.local import detached, plan
-from kvnode.security import Rule, SecurityConfig, UserConfig
 
 with suppress(ImportError):  # `page` skips who needs it
     from playwright.async_api import Page, async_playwright, expect

@@ -8,9 +8,9 @@ import logging
 import pytest
 from unit.fakes import manual_runtime
 
-from kvnode import logs
 from kvnode.audit import Audit
 from kvnode.core.access import user_of
+from kvnode.util import logs
 
 
 class Client:

@@ -9,7 +9,7 @@ import pytest
 
 from kvnode import config as configuration
 from kvnode import process
-from kvnode.security import SecurityConfig
+from kvnode.config.security import SecurityConfig
 
 
 @pytest.mark.parametrize(

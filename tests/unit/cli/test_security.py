@@ -13,10 +13,10 @@ from click.testing import CliRunner
 from kvclient.errors import ConfigError
 from kvclient.net.credentials import VARIABLES
 from kvnode import config as configuration
-from kvnode import files
 from kvnode.cli import target
 from kvnode.cli.security import certs, token
 from kvnode.gate import digest_of
+from kvnode.util import files
 
 FILE = """[cluster]
 name = "c"

@@ -12,7 +12,7 @@ import uvloop
 from unit.net import house as houses
 from unit.net.house import House, Plain, Sealed, opened
 
-from kvnode import files
+from kvnode.util import files
 
 
 def pytest_asyncio_loop_factories() -> Mapping[str, Callable[[], asyncio.AbstractEventLoop]]:

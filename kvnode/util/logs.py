@@ -17,7 +17,7 @@ from contextlib import suppress
 from datetime import UTC, datetime
 
 from kvnode import __version__, is_compiled
-from kvnode.visible import on_one_line, visible
+from kvnode.util.sanitize import on_one_line, visible
 
 LEVELS = ("debug", "info", "warning", "error")
 LEVEL_VARIABLE = "KVNODE_LOG_LEVEL"

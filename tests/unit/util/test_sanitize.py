@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from kvnode.visible import on_one_line, visible
+from kvnode.util.sanitize import on_one_line, visible
 
 
 @pytest.mark.parametrize(

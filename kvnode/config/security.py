@@ -13,17 +13,7 @@ from pathlib import Path
 
 from kvclient.errors import ConfigError
 from kvclient.wire.values import KEY_BYTES_MAX, STORE_BYTES_MAX
-from kvnode.schema import (
-    NAME,
-    check_keys,
-    check_mapping,
-    choice,
-    first_twice,
-    is_store,
-    read_table,
-    text,
-    texts,
-)
+from kvnode.config.schema import NAME, check_keys, check_mapping, choice, first_twice, is_store, read_table, text, texts
 
 _DIGEST = re.compile(r"[0-9a-f]{64}")
 _NAME_MAX = 64

@@ -23,7 +23,7 @@ from typing import Any
 from kvclient.errors import ConfigError
 from kvclient.net.credentials import token_in_file
 from kvclient.wire.values import STORE_BYTES_MAX, TTL_MS_MAX
-from kvnode.schema import (
+from kvnode.config.schema import (
     NAME,
     check_keys,
     check_mapping,
@@ -38,7 +38,7 @@ from kvnode.schema import (
     text,
     texts,
 )
-from kvnode.security import Rule, SecurityConfig, UserConfig, check_users, read_security, read_user
+from kvnode.config.security import Rule, SecurityConfig, UserConfig, check_users, read_security, read_user
 
 KIB, MIB, GIB, TIB = 1 << 10, 1 << 20, 1 << 30, 1 << 40
 DEFAULT_STORE = "default"

@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from kvnode import files
 from kvnode.cli import journal
 from kvnode.local import plan, statefile
 from kvnode.local.statefile import LocalError
+from kvnode.util import files
 
 STRANGER = 54321
 

@@ -11,10 +11,10 @@ import pytest
 from kvclient.errors import ConfigError
 from kvnode import config
 from kvnode.config import MERGING_STORES, Config, GatewayConfig, Limits, NodeConfig, StoreConfig
-from kvnode.schema import table_fields
-from kvnode.security import Rule, SecurityConfig, UserConfig
+from kvnode.config.schema import table_fields
+from kvnode.config.security import Rule, SecurityConfig, UserConfig
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 NODE = '[[nodes]]\nid = "{0}"\nhost = "127.0.0.1"\nport = 740{1}\n'
 THREE = "".join(NODE.format(f"n{i}", i) for i in (1, 2, 3))
 GOOD = f'[cluster]\nname = "c"\n{THREE}'

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from kvnode import logs
+from kvnode.util import logs
 
 log = logging.getLogger("kvnode.test")
 
