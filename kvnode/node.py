@@ -22,7 +22,6 @@ from typing import Any, Final
 
 from kvclient.wire import messages as m
 from kvclient.wire.messages import Message
-from kvnode.audit import Audit
 from kvnode.cluster import peers
 from kvnode.cluster.absences import Absence, Absences
 from kvnode.cluster.age import DirectoryAge
@@ -54,8 +53,6 @@ from kvnode.core.clock import HybridClock, writer_id
 from kvnode.core.load import Load
 from kvnode.core.membership import Epoch
 from kvnode.core.version import BallotIssuer
-from kvnode.credentials import Credentials
-from kvnode.gate import Gate
 from kvnode.metrics import Statistics
 from kvnode.net.connection import Link, Refusal
 from kvnode.net.dialer import Dialer
@@ -66,6 +63,9 @@ from kvnode.replica.disk_space import DiskSpace
 from kvnode.replica.registers import Registers
 from kvnode.replica.tombstones import Tombstones
 from kvnode.runtime import Runtime
+from kvnode.security.audit import Audit
+from kvnode.security.authentication import Gate
+from kvnode.security.credentials import Credentials
 from kvnode.storage.engine import Engine
 
 _TIME: Final = "time"

@@ -22,11 +22,11 @@ import kvclient
 from kvnode import config as configuration
 from kvnode.cluster.identities import ProcessIdentity
 from kvnode.config import Config
-from kvnode.credentials import Credentials
 from kvnode.local import plan
 from kvnode.node import Node
-from kvnode.process import die
 from kvnode.runtime import real_runtime
+from kvnode.security.credentials import Credentials
+from kvnode.server.process import die
 from kvnode.storage.rocks import RocksEngine
 
 ROOT = Path(__file__).resolve().parents[1]

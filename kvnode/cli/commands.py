@@ -208,7 +208,7 @@ def node(node_id: str, config: Path, accept_data_loss: bool) -> None:
 
     import uvloop
 
-    from kvnode.process import run
+    from kvnode.server.process import run
 
     uvloop.run(run(loaded, node_id, lambda: configuration.load(config), accept_data_loss=accept_data_loss))
 

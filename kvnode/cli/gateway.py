@@ -77,7 +77,7 @@ def gateway(config: Path | None, data_dir: Path | None, allow_shutdown: bool, **
     of the component files.  http://127.0.0.1:3500/ is a live page of the cluster.
     If DAPR_API_TOKEN or DAPR_API_TOKEN_FILE is set, callers must send that token as the header dapr-api-token.
     """
-    from kvnode.descriptors import gateway_connections
+    from kvnode.server.fd_limits import gateway_connections
 
     _needs_extra()
     loaded = configuration.load(target.find_config(config, data_dir))
@@ -101,7 +101,7 @@ def _come_as_its_user(config: Config) -> None:
     config.check_gateway_user()
     needs_pair = config.security.clients == "users" and not any(name in os.environ for name in VARIABLES[1:])
     if needs_pair and config.is_local and not all(path.exists() for path in config.pair(config.gateway.user)):
-        from kvnode import certificates
+        from kvnode.security import certificates
 
         certificates.make(config, certificates.CA_DAYS)
     target.come_as(config, config.gateway.user)
@@ -131,7 +131,7 @@ def _settings(config: Config, *, allow_shutdown: bool) -> GatewaySettings:
 def _certificate_of(config: Config) -> tuple[Path, Path]:
     """Return its certificate and key, which on a cluster of one machine are made unasked, as those of nodes are."""
     if config.is_local and not config.gateway_pair[0].exists():
-        from kvnode import certificates
+        from kvnode.security import certificates
 
         certificates.make(config, certificates.CA_DAYS)
     return config.gateway_pair

@@ -18,8 +18,8 @@ from kvnode.cli.command import command
 from kvnode.cli.options import config_option, data_dir_option
 from kvnode.config import Config
 from kvnode.config.security import check_user_name
-from kvnode.gate import digest_of
 from kvnode.local import plan, statefile
+from kvnode.security.authentication import digest_of
 from kvnode.util import files
 
 TOKEN_BYTES = 32
@@ -40,7 +40,7 @@ def certs(
     Run it where ca.key is, which stays there: who holds that can be everybody.  It says which files belong on which
     host.
     """
-    from kvnode import certificates
+    from kvnode.security import certificates
 
     if new_ca + end_old_ca + bool(users) > 1:
         raise click.UsageError("--new-ca, --end-old-ca and --user are steps of their own: give one of them")

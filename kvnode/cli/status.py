@@ -334,13 +334,13 @@ async def _ring(found: target.Target, nodes: Sequence[Facts]) -> Facts | None:
 
 
 def _difference(config: Config, ring: Facts) -> str:
-    from kvnode import founding
+    from kvnode.server import bootstrap
 
     sizes = {
         name: dict(zip(("replicas", "q1", "q2"), numbers, strict=True)) for name, numbers in ring["stores"].items()
     }
     nodes = tuple(node for node in config.nodes if node.id not in newcomers(ring))  # of these it is said that they wait
-    return founding.difference(replace(config, nodes=nodes), founding.ring_of({**ring, "stores": sizes}))
+    return bootstrap.difference(replace(config, nodes=nodes), bootstrap.ring_of({**ring, "stores": sizes}))
 
 
 def _local_state(found: target.Target) -> statefile.State | None:

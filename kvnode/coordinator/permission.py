@@ -12,10 +12,10 @@ from typing import Any, Final
 from kvclient.wire import messages as m
 from kvclient.wire.integers import INTEGER_MIN, operand_pack
 from kvclient.wire.values import KEY_BYTES_MAX, STORE_BYTES_MAX
-from kvnode.audit import Audit
 from kvnode.cluster.peers import ClientLink
 from kvnode.coordinator.edits import BadField, parts_of, steps_in
 from kvnode.core.access import ADMIN, COUNT, READ, WRITE, User
+from kvnode.security.audit import Audit
 
 _WANTED: Final[dict[type[m.Message], str]] = {
     m.Get: READ,

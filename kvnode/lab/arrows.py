@@ -14,7 +14,7 @@ from kvclient.item import item_of_body
 from kvclient.wire import messages as m
 from kvclient.wire.frames import pack
 from kvclient.wire.integers import OPERAND_BYTES, operand_unpack
-from kvnode.tap import Record
+from kvnode.server.message_trace import Record
 
 OF_CLIENTS: m.Kinds = (m.Get, m.SessionGet, m.Write, m.Mutate, m.Merge)
 USUAL: m.Kinds = (*OF_CLIENTS, m.Forward, m.Read, m.Entry, m.Prepare, m.Accept, m.Intend, m.Ask, m.Finish)

@@ -26,13 +26,13 @@ from kvclient.options import Options
 from kvclient.store import Store
 from kvclient.wire.messages import Kinds
 from kvnode import config as configuration
-from kvnode import tap
 from kvnode.config import StoreConfig
 from kvnode.lab.arrows import USUAL, Arrow, arrows_of
 from kvnode.lab.telling import ClaimError, Reader, Teller
 from kvnode.local import faulty, plan
 from kvnode.local.partition import cuts_of, describe, sides_of
-from kvnode.process import TAP_VARIABLE
+from kvnode.server import message_trace
+from kvnode.server.process import TAP_VARIABLE
 
 PATIENCE_S = 60.0
 """For what must happen, even on a very busy machine."""
@@ -215,7 +215,7 @@ class Lab(Teller):
 
     def note(self, text: str) -> None:
         """Write across the diagram that is being recorded, if any."""
-        tap.append(self._tape, tap.Record("", "", True, text.encode()))
+        message_trace.append(self._tape, message_trace.Record("", "", True, text.encode()))
 
     @asynccontextmanager
     async def diagram(self, title: str, kinds: Kinds = USUAL, *, rows_max: int = 36) -> AsyncIterator[list[Arrow]]:

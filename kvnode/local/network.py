@@ -89,7 +89,9 @@ class Network:
 
     def variables(self) -> dict[str, str]:
         """Return the environment variable that tells nodes where they reach each other."""
-        from kvnode.process import PEERS_VARIABLE  # with the storage engine behind it: only if there is a network
+        from kvnode.server.process import (
+            PEERS_VARIABLE,  # with the storage engine behind it: only if there is a network
+        )
 
         return {PEERS_VARIABLE: str(self._file)}
 

@@ -71,18 +71,18 @@ def make(file: Path | None = None, data_dir: Path | None = None, nodes: int | No
 def _as_served(config: Config, before: Config | None, wanted: int) -> Config | None:
     """Return `config` with the nodes, partitions and copies that the cluster on its data directory has, whatever the
     file says of them; None if no node has served there.  Raises LocalError if another number of nodes is wanted."""
-    from kvnode import founding  # and with it storage, which no command needs that only asks a cluster
+    from kvnode.server import bootstrap  # and with it storage, which no command needs that only asks a cluster
 
-    note = founding.latest_note(config.data_dir, config.cluster_name, before)
+    note = bootstrap.latest_note(config.data_dir, config.cluster_name, before)
     if note is None:
         return None
-    ring = founding.ring_of(note)
+    ring = bootstrap.ring_of(note)
     if wanted not in (AUTO, len(ring.nodes)):
         raise LocalError(
             f"the cluster on {config.data_dir} has {len(ring.nodes)} nodes, not {wanted}: start it without --nodes;"
             " then `kvnode join NODE` adds one, and `kvnode leave NODE` takes one away"
         )
-    if difference := founding.difference(config, ring):
+    if difference := bootstrap.difference(config, ring):
         _log.warning("%s", difference)
     return by_ring(config, note, before.nodes if before else ())
 

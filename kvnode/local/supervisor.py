@@ -197,9 +197,9 @@ class Supervisor:
 
     def _follow_ring(self) -> None:
         """Keep the cluster file as the ring is, and forget nodes that have left it, once their processes have ended."""
-        from kvnode import founding  # and with it storage, which a supervisor seldom needs
+        from kvnode.server import bootstrap  # and with it storage, which a supervisor seldom needs
 
-        note = founding.latest_note(self.directory, self.config.cluster_name)
+        note = bootstrap.latest_note(self.directory, self.config.cluster_name)
         if note is None:
             return
         present = {node["name"] for node in note["nodes"]}

@@ -42,8 +42,8 @@ from kvclient import runtime as randomness
 from kvnode.cluster.identities import ProcessIdentity
 from kvnode.config import Config
 from kvnode.coordinator.hints import Hints
-from kvnode.credentials import Credentials
 from kvnode.node import Node
+from kvnode.security.credentials import Credentials
 from kvnode.simulation.clocks import SimClock, sim_runtime
 from kvnode.simulation.disks import OnRow, SimDisk, SimEngine
 from kvnode.simulation.lives import Life, SimTask

@@ -26,7 +26,7 @@ from pathlib import Path
 import click
 import yaml
 
-from kvnode.process import RENEWED
+from kvnode.server.process import RENEWED
 from scripts.deploy.containers import Container, Image, build, make_hosts, run
 
 HERE = Path(__file__).resolve().parent

@@ -13,12 +13,12 @@ from collections.abc import Callable
 from typing import Final
 
 from kvclient.net.tls import context_of
-from kvnode import certificates
 from kvnode import config as configuration
 from kvnode.config import Config
 from kvnode.local import statefile
 from kvnode.local.faulty import ASK_TIMEOUT_S
-from kvnode.process import RENEWED
+from kvnode.security import certificates
+from kvnode.server.process import RENEWED
 from scripts.havoc.attack import NOTHING_FAILS, Attack, nemesis
 from scripts.havoc.cluster import Cluster, LocalError
 

@@ -5,8 +5,8 @@ The product has no such switch, and this is no part of what is installed.  Pytho
 
 # mypy: disable-error-code="method-assign"
 
-from kvnode.credentials import Credentials
-from kvnode.gate import Gate
+from kvnode.security.authentication import Gate
+from kvnode.security.credentials import Credentials
 
 Credentials.accepted = lambda self, link: link
 Credentials.dialled = lambda self, link, name: link

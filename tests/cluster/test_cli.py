@@ -563,7 +563,9 @@ def test_an_empty_node_stays_small(shared_cluster: Any) -> None:
     assert pages * os.sysconf("SC_PAGE_SIZE") < 80 << 20
 
 
-@pytest.mark.parametrize(("loaded", "needless"), [("kvnode.cli, kvnode.process", "rich"), ("kvnode.cli", "crc32c")])
+@pytest.mark.parametrize(
+    ("loaded", "needless"), [("kvnode.cli, kvnode.server.process", "rich"), ("kvnode.cli", "crc32c")]
+)
 def test_a_process_does_not_load_what_only_other_commands_need(loaded: str, needless: str) -> None:
     code = f"import sys, {loaded}; print(*sys.modules)"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)

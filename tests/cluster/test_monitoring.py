@@ -22,9 +22,9 @@ from prometheus_client.samples import Sample
 import kvclient
 import kvclient.sync
 from kvnode.config.security import Rule, UserConfig
-from kvnode.gate import digest_of
 from kvnode.local import statefile
 from kvnode.monitoring.routes import FRESH_S
+from kvnode.security.authentication import digest_of
 
 ALERTS = ROOT / "scripts/deploy/alerts.yaml"
 RULES = yaml.safe_load(ALERTS.read_text())["groups"][0]["rules"]

@@ -16,9 +16,10 @@ import pytest
 import yaml
 
 from kvclient.errors import ConfigError
-from kvnode import __version__, systemd
+from kvnode import __version__
 from kvnode import config as configuration
 from kvnode.local import plan
+from kvnode.server import systemd
 from kvnode.util import files
 
 ROOT = Path(__file__).parents[2]

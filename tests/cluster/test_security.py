@@ -23,12 +23,12 @@ import kvclient.sync
 from kvclient.net.tls import context_of
 from kvclient.wire import messages as m
 from kvclient.wire.frames import Decoder, encode
-from kvnode import certificates
 from kvnode import config as configuration
 from kvnode.cli import probe
 from kvnode.config import Config
 from kvnode.config.security import Rule, UserConfig
-from kvnode.gate import digest_of
+from kvnode.security import certificates
+from kvnode.security.authentication import digest_of
 from kvnode.util import files
 
 TOKEN = "marked-token-that-must-be-nowhere"

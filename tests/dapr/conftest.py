@@ -13,9 +13,9 @@ import pytest
 from gateways import Gateway, Http, run_gateway, settings_of
 from processes import RealCluster, cluster, own_packages, run_cluster
 
-from kvnode import certificates
 from kvnode.config import Config, GatewayConfig, local
 from kvnode.dapr.settings import GatewaySettings
+from kvnode.security import certificates
 
 __all__ = ["cluster", "own_packages"]
 

@@ -13,11 +13,11 @@ import pytest
 from gateways import Gateway, Http
 
 from kvclient.errors import ConfigError
-from kvnode import certificates
 from kvnode.config import Config
 from kvnode.dapr.grpc import SERVICE
 from kvnode.dapr.settings import Bounds
 from kvnode.dapr.tls import ServerCertificate
+from kvnode.security import certificates
 
 
 @pytest.fixture

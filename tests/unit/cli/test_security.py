@@ -15,7 +15,7 @@ from kvclient.net.credentials import VARIABLES
 from kvnode import config as configuration
 from kvnode.cli import target
 from kvnode.cli.security import certs, token
-from kvnode.gate import digest_of
+from kvnode.security.authentication import digest_of
 from kvnode.util import files
 
 FILE = """[cluster]

@@ -7,11 +7,11 @@ import pytest
 
 from kvclient.wire import messages as m
 from kvclient.wire.frames import HEADER_BYTES, encode
-from kvnode import tap
 from kvnode.cli.lab import _Terminal
 from kvnode.lab import drawing
 from kvnode.lab.arrows import USUAL, Arrow, arrows_of
 from kvnode.lab.telling import ClaimError, Teller
+from kvnode.server import message_trace
 
 
 def test_a_message_is_drawn_once_and_crossed_out_unless_it_arrived(tmp_path: Path) -> None:
@@ -27,7 +27,9 @@ def test_a_message_is_drawn_once_and_crossed_out_unless_it_arrived(tmp_path: Pat
         ("n2", "n1", False, [digest]),
         ("n2", "n1", True, [digest]),
     ):
-        tap.append(tape, tap.Record(source, target, has_arrived, encode(messages, 1024)[HEADER_BYTES:]))
+        message_trace.append(
+            tape, message_trace.Record(source, target, has_arrived, encode(messages, 1024)[HEADER_BYTES:])
+        )
     assert drawing.text(nodes, arrows_of(tape.read_bytes(), nodes, USUAL)) == [
         "  n1           n2          n3",
         "   |--------- read --------x|",
@@ -44,7 +46,7 @@ def test_a_narrow_terminal_gets_every_word_of_a_label() -> None:
 
 
 def test_nothing_is_recorded_without_a_tape(tmp_path: Path) -> None:
-    tap.append(tmp_path / "tape", tap.Record("n1", "n2", True, b"secret"))
+    message_trace.append(tmp_path / "tape", message_trace.Record("n1", "n2", True, b"secret"))
     assert list(tmp_path.iterdir()) == []
 
 

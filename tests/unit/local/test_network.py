@@ -9,11 +9,11 @@ import pytest
 
 from kvclient.errors import ConfigError
 from kvnode import config as configuration
-from kvnode import process
 from kvnode.config import Config
 from kvnode.local.network import NODES_MAX, Network
 from kvnode.local.proxy import CLEAR, Condition
 from kvnode.local.statefile import LocalError
+from kvnode.server import process
 
 BOTH = [["n1", "n2"], ["n2", "n1"]]
 

@@ -16,9 +16,9 @@ from kvclient.wire import messages as m
 from kvclient.wire.frames import Decoder, encode
 from kvclient.wire.messages import PROTOCOL_VERSION, Hello, MessageError, Welcome
 from kvnode.config import Limits, local
-from kvnode.credentials import Credentials
 from kvnode.net.connection import Link, Refusal
 from kvnode.net.listener import Listener
+from kvnode.security.credentials import Credentials
 from kvnode.simulation.unsealed import Unsealed
 
 NODE = {"name": "n2", "node_id": 2, "incarnation": 1, "process": 9, "epoch": 1, "found": 3, "age": 4}

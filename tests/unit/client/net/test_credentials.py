@@ -9,8 +9,8 @@ import pytest
 from kvclient.errors import ConfigError, InvalidRequest
 from kvclient.net import credentials
 from kvclient.net.tls import uri_of
-from kvnode import certificates
 from kvnode.config import Config, local
+from kvnode.security import certificates
 
 
 @pytest.fixture(autouse=True)

@@ -13,11 +13,11 @@ import pytest
 
 from kvclient.errors import ConfigError
 from kvclient.wire.values import Ballot
-from kvnode import faults, process
 from kvnode.config import Limits
 from kvnode.core.record import EMPTY_IMAGE
-from kvnode.faults import HEALTHY, Faults, Follower
 from kvnode.runtime import RealClock
+from kvnode.server import fault_injection, process
+from kvnode.server.fault_injection import HEALTHY, Faults, Follower
 
 KEY = b"\0\1default\0k"
 IMAGE = EMPTY_IMAGE._replace(promised=Ballot(bytes(27) + b"\1"))
@@ -31,7 +31,7 @@ class Bench:
         self.clock = RealClock(7)
         self.failures: list[BaseException] = []
         self._failed = asyncio.Event()
-        monkeypatch.setattr(faults, "POLL_S", 0.0)
+        monkeypatch.setattr(fault_injection, "POLL_S", 0.0)
         loop = asyncio.get_running_loop()
         self.follower = Follower(self.path, self.clock, loop)
         self.engine = self.follower.open_engine(folder / "rows", Limits(), self._on_failure, loop, create=True)
@@ -96,7 +96,7 @@ async def test_a_slow_sync_is_acknowledged_all_the_same(bench: Bench) -> None:
 
 
 def test_without_a_file_nothing_is_wrong(tmp_path: Path) -> None:
-    assert faults.load(tmp_path / "n1.json") == HEALTHY
+    assert fault_injection.load(tmp_path / "n1.json") == HEALTHY
 
 
 @pytest.mark.parametrize(
@@ -122,20 +122,20 @@ def test_a_file_that_says_something_else_is_refused_in_one_sentence(tmp_path: Pa
     path = tmp_path / "n1.json"
     path.write_bytes(text.encode("latin-1"))
     with pytest.raises(ConfigError, match=re.escape(said)) as refusal:
-        faults.load(path)
+        fault_injection.load(path)
     assert str(refusal.value).startswith(str(path))
     assert "\n" not in str(refusal.value)
 
 
 def test_a_file_that_cannot_be_read_is_refused(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="cannot be read: Is a directory"):
-        faults.load(tmp_path)
+        fault_injection.load(tmp_path)
 
 
 def test_whole_seconds_are_seconds(tmp_path: Path) -> None:
     path = tmp_path / "n1.json"
     path.write_text('{"sync_delay_s": 1}')
-    assert faults.load(path) == Faults(sync_delay_s=1)
+    assert fault_injection.load(path) == Faults(sync_delay_s=1)
 
 
 def test_a_node_that_goes_wrong_on_purpose_says_so(

@@ -8,8 +8,8 @@ from types import SimpleNamespace
 import pytest
 
 from kvnode import config as configuration
-from kvnode import process
 from kvnode.config.security import SecurityConfig
+from kvnode.server import process
 
 
 @pytest.mark.parametrize(

@@ -16,10 +16,10 @@ from typing import Any
 
 from kvclient.net.tls import uri_in, uri_of
 from kvclient.wire.messages import DENIED, fields_check
-from kvnode.audit import Audit, Stranger
 from kvnode.config import Config
 from kvnode.core.access import User, user_of
 from kvnode.net.connection import Link
+from kvnode.security.audit import Audit, Stranger
 
 _HOW = "give ca=... with cert=... and key=..., or token=... (docs/security.md)"
 

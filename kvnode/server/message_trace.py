@@ -18,8 +18,8 @@ from msgspec import msgpack
 
 from kvclient.wire.frames import Decoder, FrameError
 from kvnode.config import Config
-from kvnode.credentials import Credentials
 from kvnode.net.connection import Link
+from kvnode.security.credentials import Credentials
 
 TAPE_BYTES_MAX = 64 << 20
 

@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from kvnode.audit import Audit
 from kvnode.config import local
-from kvnode.gate import Gate
+from kvnode.security.audit import Audit
+from kvnode.security.authentication import Gate
 
 ENDS = "Jan  5 09:00:00 2030 GMT"
 

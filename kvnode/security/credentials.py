@@ -42,7 +42,7 @@ class Credentials:
         except ConfigError:
             if not config.is_local:
                 raise
-            from kvnode import certificates  # and with it `cryptography`, which a node has no other use for
+            from kvnode.security import certificates  # and with it `cryptography`, which a node has no other use for
 
             certificates.make(config, certificates.CA_DAYS)
             self.renew()

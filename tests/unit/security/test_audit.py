@@ -8,8 +8,8 @@ import logging
 import pytest
 from unit.fakes import manual_runtime
 
-from kvnode.audit import Audit
 from kvnode.core.access import user_of
+from kvnode.security.audit import Audit
 from kvnode.util import logs
 
 

@@ -30,15 +30,16 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 from kvclient.errors import ConfigError
-from kvnode import __version__, founding, systemd
+from kvnode import __version__
 from kvnode.cluster.identities import ProcessIdentity
 from kvnode.config import METRICS_VARIABLE, Config, is_loopback
-from kvnode.credentials import Credentials
-from kvnode.descriptors import fitted
 from kvnode.monitoring.routes import Routes
 from kvnode.monitoring.server import Server
 from kvnode.node import Node
 from kvnode.runtime import RealClock, Runtime, real_runtime
+from kvnode.security.credentials import Credentials
+from kvnode.server import bootstrap, systemd
+from kvnode.server.fd_limits import fitted
 from kvnode.storage.directory import DataDirectory
 from kvnode.storage.engine import Engine
 from kvnode.storage.rocks import RocksEngine
@@ -111,8 +112,8 @@ async def run(config: Config, node_id: str, reread: Callable[[], Config], *, acc
             create=not directory.identity.has_rows,
         )
         directory.mark_rows()
-        first = founding.first_epoch(config, node_id)
-        founding.keep_types(replace(config, partitions=first.ring.partitions), engine)
+        first = bootstrap.first_epoch(config, node_id)
+        bootstrap.keep_types(replace(config, partitions=first.ring.partitions), engine)
         kept = directory.identity
         identity = ProcessIdentity(node_id, kept.node_id, kept.incarnation, runtime.rng.getrandbits(63))
         peers = partial(_peers, os.environ.get(PEERS_VARIABLE, ""), node_id)
@@ -120,13 +121,13 @@ async def run(config: Config, node_id: str, reread: Callable[[], Config], *, acc
         node = Node(
             config, identity, engine, runtime, credentials, is_new=is_new, since=kept.since, dialled=peers, first=first
         )
-        if difference := founding.difference(config, node.view.membership.ring):
+        if difference := bootstrap.difference(config, node.view.membership.ring):
             _log.warning("%s", difference)
         node.on_refusal = die
         node.process_facts = lambda: process_facts() | _facts_of_security(config, credentials)
         node.on_waiting = lambda text: _tell(f"kvnode {node_id} waits to be let in: {text}")
         node.on_serving = lambda: _announce(node, directory)
-        node.on_ring = lambda: directory.note_ring(founding.note_of(node.view.membership))
+        node.on_ring = lambda: directory.note_ring(bootstrap.note_of(node.view.membership))
         async with _monitored(node, credentials, *metrics_address):
             await _serve(node, loop, partial(_renew, node, credentials), reread)
         directory.mark_clean()
@@ -167,7 +168,7 @@ def _credentials(config: Config, node_id: str) -> Credentials:
     tape = os.environ.get(TAP_VARIABLE)
     if not tape:
         return Credentials(config, node_id)
-    from kvnode.tap import Tapped
+    from kvnode.server.message_trace import Tapped
 
     _log.warning("%s=%s: this node records keys and values there; unset it in production", TAP_VARIABLE, tape)
     return Tapped(config, node_id, Path(tape))
@@ -178,7 +179,7 @@ def _engine_opener(node_id: str, runtime: Runtime) -> Callable[..., Engine]:
     faults = os.environ.get(FAULTS_VARIABLE)
     if not faults:
         return RocksEngine.open
-    from kvnode.faults import Follower
+    from kvnode.server.fault_injection import Follower
 
     assert isinstance(runtime.clock, RealClock)
     return Follower(Path(faults) / f"{node_id}.json", runtime.clock, asyncio.get_running_loop()).open_engine
@@ -288,7 +289,7 @@ def _warn_of_reach(node: Node) -> None:
 
 
 def _announce(node: Node, directory: DataDirectory) -> None:
-    directory.note_ring(founding.note_of(node.view.membership))  # first: a directory that has served is never without
+    directory.note_ring(bootstrap.note_of(node.view.membership))  # first: a directory that has served is never without
     directory.mark_bound()
     address = node.config.nodes[node.view.home]
     _tell(f"kvnode {address.id} serves on {address.address}")

@@ -9,12 +9,12 @@ from pathlib import Path
 
 import pytest
 
-from kvnode import founding
 from kvnode.cluster.view import founded
 from kvnode.config import Config, NodeConfig, StoreConfig, local
 from kvnode.coordinator.hint_rows import HintRows
 from kvnode.core.membership import Epoch
 from kvnode.core.record import EMPTY_IMAGE, Entry
+from kvnode.server import bootstrap
 from kvnode.storage.directory import DataDirectory
 from kvnode.storage.errors import StorageError
 from kvnode.storage.memory import MemoryEngine
@@ -23,7 +23,7 @@ Change = Callable[[Config], Config]
 
 
 def start(
-    config: Config, name: str = "n1", *, serves: bool = True, notes: bool = True, note: founding.Note | None = None
+    config: Config, name: str = "n1", *, serves: bool = True, notes: bool = True, note: bootstrap.Note | None = None
 ) -> None:
     """Start a node of `config` and stop it again; an earlier version `notes` nothing."""
     directory = DataDirectory.open(
@@ -34,7 +34,7 @@ def start(
         volatile=False,
     )
     if serves and notes:
-        directory.note_ring(note or founding.note_of(founded(config)))
+        directory.note_ring(note or bootstrap.note_of(founded(config)))
     if serves:
         directory.mark_bound()
     directory.close()
@@ -78,25 +78,25 @@ def test_the_ring_counts_where_an_edited_file_is_of_another_mind_and_that_is_sai
     """R26, R27: acknowledged writes are looked for where they are."""
     start(config)
     edited = change(config)
-    epoch = founding.first_epoch(edited, "n1")
+    epoch = bootstrap.first_epoch(edited, "n1")
     assert epoch.ring == founded(config).ring
-    assert founding.difference(config, epoch.ring) == ""
-    assert said in founding.difference(edited, epoch.ring)
+    assert bootstrap.difference(config, epoch.ring) == ""
+    assert said in bootstrap.difference(edited, epoch.ring)
 
 
 def test_a_node_is_reached_where_the_file_says_and_else_where_it_was(config: Config) -> None:
     start(config)
     moved = replace(config, nodes=(replace(config.nodes[0], host="db1", port=1), config.nodes[1]))
-    assert founding.first_epoch(moved, "n1").addresses == {
+    assert bootstrap.first_epoch(moved, "n1").addresses == {
         "n1": ("db1", 1), "n2": ("127.0.0.1", 7402), "n3": ("127.0.0.1", 7403)
     }  # fmt: skip
 
 
 def test_a_first_file_that_was_wrong_can_be_corrected_until_a_node_serves(config: Config) -> None:
     start(replace(config, partitions=8), serves=False)
-    assert founding.first_epoch(config, "n1").ring.partitions == 256
+    assert bootstrap.first_epoch(config, "n1").ring.partitions == 256
     start(config)
-    assert founding.first_epoch(replace(config, partitions=8), "n1").ring.partitions == 256
+    assert bootstrap.first_epoch(replace(config, partitions=8), "n1").ring.partitions == 256
 
 
 def test_a_new_directory_believes_its_neighbours_more_than_a_file_in_which_all_nodes_were_renamed(
@@ -104,36 +104,36 @@ def test_a_new_directory_believes_its_neighbours_more_than_a_file_in_which_all_n
 ) -> None:
     """Else they would begin an empty cluster beside what was acknowledged."""
     start(config)
-    assert names(founding.first_epoch(renamed(config), "an1")) == ["n1", "n2", "n3"]
-    assert names(founding.first_epoch(replace(renamed(config), cluster_name="other"), "an1")) == ["an1", "an2", "an3"]
+    assert names(bootstrap.first_epoch(renamed(config), "an1")) == ["n1", "n2", "n3"]
+    assert names(bootstrap.first_epoch(replace(renamed(config), cluster_name="other"), "an1")) == ["an1", "an2", "an3"]
 
 
 def test_a_directory_of_an_earlier_version_has_no_note_and_goes_by_what_was_started_or_the_file(config: Config) -> None:
     start(config, notes=False)
-    assert founding.first_epoch(config, "n1") == founded(config)
-    assert founding.latest_note(config.data_dir, "local") is None
-    assert founding.latest_note(config.data_dir, "local", config) == founding.note_of(founded(config))
+    assert bootstrap.first_epoch(config, "n1") == founded(config)
+    assert bootstrap.latest_note(config.data_dir, "local") is None
+    assert bootstrap.latest_note(config.data_dir, "local", config) == bootstrap.note_of(founded(config))
 
 
 def test_a_note_without_addresses_is_read(config: Config) -> None:
     """They are there since the set of nodes can change."""
-    note = founding.note_of(founded(config))
+    note = bootstrap.note_of(founded(config))
     for node in note["nodes"]:
         del node["address"]
     start(config, note=note)
     assert json.loads((config.data_dir / "n1" / "ring.json").read_text())["epoch"] == 1
-    assert founding.first_epoch(config, "n1") == founded(config)
+    assert bootstrap.first_epoch(config, "n1") == founded(config)
 
 
 def test_the_latest_note_counts_and_a_damaged_one_stops_nobody(config: Config) -> None:
     start(config)
-    start(config, "n2", note={**founding.note_of(founded(config)), "epoch": 7})
-    latest = founding.latest_note(config.data_dir, "local")
+    start(config, "n2", note={**bootstrap.note_of(founded(config)), "epoch": 7})
+    latest = bootstrap.latest_note(config.data_dir, "local")
     assert latest is not None
     assert latest["epoch"] == 7
     (config.data_dir / "n1" / "identity.json").write_text("{}")
     (config.data_dir / "n2" / "ring.json").write_text("rotten")
-    assert founding.latest_note(config.data_dir, "local") is None
+    assert bootstrap.latest_note(config.data_dir, "local") is None
 
 
 def test_a_store_keeps_its_type_while_it_has_rows() -> None:
@@ -141,13 +141,13 @@ def test_a_store_keeps_its_type_while_it_has_rows() -> None:
     engine, plain = MemoryEngine(lambda then: then(), lambda error: None), Config("c", (), Path("x"))
     typed = with_store(plain, StoreConfig("likes", type="counter"))
     for config in (plain, typed, plain, typed):
-        founding.keep_types(config, engine)
+        bootstrap.keep_types(config, engine)
     engine.put(b"\0\7likes\0k", EMPTY_IMAGE._replace(overlay=Entry(b"\3" + bytes(61))), sync=True, then=None)
-    founding.keep_types(typed, engine)
+    bootstrap.keep_types(typed, engine)
     with pytest.raises(
         StorageError, match=r'"likes" holds data of type = "counter", .* says "value": put "counter" back'
     ):
-        founding.keep_types(plain, engine)
+        bootstrap.keep_types(plain, engine)
 
 
 def test_a_write_that_is_kept_for_others_keeps_the_type_too() -> None:
@@ -155,4 +155,4 @@ def test_a_write_that_is_kept_for_others_keeps_the_type_too() -> None:
     engine, plain = MemoryEngine(lambda then: then(), lambda error: None), Config("c", (), Path("x"))
     HintRows(["n1"], engine).put(0, b"\0\7likes\0a/b", 1, Entry(b"\1" + bytes(61)))
     with pytest.raises(StorageError, match='"likes" holds data of type = "value"'):
-        founding.keep_types(with_store(plain, StoreConfig("likes", type="counter")), engine)
+        bootstrap.keep_types(with_store(plain, StoreConfig("likes", type="counter")), engine)

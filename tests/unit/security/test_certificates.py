@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 
 from kvclient.errors import ConfigError
-from kvnode import certificates
 from kvnode.config import Config, NodeConfig, local
-from kvnode.credentials import Credentials
+from kvnode.security import certificates
+from kvnode.security.credentials import Credentials
 from kvnode.util import files
 
 

@@ -1,0 +1,1 @@
+"""TLS certificates, authentication of nodes and users, and the audit log."""
