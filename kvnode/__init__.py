@@ -8,7 +8,7 @@ import sys
 from importlib.util import find_spec
 from pathlib import Path
 
-_COMPILED_SAMPLE = "kvnode.core.register"
+_COMPILED_SAMPLE = "kvnode.core.paxos.register"
 """One of the modules that `hatch_build.py` compiles."""
 
 

@@ -17,7 +17,7 @@ from typing import Final
 
 from kvclient.wire.crdt import TYPES
 from kvclient.wire.messages import DENIED
-from kvnode.core.hot import HotKeys
+from kvnode.core.hot_keys import HotKeys
 from kvnode.runtime import Clock
 
 _SAMPLES: Final = 1024

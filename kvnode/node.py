@@ -48,11 +48,11 @@ from kvnode.coordinator.scan import Scans
 from kvnode.coordinator.strong import Strong
 from kvnode.coordinator.strong_reads import StrongReads
 from kvnode.coordinator.transactions import Transactions
-from kvnode.core.access import User
-from kvnode.core.clock import HybridClock, writer_id
+from kvnode.core.acl import User
 from kvnode.core.load import Load
 from kvnode.core.membership import Epoch
-from kvnode.core.version import BallotIssuer
+from kvnode.core.model.hlc import HybridClock, writer_id
+from kvnode.core.model.version import BallotIssuer
 from kvnode.metrics import Statistics
 from kvnode.net.connection import Link, Refusal
 from kvnode.net.dialer import Dialer

@@ -7,7 +7,7 @@ from world import World
 
 from kvnode.config import Limits, StoreConfig
 from kvnode.core.merkle import Tree, item_of, position_of
-from kvnode.core.record import EMPTY_IMAGE
+from kvnode.core.model.record import EMPTY_IMAGE
 
 GRACE_S = 100
 WINDOW_S = 62.0

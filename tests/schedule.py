@@ -18,7 +18,7 @@ from world import Call, World
 
 from kvclient.wire import messages as m
 from kvclient.wire.frames import pack
-from kvnode.core.register import InvariantViolation
+from kvnode.core.paxos.register import InvariantViolation
 
 
 class Broken(AssertionError):

@@ -29,7 +29,7 @@ from kvnode.cluster.identities import ProcessIdentity
 from kvnode.cluster.view import EPOCH, founded
 from kvnode.config import Config, Limits, NodeConfig, StoreConfig, local
 from kvnode.core.membership import Epoch
-from kvnode.core.register import Register
+from kvnode.core.paxos.register import Register
 from kvnode.node import Node
 from kvnode.runtime import Runtime
 from kvnode.simulation.unsealed import Unsealed

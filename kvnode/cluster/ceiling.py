@@ -14,8 +14,8 @@ from typing import Final
 
 from kvclient.wire.values import Ballot
 from kvnode.cluster.age import DirectoryAge
-from kvnode.core.clock import stamp_ms, stamp_of
-from kvnode.core.version import BallotIssuer, ballot_greatest_at
+from kvnode.core.model.hlc import stamp_ms, stamp_of
+from kvnode.core.model.version import BallotIssuer, ballot_greatest_at
 from kvnode.runtime import Clock
 from kvnode.storage.engine import Engine
 

@@ -23,12 +23,12 @@ from kvclient.wire.values import (
     Version,
     body_version,
 )
-from kvnode.core.clock import STAMP_MAX
-from kvnode.core.intents import tail_check
-from kvnode.core.merging import does_merge
-from kvnode.core.proposer import ReplicaState
-from kvnode.core.record import Entry, Image, Record
-from kvnode.core.window import ENTRY_BYTES as WINDOW_ENTRY_BYTES
+from kvnode.core.model.crdt import does_merge
+from kvnode.core.model.dedup import ENTRY_BYTES as WINDOW_ENTRY_BYTES
+from kvnode.core.model.hlc import STAMP_MAX
+from kvnode.core.model.intents import tail_check
+from kvnode.core.model.record import Entry, Image, Record
+from kvnode.core.paxos.proposer import ReplicaState
 
 KEY_BYTES_MIN: Final = 5
 """Partition 2, a store's name of one byte, a zero byte, a key of one byte."""

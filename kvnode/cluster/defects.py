@@ -25,13 +25,13 @@ from traceback import walk_tb
 from typing import Final, Protocol
 
 from kvclient.wire.messages import MessageError
-from kvnode.core.register import InvariantViolation
+from kvnode.core.paxos.register import InvariantViolation
 from kvnode.storage.errors import StorageError
 
 _FATAL: Final = (InvariantViolation, StorageError, AssertionError, MessageError)
 """Never a request's own: MessageError is for the link."""
 _COPIES: Final = (
-    "kvnode.core.clock", "kvnode.core.register", "kvnode.cluster.ceiling", "kvnode.replica.", "kvnode.storage.",
+    "kvnode.core.model.hlc", "kvnode.core.paxos.register", "kvnode.cluster.ceiling", "kvnode.replica.", "kvnode.storage.",
 )  # fmt: skip
 """Modules whose state must be right for anything that this node says to be true."""
 _KINDS_MAX: Final = 256

@@ -20,7 +20,7 @@ from kvnode.cluster.identities import ProcessIdentity
 from kvnode.cluster.peers import Link, Peers
 from kvnode.cluster.view import RING_PREFIX
 from kvnode.core.membership import Epoch, describe, unpack
-from kvnode.core.record import Image
+from kvnode.core.model.record import Image
 from kvnode.storage.engine import Engine
 
 _META: Final = "ring"

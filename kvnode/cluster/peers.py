@@ -18,8 +18,8 @@ from kvclient.wire.messages import VERSION, Message
 from kvnode.cluster.age import DirectoryAge
 from kvnode.cluster.view import View
 from kvnode.config import Limits
-from kvnode.core.access import User
-from kvnode.core.detector import Detector
+from kvnode.core.acl import User
+from kvnode.core.failure_detector import Detector
 from kvnode.core.load import Load, busy
 from kvnode.metrics import Statistics
 

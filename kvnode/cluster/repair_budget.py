@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import Any, Final
 
 from kvnode.config import Limits
-from kvnode.core.budget import SAMPLES_MIN, Budget
+from kvnode.core.rate_limiter import SAMPLES_MIN, Budget
 from kvnode.metrics import Statistics
 from kvnode.runtime import Clock
 

@@ -32,10 +32,10 @@ from kvnode.coordinator.requests import ForwardLink, Request
 from kvnode.coordinator.scan import Scans
 from kvnode.coordinator.strong import Strong
 from kvnode.coordinator.transactions import Transactions
-from kvnode.core.access import READ, User
-from kvnode.core.clock import is_credible
-from kvnode.core.operation import CHECK_NONE, Operation, Result, read_operation
-from kvnode.core.version import version_stamp
+from kvnode.core.acl import READ, User
+from kvnode.core.model.hlc import is_credible
+from kvnode.core.model.operation import CHECK_NONE, Operation, Result, read_operation
+from kvnode.core.model.version import version_stamp
 from kvnode.metrics import STATUS, Statistics
 from kvnode.runtime import Runtime
 

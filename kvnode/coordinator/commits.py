@@ -19,7 +19,7 @@ from kvnode.cluster.repair_budget import RepairBudget
 from kvnode.cluster.view import Placement
 from kvnode.config import Limits
 from kvnode.coordinator.hints import Hints
-from kvnode.core.record import Record
+from kvnode.core.model.record import Record
 from kvnode.replica.registers import Registers
 from kvnode.runtime import Timers
 

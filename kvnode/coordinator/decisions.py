@@ -30,11 +30,11 @@ from kvclient.wire.values import NO_BALLOT, Ballot
 from kvnode.cluster.conversations import Conversation, Conversations, Steps
 from kvnode.cluster.view import Placement
 from kvnode.coordinator.strong import Strong
-from kvnode.core.operation import ACCEPT_AGAIN, Result, read_operation
+from kvnode.core.model.operation import ACCEPT_AGAIN, Result, read_operation
+from kvnode.core.model.record import NO_RECORD
+from kvnode.core.paxos.quorum_read import latest_chosen
+from kvnode.core.paxos.register import Digest, digest_of, digest_parse
 from kvnode.core.quorum import Voters
-from kvnode.core.reading import latest_chosen
-from kvnode.core.record import NO_RECORD
-from kvnode.core.register import Digest, digest_of, digest_parse
 from kvnode.replica.registers import MISSED, Registers
 from kvnode.runtime import Runtime
 

@@ -15,8 +15,8 @@ from kvclient.wire.integers import OPERAND_BYTES, operand_unpack
 from kvclient.wire.values import NO_VERSION, TTL_MS_MAX, Version, etag_parse
 from kvnode.cluster.view import Placement
 from kvnode.config import Limits
-from kvnode.core.merging import Act, act_of
-from kvnode.core.operation import CHECK_ABSENT, CHECK_ETAG, CHECK_NONE, Edit
+from kvnode.core.model.crdt import Act, act_of
+from kvnode.core.model.operation import CHECK_ABSENT, CHECK_ETAG, CHECK_NONE, Edit
 
 STEPS_MAX: Final = 4096
 """Of one operation, over all its keys: Dapr's workflows purge a whole history at once."""

@@ -45,15 +45,15 @@ from kvnode.coordinator.hints import Hints
 from kvnode.coordinator.requests import Request
 from kvnode.coordinator.strong import Strong
 from kvnode.coordinator.watches import Watches
-from kvnode.core.clock import HybridClock, is_credible, stamp_ms
-from kvnode.core.merging import does_merge, entry_of, join
-from kvnode.core.operation import read_operation
-from kvnode.core.proposer import ReplicaState
-from kvnode.core.reading import why_not_alone
-from kvnode.core.record import NO_RECORD, Entry, Image, entry_is_absent_based, entry_make, entry_version
-from kvnode.core.register import visible_body
-from kvnode.core.version import version_eventual, version_is_absent, version_sballot, version_stamp
-from kvnode.core.window import is_held
+from kvnode.core.model.crdt import does_merge, entry_of, join
+from kvnode.core.model.dedup import is_held
+from kvnode.core.model.hlc import HybridClock, is_credible, stamp_ms
+from kvnode.core.model.operation import read_operation
+from kvnode.core.model.record import NO_RECORD, Entry, Image, entry_is_absent_based, entry_make, entry_version
+from kvnode.core.model.version import version_eventual, version_is_absent, version_sballot, version_stamp
+from kvnode.core.paxos.proposer import ReplicaState
+from kvnode.core.paxos.quorum_read import why_not_alone
+from kvnode.core.paxos.register import visible_body
 from kvnode.metrics import Statistics
 from kvnode.replica.disk_space import DiskSpace
 from kvnode.replica.registers import Registers, held_bytes

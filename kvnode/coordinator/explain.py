@@ -24,15 +24,15 @@ from kvnode.cluster.conversations import EXPIRED, Conversation, Conversations, S
 from kvnode.cluster.peers import ClientLink
 from kvnode.cluster.view import Placement
 from kvnode.coordinator.requests import Request
-from kvnode.core.access import READ
-from kvnode.core.merging import does_merge, join
-from kvnode.core.proposer import ReplicaState
+from kvnode.core.acl import READ
+from kvnode.core.model.crdt import does_merge, join
+from kvnode.core.model.dedup import Window, is_held
+from kvnode.core.model.record import NO_RECORD, Image, entry_version
+from kvnode.core.model.version import ballot_text, version_text
+from kvnode.core.paxos.proposer import ReplicaState
+from kvnode.core.paxos.quorum_read import Evidence, FastRead
+from kvnode.core.paxos.register import digest_of, visible_body
 from kvnode.core.quorum import Quorums
-from kvnode.core.reading import Evidence, FastRead
-from kvnode.core.record import NO_RECORD, Image, entry_version
-from kvnode.core.register import digest_of, visible_body
-from kvnode.core.version import ballot_text, version_text
-from kvnode.core.window import Window, is_held
 from kvnode.runtime import Clock
 
 _EXPLAIN_S: Final = 1.0

@@ -15,8 +15,8 @@ from itertools import islice
 from typing import Final
 
 from kvclient.wire.values import NO_VERSION
-from kvnode.core.hints import HINT_BYTES, Hint, Ledgers
-from kvnode.core.record import NO_ENTRY, Entry, entry_version
+from kvnode.core.hint_queue import HINT_BYTES, Hint, Ledgers
+from kvnode.core.model.record import NO_ENTRY, Entry, entry_version
 from kvnode.storage.engine import Engine
 
 PREFIX: Final = "hint/"

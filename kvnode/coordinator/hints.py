@@ -34,9 +34,9 @@ from kvnode.cluster.repair_budget import RepairBudget
 from kvnode.config import Limits
 from kvnode.coordinator.hint_rows import HintRows
 from kvnode.coordinator.unconfirmed import Unconfirmed
-from kvnode.core.budget import DEBT_S
-from kvnode.core.hints import HINT_BYTES, Hint, Ledger, Ledgers, Owed
-from kvnode.core.record import EMPTY_IMAGE, Entry, entry_version
+from kvnode.core.hint_queue import HINT_BYTES, Hint, Ledger, Ledgers, Owed
+from kvnode.core.model.record import EMPTY_IMAGE, Entry, entry_version
+from kvnode.core.rate_limiter import DEBT_S
 from kvnode.replica.acceptor import record_of
 from kvnode.replica.registers import Registers
 from kvnode.runtime import Runtime

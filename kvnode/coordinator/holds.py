@@ -23,10 +23,10 @@ from kvnode.coordinator.edits import BadField, Edits
 from kvnode.coordinator.key_queue import FOR_EVER_MS
 from kvnode.coordinator.requests import answer_of, result_of
 from kvnode.coordinator.strong import Strong
-from kvnode.core.intents import Intent, Name
-from kvnode.core.operation import APPLIED, FENCED, NOT_APPLIED, Operation, Part, Result
-from kvnode.core.parts import Ask, Finish, Intend, restarts
-from kvnode.core.window import intent_on
+from kvnode.core.model.dedup import intent_on
+from kvnode.core.model.intents import Intent, Name
+from kvnode.core.model.operation import APPLIED, FENCED, NOT_APPLIED, Operation, Part, Result
+from kvnode.core.txn.participant import Ask, Finish, Intend, restarts
 from kvnode.replica.registers import Registers
 from kvnode.runtime import Runtime
 

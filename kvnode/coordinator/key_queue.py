@@ -13,9 +13,9 @@ from typing import Final, Protocol
 from kvclient.wire.values import NO_BALLOT, Ballot
 from kvnode.cluster.conversations import Conversation
 from kvnode.cluster.view import Placement
-from kvnode.core.intents import Intent, Name
-from kvnode.core.operation import FENCED, NOT_APPLIED, UNKNOWN, Operation, Result
-from kvnode.core.parts import Ask, Decide, Finish, Intend
+from kvnode.core.model.intents import Intent, Name
+from kvnode.core.model.operation import FENCED, NOT_APPLIED, UNKNOWN, Operation, Result
+from kvnode.core.txn.participant import Ask, Decide, Finish, Intend
 
 BATCH_MAX: Final = 256
 """Operations of one round: bounds the record's window growth and the time of one turn."""

@@ -20,13 +20,13 @@ from kvnode.coordinator.decisions import Decisions
 from kvnode.coordinator.hints import Hints
 from kvnode.coordinator.requests import Request
 from kvnode.coordinator.strong import Strong
-from kvnode.core.clock import HybridClock
-from kvnode.core.merging import Act, Refused, Who, done, entry_of
-from kvnode.core.operation import read_operation
-from kvnode.core.record import Entry, entry_version
-from kvnode.core.register import visible_body
-from kvnode.core.version import version_stamp
-from kvnode.core.window import is_held
+from kvnode.core.model.crdt import Act, Refused, Who, done, entry_of
+from kvnode.core.model.dedup import is_held
+from kvnode.core.model.hlc import HybridClock
+from kvnode.core.model.operation import read_operation
+from kvnode.core.model.record import Entry, entry_version
+from kvnode.core.model.version import version_stamp
+from kvnode.core.paxos.register import visible_body
 from kvnode.replica.registers import Registers
 from kvnode.runtime import Runtime
 

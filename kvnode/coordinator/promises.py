@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from typing import Final
 
-from kvnode.core.proposer import CachedPromise
+from kvnode.core.paxos.proposer import CachedPromise
 
 _PROMISE_BYTES: Final = 300
 """Python objects of one cached promise beside its record."""

@@ -12,8 +12,8 @@ from kvclient.wire import messages as m
 from kvclient.wire.frames import pack
 from kvclient.wire.messages import Message
 from kvnode.cluster.peers import Link
-from kvnode.core import operation as op
-from kvnode.core.operation import Result
+from kvnode.core.model import operation as op
+from kvnode.core.model.operation import Result
 from kvnode.metrics import NO_STORE, Statistics
 
 _LARGE_BYTES: Final = 64 * 1024

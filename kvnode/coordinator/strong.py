@@ -31,8 +31,9 @@ from kvnode.coordinator.hints import Hints
 from kvnode.coordinator.key_queue import BATCH_MAX, KeyQueue, batch_size, fail
 from kvnode.coordinator.promises import PromiseCache
 from kvnode.coordinator.strong_reads import StrongReads
-from kvnode.core.intents import Intent
-from kvnode.core.operation import (
+from kvnode.core.model.dedup import intent_on, tail_of
+from kvnode.core.model.intents import Intent
+from kvnode.core.model.operation import (
     ACCEPT_AGAIN,
     BURY,
     HELD,
@@ -43,10 +44,9 @@ from kvnode.core.operation import (
     identity_read,
     read_operation,
 )
-from kvnode.core.proposer import Next, Round
-from kvnode.core.record import Entry
-from kvnode.core.version import ballot_ms
-from kvnode.core.window import intent_on, tail_of
+from kvnode.core.model.record import Entry
+from kvnode.core.model.version import ballot_ms
+from kvnode.core.paxos.proposer import Next, Round
 from kvnode.replica.registers import Registers
 from kvnode.runtime import Runtime
 

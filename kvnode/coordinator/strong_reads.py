@@ -27,10 +27,10 @@ from kvnode.cluster.conversations import EXPIRED, Conversation, Conversations, S
 from kvnode.cluster.view import Placement
 from kvnode.config import Limits
 from kvnode.coordinator.commits import Commits
-from kvnode.core.operation import VALUE, Operation, Result
-from kvnode.core.proposer import ReplicaState
-from kvnode.core.reading import Evidence, FastRead
-from kvnode.core.register import digests_agree
+from kvnode.core.model.operation import VALUE, Operation, Result
+from kvnode.core.paxos.proposer import ReplicaState
+from kvnode.core.paxos.quorum_read import Evidence, FastRead
+from kvnode.core.paxos.register import digests_agree
 from kvnode.metrics import Statistics
 from kvnode.replica.registers import Registers
 from kvnode.runtime import Runtime

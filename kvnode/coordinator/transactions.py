@@ -29,9 +29,8 @@ from kvnode.coordinator.holds import Errand, Errands, Holds
 from kvnode.coordinator.key_queue import FOR_EVER_MS
 from kvnode.coordinator.requests import Request, answer_of
 from kvnode.coordinator.strong import Strong
-from kvnode.core.intents import Debt, Name
-from kvnode.core.key import fails
-from kvnode.core.operation import (
+from kvnode.core.model.intents import Debt, Name
+from kvnode.core.model.operation import (
     APPLIED,
     CONFLICT,
     NOT_APPLIED,
@@ -43,9 +42,10 @@ from kvnode.core.operation import (
     Result,
     read_operation,
 )
-from kvnode.core.parts import ATTEMPT_MAX, Ask, Decide, Forget, restarts
-from kvnode.core.register import visible_body
-from kvnode.core.transaction import Course, Next
+from kvnode.core.paxos.key_state import fails
+from kvnode.core.paxos.register import visible_body
+from kvnode.core.txn.coordinator import Course, Next
+from kvnode.core.txn.participant import ATTEMPT_MAX, Ask, Decide, Forget, restarts
 from kvnode.replica.registers import Registers
 from kvnode.runtime import Runtime
 

@@ -14,8 +14,8 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from kvclient.wire.values import Version, body_is_absent, body_version
-from kvnode.core.record import Image
-from kvnode.core.register import visible_body
+from kvnode.core.model.record import Image
+from kvnode.core.paxos.register import visible_body
 from kvnode.replica.registers import Registers
 from kvnode.runtime import TimerHandle, Timers
 

@@ -26,8 +26,8 @@ from typing import Final
 from xxhash import xxh3_64_intdigest
 
 from kvclient.wire.values import BODY_HEADER_BYTES, SHOWS_NOTHING, body_is_absent
-from kvnode.core.record import Image
-from kvnode.core.register import visible_body
+from kvnode.core.model.record import Image
+from kvnode.core.paxos.register import visible_body
 
 LEVELS: Final = (6, 9, 12)
 """Bits of the levels that a walk looks at."""

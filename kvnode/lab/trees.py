@@ -13,7 +13,7 @@ from array import array
 from xxhash import xxh3_64_intdigest
 
 from kvnode.core.merkle import BITS_MAX, Tree, children, levels_of, shorten
-from kvnode.core.record import EMPTY_IMAGE
+from kvnode.core.model.record import EMPTY_IMAGE
 from kvnode.repair import packing
 
 RANGES = 256

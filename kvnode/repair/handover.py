@@ -29,9 +29,9 @@ from kvnode.cluster.conversations import Conversation, Conversations, Steps
 from kvnode.cluster.peers import Link
 from kvnode.cluster.view import EPOCH, RING_PREFIX, Placement
 from kvnode.coordinator.strong import Strong
-from kvnode.core.operation import ACCEPT_AGAIN
+from kvnode.core.model.operation import ACCEPT_AGAIN
+from kvnode.core.model.record import EMPTY_IMAGE, Entry, Image
 from kvnode.core.quorum import Voters
-from kvnode.core.record import EMPTY_IMAGE, Entry, Image
 from kvnode.repair.records import ANSWER_S, Delivery, Records, Sending
 from kvnode.replica.acceptor import Acceptor, record_of
 from kvnode.replica.registers import Registers

@@ -14,9 +14,9 @@ from typing import Any, Final
 
 from kvnode.cluster.view import View
 from kvnode.coordinator.transactions import Transactions
-from kvnode.core.intents import Name, Tail
-from kvnode.core.record import Image
-from kvnode.core.window import ENTRY_BYTES, tail_of
+from kvnode.core.model.dedup import ENTRY_BYTES, tail_of
+from kvnode.core.model.intents import Name, Tail
+from kvnode.core.model.record import Image
 from kvnode.replica.registers import Registers
 
 _AFTER_S: Final = 1.0

@@ -21,7 +21,7 @@ from typing import NamedTuple
 
 from kvclient.wire.messages import MessageError
 from kvclient.wire.values import BALLOT_BYTES, VERSION_BYTES
-from kvnode.core.record import Image, entry_version
+from kvnode.core.model.record import Image, entry_version
 
 _ROOT = struct.Struct(">BHQ")
 _KEY = struct.Struct(">QIQQ")

@@ -32,10 +32,10 @@ from kvnode.cluster.repair_budget import RepairBudget
 from kvnode.cluster.view import Placement
 from kvnode.config import Limits
 from kvnode.coordinator.strong import Strong
-from kvnode.core.operation import BURY, RESOLVE, Result
-from kvnode.core.record import Image
-from kvnode.core.register import visible_body
-from kvnode.core.window import Window
+from kvnode.core.model.dedup import Window
+from kvnode.core.model.operation import BURY, RESOLVE, Result
+from kvnode.core.model.record import Image
+from kvnode.core.paxos.register import visible_body
 from kvnode.replica.registers import Registers, is_mortal
 from kvnode.runtime import Runtime
 

@@ -27,10 +27,10 @@ from kvnode.cluster.conversations import Conversation, Conversations, Fields, Si
 from kvnode.cluster.peers import Link
 from kvnode.cluster.repair_budget import RepairBudget
 from kvnode.cluster.view import BadName
-from kvnode.core.merging import does_merge
 from kvnode.core.merkle import children, item_of, position_of, shorten
-from kvnode.core.record import NO_RECORD, Image
-from kvnode.core.register import Verdict, visible_body
+from kvnode.core.model.crdt import does_merge
+from kvnode.core.model.record import NO_RECORD, Image
+from kvnode.core.paxos.register import Verdict, visible_body
 from kvnode.repair import packing
 from kvnode.repair.trees import Trees
 from kvnode.replica.acceptor import Acceptor, record_of

@@ -27,8 +27,8 @@ from kvnode.cluster.view import View
 from kvnode.config import Limits
 from kvnode.coordinator.decisions import Decisions
 from kvnode.coordinator.strong import Strong
-from kvnode.core.operation import ACCEPT_AGAIN, RESOLVE, Result
-from kvnode.core.record import Image
+from kvnode.core.model.operation import ACCEPT_AGAIN, RESOLVE, Result
+from kvnode.core.model.record import Image
 from kvnode.replica.registers import Registers
 from kvnode.runtime import Runtime
 

@@ -29,7 +29,7 @@ from kvnode.coordinator.requests import Request
 from kvnode.coordinator.strong import Strong
 from kvnode.core import membership
 from kvnode.core.membership import Candidate, Epoch, Refusal
-from kvnode.core.operation import APPLIED, CHECK_ABSENT, CONFLICT, Edit, Operation, Result
+from kvnode.core.model.operation import APPLIED, CHECK_ABSENT, CONFLICT, Edit, Operation, Result
 from kvnode.core.ring import RingNode, RingRecord
 from kvnode.repair.handover import HandOver
 from kvnode.runtime import Runtime

@@ -16,7 +16,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Protocol
 
-from kvnode.core.record import Image
+from kvnode.core.model.record import Image
 from kvnode.replica.registers import Registers
 from kvnode.runtime import Rng
 

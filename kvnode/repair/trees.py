@@ -27,7 +27,7 @@ from kvnode.cluster.repair_budget import RepairBudget
 from kvnode.cluster.view import View
 from kvnode.config import Config
 from kvnode.core.merkle import BITS_MAX, LEVELS, Tree, item_of, position_of
-from kvnode.core.record import Image
+from kvnode.core.model.record import Image
 from kvnode.replica.registers import Registers
 from kvnode.storage.engine import Engine
 

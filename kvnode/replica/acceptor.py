@@ -37,11 +37,11 @@ from kvnode.cluster.checks import (
 from kvnode.cluster.peers import Link
 from kvnode.cluster.repair_budget import RepairBudget
 from kvnode.cluster.view import View
-from kvnode.core.clock import HybridClock, stamp_ms, stamp_of
-from kvnode.core.merging import does_merge
-from kvnode.core.record import NO_ENTRY, NO_RECORD, Entry, Image, Record, entry_version
-from kvnode.core.register import Register, Verdict, beyond, digest_of
-from kvnode.core.version import ballot_ms, version_is_absent, version_sballot, version_stamp
+from kvnode.core.model.crdt import does_merge
+from kvnode.core.model.hlc import HybridClock, stamp_ms, stamp_of
+from kvnode.core.model.record import NO_ENTRY, NO_RECORD, Entry, Image, Record, entry_version
+from kvnode.core.model.version import ballot_ms, version_is_absent, version_sballot, version_stamp
+from kvnode.core.paxos.register import Register, Verdict, beyond, digest_of
 from kvnode.replica.disk_space import DiskSpace
 from kvnode.replica.registers import CachedRegister, Registers
 from kvnode.runtime import Clock

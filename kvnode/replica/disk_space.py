@@ -15,9 +15,9 @@ from __future__ import annotations
 from typing import Final
 
 from kvclient.wire.values import body_expires_ms, body_is_absent
-from kvnode.core.record import NO_RECORD, Image, Record
-from kvnode.core.register import visible_body
-from kvnode.core.window import ENTRY_BYTES
+from kvnode.core.model.dedup import ENTRY_BYTES
+from kvnode.core.model.record import NO_RECORD, Image, Record
+from kvnode.core.paxos.register import visible_body
 from kvnode.storage.engine import Engine
 
 BACKLOG_BYTES_MAX: Final = 64 * 1024 * 1024

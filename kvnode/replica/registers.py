@@ -34,9 +34,9 @@ from kvclient.wire.values import (
     body_is_absent,
 )
 from kvnode.config import Limits
-from kvnode.core.record import EMPTY_IMAGE, Image, Record
-from kvnode.core.register import Register, Verdict, digest_of, visible_body
-from kvnode.core.window import is_held
+from kvnode.core.model.dedup import is_held
+from kvnode.core.model.record import EMPTY_IMAGE, Image, Record
+from kvnode.core.paxos.register import Register, Verdict, digest_of, visible_body
 from kvnode.storage.engine import Engine
 
 MISSED: Final = Ballot(b"\xff" * BALLOT_BYTES)

@@ -19,10 +19,10 @@ from kvnode.cluster.checks import check_ballot
 from kvnode.cluster.peers import Link
 from kvnode.cluster.repair_budget import RepairBudget
 from kvnode.cluster.view import View
-from kvnode.core.clock import stamp_of
-from kvnode.core.record import NO_RECORD, Image
-from kvnode.core.register import Verdict
-from kvnode.core.version import ballot_greatest_at, ballot_ms
+from kvnode.core.model.hlc import stamp_of
+from kvnode.core.model.record import NO_RECORD, Image
+from kvnode.core.model.version import ballot_greatest_at, ballot_ms
+from kvnode.core.paxos.register import Verdict
 from kvnode.replica.acceptor import Acceptor
 from kvnode.replica.registers import CachedRegister, Registers
 from kvnode.runtime import Clock

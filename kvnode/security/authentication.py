@@ -17,7 +17,7 @@ from typing import Any
 from kvclient.net.tls import uri_in, uri_of
 from kvclient.wire.messages import DENIED, fields_check
 from kvnode.config import Config
-from kvnode.core.access import User, user_of
+from kvnode.core.acl import User, user_of
 from kvnode.net.connection import Link
 from kvnode.security.audit import Audit, Stranger
 

@@ -19,7 +19,7 @@ from random import Random
 
 from xxhash import xxh3_64_intdigest
 
-from kvnode.core.record import EMPTY_IMAGE, Image
+from kvnode.core.model.record import EMPTY_IMAGE, Image
 from kvnode.simulation.lives import Life, SimHandle
 from kvnode.simulation.loop import SimLoop
 from kvnode.storage import rows

@@ -21,7 +21,7 @@ from __future__ import annotations
 from collections.abc import Callable, Generator
 from typing import Protocol
 
-from kvnode.core.record import Image
+from kvnode.core.model.record import Image
 from kvnode.storage.groups import Groups
 
 

@@ -22,7 +22,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Final
 
-from kvnode.core.record import Image
+from kvnode.core.model.record import Image
 from kvnode.storage import rows
 
 GROUP_ROWS_MAX: Final = 4096

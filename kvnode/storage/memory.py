@@ -12,7 +12,7 @@ from __future__ import annotations
 from bisect import bisect_left, insort
 from collections.abc import Callable, Generator
 
-from kvnode.core.record import Image
+from kvnode.core.model.record import Image
 from kvnode.storage import rows
 from kvnode.storage.groups import Group, Groups, Then
 

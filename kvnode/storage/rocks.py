@@ -45,7 +45,7 @@ from rocksdict import (
 )
 
 from kvnode.config import Limits
-from kvnode.core.record import Image
+from kvnode.core.model.record import Image
 from kvnode.storage import rows
 from kvnode.storage.errors import REPLACE_IT, DamagedRow, StorageError
 from kvnode.storage.groups import Group, Groups

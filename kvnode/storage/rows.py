@@ -25,7 +25,7 @@ from typing import Final, NoReturn
 from crc32c import crc32c
 
 from kvclient.wire.values import BALLOT_BYTES, NO_BALLOT
-from kvnode.core.record import NO_ENTRY, NO_RECORD, Entry, Image, Record
+from kvnode.core.model.record import NO_ENTRY, NO_RECORD, Entry, Image, Record
 from kvnode.storage.errors import DamagedRow
 
 ROW_FORMAT: Final = 1

@@ -11,8 +11,8 @@ from world import EPOCH, World, WorldLink, body
 
 from kvclient.wire import messages as m
 from kvnode.config import StoreConfig
-from kvnode.core.record import entry_make
-from kvnode.core.version import version_eventual
+from kvnode.core.model.record import entry_make
+from kvnode.core.model.version import version_eventual
 
 
 def a_hint_is_no_vote() -> None:

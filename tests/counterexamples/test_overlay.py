@@ -13,8 +13,8 @@ from world import Call
 from kvclient.wire import messages as m
 from kvclient.wire.values import BALLOT_BYTES, etag_parse
 from kvnode.coordinator.decisions import PATIENCE_S
-from kvnode.core import reading, register
-from kvnode.core.record import EMPTY_IMAGE
+from kvnode.core.model.record import EMPTY_IMAGE
+from kvnode.core.paxos import quorum_read, register
 
 
 def an_older_eventual_write_never_beats_a_strong_one() -> None:
@@ -233,17 +233,17 @@ def an_entry_above_the_base_sends_the_round_back() -> None:
         register.digest_of(EMPTY_IMAGE._replace(overlay=_entry(b"\x05")), register.NO_BALLOT),
         register.digest_of(EMPTY_IMAGE, register.NO_BALLOT),
     ]
-    read = reading.FastRead(_quorums())
+    read = quorum_read.FastRead(_quorums())
     outcomes = [read.on_digest(index, digest) for index, digest in enumerate(digests)]
-    claim(outcomes[-1] is reading.Evidence.ROUND, f"answered {outcomes[-1].name} past a chosen change")
+    claim(outcomes[-1] is quorum_read.Evidence.ROUND, f"answered {outcomes[-1].name} past a chosen change")
 
 
 def _entry(first: bytes) -> register.Entry:
     return register.Entry(b"\x00" + first + bytes(43) + bytes(16) + b"\0v")
 
 
-def _quorums() -> reading.Quorums:
-    return reading.Quorums(3, 2, 2)
+def _quorums() -> quorum_read.Quorums:
+    return quorum_read.Quorums(3, 2, 2)
 
 
 CASES = [

@@ -9,9 +9,9 @@ import pytest
 
 from kvclient.wire.values import Ballot
 from kvnode.coordinator.strong import PromiseCache
-from kvnode.core import register
-from kvnode.core.proposer import CachedPromise
-from kvnode.core.version import BallotIssuer
+from kvnode.core.model.version import BallotIssuer
+from kvnode.core.paxos import register
+from kvnode.core.paxos.proposer import CachedPromise
 from kvnode.replica.acceptor import Acceptor
 from kvnode.replica.registers import Registers
 from kvnode.storage.errors import StorageError

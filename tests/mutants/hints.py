@@ -12,8 +12,8 @@ from kvnode.cluster.conversations import UNSENT, Silence
 from kvnode.coordinator.hint_rows import HintRows
 from kvnode.coordinator.hints import Hints
 from kvnode.coordinator.strong import Strong
-from kvnode.core.hints import Ledger
-from kvnode.core.record import NO_ENTRY
+from kvnode.core.hint_queue import Ledger
+from kvnode.core.model.record import NO_ENTRY
 
 
 def hints_carry_proposals(patch: pytest.MonkeyPatch) -> None:

@@ -14,20 +14,21 @@ from kvclient.wire.messages import REMOVE, Conflict, Item
 from kvclient.wire.values import ENTRY_MERGES, body_content, body_times, body_version
 from kvnode.coordinator import merges
 from kvnode.coordinator.merges import Merges
-from kvnode.core import merging, proposer
-from kvnode.core.record import NO_ENTRY, entry_version
-from kvnode.core.register import Register
-from kvnode.core.version import version_stamp
+from kvnode.core.model import crdt
+from kvnode.core.model.record import NO_ENTRY, entry_version
+from kvnode.core.model.version import version_stamp
+from kvnode.core.paxos import proposer
+from kvnode.core.paxos.register import Register
 
 
 def actors_outlive_crashes(patch: pytest.MonkeyPatch) -> None:
-    actor = merging._actor
-    patch.setattr(merging, "_actor", lambda seen, who: actor(seen, who._replace(since=who.writer & ~0xFFFFFF)))
+    actor = crdt._actor
+    patch.setattr(crdt, "_actor", lambda seen, who: actor(seen, who._replace(since=who.writer & ~0xFFFFFF)))
 
 
 def the_register_has_one_name(patch: pytest.MonkeyPatch) -> None:
-    actor = merging._actor
-    patch.setattr(merging, "_actor", lambda seen, who: actor(seen, who) if who.writer else Actor(bytes(16)))
+    actor = crdt._actor
+    patch.setattr(crdt, "_actor", lambda seen, who: actor(seen, who) if who.writer else Actor(bytes(16)))
 
 
 def overlays_replace_each_other(patch: pytest.MonkeyPatch) -> None:
@@ -42,13 +43,13 @@ def overlays_replace_each_other(patch: pytest.MonkeyPatch) -> None:
 
 
 def commits_drop_what_merges(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr("kvnode.core.register.beyond", lambda record, overlay: NO_ENTRY)
+    patch.setattr("kvnode.core.paxos.register.beyond", lambda record, overlay: NO_ENTRY)
 
 
 def only_the_latest_is_folded(patch: pytest.MonkeyPatch) -> None:
     def latest(base: Any, one: Any, other: Any) -> Any:
         last = max(one, other, key=entry_version)
-        return merging.over(base, last) if last[0] & ENTRY_MERGES else last
+        return crdt.over(base, last) if last[0] & ENTRY_MERGES else last
 
     patch.setattr(proposer, "folded", latest)
 
@@ -57,11 +58,11 @@ def joins_keep_what_was_removed(patch: pytest.MonkeyPatch) -> None:
     def left(state: Any, other: Any) -> Any:
         return {dot: x for dot, x in state.dots.items() if dot in other.dots or dot[1] >= other.seen.get(dot[0], 0)}
 
-    patch.setattr(merging, "_left", left)
+    patch.setattr(crdt, "_left", left)
 
 
 def a_removal_is_no_operation(patch: pytest.MonkeyPatch) -> None:
-    done = merging.done
+    done = crdt.done
 
     def uncounted(body: Any, act: Any, who: Any) -> Any:
         after = done(body, act, who)
@@ -69,13 +70,13 @@ def a_removal_is_no_operation(patch: pytest.MonkeyPatch) -> None:
             return after
         seen = decode(body_content(body)).seen
         content = encode(decode(body_content(after))._replace(seen=seen))
-        return merging._pack(seen, content, version_stamp(body_version(after)), body_times(after))
+        return crdt._pack(seen, content, version_stamp(body_version(after)), body_times(after))
 
-    patch.setattr(merging, "done", uncounted)
+    patch.setattr(crdt, "done", uncounted)
 
 
 def versions_have_no_hash(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(merging, "xxh3_64_intdigest", lambda content: 0)
+    patch.setattr(crdt, "xxh3_64_intdigest", lambda content: 0)
 
 
 # -- by a coordinator or client: for the simulator alone
@@ -134,4 +135,4 @@ def lost_operations_are_sent_again(patch: pytest.MonkeyPatch) -> None:
 
 
 def accepts_pass_over_what_merges(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr("kvnode.core.register._is_unseen", lambda overlay, record, base: entry_version(overlay) > base)
+    patch.setattr("kvnode.core.paxos.register._is_unseen", lambda overlay, record, base: entry_version(overlay) > base)

@@ -9,9 +9,9 @@ import pytest
 from kvclient.wire.values import body_times
 from kvnode.coordinator.eventual import Eventual
 from kvnode.coordinator.strong_reads import StrongReads
-from kvnode.core.key import Key
-from kvnode.core.operation import NOT_APPLIED, VALUE, Result
-from kvnode.core.proposer import Round
+from kvnode.core.model.operation import NOT_APPLIED, VALUE, Result
+from kvnode.core.paxos.key_state import Key
+from kvnode.core.paxos.proposer import Round
 from kvnode.core.quorum import Voters
 
 
@@ -49,7 +49,7 @@ def late_refusals_are_final(patch: pytest.MonkeyPatch) -> None:
         key.must_accept = key.must_accept or not operation.is_first_try
         return Result(NOT_APPLIED, code="deadline-exceeded", is_final=True)
 
-    patch.setattr("kvnode.core.change._too_late", too_late)
+    patch.setattr("kvnode.core.paxos.change._too_late", too_late)
 
 
 def the_wall_clock_decides(patch: pytest.MonkeyPatch) -> None:

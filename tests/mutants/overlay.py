@@ -9,11 +9,11 @@ import pytest
 from kvclient.wire.values import NO_VERSION
 from kvnode.coordinator.eventual import Eventual, _is_unconfirmed
 from kvnode.coordinator.strong_reads import StrongReads
-from kvnode.core import proposer, reading, register
-from kvnode.core.clock import HybridClock
-from kvnode.core.operation import VALUE, Result
-from kvnode.core.record import Record
-from kvnode.core.version import ballot_stamp, version_sballot, version_stamp
+from kvnode.core.model.hlc import HybridClock
+from kvnode.core.model.operation import VALUE, Result
+from kvnode.core.model.record import Record
+from kvnode.core.model.version import ballot_stamp, version_sballot, version_stamp
+from kvnode.core.paxos import proposer, quorum_read, register
 
 
 def ordered_by_stamp_alone(patch: pytest.MonkeyPatch) -> None:
@@ -100,4 +100,4 @@ def nothing_is_unseen(patch: pytest.MonkeyPatch) -> None:
 
 
 def entries_prove_nothing(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(reading.FastRead, "_needs_round", lambda read, ballot: False)
+    patch.setattr(quorum_read.FastRead, "_needs_round", lambda read, ballot: False)

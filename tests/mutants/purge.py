@@ -8,14 +8,15 @@ import pytest
 
 from kvclient.wire.values import NO_BALLOT, NO_SBALLOT, body_times
 from kvnode.cluster.view import View
-from kvnode.core import change, operation, proposer, register
-from kvnode.core.clock import stamp_of
-from kvnode.core.proposer import Round
-from kvnode.core.reading import FastRead
-from kvnode.core.record import EMPTY_IMAGE, NO_RECORD
-from kvnode.core.register import Register, Verdict
-from kvnode.core.version import ballot_greatest_at, version_is_absent
-from kvnode.core.window import Window
+from kvnode.core.model import operation
+from kvnode.core.model.dedup import Window
+from kvnode.core.model.hlc import stamp_of
+from kvnode.core.model.record import EMPTY_IMAGE, NO_RECORD
+from kvnode.core.model.version import ballot_greatest_at, version_is_absent
+from kvnode.core.paxos import change, proposer, register
+from kvnode.core.paxos.proposer import Round
+from kvnode.core.paxos.quorum_read import FastRead
+from kvnode.core.paxos.register import Register, Verdict
 from kvnode.repair.purge import Purge
 from kvnode.replica.acceptor import Acceptor
 from kvnode.replica.registers import Registers

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from kvnode.core.merkle import item_of
-from kvnode.core.record import NO_ENTRY, Image
+from kvnode.core.model.record import NO_ENTRY, Image
 from kvnode.repair import comparison, packing, records, trees
 from kvnode.replica.acceptor import record_of
 

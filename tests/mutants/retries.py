@@ -10,15 +10,15 @@ from kvclient.wire.integers import integer_of, with_sum
 from kvclient.wire.values import body_pack
 from kvnode.coordinator.eventual import Eventual
 from kvnode.coordinator.strong import Strong
-from kvnode.core import change
-from kvnode.core import window as windows
-from kvnode.core.change import Change
-from kvnode.core.key import Key
-from kvnode.core.operation import CHECK_ETAG, CONFLICT, Result
-from kvnode.core.proposer import Next, Round
-from kvnode.core.record import Record
-from kvnode.core.version import ABSENT_VERSION
-from kvnode.core.window import Window
+from kvnode.core.model import dedup as windows
+from kvnode.core.model.dedup import Window
+from kvnode.core.model.operation import CHECK_ETAG, CONFLICT, Result
+from kvnode.core.model.record import Record
+from kvnode.core.model.version import ABSENT_VERSION
+from kvnode.core.paxos import change
+from kvnode.core.paxos.change import Change
+from kvnode.core.paxos.key_state import Key
+from kvnode.core.paxos.proposer import Next, Round
 
 
 def only_effects_are_remembered(patch: pytest.MonkeyPatch) -> None:

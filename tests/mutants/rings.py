@@ -14,10 +14,10 @@ from kvnode.cluster.view import View, ring_key
 from kvnode.coordinator.hints import Hints
 from kvnode.coordinator.scan import Scans
 from kvnode.core import membership
-from kvnode.core.proposer import Round
+from kvnode.core.model.record import EMPTY_IMAGE
+from kvnode.core.model.version import version_is_absent
+from kvnode.core.paxos.proposer import Round
 from kvnode.core.quorum import Quorums, Tally, Voters
-from kvnode.core.record import EMPTY_IMAGE
-from kvnode.core.version import version_is_absent
 from kvnode.repair.handover import HandOver
 from kvnode.repair.purge import Purge
 from kvnode.repair.records import Records

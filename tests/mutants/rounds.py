@@ -9,11 +9,11 @@ from msgspec.structs import replace
 
 from kvclient.wire.values import Ballot
 from kvnode.coordinator.eventual import Eventual
-from kvnode.core import register
-from kvnode.core.proposer import CachedPromise, ReplicaState, Round
+from kvnode.core.model.version import ballot_stamp
+from kvnode.core.paxos import register
+from kvnode.core.paxos.proposer import CachedPromise, ReplicaState, Round
+from kvnode.core.paxos.quorum_read import Evidence, FastRead
 from kvnode.core.quorum import Quorums
-from kvnode.core.reading import Evidence, FastRead
-from kvnode.core.version import ballot_stamp
 from kvnode.replica.acceptor import Acceptor
 
 

@@ -13,8 +13,8 @@ from kvclient.state.read_cache import Memory
 from kvclient.state.session import Seen
 from kvclient.wire.values import NO_VERSION, body_version
 from kvnode.coordinator import eventual
-from kvnode.core.reading import why_not_alone
-from kvnode.core.register import visible_body
+from kvnode.core.paxos.quorum_read import why_not_alone
+from kvnode.core.paxos.register import visible_body
 
 
 def any_replica_answers(patch: pytest.MonkeyPatch) -> None:

@@ -11,15 +11,17 @@ from kvnode.coordinator import eventual
 from kvnode.coordinator import transactions as coordinator
 from kvnode.coordinator.key_queue import KeyQueue
 from kvnode.coordinator.strong import Strong
-from kvnode.core import change, parts, register, transaction
-from kvnode.core.change import Change
-from kvnode.core.key import Key
-from kvnode.core.operation import APPLIED, FENCED, Result
-from kvnode.core.parts import Ask, Decide, Finish, Intend
-from kvnode.core.proposer import Round
-from kvnode.core.record import NO_ENTRY, Record
-from kvnode.core.transaction import Course, Next
-from kvnode.core.window import Window
+from kvnode.core.model.dedup import Window
+from kvnode.core.model.operation import APPLIED, FENCED, Result
+from kvnode.core.model.record import NO_ENTRY, Record
+from kvnode.core.paxos import change, register
+from kvnode.core.paxos.change import Change
+from kvnode.core.paxos.key_state import Key
+from kvnode.core.paxos.proposer import Round
+from kvnode.core.txn import coordinator as transaction
+from kvnode.core.txn import participant
+from kvnode.core.txn.coordinator import Course, Next
+from kvnode.core.txn.participant import Ask, Decide, Finish, Intend
 
 
 def runs_are_not_raised(patch: pytest.MonkeyPatch) -> None:
@@ -58,7 +60,7 @@ def asking_leaves_no_fence(patch: pytest.MonkeyPatch) -> None:
 def a_refusal_ends_every_run(patch: pytest.MonkeyPatch) -> None:
     """Not only those that it speaks of."""
     do = Finish.do
-    patch.setattr(Finish, "do", lambda finish, *rest: do(finish._replace(run=parts.RUN_MAX), *rest))
+    patch.setattr(Finish, "do", lambda finish, *rest: do(finish._replace(run=participant.RUN_MAX), *rest))
 
 
 def what_is_finished_leaves_no_trace(patch: pytest.MonkeyPatch) -> None:
@@ -156,9 +158,9 @@ def refusals_are_told_at_once(patch: pytest.MonkeyPatch) -> None:
 
 def restarts_count_like_attempts(patch: pytest.MonkeyPatch) -> None:
     """A coordinator that begins again outbids the next attempt."""
-    for module in (parts, transaction):
+    for module in (participant, transaction):
         patch.setattr(module, "first_run", lambda attempt: attempt)
-        patch.setattr(module, "last_run", lambda attempt: parts.RUN_MAX - 1)
+        patch.setattr(module, "last_run", lambda attempt: participant.RUN_MAX - 1)
 
 
 def what_is_forgotten_was_refused(patch: pytest.MonkeyPatch) -> None:

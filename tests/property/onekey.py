@@ -12,21 +12,21 @@ from collections.abc import Callable, Iterator
 from itertools import chain
 from typing import Any, NamedTuple
 
-from unit.core.made import ballot
+from unit.core.builders import ballot
 
 from kvclient.wire.crdt import TAG_COUNTER, TAG_SET, TAG_SIBLINGS, decode
 from kvclient.wire.messages import ADD, PUT, REMOVE
 from kvclient.wire.values import NO_BALLOT, NO_VERSION, Ballot, body_content, body_is_absent
-from kvnode.core import merging
-from kvnode.core.clock import writer_id
-from kvnode.core.merging import DELETES, Act, Who
-from kvnode.core.operation import ACCEPT_AGAIN, BURY, CHECK_NONE, Edit, Operation, identity_read
-from kvnode.core.proposer import CachedPromise, Next, ReplicaState, Round
+from kvnode.core.model import crdt
+from kvnode.core.model.crdt import DELETES, Act, Who
+from kvnode.core.model.dedup import KEEP_AFTER_DEADLINE_MS
+from kvnode.core.model.hlc import writer_id
+from kvnode.core.model.operation import ACCEPT_AGAIN, BURY, CHECK_NONE, Edit, Operation, identity_read
+from kvnode.core.model.record import EMPTY_IMAGE, Entry, Image
+from kvnode.core.model.version import ABSENT_VERSION, ballot_ms, version_stamp
+from kvnode.core.paxos.proposer import CachedPromise, Next, ReplicaState, Round
+from kvnode.core.paxos.register import Register, Verdict, beyond, visible_body
 from kvnode.core.quorum import Quorums, Voters
-from kvnode.core.record import EMPTY_IMAGE, Entry, Image
-from kvnode.core.register import Register, Verdict, beyond, visible_body
-from kvnode.core.version import ABSENT_VERSION, ballot_ms, version_stamp
-from kvnode.core.window import KEEP_AFTER_DEADLINE_MS
 
 MS = 1_000_000
 GRACE_MS = 1000
@@ -162,7 +162,7 @@ class Schedule:
         register, act = replica.register, self.draw(strong=False)
         body = visible_body(register.latest)
         stamp = max(MS + self.now << 16, version_stamp(body[:44]) + 1)  # type: ignore[arg-type]
-        after = merging.done(body, act, replica.who(stamp))
+        after = crdt.done(body, act, replica.who(stamp))
         if after == body:
             return
         before, state = decode(body_content(body)).seen if body_content(body) else {}, decode(body_content(after))

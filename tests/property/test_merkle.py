@@ -7,9 +7,9 @@ from hypothesis import strategies as st
 
 from kvclient.wire.values import BODY_HEADER_BYTES, NO_BALLOT, body_pack
 from kvnode.core.merkle import Tree, children, item_of, levels_of, position_of, shorten
-from kvnode.core.record import EMPTY_IMAGE, NO_RECORD, Image, Record, entry_make
-from kvnode.core.register import visible_body
-from kvnode.core.version import ballot_make, version_eventual, version_strong
+from kvnode.core.model.record import EMPTY_IMAGE, NO_RECORD, Image, Record, entry_make
+from kvnode.core.model.version import ballot_make, version_eventual, version_strong
+from kvnode.core.paxos.register import visible_body
 
 _BALLOTS = [ballot_make(stamp << 16, 1, 1, 1) for stamp in range(1, 5)]
 _SALT = 0x9E3779B97F4A7C15

@@ -8,7 +8,7 @@ import pytest
 from mutants import transactions
 from property.transactions import Walk, Wrong
 
-from kvnode.core import window
+from kvnode.core.model import dedup
 
 
 def run(seeds: range) -> None:
@@ -25,7 +25,7 @@ def test_a_transaction_is_whole_or_not_there_and_its_client_knows_which(first: i
 @pytest.mark.patches
 def test_so_it_is_where_windows_are_always_full(monkeypatch: pytest.MonkeyPatch) -> None:
     """R24: what makes room for others was forgotten, and is not run again."""
-    monkeypatch.setattr(window, "ENTRIES_MAX", 3)
+    monkeypatch.setattr(dedup, "ENTRIES_MAX", 3)
     run(range(500))
 
 

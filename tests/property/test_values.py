@@ -23,11 +23,9 @@ from kvclient.wire.values import (
     etag_of,
     etag_parse,
 )
-from kvnode.core.quorum import Quorums
-from kvnode.core.reading import Evidence, FastRead
-from kvnode.core.record import EMPTY_IMAGE, NO_ENTRY, NO_RECORD, Entry, Image, Record, entry_make
-from kvnode.core.register import digest_of, digest_parse, digests_agree
-from kvnode.core.version import (
+from kvnode.core.model.dedup import ADDED, Window, completed
+from kvnode.core.model.record import EMPTY_IMAGE, NO_ENTRY, NO_RECORD, Entry, Image, Record, entry_make
+from kvnode.core.model.version import (
     ballot_make,
     ballot_stamp,
     entry_counts,
@@ -39,7 +37,9 @@ from kvnode.core.version import (
     version_stamp,
     version_strong,
 )
-from kvnode.core.window import ADDED, Window, completed
+from kvnode.core.paxos.quorum_read import Evidence, FastRead
+from kvnode.core.paxos.register import digest_of, digest_parse, digests_agree
+from kvnode.core.quorum import Quorums
 
 U64 = st.integers(0, 2**64 - 1)
 SMALL = st.integers(0, 3)

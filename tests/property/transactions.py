@@ -14,15 +14,13 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
-from unit.core.made import MS, ballot
+from unit.core.builders import MS, ballot
 
 from kvclient.wire.integers import INTEGER_MIN, integer_content, integer_of
 from kvclient.wire.values import NO_VERSION, Version, body_content, body_is_absent, body_pack, body_version
-from kvnode.core import change
-from kvnode.core import transaction as transactions
-from kvnode.core.change import Change
-from kvnode.core.intents import Intent, Name
-from kvnode.core.operation import (
+from kvnode.core.model.dedup import KEEP_AFTER_DEADLINE_MS, Window
+from kvnode.core.model.intents import Intent, Name
+from kvnode.core.model.operation import (
     APPLIED,
     CHECK_ABSENT,
     CHECK_ETAG,
@@ -38,11 +36,13 @@ from kvnode.core.operation import (
     Result,
     identity_read,
 )
-from kvnode.core.parts import Ask, Decide, Finish, Forget, Intend
-from kvnode.core.record import NO_ENTRY, NO_RECORD, Entry, entry_make, entry_version
-from kvnode.core.transaction import Next
-from kvnode.core.version import entry_counts, version_eventual, version_is_absent, version_sballot
-from kvnode.core.window import KEEP_AFTER_DEADLINE_MS, Window
+from kvnode.core.model.record import NO_ENTRY, NO_RECORD, Entry, entry_make, entry_version
+from kvnode.core.model.version import entry_counts, version_eventual, version_is_absent, version_sballot
+from kvnode.core.paxos import change
+from kvnode.core.paxos.change import Change
+from kvnode.core.txn import coordinator as transactions
+from kvnode.core.txn.coordinator import Next
+from kvnode.core.txn.participant import Ask, Decide, Finish, Forget, Intend
 
 SERIES: Final = b"session1"
 FOR_EVER_MS: Final = 1 << 62

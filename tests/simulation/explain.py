@@ -20,8 +20,8 @@ from simulation.violation import Violation
 from kvclient.wire import messages as m
 from kvclient.wire.frames import Decoder
 from kvclient.wire.values import BODY_HEADER_BYTES, body_content, body_version
-from kvnode.core.record import Image
-from kvnode.core.register import digest_parse
+from kvnode.core.model.record import Image
+from kvnode.core.paxos.register import digest_parse
 from kvnode.simulation.clocks import WALL_EPOCH_MS
 from kvnode.simulation.loop import EPOCH_S
 

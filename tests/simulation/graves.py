@@ -15,9 +15,9 @@ from typing import NoReturn
 from simulation.violation import broken
 
 from kvclient.wire.values import NO_BALLOT, NO_VERSION, Ballot, Version
-from kvnode.core.clock import stamp_ms
-from kvnode.core.record import EMPTY_IMAGE, Entry, Image
-from kvnode.core.version import ballot_ms, ballot_text, version_stamp, version_text
+from kvnode.core.model.hlc import stamp_ms
+from kvnode.core.model.record import EMPTY_IMAGE, Entry, Image
+from kvnode.core.model.version import ballot_ms, ballot_text, version_stamp, version_text
 
 
 @dataclass

@@ -15,13 +15,13 @@ import pytest
 from simulation.watchers import WAIT_S
 
 from kvclient.ops import watch
-from kvnode.core import window
+from kvnode.core.model import dedup
 from kvnode.repair import purge, ring_change, row_walk
 
 KEPT_MS: Final = 500
 """How long outcomes are kept beyond their deadlines, in place of `window.KEEP_AFTER_DEADLINE_MS`."""
 _WAITS: Final[tuple[tuple[Any, str, float], ...]] = (
-    (window, "KEEP_AFTER_DEADLINE_MS", KEPT_MS),
+    (dedup, "KEEP_AFTER_DEADLINE_MS", KEPT_MS),
     (purge, "_QUIET_S", 0.2),
     (purge, "_RETRY_S", 1.0),
     (purge, "_ANSWER_S", 1.0),
@@ -36,8 +36,8 @@ def hastened(*, is_purged: bool, outcomes: int = 0) -> Iterator[None]:
     them beyond their deadlines (0: as many as ever)."""
     smaller = [(watch, "WAIT_S", WAIT_S), (ring_change, "_STEP_S", 0.05), *(_WAITS if is_purged else ())]
     if outcomes:
-        smaller += [(window, "ENTRIES_MAX", outcomes), (window, "KEPT_LATE_MAX", outcomes // 2)]
-        smaller += [(window, "CROWDED_AFTER_MS", CROWDED_AFTER_MS)]
+        smaller += [(dedup, "ENTRIES_MAX", outcomes), (dedup, "KEPT_LATE_MAX", outcomes // 2)]
+        smaller += [(dedup, "CROWDED_AFTER_MS", CROWDED_AFTER_MS)]
     with pytest.MonkeyPatch.context() as patch:
         for module, name, small in smaller:
             patch.setattr(module, name, small)
@@ -46,4 +46,4 @@ def hastened(*, is_purged: bool, outcomes: int = 0) -> Iterator[None]:
 
 def kept_ms(*, is_purged: bool) -> int:
     """Return how long outcomes are kept beyond their deadlines in such a run."""
-    return KEPT_MS if is_purged else window.KEEP_AFTER_DEADLINE_MS
+    return KEPT_MS if is_purged else dedup.KEEP_AFTER_DEADLINE_MS

@@ -19,7 +19,7 @@ from simulation.violation import broken
 import kvclient
 from kvclient.errors import KvError, OutcomeUnknown
 from kvclient.item import item_of_body
-from kvnode.core.register import visible_body
+from kvnode.core.paxos.register import visible_body
 from kvnode.simulation.world import SimWorld
 
 TYPES: Final = ("counter", "set", "siblings")

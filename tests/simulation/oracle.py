@@ -35,8 +35,8 @@ from kvclient.wire.values import (
     Ballot,
     Version,
 )
-from kvnode.core.record import EMPTY_IMAGE, Entry, Image, Record
-from kvnode.core.version import ballot_ms, ballot_text, version_sballot, version_text
+from kvnode.core.model.record import EMPTY_IMAGE, Entry, Image, Record
+from kvnode.core.model.version import ballot_ms, ballot_text, version_sballot, version_text
 
 _WINDOW: Final = struct.Struct(">8sQQBQ28sQ8s")
 _FORGOTTEN: Final = 0

@@ -28,10 +28,10 @@ from simulation.workload import Watch
 import kvclient
 from kvclient.errors import KvError
 from kvclient.wire.values import body_content, body_times, body_version
-from kvnode.core.record import Image
-from kvnode.core.register import visible_body
-from kvnode.core.version import version_text
-from kvnode.core.window import ENTRY_BYTES
+from kvnode.core.model.dedup import ENTRY_BYTES
+from kvnode.core.model.record import Image
+from kvnode.core.model.version import version_text
+from kvnode.core.paxos.register import visible_body
 from kvnode.simulation.world import SimHost
 
 READ_TIMEOUT_S: Final = 10.0

@@ -33,7 +33,7 @@ from simulation.workload import Watch, Worker
 
 from kvclient.wire.values import etag_parse
 from kvnode.config import Config, Limits, NodeConfig, StoreConfig, local
-from kvnode.core.register import InvariantViolation
+from kvnode.core.paxos.register import InvariantViolation
 from kvnode.simulation.clocks import WALL_EPOCH_MS
 from kvnode.simulation.loop import EPOCH_S, SimDefect, SimStuck
 from kvnode.simulation.world import SimHost, SimWorld

@@ -11,7 +11,7 @@ import pytest
 from simulation.small import inside, run
 
 from kvclient.wire.values import Ballot
-from kvnode.core.record import EMPTY_IMAGE, Image
+from kvnode.core.model.record import EMPTY_IMAGE, Image
 from kvnode.simulation.disks import SimDisk, SimEngine
 from kvnode.simulation.loop import SimLoop
 from kvnode.storage.errors import DamagedRow

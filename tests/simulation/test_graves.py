@@ -8,8 +8,8 @@ from simulation.swarm import NO_BIAS, draw
 from simulation.violation import Violation
 
 from kvclient.wire.values import Ballot, body_pack
-from kvnode.core.record import EMPTY_IMAGE, Image, Record
-from kvnode.core.version import ballot_make, version_strong
+from kvnode.core.model.record import EMPTY_IMAGE, Image, Record
+from kvnode.core.model.version import ballot_make, version_strong
 
 KEY = b"\0\0default\0k"
 REPLICAS = range(3)

@@ -14,8 +14,8 @@ from simulation.swarm import FS, SHAPES, draw
 from simulation.violation import Violation
 
 from kvclient.wire.values import NO_BALLOT, Ballot, body_pack
-from kvnode.core.record import EMPTY_IMAGE, Record, entry_make
-from kvnode.core.version import ballot_make, version_eventual, version_strong
+from kvnode.core.model.record import EMPTY_IMAGE, Record, entry_make
+from kvnode.core.model.version import ballot_make, version_eventual, version_strong
 
 SEEDS = range(400)
 FIVE = Cluster(nodes=5, replicas=5, q1=3, q2=3)

@@ -15,7 +15,7 @@ from simulation.violation import broken
 import kvclient
 from kvclient.errors import KvError
 from kvclient.wire.values import NO_VERSION, Version, version_stamp_ms
-from kvnode.core.version import version_sballot, version_text
+from kvnode.core.model.version import version_sballot, version_text
 
 WAIT_S: Final = 3.0
 """In place of `watching.WAIT_S`."""

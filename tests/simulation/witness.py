@@ -15,9 +15,9 @@ from kvclient.wire import messages as m
 from kvclient.wire.integers import with_sum
 from kvclient.wire.values import NO_BALLOT, body_version
 from kvnode.core.membership import Epoch
-from kvnode.core.operation import APPLIED
-from kvnode.core.record import Entry, Record
-from kvnode.core.register import visible_body
+from kvnode.core.model.operation import APPLIED
+from kvnode.core.model.record import Entry, Record
+from kvnode.core.paxos.register import visible_body
 from kvnode.simulation.world import SimHost
 
 

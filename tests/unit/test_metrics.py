@@ -10,7 +10,7 @@ import pytest
 
 from kvclient.errors import ConfigError
 from kvnode import config as configuration
-from kvnode.core.hot import COUNTERS_MAX, PERIOD_S, HotKeys
+from kvnode.core.hot_keys import COUNTERS_MAX, PERIOD_S, HotKeys
 from kvnode.local import plan
 from kvnode.metrics import Histogram, Statistics
 

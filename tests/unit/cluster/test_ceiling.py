@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from schedule import put, settle, trio
 
-from kvnode.core.clock import stamp_ms
-from kvnode.core.version import ballot_greatest_at
+from kvnode.core.model.hlc import stamp_ms
+from kvnode.core.model.version import ballot_greatest_at
 
 
 def test_every_promise_counts_as_the_ceiling_after_a_restart() -> None:

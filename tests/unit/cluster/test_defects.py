@@ -12,9 +12,9 @@ from world import Call, World, name_of
 from kvclient.wire import messages as m
 from kvnode.coordinator import explain
 from kvnode.coordinator.eventual import Eventual
-from kvnode.core import change
-from kvnode.core.operation import Operation
-from kvnode.core.register import InvariantViolation, Register
+from kvnode.core.model.operation import Operation
+from kvnode.core.paxos import change
+from kvnode.core.paxos.register import InvariantViolation, Register
 from kvnode.storage.errors import DamagedRow
 
 pytestmark = pytest.mark.patches

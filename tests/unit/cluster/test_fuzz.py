@@ -18,7 +18,7 @@ from world import Call, World, name_of, put_over
 
 from kvclient.wire import messages as m
 from kvclient.wire.integers import operand_pack
-from kvnode.core.register import InvariantViolation
+from kvnode.core.paxos.register import InvariantViolation
 
 SEEDS = range(20)
 STEPS = 150

@@ -15,8 +15,8 @@ from world import EPOCH, World, WorldLink
 
 from kvclient.wire import messages as m
 from kvclient.wire.values import NO_BALLOT, body_pack
-from kvnode.core.record import entry_make
-from kvnode.core.version import ballot_make, version_eventual, version_strong
+from kvnode.core.model.record import entry_make
+from kvnode.core.model.version import ballot_make, version_eventual, version_strong
 
 BALLOT = ballot_make(1_700_000_000_000 << 16, 1, 1, 1)
 FOLLOWING = ballot_make(1_700_000_000_000 << 16, 1, 1, 2)

@@ -12,7 +12,7 @@ from kvclient.wire import messages as m
 from kvclient.wire.values import etag_parse
 from kvnode.config import StoreConfig
 from kvnode.coordinator import eventual
-from kvnode.core.clock import STAMP_MAX, stamp_ms
+from kvnode.core.model.hlc import STAMP_MAX, stamp_ms
 
 
 def token_at(world: World, offset_ms: int) -> bytes:

@@ -14,7 +14,7 @@ from kvclient.wire import messages as m
 from kvnode.config import Limits, StoreConfig
 from kvnode.coordinator import hint_rows
 from kvnode.coordinator import hints as handoff
-from kvnode.core.hints import HINT_BYTES, Ledgers
+from kvnode.core.hint_queue import HINT_BYTES, Ledgers
 from kvnode.storage.memory import MemoryEngine
 
 

@@ -10,7 +10,7 @@ from world import Call, World
 
 from kvclient.wire import messages as m
 from kvclient.wire.integers import INTEGER_MIN, operand_pack
-from kvnode.core.access import User, user_of
+from kvnode.core.acl import User, user_of
 
 NAME = b"orders\0eu-1"
 REQUESTS = [

@@ -12,7 +12,7 @@ from world import Call, World
 from kvclient.wire import messages as m
 from kvclient.wire.values import etag_parse
 from kvnode.config import Limits, StoreConfig
-from kvnode.core.window import ENTRIES_MAX
+from kvnode.core.model.dedup import ENTRIES_MAX
 
 
 def test_operations_that_wait_for_a_key_share_a_round() -> None:

@@ -13,8 +13,8 @@ from world import Call, World, keep, name_of, put_over
 from kvclient.item import item_of_body
 from kvclient.wire import messages as m
 from kvclient.wire.frames import pack
-from kvnode.core.access import user_of
-from kvnode.core.window import Window, intent_on
+from kvnode.core.acl import user_of
+from kvnode.core.model.dedup import Window, intent_on
 
 
 def key_at(world: World, primary: int, number: int = 0) -> str:

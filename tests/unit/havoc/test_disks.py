@@ -10,7 +10,7 @@ import pytest
 
 from kvclient.wire.values import Ballot
 from kvnode.config import Limits
-from kvnode.core.record import EMPTY_IMAGE
+from kvnode.core.model.record import EMPTY_IMAGE
 from kvnode.storage.rocks import RocksEngine
 from kvnode.storage.wal import check_logs
 from scripts.havoc import disks

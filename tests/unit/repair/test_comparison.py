@@ -15,7 +15,7 @@ from world import World, name_of
 from kvclient.wire import messages as m
 from kvclient.wire.values import Ballot
 from kvnode.config import Limits
-from kvnode.core.record import EMPTY_IMAGE, Record
+from kvnode.core.model.record import EMPTY_IMAGE, Record
 from kvnode.repair import comparison, trees
 from kvnode.storage.errors import DamagedRow
 

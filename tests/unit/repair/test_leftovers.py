@@ -9,7 +9,7 @@ import pytest
 from world import Call, World
 
 from kvclient.wire import messages as m
-from kvnode.core.window import Window
+from kvnode.core.model.dedup import Window
 
 DECIDER, FOLLOWER = 0, 1
 

@@ -12,8 +12,8 @@ from world import World
 from kvclient.wire import messages as m
 from kvclient.wire.values import NO_BALLOT, body_pack
 from kvnode.core.merkle import item_of, shorten
-from kvnode.core.record import EMPTY_IMAGE, Image, Record, entry_make
-from kvnode.core.version import ballot_make, version_eventual, version_strong
+from kvnode.core.model.record import EMPTY_IMAGE, Image, Record, entry_make
+from kvnode.core.model.version import ballot_make, version_eventual, version_strong
 from kvnode.repair import packing, records
 from kvnode.replica.acceptor import record_of
 

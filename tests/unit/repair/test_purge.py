@@ -22,8 +22,8 @@ from world import World, name_of
 from kvclient.wire import messages as m
 from kvclient.wire.values import BALLOT_BYTES
 from kvnode.config import Limits, StoreConfig
-from kvnode.core.record import EMPTY_IMAGE, Image
-from kvnode.core.version import ballot_make, ballot_ms
+from kvnode.core.model.record import EMPTY_IMAGE, Image
+from kvnode.core.model.version import ballot_make, ballot_ms
 from kvnode.repair import resolver
 
 STEPS = [m.Anchor, m.Settle, m.Remove]

@@ -10,7 +10,7 @@ import pytest
 
 from kvclient.wire.values import NO_BALLOT, Ballot
 from kvnode.config import Limits
-from kvnode.core.record import EMPTY_IMAGE, Image, Record
+from kvnode.core.model.record import EMPTY_IMAGE, Image, Record
 from kvnode.repair import row_walk
 from kvnode.repair.row_walk import REST_S, ROWS, RowWalk
 from kvnode.replica.registers import Registers

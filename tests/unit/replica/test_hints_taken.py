@@ -10,9 +10,9 @@ from world import EPOCH, World, body
 
 from kvclient.wire import messages as m
 from kvnode.config import StoreConfig
-from kvnode.core.clock import stamp_ms
-from kvnode.core.record import entry_make
-from kvnode.core.version import ballot_make, version_eventual, version_strong
+from kvnode.core.model.hlc import stamp_ms
+from kvnode.core.model.record import entry_make
+from kvnode.core.model.version import ballot_make, version_eventual, version_strong
 
 
 class Sender:

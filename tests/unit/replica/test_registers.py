@@ -13,9 +13,9 @@ from world import World
 from kvclient.wire import messages as m
 from kvclient.wire.values import NO_BALLOT, NO_SBALLOT, NO_VERSION, Ballot, Version, body_pack
 from kvnode.config import Limits
-from kvnode.core.record import NO_RECORD, Record
-from kvnode.core.register import Verdict
-from kvnode.core.version import ballot_make
+from kvnode.core.model.record import NO_RECORD, Record
+from kvnode.core.model.version import ballot_make
+from kvnode.core.paxos.register import Verdict
 from kvnode.replica.registers import Registers
 from kvnode.storage.memory import MemoryEngine
 

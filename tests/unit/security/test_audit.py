@@ -8,7 +8,7 @@ import logging
 import pytest
 from unit.fakes import manual_runtime
 
-from kvnode.core.access import user_of
+from kvnode.core.acl import user_of
 from kvnode.security.audit import Audit
 from kvnode.util import logs
 

@@ -13,7 +13,7 @@ from kvnode.cluster.view import founded
 from kvnode.config import Config, NodeConfig, StoreConfig, local
 from kvnode.coordinator.hint_rows import HintRows
 from kvnode.core.membership import Epoch
-from kvnode.core.record import EMPTY_IMAGE, Entry
+from kvnode.core.model.record import EMPTY_IMAGE, Entry
 from kvnode.server import bootstrap
 from kvnode.storage.directory import DataDirectory
 from kvnode.storage.errors import StorageError

@@ -14,7 +14,7 @@ import pytest
 from kvclient.errors import ConfigError
 from kvclient.wire.values import Ballot
 from kvnode.config import Limits
-from kvnode.core.record import EMPTY_IMAGE
+from kvnode.core.model.record import EMPTY_IMAGE
 from kvnode.runtime import RealClock
 from kvnode.server import fault_injection, process
 from kvnode.server.fault_injection import HEALTHY, Faults, Follower

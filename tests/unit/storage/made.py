@@ -6,7 +6,7 @@ import asyncio
 
 from kvclient.wire.values import NO_BALLOT, Ballot
 from kvnode.config import Limits
-from kvnode.core.record import NO_ENTRY, NO_RECORD, Image, Record
+from kvnode.core.model.record import NO_ENTRY, NO_RECORD, Image, Record
 from kvnode.storage.engine import Engine
 
 LIMITS = Limits(disk_reserve_bytes=0, write_buffer_bytes=1 << 20, block_cache_bytes=1 << 20)

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvclient.wire.values import BALLOT_BYTES, NO_BALLOT, Ballot
-from kvnode.core.record import EMPTY_IMAGE, NO_RECORD, Entry, Image, Record
+from kvnode.core.model.record import EMPTY_IMAGE, NO_RECORD, Entry, Image, Record
 from kvnode.storage import rows
 from kvnode.storage.errors import DamagedRow
 

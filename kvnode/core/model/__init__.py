@@ -1,0 +1,1 @@
+"""The data model: timestamps, ballots, versions, records, operations and CRDTs."""

@@ -1,0 +1,1 @@
+"""Single-key consensus (CASPaxos): the acceptor's register, the proposer and quorum reads."""

@@ -1,0 +1,117 @@
+"""One key while a round works on it: what stands there, and what the steps of an operation make of that.
+
+Decides: checks, versions and contents (R7, R72, R87); all steps hold, or none is done.  Leaves to others: whether an
+operation may run at all, and what is remembered of it (`change`, `parts`).
+"""
+
+from __future__ import annotations
+
+from kvclient.wire.integers import INTEGER_MAX, integer_content, integer_of, with_sum
+from kvclient.wire.messages import PUT
+from kvclient.wire.values import Ballot, Version, body_content, body_expires_ms, body_is_absent, body_pack, body_version
+from kvnode.core.model import crdt
+from kvnode.core.model import dedup as windows
+from kvnode.core.model.dedup import NO_VERSION_PADDED, Window
+from kvnode.core.model.operation import CHECK_ABSENT, CHECK_ETAG, Edit
+from kvnode.core.model.record import Record
+from kvnode.core.model.version import ballot_make, ballot_ms, ballot_stamp, version_stamp, version_strong
+
+
+class Key:
+    """The key while a batch runs over it.  Answers show its body, a tombstone's too: its version is a token (R50)."""
+
+    __slots__ = (
+        "ballot", "ballot_ms", "body", "changes", "content", "is_held", "must_accept", "now_ms", "version", "window",
+    )  # fmt: skip
+
+    def __init__(self, ballot: Ballot, base: Record, now_ms: int) -> None:
+        self.ballot = ballot
+        self.ballot_ms = ballot_ms(ballot)
+        self.now_ms = now_ms
+        self.take(base.body)
+        self.window = Window.decode(base.window)
+        self.changes = 0
+        self.must_accept = False
+        self.is_held = self.window.intent is not None
+        """A transaction holds it (R54), or did when the round began: then entries were not folded, so nobody else's
+        operation may run before the next."""
+
+    def take(self, body: bytes) -> None:
+        """Hold a body; `content` is empty if that says that there is no such key."""
+        self.body = body
+        self.version = body_version(body)
+        self.content = b"" if body_is_absent(body) else body_content(body)
+
+    def do(self, act: crdt.Act) -> bool:
+        """Do one more operation on a value that merges, as the register; False if it changes nothing."""
+        stamp = max(ballot_stamp(self.ballot), version_stamp(self.version) + 1)
+        body = crdt.done(self.body, act, crdt.Who(0, 0, stamp))
+        if body == self.body:
+            return False
+        self.take(body)
+        self.changes += 1
+        return True
+
+    def set(self, content: bytes, expires_at_ms: int, created_at_ms: int) -> None:
+        """Make the next change of the round: a new version, a new body."""
+        self.version = version_strong(self.ballot, self.changes)
+        self.changes += 1
+        self.content = content
+        self.body = body_pack(self.version, expires_at_ms, created_at_ms, content)
+
+    def edit(self, steps: tuple[Edit, ...], created_at_ms: int) -> tuple[int, Version]:
+        """Do the steps of an operation; return how it ends (`window`), and the version that says so: an add's with its
+        sum.  REFUSED: a check failed, and nothing was done."""
+        if (act := steps[0].act) is not None:
+            return self._merge(steps[0], act)
+        content, changed, total = self.content, False, None
+        expires_at_ms = body_expires_ms(self.body) if content else 0
+        for step in steps:
+            total = None if step.amount is None else _sum(content, step.amount, step.least)
+            if (
+                (step.check == CHECK_ABSENT and content)
+                or (step.check == CHECK_ETAG and not (content and self.content and step.version == self.version))
+                or (step.amount is not None and total is None)
+            ):
+                return windows.REFUSED, NO_VERSION_PADDED
+            if step.only_checks:
+                continue
+            if total is None or not content:
+                expires_at_ms = step.expires_at_ms
+            made = step.content if total is None else integer_content(total)
+            changed = changed or bool(content or made)
+            content = made
+        if not changed:
+            return windows.UNCHANGED, NO_VERSION_PADDED
+        self.set(content, expires_at_ms, created_at_ms)
+        if total is None:
+            return windows.APPLIED, self.version
+        return windows.ADDED, with_sum(self.version, total)
+
+    def _merge(self, step: Edit, act: crdt.Act) -> tuple[int, Version]:
+        """Change a value that merges; the register is one of those who do (R87)."""
+        if (step.check == CHECK_ABSENT and self.content) or (
+            step.check == CHECK_ETAG and not (self.content and step.version == self.version)
+        ):
+            return windows.REFUSED, NO_VERSION_PADDED
+        try:
+            is_changed = self.do(act)
+        except crdt.Refused:
+            return windows.REFUSED, NO_VERSION_PADDED
+        return (windows.APPLIED, self.version) if is_changed else (windows.UNCHANGED, NO_VERSION_PADDED)
+
+
+def _sum(content: bytes, amount: int, least: int) -> int | None:
+    """Return what an add makes of a key, or None if it is refused (R72)."""
+    number = integer_of(content)
+    return None if number is None or not least <= number + amount <= INTEGER_MAX else number + amount
+
+
+def fails(steps: tuple[Edit, ...], body: bytes) -> bool:
+    """Return whether a check of these steps fails where `body` stands."""
+    return Key(ballot_make(0, 0, 0, 0), Record(body, b""), 0).edit(steps, 0)[0] == windows.REFUSED
+
+
+def merged_version(key: Key, act: crdt.Act) -> Version:
+    """Return what the answer to an operation on a value that merges says: the version, or the whole body."""
+    return key.version if act.action == PUT else Version(key.body)

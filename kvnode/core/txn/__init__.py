@@ -1,0 +1,1 @@
+"""Two-phase commit across keys: the state machines of the coordinator and of the participants."""

@@ -1,0 +1,87 @@
+"""R84-R86: a value that merges is what its operations make of it, whoever has joined what, in which order."""
+
+from __future__ import annotations
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from kvclient.wire.crdt import TAG_COUNTER, TAG_SET, TAG_SIBLINGS, decode, encode
+from kvclient.wire.messages import ADD, PUT, REMOVE
+from kvclient.wire.values import body_content, body_is_absent, body_version
+from kvnode.core.model.crdt import DELETES, Act, Who, done, join, over
+
+NODES = 3
+ELEMENTS = st.lists(st.sampled_from("abc"), min_size=1, max_size=2, unique=True).map(tuple)
+ACTS = {
+    TAG_COUNTER: st.tuples(st.just(TAG_COUNTER), st.just(ADD), st.integers(-3, 9)),
+    TAG_SET: st.tuples(st.just(TAG_SET), st.sampled_from([ADD, REMOVE, PUT]), ELEMENTS),
+    TAG_SIBLINGS: st.tuples(st.just(TAG_SIBLINGS), st.just(PUT), st.sampled_from([b"\x00x", b"\x00y", b""])),
+}
+AT = st.integers(0, NODES - 1)
+
+
+@st.composite
+def histories(draw: st.DrawFn, tag: int = 0) -> list[bytes]:
+    """Every state that some replicas came through, by operations of their own and by what they heard of each other."""
+    tag = tag or draw(st.sampled_from(sorted(ACTS)))
+    shown, states = [b""] * NODES, [b""]
+    for stamp in range(1, draw(st.integers(2, 12))):
+        at, source = draw(AT), draw(AT)
+        if source == at:
+            act = Act(*draw(ACTS[tag]), draw(st.sampled_from([0, 5, 9])))
+            shown[at] = done(shown[at], act, Who(at + 1, 0, stamp << 16))
+        else:
+            shown[at] = join(shown[at], shown[source])
+        states.append(shown[at])
+    return states
+
+
+@given(histories(), st.data())
+def test_joins_are_commutative_associative_and_idempotent_byte_by_byte(
+    states: list[bytes], data: st.DataObject
+) -> None:
+    """R84."""
+    one, two, three = (data.draw(st.sampled_from(states)) for _ in range(3))
+    assert join(one, two) == join(two, one)
+    assert join(join(one, two), three) == join(one, join(two, three))
+    assert join(one, one) == one == join(one, b"")
+
+
+@given(histories(), st.data())
+def test_whatever_adds_an_operation_raises_the_version(states: list[bytes], data: st.DataObject) -> None:
+    """R86: so hints, repairs, hash trees and ETags need know nothing of types."""
+    one, two = (data.draw(st.sampled_from(states)) for _ in range(2))
+    both = join(one, two)
+    assert body_version(both) >= max(body_version(one), body_version(two))
+    assert (body_version(both) == body_version(one)) == (both == one)
+    assert bool(over(one, b"\x03" + two)) == (both != one)
+
+
+@given(histories())
+def test_one_state_has_one_encoding(states: list[bytes]) -> None:
+    for body in filter(None, states):
+        state = decode(body_content(body))
+        assert encode(state) == body_content(body)
+        assert bool(state.value) != body_is_absent(body)
+
+
+def test_of_two_states_with_equally_many_operations_no_version_is_the_others() -> None:
+    """R86: else replicas that differ would look alike."""
+    act = Act(TAG_COUNTER, ADD, 1)
+    one, other = (done(b"", act, Who(writer, 0, 1 << 16)) for writer in (1, 2))
+    assert body_version(one) != body_version(other)
+
+
+def test_a_counter_as_large_as_it_may_be_is_deleted_all_the_same() -> None:
+    """R89: to make up for what others have added takes room; an expiry that was refused would end the node."""
+    body = b""
+    for writer in range(1, 2500):
+        body = done(body, Act(TAG_COUNTER, ADD, 1, bytes_max=1 << 20), Who(writer, writer, writer << 16))
+    assert len(body) > DELETES[TAG_COUNTER].bytes_max
+    assert body_is_absent(done(body, DELETES[TAG_COUNTER], Who(0, 0, 1 << 40)))
+
+
+def test_replicas_that_know_two_operations_by_one_name_end_with_the_same() -> None:
+    """R1: a directory may have been put back to a moment before.  One operation is lost then, but for all."""
+    one, other = (done(b"", Act(TAG_COUNTER, ADD, amount), Who(1, 0, 1 << 16)) for amount in (1, 2))
+    assert join(one, other) == join(other, one) in (one, other)

@@ -1,0 +1,116 @@
+"""Small ballots, records, entries and operations for the tests of core: `ballot(3)` lies above `ballot(2)`."""
+
+from __future__ import annotations
+
+from kvclient.wire.integers import INTEGER_MIN
+from kvclient.wire.values import NO_BALLOT, NO_VERSION, Ballot, Version, body_pack
+from kvnode.core.model.operation import CHECK_ABSENT, CHECK_ETAG, CHECK_NONE, Edit, Operation
+from kvnode.core.model.record import EMPTY_IMAGE, NO_ENTRY, NO_RECORD, Entry, Image, Record, entry_make
+from kvnode.core.model.version import ballot_make, version_eventual, version_strong
+from kvnode.core.paxos.proposer import ReplicaState
+from kvnode.core.paxos.register import Register
+
+MS = 1_000_000
+"""The time that `ballot(0)` carries; each number is one counter step."""
+NODE = 7
+
+
+def ballot(number: int, node: int = NODE, ms: int = MS) -> Ballot:
+    return ballot_make((ms << 16) + number, node, 1, number)
+
+
+def version(number: int, index: int = 0) -> Version:
+    return version_strong(ballot(number), index)
+
+
+def stamp(number: int) -> int:
+    return ((MS + 1) << 16) + number
+
+
+def body(value: bytes, at: Version, expires_at_ms: int = 0) -> bytes:
+    return body_pack(at, expires_at_ms, MS, b"\x00" + value if value else b"")
+
+
+def record(number: int, value: bytes = b"v", expires_at_ms: int = 0, window: bytes = b"") -> Record:
+    """The record that a change at `ballot(number)` makes; an empty value is a tombstone."""
+    return Record(body(value, version(number), expires_at_ms), window)
+
+
+def eventual(base: int, at: int, node: int = NODE) -> Version:
+    """The version of an eventual write with stamp `at`, based on the change at `ballot(base)`; 0: on none."""
+    return version_eventual(ballot(base) if base else NO_BALLOT, stamp(at), node)
+
+
+def entry(base: int, at: int, value: bytes = b"e", *, absent: bool | None = None, expires_at_ms: int = 0) -> Entry:
+    flag = not base if absent is None else absent
+    return entry_make(body(value, eventual(base, at), expires_at_ms), absent=flag)
+
+
+def image(
+    accepted: int = 0,
+    committed: int = 0,
+    overlay: Entry = NO_ENTRY,
+    *,
+    value: bytes = b"v",
+    settled: bool = False,
+) -> Image:
+    """An image whose records were changes of their ballots."""
+    return EMPTY_IMAGE._replace(
+        promised=ballot(accepted) if accepted else NO_BALLOT,  # an accept promises at least its own ballot
+        accepted_ballot=ballot(accepted) if accepted else NO_BALLOT,
+        accepted=record(accepted, value) if accepted else NO_RECORD,
+        committed_ballot=ballot(committed) if committed else NO_BALLOT,
+        committed=record(committed, value) if committed else NO_RECORD,
+        overlay=overlay,
+        settled=settled,
+    )
+
+
+def promise(
+    accepted: int = 0,
+    committed: int = 0,
+    overlay: Entry = NO_ENTRY,
+    *,
+    value: bytes = b"v",
+    settled: bool = False,
+) -> ReplicaState:
+    made = image(accepted, committed, overlay, value=value, settled=settled)
+    _, *shown, _ = made
+    return ReplicaState(*shown, NO_BALLOT)
+
+
+def register(state: Image = EMPTY_IMAGE, promised: int = 0, floor: int = 0) -> Register:
+    made = Register(state, ballot(promised) if promised else NO_BALLOT, ballot(floor) if floor else NO_BALLOT)
+    made.invariants()
+    return made
+
+
+def operation(
+    *steps: Edit,
+    sequence: int = 1,
+    attempt: int = 1,
+    mark: int = 0,
+    deadline_ms: int = MS + 5000,
+    series: bytes = b"s" * 8,
+) -> Operation:
+    return Operation(steps, series, sequence, attempt, mark, MS, deadline_ms)
+
+
+def put(value: bytes = b"new", expires_at_ms: int = 0) -> Edit:
+    return Edit(CHECK_NONE, NO_VERSION, b"\x00" + value, expires_at_ms)
+
+
+def create(value: bytes = b"new") -> Edit:
+    return Edit(CHECK_ABSENT, NO_VERSION, b"\x00" + value, 0)
+
+
+def cas(etag: Version, value: bytes = b"new") -> Edit:
+    return Edit(CHECK_ETAG, etag, b"\x00" + value, 0)
+
+
+def delete(etag: Version | None = None) -> Edit:
+    return Edit(CHECK_NONE if etag is None else CHECK_ETAG, etag or NO_VERSION, b"", 0)
+
+
+def add(amount: int, least: int = INTEGER_MIN, expires_at_ms: int = 0) -> Edit:
+    return Edit(CHECK_NONE, NO_VERSION, b"", expires_at_ms, amount, least)

@@ -1,0 +1,205 @@
+"""R23, R24: what is remembered of answered operations, for how long, and within which bound."""
+
+from __future__ import annotations
+
+import struct
+
+import pytest
+from unit.core.builders import version
+
+from kvclient.wire.values import VERSION_BYTES
+from kvnode.core.model.dedup import (
+    AHEAD_MS,
+    APPLIED,
+    CROWDED_AFTER_MS,
+    ENTRIES_MAX,
+    KEEP_AFTER_DEADLINE_MS,
+    KEPT_LATE_MAX,
+    NO_VERSION_PADDED,
+    REFUSED,
+    UNCHANGED,
+    Completed,
+    Window,
+    completed,
+)
+
+A, B = b"session-", b"another-"
+
+
+def done(deadline_ms: int = 1000, result: int = APPLIED, number: int = 1, issued_ms: int = 1) -> Completed:
+    return completed(result, issued_ms, deadline_ms, version(number))
+
+
+def window(*entries: tuple[bytes, int, int, Completed]) -> Window:
+    made = Window()
+    for series, mark, sequence, outcome in entries:
+        made.record(series, mark, sequence, outcome)
+    made.invariants()
+    return made
+
+
+def test_what_was_recorded_is_found_and_nothing_else() -> None:
+    """R23."""
+    made = window((A, 3, 5, done()))
+    assert made.find(A, 5) == done()
+    assert made.find(A, 4) is None
+    assert made.find(B, 5) is None
+
+
+def test_an_outcome_has_its_version_and_its_time_of_issue() -> None:
+    outcome = done(number=3, issued_ms=77)
+    assert (outcome.result, outcome.deadline_ms) == (APPLIED, 1000)
+    assert (done(number=3, issued_ms=77).version, done(number=3, issued_ms=77).issued_ms) == (version(3), 77)
+    assert completed(REFUSED, 7, 9).version == NO_VERSION_PADDED
+    assert len(NO_VERSION_PADDED) == VERSION_BYTES
+
+
+def test_an_operation_below_its_series_mark_was_answered_and_one_at_it_was_not() -> None:
+    """R23."""
+    made = window((A, 3, 5, done()))
+    assert made.is_answered(A, 2)
+    assert not made.is_answered(A, 3)
+    assert not made.is_answered(B, 2)
+
+
+def test_recording_forgets_the_operations_below_the_mark_and_no_others() -> None:
+    """R23: RIFL's scheme."""
+    made = window((A, 1, 1, done()), (A, 1, 2, done()), (B, 1, 1, done()), (A, 2, 3, done()))
+    assert made.find(A, 1) is None
+    assert made.find(A, 2) == made.find(A, 3) == made.find(B, 1) == done()
+    assert made.size == 3
+
+
+def test_a_mark_never_falls() -> None:
+    """R23: an attempt delayed from before the mark advanced carries an old one."""
+    made = window((A, 4, 6, done()), (A, 1, 5, done()))
+    assert made.is_answered(A, 3)
+    assert made.find(A, 5) is not None
+
+
+def test_an_entry_inherits_the_latest_deadline_of_those_it_replaces() -> None:
+    """R24: else a delayed attempt of one of them outlives the mark that refuses it."""
+    made = window((A, 1, 1, done(9000)), (A, 1, 2, done(500)), (A, 3, 3, done(700)))
+    assert made.find(A, 3) == done(9000)
+    made.expire(700 + KEEP_AFTER_DEADLINE_MS)
+    assert made.is_answered(A, 1)
+
+
+def test_an_earlier_deadline_is_not_inherited() -> None:
+    assert window((A, 1, 1, done(500)), (A, 2, 2, done(700))).find(A, 2) == done(700)
+
+
+def test_recording_one_operation_again_does_not_count_it_twice() -> None:
+    made = window((A, 1, 1, done()), (A, 1, 1, done(result=UNCHANGED)))
+    assert made.size == 1
+
+
+@pytest.mark.parametrize(("ballot_ms", "stays"), [(0, True), (60_999, True), (61_000, False), (10**9, False)])
+def test_an_entry_is_dropped_only_by_a_ballot_60_s_past_its_deadline(ballot_ms: int, stays: bool) -> None:
+    """R24."""
+    made = window((A, 1, 1, done(1000)))
+    made.expire(ballot_ms)
+    made.invariants()
+    assert (made.find(A, 1) is not None) is stays
+    assert made.size == stays
+
+
+def test_a_mark_goes_with_the_last_entry_that_carries_it_and_not_before() -> None:
+    """R24."""
+    made = window((A, 5, 5, done(1000)), (A, 5, 6, done(2000)))
+    made.expire(1000 + KEEP_AFTER_DEADLINE_MS)
+    assert made.find(A, 5) is None
+    assert made.is_answered(A, 4)
+    made.expire(2000 + KEEP_AFTER_DEADLINE_MS)
+    assert not made.is_answered(A, 4)
+    assert made.encode() == b""
+
+
+def full() -> Window:
+    return window(*((A, 1, sequence, done(issued_ms=sequence)) for sequence in range(1, ENTRIES_MAX + 1)))
+
+
+def test_a_window_holds_1024_entries_and_those_that_were_issued_first_make_room() -> None:
+    """R24."""
+    made = full()
+    assert made.make_room(B, 1, 0, 3000)
+    made.invariants()
+    assert made.size == ENTRIES_MAX - 128
+    assert (made.find(A, 128), made.find(A, 129)) == (None, done(issued_ms=129))
+    assert made.may_have_forgotten(128, 1000, 900)
+    assert not made.may_have_forgotten(129, 1000, 900)
+    assert not made.may_have_forgotten(128, 1001, 900)
+
+
+def test_nobody_is_crowded_out_within_half_a_second() -> None:
+    """R24: or those who wait would be shut out with them, and one wrong clock everybody until its time."""
+    made = full()
+    assert not made.make_room(B, 1, 0, CROWDED_AFTER_MS + 1)
+    assert made.make_room(B, 1, 0, CROWDED_AFTER_MS + 3)
+    assert made.size == ENTRIES_MAX - 2
+    assert not made.may_have_forgotten(3, 1000, 3)
+
+
+def test_operations_of_the_future_fill_half_of_a_window() -> None:
+    """R24: they cannot be crowded out before their time has come, and would lock the key until then."""
+    made, ahead_ms = Window(), AHEAD_MS + 2
+    for number in range(ENTRIES_MAX):
+        series = b"%08d" % number
+        if made.make_room(series, 1, ahead_ms, 1):
+            made.record(series, 1, 1, done(10**9, issued_ms=ahead_ms))
+    assert made.size == ENTRIES_MAX // 2
+    for now_ms in range(1, 2 * ENTRIES_MAX):
+        series = b"now %04d" % now_ms
+        assert made.make_room(series, 1, now_ms, now_ms)
+        made.record(series, 1, 1, done(10**9, issued_ms=now_ms))
+    made.invariants()
+
+
+def test_a_series_crowds_out_only_who_was_there_before() -> None:
+    """R24: the others of its own burst are on their way, and its mark will make room."""
+    made = full()
+    assert not made.make_room(A, 1, 0, 10**6)
+    others = window(*((B, 1, 1, done(issued_ms=500)), *((A, 1, n, done(issued_ms=n)) for n in range(1, ENTRIES_MAX))))
+    assert others.make_room(B, 1, 0, 10**6)
+    assert (others.find(A, 128), others.find(A, 129)) == (None, done(issued_ms=129))
+
+
+def test_what_is_late_is_forgotten_as_soon_as_there_is_much_and_noted() -> None:
+    """R24: an operation of that time is not called "not applied" any more."""
+    made = window(*((A, 1, sequence, done(sequence)) for sequence in range(1, KEPT_LATE_MAX + 2)))
+    made.expire(50)
+    assert (made.find(A, 49), made.find(A, 50)) == (None, done(50))
+    assert made.may_have_forgotten(1, 49, 50)
+    assert not made.may_have_forgotten(1, 50, 51)
+    assert not made.may_have_forgotten(1, 49, 49), "one that is in time cannot be among them"
+
+
+def test_what_was_forgotten_is_noted_for_as_long_as_somebody_may_ask() -> None:
+    """R24, R35: then the record of a deleted key may go."""
+    made = window(*((A, 1, sequence, done()) for sequence in range(1, KEPT_LATE_MAX + 2)))
+    made.expire(1001)
+    assert made.size == 0
+    assert made.ends_ms == 1000 + KEEP_AFTER_DEADLINE_MS
+    again = Window.decode(made.encode())
+    assert again.may_have_forgotten(1, 1000, 1001)
+    again.expire(made.ends_ms)
+    assert again.encode() == b""
+
+
+def test_a_window_of_before_times_of_issue_were_noted_is_read_as_it_was_meant() -> None:
+    """Its eight bytes are zeros: nothing of it makes room before its deadline."""
+    old = struct.pack(">8sQQBQ44s", A, 2, 3, APPLIED, 1000, version(9))
+    made = Window.decode(old)
+    assert made.encode() == old
+    found = made.find(A, 3)
+    assert found
+    assert (found.version, found.issued_ms) == (version(9), 1000)
+
+
+def test_a_full_window_has_room_for_a_series_whose_mark_advances() -> None:
+    """R24: what it drops makes the room."""
+    made = full()
+    assert made.make_room(A, 2, 0, 900)
+    made.record(A, 2, ENTRIES_MAX + 1, done())
+    made.invariants()
+    assert made.size == ENTRIES_MAX

@@ -1,0 +1,143 @@
+"""R5, R7, R8, R15: how ballots and versions are made, and how an entry stands to a record."""
+
+from __future__ import annotations
+
+import pytest
+from unit.core.builders import ballot, entry, eventual, stamp, version
+
+from kvclient.wire.values import BALLOT_BYTES, NO_BALLOT, NO_VERSION, Version
+from kvnode.core.model.record import Entry
+from kvnode.core.model.version import (
+    BallotIssuer,
+    ballot_greatest_at,
+    ballot_make,
+    ballot_stamp,
+    ballot_text,
+    entry_counts,
+    entry_is_above,
+    entry_visible,
+    version_eventual,
+    version_fold,
+    version_text,
+)
+
+
+def test_the_greatest_ballot_of_a_time_covers_every_ballot_of_it_and_none_after() -> None:
+    """R11."""
+    covering = ballot_greatest_at(stamp(3))
+    assert len(covering) == BALLOT_BYTES
+    assert covering >= ballot_make(stamp(3), 2**64 - 1, 2**32 - 1, 2**64 - 1)
+    assert covering < ballot_make(stamp(4), 0, 0, 0)
+
+
+def test_no_ballot_of_an_issuer_is_ever_used_twice_though_its_clock_stands() -> None:
+    """R5: the issue number counts every ballot, `next` included."""
+    issuer = BallotIssuer(5, 3)
+    made = []
+    for _ in range(50):
+        made.append(issuer.issue(100, NO_BALLOT))
+        made.append(issuer.follow(made[-1]))
+    assert len(set(made)) == 100
+
+
+@pytest.mark.parametrize(("time", "issued"), [(10, 1001), (2000, 2000)])
+def test_an_issued_ballot_lies_above_the_one_seen_and_does_not_wait_for_time(time: int, issued: int) -> None:
+    """R5: by one counter step, unless the clock is further on."""
+    seen = ballot_make(1000, 2**64 - 1, 2**32 - 1, 2**64 - 1)
+    made = BallotIssuer(1, 1).issue(time, seen)
+    assert made > seen
+    assert ballot_stamp(made) == issued
+
+
+def test_the_following_ballot_has_the_same_time_and_lies_above() -> None:
+    """R16."""
+    issuer = BallotIssuer(1, 1)
+    made = issuer.issue(7, NO_BALLOT)
+    next_ballot = issuer.follow(made)
+    assert next_ballot > made
+    assert ballot_stamp(next_ballot) == 7
+    assert next_ballot < BallotIssuer(2, 1).issue(7, NO_BALLOT), "no other node's ballot of the same time lies between"
+
+
+def test_versions_of_a_batch_rise_and_an_eventual_write_on_them_is_later_than_all() -> None:
+    """R7."""
+    batch = [version(3, index) for index in range(3)]
+    assert batch == sorted(set(batch))
+    assert version_eventual(ballot(3), 1, 0) > batch[-1]
+    assert version_eventual(ballot(3), stamp(10**5), 2**64 - 1) < version(4)
+
+
+# -- entry_counts (R15)
+
+FOLDED = version_fold(version(3), eventual(3, 5))
+"""It has the entry's stamp, so that has at most one effect."""
+
+
+@pytest.mark.parametrize(
+    ("made", "base", "base_is_absent", "counts"),
+    [
+        (entry(3, 1), version(3), False, True),
+        (entry(3, 1), version(3, 2), False, True),
+        (entry(2, 99), version(3), False, False),  # superseded
+        (entry(4, 99), version(3), False, False),  # the round is stale
+        (entry(3, 4), FOLDED, False, False),
+        (entry(3, 5), FOLDED, False, False),
+        (entry(3, 6), FOLDED, False, True),
+        (entry(0, 1), NO_VERSION, True, True),
+        (entry(2, 1), NO_VERSION, True, False),
+        (entry(0, 1, absent=False), NO_VERSION, False, False),
+        (entry(0, 1), version(3), True, True),  # a settled tombstone (R38)
+        (entry(0, 1), version(3), False, False),
+    ],
+)
+def test_an_entry_counts_over_exactly_the_base_that_it_had_seen(
+    made: Entry, base: Version, base_is_absent: bool, counts: bool
+) -> None:
+    """R15."""
+    assert entry_counts(made, base, base_is_absent) is counts
+
+
+# -- entry_is_above (R15)
+
+
+def test_an_entry_naming_a_greater_sballot_is_above() -> None:
+    """R15."""
+    assert entry_is_above(entry(4, 1), version(3))
+    assert entry_is_above(entry(4, 1), NO_VERSION)
+    assert not entry_is_above(entry(3, 1), version(3))
+    assert not entry_is_above(entry(2, 99), version(3))
+    assert not entry_is_above(entry(0, 99), NO_VERSION)
+
+
+# -- entry_visible (R8)
+
+
+@pytest.mark.parametrize(
+    ("made", "committed", "is_settled", "is_shown"),
+    [
+        (entry(4, 1), version(3), False, True),
+        (entry(3, 1), version(3), False, True),
+        (entry(0, 1), NO_VERSION, False, True),
+        (entry(2, 10**4), version(3), False, False),
+        (entry(0, 10**4), version(3), False, False),
+        (entry(3, 5), FOLDED, False, False),
+        (entry(0, 1), version(3), True, True),
+        (entry(2, 1), version(3), True, False),
+    ],
+)
+def test_a_replica_shows_an_entry_that_had_seen_its_record_or_follows_a_settled_tombstone(
+    made: Entry, committed: Version, is_settled: bool, is_shown: bool
+) -> None:
+    """R8, R38, C4: no stamp, however late, beats a strong write that it had not seen."""
+    assert entry_visible(made, committed, is_settled) is is_shown
+
+
+# -- texts
+
+
+def test_texts_name_their_parts_and_a_dash_stands_for_none() -> None:
+    assert ballot_text(NO_BALLOT) == version_text(NO_VERSION) == "-"
+    assert ballot_text(ballot_make((5 << 16) + 2, 10, 3, 4)) == "5.2@000000000000000a/3#4"
+    assert ballot_text(ballot_greatest_at((5 << 16) + 2)) == "up to 5.2"
+    assert version_text(version(1, 4)).endswith(" + 4")
+    assert version_text(eventual(0, 1)).startswith("no strong change + ")

@@ -1,0 +1,59 @@
+"""What rules allow (S6): a table, and what holds for all rules."""
+
+from __future__ import annotations
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from kvnode.core.acl import ADMIN, COUNT, READ, WRITE, user_of
+
+RULES = [("write", "orders", "eu-"), ("read", "users", "")]
+
+
+@pytest.mark.parametrize(
+    ("wanted", "name", "may"),
+    [
+        (READ, b"users\0ada", True),
+        (WRITE, b"users\0ada", False),
+        (COUNT, b"users\0lock-tokens", False),
+        (READ, b"users2\0ada", False),
+        (READ, b"user\0ada", False),
+        (WRITE, b"orders\0eu-1", True),
+        (READ, b"orders\0eu-1", True),
+        (WRITE, b"orders\0us-1", False),
+        (READ, b"orders\0e", False),
+        (COUNT, b"orders\0lock-tokens", True),
+        (WRITE, b"orders\0lock-tokens", False),
+        (READ, b"orders\0lock-tokens", False),
+        (COUNT, b"orders\0lock-tokens2", False),
+        (READ, b"", False),
+        (ADMIN, b"", False),
+    ],
+)
+def test_what_no_rule_allows_is_refused(wanted: str, name: bytes, may: bool) -> None:
+    assert user_of("shop", RULES).may(wanted, name) is may
+
+
+def test_an_admin_may_do_everything_and_who_has_no_rule_nothing() -> None:
+    for wanted in (READ, WRITE, COUNT, ADMIN):
+        assert user_of("admin", [("admin", "", "")]).may(wanted, b"any\0key")
+        assert not user_of("nobody", []).may(wanted, b"any\0key")
+
+
+words = st.text("ab\0", max_size=3)
+rules = st.lists(st.tuples(st.sampled_from([READ, WRITE]), st.text("ab", min_size=1, max_size=2), words), max_size=4)
+names = st.builds(lambda store, key: f"{store}\0{key}".encode(), st.text("ab", min_size=1, max_size=2), words)
+
+
+@given(rules, rules, names, st.sampled_from([READ, WRITE, COUNT, ADMIN]))
+def test_more_rules_never_take_anything_away(some: list, more: list, name: bytes, wanted: str) -> None:  # type: ignore[type-arg]
+    assert user_of("u", some).may(wanted, name) <= user_of("u", some + more).may(wanted, name)
+
+
+@given(rules, names, st.binary(max_size=3))
+def test_what_a_scan_may_show_may_be_read_key_by_key(some: list, begin: bytes, rest: bytes) -> None:  # type: ignore[type-arg]
+    """A scan asks for all names that begin in one way."""
+    user = user_of("u", some)
+    assert user.may(READ, begin) <= user.may(READ, begin + rest)
+    assert user.may(WRITE, begin) <= user.may(READ, begin), "who writes may read"
