@@ -41,8 +41,8 @@ COMPILED = (
     "kvnode/repair/trees.py",
     "kvnode/replica/**/*.py",
     "kvnode/runtime.py",
-    "kvnode/storage/groups.py",
-    "kvnode/storage/rows.py",
+    "kvnode/storage/group_commit.py",
+    "kvnode/storage/row_codec.py",
 )
 """What a request passes through in a node, and what the client does per message.  The rest of the client stays Python:
 users subclass, patch and pickle it, and mypyc drops the cause of an exception (`raise ... from`)."""

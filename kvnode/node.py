@@ -23,15 +23,15 @@ from typing import Any, Final
 from kvclient.wire import messages as m
 from kvclient.wire.messages import Message
 from kvnode.cluster import peers
-from kvnode.cluster.absences import Absence, Absences
-from kvnode.cluster.age import DirectoryAge
-from kvnode.cluster.ceiling import Ceiling
-from kvnode.cluster.clock import LeapGuard
-from kvnode.cluster.conversations import Conversations
+from kvnode.cluster.cluster_time import LeapGuard
 from kvnode.cluster.epochs import Epochs, kept
-from kvnode.cluster.identities import CANDIDATE, Identities, ProcessIdentity
+from kvnode.cluster.generation import DirectoryAge
+from kvnode.cluster.identity import CANDIDATE, Identities, ProcessIdentity
 from kvnode.cluster.peers import SWEEP_S, HomeLink, Peers
+from kvnode.cluster.promise_ceiling import Ceiling
 from kvnode.cluster.repair_budget import RepairBudget
+from kvnode.cluster.rpc import Conversations
+from kvnode.cluster.unreachable_log import Absence, Absences
 from kvnode.cluster.view import View, table_for_clients
 from kvnode.config import DEFAULT_STORE, Config
 from kvnode.coordinator.admission import Admission
@@ -60,7 +60,7 @@ from kvnode.net.listener import Listener
 from kvnode.repair.repair import Repair
 from kvnode.replica.acceptor import Acceptor
 from kvnode.replica.disk_space import DiskSpace
-from kvnode.replica.registers import Registers
+from kvnode.replica.register_cache import Registers
 from kvnode.replica.tombstones import Tombstones
 from kvnode.runtime import Runtime
 from kvnode.security.audit import Audit

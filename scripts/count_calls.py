@@ -20,14 +20,14 @@ from typing import Any
 
 import kvclient
 from kvnode import config as configuration
-from kvnode.cluster.identities import ProcessIdentity
+from kvnode.cluster.identity import ProcessIdentity
 from kvnode.config import Config
 from kvnode.local import plan
 from kvnode.node import Node
 from kvnode.runtime import real_runtime
 from kvnode.security.credentials import Credentials
 from kvnode.server.process import die
-from kvnode.storage.rocks import RocksEngine
+from kvnode.storage.rocksdb import RocksEngine
 
 ROOT = Path(__file__).resolve().parents[1]
 RUNS = 40

@@ -25,7 +25,7 @@ from world_time import Scheduler, WorldClock, WorldTimers
 from kvclient.wire import messages as m
 from kvclient.wire.frames import pack
 from kvclient.wire.values import body_content, body_pack, body_version, etag_of
-from kvnode.cluster.identities import ProcessIdentity
+from kvnode.cluster.identity import ProcessIdentity
 from kvnode.cluster.view import EPOCH, founded
 from kvnode.config import Config, Limits, NodeConfig, StoreConfig, local
 from kvnode.core.membership import Epoch

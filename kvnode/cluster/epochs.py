@@ -16,7 +16,7 @@ from typing import Final
 
 from kvclient.wire import messages as m
 from kvclient.wire.values import body_content
-from kvnode.cluster.identities import ProcessIdentity
+from kvnode.cluster.identity import ProcessIdentity
 from kvnode.cluster.peers import Link, Peers
 from kvnode.cluster.view import RING_PREFIX
 from kvnode.core.membership import Epoch, describe, unpack

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final, Protocol
 
 from kvclient.wire.messages import VERSION, Message
-from kvnode.cluster.age import DirectoryAge
+from kvnode.cluster.generation import DirectoryAge
 from kvnode.cluster.view import View
 from kvnode.config import Limits
 from kvnode.core.acl import User

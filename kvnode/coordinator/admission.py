@@ -17,8 +17,8 @@ from kvclient.wire import messages as m
 from kvclient.wire.crdt import TAG_COUNTER, TYPES
 from kvclient.wire.messages import Message
 from kvclient.wire.values import VERSION_BYTES
-from kvnode.cluster.conversations import EXPIRED, UNSENT, Conversation, Conversations, Steps
 from kvnode.cluster.peers import ClientLink, Link
+from kvnode.cluster.rpc import EXPIRED, UNSENT, Conversation, Conversations, Steps
 from kvnode.cluster.view import BadName, Placement
 from kvnode.config import Limits
 from kvnode.coordinator.backlog import TEXT, Backlog

@@ -20,7 +20,7 @@ from kvnode.cluster.view import Placement
 from kvnode.config import Limits
 from kvnode.coordinator.hints import Hints
 from kvnode.core.model.record import Record
-from kvnode.replica.registers import Registers
+from kvnode.replica.register_cache import Registers
 from kvnode.runtime import Timers
 
 PENDING_MAX: Final = 16_384

@@ -27,7 +27,7 @@ from typing import Final
 
 from kvclient.wire import messages as m
 from kvclient.wire.values import NO_BALLOT, Ballot
-from kvnode.cluster.conversations import Conversation, Conversations, Steps
+from kvnode.cluster.rpc import Conversation, Conversations, Steps
 from kvnode.cluster.view import Placement
 from kvnode.coordinator.strong import Strong
 from kvnode.core.model.operation import ACCEPT_AGAIN, Result, read_operation
@@ -35,7 +35,7 @@ from kvnode.core.model.record import NO_RECORD
 from kvnode.core.paxos.quorum_read import latest_chosen
 from kvnode.core.paxos.register import Digest, digest_of, digest_parse
 from kvnode.core.quorum import Voters
-from kvnode.replica.registers import MISSED, Registers
+from kvnode.replica.register_cache import MISSED, Registers
 from kvnode.runtime import Runtime
 
 PATIENCE_S: Final = 10.0

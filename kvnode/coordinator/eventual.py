@@ -28,16 +28,8 @@ from kvclient.wire.values import (
     body_pack,
     body_version,
 )
-from kvnode.cluster.checks import image_of, spread_version, state_of
-from kvnode.cluster.conversations import (
-    EXPIRED,
-    LOST,
-    MOVED_S,
-    UNSENT,
-    Conversation,
-    Conversations,
-    Steps,
-)
+from kvnode.cluster.rpc import EXPIRED, LOST, MOVED_S, UNSENT, Conversation, Conversations, Steps
+from kvnode.cluster.validation import image_of, spread_version, state_of
 from kvnode.cluster.view import Placement
 from kvnode.coordinator.commits import Commits
 from kvnode.coordinator.decisions import Decisions
@@ -56,7 +48,7 @@ from kvnode.core.paxos.quorum_read import why_not_alone
 from kvnode.core.paxos.register import visible_body
 from kvnode.metrics import Statistics
 from kvnode.replica.disk_space import DiskSpace
-from kvnode.replica.registers import Registers, held_bytes
+from kvnode.replica.register_cache import Registers, held_bytes
 from kvnode.runtime import Runtime
 
 _UNDECIDED_WAIT_S: Final = 0.05

@@ -19,9 +19,9 @@ from xxhash import xxh3_64_intdigest
 from kvclient.wire import messages as m
 from kvclient.wire.crdt import TAG_SIBLINGS, decode
 from kvclient.wire.values import BODY_HEADER_BYTES, NO_BALLOT, Ballot, body_expires_ms, etag_of
-from kvnode.cluster.checks import image_of, state_of
-from kvnode.cluster.conversations import EXPIRED, Conversation, Conversations, Silence, Steps
 from kvnode.cluster.peers import ClientLink
+from kvnode.cluster.rpc import EXPIRED, Conversation, Conversations, Silence, Steps
+from kvnode.cluster.validation import image_of, state_of
 from kvnode.cluster.view import Placement
 from kvnode.coordinator.requests import Request
 from kvnode.core.acl import READ

@@ -28,9 +28,9 @@ from itertools import islice
 from typing import Any, Final
 
 from kvclient.wire import messages as m
-from kvnode.cluster.conversations import Conversation, Conversations, Silence, Steps
 from kvnode.cluster.peers import SWEEP_S, Link
 from kvnode.cluster.repair_budget import RepairBudget
+from kvnode.cluster.rpc import Conversation, Conversations, Silence, Steps
 from kvnode.config import Limits
 from kvnode.coordinator.hint_rows import HintRows
 from kvnode.coordinator.unconfirmed import Unconfirmed
@@ -38,7 +38,7 @@ from kvnode.core.hint_queue import HINT_BYTES, Hint, Ledger, Ledgers, Owed
 from kvnode.core.model.record import EMPTY_IMAGE, Entry, entry_version
 from kvnode.core.rate_limiter import DEBT_S
 from kvnode.replica.acceptor import record_of
-from kvnode.replica.registers import Registers
+from kvnode.replica.register_cache import Registers
 from kvnode.runtime import Runtime
 from kvnode.storage.engine import Engine
 

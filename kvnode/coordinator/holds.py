@@ -16,8 +16,8 @@ from typing import Any, Final
 
 from kvclient.wire import messages as m
 from kvclient.wire.messages import Message
-from kvnode.cluster.conversations import EXPIRED, MOVED_S, Conversation, Conversations, Steps
 from kvnode.cluster.peers import Link
+from kvnode.cluster.rpc import EXPIRED, MOVED_S, Conversation, Conversations, Steps
 from kvnode.config import Limits
 from kvnode.coordinator.edits import BadField, Edits
 from kvnode.coordinator.key_queue import FOR_EVER_MS
@@ -27,7 +27,7 @@ from kvnode.core.model.dedup import intent_on
 from kvnode.core.model.intents import Intent, Name
 from kvnode.core.model.operation import APPLIED, FENCED, NOT_APPLIED, Operation, Part, Result
 from kvnode.core.txn.participant import Ask, Finish, Intend, restarts
-from kvnode.replica.registers import Registers
+from kvnode.replica.register_cache import Registers
 from kvnode.runtime import Runtime
 
 _LOOK_S: Final = 0.005

@@ -11,7 +11,7 @@ from math import inf
 from typing import Final, Protocol
 
 from kvclient.wire.values import NO_BALLOT, Ballot
-from kvnode.cluster.conversations import Conversation
+from kvnode.cluster.rpc import Conversation
 from kvnode.cluster.view import Placement
 from kvnode.core.model.intents import Intent, Name
 from kvnode.core.model.operation import FENCED, NOT_APPLIED, UNKNOWN, Operation, Result

@@ -14,7 +14,7 @@ from functools import partial
 from kvclient.wire import messages as m
 from kvclient.wire.crdt import TAG_SIBLINGS, decode
 from kvclient.wire.values import body_content, body_expires_ms, body_is_absent, body_version
-from kvnode.cluster.conversations import EXPIRED, MOVED_S, Conversation, Conversations, Steps
+from kvnode.cluster.rpc import EXPIRED, MOVED_S, Conversation, Conversations, Steps
 from kvnode.cluster.view import Placement
 from kvnode.coordinator.decisions import Decisions
 from kvnode.coordinator.hints import Hints
@@ -27,7 +27,7 @@ from kvnode.core.model.operation import read_operation
 from kvnode.core.model.record import Entry, entry_version
 from kvnode.core.model.version import version_stamp
 from kvnode.core.paxos.register import visible_body
-from kvnode.replica.registers import Registers
+from kvnode.replica.register_cache import Registers
 from kvnode.runtime import Runtime
 
 

@@ -13,7 +13,7 @@ from collections import deque
 from collections.abc import Callable
 from functools import partial
 
-from kvnode.cluster.defects import Defects
+from kvnode.cluster.error_boundary import Defects
 from kvnode.cluster.peers import Link
 from kvnode.coordinator.requests import Request
 from kvnode.runtime import Runtime

@@ -20,14 +20,14 @@ from itertools import islice
 from typing import Final
 
 from kvclient.wire import messages as m
-from kvnode.cluster.conversations import MOVED_S, Conversation, Conversations, Steps
-from kvnode.cluster.defects import Defects
+from kvnode.cluster.error_boundary import Defects
 from kvnode.cluster.peers import Link
+from kvnode.cluster.rpc import MOVED_S, Conversation, Conversations, Steps
 from kvnode.config import Limits
 from kvnode.coordinator.decisions import Decisions
 from kvnode.coordinator.questions import Questions
 from kvnode.coordinator.requests import Request
-from kvnode.replica.registers import Registers, held_bytes
+from kvnode.replica.register_cache import Registers, held_bytes
 from kvnode.runtime import Runtime
 
 _PAGE_BYTES: Final = 1 << 20

@@ -21,9 +21,9 @@ from typing import Any, Final
 
 from kvclient.wire import messages as m
 from kvclient.wire.values import NO_BALLOT
-from kvnode.cluster.ceiling import Ceiling
-from kvnode.cluster.checks import state_of
-from kvnode.cluster.conversations import EXPIRED, MOVED_S, Conversation, Conversations, Silence, Steps
+from kvnode.cluster.promise_ceiling import Ceiling
+from kvnode.cluster.rpc import EXPIRED, MOVED_S, Conversation, Conversations, Silence, Steps
+from kvnode.cluster.validation import state_of
 from kvnode.cluster.view import Placement
 from kvnode.config import Limits
 from kvnode.coordinator.commits import Commits
@@ -47,7 +47,7 @@ from kvnode.core.model.operation import (
 from kvnode.core.model.record import Entry
 from kvnode.core.model.version import ballot_ms
 from kvnode.core.paxos.proposer import Next, Round
-from kvnode.replica.registers import Registers
+from kvnode.replica.register_cache import Registers
 from kvnode.runtime import Runtime
 
 _LATE_ROUNDS: Final = 4

@@ -22,8 +22,8 @@ from typing import Any, Final
 
 from kvclient.wire import messages as m
 from kvclient.wire.values import NO_BALLOT, NO_VERSION, Ballot, body_expires_ms, body_is_absent
-from kvnode.cluster.checks import state_of
-from kvnode.cluster.conversations import EXPIRED, Conversation, Conversations, Silence
+from kvnode.cluster.rpc import EXPIRED, Conversation, Conversations, Silence
+from kvnode.cluster.validation import state_of
 from kvnode.cluster.view import Placement
 from kvnode.config import Limits
 from kvnode.coordinator.commits import Commits
@@ -32,7 +32,7 @@ from kvnode.core.paxos.proposer import ReplicaState
 from kvnode.core.paxos.quorum_read import Evidence, FastRead
 from kvnode.core.paxos.register import digests_agree
 from kvnode.metrics import Statistics
-from kvnode.replica.registers import Registers
+from kvnode.replica.register_cache import Registers
 from kvnode.runtime import Runtime
 
 _SILENT_HEDGES: Final = 8

@@ -22,7 +22,7 @@ from xxhash import xxh3_64_digest
 
 from kvclient.wire import messages as m
 from kvclient.wire.values import Version
-from kvnode.cluster.conversations import Conversation, Conversations, Steps
+from kvnode.cluster.rpc import Conversation, Conversations, Steps
 from kvnode.config import Limits
 from kvnode.coordinator.edits import STEPS_MAX, BadField, Edits, parts_of
 from kvnode.coordinator.holds import Errand, Errands, Holds
@@ -46,7 +46,7 @@ from kvnode.core.paxos.key_state import fails
 from kvnode.core.paxos.register import visible_body
 from kvnode.core.txn.coordinator import Course, Next
 from kvnode.core.txn.participant import ATTEMPT_MAX, Ask, Decide, Forget, restarts
-from kvnode.replica.registers import Registers
+from kvnode.replica.register_cache import Registers
 from kvnode.runtime import Runtime
 
 _SETTING: Final = (m.PUT, m.DELETE)

@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 from kvclient.wire.values import Version, body_is_absent, body_version
 from kvnode.core.model.record import Image
 from kvnode.core.paxos.register import visible_body
-from kvnode.replica.registers import Registers
+from kvnode.replica.register_cache import Registers
 from kvnode.runtime import TimerHandle, Timers
 
 ANSWERS_A_TURN: Final = 256

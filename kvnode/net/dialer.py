@@ -32,7 +32,7 @@ from kvclient.wire.messages import WELCOME_FIELDS, Hello, Message, MessageError,
 from kvnode.config import Limits
 from kvnode.net.connection import Link, PeerHandler
 from kvnode.net.listener import greeting_check, node_fields_check
-from kvnode.net.sweep import Sweep
+from kvnode.net.timeouts import Sweep
 from kvnode.runtime import Runtime, TimerHandle
 
 _SAMPLES: Final = 5

@@ -35,10 +35,10 @@ from kvclient.wire.messages import (
     shown,
 )
 from kvnode.config import Limits
+from kvnode.net.buffer_budget import Held
 from kvnode.net.connection import Handler, Link, Refusal
-from kvnode.net.held import Held
-from kvnode.net.sweep import Sweep
-from kvnode.net.turns import Turns
+from kvnode.net.fair_queue import Turns
+from kvnode.net.timeouts import Sweep
 from kvnode.runtime import Runtime
 
 _IDLE_S_MIN: Final = 5.0

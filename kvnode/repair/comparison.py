@@ -22,7 +22,7 @@ from collections.abc import Generator, Iterable
 from typing import Any
 
 from kvclient.wire import messages as m
-from kvnode.cluster.conversations import Conversations, Steps
+from kvnode.cluster.rpc import Conversations, Steps
 from kvnode.config import Limits
 from kvnode.coordinator.decisions import Decisions
 from kvnode.coordinator.hints import Hints

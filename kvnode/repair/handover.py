@@ -24,9 +24,9 @@ import msgpack  # type: ignore[import-untyped]
 
 from kvclient.wire import messages as m
 from kvclient.wire.values import NO_BALLOT, Ballot
-from kvnode.cluster.checks import is_ballot
-from kvnode.cluster.conversations import Conversation, Conversations, Steps
 from kvnode.cluster.peers import Link
+from kvnode.cluster.rpc import Conversation, Conversations, Steps
+from kvnode.cluster.validation import is_ballot
 from kvnode.cluster.view import EPOCH, RING_PREFIX, Placement
 from kvnode.coordinator.strong import Strong
 from kvnode.core.model.operation import ACCEPT_AGAIN
@@ -34,7 +34,7 @@ from kvnode.core.model.record import EMPTY_IMAGE, Entry, Image
 from kvnode.core.quorum import Voters
 from kvnode.repair.records import ANSWER_S, Delivery, Records, Sending
 from kvnode.replica.acceptor import Acceptor, record_of
-from kvnode.replica.registers import Registers
+from kvnode.replica.register_cache import Registers
 from kvnode.runtime import Clock
 from kvnode.storage.engine import Engine
 

@@ -17,7 +17,7 @@ from kvnode.coordinator.transactions import Transactions
 from kvnode.core.model.dedup import ENTRY_BYTES, tail_of
 from kvnode.core.model.intents import Name, Tail
 from kvnode.core.model.record import Image
-from kvnode.replica.registers import Registers
+from kvnode.replica.register_cache import Registers
 
 _AFTER_S: Final = 1.0
 """How long a transaction is left alone: mostly it ends in a few milliseconds."""

@@ -27,8 +27,8 @@ from typing import Any, Final
 
 from kvclient.wire import messages as m
 from kvclient.wire.values import Ballot, body_expires_ms, body_is_absent
-from kvnode.cluster.conversations import Conversation, Conversations, Steps
 from kvnode.cluster.repair_budget import RepairBudget
+from kvnode.cluster.rpc import Conversation, Conversations, Steps
 from kvnode.cluster.view import Placement
 from kvnode.config import Limits
 from kvnode.coordinator.strong import Strong
@@ -36,7 +36,7 @@ from kvnode.core.model.dedup import Window
 from kvnode.core.model.operation import BURY, RESOLVE, Result
 from kvnode.core.model.record import Image
 from kvnode.core.paxos.register import visible_body
-from kvnode.replica.registers import Registers, is_mortal
+from kvnode.replica.register_cache import Registers, is_mortal
 from kvnode.runtime import Runtime
 
 _QUIET_S: Final = 1.0

@@ -22,10 +22,10 @@ from typing import Any, cast
 from kvclient.wire import messages as m
 from kvclient.wire.frames import pack
 from kvclient.wire.values import NO_BALLOT, Ballot
-from kvnode.cluster.checks import check_ballot, check_records
-from kvnode.cluster.conversations import Conversation, Conversations, Fields, Silence, Steps
 from kvnode.cluster.peers import Link
 from kvnode.cluster.repair_budget import RepairBudget
+from kvnode.cluster.rpc import Conversation, Conversations, Fields, Silence, Steps
+from kvnode.cluster.validation import check_ballot, check_records
 from kvnode.cluster.view import BadName
 from kvnode.core.merkle import children, item_of, position_of, shorten
 from kvnode.core.model.crdt import does_merge
@@ -34,7 +34,7 @@ from kvnode.core.paxos.register import Verdict, visible_body
 from kvnode.repair import packing
 from kvnode.repair.trees import Trees
 from kvnode.replica.acceptor import Acceptor, record_of
-from kvnode.replica.registers import Registers
+from kvnode.replica.register_cache import Registers
 from kvnode.runtime import Runtime
 
 ANSWER_S = 120.0

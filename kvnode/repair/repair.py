@@ -9,10 +9,10 @@ from __future__ import annotations
 from typing import Any
 
 from kvclient.wire import messages as m
-from kvnode.cluster.conversations import Conversations
 from kvnode.cluster.epochs import Epochs
-from kvnode.cluster.identities import Identities
+from kvnode.cluster.identity import Identities
 from kvnode.cluster.repair_budget import RepairBudget
+from kvnode.cluster.rpc import Conversations
 from kvnode.config import Config
 from kvnode.coordinator.decisions import Decisions
 from kvnode.coordinator.hints import Hints
@@ -29,7 +29,7 @@ from kvnode.repair.ring_change import RingChange
 from kvnode.repair.row_walk import RowWalk
 from kvnode.repair.trees import Trees
 from kvnode.replica.acceptor import Acceptor
-from kvnode.replica.registers import Registers
+from kvnode.replica.register_cache import Registers
 from kvnode.replica.tombstones import Tombstones
 from kvnode.runtime import Runtime
 from kvnode.storage.engine import Engine

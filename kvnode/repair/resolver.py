@@ -29,7 +29,7 @@ from kvnode.coordinator.decisions import Decisions
 from kvnode.coordinator.strong import Strong
 from kvnode.core.model.operation import ACCEPT_AGAIN, RESOLVE, Result
 from kvnode.core.model.record import Image
-from kvnode.replica.registers import Registers
+from kvnode.replica.register_cache import Registers
 from kvnode.runtime import Runtime
 
 _ASK_AFTER_S = 0.2

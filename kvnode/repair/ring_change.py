@@ -19,11 +19,11 @@ from typing import Any, Final
 
 from kvclient.wire import messages as m
 from kvclient.wire.values import NO_VERSION, Ballot
-from kvnode.cluster.checks import is_ballot
-from kvnode.cluster.conversations import Conversation, Conversations, Steps
 from kvnode.cluster.epochs import Epochs, decided
-from kvnode.cluster.identities import Identities
+from kvnode.cluster.identity import Identities
 from kvnode.cluster.peers import Link
+from kvnode.cluster.rpc import Conversation, Conversations, Steps
+from kvnode.cluster.validation import is_ballot
 from kvnode.cluster.view import ring_key
 from kvnode.coordinator.requests import Request
 from kvnode.coordinator.strong import Strong

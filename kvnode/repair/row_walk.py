@@ -17,7 +17,7 @@ from collections.abc import Sequence
 from typing import Protocol
 
 from kvnode.core.model.record import Image
-from kvnode.replica.registers import Registers
+from kvnode.replica.register_cache import Registers
 from kvnode.runtime import Rng
 
 ROWS = 256

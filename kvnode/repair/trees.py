@@ -28,7 +28,7 @@ from kvnode.cluster.view import View
 from kvnode.config import Config
 from kvnode.core.merkle import BITS_MAX, LEVELS, Tree, item_of, position_of
 from kvnode.core.model.record import Image
-from kvnode.replica.registers import Registers
+from kvnode.replica.register_cache import Registers
 from kvnode.storage.engine import Engine
 
 SLICE_ROWS: Final = 128

@@ -23,9 +23,11 @@ from kvclient.wire.values import (
     Version,
     body_is_absent,
 )
-from kvnode.cluster.age import DirectoryAge
-from kvnode.cluster.ceiling import Ceiling
-from kvnode.cluster.checks import (
+from kvnode.cluster.generation import DirectoryAge
+from kvnode.cluster.peers import Link
+from kvnode.cluster.promise_ceiling import Ceiling
+from kvnode.cluster.repair_budget import RepairBudget
+from kvnode.cluster.validation import (
     KEY_BYTES_MIN,
     check_ballot,
     check_entry,
@@ -34,8 +36,6 @@ from kvnode.cluster.checks import (
     is_body,
     promise_message,
 )
-from kvnode.cluster.peers import Link
-from kvnode.cluster.repair_budget import RepairBudget
 from kvnode.cluster.view import View
 from kvnode.core.model.crdt import does_merge
 from kvnode.core.model.hlc import HybridClock, stamp_ms, stamp_of
@@ -43,7 +43,7 @@ from kvnode.core.model.record import NO_ENTRY, NO_RECORD, Entry, Image, Record, 
 from kvnode.core.model.version import ballot_ms, version_is_absent, version_sballot, version_stamp
 from kvnode.core.paxos.register import Register, Verdict, beyond, digest_of
 from kvnode.replica.disk_space import DiskSpace
-from kvnode.replica.registers import CachedRegister, Registers
+from kvnode.replica.register_cache import CachedRegister, Registers
 from kvnode.runtime import Clock
 from kvnode.storage.engine import Engine
 

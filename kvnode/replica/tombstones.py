@@ -14,17 +14,17 @@ from __future__ import annotations
 from typing import Any, Final
 
 from kvclient.wire import messages as m
-from kvnode.cluster.age import DirectoryAge
-from kvnode.cluster.checks import check_ballot
+from kvnode.cluster.generation import DirectoryAge
 from kvnode.cluster.peers import Link
 from kvnode.cluster.repair_budget import RepairBudget
+from kvnode.cluster.validation import check_ballot
 from kvnode.cluster.view import View
 from kvnode.core.model.hlc import stamp_of
 from kvnode.core.model.record import NO_RECORD, Image
 from kvnode.core.model.version import ballot_greatest_at, ballot_ms
 from kvnode.core.paxos.register import Verdict
 from kvnode.replica.acceptor import Acceptor
-from kvnode.replica.registers import CachedRegister, Registers
+from kvnode.replica.register_cache import CachedRegister, Registers
 from kvnode.runtime import Clock
 
 _ANSWERS: Final = {

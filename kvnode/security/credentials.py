@@ -20,7 +20,7 @@ from kvclient.errors import ConfigError
 from kvclient.net.tls import Channel, context_of, uri_in, uri_of
 from kvnode.config import Config
 from kvnode.net.connection import Link
-from kvnode.net.doorstep import Doorstep, Porter
+from kvnode.net.tls_detection import Doorstep, Porter
 from kvnode.util import files
 
 _FLIGHTS: Final = 3

@@ -25,7 +25,7 @@ from kvnode.coordinator import hint_rows
 from kvnode.core.membership import Epoch
 from kvnode.core.quorum import Quorums
 from kvnode.core.ring import RingNode, RingRecord
-from kvnode.storage import directory
+from kvnode.storage import data_dir as directory
 from kvnode.storage.engine import Engine
 from kvnode.storage.errors import StorageError
 

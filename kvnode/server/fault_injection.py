@@ -22,8 +22,8 @@ from rocksdict import Rdict
 
 from kvclient.errors import ConfigError
 from kvnode.runtime import RealClock
-from kvnode.storage.groups import Group
-from kvnode.storage.rocks import RocksEngine
+from kvnode.storage.group_commit import Group
+from kvnode.storage.rocksdb import RocksEngine
 
 POLL_S = 0.02
 SYNC_DELAY_S_MAX = 60.0

@@ -31,7 +31,7 @@ from typing import Any, NoReturn
 
 from kvclient.errors import ConfigError
 from kvnode import __version__
-from kvnode.cluster.identities import ProcessIdentity
+from kvnode.cluster.identity import ProcessIdentity
 from kvnode.config import METRICS_VARIABLE, Config, is_loopback
 from kvnode.monitoring.routes import Routes
 from kvnode.monitoring.server import Server
@@ -40,9 +40,9 @@ from kvnode.runtime import RealClock, Runtime, real_runtime
 from kvnode.security.credentials import Credentials
 from kvnode.server import bootstrap, systemd
 from kvnode.server.fd_limits import fitted
-from kvnode.storage.directory import DataDirectory
+from kvnode.storage.data_dir import DataDirectory
 from kvnode.storage.engine import Engine
-from kvnode.storage.rocks import RocksEngine
+from kvnode.storage.rocksdb import RocksEngine
 from kvnode.util import files, logs
 
 SWITCH_INTERVAL_S = 0.0005

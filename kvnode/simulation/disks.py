@@ -22,9 +22,9 @@ from xxhash import xxh3_64_intdigest
 from kvnode.core.model.record import EMPTY_IMAGE, Image
 from kvnode.simulation.lives import Life, SimHandle
 from kvnode.simulation.loop import SimLoop
-from kvnode.storage import rows
+from kvnode.storage import row_codec
 from kvnode.storage.errors import StorageError
-from kvnode.storage.groups import Group
+from kvnode.storage.group_commit import Group
 from kvnode.storage.memory import MemoryDisk, MemoryEngine
 
 HANDOVER_S = 0.0001
@@ -104,13 +104,13 @@ class SimDisk(MemoryDisk):
 
     def _tell(self, listener: OnRow, group: Group) -> None:
         for key, row in group.rows.items():
-            if not key.startswith(rows.META_PREFIX):
-                listener(self.index, key, EMPTY_IMAGE if row is None else rows.decode(key, row))
+            if not key.startswith(row_codec.META_PREFIX):
+                listener(self.index, key, EMPTY_IMAGE if row is None else row_codec.decode(key, row))
 
     def flip_bit(self, key: bytes | None = None) -> bytes:
         """Flip one bit of a row at rest, of any row unless `key` says which; return the row's key."""
         if key is None:
-            data = [key for key in self.keys if not key.startswith(rows.META_PREFIX)] or self.keys
+            data = [key for key in self.keys if not key.startswith(row_codec.META_PREFIX)] or self.keys
             key = data[int(self.rng.random() * len(data))]
         row = bytearray(self.rows[key])
         at = int(self.rng.random() * len(row) * 8)
@@ -145,7 +145,7 @@ class SimEngine(MemoryEngine):
         """Return the row of `key`, or None.  Raises StorageError, or DamagedRow."""
         if self.disk.is_unreadable:
             self.disk.is_damaged = True
-            raise StorageError(f"the row of {rows.describe(key)} cannot be read: input/output error")
+            raise StorageError(f"the row of {row_codec.describe(key)} cannot be read: input/output error")
         return super().load(key)
 
     def _write(self, group: Group) -> None:

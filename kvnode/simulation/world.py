@@ -39,7 +39,7 @@ from unittest.mock import patch
 import kvclient
 from kvclient import runtime as clock
 from kvclient import runtime as randomness
-from kvnode.cluster.identities import ProcessIdentity
+from kvnode.cluster.identity import ProcessIdentity
 from kvnode.config import Config
 from kvnode.coordinator.hints import Hints
 from kvnode.node import Node

@@ -22,7 +22,7 @@ from collections.abc import Callable, Generator
 from typing import Protocol
 
 from kvnode.core.model.record import Image
-from kvnode.storage.groups import Groups
+from kvnode.storage.group_commit import Groups
 
 
 class Engine(Protocol):

@@ -13,8 +13,8 @@ from bisect import bisect_left, insort
 from collections.abc import Callable, Generator
 
 from kvnode.core.model.record import Image
-from kvnode.storage import rows
-from kvnode.storage.groups import Group, Groups, Then
+from kvnode.storage import row_codec
+from kvnode.storage.group_commit import Group, Groups, Then
 
 
 class MemoryDisk:
@@ -87,23 +87,25 @@ class MemoryEngine:
     def load(self, key: bytes) -> Image | None:
         """Return the row of `key`, or None.  Raises DamagedRow."""
         row = self.disk.rows.get(key)
-        return None if row is None else rows.decode(key, row)
+        return None if row is None else row_codec.decode(key, row)
 
     def load_meta(self, name: str) -> bytes | None:
         """Return a meta value, or None.  Raises DamagedRow."""
-        key = rows.meta_key(name)
+        key = row_codec.meta_key(name)
         row = self.disk.rows.get(key)
-        return None if row is None else rows.decode_meta(key, row)
+        return None if row is None else row_codec.decode_meta(key, row)
 
     def scan(self, start: bytes, end: bytes) -> Generator[tuple[bytes, Image], None, None]:
         """Yield rows with start <= key < end in key order, as they were when the scan was asked for."""
-        return ((key, rows.decode(key, row)) for key, row in self._snapshot(start, min(end, rows.META_PREFIX)))
+        return (
+            (key, row_codec.decode(key, row)) for key, row in self._snapshot(start, min(end, row_codec.META_PREFIX))
+        )
 
     def scan_meta(self, prefix: str) -> Generator[tuple[str, bytes], None, None]:
         """Yield the meta values whose names begin with `prefix`, as they were when the scan was asked for."""
-        start = rows.meta_key(prefix)
+        start = row_codec.meta_key(prefix)
         found = self._snapshot(start, start + b"\xff")  # a name is UTF-8, which has no such byte
-        return ((rows.meta_name(key), rows.decode_meta(key, row)) for key, row in found)
+        return ((row_codec.meta_name(key), row_codec.decode_meta(key, row)) for key, row in found)
 
     def _snapshot(self, start: bytes, end: bytes) -> list[tuple[bytes, bytes]]:
         keys, held = self.disk.keys, self.disk.rows

@@ -5,7 +5,7 @@ Every scenario runs twice: as the product is, and with its rule switched off, wh
 
 from __future__ import annotations
 
-from changing import HANDING_OVER, Changing, four, neighbour, shows, step_disk, take_no_part
+from membership_changes import HANDING_OVER, Changing, four, neighbour, shows, step_disk, take_no_part
 from mutants import rings
 from reaping import removed_at
 from schedule import Case, apart, both_ways, catch, claim, finished, put, seen_by, settle, write

@@ -6,7 +6,7 @@ Every scenario runs twice: as the product is, and with its rule switched off, wh
 
 from __future__ import annotations
 
-from changing import HANDING_OVER, Changing, delay, four, shows, step_disk, take_no_part
+from membership_changes import HANDING_OVER, Changing, delay, four, shows, step_disk, take_no_part
 from mutants import rings
 from schedule import Case, apart, both_ways, catch, claim, finished, put, seen_by, settle, write
 from world import Call, World, name_of

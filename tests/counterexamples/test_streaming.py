@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import itertools
 
-from changing import HANDING_OVER, Changing, four, hold_disk_when, neighbour, shows, shows_nothing, step_disk
+from membership_changes import HANDING_OVER, Changing, four, hold_disk_when, neighbour, shows, shows_nothing, step_disk
 from mutants import rings
 from reaping import removed_at
 from schedule import Case, apart, applied, both_ways, catch, claim, finished, propose_and_die, put, settle

@@ -13,7 +13,7 @@ from kvnode.core.model.version import BallotIssuer
 from kvnode.core.paxos import register
 from kvnode.core.paxos.proposer import CachedPromise
 from kvnode.replica.acceptor import Acceptor
-from kvnode.replica.registers import Registers
+from kvnode.replica.register_cache import Registers
 from kvnode.storage.errors import StorageError
 from kvnode.storage.memory import MemoryDisk
 
@@ -27,20 +27,20 @@ def cached_promises_survive(patch: pytest.MonkeyPatch) -> None:
 def a_restart_begins_where_it_began(patch: pytest.MonkeyPatch) -> None:
     init = BallotIssuer.__init__
     patch.setattr(BallotIssuer, "__init__", lambda issuer, node, incarnation: init(issuer, node, 1))
-    patch.setattr("kvnode.cluster.ceiling.ballot_greatest_at", lambda stamp: Ballot(b""))
+    patch.setattr("kvnode.cluster.promise_ceiling.ballot_greatest_at", lambda stamp: Ballot(b""))
     patch.setattr("kvnode.node.writer_id", lambda node, incarnation: node)
 
 
 def promises_count_for_nothing_after_a_restart(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr("kvnode.cluster.ceiling.ballot_greatest_at", lambda stamp: Ballot(b""))
+    patch.setattr("kvnode.cluster.promise_ceiling.ballot_greatest_at", lambda stamp: Ballot(b""))
 
 
 def no_promise_is_synced(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr("kvnode.cluster.ceiling.Ceiling.covers", lambda ceilings, ballot: True)
+    patch.setattr("kvnode.cluster.promise_ceiling.Ceiling.covers", lambda ceilings, ballot: True)
 
 
 def backups_are_not_told(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr("kvnode.cluster.identities.Identities._judge_age", lambda *arguments, **options: None)
+    patch.setattr("kvnode.cluster.identity.Identities._judge_age", lambda *arguments, **options: None)
 
 
 def answers_do_not_wait_for_the_disk(patch: pytest.MonkeyPatch) -> None:

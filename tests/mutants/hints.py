@@ -8,7 +8,7 @@ import pytest
 from mutants.purge import late_writes_are_taken
 
 from kvclient.wire import messages as m
-from kvnode.cluster.conversations import UNSENT, Silence
+from kvnode.cluster.rpc import UNSENT, Silence
 from kvnode.coordinator.hint_rows import HintRows
 from kvnode.coordinator.hints import Hints
 from kvnode.coordinator.strong import Strong

@@ -19,7 +19,7 @@ from kvnode.core.paxos.quorum_read import FastRead
 from kvnode.core.paxos.register import Register, Verdict
 from kvnode.repair.purge import Purge
 from kvnode.replica.acceptor import Acceptor
-from kvnode.replica.registers import Registers
+from kvnode.replica.register_cache import Registers
 from kvnode.replica.tombstones import Tombstones
 
 

@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 
 from kvclient.wire.values import NO_BALLOT
-from kvnode.cluster.clock import LeapGuard
+from kvnode.cluster.cluster_time import LeapGuard
 from kvnode.replica.disk_space import DiskSpace
-from kvnode.replica.registers import CachedRegister
+from kvnode.replica.register_cache import CachedRegister
 
 
 def _for_ever(ask: Callable[..., bool], answer: bool) -> Callable[..., bool]:

@@ -9,7 +9,7 @@ import pytest
 from kvclient.wire import messages as m
 from kvclient.wire.values import NO_BALLOT
 from kvnode.cluster.epochs import Epochs
-from kvnode.cluster.identities import Identities
+from kvnode.cluster.identity import Identities
 from kvnode.cluster.view import View, ring_key
 from kvnode.coordinator.hints import Hints
 from kvnode.coordinator.scan import Scans
@@ -23,7 +23,7 @@ from kvnode.repair.purge import Purge
 from kvnode.repair.records import Records
 from kvnode.repair.ring_change import RingChange
 from kvnode.replica.acceptor import Acceptor, record_of
-from kvnode.replica.registers import Registers
+from kvnode.replica.register_cache import Registers
 
 
 def promises_of_the_old_ring_are_forgotten(patch: pytest.MonkeyPatch) -> None:

@@ -17,7 +17,7 @@ from simulation.scenario import Fault, Scenario
 
 from kvnode.simulation.world import SimHost, SimWorld
 from kvnode.storage.errors import StorageError
-from kvnode.storage.rows import META_PREFIX
+from kvnode.storage.row_codec import META_PREFIX
 
 PIECE_BYTES_MAX = 40
 """What drips comes in pieces of up to so many bytes."""

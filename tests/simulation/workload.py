@@ -33,7 +33,7 @@ from kvnode.core.model.version import version_text
 from kvnode.simulation.clocks import WALL_EPOCH_MS
 from kvnode.simulation.loop import EPOCH_S
 from kvnode.simulation.world import SimWorld
-from kvnode.storage.rows import meta_key
+from kvnode.storage.row_codec import meta_key
 
 SLACK_S: Final = 1.0
 """What a call may take beyond its timeout."""

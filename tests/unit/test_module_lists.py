@@ -6,10 +6,10 @@ import pytest
 
 import hatch_build
 import kvnode
-from kvnode.cluster import defects
+from kvnode.cluster import error_boundary
 
 
-@pytest.mark.parametrize("name", defects._COPIES)
+@pytest.mark.parametrize("name", error_boundary._COPIES)
 def test_every_module_whose_exceptions_stop_the_node_exists(name):
     module = import_module(name.removesuffix("."))
     assert hasattr(module, "__path__") == name.endswith("."), "exactly the packages end with a dot"

@@ -8,7 +8,7 @@ from unit.fakes import ManualClock
 from world import World
 
 from kvclient.wire import messages as m
-from kvnode.cluster.age import DirectoryAge
+from kvnode.cluster.generation import DirectoryAge
 from kvnode.cluster.peers import Peers
 from kvnode.cluster.view import View
 from kvnode.config import local

@@ -11,7 +11,7 @@ from world import Call, World, name_of
 
 from kvclient.wire import messages as m
 from kvclient.wire.values import body_content
-from kvnode.cluster.age import PERIOD_S
+from kvnode.cluster.generation import PERIOD_S
 from kvnode.config import StoreConfig
 from kvnode.coordinator import scan
 from kvnode.coordinator.decisions import PATIENCE_S

@@ -11,8 +11,8 @@ import pytest
 from kvclient.wire.values import Ballot
 from kvnode.config import Limits
 from kvnode.core.model.record import EMPTY_IMAGE
-from kvnode.storage.rocks import RocksEngine
-from kvnode.storage.wal import check_logs
+from kvnode.storage.rocksdb import RocksEngine
+from kvnode.storage.wal_check import check_logs
 from scripts.havoc import disks
 
 ROWS = 20

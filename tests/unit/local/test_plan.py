@@ -14,7 +14,7 @@ from kvnode.cluster.view import founded
 from kvnode.config import NodeConfig, StoreConfig
 from kvnode.local import plan
 from kvnode.local.statefile import LocalError
-from kvnode.storage.directory import DataDirectory
+from kvnode.storage.data_dir import DataDirectory
 
 
 @pytest.fixture(autouse=True)

@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 import uvloop
-from unit.net import house as houses
-from unit.net.house import House, Plain, Sealed, opened
+from unit.net import harness as houses
+from unit.net.harness import House, Plain, Sealed, opened
 
 from kvnode.util import files
 

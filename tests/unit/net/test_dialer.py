@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 from unit.fakes import ManualClock, ManualTimers, manual_runtime
-from unit.net import house as houses
-from unit.net.house import NODE, NODE_HELLO, WELCOME_FIELDS, Hearing, Stranger, met_by, opened, passing, settled
+from unit.net import harness as houses
+from unit.net.harness import NODE, NODE_HELLO, WELCOME_FIELDS, Hearing, Stranger, met_by, opened, passing, settled
 
 from kvclient.wire.messages import (
     PROTOCOL_VERSION,

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 from unit.fakes import manual_runtime
-from unit.net.house import CLIENT_HELLO, NODE_HELLO, WELCOME_FIELDS, House, Stranger, opened, passing, settled
+from unit.net.harness import CLIENT_HELLO, NODE_HELLO, WELCOME_FIELDS, House, Stranger, opened, passing, settled
 
 from kvclient.wire.frames import encode
 from kvclient.wire.messages import (

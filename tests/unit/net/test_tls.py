@@ -10,12 +10,12 @@ from functools import partial
 from typing import Any
 
 import pytest
-from unit.net import house as houses
-from unit.net.house import House, Sealed, Stranger, settled
+from unit.net import harness as houses
+from unit.net.harness import House, Sealed, Stranger, settled
 
 from kvclient.wire.frames import encode
 from kvclient.wire.messages import Item, Status
-from kvnode.net.doorstep import Porter
+from kvnode.net.tls_detection import Porter
 
 
 @pytest.fixture

@@ -13,7 +13,7 @@ from kvnode.config import Limits
 from kvnode.core.model.record import EMPTY_IMAGE, Image, Record
 from kvnode.repair import row_walk
 from kvnode.repair.row_walk import REST_S, ROWS, RowWalk
-from kvnode.replica.registers import Registers
+from kvnode.replica.register_cache import Registers
 from kvnode.storage.memory import MemoryEngine
 
 

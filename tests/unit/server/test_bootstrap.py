@@ -15,7 +15,7 @@ from kvnode.coordinator.hint_rows import HintRows
 from kvnode.core.membership import Epoch
 from kvnode.core.model.record import EMPTY_IMAGE, Entry
 from kvnode.server import bootstrap
-from kvnode.storage.directory import DataDirectory
+from kvnode.storage.data_dir import DataDirectory
 from kvnode.storage.errors import StorageError
 from kvnode.storage.memory import MemoryEngine
 

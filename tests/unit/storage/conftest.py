@@ -7,11 +7,11 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
-from unit.storage.made import LIMITS
+from unit.storage.builders import LIMITS
 
 from kvnode.storage.engine import Engine
 from kvnode.storage.memory import MemoryEngine
-from kvnode.storage.rocks import RocksEngine
+from kvnode.storage.rocksdb import RocksEngine
 
 
 @pytest.fixture(params=["memory", "rocks"])

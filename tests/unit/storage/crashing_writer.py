@@ -6,9 +6,9 @@ import asyncio
 import sys
 from pathlib import Path
 
-from unit.storage.made import LIMITS, image, key
+from unit.storage.builders import LIMITS, image, key
 
-from kvnode.storage.rocks import RocksEngine
+from kvnode.storage.rocksdb import RocksEngine
 
 
 async def write(folder: Path, sync: bool) -> None:

@@ -6,9 +6,9 @@ import asyncio
 from collections.abc import Callable
 
 import pytest
-from unit.storage.made import image, key, written
+from unit.storage.builders import image, key, written
 
-from kvnode.storage import groups
+from kvnode.storage import group_commit
 from kvnode.storage.engine import Engine
 
 
@@ -148,7 +148,7 @@ async def test_what_is_put_after_the_end_is_neither_written_nor_acknowledged_nor
 
 async def test_a_flood_is_written_in_bounded_groups(engine: Engine) -> None:
     """A group at its bound is closed; later rows wait behind it, and nothing is refused or lost."""
-    count = 2 * groups.GROUP_ROWS_MAX
+    count = 2 * group_commit.GROUP_ROWS_MAX
     for number in range(count):
         engine.put(key(number), image(number), sync=True, then=None)
     assert engine.groups.backlog_bytes > count * 61

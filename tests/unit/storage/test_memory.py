@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable
 
 import pytest
-from unit.storage.made import image, key, written
+from unit.storage.builders import image, key, written
 
 from kvnode.storage.memory import MemoryDisk, MemoryEngine
 

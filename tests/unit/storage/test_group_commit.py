@@ -6,8 +6,8 @@ from collections.abc import Callable
 
 import pytest
 
-from kvnode.storage import groups
-from kvnode.storage.groups import Group, Groups
+from kvnode.storage import group_commit
+from kvnode.storage.group_commit import Group, Groups
 
 
 class Bench:
@@ -61,7 +61,7 @@ def test_a_group_is_synced_if_any_row_asks_for_it(bench: Bench) -> None:
 
 
 def test_a_group_at_its_bound_is_closed(bench: Bench) -> None:
-    third = bytes(groups.GROUP_BYTES_MAX // 3)
+    third = bytes(group_commit.GROUP_BYTES_MAX // 3)
     for key in (b"a", b"b", b"c", b"d"):
         bench.groups.add(key, third, True, None)
     bench.turn()

@@ -29,9 +29,9 @@ from functools import partial
 from typing import Any, Final, TypeVarTuple
 
 from kvclient.wire import messages as m
-from kvnode.cluster.checks import CHECKS
-from kvnode.cluster.defects import Accountable, Defects
+from kvnode.cluster.error_boundary import Accountable, Defects
 from kvnode.cluster.peers import Link, Peers
+from kvnode.cluster.validation import CHECKS
 from kvnode.cluster.view import Placement
 from kvnode.runtime import Runtime
 

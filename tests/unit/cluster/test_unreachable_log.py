@@ -6,7 +6,7 @@ import logging
 
 import pytest
 
-from kvnode.cluster.absences import FIRST_S, PAUSE_S_MAX, Absence, Absences
+from kvnode.cluster.unreachable_log import FIRST_S, PAUSE_S_MAX, Absence, Absences
 from kvnode.cluster.view import View
 from kvnode.config import local
 

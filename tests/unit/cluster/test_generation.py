@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 from unit.fakes import ManualClock
 
-from kvnode.cluster.age import PERIOD_S, DirectoryAge
+from kvnode.cluster.generation import PERIOD_S, DirectoryAge
 from kvnode.core.model.record import EMPTY_IMAGE
 from kvnode.storage.memory import MemoryDisk, MemoryEngine
 

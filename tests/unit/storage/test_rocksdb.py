@@ -13,11 +13,11 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from unit.storage.made import LIMITS, image, key, written
+from unit.storage.builders import LIMITS, image, key, written
 
 from kvnode.config import Limits
 from kvnode.storage.errors import DamagedRow, StorageError
-from kvnode.storage.rocks import RocksEngine
+from kvnode.storage.rocksdb import RocksEngine
 
 ROOT = Path(__file__).parents[3]
 WRITER = Path(__file__).with_name("crashing_writer.py")

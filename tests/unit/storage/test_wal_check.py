@@ -14,8 +14,8 @@ from rocksdict import Rdict, WriteBatch
 
 from kvnode.config import Limits
 from kvnode.storage.errors import DamagedRow
-from kvnode.storage.rocks import _options
-from kvnode.storage.wal import check_logs
+from kvnode.storage.rocksdb import _options
+from kvnode.storage.wal_check import check_logs
 
 BLOCK_BYTES = 32 * 1024
 RECORD_BYTES = 7

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from kvnode.storage.directory import DataDirectory, _write
+from kvnode.storage.data_dir import DataDirectory, _write
 from kvnode.storage.errors import DamagedRow, StorageError
 
 

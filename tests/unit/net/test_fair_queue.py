@@ -6,12 +6,12 @@ import asyncio
 from typing import Any
 
 import pytest
-from unit.net.house import House, Stranger, opened, settled
+from unit.net.harness import House, Stranger, opened, settled
 
 from kvclient.wire.frames import HEADER_BYTES
 from kvclient.wire.messages import Goodbye, Item, MessageError, Ping, Status
 from kvnode.net.connection import PINGS_MAX, Link
-from kvnode.net.turns import REQUESTS_A_TURN, WAITING_MAX
+from kvnode.net.fair_queue import REQUESTS_A_TURN, WAITING_MAX
 
 MIB = 1 << 20
 

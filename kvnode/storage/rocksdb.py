@@ -46,10 +46,10 @@ from rocksdict import (
 
 from kvnode.config import Limits
 from kvnode.core.model.record import Image
-from kvnode.storage import rows
+from kvnode.storage import row_codec
 from kvnode.storage.errors import REPLACE_IT, DamagedRow, StorageError
-from kvnode.storage.groups import Group, Groups
-from kvnode.storage.wal import check_logs
+from kvnode.storage.group_commit import Group, Groups
+from kvnode.storage.wal_check import check_logs
 
 _LOOK_S = 0.05
 """Between two looks at how much of the disk is free: a part of the reserve at most is written meanwhile.  Each system
@@ -151,24 +151,24 @@ class RocksEngine:
     def load(self, key: bytes) -> Image | None:
         """Return the row of `key`, or None.  Raises DamagedRow."""
         row = self._load(key)
-        return None if row is None else rows.decode(key, row)
+        return None if row is None else row_codec.decode(key, row)
 
     def load_meta(self, name: str) -> bytes | None:
         """Return a meta value, or None.  Raises DamagedRow."""
-        key = rows.meta_key(name)
+        key = row_codec.meta_key(name)
         row = self._load(key)
-        return None if row is None else rows.decode_meta(key, row)
+        return None if row is None else row_codec.decode_meta(key, row)
 
     def scan(self, start: bytes, end: bytes) -> Scan:
         """Return the rows with start <= key < end in key order, from one snapshot, read as they are asked for.
 
         Close it when done before its end: it keeps old rows on disk.  Raises DamagedRow.
         """
-        return self._begin_scan(start, min(end, rows.META_PREFIX), _row)
+        return self._begin_scan(start, min(end, row_codec.META_PREFIX), _row)
 
     def scan_meta(self, prefix: str) -> Generator[tuple[str, bytes], None, None]:
         """Return the meta values whose names begin with `prefix`, like `scan`."""
-        start = rows.meta_key(prefix)
+        start = row_codec.meta_key(prefix)
         return self._begin_scan(start, start + b"\xff", self._meta)  # a name is UTF-8, which has no such byte
 
     def _begin_scan(self, start: bytes, end: bytes, decode: Decode[T]) -> Generator[T, None, None]:
@@ -181,7 +181,7 @@ class RocksEngine:
         return scan
 
     def _meta(self, key: bytes, row: bytes) -> tuple[str, bytes]:
-        return rows.meta_name(key), rows.decode_meta(key, row)
+        return row_codec.meta_name(key), row_codec.decode_meta(key, row)
 
     def stored_bytes(self) -> int:
         """Return the bytes of all files of the database; one look at the folder."""
@@ -208,7 +208,7 @@ class RocksEngine:
         try:
             return self._get(key)
         except Exception as error:
-            _refuse(error, f"the row of {rows.describe(key)} cannot be read", self.path)
+            _refuse(error, f"the row of {row_codec.describe(key)} cannot be read", self.path)
 
     def _rows(self, start: bytes, options: ReadOptions, decode: Decode[T]) -> Generator[T, None, None]:
         snapshot = self._db.snapshot()
@@ -224,7 +224,7 @@ class RocksEngine:
         except DamagedRow:
             raise
         except Exception as error:
-            _refuse(error, f"the rows after {rows.describe(start)} cannot be read", self.path)
+            _refuse(error, f"the rows after {row_codec.describe(start)} cannot be read", self.path)
         finally:
             del cursor, snapshot
 
@@ -339,7 +339,7 @@ def _table_options(limits: Limits) -> BlockBasedOptions:
 
 
 def _row(key: bytes, row: bytes) -> tuple[bytes, Image]:
-    return key, rows.decode(key, row)
+    return key, row_codec.decode(key, row)
 
 
 def _refuse(error: Exception, what: str, path: Path) -> NoReturn:

@@ -16,7 +16,7 @@ from kvnode.config import Limits
 from kvnode.core.model.record import NO_RECORD, Record
 from kvnode.core.model.version import ballot_make
 from kvnode.core.paxos.register import Verdict
-from kvnode.replica.registers import Registers
+from kvnode.replica.register_cache import Registers
 from kvnode.storage.memory import MemoryEngine
 
 KEYS = [f"key{number}" for number in range(40)]

@@ -26,7 +26,7 @@ from typing import Any, Final, NamedTuple
 import msgpack  # type: ignore[import-untyped]
 import xxhash
 
-from kvnode.cluster.age import DirectoryAge
+from kvnode.cluster.generation import DirectoryAge
 from kvnode.cluster.view import View, types_digest
 from kvnode.config import Config
 from kvnode.core.membership import Candidate

@@ -23,7 +23,7 @@ from collections.abc import Callable
 from typing import Final
 
 from kvnode.core.model.record import Image
-from kvnode.storage import rows
+from kvnode.storage import row_codec
 
 GROUP_ROWS_MAX: Final = 4096
 GROUP_BYTES_MAX: Final = 8 << 20
@@ -83,7 +83,7 @@ class Groups:
 
     def put(self, key: bytes, image: Image, *, sync: bool, then: Then | None) -> None:
         """Add a row to the open group."""
-        self.add(key, rows.encode(key, image), sync, then)
+        self.add(key, row_codec.encode(key, image), sync, then)
 
     def remove(self, key: bytes, *, sync: bool, then: Then | None) -> None:
         """Let the open group remove a row."""
@@ -91,12 +91,12 @@ class Groups:
 
     def put_meta(self, name: str, value: bytes, *, sync: bool, then: Then | None) -> None:
         """Add a meta value to the open group."""
-        key = rows.meta_key(name)
-        self.add(key, rows.encode_meta(key, value), sync, then)
+        key = row_codec.meta_key(name)
+        self.add(key, row_codec.encode_meta(key, value), sync, then)
 
     def remove_meta(self, name: str, *, sync: bool, then: Then | None) -> None:
         """Let the open group remove a meta value."""
-        self.add(rows.meta_key(name), None, sync, then)
+        self.add(row_codec.meta_key(name), None, sync, then)
 
     def add(self, key: bytes, row: bytes | None, sync: bool, then: Then | None) -> None:
         """Add a row to the open group (None removes it); `then` runs when its group is complete."""

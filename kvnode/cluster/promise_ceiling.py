@@ -13,7 +13,7 @@ from __future__ import annotations
 from typing import Final
 
 from kvclient.wire.values import Ballot
-from kvnode.cluster.age import DirectoryAge
+from kvnode.cluster.generation import DirectoryAge
 from kvnode.core.model.hlc import stamp_ms, stamp_of
 from kvnode.core.model.version import BallotIssuer, ballot_greatest_at
 from kvnode.runtime import Clock

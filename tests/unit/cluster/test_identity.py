@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 from unit.fakes import ManualClock
 
-from kvnode.cluster.age import DirectoryAge
-from kvnode.cluster.identities import Identities, ProcessIdentity
+from kvnode.cluster.generation import DirectoryAge
+from kvnode.cluster.identity import Identities, ProcessIdentity
 from kvnode.cluster.view import View
 from kvnode.config import local
 from kvnode.storage.memory import MemoryDisk, MemoryEngine

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvnode.cluster.clock import LeapGuard
+from kvnode.cluster.cluster_time import LeapGuard
 
 HOUR_MS = 3_600_000
 
