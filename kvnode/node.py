@@ -35,19 +35,19 @@ from kvnode.cluster.unreachable_log import Absence, Absences
 from kvnode.cluster.view import View, table_for_clients
 from kvnode.config import DEFAULT_STORE, Config
 from kvnode.coordinator.admission import Admission
-from kvnode.coordinator.commits import Commits
-from kvnode.coordinator.decisions import Decisions
-from kvnode.coordinator.eventual import Eventual
+from kvnode.coordinator.authorization import Permission
+from kvnode.coordinator.eventual.crdt import Merges
+from kvnode.coordinator.eventual.lww import Eventual
 from kvnode.coordinator.explain import Explanations
-from kvnode.coordinator.hints import Hints
-from kvnode.coordinator.holds import Holds
-from kvnode.coordinator.merges import Merges
-from kvnode.coordinator.permission import Permission
-from kvnode.coordinator.questions import Questions
+from kvnode.coordinator.hints.handoff import Hints
 from kvnode.coordinator.scan import Scans
-from kvnode.coordinator.strong import Strong
-from kvnode.coordinator.strong_reads import StrongReads
-from kvnode.coordinator.transactions import Transactions
+from kvnode.coordinator.slow_requests import Questions
+from kvnode.coordinator.strong.commits import Commits
+from kvnode.coordinator.strong.reads import StrongReads
+from kvnode.coordinator.strong.recovery import Decisions
+from kvnode.coordinator.strong.rounds import Strong
+from kvnode.coordinator.txn.intent_resolver import Holds
+from kvnode.coordinator.txn.two_phase_commit import Transactions
 from kvnode.core.acl import User
 from kvnode.core.load import Load
 from kvnode.core.membership import Epoch

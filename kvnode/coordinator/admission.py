@@ -21,17 +21,17 @@ from kvnode.cluster.peers import ClientLink, Link
 from kvnode.cluster.rpc import EXPIRED, UNSENT, Conversation, Conversations, Steps
 from kvnode.cluster.view import BadName, Placement
 from kvnode.config import Limits
-from kvnode.coordinator.backlog import TEXT, Backlog
-from kvnode.coordinator.edits import BadField, Edits
-from kvnode.coordinator.eventual import Eventual, EventualWrite
+from kvnode.coordinator.authorization import Permission
+from kvnode.coordinator.eventual.crdt import Merges
+from kvnode.coordinator.eventual.lww import Eventual, EventualWrite
 from kvnode.coordinator.explain import Explanations
-from kvnode.coordinator.merges import Merges
-from kvnode.coordinator.permission import Permission
-from kvnode.coordinator.questions import Questions
-from kvnode.coordinator.requests import ForwardLink, Request
+from kvnode.coordinator.load_shedding import TEXT, Backlog
+from kvnode.coordinator.request import ForwardLink, Request
 from kvnode.coordinator.scan import Scans
-from kvnode.coordinator.strong import Strong
-from kvnode.coordinator.transactions import Transactions
+from kvnode.coordinator.slow_requests import Questions
+from kvnode.coordinator.strong.rounds import Strong
+from kvnode.coordinator.txn.two_phase_commit import Transactions
+from kvnode.coordinator.validation import BadField, Edits
 from kvnode.core.acl import READ, User
 from kvnode.core.model.hlc import is_credible
 from kvnode.core.model.operation import CHECK_NONE, Operation, Result, read_operation

@@ -23,7 +23,7 @@ from kvnode.cluster.peers import ClientLink
 from kvnode.cluster.rpc import EXPIRED, Conversation, Conversations, Silence, Steps
 from kvnode.cluster.validation import image_of, state_of
 from kvnode.cluster.view import Placement
-from kvnode.coordinator.requests import Request
+from kvnode.coordinator.request import Request
 from kvnode.core.acl import READ
 from kvnode.core.model.crdt import does_merge, join
 from kvnode.core.model.dedup import Window, is_held

@@ -24,9 +24,9 @@ from kvnode.cluster.error_boundary import Defects
 from kvnode.cluster.peers import Link
 from kvnode.cluster.rpc import MOVED_S, Conversation, Conversations, Steps
 from kvnode.config import Limits
-from kvnode.coordinator.decisions import Decisions
-from kvnode.coordinator.questions import Questions
-from kvnode.coordinator.requests import Request
+from kvnode.coordinator.request import Request
+from kvnode.coordinator.slow_requests import Questions
+from kvnode.coordinator.strong.recovery import Decisions
 from kvnode.replica.register_cache import Registers, held_bytes
 from kvnode.runtime import Runtime
 

@@ -24,8 +24,8 @@ from typing import Any
 from kvclient.wire import messages as m
 from kvnode.cluster.rpc import Conversations, Steps
 from kvnode.config import Limits
-from kvnode.coordinator.decisions import Decisions
-from kvnode.coordinator.hints import Hints
+from kvnode.coordinator.hints.handoff import Hints
+from kvnode.coordinator.strong.recovery import Decisions
 from kvnode.core.merkle import BITS_MAX, LEVELS, children, item_of, levels_of, shorten
 from kvnode.repair import packing
 from kvnode.repair.records import Delivery, Records, Sending

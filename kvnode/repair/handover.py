@@ -28,7 +28,7 @@ from kvnode.cluster.peers import Link
 from kvnode.cluster.rpc import Conversation, Conversations, Steps
 from kvnode.cluster.validation import is_ballot
 from kvnode.cluster.view import EPOCH, RING_PREFIX, Placement
-from kvnode.coordinator.strong import Strong
+from kvnode.coordinator.strong.rounds import Strong
 from kvnode.core.model.operation import ACCEPT_AGAIN
 from kvnode.core.model.record import EMPTY_IMAGE, Entry, Image
 from kvnode.core.quorum import Voters

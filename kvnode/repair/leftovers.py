@@ -13,7 +13,7 @@ from itertools import islice
 from typing import Any, Final
 
 from kvnode.cluster.view import View
-from kvnode.coordinator.transactions import Transactions
+from kvnode.coordinator.txn.two_phase_commit import Transactions
 from kvnode.core.model.dedup import ENTRY_BYTES, tail_of
 from kvnode.core.model.intents import Name, Tail
 from kvnode.core.model.record import Image

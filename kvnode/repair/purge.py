@@ -31,7 +31,7 @@ from kvnode.cluster.repair_budget import RepairBudget
 from kvnode.cluster.rpc import Conversation, Conversations, Steps
 from kvnode.cluster.view import Placement
 from kvnode.config import Limits
-from kvnode.coordinator.strong import Strong
+from kvnode.coordinator.strong.rounds import Strong
 from kvnode.core.model.dedup import Window
 from kvnode.core.model.operation import BURY, RESOLVE, Result
 from kvnode.core.model.record import Image

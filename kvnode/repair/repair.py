@@ -14,11 +14,11 @@ from kvnode.cluster.identity import Identities
 from kvnode.cluster.repair_budget import RepairBudget
 from kvnode.cluster.rpc import Conversations
 from kvnode.config import Config
-from kvnode.coordinator.decisions import Decisions
-from kvnode.coordinator.hints import Hints
-from kvnode.coordinator.requests import Request
-from kvnode.coordinator.strong import Strong
-from kvnode.coordinator.transactions import Transactions
+from kvnode.coordinator.hints.handoff import Hints
+from kvnode.coordinator.request import Request
+from kvnode.coordinator.strong.recovery import Decisions
+from kvnode.coordinator.strong.rounds import Strong
+from kvnode.coordinator.txn.two_phase_commit import Transactions
 from kvnode.repair.comparison import Comparison
 from kvnode.repair.handover import HandOver
 from kvnode.repair.leftovers import Leftovers

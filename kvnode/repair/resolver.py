@@ -25,8 +25,8 @@ from kvnode.cluster.peers import Link
 from kvnode.cluster.repair_budget import RepairBudget
 from kvnode.cluster.view import View
 from kvnode.config import Limits
-from kvnode.coordinator.decisions import Decisions
-from kvnode.coordinator.strong import Strong
+from kvnode.coordinator.strong.recovery import Decisions
+from kvnode.coordinator.strong.rounds import Strong
 from kvnode.core.model.operation import ACCEPT_AGAIN, RESOLVE, Result
 from kvnode.core.model.record import Image
 from kvnode.replica.register_cache import Registers

@@ -25,8 +25,8 @@ from kvnode.cluster.peers import Link
 from kvnode.cluster.rpc import Conversation, Conversations, Steps
 from kvnode.cluster.validation import is_ballot
 from kvnode.cluster.view import ring_key
-from kvnode.coordinator.requests import Request
-from kvnode.coordinator.strong import Strong
+from kvnode.coordinator.request import Request
+from kvnode.coordinator.strong.rounds import Strong
 from kvnode.core import membership
 from kvnode.core.membership import Candidate, Epoch, Refusal
 from kvnode.core.model.operation import APPLIED, CHECK_ABSENT, CONFLICT, Edit, Operation, Result

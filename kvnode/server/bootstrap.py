@@ -21,7 +21,7 @@ from typing import Any
 
 from kvnode.cluster.view import EPOCH, founded, ring_record
 from kvnode.config import Config, StoreConfig
-from kvnode.coordinator import hint_rows
+from kvnode.coordinator.hints import store as hint_rows
 from kvnode.core.membership import Epoch
 from kvnode.core.quorum import Quorums
 from kvnode.core.ring import RingNode, RingRecord

@@ -41,7 +41,7 @@ from kvclient import runtime as clock
 from kvclient import runtime as randomness
 from kvnode.cluster.identity import ProcessIdentity
 from kvnode.config import Config
-from kvnode.coordinator.hints import Hints
+from kvnode.coordinator.hints.handoff import Hints
 from kvnode.node import Node
 from kvnode.security.credentials import Credentials
 from kvnode.simulation.clocks import SimClock, sim_runtime

@@ -12,7 +12,7 @@ from world import Call
 
 from kvclient.wire import messages as m
 from kvclient.wire.values import BALLOT_BYTES, etag_parse
-from kvnode.coordinator.decisions import PATIENCE_S
+from kvnode.coordinator.strong.recovery import PATIENCE_S
 from kvnode.core.model.record import EMPTY_IMAGE
 from kvnode.core.paxos import quorum_read, register
 

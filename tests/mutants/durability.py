@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from kvclient.wire.values import Ballot
-from kvnode.coordinator.strong import PromiseCache
+from kvnode.coordinator.strong.rounds import PromiseCache
 from kvnode.core.model.version import BallotIssuer
 from kvnode.core.paxos import register
 from kvnode.core.paxos.proposer import CachedPromise

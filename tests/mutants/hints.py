@@ -9,9 +9,9 @@ from mutants.purge import late_writes_are_taken
 
 from kvclient.wire import messages as m
 from kvnode.cluster.rpc import UNSENT, Silence
-from kvnode.coordinator.hint_rows import HintRows
-from kvnode.coordinator.hints import Hints
-from kvnode.coordinator.strong import Strong
+from kvnode.coordinator.hints.handoff import Hints
+from kvnode.coordinator.hints.store import HintRows
+from kvnode.coordinator.strong.rounds import Strong
 from kvnode.core.hint_queue import Ledger
 from kvnode.core.model.record import NO_ENTRY
 

@@ -12,8 +12,8 @@ from kvclient.ops import retry, write
 from kvclient.wire.crdt import Actor, decode, encode
 from kvclient.wire.messages import REMOVE, Conflict, Item
 from kvclient.wire.values import ENTRY_MERGES, body_content, body_times, body_version
-from kvnode.coordinator import merges
-from kvnode.coordinator.merges import Merges
+from kvnode.coordinator.eventual import crdt as merges
+from kvnode.coordinator.eventual.crdt import Merges
 from kvnode.core.model import crdt
 from kvnode.core.model.record import NO_ENTRY, entry_version
 from kvnode.core.model.version import version_stamp

@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from kvclient.wire.values import body_times
-from kvnode.coordinator.eventual import Eventual
-from kvnode.coordinator.strong_reads import StrongReads
+from kvnode.coordinator.eventual.lww import Eventual
+from kvnode.coordinator.strong.reads import StrongReads
 from kvnode.core.model.operation import NOT_APPLIED, VALUE, Result
 from kvnode.core.paxos.key_state import Key
 from kvnode.core.paxos.proposer import Round

@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from kvclient.wire.values import NO_VERSION
-from kvnode.coordinator.eventual import Eventual, _is_unconfirmed
-from kvnode.coordinator.strong_reads import StrongReads
+from kvnode.coordinator.eventual.lww import Eventual, _is_unconfirmed
+from kvnode.coordinator.strong.reads import StrongReads
 from kvnode.core.model.hlc import HybridClock
 from kvnode.core.model.operation import VALUE, Result
 from kvnode.core.model.record import Record
@@ -71,11 +71,11 @@ def writes_do_not_wait(patch: pytest.MonkeyPatch) -> None:
 
 
 def patience_is_endless(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr("kvnode.coordinator.eventual._UNDECIDED_WAIT_S", 1000.0)
+    patch.setattr("kvnode.coordinator.eventual.lww._UNDECIDED_WAIT_S", 1000.0)
 
 
 def tokens_are_not_confirmed(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr("kvnode.coordinator.eventual._is_unconfirmed", lambda seen, image: False)
+    patch.setattr("kvnode.coordinator.eventual.lww._is_unconfirmed", lambda seen, image: False)
 
 
 def a_token_is_believed(patch: pytest.MonkeyPatch) -> None:
@@ -86,7 +86,7 @@ def a_token_is_believed(patch: pytest.MonkeyPatch) -> None:
             image = image._replace(committed=Record(write.token + image.committed.body[44:], b""))
         return stamp(eventual, write, image)
 
-    patch.setattr("kvnode.coordinator.eventual._is_unconfirmed", lambda seen, image: False)
+    patch.setattr("kvnode.coordinator.eventual.lww._is_unconfirmed", lambda seen, image: False)
     patch.setattr(Eventual, "_stamp", trusting)
 
 

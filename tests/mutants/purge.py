@@ -65,7 +65,7 @@ def most_are_all(patch: pytest.MonkeyPatch) -> None:
 
     patch.setattr(Purge, "_missing", lambda self, placement: -1)
     patch.setattr(Purge, "_all", few)
-    patch.setattr("kvnode.coordinator.strong.identity_read", identity)
+    patch.setattr("kvnode.coordinator.strong.rounds.identity_read", identity)
 
 
 def nothing_is_settled(patch: pytest.MonkeyPatch) -> None:
@@ -160,7 +160,7 @@ def settled_tombstones_are_spread(patch: pytest.MonkeyPatch) -> None:
         return [replica for replica, digest in read._digests.items() if digest.greatest < read.ballot]
 
     patch.setattr(FastRead, "laggards", property(behind))
-    patch.setattr("kvnode.coordinator.eventual.spread_version", lambda state, body: body[:44])
+    patch.setattr("kvnode.coordinator.eventual.lww.spread_version", lambda state, body: body[:44])
 
 
 def commits_pass_under_floors(patch: pytest.MonkeyPatch) -> None:

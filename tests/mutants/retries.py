@@ -8,8 +8,8 @@ import pytest
 
 from kvclient.wire.integers import integer_of, with_sum
 from kvclient.wire.values import body_pack
-from kvnode.coordinator.eventual import Eventual
-from kvnode.coordinator.strong import Strong
+from kvnode.coordinator.eventual.lww import Eventual
+from kvnode.coordinator.strong.rounds import Strong
 from kvnode.core.model import dedup as windows
 from kvnode.core.model.dedup import Window
 from kvnode.core.model.operation import CHECK_ETAG, CONFLICT, Result

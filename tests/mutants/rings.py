@@ -11,7 +11,7 @@ from kvclient.wire.values import NO_BALLOT
 from kvnode.cluster.epochs import Epochs
 from kvnode.cluster.identity import Identities
 from kvnode.cluster.view import View, ring_key
-from kvnode.coordinator.hints import Hints
+from kvnode.coordinator.hints.handoff import Hints
 from kvnode.coordinator.scan import Scans
 from kvnode.core import membership
 from kvnode.core.model.record import EMPTY_IMAGE
@@ -320,7 +320,7 @@ def a_ring_is_used_before_it_is_durable(patch: pytest.MonkeyPatch) -> None:
 
 
 def cached_promises_outlive_their_ring(patch: pytest.MonkeyPatch) -> None:
-    from kvnode.coordinator.strong import Strong
+    from kvnode.coordinator.strong.rounds import Strong
 
     patch.setattr(Strong, "on_epoch", lambda strong: None)
 

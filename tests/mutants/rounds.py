@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from kvclient.wire.values import Ballot
-from kvnode.coordinator.eventual import Eventual
+from kvnode.coordinator.eventual.lww import Eventual
 from kvnode.core.model.version import ballot_stamp
 from kvnode.core.paxos import register
 from kvnode.core.paxos.proposer import CachedPromise, ReplicaState, Round

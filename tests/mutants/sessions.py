@@ -12,25 +12,25 @@ from kvclient.state import session
 from kvclient.state.read_cache import Memory
 from kvclient.state.session import Seen
 from kvclient.wire.values import NO_VERSION, body_version
-from kvnode.coordinator import eventual
+from kvnode.coordinator.eventual import lww
 from kvnode.core.paxos.quorum_read import why_not_alone
 from kvnode.core.paxos.register import visible_body
 
 
 def any_replica_answers(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(eventual, "why_not_alone", lambda image, seen, now_ms: why_not_alone(image, NO_VERSION, now_ms))
+    patch.setattr(lww, "why_not_alone", lambda image, seen, now_ms: why_not_alone(image, NO_VERSION, now_ms))
 
 
 def a_token_is_one_time(patch: pytest.MonkeyPatch) -> None:
     """Who has committed anything as late as what the session saw last is taken to have all before it."""
-    answer = eventual.Eventual.answer_alone
+    answer = lww.Eventual.answer_alone
 
     def by_time(room: Any, request: Any, key: bytes, seen: Any) -> str:
         known = [register.durable.committed.version for register in room._registers._cache.values()]
         return answer(room, request, key, NO_VERSION if max(known, default=NO_VERSION) >= seen else seen)
 
     patch.setattr(Seen, "version", lambda seen, name: max(seen._versions.values(), default=NO_VERSION))
-    patch.setattr(eventual.Eventual, "answer_alone", by_time)
+    patch.setattr(lww.Eventual, "answer_alone", by_time)
 
 
 def overlays_are_answered_alone(patch: pytest.MonkeyPatch) -> None:
@@ -43,7 +43,7 @@ def accepted_records_are_answered_alone(patch: pytest.MonkeyPatch) -> None:
 
 def _show(patch: pytest.MonkeyPatch, shown: Any) -> None:
     """Let a replica answer a session with what `shown` gives of an image, if that is late enough."""
-    answer = eventual.Eventual.answer_alone
+    answer = lww.Eventual.answer_alone
 
     def alone(room: Any, request: Any, key: bytes, seen: Any) -> str:
         body = shown(room._registers.get(key).durable)
@@ -52,7 +52,7 @@ def _show(patch: pytest.MonkeyPatch, shown: Any) -> None:
         room._answer(request, body, room._home_only, ())
         return ""
 
-    patch.setattr(eventual.Eventual, "answer_alone", alone)
+    patch.setattr(lww.Eventual, "answer_alone", alone)
 
 
 def deletes_are_not_told(patch: pytest.MonkeyPatch) -> None:

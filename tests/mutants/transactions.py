@@ -7,10 +7,10 @@ from typing import Any
 import pytest
 
 from kvclient.wire.values import TOMBSTONE, body_expires_ms
-from kvnode.coordinator import eventual
-from kvnode.coordinator import transactions as coordinator
-from kvnode.coordinator.key_queue import KeyQueue
-from kvnode.coordinator.strong import Strong
+from kvnode.coordinator.eventual import lww
+from kvnode.coordinator.strong.key_queue import KeyQueue
+from kvnode.coordinator.strong.rounds import Strong
+from kvnode.coordinator.txn import two_phase_commit as coordinator
 from kvnode.core.model.dedup import Window
 from kvnode.core.model.operation import APPLIED, FENCED, Result
 from kvnode.core.model.record import NO_ENTRY, Record
@@ -276,4 +276,4 @@ def strong_reads_pass_intents(patch: pytest.MonkeyPatch) -> None:
 
 
 def eventual_operations_wait_for_nobody(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(eventual, "is_held", lambda image: False)
+    patch.setattr(lww, "is_held", lambda image: False)

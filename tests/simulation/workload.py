@@ -28,7 +28,7 @@ from simulation.watchers import Watcher
 import kvclient
 from kvclient.errors import EtagMismatch, KvError, OperationRefused, OutcomeUnknown
 from kvclient.wire.values import NO_VERSION, VERSION_BYTES, Version
-from kvnode.coordinator.hint_rows import PREFIX
+from kvnode.coordinator.hints.store import PREFIX
 from kvnode.core.model.version import version_text
 from kvnode.simulation.clocks import WALL_EPOCH_MS
 from kvnode.simulation.loop import EPOCH_S

@@ -3,7 +3,7 @@
 No hint is noted, and no trees are compared.  Python imports this by itself when it starts.
 """
 
-from kvnode.coordinator.hints import Hints
+from kvnode.coordinator.hints.handoff import Hints
 from kvnode.repair.comparison import Comparison
 
 Comparison.sweep = lambda self, now_s: None

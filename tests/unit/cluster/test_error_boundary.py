@@ -11,7 +11,7 @@ from world import Call, World, name_of
 
 from kvclient.wire import messages as m
 from kvnode.coordinator import explain
-from kvnode.coordinator.eventual import Eventual
+from kvnode.coordinator.eventual.lww import Eventual
 from kvnode.core.model.operation import Operation
 from kvnode.core.paxos import change
 from kvnode.core.paxos.register import InvariantViolation, Register

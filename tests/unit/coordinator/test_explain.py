@@ -14,7 +14,7 @@ from kvclient.wire.values import body_content
 from kvnode.cluster.generation import PERIOD_S
 from kvnode.config import StoreConfig
 from kvnode.coordinator import scan
-from kvnode.coordinator.decisions import PATIENCE_S
+from kvnode.coordinator.strong.recovery import PATIENCE_S
 
 KEYS = ["", "a", "a/1", "a/2", "ab", "b", "é", "éa", "ê", "z", "\U0001f600", "\U0001f600x"]
 

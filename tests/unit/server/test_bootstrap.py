@@ -11,7 +11,7 @@ import pytest
 
 from kvnode.cluster.view import founded
 from kvnode.config import Config, NodeConfig, StoreConfig, local
-from kvnode.coordinator.hint_rows import HintRows
+from kvnode.coordinator.hints.store import HintRows
 from kvnode.core.membership import Epoch
 from kvnode.core.model.record import EMPTY_IMAGE, Entry
 from kvnode.server import bootstrap

@@ -10,7 +10,7 @@ from schedule import apart, catch, put, settle, trio
 from world import WorldLink
 
 from kvclient.wire import messages as m
-from kvnode.coordinator import commits
+from kvnode.coordinator.strong import commits
 
 
 def test_marks_wait_a_little_and_travel_together() -> None:

@@ -19,10 +19,10 @@ from kvclient.wire.messages import Message
 from kvnode.cluster.peers import Link
 from kvnode.cluster.rpc import EXPIRED, MOVED_S, Conversation, Conversations, Steps
 from kvnode.config import Limits
-from kvnode.coordinator.edits import BadField, Edits
-from kvnode.coordinator.key_queue import FOR_EVER_MS
-from kvnode.coordinator.requests import answer_of, result_of
-from kvnode.coordinator.strong import Strong
+from kvnode.coordinator.request import answer_of, result_of
+from kvnode.coordinator.strong.key_queue import FOR_EVER_MS
+from kvnode.coordinator.strong.rounds import Strong
+from kvnode.coordinator.validation import BadField, Edits
 from kvnode.core.model.dedup import intent_on
 from kvnode.core.model.intents import Intent, Name
 from kvnode.core.model.operation import APPLIED, FENCED, NOT_APPLIED, Operation, Part, Result

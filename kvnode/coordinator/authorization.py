@@ -13,7 +13,7 @@ from kvclient.wire import messages as m
 from kvclient.wire.integers import INTEGER_MIN, operand_pack
 from kvclient.wire.values import KEY_BYTES_MAX, STORE_BYTES_MAX
 from kvnode.cluster.peers import ClientLink
-from kvnode.coordinator.edits import BadField, parts_of, steps_in
+from kvnode.coordinator.validation import BadField, parts_of, steps_in
 from kvnode.core.acl import ADMIN, COUNT, READ, WRITE, User
 from kvnode.security.audit import Audit
 

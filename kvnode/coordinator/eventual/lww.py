@@ -31,12 +31,12 @@ from kvclient.wire.values import (
 from kvnode.cluster.rpc import EXPIRED, LOST, MOVED_S, UNSENT, Conversation, Conversations, Steps
 from kvnode.cluster.validation import image_of, spread_version, state_of
 from kvnode.cluster.view import Placement
-from kvnode.coordinator.commits import Commits
-from kvnode.coordinator.decisions import Decisions
-from kvnode.coordinator.hints import Hints
-from kvnode.coordinator.requests import Request
-from kvnode.coordinator.strong import Strong
-from kvnode.coordinator.watches import Watches
+from kvnode.coordinator.eventual.watches import Watches
+from kvnode.coordinator.hints.handoff import Hints
+from kvnode.coordinator.request import Request
+from kvnode.coordinator.strong.commits import Commits
+from kvnode.coordinator.strong.recovery import Decisions
+from kvnode.coordinator.strong.rounds import Strong
 from kvnode.core.model.crdt import does_merge, entry_of, join
 from kvnode.core.model.dedup import is_held
 from kvnode.core.model.hlc import HybridClock, is_credible, stamp_ms

@@ -15,7 +15,7 @@ from functools import partial
 
 from kvnode.cluster.error_boundary import Defects
 from kvnode.cluster.peers import Link
-from kvnode.coordinator.requests import Request
+from kvnode.coordinator.request import Request
 from kvnode.runtime import Runtime
 
 Work = Callable[[], None]

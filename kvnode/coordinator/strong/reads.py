@@ -26,7 +26,7 @@ from kvnode.cluster.rpc import EXPIRED, Conversation, Conversations, Silence
 from kvnode.cluster.validation import state_of
 from kvnode.cluster.view import Placement
 from kvnode.config import Limits
-from kvnode.coordinator.commits import Commits
+from kvnode.coordinator.strong.commits import Commits
 from kvnode.core.model.operation import VALUE, Operation, Result
 from kvnode.core.paxos.proposer import ReplicaState
 from kvnode.core.paxos.quorum_read import Evidence, FastRead

@@ -16,10 +16,10 @@ from kvclient.wire.crdt import TAG_SIBLINGS, decode
 from kvclient.wire.values import body_content, body_expires_ms, body_is_absent, body_version
 from kvnode.cluster.rpc import EXPIRED, MOVED_S, Conversation, Conversations, Steps
 from kvnode.cluster.view import Placement
-from kvnode.coordinator.decisions import Decisions
-from kvnode.coordinator.hints import Hints
-from kvnode.coordinator.requests import Request
-from kvnode.coordinator.strong import Strong
+from kvnode.coordinator.hints.handoff import Hints
+from kvnode.coordinator.request import Request
+from kvnode.coordinator.strong.recovery import Decisions
+from kvnode.coordinator.strong.rounds import Strong
 from kvnode.core.model.crdt import Act, Refused, Who, done, entry_of
 from kvnode.core.model.dedup import is_held
 from kvnode.core.model.hlc import HybridClock

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvnode.coordinator.unconfirmed import Unconfirmed
+from kvnode.coordinator.hints.unacked import Unconfirmed
 
 ALL_UP = 0b110
 

@@ -26,11 +26,11 @@ from kvnode.cluster.rpc import EXPIRED, MOVED_S, Conversation, Conversations, Si
 from kvnode.cluster.validation import state_of
 from kvnode.cluster.view import Placement
 from kvnode.config import Limits
-from kvnode.coordinator.commits import Commits
-from kvnode.coordinator.hints import Hints
-from kvnode.coordinator.key_queue import BATCH_MAX, KeyQueue, batch_size, fail
-from kvnode.coordinator.promises import PromiseCache
-from kvnode.coordinator.strong_reads import StrongReads
+from kvnode.coordinator.hints.handoff import Hints
+from kvnode.coordinator.strong.commits import Commits
+from kvnode.coordinator.strong.key_queue import BATCH_MAX, KeyQueue, batch_size, fail
+from kvnode.coordinator.strong.promise_cache import PromiseCache
+from kvnode.coordinator.strong.reads import StrongReads
 from kvnode.core.model.dedup import intent_on, tail_of
 from kvnode.core.model.intents import Intent
 from kvnode.core.model.operation import (

@@ -12,15 +12,14 @@ from world import World, WorldLink
 
 from kvclient.wire import messages as m
 from kvnode.config import Limits, StoreConfig
-from kvnode.coordinator import hint_rows
-from kvnode.coordinator import hints as handoff
+from kvnode.coordinator.hints import handoff, store
 from kvnode.core.hint_queue import HINT_BYTES, Ledgers
 from kvnode.storage.memory import MemoryEngine
 
 
 def hints(world: World, index: int) -> list[str]:
     """Return the names of the rows of hints on a node's disk."""
-    return [name for name, _ in world.hosts[index].engine.scan_meta(hint_rows.PREFIX)]
+    return [name for name, _ in world.hosts[index].engine.scan_meta(store.PREFIX)]
 
 
 def owed(world: World, index: int) -> int:
@@ -479,7 +478,7 @@ def test_a_key_that_is_owed_again_keeps_its_row() -> None:
 def test_a_hint_that_is_paid_while_rows_are_taken_up_is_not_taken_up() -> None:
     """Its row stands among those that are still read: known without a row, it would get none when it is owed anew."""
     engine = MemoryEngine(lambda then: then(), pytest.fail)
-    rows, ledgers = hint_rows.HintRows(["a", "b"], engine), Ledgers([1], 1 << 20, 1 << 10)
+    rows, ledgers = store.HintRows(["a", "b"], engine), Ledgers([1], 1 << 20, 1 << 10)
     keys = [b"\0\0default\0%03d" % number for number in range(300)]
     for key in keys:
         rows.put(1, key, 1000)
@@ -494,7 +493,7 @@ def test_a_hint_that_is_paid_while_rows_are_taken_up_is_not_taken_up() -> None:
 
 def test_hints_for_a_node_that_is_no_longer_configured_are_removed() -> None:
     world, a, _, _ = trio()
-    world.hosts[a].engine.put_meta(f"{hint_rows.PREFIX}gone/0000/default\0k", bytes(8), sync=True, then=None)
+    world.hosts[a].engine.put_meta(f"{store.PREFIX}gone/0000/default\0k", bytes(8), sync=True, then=None)
     world.run()
     world.crash(a)
     world.restart(a)

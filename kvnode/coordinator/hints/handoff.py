@@ -32,8 +32,8 @@ from kvnode.cluster.peers import SWEEP_S, Link
 from kvnode.cluster.repair_budget import RepairBudget
 from kvnode.cluster.rpc import Conversation, Conversations, Silence, Steps
 from kvnode.config import Limits
-from kvnode.coordinator.hint_rows import HintRows
-from kvnode.coordinator.unconfirmed import Unconfirmed
+from kvnode.coordinator.hints.store import HintRows
+from kvnode.coordinator.hints.unacked import Unconfirmed
 from kvnode.core.hint_queue import HINT_BYTES, Hint, Ledger, Ledgers, Owed
 from kvnode.core.model.record import EMPTY_IMAGE, Entry, entry_version
 from kvnode.core.rate_limiter import DEBT_S

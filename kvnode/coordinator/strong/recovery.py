@@ -29,7 +29,7 @@ from kvclient.wire import messages as m
 from kvclient.wire.values import NO_BALLOT, Ballot
 from kvnode.cluster.rpc import Conversation, Conversations, Steps
 from kvnode.cluster.view import Placement
-from kvnode.coordinator.strong import Strong
+from kvnode.coordinator.strong.rounds import Strong
 from kvnode.core.model.operation import ACCEPT_AGAIN, Result, read_operation
 from kvnode.core.model.record import NO_RECORD
 from kvnode.core.paxos.quorum_read import latest_chosen

@@ -18,7 +18,7 @@ from kvnode.cluster.peers import Link, Peers
 from kvnode.cluster.repair_budget import RepairBudget
 from kvnode.cluster.view import Placement
 from kvnode.config import Limits
-from kvnode.coordinator.hints import Hints
+from kvnode.coordinator.hints.handoff import Hints
 from kvnode.core.model.record import Record
 from kvnode.replica.register_cache import Registers
 from kvnode.runtime import Timers

@@ -22,7 +22,7 @@ from collections.abc import Callable
 from typing import Final, Protocol
 
 from kvclient.wire.messages import Message
-from kvnode.coordinator.requests import Request
+from kvnode.coordinator.request import Request
 from kvnode.runtime import Runtime
 
 SHARE_S: Final = 0.004

@@ -12,8 +12,8 @@ from unit.fakes import ManualClock
 from world import Call
 
 from kvclient.wire import messages as m
-from kvnode.coordinator.backlog import SHARE_MIN, Backlog
-from kvnode.coordinator.requests import Request, Statistics
+from kvnode.coordinator.load_shedding import SHARE_MIN, Backlog
+from kvnode.coordinator.request import Request, Statistics
 from kvnode.runtime import Runtime
 
 EACH_S = 0.005

@@ -24,11 +24,11 @@ from kvclient.wire import messages as m
 from kvclient.wire.values import Version
 from kvnode.cluster.rpc import Conversation, Conversations, Steps
 from kvnode.config import Limits
-from kvnode.coordinator.edits import STEPS_MAX, BadField, Edits, parts_of
-from kvnode.coordinator.holds import Errand, Errands, Holds
-from kvnode.coordinator.key_queue import FOR_EVER_MS
-from kvnode.coordinator.requests import Request, answer_of
-from kvnode.coordinator.strong import Strong
+from kvnode.coordinator.request import Request, answer_of
+from kvnode.coordinator.strong.key_queue import FOR_EVER_MS
+from kvnode.coordinator.strong.rounds import Strong
+from kvnode.coordinator.txn.intent_resolver import Errand, Errands, Holds
+from kvnode.coordinator.validation import STEPS_MAX, BadField, Edits, parts_of
 from kvnode.core.model.intents import Debt, Name
 from kvnode.core.model.operation import (
     APPLIED,

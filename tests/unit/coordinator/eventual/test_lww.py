@@ -11,7 +11,7 @@ from world import Call, World, name_of
 from kvclient.wire import messages as m
 from kvclient.wire.values import etag_parse
 from kvnode.config import StoreConfig
-from kvnode.coordinator import eventual
+from kvnode.coordinator.eventual import lww
 from kvnode.core.model.hlc import STAMP_MAX, stamp_ms
 
 
@@ -340,7 +340,7 @@ def test_an_expired_value_is_shown_without_its_content() -> None:
 @pytest.mark.patches
 def test_reads_that_wait_for_a_silent_replica_hold_a_bounded_amount(monkeypatch: pytest.MonkeyPatch) -> None:
     """One large value, asked for often enough, could fill the memory until the reads' deadline, an hour later."""
-    monkeypatch.setattr(eventual, "_STATES_BYTES_MAX", 100_000)
+    monkeypatch.setattr(lww, "_STATES_BYTES_MAX", 100_000)
     world = World(3)
     put(world, bytes(10_000), 0)
     settle(world)

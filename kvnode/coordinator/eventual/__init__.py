@@ -1,0 +1,1 @@
+"""Eventual operations: last-write-wins values, CRDTs and watches."""

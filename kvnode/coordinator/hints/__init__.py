@@ -1,0 +1,1 @@
+"""Hinted handoff: writes that a replica missed are queued on disk and delivered later."""

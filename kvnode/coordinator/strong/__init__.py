@@ -1,0 +1,1 @@
+"""Strong operations: Paxos rounds, linearizable reads, commit notifications and recovery."""

@@ -1,0 +1,1 @@
+"""Transactions across keys: two-phase commit and the resolution of intents."""
