@@ -38,7 +38,7 @@ COMPILED = (
     "kvnode/net/connection.py",
     "kvnode/node.py",
     "kvnode/repair/purge.py",
-    "kvnode/repair/trees.py",
+    "kvnode/repair/anti_entropy/trees.py",
     "kvnode/replica/**/*.py",
     "kvnode/runtime.py",
     "kvnode/storage/group_commit.py",

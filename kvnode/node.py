@@ -22,6 +22,7 @@ from typing import Any, Final
 
 from kvclient.wire import messages as m
 from kvclient.wire.messages import Message
+from kvnode.background import Repair
 from kvnode.cluster import peers
 from kvnode.cluster.cluster_time import LeapGuard
 from kvnode.cluster.epochs import Epochs, kept
@@ -57,7 +58,6 @@ from kvnode.metrics import Statistics
 from kvnode.net.connection import Link, Refusal
 from kvnode.net.dialer import Dialer
 from kvnode.net.listener import Listener
-from kvnode.repair.repair import Repair
 from kvnode.replica.acceptor import Acceptor
 from kvnode.replica.disk_space import DiskSpace
 from kvnode.replica.register_cache import Registers

@@ -14,12 +14,12 @@ from xxhash import xxh3_64_intdigest
 
 from kvnode.core.merkle import BITS_MAX, Tree, children, levels_of, shorten
 from kvnode.core.model.record import EMPTY_IMAGE
-from kvnode.repair import packing
+from kvnode.repair.anti_entropy import codec
 
 RANGES = 256
 DIFFERING = (0, 1, 10, 100, 1000, 10_000)
 _SALT = 0x9E3779B97F4A7C15
-KEY_BYTES = len(packing.pack_key(0, 0, EMPTY_IMAGE))
+KEY_BYTES = len(codec.pack_key(0, 0, EMPTY_IMAGE))
 
 
 class Replica:
@@ -63,7 +63,7 @@ def measure(keys: int, rng: random.Random) -> dict[int, dict[str, int]]:
 
 
 def _compare(one: Replica, other: Replica, changed: list[int]) -> dict[str, int]:
-    roots = packing.pack_roots((1, number, tree.root) for number, tree in enumerate(one.trees))
+    roots = codec.pack_roots((1, number, tree.root) for number, tree in enumerate(one.trees))
     messages, size, nodes, listed = 1, len(roots), 0, 0
     reached: set[tuple[int, int]] = set()
     for at, (mine, theirs, keys_of) in enumerate(zip(one.trees, other.trees, one.keys_of, strict=True)):
@@ -75,7 +75,7 @@ def _compare(one: Replica, other: Replica, changed: list[int]) -> dict[str, int]
             sent = [shorten(node, _SALT) for node in mine.nodes(deeper, asked)]
             numbers, level = theirs.differing(deeper, asked, sent, _SALT), deeper
             messages, nodes = messages + 2, nodes + len(sent)
-            size += len(packing.pack_nodes(sent)) + len(packing.pack_numbers(numbers))
+            size += len(codec.pack_nodes(sent)) + len(codec.pack_numbers(numbers))
         keys = children(level, BITS_MAX, numbers)
         messages, listed = messages + 2, listed + sum(keys_of[leaf] for leaf in keys)
         reached.update((at, leaf) for leaf in keys)

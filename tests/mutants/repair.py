@@ -8,12 +8,12 @@ import pytest
 
 from kvnode.core.merkle import item_of
 from kvnode.core.model.record import NO_ENTRY, Image
-from kvnode.repair import comparison, packing, records, trees
+from kvnode.repair.anti_entropy import codec, initiator, responder, trees
 from kvnode.replica.acceptor import record_of
 
 
 def replicas_are_never_compared(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(comparison.Comparison, "_compare", lambda self, index, store: None)
+    patch.setattr(initiator.Comparison, "_compare", lambda self, index, store: None)
 
 
 def comparisons_carry_proposals(patch: pytest.MonkeyPatch) -> None:
@@ -23,9 +23,9 @@ def comparisons_carry_proposals(patch: pytest.MonkeyPatch) -> None:
     def record(key: bytes, image: Image) -> Any:
         return record_of(key, _adopted(image))
 
-    for module in (trees, records, comparison):
+    for module in (trees, responder, initiator):
         patch.setattr(module, "item_of", item)
-    patch.setattr(records, "record_of", record)
+    patch.setattr(responder, "record_of", record)
     replace = trees.Trees._replace
 
     def unnoticed(self: Any, partition: int, built: Any) -> None:
@@ -42,14 +42,14 @@ def _adopted(image: Image) -> Image:
 
 
 def overlays_are_not_compared(patch: pytest.MonkeyPatch) -> None:
-    for module in (trees, records, comparison):
+    for module in (trees, responder, initiator):
         patch.setattr(module, "item_of", lambda key, image: item_of(key, image._replace(overlay=NO_ENTRY)))
 
 
 def only_one_side_sends(patch: pytest.MonkeyPatch) -> None:
-    judge = records._judge
-    patch.setattr(records, "_judge", lambda *arguments: (judge(*arguments)[0], False))
-    patch.setattr(packing, "pack_positions", lambda positions: b"")
+    judge = responder._judge
+    patch.setattr(responder, "_judge", lambda *arguments: (judge(*arguments)[0], False))
+    patch.setattr(codec, "pack_positions", lambda positions: b"")
 
 
 def a_tree_misses_commits(patch: pytest.MonkeyPatch) -> None:

@@ -18,10 +18,10 @@ from kvnode.core.model.record import EMPTY_IMAGE
 from kvnode.core.model.version import version_is_absent
 from kvnode.core.paxos.proposer import Round
 from kvnode.core.quorum import Quorums, Tally, Voters
-from kvnode.repair.handover import HandOver
+from kvnode.rebalance.reconfiguration import RingChange
+from kvnode.rebalance.streaming import HandOver
+from kvnode.repair.anti_entropy.responder import Records
 from kvnode.repair.purge import Purge
-from kvnode.repair.records import Records
-from kvnode.repair.ring_change import RingChange
 from kvnode.replica.acceptor import Acceptor, record_of
 from kvnode.replica.register_cache import Registers
 
@@ -80,7 +80,7 @@ def who_takes_no_part_decides_which_ring_follows(patch: pytest.MonkeyPatch) -> N
     def under_its_own_number(change: Any, talk: Any, epoch: Any) -> Any:
         steps = propose(change, talk, epoch)
         with patch.context() as now:
-            now.setattr("kvnode.repair.ring_change.ring_key", lambda number: ring_key(change._view.epoch))
+            now.setattr("kvnode.rebalance.reconfiguration.ring_key", lambda number: ring_key(change._view.epoch))
             next(steps)
         try:
             while True:
@@ -159,7 +159,7 @@ def equal_values_are_equal_copies(patch: pytest.MonkeyPatch) -> None:
         known = image._replace(settled=False)
         return record_of(key, EMPTY_IMAGE if version_is_absent(known.committed.version) else known)
 
-    patch.setattr("kvnode.repair.handover._whole", whole)
+    patch.setattr("kvnode.rebalance.streaming._whole", whole)
 
 
 def what_is_on_its_way_to_the_disk_is_passed_over(patch: pytest.MonkeyPatch) -> None:

@@ -16,7 +16,8 @@ from simulation.watchers import WAIT_S
 
 from kvclient.ops import watch
 from kvnode.core.model import dedup
-from kvnode.repair import purge, ring_change, row_walk
+from kvnode.rebalance import reconfiguration
+from kvnode.repair import purge, row_scanner
 
 KEPT_MS: Final = 500
 """How long outcomes are kept beyond their deadlines, in place of `window.KEEP_AFTER_DEADLINE_MS`."""
@@ -25,7 +26,7 @@ _WAITS: Final[tuple[tuple[Any, str, float], ...]] = (
     (purge, "_QUIET_S", 0.2),
     (purge, "_RETRY_S", 1.0),
     (purge, "_ANSWER_S", 1.0),
-    (row_walk, "_FIRST_S", 0.3),
+    (row_scanner, "_FIRST_S", 0.3),
 )
 CROWDED_AFTER_MS: Final = 20
 
@@ -34,7 +35,7 @@ CROWDED_AFTER_MS: Final = 20
 def hastened(*, is_purged: bool, outcomes: int = 0) -> Iterator[None]:
     """While the context lasts let waits be short if deletes are purged, and each key remember so many outcomes, half of
     them beyond their deadlines (0: as many as ever)."""
-    smaller = [(watch, "WAIT_S", WAIT_S), (ring_change, "_STEP_S", 0.05), *(_WAITS if is_purged else ())]
+    smaller = [(watch, "WAIT_S", WAIT_S), (reconfiguration, "_STEP_S", 0.05), *(_WAITS if is_purged else ())]
     if outcomes:
         smaller += [(dedup, "ENTRIES_MAX", outcomes), (dedup, "KEPT_LATE_MAX", outcomes // 2)]
         smaller += [(dedup, "CROWDED_AFTER_MS", CROWDED_AFTER_MS)]

@@ -24,7 +24,7 @@ from kvclient.wire.values import BALLOT_BYTES
 from kvnode.config import Limits, StoreConfig
 from kvnode.core.model.record import EMPTY_IMAGE, Image
 from kvnode.core.model.version import ballot_make, ballot_ms
-from kvnode.repair import resolver
+from kvnode.repair import proposal_resolver
 
 STEPS = [m.Anchor, m.Settle, m.Remove]
 
@@ -461,7 +461,7 @@ def test_a_record_that_is_late_for_a_floor_gets_there_whatever_it_costs(value_by
 def test_records_below_a_floor_are_accepted_again_a_few_at_a_time_and_not_without_end(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(resolver, "_BELOW_MAX", 40)
+    monkeypatch.setattr(proposal_resolver, "_BELOW_MAX", 40)
     world, a, _b, c = mourning(deleted=False, put_first=False)
     for number in range(60):
         put(world, b"v", a, f"k{number}")

@@ -14,7 +14,7 @@ from kvclient.wire.values import NO_BALLOT, body_pack
 from kvnode.core.merkle import item_of, shorten
 from kvnode.core.model.record import EMPTY_IMAGE, Image, Record, entry_make
 from kvnode.core.model.version import ballot_make, version_eventual, version_strong
-from kvnode.repair import packing, records
+from kvnode.repair.anti_entropy import codec, responder
 from kvnode.replica.acceptor import record_of
 
 _UINT64 = st.integers(0, (1 << 64) - 1)
@@ -22,16 +22,16 @@ _UINT64 = st.integers(0, (1 << 64) - 1)
 
 @given(st.lists(st.tuples(st.integers(1, 7), st.integers(0, 4095), _UINT64)))
 def test_roots_come_back_as_they_were(roots: list[tuple[int, int, int]]) -> None:
-    assert packing.unpack_roots(packing.pack_roots(roots)) == roots
+    assert codec.unpack_roots(codec.pack_roots(roots)) == roots
 
 
 @given(st.lists(st.integers(0, 65535)), st.lists(st.integers(0, (1 << 32) - 1)), st.lists(_UINT64))
 def test_numbers_nodes_and_positions_come_back_as_they_were(
     numbers: list[int], nodes: list[int], positions: list[int]
 ) -> None:
-    assert packing.unpack_numbers(packing.pack_numbers(numbers)) == numbers
-    assert packing.unpack_nodes(packing.pack_nodes(nodes)) == nodes
-    assert packing.unpack_positions(packing.pack_positions(positions)) == positions
+    assert codec.unpack_numbers(codec.pack_numbers(numbers)) == numbers
+    assert codec.unpack_nodes(codec.pack_nodes(nodes)) == nodes
+    assert codec.unpack_positions(codec.pack_positions(positions)) == positions
 
 
 def _image(committed_ms: int, overlay_ms: int, *, settled: bool = False) -> Image:
@@ -69,14 +69,14 @@ def test_who_has_the_later_version_sends_it(
     told = None
     if there is not None:
         item = shorten(item_of(key, there), 3)
-        told = packing.unpack_keys(packing.pack_key(1, item, there))[1]
-    assert records._judge(item_of(key, here), here, told, 3, 0) == expected
+        told = codec.unpack_keys(codec.pack_key(1, item, there))[1]
+    assert responder._judge(item_of(key, here), here, told, 3, 0) == expected
 
 
 def test_what_did_not_help_is_tried_both_ways() -> None:
     key, here, there = b"\0\1store\0key", _image(7, 0), _image(5, 0)
-    told = packing.Listed(shorten(item_of(key, there), 3), packing.times_of(there))
-    assert records._judge(item_of(key, here), here, told, 3, 1) == (True, True)
+    told = codec.Listed(shorten(item_of(key, there), 3), codec.times_of(there))
+    assert responder._judge(item_of(key, here), here, told, 3, 1) == (True, True)
 
 
 def test_a_record_holds_what_is_committed_and_the_overlay_only() -> None:

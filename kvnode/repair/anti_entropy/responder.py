@@ -31,8 +31,8 @@ from kvnode.core.merkle import children, item_of, position_of, shorten
 from kvnode.core.model.crdt import does_merge
 from kvnode.core.model.record import NO_RECORD, Image
 from kvnode.core.paxos.register import Verdict, visible_body
-from kvnode.repair import packing
-from kvnode.repair.trees import Trees
+from kvnode.repair.anti_entropy import codec
+from kvnode.repair.anti_entropy.trees import Trees
 from kvnode.replica.acceptor import Acceptor, record_of
 from kvnode.replica.register_cache import Registers
 from kvnode.runtime import Runtime
@@ -117,7 +117,7 @@ class Records:
     def on_roots(self, link: Link, message: m.TreeRoots) -> None:
         """Answer which ranges have other roots here."""
         number = message.number
-        roots = packing.unpack_roots(message.roots)
+        roots = codec.unpack_roots(message.roots)
         if not self._acceptor.takes(link, number, message.epoch):
             return
         differing = []
@@ -134,12 +134,12 @@ class Records:
         elif link.index == self._guest:
             self._guest_until_s = 0.0
         bits = self._trees.bits if self._trees.is_ready else 0
-        self._answer(link, m.TreeDiffer(number, bits, packing.pack_numbers(differing)))
+        self._answer(link, m.TreeDiffer(number, bits, codec.pack_numbers(differing)))
 
     def on_nodes(self, link: Link, walk: m.TreeNodes) -> None:
         """Answer which nodes below some of a tree differ here."""
         level, below = walk.level, walk.below
-        parents, shortened = packing.unpack_numbers(walk.numbers), packing.unpack_nodes(walk.shortened)
+        parents, shortened = codec.unpack_numbers(walk.numbers), codec.unpack_nodes(walk.shortened)
         if not self._acceptor.takes(link, walk.number, walk.epoch):
             return
         tree = self._trees.get(walk.copies, walk.partition)
@@ -152,12 +152,12 @@ class Records:
             if any(parent >> level for parent in parents):
                 raise m.MessageError(f"a walk below a node that level {level} does not have")
             numbers = tree.differing(below, children(level, below, parents), shortened, walk.salt)
-        self._answer(link, m.TreeDiffer(walk.number, self._trees.bits, packing.pack_numbers(numbers)))
+        self._answer(link, m.TreeDiffer(walk.number, self._trees.bits, codec.pack_numbers(numbers)))
 
     def on_list(self, link: Link, message: m.TreeList) -> None:
         """Send what the other node lacks of some nodes' keys, then answer what this one lacks."""
         number, partition, level = message.number, message.partition, message.level
-        packing.unpack_numbers(message.numbers), packing.unpack_keys(message.keys)
+        codec.unpack_numbers(message.numbers), codec.unpack_keys(message.keys)
         if not self._acceptor.takes(link, number, message.epoch):
             return
         if not 0 <= level <= 16 or not 0 <= partition < self._view.partitions:
@@ -178,8 +178,8 @@ class Records:
 
     def _list(self, delivery: Delivery, link: Link, message: m.TreeList) -> Steps:
         salt, sends_all = message.salt, message.sends
-        wanted = frozenset(packing.unpack_numbers(message.numbers))
-        theirs = packing.unpack_keys(message.keys)
+        wanted = frozenset(codec.unpack_numbers(message.numbers))
+        theirs = codec.unpack_keys(message.keys)
         lacked: list[int] = []
         batch: list[list[bytes]] = []
         for rows in self.read(message.copies, message.partition, message.level, wanted, message.store):
@@ -199,7 +199,7 @@ class Records:
         else:
             if (yield from self.send(delivery, batch)):
                 lacked.extend(theirs)
-                packed = packing.pack_positions(lacked)
+                packed = codec.pack_positions(lacked)
                 self._answer(link, m.TreeLacks(message.number, delivery.sent, delivery.changed, packed))
                 return
         link.send(m.Refused(message.number, "not-connected", "the node that asked does not answer"))
@@ -270,7 +270,7 @@ class Records:
         answer = yield from self._ask_paced(delivery, m.CheckCommits, commits, _operations(len(marked)))
         if not isinstance(answer, m.Checked):
             return None
-        lacking = packing.unpack_numbers(answer.lacking, len(marked))
+        lacking = codec.unpack_numbers(answer.lacking, len(marked))
         if len(set(lacking)) < len(lacking):
             raise m.MessageError(f"{len(lacking)} numbers of {len(marked)} marks, some of them twice")
         if 2 * len(lacking) > len(marked):
@@ -333,7 +333,7 @@ class Records:
                 changed += 1
             elif verdict is not Verdict.REPEAT:
                 lacking.append(at // 2)
-        reply = m.Checked(message.number, changed, packing.pack_numbers(lacking))
+        reply = m.Checked(message.number, changed, codec.pack_numbers(lacking))
         self.repaired += changed
         self._reply(link, reply, _size_bytes(fields), _operations(len(fields) // 2))
 
@@ -384,11 +384,11 @@ def _is_full(records: int, size_bytes: int) -> bool:
     return records >= m.RECORDS_MAX or size_bytes >= _BATCH_BYTES
 
 
-def _judge(item: int, image: Image, theirs: packing.Listed | None, salt: int, sends_all: int) -> tuple[bool, bool]:
+def _judge(item: int, image: Image, theirs: codec.Listed | None, salt: int, sends_all: int) -> tuple[bool, bool]:
     """Return whether the other node must get this key from here, and whether this node must get it from there."""
     if theirs is None:
         return bool(item), False
-    times, sends_all = packing.times_of(image), sends_all or does_merge(visible_body(image))  # each may lack something
+    times, sends_all = codec.times_of(image), sends_all or does_merge(visible_body(image))  # each may lack something
     if not item:  # R38: the tombstone that is settled here is not fetched again, but what was written since is
         return False, not image.settled or bool(sends_all) or times != theirs.times
     if shorten(item, salt) == theirs.item:

@@ -27,9 +27,9 @@ from kvnode.config import Limits
 from kvnode.coordinator.hints.handoff import Hints
 from kvnode.coordinator.strong.recovery import Decisions
 from kvnode.core.merkle import BITS_MAX, LEVELS, children, item_of, levels_of, shorten
-from kvnode.repair import packing
-from kvnode.repair.records import Delivery, Records, Sending
-from kvnode.repair.trees import Trees
+from kvnode.repair.anti_entropy import codec
+from kvnode.repair.anti_entropy.responder import Delivery, Records, Sending
+from kvnode.repair.anti_entropy.trees import Trees
 from kvnode.runtime import Clock
 
 HINTS_S = 60.0
@@ -262,13 +262,13 @@ class Comparison:
             if tree is None:
                 return None
             roots.append((copies, partition, tree.root))
-        answer = yield from self._records.ask(delivery, m.TreeRoots, packing.pack_roots(roots))
+        answer = yield from self._records.ask(delivery, m.TreeRoots, codec.pack_roots(roots))
         if not isinstance(answer, m.TreeDiffer) or not answer.bits:
             return None
         if not LEVELS[0] <= answer.bits <= BITS_MAX:
             raise m.MessageError(f"trees of 2 ** {answer.bits} leaves")
         self._partners[delivery.index].bits = answer.bits
-        return [ranges[number] for number in packing.unpack_numbers(answer.numbers, len(ranges))]
+        return [ranges[number] for number in codec.unpack_numbers(answer.numbers, len(ranges))]
 
     def _repair_range(self, delivery: Delivery, of: Range, store: str, *, sends_all: bool) -> Sending:
         """Walk one range's trees, and exchange what differs."""
@@ -281,11 +281,11 @@ class Comparison:
             tree = self._trees.get(*of) or tree
             nodes = [shorten(node, salt) for node in tree.nodes(below, children(level, below, numbers))]
             answer = yield from self._records.ask(
-                delivery, m.TreeNodes, *of, level, below, salt, packing.pack_numbers(numbers), packing.pack_nodes(nodes)
+                delivery, m.TreeNodes, *of, level, below, salt, codec.pack_numbers(numbers), codec.pack_nodes(nodes)
             )
             if not isinstance(answer, m.TreeDiffer):
                 return False
-            level, numbers = below, packing.unpack_numbers(answer.numbers, 1 << below)
+            level, numbers = below, codec.unpack_numbers(answer.numbers, 1 << below)
         per_list = max(1, _KEYS_MAX * (1 << level) // max(1, count))
         for at in range(0, len(numbers), per_list):
             some = numbers[at : at + per_list]
@@ -307,15 +307,15 @@ class Comparison:
                 item = item_of(key, image)
                 if item:
                     keys[position] = key
-                    told.append(packing.pack_key(position, shorten(item, salt), image))
+                    told.append(codec.pack_key(position, shorten(item, salt), image))
         answer = yield from self._records.ask(
-            delivery, m.TreeList, *of, level, salt, int(sends_all), store, packing.pack_numbers(numbers), b"".join(told)
+            delivery, m.TreeList, *of, level, salt, int(sends_all), store, codec.pack_numbers(numbers), b"".join(told)
         )
         if not isinstance(answer, m.TreeLacks):
             return False
         delivery.sent += answer.sent
         delivery.changed += answer.changed
-        lacked = [keys[position] for position in packing.unpack_positions(answer.lacking) if position in keys]
+        lacked = [keys[position] for position in codec.unpack_positions(answer.lacking) if position in keys]
         return (yield from self._records.send(delivery, self._records.records_of(lacked)))
 
     # -- facts

@@ -31,7 +31,7 @@ from kvnode.core import membership
 from kvnode.core.membership import Candidate, Epoch, Refusal
 from kvnode.core.model.operation import APPLIED, CHECK_ABSENT, CONFLICT, Edit, Operation, Result
 from kvnode.core.ring import RingNode, RingRecord
-from kvnode.repair.handover import HandOver
+from kvnode.rebalance.streaming import HandOver
 from kvnode.runtime import Runtime
 
 _STEP_S: Final = 0.5

@@ -16,7 +16,7 @@ from kvclient.wire import messages as m
 from kvclient.wire.values import Ballot
 from kvnode.config import Limits
 from kvnode.core.model.record import EMPTY_IMAGE, Record
-from kvnode.repair import comparison, trees
+from kvnode.repair.anti_entropy import initiator, trees
 from kvnode.storage.errors import DamagedRow
 
 LIMITS = Limits(repair_interval_s=5.0, tree_rebuild_s=1e6, tree_leaves_max=1 << 12, hint_bytes_max=0)
@@ -132,7 +132,7 @@ def test_messages_that_get_lost_delay_and_break_nothing() -> None:
     world.cut(0, 2)
     world.mend(0, 2)
     world.on_post = lambda source, target, message: True
-    world.run(comparison._RETRY_S_MAX + 400.0)
+    world.run(initiator._RETRY_S_MAX + 400.0)
     assert differing(world, 40) == []
     assert trees_are_right(world)
 
@@ -400,7 +400,7 @@ def test_a_node_to_which_hints_are_owed_is_compared_after_them() -> None:
         world.hosts[index].node.repair.comparison.on_peer_up(2)
     world.run(30.0)
     assert len(differing(world, 10)) == 10
-    world.run(comparison.HINTS_S)
+    world.run(initiator.HINTS_S)
     assert differing(world, 10) == []  # hints that never arrive are not waited for for ever
 
 

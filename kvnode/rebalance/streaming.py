@@ -32,7 +32,7 @@ from kvnode.coordinator.strong.rounds import Strong
 from kvnode.core.model.operation import ACCEPT_AGAIN
 from kvnode.core.model.record import EMPTY_IMAGE, Entry, Image
 from kvnode.core.quorum import Voters
-from kvnode.repair.records import ANSWER_S, Delivery, Records, Sending
+from kvnode.repair.anti_entropy.responder import ANSWER_S, Delivery, Records, Sending
 from kvnode.replica.acceptor import Acceptor, record_of
 from kvnode.replica.register_cache import Registers
 from kvnode.runtime import Clock

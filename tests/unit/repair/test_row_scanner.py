@@ -11,8 +11,8 @@ import pytest
 from kvclient.wire.values import NO_BALLOT, Ballot
 from kvnode.config import Limits
 from kvnode.core.model.record import EMPTY_IMAGE, Image, Record
-from kvnode.repair import row_walk
-from kvnode.repair.row_walk import REST_S, ROWS, RowWalk
+from kvnode.repair import row_scanner
+from kvnode.repair.row_scanner import REST_S, ROWS, RowWalk
 from kvnode.replica.register_cache import Registers
 from kvnode.storage.memory import MemoryEngine
 
@@ -120,7 +120,7 @@ def test_what_is_in_memory_is_ahead_of_the_disk_and_nothing_is_loaded() -> None:
 
 
 def test_a_sweep_reads_few_large_values_and_rests_before_the_next(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(row_walk, "SWEEP_BYTES", 1000)
+    monkeypatch.setattr(row_scanner, "SWEEP_BYTES", 1000)
     bench = Bench(10)
     large = EMPTY_IMAGE._replace(committed=Record(b"v" * 200, b"w" * 200))
     for key in bench.keys:
