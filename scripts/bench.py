@@ -47,8 +47,9 @@ import kvclient
 from kvclient.errors import KvError
 from kvnode import config as configuration
 from kvnode import is_compiled
-from kvnode.cli import probe, show
-from kvnode.local import detached, plan
+from kvnode.admin import output as show
+from kvnode.admin import probe
+from kvnode.local import daemon, plan
 from kvnode.local.statefile import State
 from scripts import bench_gateway, bench_healing, bench_membership, bench_overload, bench_parts, bench_transactions
 from scripts.measuring import WARM_UP_S, closed_loop, cpu_s, fill, machine, markdown, printed, quantile_ms, write_into
@@ -209,7 +210,7 @@ def cluster_of(nodes: int) -> Iterator[State]:
     """Run a cluster on free ports and a temporary directory until the block ends."""
     with tempfile.TemporaryDirectory(prefix="kvnode-bench-") as directory:
         config = replace(configuration.local(nodes, directory), partitions=configuration.partitions_for(nodes))
-        with detached.cluster(plan.on_free_ports(config)) as state:
+        with daemon.cluster(plan.on_free_ports(config)) as state:
             yield state
 
 

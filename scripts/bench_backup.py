@@ -27,7 +27,7 @@ import psutil  # type: ignore[import-untyped]
 import kvclient
 from kvnode import config as configuration
 from kvnode.config import Config
-from kvnode.local import detached, plan, statefile
+from kvnode.local import daemon, plan, statefile
 from scripts.measuring import closed_loop, cpu_s, fill, machine, markdown, quantile_ms
 
 VALUE_BYTES = 100
@@ -37,7 +37,7 @@ VALUE_BYTES = 100
 def three_nodes(directory: Path) -> Iterator[Config]:
     """Run a new cluster until the block ends."""
     config = plan.on_free_ports(configuration.local(3, directory))
-    with detached.cluster(config):
+    with daemon.cluster(config):
         yield config
 
 

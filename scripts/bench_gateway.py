@@ -29,7 +29,7 @@ import psutil  # type: ignore[import-untyped]
 import kvclient
 from kvnode import config as configuration
 from kvnode.dapr.protos import common_pb2, runtime_pb2
-from kvnode.local import detached, plan
+from kvnode.local import daemon, plan
 from scripts import echo
 from scripts.measuring import WARM_UP_S, cpu_s, fill, quantile_ms
 
@@ -296,7 +296,7 @@ async def measure(arguments: argparse.Namespace, say: Callable[[str], None]) -> 
     found: dict[tuple[str, str], list[Result]] = {}
     with tempfile.TemporaryDirectory(prefix="kvnode-bench-") as directory, echoes() as ports:
         config = plan.on_free_ports(configuration.local(3, directory))
-        with detached.cluster(config, with_gateway=True) as state:
+        with daemon.cluster(config, with_gateway=True) as state:
             assert state.gateway is not None
             gateway = psutil.Process(state.gateway.pid)
             ways = Ways(arguments, config.gateway.http_port, config.gateway.grpc_port, gateway)

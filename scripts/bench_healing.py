@@ -38,10 +38,10 @@ import psutil  # type: ignore[import-untyped]
 import kvclient
 from kvclient.errors import KvError
 from kvnode import config as configuration
-from kvnode.cli import probe
+from kvnode.admin import probe
 from kvnode.config import Config, StoreConfig
 from kvnode.lab import trees
-from kvnode.local import detached, plan, statefile
+from kvnode.local import daemon, plan, statefile
 from kvnode.local.statefile import State
 from scripts.measuring import cpu_s, fill, quantile, quantile_ms
 
@@ -100,7 +100,7 @@ def running(**limits: Any) -> Iterator[Cluster]:
         config = plan.on_free_ports(configuration.local(3, Path(directory)))
         stores = {**config.stores, "watched": StoreConfig("watched", replicas=2)}
         config = replace(config, stores=stores, limits=replace(config.limits, **limits))
-        with detached.cluster(config) as state:
+        with daemon.cluster(config) as state:
             yield Cluster(config, state)
 
 

@@ -31,7 +31,7 @@ from typing import Any, Final
 import kvclient
 from kvclient.errors import KvError
 from kvclient.wire import messages as m
-from kvnode.cli import probe
+from kvnode.admin import probe
 from kvnode.local import statefile
 from scripts.bench_healing import Cluster, Load, Watch, offered, put_all, running
 from scripts.measuring import closed_loop, quantile_ms

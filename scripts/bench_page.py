@@ -19,7 +19,7 @@ import psutil  # type: ignore[import-untyped]
 
 import kvclient
 from kvnode import config as configuration
-from kvnode.local import detached, plan, statefile
+from kvnode.local import daemon, plan, statefile
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
@@ -73,7 +73,7 @@ def main() -> None:
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as directory:
         config = plan.on_free_ports(configuration.local(3, Path(directory) / "cluster"))
-        with detached.cluster(config, with_gateway=True) as state:
+        with daemon.cluster(config, with_gateway=True) as state:
             asyncio.run(measure(config.gateway.url, state, options.seconds, options.pages))
 
 

@@ -22,9 +22,9 @@ import psutil  # type: ignore[import-untyped]
 import kvclient.sync
 from kvclient.net.routing import Router, Table
 from kvnode import config as configuration
-from kvnode.cli import show
+from kvnode.admin import output
 from kvnode.cluster.view import View, table_for_clients
-from kvnode.local import detached, plan
+from kvnode.local import daemon, plan
 
 RINGS = ((3, 1, 256), (3, 16, 256), (3, 16, 4096), (10, 16, 256), (10, 16, 4096))
 """Hosts, nodes on each, partitions."""
@@ -59,7 +59,7 @@ def cluster(nodes: int) -> Iterator[object]:
     """Return a row about a real cluster, cell by cell."""
     with tempfile.TemporaryDirectory(prefix="kvnode-bench-") as directory:
         config = replace(configuration.local(nodes, directory), partitions=configuration.partitions_for(nodes))
-        with detached.cluster(plan.on_free_ports(config)) as state:
+        with daemon.cluster(plan.on_free_ports(config)) as state:
             processes = [psutil.Process(node.pid) for node in state.nodes]
             with kvclient.sync.connect([node.address for node in state.nodes]) as kv:
 
@@ -84,7 +84,7 @@ def cluster(nodes: int) -> Iterator[object]:
                 yield from per_node_and_s(lambda: time.sleep(SECONDS))
                 yield from per_node_and_s(write)
                 yield max(process.num_fds() for process in processes)
-                yield show.size(max(process.memory_info().rss for process in processes))
+                yield output.size(max(process.memory_info().rss for process in processes))
 
 
 def main() -> None:
@@ -101,9 +101,9 @@ def main() -> None:
         "KB sent",
         "client ms",
     )
-    print(show.table(headers, [ring(*each) for each in RINGS]), flush=True)
+    print(output.table(headers, [ring(*each) for each in RINGS]), flush=True)
     headers = ("nodes", "ms CPU/s at rest", "syncs/s", "ms CPU/s written to", "syncs/s", "files", "memory")
-    print(show.table(headers, [tuple(cluster(size)) for size in sizes]))
+    print(output.table(headers, [tuple(cluster(size)) for size in sizes]))
 
 
 if __name__ == "__main__":

@@ -31,7 +31,7 @@ sys.path.append(str(Path(__file__).resolve().parents[1] / "tests"))  # the check
 from checkers.history import Recorder
 from checkers.operation import describe
 
-from kvnode.cli import show
+from kvnode.admin import output
 from kvnode.util import files
 from scripts.havoc import agreement, cluster, disks, measure, perseus, report, run, schedule, verdict
 from scripts.havoc.catalogue import NEMESES
@@ -78,7 +78,7 @@ def main(
 ) -> None:
     """Run what the command line asks for."""
     if is_list:
-        print(show.table(("fault", "what", "promise"), [(n.name, n.what, n.promise) for n in NEMESES.values()]))
+        print(output.table(("fault", "what", "promise"), [(n.name, n.what, n.promise) for n in NEMESES.values()]))
         return
     names = tuple(fault.strip() for fault in faults.split(",") if fault.strip())
     try:
@@ -125,10 +125,10 @@ def _tell(course: run.Course, judged: verdict.Verdict, page: Path | None) -> Non
     rows = [_row(w.name, measure.summary(course.operations, w.begin_ns, w.end_ns)) for w in course.windows]
     moments_ns = course.begin_ns, course.hold_ns, course.rest_ns, course.end_ns
     rows.append(_row("all of it", measure.whole(course.operations, *moments_ns)))
-    print(show.table(HEADERS, rows))
+    print(output.table(HEADERS, rows))
     healing = [(name, healed.keys, healed.after, *counts) for name, healed, counts in course.healing]
-    print(show.table(HEALING_HEADERS, healing))
-    print(show.table(("checker", "verdict", "judged"), [(j.name, j.verdict, j.judged) for j in judged.judgements]))
+    print(output.table(HEALING_HEADERS, healing))
+    print(output.table(("checker", "verdict", "judged"), [(j.name, j.verdict, j.judged) for j in judged.judgements]))
     for judgement in judged.judgements:
         for violation in judgement.violations:
             print(f"VIOLATION {judgement.name}: {violation.key}: {violation.words}")

@@ -25,7 +25,7 @@ from typing import Any
 
 import uvloop
 
-from kvnode.cli import show
+from kvnode.admin import output
 from scripts import compare_picture
 from scripts.bench import say
 from scripts.compare_peers import PEERS, Peer
@@ -156,7 +156,7 @@ def main() -> None:
     else:
         missing = {name: sentence for name in arguments.only or PEERS if (sentence := PEERS[name].missing())}
         for sentence in missing.values():
-            show.remark(sentence)
+            output.remark(sentence)
         names = [name for name in arguments.only or PEERS if name not in missing]
         if not names:
             raise SystemExit(1)
@@ -168,7 +168,7 @@ def main() -> None:
         arguments.svg.write_text(compare_picture.draw(figures["stores"], conditions(figures)), encoding="utf-8")
     if arguments.page:
         write_into(arguments.page, "compare.py", as_markdown(figures))
-    print(show.as_json(figures) if arguments.json else show.table(HEADERS, rows(figures["stores"])))
+    print(output.as_json(figures) if arguments.json else output.table(HEADERS, rows(figures["stores"])))
 
 
 if __name__ == "__main__":

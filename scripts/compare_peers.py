@@ -28,7 +28,7 @@ from typing import Any, NamedTuple, TypeVar
 
 import kvclient
 from kvnode import config as configuration
-from kvnode.local import detached, plan
+from kvnode.local import daemon, plan
 
 START_TIMEOUT_S = 30.0
 HOST = "127.0.0.1"
@@ -126,7 +126,7 @@ def _last_words(directory: Path) -> str:
 @asynccontextmanager
 async def kvnode(directory: Path) -> AsyncIterator[Calls]:
     """Run three nodes with default settings."""
-    with detached.cluster(plan.on_free_ports(configuration.local(COPIES, directory))) as state:
+    with daemon.cluster(plan.on_free_ports(configuration.local(COPIES, directory))) as state:
         async with kvclient.connect([node.address for node in state.nodes], timeout=10) as kv:
             store = kv.store("default", consistency="strong")
             yield Calls(store.put, store.get)

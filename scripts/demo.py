@@ -25,9 +25,9 @@ from rich.markup import escape
 import kvclient
 from kvclient import Consistency, Kv, KvError
 from kvnode import config as configuration
-from kvnode.cli import probe, show
+from kvnode.admin import output, probe
 from kvnode.config import Config
-from kvnode.local import detached, plan, statefile
+from kvnode.local import daemon, plan, statefile
 from kvnode.local.statefile import LocalError
 from scripts.demo_counter import CLIENTS, Counter, racing
 from scripts.demo_expecting import Failed, expect, mismatch, reason
@@ -380,7 +380,7 @@ def run(demo: Demo) -> bool:
         demo.begin(
             "a real cluster", f"{len(names)} node processes on this machine, every acknowledgement after an fsync"
         )
-        with detached.cluster(demo.config, with_gateway=True) as state:
+        with daemon.cluster(demo.config, with_gateway=True) as state:
             for node in state.nodes:
                 demo.console.print(f"     {node.id} on {node.address}, pid {node.pid}", highlight=False)
             demo.prove("a cluster serves", "`kvnode up` is all it takes", f"{', '.join(names)} serve")
@@ -409,7 +409,7 @@ def main() -> None:
     started = time.monotonic()
     held = run(demo)
     rows = [(number, proof.title, proof.measured, proof.proves) for number, proof in enumerate(demo.proofs, 1)]
-    print("\n" + show.table(("", "step", "measured", "proves"), rows))
+    print("\n" + output.table(("", "step", "measured", "proves"), rows))
     if held:
         took = f"in {time.monotonic() - started:.0f} s; nothing is left running"
         console.print(f"[bold green]all {STEPS} steps held[/bold green], {took}")

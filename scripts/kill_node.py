@@ -13,7 +13,7 @@ from pathlib import Path
 
 import kvclient
 from kvnode import config as configuration
-from kvnode.local import detached, plan, statefile
+from kvnode.local import daemon, plan, statefile
 
 
 async def main(addresses: list[str], directory: str) -> int:
@@ -32,7 +32,7 @@ async def main(addresses: list[str], directory: str) -> int:
 argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter).parse_args()
 with tempfile.TemporaryDirectory() as directory:
     config = plan.on_free_ports(configuration.local(3, directory))
-    with detached.cluster(config):
+    with daemon.cluster(config):
         lost = asyncio.run(main([node.address for node in config.nodes], directory))
 print(f"1000 writes were acknowledged, {lost} are lost")
 sys.exit(lost > 0)

@@ -16,7 +16,7 @@ import pytest
 from kvnode import config as configuration
 from kvnode.config import Config
 from kvnode.config.security import SecurityConfig, UserConfig
-from kvnode.local import detached, plan, statefile
+from kvnode.local import daemon, plan, statefile
 
 ROOT = Path(__file__).parents[1]
 PROGRAM = """
@@ -105,7 +105,7 @@ def run_cluster(
     config = plan.on_free_ports(config)
     if users is not None:
         config = replace(config, security=SecurityConfig(clients="users"), users=users)
-    with detached.cluster(config, *(["--proxied"] if proxied else [])):
+    with daemon.cluster(config, *(["--proxied"] if proxied else [])):
         yield RealCluster(config)
 
 

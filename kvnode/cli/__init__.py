@@ -6,6 +6,6 @@ back, `wording` the client's errors into the words of the command line; `transfe
 and exports.  Whatever a command needs beyond click is imported when it runs, so that `kvnode node` stays small.
 """
 
-from kvnode.cli.commands import main
+from kvnode.cli.app import main
 
 __all__ = ["main"]

@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Any
 import click
 from click.core import ParameterSource
 
-from kvnode.cli import show
-from kvnode.cli.advice import say_if_new
-from kvnode.cli.command import command
+from kvnode.admin import output as show
+from kvnode.admin.advice import say_if_new
+from kvnode.cli.base import command
 from kvnode.cli.options import (
     NOT_FOUND,
     Cluster,
@@ -56,12 +56,12 @@ def import_(file: str, cluster: Cluster, as_json: bool, **choices: Any) -> None:
     A bad line (not JSON, a bad key, too large) stops the import, or with --keep-going is reported and left out.  The
     exit code is 2 for bad lines, 4 if writes were refused, 5 if the outcome of some is unknown.
     """
-    from kvnode.cli import transfer
+    from kvnode.bulk import importer
 
-    tried_s = transfer.TIMEOUT_S if cluster.timeout is None else cluster.timeout
+    tried_s = importer.TIMEOUT_S if cluster.timeout is None else cluster.timeout
     others = not _is_given("store")
-    job = transfer.ImportJob(file=file, store=cluster.store, takes_others=others, timeout=tried_s, **choices)
-    report = transfer.run_import(job, cluster.target)
+    job = importer.ImportJob(file=file, store=cluster.store, takes_others=others, timeout=tried_s, **choices)
+    report = importer.run_import(job, cluster.target)
     show.say(show.as_json(report.facts()) if as_json else report.sentence())
     sys.exit(report.exit_code)
 
@@ -91,18 +91,18 @@ def export(prefix: str, cluster: Cluster, every: bool, consistency: str, output:
     With --output the file appears when it is complete; an interrupted export leaves FILE.partial, and the same
     command, within ten minutes, goes on after its last line.  Keep what goes to stdout only if the exit code is 0.
     """
-    from kvnode.cli import dump
+    from kvnode.bulk import exporter
 
     if every and _is_given("store"):
         raise click.UsageError("give either --all or --store")
     show.remark("keys are read one after the other, while others may write: this is no snapshot")
     store = "" if every else cluster.store
-    job = dump.ExportJob(store, prefix, output, cluster.target.cluster, consistency == "strong")
+    job = exporter.ExportJob(store, prefix, output, cluster.target.cluster, consistency == "strong")
 
-    async def work(kv: Kv) -> dump.Exported | None:
+    async def work(kv: Kv) -> exporter.Exported | None:
         if not every and await say_if_new(kv, cluster.store):
             return None
-        return await dump.export(kv, job)
+        return await exporter.export(kv, job)
 
     exported = cluster.run(work)
     if exported is None:
@@ -131,7 +131,7 @@ def backup(file: Path, cluster: Cluster, pace: int, as_json: bool) -> None:
 
     FILE appears, or is replaced, when it is complete.  Without a quorum, or for a user who is no admin, it fails.
     """
-    from kvnode.cli.backup import take
+    from kvnode.bulk.backup import take
 
     if str(file) == "-":
         raise click.UsageError("a backup needs a FILE; `kvnode export --all` writes to stdout")
@@ -157,12 +157,12 @@ def restore(file: str, cluster: Cluster, check: bool, concurrency: int, progress
 
     The key lock-tokens of each store is raised by 2^32, so that no lock gets a token that was given after the backup.
     """
-    from kvnode.cli import archive, transfer
-    from kvnode.cli.restore import fill
+    from kvnode.bulk import archive, importer
+    from kvnode.bulk.restore import fill
 
-    cluster.timeout = tried_s = cluster.timeout or transfer.TIMEOUT_S
-    job = transfer.ImportJob(file, "default", True, tried_s, "strong", concurrency, False, progress, again=False)
-    with transfer.opened(file) as opened:
+    cluster.timeout = tried_s = cluster.timeout or importer.TIMEOUT_S
+    job = importer.ImportJob(file, "default", True, tried_s, "strong", concurrency, False, progress, again=False)
+    with importer.opened(file) as opened:
         summary = archive.check(opened, file)
         if check:
             show.say(show.as_json(summary.facts()) if as_json else f"{file} is whole: {summary.sentence()}")

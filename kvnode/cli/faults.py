@@ -9,8 +9,8 @@ from pathlib import Path
 
 import click
 
-from kvnode.cli import show, target
-from kvnode.cli.command import command
+from kvnode.admin import output, target
+from kvnode.cli.base import command
 from kvnode.cli.options import config_option, data_dir_option
 from kvnode.local import statefile
 
@@ -30,9 +30,9 @@ def _of_node(what: str, short_help: str, text: str, timeout_s: float = ASK_TIMEO
         answer = statefile.ask(target.find_directory(config, data_dir), timeout_s, do=what, node=node_id)
         state = next((child for child in statefile.children_of(answer) if child.id == node_id), None)
         if state is None:  # it was waiting to be let in, and asks no more
-            show.say(f"{node_id}: gone")
+            output.say(f"{node_id}: gone")
         else:
-            show.say(f"{node_id}: {state.state}" + (f" (pid {state.pid})" if state.pid else ""))
+            output.say(f"{node_id}: {state.state}" + (f" (pid {state.pid})" if state.pid else ""))
 
     return run
 
@@ -57,7 +57,7 @@ def partition(sides: str, one_way: bool, config: Path | None, data_dir: Path | N
     names = [node.id for node in statefile.running(directory).nodes]
     cuts = partitions.cuts_of(partitions.sides_of(sides, names), one_way=one_way)
     answer = statefile.ask(directory, ASK_TIMEOUT_S, do="cut", links=sorted(cuts))
-    show.say(f"cut: {partitions.describe(map(tuple, answer['cuts'])) or 'nothing'}; `kvnode heal` mends it")
+    output.say(f"cut: {partitions.describe(map(tuple, answer['cuts'])) or 'nothing'}; `kvnode heal` mends it")
 
 
 @command(short_help="Mend it.")
@@ -66,7 +66,7 @@ def partition(sides: str, one_way: bool, config: Path | None, data_dir: Path | N
 def heal(config: Path | None, data_dir: Path | None) -> None:
     """Mend the network of a local cluster: every node reaches every other at full speed."""
     statefile.ask(target.find_directory(config, data_dir), ASK_TIMEOUT_S, do="heal")
-    show.say("every node reaches every other")
+    output.say("every node reaches every other")
 
 
 COMMANDS = (

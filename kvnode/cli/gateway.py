@@ -17,8 +17,8 @@ import msgspec
 
 from kvclient.net.credentials import VARIABLES
 from kvnode import config as configuration
-from kvnode.cli import target
-from kvnode.cli.command import command
+from kvnode.admin import target
+from kvnode.cli.base import command
 from kvnode.cli.options import config_option, data_dir_option, given_of
 from kvnode.config import schema
 from kvnode.util import logs
@@ -89,7 +89,7 @@ def gateway(config: Path | None, data_dir: Path | None, allow_shutdown: bool, **
 
     import uvloop
 
-    from kvnode.cli.console import Commands
+    from kvnode.cli.dashboard import Commands
     from kvnode.dapr.gateway import run
 
     logs.say_version(f"gateway of cluster {loaded.cluster_name}, whose nodes are at {', '.join(settings.seeds)}")

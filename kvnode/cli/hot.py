@@ -9,8 +9,8 @@ from typing import Any
 
 import click
 
-from kvnode.cli import show
-from kvnode.cli.command import command
+from kvnode.admin import output
+from kvnode.cli.base import command
 from kvnode.cli.options import Cluster, json_option, target_options
 from kvnode.cli.status import Facts, picture_of
 
@@ -24,22 +24,22 @@ def hot(cluster: Cluster, as_json: bool, limit: int) -> None:
 
     The rates are estimates, and only of keys that you may read.  Exit code 1 if no node answers.
     """
-    from kvnode.cli.probe import ProbeError
+    from kvnode.admin.probe import ProbeError
 
     nodes = asyncio.run(picture_of(cluster.target)).nodes
     missing = {node["node"]: node.get("error", "it runs an earlier version") for node in nodes if "hot" not in node}
     for name, why in missing.items():
-        show.remark(f"{name} is not counted: {why}")
+        output.remark(f"{name} is not counted: {why}")
     if len(missing) == len(nodes):
         raise ProbeError("no node has told its hot keys; see `kvnode status`")
     keys = hottest(nodes)[:limit]
     if as_json:
-        show.say(json.dumps({"hot": keys, "not_counted": list(missing)}))
+        output.say(json.dumps({"hot": keys, "not_counted": list(missing)}))
     elif keys:
         rows = [(key["store"], key["key"], key["per_s"], ", ".join(key["nodes"])) for key in keys]
-        show.say(show.table(("store", "key", "requests/s", "nodes"), rows))
+        output.say(output.table(("store", "key", "requests/s", "nodes"), rows))
     else:
-        show.say("no key stands out in the last seconds")
+        output.say("no key stands out in the last seconds")
 
 
 def hottest(nodes: Sequence[Facts]) -> list[dict[str, Any]]:

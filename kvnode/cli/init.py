@@ -11,8 +11,8 @@ import click
 import kvnode
 from kvclient.errors import ConfigError
 from kvnode import config as configuration
-from kvnode.cli import show
-from kvnode.cli.command import command
+from kvnode.admin import output
+from kvnode.cli.base import command
 from kvnode.config import Config
 from kvnode.local import plan
 
@@ -74,7 +74,7 @@ def init(file: Path, hosts: str | None, nodes: int | None) -> None:
         raise ConfigError(f"{file} is there already: name another FILE, or move it away") from error
     except OSError as error:
         raise ConfigError(f"cannot write {file}: {error.strerror}") from error
-    show.say(_what_now(file, config))
+    output.say(_what_now(file, config))
 
 
 def _on_hosts(text: str, hosts: list[str], nodes: int) -> str:

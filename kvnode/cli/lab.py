@@ -15,8 +15,8 @@ from typing import Any
 import click
 
 from kvclient.net import credentials
-from kvnode.cli import show
-from kvnode.cli.command import command
+from kvnode.admin import output
+from kvnode.cli.base import command
 from kvnode.util.sanitize import visible
 
 _COLOURS = {"seen": "green", "failed": "red", "guess": "yellow", "code": "cyan"}
@@ -41,10 +41,12 @@ def lab(name: str | None, no_input: bool, report: Path | None, seed: int) -> Non
     if name is None:
         if report:
             raise click.UsageError(f"--report needs an experiment: kvnode lab stale-read --report {report}")
-        show.say(show.table(("experiment", "what you see"), [(key, experiments.summary(found[key])) for key in found]))
-        show.say()
-        show.say(show.table(("pattern", "use it when", "see"), experiments.PATTERNS))
-        show.remark("begin with `kvnode lab stale-read`")
+        output.say(
+            output.table(("experiment", "what you see"), [(key, experiments.summary(found[key])) for key in found])
+        )
+        output.say()
+        output.say(output.table(("pattern", "use it when", "see"), experiments.PATTERNS))
+        output.remark("begin with `kvnode lab stale-read`")
         return
     if name not in found:
         near = difflib.get_close_matches(name, found, 1)
@@ -56,18 +58,18 @@ def lab(name: str | None, no_input: bool, report: Path | None, seed: int) -> Non
         os.environ.pop(variable, None)
     for number in (signal.SIGTERM, signal.SIGHUP):  # they must stop the cluster too
         signal.signal(number, _interrupt)
-    run = Lab(_Terminal(asks=not no_input and show.is_terminal(sys.stdin) and show.is_terminal(sys.stdout)), seed)
+    run = Lab(_Terminal(asks=not no_input and output.is_terminal(sys.stdin) and output.is_terminal(sys.stdout)), seed)
     try:
         run.heading(f"{name}: {experiments.summary(found[name])}")
         run.perform(found[name].run, getattr(found[name], "SETUP", Setup()))
     finally:
         if report:
             report.write_text(drawing.page(f"kvnode lab {name}", run.html), "utf-8")
-            show.remark(f"the report is in {report}")
-    show.say()
+            output.remark(f"the report is in {report}")
+    output.say()
     if following := dict(pairwise(found)).get(name):
-        show.remark(f"next: `kvnode lab {following}`")
-    show.remark("`kvnode lab` says when to use which pattern")
+        output.remark(f"next: `kvnode lab {following}`")
+    output.remark("`kvnode lab` says when to use which pattern")
 
 
 def _interrupt(number: int, frame: Any) -> None:
@@ -83,18 +85,18 @@ class _Terminal:
         self._asks = asks
 
     def show(self, text: str, style: str = "") -> None:
-        if show.is_terminal(sys.stdout) and not os.environ.get("NO_COLOR"):
-            text = show.Drawn(click.style(visible(text), fg=_COLOURS.get(style), bold=style == "heading"))
-        show.say(text)
+        if output.is_terminal(sys.stdout) and not os.environ.get("NO_COLOR"):
+            text = output.Drawn(click.style(visible(text), fg=_COLOURS.get(style), bold=style == "heading"))
+        output.say(text)
 
     def table(self, headers: Sequence[str], rows: Sequence[Sequence[Any]]) -> None:
-        show.say(show.table(headers, rows))
-        show.say()
+        output.say(output.table(headers, rows))
+        output.say()
 
     async def choose(self, count: int) -> int | None:
         loop = asyncio.get_running_loop()
         while self._asks:
-            show.say(f"Your guess (1 to {count}, or Enter to skip):")
+            output.say(f"Your guess (1 to {count}, or Enter to skip):")
             typed = asyncio.Event()
             loop.add_reader(sys.stdin, typed.set)  # `input` would stall the clients, and in a thread outlast Ctrl-C
             try:
@@ -102,7 +104,7 @@ class _Terminal:
             finally:
                 loop.remove_reader(sys.stdin)
             answer = sys.stdin.readline().strip()
-            show.say()
+            output.say()
             if not answer:
                 break
             if answer.isdecimal() and 1 <= int(answer) <= count:

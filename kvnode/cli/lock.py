@@ -19,8 +19,8 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
-from kvnode.cli import show
-from kvnode.cli.command import command as a_command
+from kvnode.admin import output
+from kvnode.cli.base import command as a_command
 from kvnode.cli.options import Cluster, store_options
 
 if TYPE_CHECKING:
@@ -79,7 +79,7 @@ async def _run(command: tuple[str, ...], lease: Lease) -> int:
         if ended.done():
             code = ended.result()
             return code if code >= 0 else 128 - code  # as shells tell of a signal
-        show.remark(f"the lock is lost, so {command[0]} is ended")
+        output.remark(f"the lock is lost, so {command[0]} is ended")
         return LOST
     finally:
         lost.cancel()

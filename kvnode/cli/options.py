@@ -13,8 +13,8 @@ import click
 
 from kvclient import options
 from kvclient.errors import NotConnected
-from kvnode.cli import target
-from kvnode.cli.advice import START, say_if_new
+from kvnode.admin import target
+from kvnode.admin.advice import START, say_if_new
 from kvnode.config import is_loopback
 
 if TYPE_CHECKING:

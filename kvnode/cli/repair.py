@@ -17,9 +17,9 @@ import click
 
 from kvclient import options
 from kvclient.errors import KvError
-from kvnode.cli import show, target
-from kvnode.cli.advice import LOOK_S, say_if_new
-from kvnode.cli.command import command
+from kvnode.admin import output, target
+from kvnode.admin.advice import LOOK_S, say_if_new
+from kvnode.cli.base import command
 from kvnode.cli.options import Cluster, json_option, target_options
 
 POLL_S = 0.25
@@ -54,9 +54,9 @@ def repair(cluster: Cluster, as_json: bool) -> None:
     seconds = round(time.monotonic() - started, 1)
     failed = [facts for facts in nodes if "error" in facts or facts["failed"]]
     if as_json:
-        show.say(show.as_json({"seconds": seconds, "nodes": nodes, "complete": not failed}))
+        output.say(output.as_json({"seconds": seconds, "nodes": nodes, "complete": not failed}))
     else:
-        show.say(_summary(nodes, store, seconds, is_complete=not failed))
+        output.say(_summary(nodes, store, seconds, is_complete=not failed))
     sys.exit(1 if failed else 0)
 
 
@@ -74,20 +74,18 @@ def _summary(nodes: list[Facts], store: str, seconds: float, *, is_complete: boo
     differing = sum(facts.get("differing", 0) for facts in nodes)
     ranges = sum(facts.get("compared", 0) for facts in nodes)
     of_store = f" of store {store!r}" if store else ""
-    told = (
-        f"{show.counted(repaired, 'key')}{of_store} repaired; {differing:,} of {show.counted(ranges, 'range')} differed"
-    )
+    told = f"{output.counted(repaired, 'key')}{of_store} repaired; {differing:,} of {output.counted(ranges, 'range')} differed"
     errors = [f"{facts['node']}: {facts['error']}" for facts in nodes if "error" in facts]
     if not is_complete:
         told += "; not all copies were compared"
-    return show.paragraphs([show.table(HEADERS, rows, turns=True), *errors, f"{told}; {seconds:g} s"])
+    return output.paragraphs([output.table(HEADERS, rows, turns=True), *errors, f"{told}; {seconds:g} s"])
 
 
 async def _repair(found: target.Target, store: str) -> list[Facts]:
     """Let every node begin, and wait until all have ended."""
     nodes = await asyncio.gather(*(_ask(found, at, store, 1) for at in range(len(found.names))))
     silent = [0] * len(nodes)
-    with show.progress("repair", None) as advance:
+    with output.progress("repair", None) as advance:
         while any(facts.get("running") for facts in nodes):
             await asyncio.sleep(POLL_S)
             for at, facts in enumerate(nodes):
@@ -110,7 +108,7 @@ def _words(nodes: list[Facts]) -> str:
 
 
 async def _ask(found: target.Target, at: int, store: str, begin: int) -> Facts:
-    from kvnode.cli import probe
+    from kvnode.admin import probe
 
     host, port = found.addresses[at]
     try:

@@ -20,9 +20,9 @@ import click
 
 from kvclient.wire import messages as m
 from kvnode import config as configuration
-from kvnode.cli import show, target
-from kvnode.cli.advice import START
-from kvnode.cli.command import command
+from kvnode.admin import output, target
+from kvnode.admin.advice import START
+from kvnode.cli.base import command
 from kvnode.cli.options import Cluster, json_option, target_options
 from kvnode.local import plan as planning
 from kvnode.local import statefile
@@ -71,7 +71,7 @@ LOOK = Wish("")
 
 def ask(found: target.Target, wish: Wish, more: int = 0) -> Facts:
     """Ask the first node that serves.  Raises ProbeError."""
-    from kvnode.cli import probe
+    from kvnode.admin import probe
 
     try:
         return asyncio.run(probe.change(found.addresses, found.cluster, wish.message(more)))
@@ -94,7 +94,7 @@ def ring(cluster: Cluster, as_json: bool, as_toml: bool) -> None:
     Partitions are those of which a node has a copy, primary those for which clients ask it first.
     """
     facts = ask(cluster.target, LOOK)
-    show.say(toml(facts) if as_toml else show.as_json(facts) if as_json else picture(facts))
+    output.say(toml(facts) if as_toml else output.as_json(facts) if as_json else picture(facts))
 
 
 def toml(facts: Facts) -> str:
@@ -103,7 +103,7 @@ def toml(facts: Facts) -> str:
     for node in facts["nodes"]:
         host, _, port = node["address"].rpartition(":")
         strings = {"id": node["name"], "host": host, "zone": node["zone"]}
-        lines = [f"{key} = {show.as_json(value)}" for key, value in strings.items()]
+        lines = [f"{key} = {output.as_json(value)}" for key, value in strings.items()]
         tables.append("\n".join(["[[nodes]]", *lines, f"port = {port}", f"weight = {node['weight']:g}"]))
     return "\n\n".join(tables)
 
@@ -111,14 +111,14 @@ def toml(facts: Facts) -> str:
 def picture(facts: Facts) -> str:
     """Return a ring for people."""
     count = sum(node["stays"] for node in facts["nodes"])
-    head = f"ring {facts['epoch']}: {show.counted(count, 'node')}, {facts['partitions']} partitions"
+    head = f"ring {facts['epoch']}: {output.counted(count, 'node')}, {facts['partitions']} partitions"
     rows = [
         [node["name"], node["state"], node["address"], node["zone"], f"{node['weight']:g}", *node["owns"]]
         for node in facts["nodes"]
     ]
-    lines = [f"{head}; {facts['what']}", show.table(HEADERS, rows, turns=True)]
+    lines = [f"{head}; {facts['what']}", output.table(HEADERS, rows, turns=True)]
     lines += [f"it waits: {reason}" for reason in facts["waits_for"]]
-    return show.paragraphs([*lines, *(_waiting(name, who, facts) for name, who in facts["candidates"].items())])
+    return output.paragraphs([*lines, *(_waiting(name, who, facts) for name, who in facts["candidates"].items())])
 
 
 def _aim(facts: Facts) -> tuple[Any, ...]:
@@ -247,18 +247,18 @@ class Changing:
             return
         planned = self._ask(m.CHANGE_TRY)
         if self._dry_run or not self._as_json:
-            show.say(show.as_json(planned) if self._as_json else plan_text(planned))
+            output.say(output.as_json(planned) if self._as_json else plan_text(planned))
         if self._dry_run:
             return
-        asks = not self._yes and show.is_terminal(sys.stdin) and show.is_terminal(sys.stderr)
+        asks = not self._yes and output.is_terminal(sys.stdin) and output.is_terminal(sys.stderr)
         if asks and not click.confirm("Go on?", err=True):
-            show.remark("nothing was changed")
+            output.remark("nothing was changed")
             sys.exit(ABORTED)
         begun = self._ask()
         try:
             ended = self._follow(begun)
         except KeyboardInterrupt:
-            show.remark("the change goes on: `kvnode ring` says how far it is, `kvnode abort` ends it")
+            output.remark("the change goes on: `kvnode ring` says how far it is, `kvnode abort` ends it")
             raise
         self._tell(begun, ended)
 
@@ -267,20 +267,20 @@ class Changing:
         facts = ask(self._found, self._wish, more)
         if "refused" in facts:
             if self._as_json:
-                show.say(show.as_json(facts))
-            show.remark(f"refused: {facts['refused']}")
+                output.say(output.as_json(facts))
+            output.remark(f"refused: {facts['refused']}")
             sys.exit(REFUSED)
         return facts
 
     def _start(self, name: str) -> bool:
         """Let the supervisor start a node that does not run, and wait until it asks to be let in; False if this is a
         dry run, which starts nothing."""
-        from kvnode.cli import probe
+        from kvnode.admin import probe
 
         assert self._supervised is not None
         children = statefile.running(self._supervised).nodes
         if self._dry_run and not any(child.id == name and child.is_alive for child in children):
-            show.say(f"{name} does not run: without --dry-run it is started here first, and asks to be let in")
+            output.say(f"{name} does not run: without --dry-run it is started here first, and asks to be let in")
             return False
         like = self._wish.node if self._wish.what == "replace" else ""
         answer = statefile.ask(self._supervised, START_S, do="start", node=name, like=like)
@@ -296,18 +296,18 @@ class Changing:
 
     def _follow(self, facts: Facts) -> Facts:
         """Show how far a change is until it has ended, and everybody has let go of what is others' now."""
-        from kvnode.cli import probe
+        from kvnode.admin import probe
 
         title, done, told = f"ring {facts['epoch']}: {facts['what']}", -1, False
         moved_s = heard_s = time.monotonic()
-        with show.progress(f"ring {facts['epoch']}", None) as advance:  # the rest would not fit beside the reasons
+        with output.progress(f"ring {facts['epoch']}", None) as advance:  # the rest would not fit beside the reasons
             while facts["is_joint"] or facts["waits_for"]:
                 before, done = done, max(done, part_done(facts))
                 advance(done, f"% done; {reasons(facts)}")
                 moved_s = time.monotonic() if done != before else moved_s
-                if time.monotonic() - moved_s > STUCK_S and not told and not show.is_terminal(sys.stderr):
+                if time.monotonic() - moved_s > STUCK_S and not told and not output.is_terminal(sys.stderr):
                     told = True
-                    show.remark(f"{title}; it waits: {reasons(facts)}")
+                    output.remark(f"{title}; it waits: {reasons(facts)}")
                 time.sleep(POLL_S)
                 try:
                     facts, heard_s = ask(self._found, LOOK), time.monotonic()
@@ -322,10 +322,10 @@ class Changing:
             statefile.ask(self._supervised, START_S, do="status")  # it forgets who has left
         is_done = _aim(begun) == _aim(ended)
         if self._as_json:
-            show.say(show.as_json({"done": is_done, **ended}))
+            output.say(output.as_json({"done": is_done, **ended}))
         else:
             names = ", ".join(node["name"] for node in ended["nodes"])
-            show.say(f"{self._wish.done if is_done else 'aborted'}: ring {ended['epoch']} has {names}")
+            output.say(f"{self._wish.done if is_done else 'aborted'}: ring {ended['epoch']} has {names}")
         if not is_done:
             sys.exit(ABORTED)
 
@@ -353,7 +353,7 @@ def plan_text(planned: Facts) -> str:
     held = sum(report["bytes"] for report in planned["progress"].values())
     copies = sum(node["owns"][0] for node in planned["nodes"]) or 1
     gets = [
-        f"{name} gets {count} of {planned['partitions']} partitions, about {show.size(held * count / copies)}"
+        f"{name} gets {count} of {planned['partitions']} partitions, about {output.size(held * count / copies)}"
         for name, count in sorted(planned["gets"].items())
     ]
     return "; ".join([f"ring {planned['epoch']}: {planned['what']}", *gets])

@@ -13,8 +13,8 @@ import click
 
 from kvclient.errors import ConfigError
 from kvnode import config as configuration
-from kvnode.cli import show, target
-from kvnode.cli.command import command
+from kvnode.admin import output, target
+from kvnode.cli.base import command
 from kvnode.cli.options import config_option, data_dir_option
 from kvnode.config import Config
 from kvnode.config.security import check_user_name
@@ -51,17 +51,17 @@ def certs(
         check_user_name(name)
     if new_ca or end_old_ca:
         (certificates.begin_authority if new_ca else certificates.end_old_authorities)(loaded)
-        show.say(f"copy {loaded.ca} to every host and client, and let nodes take it with `kvnode reload`")
+        output.say(f"copy {loaded.ca} to every host and client, and let nodes take it with `kvnode reload`")
         if new_ca:
-            show.say("when all have it, `kvnode certs` is the next step")
+            output.say("when all have it, `kvnode certs` is the next step")
         return
     if unknown := [name for name in users if name not in loaded.users]:
-        show.remark(f"no [users.{unknown[0]}] says what {unknown[0]} may do yet: until then nodes refuse it")
+        output.remark(f"no [users.{unknown[0]}] says what {unknown[0]} may do yet: until then nodes refuse it")
     made = certificates.make(loaded, days, users)
     rows = [(name, _host_of(loaded, name), ", ".join(path.name for path in loaded.pair(name))) for name in made]
-    show.say(show.table(("for", "host", "files"), rows) if rows else "every certificate is good for a while yet")
+    output.say(output.table(("for", "host", "files"), rows) if rows else "every certificate is good for a while yet")
     if rows and not loaded.is_local:
-        show.say(f"copy them and {loaded.ca.name} from {loaded.ca.parent} to the same place there; ca.key stays here")
+        output.say(f"copy them and {loaded.ca.name} from {loaded.ca.parent} to the same place there; ca.key stays here")
 
 
 def _host_of(config: Config, name: str) -> str:
@@ -79,13 +79,13 @@ def token(name: str, out: Path | None) -> None:
     check_user_name(name)
     made = secrets.token_urlsafe(TOKEN_BYTES)
     if out is None:
-        show.say(made)
+        output.say(made)
     elif out.exists():
         raise ConfigError(f"{out} is there already: name another file, or move it away")
     else:
         files.replace(out, made.encode() + b"\n")
     table = f'"{name}"' if "." in name else name  # in TOML a bare dot begins another table
-    show.say(f'[users.{table}]\ntoken_sha256 = ["{digest_of(made)}"]', err=True)
+    output.say(f'[users.{table}]\ntoken_sha256 = ["{digest_of(made)}"]', err=True)
 
 
 @command(short_help="Let nodes read users and certificates again.")
@@ -100,12 +100,12 @@ def reload(node: str, config: Path | None, data_dir: Path | None) -> None:
     directory = target.find_directory(config, data_dir)
     file = plan.source_of(config, data_dir) or directory / statefile.CONFIG_FILE
     answer = statefile.ask(directory, 10.0, do="reload", config=str(file.absolute()), node=node)
-    show.say(
+    output.say(
         f"{node or 'every node'} reads its certificates again, and the users of {file}; its log says how that went"
     )
     for each in answer["nodes"]:
         if each["state"] in ("down", "paused") and node in ("", each["id"]):
-            show.remark(f"{each['id']} is {each['state']}, and does so when it runs again")
+            output.remark(f"{each['id']} is {each['state']}, and does so when it runs again")
 
 
 COMMANDS = (certs, token, reload)

@@ -15,15 +15,15 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from kvnode.cli import show, target
-from kvnode.cli.command import command
+from kvnode.admin import output, target
+from kvnode.admin.output import counted, duration, size
+from kvnode.cli.base import command
 from kvnode.cli.options import Cluster, json_option, target_options
-from kvnode.cli.show import counted, duration, size
 from kvnode.local import statefile
 
 if TYPE_CHECKING:
     from kvclient.net.routing import Table
-    from kvnode.cli import probe
+    from kvnode.admin import probe
     from kvnode.config import Config
 
 WATCH_INTERVAL_S = 1.0
@@ -70,9 +70,9 @@ def status(cluster: Cluster, as_json: bool, wide: bool, watch: bool, wait_s: int
             if not picture.is_settled and time.monotonic() < deadline_s:
                 time.sleep(_WAIT_INTERVAL_S)
                 continue
-            if watch and show.is_terminal(sys.stdout):
-                show.say(show.Drawn("\033[H\033[2J"))
-            show.say(picture.as_json() if as_json else picture.text(wide=wide))
+            if watch and output.is_terminal(sys.stdout):
+                output.say(output.Drawn("\033[H\033[2J"))
+            output.say(picture.as_json() if as_json else picture.text(wide=wide))
             if not watch:
                 break
             time.sleep(WATCH_INTERVAL_S)
@@ -100,7 +100,7 @@ class Picture:
     ) -> None:
         """`state` is what the supervisor says, if the cluster was started by `kvnode up` on this machine and runs;
         `ring` what some node says of the set of nodes."""
-        from kvnode.cli import diagnosis
+        from kvnode.admin import diagnosis
 
         self._cluster, self._ring = cluster, ring
         roles = {node["name"]: node["state"] for node in ring["nodes"]} if ring else {}
@@ -126,19 +126,19 @@ class Picture:
         facts = {"cluster": self._cluster or None, "problems": self._problems, "nodes": self.nodes, "gateway": shown}
         if self._ring is not None:
             facts["ring"] = {name: self._ring[name] for name in ("epoch", "is_joint", "what", "waits_for", "differs")}
-        return show.as_json(facts)
+        return output.as_json(facts)
 
     def text(self, *, wide: bool) -> str:
         """Return it for people."""
         columns = (*COLUMNS, *WIDE) if wide else COLUMNS
         rows = [[_cell(node, column) for column in columns] for node in self.nodes]
-        lines = [*self._summary, show.table([name for name, _ in columns], rows, turns=True)]
+        lines = [*self._summary, output.table([name for name, _ in columns], rows, turns=True)]
         if wide:
             lines += [line for node in self.nodes for line in use_lines(node)]
             lines += [*status_notes(self.nodes), *(line for node in self.nodes for line in owed_lines(node))]
         if self._gateway is not None:
             lines.append(f"gateway: {self._gateway.state} on {self._gateway.address}")
-        return show.paragraphs(lines)
+        return output.paragraphs(lines)
 
 
 def newcomers(ring: Facts) -> list[str]:
@@ -293,7 +293,7 @@ async def picture_of(found: target.Target) -> Picture:
 
 
 async def _ask(found: target.Target, state: statefile.State | None) -> list[Facts]:
-    from kvnode.cli import probe
+    from kvnode.admin import probe
 
     answers = await probe.statuses(found.addresses, found.cluster)
     supervised = {node.id: node for node in state.nodes} if state else {}
@@ -311,7 +311,7 @@ def _silent(name: str, address: str, error: probe.ProbeError, supervised: statef
 
 async def _table(found: target.Target, nodes: Sequence[Facts]) -> Table | None:
     """Return who owns what; None if no node says it."""
-    from kvnode.cli import probe
+    from kvnode.admin import probe
 
     answering = [address for address, node in zip(found.addresses, nodes, strict=True) if "epoch" in node]
     try:
@@ -323,7 +323,7 @@ async def _table(found: target.Target, nodes: Sequence[Facts]) -> Table | None:
 async def _ring(found: target.Target, nodes: Sequence[Facts]) -> Facts | None:
     """Return the ring, and in what the cluster file is of another mind; None if no node says it."""
     from kvclient.wire.messages import Change
-    from kvnode.cli import probe
+    from kvnode.admin import probe
 
     answering = [address for address, node in zip(found.addresses, nodes, strict=True) if "epoch" in node]
     try:

@@ -11,8 +11,8 @@ from typing import IO, TYPE_CHECKING, Any
 import click
 
 from kvclient.errors import InvalidRequest
-from kvnode.cli import show
-from kvnode.cli.command import command
+from kvnode.admin import output
+from kvnode.cli.base import command
 from kvnode.cli.options import Cluster, json_option, store_options
 
 if TYPE_CHECKING:
@@ -50,18 +50,18 @@ def transact(file: IO[bytes], cluster: Cluster, as_json: bool) -> None:
     for key, item in cluster.use(lambda store: store.transact(steps), writes=True).items():
         store, name = key if isinstance(key, tuple) else (cluster.store, key)
         if as_json:
-            show.say(show.as_json({"store": store, "key": name, "etag": item and item.etag}))
+            output.say(output.as_json({"store": store, "key": name, "etag": item and item.etag}))
         else:
-            shown = name if name.isprintable() else show.as_json(name)
-            show.say(f"{shown}\t{item.etag if item else 'deleted'}")
+            shown = name if name.isprintable() else output.as_json(name)
+            output.say(f"{shown}\t{item.etag if item else 'deleted'}")
 
 
 def operation_of(raw: bytes) -> tuple[str | tuple[str, str], Operation]:
     """Return the key that a line names, perhaps with a store, and what is done there.  Raises InvalidRequest."""
     from kvclient import Check, Delete, Put
-    from kvnode.cli import lines
+    from kvnode.bulk import jsonl
 
-    fields, text = lines.fields_of(raw)
+    fields, text = jsonl.fields_of(raw)
     key, store, etag = (fields.pop(name, None) for name in ("key", "store", "etag"))
     if isinstance(key, str) and isinstance(store, str | None):
         said = key if store is None else (store, key)
@@ -70,8 +70,8 @@ def operation_of(raw: bytes) -> tuple[str | tuple[str, str], Operation]:
         if fields == {"check": True}:
             return said, Check(etag)
         create, ttl = fields.pop("create", None), fields.pop("ttl", None)
-        if len(fields) == 1 and not fields.keys().isdisjoint(lines.CONTENTS) and isinstance(create, bool | None):
-            return said, Put(lines.content_of(fields, text), etag, create, ttl)
+        if len(fields) == 1 and not fields.keys().isdisjoint(jsonl.CONTENTS) and isinstance(create, bool | None):
+            return said, Put(jsonl.content_of(fields, text), etag, create, ttl)
     raise InvalidRequest(
         'a line must have "key" and one of "value" (or "json", "base64"), "delete": true and "check": true; it may have'
         ' "store" and "etag", beside a value also "create": true and "ttl", and nothing else'

@@ -29,7 +29,7 @@ from kvnode import config as configuration
 from kvnode.config import StoreConfig
 from kvnode.lab.arrows import USUAL, Arrow, arrows_of
 from kvnode.lab.telling import ClaimError, Reader, Teller
-from kvnode.local import faulty, plan
+from kvnode.local import fault_cluster, plan
 from kvnode.local.partition import cuts_of, describe, sides_of
 from kvnode.server import message_trace
 from kvnode.server.process import TAP_VARIABLE
@@ -65,7 +65,7 @@ class _Pinned(Cluster):
 class Lab(Teller):
     """One run of an experiment.  `random` is seeded; `cluster` has more faults, such as `slow`, which draw no note."""
 
-    cluster: faulty.Cluster
+    cluster: fault_cluster.Cluster
 
     def __init__(self, reader: Reader, seed: int) -> None:
         super().__init__(reader)
@@ -98,7 +98,7 @@ class Lab(Teller):
                 **setup.limits,
             }
             config = plan.on_free_ports(replace(config, stores=stores, limits=replace(config.limits, **limits)))
-            with faulty.running(config, {TAP_VARIABLE: str(self._tape)}) as self.cluster:
+            with fault_cluster.running(config, {TAP_VARIABLE: str(self._tape)}) as self.cluster:
                 asyncio.run(attended())
 
     async def client(self, name: str, *nodes: str, **options: Any) -> Kv:

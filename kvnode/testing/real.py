@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 import kvclient
 from kvnode.config import Config
-from kvnode.local import detached, plan, statefile
+from kvnode.local import daemon, plan, statefile
 from kvnode.local.partition import Pair
 from kvnode.testing.faults import Action, Faults
 from kvnode.testing.simulated import SimulatedFaults
@@ -60,7 +60,7 @@ class Processes:
             self._config = replace(self._config, data_dir=self._directory / str(self._starts))
             for node in self.nodes:  # the logs stay, for whoever looks into a failure
                 self._running.callback(shutil.rmtree, self._config.data_dir / node, ignore_errors=True)
-            self._running.enter_context(detached.cluster(self._config, "--proxied"))
+            self._running.enter_context(daemon.cluster(self._config, "--proxied"))
             self._running.callback(RealFaults(self).kill, *self.nodes)  # nothing is worth waiting for a drain
             self.is_reusable = True
         return Cluster(self._address, self.nodes, self._config.data_dir)
@@ -72,7 +72,7 @@ class Processes:
 
     def ask(self, **request: Any) -> dict[str, Any]:
         """Return the supervisor's answer to a request.  Raises LocalError."""
-        return statefile.ask(self._config.data_dir, detached.START_TIMEOUT_S, **request)
+        return statefile.ask(self._config.data_dir, daemon.START_TIMEOUT_S, **request)
 
     def states(self) -> dict[str, str]:
         """Return how each node is that has a process: serving, paused, ..."""

@@ -18,8 +18,8 @@ from time import monotonic
 from typing import Any, Final, NamedTuple
 
 from kvclient import Kv, KvError
-from kvnode.cli import probe
-from kvnode.cli.probe import ProbeError
+from kvnode.admin import probe
+from kvnode.admin.probe import ProbeError
 from scripts.havoc.keys import store_of
 
 REPAIR_INTERVAL_S: Final = 5.0

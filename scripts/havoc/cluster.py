@@ -21,7 +21,7 @@ from typing import NamedTuple
 
 from kvnode import config as configuration
 from kvnode.config import Config
-from kvnode.local import detached, faulty, plan, statefile
+from kvnode.local import daemon, fault_cluster, plan, statefile
 from kvnode.local.statefile import LocalError
 from kvnode.util import logs
 from scripts.havoc.agreement import REPAIR_INTERVAL_S
@@ -51,7 +51,7 @@ class Lost(NamedTuple):
     until_ns: int
 
 
-class Cluster(faulty.Cluster):
+class Cluster(fault_cluster.Cluster):
     """A running cluster and its faults; made by `running`."""
 
     def __init__(self, config: Config, small_disk: SmallDisk | None) -> None:
@@ -152,7 +152,7 @@ class Cluster(faulty.Cluster):
         return self._deaths
 
     def _all_deaths(self) -> list[Death]:
-        log = self.directory / statefile.LOGS / detached.LOG_NAME
+        log = self.directory / statefile.LOGS / daemon.LOG_NAME
         whole, _, _ = log.read_text("utf-8", "replace").rpartition("\n")  # the last line may still be written
         said = map(logs.message_of, whole.splitlines())
         return [Death(match[1], words) for words in said if (match := _DEATH.match(words))]
@@ -187,7 +187,7 @@ def running(directory: Path, nodes: int, *, small_disk: bool) -> Iterator[Cluste
     directory.mkdir(parents=True, exist_ok=True)
     disk = SmallDisk.mount(config.data_dir / config.nodes[0].id) if small_disk else None
     try:
-        with faulty.running(config):
+        with fault_cluster.running(config):
             yield Cluster(config, disk)
     finally:
         if disk is not None:

@@ -11,8 +11,8 @@ import asyncio
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final, NamedTuple
 
-from kvnode.cli import probe
-from kvnode.cli.probe import ProbeError
+from kvnode.admin import probe
+from kvnode.admin.probe import ProbeError
 
 POLL_S: Final = 0.5
 

@@ -16,7 +16,7 @@ from kvclient.net.tls import context_of
 from kvnode import config as configuration
 from kvnode.config import Config
 from kvnode.local import statefile
-from kvnode.local.faulty import ASK_TIMEOUT_S
+from kvnode.local.fault_cluster import ASK_TIMEOUT_S
 from kvnode.security import certificates
 from kvnode.server.process import RENEWED
 from scripts.havoc.attack import NOTHING_FAILS, Attack, nemesis

@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from kvclient import Kv, KvError
-from kvnode.cli import show
+from kvnode.admin import output
 from kvnode.lab.outages import PUBLISHED, longest_gap_s
 from scripts.havoc import cluster as clusters
 from scripts.havoc.cluster import Cluster
@@ -76,8 +76,8 @@ def main(directory: Path, seconds: float, victim: str = "n1") -> bool:
     not cut off, without a second's pause."""
     with clusters.running(directory, 3, small_disk=False) as cluster:
         measured = asyncio.run(_measure(cluster, victim, seconds))
-    print(show.table(*_table(measured)))
-    print(show.table(("longest time without a success", "at isolation", "at rejoin"), _gaps(measured)))
+    print(output.table(*_table(measured)))
+    print(output.table(("longest time without a success", "at isolation", "at rejoin"), _gaps(measured)))
     print("Published by Perseus, full outage at isolation and at rejoin: ", end="")
     print("; ".join(f"{name} {isolated} / {rejoined}" for name, isolated, rejoined in PUBLISHED))
     return measured.longest_s() < OUTAGE_S

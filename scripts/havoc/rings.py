@@ -16,8 +16,8 @@ from itertools import count
 from typing import Any, Final, NamedTuple
 
 from kvclient.wire import messages as m
-from kvnode.cli import probe
-from kvnode.cli.probe import ProbeError
+from kvnode.admin import probe
+from kvnode.admin.probe import ProbeError
 from scripts.havoc.cluster import Cluster, LocalError
 
 CHANGE_S: Final = 120.0

@@ -19,7 +19,7 @@ from checkers.operation import Operation
 
 import kvclient
 from kvclient import Kv
-from kvnode.cli import probe
+from kvnode.admin import probe
 from scripts.havoc import rings
 from scripts.havoc.added import Added
 from scripts.havoc.agreement import HEAL_S, Healed, until_agreed

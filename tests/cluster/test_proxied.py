@@ -11,7 +11,7 @@ import pytest
 
 import kvclient
 from kvclient.errors import KvError
-from kvnode.cli import probe
+from kvnode.admin import probe
 from kvnode.local import statefile
 from kvnode.local.statefile import LocalError
 

@@ -16,8 +16,8 @@ from processes import kvnode
 
 import kvclient.sync
 from kvclient.wire import messages as m
-from kvnode.cli import probe, target
-from kvnode.local import detached, plan, statefile
+from kvnode.admin import probe, target
+from kvnode.local import daemon, plan, statefile
 
 KEYS = 40
 
@@ -131,10 +131,10 @@ def test_a_cluster_grows_and_shrinks_and_starts_again_with_the_nodes_that_it_has
     assert filled.kvnode("replace", "n1", "n5").returncode == 0
     done = filled.kvnode("join", "n2")
     assert done.returncode == 0, done.stderr
-    detached.stop(filled.directory)
+    daemon.stop(filled.directory)
     config = plan.make(data_dir=filled.directory)
     assert sorted(node.id for node in config.nodes) == ["n2", "n3", "n4", "n5"]
-    detached.start(config, ["--data-dir", str(filled.directory), "--no-gateway"])
+    daemon.start(config, ["--data-dir", str(filled.directory), "--no-gateway"])
     assert filled.kvnode("status").returncode == 0
 
 

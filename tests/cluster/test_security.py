@@ -24,7 +24,7 @@ from kvclient.net.tls import context_of
 from kvclient.wire import messages as m
 from kvclient.wire.frames import Decoder, encode
 from kvnode import config as configuration
-from kvnode.cli import probe
+from kvnode.admin import probe
 from kvnode.config import Config
 from kvnode.config.security import Rule, UserConfig
 from kvnode.security import certificates

@@ -18,11 +18,11 @@ from processes import RealCluster
 
 import kvclient
 from kvnode import config as configuration
-from kvnode.cli.console import Commands
+from kvnode.cli.dashboard import Commands
 from kvnode.config.security import Rule, SecurityConfig, UserConfig
 from kvnode.dapr import gateway as process
 from kvnode.dapr.settings import Bounds, GatewaySettings
-from kvnode.local import detached, plan
+from kvnode.local import daemon, plan
 
 with suppress(ImportError):  # `page` skips who needs it
     from playwright.async_api import Page, async_playwright, expect
@@ -39,7 +39,7 @@ def proxied(directory: Path, nodes: int, **changes: Any) -> Iterator[RealCluster
     config = replace(config, gateway=replace(config.gateway, app_id="app"), **changes)
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("DAPR_API_TOKEN", TOKEN)
-        with detached.cluster(config, "--proxied", with_gateway=True):
+        with daemon.cluster(config, "--proxied", with_gateway=True):
             patch.undo()
             yield RealCluster(config)
 

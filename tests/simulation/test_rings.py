@@ -9,7 +9,7 @@ from simulation.small import CONFIG, inside, serving
 
 import kvclient
 from kvclient.wire import messages as m
-from kvnode.cli.backup import survey
+from kvnode.bulk.backup import survey
 from kvnode.cluster.view import RING_PREFIX
 from kvnode.config import StoreConfig, local
 from kvnode.core import membership

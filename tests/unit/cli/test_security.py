@@ -13,7 +13,7 @@ from click.testing import CliRunner
 from kvclient.errors import ConfigError
 from kvclient.net.credentials import VARIABLES
 from kvnode import config as configuration
-from kvnode.cli import target
+from kvnode.admin import target
 from kvnode.cli.security import certs, token
 from kvnode.security.authentication import digest_of
 from kvnode.util import files

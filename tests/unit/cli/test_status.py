@@ -7,7 +7,8 @@ from typing import Any
 import pytest
 
 from kvclient.net.routing import Table
-from kvnode.cli import diagnosis, status
+from kvnode.admin import diagnosis
+from kvnode.cli import status
 
 MIB = 1 << 20
 

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from kvnode.cli import probe
-from kvnode.cli.probe import ProbeError
+from kvnode.admin import probe
+from kvnode.admin.probe import ProbeError
 from scripts.havoc import agreement
 from scripts.havoc.agreement import Healed, State, state_of, unpaid_of, until_agreed
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from kvnode.cli.probe import ProbeError
+from kvnode.admin.probe import ProbeError
 from scripts.havoc.healing import Counts, Tally
 
 

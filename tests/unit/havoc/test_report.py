@@ -12,7 +12,7 @@ import pytest
 from checkers.operation import Mode, Operation
 from checkers.report import CheckerResult, Report
 
-from kvnode.local import detached, statefile
+from kvnode.local import daemon, statefile
 from kvnode.local.child import Child
 from scripts.havoc import cluster, report, schedule, verdict
 from scripts.havoc.added import Added, Shown
@@ -297,7 +297,7 @@ def test_the_words_of_the_supervisor_about_a_death_are_understood(tmp_path: Path
     """Else no death would ever be seen."""
     config = cluster.plan_cluster(tmp_path, 3)
     hurt = cluster.Cluster(config, None)
-    log = hurt.directory / statefile.LOGS / detached.LOG_NAME
+    log = hurt.directory / statefile.LOGS / daemon.LOG_NAME
     log.parent.mkdir(parents=True)
     nodes = [Child(node.id, f"node {node.id}", node.address, hurt.directory) for node in config.nodes]
     log.write_text("".join(f"{node.epitaph(7, code)}\n" for node, code in zip(nodes, (1, -9, 0), strict=True)))

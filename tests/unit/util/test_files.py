@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from kvnode.cli import journal
+from kvnode.bulk import checkpoint
 from kvnode.local import plan, statefile
 from kvnode.local.statefile import LocalError
 from kvnode.util import files
@@ -74,8 +74,8 @@ def test_a_new_file_is_ours_whoever_a_share_says_it_is(tmp_path: Path, monkeypat
 def test_an_import_keeps_no_progress_in_a_link(tmp_path: Path) -> None:
     (tmp_path / "precious").write_text("precious")
     (tmp_path / "progress.new").symlink_to(tmp_path / "precious")
-    kept = journal.Journal(tmp_path / "progress", journal.Source("", 0, "default", "strong", {}))
-    with pytest.raises(journal.ConfigError, match="it is a link"):
+    kept = checkpoint.Journal(tmp_path / "progress", checkpoint.Source("", 0, "default", "strong", {}))
+    with pytest.raises(checkpoint.ConfigError, match="it is a link"):
         kept.save()
     assert (tmp_path / "precious").read_text() == "precious"
 

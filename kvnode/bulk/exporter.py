@@ -24,7 +24,8 @@ import xxhash
 
 from kvclient import Kv
 from kvclient.errors import ConfigError
-from kvnode.cli import lines, show
+from kvnode.admin import output as show
+from kvnode.bulk import jsonl
 from kvnode.util import files
 
 FORMAT = 2
@@ -125,7 +126,7 @@ async def _to_stdout(kv: Kv, job: ExportJob) -> Exported:
         raise
     except BaseException as error:  # whoever keeps these lines must not take them for all
         with suppress(OSError):
-            stream.write(show.as_json({lines.INCOMPLETE: str(error) or "interrupted"}).encode() + b"\n")
+            stream.write(show.as_json({jsonl.INCOMPLETE: str(error) or "interrupted"}).encode() + b"\n")
         raise
 
 
@@ -136,7 +137,7 @@ def partial_path(job: ExportJob) -> Path:
     return job.output.with_name(f"{job.output.name}.{xxhash.xxh3_64_hexdigest(identity.encode())}.partial")
 
 
-def _cut_to_whole_lines(file: IO[bytes]) -> tuple[lines.Line | None, int]:
+def _cut_to_whole_lines(file: IO[bytes]) -> tuple[jsonl.Line | None, int]:
     """Cut off half a line at the end, or everything if it is old; return the last line and the number of lines."""
     last, count, end = b"", 0, 0
     file.seek(0)
@@ -146,10 +147,10 @@ def _cut_to_whole_lines(file: IO[bytes]) -> tuple[lines.Line | None, int]:
                 last, count, end = raw, count + 1, end + len(raw)
     file.truncate(end)
     file.seek(end)
-    return lines.parse(last), count
+    return jsonl.parse(last), count
 
 
-async def _write(kv: Kv, job: ExportJob, write: Write, last: lines.Line | None, count: int) -> Exported:
+async def _write(kv: Kv, job: ExportJob, write: Write, last: jsonl.Line | None, count: int) -> Exported:
     """Write the lines behind `last`, of which `count` are there already: stores and keys come in order."""
     exported = Exported(before=count)
     stores = await kv.stores(complete=job.is_complete)
@@ -162,9 +163,9 @@ async def _write(kv: Kv, job: ExportJob, write: Write, last: lines.Line | None, 
             says_never = not job.store or stores.get(name, stores["default"])["ttl_s"] > 0
             written = 0
             async for item in kv.store(name).scan(job.prefix, after=after, complete=job.is_complete):
-                text = lines.json_of(item)
+                text = jsonl.json_of(item)
                 exported.misnamed += item.is_json and text is None
-                write(lines.dump(item, text, store="" if job.store else name, says_never=says_never))
+                write(jsonl.dump(item, text, store="" if job.store else name, says_never=says_never))
                 written += 1
                 advance(exported.lines + written, "keys")
             if written:

@@ -6,7 +6,7 @@ import pytest
 
 from kvclient.errors import InvalidRequest, KvError, OutcomeUnknown
 from kvclient.options import Options, StoreSettings, WritePlan, check_of, plan_read, plan_write, ttl_ms_of
-from kvnode.cli import wording
+from kvnode.admin import error_text
 
 
 def refusal(call: object) -> KvError:
@@ -28,10 +28,10 @@ PLAN = WritePlan(True, False, 1, 0)
     ],
 )
 def test_a_refused_argument_is_named_as_it_was_typed(call: object, said: str) -> None:
-    assert said in wording.sentence_of(refusal(call))
+    assert said in error_text.sentence_of(refusal(call))
 
 
 def test_an_unknown_outcome_names_what_can_be_done_here() -> None:
     error = OutcomeUnknown("it may or may not take effect (why): ask again with its operation id", "id")
-    assert "operation id" not in wording.sentence_of(error)
-    assert "--consistency strong" in wording.sentence_of(error)
+    assert "operation id" not in error_text.sentence_of(error)
+    assert "--consistency strong" in error_text.sentence_of(error)

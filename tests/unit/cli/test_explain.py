@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from kvnode.cli import explanation
+from kvnode.cli import explain
 
 OLD, NEW = "1795327893439.0@00000000000000aa/1#1", "1795327893500.2@00000000000000bb/1#7"
 
@@ -32,7 +32,7 @@ def shown(*replicas: dict[str, Any], **more: Any) -> list[str]:
         "strong_read_by": "n2",
         "eventual_read_by": "n1",
     }
-    return explanation.text_of({**facts, **more}).splitlines()
+    return explain.text_of({**facts, **more}).splitlines()
 
 
 def test_ballots_have_short_names_in_their_order_and_a_legend() -> None:

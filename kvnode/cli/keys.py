@@ -17,9 +17,9 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from kvclient.errors import InvalidRequest
-from kvnode.cli import show
-from kvnode.cli.advice import say_if_new
-from kvnode.cli.command import command
+from kvnode.admin import output
+from kvnode.admin.advice import say_if_new
+from kvnode.cli.base import command
 from kvnode.cli.options import (
     NOT_FOUND,
     Cluster,
@@ -41,25 +41,25 @@ def _print_value(item: Item, raw: bool) -> None:
 
     A terminal gets bytes as they are only if it shall be raw: they may give it orders.
     """
-    from kvnode.cli import lines
+    from kvnode.bulk import jsonl
 
-    if not item.is_json and not raw and show.is_terminal(sys.stdout):
+    if not item.is_json and not raw and output.is_terminal(sys.stdout):
         _print_bytes(item.raw)
     elif not item.is_json or (raw and isinstance(item.value, str)):
         sys.stdout.buffer.write(item.value.encode() if item.is_json else item.raw)
-        if show.is_terminal(sys.stdout):
-            show.say()
+        if output.is_terminal(sys.stdout):
+            output.say()
     else:
-        show.say(lines.value_text(item))
+        output.say(jsonl.value_text(item))
 
 
 def _print_bytes(value: bytes) -> None:
     """Show a person what bytes are: their text, or that they are none."""
     try:
-        show.say(value.decode().removesuffix("\n"))
+        output.say(value.decode().removesuffix("\n"))
     except UnicodeDecodeError:
-        show.say(
-            f"{show.size(len(value))} that are no text: --raw prints them as they are, `> FILE` keeps them", err=True
+        output.say(
+            f"{output.size(len(value))} that are no text: --raw prints them as they are, `> FILE` keeps them", err=True
         )
 
 
@@ -88,7 +88,8 @@ def get(
     as_json: bool,
 ) -> None:
     """Print the value of KEY as JSON, or bytes as they are; exit code 1 if there is none."""
-    from kvnode.cli import lines, replica
+    from kvnode.admin import replica_read
+    from kvnode.bulk import jsonl
 
     if raw and as_json:
         raise click.UsageError("give either --raw or --json")
@@ -100,12 +101,12 @@ def get(
         raise click.UsageError("give one KEY, or several with --snapshot, which is strong and goes with --json alone")
     (key,) = keys
     store = cluster.store
-    absent = f"there is no key {show.as_json(key)} in store {store!r}"
+    absent = f"there is no key {output.as_json(key)} in store {store!r}"
 
     async def work(kv: Kv) -> Item | None:
         found = await kv.store(store).get(key, explain=explained, **given)
         if found is None and not await say_if_new(kv, store):
-            show.remark(absent)
+            output.remark(absent)
         return found
 
     if at is None:
@@ -113,15 +114,15 @@ def get(
     elif given:
         raise click.UsageError("--at lets one replica answer alone: leave out --consistency and -r")
     else:
-        item = asyncio.run(replica.get(cluster.target, at, store, key, cluster.timeout or replica.TIMEOUT_S))
+        item = asyncio.run(replica_read.get(cluster.target, at, store, key, cluster.timeout or replica_read.TIMEOUT_S))
         if item is None:
-            show.remark(f"{absent} at {at}")
+            output.remark(f"{absent} at {at}")
     if item is None:
         sys.exit(NOT_FOUND)
     if explained and item.explain:
-        show.say(show.how_it_was_read(item.explain), err=True)
+        output.say(output.how_it_was_read(item.explain), err=True)
     if as_json:
-        show.say(lines.item_json(item))
+        output.say(jsonl.item_json(item))
     else:
         _print_value(item, raw)
 
@@ -130,9 +131,9 @@ def _print_snapshot(cluster: Cluster, keys: tuple[str, ...], as_json: bool) -> N
     found = cluster.use(lambda store: store.snapshot(keys))
     for item in found.values():
         if item is not None:
-            show.say(_scan_line(item, True, as_json))
+            output.say(_scan_line(item, True, as_json))
     if absent := [key for key, item in found.items() if item is None]:
-        show.remark(f"there is no key {', '.join(map(show.as_json, absent))} in store {cluster.store!r}")
+        output.remark(f"there is no key {', '.join(map(output.as_json, absent))} in store {cluster.store!r}")
         sys.exit(NOT_FOUND)
 
 
@@ -145,14 +146,14 @@ def watch(key: str, cluster: Cluster, as_json: bool) -> None:
 
     An empty line says that there is no such key; with --json, null.  Values in between may be left out.
     """
-    from kvnode.cli import lines
+    from kvnode.bulk import jsonl
 
     async def work(store: Store) -> None:
         async for item in store.watch(key):
             if item is None:
-                show.say("null" if as_json else "")
+                output.say("null" if as_json else "")
             else:
-                show.say(lines.item_json(item) if as_json else lines.dump_value(item))
+                output.say(jsonl.item_json(item) if as_json else jsonl.dump_value(item))
 
     with suppress(KeyboardInterrupt):
         cluster.use(work)
@@ -183,19 +184,19 @@ def put(
     VALUE "-" (stdin) and --file store bytes unless --as says json or text.  A VALUE that begins with a dash stands
     after `--`: `kvnode put temperature -- -5`.
     """
-    from kvnode.cli import lines
+    from kvnode.bulk import jsonl
 
     if (value is None) == (file is None):
         raise click.UsageError("give either VALUE or --file")
     if value is None or value == "-":
-        stored = lines.value_of_bytes((file or sys.stdin.buffer).read(), kind)
+        stored = jsonl.value_of_bytes((file or sys.stdin.buffer).read(), kind)
     else:
-        stored = lines.value_of(value, kind)
+        stored = jsonl.value_of(value, kind)
     given = given_of(w=_copies(w), **checks)
     item = cluster.use(lambda store: store.put(key, stored, **given), writes=True)
     if item.explain and item.explain.get("superseded"):
-        show.remark("the value is stored, but a later one stands over it (superseded)")
-    show.say(show.as_json({"key": key, "etag": item.etag}) if as_json else item.etag)
+        output.remark("the value is stored, but a later one stands over it (superseded)")
+    output.say(output.as_json({"key": key, "etag": item.etag}) if as_json else item.etag)
 
 
 @command(short_help="Add to an integer or a set.", context_settings={"ignore_unknown_options": True})  # `add stock -1`
@@ -228,7 +229,9 @@ def _operand(type_: str, what: tuple[str, ...]) -> int | list[str]:
 
 
 def _changed(item: Item, as_json: bool) -> None:
-    show.say(show.as_json({"key": item.key, "value": item.value, "etag": item.etag}) if as_json else item.text or "")
+    output.say(
+        output.as_json({"key": item.key, "value": item.value, "etag": item.etag}) if as_json else item.text or ""
+    )
 
 
 @command(short_help="Remove elements of a set.")
@@ -249,7 +252,7 @@ def delete(key: str, cluster: Cluster, w: str | None, as_json: bool, **checks: A
     given = given_of(w=_copies(w), **checks)
     cluster.use(lambda store: store.delete(key, **given))
     if as_json:
-        show.say(show.as_json({"key": key, "deleted": True}))
+        output.say(output.as_json({"key": key, "deleted": True}))
 
 
 def _copies(text: str | None) -> int | str | None:
@@ -278,22 +281,22 @@ def scan(prefix: str, cluster: Cluster, limit: int | None, values: bool, as_json
         has_any = False
         async for item in kv.store(cluster.store).scan(prefix, values=values or as_json, limit=limit):
             has_any = True
-            show.say(_scan_line(item, values, as_json))
+            output.say(_scan_line(item, values, as_json))
         if not has_any:
             await say_if_new(kv, cluster.store)
 
-    if show.is_terminal(sys.stdout):
-        show.say("an eventual view of the store:", err=True)
+    if output.is_terminal(sys.stdout):
+        output.say("an eventual view of the store:", err=True)
     cluster.run(work)
 
 
 def _scan_line(item: Item, values: bool, as_json: bool) -> str:
-    from kvnode.cli import lines
+    from kvnode.bulk import jsonl
 
     if as_json:
-        return lines.item_json(item)
-    key = item.key if item.key.isprintable() else show.as_json(item.key)
-    return f"{key}\t{lines.dump_value(item)}" if values else key
+        return jsonl.item_json(item)
+    key = item.key if item.key.isprintable() else output.as_json(item.key)
+    return f"{key}\t{jsonl.dump_value(item)}" if values else key
 
 
 @command(short_help="Show what each replica holds of a key.")
@@ -307,10 +310,10 @@ def explain(key: str, cluster: Cluster, as_json: bool) -> None:
     which is, and an eventual write that no strong operation has taken in yet.  Ballots order the rounds of strong
     operations, b1 the oldest shown; a replica has promised to refuse lower ones.
     """
-    from kvnode.cli import explanation
+    from kvnode.cli import explain as explanation
 
     facts = cluster.use(lambda store: store.explain(key))
-    show.say(show.as_json(facts) if as_json else explanation.text_of(facts))
+    output.say(output.as_json(facts) if as_json else explanation.text_of(facts))
 
 
 @command(short_help="List them.")
@@ -325,9 +328,9 @@ def stores(cluster: Cluster, as_json: bool) -> None:
     """
     found = cluster.run(lambda kv: kv.stores())
     if as_json:
-        show.say(show.as_json([{"store": name, **facts} for name, facts in found.items()]))
+        output.say(output.as_json([{"store": name, **facts} for name, facts in found.items()]))
     else:
-        show.say(show.table(show.STORE_HEADERS, show.store_rows(found)))
+        output.say(output.table(output.STORE_HEADERS, output.store_rows(found)))
 
 
 COMMANDS: tuple[click.Command, ...] = (

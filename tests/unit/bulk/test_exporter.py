@@ -13,13 +13,13 @@ import pytest
 import kvclient
 from kvclient.errors import ConfigError, InvalidRequest
 from kvclient.wire import messages as m
-from kvnode.cli import dump, lines
+from kvnode.bulk import exporter, jsonl
 
 LINES = [b'{"key":"a","value":1}', b'{"key":"b","value":1}', b'{"key":"c","value":1}']
 
 
-def job(output: Path | None = None, store: str = "default") -> dump.ExportJob:
-    return dump.ExportJob(store, "", output, "test")
+def job(output: Path | None = None, store: str = "default") -> exporter.ExportJob:
+    return exporter.ExportJob(store, "", output, "test")
 
 
 async def fill(cluster: Any) -> kvclient.Kv:
@@ -44,29 +44,29 @@ async def test_what_was_interrupted_on_its_way_to_stdout_ends_with_a_line_that_n
     cluster: Any, capsysbinary: pytest.CaptureFixture[bytes]
 ) -> None:
     kv = await fill(cluster)
-    await dump.export(kv, job())
+    await exporter.export(kv, job())
     assert capsysbinary.readouterr().out.splitlines() == LINES
     fail_behind(cluster, "a")
     with pytest.raises(kvclient.Overloaded):
-        await dump.export(kv, job())
+        await exporter.export(kv, job())
     last = capsysbinary.readouterr().out.splitlines()[-1]
     with pytest.raises(InvalidRequest, match=r"ended here before it was complete .*: export again"):
-        lines.parse(last)
+        jsonl.parse(last)
 
 
 async def test_a_file_appears_when_it_is_complete_and_an_interrupted_one_is_gone_on_with(
     cluster: Any, tmp_path: Path
 ) -> None:
     kv, output = await fill(cluster), tmp_path / "out.jsonl"
-    partial = dump.partial_path(job(output))
+    partial = exporter.partial_path(job(output))
     partial.write_bytes(LINES[0] + b"\n" + LINES[1][:9])
     fail_behind(cluster, "a")
     with pytest.raises(kvclient.Overloaded):
-        await dump.export(kv, job(output))
+        await exporter.export(kv, job(output))
     assert not output.exists()
     assert partial.read_bytes() == LINES[0] + b"\n"
     cluster.everywhere(None)
-    assert (await dump.export(kv, job(output))).lines == 3
+    assert (await exporter.export(kv, job(output))).lines == 3
     assert output.read_bytes().splitlines() == LINES
     assert list(tmp_path.iterdir()) == [output]
 
@@ -74,11 +74,11 @@ async def test_a_file_appears_when_it_is_complete_and_an_interrupted_one_is_gone
 async def test_an_export_that_was_interrupted_long_ago_begins_anew(cluster: Any, tmp_path: Path) -> None:
     """Else one file would hold yesterday's values and today's."""
     kv, output = await fill(cluster), tmp_path / "out.jsonl"
-    partial = dump.partial_path(job(output))
+    partial = exporter.partial_path(job(output))
     partial.write_bytes(b'{"key":"a","value":"old"}\n')
-    long_ago = time.time() - dump.RESUME_S - 1
+    long_ago = time.time() - exporter.RESUME_S - 1
     os.utime(partial, (long_ago, long_ago))
-    await dump.export(kv, job(output))
+    await exporter.export(kv, job(output))
     assert output.read_bytes().splitlines() == LINES
 
 
@@ -89,20 +89,20 @@ async def test_an_export_of_every_store_goes_on_in_the_store_where_it_was_interr
     await kv.store("z").put("a", 1)
     await kv.store("a").put("z", 1)
     everything = job(output, store="")
-    await dump.export(kv, everything)
+    await exporter.export(kv, everything)
     whole = output.read_bytes()
-    assert [line.store + line.key for raw in whole.splitlines() if (line := lines.parse(raw))] == [
+    assert [line.store + line.key for raw in whole.splitlines() if (line := jsonl.parse(raw))] == [
         "az", "defaulta", "defaultb", "defaultc", "za"
     ]  # fmt: skip
     for count in range(6):
-        dump.partial_path(everything).write_bytes(b"".join(whole.splitlines(keepends=True)[:count]))
-        await dump.export(kv, everything)
+        exporter.partial_path(everything).write_bytes(b"".join(whole.splitlines(keepends=True)[:count]))
+        await exporter.export(kv, everything)
         assert output.read_bytes() == whole
 
 
 async def test_two_exports_do_not_write_into_one_file(cluster: Any, tmp_path: Path) -> None:
     kv, output = await fill(cluster), tmp_path / "out.jsonl"
-    with dump.partial_path(job(output)).open("wb") as other:
+    with exporter.partial_path(job(output)).open("wb") as other:
         fcntl.flock(other, fcntl.LOCK_EX)
         with pytest.raises(ConfigError, match="another export is writing"):
-            await dump.export(kv, job(output))
+            await exporter.export(kv, job(output))

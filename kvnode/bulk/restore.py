@@ -20,13 +20,14 @@ from kvclient.errors import EtagMismatch, InvalidRequest, KvError
 from kvclient.item import content_of
 from kvclient.ops.batch import IN_FLIGHT_MAX, each
 from kvclient.ops.lock import TOKENS
-from kvnode.cli import archive, journal, show, transfer
-from kvnode.cli.archive import Summary, Tally
-from kvnode.cli.backup import survey
-from kvnode.cli.journal import Journal, Source
-from kvnode.cli.lines import Line, parse
-from kvnode.cli.target import Target
-from kvnode.cli.transfer import Importer, ImportJob, Report
+from kvnode.admin import output
+from kvnode.admin.target import Target
+from kvnode.bulk import archive, checkpoint, importer
+from kvnode.bulk.archive import Summary, Tally
+from kvnode.bulk.backup import survey
+from kvnode.bulk.checkpoint import Journal, Source
+from kvnode.bulk.importer import Importer, ImportJob, Report
+from kvnode.bulk.jsonl import Line, parse
 
 TOKENS_SKIPPED = 2**32
 """More than were given since the backup: a thousand locks a second take 49 days for it."""
@@ -46,7 +47,7 @@ async def fill(kv: Kv, target: Target, job: ImportJob, file: IO[bytes], summary:
                 f"store {name!r} has type {tally.type!r} in the backup and {kv.store(name).type!r} in this cluster:"
                 " start one with the [stores] of the old cluster file"
             )
-    nodes = await transfer.identities(target, job.timeout)
+    nodes = await importer.identities(target, job.timeout)
     kept = await _journal(kv, job, names, Source(summary.sha256, summary.keys + 2, "", job.consistency, nodes))
     kept.step += 4 * job.concurrency  # a line that is written again changes nothing, and notes cost a tenth of the time
     with closing(kept):
@@ -69,7 +70,7 @@ async def fill(kv: Kv, target: Target, job: ImportJob, file: IO[bytes], summary:
 async def _journal(kv: Kv, job: ImportJob, stores: list[str], source: Source) -> Journal:
     """Return a new journal for an empty cluster, or the one of this backup in this cluster.  Raises InvalidRequest."""
     path = job.progress or Path(job.file + ".kvnode-restore")
-    old = journal.load(path)
+    old = checkpoint.load(path)
     for store in stores:
         async for item in kv.store(store).scan(complete=True, limit=1):
             if old is None or not old.source.is_same(source):
@@ -79,7 +80,7 @@ async def _journal(kv: Kv, job: ImportJob, stores: list[str], source: Source) ->
                     f"the cluster is not empty (store {store!r} holds {item.key!r:.80}), and {path} notes no restore"
                     " of this backup into it: restore into a new cluster; docs/backup.md says how to import a backup"
                 )
-            show.remark(f"going on after line {old.done:,}, where the restore was interrupted")
+            output.remark(f"going on after line {old.done:,}, where the restore was interrupted")
             return old
     if old is not None:
         old.close()
@@ -127,10 +128,10 @@ async def _compare(kv: Kv, wanted: dict[str, Tally]) -> None:
     for name in sorted({*wanted, *found}):
         was, now = wanted.get(name, empty), found.get(name, empty)
         if (now.lasting, now.digest) != (was.lasting, was.digest):
-            keys = show.counted(now.lasting, "lasting key")
+            keys = output.counted(now.lasting, "lasting key")
             raise _differs(name, f"{keys} with digest {now.digest}, not {was.lasting:,} with {was.digest}")
         if now.expiring > was.expiring:
-            raise _differs(name, f"{show.counted(now.expiring, 'key')} with an expiry, not {was.expiring:,}")
+            raise _differs(name, f"{output.counted(now.expiring, 'key')} with an expiry, not {was.expiring:,}")
         if now.lock_tokens is not None and now.lock_tokens < _raised(was):
             raise _differs(name, f"{TOKENS} {now.lock_tokens}, not {_raised(was)}")
 

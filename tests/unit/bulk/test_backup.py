@@ -17,8 +17,8 @@ import kvclient
 from kvclient.errors import ConfigError, InvalidRequest
 from kvclient.net.addresses import seeds_of
 from kvclient.wire import messages as m
-from kvnode.cli import archive, backup, lines, restore, transfer
-from kvnode.cli.target import Target
+from kvnode.admin.target import Target
+from kvnode.bulk import archive, backup, importer, jsonl, restore
 
 
 @pytest.fixture
@@ -39,11 +39,11 @@ new = pytest.fixture(running, name="new")
 
 async def taken(kv: kvclient.Kv, file: Path) -> dict[str, Any]:
     await backup.take(kv, file, 1.0)
-    return {line.key: line.value for line in map(lines.parse, gzip.decompress(file.read_bytes()).splitlines()) if line}
+    return {line.key: line.value for line in map(jsonl.parse, gzip.decompress(file.read_bytes()).splitlines()) if line}
 
 
-async def restored(cluster: Any, file: Path) -> transfer.Report:
-    job = transfer.ImportJob(str(file), "default", True, 5.0, "strong", 1, False, None, again=False)
+async def restored(cluster: Any, file: Path) -> importer.Report:
+    job = importer.ImportJob(str(file), "default", True, 5.0, "strong", 1, False, None, again=False)
     target, data = (
         Target(seeds_of([node.address for node in cluster.nodes]).addresses, ()),
         io.BytesIO(file.read_bytes()),

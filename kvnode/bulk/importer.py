@@ -33,10 +33,11 @@ from kvclient.client import CONNECT_TIMEOUT_S
 from kvclient.errors import InvalidRequest, KvError, OutcomeUnknown, QuorumUnreachable
 from kvclient.operation_ids import OperationId
 from kvclient.options import Ttl
-from kvnode.cli import dump, journal, lines, probe, show, wording
-from kvnode.cli.advice import say_if_new
-from kvnode.cli.journal import Journal, Source
-from kvnode.cli.target import Target
+from kvnode.admin import error_text, output, probe
+from kvnode.admin.advice import say_if_new
+from kvnode.admin.target import Target
+from kvnode.bulk import checkpoint, exporter, jsonl
+from kvnode.bulk.checkpoint import Journal, Source
 
 TIMEOUT_S = 30.0
 """How long one line is tried: longer than the restart of a node takes."""
@@ -111,8 +112,8 @@ class Report:
     def sentence(self) -> str:
         """Return the counts for people."""
         rate = f" ({self.written / self.seconds:,.0f}/s)" if self.seconds > 0.1 and self.written else ""
-        where = f"stores ({dump.by_store(self.stores)})" if len(self.stores) > 1 else f"store {self._only_store!r}"
-        text = f"{show.counted(self.written, 'line')} written to {where} in {self.seconds:.1f} s{rate}"
+        where = f"stores ({exporter.by_store(self.stores)})" if len(self.stores) > 1 else f"store {self._only_store!r}"
+        text = f"{output.counted(self.written, 'line')} written to {where} in {self.seconds:.1f} s{rate}"
         counts = (
             (self.before, "was imported before", "were imported before"),
             (self.expired, "has expired meanwhile", "have expired meanwhile"),
@@ -158,7 +159,7 @@ async def _import(job: ImportJob, target: Target, file: IO[bytes]) -> Report:
                 await say_if_new(kv, job.store, writes=True)
             kept.save()
             if kept.done:
-                show.remark(f"going on after line {kept.done:,}, where the import of {job.file} was interrupted")
+                output.remark(f"going on after line {kept.done:,}, where the import of {job.file} was interrupted")
             report = await Importer(job, kv, kept, file).run("import")
             kept.end(is_complete=report.is_complete)
             return report
@@ -173,12 +174,14 @@ async def _journal(job: ImportJob, target: Target, file: IO[bytes]) -> Journal:
     digest, count = await asyncio.to_thread(_digest, file)
     source = Source(digest, count, job.store, job.consistency, await identities(target, job.timeout))
     path = job.progress or Path(job.file + ".kvnode-import")
-    old = None if job.again else journal.load(path)
+    old = None if job.again else checkpoint.load(path)
     if old is not None and old.source.is_same(source):
         return old
     if old is not None:
         old.close()
-        show.remark(f"{path} belongs to another import (file, store or cluster changed): starting from the first line")
+        output.remark(
+            f"{path} belongs to another import (file, store or cluster changed): starting from the first line"
+        )
     return Journal(path, source)
 
 
@@ -229,14 +232,14 @@ class Importer:
         started = time.monotonic()
         total = self._journal.source.lines or None
         try:
-            with show.progress(f"{title} {Path(self._job.file).name}", total, self._journal.done) as self._advance:
+            with output.progress(f"{title} {Path(self._job.file).name}", total, self._journal.done) as self._advance:
                 async with asyncio.TaskGroup() as group:
                     for _ in range(self._job.concurrency):
                         group.create_task(self._work())
             self._note_end()
         except asyncio.CancelledError:
             if self._journal.path is not None:
-                show.remark(f"stopped after line {self._journal.done:,}; run the same command again to go on")
+                output.remark(f"stopped after line {self._journal.done:,}; run the same command again to go on")
             raise
         finally:
             self.report.seconds = time.monotonic() - started
@@ -268,18 +271,18 @@ class Importer:
     def _next(self) -> tuple[int, bytes] | None:
         return next((found for found in self._lines if found[0] > self._journal.done), None)
 
-    def _parse(self, raw: bytes) -> lines.Line | None:
+    def _parse(self, raw: bytes) -> jsonl.Line | None:
         if len(raw) > LINE_BYTES_MAX:
             self._is_stopping = True  # where its end is, nobody knows
             raise InvalidRequest(f"it is longer than {LINE_BYTES_MAX} bytes")
-        line = lines.parse(raw)
+        line = jsonl.parse(raw)
         if line is None or line.store in ("", self._job.store):
             return line
         if not self._job.takes_others:
             raise InvalidRequest(f"it belongs to store {line.store!r}, not to {self._job.store!r}: leave --store out")
         return line
 
-    async def _in_turn(self, line: lines.Line) -> None:
+    async def _in_turn(self, line: jsonl.Line) -> None:
         """Write a line once the one before it with the same key is through."""
         name = line.store or self._job.store, line.key
         before, mine = self._last_of_key.get(name), asyncio.Event()
@@ -293,7 +296,7 @@ class Importer:
             if self._last_of_key[name] is mine:
                 del self._last_of_key[name]
 
-    async def _write(self, line: lines.Line) -> None:
+    async def _write(self, line: jsonl.Line) -> None:
         store = self._store(line.store or self._job.store)
         if line.older and store.type != "siblings":
             raise InvalidRequest(f"store {store.name!r} has no siblings: its type is set in the cluster file")
@@ -304,7 +307,7 @@ class Importer:
         else:
             self.report.expired += 1
 
-    async def _try(self, store: Store, line: lines.Line, made: OperationId | None, left_s: float) -> bool:
+    async def _try(self, store: Store, line: jsonl.Line, made: OperationId | None, left_s: float) -> bool:
         """Write the values of a line, under the id of all its tries if it has one; return False if it has expired."""
         for number, value in enumerate((*line.older, line.value)):
             operation_id = made or self._kv.new_operation_id(timeout=left_s)
@@ -321,7 +324,7 @@ class Importer:
             await self._put(store, line, value, options)
         return True
 
-    async def _put(self, store: Store, line: lines.Line, value: Any, options: dict[str, Any]) -> None:
+    async def _put(self, store: Store, line: jsonl.Line, value: Any, options: dict[str, Any]) -> None:
         await store.put(line.key, value, **options)
 
     async def _persist(self, operation: Callable[[float], Awaitable[Any]]) -> Any:
@@ -372,7 +375,7 @@ class Importer:
 
     def _sentence(self, error: KvError) -> str:
         if not isinstance(error, OutcomeUnknown) or self._journal.path is None:
-            return wording.sentence_of(error)
+            return error_text.sentence_of(error)
         return (
             f"it may or may not have been written ({error.__cause__ or error}): run the same command again to be sure"
         )
@@ -381,21 +384,21 @@ class Importer:
         problems = self.report.problems
         if len(problems) < PROBLEMS_SHOWN_MAX:
             problems.append(problem)
-            show.remark(problem)
+            output.remark(problem)
         elif len(problems) == PROBLEMS_SHOWN_MAX:
             problems.append("and more")
-            show.remark(problems[-1])
+            output.remark(problems[-1])
 
     def _words(self) -> str:
         report = self.report
         trouble = report.bad + report.refused + report.unknown
-        return f"{show.counted(trouble, 'line')} in trouble" if trouble else ""
+        return f"{output.counted(trouble, 'line')} in trouble" if trouble else ""
 
 
-def _ttl(line: lines.Line, now_ms: int) -> Ttl | None:
+def _ttl(line: jsonl.Line, now_ms: int) -> Ttl | None:
     """Return what lets a value expire at the line's moment: replicas count from the issue of an operation."""
     if line.expires_ms is None:
         return None
-    if line.expires_ms == lines.NEVER:
+    if line.expires_ms == jsonl.NEVER:
         return "never"
     return (line.expires_ms - now_ms) / 1000 if line.expires_ms > now_ms else EXPIRED

@@ -15,7 +15,8 @@ import kvclient
 from kvclient.health import judge
 from kvclient.net.routing import Table
 from kvclient.wire.messages import Change
-from kvnode.cli import diagnosis, explanation, probe, status
+from kvnode.admin import diagnosis, probe
+from kvnode.cli import explain, status
 from kvnode.cli.status import Facts
 from kvnode.config import Config, is_loopback
 from kvnode.local import partition, statefile
@@ -59,7 +60,7 @@ class Commands:
 
     def explain(self, facts: Facts) -> Facts:
         """Return what `kvnode explain` says."""
-        return {"headers": explanation.HEADERS, **explanation.parts_of(facts)._asdict()}
+        return {"headers": explain.HEADERS, **explain.parts_of(facts)._asdict()}
 
     async def hurt(self, kv: kvclient.Kv, what: str, node: str) -> None:
         """Have the supervisor do one of `FAULTS`.  Raises kvclient.AccessDenied, kvclient.InvalidRequest."""

@@ -16,8 +16,9 @@ from pathlib import Path
 
 from kvclient import Item, Kv
 from kvclient.client import Partitions
-from kvnode.cli import dump, show
-from kvnode.cli.archive import Summary, Tally, Writer
+from kvnode.admin import output as show
+from kvnode.bulk import exporter
+from kvnode.bulk.archive import Summary, Tally, Writer
 
 PAGE_KEYS = 1000
 PACED_PAGE_KEYS = 64
@@ -33,7 +34,7 @@ OnPage = Callable[[list[Item], list[bytes]], None]
 async def take(kv: Kv, output: Path, pace: float) -> Summary:
     """Write a backup; `pace` as for `survey`.  Raises ConfigError or what a scan does, and leaves `output` as it is."""
     draft = output.with_name(output.name + ".partial")
-    with dump.drafted(output, draft, "backup") as file:
+    with exporter.drafted(output, draft, "backup") as file:
         try:
             file.truncate(0)
             writer, since = Writer(file), datetime.now(UTC)

@@ -20,11 +20,12 @@ from xxhash import xxh3_64_intdigest
 from kvclient import Item
 from kvclient.errors import InvalidRequest
 from kvclient.ops.lock import TOKENS
-from kvnode.cli import dump, lines, show
-from kvnode.cli.transfer import LINE_BYTES_MAX
+from kvnode.admin import output
+from kvnode.bulk import exporter, jsonl
+from kvnode.bulk.importer import LINE_BYTES_MAX
 
 FORMAT = 1
-_FIRST_LINE = msgspec.json.encode({lines.BEGIN: FORMAT}) + b"\n"
+_FIRST_LINE = msgspec.json.encode({jsonl.BEGIN: FORMAT}) + b"\n"
 _LEVEL = 1
 """Of gzip: the fastest, for compression shares its core with all else that a backup does."""
 _TOKEN_DIGITS_MAX = 18
@@ -50,7 +51,7 @@ class Tally(msgspec.Struct):
 
     def add(self, store: str, items: list[Item]) -> list[bytes]:
         """Count some items, and return their lines as `export --all` has them."""
-        found = [lines.dump(item, lines.json_of(item), store=store, says_never=True).encode() for item in items]
+        found = [jsonl.dump(item, jsonl.json_of(item), store=store, says_never=True).encode() for item in items]
         digest = int(self.digest, 16)
         for item, line in zip(items, found, strict=True):
             if item.key == TOKENS and self.type == "value" and _is_count(item):
@@ -89,9 +90,9 @@ class Summary(msgspec.Struct):
 
     def sentence(self) -> str:
         """Return it for people."""
-        stores = dump.by_store({name: tally.keys for name, tally in self.stores.items() if tally.keys})
+        stores = exporter.by_store({name: tally.keys for name, tally in self.stores.items() if tally.keys})
         return (
-            f"{show.counted(self.keys, 'key')}{stores and f' ({stores})'}, taken from {self.since:%F %T} until"
+            f"{output.counted(self.keys, 'key')}{stores and f' ({stores})'}, taken from {self.since:%F %T} until"
             f" {self.until:%F %T} UTC; writes of that time may be in it or not"
         )
 
@@ -113,7 +114,7 @@ class Writer:
     def end(self, since: datetime, until: datetime, stores: dict[str, Tally]) -> Summary:
         """Write the last line, and return what it says."""
         summary = Summary(since, until, stores, self._checksum.hexdigest())
-        self._write(msgspec.json.encode({lines.END: summary}) + b"\n")
+        self._write(msgspec.json.encode({jsonl.END: summary}) + b"\n")
         self._file.write(self._gzip.flush())
         return summary
 
@@ -149,7 +150,7 @@ def _summary(found: Iterator[bytes]) -> Summary:
         checksum.update(last)
         last = line
     try:
-        summary = msgspec.json.decode(last, type=dict[str, Summary])[lines.END]
+        summary = msgspec.json.decode(last, type=dict[str, Summary])[jsonl.END]
     except (msgspec.DecodeError, KeyError) as error:
         raise ValueError("its last line is missing or damaged") from error
     if summary.sha256 != checksum.hexdigest():

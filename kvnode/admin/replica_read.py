@@ -11,8 +11,8 @@ from kvclient.errors import InvalidRequest
 from kvclient.item import item_of_body
 from kvclient.options import key_bytes, store_prefix
 from kvclient.wire.messages import Get
-from kvnode.cli import probe
-from kvnode.cli.target import Target
+from kvnode.admin import probe
+from kvnode.admin.target import Target
 
 TIMEOUT_S = 5.0
 

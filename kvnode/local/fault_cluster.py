@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from typing import Any
 
 from kvnode.config import Config
-from kvnode.local import detached, statefile
+from kvnode.local import daemon, statefile
 from kvnode.local.partition import Pair
 from kvnode.server.process import FAULTS_VARIABLE
 from kvnode.util import files
@@ -120,6 +120,6 @@ def running(config: Config, variables: Mapping[str, str] | None = None) -> Itera
     Raises LocalError, with the last words of the nodes, unless every node serves.
     """
     faults = config.data_dir.absolute() / FAULTS
-    with detached.cluster(config, "--proxied", variables={FAULTS_VARIABLE: str(faults), **(variables or {})}):
+    with daemon.cluster(config, "--proxied", variables={FAULTS_VARIABLE: str(faults), **(variables or {})}):
         faults.mkdir(exist_ok=True)
         yield Cluster(config)

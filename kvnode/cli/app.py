@@ -26,8 +26,9 @@ import click
 
 from kvclient.errors import ConfigError, EtagMismatch, InvalidRequest, KvError, OperationRefused
 from kvnode import __version__, is_compiled
-from kvnode.cli import bulk, faults, gateway, operations, ring, security, show, target, wording
-from kvnode.cli.command import Command
+from kvnode.admin import error_text, output, target
+from kvnode.cli import bulk, faults, gateway, keys, ring, security
+from kvnode.cli.base import Command
 from kvnode.cli.hot import hot
 from kvnode.cli.init import NodeCount, init
 from kvnode.cli.lab import lab
@@ -102,7 +103,7 @@ def cli() -> None:
     """
 
 
-for _commands in (operations, bulk, ring, faults, gateway, security):
+for _commands in (keys, bulk, ring, faults, gateway, security):
     for _command in _commands.COMMANDS:
         cli.add_command(_command)
 for _command in (transact, lock, status, hot, init, repair, lab):
@@ -134,7 +135,7 @@ def _exit_code(error: BaseException) -> int:
         case click.exceptions.Exit():
             return error.exit_code
         case click.exceptions.NoArgsIsHelpError():
-            show.say(error.format_message())
+            output.say(error.format_message())
             return USAGE
         case click.UsageError():
             hint = f" (try `{error.ctx.command_path} --help`)" if error.ctx else ""
@@ -146,7 +147,7 @@ def _exit_code(error: BaseException) -> int:
         case _ReaderGoneError():
             return DONE
         case KvError():
-            return _fail(wording.sentence_of(error), _exit_code_of_outcome(error))
+            return _fail(error_text.sentence_of(error), _exit_code_of_outcome(error))
         case LocalError():
             return _fail(str(error), FAILED)
         case OSError():
@@ -172,10 +173,10 @@ def _exit_code_of_outcome(error: KvError) -> int:
 
 
 def _fail(sentence: str, code: int) -> int:
-    if logs.is_kept() and not show.is_terminal(sys.stderr):
+    if logs.is_kept() and not output.is_terminal(sys.stderr):
         logging.getLogger("kvnode").critical("%s", sentence)
     else:
-        show.remark(sentence)
+        output.remark(sentence)
     return code
 
 
@@ -255,17 +256,17 @@ def up(
 
     planned = plan.make(config, data_dir, nodes)
     if nodes == plan.AUTO and len(planned.nodes) < (cores := plan.cores()):
-        show.remark(
+        output.remark(
             f"{planned.data_dir} was begun with {len(planned.nodes)} nodes and keeps them on {cores} cores, too;"
             " `kvnode join NODE` adds one"
         )
     if not no_gateway and not gateway.is_installed():
-        show.remark(f"starting the nodes only: the gateway is not installed; {gateway.HOW_TO_GET_IT}")
+        output.remark(f"starting the nodes only: the gateway is not installed; {gateway.HOW_TO_GET_IT}")
         no_gateway = True
     start_options = ["--accept-data-loss"] if accept_data_loss else []
     if accept_data_loss:
         log = planned.data_dir / statefile.LOGS
-        show.remark(f"a node that may have lost acknowledged writes says in its log in {log} which")
+        output.remark(f"a node that may have lost acknowledged writes says in its log in {log} which")
     if detach:
         more = [*start_options, *(["--proxied"] if proxied else []), *(["--no-gateway"] if no_gateway else [])]
         _up_detached(planned, plan.source_of(config, data_dir), nodes, more)
@@ -282,7 +283,7 @@ def up(
 
 def _say(sentence: str) -> None:
     try:
-        show.say(sentence)
+        output.say(sentence)
     except OSError:  # the terminal or pipe has gone; the cluster goes on
         pass
 
@@ -303,7 +304,7 @@ def _say_who_serves(directory: Path, answer: dict[str, Any], complain: Callable[
     """
     children = statefile.children_of(answer)
     rows = [(child.id, child.state, child.address, child.pid or "-", child.log) for child in children]
-    _say(show.table(("node", "state", "address", "pid", "log"), rows))
+    _say(output.table(("node", "state", "address", "pid", "log"), rows))
     for name, url in answer.get("metrics", {}).items():
         _say(f"metrics of {name}: {url}")
     for child in children:
@@ -318,14 +319,14 @@ def _say_who_serves(directory: Path, answer: dict[str, Any], complain: Callable[
 
 
 def _up_detached(planned: Config, config: Path | None, nodes: int | None, more: list[str]) -> None:
-    from kvnode.local import detached
+    from kvnode.local import daemon
 
     directory = planned.data_dir
     options = ["--data-dir", str(directory)]
     options += ["--config", str(config.absolute())] if config else []
     options += ["--nodes", str(len(planned.nodes))] if nodes is not None else []
-    answer = detached.start(planned, options + more)
-    if _say_who_serves(directory, answer, show.remark):
+    answer = daemon.start(planned, options + more)
+    if _say_who_serves(directory, answer, output.remark):
         _say(f"stop it with `kvnode down --data-dir {directory}`")
     if any(child.state != "serving" for child in statefile.children_of(answer)):
         sys.exit(FAILED)
@@ -336,9 +337,9 @@ def _up_detached(planned: Config, config: Path | None, nodes: int | None, more: 
 @data_dir_option
 def down(config: Path | None, data_dir: Path | None) -> None:
     """Drain and stop a cluster that `kvnode up` started."""
-    from kvnode.local import detached
+    from kvnode.local import daemon
 
     directory = target.find_directory(config, data_dir)
-    for sentence in detached.stop(directory):
-        show.remark(sentence)
+    for sentence in daemon.stop(directory):
+        output.remark(sentence)
     _say(f"the cluster on {directory} is stopped")

@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from kvnode.cli import show
+from kvnode.admin import output
 
 
 class Screen(io.StringIO):
@@ -20,7 +20,7 @@ class Screen(io.StringIO):
 def test_plain_columns_are_aligned_and_numbers_stand_right() -> None:
     """Addresses are none."""
     rows = [("n1", "127.0.0.1:7401", 5), ("node-2", "127.0.0.1:7402", 12345)]
-    assert show.plain_table(("node", "address", "keys"), rows).splitlines() == [
+    assert output.plain_table(("node", "address", "keys"), rows).splitlines() == [
         "node    address          keys",
         "n1      127.0.0.1:7401      5",
         "node-2  127.0.0.1:7402  12345",
@@ -31,19 +31,19 @@ def test_plain_columns_are_aligned_and_numbers_stand_right() -> None:
     ("count", "text"), [(0, "0 B"), (1023, "1023 B"), (1024, "1.0 KiB"), (1 << 20, "1.0 MiB"), (3 << 29, "1.5 GiB")]
 )
 def test_sizes_are_shown_in_binary_units(count: int, text: str) -> None:
-    assert show.size(count) == text
+    assert output.size(count) == text
 
 
 @pytest.mark.parametrize(("seconds", "text"), [(0.4, "0 s"), (99, "99 s"), (120, "2 min"), (7200, "2.0 h")])
 def test_durations_are_shown_in_the_unit_that_fits(seconds: float, text: str) -> None:
-    assert show.duration(seconds) == text
+    assert output.duration(seconds) == text
 
 
 def test_progress_towards_an_unknown_total_reads_as_a_count_and_its_words(monkeypatch: pytest.MonkeyPatch) -> None:
     screen = Screen()
     monkeypatch.setattr(sys, "stderr", screen)
     monkeypatch.setenv("NO_COLOR", "1")
-    with show.progress("repair", None) as advance:
+    with output.progress("repair", None) as advance:
         advance(1768, "of 2,000 ranges")
     assert "1,768 of 2,000 ranges" in screen.getvalue()
 
@@ -53,13 +53,13 @@ def test_a_terminal_is_given_no_orders(monkeypatch: pytest.MonkeyPatch, is_error
     screen = Screen()
     monkeypatch.setattr(sys, "stderr" if is_error else "stdout", screen)
     monkeypatch.setenv("NO_COLOR", "1")
-    show.say("k\x1b[2J", err=is_error)
-    show.say(show.paragraphs([show.Drawn("\x1b[1mours"), "theirs\x1b[2J"]), err=is_error)
-    show.say(show.table(["node\x1b[2J"], [["n1\x1b[2J\nn2"]]), err=is_error)
+    output.say("k\x1b[2J", err=is_error)
+    output.say(output.paragraphs([output.Drawn("\x1b[1mours"), "theirs\x1b[2J"]), err=is_error)
+    output.say(output.table(["node\x1b[2J"], [["n1\x1b[2J\nn2"]]), err=is_error)
     assert "\x1b[2J" not in screen.getvalue()
     assert "\x1b[1mours" in screen.getvalue()
 
 
 def test_a_pipe_gets_results_as_they_are(capsys: pytest.CaptureFixture[str]) -> None:
-    show.say("k\x1b[2J")
+    output.say("k\x1b[2J")
     assert capsys.readouterr().out == "k\x1b[2J\n"

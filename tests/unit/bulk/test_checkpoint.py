@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from kvclient.errors import ConfigError
-from kvnode.cli import journal
-from kvnode.cli.journal import STEP, Journal, Source
+from kvnode.bulk import checkpoint
+from kvnode.bulk.checkpoint import STEP, Journal, Source
 
 SOURCE = Source("digest", 10, "default", "strong", {"n1": 1, "n2": 2})
 
@@ -20,7 +20,7 @@ def path(tmp_path: Path) -> Path:
 
 
 def loaded(path: Path) -> Journal:
-    found = journal.load(path)
+    found = checkpoint.load(path)
     assert found is not None
     return found
 
@@ -45,14 +45,14 @@ def test_two_imports_never_share_a_journal(path: Path) -> None:
     kept = Journal(path, SOURCE)
     kept.save()
     with pytest.raises(ConfigError, match="another import"):
-        journal.load(path)
+        checkpoint.load(path)
     kept.save()
     with pytest.raises(ConfigError, match="another import"):
-        journal.load(path)
+        checkpoint.load(path)
     kept.close()
     again = loaded(path)
     with pytest.raises(ConfigError, match="another import"):
-        journal.load(path)
+        checkpoint.load(path)
     again.close()
     assert [found.name for found in path.parent.iterdir()] == [path.name]
 
@@ -88,7 +88,7 @@ def test_the_same_cluster_is_recognised_by_the_nodes_that_answer() -> None:
 def test_a_file_that_is_no_journal_is_refused_and_left_alone(path: Path, text: str) -> None:
     path.write_text(text)
     with pytest.raises(ConfigError, match=r"file\.kvnode-import"):
-        journal.load(path)
+        checkpoint.load(path)
     assert path.read_text() == text
 
 
@@ -100,7 +100,7 @@ def test_a_journal_with_a_part_missing_or_damaged_is_refused(path: Path, name: s
     for damaged in ({key: value for key, value in facts.items() if key != name}, {**facts, name: "damaged"}):
         path.write_text(json.dumps(damaged))
         with pytest.raises(ConfigError, match="progress"):
-            journal.load(path)
+            checkpoint.load(path)
 
 
 def test_a_directory_that_cannot_be_written_is_refused_before_anything_is_sent(tmp_path: Path) -> None:

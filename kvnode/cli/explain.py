@@ -11,7 +11,7 @@ from collections.abc import Iterator, Mapping
 from datetime import UTC, datetime
 from typing import Any, NamedTuple
 
-from kvnode.cli.show import as_json, paragraphs, table
+from kvnode.admin.output import as_json, paragraphs, table
 from kvnode.util.sanitize import on_one_line
 
 HEADERS = ("replica", "holds", "ballot", "value", "promised")

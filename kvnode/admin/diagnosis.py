@@ -11,8 +11,8 @@ from typing import Any
 
 from kvclient.health import SERVING, UP, Health, judge
 from kvclient.net.routing import Table
-from kvnode.cli.advice import START
-from kvnode.cli.show import counted, duration, size
+from kvnode.admin.advice import START
+from kvnode.admin.output import counted, duration, size
 from kvnode.config import is_loopback
 
 Facts = Mapping[str, Any]

@@ -15,7 +15,7 @@ from kvclient.errors import InvalidRequest
 from kvclient.wire.crdt import TAG_SIBLINGS, Actor, State
 from kvclient.wire.crdt import encode as encode_state
 from kvclient.wire.values import NO_VERSION, VERSION_BYTES, Version
-from kvnode.cli import lines
+from kvnode.bulk import jsonl
 
 VERSION = Version(bytes(VERSION_BYTES))
 JSON = st.recursive(
@@ -30,10 +30,10 @@ def item(key: str, value: object) -> Item:
 
 
 def dumped(stored: Item, **said: Any) -> str:
-    return lines.dump(stored, lines.json_of(stored), **said)
+    return jsonl.dump(stored, jsonl.json_of(stored), **said)
 
 
-def content_of(line: lines.Line | None) -> bytes:
+def content_of(line: jsonl.Line | None) -> bytes:
     assert line is not None
     return encode(line.value)
 
@@ -42,7 +42,7 @@ def content_of(line: lines.Line | None) -> bytes:
 def test_a_dumped_item_is_one_line_that_parses_back_to_it(key: str, value: object) -> None:
     text = dumped(item(key, value))
     assert "\n" not in text
-    line = lines.parse(text.encode())
+    line = jsonl.parse(text.encode())
     assert line is not None
     assert (line.key, content_of(line)) == (key, encode(value))
 
@@ -68,37 +68,37 @@ def test_stored_json_comes_back_byte_for_byte(text: str) -> None:
     line = dumped(item("k", RawJson(text)), store="s", says_never=True).encode()
     assert b"\n" not in line
     assert b"\r" not in line
-    assert content_of(lines.parse(line)) == b"\x01" + text.encode()
+    assert content_of(jsonl.parse(line)) == b"\x01" + text.encode()
 
 
 @pytest.mark.parametrize("raw", [b"\xff\xfe", b"{", b"NaN", b'1},{"key":"x"', b"", b"[" * 5000])
 def test_what_only_says_that_it_is_json_goes_out_as_the_bytes_that_it_is(raw: bytes) -> None:
     false = Item("k", VERSION, b"\x01" + raw, 0, 1)
-    assert content_of(lines.parse(dumped(false).encode())) == b"\x00" + raw
-    assert "base64" in lines.item_json(false)
-    assert lines.dump_value(false).startswith("base64:")
+    assert content_of(jsonl.parse(dumped(false).encode())) == b"\x00" + raw
+    assert "base64" in jsonl.item_json(false)
+    assert jsonl.dump_value(false).startswith("base64:")
 
 
 def test_a_line_says_when_its_value_expires_and_of_which_store_it_is_where_that_matters() -> None:
     mortal = Item("k", VERSION, encode(1), 1_700_000_000_123, 1)
     assert dumped(mortal) == '{"key":"k","value":1,"expires_at":"2023-11-14T22:13:20.123000+00:00"}'
-    assert lines.parse(dumped(mortal, store="s").encode()) == ("k", "1", "s", 1_700_000_000_123, ())
+    assert jsonl.parse(dumped(mortal, store="s").encode()) == ("k", "1", "s", 1_700_000_000_123, ())
     assert dumped(item("k", 1)) == '{"key":"k","value":1}'
-    assert lines.parse(dumped(item("k", 1)).encode()) == ("k", "1", "", None, ())
-    assert lines.parse(dumped(item("k", 1), says_never=True).encode()) == ("k", "1", "", lines.NEVER, ())
+    assert jsonl.parse(dumped(item("k", 1)).encode()) == ("k", "1", "", None, ())
+    assert jsonl.parse(dumped(item("k", 1), says_never=True).encode()) == ("k", "1", "", jsonl.NEVER, ())
 
 
 @given(st.lists(JSON | st.binary(), min_size=2, max_size=4))
 def test_all_siblings_stand_in_the_line_and_parse_back_byte_for_byte(values: list[object]) -> None:
     dots = {(Actor(bytes(16)), at): ("", (at, encode(value))) for at, value in enumerate(values, 1)}
     state = encode_state(State(TAG_SIBLINGS, {Actor(bytes(16)): len(values)}, dots))
-    line = lines.parse(dumped(Item("k", VERSION, encode(values[-1]), 0, 1, None, state)).encode())
+    line = jsonl.parse(dumped(Item("k", VERSION, encode(values[-1]), 0, 1, None, state)).encode())
     assert line is not None
     assert [encode(value) for value in (*line.older, line.value)] == [encode(value) for value in values]
 
 
 def test_an_item_as_json_is_one_object_with_its_times() -> None:
-    assert json.loads(lines.item_json(Item("k", VERSION, encode(1), 5000, 1000))) == {
+    assert json.loads(jsonl.item_json(Item("k", VERSION, encode(1), 5000, 1000))) == {
         "key": "k",
         "value": 1,
         "etag": Item("k", VERSION, b"", 0, 0).etag,
@@ -110,31 +110,31 @@ def test_an_item_as_json_is_one_object_with_its_times() -> None:
 
 @pytest.mark.parametrize("text", ["1", "-1.5e9", "true", "null", '"a"', '{"a": [1]}', " 1 ", "9" * 5000])
 def test_an_argument_that_is_json_is_stored_untouched(text: str) -> None:
-    value = lines.value_of(text)
+    value = jsonl.value_of(text)
     assert isinstance(value, RawJson)
     assert value == text
 
 
 @pytest.mark.parametrize("text", ["", "hello", "{", "NaN", "Infinity", "1 2", "'a'", "[" * 100_000])
 def test_an_argument_that_is_not_json_is_text(text: str) -> None:
-    assert type(lines.value_of(text)) is str
+    assert type(jsonl.value_of(text)) is str
     with pytest.raises(InvalidRequest, match="not JSON"):
-        lines.value_of(text, "json")
+        jsonl.value_of(text, "json")
 
 
 def test_kinds_that_are_asked_for_are_kept_to() -> None:
-    assert lines.value_of("1", "text") == "1"
-    assert not isinstance(lines.value_of("1", "text"), RawJson)
-    assert lines.value_of("é", "bytes") == "é".encode()
-    assert lines.value_of_bytes(b"1") == b"1"
-    assert isinstance(lines.value_of_bytes(b"1", "json"), RawJson)
+    assert jsonl.value_of("1", "text") == "1"
+    assert not isinstance(jsonl.value_of("1", "text"), RawJson)
+    assert jsonl.value_of("é", "bytes") == "é".encode()
+    assert jsonl.value_of_bytes(b"1") == b"1"
+    assert isinstance(jsonl.value_of_bytes(b"1", "json"), RawJson)
     with pytest.raises(InvalidRequest, match="not UTF-8"):
-        lines.value_of_bytes(b"\xff", "text")
+        jsonl.value_of_bytes(b"\xff", "text")
 
 
 @pytest.mark.parametrize("raw", [b"\n", b"  \t\r\n", b""])
 def test_a_blank_line_says_nothing(raw: bytes) -> None:
-    assert lines.parse(raw) is None
+    assert jsonl.parse(raw) is None
 
 
 @pytest.mark.parametrize(
@@ -173,8 +173,8 @@ def test_a_blank_line_says_nothing(raw: bytes) -> None:
 )
 def test_a_bad_line_is_refused_with_what_is_wrong(raw: bytes, said: str) -> None:
     with pytest.raises(InvalidRequest, match=said):
-        lines.parse(raw)
+        jsonl.parse(raw)
 
 
 def test_a_byte_order_mark_of_utf8_is_passed_over() -> None:
-    assert lines.parse(b'\xef\xbb\xbf{"key": "k", "value": 1}') == lines.Line("k", RawJson("1"))
+    assert jsonl.parse(b'\xef\xbb\xbf{"key": "k", "value": 1}') == jsonl.Line("k", RawJson("1"))

@@ -26,7 +26,7 @@ from typing import Any, NamedTuple
 from kvclient import Item, RawJson
 from kvclient.content import checked_json, raw_json_at
 from kvclient.errors import InvalidRequest
-from kvnode.cli.show import as_json
+from kvnode.admin.output import as_json
 
 CONTENTS = ("value", "json", "base64")
 LINE_FIELDS = {"key", *CONTENTS, "siblings", "store", "expires_at", "created_at"}

@@ -5,7 +5,7 @@ from __future__ import annotations
 import click
 import pytest
 
-from kvnode.cli.commands import cli
+from kvnode.cli.app import cli
 
 
 @pytest.mark.parametrize("value", ["-5", "-0.25", "-----BEGIN KEY-----"])

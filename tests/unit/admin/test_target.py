@@ -8,7 +8,7 @@ import pytest
 
 from kvclient.errors import InvalidRequest
 from kvnode import config as configuration
-from kvnode.cli import target
+from kvnode.admin import target
 from kvnode.local.statefile import CONFIG_FILE
 
 

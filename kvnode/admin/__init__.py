@@ -1,0 +1,1 @@
+"""Support for operator commands: locating, probing and diagnosing a cluster, and formatting output."""

@@ -1,0 +1,1 @@
+"""Bulk data transfer: import, export, backup and restore."""
