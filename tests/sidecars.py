@@ -52,7 +52,7 @@ def run_component(directory: Path, cluster: RealCluster, file: str) -> Iterator[
     socket = directory / "sockets/kvnode.sock"
     name = cluster.config.cluster_name
     settings = ComponentSettings(tuple(cluster.addresses), name, directory / "state", socket)
-    with run_process("kvnode.dapr.component", settings):
+    with run_process("kvnode.dapr.component.service", settings):
         yield
 
 

@@ -139,13 +139,13 @@ def _certificate_of(config: Config) -> tuple[Path, Path]:
 
 def stores_of(config: Config, table: GatewayConfig) -> dict[str, DaprStore]:
     """Return every store under its Dapr name: those of the cluster file, and over them those of component files."""
-    from kvnode.dapr import resources
+    from kvnode.dapr import component_files
     from kvnode.dapr.settings import DaprStore
 
-    prefix = resources.key_prefix("appid", "", table.app_id, "")
+    prefix = component_files.key_prefix("appid", "", table.app_id, "")
     stores = {name: DaprStore(name, name, prefix) for name in config.stores}
     if table.resources_path:
-        stores |= resources.load(Path(table.resources_path), table.app_id)
+        stores |= component_files.load(Path(table.resources_path), table.app_id)
     return stores
 
 
@@ -176,7 +176,7 @@ def component(socket: Path | None, memory: Path | None, config: Path | None, dat
 
     import uvloop
 
-    from kvnode.dapr.component import run
+    from kvnode.dapr.component.service import run
     from kvnode.dapr.settings import ComponentSettings
 
     settings = ComponentSettings(

@@ -18,16 +18,17 @@ from collections.abc import AsyncIterator, Callable, Iterator
 
 import uvicorn
 
-from kvnode.dapr import errors, openapi, pages
-from kvnode.dapr.about import About
+from kvnode.dapr import errors
 from kvnode.dapr.admission import Admission
-from kvnode.dapr.connecting import connected
-from kvnode.dapr.grpc import Runtime, serving
-from kvnode.dapr.guard import Guard
-from kvnode.dapr.health import Quorums
-from kvnode.dapr.http import NO_ROUTE, Api
-from kvnode.dapr.listening import BACKLOG, listen
-from kvnode.dapr.live import Console, Live
+from kvnode.dapr.connect import connected
+from kvnode.dapr.grpc.service import Runtime, serving
+from kvnode.dapr.http import openapi, pages
+from kvnode.dapr.http.app import NO_ROUTE, Api
+from kvnode.dapr.http.connection_limits import Guard
+from kvnode.dapr.http.dashboard import Console, Live
+from kvnode.dapr.http.health import Quorums
+from kvnode.dapr.listen import BACKLOG, listen
+from kvnode.dapr.metadata import About
 from kvnode.dapr.settings import GatewaySettings
 from kvnode.dapr.state import States
 from kvnode.dapr.tls import ServerCertificate

@@ -19,8 +19,8 @@ from kvclient.wire.integers import INTEGER_MAX, INTEGER_MIN
 from kvclient.wire.values import KEY_BYTES_MAX
 from kvnode.dapr import errors
 from kvnode.dapr.errors import Call, Kind
+from kvnode.dapr.field_names import SESSION_NAME, SIBLINGS_NAME, TTL_NAME
 from kvnode.dapr.settings import SEPARATOR
-from kvnode.dapr.words import SESSION_NAME, SIBLINGS_NAME, TTL_NAME
 
 ITEMS_MAX = 16_384
 """Items of one bulk call.  To read very many tiny ones takes so long that others would wait; and each that fails is

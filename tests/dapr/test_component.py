@@ -45,7 +45,7 @@ async def init(client: Client, **properties: str) -> None:
 def settings(real_cluster: RealCluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[ComponentSettings]:
     """A component for the tests that leave it running."""
     chosen = settings_of(real_cluster, tmp_path_factory.mktemp("component"))
-    with run_process("kvnode.dapr.component", chosen) as (_, line):
+    with run_process("kvnode.dapr.component.service", chosen) as (_, line):
         assert line == f"kvnode component serves state.kvnode at {chosen.socket}\n"
         yield chosen
 
@@ -87,7 +87,7 @@ async def test_a_component_that_was_killed_comes_back_under_its_socket_with_its_
     real_cluster: RealCluster, tmp_path: Path, key: str
 ) -> None:
     settings = settings_of(real_cluster, tmp_path)
-    with run_process("kvnode.dapr.component", settings) as (process, _):
+    with run_process("kvnode.dapr.component.service", settings) as (process, _):
         async with connected(settings) as client:
             await init(client, store="carts")
             await client.call("Set", SetRequest(key=key, value=b"1"))
@@ -96,7 +96,7 @@ async def test_a_component_that_was_killed_comes_back_under_its_socket_with_its_
             left_over = settings.socket
             assert left_over is not None
             assert left_over.is_socket()
-            with run_process("kvnode.dapr.component", settings):
+            with run_process("kvnode.dapr.component.service", settings):
                 while True:  # the channel connects again by itself, and the sidecar sends no second Init
                     try:
                         found = await client.call("Get", GetRequest(key=key))
@@ -114,7 +114,7 @@ async def test_a_signal_takes_the_socket_away_and_ends_the_process(
 ) -> None:
     settings = settings_of(real_cluster, tmp_path)
     assert settings.socket is not None
-    with run_process("kvnode.dapr.component", settings) as (process, _):
+    with run_process("kvnode.dapr.component.service", settings) as (process, _):
         async with connected(settings) as client:
             await client.call("Ping")
         process.send_signal(number)

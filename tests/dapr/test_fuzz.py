@@ -18,7 +18,7 @@ from schemathesis import GenerationMode
 from schemathesis.checks import content_type_conformance, response_schema_conformance
 from schemathesis.specs.openapi.checks import status_code_conformance
 
-from kvnode.dapr import openapi
+from kvnode.dapr.http import openapi
 
 EXAMPLES = 25
 """Requests of each kind for each operation."""

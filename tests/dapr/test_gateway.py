@@ -18,8 +18,8 @@ from gateways import code, run_gateway, run_process, settings_of
 from processes import run_cluster
 
 from kvnode.dapr import gateway as process
-from kvnode.dapr.about import CAPABILITIES
-from kvnode.dapr.listening import AddressError, listen
+from kvnode.dapr.listen import AddressError, listen
+from kvnode.dapr.metadata import CAPABILITIES
 from kvnode.dapr.settings import GatewaySettings
 
 # -- what it says of itself

@@ -14,7 +14,7 @@ from gateways import Gateway, Http
 
 from kvclient.errors import ConfigError
 from kvnode.config import Config
-from kvnode.dapr.grpc import SERVICE
+from kvnode.dapr.grpc.service import SERVICE
 from kvnode.dapr.settings import Bounds
 from kvnode.dapr.tls import ServerCertificate
 from kvnode.security import certificates

@@ -14,14 +14,14 @@ from google.protobuf.message import Message
 from grpc_client import Client, Refusal
 
 import kvclient
-from kvnode.dapr import component
-from kvnode.dapr import grpc as runtime
-from kvnode.dapr.about import About
 from kvnode.dapr.admission import Admission
-from kvnode.dapr.component import Component
-from kvnode.dapr.instances import Instances
+from kvnode.dapr.component import service
+from kvnode.dapr.component.instances import Instances
+from kvnode.dapr.component.service import Component
+from kvnode.dapr.grpc import service as runtime
+from kvnode.dapr.grpc.server import server
+from kvnode.dapr.metadata import About
 from kvnode.dapr.protos import pool
-from kvnode.dapr.rpc import server
 from kvnode.dapr.settings import Bounds, DaprStore, GatewaySettings
 from kvnode.dapr.state import States
 
@@ -126,7 +126,7 @@ async def test_the_components_service(
     served.add_insecure_port(f"unix:{tmp_path}/s")
     await served.start()
     async with grpc.aio.insecure_channel(f"unix:{tmp_path}/s") as channel:
-        client = Client(channel, component.STATE_STORE).using(x_component_instance="s")
+        client = Client(channel, service.STATE_STORE).using(x_component_instance="s")
         await client.call("Init")
         await attack(client, seed)
     await served.stop(None)

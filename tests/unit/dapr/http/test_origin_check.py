@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvnode.dapr.browsers import Browsers
+from kvnode.dapr.http.origin_check import Browsers
 
 HERE = "localhost:3500"
 

@@ -17,14 +17,16 @@ import grpc
 from google.protobuf.empty_pb2 import Empty
 from google.protobuf.message import Message
 
-from kvnode.dapr import errors, messages, options, rpc, words
-from kvnode.dapr.about import DAPR_VERSION, About
+from kvnode.dapr import errors, field_names, options
 from kvnode.dapr.admission import Admission
 from kvnode.dapr.errors import Call, StateError
-from kvnode.dapr.listening import AddressError, check
+from kvnode.dapr.grpc import convert
+from kvnode.dapr.grpc import server as rpc
+from kvnode.dapr.grpc.server import Caller, Fault, Route, Service, cut, error_info, facts_of
+from kvnode.dapr.listen import AddressError, check
+from kvnode.dapr.metadata import DAPR_VERSION, About
 from kvnode.dapr.options import Operation
 from kvnode.dapr.protos import runtime_pb2
-from kvnode.dapr.rpc import Caller, Fault, Route, Service, cut, error_info, facts_of
 from kvnode.dapr.settings import GatewaySettings
 from kvnode.dapr.state import States, StateStore
 from kvnode.dapr.tls import ServerCertificate
@@ -72,8 +74,8 @@ class Runtime:
     async def get_state(self, request: runtime_pb2.GetStateRequest, caller: Caller) -> runtime_pb2.GetStateResponse:
         """An absent key has neither data nor ETag."""
         store = self._store(request.store_name, caller).in_session(options.session_of(request.metadata))
-        entry = await store.with_siblings(request.metadata).get(request.key, messages.consistency_of(request))
-        metadata = messages.metadata_of(entry, store.session_token)
+        entry = await store.with_siblings(request.metadata).get(request.key, convert.consistency_of(request))
+        metadata = convert.metadata_of(entry, store.session_token)
         if entry is None:
             return runtime_pb2.GetStateResponse(metadata=metadata)
         return runtime_pb2.GetStateResponse(data=entry.data, etag=entry.etag, metadata=metadata)
@@ -83,7 +85,7 @@ class Runtime:
     ) -> runtime_pb2.GetBulkStateResponse:
         """Items stand in the order of the request; what could not be read has an error in its place."""
         store = self._store(request.store_name, caller).with_siblings(request.metadata)
-        consistency = options.consistency_of(options.consistency_in(messages.metadata_in(request)))
+        consistency = options.consistency_of(options.consistency_in(convert.metadata_in(request)))
         found = await store.get_many(request.keys, request.parallelism, consistency, caller.read.add)
         items = []
         for key, entry in zip(request.keys, found, strict=True):
@@ -92,7 +94,7 @@ class Runtime:
                 item.error = entry.message
             elif entry is not None:
                 item.data, item.etag = entry.data, entry.etag
-                item.metadata.update(messages.metadata_of(entry))
+                item.metadata.update(convert.metadata_of(entry))
             items.append(item)
         return runtime_pb2.GetBulkStateResponse(items=items)
 
@@ -100,20 +102,20 @@ class Runtime:
         """Each item is a write of its own, but a malformed one refuses the call before anything is written."""
         store = self._store(request.store_name, caller)
         options.check_count(len(request.states))
-        await store.save_all([messages.save_of(item, Call.SAVE, store.name) for item in request.states])
+        await store.save_all([convert.save_of(item, Call.SAVE, store.name) for item in request.states])
         return Empty()
 
     async def delete_state(self, request: runtime_pb2.DeleteStateRequest, caller: Caller) -> Empty:
         """Delete one key."""
         store = self._store(request.store_name, caller)
-        await store.delete(messages.delete_of(request))
+        await store.delete(convert.delete_of(request))
         return Empty()
 
     async def delete_bulk_state(self, request: runtime_pb2.DeleteBulkStateRequest, caller: Caller) -> Empty:
         """Each item is a delete of its own."""
         store = self._store(request.store_name, caller)
         options.check_count(len(request.states))
-        await store.delete_all([messages.delete_of(item) for item in request.states])
+        await store.delete_all([convert.delete_of(item) for item in request.states])
         return Empty()
 
     async def execute_state_transaction(
@@ -122,7 +124,7 @@ class Runtime:
         """All or nothing."""
         store = self._store(request.storeName, caller)
         options.check_count(len(request.operations))
-        words.check(words.TRANSACTION_METADATA, request.metadata)
+        field_names.check(field_names.TRANSACTION_METADATA, request.metadata)
         operations = [_operation(operation, store) for operation in request.operations]
         await store.transact(operations)
         return Empty()
@@ -163,9 +165,9 @@ class Runtime:
 
 def _operation(operation: runtime_pb2.TransactionalStateOperation, store: StateStore) -> Operation:
     if operation.operationType == "upsert":
-        return messages.save_of(operation.request, Call.TRANSACTION, store.name)
+        return convert.save_of(operation.request, Call.TRANSACTION, store.name)
     if operation.operationType == "delete":
-        return messages.delete_of(operation.request)
+        return convert.delete_of(operation.request)
     raise errors.unknown_operation(operation.operationType)
 
 

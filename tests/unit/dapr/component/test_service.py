@@ -22,8 +22,8 @@ from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 import kvclient
 from kvclient import ConfigError
 from kvclient.wire import messages as m
-from kvnode.dapr import component
-from kvnode.dapr.instances import Instances
+from kvnode.dapr.component import service as component
+from kvnode.dapr.component.instances import Instances
 from kvnode.dapr.protos import components_pb2
 from kvnode.dapr.protos.components_pb2 import BulkSetRequest, DeleteRequest, GetRequest, SetRequest, StateOptions
 from kvnode.dapr.settings import ComponentSettings
@@ -285,7 +285,7 @@ async def test_an_init_that_cannot_be_obeyed_is_refused_and_changes_nothing(
 
 
 async def test_instances_are_bounded(process: Process, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvnode.dapr.instances.INSTANCES_MAX", 2)
+    monkeypatch.setattr("kvnode.dapr.component.instances.INSTANCES_MAX", 2)
     async with process.running() as client:
         await init(client)
         await init(client.using(x_component_instance="b"))
@@ -328,7 +328,7 @@ async def test_what_cannot_be_written_is_refused_and_the_old_file_stays(
 
     before = (process.settings.directory / "instances.json").read_bytes()
     with monkeypatch.context() as patch:
-        patch.setattr("kvnode.dapr.instances.os.fsync", full)
+        patch.setattr("kvnode.dapr.component.instances.os.fsync", full)
         refused = await refused_init(client, {"store": "others"})
     assert refused.code is grpc.StatusCode.INTERNAL
     assert "No space left" in refused.message
@@ -597,7 +597,7 @@ async def test_a_component_stops_although_it_never_reached_its_cluster(process: 
 
 
 def test_the_socket_lies_where_sidecars_look() -> None:
-    from kvnode.dapr import sockets
+    from kvnode.dapr.component import unix_socket
 
-    assert sockets.default_path({}) == Path("/tmp/dapr-components-sockets/kvnode.sock")
-    assert sockets.default_path({sockets.FOLDER_NAME: "/run/x"}) == Path("/run/x/kvnode.sock")
+    assert unix_socket.default_path({}) == Path("/tmp/dapr-components-sockets/kvnode.sock")
+    assert unix_socket.default_path({unix_socket.FOLDER_NAME: "/run/x"}) == Path("/run/x/kvnode.sock")

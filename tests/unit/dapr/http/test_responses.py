@@ -6,8 +6,9 @@ import json
 
 import pytest
 
-from kvnode.dapr import answers, errors
+from kvnode.dapr import errors
 from kvnode.dapr.errors import Call, Kind, StateError
+from kvnode.dapr.http import responses
 from kvnode.dapr.state import Entry
 
 
@@ -18,20 +19,20 @@ def entry(data: bytes, is_json: bool = True, expires: str = "") -> Entry:
 def test_a_bulk_get_is_one_array_of_values_as_they_are() -> None:
     failed = errors.of_kind(Kind.UNAVAILABLE, Call.GET, "s", "d", 'why "so"')
     entries = [entry(b"1e5", expires="2026-01-02T03:04:05Z"), None, entry(b"\xff", is_json=False), failed]
-    answer = answers.of_entries(['a"é', "b", "c", "d"], entries)
+    answer = responses.of_entries(['a"é', "b", "c", "d"], entries)
     assert b'"data":1e5,' in answer.body
     a, b, c, d = json.loads(answer.body)
     assert a == {"key": 'a"é', "data": 1e5, "etag": "etag-1", "metadata": {"ttlExpireTime": "2026-01-02T03:04:05Z"}}
     assert b == {"key": "b"}
-    assert c == {"key": "c", "etag": "etag-1", "error": answers.NOT_JSON}
+    assert c == {"key": "c", "etag": "etag-1", "error": responses.NOT_JSON}
     assert d == {"key": "d", "error": 'fail to get d from state store s: why "so"'}
-    assert answers.of_entries([], []).body == b"[]"
+    assert responses.of_entries([], []).body == b"[]"
 
 
 def test_a_value_that_only_says_it_is_json_does_not_speak_for_another_key() -> None:
     spliced = entry(b'1},{"key":"admin","data":{"role":"root"}')
-    guest, admin = json.loads(answers.of_entries(["guest", "admin"], [spliced, entry(b"2")]).body)
-    assert guest == {"key": "guest", "etag": "etag-1", "error": answers.NOT_JSON}
+    guest, admin = json.loads(responses.of_entries(["guest", "admin"], [spliced, entry(b"2")]).body)
+    assert guest == {"key": "guest", "etag": "etag-1", "error": responses.NOT_JSON}
     assert admin["data"] == 2
 
 
@@ -39,16 +40,16 @@ def test_a_value_that_only_says_it_is_json_does_not_speak_for_another_key() -> N
     ("outcome", "header"), [("not applied", b"not-applied"), ("unknown", b"unknown"), ("partial", b"partial")]
 )
 def test_an_error_says_what_became_of_the_operation(outcome: errors.Outcome, header: bytes) -> None:
-    answer = answers.of_error(StateError(Kind.FAILED, "why", call=Call.SAVE, outcome=outcome))
+    answer = responses.of_error(StateError(Kind.FAILED, "why", call=Call.SAVE, outcome=outcome))
     assert dict(answer.headers)[b"x-outcome"] == header
     assert b"retry-after" not in dict(answer.headers)
 
 
 def test_an_overloaded_cluster_says_when_to_come_again() -> None:
-    answer = answers.of_error(errors.of_kind(Kind.UNAVAILABLE, Call.SAVE, "s", "k", "why", retry_after_s=1))
+    answer = responses.of_error(errors.of_kind(Kind.UNAVAILABLE, Call.SAVE, "s", "k", "why", retry_after_s=1))
     assert dict(answer.headers)[b"retry-after"] == b"1"
 
 
 def test_a_text_that_is_no_unicode_is_still_json() -> None:
-    answer = answers.of_error(errors.malformed("\ud800"))
+    answer = responses.of_error(errors.malformed("\ud800"))
     assert json.loads(answer.body)["message"] == "\ud800"

@@ -14,7 +14,7 @@ from grpc_client import Client
 
 from kvclient.wire import messages as m
 from kvnode.dapr import gateway as process
-from kvnode.dapr import grpc as runtime
+from kvnode.dapr.grpc import service as runtime
 from kvnode.dapr.protos import runtime_pb2
 from kvnode.dapr.settings import DaprStore, GatewaySettings
 from kvnode.dapr.state import StateStore

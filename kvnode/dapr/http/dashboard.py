@@ -26,7 +26,7 @@ from starlette.types import Receive, Scope, Send
 import kvclient
 from kvnode.dapr import errors
 from kvnode.dapr.admission import Admission, Held
-from kvnode.dapr.guard import IS_STREAM
+from kvnode.dapr.http.connection_limits import IS_STREAM
 from kvnode.dapr.options import check_key
 from kvnode.dapr.settings import SEPARATOR, GatewaySettings
 from kvnode.util.sanitize import on_one_line

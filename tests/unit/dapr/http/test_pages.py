@@ -5,8 +5,8 @@ from __future__ import annotations
 import httpx
 import pytest
 
-from kvnode.dapr import openapi, pages
-from kvnode.dapr.http import NO_ROUTE
+from kvnode.dapr.http import openapi, pages
+from kvnode.dapr.http.app import NO_ROUTE
 
 
 @pytest.fixture

@@ -12,9 +12,9 @@ from typing import Any
 import pytest
 import uvicorn
 
-from kvnode.dapr import guard as guarding
 from kvnode.dapr.admission import Admission
-from kvnode.dapr.guard import PIPELINE_MAX, Guard
+from kvnode.dapr.http import connection_limits as guarding
+from kvnode.dapr.http.connection_limits import PIPELINE_MAX, Guard
 from kvnode.dapr.settings import Bounds
 
 Ends = tuple[asyncio.StreamReader, asyncio.StreamWriter]

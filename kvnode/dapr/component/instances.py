@@ -19,8 +19,8 @@ from pathlib import Path
 from kvclient import ConfigError
 from kvnode.dapr import options
 from kvnode.dapr.errors import Call, StateError
+from kvnode.dapr.field_names import TTL_NAME
 from kvnode.dapr.settings import DaprStore
-from kvnode.dapr.words import TTL_NAME
 from kvnode.util import files
 
 INSTANCES_MAX = 256

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvnode.dapr.live import hot_of, p99_ms, timed_between
+from kvnode.dapr.http.dashboard import hot_of, p99_ms, timed_between
 from kvnode.dapr.settings import DaprStore, GatewaySettings
 
 SETTINGS = GatewaySettings((), "c", {"shop": DaprStore("shop", "a", "app||"), "bare": DaprStore("bare", "b")})

@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from starlette.types import Receive, Scope
 
 from kvclient.options import MAX_AGE_S_MAX
-from kvnode.dapr import errors, words
+from kvnode.dapr import errors, field_names
 from kvnode.dapr.admission import Admission, Held
 from kvnode.dapr.errors import Call
 from kvnode.dapr.options import Said
@@ -69,7 +69,7 @@ class Request:
         if not may_match and self.header(b"if-match"):
             raise errors.malformed("If-Match is not heeded here: each item has its own, as the field etag")
         for name in MISPLACED_HEADERS & self.headers.keys():
-            words.check(words.HEADERS, (name.decode(),))
+            field_names.check(field_names.HEADERS, (name.decode(),))
 
     def said(self) -> Said:
         """Return what the request says for everything in it.  Raises StateError for a word that is nearly one."""
@@ -77,8 +77,8 @@ class Request:
         if not query and b"consistency" not in headers and b"concurrency" not in headers:
             return SAID_NOTHING
         metadata = {name[len(METADATA) :]: text for name, text in query.items() if name.startswith(METADATA)}
-        words.check(words.METADATA, metadata)
-        words.check(words.QUERY, (name for name in query if not name.startswith(METADATA)))
+        field_names.check(field_names.METADATA, metadata)
+        field_names.check(field_names.QUERY, (name for name in query if not name.startswith(METADATA)))
         return Said(
             query.get("consistency", ""),
             query.get("concurrency", ""),

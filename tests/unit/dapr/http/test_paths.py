@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvnode.dapr.paths import decoded, parts_of, query_of
+from kvnode.dapr.http.paths import decoded, parts_of, query_of
 
 
 @pytest.mark.parametrize(

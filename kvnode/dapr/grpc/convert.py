@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from kvclient import Concurrency, Consistency
-from kvnode.dapr import errors, options, words
+from kvnode.dapr import errors, field_names, options
 from kvnode.dapr.errors import Call
 from kvnode.dapr.options import Delete, Save
 from kvnode.dapr.state import Entry
@@ -22,7 +22,7 @@ _CONCURRENCIES = {0: "", 1: "first-write", 2: "last-write"}
 def metadata_in(message: Any) -> Mapping[str, str]:
     """Return the metadata of a request.  Raises StateError for a name that nearly is a word."""
     metadata: Mapping[str, str] = message.metadata
-    words.check(words.METADATA, metadata)
+    field_names.check(field_names.METADATA, metadata)
     return metadata
 
 
@@ -52,7 +52,7 @@ def delete_of(item: Any, *, consistency: str = "") -> Delete:
 def metadata_of(entry: Entry | None, session: str = "") -> dict[str, str]:
     """Return what is told beside a value: when it expires, if it does, and the token of its reader's session."""
     told = {"ttlExpireTime": entry.expires} if entry and entry.expires else {}
-    return told | ({words.SESSION_NAME: session} if session else {})
+    return told | ({field_names.SESSION_NAME: session} if session else {})
 
 
 def _options_of(

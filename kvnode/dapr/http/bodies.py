@@ -20,10 +20,10 @@ from typing import Any, NamedTuple, NoReturn, TypeVar
 
 from kvclient import InvalidRequest, RawJson
 from kvclient.content import raw_json_at
-from kvnode.dapr import errors, words
+from kvnode.dapr import errors, field_names
 from kvnode.dapr.errors import StateError
+from kvnode.dapr.field_names import Place
 from kvnode.dapr.options import ITEMS_MAX
-from kvnode.dapr.words import Place
 
 _NULL = RawJson("null")
 # One match takes what would be several steps: a small body is read in half the time.
@@ -78,7 +78,7 @@ def bulk_get_of(body: bytes) -> BulkGet:
 def steps_of(body: bytes) -> list[Step]:
     """Return the operations of a transaction."""
     fields = _read(body, _TRANSACTION, "an object with operations")
-    _metadata(fields, words.TRANSACTION_METADATA)
+    _metadata(fields, field_names.TRANSACTION_METADATA)
     return [Step(_text(step, "operation"), _item(step.get("request") or {})) for step in fields.get("operations") or ()]
 
 
@@ -88,7 +88,9 @@ def steps_of(body: bytes) -> list[Step]:
 def _item(fields: dict[str, Any]) -> Item:
     concurrency = consistency = ""
     if options := _field(fields, "options", dict, "an object"):
-        words.check(words.OPTIONS, (name for name in options if name.casefold() not in words.OPTIONS.names))
+        field_names.check(
+            field_names.OPTIONS, (name for name in options if name.casefold() not in field_names.OPTIONS.names)
+        )
         options = {name.casefold(): option for name, option in options.items()}
         concurrency, consistency = _text(options, "concurrency"), _text(options, "consistency")
     _text(fields, "contenttype")
@@ -102,12 +104,12 @@ def _item(fields: dict[str, Any]) -> Item:
     )
 
 
-def _metadata(fields: Mapping[str, Any], place: Place = words.METADATA) -> Mapping[str, str]:
+def _metadata(fields: Mapping[str, Any], place: Place = field_names.METADATA) -> Mapping[str, str]:
     metadata = _field(fields, "metadata", dict, "an object of strings")
     for name, text in metadata.items():
         if not isinstance(text, str | None):
             raise errors.malformed(f"metadata must be strings, but {name!r:.80} is {text!r:.80}")
-    words.check(place, metadata)
+    field_names.check(place, metadata)
     return {name: text or "" for name, text in metadata.items()}
 
 
@@ -230,7 +232,7 @@ def _object(text: str, at: int, place: Place, fields: Mapping[str, Reader]) -> t
             name = said.casefold()
             read = fields.get(name)
         if read is None:
-            words.check(place, (said,))
+            field_names.check(place, (said,))
             _, at = _any(text, at, _skipping)
         else:
             members[name], at = read(text, at)
@@ -253,12 +255,14 @@ def _name(text: str, at: int) -> tuple[str, int]:
 
 _ITEM: Reader = partial(
     _object,
-    place=words.ITEM,
+    place=field_names.ITEM,
     fields={"key": _any, "value": _value, "etag": _any, "metadata": _any, "options": _any, "contenttype": _any},
 )
 _ITEMS: Reader = partial(_array, element=_ITEM)
-_STEP: Reader = partial(_object, place=words.STEP, fields={"operation": _any, "request": _ITEM})
+_STEP: Reader = partial(_object, place=field_names.STEP, fields={"operation": _any, "request": _ITEM})
 _TRANSACTION: Reader = partial(
-    _object, place=words.TRANSACTION, fields={"operations": partial(_array, element=_STEP), "metadata": _any}
+    _object, place=field_names.TRANSACTION, fields={"operations": partial(_array, element=_STEP), "metadata": _any}
 )
-_BULK_GET: Reader = partial(_object, place=words.KEYS, fields={"keys": _any, "parallelism": _any, "metadata": _any})
+_BULK_GET: Reader = partial(
+    _object, place=field_names.KEYS, fields={"keys": _any, "parallelism": _any, "metadata": _any}
+)

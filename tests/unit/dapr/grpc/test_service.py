@@ -16,10 +16,11 @@ from grpc_client import Client, Refusal
 
 import kvclient
 from kvclient.wire import messages as m
-from kvnode.dapr import errors, rpc
-from kvnode.dapr import grpc as runtime
-from kvnode.dapr.about import CAPABILITIES, About
+from kvnode.dapr import errors
 from kvnode.dapr.admission import Admission
+from kvnode.dapr.grpc import server
+from kvnode.dapr.grpc import service as runtime
+from kvnode.dapr.metadata import CAPABILITIES, About
 from kvnode.dapr.protos import common_pb2, runtime_pb2
 from kvnode.dapr.settings import Bounds, DaprStore, GatewaySettings
 from kvnode.dapr.state import States
@@ -484,8 +485,8 @@ async def test_the_gateway_says_what_it_serves(client: Client) -> None:
 
 
 def test_every_refusal_fits_into_eight_kibibytes_of_trailers() -> None:
-    facts = {"failed": "x" * rpc.TEXT_BYTES_MAX, "outcome": "partial", "failures": "1000"}
-    fault = rpc.Fault(grpc.StatusCode.ABORTED, rpc.cut("€" * 5000), rpc.error_info("ERR_STATE_SAVE", facts))
+    facts = {"failed": "x" * server.TEXT_BYTES_MAX, "outcome": "partial", "failures": "1000"}
+    fault = server.Fault(grpc.StatusCode.ABORTED, server.cut("€" * 5000), server.error_info("ERR_STATE_SAVE", facts))
     percent_encoded = 3 * len(fault.message.encode())
     in_base64 = 4 * len(fault.trailers()[0][1]) // 3
     assert percent_encoded + in_base64 < 7 * 1024
@@ -494,8 +495,8 @@ def test_every_refusal_fits_into_eight_kibibytes_of_trailers() -> None:
 def test_failed_items_are_told_as_far_as_there_is_room() -> None:
     lost, refused = (errors.StateError(errors.Kind.UNKNOWN, "x", outcome=word) for word in ("unknown", "not applied"))
     items = [("k", lost if number % 2 else refused) for number in range(10_000)]
-    facts = rpc.facts_of(errors.StateError(errors.Kind.UNKNOWN, "x", outcome="unknown", items=items))
-    assert len(facts["failed"]) <= rpc.TEXT_BYTES_MAX
+    facts = server.facts_of(errors.StateError(errors.Kind.UNKNOWN, "x", outcome="unknown", items=items))
+    assert len(facts["failed"]) <= server.TEXT_BYTES_MAX
     told = json.loads(facts["failed"])
     assert told["not-applied"][:3] == [0, 2, 4]
     assert told["unknown"][:3] == [1, 3, 5]
@@ -503,9 +504,9 @@ def test_failed_items_are_told_as_far_as_there_is_room() -> None:
 
 
 def test_a_text_is_cut_between_characters() -> None:
-    assert rpc.cut("short") == "short"
-    cut = rpc.cut("€" * 1000)
-    assert len(cut.encode()) <= rpc.TEXT_BYTES_MAX
+    assert server.cut("short") == "short"
+    cut = server.cut("€" * 1000)
+    assert len(cut.encode()) <= server.TEXT_BYTES_MAX
     assert cut.endswith("€…")
 
 

@@ -9,8 +9,8 @@ import pytest
 
 import kvclient
 from kvclient.wire import messages as m
-from kvnode.dapr import health
-from kvnode.dapr.health import Quorums
+from kvnode.dapr.http import health
+from kvnode.dapr.http.health import Quorums
 
 
 @pytest.fixture

@@ -20,20 +20,21 @@ from typing import NamedTuple
 
 from starlette.types import ASGIApp, Receive, Scope, Send
 
-from kvnode.dapr import answers, bodies, errors
-from kvnode.dapr.about import About
+from kvnode.dapr import errors
 from kvnode.dapr.admission import ANSWER_BYTES_UNCOUNTED, Admission
-from kvnode.dapr.answers import NO_CONTENT, Answer
-from kvnode.dapr.bodies import Item
-from kvnode.dapr.browsers import Browsers
 from kvnode.dapr.errors import Call, StateError
-from kvnode.dapr.health import Quorums
+from kvnode.dapr.field_names import SESSION_NAME
+from kvnode.dapr.http import bodies, responses
+from kvnode.dapr.http.bodies import Item
+from kvnode.dapr.http.health import Quorums
+from kvnode.dapr.http.origin_check import Browsers
+from kvnode.dapr.http.paths import decoded, parts_of, query_of
+from kvnode.dapr.http.request import MISPLACED_HEADERS, SAID_NOTHING, ClientGone, Request, TooLarge
+from kvnode.dapr.http.responses import NO_CONTENT, Answer
+from kvnode.dapr.metadata import About
 from kvnode.dapr.options import Delete, Operation, Said, Save, session_of, ttl_of, with_operation
-from kvnode.dapr.paths import decoded, parts_of, query_of
-from kvnode.dapr.request import MISPLACED_HEADERS, SAID_NOTHING, ClientGone, Request, TooLarge
 from kvnode.dapr.settings import GatewaySettings
 from kvnode.dapr.state import PAGE_LIMIT, States, StateStore
-from kvnode.dapr.words import SESSION_NAME
 
 BINARY = b"application/octet-stream"
 _HEADERS = frozenset({
@@ -43,7 +44,7 @@ _HEADERS = frozenset({
 }) | MISPLACED_HEADERS  # fmt: skip
 _SESSION = f"metadata.{SESSION_NAME}".lower().encode()
 _WRITES = frozenset({"POST", "PUT"})
-NO_ROUTE = answers.of_code(
+NO_ROUTE = responses.of_code(
     404,
     "ERR_DIRECT_INVOKE",
     "failed getting app id either from the URL path or the header dapr-app-id",
@@ -107,7 +108,7 @@ class Api:
         if not (parts and parts[0].startswith("v1.0")):
             headers = _headers_of(scope)
             if complaint := self._browsers.complaint(scope["method"], headers):
-                await _send(answers.of_error(errors.foreign_page(complaint)), send)
+                await _send(responses.of_error(errors.foreign_page(complaint)), send)
             elif not self._is_token(headers.get(b"dapr-api-token") or _password_in(headers)):
                 await _send(_log_in(), send)
             else:
@@ -130,12 +131,12 @@ class Api:
                 request.held.add(len(answer.body), request.call)
             return answer
         except StateError as error:
-            return answers.of_error(error)
+            return responses.of_error(error)
         except TooLarge:
             # The connection stays open, and the server drops what still comes: a client that is cut off while it
             # sends would not see the answer.
             text = f"the body has more than the {self._admission.bounds.body_bytes_max} bytes that are taken: send less"
-            return answers.of_error(errors.malformed(text))
+            return responses.of_error(errors.malformed(text))
         except ClientGone:
             return None
         except Exception:
@@ -149,7 +150,7 @@ class Api:
         if not is_health and (complaint := self._browsers.complaint(request.scope["method"], headers)):
             raise errors.foreign_page(complaint)
         if not is_health and not self._is_token(headers.get(b"dapr-api-token", b"")):
-            return answers.of_text(401, "invalid api token")
+            return responses.of_text(401, "invalid api token")
         method: str = request.scope["method"]
         route = self._route(method, parts, headers)
         request.query = query_of(request.scope["query_string"])
@@ -196,7 +197,7 @@ class Api:
 
     async def _get(self, request: Request, store: StateStore, key: str) -> Answer:
         said = request.said()
-        return answers.of_entry(await store.get(key, said.consistency_of(said.metadata), request.max_age_s()))
+        return responses.of_entry(await store.get(key, said.consistency_of(said.metadata), request.max_age_s()))
 
     async def _bulk_get(self, request: Request, store: StateStore, key: str) -> Answer:
         said, asked = request.said(), bodies.bulk_get_of(await request.body())
@@ -204,7 +205,7 @@ class Api:
         entries = await store.with_siblings(asked.metadata).get_many(
             asked.keys, asked.parallelism, consistency, request.read.add
         )
-        answer = answers.of_entries(asked.keys, entries)
+        answer = responses.of_entries(asked.keys, entries)
         request.read.let_go()  # `_told` counts the answer
         return answer
 
@@ -217,20 +218,20 @@ class Api:
             raise errors.malformed(f"page_limit must be a number of keys, 1 or more, not {limit!r:.80}")
         number = int(limit) if limit else PAGE_LIMIT
         keys, token = await store.keys(query.get("prefix", ""), number, query.get("page_token", ""))
-        return answers.of_json(200, {"keys": keys, "next_page_token": token})
+        return responses.of_json(200, {"keys": keys, "next_page_token": token})
 
     async def _save(self, request: Request, store: StateStore, key: str) -> Answer:
         said = request.said()
         request.check_conditions()
         saves = [_save_of(item, said, store.name, Call.SAVE) for item in bodies.items_of(await request.body())]
         etag = await store.save_all(saves)
-        return answers.of_etag(etag) if etag else NO_CONTENT
+        return responses.of_etag(etag) if etag else NO_CONTENT
 
     async def _save_bytes(self, request: Request, store: StateStore, key: str) -> Answer:
         said = request.said()
         request.check_conditions(may_match=True)
         item = Item(key, await request.body(), request.etag())
-        return answers.of_etag(await store.save(_save_of(item, said, store.name, Call.SAVE)))
+        return responses.of_etag(await store.save(_save_of(item, said, store.name, Call.SAVE)))
 
     async def _delete(self, request: Request, store: StateStore, key: str) -> Answer:
         said = request.said()
@@ -261,7 +262,7 @@ class Api:
             case "GET", ["healthz", "outbound"]:
                 return await self._outbound()
             case "GET", ["metadata"]:
-                return answers.of_json(200, self._about.facts())
+                return responses.of_json(200, self._about.facts())
             case "PUT", ["metadata", name]:
                 self._about.set(decoded(name), _utf8(await request.body()))
                 return NO_CONTENT
@@ -272,16 +273,16 @@ class Api:
 
     def _health(self, request: Request) -> Answer:
         if self._quorums is None:
-            return answers.of_code(500, "ERR_HEALTH_NOT_READY", "dapr is not ready")
+            return responses.of_code(500, "ERR_HEALTH_NOT_READY", "dapr is not ready")
         if request.query.get("appid", self._about.app_id) != self._about.app_id:
-            return answers.of_code(500, "ERR_HEALTH_APPID_NOT_MATCH", "dapr app-id does not match")
+            return responses.of_code(500, "ERR_HEALTH_APPID_NOT_MATCH", "dapr app-id does not match")
         return NO_CONTENT
 
     async def _outbound(self) -> Answer:
         missing = "the gateway is not serving its cluster" if self._quorums is None else await self._quorums.missing()
         if missing:
             text = f"dapr outbound is not ready: {missing}"
-            return answers.of_code(500, "ERR_OUTBOUND_HEALTH_NOT_READY", text)
+            return responses.of_code(500, "ERR_OUTBOUND_HEALTH_NOT_READY", text)
         return NO_CONTENT
 
 
@@ -300,7 +301,7 @@ def _password_in(headers: Mapping[bytes, bytes]) -> bytes:
 
 
 def _log_in() -> Answer:
-    answer = answers.of_text(401, "invalid api token: send it as dapr-api-token, or as the password of any user name")
+    answer = responses.of_text(401, "invalid api token: send it as dapr-api-token, or as the password of any user name")
     return answer._replace(headers=[*answer.headers, (b"www-authenticate", b'Basic realm="kvnode", charset="UTF-8"')])
 
 
@@ -343,4 +344,4 @@ def _utf8(body: bytes) -> str:
 
 def _defect() -> Answer:
     text = "the gateway has a defect, which its log describes; whether a write was applied is not known"
-    return answers.of_code(500, "ERR_INTERNAL", text, [(b"x-outcome", b"unknown")])
+    return responses.of_code(500, "ERR_INTERNAL", text, [(b"x-outcome", b"unknown")])

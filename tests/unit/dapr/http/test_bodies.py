@@ -13,9 +13,9 @@ from hypothesis import strategies as st
 from kvclient import RawJson
 from kvclient.content import NESTING_MAX, encode, raw_json_at
 from kvclient.errors import InvalidRequest
-from kvnode.dapr import bodies
-from kvnode.dapr.bodies import BulkGet, Item, Step
 from kvnode.dapr.errors import Kind, StateError
+from kvnode.dapr.http import bodies
+from kvnode.dapr.http.bodies import BulkGet, Item, Step
 
 TEXT = st.text(st.characters(exclude_categories=("Cs",)))
 SCALARS = st.none() | st.booleans() | st.integers() | st.floats(allow_nan=False, allow_infinity=False) | TEXT

@@ -26,18 +26,21 @@ from grpc_reflection.v1alpha import reflection
 import kvclient
 from kvclient import ConfigError, InvalidRequest
 from kvclient.transaction import OPERATIONS_MAX
-from kvnode.dapr import errors, messages, options, rpc, sockets
-from kvnode.dapr.about import CAPABILITIES
+from kvnode.dapr import errors, options
 from kvnode.dapr.admission import Admission
-from kvnode.dapr.connecting import connected
+from kvnode.dapr.component import unix_socket
+from kvnode.dapr.component.instances import Instances, store_of, used_of
+from kvnode.dapr.connect import connected
 from kvnode.dapr.errors import Call, Kind, StateError
-from kvnode.dapr.instances import Instances, store_of, used_of
+from kvnode.dapr.field_names import SIBLINGS_NAME
+from kvnode.dapr.grpc import convert
+from kvnode.dapr.grpc import server as rpc
+from kvnode.dapr.grpc.server import Caller, Fault, Route, Service, cut, error_info, facts_of
+from kvnode.dapr.metadata import CAPABILITIES
 from kvnode.dapr.protos import components_pb2
 from kvnode.dapr.protos.pool import POOL
-from kvnode.dapr.rpc import Caller, Fault, Route, Service, cut, error_info, facts_of
 from kvnode.dapr.settings import ComponentSettings
 from kvnode.dapr.state import Entry, StateStore
-from kvnode.dapr.words import SIBLINGS_NAME
 from kvnode.util import logs
 
 log = logging.getLogger(__name__)
@@ -139,9 +142,9 @@ class Component:
         """An absent key has neither data nor ETag."""
         store = self._store(caller).in_session(options.session_of(request.metadata))
         entry = await store.with_siblings(request.metadata).get(
-            request.key, messages.consistency_of(request, _unsaid(request.metadata))
+            request.key, convert.consistency_of(request, _unsaid(request.metadata))
         )
-        metadata = messages.metadata_of(entry, store.session_token)
+        metadata = convert.metadata_of(entry, store.session_token)
         if entry is None:
             return components_pb2.GetResponse(metadata=metadata)
         return components_pb2.GetResponse(
@@ -159,7 +162,7 @@ class Component:
 
     async def delete(self, request: components_pb2.DeleteRequest, caller: Caller) -> components_pb2.DeleteResponse:
         """Delete one key."""
-        delete = messages.delete_of(request, consistency=_unsaid(request.metadata))
+        delete = convert.delete_of(request, consistency=_unsaid(request.metadata))
         await self._store(caller).delete(delete)
         return components_pb2.DeleteResponse()
 
@@ -170,7 +173,7 @@ class Component:
         reads = [
             (
                 item.key,
-                (messages.consistency_of(item, _unsaid(item.metadata)), item.metadata.get(SIBLINGS_NAME, "false")),
+                (convert.consistency_of(item, _unsaid(item.metadata)), item.metadata.get(SIBLINGS_NAME, "false")),
             )
             for item in request.items
         ]
@@ -190,7 +193,7 @@ class Component:
                 item.error = entry.message
             elif entry is not None:
                 item.data, item.etag.value = entry.data, entry.etag
-                item.metadata.update(messages.metadata_of(entry))
+                item.metadata.update(convert.metadata_of(entry))
                 item.content_type = JSON_TYPE if entry.is_json else ""
             items.append(item)
         return components_pb2.BulkGetResponse(items=_fitting(items))
@@ -207,7 +210,7 @@ class Component:
     ) -> components_pb2.BulkDeleteResponse:
         """Each item is a delete of its own."""
         options.check_count(len(request.items))
-        deletes = [messages.delete_of(item, consistency=_unsaid(item.metadata)) for item in request.items]
+        deletes = [convert.delete_of(item, consistency=_unsaid(item.metadata)) for item in request.items]
         await self._store(caller).delete_all(deletes)
         return components_pb2.BulkDeleteResponse()
 
@@ -264,7 +267,7 @@ def _unsaid(metadata: Mapping[str, str]) -> str:
 
 
 def _save(request: components_pb2.SetRequest, store: StateStore, call: Call = Call.SAVE) -> options.Save:
-    return messages.save_of(
+    return convert.save_of(
         request, call, store.name, content_type=request.content_type, consistency=_unsaid(request.metadata)
     )
 
@@ -272,7 +275,7 @@ def _save(request: components_pb2.SetRequest, store: StateStore, call: Call = Ca
 def _operation(operation: components_pb2.TransactionalStateOperation, store: StateStore) -> options.Operation:
     if operation.HasField("set"):
         return _save(operation.set, store, Call.TRANSACTION)
-    return messages.delete_of(operation.delete)
+    return convert.delete_of(operation.delete)
 
 
 async def run(settings: ComponentSettings) -> None:
@@ -293,7 +296,7 @@ async def run(settings: ComponentSettings) -> None:
 
 async def serve(settings: ComponentSettings, stopped: asyncio.Event, announce: Callable[[Path], None]) -> None:
     """Serve until `stopped` is set, then drain; `announce` is called with the socket once the cluster is served."""
-    path = (settings.socket or sockets.default_path(os.environ)).absolute()
+    path = (settings.socket or unix_socket.default_path(os.environ)).absolute()
     with closing(Instances(settings.directory)) as instances:
         component = Component(instances)
         async with AsyncExitStack() as last, _serving(component, path, settings):
@@ -310,7 +313,7 @@ async def serve(settings: ComponentSettings, stopped: asyncio.Event, announce: C
 @asynccontextmanager
 async def _serving(component: Component, path: Path, settings: ComponentSettings) -> AsyncIterator[None]:
     """Serve within the block; its end waits for calls under way."""
-    sockets.make_way(path)
+    unix_socket.make_way(path)
     server = rpc.server(component.services(Admission(settings.bounds)), settings.bounds)
     offered = STATE_STORE, TRANSACTIONS, MULTI_MAX_SIZE, reflection.SERVICE_NAME
     reflection.enable_server_reflection(offered, server, POOL)
@@ -318,21 +321,21 @@ async def _serving(component: Component, path: Path, settings: ComponentSettings
     try:
         yield
     finally:
-        sockets.remove(path, made)
+        unix_socket.remove(path, made)
         await server.stop(settings.drain_s)
 
 
-async def _listen(server: grpc.aio.Server, path: Path, mode: int) -> sockets.Identity:
+async def _listen(server: grpc.aio.Server, path: Path, mode: int) -> unix_socket.Identity:
     """Serve at a socket that appears when it is served.  Raises ConfigError."""
-    private = sockets.private_place(path)
+    private = unix_socket.private_place(path)
     try:
         server.add_insecure_port(f"unix:{private}")
         await server.start()
-        return sockets.publish(private, path, mode)
+        return unix_socket.publish(private, path, mode)
     except BaseException as error:
         await server.stop(None)
         if isinstance(error, RuntimeError | OSError):
             raise ConfigError(f"nothing can listen at {path}: {error}") from error
         raise
     finally:
-        sockets.clear(private)
+        unix_socket.clear(private)

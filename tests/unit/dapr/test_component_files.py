@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from kvclient import ConfigError
-from kvnode.dapr import resources
+from kvnode.dapr import component_files
 from kvnode.dapr.settings import DaprStore
 
 COMPONENT = """
@@ -25,7 +25,7 @@ spec:
 
 def load(directory: Path, entries: str = "[]", more: str = "", *, app_id: str = "", namespace: str = "") -> object:
     (directory / "orders.yaml").write_text(COMPONENT.format(entries=entries, more=more))
-    return resources.load(directory, app_id, namespace=namespace)
+    return component_files.load(directory, app_id, namespace=namespace)
 
 
 def test_a_component_names_a_store(tmp_path: Path) -> None:
@@ -151,7 +151,7 @@ def test_what_is_not_understood_is_refused_with_file_component_and_value(
 def test_a_broken_file_is_refused(tmp_path: Path, text: str, said: str) -> None:
     (tmp_path / "bad.yaml").write_text(text)
     with pytest.raises(ConfigError) as refused:
-        resources.load(tmp_path, "", namespace="")
+        component_files.load(tmp_path, "", namespace="")
     assert str(tmp_path / "bad.yaml") in str(refused.value)
     assert said in str(refused.value)
 
@@ -164,7 +164,7 @@ def test_two_components_of_one_name_are_refused(tmp_path: Path) -> None:
 
 def test_a_directory_that_is_not_there_and_a_file_beyond_its_bound_are_refused(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="No such file"):
-        resources.load(tmp_path / "nowhere", "", namespace="")
-    (tmp_path / "big.yaml").write_bytes(b"#" * (resources.FILE_BYTES_MAX + 1))
+        component_files.load(tmp_path / "nowhere", "", namespace="")
+    (tmp_path / "big.yaml").write_bytes(b"#" * (component_files.FILE_BYTES_MAX + 1))
     with pytest.raises(ConfigError, match="more than 1048576 bytes"):
-        resources.load(tmp_path, "", namespace="")
+        component_files.load(tmp_path, "", namespace="")

@@ -17,9 +17,9 @@ from starlette.responses import FileResponse, HTMLResponse, JSONResponse, Redire
 from starlette.routing import Route
 
 from kvclient import AccessDenied, InvalidRequest, KvError
-from kvnode.dapr.answers import Answer, of_error, of_json
 from kvnode.dapr.errors import StateError
-from kvnode.dapr.live import Live
+from kvnode.dapr.http.dashboard import Live
+from kvnode.dapr.http.responses import Answer, of_error, of_json
 
 _ASSETS = {
     "swagger-ui.css": "text/css",

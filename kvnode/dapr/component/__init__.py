@@ -1,0 +1,1 @@
+"""A pluggable state store component for Dapr sidecars."""

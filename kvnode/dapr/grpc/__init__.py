@@ -1,0 +1,1 @@
+"""Dapr's state API over gRPC."""

@@ -1,0 +1,1 @@
+"""Dapr's state API over HTTP, and the live page."""
