@@ -40,7 +40,7 @@ from kvclient.errors import KvError
 from kvnode import config as configuration
 from kvnode.admin import probe
 from kvnode.config import Config, StoreConfig
-from kvnode.lab import trees
+from kvnode.lab import merkle_cost
 from kvnode.local import daemon, plan, statefile
 from kvnode.local.statefile import State
 from scripts.measuring import cpu_s, fill, quantile, quantile_ms
@@ -369,7 +369,7 @@ async def measure(arguments: argparse.Namespace) -> dict[str, Facts]:
             found["idle"] = await measure_idle(int(1_000_000 * scale), cluster, size)
     if "difference" in arguments.measures:
         keys = int(1_000_000 * scale)
-        costs = trees.measure(keys, random.Random(1))
+        costs = merkle_cost.measure(keys, random.Random(1))
         found["difference"] = {f"of {keys:,} keys {count:,} differ": cost for count, cost in costs.items()}
     return found
 

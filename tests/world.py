@@ -32,7 +32,7 @@ from kvnode.core.membership import Epoch
 from kvnode.core.paxos.register import Register
 from kvnode.node import Node
 from kvnode.runtime import Runtime
-from kvnode.simulation.unsealed import Unsealed
+from kvnode.simulation.plaintext import Unsealed
 from kvnode.storage.memory import MemoryDisk, MemoryEngine
 
 SERIES = b"session1"

@@ -34,8 +34,8 @@ def lab(name: str | None, no_input: bool, report: Path | None, seed: int) -> Non
 
     Exit code 1 if what it claims is not what happens.
     """
-    from kvnode.lab import drawing, experiments
-    from kvnode.lab.frame import Lab, Setup
+    from kvnode.lab import diagrams, experiments
+    from kvnode.lab.harness import Lab, Setup
 
     found = experiments.find()
     if name is None:
@@ -64,7 +64,7 @@ def lab(name: str | None, no_input: bool, report: Path | None, seed: int) -> Non
         run.perform(found[name].run, getattr(found[name], "SETUP", Setup()))
     finally:
         if report:
-            report.write_text(drawing.page(f"kvnode lab {name}", run.html), "utf-8")
+            report.write_text(diagrams.page(f"kvnode lab {name}", run.html), "utf-8")
             output.remark(f"the report is in {report}")
     output.say()
     if following := dict(pairwise(found)).get(name):

@@ -10,8 +10,8 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from kvnode.runtime import Runtime
-from kvnode.simulation.lives import Life, SimHandle
 from kvnode.simulation.loop import EPOCH_S, SimLoop
+from kvnode.simulation.processes import Life, SimHandle
 
 WALL_EPOCH_MS = 1_700_000_000_000
 

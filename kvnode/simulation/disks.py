@@ -20,8 +20,8 @@ from random import Random
 from xxhash import xxh3_64_intdigest
 
 from kvnode.core.model.record import EMPTY_IMAGE, Image
-from kvnode.simulation.lives import Life, SimHandle
 from kvnode.simulation.loop import SimLoop
+from kvnode.simulation.processes import Life, SimHandle
 from kvnode.storage import row_codec
 from kvnode.storage.errors import StorageError
 from kvnode.storage.group_commit import Group

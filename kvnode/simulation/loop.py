@@ -31,7 +31,7 @@ from heapq import heappop, heappush
 from pathlib import Path
 from typing import Any, Protocol, TypeVar
 
-from kvnode.simulation.lives import LIFE, Life, SimHandle, SimTask
+from kvnode.simulation.processes import LIFE, Life, SimHandle, SimTask
 
 T = TypeVar("T")
 

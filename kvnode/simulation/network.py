@@ -15,8 +15,8 @@ from collections.abc import Callable
 from random import Random
 from typing import Any
 
-from kvnode.simulation.lives import Life
 from kvnode.simulation.loop import SimLoop
+from kvnode.simulation.processes import Life
 from kvnode.simulation.transport import Flow, OnBytes, SimTransport, Wire
 
 SOCKET_BYTES = 128 * 1024

@@ -22,8 +22,8 @@ from typing import Any, cast
 from xxhash import xxh3_64_intdigest
 
 from kvclient.net.tls import uri_of
-from kvnode.simulation.lives import Life
 from kvnode.simulation.loop import SimLoop
+from kvnode.simulation.processes import Life
 
 RETRANSMIT_S, RETRANSMIT_S_MAX = 0.2, 5.0
 PIECES_MAX = 64

@@ -46,10 +46,10 @@ from kvnode.node import Node
 from kvnode.security.credentials import Credentials
 from kvnode.simulation.clocks import SimClock, sim_runtime
 from kvnode.simulation.disks import OnRow, SimDisk, SimEngine
-from kvnode.simulation.lives import Life, SimTask
 from kvnode.simulation.loop import SimError, SimLoop
 from kvnode.simulation.network import SOCKET_BYTES, SimNetwork
-from kvnode.simulation.unsealed import Unsealed
+from kvnode.simulation.plaintext import Unsealed
+from kvnode.simulation.processes import Life, SimTask
 from kvnode.storage.errors import StorageError
 
 T = TypeVar("T")

@@ -22,7 +22,7 @@ from typing import Final, NamedTuple
 
 from kvclient import Kv, KvError
 from kvnode.admin import output
-from kvnode.lab.outages import PUBLISHED, longest_gap_s
+from kvnode.lab.availability import PUBLISHED, longest_gap_s
 from scripts.havoc import cluster as clusters
 from scripts.havoc.cluster import Cluster
 from scripts.havoc.workload import connect_to

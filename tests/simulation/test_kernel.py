@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 from simulation.small import inside, run
 
-from kvnode.simulation.lives import Life
 from kvnode.simulation.loop import EPOCH_S, SimDefect, SimLoop, SimStuck
+from kvnode.simulation.processes import Life
 
 
 class Bench:

@@ -11,9 +11,9 @@ from typing import Any, cast
 import pytest
 from simulation.small import inside
 
-from kvnode.simulation.lives import Life
 from kvnode.simulation.loop import SimLoop
 from kvnode.simulation.network import SOCKET_BYTES, SimNetwork
+from kvnode.simulation.processes import Life
 from kvnode.simulation.transport import SimTransport
 
 ADDRESS = ("host", 1)

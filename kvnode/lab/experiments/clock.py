@@ -4,8 +4,8 @@ import time
 
 from kvclient import Item, Kv
 from kvclient.wire.values import version_stamp_ms
-from kvnode.lab.frame import Lab, Setup
-from kvnode.lab.toy import Replica
+from kvnode.lab.harness import Lab, Setup
+from kvnode.lab.lww_store import Replica
 
 HOUR_S, SLIGHTLY_S = 3600, 25
 SETUP = Setup(limits={"max_offset_ms": 60_000, "timeout_s": 90.0})

@@ -4,8 +4,8 @@ import asyncio
 import time
 
 from kvclient import Kv, KvError
-from kvnode.lab.frame import Lab
-from kvnode.lab.outages import PUBLISHED, SOURCE, longest_gap_s
+from kvnode.lab.availability import PUBLISHED, SOURCE, longest_gap_s
+from kvnode.lab.harness import Lab
 
 WRITES, WATCH_S, PAUSE_S = 20, 1.5, 0.005
 

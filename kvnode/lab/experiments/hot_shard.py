@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Awaitable, Iterable
 
 from kvclient import Kv
-from kvnode.lab.frame import Lab
+from kvnode.lab.harness import Lab
 
 CALLS, PARTS, BAR = 300, 30, 40
 

@@ -3,8 +3,8 @@
 import asyncio
 
 from kvclient import EtagMismatch, Store
-from kvnode.lab.arrows import OF_CLIENTS
-from kvnode.lab.frame import Lab
+from kvnode.lab.harness import Lab
+from kvnode.lab.message_flow import OF_CLIENTS
 
 PAYMENTS = 20
 

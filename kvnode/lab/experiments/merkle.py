@@ -5,8 +5,8 @@ import json
 import sys
 
 from kvclient.wire import messages as m
-from kvnode.lab import trees
-from kvnode.lab.frame import Lab, Setup
+from kvnode.lab import merkle_cost
+from kvnode.lab.harness import Lab, Setup
 
 SETUP = Setup(nodes=2, limits={"hint_bytes_max": 0, "link_silence_s": 600.0, "repair_interval_s": 86_400.0})
 MILLION, KEYS, MISSED = 1_000_000, 5_000, 5
@@ -16,15 +16,15 @@ async def run(lab: Lab) -> None:
     """Compare trees over a million keys in this process, then repair real nodes that have fewer."""
     lab.say(f"""
         Two copies of a million keys differ in a thousand, and nobody knows in which. A list of all keys and their
-        versions would take {MILLION * trees.KEY_BYTES / 1e6:.0f} MB. So each copy keeps hash trees (Merkle trees), one
-        for each of {trees.RANGES} ranges of keys. A leaf is a hash of a few keys and their versions, a branch combines
+        versions would take {MILLION * merkle_cost.KEY_BYTES / 1e6:.0f} MB. So each copy keeps hash trees (Merkle trees), one
+        for each of {merkle_cost.RANGES} ranges of keys. A leaf is a hash of a few keys and their versions, a branch combines
         the hashes below it, and the root stands for the whole range. Below two equal hashes nobody needs to look.
 
         Writing a million keys to real nodes takes too long for a lesson. This first part therefore runs without nodes:
         it builds kvnode's own trees in this process, and counts the bytes of hashes and keys as nodes would pack them.
     """)
     await lab.guess("How many keys must be listed?", "about 2,000", "about 50,000", "half", answer="about 2,000")
-    costs = await asyncio.to_thread(trees.measure, MILLION, lab.random)
+    costs = await asyncio.to_thread(merkle_cost.measure, MILLION, lab.random)
     lab.table(("keys that differ", *costs[0]), [(differing, *cost.values()) for differing, cost in costs.items()])
     found, listed, size = (costs[1000][name] for name in ("found", "keys listed", "bytes"))
     lab.claim(

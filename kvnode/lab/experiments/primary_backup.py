@@ -2,7 +2,7 @@
 
 from kvclient import Kv, QuorumUnreachable
 from kvnode.config import StoreConfig
-from kvnode.lab.frame import Lab, Setup
+from kvnode.lab.harness import Lab, Setup
 
 SETUP = Setup(
     stores=[

@@ -7,8 +7,8 @@ from typing import Any
 
 from kvclient import KvError, Store
 from kvnode.config import StoreConfig
-from kvnode.lab.arrows import OF_CLIENTS
-from kvnode.lab.frame import PATIENCE_S, Lab, Setup
+from kvnode.lab.harness import PATIENCE_S, Lab, Setup
+from kvnode.lab.message_flow import OF_CLIENTS
 
 SETUP = Setup(5, [StoreConfig(f"copies-{n}", replicas=n) for n in (1, 3, 5)], {"link_silence_s": 600.0})
 N_R_W = [(1, 1, 1), (3, 1, 1), (3, 1, 2), (3, 2, 1), (3, 2, 2), (3, 1, 3), (3, 3, 1), (5, 1, 1), (5, 3, 3)]

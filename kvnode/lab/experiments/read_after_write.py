@@ -1,7 +1,7 @@
 """A page shows the old name right after it was changed."""
 
 from kvclient import Kv
-from kvnode.lab.frame import Lab
+from kvnode.lab.harness import Lab
 
 
 async def run(lab: Lab) -> None:

@@ -3,7 +3,7 @@
 import asyncio
 
 from kvclient import Kv, KvError
-from kvnode.lab.frame import Lab
+from kvnode.lab.harness import Lab
 
 
 async def run(lab: Lab) -> None:

@@ -1,7 +1,7 @@
 """A read gives an old value while the network is cut."""
 
 from kvclient import KvError
-from kvnode.lab.frame import Lab
+from kvnode.lab.harness import Lab
 
 
 async def run(lab: Lab) -> None:

@@ -3,7 +3,7 @@
 import asyncio
 
 from kvclient.wire.messages import Accept, Mutate
-from kvnode.lab.frame import Lab
+from kvnode.lab.harness import Lab
 
 TICKETS = 30
 """Each client draws so many before the kill, and as many after it."""

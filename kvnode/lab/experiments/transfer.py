@@ -10,9 +10,9 @@ from itertools import permutations
 from kvclient import Kv
 from kvclient.wire.messages import Finish, Intend, Mutate
 from kvnode.lab import bank
-from kvnode.lab.arrows import OF_CLIENTS
-from kvnode.lab.frame import PATIENCE_S, Lab
-from kvnode.lab.telling import ClaimError
+from kvnode.lab.harness import PATIENCE_S, Lab
+from kvnode.lab.message_flow import OF_CLIENTS
+from kvnode.lab.narrator import ClaimError
 
 
 async def run(lab: Lab) -> None:

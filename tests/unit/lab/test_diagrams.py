@@ -8,9 +8,9 @@ import pytest
 from kvclient.wire import messages as m
 from kvclient.wire.frames import HEADER_BYTES, encode
 from kvnode.cli.lab import _Terminal
-from kvnode.lab import drawing
-from kvnode.lab.arrows import USUAL, Arrow, arrows_of
-from kvnode.lab.telling import ClaimError, Teller
+from kvnode.lab import diagrams
+from kvnode.lab.message_flow import USUAL, Arrow, arrows_of
+from kvnode.lab.narrator import ClaimError, Teller
 from kvnode.server import message_trace
 
 
@@ -30,7 +30,7 @@ def test_a_message_is_drawn_once_and_crossed_out_unless_it_arrived(tmp_path: Pat
         message_trace.append(
             tape, message_trace.Record(source, target, has_arrived, encode(messages, 1024)[HEADER_BYTES:])
         )
-    assert drawing.text(nodes, arrows_of(tape.read_bytes(), nodes, USUAL)) == [
+    assert diagrams.text(nodes, arrows_of(tape.read_bytes(), nodes, USUAL)) == [
         "  n1           n2          n3",
         "   |--------- read --------x|",
         "   |--- read -->|           |",
@@ -40,7 +40,7 @@ def test_a_message_is_drawn_once_and_crossed_out_unless_it_arrived(tmp_path: Pat
 
 def test_a_narrow_terminal_gets_every_word_of_a_label() -> None:
     label = "put balance = 110 if unchanged"
-    _, drawn = drawing.text(["Ada", "n1"], [Arrow("Ada", "n1", label)], 30)
+    _, drawn = diagrams.text(["Ada", "n1"], [Arrow("Ada", "n1", label)], 30)
     assert max(map(len, drawn.splitlines())) <= 30
     assert " ".join(line.strip(" |->") for line in drawn.splitlines()) == label
 
@@ -51,7 +51,7 @@ def test_nothing_is_recorded_without_a_tape(tmp_path: Path) -> None:
 
 
 def test_labels_stay_text_in_a_picture() -> None:
-    picture = drawing.svg(["<a>", "n1"], [Arrow("<a>", "n1", "<b>&"), Arrow("", "", "<c>")], "<d>")
+    picture = diagrams.svg(["<a>", "n1"], [Arrow("<a>", "n1", "<b>&"), Arrow("", "", "<c>")], "<d>")
     assert {"<a>", "<b>&", "<c>", "<d>"} <= set(ElementTree.fromstring(picture).itertext())
 
 

@@ -19,7 +19,7 @@ from kvnode.config import Limits, local
 from kvnode.net.connection import Link, Refusal
 from kvnode.net.listener import Listener
 from kvnode.security.credentials import Credentials
-from kvnode.simulation.unsealed import Unsealed
+from kvnode.simulation.plaintext import Unsealed
 
 NODE = {"name": "n2", "node_id": 2, "incarnation": 1, "process": 9, "epoch": 1, "found": 3, "age": 4}
 CLIENT_HELLO: dict[str, Any] = {"protocol": PROTOCOL_VERSION, "cluster": "", "role": "client"}

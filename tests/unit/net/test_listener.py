@@ -30,7 +30,7 @@ from kvclient.wire.messages import (
 from kvnode.config import Limits
 from kvnode.net.connection import LINGER_S, Link, Refusal
 from kvnode.net.listener import AddressError, Listener
-from kvnode.simulation.unsealed import Unsealed
+from kvnode.simulation.plaintext import Unsealed
 
 
 async def goodbye(stranger: Stranger) -> tuple[str, str]:

@@ -27,8 +27,8 @@ from kvclient.store import Store
 from kvclient.wire.messages import Kinds
 from kvnode import config as configuration
 from kvnode.config import StoreConfig
-from kvnode.lab.arrows import USUAL, Arrow, arrows_of
-from kvnode.lab.telling import ClaimError, Reader, Teller
+from kvnode.lab.message_flow import USUAL, Arrow, arrows_of
+from kvnode.lab.narrator import ClaimError, Reader, Teller
 from kvnode.local import fault_cluster, plan
 from kvnode.local.partition import cuts_of, describe, sides_of
 from kvnode.server import message_trace

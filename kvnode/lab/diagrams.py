@@ -5,7 +5,7 @@ from __future__ import annotations
 from html import escape
 from textwrap import wrap
 
-from kvnode.lab.arrows import Arrow
+from kvnode.lab.message_flow import Arrow
 
 LEGEND = (
     "Time runs down. Solid arrows are requests, dashed ones are answers, and x marks a message that did not arrive."

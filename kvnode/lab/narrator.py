@@ -9,8 +9,8 @@ from collections.abc import Iterable, Sequence
 from html import escape
 from typing import Any, Protocol
 
-from kvnode.lab import drawing
-from kvnode.lab.arrows import Arrow
+from kvnode.lab import diagrams
+from kvnode.lab.message_flow import Arrow
 from kvnode.local.statefile import LocalError
 
 
@@ -41,7 +41,7 @@ class Teller:
     def __init__(self, reader: Reader) -> None:
         self.html: list[str] = []
         self._reader = reader
-        self._solution, self._legend = "", drawing.LEGEND
+        self._solution, self._legend = "", diagrams.LEGEND
 
     def _tell(self, text: str, style: str = "", tag: str = "p") -> None:
         width = min(100, _width())
@@ -100,7 +100,7 @@ class Teller:
         self._tell(f"{title}. {self._legend}".strip(), "aside")
         self._legend = ""
         styles = ("guess" if not arrow.source else "" if arrow.has_arrived else "failed" for arrow in arrows)
-        for line, style in zip(drawing.text(lanes, arrows, _width()), ["heading", *styles], strict=True):
+        for line, style in zip(diagrams.text(lanes, arrows, _width()), ["heading", *styles], strict=True):
             self._reader.show(line, style)
         self._reader.show("")
-        self.html.append(drawing.svg(lanes, arrows, title))
+        self.html.append(diagrams.svg(lanes, arrows, title))
