@@ -43,6 +43,8 @@ from unittest.mock import patch
 import psutil  # type: ignore[import-untyped]
 import uvloop
 
+sys.path.append(str(Path(__file__).resolve().parents[1]))  # `scripts` is imported from the clone; it is not installed
+
 import kvclient
 from kvclient.errors import KvError
 from kvnode import config as configuration
@@ -51,11 +53,21 @@ from kvnode.admin import output as show
 from kvnode.admin import probe
 from kvnode.local import daemon, plan
 from kvnode.local.statefile import State
-from scripts import bench_gateway, bench_healing, bench_membership, bench_overload, bench_parts, bench_transactions
-from scripts.measuring import WARM_UP_S, closed_loop, cpu_s, fill, machine, markdown, printed, quantile_ms, write_into
+from scripts.benchmarks import cpu_profile, gateway, membership, overload, repair, transactions
+from scripts.benchmarks.common import (
+    WARM_UP_S,
+    closed_loop,
+    cpu_s,
+    fill,
+    machine,
+    markdown,
+    printed,
+    quantile_ms,
+    write_into,
+)
 
 FLOOR = Path(__file__).with_name("floor.py")
-UNSEALED = Path(__file__).resolve().with_name("unsealed")
+UNSEALED = Path(__file__).resolve().parent / "benchmarks" / "no_tls"
 WITHOUT_TLS = " without TLS"
 """Behind the name of a workload."""
 FLOOR_LINE = re.compile(r"floor (put|get): +(\d+) ops/s +p50 +([\d.]+) ms +p99 +([\d.]+) ms")
@@ -369,8 +381,8 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--tls", action="store_true", help="measure each workload without TLS between nodes, too")
     parser.add_argument("--memory", action="store_true", help="measure memory and speed of a full store instead")
     parser.add_argument("--memory-keys", type=int, default=1_000_000, help="keys of the full store (1,000,000)")
-    bench_healing.add_options(parser)
-    bench_membership.add_options(parser)
+    repair.add_options(parser)
+    membership.add_options(parser)
     parser.add_argument("--gateway", action="store_true", help="measure HTTP and gRPC beside kvclient and bare echoes")
     parser.add_argument("--overload", action="store_true", help="measure what is done when ten times too much is asked")
     parser.add_argument("--transactions", action="store_true", help="measure transactions over several keys")
@@ -401,16 +413,16 @@ def main() -> None:
         print(show.as_json(facts) if arguments.json else show.table(headers, rows))
 
     if arguments.healing:
-        found = uvloop.run(bench_healing.measure(arguments))
-        tell(found, ("measure", "what", "value"), bench_healing.rows(found))
+        found = uvloop.run(repair.measure(arguments))
+        tell(found, ("measure", "what", "value"), repair.rows(found))
         return
     if arguments.membership:
-        found = uvloop.run(bench_membership.measure(arguments))
-        tell({"machine": machine(), **found}, ("change", "what", "value"), bench_healing.rows(found))
+        found = uvloop.run(membership.measure(arguments))
+        tell({"machine": machine(), **found}, ("change", "what", "value"), repair.rows(found))
         return
     if arguments.gateway:
-        ways = uvloop.run(bench_gateway.measure(arguments, say))
-        tell(bench_gateway.facts(ways), bench_gateway.HEADERS, bench_gateway.rows(ways))
+        ways = uvloop.run(gateway.measure(arguments, say))
+        tell(gateway.facts(ways), gateway.HEADERS, gateway.rows(ways))
         return
     with cluster_of(arguments.nodes) as state, ExitStack() as stack:
         if arguments.memory:
@@ -418,16 +430,16 @@ def main() -> None:
             tell(facts, ("memory and speed", "value"), [(name, f"{value:,.2f}") for name, value in facts.items()])
             return
         if arguments.overload:
-            facts = uvloop.run(bench_overload.measure(arguments, state))
-            tell(facts, ("overload", ""), bench_overload.rows(facts))
+            facts = uvloop.run(overload.measure(arguments, state))
+            tell(facts, ("overload", ""), overload.rows(facts))
             return
         if arguments.transactions:
-            facts = uvloop.run(bench_transactions.measure(arguments, state))
-            tell(facts, ("transactions", ""), bench_transactions.rows(facts))
+            facts = uvloop.run(transactions.measure(arguments, state))
+            tell(facts, ("transactions", ""), transactions.rows(facts))
             return
         if arguments.parts:
-            parts = uvloop.run(bench_parts.measure(arguments, state))
-            headers, shown = bench_parts.headers(arguments.before), bench_parts.rows(parts, arguments.before)
+            parts = uvloop.run(cpu_profile.measure(arguments, state))
+            headers, shown = cpu_profile.headers(arguments.before), cpu_profile.rows(parts, arguments.before)
             tell(parts, headers, shown)
             if arguments.page:
                 write_into(arguments.page, "bench.py --parts", markdown(headers, shown))

@@ -26,15 +26,14 @@ from typing import TextIO
 
 import click
 
-sys.path.append(str(Path(__file__).resolve().parents[1] / "tests"))  # the checkers live there
-
-from checkers.history import Recorder
-from checkers.operation import describe
+sys.path.append(str(Path(__file__).resolve().parents[1]))  # `scripts` is imported from the clone; it is not installed
 
 from kvnode.admin import output
 from kvnode.util import files
-from scripts.havoc import agreement, cluster, disks, measure, perseus, report, run, schedule, verdict
-from scripts.havoc.catalogue import NEMESES
+from scripts.harness.chaos import client_stats, cluster, convergence, disks, perseus, report, run, schedule, verdict
+from scripts.harness.chaos.nemeses.registry import NEMESES
+from scripts.harness.checkers.history import Recorder
+from scripts.harness.checkers.operation import describe
 
 HEADERS = ("fault", "ok", "failed", "unknown", "p50 ms", "p99 ms", "longest gap s", "without strong s")
 HEALING_HEADERS = (
@@ -54,7 +53,7 @@ EVIDENCE_MAX = 10
 @click.option(
     "--heal-within",
     type=click.FloatRange(1),
-    default=agreement.HEAL_S,
+    default=convergence.HEAL_S,
     show_default=True,
     help="Seconds in which replicas must come to agree by themselves, or closer to it.",
 )
@@ -122,9 +121,9 @@ def _timed() -> Callable[[str], None]:
 
 def _tell(course: run.Course, judged: verdict.Verdict, page: Path | None) -> None:
     """Print what was seen and the verdict."""
-    rows = [_row(w.name, measure.summary(course.operations, w.begin_ns, w.end_ns)) for w in course.windows]
+    rows = [_row(w.name, client_stats.summary(course.operations, w.begin_ns, w.end_ns)) for w in course.windows]
     moments_ns = course.begin_ns, course.hold_ns, course.rest_ns, course.end_ns
-    rows.append(_row("all of it", measure.whole(course.operations, *moments_ns)))
+    rows.append(_row("all of it", client_stats.whole(course.operations, *moments_ns)))
     print(output.table(HEADERS, rows))
     healing = [(name, healed.keys, healed.after, *counts) for name, healed, counts in course.healing]
     print(output.table(HEALING_HEADERS, healing))
@@ -141,7 +140,7 @@ def _tell(course: run.Course, judged: verdict.Verdict, page: Path | None) -> Non
     print(f"seed {course.plan.seed}: {judged}")
 
 
-def _row(name: str, seen: measure.Summary) -> tuple[object, ...]:
+def _row(name: str, seen: client_stats.Summary) -> tuple[object, ...]:
     p50, p99 = (f"{ms:.1f}" if ms is not None else "-" for ms in (seen.p50_ms, seen.p99_ms))
     return name, seen.ok, seen.failed, seen.unknown, p50, p99, f"{seen.gap_s:.1f}", f"{seen.strong_gap_s:.1f}"
 

@@ -23,15 +23,15 @@ from rich.console import Console
 from rich.markup import escape
 from rich.table import Table
 
-sys.path.append(str(Path(__file__).resolve().parents[1] / "tests"))  # the checkers live there
+sys.path.append(str(Path(__file__).resolve().parents[1]))  # `scripts` is imported from the clone; it is not installed
 
-from checkers import timeline
-from checkers.history import HistoryError, Operation, load
-from checkers.judge import judge
-from checkers.keyed import NEVER_NS, returned_ns
-from checkers.operation import describe
-from checkers.report import Finding, Report
-from checkers.search import STEPS_MAX
+from scripts.harness.checkers import timeline
+from scripts.harness.checkers.check import judge
+from scripts.harness.checkers.history import HistoryError, Operation, load
+from scripts.harness.checkers.keyed import NEVER_NS, returned_ns
+from scripts.harness.checkers.operation import describe
+from scripts.harness.checkers.report import Finding, Report
+from scripts.harness.checkers.search import STEPS_MAX
 
 SHOWN_MAX = 5
 """Findings told on the terminal; the page and the JSON have all of them."""

@@ -16,6 +16,7 @@ import argparse
 import asyncio
 import signal
 import statistics
+import sys
 import tempfile
 import time
 from collections.abc import Mapping, Sequence
@@ -25,11 +26,13 @@ from typing import Any
 
 import uvloop
 
+sys.path.append(str(Path(__file__).resolve().parents[1]))  # `scripts` is imported from the clone; it is not installed
+
 from kvnode.admin import output
-from scripts import compare_picture
 from scripts.bench import say
-from scripts.compare_peers import PEERS, Peer
-from scripts.measuring import WARM_UP_S, closed_loop, fill, machine, markdown, printed, quantile_ms, write_into
+from scripts.benchmarks import chart
+from scripts.benchmarks.common import WARM_UP_S, closed_loop, fill, machine, markdown, printed, quantile_ms, write_into
+from scripts.benchmarks.other_stores import PEERS, Peer
 
 MEASURES = {
     "put_per_s": "put/s",
@@ -165,7 +168,7 @@ def main() -> None:
         except (asyncio.CancelledError, TimeoutError) as error:
             raise SystemExit(str(error) or "stopped, and the stores with it") from None
     if arguments.svg:
-        arguments.svg.write_text(compare_picture.draw(figures["stores"], conditions(figures)), encoding="utf-8")
+        arguments.svg.write_text(chart.draw(figures["stores"], conditions(figures)), encoding="utf-8")
     if arguments.page:
         write_into(arguments.page, "compare.py", as_markdown(figures))
     print(output.as_json(figures) if arguments.json else output.table(HEADERS, rows(figures["stores"])))

@@ -32,15 +32,17 @@ from rich.markup import escape
 from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
 from rich.table import Table
 
-sys.path.append(str(Path(__file__).resolve().parents[1] / "tests"))  # the simulator lives there
+# The simulator patches classes, which compiled modules do not allow, so it always runs the source of this clone.
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "client"))
 
-from mutants.registry import BY_NAME, MUTANTS
-from simulation.campaign import Outcome, bias_of, campaign, planted, run_planted
-from simulation.explain import Line, explain, key_of
-from simulation.run import Verdict
-from simulation.scenario import Scenario
-from simulation.shrink import shrink
-from simulation.swarm import draw
+from scripts.harness.simulator.campaign import Outcome, bias_of, campaign, planted, run_planted
+from scripts.harness.simulator.explain import Line, explain, key_of
+from scripts.harness.simulator.mutants.registry import BY_NAME, MUTANTS
+from scripts.harness.simulator.run import Verdict
+from scripts.harness.simulator.scenario import Scenario
+from scripts.harness.simulator.shrink import shrink
+from scripts.harness.simulator.swarm import draw
 
 SEEDS_MAX = 10_000_000
 FAILURES_SHOWN = 10

@@ -31,8 +31,12 @@ from kvnode.storage.errors import StorageError
 _FATAL: Final = (InvariantViolation, StorageError, AssertionError, MessageError)
 """Never a request's own: MessageError is for the link."""
 _COPIES: Final = (
-    "kvnode.core.model.hlc", "kvnode.core.paxos.register", "kvnode.cluster.promise_ceiling", "kvnode.replica.", "kvnode.storage.",
-)  # fmt: skip
+    "kvnode.core.model.hlc",
+    "kvnode.core.paxos.register",
+    "kvnode.cluster.promise_ceiling",
+    "kvnode.replica.",
+    "kvnode.storage.",
+)
 """Modules whose state must be right for anything that this node says to be true."""
 _KINDS_MAX: Final = 256
 """Tracebacks in the log of one life of a node."""

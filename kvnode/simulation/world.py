@@ -37,8 +37,7 @@ from typing import Any, NamedTuple, TypeVar, cast
 from unittest.mock import patch
 
 import kvclient
-from kvclient import runtime as clock
-from kvclient import runtime as randomness
+from kvclient import runtime as client_runtime
 from kvnode.cluster.identity import ProcessIdentity
 from kvnode.config import Config
 from kvnode.coordinator.hints.handoff import Hints
@@ -379,10 +378,10 @@ class SimWorld:
             return loop.current.rng.randbytes(count)
 
         with (
-            patch.object(randomness, "fraction", here(randomness.fraction, fraction)),
-            patch.object(randomness, "some_bytes", here(randomness.some_bytes, some_bytes)),
-            patch.object(clock, "now_s", here(clock.now_s, loop.time)),
-            patch.object(clock, "slept_s", here(clock.slept_s, lambda: 0.0)),
+            patch.object(client_runtime, "fraction", here(client_runtime.fraction, fraction)),
+            patch.object(client_runtime, "some_bytes", here(client_runtime.some_bytes, some_bytes)),
+            patch.object(client_runtime, "now_s", here(client_runtime.now_s, loop.time)),
+            patch.object(client_runtime, "slept_s", here(client_runtime.slept_s, lambda: 0.0)),
         ):
             yield
 

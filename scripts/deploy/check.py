@@ -26,6 +26,8 @@ from pathlib import Path
 import click
 import yaml
 
+sys.path.append(str(Path(__file__).resolve().parents[2]))  # `scripts` is imported from the clone; it is not installed
+
 from kvnode.server.process import RENEWED
 from scripts.deploy.containers import Container, Image, build, make_hosts, run
 

@@ -26,7 +26,7 @@ def chaos(*arguments: str, planted: Path | None = None) -> subprocess.CompletedP
 @pytest.mark.patches
 def test_replicas_that_do_not_heal_by_themselves_are_a_violation() -> None:
     """R32: reads would hide it, so they come afterwards."""
-    done = chaos("--seed", "3", "--faults", "kill-one", "--heal-within", "3", planted=HERE / "unhealed")
+    done = chaos("--seed", "3", "--faults", "kill-one", "--heal-within", "3", planted=HERE / "no_repair")
     assert done.returncode == 1, done.stdout + done.stderr
     held = r"n\d holds .+; n\d holds .+; n\d holds .+"
     violation = rf"VIOLATION agreement: \S+: after the last fault its replicas do not agree by themselves: {held}\n"

@@ -8,11 +8,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 
-from mutants import durability
 from schedule import Case, both_ways, claim
 from simulation.small import put, read, run, world_of
 
 from kvnode.simulation.world import SimWorld
+from scripts.harness.simulator.mutants import durability
 
 Between = Callable[[SimWorld], Awaitable[None]]
 

@@ -6,13 +6,13 @@ Every scenario runs twice: as the product is, and with its rule switched off, wh
 from __future__ import annotations
 
 from membership_changes import HANDING_OVER, Changing, four, neighbour, shows, step_disk, take_no_part
-from mutants import rings
 from reaping import removed_at
 from schedule import Case, apart, both_ways, catch, claim, finished, put, seen_by, settle, write
 
 from kvclient.wire import messages as m
 from kvnode.config import StoreConfig
 from kvnode.core import membership
+from scripts.harness.simulator.mutants import membership as rings
 
 # -- rows
 

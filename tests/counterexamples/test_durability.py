@@ -6,10 +6,10 @@ Every scenario runs twice: as the product is, and with its rule switched off, wh
 
 from __future__ import annotations
 
-from mutants import durability
 from schedule import Case, both_ways, catch, claim, put, restart_all, settle, trio
 
 from kvclient.wire import messages as m
+from scripts.harness.simulator.mutants import durability
 
 # -- R19: promises of an earlier life
 

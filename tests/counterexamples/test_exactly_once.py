@@ -7,11 +7,11 @@ Every scenario runs twice: as the product is, and with its rule switched off, wh
 from __future__ import annotations
 
 import msgpack
-from mutants import retries
 from schedule import Case, both_ways, catch, claim, finished, propose_and_die, put, settle, trio
 from world import World
 
 from kvclient.wire import messages as m
+from scripts.harness.simulator.mutants import retries
 
 RIVAL = b"rival..."
 

@@ -5,7 +5,6 @@ Every scenario runs twice: as the product is, and with its rule switched off, wh
 
 from __future__ import annotations
 
-from mutants import hints, purge
 from schedule import Case, apart, both_ways, catch, claim, propose_and_die, seen_by, settle, trio
 from world import EPOCH, World, WorldLink, body
 
@@ -13,6 +12,7 @@ from kvclient.wire import messages as m
 from kvnode.config import StoreConfig
 from kvnode.core.model.record import entry_make
 from kvnode.core.model.version import version_eventual
+from scripts.harness.simulator.mutants import hints, purge
 
 
 def a_hint_is_no_vote() -> None:

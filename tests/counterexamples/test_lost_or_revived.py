@@ -5,12 +5,12 @@ Every scenario runs twice: as the product is, and with its rule switched off, wh
 
 from __future__ import annotations
 
-from mutants import rounds
 from schedule import Case, apart, both_ways, catch, claim, propose_and_die, put, seen_by, settle, trio
 from world import World
 
 from kvclient.wire import messages as m
 from kvnode.config import StoreConfig
+from scripts.harness.simulator.mutants import rounds
 
 # -- R12: the mark and the drop are one
 

@@ -6,10 +6,10 @@ Every scenario runs twice: as the product is, and with its rule switched off, wh
 
 from __future__ import annotations
 
-from mutants import outcomes
 from schedule import Case, apart, both_ways, catch, claim, finished, put, settle, trio
 
 from kvclient.wire import messages as m
+from scripts.harness.simulator.mutants import outcomes
 
 RIVAL = b"rival..."
 

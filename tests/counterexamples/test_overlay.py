@@ -6,7 +6,6 @@ Every scenario runs twice: as the product is, and with its rule switched off, wh
 
 from __future__ import annotations
 
-from mutants import overlay
 from schedule import Case, apart, both_ways, catch, claim, propose_and_die, put, seen_by, settle, trio, write
 from world import Call
 
@@ -15,6 +14,7 @@ from kvclient.wire.values import BALLOT_BYTES, etag_parse
 from kvnode.coordinator.strong.recovery import PATIENCE_S
 from kvnode.core.model.record import EMPTY_IMAGE
 from kvnode.core.paxos import quorum_read, register
+from scripts.harness.simulator.mutants import overlay
 
 
 def an_older_eventual_write_never_beats_a_strong_one() -> None:

@@ -5,12 +5,12 @@ Every scenario runs twice: as the product is, and with its rule switched off, wh
 
 from __future__ import annotations
 
-from mutants import purge, rounds
 from reaping import absent_everywhere, buried, mourning, mourning_until, removed_at
 from schedule import Case, Caught, apart, both_ways, catch, claim, finished, restart_all, seen_by, settle, write
 from world import World, name_of
 
 from kvclient.wire import messages as m
+from scripts.harness.simulator.mutants import purge, rounds
 
 
 def a_purge_keeps_the_promise() -> None:

@@ -7,7 +7,6 @@ Every scenario runs twice: as the product is, and with its rule switched off, wh
 from __future__ import annotations
 
 from membership_changes import HANDING_OVER, Changing, delay, four, shows, step_disk, take_no_part
-from mutants import rings
 from schedule import Case, apart, both_ways, catch, claim, finished, put, seen_by, settle, write
 from world import Call, World, name_of
 
@@ -16,6 +15,7 @@ from kvnode.config import StoreConfig
 from kvnode.core import membership
 from kvnode.core.load import Load
 from kvnode.core.quorum import Quorums
+from scripts.harness.simulator.mutants import membership as rings
 
 # -- R39: one ring follows another, whoever is away
 

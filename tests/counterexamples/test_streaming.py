@@ -8,7 +8,6 @@ from __future__ import annotations
 import itertools
 
 from membership_changes import HANDING_OVER, Changing, four, hold_disk_when, neighbour, shows, shows_nothing, step_disk
-from mutants import rings
 from reaping import removed_at
 from schedule import Case, apart, applied, both_ways, catch, claim, finished, propose_and_die, put, settle
 
@@ -16,6 +15,7 @@ from kvclient.wire import messages as m
 from kvnode.config import Limits, StoreConfig
 from kvnode.core import membership
 from kvnode.core.quorum import Quorums
+from scripts.harness.simulator.mutants import membership as rings
 
 # -- what the new owners must have
 

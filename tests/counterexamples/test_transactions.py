@@ -11,7 +11,6 @@ from __future__ import annotations
 from itertools import permutations, product
 from typing import Any
 
-from mutants import purge, transactions
 from reaping import GRACE_S, WINDOW_S, absent_everywhere
 from schedule import Case, Caught, apart, both_ways, catch, claim, finished, put, settle, watch
 from world import Call, World, keep, put_over
@@ -19,6 +18,7 @@ from world import Call, World, keep, put_over
 from kvclient.wire import messages as m
 from kvclient.wire.frames import pack
 from kvnode.config import Limits, StoreConfig
+from scripts.harness.simulator.mutants import purge, transactions
 
 
 def key_at(world: World, primary: int, number: int = 0) -> str:

@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 
 import pytest
-from mutants import merging
 from property.onekey import Schedule, Wrong
+
+from scripts.harness.simulator.mutants import crdt
 
 
 def run(seeds: range) -> None:
@@ -24,13 +25,13 @@ def test_whatever_is_shown_is_what_its_operations_mean(first: int) -> None:
 @pytest.mark.parametrize(
     "plant",
     [
-        merging.actors_outlive_crashes,
-        merging.the_register_has_one_name,
-        merging.overlays_replace_each_other,
-        merging.commits_drop_what_merges,
-        merging.only_the_latest_is_folded,
-        merging.joins_keep_what_was_removed,
-        merging.a_removal_is_no_operation,
+        crdt.actors_outlive_crashes,
+        crdt.the_register_has_one_name,
+        crdt.overlays_replace_each_other,
+        crdt.commits_drop_what_merges,
+        crdt.only_the_latest_is_folded,
+        crdt.joins_keep_what_was_removed,
+        crdt.a_removal_is_no_operation,
     ],
 )
 def test_a_planted_mistake_is_found(

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable
 
 import pytest
-from mutants import transactions
 from property.transactions import Walk, Wrong
 
 from kvnode.core.model import dedup
+from scripts.harness.simulator.mutants import transactions
 
 
 def run(seeds: range) -> None:

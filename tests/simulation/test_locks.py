@@ -6,12 +6,12 @@ import asyncio
 from typing import Any
 
 import pytest
-from simulation.run import config_of
-from simulation.scenario import Cluster
 
 import kvclient
 from kvclient import runtime
 from kvnode.simulation.world import SimWorld
+from scripts.harness.simulator.run import config_of
+from scripts.harness.simulator.scenario import Cluster
 
 pytestmark = pytest.mark.patches
 TTL_S = 2.0

@@ -4,10 +4,11 @@ section 4)."""
 from __future__ import annotations
 
 import pytest
-from mutants.registry import MUTANTS, Mutant
-from simulation.campaign import campaign
-from simulation.run import run
-from simulation.swarm import Bias, draw
+
+from scripts.harness.simulator.campaign import campaign
+from scripts.harness.simulator.mutants.registry import MUTANTS, Mutant
+from scripts.harness.simulator.run import run
+from scripts.harness.simulator.swarm import Bias, draw
 
 pytestmark = pytest.mark.patches
 

@@ -9,12 +9,13 @@ import sys
 from pathlib import Path
 
 import pytest
-from simulation.campaign import planted, run_planted
-from simulation.explain import explain, key_of
-from simulation.run import run
-from simulation.scenario import Scenario
-from simulation.shrink import shrink
-from simulation.swarm import draw
+
+from scripts.harness.simulator.campaign import planted, run_planted
+from scripts.harness.simulator.explain import explain, key_of
+from scripts.harness.simulator.run import run
+from scripts.harness.simulator.scenario import Scenario
+from scripts.harness.simulator.shrink import shrink
+from scripts.harness.simulator.swarm import draw
 
 ROOT = Path(__file__).resolve().parents[2]
 SEEDS = (1, 6, 9, 22)
@@ -23,7 +24,9 @@ MISTAKE = "one_acknowledgement_is_enough"
 
 def digests_elsewhere(hash_seed: str) -> list[str]:
     """Return the digests of the seeds as a process of its own finds them."""
-    program = f"from simulation.campaign import run_seed; print(*[run_seed(seed).digest for seed in {SEEDS}])"
+    program = (
+        f"from scripts.harness.simulator.campaign import run_seed; print(*[run_seed(seed).digest for seed in {SEEDS}])"
+    )
     paths = os.pathsep.join([str(ROOT), str(ROOT / "client"), str(ROOT / "tests"), *sys.path])
     environment = {**os.environ, "PYTHONPATH": paths, "PYTHONHASHSEED": hash_seed}
     done = subprocess.run([sys.executable, "-c", program], env=environment, check=True, capture_output=True, text=True)

@@ -6,16 +6,16 @@ import random
 from collections import Counter
 
 import pytest
-from simulation.faults import KINDS, LASTING, Weather, weather_of
-from simulation.nemesis import BLOWS
-from simulation.oracle import Oracle
-from simulation.scenario import Cluster, Fault
-from simulation.swarm import FS, SHAPES, draw
-from simulation.violation import Violation
 
 from kvclient.wire.values import NO_BALLOT, Ballot, body_pack
 from kvnode.core.model.record import EMPTY_IMAGE, Record, entry_make
 from kvnode.core.model.version import ballot_make, version_eventual, version_strong
+from scripts.harness.simulator.faults import KINDS, LASTING, Weather, weather_of
+from scripts.harness.simulator.nemesis import BLOWS
+from scripts.harness.simulator.oracle import Oracle
+from scripts.harness.simulator.scenario import Cluster, Fault
+from scripts.harness.simulator.swarm import FS, SHAPES, draw
+from scripts.harness.simulator.violation import Violation
 
 SEEDS = range(400)
 FIVE = Cluster(nodes=5, replicas=5, q1=3, q2=3)

@@ -5,9 +5,10 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
-from simulation.campaign import run_seed
-from simulation.run import run
-from simulation.swarm import STEADY, Bias, draw
+
+from scripts.harness.simulator.campaign import run_seed
+from scripts.harness.simulator.run import run
+from scripts.harness.simulator.swarm import STEADY, Bias, draw
 
 CHUNK = 25
 CHUNKS = 10

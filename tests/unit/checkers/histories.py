@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import replace
 from random import Random
 
-from checkers.keyed import KeyHistory, by_key
-from checkers.operation import Function, Mode, Operation, Value
+from scripts.harness.checkers.keyed import KeyHistory, by_key
+from scripts.harness.checkers.operation import Function, Mode, Operation, Value
 
 
 def _operation(f: Function, value: Value, call: int, ret: int | None, mode: Mode, **fields: object) -> Operation:

@@ -9,12 +9,12 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from checkers.history import dump
-from checkers.operation import Operation
 from click.testing import CliRunner, Result
 from unit.checkers.histories import counted, good_history, history, read, weak_wrote, wrote
 
 from scripts import check_history
+from scripts.harness.checkers.history import dump
+from scripts.harness.checkers.operation import Operation
 
 BAD = [
     wrote("<a>", 0, 1_000_000),

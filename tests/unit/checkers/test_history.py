@@ -7,7 +7,8 @@ import json
 from itertools import count
 
 import pytest
-from checkers.history import HistoryError, Operation, Recorder, describe, dump, loads
+
+from scripts.harness.checkers.history import HistoryError, Operation, Recorder, describe, dump, loads
 
 INVOKE = {"i": 0, "process": 0, "type": "invoke", "f": "read", "key": "k", "time": 1}
 OK = {"i": 0, "process": 0, "type": "ok", "f": "read", "key": "k", "time": 2, "value": "a"}

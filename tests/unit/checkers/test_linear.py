@@ -7,10 +7,6 @@ from random import Random
 from typing import Any, cast
 
 import pytest
-from checkers.keyed import KeyHistory, by_key
-from checkers.linear import LINEAR, finding, is_linearizable, verdict
-from checkers.operation import Operation, Value
-from checkers.search import Verdict
 from unit.checkers.histories import (
     counted,
     created,
@@ -24,6 +20,11 @@ from unit.checkers.histories import (
     weak_read,
     wrote,
 )
+
+from scripts.harness.checkers.keyed import KeyHistory, by_key
+from scripts.harness.checkers.linear import LINEAR, finding, is_linearizable, verdict
+from scripts.harness.checkers.operation import Operation, Value
+from scripts.harness.checkers.search import Verdict
 
 
 @pytest.mark.parametrize(

@@ -9,10 +9,6 @@ from random import Random
 from types import ModuleType
 
 import pytest
-from checkers.keyed import KeyHistory, by_key
-from checkers.linear import MIXED, finding, is_linearizable, verdict
-from checkers.operation import Operation, Value
-from checkers.search import Verdict
 from unit.checkers.histories import (
     created,
     damaged,
@@ -27,6 +23,11 @@ from unit.checkers.histories import (
     weak_wrote,
     wrote,
 )
+
+from scripts.harness.checkers.keyed import KeyHistory, by_key
+from scripts.harness.checkers.linear import MIXED, finding, is_linearizable, verdict
+from scripts.harness.checkers.operation import Operation, Value
+from scripts.harness.checkers.search import Verdict
 
 MODEL = Path(__file__).parents[3] / "docs" / "model" / "regmodel.py"
 

@@ -6,10 +6,11 @@ from functools import cache
 from random import Random
 
 import pytest
-from checkers.keyed import NEVER_NS
-from checkers.operation import Value
-from checkers.search import Verdict, explain
-from checkers.steps import Kind, Step
+
+from scripts.harness.checkers.keyed import NEVER_NS
+from scripts.harness.checkers.operation import Value
+from scripts.harness.checkers.search import Verdict, explain
+from scripts.harness.checkers.steps import Kind, Step
 
 
 def has_an_order(steps: list[Step], initial: Value) -> bool:

@@ -11,7 +11,8 @@ from random import Random
 from typing import Any
 
 import pytest
-from checkers.serial import Lists, Transaction, check, check_total
+
+from scripts.harness.checkers.serial import Lists, Transaction, check, check_total
 
 Final = dict[str, tuple[int, ...]]
 

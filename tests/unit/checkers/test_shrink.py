@@ -5,12 +5,13 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
-from checkers.keyed import KeyHistory, by_key, returned_ns
-from checkers.linear import finding, is_linearizable
-from checkers.search import Verdict, explain
-from checkers.shrink import smallest_bad_part
-from checkers.steps import steps_of
 from unit.checkers.histories import damaged, good_history, of_key, read, wrote
+
+from scripts.harness.checkers.keyed import KeyHistory, by_key, returned_ns
+from scripts.harness.checkers.linear import finding, is_linearizable
+from scripts.harness.checkers.search import Verdict, explain
+from scripts.harness.checkers.shrink import smallest_bad_part
+from scripts.harness.checkers.steps import steps_of
 
 
 def judge(history: KeyHistory, steps_max: int) -> tuple[bool, int]:

@@ -6,7 +6,6 @@ from typing import Any
 
 import msgspec
 import pytest
-from mutants.merging import accepts_pass_over_what_merges
 from reaping import GRACE_S, WINDOW_S, absent_everywhere
 from schedule import catch
 from world import Call, World, name_of
@@ -15,6 +14,7 @@ from kvclient.wire import messages as m
 from kvclient.wire.crdt import TAG_SIBLINGS, Actor, State, decode, encode
 from kvclient.wire.values import body_content
 from kvnode.config import Limits, StoreConfig
+from scripts.harness.simulator.mutants.crdt import accepts_pass_over_what_merges
 
 
 def pack(what: Any) -> bytes:

@@ -1,0 +1,1 @@
+"""Scripts for trying, testing and measuring kvnode. They run from a clone and are not installed."""

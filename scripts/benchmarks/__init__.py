@@ -1,0 +1,1 @@
+"""Benchmarks of single features, and the parts that the benchmark scripts share."""

@@ -1,0 +1,116 @@
+"""Where the processor time of a request goes on the nodes: the measures of `bench.py --parts`.
+
+While the three nodes serve strong puts, and then strong gets, `perf` looks 500 times in a second of their processor
+time what they are at, and shares that time out.  A look counts for the innermost function that says whose work it is:
+a socket call of the kernel, a library, or a room of ours (ARCHITECTURE.md), together with all of Python's own functions
+that it called.  Needs compiled modules: the interpreter's functions have no names that `perf` could read.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import random
+import re
+import subprocess
+import tempfile
+from collections import Counter
+from collections.abc import Awaitable, Callable, Iterable
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+import psutil  # type: ignore[import-untyped]
+
+import kvclient
+import kvnode
+from kvclient.errors import KvError
+from kvnode.local.statefile import State
+from scripts.benchmarks.common import WARM_UP_S, closed_loop, cpu_s, fill
+
+EVERY_NS: Final = 1_999_000
+OTHERS: Final = "Python, and what is not compiled"
+LIBRARIES: Final = (
+    (re.compile(r"\b(tcp|sock|inet|ip|ep|epoll|eventfd)_"), "kernel: sockets, waiting"),
+    (re.compile(r"\b(ext4|xfs|btrfs|jbd2|blk|submit_bio|vfs_fsync)"), "kernel: files, syncing"),
+    (re.compile(r"rocksdict"), "RocksDB"),
+    (re.compile(r"msgpack|msgspec|crc32c|xxhash"), "msgpack, msgspec, checksums"),
+    (re.compile(r"uvloop"), "event loop"),
+)
+"""What a function's name and library tell, in this order."""
+OURS: Final = re.compile(r"\bCPy(?:Def|Py)_(\w+?)___")
+"""A compiled function; its module, or the room if two modules have the same name."""
+ROOMS: Final = {
+    module.name.partition(".")[0]: module.parent.name
+    for module in Path(kvnode.__path__[0]).parent.glob("kv*/**/*.so")  # kvnode and kvclient, where they are installed
+}
+
+Operation = Callable[[random.Random, str], Awaitable[object]]
+Parts = dict[str, dict[str, float]]
+"""For "put" and "get": microseconds of all nodes together by part."""
+
+
+async def measure(arguments: argparse.Namespace, state: State) -> Parts:
+    """Return what each part takes of a strong put and of a strong get."""
+    value, found = b"v" * arguments.value_bytes, {}
+    nodes = [psutil.Process(node.pid) for node in state.nodes]
+    async with kvclient.connect([node.address for node in state.nodes], timeout=10) as kv:
+        store = kv.store("default", consistency="strong")
+        await fill((f"key{number:08}" for number in range(arguments.keys)), partial(store.put, value=value))
+        operations: dict[str, Operation] = {
+            "put": lambda _, key: store.put(key, value),
+            "get": lambda _, key: store.get(key),
+        }
+        for name, operation in operations.items():
+            looks, used_s, (latencies, _) = await asyncio.gather(
+                _look(nodes, arguments.seconds),
+                _used_s(nodes, arguments.seconds),
+                closed_loop(operation, arguments.concurrency, arguments.keys, arguments.seconds, KvError),
+            )
+            look_us = used_s / looks.total() / len(latencies) * 1e6
+            found[name] = {part: count * look_us for part, count in looks.most_common()}
+    return found
+
+
+async def _used_s(nodes: Iterable[psutil.Process], seconds: float) -> float:
+    await asyncio.sleep(WARM_UP_S)
+    before_s = sum(map(cpu_s, nodes))
+    await asyncio.sleep(seconds)
+    return sum(map(cpu_s, nodes)) - before_s
+
+
+async def _look(nodes: Iterable[psutil.Process], seconds: float) -> Counter[str]:
+    await asyncio.sleep(WARM_UP_S)
+    with tempfile.NamedTemporaryFile(prefix="kvnode-perf-") as file:
+        record = ("record", "--quiet", "--event", "cpu-clock", "--count", str(EVERY_NS), "--call-graph", "dwarf")
+        whom = ("--output", file.name, "--pid", ",".join(str(node.pid) for node in nodes), "--", "sleep", str(seconds))
+        recorder = await asyncio.create_subprocess_exec("perf", *record, *whom)
+        if await recorder.wait():
+            raise SystemExit("perf could not look at the nodes: see above")
+        script = ("perf", "script", "--force", "--no-inline", "--fields", "pid,ip,sym,dso", "--input", file.name)
+        told = await asyncio.to_thread(subprocess.run, script, capture_output=True, text=True, check=True)
+    return Counter(part_of(stack.splitlines()[1:]) for stack in told.stdout.split("\n\n") if stack.strip())
+
+
+def part_of(stack: Iterable[str]) -> str:
+    """Return whose work a look has met: `stack` has a function a line, with its library, the innermost first."""
+    for function in stack:
+        if ours := OURS.search(function):
+            return f"kvnode: {ROOMS.get(ours[1], ours[1])}"
+        for pattern, part in LIBRARIES:
+            if pattern.search(function):
+                return part
+    return OTHERS
+
+
+def rows(found: Parts, before: Parts) -> list[tuple[str, ...]]:
+    """Return the table's rows, the dearest part of a put first; with an earlier measurement, both."""
+    columns = [measured[name] for name in ("put", "get") for measured in (before, found) if measured]
+    parts = sorted({part for column in columns for part in column}, key=lambda part: -found["put"].get(part, 0))
+    made = [(part, *(f"{column.get(part, 0):.1f}" for column in columns)) for part in parts]
+    return [*made, ("all", *(f"{sum(column.values()):.1f}" for column in columns))]
+
+
+def headers(before: Parts) -> tuple[str, ...]:
+    """Return what stands above `rows`."""
+    return ("µs on all nodes", *(("put before", "put", "get before", "get") if before else ("put", "get")))

@@ -1,0 +1,152 @@
+"""What transactions over several keys cost: the measure of `bench.py --transactions`.
+
+Three questions.  How long is the answer to one over two keys on its way, beside that to a strong put, asked in turns?
+How many moves of money between two of many accounts are made a second, and how many does etcd make of the same work,
+which reads both balances and writes them if nobody has changed them since?  And if all move money from or to one
+account, does everybody get his turn?
+
+etcd is measured where it is installed, as in `compare.py`, right after kvnode and with as many clients.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import random
+import statistics
+import tempfile
+import time
+from collections import Counter
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+from typing import Any, Final
+
+import kvclient
+from kvclient.errors import KvError
+from kvnode.local.statefile import State
+from scripts.benchmarks import other_stores
+from scripts.benchmarks.common import WARM_UP_S, quantile_ms
+
+ACCOUNTS: Final = 1000
+HOT: Final = "account-hot"
+_TURNS: Final = 200
+
+Facts = dict[str, Any]
+Move = Callable[[str, str], Awaitable[object]]
+
+
+async def measure(arguments: argparse.Namespace, state: State) -> Facts:
+    """Answer all three questions."""
+    facts: Facts = {}
+    async with kvclient.connect([node.address for node in state.nodes], timeout=30) as kv:
+        facts |= await _latency(kv)
+
+        async def move(source: str, target: str) -> None:
+            async def transfer(transaction: kvclient.Transaction) -> None:
+                held = await transaction.get_many([source, target])
+                transaction.put(source, _balance(held[source]) - 1)
+                transaction.put(target, _balance(held[target]) + 1)
+
+            await kv.atomically(transfer)
+
+        facts["moves"] = await _moves(move, arguments)
+        facts["hot"] = await _moves(move, arguments, is_hot=True)
+    if not (missing := other_stores.PEERS["etcd"].missing()):
+        facts["etcd"] = await _etcd(arguments)
+    else:
+        facts["left_out"] = missing
+    return facts
+
+
+def _balance(item: kvclient.Item | None) -> int:
+    return 0 if item is None else int(item.value)
+
+
+async def _latency(kv: kvclient.Kv) -> Facts:
+    """Ask for one and the other in turns, one at a time, over keys of their own."""
+    puts, transactions = [], []
+    for number in range(_TURNS):
+        begun_s = time.perf_counter()
+        await kv.put(f"one-{number % 50}", b"v" * 100, consistency="strong")
+        between_s = time.perf_counter()
+        steps = {f"{part}-{number % 50}": kvclient.Put(b"v" * 100, create=False) for part in ("two", "more")}
+        await kv.transact(steps)
+        puts.append(between_s - begun_s)
+        transactions.append(time.perf_counter() - between_s)
+    put_s, transact_s = map(statistics.median, (puts, transactions))
+    return {"put_ms": put_s * 1e3, "transact_ms": transact_s * 1e3, "latency_ratio": transact_s / put_s}
+
+
+async def _moves(move: Move, arguments: argparse.Namespace, *, is_hot: bool = False) -> Facts:
+    """Let clients move money as fast as they can, each waiting for one answer at a time."""
+    done, times_s, failed = Counter[int](), list[float](), 0
+    begins_s = time.perf_counter() + WARM_UP_S
+    ends_s = begins_s + arguments.seconds
+
+    async def client(number: int) -> None:
+        nonlocal failed
+        rng = random.Random(number)
+        while (asked_s := time.perf_counter()) < ends_s:
+            source, target = (f"account-{at}" for at in rng.sample(range(ACCOUNTS), 2))
+            try:
+                await move(HOT if is_hot else source, target)
+            except KvError:
+                failed += 1
+                continue
+            if begins_s <= time.perf_counter() < ends_s:
+                done[number] += 1
+                times_s.append(time.perf_counter() - asked_s)
+
+    await asyncio.gather(*map(client, range(arguments.concurrency)))
+    counts = [done[number] for number in range(arguments.concurrency)]
+    return {
+        "per_s": sum(counts) / arguments.seconds,
+        "p50_ms": quantile_ms(times_s, 0.5),
+        "p99_ms": quantile_ms(times_s, 0.99),
+        "slowest_to_mean": min(counts) / max(1e-9, statistics.mean(counts)),
+        "failed": failed,
+    }
+
+
+async def _etcd(arguments: argparse.Namespace) -> Facts:
+    with tempfile.TemporaryDirectory(prefix="kvnode-bench-etcd-") as directory:
+        async with other_stores.etcd(Path(directory)) as calls:
+            client = calls.client
+            txn = client.transactions
+
+            async def move(source: str, target: str) -> None:
+                while True:
+                    held = [await client.get(key.encode()) for key in (source, target)]
+                    revisions = [0 if one is None else one.mod_revision for one in held]
+                    amounts = [0 if one is None else int(one.value) for one in held]
+                    keys = [source.encode(), target.encode()]
+                    is_done, _ = await client.transaction(
+                        compare=[txn.mod(key) == revision for key, revision in zip(keys, revisions, strict=True)],
+                        success=[
+                            txn.put(keys[0], b"%d" % (amounts[0] - 1)),
+                            txn.put(keys[1], b"%d" % (amounts[1] + 1)),
+                        ],
+                        failure=[],
+                    )
+                    if is_done:
+                        return
+
+            return await _moves(move, arguments)
+
+
+def rows(facts: Facts) -> list[tuple[str, str]]:
+    """Return what a person reads."""
+    found = [
+        ("strong put, alone", f"{facts['put_ms']:.2f} ms"),
+        ("transaction over two keys, alone", f"{facts['transact_ms']:.2f} ms ({facts['latency_ratio']:.2f} times)"),
+    ]
+    for name, title in (("moves", f"moves between {ACCOUNTS:,} accounts"), ("hot", "all from one account")):
+        one = facts[name]
+        found.append((title, f"{one['per_s']:,.0f} a second, p50 {one['p50_ms']:.1f} ms, p99 {one['p99_ms']:.1f} ms"))
+    found.append(("the slowest client's share there", f"{facts['hot']['slowest_to_mean']:.2f} of the mean"))
+    if "etcd" in facts:
+        ratio = facts["moves"]["per_s"] / facts["etcd"]["per_s"]
+        found.append(("the same moves in etcd", f"{facts['etcd']['per_s']:,.0f} a second (kvnode: {ratio:.2f} times)"))
+    else:
+        found.append(("etcd", facts["left_out"]))
+    return found

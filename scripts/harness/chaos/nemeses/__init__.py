@@ -1,0 +1,1 @@
+"""Nemeses: the faults that a chaos run injects into real processes."""

@@ -1,0 +1,83 @@
+"""The nemeses that exchange certificates, and their CA, in the steps of docs/security.md, while clients go on (S7).
+
+Decides and leaves to others what `nemeses` does.  A step is over when every node has taken it, so one that is down or
+paused holds up the next.  In the end each node must show its new certificate to somebody who knows only the present CA.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+import time
+from collections.abc import Callable
+from typing import Final
+
+from kvclient.net.tls import context_of
+from kvnode import config as configuration
+from kvnode.config import Config
+from kvnode.local import statefile
+from kvnode.local.fault_cluster import ASK_TIMEOUT_S
+from kvnode.security import certificates
+from kvnode.server.process import RENEWED
+from scripts.harness.chaos.cluster import Cluster, LocalError
+from scripts.harness.chaos.nemeses.base import NOTHING_FAILS, Attack, nemesis
+
+_POLL_S: Final = 0.5
+
+
+@nemesis(NOTHING_FAILS, "certificates")
+async def rotate_certs(attack: Attack) -> None:
+    """Give every node a new key and certificate of the same CA, three times."""
+    for _ in range(3):
+        await _step(attack, _make_anew, "every node has a new certificate")
+    await _check_shown(attack)
+
+
+@nemesis(NOTHING_FAILS, "certificates")
+async def rotate_ca(attack: Attack) -> None:
+    """Exchange the CA in three steps: begin a new one, give every node a certificate of it, end the old one."""
+    await _step(attack, certificates.begin_authority, "every node knows a new CA")
+    await _step(attack, certificates.make, "every node has a certificate of it")
+    await _step(attack, certificates.end_old_authorities, "the old CA counts no more")
+    await _check_shown(attack)
+
+
+def _make_anew(config: Config) -> None:
+    for node in config.nodes:
+        config.pair(node.id)[0].unlink(missing_ok=True)
+    certificates.make(config)
+
+
+async def _step(attack: Attack, change: Callable[[Config], object], words: str) -> None:
+    """Change the files, and let nodes read them until each has.  Raises LocalError."""
+    cluster = attack.cluster
+    config = configuration.load(cluster.directory / statefile.CONFIG_FILE)  # it has newcomers, too
+    await asyncio.to_thread(change, config)
+    before, began_s = _renewals(cluster), time.monotonic()
+    while behind := [name for name, count in _renewals(cluster).items() if count == before.get(name)]:
+        if time.monotonic() - began_s > ASK_TIMEOUT_S:
+            raise LocalError(f"{', '.join(behind)} did not take the new files within {ASK_TIMEOUT_S:g} s")
+        await cluster.reload()
+        await asyncio.sleep(_POLL_S)
+    attack.say(words)
+    await attack.wait(0.28)
+
+
+def _renewals(cluster: Cluster) -> dict[str, int]:
+    """Return how often each node has taken what the files hold."""
+    logs = cluster.directory / statefile.LOGS
+    return {name: (logs / f"{name}.log").read_text("utf-8", "replace").count(RENEWED) for name in cluster.names}
+
+
+async def _check_shown(attack: Attack) -> None:
+    """Raise LocalError or OSError unless every node shows what its file holds; beside other faults it may be down."""
+    if not attack.is_alone:
+        return
+    cluster = attack.cluster
+    context = context_of(ssl.PROTOCOL_TLS_CLIENT, str(cluster.config.ca))
+    for name, (host, port) in zip(cluster.names, cluster.hosts, strict=True):
+        _, writer = await asyncio.open_connection(host, port, ssl=context)
+        shown = writer.get_extra_info("ssl_object").getpeercert(binary_form=True)
+        writer.transport.abort()
+        if shown != ssl.PEM_cert_to_DER_cert(cluster.config.pair(name)[0].read_text()):
+            raise LocalError(f"{name} still shows the certificate that it had before")

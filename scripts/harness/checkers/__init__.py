@@ -1,0 +1,1 @@
+"""Checkers for recorded histories: linearizability, serializability, sessions and convergence."""

@@ -1,0 +1,71 @@
+"""A session never goes back: each of its answers contains what it was told before (R49).
+
+What it was told by its own changes is judged like any acknowledged strong change, but for its own reads only; what it
+was shown, by versions, which rise along chosen changes.  A key that may have been absent in between is excused: it may
+have been purged, and its new life begins below the old one.  Who goes on with a token goes on under the session's name.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import replace
+from typing import Final
+
+from kvclient.wire.values import NO_VERSION, Version, etag_parse
+from scripts.harness.checkers import superseded
+from scripts.harness.checkers.keyed import KeyHistory, returned_ns, shows, value_shown
+from scripts.harness.checkers.operation import Operation, describe
+from scripts.harness.checkers.report import Finding
+from scripts.harness.checkers.versions import Absences, may_leave_absent
+
+NAME: Final = "sessions"
+
+
+def check(history: KeyHistory) -> Finding | None:
+    """Return the first answer to a session that lacks what it had been told."""
+    for session in sorted({operation.session for operation in history.operations} - {""}):
+        own = [operation for operation in history.operations if operation.session == session]
+        if finding := own_changes_are_seen(NAME, history, own) or _goes_back(history, own):
+            return finding
+    return None
+
+
+def own_changes_are_seen(name: str, history: KeyHistory, own: list[Operation]) -> Finding | None:
+    """Return the first of `own` reads that does not know one of `own` changes: who else was answered does not count."""
+    numbers = {operation.index for operation in own}
+    finding = superseded.check(
+        history.part(
+            replace(operation, mode="strong" if operation.is_read else operation.mode)
+            if operation.index in numbers
+            else replace(operation, status="info" if operation.may_change else "fail")
+            for operation in history.operations
+        )
+    )
+    return finding and replace(finding, checker=name)
+
+
+def _goes_back(history: KeyHistory, own: Iterable[Operation]) -> Finding | None:
+    absences = Absences(filter(may_leave_absent, history.operations))
+    told: list[tuple[Version, Operation]] = []
+    for answer in own:
+        if not answer.is_ok:
+            continue
+        version = etag_parse(answer.saw_etag or "") or NO_VERSION
+        if shows(answer):
+            ended = replace(answer, call_ns=returned_ns(answer))  # what happens meanwhile may be in it
+            for before, earlier in told:
+                is_past = returned_ns(earlier) < answer.call_ns and before > version
+                made = replace(earlier, call_ns=_made_ns(history, earlier))
+                if is_past and not absences.may_lie_between(made, ended):
+                    what = f"operation {answer.index}, {describe(answer)}, does not contain what its session was told "
+                    what += f"by operation {earlier.index}, {describe(earlier)}"
+                    return Finding(NAME, history.key, what, [earlier, answer])
+        if version:
+            told.append((version, answer))
+    return None
+
+
+def _made_ns(history: KeyHistory, answer: Operation) -> int:
+    """Return since when what an answer shows may have stood: it may have been deleted long before it was shown, for a
+    session is answered by one replica, which may lag, or from memory (R49, R78)."""
+    return min((writer.call_ns for writer in history.writers.get(value_shown(answer), ())), default=0)

@@ -1,0 +1,1 @@
+"""Deterministic simulation testing: random scenarios on virtual time, checked by an oracle."""

@@ -1,0 +1,226 @@
+"""The timeline of one key in one run: what clients asked and got, what nodes said to each other, what disks held.
+
+Decides: which of a run's thousands of moments concern the key, and how each is told in one line.  Leaves to others: the
+run, which is the same with and without a listener, and the colours (`scripts/simulate.py`).
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any, Final, Literal
+
+from kvclient.wire import messages as m
+from kvclient.wire.frames import Decoder
+from kvclient.wire.values import BODY_HEADER_BYTES, body_content, body_version
+from kvnode.core.model.record import Image
+from kvnode.core.paxos.register import digest_parse
+from kvnode.simulation.clocks import WALL_EPOCH_MS
+from kvnode.simulation.loop import EPOCH_S
+from scripts.harness.checkers.operation import describe
+from scripts.harness.simulator.quiescence import own_key
+from scripts.harness.simulator.run import Trial, problems
+from scripts.harness.simulator.scenario import Scenario
+from scripts.harness.simulator.violation import Violation
+
+Sort = Literal["fault", "client", "message", "disk", "verdict"]
+
+_BALLOT: Final = struct.Struct(">QQIQ")
+_FRAME_BYTES_MAX: Final = 64 << 20
+_read: Final = m.reader(m.GREETINGS, m.HEARTBEATS, m.CLIENT_REQUESTS, m.CLIENT_ANSWERS, m.BETWEEN_NODES)
+
+
+@dataclass(frozen=True)
+class Line:
+    """One moment."""
+
+    at_ms: float
+    sort: Sort
+    who: str
+    what: str
+
+
+def key_of(scenario: Scenario, text: str) -> str:
+    """Return the key that a problem's text names, or the first of the scenario."""
+    words = text.replace("'", " ").replace("/", " ").replace(":", " ").replace(",", " ").split()
+    keys = (*scenario.keys, *map(own_key, range(scenario.cluster.nodes)))
+    return next((key for key in keys if key in words), keys[0])
+
+
+def explain(scenario: Scenario, key: str) -> list[Line]:
+    """Run a scenario again and return the timeline of a key."""
+    trial = Trial(scenario)
+    telling = _Telling(trial, key)
+    try:
+        with problems():
+            trial.go()
+    except Violation as violation:
+        telling.tell("verdict", "", str(violation))
+    telling.tell_operations()
+    trial.world.close()
+    return sorted(telling.lines, key=lambda line: line.at_ms)
+
+
+class _Telling:
+    """Listens to a run."""
+
+    def __init__(self, trial: Trial, key: str) -> None:
+        self.lines: list[Line] = []
+        self._trial, self._key = trial, key
+        self._name = b"default\0" + key.encode()
+        self._decoders: dict[tuple[str, str, int], Decoder] = {}
+        self._asked: set[tuple[str, str, int]] = set()
+        """Requests about the key that wait: from, to, number."""
+        self._disks: dict[int, str] = {}
+        world = trial.world
+        self._hosts = {host.node_id: host.name for host in world.hosts}
+        world.on_event = lambda kind, at, *facts: self.tell("fault", "", " ".join((kind, *facts)))
+        world.network.on_bytes = self._on_bytes
+        for host in world.hosts:
+            host.disk.on_written = self._also(host.disk.on_written)
+
+    def tell(self, sort: Sort, who: str, what: str) -> None:
+        """Add a line."""
+        self.lines.append(Line(self._trial.world.now_ms, sort, who, what))
+
+    def tell_operations(self) -> None:
+        """Add what clients asked and got, once the run is over."""
+        watch = self._trial.watch
+        for operation in (*watch.recorder.operations, *watch.last_writes.operations):
+            if operation.key != self._key:
+                continue
+            who = f"process {operation.process}"
+            asked = describe(operation).partition(" -> ")[0]
+            self.lines.append(Line(operation.call_ns / 1e6 - EPOCH_S * 1000, "client", who, f"asks: {asked}"))
+            if operation.return_ns is not None:
+                at_ms = operation.return_ns / 1e6 - EPOCH_S * 1000
+                self.lines.append(Line(at_ms, "client", who, describe(operation)))
+
+    # -- disks
+
+    def _also(self, before: Callable[[int, bytes, Image], None] | None) -> Callable[[int, bytes, Image], None]:
+        def on_written(index: int, key: bytes, image: Image) -> None:
+            if key[2:] == self._name:
+                held = self._image(image)
+                if self._disks.get(index) != held:
+                    self._disks[index] = held
+                    self.tell("disk", self._disk_name(index), held)
+            if before is not None:
+                before(index, key, image)
+
+        return on_written
+
+    def _disk_name(self, replica: int) -> str:
+        hosts = self._trial.world.hosts
+        return next((host.name for host in hosts if host.replica == replica), f"disk {replica}")
+
+    def _image(self, image: Image) -> str:
+        parts = [f"promised {self._ballot(image.promised)}"]
+        if image.accepted_ballot:
+            parts.append(f"accepted {self._ballot(image.accepted_ballot)} {self._body(image.accepted.body)}")
+        if image.committed_ballot:
+            parts.append(f"committed {self._ballot(image.committed_ballot)} {self._body(image.committed.body)}")
+        if image.overlay:
+            parts.append(f"overlay {self._body(image.overlay[1:])}")
+        return "; ".join(parts)
+
+    # -- messages
+
+    def _on_bytes(self, source: str, target: str, number: int, data: bytes) -> None:
+        decoder = self._decoders.setdefault((source, target, number), Decoder(_FRAME_BYTES_MAX, _read))
+        for batch in decoder.feed(data):
+            for message in batch:
+                self._on_message(source, target, message)
+
+    def _on_message(self, source: str, target: str, message: Any) -> None:
+        if isinstance(message, m.Commits):
+            for key, ballot in zip(message.commits[::2], message.commits[1::2], strict=True):
+                if key[2:] == self._name:
+                    self.tell("message", f"{source} > {target}", f"mark {self._ballot(ballot)}")
+            return
+        number = getattr(message, "number", 0)
+        if self._name in (getattr(message, "name", b""), getattr(message, "key", b"")[2:]):
+            self._asked.add((source, target, number))
+        elif not number or (target, source, number) not in self._asked:
+            return
+        self.tell("message", f"{source} > {target}", self._message(message))
+
+    def _message(self, message: Any) -> str:
+        tell, name = _TELL.get(type(message)), type(message).__name__.lower()
+        return f"{name} {tell(self, message)}" if tell else name
+
+    def _promise(self, promise: m.Promise) -> str:
+        accepted, committed = promise.accepted_ballot, promise.committed_ballot
+        parts = [f"accepted {self._ballot(accepted)} {self._body(promise.accepted_body)}"] if accepted else []
+        parts += [f"committed {self._ballot(committed)} {self._body(promise.committed_body)}"] if committed else []
+        parts += [f"overlay {self._body(promise.overlay[1:])}"] if promise.overlay else []
+        return "; ".join([*parts, f"before {self._ballot(promise.promised)}"])
+
+    def _accept(self, accept: m.Accept) -> str:
+        cached = " without a prepare" if accept.base else ""
+        mark = f", mark {self._ballot(accept.commit)}" if accept.commit else ""
+        record = f"{self._ballot(accept.ballot)} {self._body(accept.body)}"
+        return f"{record}{cached}, next {self._ballot(accept.next_ballot)}{mark}"
+
+    def _digest(self, message: m.Digest) -> str:
+        digest = digest_parse(message.digest)
+        parts = [f"accepted {self._ballot(digest.accepted_ballot)}"] if digest.accepted_ballot else []
+        parts += [f"committed {self._ballot(digest.committed_ballot)}"] if digest.committed_ballot else []
+        parts += [f"overlay {self._version(digest.overlay_version)}"] if digest.overlay_version else []
+        return "; ".join(parts) or "nothing"
+
+    # -- values
+
+    def _ballot(self, ballot: bytes) -> str:
+        if not ballot:
+            return "-"
+        stamp, node, incarnation, number = _BALLOT.unpack(ballot)
+        if node == 0xFFFF_FFFF_FFFF_FFFF:
+            return f"<{self._stamp(stamp)}>"
+        return f"<{self._stamp(stamp)} {self._hosts.get(node, '?')}/{incarnation}#{number}>"
+
+    @staticmethod
+    def _stamp(stamp: int) -> str:
+        counter = stamp & 0xFFFF
+        return f"{(stamp >> 16) - WALL_EPOCH_MS}" + (f".{counter}" if counter else "")
+
+    def _version(self, version: bytes) -> str:
+        if not version:
+            return "-"
+        stamp, last = struct.unpack(">QQ", version[28:])
+        base = self._ballot(version[:28]) if any(version[:28]) else "<>"
+        return f"{base}+{last}" if not stamp else f"{base}+{self._stamp(stamp)}@{self._hosts.get(last, '?')}"
+
+    def _body(self, body: bytes) -> str:
+        if not body:
+            return "nothing"
+        content = body_content(body)
+        value = "tombstone" if len(body) <= BODY_HEADER_BYTES else content[1:25].decode(errors="replace").rstrip(".")
+        return f"{value} {self._version(body_version(body))}"
+
+
+_TELL: Final[dict[type[m.Message], Callable[[_Telling, Any], str]]] = {
+    m.Prepare: lambda telling, message: telling._ballot(message.ballot),
+    m.Promise: _Telling._promise,
+    m.Accept: _Telling._accept,
+    m.Accepted: lambda telling, message: (
+        f"shows overlay {telling._body(message.overlay[1:])}" if message.overlay else ""
+    ),
+    m.Nack: lambda telling, message: telling._ballot(message.promised),
+    m.Commit: lambda telling, message: f"{telling._ballot(message.ballot)} {telling._body(message.body)}",
+    m.UnknownBallot: lambda telling, message: telling._ballot(message.ballot),
+    m.Read: lambda telling, message: "of the whole state" if message.what else "of the digest",
+    m.Digest: _Telling._digest,
+    m.Entry: lambda telling, message: telling._body(message.entry[1:]),
+    m.Written: lambda telling, message: "superseded" if message.superseded else "",
+    m.Refused: lambda telling, message: str(message.code),
+    m.Failed: lambda telling, message: f"{message.code}, {message.outcome}",
+    m.Item: lambda telling, message: telling._body(message.body),
+    m.Conflict: lambda telling, message: telling._body(message.body),
+    m.Applied: lambda telling, message: telling._version(message.version),
+    m.Stamped: lambda telling, message: telling._version(message.stamp[1:]),
+    m.Mutate: lambda telling, message: f"attempt {message.attempt}",
+    m.Get: lambda telling, message: "strong" if message.strong else f"eventual r={message.r}",
+    m.Write: lambda telling, message: f"w={message.w}" + (" stamped" if message.stamp else ""),
+}

@@ -1,0 +1,150 @@
+"""Changes of the set of nodes, made while everything else goes on (R39-R44).
+
+Decides: what an operator does, in which order, and that in the end each change has come to its end.  Leaves to others:
+which changes a run has (`swarm`), and what must hold of the disks (`oracle`).
+
+There is one operator, who asks whatever node answers him, again and again.  He exchanges a disk only when all nodes are
+there and know that the one before has its successor: two that are gone for good are more than a quorum survives.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine
+from typing import Any, Final
+
+import kvclient
+from kvclient.wire import messages as m
+from kvnode.cluster.view import EPOCH
+from kvnode.core.membership import Epoch, pack_ring
+from kvnode.core.quorum import Quorums
+from kvnode.simulation.world import SimHost, SimWorld
+from scripts.harness.simulator.nemesis import Nemesis
+from scripts.harness.simulator.scenario import Change, Scenario
+from scripts.harness.simulator.violation import broken
+
+ASK_S: Final = 0.05
+ANSWER_S: Final = 8.0
+ABORTED_PART: Final = 0.1
+"""How often he thinks better of it."""
+END_S: Final = 120.0
+"""Within which a change must end once all faults have."""
+
+
+class Rings:
+    """The operator of one run."""
+
+    def __init__(self, world: SimWorld, scenario: Scenario, nemesis: Nemesis) -> None:
+        self._world, self._changes, self._nemesis = world, scenario.changes, nemesis
+        self.said: dict[str, Any] = {}
+        """What he was told last."""
+
+    async def run(self) -> None:
+        """Make one change after the other."""
+        start_ms = self._world.now_ms
+        async with kvclient.connect(self._world.addresses) as kv:
+            for change in self._changes:
+                await asyncio.sleep(max(0.0, (start_ms + change.at_ms - self._world.now_ms) / 1000))
+                self._world.tell("change", change.what, str(change.node))
+                await _MAKE[change.what](self, kv, self._world.hosts[change.node])
+
+    async def end(self) -> None:
+        """Wait until every member goes by one ring, and nobody lets anything go."""
+        end_s = self._world.loop.now_s + END_S
+        while left := self._unfinished():
+            if self._world.loop.now_s > end_s:
+                broken("a change never ends", f"{left}; the operator was told {self.said}")
+            await asyncio.sleep(ASK_S)
+
+    def _unfinished(self) -> str:
+        nodes = [host.node for host in self._world.members if host.is_serving]
+        epochs = {node.view.membership.number for node in nodes}
+        if len(epochs) > 1 or any(node.view.epoch not in epochs for node in nodes):
+            return f"the nodes go by rings {sorted(epochs)}"
+        if any(node.view.membership.is_joint for node in nodes):
+            return "a ring is joint"
+        if going := [
+            host.name for host in self._world.members if host.is_up and host.node.state in ("leaving", "left")
+        ]:
+            return f"{going} have not ended"
+        leaving = [node.identities.own.name for node in nodes if node.repair.handover.leaving]
+        return f"{leaving} let go what they owned" if leaving else ""
+
+    # -- what he does
+
+    async def _join(self, kv: kvclient.Kv, host: SimHost) -> None:
+        if not host.is_up:
+            self._nemesis.start(host.index)
+        await self._until_done(kv, "join", host, lambda: _is_member(self._world, host))
+
+    async def _leave(self, kv: kvclient.Kv, host: SimHost) -> None:
+        await self._until_done(kv, "leave", host, lambda: not _is_member(self._world, host))
+
+    async def _replace(self, kv: kvclient.Kv, host: SimHost) -> None:
+        while self._unfinished() or not all(other.is_serving for other in self._world.members):
+            await asyncio.sleep(ASK_S)
+        self._nemesis.exchange_disk(host.index)
+        await self._until_done(kv, "replace", host, lambda: _is_member(self._world, host))
+
+    async def _apply(self, kv: kvclient.Kv, host: SimHost) -> None:
+        """Give a node another weight, and all stores other quorums of as many copies."""
+        rng = self._world.loop.current.rng
+        weight, (copies, _, _) = round(rng.uniform(0.3, 3.0), 3), _latest(self._world).ring.quorums("default")
+        q2 = rng.randint(min(2, copies), copies)
+        sizes = Quorums(copies, rng.randint(copies + 1 - q2, copies), q2)
+
+        def is_done() -> bool:
+            ring = _latest(self._world).ring
+            return ring.quorums("default") == sizes and any(node.weight == weight for node in ring.nodes)
+
+        while not is_done():
+            record = _latest(self._world)
+            nodes = [node._replace(weight=weight) if node.id == host.name else node for node in record.ring.nodes]
+            if not any(node.id == host.name for node in nodes):  # it has left meanwhile
+                return
+            stores = dict.fromkeys(record.ring.stores, sizes)
+            await self._ask(kv, "apply", host, pack_ring(record.ring._replace(nodes=tuple(nodes), stores=stores)))
+            await asyncio.sleep(ASK_S)
+
+    async def _until_done(self, kv: kvclient.Kv, what: str, host: SimHost, is_done: Callable[[], bool]) -> None:
+        rng = self._world.loop.current.rng
+        while not is_done():
+            await self._ask(kv, what, host)
+            if rng.random() < ABORTED_PART:
+                await asyncio.sleep(rng.random())
+                await self._ask(kv, "abort", host)
+            await asyncio.sleep(ASK_S)
+
+    async def _ask(self, kv: kvclient.Kv, what: str, host: SimHost, ring: bytes = b"") -> None:
+        """Ask some node for a change; what it says does not count, for he may never hear it."""
+        links = [link for link in kv._cluster.links.values() if link.is_open]
+        if links:
+            link = self._world.loop.current.rng.choice(links)
+            question = m.Change(0, what, host.name, "", 0, ring)
+            answer = await link.ask(question, self._world.loop.now_s + ANSWER_S)
+            self.said = answer.facts if isinstance(answer, m.Result) else {"answer": repr(answer)}
+
+
+def _latest(world: SimWorld) -> Epoch:
+    return max((host.node.view.membership for host in world.members if host.has_run), key=lambda record: record.number)
+
+
+def _is_member(world: SimWorld, host: SimHost) -> bool:
+    """Return whether the latest ring that stands has the node whose disk a host has now."""
+    records = [other.node.view.membership for other in world.hosts if other.is_serving]
+    latest = max(records, key=lambda record: record.number, default=None)
+    if latest is None:
+        return False
+    if latest.number == EPOCH:
+        return host.index < len(latest.ring.nodes) and host.replica == host.index
+    return any(node.node_id == host.node_id for node in latest.ring.nodes)
+
+
+_MAKE: Final[dict[str, Callable[[Rings, kvclient.Kv, SimHost], Coroutine[Any, Any, None]]]] = {
+    "apply": Rings._apply,
+    "join": Rings._join,
+    "leave": Rings._leave,
+    "replace": Rings._replace,
+}
+
+__all__ = ["Change", "Rings"]

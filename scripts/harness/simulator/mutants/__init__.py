@@ -1,0 +1,1 @@
+"""Mutants: deliberate protocol bugs that the simulator must detect."""

@@ -1,0 +1,137 @@
+"""Values that merge, where an operation is lost, undone or counted twice (R84-R88)."""
+
+from __future__ import annotations
+
+from copy import copy
+from typing import Any
+
+from kvclient.net.connection import UNSENT
+from kvclient.ops import retry, write
+from kvclient.wire.crdt import Actor, decode, encode
+from kvclient.wire.messages import REMOVE, Conflict, Item
+from kvclient.wire.values import ENTRY_MERGES, body_content, body_times, body_version
+from kvnode.coordinator.eventual import crdt as merges
+from kvnode.coordinator.eventual.crdt import Merges
+from kvnode.core.model import crdt
+from kvnode.core.model.record import NO_ENTRY, entry_version
+from kvnode.core.model.version import version_stamp
+from kvnode.core.paxos import proposer
+from kvnode.core.paxos.register import Register
+from scripts.harness.simulator.patching import Patcher
+
+
+def actors_outlive_crashes(patch: Patcher) -> None:
+    actor = crdt._actor
+    patch.setattr(crdt, "_actor", lambda seen, who: actor(seen, who._replace(since=who.writer & ~0xFFFFFF)))
+
+
+def the_register_has_one_name(patch: Patcher) -> None:
+    actor = crdt._actor
+    patch.setattr(crdt, "_actor", lambda seen, who: actor(seen, who) if who.writer else Actor(bytes(16)))
+
+
+def overlays_replace_each_other(patch: Patcher) -> None:
+    store = Register.store
+
+    def replaced(register: Any, entry: Any) -> Any:
+        if entry[0] & ENTRY_MERGES:
+            register.latest = register.latest._replace(overlay=NO_ENTRY)
+        return store(register, entry)
+
+    patch.setattr(Register, "store", replaced)
+
+
+def commits_drop_what_merges(patch: Patcher) -> None:
+    patch.setattr("kvnode.core.paxos.register.beyond", lambda record, overlay: NO_ENTRY)
+
+
+def only_the_latest_is_folded(patch: Patcher) -> None:
+    def latest(base: Any, one: Any, other: Any) -> Any:
+        last = max(one, other, key=entry_version)
+        return crdt.over(base, last) if last[0] & ENTRY_MERGES else last
+
+    patch.setattr(proposer, "folded", latest)
+
+
+def joins_keep_what_was_removed(patch: Patcher) -> None:
+    def left(state: Any, other: Any) -> Any:
+        return {dot: x for dot, x in state.dots.items() if dot in other.dots or dot[1] >= other.seen.get(dot[0], 0)}
+
+    patch.setattr(crdt, "_left", left)
+
+
+def a_removal_is_no_operation(patch: Patcher) -> None:
+    done = crdt.done
+
+    def uncounted(body: Any, act: Any, who: Any) -> Any:
+        after = done(body, act, who)
+        if act.action != REMOVE or after == body:
+            return after
+        seen = decode(body_content(body)).seen
+        content = encode(decode(body_content(after))._replace(seen=seen))
+        return crdt._pack(seen, content, version_stamp(body_version(after)), body_times(after))
+
+    patch.setattr(crdt, "done", uncounted)
+
+
+def versions_have_no_hash(patch: Patcher) -> None:
+    patch.setattr(crdt, "xxh3_64_intdigest", lambda content: 0)
+
+
+# -- by a coordinator or client: for the simulator alone
+
+
+class _Behind:
+    """A register that shows at first what is durable."""
+
+    def __init__(self, register: Any) -> None:
+        self._register = register
+        self._images = [register.durable]
+
+    @property
+    def latest(self) -> Any:
+        return self._images.pop() if self._images else self._register.latest
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._register, name)
+
+
+class _AllBehind:
+    def __init__(self, registers: Any) -> None:
+        self._registers = registers
+
+    def get(self, key: bytes) -> Any:
+        return _Behind(self._registers.get(key))
+
+
+def operations_begin_with_the_disk(patch: Patcher) -> None:
+    merge = Merges._merge
+
+    def stale(merges: Any, *arguments: Any) -> Any:
+        behind = copy(merges)
+        behind._registers = _AllBehind(merges._registers)
+        return merge(behind, *arguments)
+
+    patch.setattr(Merges, "_merge", stale)
+
+
+class _Alike:
+    def __ne__(self, other: object) -> bool:
+        return False
+
+
+def others_hear_of_what_is_not_kept(patch: Patcher) -> None:
+    patch.setattr(merges, "entry_version", lambda entry: _Alike())
+
+
+def lost_operations_are_sent_again(patch: Patcher) -> None:
+    async def merge(cluster: Any, message: Any, timeout_s: float) -> Any:
+        deadline_s = cluster.loop.time() + timeout_s
+        again = retry.Retries(cluster, message, deadline_s, may_repeat=True)
+        return await again.run(None, UNSENT, Item, Conflict)
+
+    patch.setattr(write, "merge", merge)
+
+
+def accepts_pass_over_what_merges(patch: Patcher) -> None:
+    patch.setattr("kvnode.core.paxos.register._is_unseen", lambda overlay, record, base: entry_version(overlay) > base)

@@ -1,0 +1,102 @@
+"""What a crash or a bad disk takes although it may not: promises, ballots, acknowledgements, what readers have seen
+(R3-R6, R9, R11, R19, R45, R46)."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from kvclient.wire.values import Ballot
+from kvnode.coordinator.strong.rounds import PromiseCache
+from kvnode.core.model.version import BallotIssuer
+from kvnode.core.paxos import register
+from kvnode.core.paxos.proposer import CachedPromise
+from kvnode.replica.acceptor import Acceptor
+from kvnode.replica.register_cache import Registers
+from kvnode.storage.errors import StorageError
+from kvnode.storage.memory import MemoryDisk
+from scripts.harness.simulator.patching import Patcher
+
+
+def cached_promises_survive(patch: Patcher) -> None:
+    kept: dict[bytes, CachedPromise] = {}
+    patch.setattr(PromiseCache, "keep", lambda cache, key, cached: kept.__setitem__(key, cached))
+    patch.setattr(PromiseCache, "take", lambda cache, key: kept.get(key))
+
+
+def a_restart_begins_where_it_began(patch: Patcher) -> None:
+    init = BallotIssuer.__init__
+    patch.setattr(BallotIssuer, "__init__", lambda issuer, node, incarnation: init(issuer, node, 1))
+    patch.setattr("kvnode.cluster.promise_ceiling.ballot_greatest_at", lambda stamp: Ballot(b""))
+    patch.setattr("kvnode.node.writer_id", lambda node, incarnation: node)
+
+
+def promises_count_for_nothing_after_a_restart(patch: Patcher) -> None:
+    patch.setattr("kvnode.cluster.promise_ceiling.ballot_greatest_at", lambda stamp: Ballot(b""))
+
+
+def no_promise_is_synced(patch: Patcher) -> None:
+    patch.setattr("kvnode.cluster.promise_ceiling.Ceiling.covers", lambda ceilings, ballot: True)
+
+
+def backups_are_not_told(patch: Patcher) -> None:
+    patch.setattr("kvnode.cluster.identity.Identities._judge_age", lambda *arguments, **options: None)
+
+
+def answers_do_not_wait_for_the_disk(patch: Patcher) -> None:
+    honest: Any = Acceptor._put
+
+    def hasty(replica: Any, *arguments: Any) -> Any:
+        *row, link, reply = arguments
+        link.send(reply)
+        honest(replica, *row, _Nobody(), reply)
+
+    patch.setattr(Acceptor, "_put", hasty)
+
+
+class _Nobody:
+    index = -1
+
+    def send(self, message: object) -> bool:
+        return True
+
+
+def the_disk_syncs_nothing(patch: Patcher) -> None:
+    write = MemoryDisk.write
+
+    def lazy(disk: Any, group: Any) -> Any:
+        group.sync = False
+        write(disk, group)
+
+    patch.setattr(MemoryDisk, "write", lazy)
+
+
+def reads_show_what_is_not_durable(patch: Patcher) -> None:
+    patch.setattr(register.Register, "durable", property(lambda self: self.latest, lambda self, image: None))
+    digest = property(lambda self: register.digest_of(self.latest, self.floor), lambda self, cached: None)
+    patch.setattr(register.Register, "digest", digest)
+
+
+def what_cannot_be_read_is_absent(patch: Patcher) -> None:
+    init: Any = Registers.__init__
+
+    def hopeful(registers: Any, *arguments: Any, **options: Any) -> None:
+        init(registers, *arguments, **options)
+        registers._engine = _Hopeful(registers._engine)
+
+    patch.setattr(Registers, "__init__", hopeful)
+
+
+class _Hopeful:
+    """An engine that knows nothing of damage."""
+
+    def __init__(self, engine: Any) -> None:
+        self._engine = engine
+
+    def load(self, key: bytes) -> Any:
+        try:
+            return self._engine.load(key)
+        except StorageError:
+            return None
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._engine, name)

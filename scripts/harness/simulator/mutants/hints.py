@@ -1,0 +1,77 @@
+"""Hints that are more than they may be (R13, R28, R37)."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from kvclient.wire import messages as m
+from kvnode.cluster.rpc import UNSENT, Silence
+from kvnode.coordinator.hints.handoff import Hints
+from kvnode.coordinator.hints.store import HintRows
+from kvnode.coordinator.strong.rounds import Strong
+from kvnode.core.hint_queue import Ledger
+from kvnode.core.model.record import NO_ENTRY
+from scripts.harness.simulator.mutants.purge import late_writes_are_taken
+from scripts.harness.simulator.patching import Patcher
+
+
+def hints_carry_proposals(patch: Patcher) -> None:
+    held = Hints._held
+
+    def hopeful(handoff: Any, key: Any) -> Any:
+        image = handoff._registers.get(key).durable
+        if image.accepted_ballot:
+            return [key, image.accepted_ballot, *image.accepted, image.overlay]
+        return held(handoff, key)
+
+    patch.setattr(Hints, "_held", hopeful)
+
+
+def hints_count(patch: Patcher) -> None:
+    propose = Strong._propose
+
+    def counting(strong: Any, queue: Any, round_: Any) -> None:
+        propose(strong, queue, round_)
+        for index, answer in queue.talk.take_answers():
+            queue.talk.tell((index, m.Accepted(0, NO_ENTRY) if answer is UNSENT else answer))
+
+    patch.setattr(Strong, "_propose", counting)
+
+
+def hints_never_grow_old(patch: Patcher) -> None:
+    """Neither side looks at the age of a hint."""
+    take = Ledger.take
+
+    def young(ledger: Any) -> Any:
+        taken = take(ledger)
+        return taken and (taken[0], taken[1]._replace(since_ms=1 << 62))
+
+    patch.setattr(Ledger, "take", young)
+    late_writes_are_taken(patch)
+
+
+def hints_end_with_their_process(patch: Patcher) -> None:
+    patch.setattr(HintRows, "begin_loading", lambda rows: None)
+
+
+def hints_are_cleared_when_sent(patch: Patcher) -> None:
+    """A hint is paid once it is written to a connection, whatever becomes of it there."""
+    gather = Hints._gather
+
+    def hopeful(handoff: Any, target: Any, ledger: Any) -> Any:
+        records, size_bytes = gather(handoff, target, ledger)
+        for key, *_ in records:
+            handoff._discharge(target, ledger, key)
+        return records, size_bytes
+
+    patch.setattr(Hints, "_gather", hopeful)
+
+
+def hints_are_paid_when_sent(patch: Patcher) -> None:
+    on_answer = Hints._on_answer
+
+    def trusting(handoff: Any, target: Any, keys: Any, answer: Any) -> Any:
+        taken = m.Hinted(0, 0, bytes(len(keys)))
+        return on_answer(handoff, target, keys, taken if isinstance(answer, Silence) else answer)
+
+    patch.setattr(Hints, "_on_answer", trusting)

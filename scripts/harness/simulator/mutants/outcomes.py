@@ -1,0 +1,74 @@
+"""Clients that are told something else than what happened (R21, R24, R63, R67)."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from kvclient.wire.values import body_times
+from kvnode.coordinator.eventual.lww import Eventual
+from kvnode.coordinator.strong.reads import StrongReads
+from kvnode.core.model.operation import NOT_APPLIED, VALUE, Result
+from kvnode.core.paxos.key_state import Key
+from kvnode.core.paxos.proposer import Round
+from kvnode.core.quorum import Voters
+from scripts.harness.simulator.patching import Patcher
+
+
+def doubt_is_always_cleared(patch: Patcher) -> None:
+    def forgetful(round_: Any, reached: Any) -> Any:
+        for operation in round_.operations:
+            operation.may_be_chosen = False
+
+    patch.setattr(Round, "clear_if_refused", forgetful)
+
+
+def no_accept_is_in_doubt(patch: Patcher) -> None:
+    propose = Round._propose
+
+    def sure(round_: Any, outcome: Any) -> Any:
+        step = propose(round_, outcome)
+        for operation in round_.operations:
+            operation.may_be_chosen = False
+        return step
+
+    patch.setattr(Round, "_propose", sure)
+
+
+def doubt_is_never_cleared(patch: Patcher) -> None:
+    patch.setattr(Round, "clear_if_refused", lambda round_, reached: None)
+
+
+def one_refusal_clears_doubt(patch: Patcher) -> None:
+    clear = Round.clear_if_refused
+    patch.setattr(Round, "clear_if_refused", lambda round_, reached: clear(round_, 0 if round_.refused else reached))
+
+
+def late_refusals_are_final(patch: Patcher) -> None:
+    def too_late(key: Any, operation: Any) -> Result:
+        key.must_accept = key.must_accept or not operation.is_first_try
+        return Result(NOT_APPLIED, code="deadline-exceeded", is_final=True)
+
+    patch.setattr("kvnode.core.paxos.change._too_late", too_late)
+
+
+def the_wall_clock_decides(patch: Patcher) -> None:
+    init = Key.__init__
+
+    def by_clock(key: Any, ballot: Any, base: Any, now_ms: Any) -> Any:
+        init(key, ballot, base, now_ms)
+        key.ballot_ms = now_ms
+
+    patch.setattr(Key, "__init__", by_clock)
+
+
+def links_are_not_counted(patch: Patcher) -> None:
+    patch.setattr(Voters, "are_enough", lambda voters, nodes, asked=0: True)
+    patch.setattr(Eventual, "_can_reach", lambda eventual, talk, write: True)
+
+
+def expiry_is_judged_by_the_reader(patch: Patcher) -> None:
+    def result(reads: Any, reading: Any, body: Any) -> Any:
+        is_late = body and 0 < body_times(body)[0] <= reads._clock.wall_ms()
+        return Result(VALUE, body=b"" if is_late else body)
+
+    patch.setattr(StrongReads, "_result", result)

@@ -1,0 +1,138 @@
+"""Operations that take effect twice, or are refused without evidence (R14, R17, R18, R23-R25)."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from kvclient.wire.integers import integer_of, with_sum
+from kvclient.wire.values import body_pack
+from kvnode.coordinator.eventual.lww import Eventual
+from kvnode.coordinator.strong.rounds import Strong
+from kvnode.core.model import dedup as windows
+from kvnode.core.model.dedup import Window
+from kvnode.core.model.operation import CHECK_ETAG, CONFLICT, Result
+from kvnode.core.model.record import Record
+from kvnode.core.model.version import ABSENT_VERSION
+from kvnode.core.paxos import change
+from kvnode.core.paxos.change import Change
+from kvnode.core.paxos.key_state import Key
+from kvnode.core.paxos.proposer import Next, Round
+from scripts.harness.simulator.patching import Patcher
+
+
+def only_effects_are_remembered(patch: Patcher) -> None:
+    remember = change._remember
+
+    def careless(key: Any, operation: Any, result: Any, version: Any) -> Any:
+        if result == windows.APPLIED:
+            remember(key, operation, result, version)
+
+    patch.setattr(change, "_remember", careless)
+
+
+def a_fold_drops_the_window(patch: Patcher) -> None:
+    fold = change._fold
+
+    def forgetful(key: Any, base: Any, entry: Any) -> Any:
+        fold(key, base, entry)
+        key.window = Window()
+
+    patch.setattr(change, "_fold", forgetful)
+
+
+def changes_drop_the_window(patch: Patcher) -> None:
+    honest = Key.set
+
+    def forgetful(key: Any, *arguments: Any) -> Any:
+        honest(key, *arguments)
+        key.window = Window()
+
+    patch.setattr(Key, "set", forgetful)
+
+
+def nothing_is_remembered(patch: Patcher) -> None:
+    patch.setattr(Window, "find", lambda window, series, sequence: None)
+
+
+def adds_are_not_remembered(patch: Patcher) -> None:
+    find = Window.find
+
+    def forgetful(window: Any, session: Any, sequence: Any) -> Any:
+        known = find(window, session, sequence)
+        return None if known is not None and known.result == windows.ADDED else known
+
+    patch.setattr(Window, "find", forgetful)
+
+
+def sums_are_not_remembered(patch: Patcher) -> None:
+    """Who asks again is told what stands there by now."""
+    repeat = change._repeat
+
+    def forgetful(key: Any, known: Any) -> Any:
+        told = repeat(key, known)
+        if known.result != windows.ADDED:
+            return told
+        return told._replace(version=with_sum(told.version, integer_of(key.content) or 0))
+
+    patch.setattr(change, "_repeat", forgetful)
+
+
+def marks_are_ignored(patch: Patcher) -> None:
+    patch.setattr(Window, "is_answered", lambda window, series, sequence: False)
+
+
+def outcomes_are_dropped_before_their_deadlines(patch: Patcher) -> None:
+    expire = Window.expire
+    patch.setattr(Window, "expire", lambda window, ballot_ms: expire(window, ballot_ms + 70_000))
+
+
+def nobody_notes_what_is_forgotten(patch: Patcher) -> None:
+    patch.setattr(Window, "may_have_forgotten", lambda window, issued_ms, deadline_ms, ballot_ms: False)
+
+
+def refusals_come_from_home(patch: Patcher) -> None:
+    """M6d: a check that fails at this replica is refused at once, without a round."""
+    submit = Strong.submit
+
+    def hasty(strong: Any, key: bytes, placement: Any, operation: Any) -> None:
+        body = strong._registers.get(key).durable.committed.body
+        step = operation.steps[0] if operation.steps else None
+        if step is not None and step.check == CHECK_ETAG and body and step.version != body[:44]:
+            operation.answer(Result(CONFLICT, body=body))
+        else:
+            submit(strong, key, placement, operation)
+
+    patch.setattr(Strong, "submit", hasty)
+
+
+def a_repeated_write_is_stamped_anew(patch: Patcher) -> None:
+    honest = Eventual.write
+    patch.setattr(Eventual, "write", lambda eventual, write, stamp: honest(eventual, write, b""))
+
+
+def promises_prove_everything(patch: Patcher) -> None:
+    patch.setattr(Round, "_has_evidence", lambda round_, ballot: True)
+
+
+def promises_prove_nothing(patch: Patcher) -> None:
+    propose = Round._propose
+
+    def with_a_record(round_: Round, outcome: Change) -> Next:
+        nothing = Record(body_pack(ABSENT_VERSION, 0, 0, b""), b"")
+        return propose(round_, outcome if outcome.record.body else outcome._replace(record=nothing))
+
+    patch.setattr(Round, "_has_evidence", lambda round_, ballot: False)
+    patch.setattr(Round, "_propose", with_a_record)
+
+
+def reads_join_what_runs(patch: Patcher) -> None:
+    submit = Strong.submit
+
+    def joining(strong: Any, key: Any, placement: Any, operation: Any) -> Any:
+        for reading in strong._reads._open.values():
+            if reading.key == key and operation.is_read:
+                reading.operations.append(operation)
+                return
+        submit(strong, key, placement, operation)
+
+    patch.setattr(Strong, "submit", joining)

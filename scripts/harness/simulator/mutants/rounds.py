@@ -1,0 +1,126 @@
+"""Rounds, reads and commits that forget what makes them safe (R9-R20, R26, R36)."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from msgspec.structs import replace
+
+from kvclient.wire.values import Ballot
+from kvnode.coordinator.eventual.lww import Eventual
+from kvnode.core.model.version import ballot_stamp
+from kvnode.core.paxos import register
+from kvnode.core.paxos.proposer import CachedPromise, ReplicaState, Round
+from kvnode.core.paxos.quorum_read import Evidence, FastRead
+from kvnode.core.quorum import Quorums
+from kvnode.replica.acceptor import Acceptor
+from scripts.harness.simulator.patching import Patcher
+
+
+def the_mark_is_lost(patch: Patcher) -> None:
+    committed = register._committed
+
+    def forgetful(image: Any, ballot: Any, record: Any) -> Any:
+        done = committed(image, ballot, record)
+        return done._replace(committed_ballot=image.committed_ballot, committed=image.committed)
+
+    patch.setattr(register, "_committed", forgetful)
+
+
+def accepted_goes_before_committed(patch: Patcher) -> None:
+    def greatest(promise: ReplicaState) -> Any:
+        if promise.accepted_ballot:
+            return b"\xff" + promise.accepted_ballot, promise.accepted
+        return promise.committed_ballot, promise.committed
+
+    patch.setattr(ReplicaState, "greatest", property(greatest))
+
+
+def the_base_is_chosen_by_version(patch: Patcher) -> None:
+    def greatest(promise: ReplicaState) -> Any:
+        best = max(promise.accepted, promise.committed, key=lambda record: record.version)
+        return best.version, best
+
+    patch.setattr(ReplicaState, "greatest", property(greatest))
+
+
+def the_cached_ballot_jumps(patch: Patcher) -> None:
+    honest, begin = Round.cached_promise, Round.begin_cached
+
+    def jumping(round_: Round) -> CachedPromise:
+        cached = honest(round_)
+        return cached._replace(ballot=Ballot((ballot_stamp(cached.ballot) + (1 << 24)).to_bytes(8, "big") + bytes(20)))
+
+    def begin_above(round_: Any, cached: Any, home: Any, now_ms: Any) -> Any:
+        round_.next_ballot = Ballot(round_.ballot[:27] + b"\x01")
+        return begin(round_, cached, home, now_ms)
+
+    patch.setattr(Round, "cached_promise", jumping)
+    patch.setattr(Round, "begin_cached", begin_above)
+
+
+def one_acknowledgement_is_enough(patch: Patcher) -> None:
+    propose = Round._propose
+
+    def hasty(round_: Any, outcome: Any) -> Any:
+        step = propose(round_, outcome)
+        round_.tally.need = 1
+        return step
+
+    patch.setattr(Round, "_propose", hasty)
+
+
+def repair_copies_what_was_accepted(patch: Patcher) -> None:
+    def repair(eventual: Any, index: Any, key: Any, state: Any) -> Any:
+        eventual._commits.repair(index, key, *state.greatest)
+
+    patch.setattr(Eventual, "_repair", repair)
+
+
+def floors_are_ignored(patch: Patcher) -> None:
+    init = register.Register.__init__
+    patch.setattr(register.Register, "__init__", lambda self, image, promised, floor=b"": init(self, image, promised))
+
+
+def one_reply_answers_a_read(patch: Patcher) -> None:
+    patch.setattr(Quorums, "read", property(lambda quorums: 1))
+
+
+def the_greatest_seen_is_returned(patch: Patcher) -> None:
+    judge = FastRead._judge
+
+    def credulous(read: Any) -> Evidence:
+        verdict = judge(read)
+        if verdict in (Evidence.PROVED, Evidence.ROUND) or read._has_crossed_a_purge():
+            return verdict
+        read.ballot = max(digest.greatest for digest in read._digests.values())
+        return Evidence.PROVED
+
+    patch.setattr(FastRead, "_judge", credulous)
+
+
+def read_sets_are_too_small(patch: Patcher) -> None:
+    patch.setattr(Quorums, "read", property(lambda quorums: quorums.n - quorums.q2))
+
+
+def the_commit_falls_with_the_accept(patch: Patcher) -> None:
+    honest = Acceptor.on_accept
+
+    def careless(replica: Any, link: Any, message: Any) -> Any:
+        if message.ballot < replica._registers.get(message.key).promise:
+            message = replace(message, commit=b"")
+        honest(replica, link, message)
+
+    patch.setattr(Acceptor, "on_accept", careless)
+
+
+def prepares_are_granted_at_equality(patch: Patcher) -> None:
+    prepare = register.Register.prepare
+
+    def lax(self: register.Register, ballot: Ballot, physical_ms: int, max_offset_ms: int) -> register.Verdict:
+        if ballot == self.promise:
+            self.promised = ballot
+            return register.Verdict.DONE
+        return prepare(self, ballot, physical_ms, max_offset_ms)
+
+    patch.setattr(register.Register, "prepare", lax)

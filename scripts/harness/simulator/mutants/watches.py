@@ -1,0 +1,26 @@
+"""Watches that show what is over (R80)."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+from kvclient import runtime
+from kvclient.ops import watch
+from kvclient.wire import messages as m
+from scripts.harness.simulator.patching import Patcher
+
+
+def any_replica_tells_what_stands(patch: Patcher) -> None:
+    """Polling, as it is often done: now this replica is asked, now that."""
+
+    async def polled(cluster: Any, name: bytes, body: bytes) -> bytes:
+        await asyncio.sleep(0.01)
+        links = cluster.router.others()
+        if not links:
+            return body
+        link = links[int(runtime.fraction() * len(links))]
+        answer = await link.ask(m.Get(0, name, 0, 1, 1000, 0), cluster.loop.time() + 1.0)
+        return answer.body if isinstance(answer, m.Item) else body
+
+    patch.setattr(watch, "_news", polled)

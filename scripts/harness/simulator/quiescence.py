@@ -1,0 +1,345 @@
+"""What must come once all faults have ended: every key can be read, replicas agree, everybody shows the same, and every
+node takes writes.
+
+Decides: how long healing, reads and agreement may take, what is compared in the end, and what is written then.  Leaves
+to others: ending the faults (`nemesis`) and judging the history (`checkers`).
+
+Replicas must come to agree by themselves first, without a read (R32).  Then each key is read once strongly, which may
+settle a proposal whose fate was unknown, and once from all its replicas; then they must agree once more.  The writes
+come last and are no part of the history, lest they hide what was lost.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final
+
+import kvclient
+from kvclient.errors import KvError
+from kvclient.wire.values import body_content, body_times, body_version
+from kvnode.core.model.dedup import ENTRY_BYTES
+from kvnode.core.model.record import Image
+from kvnode.core.model.version import version_text
+from kvnode.core.paxos.register import visible_body
+from kvnode.simulation.world import SimHost
+from scripts.harness.simulator.faults import CLOCK_FAULTS
+from scripts.harness.simulator.hints_only import compare_again, excuse
+from scripts.harness.simulator.nemesis import Nemesis
+from scripts.harness.simulator.restart_check import Revival
+from scripts.harness.simulator.scenario import Scenario
+from scripts.harness.simulator.violation import broken
+from scripts.harness.simulator.watchers import SHOWN_S
+from scripts.harness.simulator.workload import Watch
+
+READ_TIMEOUT_S: Final = 10.0
+"""Within which a read must succeed."""
+WRITE_TIMEOUT_S: Final = 2.0
+"""How long one attempt to write may take; one must succeed within `READ_TIMEOUT_S`."""
+HEAL_S: Final = 40.0
+"""Within which replicas must agree by themselves: comparisons come every few seconds here (`run.HEALING`)."""
+AGREEMENT_S: Final = 10.0
+"""Within which replicas must agree after the reads that repair them."""
+TRANSACTIONS_S: Final = 20.0
+"""Within which nothing may be left of transactions whose coordinators are dead."""
+PURGE_S: Final = 20.0
+"""Within which deletes must be purged, beyond gc_grace, where waiting is cut short (`haste`)."""
+REVIVED_PART: Final = 0.3
+"""How many of the runs end with a kill of their own."""
+POLL_S: Final = 0.25
+POLL_S_MAX: Final = 2.0
+
+Shown = str | int | None
+
+
+def _latest(host: SimHost, key: bytes, row: Image) -> Image:
+    """Return what a node knows of a key: a commit may be in memory only."""
+    register = host.node.registers.peek(key)
+    return row if register is None else register.latest
+
+
+class Rest:
+    """The end of one run."""
+
+    def __init__(self, scenario: Scenario, watch: Watch, nemesis: Nemesis) -> None:
+        self._scenario, self._watch, self._nemesis = scenario, watch, nemesis
+        self._world = watch.world
+        self._ahead_s = clock_ahead_s(scenario)
+
+    async def come(self) -> None:
+        """Let the replicas be repaired, agree, show the same to everybody, and take writes: where clocks were wrong no
+        later than elsewhere (R2-R5)."""
+        await self._operations_end()
+        if not self._scenario.cluster.compares:
+            await self._hints_heal()
+        if differing := await self._disagreement(HEAL_S):
+            broken("replicas do not heal", differing)
+        whole = {host.index for host in self._world.hosts if host.is_serving} - self._nemesis.damaged
+        is_kept = len(whole) == len(self._world.members) and self._scenario.cluster.durability == "fsync"
+        is_kept = is_kept and not any(change.what == "replace" for change in self._scenario.changes)
+        await self._watch.joined.check(HEAL_S, whole, is_kept=is_kept)
+        await self._world.let("reader", self._read_all)
+        if differing := await self._disagreement(AGREEMENT_S):
+            broken("replicas do not agree", differing)
+        self._check_registers()
+        await self._transactions_end()
+        ttls_ms = [act.ttl_ms for acts in self._scenario.clients for act in acts]
+        if any(ttls_ms):  # by the latest clock of all
+            await asyncio.sleep(max(ttls_ms) / 1000 + self._ahead_s + clock_behind_s(self._scenario))
+        if self._scenario.cluster.gc_grace_s:
+            await self._purges()
+        await self._world.let("judge", self._read_finally)
+        await self._write_everywhere()
+        if self._is_calm() and self._world.stream("revival?").random() < REVIVED_PART:
+            await Revival(self._world, self._nemesis).come()
+
+    def _is_calm(self) -> bool:
+        """Return whether nothing lasts that would excuse a restarted node."""
+        cluster = self._scenario.cluster
+        is_whole = all(host.is_serving for host in self._world.members) and not self._nemesis.damaged
+        is_usual = cluster.mix == "allow" and cluster.durability == "fsync"
+        return is_whole and is_usual and clocks_are_right(self._scenario)
+
+    async def _hints_heal(self) -> None:
+        """Replicas come to agree by hints alone, unless these are excused."""
+        differing = await self._disagreement(HEAL_S)
+        if differing and not excuse(self._world, self._scenario, self._watch.recorder.operations):
+            broken("a hint was lost", differing)
+        compare_again(self._world)
+
+    async def _operations_end(self) -> None:
+        """No node works any more on what clients asked for: an operation whose client was told that its outcome is
+        unknown runs until its deadline, which is of its first coordinator's time (R24)."""
+        end_s = self._world.loop.now_s + READ_TIMEOUT_S + self._ahead_s + clock_behind_s(self._scenario)
+        while busy := [host.name for host in self._world.hosts if host.is_serving and host.node.statistics.in_flight]:
+            if self._world.loop.now_s > end_s:
+                broken("an operation never ends", ", ".join(busy))
+            await asyncio.sleep(POLL_S)
+
+    async def _transactions_end(self) -> None:
+        """No intent and no debt stands anywhere (R55); damaged disks cannot tell."""
+        end_s = self._world.loop.now_s + TRANSACTIONS_S
+        while left := [
+            f"{key[2:]!r} at {host.name}"
+            for host in self._world.members
+            if host.is_serving and host.index not in self._nemesis.damaged
+            for key, row in host.engine.scan(b"", b"\xff\xff")
+            if len(_latest(host, key, row).committed.window) % ENTRY_BYTES
+        ]:
+            if self._world.loop.now_s > end_s:
+                broken("something of a transaction is left", ", ".join(left))
+            await asyncio.sleep(POLL_S)
+
+    async def _purges(self) -> None:
+        """Every tombstone goes from every disk once it is old enough, unless a replica stays out, which it waits for;
+        and no restart brings it back.
+
+        Not as soon where clocks were ahead: no floor is raised to a promise of a time that has not come (R36).
+        """
+        if not all(host.is_serving for host in self._world.members) or self._nemesis.damaged:
+            return
+        end_s = self._world.loop.now_s + self._scenario.cluster.gc_grace_s + PURGE_S + 2 * self._ahead_s
+        while left := self._tombstones():
+            if self._world.loop.now_s > end_s:
+                broken("a tombstone is never purged", left)
+            await asyncio.sleep(POLL_S)
+        for host in self._world.members:
+            self._world.crash(host.index)
+            self._nemesis.start(host.index)
+        await self._world.serving()
+        if differing := await self._disagreement(HEAL_S):
+            broken("replicas do not agree after a restart", differing)
+
+    def _tombstones(self) -> str:
+        """Return the keys anywhere that are a tombstone, or should be by now, for a person."""
+        left = []
+        for host in self._world.members:
+            for key, row in host.engine.scan(b"", b"\xff\xff"):
+                body = visible_body(_latest(host, key, row))
+                if body and (not body_content(body) or 0 < body_times(body)[0] <= host.clock.wall_ms()):
+                    left.append(f"{key[2:]!r} at {host.name}: {version_text(body_version(body))}")
+        return "; ".join(left)
+
+    # -- reads
+
+    async def _read_all(self, kv: kvclient.Kv) -> None:
+        for key in self._scenario.keys:
+            await self._read(kv, key, "strong", lambda: 0)
+            await self._read(kv, key, "eventual", partial(self._live_count, key))
+
+    async def _read_finally(self, kv: kvclient.Kv) -> None:
+        stands: dict[str, Shown] = {}
+        for key in self._scenario.keys:
+            stands[key] = await self._read(kv, key, "strong", lambda: 0, is_final=True)
+            await self._read(kv, key, "eventual", lambda: 1, is_final=True)
+        if wrong := await self._watch.ledger.judge(partial(kv.get, consistency="strong", timeout=READ_TIMEOUT_S)):
+            broken("transactions are not serializable", wrong)
+        await self._check_scan(kv, stands)
+        await self._check_watchers(stands)
+
+    async def _read(
+        self, kv: kvclient.Kv, key: str, consistency: Any, r: Callable[[], int], *, is_final: bool = False
+    ) -> Shown:
+        """Read one key until it can be read, which must soon be so."""
+        recorder = self._watch.recorder
+        end_s = self._world.loop.now_s + READ_TIMEOUT_S
+        while True:
+            index = recorder.invoke("reader", "read", key, mode=consistency, is_final=is_final)
+            try:
+                item = await kv.get(key, consistency=consistency, r=r() or None, timeout=READ_TIMEOUT_S)
+            except KvError as error:
+                recorder.fail(index, error.code)
+                if not error.retryable or self._world.loop.now_s > end_s:
+                    broken("no read after all faults have ended", f"{consistency} read of {key}, r={r()}: {error}")
+            else:
+                self._watch.check_shown(key, item, is_strong=consistency == "strong")
+                shown = self._watch.shown(item)
+                recorder.ok(index, shown, item.etag if item else None)
+                return shown
+            await asyncio.sleep(POLL_S)
+
+    async def _check_scan(self, kv: kvclient.Kv, stands: dict[str, Shown]) -> None:
+        """A scan shows what single reads show; what may expire in between is left out."""
+        scanned = {item.key: self._watch.shown(item) async for item in kv.scan("")}
+        for key, shown in stands.items():
+            if not key.startswith("t") and scanned.get(key) != shown:
+                broken("a scan shows something else", f"{key}: {scanned.get(key)!r}, and a read {shown!r}")
+
+    async def _check_watchers(self, stands: dict[str, Shown]) -> None:
+        """Who watches has been shown what stands."""
+        end_s = self._world.loop.now_s + SHOWN_S
+        for watcher in self._watch.watchers:
+            if watcher.name in self._nemesis.dead_clients:
+                continue
+            while self._watch.shown(watcher.last) != stands[watcher.key]:
+                if self._world.loop.now_s > end_s:
+                    text = f"{watcher.key}: {watcher.last!r}, and a read {stands[watcher.key]!r}"
+                    broken("a watch leaves out the last state", f"{watcher.name}, {text}")
+                await asyncio.sleep(POLL_S)
+
+    # -- writes
+
+    async def _write_everywhere(self) -> None:
+        """Every node takes writes from a client that reaches no other, of a new key and of keys of the run."""
+        hosts, keys = self._world.members, self._scenario.keys
+        for host in hosts:
+            if host.is_serving:
+                some = (own_key(host.index), *keys[host.index :: len(hosts)])
+                await self._world.let_at(host, _writer_at(host), partial(self._write_at, host, some))
+            else:
+                self._check_damaged(host)
+
+    async def _write_at(self, host: SimHost, keys: tuple[str, ...], kv: kvclient.Kv) -> None:
+        for key in keys:
+            if self._scenario.cluster.mix == "allow":
+                await self._write(kv, host, key, is_strong=False)
+            await self._write(kv, host, key, is_strong=True)
+
+    async def _write(self, kv: kvclient.Kv, host: SimHost, key: str, *, is_strong: bool) -> None:
+        """Write one key until it can be written, which must soon be so.
+
+        An eventual write goes to all its replicas: else nobody would notice one that takes none.  A node dies of damage
+        that it finds now.
+        """
+        consistency: Any = "strong" if is_strong else "eventual"
+        end_s, poll_s = self._world.loop.now_s + READ_TIMEOUT_S, POLL_S
+        while host.is_serving:
+            value = f"{host.name} at {self._world.loop.now_s}".encode()  # each is written once, as the oracle insists
+            index = self._watch.last_writes.invoke(_writer_at(host), "write", key, value.decode(), mode=consistency)
+            w = None if is_strong else self._live_count(key)
+            try:
+                item = await kv.put(key, value, consistency=consistency, w=w, timeout=WRITE_TIMEOUT_S)
+            except KvError as error:
+                self._watch.last_writes.info(index, error.code)
+                if self._world.loop.now_s > end_s:
+                    text = f"{consistency} write of {key} at {host.name}, w={w}: {error}"
+                    broken("no write after all faults have ended", text)
+            else:
+                self._watch.last_writes.ok(index, etag=item.etag)
+                self._watch.check_acknowledged(key, item, 0 if is_strong else w or 1)
+                return
+            await asyncio.sleep(poll_s)
+            poll_s = min(2 * poll_s, POLL_S_MAX)
+        self._check_damaged(host)
+
+    def _check_damaged(self, host: SimHost) -> None:
+        """Nothing else is a reason not to serve."""
+        if host.index not in self._nemesis.damaged:
+            broken("a node does not serve after all faults have ended", f"{host.name}: {host.death}")
+
+    # -- agreement
+
+    async def _disagreement(self, within_s: float) -> str:
+        """Wait until all replicas show the same of every key; return what still differs after `within_s`."""
+        end_s = self._world.loop.now_s + within_s
+        while (differing := self._differing()) and self._world.loop.now_s < end_s:
+            await asyncio.sleep(POLL_S)
+        return differing
+
+    def _differing(self) -> str:
+        """Return the keys of which owners show different versions, or hold proposals that nobody settles (R32), for a
+        person; empty if there are none."""
+        texts = []
+        for key in self._scenario.keys:
+            shown = {}
+            for host in self._live_owners(key):
+                if host.index not in self._nemesis.damaged:  # it dies of its damage when it looks
+                    image = host.node.registers.get(self._watch.row_key(key)).durable
+                    body = b"" if image.settled and not image.overlay else visible_body(image)  # as good as absent, R38
+                    shown[host.name] = version_text(body_version(body))
+                    if image.accepted_ballot:
+                        texts.append(f"{key}: {host.name} does not know whether its proposal is chosen")
+            if len(set(shown.values())) > 1:
+                texts.append(f"{key}: {', '.join(f'{name} {version}' for name, version in shown.items())}")
+        return "; ".join(texts)
+
+    def _live_owners(self, key: str) -> list[SimHost]:
+        owners = self._world.owners(b"default\0" + key.encode())
+        return [host for host in owners if host.is_serving]
+
+    def _live_count(self, key: str) -> int:
+        return len(self._live_owners(key))
+
+    def _check_registers(self) -> None:
+        for host in self._world.hosts:
+            if host.is_serving:
+                for register in host.node.registers._cache.values():
+                    register.invariants()
+                if drifted := host.node.repair.trees.drifted:
+                    broken("a hash tree is not what its rows say", f"{drifted} of {host.name}")
+
+
+def own_key(node: int) -> str:
+    """Return the key that only the writer at a node writes."""
+    return f"w{node}"
+
+
+def _writer_at(host: SimHost) -> str:
+    return f"writer at {host.name}"
+
+
+def clocks_are_right(scenario: Scenario) -> bool:
+    """Return whether no clock is ever wrong, so that time is what all of them say."""
+    return not (any(scenario.cluster.offsets_ms) or any(fault.kind in CLOCK_FAULTS for fault in scenario.faults))
+
+
+def clock_ahead_s(scenario: Scenario) -> float:
+    """Return how far ahead a clock may have been at the most."""
+    return _clock_wrong_s(scenario, 1)
+
+
+def clock_behind_s(scenario: Scenario) -> float:
+    """Return how far behind a clock may have been at the most."""
+    standing_ms = sum(fault.for_ms for fault in scenario.faults if fault.kind == "frozen clock")
+    return _clock_wrong_s(scenario, -1) + standing_ms / 1000
+
+
+def _clock_wrong_s(scenario: Scenario, sign: int) -> float:
+    wrong_ms = max([0, *(sign * offset for offset in scenario.cluster.offsets_ms)])
+    for fault in scenario.faults:
+        if fault.kind == "clock":
+            wrong_ms += max(0, sign * int(fault.amount))
+        elif fault.kind == "drift":
+            wrong_ms += int(max(0.0, sign * fault.amount) * fault.for_ms)
+    return wrong_ms / 1000

@@ -1,0 +1,475 @@
+"""Scenarios drawn from seeds.
+
+Decides: what is drawn, and how often.  Leaves to others: what a fault does to the world (`faults`), what an operation
+does through the client (`workload`), and the order of everything (the kernel's scheduler, seeded by `Scenario.seed`).
+
+*Swarm*: each seed first draws which kinds of keys, operations and faults it has at all.  A run with everything at once
+seldom gets deep into anything; a run without reads, say, lets unread writes pile up.
+
+Sources: Groce et al., "Swarm testing" (2012); FoundationDB's BUGGIFY for the limits.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Final
+
+from scripts.harness.simulator import faults
+from scripts.harness.simulator.faults import CLOCK_FAULTS, LASTING
+from scripts.harness.simulator.scenario import Act, Change, Cluster, Fault, Scenario
+from scripts.harness.txn_workload import ACCOUNTS, CALLS
+
+SHAPES: Final = (
+    *[(3, 3, 2, 2)] * 6,
+    (3, 3, 1, 3),
+    (3, 3, 3, 1),
+    (4, 4, 2, 3),
+    (5, 3, 2, 2),
+    (5, 5, 3, 3),
+    (5, 5, 2, 4),
+    (7, 3, 2, 2),
+)
+"""(nodes, N, Q1, Q2): the smallest cluster most often, for it runs fastest and shows most."""
+
+LIMITS: Final[dict[str, tuple[float, ...]]] = {
+    "registers_max": (1, 2, 65536, 65536),
+    "cached_promises_max": (0, 1, 65536, 65536),
+    "key_queue_max": (2, 1024, 1024, 1024),
+    "requests_in_flight_max": (6, 16384, 16384, 16384),
+    "commit_delay_s": (0.0, 0.02, 0.02, 0.3),
+    "round_timeout_s": (0.05, 0.2, 1.0),
+    "backoff_max_s": (0.02, 0.25),
+    "hedge_max_s": (0.004, 0.1),
+    "max_offset_ms": (100, 500),
+}
+"""Bounds that a seed may draw far from their defaults, so that rare paths are walked often."""
+STEADY: Final[dict[str, float]] = {"reconnect_min_s": 0.02, "reconnect_max_s": 0.2, "heartbeat_s": 0.3}
+"""Bounds that all runs share: links come back and are found dead in the time scale of a run."""
+
+OFFSETS_MS: Final = (0, 0, 60, -60, 400, -3000, 20_000)
+"""How wrong a node's clock is, where clocks are wrong at all."""
+
+KEY_KINDS: Final = ("strong", "mixed", "eventual", "ttl", "counter")
+"""What is done to a key, told by the first letter of its name."""
+
+
+@dataclass(frozen=True)
+class Bias:
+    """What all scenarios of a campaign have in common; what is None or empty is drawn.  For mutants that need more of
+    something than the swarm gives them, and for looking at one thing by hand."""
+
+    shapes: tuple[tuple[int, int, int, int], ...] = ()
+    key_kinds: tuple[str, ...] = ()
+    fs: tuple[str, ...] = ()
+    faults: tuple[str, ...] | None = None
+    limits: dict[str, float] = field(default_factory=dict)
+    fault_count: int | None = None
+    operations: int | None = None
+    keys: int | None = None
+    is_steered: bool | None = None
+    sync_ms: float | None = None
+    offsets_ms: tuple[int, ...] = ()
+    """Among which each node's clock error is drawn."""
+    horizon_ms: float | None = None
+    compares: bool = True
+    """False: replicas are not compared, so that hints must do."""
+    copies: tuple[int, ...] = ()
+    """Among which W and R of eventual calls are drawn."""
+    is_purged: bool = False
+    """True: deletes are purged during the run."""
+    rest_ms: float = 0.0
+    """How long all clients rest in the middle of such a run."""
+    outcomes: int = 0
+    """How many outcomes a key remembers; 0: as many as ever."""
+    joins: bool = False
+    """True: much is done to values that merge."""
+    watchers: int = 0
+    """How many clients watch a key."""
+    locks: int = 0
+    """How often each client takes a lock."""
+    sums: bool = False
+    """True: counters are counted by `add`, not by `update`."""
+    has_sessions: bool = False
+    """True: strong calls of one key are those of sessions, or may be answered from memory."""
+    changes: int = 0
+    """How often the set of nodes is changed."""
+    transactions: float = 0.0
+    """Which part of all calls are transactions over several keys."""
+
+
+NO_BIAS: Final = Bias()
+"""Purges, and hints without comparisons, are drawn as well."""
+
+
+def draw(seed: int, bias: Bias = NO_BIAS) -> Scenario:
+    """Return the scenario of a seed."""
+    rng = random.Random(f"scenario {seed}")
+    cluster = _draw_cluster(rng, bias)
+    horizon_ms = rng.choice((30.0, 300.0, 1000.0, 3000.0)) if bias.horizon_ms is None else bias.horizon_ms
+    kinds = list(bias.key_kinds) or _some(rng, KEY_KINDS)
+    if cluster.mix == "strong-only":
+        kinds = [kind for kind in kinds if kind in ("strong", "ttl", "counter")] or ["strong"]
+    chance = random.Random(f"purges and hints {seed}")  # a stream of its own: other seeds draw what they always drew
+    is_purged, compares = chance.random() < PURGED_PART, chance.random() >= HINTED_PART
+    later = random.Random(f"outcomes and rests {seed}")
+    outcomes, rest_ms = later.choice(OUTCOMES), later.choice(RESTS_MS)
+    watching = random.Random(f"watchers {seed}")
+    watchers, locks = watching.choice(WATCHERS), watching.choice(LOCKS)
+    sums = bias.sums if bias != NO_BIAS else later.random() < 0.5
+    sessions = random.Random(f"sessions {seed}")
+    has_sessions = sessions.random() < SESSIONS_PART if bias == NO_BIAS else bias.has_sessions
+    if bias != NO_BIAS:
+        is_purged, compares, outcomes, rest_ms = bias.is_purged, bias.compares, bias.outcomes, bias.rest_ms
+        watchers, locks = bias.watchers, bias.locks
+    cluster = replace(cluster, compares=compares, outcomes=outcomes)
+    is_free = bias == NO_BIAS
+    cluster, bias, changes = _with_changes(seed, cluster, bias, horizon_ms)
+    compares = cluster.compares
+    if is_purged:
+        cluster, bias, kinds, horizon_ms = _with_purges(chance, cluster, bias, kinds, horizon_ms)
+    clients = _draw_clients(rng, bias, cluster, kinds, horizon_ms)
+    if sums:
+        clients = tuple(tuple(_as_sum(later, act) for act in acts) for acts in clients)
+    joining = random.Random(f"joins {seed}")
+    may_join = is_free and not is_purged  # clocks may be wrong there, by which the age of what comes late is judged
+    if (bias.joins or (may_join and joining.random() < JOINED_PART)) and cluster.mix == "allow":
+        cluster = replace(cluster, merges=True)
+        clients = tuple(tuple(_as_join(joining, act, cluster) for act in acts) for acts in clients)
+    clients = _with_transactions(random.Random(f"transactions {seed}"), clients, None if is_free else bias.transactions)
+    if has_sessions:
+        share, max_age_ms = sessions.choice((0.0, 0.6, 1.0)), sessions.choice(MAX_AGES_MS)
+        clients = tuple(tuple(_in_session(sessions, act, share, max_age_ms) for act in acts) for acts in clients)
+    if is_purged and rest_ms:
+        clients, horizon_ms = tuple(_with_a_rest(acts, rest_ms) for acts in clients), horizon_ms + rest_ms
+    if not compares:
+        horizon_ms += (quiet_ms := chance.choice(QUIET_MS))
+        clients = (
+            *clients,
+            (Act("get", _judged_alone(clients)[0], strong=False, pause_ms=horizon_ms if quiet_ms else 0),),
+        )
+    clients = tuple(_with_a_watch(watching, acts) if at < watchers else acts for at, acts in enumerate(clients))
+    clients = tuple(_with_locks(watching, acts, locks) for acts in clients)
+    wrong = _draw_faults(rng, bias, cluster, len(clients), horizon_ms)
+    if not compares and chance.random() < 0.5:
+        wrong = (_absence(chance, cluster, horizon_ms), *wrong)
+    return Scenario(seed, cluster, clients, wrong, rng.choice((0, 0, 0, 0, 300, 20_000)), changes)
+
+
+CHANGES: Final = (0, 0, 0, 0, 1, 2, 3)
+"""How often the set of nodes is changed."""
+
+
+def _with_changes(
+    seed: int, cluster: Cluster, bias: Bias, horizon_ms: float
+) -> tuple[Cluster, Bias, tuple[Change, ...]]:
+    """Let nodes come, go, and lose their disks; as many stay as keys have copies, and no other disk is damaged."""
+    rng = random.Random(f"changes {seed}")
+    count = rng.choice(CHANGES) if bias == NO_BIAS else bias.changes
+    if not count:
+        return cluster, bias, ()
+    drawn_faults = tuple(faults.KINDS) if bias.faults is None else bias.faults
+    bias = replace(bias, faults=tuple(kind for kind in drawn_faults if kind not in LASTING))
+    cluster = replace(cluster, durability="fsync", compares=True)
+    members, spares = list(range(cluster.nodes)), rng.choice((0, 1, 2))
+    waiting = [cluster.nodes + number for number in range(spares)]
+    changes = []
+    for at_ms in sorted(round(rng.uniform(0, horizon_ms), 3) for _ in range(count)):
+        may_leave = len(members) > cluster.replicas
+        may_lose = cluster.q2 > 1  # else an answered write may have been on the lost disk alone
+        drawn = ["replace", "apply"] * may_lose + ["join"] * 2 * bool(waiting) + ["leave"] * 2 * may_leave
+        if not drawn:
+            break
+        what = rng.choice(drawn)
+        if what == "join":
+            members.append(waiting[0])
+        node = waiting.pop(0) if what == "join" else rng.choice(members)
+        if what == "leave":
+            members.remove(node)
+        changes.append(Change(what, at_ms, node))
+    return replace(cluster, spares=spares), bias, tuple(changes)
+
+
+LOCKS: Final = (0, 0, 0, 0, 2)
+"""How often each client takes a lock."""
+WATCHERS: Final = (0, 0, 0, 1, 3)
+"""How many clients watch a key."""
+OUTCOMES: Final = (0, 0, 0, 0, 3)
+"""How many outcomes a key remembers, where it is as if a thousand clients wrote it (0: as many as ever)."""
+HINTED_PART: Final = 0.15
+"""How many of the scenarios are healed by hints alone."""
+QUIET_MS: Final = (0.0, 8000.0, 16_000.0)
+"""How long faults go on after most calls, where hints must heal: a process that ends then owes, and has nothing on its
+way.  A last reader keeps the run from ending."""
+RESTS_MS: Final = (0.0, 5000.0)
+"""How long all clients rest in the middle, where deletes are purged: then they meet at keys that are just removed."""
+SESSIONS_PART: Final = 0.3
+"""How many of the scenarios have sessions, and clients that remember."""
+MAX_AGES_MS: Final = (0, 20, 200, 2000)
+PURGED_PART: Final = 0.15
+"""How many of the scenarios last long enough for purges, which takes some seconds."""
+
+
+JOINED_PART: Final = 0.2
+"""How many of the scenarios have stores whose values merge."""
+
+
+def _as_join(rng: random.Random, act: Act, cluster: Cluster) -> Act:
+    """Let some calls be operations on values that merge."""
+    if rng.random() < 0.3:
+        return act
+    strong, copies = rng.random() < 0.25, rng.choice((0, 0, 1, 2, cluster.replicas))
+    return replace(act, f="join", keys=(f"j{rng.randrange(3)}",), strong=strong, copies=min(copies, cluster.replicas))
+
+
+TRANSACTIONS: Final = (0.0, 0.0, 0.0, 0.3, 1.0)
+"""Which part of all calls are transactions over several keys."""
+
+
+def _with_transactions(
+    rng: random.Random, clients: tuple[tuple[Act, ...], ...], share: float | None
+) -> tuple[tuple[Act, ...], ...]:
+    """Let a share of all calls be transactions over several keys; None: it is drawn.  Some write to keys that others
+    read and write in every way."""
+    share = rng.choice(TRANSACTIONS) if share is None else share
+    if not share:
+        return clients
+    lists = [f"L{number}" for number in range(rng.choice((2, 3, 5)))]
+    shared = sorted({key for acts in clients for act in acts for key in act.keys if key[0] in "sm"})
+    return tuple(tuple(_as_transaction(rng, act, share, lists, shared) for act in acts) for acts in clients)
+
+
+def _as_transaction(rng: random.Random, act: Act, share: float, lists: list[str], shared: list[str]) -> Act:
+    if act.f == "watch" or rng.random() >= share:
+        return act
+    if act.f == "put" and act.strong and len(shared) > 1:
+        return replace(act, keys=tuple(rng.sample(shared, rng.randint(2, min(3, len(shared))))), option="at once")
+    if act.keys[0] in shared and rng.random() < 0.5:
+        return act
+    option = rng.choice(CALLS)
+    among = list(ACCOUNTS) if option in ("move", "balance") else lists
+    keys = rng.sample(among, 2 if option == "move" else rng.randint(2, min(3, len(among))))
+    return replace(act, f="ledger", strong=True, keys=tuple(keys), option=option, timeout_ms=max(300, act.timeout_ms))
+
+
+def _as_sum(rng: random.Random, act: Act) -> Act:
+    """Let a counter be counted by `add`."""
+    return act if act.f != "add" else replace(act, f="sum", option=rng.choice(("", "named", "settle", "settle")))
+
+
+def _in_session(rng: random.Random, act: Act, share: float, max_age_ms: int) -> Act:
+    """Let a strong call belong to a session, as the `share` of them does, and most reads be answered from memory."""
+    if not act.strong or len(act.keys) > 1 or act.f not in ("get", "put", "delete", "create"):
+        return act
+    may_be_old = act.f in ("get", "put") and rng.random() < 0.8
+    option = rng.choice(("", "", "token")) if act.f == "get" else act.option
+    return replace(act, in_session=rng.random() < share, max_age_ms=max_age_ms * may_be_old, option=option)
+
+
+def _with_a_rest(acts: tuple[Act, ...], rest_ms: float) -> tuple[Act, ...]:
+    """Let a client do nothing for a while after half of its calls."""
+    half = len(acts) // 2
+    return (*acts[:half], replace(acts[half], pause_ms=acts[half].pause_ms + rest_ms), *acts[half + 1 :])
+
+
+def _with_a_watch(rng: random.Random, acts: tuple[Act, ...]) -> tuple[Act, ...]:
+    """Let a client watch one of its keys from some moment on."""
+    at = rng.randrange(len(acts))
+    return (*acts[:at], Act("watch", rng.choice(_judged_alone([acts]))), *acts[at:])
+
+
+def _judged_alone(clients: Iterable[tuple[Act, ...]]) -> list[tuple[str, ...]]:
+    """Return a key of each call but those on the ledger, which is judged as a whole."""
+    return [act.keys[:1] for acts in clients for act in acts if act.f != "ledger"] or [("s0",)]
+
+
+def _with_locks(rng: random.Random, acts: tuple[Act, ...], count: int) -> tuple[Act, ...]:
+    """Let a client take the lock of all now and then, and hold it for less or more than it lasts without renewal."""
+    for _ in range(count):
+        at, ttl_ms = rng.randrange(len(acts) + 1), rng.choice((100, 300))
+        act = Act("lock", ("lock",), ttl_ms=ttl_ms, timeout_ms=3000, option=rng.choice(("0", "0.5", "2")))
+        acts = (*acts[:at], act, *acts[at:])
+    return acts
+
+
+def _absence(rng: random.Random, cluster: Cluster, horizon_ms: float) -> Fault:
+    """Let one node be out of the others' reach from the first moment on, and for long: hints add up."""
+    return Fault("partition", 0.0, round(horizon_ms * rng.uniform(0.5, 1.0), 3), (rng.randrange(cluster.nodes),))
+
+
+def _with_purges(
+    rng: random.Random, cluster: Cluster, bias: Bias, kinds: list[str], horizon_ms: float
+) -> tuple[Cluster, Bias, list[str], float]:
+    """Let deletes be purged soon, and keys be left alone for long enough.
+
+    With eventual writes clocks must be right: their age is judged by clocks, the one thing of a purge that is (R37).
+    And comparisons, whose age nobody judges, must not be on their way for gc_grace: silent links end before.
+    """
+    is_eventual = bool({"mixed", "eventual"} & set(kinds))
+    limits = {
+        "scan_pause_s": rng.choice((0.5, 2.0)),
+        "link_silence_s": 1.0 if is_eventual and cluster.compares else rng.choice((1.0, 5.0)),
+        "max_offset_ms": 100,
+    }
+    cluster = replace(cluster, gc_grace_s=rng.choice((2, 2, 3)), limits=cluster.limits | limits | bias.limits)
+    if not {"strong", "ttl", "mixed", "eventual"} & set(kinds):
+        kinds = [*kinds, rng.choice(("strong", "ttl"))]
+    if is_eventual:
+        drawn = _some(rng, tuple(faults.KINDS)) if bias.faults is None else bias.faults
+        bias = replace(bias, faults=tuple(kind for kind in drawn if kind not in CLOCK_FAULTS))
+        cluster = replace(cluster, offsets_ms=())
+    horizon_ms = rng.choice((4000.0, 8000.0, 12_000.0)) if bias.horizon_ms is None else bias.horizon_ms
+    return cluster, replace(bias, keys=bias.keys or rng.choice((2, 3, 5, 8))), kinds, horizon_ms
+
+
+def _some(rng: random.Random, things: Sequence[str]) -> list[str]:
+    """Return a random subset, never empty, in the order given."""
+    chosen = [thing for thing in things if rng.random() < 0.5]
+    return chosen or [rng.choice(things)]
+
+
+# -- the cluster
+
+
+def _draw_cluster(rng: random.Random, bias: Bias) -> Cluster:
+    nodes, replicas, q1, q2 = rng.choice(bias.shapes or SHAPES)
+    limits: dict[str, float] = {name: rng.choice(values) for name, values in LIMITS.items() if rng.random() < 0.5}
+    wrong = rng.random() < 0.3 or bool(bias.offsets_ms)
+    return Cluster(
+        nodes=nodes,
+        replicas=replicas,
+        q1=q1,
+        q2=q2,
+        durability="os" if rng.random() < 0.1 else "fsync",
+        mix="strong-only" if rng.random() < 0.1 else "allow",
+        limits=STEADY | limits | bias.limits,
+        offsets_ms=tuple(rng.choice(bias.offsets_ms or OFFSETS_MS) for _ in range(nodes)) if wrong else (),
+        delay_ms=rng.choice(((0.05, 0.2), (0.1, 1.0), (0.1, 10.0), (5.0, 6.0))),
+        sync_ms=rng.choice((0.0, 0.0, 1.0, 8.0)) if bias.sync_ms is None else bias.sync_ms,
+        is_fifo=rng.random() < 0.5,
+    )
+
+
+# -- what clients do
+
+FS: Final[dict[str, dict[str, float]]] = {
+    "strong": {"put": 3, "get": 4, "delete": 1, "cas": 3, "create": 2, "drop": 0.7, "both": 0.5, "weak get": 1},
+    "mixed": {"put": 2, "get": 4, "cas": 2, "create": 1, "delete": 0.7, "weak put": 4, "weak get": 3, "weak delete": 1},
+    "eventual": {"weak put": 4, "weak get": 4, "weak delete": 1},
+    "ttl": {"put": 2, "get": 4, "cas": 1, "create": 1},
+    "counter": {"add": 4, "get": 1},
+}
+"""How often each call is made of a key of each kind.  "drop" deletes over an ETag; "both" is a transaction of two."""
+MANY: Final = ("put", "get", "weak put", "weak get")
+"""Calls that may be made on several keys at once."""
+
+
+def _draw_clients(
+    rng: random.Random, bias: Bias, cluster: Cluster, kinds: list[str], horizon_ms: float
+) -> tuple[tuple[Act, ...], ...]:
+    keys = [f"{kinds[n % len(kinds)][0]}{n}" for n in range(bias.keys or rng.choice((1, 2, 3, 5)))]
+    total = bias.operations or rng.choice((20, 40, 60, 100))
+    count = rng.choice((2, 3, 3, 5, 8))
+    weights = {f: rng.choice((0, 1, 1, 3)) for f in sorted({f for kind in FS.values() for f in kind})}
+    pause_ms = horizon_ms * count / total * rng.choice((0.2, 0.6, 1.0))
+    drawing = _Drawing(rng, bias, cluster, keys, weights, pause_ms, is_batched=rng.random() < 0.2)
+    return tuple(tuple(drawing.act() for _ in range(max(1, total // count))) for _ in range(count))
+
+
+@dataclass
+class _Drawing:
+    """What the operations of one scenario have in common."""
+
+    rng: random.Random
+    bias: Bias
+    cluster: Cluster
+    keys: list[str]
+    weights: dict[str, int]
+    pause_ms: float
+    is_batched: bool
+
+    def act(self) -> Act:
+        """Return one operation."""
+        rng = self.rng
+        key = rng.choice((self.keys[0], rng.choice(self.keys)))
+        kind = next(kind for kind in KEY_KINDS if kind[0] == key[0])
+        f = self._call(FS[kind])
+        is_strong = not f.startswith("weak")
+        keys: tuple[str, ...] = (key,)
+        if self.is_batched and f in MANY and kind != "ttl":
+            keys = tuple(other for other in self.keys if other[0] == key[0])
+        return Act(
+            f=f.removeprefix("weak "),
+            keys=keys,
+            strong=is_strong,
+            copies=0 if is_strong else self.rng.choice(self.bias.copies) if self.bias.copies else self._copies(f),
+            ttl_ms=rng.choice((20, 200, 1000)) if kind == "ttl" and f in ("put", "cas", "create") else 0,
+            timeout_ms=rng.choice(
+                (150, 300, 600) if self.cluster.gc_grace_s or not self.cluster.compares else (150, 600, 2000, 5000)
+            ),
+            pause_ms=round(rng.expovariate(1.0) * self.pause_ms, 3),
+            option=self._option(f),
+        )
+
+    def _call(self, usual: dict[str, float]) -> str:
+        names = [name for name in usual if not self.bias.fs or name in self.bias.fs] or list(usual)
+        weighted = [usual[name] * self.weights[name] for name in names]
+        return self.rng.choices(names, weighted if any(weighted) else [usual[name] for name in names])[0]
+
+    def _copies(self, f: str) -> int:
+        most = self.cluster.replicas
+        if f == "weak get":
+            return self.rng.choice((1, 1, 2, most))
+        return self.rng.choice((1, 1, 2, most, -1))
+
+    def _option(self, f: str) -> str:
+        if f in ("weak put", "weak delete"):
+            return self.rng.choice(("", "once"))
+        if f in ("put", "cas", "create", "delete", "drop"):
+            return self.rng.choice(("", "", "named", "settle"))
+        return ""
+
+
+# -- what goes wrong
+
+
+def _draw_faults(
+    rng: random.Random, bias: Bias, cluster: Cluster, clients: int, horizon_ms: float
+) -> tuple[Fault, ...]:
+    kinds = _some(rng, tuple(faults.KINDS)) if bias.faults is None else list(bias.faults)
+    kinds = [kind for kind in kinds if faults.KINDS[kind].fits(cluster)]
+    count = rng.choice((0, 1, 3, 6, 10)) if bias.fault_count is None else bias.fault_count
+    drawn = _steer(rng, bias, cluster, clients, horizon_ms)
+    for _ in range(count if kinds else 0):
+        kind = rng.choice(kinds)
+        at_ms = round(rng.uniform(0, horizon_ms), 3)
+        for_ms = round(rng.expovariate(1.0) * horizon_ms * rng.choice((0.02, 0.2, 1.0)), 3)
+        nodes, amount = faults.KINDS[kind].draw(rng, cluster, clients)
+        drawn.append(Fault(kind, at_ms, min(for_ms, 8000.0), nodes, amount))
+    return tuple(sorted(_with_few_damaged(drawn, cluster), key=lambda fault: fault.at_ms))
+
+
+def _steer(rng: random.Random, bias: Bias, cluster: Cluster, clients: int, horizon_ms: float) -> list[Fault]:
+    """Let each client reach few nodes for most of the run: else they all ask a key's primary, and nobody contends."""
+    if rng.random() < (0.65 if bias.is_steered is None else 1.0 - bias.is_steered):
+        return []
+    steered = []
+    for client in range(clients):
+        nodes, _ = faults.KINDS["steered"].draw(rng, cluster, clients)
+        steered.append(Fault("steered", 0.0, round(horizon_ms * rng.uniform(0.5, 1.0), 3), nodes, client))
+    return steered
+
+
+def _with_few_damaged(drawn: list[Fault], cluster: Cluster) -> list[Fault]:
+    """Keep as many nodes whole as every quorum of a key needs: damage beyond that stops the cluster, as it must."""
+    spare = cluster.replicas - max(cluster.q1, cluster.q2)
+    damaged: set[int] = set()
+    kept = []
+    for fault in drawn:
+        if fault.kind in faults.LASTING:
+            if len(damaged | set(fault.nodes)) > spare:
+                continue
+            damaged |= set(fault.nodes)
+        kept.append(fault)
+    return kept

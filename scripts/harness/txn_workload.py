@@ -1,0 +1,123 @@
+"""Transactions over several keys, for the simulator and for chaos: lists that only grow, and accounts between which
+money moves.
+
+Every append has an id of its own, so that the lists, read at rest, tell in which order everything happened
+(`checkers.serial`).  Nobody else writes to these keys: what strong and eventual calls of others do to a key that
+transactions change too is seen at the ordinary keys (`Worker.put` of several at once).
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Any, Final
+
+import kvclient
+from kvclient.errors import KvError
+from scripts.harness.checkers.serial import Transaction, check, check_total
+
+ACCOUNTS: Final = ("A0", "A1", "A2", "A3")
+OPENING: Final = 100
+"""What an account holds that nobody has written yet."""
+CALLS: Final = ("append", "append", "append", "skew", "update", "peek", "read", "move", "move", "balance")
+"""What may be done, each as often as it stands here: "skew" reads some lists and appends to one of them, "update" and
+"read" are calls on one key, "peek" and "balance" are snapshots."""
+
+
+class Ledger:
+    """What all clients of a run have seen and done there."""
+
+    def __init__(self, now_s: Callable[[], float]) -> None:
+        self._now_s = now_s
+        self.transactions: list[Transaction] = []
+        self.balances: list[dict[str, int]] = []
+        self.failures: list[tuple[float, str]] = []
+        """When calls have failed, and how."""
+        self._last = 0
+
+    @property
+    def keys(self) -> list[str]:
+        """All keys that anybody has used."""
+        lists = {key for one in self.transactions for key in (*one.reads, *one.appends)}
+        return [*sorted(lists), *ACCOUNTS] if self.transactions or self.balances else []
+
+    async def operate(self, kv: kvclient.Kv, what: str, keys: tuple[str, ...], timeout: float) -> None:
+        """Make one of `CALLS` on some lists; on two accounts if it moves money."""
+        if what == "move":
+            await self._move(kv, keys, timeout)
+        elif what == "balance":
+            await self._balance(kv, timeout)
+        else:
+            await self._on_lists(kv, what, keys, timeout)
+
+    async def _on_lists(self, kv: kvclient.Kv, what: str, keys: tuple[str, ...], timeout: float) -> None:
+        """Read some lists, and append to some of those."""
+        seen = dict[str, tuple[int, ...]]()
+        changed = {"append": keys, "skew": keys[-1:], "update": keys[:1], "peek": (), "read": ()}[what]
+        self._last += 1
+        mark = self._last
+        start_s, appends, place = self._now_s(), dict.fromkeys(changed, mark), len(self.transactions)
+        self.transactions.append(Transaction(start_s, math.inf, "unknown", {}, appends))  # its client may be killed
+        outcome = "applied"
+
+        async def append(transaction: kvclient.Transaction) -> None:
+            seen.clear()
+            for key in keys:
+                seen[key] = _list(await transaction.get(key))
+            for key in changed:
+                transaction.put(key, [*seen[key], mark])
+
+        def append_one(listed: list[int]) -> list[int]:
+            seen[keys[0]] = tuple(listed)
+            return [*listed, mark]
+
+        try:
+            if what == "update":
+                await kv.update(keys[0], append_one, default=[], timeout=timeout)
+            elif what == "read":
+                seen[keys[0]] = _list(await kv.get(keys[0], consistency="strong", timeout=timeout))
+            elif what == "peek":
+                seen.update({key: _list(item) for key, item in (await kv.snapshot(keys, timeout=timeout)).items()})
+            else:
+                await kv.atomically(append, timeout=timeout)
+        except KvError as error:
+            self.failures.append((self._now_s(), f"{error.outcome}: {error}"))
+            outcome = error.outcome
+            seen.clear()  # of a try that was given up, perhaps
+        end_s = self._now_s()
+        self.transactions[place] = Transaction(start_s, end_s, outcome, dict(seen), appends)  # type: ignore[arg-type]
+
+    async def _move(self, kv: kvclient.Kv, accounts: Sequence[str], timeout: float) -> None:
+        async def move(transaction: kvclient.Transaction) -> None:
+            source, target = [_balance(await transaction.get(key)) for key in accounts]
+            transaction.put(accounts[0], source - 1)
+            transaction.put(accounts[1], target + 1)
+
+        await self._tried(kv.atomically(move, timeout=timeout))
+
+    async def _balance(self, kv: kvclient.Kv, timeout: float) -> None:
+        if (items := await self._tried(kv.snapshot(ACCOUNTS, timeout=timeout))) is not None:
+            self.balances.append({key: _balance(item) for key, item in items.items()})
+
+    async def judge(self, read: Callable[[str], Awaitable[kvclient.Item | None]]) -> str:
+        """Read all lists and accounts at rest, and return what does not fit what clients were told; "" if all does."""
+        keys = self.keys
+        final = {key: _list(await read(key)) for key in keys if key not in ACCOUNTS}
+        if keys:
+            self.balances.append({key: _balance(await read(key)) for key in ACCOUNTS})
+        return check(self.transactions, final) or check_total(self.balances, OPENING * len(ACCOUNTS)) or ""
+
+    async def _tried(self, call: Awaitable[Any]) -> Any:
+        try:
+            return await call
+        except KvError as error:
+            self.failures.append((self._now_s(), f"{error.outcome}: {error}"))
+            return None
+
+
+def _list(item: kvclient.Item | None) -> tuple[int, ...]:
+    return tuple(item.value) if item is not None else ()
+
+
+def _balance(item: kvclient.Item | None) -> int:
+    return OPENING if item is None else int(item.value)

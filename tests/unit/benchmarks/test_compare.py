@@ -1,0 +1,86 @@
+"""The comparison with other stores: what is said of given figures, and of a store that is not here."""
+
+from __future__ import annotations
+
+import xml.etree.ElementTree as ElementTree
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from scripts import compare
+from scripts.benchmarks import chart, cpu_profile
+from scripts.benchmarks.common import write_into
+from scripts.benchmarks.other_stores import PEERS
+
+SVG = "{http://www.w3.org/2000/svg}"
+
+
+def store(title: str, *put_per_s: float) -> dict[str, Any]:
+    rounds = {"put_per_s": put_per_s, "get_per_s": [20_000.0], "put_ms": [1.5], "client_us": [30.0]}
+    return {"title": title, "versions": "1.0", "put": "synced on 2 of 3", "get": "the latest value", "rounds": rounds}
+
+
+STORES = {"kvnode": store("kvnode", 3000.0, 4000.0, 2000.0), "etcd": store("A & <B>", 1500.0)}
+MACHINE = {"cpus": 2, "python": "3.13.1", "system": "Linux", "compiled": True, "sync_ms": 0.5}
+SETTINGS = {"concurrency": 64, "value_bytes": 100, "seconds": 4.0, "keys": 10_000, "rounds": 3}
+FIGURES = {"machine": MACHINE, "settings": SETTINGS, "stores": STORES}
+
+
+def test_the_table_has_the_median_and_between_what_it_lies() -> None:
+    (title, put, get, *_), (_, single, *_) = compare.rows(STORES)
+    assert (title, put, get, single) == ("kvnode (1.0)", "3,000 (2,000-4,000)", "20,000", "1,500")
+
+
+def test_bars_are_as_long_as_their_medians_and_titles_are_text() -> None:
+    drawn = ElementTree.fromstring(chart.draw(STORES, "how it was measured"))
+    background, ours, theirs, *_ = (float(bar.attrib["width"]) for bar in drawn.iter(f"{SVG}rect"))
+    assert background == chart.WIDTH
+    assert ours == pytest.approx(2 * theirs, abs=0.1)
+    assert ours == pytest.approx(chart.BAR_WIDTH * 3000 / 4000)
+    assert {"kvnode", "A & <B>", "3,000", "how it was measured"} <= {text.text for text in drawn.iter(f"{SVG}text")}
+
+
+def test_the_page_gets_the_table_between_its_marks_again_and_again(tmp_path: Path) -> None:
+    page = tmp_path / "page.md"
+    page.write_text("above\n<!-- scripts/compare.py --page writes this: -->\n<!-- until here -->\nbelow\n")
+    for _ in range(2):
+        write_into(page, "compare.py", compare.as_markdown(FIGURES))
+    text = page.read_text()
+    assert text.startswith("above\n")
+    assert text.endswith("below\n")
+    assert text.count("| kvnode (1.0) | 3,000 (2,000-4,000) |") == 1
+
+
+def test_a_page_without_marks_is_left_as_it_is(tmp_path: Path) -> None:
+    page = tmp_path / "page.md"
+    page.write_text(before := "<!-- until here -->\n<!-- scripts/compare.py --page writes this: -->\n")
+    with pytest.raises(SystemExit, match="has no place for the figures"):
+        write_into(page, "compare.py", "a table")
+    assert page.read_text() == before
+
+
+def test_what_is_missing_is_said_in_a_sentence_with_the_commands_that_get_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PATH", "")
+    peer = PEERS["etcd"]._replace(program="no-such-server", module="no_such_client")
+    assert peer.missing() == (
+        "etcd is left out: there is no no-such-server on PATH (apt install etcd-server, or"
+        " github.com/etcd-io/etcd/releases), and this Python has no no_such_client (pip install 'aetcd')."
+    )
+    assert not PEERS["kvnode"].missing()
+
+
+@pytest.mark.parametrize(
+    ("stack", "part"),
+    [
+        (
+            ["tcp_sendmsg ([kernel.kallsyms])", "CPyDef_coordinator___hints___Hints___owe (x.so)"],
+            "kernel: sockets, waiting",
+        ),
+        (["PyDict_GetItem (python)", "CPyDef_coordinator___hints___Hints___owe (x.so)"], "kvnode: coordinator"),
+        (["CPyPy_net___connection___Link___flush (x.so)", "uv_run (uvloop/loop.so)"], "kvnode: net"),
+        (["_PyEval_EvalFrameDefault (python)"], cpu_profile.OTHERS),
+    ],
+)
+def test_a_look_counts_for_the_innermost_function_that_says_whose_work_it_is(stack: list[str], part: str) -> None:
+    assert cpu_profile.part_of(stack) == part

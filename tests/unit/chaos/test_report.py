@@ -1,0 +1,314 @@
+"""The report of a chaos run: well-formed, alone, and honest about what was violated."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import replace
+from html.parser import HTMLParser
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from kvnode.local import daemon, statefile
+from kvnode.local.child import Child
+from scripts.harness.chaos import cluster, report, schedule, verdict
+from scripts.harness.chaos.client_stats import SECOND_NS
+from scripts.harness.chaos.cluster import Death, Lost
+from scripts.harness.chaos.convergence import Healed, Held, State
+from scripts.harness.chaos.cpu_pressure import Cpu
+from scripts.harness.chaos.crdt_check import Added, Shown
+from scripts.harness.chaos.nemeses.registry import NEMESES
+from scripts.harness.chaos.run import Course, Window
+from scripts.harness.chaos.workload import Complaint, Unread
+from scripts.harness.checkers.operation import Mode, Operation
+from scripts.harness.checkers.report import CheckerResult, Report
+
+VOID = {"meta"}
+
+
+class Balance(HTMLParser):
+    """Raises for a tag that is closed where it is not open."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.open: list[str] = []
+
+    def handle_starttag(self, tag: str, attrs: object) -> None:
+        if tag not in VOID:
+            self.open.append(tag)
+
+    def handle_endtag(self, tag: str) -> None:
+        assert self.open.pop() == tag
+
+
+@pytest.fixture
+def course() -> Course:
+    plan = schedule.make(28, 1)
+    made = Course(plan, 3, "injected", 0, 9 * SECOND_NS, 9 * SECOND_NS, 10 * SECOND_NS)
+    made.windows = [Window(plan.windows[0], 4 * SECOND_NS, 6 * SECOND_NS, [(4 * SECOND_NS, "<n1> & n2")])]
+    made.operations = [
+        Operation(number, 0, "write", "k", f"v{number}", call_ns=number * SECOND_NS // 4,
+                  return_ns=number * SECOND_NS // 4 + 1_000_000, status="ok")
+        for number in range(40)
+    ]  # fmt: skip
+    return made
+
+
+def test_the_page_is_whole_and_needs_nothing_from_elsewhere(course: Course) -> None:
+    page = report.page(course, verdict.of(course))
+    balance = Balance()
+    balance.feed(page)
+    assert balance.open == []
+    assert not re.search(r"https?:|<script|<link|src=|url\(|@import", page)
+    assert "prefers-color-scheme: dark" in page
+
+
+def test_what_was_said_is_shown_as_text(course: Course) -> None:
+    assert "&lt;n1&gt; &amp; n2" in report.page(course, verdict.of(course))
+
+
+def test_a_run_without_violation_says_so(course: Course) -> None:
+    judged = verdict.of(course)
+    assert judged.is_ok
+    assert "No violation" in report.page(course, judged)
+
+
+def test_a_lost_write_is_a_violation_and_its_operations_are_shown(course: Course) -> None:
+    last = course.operations[-1]
+    course.operations.append(
+        Operation(40, 1, "read", "k", call_ns=last.call_ns + 2_000_000, return_ns=last.call_ns + 3_000_000,
+                  status="ok", saw="v3")
+    )  # fmt: skip
+    judged = verdict.of(course)
+    page = report.page(course, judged)
+    assert not judged.is_ok
+    assert '<div class="timeline"><svg' in page
+    assert 'class="banner bad"' in page
+
+
+@pytest.mark.parametrize(
+    ("where", "what"),
+    [
+        ("deaths", Death("n1", "exited with code 1")),
+        ("troubles", "n1 does not serve"),
+        ("unread", Unread("k", "strong", "n1", "n1 did not answer in time")),
+    ],
+)
+def test_what_must_not_happen_besides_is_a_violation_too(course: Course, where: str, what: object) -> None:
+    getattr(course, where).append(what)
+    assert len(verdict.of(course).violations) == 1
+
+
+def test_replicas_that_differ_at_rest_are_a_violation_with_their_states_and_the_last_operations(course: Course) -> None:
+    held = tuple(Held(node, (version, ""), f"1 byte ({version})") for node, version in (("n1", "5"), ("n2", "4")))
+    course.healed = {"at rest": Healed(40, None, [State("k", held)], ["n1 owes 3 hints to n2"])}
+    judged = verdict.of(course)
+    assert judged.violations == [
+        "agreement: k: at rest its replicas do not agree by themselves: n1 holds 1 byte (5); n2 holds 1 byte (4)",
+        "debts: n1: at rest n1 owes 3 hints to n2",
+    ]
+    finding = next(j for j in judged.judgements if j.name == "agreement").violations[0].finding
+    assert finding is not None
+    assert [operation.index for operation in finding.evidence] == list(range(28, 40))
+    page = report.page(course, judged)
+    assert "1 do not" in page
+    assert '<div class="timeline"><svg' in page
+
+
+def test_replicas_that_agree_are_said_to(course: Course) -> None:
+    course.healed = {"after the last fault": Healed(40, 1.25), "at rest": Healed(41, 0.0)}
+    judged = verdict.of(course)
+    assert judged.is_ok
+    told = {judgement.name: (judgement.verdict, judgement.judged) for judgement in judged.judgements}
+    assert told["agreement"] == ("holds", "40 keys after the last fault: 1.2 s, 41 keys at rest: 0.0 s")
+    assert told["debts"] == ("holds", "3 nodes")
+
+
+@pytest.mark.parametrize(("keys", "unknown", "is_ok"), [(40, 1, True), (40, 2, False), (300, 3, True), (300, 4, False)])
+def test_more_than_a_few_keys_that_could_not_be_judged_are_a_violation(
+    course: Course, monkeypatch: pytest.MonkeyPatch, keys: int, unknown: int, is_ok: bool
+) -> None:
+    """A run that was not judged proves nothing, and says so however it ends."""
+    result = CheckerResult("linear", "It is.", keys, unknown=[f"k{number}" for number in range(unknown)])
+    monkeypatch.setattr(verdict, "judge", lambda operations: Report(1, keys, {}, [result]))
+    judged = verdict.of(course)
+    assert judged.is_ok == is_ok
+    assert f"NOT JUDGED: {unknown} keys (k0 by linear" in str(judged)
+    assert f"{unknown} keys not judged" in report.page(course, judged)
+
+
+@pytest.mark.parametrize(
+    ("outcomes", "answer", "at_rest", "words"),
+    [
+        (["applied", "unknown", "not applied"], 1, [5, 5], ""),
+        (["applied", "unknown", "not applied"], 1, [1, 1], ""),
+        (["applied", "applied"], 1, [5, 4], "at rest n2: operation 0 (applied) counts 0 times in 4"),
+        (["applied"], 1, [2, 2], "at rest n1: operation 0 (applied) counts 2 times in 2"),
+        (["applied", "unknown"], 1, [9, 9], "at rest n1: operation 1 (unknown) counts 2 times in 9"),
+        (["applied", "not applied"], 5, [1, 1], "an answer: operation 1 (not applied) counts 1 times in 5"),
+        (["applied"], None, [1, 1], "an answer: operation 0 (applied) counts 0 times in None"),
+        (["applied", "unknown"], 1, [5, 1], "at rest nodes show different values: {'n1': 5, 'n2': 1}"),
+        (["applied"], ["0"], [["0"], None], "at rest n2: operation 0 (applied) counts 0 times in None"),
+    ],
+)
+def test_what_is_added_on_any_side_counts_as_its_client_was_told(
+    course: Course, outcomes: list[str], answer: Any, at_rest: list[Any], words: str
+) -> None:
+    """R88: acknowledged once, unknown at most once, not applied never; and all replicas agree."""
+    shown = dict(zip(("n1", "n2"), at_rest, strict=True))
+    course.added = {"k": Added(outcomes, answers=[Shown("an answer", answer, frozenset({0}))], at_rest=shown)}
+    assert verdict.of(course).violations[:1] == ([f"merging: k: {words}"] if words else [])
+
+
+@pytest.mark.parametrize(
+    ("outcome", "at_rest", "is_ok"),
+    [
+        ("applied", 4**2, True),
+        ("applied", 4**1 + 4**2, True),  # an eventual add that the delete need not have met
+        ("applied", 4**0 + 4**2, False),
+        ("applied", 4**1, False),
+        ("unknown", 0, True),
+        ("unknown", 4**0 + 4**1 + 4**2, True),
+        ("not applied", 4**0 + 4**1 + 4**2, True),
+        ("not applied", 4**1 + 4**2, False),
+    ],
+)
+def test_what_a_delete_has_met_stays_away_and_what_is_added_afterwards_stays(
+    course: Course, outcome: str, at_rest: int, is_ok: bool
+) -> None:
+    """R84, R87: a quorum had acknowledged the first add, one replica the second; the third came after the delete."""
+    added = Added(["applied", "applied"], at_rest={"n1": at_rest})
+    added.on_delete(frozenset({0}), outcome)
+    added.outcomes[added.begin()] = "applied"
+    course.added = {"k": added}
+    assert verdict.of(course).is_ok == is_ok
+
+
+LOST = Lost("n1", 2 * SECOND_NS, 3 * SECOND_NS)
+
+
+@pytest.mark.parametrize(
+    ("at_s", "node", "copies", "lost", "is_ok"),
+    [
+        (2.5, "n1", 1, LOST, True),
+        (2.5, "", 1, LOST, True),  # of a client that may have asked any node
+        (2.5, "n2", 1, LOST, False),
+        (2.5, "n2", 1, LOST._replace(node=""), True),  # there were more nodes than copies
+        (2.5, "n1", 2, LOST, False),
+        (1.9, "n1", 1, LOST, True),  # asked before all replicas were seen to agree, answered afterwards
+        (1.7, "n1", 1, LOST, False),
+        (3.1, "n1", 1, LOST, False),
+    ],
+)
+def test_a_lost_disk_excuses_only_eventual_writes_that_it_may_have_had_alone(
+    course: Course, at_s: float, node: str, copies: int, lost: Lost, is_ok: bool
+) -> None:
+    """R44: what more than one disk had is there, and what other nodes had."""
+    at_ns, end_ns = round(at_s * SECOND_NS), round((at_s + 0.2) * SECOND_NS)
+    write = Operation(0, 0, "write", "e", "x", mode="eventual", call_ns=at_ns, return_ns=end_ns, status="ok", node=node)
+    read = Operation(1, 1, "read", "e", call_ns=8 * SECOND_NS, return_ns=9 * SECOND_NS, status="ok", is_final=True)
+    course.operations = [write, read]
+    course.alone, course.lost = {0} if copies == 1 else set(), [lost]
+    assert verdict.of(course).is_ok == is_ok
+    added = Added(["applied"], at_rest={"n1": 0}, alone={0: (node, at_ns, end_ns)} if copies == 1 else {})
+    course.operations, course.added = [], {"k": added}
+    assert verdict.of(course).is_ok == is_ok
+
+
+@pytest.mark.parametrize(
+    ("faults", "at_s", "is_ok"),
+    [("join", 5, False), ("join", 7, True), ("kill-one", 5, True), ("join+kill-one", 5, True)],
+)
+def test_a_strong_operation_that_fails_while_only_the_ring_changes_is_a_violation(
+    course: Course, faults: str, at_s: int, is_ok: bool
+) -> None:
+    course.windows[0].nemeses = tuple(NEMESES[name] for name in faults.split("+"))
+    course.complaints = [Complaint(at_s * SECOND_NS, f"read of k{number}: unknown: late") for number in range(3)]
+    words = ["changes: join: 3 strong operations failed (read of k0, ...): unknown: late"]
+    assert verdict.of(course).violations == ([] if is_ok else words)
+
+
+@pytest.mark.parametrize(
+    ("faults", "at_s", "is_ok"),
+    [
+        ("rotate-ca", 5, False),
+        ("rotate-certs", 5, False),
+        ("rotate-ca", 7, False),  # old links end after the window
+        ("rotate-ca+kill-one", 5, True),
+        ("join", 5, True),
+    ],
+)
+def test_any_operation_that_fails_while_only_certificates_change_is_a_violation(
+    course: Course, faults: str, at_s: int, is_ok: bool
+) -> None:
+    """S7"""
+    course.windows[0].nemeses = tuple(NEMESES[name] for name in faults.split("+"))
+    course.complaints = [Complaint(at_s * SECOND_NS, "add to k: unknown: late", needs_majority_only=False)]
+    words = [f"rotation: {faults}: 1 operations failed (add to k, ...): unknown: late"]
+    assert verdict.of(course).violations == ([] if is_ok else words)
+
+
+def test_a_change_that_is_not_over_in_the_end_is_a_violation(course: Course) -> None:
+    course.unsettled = []
+    assert verdict.of(course).is_ok
+    course.unsettled = ["n2 lets go of what others own now"]
+    assert verdict.of(course).violations == ["ring: ring: n2 lets go of what others own now"]
+
+
+def test_reads_that_fail_alike_are_one_violation(course: Course) -> None:
+    course.unread = [Unread(f"k{number}", "strong", "n1", "late") for number in range(100)]
+    (words,) = verdict.of(course).violations
+    assert words == "liveness: n1: 100 strong reads failed (k0, k1, k2, ...): late"
+
+
+@pytest.mark.parametrize("mode", ["strong", "eventual"])
+def test_a_node_that_takes_no_writes_at_rest_is_a_violation(course: Course, mode: Mode) -> None:
+    refused = Operation(0, 0, "write", "k", mode=mode, call_ns=course.rest_ns, return_ns=course.rest_ns, status="fail",
+                        node="n1", error="no")  # fmt: skip
+    course.operations += [replace(refused, index=100 + number, value=f"w{number}") for number in range(3)]
+    (words,) = verdict.of(course).violations
+    assert words == f"liveness: n1: at rest none of 3 {mode} writes succeeded: no"
+
+
+def test_an_outage_is_a_violation_where_a_majority_is_left(course: Course) -> None:
+    window = course.windows[0]
+    course.operations.clear()
+    for names, is_ok in ((("kill-one",), False), (("kill-all",), True), (("kill-one", "partition"), True)):
+        nemeses = tuple(NEMESES[name] for name in names)
+        course.windows = [Window(nemeses, window.begin_ns, window.begin_ns + 6 * SECOND_NS)]
+        assert verdict.of(course).is_ok == is_ok
+
+
+@pytest.mark.parametrize(("slowness", "is_ok"), [(1.0, False), (1.4, False), (1.6, True), (20.0, True)])
+def test_an_outage_may_last_longer_on_a_machine_that_is_slower(course: Course, slowness: float, is_ok: bool) -> None:
+    """A client waits 3 s; what comes then is work, of 2 s where nothing else runs."""
+    course.operations.clear()
+    course.windows = [Window((NEMESES["kill-one"],), 0, 6 * SECOND_NS, slowness=slowness)]
+    assert verdict.of(course).is_ok == is_ok
+
+
+def test_slowness_is_what_a_process_waits_for_a_cpu_beside_what_it_computes() -> None:
+    assert Cpu(30, 100).slowness(Cpu(10, 40)) == 4
+    assert Cpu().slowness(Cpu()) == 1
+
+
+def test_the_words_of_the_supervisor_about_a_death_are_understood(tmp_path: Path) -> None:
+    """Else no death would ever be seen."""
+    config = cluster.plan_cluster(tmp_path, 3)
+    hurt = cluster.Cluster(config, None)
+    log = hurt.directory / statefile.LOGS / daemon.LOG_NAME
+    log.parent.mkdir(parents=True)
+    nodes = [Child(node.id, f"node {node.id}", node.address, hurt.directory) for node in config.nodes]
+    log.write_text("".join(f"{node.epitaph(7, code)}\n" for node, code in zip(nodes, (1, -9, 0), strict=True)))
+    assert [death.node for death in hurt.deaths()] == ["n1", "n2", "n3"]
+    hurt.excuse("n2", "SIGKILL")
+    assert len(hurt.deaths()) == 3, "an excuse comes before the death"
+    with log.open("a") as again:
+        again.write(f"{nodes[1].epitaph(8, -9)}\n{nodes[0].epitaph(8, -9)}\n")
+    assert [death.node for death in hurt.deaths()] == ["n1", "n2", "n3", "n1"]
+    hurt.excuse("n2", "SIGKILL")
+    hurt.end_excuses()
+    with log.open("a") as again:
+        again.write(f"{nodes[1].epitaph(9, -9)}\n")
+    assert [death.node for death in hurt.deaths()] == ["n1", "n2", "n3", "n1", "n2"], "an excuse has an end"
