@@ -12,17 +12,17 @@ from kvclient.wire import messages as m
 from kvnode.cluster.epochs import Epochs
 from kvnode.cluster.identity import Identities
 from kvnode.cluster.repair_budget import RepairBudget
-from kvnode.cluster.rpc import Conversations
+from kvnode.cluster.rpc import RpcTable
 from kvnode.config import Config
 from kvnode.coordinator.hints.handoff import Hints
 from kvnode.coordinator.request import Request
-from kvnode.coordinator.strong.recovery import Decisions
+from kvnode.coordinator.strong.recovery import Recovery
 from kvnode.coordinator.strong.rounds import Strong
 from kvnode.coordinator.txn.two_phase_commit import Transactions
-from kvnode.rebalance.reconfiguration import RingChange
-from kvnode.rebalance.streaming import HandOver
-from kvnode.repair.anti_entropy.initiator import Comparison
-from kvnode.repair.anti_entropy.responder import Records
+from kvnode.rebalance.reconfiguration import Reconfiguration
+from kvnode.rebalance.streaming import Streaming
+from kvnode.repair.anti_entropy.initiator import AntiEntropy
+from kvnode.repair.anti_entropy.responder import Responder
 from kvnode.repair.anti_entropy.trees import Trees
 from kvnode.repair.proposal_resolver import Resolver
 from kvnode.repair.purge import Purge
@@ -35,13 +35,13 @@ from kvnode.runtime import Runtime
 from kvnode.storage.engine import Engine
 
 
-class Repair:
+class BackgroundTasks:
     """What one node does for nobody."""
 
     def __init__(
         self,
         config: Config,
-        conversations: Conversations,
+        rpcs: RpcTable,
         epochs: Epochs,
         identities: Identities,
         engine: Engine,
@@ -50,22 +50,22 @@ class Repair:
         tombstones: Tombstones,
         hints: Hints,
         strong: Strong,
-        decisions: Decisions,
+        decisions: Recovery,
         transactions: Transactions,
         budget: RepairBudget,
         runtime: Runtime,
     ) -> None:
-        limits, view, clock = config.limits, conversations.peers.view, runtime.clock
+        limits, view, clock = config.limits, rpcs.peers.view, runtime.clock
         self._budget = budget
         self._registers = registers
         self._acceptor = acceptor
         self.trees = Trees(config, view, registers, engine, budget)
-        self.records = Records(conversations, self.trees, acceptor, registers, budget, runtime)
-        self.comparison = Comparison(conversations, self.trees, self.records, hints, decisions, clock, limits)
+        self.responder = Responder(rpcs, self.trees, acceptor, registers, budget, runtime)
+        self.anti_entropy = AntiEntropy(rpcs, self.trees, self.responder, hints, decisions, clock, limits)
         self.resolver = Resolver(view, registers, strong, decisions, budget, runtime, limits)
-        self.purge = Purge(conversations, registers, strong, budget, runtime, limits)
-        self.handover = HandOver(conversations, engine, registers, acceptor, self.records, strong, clock)
-        self.ring_change = RingChange(conversations, epochs, identities, self.handover, strong, runtime)
+        self.purge = Purge(rpcs, registers, strong, budget, runtime, limits)
+        self.streaming = Streaming(rpcs, engine, registers, acceptor, self.responder, strong, clock)
+        self.reconfiguration = Reconfiguration(rpcs, epochs, identities, self.streaming, strong, runtime)
         self.leftovers = Leftovers(view, registers, transactions)
         registers.listeners += [self.trees.on_change, self.purge.on_change, self.leftovers.on_change]
         listeners = (self.resolver, self.purge, tombstones, self.leftovers)
@@ -74,51 +74,51 @@ class Repair:
     def handlers(self) -> dict[type[m.Message], Any]:
         """Return the handler of each message kind that this room takes."""
         return {
-            **self.records.handlers(),
-            **self.handover.handlers(),
-            **self.ring_change.handlers(),
+            **self.responder.handlers(),
+            **self.streaming.handlers(),
+            **self.reconfiguration.handlers(),
             m.BelowFloor: self.resolver.on_below_floor,
         }
 
     def on_epoch(self) -> None:
         """Go by another ring."""
-        self.comparison.on_epoch()
-        self.handover.on_epoch()
+        self.anti_entropy.on_epoch()
+        self.streaming.on_epoch()
 
     def repair(self, store: str) -> None:
         """Compare with every partner now, unless that is under way."""
-        self.comparison.repair(store)
+        self.anti_entropy.repair(store)
 
-    def demand_facts(self) -> dict[str, Any]:
+    def repair_progress(self) -> dict[str, Any]:
         """Return how far that is."""
-        return self.comparison.demand_facts()
+        return self.anti_entropy.repair_progress()
 
-    def change(self, request: Request, change: m.Change) -> None:
+    def change(self, request: Request, change: m.ChangeMembership) -> None:
         """Change the set of nodes, and answer."""
-        self.ring_change.change(request, change)
+        self.reconfiguration.change(request, change)
 
-    def sweep(self, now_s: float, *, is_serving: bool) -> None:
+    def tick(self, now_s: float, *, is_serving: bool) -> None:
         """Do a little of everything; before the node serves only what asks for no vote."""
-        if self._registers.has_missed and not self._acceptor.disk.is_clogged:
+        if self._registers.has_missed and not self._acceptor.disk.is_write_stalled:
             self._registers.has_missed = False
-            self.comparison.catch_up()
-        self._budget.sweep(now_s)
-        self.comparison.sweep(now_s)
+            self.anti_entropy.catch_up()
+        self._budget.tick(now_s)
+        self.anti_entropy.tick(now_s)
         if is_serving:
-            self.resolver.sweep(now_s)
-            self.purge.sweep(now_s)
-            self.leftovers.sweep(now_s)
-            self.rows.sweep(now_s)
-            self.ring_change.sweep(now_s)
+            self.resolver.tick(now_s)
+            self.purge.tick(now_s)
+            self.leftovers.tick(now_s)
+            self.rows.tick(now_s)
+            self.reconfiguration.tick(now_s)
 
-    def facts(self) -> dict[str, Any]:
+    def stats(self) -> dict[str, Any]:
         """Return what STATUS shows."""
         return {
             "keys": self.trees.values(),
-            "repair_budget": self._budget.facts(),
-            "anti_entropy": self.comparison.facts(),
-            "proposals": self.resolver.facts(),
-            "tombstones": self.purge.facts(),
-            "transactions": self.leftovers.facts(),
+            "repair_budget": self._budget.stats(),
+            "anti_entropy": self.anti_entropy.stats(),
+            "proposals": self.resolver.stats(),
+            "tombstones": self.purge.stats(),
+            "transactions": self.leftovers.stats(),
             "stale": self._acceptor.stale,
         }

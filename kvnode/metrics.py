@@ -122,7 +122,7 @@ class Statistics:
             self.durations[kind] = Histogram()
         self.durations[kind].add(self._clock.monotonic_s() - started_s, weight)
 
-    def on_sweep(self, now_s: float, late_s: float) -> None:
+    def on_tick(self, now_s: float, late_s: float) -> None:
         """Note how late the event loop is.  A node that has become quiet looks at every request again."""
         self.lateness.add(late_s, 1)
         if now_s - self._sampled_s > _QUIET_S:
@@ -132,14 +132,14 @@ class Statistics:
         """Count why a request was not applied."""
         self.refusals[code if code in self.refusals else "other"] += 1
 
-    def on_turned_away(self, kind: str, code: str) -> None:
+    def on_rejected(self, kind: str, code: str) -> None:
         """Count a request that is not admitted."""
         self.on_refusal(code)
         if kind != STATUS:
             counts = self._answers[TURNED_AWAY][NO_STORE]
             counts[kind] = counts.get(kind, 0) + 1
 
-    def on_answer(self, kind: str, started_s: float, store_class: str = NO_STORE, outcome: str = "ok") -> None:
+    def on_reply(self, kind: str, started_s: float, store_class: str = NO_STORE, outcome: str = "ok") -> None:
         """Count an operation's answer; every few of them, time it."""
         self.in_flight -= 1
         if self.on_idle is not None and not self.in_flight:

@@ -22,32 +22,32 @@ from typing import Any, Final
 
 from kvclient.wire import messages as m
 from kvclient.wire.messages import Message
-from kvnode.background import Repair
+from kvnode.background import BackgroundTasks
 from kvnode.cluster import peers
-from kvnode.cluster.cluster_time import LeapGuard
-from kvnode.cluster.epochs import Epochs, kept
-from kvnode.cluster.generation import DirectoryAge
+from kvnode.cluster.cluster_time import ClusterClock
+from kvnode.cluster.epochs import Epochs, load_epoch
+from kvnode.cluster.generation import DirectoryGeneration
 from kvnode.cluster.identity import CANDIDATE, Identities, ProcessIdentity
-from kvnode.cluster.peers import SWEEP_S, HomeLink, Peers
+from kvnode.cluster.peers import TICK_S, LoopbackLink, Peers
 from kvnode.cluster.promise_ceiling import Ceiling
 from kvnode.cluster.repair_budget import RepairBudget
-from kvnode.cluster.rpc import Conversations
-from kvnode.cluster.unreachable_log import Absence, Absences
+from kvnode.cluster.rpc import RpcTable
+from kvnode.cluster.unreachable_log import Unreachable, UnreachableLog
 from kvnode.cluster.view import View, table_for_clients
 from kvnode.config import DEFAULT_STORE, Config
 from kvnode.coordinator.admission import Admission
-from kvnode.coordinator.authorization import Permission
-from kvnode.coordinator.eventual.crdt import Merges
+from kvnode.coordinator.authorization import Authorizer
+from kvnode.coordinator.eventual.crdt import CrdtWrites
 from kvnode.coordinator.eventual.lww import Eventual
 from kvnode.coordinator.explain import Explanations
 from kvnode.coordinator.hints.handoff import Hints
 from kvnode.coordinator.scan import Scans
-from kvnode.coordinator.slow_requests import Questions
+from kvnode.coordinator.slow_requests import SlowRequestQueue
 from kvnode.coordinator.strong.commits import Commits
 from kvnode.coordinator.strong.reads import StrongReads
-from kvnode.coordinator.strong.recovery import Decisions
+from kvnode.coordinator.strong.recovery import Recovery
 from kvnode.coordinator.strong.rounds import Strong
-from kvnode.coordinator.txn.intent_resolver import Holds
+from kvnode.coordinator.txn.intent_resolver import IntentResolver
 from kvnode.coordinator.txn.two_phase_commit import Transactions
 from kvnode.core.acl import User
 from kvnode.core.load import Load
@@ -64,13 +64,13 @@ from kvnode.replica.register_cache import Registers
 from kvnode.replica.tombstones import Tombstones
 from kvnode.runtime import Runtime
 from kvnode.security.audit import Audit
-from kvnode.security.authentication import Gate
+from kvnode.security.authentication import Authenticator
 from kvnode.security.credentials import Credentials
 from kvnode.storage.engine import Engine
 
 _TIME: Final = "time"
 _VOTES: Final[m.Kinds] = (
-    m.Prepare, m.Accept, m.Read, m.ReadMany, m.Anchor, m.Settle, m.Remove, m.Intend, m.Ask, m.Finish,
+    m.Prepare, m.Accept, m.Read, m.ReadMany, m.Anchor, m.Settle, m.Remove, m.Prewrite, m.CheckTxnStatus, m.ResolveIntent,
 )  # fmt: skip
 """What a node must not answer from a directory that has forgotten something."""
 
@@ -100,18 +100,18 @@ class Node:
         """`since`: the first incarnation of which nothing was forgotten (R85); 0: this one.  `dialled` says where
         some of the other nodes are reached now, if not at their addresses.  `first` is the ring to go by until this
         node has heard of a change; None: the configuration's."""
-        self.view = View(config, config.node_index(identity.name), kept(engine) or first)
+        self.view = View(config, config.node_index(identity.name), load_epoch(engine) or first)
         self.config = config = replace(config, partitions=self.view.partitions)
         limits = config.limits
         shown_ms = int.from_bytes(engine.load_meta(_TIME) or b"", "big")
-        self.clock = clock = LeapGuard(runtime.clock, limits.max_offset_ms, shown_ms)
+        self.clock = clock = ClusterClock(runtime.clock, limits.max_offset_ms, shown_ms)
         self.runtime = runtime = Runtime(clock, runtime.rng, runtime.timers)
         self.engine = engine
-        self.age = DirectoryAge(engine, clock)
+        self.age = DirectoryGeneration(engine, clock)
         self.age.on_put = self._keep_time
         self._credentials = credentials
         self.audit = audit = Audit(config.security.audit, clock.monotonic_s)
-        self.gate, self._permission = Gate(config, audit, credentials.trusts), Permission(audit)
+        self.gate, self._permission = Authenticator(config, audit, credentials.trusts), Authorizer(audit)
         self.identities = Identities(config, self.view, identity, engine, self.age, is_new=is_new)
         self.statistics = Statistics(clock)
         self._table: dict[type[Message], Callable[[Any, Any], None]] = {}
@@ -134,7 +134,7 @@ class Node:
         self._said = ""
         """What was said last of why this node is not let in."""
         self.epochs.on_nodes = self.on_nodes
-        self.epochs.enter = self.repair.handover.enter
+        self.epochs.enter = self.repair.streaming.enter
         self.epochs.on_epoch = self.on_epoch
         self._started_s = clock.monotonic_s()
         self._votes: dict[type[Message], Callable[[Any, Any], None]] = {}
@@ -143,7 +143,7 @@ class Node:
     def _build_network(self, dialled: Callable[[], Mapping[str, tuple[str, int]]]) -> None:
         """Make what connects this node to clients, to the others, and to itself."""
         nodes, view, limits, runtime = self.config.nodes, self.view, self.config.limits, self.runtime
-        home, credentials = nodes[view.home], self._credentials
+        home, credentials = nodes[view.local], self._credentials
         self.listener = Listener(home.listens_on, home.port, self, limits, runtime, credentials.accepted)
         self.listener.on_tls_failure = lambda link: self.audit.refuse("refused", link, link.reason)
         self._dialled = dialled
@@ -153,10 +153,10 @@ class Node:
         led = dialled()
         self.dialer.elsewhere = {at: (node.host, node.port) for at, node in enumerate(nodes) if node.id not in led}
         self.peers = Peers(view, limits, self.statistics, self.age, self.dialer)
-        self.peers.on_up(view.home, HomeLink(view.home, self._table))
-        self.conversations = Conversations(self.peers, runtime)
+        self.peers.on_up(view.local, LoopbackLink(view.local, self._table))
+        self.rpcs = RpcTable(self.peers, runtime)
         self.epochs = Epochs(self.peers, self.engine, self.identities.own)
-        self.absences = Absences(view, self._absence)
+        self.absences = UnreachableLog(view, self._absence)
 
     def _go(self) -> None:
         """This node is no member any more: it ends once others have all that it had; or never was one, and asks
@@ -165,7 +165,7 @@ class Node:
         self.state = "leaving" if was_member else "joining"
         if not was_member:
             self.admission.is_serving = False
-            self.identities.start_over()
+            self.identities.reset()
             self.dialer.follow({})  # who is asked anew says whether this node may come in
 
     def _addresses(self) -> dict[int, tuple[str, int]]:
@@ -190,10 +190,10 @@ class Node:
     def _build_rooms(self, identity: ProcessIdentity, since: int) -> None:
         """Make what holds this node's copies, what runs clients' requests, and what repairs."""
         config, view, engine, runtime, clock = self.config, self.view, self.engine, self.runtime, self.clock
-        limits, peers, conversations, statistics = config.limits, self.peers, self.conversations, self.statistics
+        limits, peers, rpcs, statistics = config.limits, self.peers, self.rpcs, self.statistics
         issuer = BallotIssuer(identity.node_id, identity.incarnation)
         self.ceiling = ceiling = Ceiling(engine, clock, issuer, limits.max_offset_ms, self.age)
-        self.stamps = stamps = HybridClock(limits.max_offset_ms, writer_id(identity.node_id, identity.incarnation))
+        self.hlc = stamps = HybridClock(limits.max_offset_ms, writer_id(identity.node_id, identity.incarnation))
         self.budget = budget = RepairBudget(limits, clock, statistics)
         disk = DiskSpace(engine)
         self.registers = registers = Registers(
@@ -203,41 +203,41 @@ class Node:
         if identity.incarnation > 1:
             registers.behind = sum(1 << index for index in view.others)
 
-        self.hints = hints = Hints(conversations, registers, engine, budget, runtime, limits)
+        self.hints = hints = Hints(rpcs, registers, engine, budget, runtime, limits)
         self.commits = commits = Commits(peers, registers, hints, budget, runtime.timers, limits)
-        reads = StrongReads(conversations, registers, commits, statistics, runtime, limits)
-        self.strong = strong = Strong(conversations, registers, ceiling, commits, hints, reads, runtime, limits)
-        self.holds = holds = Holds(conversations, registers, strong, runtime, limits)
-        self.transactions = Transactions(conversations, registers, strong, holds, runtime, limits)
-        self.decisions = decisions = Decisions(conversations, registers, strong, runtime)
+        reads = StrongReads(rpcs, registers, commits, statistics, runtime, limits)
+        self.strong = strong = Strong(rpcs, registers, ceiling, commits, hints, reads, runtime, limits)
+        self.holds = holds = IntentResolver(rpcs, registers, strong, runtime, limits)
+        self.transactions = Transactions(rpcs, registers, strong, holds, runtime, limits)
+        self.recovery = decisions = Recovery(rpcs, registers, strong, runtime)
         self.eventual = eventual = Eventual(
-            conversations, registers, disk, stamps, commits, strong, decisions, hints, statistics, runtime
+            rpcs, registers, disk, stamps, commits, strong, decisions, hints, statistics, runtime
         )
 
         self.acceptor = acceptor = Acceptor(
             view, engine, disk, registers, ceiling, stamps, self.age, budget, clock, decisions.learn
         )
         self.tombstones = Tombstones(acceptor, registers, view, self.age, budget, clock)
-        self.repair = Repair(
-            config, conversations, self.epochs, self.identities, engine, registers, acceptor, self.tombstones, hints,
+        self.repair = BackgroundTasks(
+            config, rpcs, self.epochs, self.identities, engine, registers, acceptor, self.tombstones, hints,
             strong, decisions, self.transactions, budget, runtime,
         )  # fmt: skip
         registers.listeners.append(self.epochs.on_change)
 
         since = writer_id(identity.node_id, since or identity.incarnation)
-        self.merges = merges = Merges(conversations, registers, stamps, since, strong, decisions, hints, runtime)
-        defects = conversations.defects
-        questions = Questions(runtime, defects)
-        scans = Scans(conversations, registers, decisions, questions, runtime, limits, self._tell_client)
+        self.crdts = merges = CrdtWrites(rpcs, registers, stamps, since, strong, decisions, hints, runtime)
+        defects = rpcs.errors
+        questions = SlowRequestQueue(runtime, defects)
+        scans = Scans(rpcs, registers, decisions, questions, runtime, limits, self._tell_client)
         self.admission = Admission(
-            conversations, strong, eventual, merges, self.transactions, scans, Explanations(conversations, clock),
-            questions, self.repair, statistics, runtime, limits, self.facts, self._permission,
+            rpcs, strong, eventual, merges, self.transactions, scans, Explanations(rpcs, clock),
+            questions, self.repair, statistics, runtime, limits, self.stats, self._permission,
         )  # fmt: skip
 
     def _handlers(self) -> dict[type[Message], Callable[[Any, Any], None]]:
         replies = (
-            m.Promise, m.Accepted, m.Nack, m.Unseen, m.Digest, m.Digests, m.Written, m.Forwarded, m.Purged, m.Hinted,
-            m.TreeDiffer, m.TreeLacks, m.Recorded, m.Checked,
+            m.Promise, m.Accepted, m.Nack, m.UnseenOverlay, m.Digest, m.Digests, m.Written, m.ForwardReply, m.PurgeReply, m.HintsReply,
+            m.TreeDiff, m.TreeKeysReply, m.RecordsReply, m.CheckCommitsReply,
         )  # fmt: skip
         return {
             **self.acceptor.handlers(),
@@ -245,11 +245,13 @@ class Node:
             **self.admission.handlers(),
             **self.holds.handlers(),
             **self.repair.handlers(),
-            **dict.fromkeys(replies, self.conversations.on_reply),
+            **dict.fromkeys(replies, self.rpcs.on_reply),
             m.UnknownBallot: self.commits.on_unknown_ballot,
             m.Refused: self.hints.on_refused,
-            m.Owed: lambda link, owed: self.decisions.on_owed(link.index, owed.hints),
-            m.Aged: lambda link, aged: self.identities.on_aged(self.view.names[link.index], aged.process, aged.age),
+            m.PendingHints: lambda link, owed: self.recovery.on_pending_hints(link.index, owed.hints),
+            m.GenerationUpdate: lambda link, aged: self.identities.on_generation(
+                self.view.names[link.index], aged.process, aged.generation
+            ),
             m.Ring: self.epochs.on_ring,
         }
 
@@ -261,13 +263,15 @@ class Node:
         if self.view.membership.member(self.identities.own.name) is None:
             self._go()
             self.dialer.follow(self._addresses())
-        self.repair.handover.enter(self.repair.handover.start)  # what is given, and what is owed, comes on top of that
+        self.repair.streaming.enter(
+            self.repair.streaming.start
+        )  # what is given, and what is owed, comes on top of that
         self.age.on_raised = self._tell_age
         await self.listener.start()
         await self.dialer.start()
         self.runtime.timers.call_later(self.config.limits.heartbeat_s, self._wait_no_longer)
         self._sweep()
-        self.repair.comparison.start()
+        self.repair.anti_entropy.start()
         self._serve_if_allowed()
 
     def on_nodes(self) -> None:
@@ -285,10 +289,12 @@ class Node:
         self.strong.on_epoch()
         self._table_for_clients = table_for_clients(self.config, self.view)
         self._said = ""
-        self._untold = {link for link in self.listener.clients if link.facts.get("version", 1) >= m.KNOWS_CHANGES}
+        self._untold = {
+            link for link in self.listener.clients if link.stats.get("version", 1) >= m.MIN_VERSION_MEMBERSHIP
+        }
         if not self.view.membership.is_joint:
             self._tell_clients()
-            self.eventual.watches.leave(lambda key: self.view.of_key(key).is_home)
+            self.eventual.watches.leave(lambda key: self.view.of_key(key).is_local)
         self.repair.on_epoch()
         self.on_ring()
         self._serve_if_allowed()  # the others may have bound its name before it heard that it is a member
@@ -326,7 +332,7 @@ class Node:
 
     def _wait_no_longer(self) -> None:
         """Who could not be asked about this node by now may not be there."""
-        self.identities.wait_no_longer()
+        self.identities.stop_waiting()
         self._serve_if_allowed()
 
     async def stop(self) -> None:
@@ -336,13 +342,13 @@ class Node:
         self.listener.stop_accepting()
         await self._until_idle(self.config.limits.drain_timeout_s)
         self.strong.fail_all()
-        self.conversations.stop()
+        self.rpcs.stop()
         self.commits.flush()
         self.registers.flush()
         await self.listener.drain()
         await self.listener.close()
         await self.dialer.close()
-        self.identities.sweep(math.inf)
+        self.identities.tick(math.inf)
         self.state = "stopped"  # before the rows are closed: no sweep looks for any
         await self.engine.close()
 
@@ -363,28 +369,28 @@ class Node:
         if self.state == "stopped":
             return
         now_s = self.runtime.clock.monotonic_s()
-        self.peers.sweep(now_s)
-        self.absences.sweep(now_s, serves=self.admission.is_serving)
-        self.age.sweep(now_s)
-        self.identities.sweep(now_s)
-        self.strong.sweep(now_s)
-        self.conversations.sweep(now_s)
-        self.decisions.sweep(now_s)
-        self.registers.sweep(now_s)
-        self.repair.sweep(now_s, is_serving=self.admission.is_serving)
-        self.hints.sweep(now_s)
-        if self.state == "leaving" and not (self.repair.handover.leaving or self.hints.has_some):
+        self.peers.tick(now_s)
+        self.absences.tick(now_s, serves=self.admission.is_serving)
+        self.age.tick(now_s)
+        self.identities.tick(now_s)
+        self.strong.tick(now_s)
+        self.rpcs.tick(now_s)
+        self.recovery.tick(now_s)
+        self.registers.tick(now_s)
+        self.repair.tick(now_s, is_serving=self.admission.is_serving)
+        self.hints.tick(now_s)
+        if self.state == "leaving" and not (self.repair.streaming.leaving or self.hints.has_pending):
             self.state = "left"
             number = self.view.membership.number
             self.on_left(
                 f"this node has left with ring {number}: the others have what it had, and its directory can be deleted"
             )
-        self.clock.hear(self.peers.offsets_ms(), 1 + len(self.view.others))
-        self.runtime.timers.call_later(SWEEP_S, self._sweep)
+        self.clock.on_offsets(self.peers.offsets_ms(), 1 + len(self.view.others))
+        self.runtime.timers.call_later(TICK_S, self._sweep)
 
     def _keep_time(self) -> None:
         """Keep the time with every age, so that it is as late as what was written then (R24)."""
-        self.engine.put_meta(_TIME, self.clock.shown_ms().to_bytes(8, "big"), sync=True, then=None)
+        self.engine.put_meta(_TIME, self.clock.majority_time_ms().to_bytes(8, "big"), sync=True, callback=None)
 
     # -- called by the listener
 
@@ -400,7 +406,7 @@ class Node:
             else:
                 then(self._welcome(to_client=True, user=link.user))
             return
-        refusal = self.identities.judge(hello)
+        refusal = self.identities.check_handshake(hello)
         if refusal is not None:
             then(Refusal(*refusal))
             return
@@ -424,7 +430,7 @@ class Node:
             "version": m.VERSION,
             "time_ms": self.runtime.clock.wall_ms(),
             "serving": self.admission.is_serving,
-            **self.identities.facts(),
+            **self.identities.stats(),
         }
         if not to_client:
             return welcome
@@ -435,7 +441,7 @@ class Node:
             welcome["stores"] = {
                 name: settings
                 for name, settings in welcome["stores"].items()
-                if name == DEFAULT_STORE or user.sees(name)
+                if name == DEFAULT_STORE or user.has_store_access(name)
             }
         return welcome
 
@@ -473,11 +479,11 @@ class Node:
 
     def hello(self) -> dict[str, Any]:
         """Return our HELLO."""
-        return {"protocol": m.PROTOCOL_VERSION, "role": "node", **self.identities.facts()}
+        return {"protocol": m.PROTOCOL_VERSION, "role": "node", **self.identities.stats()}
 
     def accept_welcome(self, index: int, welcome: dict[str, Any]) -> Refusal | None:
         """Judge the WELCOME of node `index`: it must be who the configuration says, and not a clone (R1)."""
-        refusal = self.identities.judge(welcome, self.view.names[index])
+        refusal = self.identities.check_handshake(welcome, self.view.names[index])
         if refusal is not None:
             if refusal[0] != CANDIDATE:
                 _log.error("node %s cannot be used: %s", self.view.names[index], refusal[1])
@@ -487,23 +493,23 @@ class Node:
     def on_peer_up(self, index: int, link: Link) -> None:
         """A peer can be reached; its WELCOME says that it has bound us.  Before it is asked anything its clock counts
         (R4)."""
-        self.clock.hear(self.peers.offsets_ms(), 1 + len(self.view.others))
+        self.clock.on_offsets(self.peers.offsets_ms(), 1 + len(self.view.others))
         name = self.view.names[index]
-        self.identities.bind(link.facts, lambda: None)
+        self.identities.bind(link.stats, lambda: None)
         self.identities.on_bound_by(name)
         self.peers.on_up(index, link)
-        self.peers.nodes[index].version = link.facts.get("version", 1)
-        self.repair.comparison.on_peer_up(index)
-        link.send(m.Aged(self.identities.own.process, self.age.durable))
+        self.peers.nodes[index].version = link.stats.get("version", 1)
+        self.repair.anti_entropy.on_peer_up(index)
+        link.send(m.GenerationUpdate(self.identities.own.process, self.age.durable))
         _log.log(logging.WARNING if self.peers.nodes[index].losses else logging.INFO, "node %s is up", name)
         self._serve_if_allowed()
 
     def _tell_age(self, age: int) -> None:
         for link in self.dialer.links:
             if link is not None:
-                link.send(m.Aged(self.identities.own.process, age))
+                link.send(m.GenerationUpdate(self.identities.own.process, age))
 
-    def _absence(self, index: int) -> Absence | None:
+    def _absence(self, index: int) -> Unreachable | None:
         return self.dialer.absence(index) if self.peers.nodes[index].link is None else None
 
     def on_unreachable(self, index: int) -> None:
@@ -515,28 +521,28 @@ class Node:
         """A peer cannot be reached any more; what waits for it is told."""
         _log.warning("node %s is down: %s", self.view.names[index], link.reason)
         self.peers.on_lost(index)
-        self.conversations.on_lost(index)
+        self.rpcs.on_lost(index)
 
     def on_peer_relinked(self, index: int) -> Callable[[], None]:
         """A peer gets a new link (S7).  Its heartbeats vouch for nothing that went over the old one, as after a loss
         (R32); but who waits for an answer there goes on waiting until that link has ended."""
         _log.warning("node %s gets a new link, because certificates have changed", self.view.names[index])
         self.peers.on_lost(index)
-        return partial(self.conversations.on_lost, index, self.conversations.last_number)
+        return partial(self.rpcs.on_lost, index, self.rpcs.last_number)
 
-    def on_heartbeat(self, index: int, pulse: m.Pulse) -> None:
+    def on_heartbeat(self, index: int, pulse: m.HeartbeatReply) -> None:
         """A peer has answered a heartbeat, and told its epoch, its load, and the time."""
-        self.peers.detector.heard(index, self.runtime.clock.monotonic_s())
+        self.peers.detector.record_heartbeat(index, self.runtime.clock.monotonic_s())
         self.hints.on_heartbeat(index, pulse.sent_ns / 1e9)
-        self.peers.on_pulse(index, pulse.epoch, Load(pulse.in_flight, pulse.loop_us, pulse.commit_us))
-        self.clock.learn(pulse.shown_ms)
+        self.peers.on_heartbeat_reply(index, pulse.epoch, Load(pulse.in_flight, pulse.loop_us, pulse.commit_us))
+        self.clock.learn(pulse.majority_time_ms)
         if pulse.epoch != self.view.membership.number and (link := self.dialer.links[index]) is not None:
-            self.epochs.tell(link)
+            self.epochs.send_ring(link)
         self._serve_if_allowed()
 
     def pulse(self) -> tuple[int, int, int, int, int]:
         """Return what our answers to heartbeats tell: our epoch, our load, and the time that a majority has shown."""
-        return (self.view.membership.number, *self.peers.load(), self.clock.shown_ms())
+        return (self.view.membership.number, *self.peers.load(), self.clock.majority_time_ms())
 
     def on_refused(self, index: int, code: str, text: str) -> None:
         """A peer turned us away.  If it is about who we are, this node must not go on (R1)."""
@@ -563,12 +569,12 @@ class Node:
         short = self.peers.without_quorum()
         return f"{short} of this node's partitions have no quorum" if short else ""
 
-    def facts(self) -> dict[str, Any]:
+    def stats(self) -> dict[str, Any]:
         """Return what STATUS shows."""
         clock, statistics, config = self.runtime.clock, self.statistics, self.config
-        node, own_ms = config.nodes[self.view.home], self.clock.machine_ms() - clock.wall_ms()
+        node, own_ms = config.nodes[self.view.local], self.clock.machine_ms() - clock.wall_ms()
         rates, without_quorum = statistics.rates(), self.peers.without_quorum()
-        have, wanted = self.repair.handover.progress()
+        have, wanted = self.repair.streaming.progress()
         middle_ms = median_low([own_ms, *(offset for offset, _ in self.peers.offsets_ms())])
         return {
             "node": node.id,
@@ -593,23 +599,23 @@ class Node:
             "watchers": self.eventual.watches.count,
             "ops": statistics.done,
             "refusals": dict(statistics.refusals),
-            "rounds": self.strong.facts(),
+            "rounds": self.strong.stats(),
             "ops_per_s": round(sum(rates.values()), 1),
             "rates": {kind: round(rate, 1) for kind, rate in rates.items()},
             "merging": {
                 "joined_by_reads": statistics.joined,
-                "bytes_max": self.merges.bytes_max,
-                "siblings_max": self.merges.siblings_max,
+                "bytes_max": self.crdts.bytes_max,
+                "siblings_max": self.crdts.siblings_max,
             },
             "latency_ms": statistics.latency_ms(),
             "latency_buckets": statistics.latency_buckets(),
             "syncs": self.engine.syncs,
-            **self.peers.facts(clock.monotonic_s()),
-            **self.hints.facts(),
-            **self.repair.facts(),
-            "repairs": statistics.repairs + self.repair.records.repaired,
+            **self.peers.stats(clock.monotonic_s()),
+            **self.hints.stats(),
+            **self.repair.stats(),
+            "repairs": statistics.repairs + self.repair.responder.repaired,
             "superseded": self.acceptor.superseded,
-            "defects": self.conversations.defects.count,
+            "defects": self.rpcs.errors.count,
             "incarnation": self.identities.own.incarnation,
             "age": self.age.durable,
             "uptime_s": round(clock.monotonic_s() - self._started_s, 3),

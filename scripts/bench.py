@@ -298,21 +298,21 @@ async def measure_memory(arguments: argparse.Namespace, state: State) -> dict[st
     """
     async with kvclient.connect([node.address for node in state.nodes], timeout=30) as kv:
         bench = Bench(arguments, kv, state)
-        facts = {"empty_rss_mib": bench.rss_mib()}
+        stats = {"empty_rss_mib": bench.rss_mib()}
         before = {name: await bench.workload(name) for name in ("strong-put", "strong-get")}
-        facts["warm_rss_mib"] = bench.rss_mib()
+        stats["warm_rss_mib"] = bench.rss_mib()
         started = time.perf_counter()
         say(f"loading {arguments.memory_keys:,} keys")
         await bench.fill("key", arguments.memory_keys)
-        facts["load_s"] = time.perf_counter() - started
-        facts["loaded_rss_mib"] = bench.rss_mib()
+        stats["load_s"] = time.perf_counter() - started
+        stats["loaded_rss_mib"] = bench.rss_mib()
         for name, result in before.items():
             after = await bench.measure(await bench._operation(name), arguments.concurrency, arguments.memory_keys)
-            facts[f"{name}_ops_per_s_empty"], facts[f"{name}_ops_per_s_full"] = result.ops_per_s, after.ops_per_s
-            facts[f"{name}_full_to_empty"] = after.ops_per_s / result.ops_per_s
-        facts["full_rss_mib"] = bench.rss_mib()
-        facts["added_rss_mib"] = facts["full_rss_mib"] - facts["empty_rss_mib"]
-        return facts
+            stats[f"{name}_ops_per_s_empty"], stats[f"{name}_ops_per_s_full"] = result.ops_per_s, after.ops_per_s
+            stats[f"{name}_full_to_empty"] = after.ops_per_s / result.ops_per_s
+        stats["full_rss_mib"] = bench.rss_mib()
+        stats["added_rss_mib"] = stats["full_rss_mib"] - stats["empty_rss_mib"]
+        return stats
 
 
 # -- what is printed
@@ -409,8 +409,8 @@ def main() -> None:
     """Run what the command line asks for."""
     arguments = parse()
 
-    def tell(facts: Any, headers: tuple[str, ...], rows: Sequence[tuple[object, ...]]) -> None:
-        print(show.as_json(facts) if arguments.json else show.table(headers, rows))
+    def tell(stats: Any, headers: tuple[str, ...], rows: Sequence[tuple[object, ...]]) -> None:
+        print(show.as_json(stats) if arguments.json else show.table(headers, rows))
 
     if arguments.healing:
         found = uvloop.run(repair.measure(arguments))
@@ -422,20 +422,20 @@ def main() -> None:
         return
     if arguments.gateway:
         ways = uvloop.run(gateway.measure(arguments, say))
-        tell(gateway.facts(ways), gateway.HEADERS, gateway.rows(ways))
+        tell(gateway.stats(ways), gateway.HEADERS, gateway.rows(ways))
         return
     with cluster_of(arguments.nodes) as state, ExitStack() as stack:
         if arguments.memory:
-            facts = uvloop.run(measure_memory(arguments, state))
-            tell(facts, ("memory and speed", "value"), [(name, f"{value:,.2f}") for name, value in facts.items()])
+            stats = uvloop.run(measure_memory(arguments, state))
+            tell(stats, ("memory and speed", "value"), [(name, f"{value:,.2f}") for name, value in stats.items()])
             return
         if arguments.overload:
-            facts = uvloop.run(overload.measure(arguments, state))
-            tell(facts, ("overload", ""), overload.rows(facts))
+            stats = uvloop.run(overload.measure(arguments, state))
+            tell(stats, ("overload", ""), overload.rows(stats))
             return
         if arguments.transactions:
-            facts = uvloop.run(transactions.measure(arguments, state))
-            tell(facts, ("transactions", ""), transactions.rows(facts))
+            stats = uvloop.run(transactions.measure(arguments, state))
+            tell(stats, ("transactions", ""), transactions.rows(stats))
             return
         if arguments.parts:
             parts = uvloop.run(cpu_profile.measure(arguments, state))

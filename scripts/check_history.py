@@ -26,7 +26,7 @@ from rich.table import Table
 sys.path.append(str(Path(__file__).resolve().parents[1]))  # `scripts` is imported from the clone; it is not installed
 
 from scripts.harness.checkers import timeline
-from scripts.harness.checkers.check import judge
+from scripts.harness.checkers.check import check_history
 from scripts.harness.checkers.history import HistoryError, Operation, load
 from scripts.harness.checkers.keyed import NEVER_NS, returned_ns
 from scripts.harness.checkers.operation import describe
@@ -65,7 +65,7 @@ def main(file: Path, keys: tuple[str, ...], as_json: bool, html: Path | None, st
     if not operations:
         console.print(f"[red]{escape(str(file))} holds no operation: there is nothing to judge", highlight=False)
         sys.exit(2)
-    report = judge(operations, steps_max=steps)
+    report = check_history(operations, steps_max=steps)
     if html is not None:
         html.write_text(timeline.page(report, operations, f"The history {file.name}"), encoding="utf-8")
     if as_json:

@@ -159,7 +159,7 @@ def main() -> None:
     else:
         missing = {name: sentence for name in arguments.only or PEERS if (sentence := PEERS[name].missing())}
         for sentence in missing.values():
-            output.remark(sentence)
+            output.notice(sentence)
         names = [name for name in arguments.only or PEERS if name not in missing]
         if not names:
             raise SystemExit(1)

@@ -22,7 +22,7 @@ async def main(addresses: list[str], directory: str) -> int:
         for number in range(1000):
             if number in (300, 600):
                 do = "kill" if number == 300 else "restart"
-                await asyncio.to_thread(statefile.ask, Path(directory), 60, do=do, node="n2")
+                await asyncio.to_thread(statefile.send_request, Path(directory), 60, do=do, node="n2")
                 print(f"n2: {do}")
             await kv.put(f"key-{number}", number)  # raises unless a majority of the disks has it
         items = await kv.get_many([f"key-{number}" for number in range(1000)])

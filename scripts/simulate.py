@@ -211,7 +211,7 @@ def run_one(
     if is_shrunk and verdict.problem is not None:
         verdict = shrunk(verdict, source, mutant, out)
     if is_json:
-        click.echo(json.dumps(facts(verdict)))
+        click.echo(json.dumps(stats(verdict)))
     else:
         show(verdict)
     if key is not None:
@@ -235,7 +235,7 @@ def shrunk(verdict: Verdict, source: str, mutant: str, out: Path | None) -> Verd
     return verdict
 
 
-def facts(verdict: Verdict) -> dict[str, object]:
+def stats(verdict: Verdict) -> dict[str, object]:
     """Return a verdict as JSON gives it."""
     problem = asdict(verdict.problem) if verdict.problem else None
     counts = {status: verdict.count(status) for status in ("ok", "fail", "info")}

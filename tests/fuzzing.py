@@ -23,7 +23,20 @@ NUMBERS += ((1 << 64) - 1,)
 TEXTS = ("", "\0", "default", "default\0k", "n2", "\U0010ffff", "\x1b[2J\n", "%s{0}", "x" * 70_000)
 SIZES = (0, 1, 2, 8, 28, 44, 45, 60, 61, 62, 1200)
 """Those of series, ballots, versions, stamps, bodies and entries are among them."""
-STRANGERS: tuple[Any, ...] = (None, True, -1, (1 << 64) - 1, 0.5, float("nan"), "x", b"x", [], [[]], {}, {"": None})
+UNTYPED_VALUES: tuple[Any, ...] = (
+    None,
+    True,
+    -1,
+    (1 << 64) - 1,
+    0.5,
+    float("nan"),
+    "x",
+    b"x",
+    [],
+    [[]],
+    {},
+    {"": None},
+)
 """For places whose type the catalogue leaves open."""
 
 
@@ -47,7 +60,7 @@ class Fuzzer:
             if isinstance(shape, inspect.IntType | inspect.BytesType | inspect.StrType):
                 self._seen[name, type(shape)].append(getattr(message, name))
 
-    def invent(self, kind: type[m.Message]) -> Any:
+    def generate(self, kind: type[m.Message]) -> Any:
         """Return a message of this kind, of recent honest values and extreme ones."""
         values = []
         for name, shape in _fields_of(kind).items():
@@ -55,7 +68,7 @@ class Fuzzer:
             values.append(self.rng.choice(seen) if seen and self.rng.random() < 0.8 else self._extreme(shape))
         return kind(*values)
 
-    def spoil(self, message: Any) -> Any:
+    def mutate(self, message: Any) -> Any:
         """Return a message with one or two fields changed."""
         shapes = _fields_of(type(message))
         for name in self.rng.choices(list(shapes), k=self.rng.choice((1, 1, 2))):
@@ -83,7 +96,7 @@ class Fuzzer:
             case inspect.UnionType():
                 value = self._extreme(rng.choice(shape.types))
             case inspect.StructType():
-                value = self.invent(shape.cls)  # type: ignore[arg-type]
+                value = self.generate(shape.cls)  # type: ignore[arg-type]
         return value
 
     def _near(self, value: Any, *, is_typed: bool = True) -> Any:
@@ -91,9 +104,9 @@ class Fuzzer:
         rng = self.rng
         match value:
             case _ if not is_typed and rng.random() < 0.25:
-                value = rng.choice(STRANGERS)
+                value = rng.choice(UNTYPED_VALUES)
             case m.Message():
-                value = self.spoil(value)
+                value = self.mutate(value)
             case int():
                 value = rng.choice((*NUMBERS, value ^ 1, value // 2))
             case str():

@@ -50,7 +50,7 @@ class Gateway:
         return context
 
 
-def settings_of(cluster: RealCluster, **changes: Any) -> GatewaySettings:
+def make_settings(cluster: RealCluster, **changes: Any) -> GatewaySettings:
     """The settings of a gateway for a cluster."""
     settings = GatewaySettings(tuple(cluster.addresses), cluster.config.cluster_name, STORES, "app")
     return replace(settings, http_port=0, grpc_port=0, **changes)

@@ -45,7 +45,7 @@ class Refusal:
         return str(self.info.reason)
 
     @property
-    def facts(self) -> dict[str, str]:
+    def stats(self) -> dict[str, str]:
         assert self.info is not None, self.message
         return dict(self.info.metadata)
 

@@ -18,11 +18,11 @@ from kvnode.core import membership
 from kvnode.core.membership import Candidate, Epoch
 from kvnode.core.ring import RingNode
 
-HANDING_OVER = (m.CheckCommits, m.Records, m.Handed)
+STREAMING = (m.CheckCommits, m.Records, m.PartitionStreamed)
 """What an old owner sends to a new one."""
 
 
-class Changing(World):
+class MembershipWorld(World):
     """A world of some members, and one node more that waits.  No change goes on by itself before `end`."""
 
     def __init__(self, members: int = 3, *, store: StoreConfig | None = None, limits: Limits | None = None) -> None:
@@ -45,7 +45,9 @@ class Changing(World):
     def exchange(self, old: int, new: int, *indexes: int, is_dead: bool = False) -> None:
         """Let these nodes hear that one is to take the place of another."""
         name, who = self.config.nodes[old].id, self.candidate(new)
-        self.adopt(membership.replaced(self.membership, name, who, is_dead=is_dead, accepts_loss=is_dead), *indexes)
+        self.adopt(
+            membership.begin_replace(self.membership, name, who, is_dead=is_dead, accepts_loss=is_dead), *indexes
+        )
 
     def candidate(self, index: int) -> Candidate:
         """Return what the others know of a node that waits."""
@@ -53,21 +55,21 @@ class Changing(World):
         node_id = self.hosts[index].node.identities.own.node_id
         return Candidate(RingNode(node.id, node.zone, node.weight, node_id), (node.host, node.port))
 
-    def stand(self, *indexes: int) -> None:
+    def finish_change(self, *indexes: int) -> None:
         """Let these nodes hear that the new owners, who have everything, go on alone."""
-        assert all(map(self.has_everything, self.newcomers)), "the new owners lack something"
-        promised = max(host.node.repair.handover.promised for host in self.hosts)
-        self.adopt(membership.finished(self.membership, promised), *indexes)
+        assert all(map(self.has_everything, self.joining_nodes)), "the new owners lack something"
+        promised = max(host.node.repair.streaming.promised for host in self.hosts)
+        self.adopt(membership.finish_change(self.membership, promised), *indexes)
 
     @property
-    def newcomers(self) -> list[int]:
+    def joining_nodes(self) -> list[int]:
         """Who is in the ring that comes, and not in the one that is."""
         before = self.membership.ring.nodes
         return [self.config.node_index(node.id) for node in self.membership.living if node not in before]
 
     def has_everything(self, index: int) -> bool:
         """Return whether a node has been handed all that it is to own."""
-        have, wanted = self.hosts[index].node.repair.handover.progress()
+        have, wanted = self.hosts[index].node.repair.streaming.progress()
         return have == wanted > 0
 
     def end(self) -> None:
@@ -76,17 +78,19 @@ class Changing(World):
         self.run(3.0)
 
 
-def four(*, store: StoreConfig | None = None, limits: Limits | None = None) -> tuple[Changing, int, int, int, int]:
+def four(
+    *, store: StoreConfig | None = None, limits: Limits | None = None
+) -> tuple[MembershipWorld, int, int, int, int]:
     """Return such a world and its nodes: the owners of "k", through the first of which "old" was written, and the one
     that waits."""
-    world = Changing(store=store, limits=limits)
+    world = MembershipWorld(store=store, limits=limits)
     a, b, c = world.owners("k")
     put(world, b"old", a)
     settle(world)
     return world, a, b, c, 3
 
 
-def take_no_part(world: Changing, index: int, epoch: Epoch) -> None:
+def stall_before_activation(world: MembershipWorld, index: int, epoch: Epoch) -> None:
     """Let a node hear of a ring in which it is new to something, and hold its disk before it has forgotten what it knew
     of that."""
     world.hold_disk(index)
@@ -135,9 +139,9 @@ def neighbour(world: World) -> str:
 
 def shows_nothing(call: Call) -> bool:
     """Return whether a read tells that there is no such key, or nothing at all."""
-    return not isinstance(call.answer, m.Item) or call.value is None
+    return not isinstance(call.reply, m.ItemReply) or call.value is None
 
 
 def shows(call: Call, value: bytes) -> bool:
     """Return whether a strong read tells this value, or nothing at all."""
-    return not isinstance(call.answer, m.Item) or call.value == value
+    return not isinstance(call.reply, m.ItemReply) or call.value == value

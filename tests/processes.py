@@ -56,9 +56,9 @@ class RealCluster:
         command = [sys.executable, "-c", PROGRAM, *arguments, "--data-dir", str(self.directory)]
         return subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
 
-    def tell(self, what: str, node: str) -> None:
+    def control(self, what: str, node: str) -> None:
         """Ask the supervisor to kill, pause, resume or restart a node; returns when it is done."""
-        statefile.ask(self.directory, 60, do=what, node=node)
+        statefile.send_request(self.directory, 60, do=what, node=node)
 
 
 def kvnode(*arguments: str, stdin: bytes = b"", cwd: Path | None = None) -> subprocess.CompletedProcess[str]:

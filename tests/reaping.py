@@ -6,15 +6,15 @@ from schedule import Caught, catch, put, settle
 from world import World
 
 from kvnode.config import Limits, StoreConfig
-from kvnode.core.merkle import Tree, item_of, position_of
-from kvnode.core.model.record import EMPTY_IMAGE
+from kvnode.core.merkle import MerkleTree, item_hash, key_position
+from kvnode.core.model.record import EMPTY_KEY_STATE
 
 GRACE_S = 100
 WINDOW_S = 62.0
 """After so long a request window, of requests with a short timeout, is empty (R24)."""
 
 
-def mourning(*, deleted: bool = True, put_first: bool = True) -> tuple[World, int, int, int]:
+def purge_world(*, deleted: bool = True, put_first: bool = True) -> tuple[World, int, int, int]:
     """Return a world whose tombstones are purged after `GRACE_S`, and the owners of "k", which was put and deleted."""
     store = StoreConfig("default", replicas=3, gc_grace_s=GRACE_S)
     world = World(3, store=store, limits=Limits(scan_pause_s=20.0))
@@ -28,15 +28,15 @@ def mourning(*, deleted: bool = True, put_first: bool = True) -> tuple[World, in
     return world, a, b, c
 
 
-def buried(world: World, at: int) -> None:
+def delete_and_purge(world: World, at: int) -> None:
     """Delete "k" strongly at a node, and let so much time pass that it is purged."""
     world.delete("k", at, timeout_ms=100)
     world.run(WINDOW_S + 2 * GRACE_S)
 
 
-def mourning_until(kind: int) -> tuple[World, int, int, int, Caught]:
+def purge_world_at_step(kind: int) -> tuple[World, int, int, int, Caught]:
     """Return a mourning world at the moment when the primary asks for a step, and what it has sent for it."""
-    world, a, b, c = mourning()
+    world, a, b, c = purge_world()
     caught = catch(world, kind, source=a)
     for _ in range(3000):
         if caught.messages:
@@ -47,7 +47,7 @@ def mourning_until(kind: int) -> tuple[World, int, int, int, Caught]:
 
 def removed_at(world: World, index: int, key: str = "k") -> bool:
     """Return whether nothing of a key is left at a replica, in memory or on disk."""
-    is_gone = world.register(index, key).latest == EMPTY_IMAGE
+    is_gone = world.register(index, key).latest == EMPTY_KEY_STATE
     return is_gone and world.hosts[index].engine.load(world.row_key(key)) is None
 
 
@@ -56,10 +56,10 @@ def absent_everywhere(world: World, key: str = "k") -> bool:
     return all(removed_at(world, index, key) for index in world.owners(key))
 
 
-def compares(world: World) -> None:
+def start_anti_entropy(world: World) -> None:
     """Let the nodes keep hash trees of their keys."""
     for host in world.hosts:
-        host.node.repair.comparison.start()
+        host.node.repair.anti_entropy.start()
     world.run(2.0)
 
 
@@ -67,11 +67,11 @@ def trees_are_right(world: World) -> bool:
     """Return whether every tree is what the registers and rows of its node say, and always was."""
     for host in world.hosts:
         trees = host.node.repair.trees
-        fresh = {partition: Tree(trees.bits) for partition in trees.partitions}
+        fresh = {partition: MerkleTree(trees.bits) for partition in trees.partitions}
         for key, image in host.engine.scan(b"", b"\xff\xff"):
             register = host.node.registers.peek(key)
-            item = item_of(key, image if register is None else register.latest)
-            fresh[int.from_bytes(key[:2], "big")].replace(position_of(key), 0, item)
+            item = item_hash(key, image if register is None else register.latest)
+            fresh[int.from_bytes(key[:2], "big")].replace(key_position(key), 0, item)
         for partition, right in fresh.items():
             tree = trees.get(3, partition)
             if tree is None or (tree.root, tree.count, tree.leaves) != (right.root, right.count, right.leaves):

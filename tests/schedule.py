@@ -87,7 +87,7 @@ class Caught:
         """Let later messages pass; those caught stay caught."""
         self.is_catching = False
 
-    def pour(self, *, target: int | None = None) -> None:
+    def release(self, *, target: int | None = None) -> None:
         """Put what was caught (for `target`, if given) onto its links, and let later messages pass."""
         self.is_catching = False
         rest = []
@@ -128,21 +128,21 @@ def propose_and_die(world: World, at: int, ask: Callable[[], Call]) -> Call:
     world.run()
     accepts.stop()
     assert accepts.messages, "the proposal was not made"
-    assert call.answer is None, "the proposal was decided"
+    assert call.reply is None, "the proposal was decided"
     world.crash(at)
     world.restart(at)
     return call
 
 
 @contextmanager
-def apart(world: World, *indexes: int) -> Iterator[None]:
+def isolated(world: World, *indexes: int) -> Iterator[None]:
     """Within the block these nodes are cut off from all others; what is sent meanwhile is lost."""
     pairs = [(one, other) for one in indexes for other in range(len(world.hosts)) if other not in indexes]
     for one, other in pairs:
         world.cut(one, other)
     yield
     for one, other in pairs:
-        world.mend(one, other)
+        world.reconnect(one, other)
 
 
 def trio(seed: int = 0, *, old: bytes | None = None) -> tuple[World, int, int, int]:
@@ -167,7 +167,7 @@ def write(world: World, value: bytes, at: int, key: str = "k", **options: Any) -
 
 def applied(world: World, call: Call) -> Call:
     """Run until a call is answered, and return it; it must be applied."""
-    assert finished(world, call, 1.0).kind is m.Applied, call.answer
+    assert finished(world, call, 1.0).kind is m.Applied, call.reply
     return call
 
 
@@ -182,9 +182,9 @@ def restart_all(world: World) -> None:
 def finished(world: World, call: Call, within_s: float = 8.0) -> Call:
     """Run until a call is answered, and return it."""
     world.run()
-    if call.answer is None:
+    if call.reply is None:
         world.run(within_s)
-    assert call.answer is not None, "no answer at all"
+    assert call.reply is not None, "no answer at all"
     return call
 
 
@@ -194,7 +194,7 @@ def settle(world: World, elapsed_s: float = 0.2) -> None:
     world.invariants()
 
 
-def seen_by(world: World, at: int, key: str = "k") -> bytes | None:
+def read_local(world: World, at: int, key: str = "k") -> bytes | None:
     """Return what an eventual read of node `at` alone shows."""
     call = world.get(key, at, strong=False)
     world.run()

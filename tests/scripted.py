@@ -25,7 +25,7 @@ from kvnode.config import Limits
 HOLD = "hold"
 DROP = "drop"
 FRAME_BYTES_MAX = 64 << 20
-READ = m.reader(m.GREETINGS, m.HEARTBEATS, m.CLIENT_REQUESTS)
+READ = m.reader(m.HANDSHAKES, m.HEARTBEATS, m.CLIENT_REQUESTS)
 
 Rule = Callable[[Any], Any]
 
@@ -71,14 +71,14 @@ class Node:
         return [request for request in self.requests if type(request) in kinds or not kinds]
 
     def welcome(self) -> dict[str, Any]:
-        facts = self.cluster.facts | {
+        stats = self.cluster.stats | {
             "cluster": "test",
             "name": self.name,
             "node_id": self.index + 1,
             "time_ms": self.cluster.now_ms(),
             "nodes": [[node.name, "127.0.0.1", node.port] for node in self.cluster.nodes],
         }
-        return {**facts, **self.welcome_changes}
+        return {**stats, **self.welcome_changes}
 
     def take(self, peer: Peer, message: m.Message) -> None:
         if type(message) is m.Hello:
@@ -155,9 +155,9 @@ class ScriptedCluster:
     def __init__(self, nodes: int = 3, merging: tuple[str, ...] = ()) -> None:
         self.nodes = [Node(self, index) for index in range(nodes)]
         self.world = World(nodes, limits=Limits(commit_delay_s=0.0), merging=merging)
-        self.facts = self.world.hosts[0].node._welcome(to_client=True)
-        self.preference = self.facts["preference"]
-        self.stores, self.limits = self.facts["stores"], self.facts["limits"]
+        self.stats = self.world.hosts[0].node._welcome(to_client=True)
+        self.preference = self.stats["preference"]
+        self.stores, self.limits = self.stats["stores"], self.stats["limits"]
         self.limits["value_bytes_max"] = 1 << 20
         self.began_ms = int(time.time() * 1000)
         self.clock_ahead_ms = 0

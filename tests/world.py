@@ -24,19 +24,19 @@ from world_time import Scheduler, WorldClock, WorldTimers
 
 from kvclient.wire import messages as m
 from kvclient.wire.frames import pack
-from kvclient.wire.values import body_content, body_pack, body_version, etag_of
+from kvclient.wire.values import body_content, body_pack, body_version, format_etag
 from kvnode.cluster.identity import ProcessIdentity
-from kvnode.cluster.view import EPOCH, founded
+from kvnode.cluster.view import EPOCH, initial_epoch
 from kvnode.config import Config, Limits, NodeConfig, StoreConfig, local
 from kvnode.core.membership import Epoch
 from kvnode.core.paxos.register import Register
 from kvnode.node import Node
 from kvnode.runtime import Runtime
-from kvnode.simulation.plaintext import Unsealed
+from kvnode.simulation.plaintext import PlaintextCredentials
 from kvnode.storage.memory import MemoryDisk, MemoryEngine
 
 SERIES = b"session1"
-_read = m.reader(m.BETWEEN_NODES, m.CLIENT_REQUESTS, m.CLIENT_ANSWERS)
+_read = m.reader(m.BETWEEN_NODES, m.CLIENT_REQUESTS, m.CLIENT_REPLIES)
 _sequences = itertools.count(1)
 
 
@@ -73,7 +73,7 @@ class Call:
     """A client's request and, once it is there, its answer."""
 
     number: int
-    answer: Any = None
+    reply: Any = None
     index: int = -1
     requests: int = 0
     is_open: bool = True
@@ -81,42 +81,42 @@ class Call:
     address: str = "127.0.0.1"
 
     def send(self, message: Any) -> bool:
-        assert self.answer is None, "a request was answered twice"
-        self.answer = received(message)
+        assert self.reply is None, "a request was answered twice"
+        self.reply = received(message)
         return True
 
     @property
     def kind(self) -> type[m.Message] | None:
-        return None if self.answer is None else type(self.answer)
+        return None if self.reply is None else type(self.reply)
 
     @property
     def code(self) -> str:
-        assert self.answer is not None
-        return self.answer.code if type(self.answer) is m.Failed else ""
+        assert self.reply is not None
+        return self.reply.code if type(self.reply) is m.Failed else ""
 
     @property
     def outcome(self) -> str:
-        assert self.answer is not None
-        return self.answer.outcome if type(self.answer) is m.Failed else "applied"
+        assert self.reply is not None
+        return self.reply.outcome if type(self.reply) is m.Failed else "applied"
 
     @property
     def refusal(self) -> tuple[str, str, int]:
         """Code, outcome, and whether that holds for every attempt."""
-        return self.answer.code, self.answer.outcome, self.answer.is_final
+        return self.reply.code, self.reply.outcome, self.reply.is_final
 
     @property
     def value(self) -> bytes | None:
         """What a get or a conflict shows, without its tag; None if the key is absent."""
-        assert self.answer is not None
-        assert isinstance(self.answer, m.Item | m.Conflict), self.answer
-        content = body_content(self.answer.body)
+        assert self.reply is not None
+        assert isinstance(self.reply, m.ItemReply | m.Conflict), self.reply
+        content = body_content(self.reply.body)
         return content[1:] if content else None
 
     @property
     def etag(self) -> str:
-        assert self.answer is not None
-        version = self.answer.version if type(self.answer) is m.Applied else body_version(self.answer.body)
-        return etag_of(version)
+        assert self.reply is not None
+        version = self.reply.version if type(self.reply) is m.Applied else body_version(self.reply.body)
+        return format_etag(version)
 
 
 @dataclass
@@ -174,7 +174,7 @@ class World:
 
     def _ring_of(self, members: int) -> Epoch:
         """Return the first ring as it is for the first so many nodes."""
-        first = founded(self.config)
+        first = initial_epoch(self.config)
         nodes = tuple(node._replace(node_id=_id_of(at)) for at, node in enumerate(first.ring.nodes[:members]))
         addresses = {node.id: first.addresses[node.id] for node in nodes}
         return first._replace(ring=first.ring._replace(nodes=nodes), addresses=addresses)
@@ -188,12 +188,12 @@ class World:
         name, process = self.config.nodes[index].id, self.rng.getrandbits(32)
         identity = ProcessIdentity(name, _id_of(index), incarnation, process)
         runtime = Runtime(clock, self.rng, timers)
-        node = Node(self.config, identity, engine, runtime, Unsealed(), is_new=False, first=self._first)
-        node.conversations.defects.on_defect = raise_again
+        node = Node(self.config, identity, engine, runtime, PlaintextCredentials(), is_new=False, first=self._first)
+        node.rpcs.errors.on_internal_error = raise_again
         host = _Host(node, engine, clock, timers, incarnation=incarnation)
 
         node.state, node.admission.is_serving = "serving", True
-        node.repair.handover.enter(node.repair.handover.start)
+        node.repair.streaming.enter(node.repair.streaming.start)
         node._sweep()
         return host
 
@@ -202,9 +202,9 @@ class World:
         host = self.hosts[index]
         host.clock.offset_ms = offset_ms
         clock = host.node.clock
-        clock.hear([], 1)
-        clock._shown_ms = 0.0
-        clock._judge()
+        clock.on_offsets([], 1)
+        clock._majority_ms = 0.0
+        clock._evaluate()
 
     def _on_disk(self, index: int, timers: WorldTimers, then: Callable[[], object]) -> None:
         if index in self.held_disks:
@@ -256,7 +256,7 @@ class World:
             if self.hosts[source].is_up:
                 lose(self.hosts[source].node, target)
 
-    def mend(self, one: int, other: int) -> None:
+    def reconnect(self, one: int, other: int) -> None:
         """Connect two nodes again."""
         for source, target in ((one, other), (other, one)):
             self.cut_links.discard((source, target))
@@ -363,7 +363,7 @@ class World:
 
     # -- requests
 
-    def ask(self, index: int, kind: type[m.Message], *fields: Any) -> Call:
+    def request(self, index: int, kind: type[m.Message], *fields: Any) -> Call:
         """Send a client's request to a node."""
         call = Call(next(self._calls))
         self.hosts[index].node.on_batch(call, [received(kind(call.number, *fields))])
@@ -399,7 +399,7 @@ class World:
         check = m.CHECK_ABSENT if create else m.CHECK_NONE if etag is None else m.CHECK_ETAG
         issued = self.now_ms(index) if issued_at_ms is None else issued_at_ms
         number = next(_sequences) if sequence is None else sequence
-        return self.ask(
+        return self.request(
             index, m.Mutate, name_of(key), series, number, attempt, mark, issued, issued + timeout_ms,
             action, check, etag or "", content, ttl_ms, w,
         )  # fmt: skip
@@ -422,14 +422,14 @@ class World:
         issued = self.now_ms(index) if issued_at_ms is None else issued_at_ms
         number = next(_sequences) if sequence is None else sequence
         parts = [[name_of(key, store), 0, msgpack.packb(_steps_of(wanted))] for key, wanted in steps.items()]
-        return self.ask(
+        return self.request(
             index, m.Mutate, parts[0][0], SERIES, number, attempt, 0, issued, issued + timeout_ms,
             m.ATOMIC, m.CHECK_NONE, "", msgpack.packb([since_ms, parts]), 0, 0,
         )  # fmt: skip
 
     def get(self, key: str, at: int | None = None, *, strong: bool = True, r: int = 1, timeout_ms: int = 5000) -> Call:
         index = self.owners(key)[0] if at is None else at
-        return self.ask(index, m.Get, name_of(key), int(strong), r, timeout_ms, 0)
+        return self.request(index, m.Get, name_of(key), int(strong), r, timeout_ms, 0)
 
     def write(
         self,
@@ -446,13 +446,13 @@ class World:
         """An eventual put (or delete, if `value` is None)."""
         index = self.owners(key)[0] if at is None else at
         content = b"" if value is None else b"\0" + value
-        return self.ask(index, m.Write, name_of(key), w, timeout_ms, content, ttl_ms, token, stamp)
+        return self.request(index, m.Write, name_of(key), w, timeout_ms, content, ttl_ms, token, stamp)
 
     def read(self, key: str, at: int | None = None, **options: Any) -> bytes | None:
         """Run a strong read to its end and return the value."""
         call = self.get(key, at, **options)
         self.run()
-        if call.answer is None:
+        if call.reply is None:
             self.run(6.0)
         return call.value
 
@@ -480,7 +480,7 @@ def _id_of(index: int) -> int:
 def lose(node: Node, index: int) -> None:
     """Let a node notice that another has gone."""
     node.peers.on_lost(index)
-    node.conversations.on_lost(index)
+    node.rpcs.on_lost(index)
 
 
 def name_of(key: str, store: str = "default") -> bytes:

@@ -14,19 +14,19 @@ from typing import Any, NoReturn
 from kvclient import runtime
 from kvclient.crdt_store import MergingStore
 from kvclient.errors import InvalidRequest, NotConnected
-from kvclient.health import Health, judge
+from kvclient.health import Health, evaluate
 from kvclient.item import Item
 from kvclient.net import credentials
-from kvclient.net.addresses import Seeds, seeds_of
+from kvclient.net.addresses import Seeds, parse_seeds
 from kvclient.net.credentials import Credentials, File
-from kvclient.net.pool import Cluster
+from kvclient.net.pool import ConnectionPool
 from kvclient.operation_ids import SERIES_BYTES, OperationId
 from kvclient.ops import scan as scans
 from kvclient.ops.explain import ask_each
-from kvclient.ops.update_queue import Turns
+from kvclient.ops.update_queue import UpdateQueue
 from kvclient.options import Concurrency, Consistency, Copies, Options, Ttl, seconds, utf8
 from kvclient.state.read_cache import BYTES_MAX
-from kvclient.state.session import Seen
+from kvclient.state.session import SessionVersions
 from kvclient.store import Store
 from kvclient.wire.messages import Status
 
@@ -81,7 +81,7 @@ def connect(
     )
     if type(cache_bytes_max) is not int or cache_bytes_max < 0:
         raise InvalidRequest(f"cache_bytes_max must be a number of bytes, 0 or more, not {cache_bytes_max!r:.80}")
-    seeds = seeds_of(where)
+    seeds = parse_seeds(where)
     connect_timeout_s = seconds("connect_timeout", connect_timeout, CONNECT_TIMEOUT_S_MAX)
     utf8("the name of a cluster", cluster)
     shown = credentials.find(ca, cert, key, token, known_ca=seeds.ca)
@@ -122,7 +122,9 @@ class Connecting:
             await self._client.close()
 
     async def _open(self) -> Kv:
-        cluster = await Cluster.open(self._seeds, self._connect_timeout_s, self._shown, is_patient=self._is_patient)
+        cluster = await ConnectionPool.open(
+            self._seeds, self._connect_timeout_s, self._shown, is_patient=self._is_patient
+        )
         cluster.memory.bytes_max, cluster.options = self._cache_bytes_max, self._options
         try:
             return Kv(cluster, self._options)
@@ -139,7 +141,7 @@ class Session(Store):
     anywhere.  It costs next to nothing, and need not be closed.
     """
 
-    def __init__(self, cluster: Cluster, turns: Turns, options: Options, seen: Seen) -> None:
+    def __init__(self, cluster: ConnectionPool, turns: UpdateQueue, options: Options, seen: SessionVersions) -> None:
         super().__init__(cluster, turns, DEFAULT_STORE, options, seen)
 
     @property
@@ -190,8 +192,8 @@ class Session(Store):
 class Kv(Session):
     """A connected client, and its store "default".  Made by `connect`; any number of tasks of one loop may share it."""
 
-    def __init__(self, cluster: Cluster, options: Options) -> None:
-        super().__init__(cluster, Turns(cluster), options, cluster.seen)
+    def __init__(self, cluster: ConnectionPool, options: Options) -> None:
+        super().__init__(cluster, UpdateQueue(cluster), options, cluster.seen)
 
     def session(self, token: str | None = None) -> Session:
         """Return a new session, or one that goes on where another gave its `token`.
@@ -199,7 +201,7 @@ class Kv(Session):
         A token that is wrong or old is no error: more reads are strong then.
         """
         options = Options(consistency="session").over(self._options)
-        return Session(self._cluster, self._turns, options, Seen(token, self._cluster.seen))
+        return Session(self._cluster, self._turns, options, SessionVersions(token, self._cluster.seen))
 
     def new_operation_id(self, *, timeout: float | None = None) -> OperationId:
         """Return a fresh id for a mutation that may have to be asked for again, by whatever process.
@@ -219,7 +221,7 @@ class Kv(Session):
                 "no node of the cluster is connected, so the time of the cluster is not known: try again"
             )
         now_ms = link.server_ms(self._loop.time())
-        made = OperationId(runtime.some_bytes(SERIES_BYTES), 1, now_ms, now_ms + max(1, int(timeout_s * 1000)))
+        made = OperationId(runtime.random_bytes(SERIES_BYTES), 1, now_ms, now_ms + max(1, int(timeout_s * 1000)))
         self._cluster.issued.note_issued(made)
         return made
 
@@ -260,8 +262,8 @@ class Kv(Session):
 
         It asks every node for its state, so do not call it before each request: keep the answer for a second.
         """
-        facts = await self.status(timeout=timeout)
-        return judge(self._cluster.table, list(stores), facts)
+        stats = await self.status(timeout=timeout)
+        return evaluate(self._cluster.table, list(stores), stats)
 
     async def close(self) -> None:
         """Close every connection.  Calls in flight end as lost: NotConnected or OutcomeUnknown.  Idempotent."""

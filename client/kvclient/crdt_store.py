@@ -12,20 +12,20 @@ from typing import Any, Final
 
 from kvclient import content as contents
 from kvclient.errors import InvalidRequest, OperationRefused
-from kvclient.item import Item, item_of_body, merged_item
-from kvclient.net.pool import Cluster
+from kvclient.item import Item, item_from_body, merged_item
+from kvclient.net.pool import ConnectionPool
 from kvclient.operation_ids import OperationId
 from kvclient.ops import write
-from kvclient.ops.update_queue import Turns
+from kvclient.ops.update_queue import UpdateQueue
 from kvclient.ops.write import Mutation
-from kvclient.options import Concurrency, Consistency, Copies, Options, Ttl, ttl_ms_of
-from kvclient.state.session import Seen
+from kvclient.options import Concurrency, Consistency, Copies, Options, Ttl, parse_ttl_ms
+from kvclient.state.session import SessionVersions
 from kvclient.store import Store
 from kvclient.wire.crdt import TAG_SIBLINGS, State, decode, encode
 from kvclient.wire.messages import ADD, CHECK_NONE, DELETE, PUT, REMOVE, Applied, Conflict, Merge
 from kvclient.wire.values import NO_VERSION
 
-READ_S_MAX: Final = 30.0
+READ_AGE_S_MAX: Final = 30.0
 """How long what `update` has read may be used: half of the least gc_grace.  Later it might bring back what a purge has
 forgotten (R88)."""
 _TAKES: Final = {"counter": (PUT, DELETE, ADD), "set": (PUT, DELETE, ADD, REMOVE), "siblings": (PUT, DELETE)}
@@ -49,11 +49,11 @@ class MergingStore(Store):
 
     def __init__(
         self,
-        cluster: Cluster,
-        turns: Turns,
+        cluster: ConnectionPool,
+        turns: UpdateQueue,
         name: str,
         options: Options,
-        seen: Seen,
+        seen: SessionVersions,
         merge: Callable[[list[Any]], Any] | None = None,
     ) -> None:
         super().__init__(cluster, turns, name, options, seen)
@@ -165,9 +165,11 @@ class MergingStore(Store):
         began_s = self._loop.time()
         item = await self.get(key, r=r, timeout=timeout, max_age=0)
         value = function(deepcopy(default) if item is None else item.value)
-        left_s = began_s + READ_S_MAX - self._loop.time()
+        left_s = began_s + READ_AGE_S_MAX - self._loop.time()
         if left_s <= 0:
-            raise InvalidRequest(f"`function` has taken longer than {READ_S_MAX:g} s: what it was given is out of date")
+            raise InvalidRequest(
+                f"`function` has taken longer than {READ_AGE_S_MAX:g} s: what it was given is out of date"
+            )
         state = State(TAG_SIBLINGS, {}, {}) if item is None else decode(item.state)._replace(dots={})
         timeout = min(left_s, self._timeout_s if timeout is None else timeout)
         return await self._operate(key, PUT, value, ttl=ttl, timeout=timeout, read=encode(state))
@@ -199,7 +201,7 @@ class MergingStore(Store):
             takes = ", ".join(_WORDS[each] for each in _TAKES[self._settings.type])
             raise InvalidRequest(f"store {self._name!r} is of type {self._settings.type!r}, which takes {takes}")
         content = b"" if action == DELETE else self._encode(what)
-        ttl_ms = self._ttl_ms if ttl is None else ttl_ms_of(ttl)
+        ttl_ms = self._ttl_ms if ttl is None else parse_ttl_ms(ttl)
         timeout_s = self._timeout_s if timeout is None else self._checked_timeout(timeout)
         self._plans.check_r(r)
         plan = self._plans.write_of(consistency, concurrency, w)
@@ -213,7 +215,7 @@ class MergingStore(Store):
         if isinstance(answer, Conflict):
             raise OperationRefused(
                 f"{key!r:.80} in store {self._name!r} would outgrow its bounds: use one key for each part, and scan()",
-                item_of_body(key, body),
+                item_from_body(key, body),
             )
         if not body:
             return Item(key, NO_VERSION, contents.encode(0 if self._settings.type == "counter" else []), 0, 0)

@@ -35,12 +35,12 @@ class Health(NamedTuple):
     """One sentence; "" if all is well."""
 
 
-def judge(table: Table, stores: Sequence[str], facts: Mapping[str, Mapping[str, Any]]) -> Health:
+def evaluate(table: Table, stores: Sequence[str], stats: Mapping[str, Mapping[str, Any]]) -> Health:
     """Return the health of some stores, given what each node says about itself (`Kv.status`)."""
-    nodes = {name: str(facts.get(name, {}).get("state", UNREACHABLE)) for name in table.names}
+    nodes = {name: str(stats.get(name, {}).get("state", UNREACHABLE)) for name in table.names}
     gone = {index for index, name in enumerate(table.names) if nodes[name] not in (SERVING, UNREACHABLE)}
     views = [
-        _view(table, facts[name], index) - gone for index, name in enumerate(table.names) if nodes[name] == SERVING
+        _view(table, stats[name], index) - gone for index, name in enumerate(table.names) if nodes[name] == SERVING
     ]
     needs = {(settings.replicas, settings.quorum) for settings in map(table.settings, stores)}
     verdicts: dict[tuple[int, ...], bool] = {}
@@ -55,9 +55,9 @@ def judge(table: Table, stores: Sequence[str], facts: Mapping[str, Mapping[str, 
     return Health(not without_quorum, table.partitions, without_quorum, nodes, _reason(table, nodes, without_quorum))
 
 
-def _view(table: Table, facts: Mapping[str, Any], index: int) -> set[int]:
+def _view(table: Table, stats: Mapping[str, Any], index: int) -> set[int]:
     """Return the numbers of the nodes that a node can work with, its own among them."""
-    peers = facts.get("peers")
+    peers = stats.get("peers")
     if not isinstance(peers, dict):
         return {index}
     return {index} | {number for number, name in enumerate(table.names) if peers.get(name) == UP}

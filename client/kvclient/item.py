@@ -14,13 +14,13 @@ from kvclient import content as contents
 from kvclient.wire.crdt import TAG_SIBLINGS, decode
 from kvclient.wire.values import (
     BODY_HEADER_BYTES,
-    SHOWS_NOTHING,
+    EMPTY_CRDT,
     TAG_JSON,
     VERSION_BYTES,
     Version,
     body_is_absent,
     body_times,
-    etag_of,
+    format_etag,
 )
 
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
@@ -110,7 +110,7 @@ class Item:
     @property
     def etag(self) -> str:
         """The version as opaque, URL-safe text: give it to `put(etag=...)` to write only over this very value."""
-        return etag_of(self._version)
+        return format_etag(self._version)
 
     @property
     def version(self) -> Version:
@@ -153,12 +153,12 @@ class Item:
         return f"Item(key={self.key!r}, value={self.value!r:.200}, etag={self.etag!r})"
 
 
-def content_of(item: Item | None) -> bytes:
+def item_content(item: Item | None) -> bytes:
     """Return what is stored, with its tag; empty if the key is absent."""
     return b"" if item is None else item._content
 
 
-def item_of_body(key: str, body: bytes, explain: Mapping[str, Any] | None = None) -> Item | None:
+def item_from_body(key: str, body: bytes, explain: Mapping[str, Any] | None = None) -> Item | None:
     """Return the item that a record's body holds; None for an empty body or a tombstone (an absent key)."""
     if body_is_absent(body):
         return None
@@ -172,6 +172,6 @@ def merged_item(key: str, body: bytes, explain: Mapping[str, Any] | None = None)
     """Return the item of a value that merges, also if that shows nothing: then 0, or no elements."""
     state = body[BODY_HEADER_BYTES:]
     shown = decode(state).value
-    is_one_of_many = state[0] & ~SHOWS_NOTHING == TAG_SIBLINGS
+    is_one_of_many = state[0] & ~EMPTY_CRDT == TAG_SIBLINGS
     content = b"".join(shown[-1:]) if is_one_of_many else contents.encode(shown)
     return Item(key, Version(body[:VERSION_BYTES]), content, *body_times(body), explain, state)

@@ -108,7 +108,7 @@ class Series:
     """A series of operations of one client, and what is open of it on each name."""
 
     def __init__(self) -> None:
-        self.id = runtime.some_bytes(SERIES_BYTES)
+        self.id = runtime.random_bytes(SERIES_BYTES)
         self._sequence = 0
         # name -> its only open sequence, or several in rising order.  OrderedDict: its first key is found in O(1)
         # however many were removed in front of it, which is not so for dict.
@@ -125,7 +125,7 @@ class Series:
                 held[sequence] = None
         return sequence
 
-    def first_open(self, name: bytes) -> int:
+    def first_incomplete(self, name: bytes) -> int:
         """Return the least open sequence on `name`; 0 if none is."""
         held = self._open.get(name, 0)
         return held if isinstance(held, int) else next(iter(held))

@@ -52,10 +52,10 @@ class StoreSettings:
         return self.replicas // 2 + 1
 
 
-def settings_of(facts: dict[str, Any]) -> StoreSettings:
+def parse_settings(stats: dict[str, Any]) -> StoreSettings:
     """Return the settings that a WELCOME states for one store; what it does not state has its default."""
     known = {field.name for field in fields(StoreSettings)}
-    return StoreSettings(**{name: value for name, value in facts.items() if name in known})
+    return StoreSettings(**{name: value for name, value in stats.items() if name in known})
 
 
 @dataclass(frozen=True, slots=True)
@@ -193,7 +193,7 @@ class Plans:
         return plan
 
 
-def check_of(plan: WritePlan, etag: str | None, create: bool) -> int:
+def select_check(plan: WritePlan, etag: str | None, create: bool) -> int:
     """Return which check a strong write makes: a first-write without an ETag creates.  Raises InvalidRequest."""
     if etag is not None:
         if create:
@@ -211,7 +211,7 @@ def etag_on_wire(etag: str | None) -> str:
     return etag if len(etag) <= ETAG_CHARS_MAX and etag.isascii() else _NO_ETAG
 
 
-def ttl_ms_of(ttl: Ttl) -> int:
+def parse_ttl_ms(ttl: Ttl) -> int:
     """Return a time to live in milliseconds; 0 is never.  Raises InvalidRequest."""
     if isinstance(ttl, str) and ttl == NEVER:
         return 0

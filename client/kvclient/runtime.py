@@ -28,6 +28,6 @@ def fraction() -> float:
     return random.random()
 
 
-def some_bytes(count: int) -> bytes:
+def random_bytes(count: int) -> bytes:
     """Return `count` bytes from the operating system's random source."""
     return os.urandom(count)

@@ -16,8 +16,8 @@ from typing import Any, NoReturn, TypeVar, overload
 
 from kvclient import content as contents
 from kvclient.errors import DeadlineExceeded, InvalidRequest, KvError
-from kvclient.item import Item, item_of_body
-from kvclient.net.pool import Cluster
+from kvclient.item import Item, item_from_body
+from kvclient.net.pool import ConnectionPool
 from kvclient.net.routing import Table
 from kvclient.operation_ids import OperationId
 from kvclient.ops import add, lock, results, retry, update, watch, write
@@ -25,10 +25,10 @@ from kvclient.ops import explain as explaining
 from kvclient.ops import read as reading
 from kvclient.ops import scan as scans
 from kvclient.ops import transact as transactions
-from kvclient.ops.atomically import Transaction, Tries
+from kvclient.ops.atomically import Transaction, TxnRetryLoop
 from kvclient.ops.batch import each, several
 from kvclient.ops.update import Update
-from kvclient.ops.update_queue import Turns
+from kvclient.ops.update_queue import UpdateQueue
 from kvclient.ops.write import Mutation
 from kvclient.options import (
     SESSION_READ,
@@ -39,15 +39,15 @@ from kvclient.options import (
     Plans,
     StoreSettings,
     Ttl,
-    check_of,
     etag_on_wire,
     key_bytes,
     max_age_s_of,
+    parse_ttl_ms,
     seconds,
+    select_check,
     store_prefix,
-    ttl_ms_of,
 )
-from kvclient.state.session import Seen
+from kvclient.state.session import SessionVersions
 from kvclient.transaction import Operations
 from kvclient.wire.messages import ADD, CHECK_NONE, DELETE, PUT, Conflict, Get
 from kvclient.wire.values import KEY_BYTES_MAX, body_version, version_stamp_ms
@@ -83,7 +83,9 @@ class Store:
     was sent may still take effect.
     """
 
-    def __init__(self, cluster: Cluster, turns: Turns, name: str, options: Options, seen: Seen) -> None:
+    def __init__(
+        self, cluster: ConnectionPool, turns: UpdateQueue, name: str, options: Options, seen: SessionVersions
+    ) -> None:
         self._cluster = cluster
         self._turns = turns
         self._seen = seen
@@ -102,7 +104,7 @@ class Store:
         self._plans = Plans(self._settings, options)
         self._timeout_s = self._table.timeout_s if options.timeout is None else self._checked_timeout(options.timeout)
         self._max_age_s = max_age_s_of(options.max_age)
-        self._ttl_ms = round(self._settings.ttl_s * 1000) if options.ttl is None else ttl_ms_of(options.ttl)
+        self._ttl_ms = round(self._settings.ttl_s * 1000) if options.ttl is None else parse_ttl_ms(options.ttl)
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({self._name!r})"
@@ -162,7 +164,7 @@ class Store:
         body = answer.body
         if body:  # also a tombstone's: an eventual write of this client must not lose to a delete that it has seen
             self._seen.note(name, body_version(body))
-        return item_of_body(key, body, answer.explanation if explain else None)
+        return item_from_body(key, body, answer.explanation if explain else None)
 
     async def get_many(
         self,
@@ -269,13 +271,13 @@ class Store:
         """
         name = self._row_name(key)
         content = self._encode(value)
-        ttl_ms = self._ttl_ms if ttl is None else ttl_ms_of(ttl)
+        ttl_ms = self._ttl_ms if ttl is None else parse_ttl_ms(ttl)
         timeout_s = self._timeout_s if timeout is None else self._checked_timeout(timeout)
         self._plans.check_r(r)
         plan = self._plans.write_of(consistency, concurrency, w)
         once = plan.exactly_once if exactly_once is None else exactly_once
         if plan.strong or create or etag is not None or operation_id is not None:
-            check = check_of(plan, etag, create)
+            check = select_check(plan, etag, create)
             change = Mutation(name, PUT, check, etag_on_wire(etag), content, ttl_ms, plan.strong_w)
             answer, issued_at_ms = await write.mutate(self._cluster, change, timeout_s, operation_id)
             return results.item_applied(self._seen, key, change, answer, issued_at_ms)
@@ -354,7 +356,7 @@ class Store:
             applied = await write.write(self._cluster, name, plan.w, b"", 0, timeout_s, exactly_once=once)
             self._seen.note(name, applied.version)
             return
-        check = CHECK_NONE if etag is None else check_of(plan, etag, create=False)
+        check = CHECK_NONE if etag is None else select_check(plan, etag, create=False)
         change = Mutation(name, DELETE, check, etag_on_wire(etag), b"", 0, plan.strong_w)
         answer, _ = await write.mutate(self._cluster, change, timeout_s, operation_id)
         results.version_applied(self._seen, key, change, answer)
@@ -383,7 +385,7 @@ class Store:
         """
         name = self._row_name(key)
         operand = add.operand_of(amount, least)
-        ttl_ms = self._ttl_ms if ttl is None else ttl_ms_of(ttl)
+        ttl_ms = self._ttl_ms if ttl is None else parse_ttl_ms(ttl)
         timeout_s = self._timeout_s if timeout is None else self._checked_timeout(timeout)
         strong_w = self._plans.write_of(None, None, w).strong_w
         change = Mutation(name, ADD, CHECK_NONE, "", operand, ttl_ms, strong_w, add.VERSION)
@@ -457,7 +459,7 @@ class Store:
         when the time of its id is up.  What `function` raises is OutcomeUnknown then, unless the id is certainly new:
         it may have met the value that this very update made.
         """
-        ttl_ms = self._ttl_ms if ttl is None else ttl_ms_of(ttl)
+        ttl_ms = self._ttl_ms if ttl is None else parse_ttl_ms(ttl)
         timeout_s = self._timeout_s if timeout is None else self._checked_timeout(timeout)
         self._plans.check_r(r)
 
@@ -557,11 +559,11 @@ class Store:
 
     # -- arguments
 
-    def _tries(self, timeout: float | None) -> Tries:
+    def _tries(self, timeout: float | None) -> TxnRetryLoop:
         timeout_s = self._timeout_s if timeout is None else self._checked_timeout(timeout)
-        return Tries(self._cluster, self._seen, self._part, timeout_s)
+        return TxnRetryLoop(self._cluster, self._seen, self._part, timeout_s)
 
-    def _part(self, said: Any, operations: Operations = ()) -> transactions.Part:
+    def _part(self, said: Any, operations: Operations = ()) -> transactions.KeySteps:
         """Return what a transaction does to one key, which may be one of another store.  Raises InvalidRequest."""
         store, key = said if isinstance(said, tuple) and len(said) == 2 else (self._name, said)
         if store != self._name:
@@ -571,7 +573,7 @@ class Store:
         steps = transactions.steps_of(operations, self._ttl_ms, is_first_write=self._plans.write.first_write)
         if self.type != "value" and len(steps) > 1:
             raise InvalidRequest(f"store {store!r} takes one operation at a time, for its values merge")
-        return transactions.Part(said, key, name, steps)
+        return transactions.KeySteps(said, key, name, steps)
 
     def _row_name(self, key: str) -> bytes:
         if get_running_loop() is not self._loop:

@@ -32,5 +32,5 @@ async def say_if_new(kv: Kv, store: str, *, writes: bool = False) -> bool:
     near = difflib.get_close_matches(store, known, 1)
     what = f"store {store!r} is new with this" if writes else f"there is no store {store!r} yet"
     meant = f"did you mean {near[0]!r}?" if near else "`kvnode stores` lists those that there are"
-    output.remark(f"{what}{'' if writes and not near else f': {meant}'}")
+    output.notice(f"{what}{'' if writes and not near else f': {meant}'}")
     return True

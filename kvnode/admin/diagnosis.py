@@ -9,13 +9,13 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-from kvclient.health import SERVING, UP, Health, judge
+from kvclient.health import SERVING, UP, Health, evaluate
 from kvclient.net.routing import Table
 from kvnode.admin.advice import START
 from kvnode.admin.output import counted, duration, size
 from kvnode.config import is_loopback
 
-Facts = Mapping[str, Any]
+Stats = Mapping[str, Any]
 
 CLOCK_OFF_MS = 250
 """Half of what nodes tolerate unless told otherwise (`max_offset_ms`)."""
@@ -27,7 +27,7 @@ RESERVES_LEFT = 4
 """A disk is nearly full when so many times the reserve is free."""
 
 
-def all_is_well(table: Table, nodes: Sequence[Facts]) -> str:
+def all_is_well(table: Table, nodes: Sequence[Stats]) -> str:
     """Return the sentence for a cluster without a problem: it also says what may still fail."""
     names = [str(node["node"]) for node in nodes]
     who = f"{names[0]} serves" if len(names) == 1 else f"all {len(names)} nodes serve"
@@ -36,7 +36,7 @@ def all_is_well(table: Table, nodes: Sequence[Facts]) -> str:
     return f"all is well: {who}, and any one of them may fail"
 
 
-def problems(table: Table | None, nodes: Sequence[Facts], *, is_local: bool) -> list[str]:
+def problems(table: Table | None, nodes: Sequence[Stats], *, is_local: bool) -> list[str]:
     """Return one sentence for each problem, with a name and what to do.
 
     `table` is what some node says of the cluster, None if none answers; `is_local`: `kvnode restart` works here.
@@ -56,29 +56,29 @@ def problems(table: Table | None, nodes: Sequence[Facts], *, is_local: bool) -> 
     ]
 
 
-def _is_here(node: Facts) -> bool:
+def _is_here(node: Stats) -> bool:
     """Return whether a node belongs to a cluster of this machine, and was not asked for by its address."""
     address = str(node["address"])
     return node["node"] != address and is_loopback(address.rpartition(":")[0])
 
 
-def is_up(table: Table | None, nodes: Sequence[Facts]) -> bool:
+def is_up(table: Table | None, nodes: Sequence[Stats]) -> bool:
     """Return whether every node serves and every key has its quorum."""
     return table is not None and all(node["state"] == SERVING for node in nodes) and _judged(table, nodes).ok
 
 
-def is_settled(table: Table | None, nodes: Sequence[Facts]) -> bool:
+def is_settled(table: Table | None, nodes: Sequence[Stats]) -> bool:
     """Return whether the next node may be stopped: all are up and linked, and none is owed writes that it missed."""
     return is_up(table, nodes) and all(
         not node.get("hints") and all(link == UP for link in node["peers"].values()) for node in nodes
     )
 
 
-def _judged(table: Table, nodes: Sequence[Facts]) -> Health:
-    return judge(table, list(table.stores), {str(node["node"]): node for node in nodes})
+def _judged(table: Table, nodes: Sequence[Stats]) -> Health:
+    return evaluate(table, list(table.stores), {str(node["node"]): node for node in nodes})
 
 
-def _quorums(table: Table, nodes: Sequence[Facts]) -> Iterator[str]:
+def _quorums(table: Table, nodes: Sequence[Stats]) -> Iterator[str]:
     health = _judged(table, nodes)
     away = " and ".join(name for name, state in health.nodes.items() if state != SERVING)
     if not health.ok:
@@ -90,7 +90,7 @@ def _quorums(table: Table, nodes: Sequence[Facts]) -> Iterator[str]:
         )
 
 
-def _spares(table: Table, nodes: Sequence[Facts]) -> Iterator[str]:
+def _spares(table: Table, nodes: Sequence[Stats]) -> Iterator[str]:
     health = _judged(table, nodes)
     away = " and ".join(name for name, state in health.nodes.items() if state != SERVING)
     if away and health.ok and (needed := list(_needed(table, nodes))):
@@ -98,20 +98,20 @@ def _spares(table: Table, nodes: Sequence[Facts]) -> Iterator[str]:
         yield f"without {away} no further node may fail: strong operations need {who} now"
 
 
-def _needed(table: Table, nodes: Sequence[Facts]) -> Iterator[str]:
+def _needed(table: Table, nodes: Sequence[Stats]) -> Iterator[str]:
     """Yield the serving nodes without which some key would have no quorum."""
     stores = [name for name in table.stores if table.settings(name).replicas > 1] or list(table.stores)
     for lost in (str(node["node"]) for node in nodes if node["state"] == SERVING):
         left = {str(node["node"]): _without(node, lost) for node in nodes if node["node"] != lost}
-        if not judge(table, stores, left).ok:
+        if not evaluate(table, stores, left).ok:
             yield lost
 
 
-def _without(node: Facts, lost: str) -> Facts:
+def _without(node: Stats, lost: str) -> Stats:
     return {"state": node["state"], "peers": {**(node.get("peers") or {}), lost: "down"}}
 
 
-def _state(node: Facts, is_local: bool) -> Iterator[str]:
+def _state(node: Stats, is_local: bool) -> Iterator[str]:
     name, state = node["node"], node["state"]
     why = f" ({node['error']})" if "error" in node else ""
     if state == SERVING:
@@ -135,7 +135,7 @@ def _state(node: Facts, is_local: bool) -> Iterator[str]:
         yield f"{name} is {state}{why}"
 
 
-def _disk(node: Facts) -> Iterator[str]:
+def _disk(node: Stats) -> Iterator[str]:
     disk = node.get("disk") or {}
     free, reserve = disk.get("free_bytes", -1), disk.get("reserve_bytes", 0)
     if disk.get("is_full"):
@@ -147,7 +147,7 @@ def _disk(node: Facts) -> Iterator[str]:
         yield f"the disk of {node['node']} is nearly full: {size(free)} free; it refuses writes below {size(reserve)}"
 
 
-def _links(nodes: Sequence[Facts], is_local: bool) -> Iterator[str]:
+def _links(nodes: Sequence[Stats], is_local: bool) -> Iterator[str]:
     serving = [node for node in nodes if node["state"] == SERVING]
     names = {node["node"] for node in serving}
     cut = {
@@ -162,7 +162,7 @@ def _links(nodes: Sequence[Facts], is_local: bool) -> Iterator[str]:
         yield f"{pairs} do not reach each other, though they serve: look at the network between them{mend}"
 
 
-def _clocks(nodes: Sequence[Facts]) -> Iterator[str]:
+def _clocks(nodes: Sequence[Stats]) -> Iterator[str]:
     for node in nodes:
         off_ms = node.get("clock_offset_ms", 0)
         if abs(off_ms) > CLOCK_OFF_MS:
@@ -179,7 +179,7 @@ def _clocks(nodes: Sequence[Facts]) -> Iterator[str]:
         )
 
 
-def _load(node: Facts) -> Iterator[str]:
+def _load(node: Stats) -> Iterator[str]:
     held, most = node.get("connections", 0), node.get("connections_max", 0)
     if most and held > FULL * most:
         yield f"{node['node']} holds {held:,} of {most:,} connections: close idle ones, or raise connections_max"
@@ -188,7 +188,7 @@ def _load(node: Facts) -> Iterator[str]:
         yield f"{failed} failed at {node['node']} by a defect of kvnode: its log has the traceback"
 
 
-def _security(nodes: Sequence[Facts]) -> Iterator[str]:
+def _security(nodes: Sequence[Stats]) -> Iterator[str]:
     if open_nodes := [str(node["node"]) for node in nodes if node.get("clients") == "open"]:
         yield (
             f"whoever reaches {', '.join(open_nodes)} can read and change everything, for [security] clients is"
@@ -202,7 +202,7 @@ def _security(nodes: Sequence[Facts]) -> Iterator[str]:
             )
 
 
-def _versions(nodes: Sequence[Facts]) -> Iterator[str]:
+def _versions(nodes: Sequence[Stats]) -> Iterator[str]:
     versions: dict[str, list[str]] = {}
     for node in nodes:
         if node.get("version"):

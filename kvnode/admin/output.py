@@ -15,7 +15,7 @@ from typing import IO, Any
 
 import click
 
-from kvnode.util.sanitize import on_one_line, visible
+from kvnode.util.sanitize import sanitize, sanitize_line
 
 Row = Sequence[object]
 Rows = Sequence[Row]
@@ -50,7 +50,7 @@ class Drawn(str):
     __slots__ = ()
 
 
-def say(text: str = "", *, err: bool = False) -> None:
+def echo(text: str = "", *, err: bool = False) -> None:
     """Print a line: the only way to a terminal.
 
     What others wrote gives no orders there (`visible`); a pipe gets results as they are.  Characters that the terminal
@@ -58,29 +58,29 @@ def say(text: str = "", *, err: bool = False) -> None:
     """
     stream = sys.stderr if err else sys.stdout
     if not isinstance(text, Drawn) and (err or is_terminal(stream)):
-        text = visible(text)
+        text = sanitize(text)
     if is_terminal(stream):
         encoding = stream.encoding or "utf-8"
         text = text.encode(encoding, "backslashreplace").decode(encoding)
     click.echo(text, err=err, color=True)
 
 
-def remark(sentence: str) -> None:
+def notice(sentence: str) -> None:
     """Say something about the results, or why there are none, on stderr."""
-    say(f"kvnode: {sentence}", err=True)
+    echo(f"kvnode: {sentence}", err=True)
 
 
 def paragraphs(parts: Iterable[str]) -> Drawn:
     """Return texts one below the other, for `say`; those that are not drawn are made harmless."""
-    return Drawn("\n".join(part if isinstance(part, Drawn) else visible(part) for part in parts))
+    return Drawn("\n".join(part if isinstance(part, Drawn) else sanitize(part) for part in parts))
 
 
 _to_json = json.JSONEncoder(ensure_ascii=False, separators=(",", ":")).encode
 
 
-def as_json(facts: Any) -> str:
+def as_json(stats: Any) -> str:
     """Return facts as one line of JSON."""
-    return _to_json(facts)
+    return _to_json(stats)
 
 
 def table(headers: Sequence[str], rows: Rows, *, turns: bool = False) -> Drawn:
@@ -95,8 +95,8 @@ def table(headers: Sequence[str], rows: Rows, *, turns: bool = False) -> Drawn:
 
 def plain_table(headers: Sequence[str], rows: Rows) -> str:
     """Return a table as aligned columns, two spaces apart; columns of numbers are aligned right."""
-    headers = [on_one_line(header) for header in headers]
-    cells = [[on_one_line(str(cell)) for cell in row] for row in rows]
+    headers = [sanitize_line(header) for header in headers]
+    cells = [[sanitize_line(str(cell)) for cell in row] for row in rows]
     widths = [max(len(line[i]) for line in (headers, *cells)) for i in range(len(headers))]
     right = [_is_numeric(cells, i) for i in range(len(headers))]
     lines = []
@@ -129,11 +129,11 @@ def rich_table(headers: Sequence[str], rows: Rows) -> Any:
     from rich.table import Table
     from rich.text import Text
 
-    cells = [[on_one_line(str(cell)) for cell in row] for row in rows]
+    cells = [[sanitize_line(str(cell)) for cell in row] for row in rows]
     made = Table(box=ROUNDED, header_style="bold")
     for i, header in enumerate(headers):
         made.add_column(
-            Text(on_one_line(header)), justify="right" if _is_numeric(cells, i) else "left", overflow="fold"
+            Text(sanitize_line(header)), justify="right" if _is_numeric(cells, i) else "left", overflow="fold"
         )
     for row in cells:
         made.add_row(*(Text(cell, style=STYLES.get(cell, "")) for cell in row))
@@ -148,14 +148,14 @@ def store_rows(stores: Mapping[str, Mapping[str, Any]]) -> Rows:
     return [
         (
             name if name.isprintable() else as_json(name),
-            facts["type"],
-            "yes" if facts["has_keys"] else "none yet",
-            facts["replicas"],
-            facts["consistency"],
-            facts["concurrency"],
-            duration(facts["ttl_s"]) if facts["ttl_s"] else "never",
+            stats["type"],
+            "yes" if stats["has_keys"] else "none yet",
+            stats["replicas"],
+            stats["consistency"],
+            stats["concurrency"],
+            duration(stats["ttl_s"]) if stats["ttl_s"] else "never",
         )
-        for name, facts in stores.items()
+        for name, stats in stores.items()
     ]
 
 
@@ -179,11 +179,11 @@ def duration(seconds: float) -> str:
     return f"{seconds / 60:.0f} min" if seconds < 6000 else f"{seconds / 3600:.1f} h"
 
 
-def how_it_was_read(facts: Mapping[str, Any]) -> str:
+def how_it_was_read(stats: Mapping[str, Any]) -> str:
     """Return who has answered a read, and how (`Item.explain`)."""
-    path = {"eventual": "an eventual read", "digests": "a strong read in one round trip"}.get(facts["path"])
-    text = f"{path or 'a strong read, ' + str(facts['path'])}, answered by {', '.join(facts.get('answered', ()))}"
-    repaired = facts.get("repaired")
+    path = {"eventual": "an eventual read", "digests": "a strong read in one round trip"}.get(stats["path"])
+    text = f"{path or 'a strong read, ' + str(stats['path'])}, answered by {', '.join(stats.get('answered', ()))}"
+    repaired = stats.get("repaired")
     return f"{text}; {', '.join(repaired)} had less, and got it" if repaired else text
 
 
@@ -208,5 +208,5 @@ def progress(title: str, total: int | None, done: int = 0) -> Iterator[Advance]:
     words = TextColumn("{task.fields[words]}", markup=False)
     columns = (TextColumn("{task.description}", markup=False), BarColumn(20), *counts, words)
     with Progress(*columns, console=Console(stderr=True)) as bar:
-        task = bar.add_task(on_one_line(title), total=total, completed=done, words="")
-        yield lambda done, words: bar.update(task, completed=done, words=on_one_line(words))
+        task = bar.add_task(sanitize_line(title), total=total, completed=done, words="")
+        yield lambda done, words: bar.update(task, completed=done, words=sanitize_line(words))

@@ -15,16 +15,16 @@ from typing import Any, NamedTuple
 from kvclient.errors import AccessDenied
 from kvclient.net import credentials
 from kvclient.net.routing import Table
-from kvclient.net.tls import trouble_of, uri_in
+from kvclient.net.tls import certificate_uri, describe_error
 from kvclient.wire import messages as m
 from kvclient.wire.frames import Decoder, FrameError, encode
 
 FRAME_BYTES_MAX = 16 << 20
-_read = m.reader(m.GREETINGS, m.CLIENT_ANSWERS)
+_read = m.reader(m.HANDSHAKES, m.CLIENT_REPLIES)
 TIMEOUT_S = 2.0
 CHANGE_TIMEOUT_S = 10.0
 """A ring is decided within 5 seconds, or not at all, and a node that is silent is waited for before that."""
-Facts = dict[str, Any]
+Stats = dict[str, Any]
 
 
 class ProbeError(Exception):
@@ -39,16 +39,16 @@ class ProbeError(Exception):
         self.state = state
 
 
-class Answer(NamedTuple):
+class Reply(NamedTuple):
     """What a node said: its WELCOME, and the answer to the question if there was one."""
 
-    welcome: Facts
+    welcome: Stats
     message: Any
 
 
-async def welcome(host: str, port: int, cluster: str = "", timeout_s: float = TIMEOUT_S) -> Facts:
+async def welcome(host: str, port: int, cluster: str = "", timeout_s: float = TIMEOUT_S) -> Stats:
     """Return what a node says of itself and its cluster when a client connects.  Raises ProbeError."""
-    return (await ask(host, port, cluster, None, timeout_s)).welcome
+    return (await request(host, port, cluster, None, timeout_s)).welcome
 
 
 async def table(addresses: Iterable[tuple[str, int]], cluster: str = "") -> Table:
@@ -62,17 +62,17 @@ async def table(addresses: Iterable[tuple[str, int]], cluster: str = "") -> Tabl
     raise _most_telling(errors)
 
 
-async def repair(host: str, port: int, cluster: str, begin: int, store: str, timeout_s: float = TIMEOUT_S) -> Facts:
+async def repair(host: str, port: int, cluster: str, begin: int, store: str, timeout_s: float = TIMEOUT_S) -> Stats:
     """Let a node begin to compare its copies, or just return how far it is.  Raises ProbeError."""
-    return dict((await ask(host, port, cluster, m.Compare(1, begin, store), timeout_s)).message.facts)
+    return dict((await request(host, port, cluster, m.AntiEntropyRequest(1, begin, store), timeout_s)).message.stats)
 
 
-async def change(addresses: Iterable[tuple[str, int]], cluster: str, wish: m.Change) -> Facts:
+async def change(addresses: Iterable[tuple[str, int]], cluster: str, wish: m.ChangeMembership) -> Stats:
     """Change the set of nodes, or ask how things are, at the first of these nodes that serves.  Raises ProbeError."""
     errors = []
     for host, port in addresses:
         try:
-            return dict((await ask(host, port, cluster, wish, CHANGE_TIMEOUT_S)).message.facts)
+            return dict((await request(host, port, cluster, wish, CHANGE_TIMEOUT_S)).message.stats)
         except ProbeError as error:
             errors.append(error)
     raise _most_telling(errors)
@@ -83,23 +83,23 @@ def _most_telling(errors: list[ProbeError]) -> ProbeError:
     return min(reversed(errors), key=lambda error: error.state == "down", default=ProbeError("no node was asked"))
 
 
-def asks_to_join(facts: Mapping[str, Any], name: str, started_s: float) -> bool:
+def has_requested_join(stats: Mapping[str, Any], name: str, started_s: float) -> bool:
     """Return whether a node that was started so many seconds ago has asked to be let in since: this process, not one
     before it."""
-    who = facts["candidates"].get(name)
+    who = stats["candidates"].get(name)
     return who is not None and bool(who["silent_s"] < started_s)
 
 
-async def status(host: str, port: int, cluster: str = "", timeout_s: float = TIMEOUT_S) -> Facts:
+async def status(host: str, port: int, cluster: str = "", timeout_s: float = TIMEOUT_S) -> Stats:
     """Return a node's STATUS facts, and the name of its cluster as `cluster`.  Raises ProbeError."""
-    answer = await ask(host, port, cluster, m.Status(1), timeout_s)
-    return {"cluster": answer.welcome["cluster"], **answer.message.facts}
+    answer = await request(host, port, cluster, m.Status(1), timeout_s)
+    return {"cluster": answer.welcome["cluster"], **answer.message.stats}
 
 
-async def statuses(addresses: Iterable[tuple[str, int]], cluster: str = "") -> list[Facts | ProbeError]:
+async def statuses(addresses: Iterable[tuple[str, int]], cluster: str = "") -> list[Stats | ProbeError]:
     """Return the STATUS facts of every node, or why it has none, in the order of the addresses."""
 
-    async def one(host: str, port: int) -> Facts | ProbeError:
+    async def one(host: str, port: int) -> Stats | ProbeError:
         try:
             return await status(host, port, cluster)
         except ProbeError as error:
@@ -108,7 +108,7 @@ async def statuses(addresses: Iterable[tuple[str, int]], cluster: str = "") -> l
     return await asyncio.gather(*(one(host, port) for host, port in addresses))
 
 
-async def ask(host: str, port: int, cluster: str, question: m.Message | None, timeout_s: float) -> Answer:
+async def request(host: str, port: int, cluster: str, question: m.Message | None, timeout_s: float) -> Reply:
     """Ask one node one question, a client's request; None: only connect.  Raises ProbeError."""
     address = f"{host}:{port}"
     try:
@@ -116,9 +116,11 @@ async def ask(host: str, port: int, cluster: str, question: m.Message | None, ti
             context = (shown := credentials.find()).context()
             reader, writer = await asyncio.open_connection(host, port, ssl=context)
             try:
-                if context and (complaint := credentials.judge(uri_in(writer.get_extra_info("peercert")))):
+                if context and (
+                    complaint := credentials.check_node_uri(certificate_uri(writer.get_extra_info("peercert")))
+                ):
                     raise ProbeError(f"{address} cannot be asked: {complaint}")
-                return await _exchange(reader, writer, {"cluster": cluster, **shown.greeting}, question)
+                return await _exchange(reader, writer, {"cluster": cluster, **shown.hello_fields}, question)
             finally:
                 writer.close()
     except TimeoutError as error:
@@ -126,7 +128,7 @@ async def ask(host: str, port: int, cluster: str, question: m.Message | None, ti
     except FrameError as error:
         raise ProbeError(f"what listens on {address} is not a kvnode: {error}") from error
     except ssl.SSLError as error:
-        raise ProbeError(f"{address} cannot be asked over TLS: {trouble_of(error)}") from error
+        raise ProbeError(f"{address} cannot be asked over TLS: {describe_error(error)}") from error
     except socket.gaierror as error:
         raise ProbeError(f"the host of {address} does not resolve: {error.strerror}") from error
     except OSError as error:
@@ -137,12 +139,12 @@ async def ask(host: str, port: int, cluster: str, question: m.Message | None, ti
 
 
 async def _exchange(
-    reader: asyncio.StreamReader, writer: asyncio.StreamWriter, greeting: Facts, question: m.Message | None
-) -> Answer:
+    reader: asyncio.StreamReader, writer: asyncio.StreamWriter, greeting: Stats, question: m.Message | None
+) -> Reply:
     hello = m.Hello({"protocol": m.PROTOCOL_VERSION, "role": "client", **greeting})
     writer.write(encode([hello], FRAME_BYTES_MAX))
     decoder = Decoder(FRAME_BYTES_MAX, _read)
-    welcome: Facts = {}
+    welcome: Stats = {}
     while True:
         data = await reader.read(1 << 16)
         if not data:
@@ -152,12 +154,12 @@ async def _exchange(
                 case m.Welcome():
                     welcome = message.fields
                     if question is None:
-                        return Answer(welcome, message)
-                    if type(question) is m.Change and welcome.get("version", 1) < m.KNOWS_CHANGES:
+                        return Reply(welcome, message)
+                    if type(question) is m.ChangeMembership and welcome.get("version", 1) < m.MIN_VERSION_MEMBERSHIP:
                         raise ProbeError(f"{welcome['name']} runs an earlier version, which cannot do this: upgrade it")
                     writer.write(encode([question], FRAME_BYTES_MAX))
-                case m.Result() | m.Item():
-                    return Answer(welcome, message)
+                case m.Result() | m.ItemReply():
+                    return Reply(welcome, message)
                 case m.Goodbye():
                     raise ProbeError(message.reason, "other cluster" if message.code == "cluster" else "unreachable")
                 case m.Failed(code=m.DENIED):  # every other node would say the same

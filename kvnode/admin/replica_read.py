@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from kvclient import Item
 from kvclient.errors import InvalidRequest
-from kvclient.item import item_of_body
+from kvclient.item import item_from_body
 from kvclient.options import key_bytes, store_prefix
 from kvclient.wire.messages import Get
 from kvnode.admin import probe
@@ -28,5 +28,5 @@ async def get(found: Target, node: str, store: str, key: str, timeout_s: float) 
         node, table.addresses[table.names.index(node)]
     )
     question = Get(1, name, 0, 1, max(1, int(timeout_s * 1000)), 1)
-    answer = await probe.ask(host, port, found.cluster, question, timeout_s)
-    return item_of_body(key, answer.message.body, answer.message.explanation)
+    answer = await probe.request(host, port, found.cluster, question, timeout_s)
+    return item_from_body(key, answer.message.body, answer.message.explanation)

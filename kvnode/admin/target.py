@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from kvclient.errors import InvalidRequest
-from kvclient.net.addresses import Address, seeds_of
+from kvclient.net.addresses import Address, parse_seeds
 from kvclient.net.credentials import VARIABLES
 from kvnode import config as configuration
 from kvnode.config import Config
@@ -47,7 +47,7 @@ def find(addresses: tuple[str, ...] = (), config: Path | None = None, data_dir: 
         if config is not None or data_dir is not None:
             other = "--config" if config is not None else "--data-dir"
             raise InvalidRequest(f"--address and {other} both say which cluster is meant: give one of them")
-        seeds = seeds_of(addresses).addresses
+        seeds = parse_seeds(addresses).addresses
         return Target(seeds, tuple(str(seed) for seed in seeds))
     found = from_file(find_config(config, data_dir))
     if found.config is not None:
@@ -119,6 +119,6 @@ def find_directory(config: Path | None, data_dir: Path | None) -> Path:
     if data_dir is not None:
         return data_dir.absolute()
     if config is None and plan.DEFAULT_CONFIG.exists():
-        plan.refuse_foreign(plan.DEFAULT_CONFIG)
+        plan.check_file_owner(plan.DEFAULT_CONFIG)
     path = config or (plan.DEFAULT_CONFIG if plan.DEFAULT_CONFIG.exists() else None)
     return (configuration.load(path).data_dir if path else plan.DEFAULT_DATA_DIR).absolute()

@@ -84,7 +84,7 @@ class Summary(msgspec.Struct):
         """Those of all stores."""
         return sum(tally.keys for tally in self.stores.values())
 
-    def facts(self) -> dict[str, Any]:
+    def stats(self) -> dict[str, Any]:
         """Return it for machines."""
         return {"keys": self.keys, **msgspec.to_builtins(self)}
 

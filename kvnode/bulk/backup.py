@@ -38,14 +38,14 @@ async def take(kv: Kv, output: Path, pace: float) -> Summary:
         try:
             file.truncate(0)
             writer, since = Writer(file), datetime.now(UTC)
-            stores = await survey(kv, "backup", pace, writer.add)
+            stores = await scan_all(kv, "backup", pace, writer.add)
             return writer.end(since, datetime.now(UTC), stores)
         except BaseException:
             draft.unlink()
             raise
 
 
-async def survey(kv: Kv, title: str, pace: float = 1.0, on_page: OnPage | None = None) -> dict[str, Tally]:
+async def scan_all(kv: Kv, title: str, pace: float = 1.0, on_page: OnPage | None = None) -> dict[str, Tally]:
     """Read every key, and return the tally of each store that holds one or is configured, by name.
 
     `pace`: the part of its time in which a reader works, above 0 and up to 1.  Raises what a scan or `on_page` does.

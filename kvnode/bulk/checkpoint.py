@@ -42,7 +42,7 @@ class Source:
         return same_cluster and mine == (other.digest, other.lines, other.store, other.consistency)
 
 
-class Journal:
+class Checkpoint:
     """The progress of one import.  Without a path it is kept nowhere: what cannot be read twice cannot be resumed."""
 
     def __init__(self, path: Path | None, source: Source) -> None:
@@ -83,12 +83,12 @@ class Journal:
         self._noted = self.done
         if self.path is None:
             return
-        facts = {"format": FORMAT, "source": asdict(self.source), "done": self.done, "bad": self.bad}
+        stats = {"format": FORMAT, "source": asdict(self.source), "done": self.done, "bad": self.bad}
         try:
             draft = self.path.with_name(self.path.name + ".new")
             held = _locked(draft, create=True)
             held.truncate(0)
-            held.write(json.dumps(facts, indent=1).encode() + b"\n")
+            held.write(json.dumps(stats, indent=1).encode() + b"\n")
             held.flush()
             draft.replace(self.path)
         except OSError as error:
@@ -117,17 +117,17 @@ def _locked(path: Path, *, create: bool = False) -> IO[bytes]:
         file.close()  # it was replaced before we had the lock
 
 
-def load(path: Path) -> Journal | None:
+def load(path: Path) -> Checkpoint | None:
     """Return the journal in `path`, locked; None if there is no such file.  Raises ConfigError."""
     try:
         held = _locked(path)
-        facts: dict[str, Any] = json.loads(held.read().decode())
-        if facts["format"] != FORMAT:
+        stats: dict[str, Any] = json.loads(held.read().decode())
+        if stats["format"] != FORMAT:
             raise ConfigError(
-                f"{path} has format {facts['format']}, this kvnode writes {FORMAT}: remove it to start again"
+                f"{path} has format {stats['format']}, this kvnode writes {FORMAT}: remove it to start again"
             )
-        journal = Journal(path, Source(**facts["source"]))
-        journal.done, journal.bad = int(facts["done"]), int(facts["bad"])
+        journal = Checkpoint(path, Source(**stats["source"]))
+        journal.done, journal.bad = int(stats["done"]), int(stats["bad"])
         journal._held = held
     except FileNotFoundError:
         return None

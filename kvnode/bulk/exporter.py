@@ -91,7 +91,7 @@ async def export(kv: Kv, job: ExportJob) -> Exported:
     with drafted(job.output, partial_path(job), "export") as file:
         last, count = _cut_to_whole_lines(file)
         if last is not None:
-            show.remark(f"going on after the {show.counted(count, 'line')} of an export that was interrupted")
+            show.notice(f"going on after the {show.counted(count, 'line')} of an export that was interrupted")
         return await _write(kv, job, lambda line: file.write(line.encode() + b"\n"), last, count)
 
 
@@ -118,7 +118,7 @@ def drafted(output: Path, draft: Path, command: str) -> Iterator[IO[bytes]]:
 
 async def _to_stdout(kv: Kv, job: ExportJob) -> Exported:
     if show.is_terminal(sys.stdout):
-        return await _write(kv, job, show.say, None, 0)
+        return await _write(kv, job, show.echo, None, 0)
     stream = sys.stdout.buffer
     try:
         return await _write(kv, job, lambda line: stream.write(line.encode() + b"\n"), None, 0)

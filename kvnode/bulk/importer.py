@@ -37,7 +37,7 @@ from kvnode.admin import error_text, output, probe
 from kvnode.admin.advice import say_if_new
 from kvnode.admin.target import Target
 from kvnode.bulk import checkpoint, exporter, jsonl
-from kvnode.bulk.checkpoint import Journal, Source
+from kvnode.bulk.checkpoint import Checkpoint, Source
 
 TIMEOUT_S = 30.0
 """How long one line is tried: longer than the restart of a node takes."""
@@ -103,7 +103,7 @@ class Report:
             return UNKNOWN
         return REFUSED if self.refused else USAGE if self.bad else DONE
 
-    def facts(self) -> dict[str, Any]:
+    def stats(self) -> dict[str, Any]:
         """Return the counts for machines."""
         names = ("store", "written", "stores", "before", "expired", "bad", "refused", "unknown")
         counts = {name: getattr(self, name) for name in names}
@@ -159,18 +159,18 @@ async def _import(job: ImportJob, target: Target, file: IO[bytes]) -> Report:
                 await say_if_new(kv, job.store, writes=True)
             kept.save()
             if kept.done:
-                output.remark(f"going on after line {kept.done:,}, where the import of {job.file} was interrupted")
+                output.notice(f"going on after line {kept.done:,}, where the import of {job.file} was interrupted")
             report = await Importer(job, kv, kept, file).run("import")
             kept.end(is_complete=report.is_complete)
             return report
 
 
-async def _journal(job: ImportJob, target: Target, file: IO[bytes]) -> Journal:
+async def _journal(job: ImportJob, target: Target, file: IO[bytes]) -> Checkpoint:
     """Return the journal of this file's import: the one that an interrupted run left, or a new one."""
     if job.file == STDIN and job.progress is not None:
         raise InvalidRequest("--progress needs a FILE: what comes from stdin cannot be read again")
     if job.file == STDIN or not file.seekable():
-        return Journal(None, Source("", 0, job.store, job.consistency, {}))
+        return Checkpoint(None, Source("", 0, job.store, job.consistency, {}))
     digest, count = await asyncio.to_thread(_digest, file)
     source = Source(digest, count, job.store, job.consistency, await identities(target, job.timeout))
     path = job.progress or Path(job.file + ".kvnode-import")
@@ -179,10 +179,10 @@ async def _journal(job: ImportJob, target: Target, file: IO[bytes]) -> Journal:
         return old
     if old is not None:
         old.close()
-        output.remark(
+        output.notice(
             f"{path} belongs to another import (file, store or cluster changed): starting from the first line"
         )
-    return Journal(path, source)
+    return Checkpoint(path, source)
 
 
 def _digest(file: IO[bytes]) -> tuple[str, int]:
@@ -201,10 +201,10 @@ async def identities(target: Target, timeout_s: float) -> dict[str, int]:
 
     async def one(host: str, port: int) -> tuple[str, int] | None:
         try:
-            facts = await probe.welcome(host, port, target.cluster, min(timeout_s, probe.TIMEOUT_S))
+            stats = await probe.welcome(host, port, target.cluster, min(timeout_s, probe.TIMEOUT_S))
         except probe.ProbeError:
             return None
-        return facts["name"], facts["node_id"]
+        return stats["name"], stats["node_id"]
 
     answers = await asyncio.gather(*(one(host, port) for host, port in target.addresses))
     return dict(answer for answer in answers if answer is not None)
@@ -213,7 +213,7 @@ async def identities(target: Target, timeout_s: float) -> dict[str, int]:
 class Importer:
     """One run of an import: `run` it once."""
 
-    def __init__(self, job: ImportJob, kv: Kv, kept: Journal, file: IO[bytes]) -> None:
+    def __init__(self, job: ImportJob, kv: Kv, kept: Checkpoint, file: IO[bytes]) -> None:
         self._job = job
         self._kv = kv
         self._store = lru_cache(STORES_MAX)(partial(kv.store, consistency=job.consistency))
@@ -239,7 +239,7 @@ class Importer:
             self._note_end()
         except asyncio.CancelledError:
             if self._journal.path is not None:
-                output.remark(f"stopped after line {self._journal.done:,}; run the same command again to go on")
+                output.notice(f"stopped after line {self._journal.done:,}; run the same command again to go on")
             raise
         finally:
             self.report.seconds = time.monotonic() - started
@@ -384,10 +384,10 @@ class Importer:
         problems = self.report.problems
         if len(problems) < PROBLEMS_SHOWN_MAX:
             problems.append(problem)
-            output.remark(problem)
+            output.notice(problem)
         elif len(problems) == PROBLEMS_SHOWN_MAX:
             problems.append("and more")
-            output.remark(problems[-1])
+            output.notice(problems[-1])
 
     def _words(self) -> str:
         report = self.report

@@ -17,15 +17,15 @@ from typing import IO, Any
 from kvclient import Item, Kv, Store
 from kvclient.content import encode
 from kvclient.errors import EtagMismatch, InvalidRequest, KvError
-from kvclient.item import content_of
+from kvclient.item import item_content
 from kvclient.ops.batch import IN_FLIGHT_MAX, each
 from kvclient.ops.lock import TOKENS
 from kvnode.admin import output
 from kvnode.admin.target import Target
 from kvnode.bulk import archive, checkpoint, importer
 from kvnode.bulk.archive import Summary, Tally
-from kvnode.bulk.backup import survey
-from kvnode.bulk.checkpoint import Journal, Source
+from kvnode.bulk.backup import scan_all
+from kvnode.bulk.checkpoint import Checkpoint, Source
 from kvnode.bulk.importer import Importer, ImportJob, Report
 from kvnode.bulk.jsonl import Line, parse
 
@@ -67,7 +67,7 @@ async def fill(kv: Kv, target: Target, job: ImportJob, file: IO[bytes], summary:
     return report
 
 
-async def _journal(kv: Kv, job: ImportJob, stores: list[str], source: Source) -> Journal:
+async def _journal(kv: Kv, job: ImportJob, stores: list[str], source: Source) -> Checkpoint:
     """Return a new journal for an empty cluster, or the one of this backup in this cluster.  Raises InvalidRequest."""
     path = job.progress or Path(job.file + ".kvnode-restore")
     old = checkpoint.load(path)
@@ -80,11 +80,11 @@ async def _journal(kv: Kv, job: ImportJob, stores: list[str], source: Source) ->
                     f"the cluster is not empty (store {store!r} holds {item.key!r:.80}), and {path} notes no restore"
                     " of this backup into it: restore into a new cluster; docs/backup.md says how to import a backup"
                 )
-            output.remark(f"going on after line {old.done:,}, where the restore was interrupted")
+            output.notice(f"going on after line {old.done:,}, where the restore was interrupted")
             return old
     if old is not None:
         old.close()
-    return Journal(path, source)
+    return Checkpoint(path, source)
 
 
 async def _raise_tokens(kv: Kv, stores: dict[str, Tally]) -> None:
@@ -115,7 +115,7 @@ class _Restorer(Importer):
 
 
 def _held(item: Item) -> list[bytes]:
-    return [content_of(sibling) for sibling in item.apart()]
+    return [item_content(sibling) for sibling in item.apart()]
 
 
 def _said(line: Line) -> list[bytes]:
@@ -124,7 +124,7 @@ def _said(line: Line) -> list[bytes]:
 
 async def _compare(kv: Kv, wanted: dict[str, Tally]) -> None:
     """Raise InvalidRequest unless each store has the count and the digest that it had."""
-    found, empty = await survey(kv, "compare"), Tally("")
+    found, empty = await scan_all(kv, "compare"), Tally("")
     for name in sorted({*wanted, *found}):
         was, now = wanted.get(name, empty), found.get(name, empty)
         if (now.lasting, now.digest) != (was.lasting, was.digest):

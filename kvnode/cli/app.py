@@ -135,7 +135,7 @@ def _exit_code(error: BaseException) -> int:
         case click.exceptions.Exit():
             return error.exit_code
         case click.exceptions.NoArgsIsHelpError():
-            output.say(error.format_message())
+            output.echo(error.format_message())
             return USAGE
         case click.UsageError():
             hint = f" (try `{error.ctx.command_path} --help`)" if error.ctx else ""
@@ -176,7 +176,7 @@ def _fail(sentence: str, code: int) -> int:
     if logs.is_kept() and not output.is_terminal(sys.stderr):
         logging.getLogger("kvnode").critical("%s", sentence)
     else:
-        output.remark(sentence)
+        output.notice(sentence)
     return code
 
 
@@ -256,17 +256,17 @@ def up(
 
     planned = plan.make(config, data_dir, nodes)
     if nodes == plan.AUTO and len(planned.nodes) < (cores := plan.cores()):
-        output.remark(
+        output.notice(
             f"{planned.data_dir} was begun with {len(planned.nodes)} nodes and keeps them on {cores} cores, too;"
             " `kvnode join NODE` adds one"
         )
     if not no_gateway and not gateway.is_installed():
-        output.remark(f"starting the nodes only: the gateway is not installed; {gateway.HOW_TO_GET_IT}")
+        output.notice(f"starting the nodes only: the gateway is not installed; {gateway.HOW_TO_GET_IT}")
         no_gateway = True
     start_options = ["--accept-data-loss"] if accept_data_loss else []
     if accept_data_loss:
         log = planned.data_dir / statefile.LOGS
-        output.remark(f"a node that may have lost acknowledged writes says in its log in {log} which")
+        output.notice(f"a node that may have lost acknowledged writes says in its log in {log} which")
     if detach:
         more = [*start_options, *(["--proxied"] if proxied else []), *(["--no-gateway"] if no_gateway else [])]
         _up_detached(planned, plan.source_of(config, data_dir), nodes, more)
@@ -283,7 +283,7 @@ def up(
 
 def _say(sentence: str) -> None:
     try:
-        output.say(sentence)
+        output.echo(sentence)
     except OSError:  # the terminal or pipe has gone; the cluster goes on
         pass
 
@@ -293,7 +293,7 @@ def _note(sentence: str) -> None:
 
 
 def _announce(supervisor: Supervisor) -> None:
-    if _say_who_serves(supervisor.directory, supervisor.facts(), _note):
+    if _say_who_serves(supervisor.directory, supervisor.stats(), _note):
         _say("Ctrl-C stops it")
 
 
@@ -302,7 +302,7 @@ def _say_who_serves(directory: Path, answer: dict[str, Any], complain: Callable[
 
     `answer` is what the supervisor tells.
     """
-    children = statefile.children_of(answer)
+    children = statefile.parse_children(answer)
     rows = [(child.id, child.state, child.address, child.pid or "-", child.log) for child in children]
     _say(output.table(("node", "state", "address", "pid", "log"), rows))
     for name, url in answer.get("metrics", {}).items():
@@ -326,9 +326,9 @@ def _up_detached(planned: Config, config: Path | None, nodes: int | None, more: 
     options += ["--config", str(config.absolute())] if config else []
     options += ["--nodes", str(len(planned.nodes))] if nodes is not None else []
     answer = daemon.start(planned, options + more)
-    if _say_who_serves(directory, answer, output.remark):
+    if _say_who_serves(directory, answer, output.notice):
         _say(f"stop it with `kvnode down --data-dir {directory}`")
-    if any(child.state != "serving" for child in statefile.children_of(answer)):
+    if any(child.state != "serving" for child in statefile.parse_children(answer)):
         sys.exit(FAILED)
 
 
@@ -341,5 +341,5 @@ def down(config: Path | None, data_dir: Path | None) -> None:
 
     directory = target.find_directory(config, data_dir)
     for sentence in daemon.stop(directory):
-        output.remark(sentence)
+        output.notice(sentence)
     _say(f"the cluster on {directory} is stopped")

@@ -62,7 +62,7 @@ class Command(click.Command):
         process = _PROCESSES.get(self.name or "")
         name = ctx.params.get("node_id") if process == "node" else process
         is_kept = process is not None and process != "supervisor"
-        logs.begin(name or "kvnode", level or ("info" if process else "warning"), as_json=as_json, is_kept=is_kept)
+        logs.configure(name or "kvnode", level or ("info" if process else "warning"), as_json=as_json, is_kept=is_kept)
         return super().invoke(ctx)
 
 

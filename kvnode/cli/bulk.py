@@ -62,7 +62,7 @@ def import_(file: str, cluster: Cluster, as_json: bool, **choices: Any) -> None:
     others = not _is_given("store")
     job = importer.ImportJob(file=file, store=cluster.store, takes_others=others, timeout=tried_s, **choices)
     report = importer.run_import(job, cluster.target)
-    show.say(show.as_json(report.facts()) if as_json else report.sentence())
+    show.echo(show.as_json(report.stats()) if as_json else report.sentence())
     sys.exit(report.exit_code)
 
 
@@ -95,7 +95,7 @@ def export(prefix: str, cluster: Cluster, every: bool, consistency: str, output:
 
     if every and _is_given("store"):
         raise click.UsageError("give either --all or --store")
-    show.remark("keys are read one after the other, while others may write: this is no snapshot")
+    show.notice("keys are read one after the other, while others may write: this is no snapshot")
     store = "" if every else cluster.store
     job = exporter.ExportJob(store, prefix, output, cluster.target.cluster, consistency == "strong")
 
@@ -107,7 +107,7 @@ def export(prefix: str, cluster: Cluster, every: bool, consistency: str, output:
     exported = cluster.run(work)
     if exported is None:
         sys.exit(NOT_FOUND)
-    show.say(exported.sentence(output), err=True)
+    show.echo(exported.sentence(output), err=True)
 
 
 @command(short_help="Write everything into one file.")
@@ -136,7 +136,7 @@ def backup(file: Path, cluster: Cluster, pace: int, as_json: bool) -> None:
     if str(file) == "-":
         raise click.UsageError("a backup needs a FILE; `kvnode export --all` writes to stdout")
     summary = cluster.run(lambda kv: take(kv, file, pace / 100))
-    show.say(show.as_json(summary.facts()) if as_json else f"{file}: {summary.sentence()}")
+    show.echo(show.as_json(summary.stats()) if as_json else f"{file}: {summary.sentence()}")
 
 
 @command(short_help="Fill an empty cluster from a backup.")
@@ -165,12 +165,12 @@ def restore(file: str, cluster: Cluster, check: bool, concurrency: int, progress
     with importer.opened(file) as opened:
         summary = archive.check(opened, file)
         if check:
-            show.say(show.as_json(summary.facts()) if as_json else f"{file} is whole: {summary.sentence()}")
+            show.echo(show.as_json(summary.stats()) if as_json else f"{file} is whole: {summary.sentence()}")
             return
-        show.remark(f"{file}: {summary.sentence()}")
+        show.notice(f"{file}: {summary.sentence()}")
         report = cluster.run(lambda kv: fill(kv, cluster.target, job, opened, summary))
     verdict = "; counts and digests are those of the backup" if report.is_complete else ""
-    show.say(show.as_json(report.facts()) if as_json else report.sentence() + verdict)
+    show.echo(show.as_json(report.stats()) if as_json else report.sentence() + verdict)
     sys.exit(report.exit_code)
 
 

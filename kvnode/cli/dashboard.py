@@ -12,12 +12,12 @@ from collections import Counter
 from collections.abc import Sequence
 
 import kvclient
-from kvclient.health import judge
+from kvclient.health import evaluate
 from kvclient.net.routing import Table
-from kvclient.wire.messages import Change
+from kvclient.wire.messages import ChangeMembership
 from kvnode.admin import diagnosis, probe
 from kvnode.cli import explain, status
-from kvnode.cli.status import Facts
+from kvnode.cli.status import Stats
 from kvnode.config import Config, is_loopback
 from kvnode.local import partition, statefile
 
@@ -27,17 +27,17 @@ FAULT_TIMEOUT_S = 8.0
 _SHOWN = ("node", "state", "address", "keys", "bytes", "ops_per_s", "p99_ms", "peers", "hints", "repairs")
 
 
-class Commands:
+class DashboardBackend:
     """The commands, for one cluster."""
 
     def __init__(self, config: Config) -> None:
         self._config = config
         self._table: Table | None = None
-        self._ring: Facts = {}
+        self._ring: Stats = {}
         self._is_admin: bool | None = None if config.security.clients == "users" else True
         self._hurting = asyncio.Lock()
 
-    async def describe(self, kv: kvclient.Kv, nodes: Sequence[Facts]) -> Facts:
+    async def describe(self, kv: kvclient.Kv, nodes: Sequence[Stats]) -> Stats:
         """Return what the page shows of nodes that say this of themselves."""
         await self._follow_ring(nodes)
         state, table = self._supervised(), self._table
@@ -58,11 +58,11 @@ class Commands:
             "has_faults": self._is_playground(state) and bool(self._is_admin),
         }
 
-    def explain(self, facts: Facts) -> Facts:
+    def explain(self, stats: Stats) -> Stats:
         """Return what `kvnode explain` says."""
-        return {"headers": explain.HEADERS, **explain.parts_of(facts)._asdict()}
+        return {"headers": explain.HEADERS, **explain.parts_of(stats)._asdict()}
 
-    async def hurt(self, kv: kvclient.Kv, what: str, node: str) -> None:
+    async def inject_fault(self, kv: kvclient.Kv, what: str, node: str) -> None:
         """Have the supervisor do one of `FAULTS`.  Raises kvclient.AccessDenied, kvclient.InvalidRequest."""
         state = self._supervised()
         if state is None or not self._is_playground(state):
@@ -78,24 +78,24 @@ class Commands:
         if self._hurting.locked():
             raise kvclient.InvalidRequest("another fault is under way: try again in a moment")
         async with self._hurting:
-            cuts = partition.cuts_of(partition.sides_of(node, names)) if what == "cut" else ()
+            cuts = partition.links_to_cut(partition.parse_sides(node, names)) if what == "cut" else ()
             before = (await self._ask(do="status"))["cuts"] if cuts else ()
             await self._ask(do=what, node=node, links=[*before, *cuts])
 
-    async def _ask(self, **request: object) -> Facts:
+    async def _ask(self, **request: object) -> Stats:
         try:
-            return await asyncio.to_thread(statefile.ask, self._config.data_dir, FAULT_TIMEOUT_S, **request)
+            return await asyncio.to_thread(statefile.send_request, self._config.data_dir, FAULT_TIMEOUT_S, **request)
         except statefile.LocalError as error:
             raise kvclient.InvalidRequest(str(error)) from error
 
-    async def _follow_ring(self, nodes: Sequence[Facts]) -> None:
+    async def _follow_ring(self, nodes: Sequence[Stats]) -> None:
         """Ask for the ring only when it has changed: a new connection costs a handshake and a line in the audit log."""
         latest = max(nodes, key=lambda node: node.get("epoch", -1))
         if latest.get("epoch", -1) > self._ring.get("epoch", -1):
             host, _, port = latest["address"].rpartition(":")
             addresses, name = [(host, int(port))], self._config.cluster_name
             with contextlib.suppress(probe.ProbeError):  # the next look asks again
-                ring = await probe.change(addresses, name, Change(1, "", "", "", 0, b""))
+                ring = await probe.change(addresses, name, ChangeMembership(1, "", "", "", 0, b""))
                 self._ring, self._table = ring, await probe.table(addresses, name)  # the table is never the older
 
     async def _ask_if_admin(self, kv: kvclient.Kv) -> None:
@@ -120,10 +120,10 @@ class Commands:
         return state is not None and state.is_proxied and is_loopback(self._config.gateway.host)
 
 
-def _verdict(table: Table | None, nodes: Sequence[Facts], *, is_local: bool) -> Facts:
+def _verdict(table: Table | None, nodes: Sequence[Stats], *, is_local: bool) -> Stats:
     problems = diagnosis.problems(table, nodes, is_local=is_local)
     return {
-        "has_quorum": table and judge(table, list(table.stores), {node["node"]: node for node in nodes}).ok,
+        "has_quorum": table and evaluate(table, list(table.stores), {node["node"]: node for node in nodes}).ok,
         "problems": problems,
         "well": diagnosis.all_is_well(table, nodes) if table and not problems else "",
     }

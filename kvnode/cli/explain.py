@@ -12,14 +12,14 @@ from datetime import UTC, datetime
 from typing import Any, NamedTuple
 
 from kvnode.admin.output import as_json, paragraphs, table
-from kvnode.util.sanitize import on_one_line
+from kvnode.util.sanitize import sanitize_line
 
 HEADERS = ("replica", "holds", "ballot", "value", "promised")
 _BALLOT = re.compile(r"(up to )?(\d+)\.(\d+)(?:@([0-9a-f]{16})/(\d+)#(\d+))?")
 """See `kvnode.core.version.ballot_text`."""
 _VERSION = re.compile(r"(no strong change|\S+) \+ (\d+)\.\d+@.*")
 
-Facts = Mapping[str, Any]
+Stats = Mapping[str, Any]
 
 
 class Parts(NamedTuple):
@@ -31,27 +31,27 @@ class Parts(NamedTuple):
     notes: list[str]
 
 
-def text_of(facts: Facts) -> str:
+def text_of(stats: Stats) -> str:
     """Return an explanation for a terminal."""
-    title, rows, notes = parts_of(facts)
+    title, rows, notes = parts_of(stats)
     return paragraphs((title, table(HEADERS, rows), *notes))
 
 
-def parts_of(facts: Facts) -> Parts:
+def parts_of(stats: Stats) -> Parts:
     """Return an explanation in words."""
-    names = _Names(facts)
-    first, *others = facts["preference"]
+    names = _Names(stats)
+    first, *others = stats["preference"]
     return Parts(
-        f"key {on_one_line(as_json(facts['key']))} of store {facts['store']!r} is in partition {facts['partition']}:"
+        f"key {sanitize_line(as_json(stats['key']))} of store {stats['store']!r} is in partition {stats['partition']}:"
         f" {', '.join([f'{first} (its primary)', *others])}",
-        [row for replica in facts["replicas"] for row in _rows(replica, names)],
+        [row for replica in stats["replicas"] for row in _rows(replica, names)],
         [
             *names.legend(),
-            *_operations(facts),
-            *_transactions(facts),
-            _agreement(facts),
-            _eventual(facts),
-            _strong(facts, names),
+            *_operations(stats),
+            *_transactions(stats),
+            _agreement(stats),
+            _eventual(stats),
+            _strong(stats, names),
         ],
     )
 
@@ -59,9 +59,9 @@ def parts_of(facts: Facts) -> Parts:
 class _Names:
     """Short names for all ballots of an explanation, in their order."""
 
-    def __init__(self, facts: Facts) -> None:
-        self._nodes = {number: name for name, number in (facts.get("node_ids") or {}).items()}
-        found = {match[0]: _order(match) for text in _ballots_in(facts) for match in _BALLOT.finditer(text)}
+    def __init__(self, stats: Stats) -> None:
+        self._nodes = {number: name for name, number in (stats.get("node_ids") or {}).items()}
+        found = {match[0]: _order(match) for text in _ballots_in(stats) for match in _BALLOT.finditer(text)}
         self._short = {ballot: f"b{at}" for at, ballot in enumerate(sorted(found, key=found.__getitem__), 1)}
 
     def shorten(self, text: str) -> str:
@@ -80,8 +80,8 @@ class _Names:
                 yield f"{short}: {at} by {self._nodes.get(match[4], f'node {match[4]}')}"
 
 
-def _ballots_in(facts: Facts) -> Iterator[str]:
-    for replica in facts["replicas"]:
+def _ballots_in(stats: Stats) -> Iterator[str]:
+    for replica in stats["replicas"]:
         yield replica.get("promised") or ""
         for what in ("accepted", "committed"):
             yield (replica.get(what) or {}).get("ballot", "")
@@ -98,7 +98,7 @@ def _clock(at_ms: int) -> str:
     return f"{datetime.fromtimestamp(at_ms / 1000, UTC):%Y-%m-%d %H:%M:%S}.{at_ms % 1000:03}"
 
 
-def _rows(replica: Facts, names: _Names) -> Iterator[list[object]]:
+def _rows(replica: Stats, names: _Names) -> Iterator[list[object]]:
     name = replica["node"]
     if "error" in replica:
         yield [name, "no answer", "-", replica["error"], "-"]
@@ -114,27 +114,27 @@ def _rows(replica: Facts, names: _Names) -> Iterator[list[object]]:
 _HOLDS = {"accepted": "accepted", "committed": "committed", "overlay": "eventual"}
 
 
-def _ballot(state: Facts) -> str:
+def _ballot(state: Stats) -> str:
     if "ballot" in state:
         return str(state["ballot"])
     based = _VERSION.fullmatch(state.get("version", ""))
     return f"over {based[1]}" if based and based[1] != "no strong change" else "-"
 
 
-def _value(state: Facts) -> str:
-    begins = f"{on_one_line(state['begins'])} ({state['value']})" if "begins" in state else str(state["value"])
+def _value(state: Stats) -> str:
+    begins = f"{sanitize_line(state['begins'])} ({state['value']})" if "begins" in state else str(state["value"])
     if "expires_ms" not in state:
         return begins
     return f"{begins} until {datetime.fromtimestamp(state['expires_ms'] / 1000, UTC):%Y-%m-%dT%H:%M:%SZ}"
 
 
-def _operations(facts: Facts) -> Iterator[str]:
+def _operations(stats: Stats) -> Iterator[str]:
     """Yield which operations each replica has of a value that merges, and what a round would make of all."""
-    if not (together := facts.get("together")):
+    if not (together := stats.get("together")):
         return
-    names = {number[:10]: name for name, number in facts["node_ids"].items()}
+    names = {number[:10]: name for name, number in stats["node_ids"].items()}
     everything = sum(together["operations"].values())
-    for replica in facts["replicas"]:
+    for replica in stats["replicas"]:
         if "error" in replica:
             continue
         operations = (replica["shows"] or {}).get("operations", {})
@@ -145,40 +145,40 @@ def _operations(facts: Facts) -> Iterator[str]:
     yield f"a round would fold them into {_value(together)}"
 
 
-def _transactions(facts: Facts) -> Iterator[str]:
-    if held := facts.get("held_by"):
+def _transactions(stats: Stats) -> Iterator[str]:
+    if held := stats.get("held_by"):
         what = "which only checks it" if held["only_checks"] else "which changes it"
         yield (
             f"held by transaction {held['transaction']}, {what}, for {held['for_s']:.1f} s;"
-            f" decided at {on_one_line(held['decided_at'])}"
+            f" decided at {sanitize_line(held['decided_at'])}"
         )
-    if owed := facts.get("owes"):
-        yield f"decided a transaction that may not be finished yet at {', '.join(map(on_one_line, owed))}"
+    if owed := stats.get("owes"):
+        yield f"decided a transaction that may not be finished yet at {', '.join(map(sanitize_line, owed))}"
 
 
-def _agreement(facts: Facts) -> str:
-    replicas = facts["replicas"]
+def _agreement(stats: Stats) -> str:
+    replicas = stats["replicas"]
     silent = [replica["node"] for replica in replicas if "error" in replica]
-    agree = "differ" if facts["differ"] else "agree"
+    agree = "differ" if stats["differ"] else "agree"
     if not silent:
         return f"the replicas {agree}"
     return f"{', '.join(silent)} did not answer" + (f"; the others {agree}" if len(replicas) - len(silent) > 1 else "")
 
 
-def _read(facts: Facts, consistency: str) -> str:
+def _read(stats: Stats, consistency: str) -> str:
     """Name a read: it is what a plain `get` does if the store says so."""
-    is_plain = facts.get("consistency") == consistency
+    is_plain = stats.get("consistency") == consistency
     return f"a plain get ({consistency})" if is_plain else f"get --consistency {consistency}"
 
 
-def _eventual(facts: Facts) -> str:
-    by, read = facts.get("eventual_read_by"), _read(facts, "eventual")
+def _eventual(stats: Stats) -> str:
+    by, read = stats.get("eventual_read_by"), _read(stats, "eventual")
     if not by:
         return f"{read}: no replica answers"
-    shows = next((replica.get("shows") for replica in facts["replicas"] if replica["node"] == by), None)
+    shows = next((replica.get("shows") for replica in stats["replicas"] if replica["node"] == by), None)
     return f"{read}: {by} answers with {_value(shows) if shows else 'nothing: the key is absent'}"
 
 
-def _strong(facts: Facts, names: _Names) -> str:
-    by = facts.get("strong_read_by")
-    return f"{_read(facts, 'strong')}: {f'{by} ' if by else ''}{names.shorten(facts['strong_read'])}"
+def _strong(stats: Stats, names: _Names) -> str:
+    by = stats.get("strong_read_by")
+    return f"{_read(stats, 'strong')}: {f'{by} ' if by else ''}{names.shorten(stats['strong_read'])}"

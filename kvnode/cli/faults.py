@@ -27,12 +27,12 @@ def _of_node(what: str, short_help: str, text: str, timeout_s: float = ASK_TIMEO
     @config_option
     @data_dir_option
     def run(node_id: str, config: Path | None, data_dir: Path | None) -> None:
-        answer = statefile.ask(target.find_directory(config, data_dir), timeout_s, do=what, node=node_id)
-        state = next((child for child in statefile.children_of(answer) if child.id == node_id), None)
+        answer = statefile.send_request(target.find_directory(config, data_dir), timeout_s, do=what, node=node_id)
+        state = next((child for child in statefile.parse_children(answer) if child.id == node_id), None)
         if state is None:  # it was waiting to be let in, and asks no more
-            output.say(f"{node_id}: gone")
+            output.echo(f"{node_id}: gone")
         else:
-            output.say(f"{node_id}: {state.state}" + (f" (pid {state.pid})" if state.pid else ""))
+            output.echo(f"{node_id}: {state.state}" + (f" (pid {state.pid})" if state.pid else ""))
 
     return run
 
@@ -55,9 +55,9 @@ def partition(sides: str, one_way: bool, config: Path | None, data_dir: Path | N
 
     directory = target.find_directory(config, data_dir)
     names = [node.id for node in statefile.running(directory).nodes]
-    cuts = partitions.cuts_of(partitions.sides_of(sides, names), one_way=one_way)
-    answer = statefile.ask(directory, ASK_TIMEOUT_S, do="cut", links=sorted(cuts))
-    output.say(f"cut: {partitions.describe(map(tuple, answer['cuts'])) or 'nothing'}; `kvnode heal` mends it")
+    cuts = partitions.links_to_cut(partitions.parse_sides(sides, names), one_way=one_way)
+    answer = statefile.send_request(directory, ASK_TIMEOUT_S, do="cut", links=sorted(cuts))
+    output.echo(f"cut: {partitions.describe(map(tuple, answer['cuts'])) or 'nothing'}; `kvnode heal` mends it")
 
 
 @command(short_help="Mend it.")
@@ -65,8 +65,8 @@ def partition(sides: str, one_way: bool, config: Path | None, data_dir: Path | N
 @data_dir_option
 def heal(config: Path | None, data_dir: Path | None) -> None:
     """Mend the network of a local cluster: every node reaches every other at full speed."""
-    statefile.ask(target.find_directory(config, data_dir), ASK_TIMEOUT_S, do="heal")
-    output.say("every node reaches every other")
+    statefile.send_request(target.find_directory(config, data_dir), ASK_TIMEOUT_S, do="heal")
+    output.echo("every node reaches every other")
 
 
 COMMANDS = (

@@ -89,11 +89,11 @@ def gateway(config: Path | None, data_dir: Path | None, allow_shutdown: bool, **
 
     import uvloop
 
-    from kvnode.cli.dashboard import Commands
+    from kvnode.cli.dashboard import DashboardBackend
     from kvnode.dapr.gateway import run
 
-    logs.say_version(f"gateway of cluster {loaded.cluster_name}, whose nodes are at {', '.join(settings.seeds)}")
-    uvloop.run(run(settings, Commands(loaded) if table.live_pages_max else None))
+    logs.log_version(f"gateway of cluster {loaded.cluster_name}, whose nodes are at {', '.join(settings.seeds)}")
+    uvloop.run(run(settings, DashboardBackend(loaded) if table.live_pages_max else None))
 
 
 def _come_as_its_user(config: Config) -> None:
@@ -185,7 +185,7 @@ def component(socket: Path | None, memory: Path | None, config: Path | None, dat
         directory=memory or loaded.data_dir / "component",
         socket=socket,
     )
-    logs.say_version(f"component of cluster {loaded.cluster_name}, whose nodes are at {', '.join(settings.seeds)}")
+    logs.log_version(f"component of cluster {loaded.cluster_name}, whose nodes are at {', '.join(settings.seeds)}")
     uvloop.run(run(settings))
 
 

@@ -12,7 +12,7 @@ import click
 from kvnode.admin import output
 from kvnode.cli.base import command
 from kvnode.cli.options import Cluster, json_option, target_options
-from kvnode.cli.status import Facts, picture_of
+from kvnode.cli.status import Stats, picture_of
 
 
 @command(short_help="Show the keys that are asked for most.")
@@ -29,20 +29,20 @@ def hot(cluster: Cluster, as_json: bool, limit: int) -> None:
     nodes = asyncio.run(picture_of(cluster.target)).nodes
     missing = {node["node"]: node.get("error", "it runs an earlier version") for node in nodes if "hot" not in node}
     for name, why in missing.items():
-        output.remark(f"{name} is not counted: {why}")
+        output.notice(f"{name} is not counted: {why}")
     if len(missing) == len(nodes):
         raise ProbeError("no node has told its hot keys; see `kvnode status`")
     keys = hottest(nodes)[:limit]
     if as_json:
-        output.say(json.dumps({"hot": keys, "not_counted": list(missing)}))
+        output.echo(json.dumps({"hot": keys, "not_counted": list(missing)}))
     elif keys:
         rows = [(key["store"], key["key"], key["per_s"], ", ".join(key["nodes"])) for key in keys]
-        output.say(output.table(("store", "key", "requests/s", "nodes"), rows))
+        output.echo(output.table(("store", "key", "requests/s", "nodes"), rows))
     else:
-        output.say("no key stands out in the last seconds")
+        output.echo("no key stands out in the last seconds")
 
 
-def hottest(nodes: Sequence[Facts]) -> list[dict[str, Any]]:
+def hottest(nodes: Sequence[Stats]) -> list[dict[str, Any]]:
     """Return `store`, `key`, `per_s` and `nodes` of every key that is hot at some node, the hottest first."""
     found: dict[tuple[str, str], dict[str, Any]] = {}
     for node in nodes:

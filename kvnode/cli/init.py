@@ -74,7 +74,7 @@ def init(file: Path, hosts: str | None, nodes: int | None) -> None:
         raise ConfigError(f"{file} is there already: name another FILE, or move it away") from error
     except OSError as error:
         raise ConfigError(f"cannot write {file}: {error.strerror}") from error
-    output.say(_what_now(file, config))
+    output.echo(_what_now(file, config))
 
 
 def _on_hosts(text: str, hosts: list[str], nodes: int) -> str:

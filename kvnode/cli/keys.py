@@ -48,17 +48,17 @@ def _print_value(item: Item, raw: bool) -> None:
     elif not item.is_json or (raw and isinstance(item.value, str)):
         sys.stdout.buffer.write(item.value.encode() if item.is_json else item.raw)
         if output.is_terminal(sys.stdout):
-            output.say()
+            output.echo()
     else:
-        output.say(jsonl.value_text(item))
+        output.echo(jsonl.value_text(item))
 
 
 def _print_bytes(value: bytes) -> None:
     """Show a person what bytes are: their text, or that they are none."""
     try:
-        output.say(value.decode().removesuffix("\n"))
+        output.echo(value.decode().removesuffix("\n"))
     except UnicodeDecodeError:
-        output.say(
+        output.echo(
             f"{output.size(len(value))} that are no text: --raw prints them as they are, `> FILE` keeps them", err=True
         )
 
@@ -106,7 +106,7 @@ def get(
     async def work(kv: Kv) -> Item | None:
         found = await kv.store(store).get(key, explain=explained, **given)
         if found is None and not await say_if_new(kv, store):
-            output.remark(absent)
+            output.notice(absent)
         return found
 
     if at is None:
@@ -116,13 +116,13 @@ def get(
     else:
         item = asyncio.run(replica_read.get(cluster.target, at, store, key, cluster.timeout or replica_read.TIMEOUT_S))
         if item is None:
-            output.remark(f"{absent} at {at}")
+            output.notice(f"{absent} at {at}")
     if item is None:
         sys.exit(NOT_FOUND)
     if explained and item.explain:
-        output.say(output.how_it_was_read(item.explain), err=True)
+        output.echo(output.how_it_was_read(item.explain), err=True)
     if as_json:
-        output.say(jsonl.item_json(item))
+        output.echo(jsonl.item_json(item))
     else:
         _print_value(item, raw)
 
@@ -131,9 +131,9 @@ def _print_snapshot(cluster: Cluster, keys: tuple[str, ...], as_json: bool) -> N
     found = cluster.use(lambda store: store.snapshot(keys))
     for item in found.values():
         if item is not None:
-            output.say(_scan_line(item, True, as_json))
+            output.echo(_scan_line(item, True, as_json))
     if absent := [key for key, item in found.items() if item is None]:
-        output.remark(f"there is no key {', '.join(map(output.as_json, absent))} in store {cluster.store!r}")
+        output.notice(f"there is no key {', '.join(map(output.as_json, absent))} in store {cluster.store!r}")
         sys.exit(NOT_FOUND)
 
 
@@ -151,9 +151,9 @@ def watch(key: str, cluster: Cluster, as_json: bool) -> None:
     async def work(store: Store) -> None:
         async for item in store.watch(key):
             if item is None:
-                output.say("null" if as_json else "")
+                output.echo("null" if as_json else "")
             else:
-                output.say(jsonl.item_json(item) if as_json else jsonl.dump_value(item))
+                output.echo(jsonl.item_json(item) if as_json else jsonl.dump_value(item))
 
     with suppress(KeyboardInterrupt):
         cluster.use(work)
@@ -195,8 +195,8 @@ def put(
     given = given_of(w=_copies(w), **checks)
     item = cluster.use(lambda store: store.put(key, stored, **given), writes=True)
     if item.explain and item.explain.get("superseded"):
-        output.remark("the value is stored, but a later one stands over it (superseded)")
-    output.say(output.as_json({"key": key, "etag": item.etag}) if as_json else item.etag)
+        output.notice("the value is stored, but a later one stands over it (superseded)")
+    output.echo(output.as_json({"key": key, "etag": item.etag}) if as_json else item.etag)
 
 
 @command(short_help="Add to an integer or a set.", context_settings={"ignore_unknown_options": True})  # `add stock -1`
@@ -229,7 +229,7 @@ def _operand(type_: str, what: tuple[str, ...]) -> int | list[str]:
 
 
 def _changed(item: Item, as_json: bool) -> None:
-    output.say(
+    output.echo(
         output.as_json({"key": item.key, "value": item.value, "etag": item.etag}) if as_json else item.text or ""
     )
 
@@ -252,7 +252,7 @@ def delete(key: str, cluster: Cluster, w: str | None, as_json: bool, **checks: A
     given = given_of(w=_copies(w), **checks)
     cluster.use(lambda store: store.delete(key, **given))
     if as_json:
-        output.say(output.as_json({"key": key, "deleted": True}))
+        output.echo(output.as_json({"key": key, "deleted": True}))
 
 
 def _copies(text: str | None) -> int | str | None:
@@ -281,12 +281,12 @@ def scan(prefix: str, cluster: Cluster, limit: int | None, values: bool, as_json
         has_any = False
         async for item in kv.store(cluster.store).scan(prefix, values=values or as_json, limit=limit):
             has_any = True
-            output.say(_scan_line(item, values, as_json))
+            output.echo(_scan_line(item, values, as_json))
         if not has_any:
             await say_if_new(kv, cluster.store)
 
     if output.is_terminal(sys.stdout):
-        output.say("an eventual view of the store:", err=True)
+        output.echo("an eventual view of the store:", err=True)
     cluster.run(work)
 
 
@@ -312,8 +312,8 @@ def explain(key: str, cluster: Cluster, as_json: bool) -> None:
     """
     from kvnode.cli import explain as explanation
 
-    facts = cluster.use(lambda store: store.explain(key))
-    output.say(output.as_json(facts) if as_json else explanation.text_of(facts))
+    stats = cluster.use(lambda store: store.explain(key))
+    output.echo(output.as_json(stats) if as_json else explanation.text_of(stats))
 
 
 @command(short_help="List them.")
@@ -328,9 +328,9 @@ def stores(cluster: Cluster, as_json: bool) -> None:
     """
     found = cluster.run(lambda kv: kv.stores())
     if as_json:
-        output.say(output.as_json([{"store": name, **facts} for name, facts in found.items()]))
+        output.echo(output.as_json([{"store": name, **stats} for name, stats in found.items()]))
     else:
-        output.say(output.table(output.STORE_HEADERS, output.store_rows(found)))
+        output.echo(output.table(output.STORE_HEADERS, output.store_rows(found)))
 
 
 COMMANDS: tuple[click.Command, ...] = (

@@ -17,7 +17,7 @@ import click
 from kvclient.net import credentials
 from kvnode.admin import output
 from kvnode.cli.base import command
-from kvnode.util.sanitize import visible
+from kvnode.util.sanitize import sanitize
 
 _COLOURS = {"seen": "green", "failed": "red", "guess": "yellow", "code": "cyan"}
 
@@ -41,12 +41,12 @@ def lab(name: str | None, no_input: bool, report: Path | None, seed: int) -> Non
     if name is None:
         if report:
             raise click.UsageError(f"--report needs an experiment: kvnode lab stale-read --report {report}")
-        output.say(
+        output.echo(
             output.table(("experiment", "what you see"), [(key, experiments.summary(found[key])) for key in found])
         )
-        output.say()
-        output.say(output.table(("pattern", "use it when", "see"), experiments.PATTERNS))
-        output.remark("begin with `kvnode lab stale-read`")
+        output.echo()
+        output.echo(output.table(("pattern", "use it when", "see"), experiments.PATTERNS))
+        output.notice("begin with `kvnode lab stale-read`")
         return
     if name not in found:
         near = difflib.get_close_matches(name, found, 1)
@@ -58,18 +58,20 @@ def lab(name: str | None, no_input: bool, report: Path | None, seed: int) -> Non
         os.environ.pop(variable, None)
     for number in (signal.SIGTERM, signal.SIGHUP):  # they must stop the cluster too
         signal.signal(number, _interrupt)
-    run = Lab(_Terminal(asks=not no_input and output.is_terminal(sys.stdin) and output.is_terminal(sys.stdout)), seed)
+    run = Lab(
+        _Terminal(interactive=not no_input and output.is_terminal(sys.stdin) and output.is_terminal(sys.stdout)), seed
+    )
     try:
         run.heading(f"{name}: {experiments.summary(found[name])}")
         run.perform(found[name].run, getattr(found[name], "SETUP", Setup()))
     finally:
         if report:
             report.write_text(diagrams.page(f"kvnode lab {name}", run.html), "utf-8")
-            output.remark(f"the report is in {report}")
-    output.say()
+            output.notice(f"the report is in {report}")
+    output.echo()
     if following := dict(pairwise(found)).get(name):
-        output.remark(f"next: `kvnode lab {following}`")
-    output.remark("`kvnode lab` says when to use which pattern")
+        output.notice(f"next: `kvnode lab {following}`")
+    output.notice("`kvnode lab` says when to use which pattern")
 
 
 def _interrupt(number: int, frame: Any) -> None:
@@ -81,22 +83,22 @@ def _interrupt(number: int, frame: Any) -> None:
 class _Terminal:
     """The reader, at stdout and stdin."""
 
-    def __init__(self, *, asks: bool) -> None:
-        self._asks = asks
+    def __init__(self, *, interactive: bool) -> None:
+        self._asks = interactive
 
     def show(self, text: str, style: str = "") -> None:
         if output.is_terminal(sys.stdout) and not os.environ.get("NO_COLOR"):
-            text = output.Drawn(click.style(visible(text), fg=_COLOURS.get(style), bold=style == "heading"))
-        output.say(text)
+            text = output.Drawn(click.style(sanitize(text), fg=_COLOURS.get(style), bold=style == "heading"))
+        output.echo(text)
 
     def table(self, headers: Sequence[str], rows: Sequence[Sequence[Any]]) -> None:
-        output.say(output.table(headers, rows))
-        output.say()
+        output.echo(output.table(headers, rows))
+        output.echo()
 
     async def choose(self, count: int) -> int | None:
         loop = asyncio.get_running_loop()
         while self._asks:
-            output.say(f"Your guess (1 to {count}, or Enter to skip):")
+            output.echo(f"Your guess (1 to {count}, or Enter to skip):")
             typed = asyncio.Event()
             loop.add_reader(sys.stdin, typed.set)  # `input` would stall the clients, and in a thread outlast Ctrl-C
             try:
@@ -104,7 +106,7 @@ class _Terminal:
             finally:
                 loop.remove_reader(sys.stdin)
             answer = sys.stdin.readline().strip()
-            output.say()
+            output.echo()
             if not answer:
                 break
             if answer.isdecimal() and 1 <= int(answer) <= count:

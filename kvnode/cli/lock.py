@@ -79,7 +79,7 @@ async def _run(command: tuple[str, ...], lease: Lease) -> int:
         if ended.done():
             code = ended.result()
             return code if code >= 0 else 128 - code  # as shells tell of a signal
-        output.remark(f"the lock is lost, so {command[0]} is ended")
+        output.notice(f"the lock is lost, so {command[0]} is ended")
         return LOST
     finally:
         lost.cancel()

@@ -27,7 +27,7 @@ _SILENT_MAX = 20
 """Questions without an answer after which a node is given up."""
 HEADERS = ("node", "compared with", "not compared with", "ranges", "differing", "records sent", "repaired")
 
-Facts = dict[str, Any]
+Stats = dict[str, Any]
 
 
 @command(short_help="Compare all copies now, and repair those that differ.")
@@ -52,67 +52,67 @@ def repair(cluster: Cluster, as_json: bool) -> None:
     started = time.monotonic()
     nodes = asyncio.run(_repair(found, store))
     seconds = round(time.monotonic() - started, 1)
-    failed = [facts for facts in nodes if "error" in facts or facts["failed"]]
+    failed = [stats for stats in nodes if "error" in stats or stats["failed"]]
     if as_json:
-        output.say(output.as_json({"seconds": seconds, "nodes": nodes, "complete": not failed}))
+        output.echo(output.as_json({"seconds": seconds, "nodes": nodes, "complete": not failed}))
     else:
-        output.say(_summary(nodes, store, seconds, is_complete=not failed))
+        output.echo(_summary(nodes, store, seconds, is_complete=not failed))
     sys.exit(1 if failed else 0)
 
 
-def _summary(nodes: list[Facts], store: str, seconds: float, *, is_complete: bool) -> str:
+def _summary(nodes: list[Stats], store: str, seconds: float, *, is_complete: bool) -> str:
     rows: list[list[object]] = []
-    for facts in nodes:
-        if "error" in facts:
-            rows.append([facts["node"], *("-" for _ in HEADERS[1:])])
+    for stats in nodes:
+        if "error" in stats:
+            rows.append([stats["node"], *("-" for _ in HEADERS[1:])])
         else:
-            failed = facts["failed"]
-            compared = [name for name in facts["partners"] if name not in failed]
-            counts = [facts[name] for name in ("compared", "differing", "sent", "repaired")]
-            rows.append([facts["node"], ", ".join(compared) or "-", ", ".join(failed) or "-", *counts])
-    repaired = sum(facts.get("repaired", 0) for facts in nodes)
-    differing = sum(facts.get("differing", 0) for facts in nodes)
-    ranges = sum(facts.get("compared", 0) for facts in nodes)
+            failed = stats["failed"]
+            compared = [name for name in stats["partners"] if name not in failed]
+            counts = [stats[name] for name in ("compared", "differing", "sent", "repaired")]
+            rows.append([stats["node"], ", ".join(compared) or "-", ", ".join(failed) or "-", *counts])
+    repaired = sum(stats.get("repaired", 0) for stats in nodes)
+    differing = sum(stats.get("differing", 0) for stats in nodes)
+    ranges = sum(stats.get("compared", 0) for stats in nodes)
     of_store = f" of store {store!r}" if store else ""
     told = f"{output.counted(repaired, 'key')}{of_store} repaired; {differing:,} of {output.counted(ranges, 'range')} differed"
-    errors = [f"{facts['node']}: {facts['error']}" for facts in nodes if "error" in facts]
+    errors = [f"{stats['node']}: {stats['error']}" for stats in nodes if "error" in stats]
     if not is_complete:
         told += "; not all copies were compared"
     return output.paragraphs([output.table(HEADERS, rows, turns=True), *errors, f"{told}; {seconds:g} s"])
 
 
-async def _repair(found: target.Target, store: str) -> list[Facts]:
+async def _repair(found: target.Target, store: str) -> list[Stats]:
     """Let every node begin, and wait until all have ended."""
     nodes = await asyncio.gather(*(_ask(found, at, store, 1) for at in range(len(found.names))))
     silent = [0] * len(nodes)
     with output.progress("repair", None) as advance:
-        while any(facts.get("running") for facts in nodes):
+        while any(stats.get("running") for stats in nodes):
             await asyncio.sleep(POLL_S)
-            for at, facts in enumerate(nodes):
-                if not facts.get("running"):
+            for at, stats in enumerate(nodes):
+                if not stats.get("running"):
                     continue
                 answer = await _ask(found, at, store, 0)
                 silent[at] = silent[at] + 1 if "error" in answer else 0
                 if not silent[at] or silent[at] > _SILENT_MAX:
                     nodes[at] = answer
-            advance(sum(facts.get("compared", 0) for facts in nodes), _words(nodes))
+            advance(sum(stats.get("compared", 0) for stats in nodes), _words(nodes))
     return list(nodes)
 
 
-def _words(nodes: list[Facts]) -> str:
-    ranges = sum(facts.get("ranges", 0) for facts in nodes)
-    repaired = sum(facts.get("repaired", 0) for facts in nodes)
-    unbuilt = [facts["node"] for facts in nodes if facts.get("trees", 1.0) < 1.0]
+def _words(nodes: list[Stats]) -> str:
+    ranges = sum(stats.get("ranges", 0) for stats in nodes)
+    repaired = sum(stats.get("repaired", 0) for stats in nodes)
+    unbuilt = [stats["node"] for stats in nodes if stats.get("trees", 1.0) < 1.0]
     waiting = f", {', '.join(unbuilt)} still build their trees" if unbuilt else ""
     return f"of {ranges} ranges, {repaired} keys repaired{waiting}"
 
 
-async def _ask(found: target.Target, at: int, store: str, begin: int) -> Facts:
+async def _ask(found: target.Target, at: int, store: str, begin: int) -> Stats:
     from kvnode.admin import probe
 
     host, port = found.addresses[at]
     try:
-        facts = await probe.repair(host, port, found.cluster, begin, store)
+        stats = await probe.repair(host, port, found.cluster, begin, store)
     except probe.ProbeError as error:
         return {"node": found.names[at], "error": str(error)}
-    return {"node": found.names[at], **facts}
+    return {"node": found.names[at], **stats}

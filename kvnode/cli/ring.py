@@ -38,7 +38,7 @@ SILENT_S = 30.0
 """If no node answers for so long the cluster has stopped, and with it the change."""
 HEADERS = ("node", "state", "address", "zone", "weight", "partitions", "primary")
 
-Facts = Mapping[str, Any]
+Stats = Mapping[str, Any]
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,15 +61,15 @@ class Wish:
             "apply": f"the ring is as {self.node} says",
         }.get(self.what, "the change is given up")
 
-    def message(self, more: int = 0) -> m.Change:
+    def message(self, more: int = 0) -> m.ChangeMembership:
         """Return it as a request."""
-        return m.Change(1, self.what, self.node, self.by, self.options | more, self.ring)
+        return m.ChangeMembership(1, self.what, self.node, self.by, self.options | more, self.ring)
 
 
 LOOK = Wish("")
 
 
-def ask(found: target.Target, wish: Wish, more: int = 0) -> Facts:
+def ask(found: target.Target, wish: Wish, more: int = 0) -> Stats:
     """Ask the first node that serves.  Raises ProbeError."""
     from kvnode.admin import probe
 
@@ -93,14 +93,14 @@ def ring(cluster: Cluster, as_json: bool, as_toml: bool) -> None:
 
     Partitions are those of which a node has a copy, primary those for which clients ask it first.
     """
-    facts = ask(cluster.target, LOOK)
-    output.say(toml(facts) if as_toml else output.as_json(facts) if as_json else picture(facts))
+    stats = ask(cluster.target, LOOK)
+    output.echo(toml(stats) if as_toml else output.as_json(stats) if as_json else picture(stats))
 
 
-def toml(facts: Facts) -> str:
+def toml(stats: Stats) -> str:
     """Return the tables [[nodes]] of a ring."""
     tables = []
-    for node in facts["nodes"]:
+    for node in stats["nodes"]:
         host, _, port = node["address"].rpartition(":")
         strings = {"id": node["name"], "host": host, "zone": node["zone"]}
         lines = [f"{key} = {output.as_json(value)}" for key, value in strings.items()]
@@ -108,27 +108,27 @@ def toml(facts: Facts) -> str:
     return "\n\n".join(tables)
 
 
-def picture(facts: Facts) -> str:
+def picture(stats: Stats) -> str:
     """Return a ring for people."""
-    count = sum(node["stays"] for node in facts["nodes"])
-    head = f"ring {facts['epoch']}: {output.counted(count, 'node')}, {facts['partitions']} partitions"
+    count = sum(node["stays"] for node in stats["nodes"])
+    head = f"ring {stats['epoch']}: {output.counted(count, 'node')}, {stats['partitions']} partitions"
     rows = [
         [node["name"], node["state"], node["address"], node["zone"], f"{node['weight']:g}", *node["owns"]]
-        for node in facts["nodes"]
+        for node in stats["nodes"]
     ]
-    lines = [f"{head}; {facts['what']}", output.table(HEADERS, rows, turns=True)]
-    lines += [f"it waits: {reason}" for reason in facts["waits_for"]]
-    return output.paragraphs([*lines, *(_waiting(name, who, facts) for name, who in facts["candidates"].items())])
+    lines = [f"{head}; {stats['what']}", output.table(HEADERS, rows, turns=True)]
+    lines += [f"it waits: {reason}" for reason in stats["waits_for"]]
+    return output.paragraphs([*lines, *(_waiting(name, who, stats) for name, who in stats["candidates"].items())])
 
 
-def _aim(facts: Facts) -> tuple[Any, ...]:
+def _aim(stats: Stats) -> tuple[Any, ...]:
     """Return what tells one ring from another: for a joint one, what it is to become."""
-    nodes = {(node["id"], node["name"], node["zone"], node["weight"]) for node in facts["nodes"] if node["stays"]}
-    return nodes, facts["stores"]
+    nodes = {(node["id"], node["name"], node["zone"], node["weight"]) for node in stats["nodes"] if node["stays"]}
+    return nodes, stats["stores"]
 
 
-def _waiting(name: str, who: Facts, facts: Facts) -> str:
-    if any(node["name"] == name for node in facts["nodes"]):
+def _waiting(name: str, who: Stats, stats: Stats) -> str:
+    if any(node["name"] == name for node in stats["nodes"]):
         return f"{name} runs with a new data directory: `kvnode replace {name}` gives it the place of the old one"
     return f"{name} ({who['address']}) waits to join: `kvnode join {name}` lets it in"
 
@@ -169,7 +169,7 @@ def join(node: str, cluster: Cluster, **how: bool) -> None:
 @_changing
 def leave(node: str, cluster: Cluster, dead: bool, accept_data_loss: bool, **how: bool) -> None:
     """Let NODE hand over what it has to the others, and go.  Its process ends by itself."""
-    options = m.CHANGE_DEAD * dead | m.CHANGE_LOSES * accept_data_loss
+    options = m.CHANGE_DEAD * dead | m.CHANGE_ACCEPT_LOSS * accept_data_loss
     Changing(cluster.target, Wish("leave", node, options=options), **how).run()
 
 
@@ -184,7 +184,7 @@ def replace(old: str, new: str | None, cluster: Cluster, accept_data_loss: bool,
     Without NEW it is OLD itself, started again with an empty data directory because its disk was lost.  In a cluster of
     `kvnode up` this starts the node, too.
     """
-    wish = Wish("replace", old, new or "", m.CHANGE_LOSES * accept_data_loss)
+    wish = Wish("replace", old, new or "", m.CHANGE_ACCEPT_LOSS * accept_data_loss)
     Changing(cluster.target, wish, **how).run(new or old)
 
 
@@ -245,32 +245,32 @@ class Changing:
         are_there = [self._start(name) for name in starts] if self._supervised else []
         if not all(are_there):
             return
-        planned = self._ask(m.CHANGE_TRY)
+        planned = self._ask(m.CHANGE_DRY_RUN)
         if self._dry_run or not self._as_json:
-            output.say(output.as_json(planned) if self._as_json else plan_text(planned))
+            output.echo(output.as_json(planned) if self._as_json else plan_text(planned))
         if self._dry_run:
             return
         asks = not self._yes and output.is_terminal(sys.stdin) and output.is_terminal(sys.stderr)
         if asks and not click.confirm("Go on?", err=True):
-            output.remark("nothing was changed")
+            output.notice("nothing was changed")
             sys.exit(ABORTED)
         begun = self._ask()
         try:
             ended = self._follow(begun)
         except KeyboardInterrupt:
-            output.remark("the change goes on: `kvnode ring` says how far it is, `kvnode abort` ends it")
+            output.notice("the change goes on: `kvnode ring` says how far it is, `kvnode abort` ends it")
             raise
         self._tell(begun, ended)
 
-    def _ask(self, more: int = 0) -> Facts:
+    def _ask(self, more: int = 0) -> Stats:
         """Return what a node answers; end with its sentence if it refuses."""
-        facts = ask(self._found, self._wish, more)
-        if "refused" in facts:
+        stats = ask(self._found, self._wish, more)
+        if "refused" in stats:
             if self._as_json:
-                output.say(output.as_json(facts))
-            output.remark(f"refused: {facts['refused']}")
+                output.echo(output.as_json(stats))
+            output.notice(f"refused: {stats['refused']}")
             sys.exit(REFUSED)
-        return facts
+        return stats
 
     def _start(self, name: str) -> bool:
         """Let the supervisor start a node that does not run, and wait until it asks to be let in; False if this is a
@@ -280,73 +280,73 @@ class Changing:
         assert self._supervised is not None
         children = statefile.running(self._supervised).nodes
         if self._dry_run and not any(child.id == name and child.is_alive for child in children):
-            output.say(f"{name} does not run: without --dry-run it is started here first, and asks to be let in")
+            output.echo(f"{name} does not run: without --dry-run it is started here first, and asks to be let in")
             return False
         like = self._wish.node if self._wish.what == "replace" else ""
-        answer = statefile.ask(self._supervised, START_S, do="start", node=name, like=like)
+        answer = statefile.send_request(self._supervised, START_S, do="start", node=name, like=like)
         began_s = time.monotonic()
         while (state := _state_of(name, answer)) == "waiting" and time.monotonic() - began_s < START_S:
-            if probe.asks_to_join(ask(self._found, LOOK), name, time.monotonic() - began_s):
+            if probe.has_requested_join(ask(self._found, LOOK), name, time.monotonic() - began_s):
                 return True
             time.sleep(POLL_S)
-            answer = statefile.ask(self._supervised, START_S, do="status")
+            answer = statefile.send_request(self._supervised, START_S, do="status")
         if state != "serving":
             raise LocalError(f"{name} was started, and does not ask to be let in: it is {state}, see its log")
         return True
 
-    def _follow(self, facts: Facts) -> Facts:
+    def _follow(self, stats: Stats) -> Stats:
         """Show how far a change is until it has ended, and everybody has let go of what is others' now."""
         from kvnode.admin import probe
 
-        title, done, told = f"ring {facts['epoch']}: {facts['what']}", -1, False
+        title, done, told = f"ring {stats['epoch']}: {stats['what']}", -1, False
         moved_s = heard_s = time.monotonic()
-        with output.progress(f"ring {facts['epoch']}", None) as advance:  # the rest would not fit beside the reasons
-            while facts["is_joint"] or facts["waits_for"]:
-                before, done = done, max(done, part_done(facts))
-                advance(done, f"% done; {reasons(facts)}")
+        with output.progress(f"ring {stats['epoch']}", None) as advance:  # the rest would not fit beside the reasons
+            while stats["is_joint"] or stats["waits_for"]:
+                before, done = done, max(done, part_done(stats))
+                advance(done, f"% done; {reasons(stats)}")
                 moved_s = time.monotonic() if done != before else moved_s
                 if time.monotonic() - moved_s > STUCK_S and not told and not output.is_terminal(sys.stderr):
                     told = True
-                    output.remark(f"{title}; it waits: {reasons(facts)}")
+                    output.notice(f"{title}; it waits: {reasons(stats)}")
                 time.sleep(POLL_S)
                 try:
-                    facts, heard_s = ask(self._found, LOOK), time.monotonic()
+                    stats, heard_s = ask(self._found, LOOK), time.monotonic()
                 except probe.ProbeError:  # whoever was asked may be the one that leaves
                     if time.monotonic() - heard_s > SILENT_S:
                         raise
-        return facts
+        return stats
 
-    def _tell(self, begun: Facts, ended: Facts) -> None:
+    def _tell(self, begun: Stats, ended: Stats) -> None:
         """Say what came of it."""
         if self._supervised:
-            statefile.ask(self._supervised, START_S, do="status")  # it forgets who has left
+            statefile.send_request(self._supervised, START_S, do="status")  # it forgets who has left
         is_done = _aim(begun) == _aim(ended)
         if self._as_json:
-            output.say(output.as_json({"done": is_done, **ended}))
+            output.echo(output.as_json({"done": is_done, **ended}))
         else:
             names = ", ".join(node["name"] for node in ended["nodes"])
-            output.say(f"{self._wish.done if is_done else 'aborted'}: ring {ended['epoch']} has {names}")
+            output.echo(f"{self._wish.done if is_done else 'aborted'}: ring {ended['epoch']} has {names}")
         if not is_done:
             sys.exit(ABORTED)
 
 
-def _state_of(name: str, answer: Facts) -> str:
-    return next((child.state for child in statefile.children_of(answer) if child.id == name), "gone")
+def _state_of(name: str, answer: Stats) -> str:
+    return next((child.state for child in statefile.parse_children(answer) if child.id == name), "gone")
 
 
-def part_done(facts: Facts) -> int:
+def part_done(stats: Stats) -> int:
     """Return how many percent of what is handed over have arrived."""
-    have, wanted = (sum(report[name] for report in facts["progress"].values()) for name in ("have", "wanted"))
+    have, wanted = (sum(report[name] for report in stats["progress"].values()) for name in ("have", "wanted"))
     return 100 * have // wanted if wanted else 0
 
 
-def reasons(facts: Facts) -> str:
+def reasons(stats: Stats) -> str:
     """Say in a few words what a change waits for."""
-    first, *more = facts["waits_for"] or ["the next ring is being decided"]
+    first, *more = stats["waits_for"] or ["the next ring is being decided"]
     return f"{first}, and {len(more)} more" if more else str(first)
 
 
-def plan_text(planned: Facts) -> str:
+def plan_text(planned: Stats) -> str:
     """Say what a change comes to: who gets how much."""
     if not planned["is_joint"]:
         return f"ring {planned['epoch']}: {', '.join(node['name'] for node in planned['nodes'])} again, as before"

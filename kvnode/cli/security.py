@@ -19,7 +19,7 @@ from kvnode.cli.options import config_option, data_dir_option
 from kvnode.config import Config
 from kvnode.config.security import check_user_name
 from kvnode.local import plan, statefile
-from kvnode.security.authentication import digest_of
+from kvnode.security.authentication import hash_token
 from kvnode.util import files
 
 TOKEN_BYTES = 32
@@ -50,18 +50,20 @@ def certs(
     for name in users:
         check_user_name(name)
     if new_ca or end_old_ca:
-        (certificates.begin_authority if new_ca else certificates.end_old_authorities)(loaded)
-        output.say(f"copy {loaded.ca} to every host and client, and let nodes take it with `kvnode reload`")
+        (certificates.create_ca if new_ca else certificates.remove_old_cas)(loaded)
+        output.echo(f"copy {loaded.ca} to every host and client, and let nodes take it with `kvnode reload`")
         if new_ca:
-            output.say("when all have it, `kvnode certs` is the next step")
+            output.echo("when all have it, `kvnode certs` is the next step")
         return
     if unknown := [name for name in users if name not in loaded.users]:
-        output.remark(f"no [users.{unknown[0]}] says what {unknown[0]} may do yet: until then nodes refuse it")
+        output.notice(f"no [users.{unknown[0]}] says what {unknown[0]} may do yet: until then nodes refuse it")
     made = certificates.make(loaded, days, users)
     rows = [(name, _host_of(loaded, name), ", ".join(path.name for path in loaded.pair(name))) for name in made]
-    output.say(output.table(("for", "host", "files"), rows) if rows else "every certificate is good for a while yet")
+    output.echo(output.table(("for", "host", "files"), rows) if rows else "every certificate is good for a while yet")
     if rows and not loaded.is_local:
-        output.say(f"copy them and {loaded.ca.name} from {loaded.ca.parent} to the same place there; ca.key stays here")
+        output.echo(
+            f"copy them and {loaded.ca.name} from {loaded.ca.parent} to the same place there; ca.key stays here"
+        )
 
 
 def _host_of(config: Config, name: str) -> str:
@@ -79,13 +81,13 @@ def token(name: str, out: Path | None) -> None:
     check_user_name(name)
     made = secrets.token_urlsafe(TOKEN_BYTES)
     if out is None:
-        output.say(made)
+        output.echo(made)
     elif out.exists():
         raise ConfigError(f"{out} is there already: name another file, or move it away")
     else:
         files.replace(out, made.encode() + b"\n")
     table = f'"{name}"' if "." in name else name  # in TOML a bare dot begins another table
-    output.say(f'[users.{table}]\ntoken_sha256 = ["{digest_of(made)}"]', err=True)
+    output.echo(f'[users.{table}]\ntoken_sha256 = ["{hash_token(made)}"]', err=True)
 
 
 @command(short_help="Let nodes read users and certificates again.")
@@ -99,13 +101,13 @@ def reload(node: str, config: Path | None, data_dir: Path | None) -> None:
     """
     directory = target.find_directory(config, data_dir)
     file = plan.source_of(config, data_dir) or directory / statefile.CONFIG_FILE
-    answer = statefile.ask(directory, 10.0, do="reload", config=str(file.absolute()), node=node)
-    output.say(
+    answer = statefile.send_request(directory, 10.0, do="reload", config=str(file.absolute()), node=node)
+    output.echo(
         f"{node or 'every node'} reads its certificates again, and the users of {file}; its log says how that went"
     )
     for each in answer["nodes"]:
         if each["state"] in ("down", "paused") and node in ("", each["id"]):
-            output.remark(f"{each['id']} is {each['state']}, and does so when it runs again")
+            output.notice(f"{each['id']} is {each['state']}, and does so when it runs again")
 
 
 COMMANDS = (certs, token, reload)

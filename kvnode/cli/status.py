@@ -33,7 +33,7 @@ _LEFT_S = 10.0
 _UNDECIDED_NOTED = 1000
 """Fewer are normal under load: a mark takes a moment."""
 
-Facts = Mapping[str, Any]
+Stats = Mapping[str, Any]
 
 
 @command(short_help="Say whether all is well; show every node.")
@@ -71,8 +71,8 @@ def status(cluster: Cluster, as_json: bool, wide: bool, watch: bool, wait_s: int
                 time.sleep(_WAIT_INTERVAL_S)
                 continue
             if watch and output.is_terminal(sys.stdout):
-                output.say(output.Drawn("\033[H\033[2J"))
-            output.say(picture.as_json() if as_json else picture.text(wide=wide))
+                output.echo(output.Drawn("\033[H\033[2J"))
+            output.echo(picture.as_json() if as_json else picture.text(wide=wide))
             if not watch:
                 break
             time.sleep(WATCH_INTERVAL_S)
@@ -93,10 +93,10 @@ class Picture:
     def __init__(
         self,
         cluster: str,
-        nodes: Sequence[Facts],
+        nodes: Sequence[Stats],
         table: Table | None,
         state: statefile.State | None,
-        ring: Facts | None = None,
+        ring: Stats | None = None,
     ) -> None:
         """`state` is what the supervisor says, if the cluster was started by `kvnode up` on this machine and runs;
         `ring` what some node says of the set of nodes."""
@@ -123,10 +123,10 @@ class Picture:
         """Return it for machines."""
         gateway = self._gateway
         shown = None if gateway is None else {"state": gateway.state, "pid": gateway.pid, "address": gateway.address}
-        facts = {"cluster": self._cluster or None, "problems": self._problems, "nodes": self.nodes, "gateway": shown}
+        stats = {"cluster": self._cluster or None, "problems": self._problems, "nodes": self.nodes, "gateway": shown}
         if self._ring is not None:
-            facts["ring"] = {name: self._ring[name] for name in ("epoch", "is_joint", "what", "waits_for", "differs")}
-        return output.as_json(facts)
+            stats["ring"] = {name: self._ring[name] for name in ("epoch", "is_joint", "what", "waits_for", "differs")}
+        return output.as_json(stats)
 
     def text(self, *, wide: bool) -> str:
         """Return it for people."""
@@ -141,12 +141,12 @@ class Picture:
         return output.paragraphs(lines)
 
 
-def newcomers(ring: Facts) -> list[str]:
+def newcomers(ring: Stats) -> list[str]:
     """Return who waits to be let in under a new name."""
     return sorted(set(ring["candidates"]) - {node["name"] for node in ring["nodes"]})
 
 
-def with_role(node: Facts, roles: Mapping[str, str]) -> Facts:
+def with_role(node: Stats, roles: Mapping[str, str]) -> Stats:
     """Return what is shown of a node: one that comes or goes serves meanwhile, which says less."""
     role = roles.get(str(node["node"]))
     return {**node, "state": role} if node["state"] == "serving" and role in ("joining", "leaving") else node
@@ -154,26 +154,26 @@ def with_role(node: Facts, roles: Mapping[str, str]) -> Facts:
 
 # -- the table
 
-Column = tuple[str, Callable[[Facts], object]]
+Column = tuple[str, Callable[[Stats], object]]
 
 
-def _cell(node: Facts, column: Column) -> object:
+def _cell(node: Stats, column: Column) -> object:
     """Return what a column shows; a node that does not answer has only its name, state and address."""
     shown = column[1](node) if "epoch" in node or column in COLUMNS[:3] else None
     return "-" if shown is None else shown
 
 
-def _free(node: Facts) -> str | None:
+def _free(node: Stats) -> str | None:
     free = (node.get("disk") or {}).get("free_bytes", -1)
     return size(free) if free >= 0 else None
 
 
-def _milliseconds(node: Facts, name: str) -> str | None:
+def _milliseconds(node: Stats, name: str) -> str | None:
     latency = (node.get("latency_ms") or {}).get(name)
     return f"{latency:.2f}" if latency else None
 
 
-def _peers(node: Facts) -> str:
+def _peers(node: Stats) -> str:
     peers = node.get("peers") or {}
     return f"{sum(state == 'up' for state in peers.values())}/{len(peers)}"
 
@@ -205,7 +205,7 @@ WIDE: tuple[Column, ...] = (
 )
 
 
-def status_notes(nodes: Sequence[Facts]) -> list[str]:
+def status_notes(nodes: Sequence[Stats]) -> list[str]:
     """Return one line for each thing that a node cannot finish now: deletes that wait for a replica (R35), a
     ring of another epoch; and for nodes that are far busier than the rest."""
     notes = []
@@ -224,7 +224,7 @@ def status_notes(nodes: Sequence[Facts]) -> list[str]:
     return notes
 
 
-def _link_notes(node: Facts) -> list[str]:
+def _link_notes(node: Stats) -> list[str]:
     notes = []
     for other, link in (node.get("links") or {}).items():
         if link["epoch"] not in (None, node.get("epoch")):
@@ -238,7 +238,7 @@ def _link_notes(node: Facts) -> list[str]:
     return notes
 
 
-def use_lines(node: Facts) -> list[str]:
+def use_lines(node: Stats) -> list[str]:
     """Return what a node does for sessions, watchers and values that merge; often nothing."""
     ops, merging, lines = node.get("ops") or {}, node.get("merging") or {}, []
     alone, sent_on = ops.get("session get", 0), ops.get("session get, sent on", 0)
@@ -255,7 +255,7 @@ def use_lines(node: Facts) -> list[str]:
     return lines
 
 
-def owed_lines(node: Facts) -> list[str]:
+def owed_lines(node: Stats) -> list[str]:
     """Return what a node owes to others, what of that it has dropped, and whom it hears nothing of; often nothing."""
     owed, dropped = node.get("hints_owed") or {}, node.get("hints_dropped") or {}
     silent = [name for name, state in (node.get("peers") or {}).items() if state == "silent"]
@@ -292,7 +292,7 @@ async def picture_of(found: target.Target) -> Picture:
     return Picture(table.cluster if table else found.cluster, nodes, table, state, ring)
 
 
-async def _ask(found: target.Target, state: statefile.State | None) -> list[Facts]:
+async def _ask(found: target.Target, state: statefile.State | None) -> list[Stats]:
     from kvnode.admin import probe
 
     answers = await probe.statuses(found.addresses, found.cluster)
@@ -303,13 +303,13 @@ async def _ask(found: target.Target, state: statefile.State | None) -> list[Fact
     ]
 
 
-def _silent(name: str, address: str, error: probe.ProbeError, supervised: statefile.NodeState | None) -> Facts:
+def _silent(name: str, address: str, error: probe.ProbeError, supervised: statefile.NodeState | None) -> Stats:
     state = supervised.state if supervised and supervised.state != "serving" else error.state
     pid = supervised.pid if supervised and supervised.is_alive else None
     return {"node": name, "state": state, "pid": pid, "address": address, "error": str(error)}
 
 
-async def _table(found: target.Target, nodes: Sequence[Facts]) -> Table | None:
+async def _table(found: target.Target, nodes: Sequence[Stats]) -> Table | None:
     """Return who owns what; None if no node says it."""
     from kvnode.admin import probe
 
@@ -320,27 +320,27 @@ async def _table(found: target.Target, nodes: Sequence[Facts]) -> Table | None:
         return None
 
 
-async def _ring(found: target.Target, nodes: Sequence[Facts]) -> Facts | None:
+async def _ring(found: target.Target, nodes: Sequence[Stats]) -> Stats | None:
     """Return the ring, and in what the cluster file is of another mind; None if no node says it."""
-    from kvclient.wire.messages import Change
+    from kvclient.wire.messages import ChangeMembership
     from kvnode.admin import probe
 
     answering = [address for address, node in zip(found.addresses, nodes, strict=True) if "epoch" in node]
     try:
-        facts = await probe.change(answering, found.cluster, Change(1, "", "", "", 0, b""))
+        stats = await probe.change(answering, found.cluster, ChangeMembership(1, "", "", "", 0, b""))
     except probe.ProbeError:  # an earlier version does not know the question
         return None
-    return {**facts, "differs": "" if found.config is None or facts["is_joint"] else _difference(found.config, facts)}
+    return {**stats, "differs": "" if found.config is None or stats["is_joint"] else _difference(found.config, stats)}
 
 
-def _difference(config: Config, ring: Facts) -> str:
+def _difference(config: Config, ring: Stats) -> str:
     from kvnode.server import bootstrap
 
     sizes = {
         name: dict(zip(("replicas", "q1", "q2"), numbers, strict=True)) for name, numbers in ring["stores"].items()
     }
     nodes = tuple(node for node in config.nodes if node.id not in newcomers(ring))  # of these it is said that they wait
-    return bootstrap.difference(replace(config, nodes=nodes), bootstrap.ring_of({**ring, "stores": sizes}))
+    return bootstrap.difference(replace(config, nodes=nodes), bootstrap.parse_ring({**ring, "stores": sizes}))
 
 
 def _local_state(found: target.Target) -> statefile.State | None:

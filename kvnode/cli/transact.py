@@ -50,10 +50,10 @@ def transact(file: IO[bytes], cluster: Cluster, as_json: bool) -> None:
     for key, item in cluster.use(lambda store: store.transact(steps), writes=True).items():
         store, name = key if isinstance(key, tuple) else (cluster.store, key)
         if as_json:
-            output.say(output.as_json({"store": store, "key": name, "etag": item and item.etag}))
+            output.echo(output.as_json({"store": store, "key": name, "etag": item and item.etag}))
         else:
             shown = name if name.isprintable() else output.as_json(name)
-            output.say(f"{shown}\t{item.etag if item else 'deleted'}")
+            output.echo(f"{shown}\t{item.etag if item else 'deleted'}")
 
 
 def operation_of(raw: bytes) -> tuple[str | tuple[str, str], Operation]:

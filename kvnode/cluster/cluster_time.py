@@ -40,7 +40,7 @@ more than a ninth."""
 _log: Final = logging.getLogger("kvnode")
 
 
-class LeapGuard:
+class ClusterClock:
     """A `Clock` over the machine's, which is read once per call while nothing is wrong."""
 
     def __init__(self, clock: Clock, offset_ms_max: int, shown_ms: int = 0) -> None:
@@ -53,7 +53,7 @@ class LeapGuard:
         self._anchor_ms = float(clock.wall_ms())
         self._follows = True
         """False: the time goes on from the anchor by the monotonic clock, whatever the wall clock says."""
-        self._shown_s, self._shown_ms = self._anchor_s, float(shown_ms)
+        self._shown_s, self._majority_ms = self._anchor_s, float(shown_ms)
         self._from_ms = self._until_ms = 0
         """Between these the wall clock is the time, without another thought."""
         self.ahead_ms = 0
@@ -64,13 +64,13 @@ class LeapGuard:
         now_ms = self._clock.wall_ms()
         if self._from_ms <= now_ms < self._until_ms:
             return now_ms
-        return self._judge()
+        return self._evaluate()
 
     def machine_ms(self) -> int:
         """Return the machine's wall clock, whatever is thought of it: what the others compare theirs with."""
         return self._clock.wall_ms()
 
-    def shown_ms(self) -> int:
+    def majority_time_ms(self) -> int:
         """Return the latest time that a majority is known to have shown: for the other nodes, and for the disk."""
         return int(self._shown_at(self._clock.monotonic_s()))
 
@@ -78,10 +78,10 @@ class LeapGuard:
         """Take what another node knows that a majority has shown."""
         now_s = self._clock.monotonic_s()
         if shown_ms > self._shown_at(now_s):
-            self._shown_s, self._shown_ms = now_s, float(shown_ms)
+            self._shown_s, self._majority_ms = now_s, float(shown_ms)
             self._from_ms = self._until_ms = 0
 
-    def hear(self, offsets_ms: Sequence[tuple[int, int]], nodes: int) -> None:
+    def on_offsets(self, offsets_ms: Sequence[tuple[int, int]], nodes: int) -> None:
         """Take how far the other machines are ahead of this node's time, each with its error, of `nodes` in all, and
         go by what a majority says, if there is one."""
         now_s = self._clock.monotonic_s()
@@ -107,22 +107,22 @@ class LeapGuard:
             self._go_by_the_earliest(min((sum(each) for each in offsets_ms), default=0))
             return
         self.learn(int(self._expected_ms(now_s)) - self._near_ms)
-        self._judge()
+        self._evaluate()
 
     def _go_by_the_earliest(self, earliest_ms: int) -> None:
         """Take the clock that is so far ahead of this node's time, if it is clearly behind, and a majority was ever
         heard: what that has shown is a floor, without which a clock that has no battery would lead back to 1970."""
         now_s, now_ms = self._clock.monotonic_s(), self.wall_ms()
-        if earliest_ms < -self._near_ms and self._shown_ms and self._shown_at(now_s) < now_ms - 2 * self._near_ms:
+        if earliest_ms < -self._near_ms and self._majority_ms and self._shown_at(now_s) < now_ms - 2 * self._near_ms:
             _log.warning(
                 "the clocks of the nodes in reach differ by %d ms, and no majority says which is right: this node goes"
                 " by the earliest; set the other right",
                 -earliest_ms,
             )
             self._follows, self._anchor_s, self._anchor_ms = False, now_s, float(now_ms + earliest_ms)
-            self._judge()
+            self._evaluate()
 
-    def _judge(self) -> int:
+    def _evaluate(self) -> int:
         """Follow the wall clock unless it has leapt, and never fall behind what a majority has shown."""
         now_s = self._clock.monotonic_s()
         now_ms = self._clock.wall_ms()
@@ -153,7 +153,7 @@ class LeapGuard:
         return self._anchor_ms + (now_s - self._anchor_s) * 1000
 
     def _shown_at(self, now_s: float) -> float:
-        return self._shown_ms + (now_s - self._shown_s) * 1000 * _PACE
+        return self._majority_ms + (now_s - self._shown_s) * 1000 * _PACE
 
     def _note_ahead(self, ahead_ms: int) -> None:
         if ahead_ms > self._leap_ms_max and not self.ahead_ms:

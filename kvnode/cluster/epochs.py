@@ -20,7 +20,7 @@ from kvnode.cluster.identity import ProcessIdentity
 from kvnode.cluster.peers import Link, Peers
 from kvnode.cluster.view import RING_PREFIX
 from kvnode.core.membership import Epoch, describe, unpack
-from kvnode.core.model.record import Image
+from kvnode.core.model.record import KeyState
 from kvnode.storage.engine import Engine
 
 _META: Final = "ring"
@@ -28,13 +28,13 @@ _META: Final = "ring"
 _log: Final = logging.getLogger("kvnode")
 
 
-def kept(engine: Engine) -> Epoch | None:
+def load_epoch(engine: Engine) -> Epoch | None:
     """Return the epoch that a node went by when it ended; None: the first."""
     packed = engine.load_meta(_META)
     return unpack(packed) if packed else None
 
 
-def decided(body: bytes) -> Epoch:
+def parse_decision(body: bytes) -> Epoch:
     """Return the ring that the record of a decision holds (R39)."""
     return unpack(body_content(body)[1:])
 
@@ -64,7 +64,7 @@ class Epochs:
         except ValueError as error:
             raise m.MessageError(str(error)) from error
         if epoch.number < self._view.membership.number:
-            self.tell(link)
+            self.send_ring(link)
         elif self._concerns(epoch):
             self.take(epoch)
 
@@ -76,10 +76,10 @@ class Epochs:
             return named.node_id in (0, self._own.node_id)
         return self._own.node_id in epoch.former or self._view.membership.member(self._own.name) is not None
 
-    def on_change(self, key: bytes, before: Image, after: Image) -> None:
+    def on_change(self, key: bytes, before: KeyState, after: KeyState) -> None:
         """A key has changed: perhaps it is decided there which ring follows (R39)."""
         if key.startswith(RING_PREFIX) and after.committed_ballot and not after.committed.is_tombstone:
-            self.take(decided(after.committed.body))
+            self.take(parse_decision(after.committed.body))
 
     def take(self, epoch: Epoch) -> None:
         """Go by a ring that is chosen, once it is on disk, and pass it on."""
@@ -91,7 +91,7 @@ class Epochs:
             link = self._peers.nodes[index].link
             if link is not None:
                 link.send(m.Ring(packed))
-        self._engine.put_meta(_META, packed, sync=True, then=partial(self._use, epoch))
+        self._engine.put_meta(_META, packed, sync=True, callback=partial(self._use, epoch))
 
     def _use(self, epoch: Epoch) -> None:
         if epoch.number <= self._view.membership.number:
@@ -101,6 +101,6 @@ class Epochs:
         self.on_nodes()
         self.enter(self.on_epoch)
 
-    def tell(self, link: Link) -> None:
+    def send_ring(self, link: Link) -> None:
         """Send the present ring to a node that goes by another: whoever has the earlier one gets the later."""
         link.send(m.Ring(self._view.membership.pack()))

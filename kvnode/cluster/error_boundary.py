@@ -45,24 +45,24 @@ _TEXT: Final = "a request failed by a defect of this program, and the node goes 
 _log: Final = logging.getLogger("kvnode")
 
 
-class Accountable(Protocol):
+class ErrorOwner(Protocol):
     """Somebody who works for a client, and can tell it that this has failed."""
 
-    def on_defect(self) -> None:
+    def on_internal_error(self) -> None:
         """Answer truthfully, not applied or unknown, and forget the work.  What this raises ends the node."""
 
 
-class Defects:
+class ErrorBoundary:
     """The exceptions of one node that nobody foresaw."""
 
     def __init__(self) -> None:
         self.count = 0
         """Requests that failed so."""
-        self.on_defect: Callable[[Exception], None] = lambda defect: None
+        self.on_internal_error: Callable[[Exception], None] = lambda defect: None
         """Sees each of them first; a test that raises it again misses none."""
         self._kinds: set[tuple[type, str, int]] = set()
 
-    def run(self, owner: Accountable, work: Callable[[], object]) -> None:
+    def run(self, owner: ErrorOwner, work: Callable[[], object]) -> None:
         """Do some work of `owner`; if it raises, `owner` fails and nobody else."""
         try:
             work()
@@ -73,10 +73,10 @@ class Defects:
         """Let `owner` fail for what its work has raised, or raise it again: then it ends the node, or the link."""
         path = [(str(frame.f_globals.get("__name__")), line) for frame, line in walk_tb(defect.__traceback__)]
         is_ours = isinstance(defect, _FATAL) or any(module.startswith(_COPIES) for module, _ in path)
-        on_defect = getattr(owner, "on_defect", None)
+        on_defect = getattr(owner, "on_internal_error", None)
         if is_ours or on_defect is None:
             raise defect
-        self.on_defect(defect)
+        self.on_internal_error(defect)
         self.count += 1
         kind = (type(defect), *path[-1])
         if kind not in self._kinds and len(self._kinds) < _KINDS_MAX:

@@ -32,7 +32,7 @@ PERIOD_S: Final = 1.0
 _META: Final = "age"
 
 
-class DirectoryAge:
+class DirectoryGeneration:
     """Counts, durably, the periods in which this node's directory was changed."""
 
     def __init__(self, engine: Engine, clock: Clock) -> None:
@@ -61,7 +61,7 @@ class DirectoryAge:
         else:
             self.is_noted = True
 
-    def sweep(self, now_s: float) -> None:
+    def tick(self, now_s: float) -> None:
         """Let the age grow if it is due."""
         if self.is_noted and now_s >= self._next_s:
             self._raise(now_s)
@@ -76,5 +76,5 @@ class DirectoryAge:
             self.commit_s = self._clock.monotonic_s() - now_s
             self.on_raised(age)
 
-        self._engine.put_meta(_META, age.to_bytes(8, "big"), sync=True, then=on_durable)
+        self._engine.put_meta(_META, age.to_bytes(8, "big"), sync=True, callback=on_durable)
         self.on_put()

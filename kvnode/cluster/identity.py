@@ -26,13 +26,13 @@ from typing import Any, Final, NamedTuple
 import msgpack  # type: ignore[import-untyped]
 import xxhash
 
-from kvnode.cluster.generation import DirectoryAge
+from kvnode.cluster.generation import DirectoryGeneration
 from kvnode.cluster.view import View, types_digest
 from kvnode.config import Config
 from kvnode.core.membership import Candidate
 from kvnode.core.ring import RingNode
 from kvnode.storage.engine import Engine
-from kvnode.storage.errors import REPLACE_IT
+from kvnode.storage.errors import REPLACE_NODE_ADVICE
 
 CANDIDATE: Final = "candidate"
 """Code of a refusal that holds until somebody lets the node in."""
@@ -63,7 +63,7 @@ class Identities:
         view: View,
         own: ProcessIdentity,
         engine: Engine,
-        age: DirectoryAge,
+        age: DirectoryGeneration,
         *,
         is_new: bool,
     ) -> None:
@@ -103,7 +103,7 @@ class Identities:
             if node is not None and node.node_id and (known is None or known.node_id != node.node_id):
                 self._put(ProcessIdentity(name, node.node_id, 0, 0), then=None)
                 self._ages[name] = 0
-                self._engine.put_meta(_age_meta(name), bytes(8), sync=True, then=None)
+                self._engine.put_meta(_age_meta(name), bytes(8), sync=True, callback=None)
 
     @property
     def bound(self) -> dict[str, int]:
@@ -124,7 +124,7 @@ class Identities:
             return len(self._bound_by) * 2 > len(self._others)
         return not self._untried
 
-    def start_over(self) -> None:
+    def reset(self) -> None:
         """Wait to be let in (again)."""
         self.is_new = True
         self._bound_by.clear()
@@ -138,13 +138,13 @@ class Identities:
         """Note that node `name` cannot be asked now."""
         self._untried.discard(name)
 
-    def wait_no_longer(self) -> None:
+    def stop_waiting(self) -> None:
         """Count every node that has not answered as one that cannot be asked."""
         self._untried.clear()
 
     # -- handshakes
 
-    def facts(self) -> dict[str, Any]:
+    def stats(self) -> dict[str, Any]:
         """Return what every handshake of this node presents."""
         own, node = self.own, self._config.node(self.own.name)
         return {
@@ -164,33 +164,33 @@ class Identities:
             "ring": _digest_of_before(self._config),
         }
 
-    def judge(self, facts: dict[str, Any], expected_name: str = "") -> tuple[str, str] | None:
+    def check_handshake(self, stats: dict[str, Any], expected_name: str = "") -> tuple[str, str] | None:
         """Return why the other side of a handshake is refused, as (code, text), or None.  Nothing is stored."""
-        name = facts["name"]
-        if facts["cluster"] != self._config.cluster_name:
+        name = stats["name"]
+        if stats["cluster"] != self._config.cluster_name:
             return (
                 "cluster",
-                f"this is cluster {self._config.cluster_name!r}, not {facts['cluster']!r}; check the addresses",
+                f"this is cluster {self._config.cluster_name!r}, not {stats['cluster']!r}; check the addresses",
             )
         if expected_name and name != expected_name:
             return "cluster", f"node {name!r} answers in the place of {expected_name!r}; check the addresses"
         if name == self.own.name:
             return "cluster", f"another process shows the name of this node, {name!r}: give it one of its own"
-        if facts["epoch"] > self._view.membership.number:
+        if stats["epoch"] > self._view.membership.number:
             return None  # who has a later ring knows better who is who, and is about to send it
-        if (refusal := self._judge_member(facts)) is not None:
+        if (refusal := self._judge_member(stats)) is not None:
             return refusal
-        if facts["epoch"] == self._view.membership.number and not self._places_alike(facts):
+        if stats["epoch"] == self._view.membership.number and not self._places_alike(stats):
             return "cluster", (
                 f"nodes {self.own.name!r} and {name!r} have different cluster files: nodes (with zones and weights),"
                 " partitions, and the replicas, q1, q2 and type of each store must be the same at all nodes"
             )
-        other = ProcessIdentity(name, facts["node_id"], facts["incarnation"], facts["process"])
-        return self._judge_identity(other) or self._judge_age(other, facts, is_answer=bool(expected_name))
+        other = ProcessIdentity(name, stats["node_id"], stats["incarnation"], stats["process"])
+        return self._judge_identity(other) or self._judge_age(other, stats, is_answer=bool(expected_name))
 
-    def _judge_member(self, facts: dict[str, Any]) -> tuple[str, str] | None:
+    def _judge_member(self, stats: dict[str, Any]) -> tuple[str, str] | None:
         """Return why a node is turned away that is no member, or not any more (R44)."""
-        name, node_id, epoch = facts["name"], facts["node_id"], self._view.membership
+        name, node_id, epoch = stats["name"], stats["node_id"], self._view.membership
         if node_id in epoch.dead:
             return "identity", (
                 f"{name} was declared dead, and ring {epoch.number} still has its place: start it once more when"
@@ -206,7 +206,7 @@ class Identities:
                 f"{name} was replaced: ring {epoch.number} has another directory under its name, so this one must not"
                 " come back; it can be deleted"
             )
-        self._note_candidate(facts)
+        self._note_candidate(stats)
         if known is None or name not in self._others:
             return CANDIDATE, f"{name} is no node of ring {epoch.number}: `kvnode join {name}` lets it in"
         return CANDIDATE, (
@@ -214,27 +214,27 @@ class Identities:
             f" put the old one back, as its node left it, or, if that is gone for good, `kvnode replace {name}`"
         )
 
-    def _note_candidate(self, facts: dict[str, Any]) -> None:
+    def _note_candidate(self, stats: dict[str, Any]) -> None:
         """Remember who asked to come in; what it says of itself is a stranger's word."""
-        name, host, port = facts["name"], facts.get("host"), facts.get("port")
-        zone, weight = facts.get("zone"), facts.get("weight")
+        name, host, port = stats["name"], stats.get("host"), stats.get("port")
+        zone, weight = stats.get("zone"), stats.get("weight")
         if not (type(host) is str and type(port) is int and type(zone) is str and isinstance(weight, int | float)):
             return
         self._candidates.pop(name, None)
         if len(self._candidates) >= _CANDIDATES_MAX:
             del self._candidates[next(iter(self._candidates))]
-        node = RingNode(name, zone, float(weight), facts["node_id"])
+        node = RingNode(name, zone, float(weight), stats["node_id"])
         self._candidates[name] = Candidate(node, (host, port)), self._now_s
 
-    def waiting(self) -> list[tuple[Candidate, float]]:
+    def candidates(self) -> list[tuple[Candidate, float]]:
         """Return who asks this node to come in, and for how many seconds each has not."""
         silent = [(who, self._now_s - asked_s) for who, asked_s in self._candidates.values()]
         return [(who, silent_s) for who, silent_s in silent if silent_s < _GONE_S]
 
-    def _places_alike(self, facts: dict[str, Any]) -> bool:
-        if "placing" in facts:
-            return bool(facts["placing"] == self._view.digest)
-        return facts.get("ring") == _digest_of_before(self._config)
+    def _places_alike(self, stats: dict[str, Any]) -> bool:
+        if "placing" in stats:
+            return bool(stats["placing"] == self._view.digest)
+        return stats.get("ring") == _digest_of_before(self._config)
 
     def _judge_identity(self, other: ProcessIdentity) -> tuple[str, str] | None:
         known = self._bindings.get(other.name)
@@ -249,40 +249,40 @@ class Identities:
             " data directory is a copy or an old backup, and two of them must not vote"
         )
 
-    def _judge_age(self, other: ProcessIdentity, facts: dict[str, Any], *, is_answer: bool) -> tuple[str, str] | None:
+    def _judge_age(self, other: ProcessIdentity, stats: dict[str, Any], *, is_answer: bool) -> tuple[str, str] | None:
         known, told = self._bindings.get(other.name), self._ages.get(other.name, 0)
         is_same_process = known is not None and known.process == other.process
         if is_same_process and is_answer:
             return None
-        shown = facts["age"] if is_same_process else facts["found"]
+        shown = stats["age"] if is_same_process else stats["found"]
         if shown >= told:
             return None
         return "identity", (
             f"the data directory of node {other.name!r} has age {shown}, but {self.own.name!r} has heard from it at age"
             f" {told}: it is a backup, or its machine went back to a snapshot, and lacks what was acknowledged since;"
-            f" put the newest copy back, or {REPLACE_IT} (docs/protocol.md R1, R44)"
+            f" put the newest copy back, or {REPLACE_NODE_ADVICE} (docs/protocol.md R1, R44)"
         )
 
-    def on_aged(self, name: str, process: int, age: int) -> None:
+    def on_generation(self, name: str, process: int, age: int) -> None:
         """Go by what node `name` has told of its directory from now on."""
         known = self._bindings.get(name)
         if known is not None and known.process == process and age > self._ages.get(name, 0):
             self._ages[name] = age
             self._unkept.add(name)
 
-    def sweep(self, now_s: float) -> None:
+    def tick(self, now_s: float) -> None:
         """Write down the ages that were told, durably; nobody waits for that.  At the end of a process: all of them."""
         self._now_s = now_s
         if self._unkept and now_s >= self._keep_s:
             self._keep_s = now_s + _KEEP_S
             for name in sorted(self._unkept):
-                self._engine.put_meta(_age_meta(name), self._ages[name].to_bytes(8, "big"), sync=True, then=None)
+                self._engine.put_meta(_age_meta(name), self._ages[name].to_bytes(8, "big"), sync=True, callback=None)
             self._unkept.clear()
 
-    def bind(self, facts: dict[str, Any], then: Callable[[], None]) -> None:
+    def bind(self, stats: dict[str, Any], then: Callable[[], None]) -> None:
         """Bind the name to the id and incarnation shown, and call `then` once that is durable."""
-        other = ProcessIdentity(facts["name"], facts["node_id"], facts["incarnation"], facts["process"])
-        is_ahead = facts["epoch"] > self._view.membership.number
+        other = ProcessIdentity(stats["name"], stats["node_id"], stats["incarnation"], stats["process"])
+        is_ahead = stats["epoch"] > self._view.membership.number
         if self._durable.get(other.name) == other or other.name not in self._others or is_ahead:
             then()
             return
@@ -295,7 +295,7 @@ class Identities:
 
     def _put(self, binding: ProcessIdentity, then: Callable[[], None] | None) -> None:
         self._bindings[binding.name] = binding
-        self._engine.put_meta(f"binding/{binding.name}", msgpack.packb(list(binding)), sync=True, then=then)
+        self._engine.put_meta(f"binding/{binding.name}", msgpack.packb(list(binding)), sync=True, callback=then)
 
     def _load(self, name: str) -> ProcessIdentity | None:
         stored = self._engine.load_meta(f"binding/{name}")

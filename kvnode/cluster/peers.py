@@ -15,15 +15,15 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final, Protocol
 
 from kvclient.wire.messages import VERSION, Message
-from kvnode.cluster.generation import DirectoryAge
+from kvnode.cluster.generation import DirectoryGeneration
 from kvnode.cluster.view import View
 from kvnode.config import Limits
 from kvnode.core.acl import User
-from kvnode.core.failure_detector import Detector
-from kvnode.core.load import Load, busy
+from kvnode.core.failure_detector import FailureDetector
+from kvnode.core.load import Load, busy_nodes
 from kvnode.metrics import Statistics
 
-SWEEP_S: Final = 0.05
+TICK_S: Final = 0.05
 """Between two sweeps of a node: deadlines are swept together, not timed one by one."""
 _SMOOTHING: Final = 0.05
 """Weight of one sweep in the lateness of the loop: at 20 sweeps a second the average is over about a second."""
@@ -66,7 +66,7 @@ class ClientLink(Link, Protocol):
         """From where it comes."""
 
 
-class HomeLink:
+class LoopbackLink:
     """The link of a node to its own replica."""
 
     def __init__(self, index: int, handlers: Mapping[type[Message], Callable[[Any, Any], None]]) -> None:
@@ -118,7 +118,7 @@ class Peers:
     """The nodes of the view, this one among them, by their places."""
 
     def __init__(
-        self, view: View, limits: Limits, statistics: Statistics, age: DirectoryAge, measures: Measures
+        self, view: View, limits: Limits, statistics: Statistics, age: DirectoryGeneration, measures: Measures
     ) -> None:
         self.view = view
         self.nodes = [Peer(name) for name in view.names]
@@ -128,9 +128,9 @@ class Peers:
         """Nodes that have been silent for longer than is usual, as bits: asked last."""
         self.busy = 0
         """Nodes that say that they are busier than the rest by far, as bits: asked later for what others can answer."""
-        self.doubted = 0
+        self.degraded = 0
         """Those under suspicion, and those that have refused something of late: they may miss what they are sent."""
-        self.detector = Detector(limits.heartbeat_s)
+        self.detector = FailureDetector(limits.heartbeat_s)
         self._pause_s = limits.heartbeat_s / 2
         self._statistics = statistics
         self._age = age
@@ -151,7 +151,7 @@ class Peers:
             link = nodes[index].link
             if link is None:
                 continue
-            if type(link) is HomeLink:
+            if type(link) is LoopbackLink:
                 home = link
             elif link.send(message):
                 reached |= 1 << index
@@ -190,26 +190,26 @@ class Peers:
         """Doubt a node for a while: it could not take something."""
         self.nodes[index].refuses_until_s = now_s + _REFUSING_S
 
-    def on_pulse(self, index: int, epoch: int, load: Load) -> None:
+    def on_heartbeat_reply(self, index: int, epoch: int, load: Load) -> None:
         """Take what a node tells of itself."""
         node = self.nodes[index]
         node.epoch = epoch
         node.load = load if min(load) >= 0 and max(load) < _COUNT_MAX else None
-        self.nodes[self.view.home].load = self.load()
-        self.busy = busy([each.load for each in self.nodes])
+        self.nodes[self.view.local].load = self.load()
+        self.busy = busy_nodes([each.load for each in self.nodes])
 
-    def sweep(self, now_s: float) -> None:
+    def tick(self, now_s: float) -> None:
         """Suspect those that are silent; after a time in which this node stood still itself, it blames nobody."""
-        late_s = 0.0 if self._swept_s is None else now_s - self._swept_s - SWEEP_S
+        late_s = 0.0 if self._swept_s is None else now_s - self._swept_s - TICK_S
         self._swept_s = now_s
-        self._statistics.on_sweep(now_s, max(0.0, late_s))
+        self._statistics.on_tick(now_s, max(0.0, late_s))
         self._loop_s += _SMOOTHING * (min(max(0.0, late_s), _LATE_S_MAX) - self._loop_s)
         if late_s > self._pause_s:
-            self.detector.forgive(late_s)
-        self.suspected = self.doubted = self.detector.suspects(now_s)
+            self.detector.discount_pause(late_s)
+        self.suspected = self.degraded = self.detector.suspects(now_s)
         for index in self.view.others:
             if self.nodes[index].refuses_until_s > now_s:
-                self.doubted |= 1 << index
+                self.degraded |= 1 << index
 
     def load(self) -> Load:
         """Return how busy this node is."""
@@ -224,15 +224,17 @@ class Peers:
     def without_quorum(self) -> int:
         """Return in how many partitions this node owns keys for whose rounds too few owners are linked and heard."""
         view, heard = self.view, self.up & ~self.suspected
-        short = {voters for voters in view.voters if voters.members & view.home_bit and not voters.are_enough(heard)}
+        short = {
+            voters for voters in view.voters if voters.members & view.local_bit and not voters.can_complete_round(heard)
+        }
         if not short:
             return 0
         return len({at for at in range(view.partitions) for each in view.placements(at) if each.voters in short})
 
-    def facts(self, now_s: float) -> dict[str, Any]:
+    def stats(self, now_s: float) -> dict[str, Any]:
         """Return what STATUS shows of every other node, as far as it is known, and of this node's load."""
         links = {self.nodes[index].name: self._link_facts(index, now_s) for index in self.view.others}
-        states = {name: facts["state"] for name, facts in links.items()}
+        states = {name: stats["state"] for name, stats in links.items()}
         return {"peers": states, "links": links, "load": _load_facts(self.load())}
 
     def _link_facts(self, index: int, now_s: float) -> dict[str, Any]:

@@ -13,8 +13,8 @@ from __future__ import annotations
 from typing import Final
 
 from kvclient.wire.values import Ballot
-from kvnode.cluster.generation import DirectoryAge
-from kvnode.core.model.hlc import stamp_ms, stamp_of
+from kvnode.cluster.generation import DirectoryGeneration
+from kvnode.core.model.hlc import timestamp_from_ms, timestamp_to_ms
 from kvnode.core.model.version import BallotIssuer, ballot_greatest_at
 from kvnode.runtime import Clock
 from kvnode.storage.engine import Engine
@@ -26,7 +26,7 @@ class Ceiling:
     """Issues ballots, and knows which promises the disk vouches for already."""
 
     def __init__(
-        self, engine: Engine, clock: Clock, issuer: BallotIssuer, max_offset_ms: int, age: DirectoryAge
+        self, engine: Engine, clock: Clock, issuer: BallotIssuer, max_offset_ms: int, age: DirectoryGeneration
     ) -> None:
         stored = engine.load_meta(_META)
         self.durable = int.from_bytes(stored, "big") if stored else 0
@@ -42,9 +42,9 @@ class Ceiling:
 
     def ballot(self, seen: Ballot, now_ms: int) -> tuple[Ballot, Ballot]:
         """Return a new ballot above `seen` and the one that follows it."""
-        if stamp_ms(self.durable) - now_ms <= self._reserve_ms // 2:
+        if timestamp_to_ms(self.durable) - now_ms <= self._reserve_ms // 2:
             self.renew(now_ms)
-        ballot = self._issuer.issue(stamp_of(now_ms), seen)
+        ballot = self._issuer.issue(timestamp_from_ms(now_ms), seen)
         return ballot, self._issuer.follow(ballot)
 
     def covers(self, ballot: Ballot) -> bool:
@@ -57,7 +57,7 @@ class Ceiling:
         `now_ms`: the time of a ballot that was just issued or promised.  This node's own clock alone could raise it by
         years, and after a restart every key would have promised that much.
         """
-        ceiling = stamp_of(min(now_ms, self._clock.wall_ms()) + self._reserve_ms)
+        ceiling = timestamp_from_ms(min(now_ms, self._clock.wall_ms()) + self._reserve_ms)
         if self._renewing or ceiling <= self.durable:
             return
         self._renewing = True
@@ -67,4 +67,4 @@ class Ceiling:
             self.durable = ceiling
 
         self._age.note()
-        self._engine.put_meta(_META, ceiling.to_bytes(8, "big"), sync=True, then=on_durable)
+        self._engine.put_meta(_META, ceiling.to_bytes(8, "big"), sync=True, callback=on_durable)

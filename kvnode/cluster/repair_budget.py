@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import Any, Final
 
 from kvnode.config import Limits
-from kvnode.core.rate_limiter import SAMPLES_MIN, Budget
+from kvnode.core.rate_limiter import SAMPLES_MIN, RateLimiter
 from kvnode.metrics import Statistics
 from kvnode.runtime import Clock
 
@@ -27,7 +27,7 @@ class RepairBudget:
         self._clock = clock
         self._statistics = statistics
         now_s = clock.monotonic_s()
-        self.budget = Budget(limits.repair_bytes_per_s, limits.repair_operations_per_s, now_s)
+        self.budget = RateLimiter(limits.repair_bytes_per_s, limits.repair_operations_per_s, now_s)
         self._observed_s = now_s
         self._used = (0, 0)
         self._in_use = (0.0, 0.0)
@@ -42,7 +42,7 @@ class RepairBudget:
         """Count a repair that another node has sent."""
         self.budget.charge(self._clock.monotonic_s(), size_bytes, operations)
 
-    def take_in(self, size_bytes: int, operations: int) -> float:
+    def charge_incoming(self, size_bytes: int, operations: int) -> float:
         """Count repairs that another node has sent, and return after how many seconds it should send more."""
         self._taken_in_s = self._clock.monotonic_s()
         self.charge(size_bytes, operations)
@@ -59,7 +59,7 @@ class RepairBudget:
         is_receiving = self._clock.monotonic_s() - self._taken_in_s < _RECEIVING_S
         return (_BEHIND if is_receiving else 1.0) / self.budget.share
 
-    def sweep(self, now_s: float) -> None:
+    def tick(self, now_s: float) -> None:
         """Look at the latency of clients' requests, up to four times a second."""
         elapsed_s = now_s - self._observed_s
         if elapsed_s < _OBSERVE_S or (self._statistics.samples < SAMPLES_MIN and elapsed_s < _OBSERVE_S_MAX):
@@ -72,7 +72,7 @@ class RepairBudget:
         self._in_use = ((used[0] - self._used[0]) / elapsed_s, (used[1] - self._used[1]) / elapsed_s)
         self._used = used
 
-    def facts(self) -> dict[str, Any]:
+    def stats(self) -> dict[str, Any]:
         """Return what STATUS shows: what is used of the budget, and how much of it is allowed now."""
         bytes_per_s, operations_per_s = self._in_use
         used = max(bytes_per_s / self._rates[0], operations_per_s / self._rates[1])

@@ -29,7 +29,7 @@ from functools import partial
 from typing import Any, Final, TypeVarTuple
 
 from kvclient.wire import messages as m
-from kvnode.cluster.error_boundary import Accountable, Defects
+from kvnode.cluster.error_boundary import ErrorBoundary, ErrorOwner
 from kvnode.cluster.peers import Link, Peers
 from kvnode.cluster.validation import CHECKS
 from kvnode.cluster.view import Placement
@@ -38,7 +38,7 @@ from kvnode.runtime import Runtime
 Fields = TypeVarTuple("Fields")
 
 
-class Silence(Enum):
+class NoReply(Enum):
     """What this side answers in the place of a node that does not."""
 
     UNSENT = "it could not be asked: nothing was sent"
@@ -46,9 +46,9 @@ class Silence(Enum):
     EXPIRED = "it was asked, and has not answered in time"
 
 
-UNSENT: Final = Silence.UNSENT
-LOST: Final = Silence.LOST
-EXPIRED: Final = Silence.EXPIRED
+UNSENT: Final = NoReply.UNSENT
+LOST: Final = NoReply.LOST
+EXPIRED: Final = NoReply.EXPIRED
 
 MOVED_S: Final = 0.01
 """How long who met a later ring than this node has waits before he looks up again where his key lives."""
@@ -58,39 +58,47 @@ Steps = Generator[Any, Any, None]
 """Of a conversation: it yields None, or seconds, and is sent (node, m.Message | Silence)."""
 
 
-class Conversation:
+class Rpc:
     """One conversation; its generator is given to `run`."""
 
     __slots__ = (
-        "_answers", "_conversations", "_is_waiting", "_steps", "asked", "complaint", "epoch", "number", "owner",
+        "_answers",
+        "_is_waiting",
+        "_rpcs",
+        "_steps",
+        "epoch",
+        "number",
+        "owner",
+        "pending",
+        "protocol_error",
         "until_s",
     )  # fmt: skip
 
-    def __init__(self, conversations: Conversations, owner: Accountable | None) -> None:
-        self._conversations = conversations
+    def __init__(self, rpcs: RpcTable, owner: ErrorOwner | None) -> None:
+        self._rpcs = rpcs
         self._steps: Steps | None = None
         self._is_waiting = False
         self._answers: list[Any] = []
         self.owner = owner
-        self.epoch = conversations.peers.view.epoch
+        self.epoch = rpcs.peers.view.epoch
         """What its messages carry."""
         self.number = 0
-        self.asked = 0
+        self.pending = 0
         """Nodes whose answers are missing, as bits."""
         self.until_s = 0.0
         """When these count as EXPIRED; monotonic time."""
-        self.complaint: m.MessageError | None = None
+        self.protocol_error: m.MessageError | None = None
         """Set it while an answer is worked on to end the link that it came over, and not the conversation."""
 
     # -- for the generator
 
     def place(self, key: bytes) -> Placement:
         """Return where a row key lives now, and go on in that epoch."""
-        placement = self._conversations.peers.view.of_key(key)
+        placement = self._rpcs.peers.view.of_key(key)
         self.epoch = placement.epoch
         return placement
 
-    def ask(
+    def send(
         self, nodes: tuple[int, ...], until_s: float, kind: Callable[[int, int, *Fields], m.Message], *fields: *Fields
     ) -> int:
         """Send a message to some nodes, this one last, and return those that were reached as bits.
@@ -98,11 +106,11 @@ class Conversation:
         `kind` makes it of a number, the epoch, and `fields`.
         """
         self.renew(until_s)
-        peers = self._conversations.peers
+        peers = self._rpcs.peers
         members = 0
         for index in nodes:
             members |= 1 << index
-        self.asked = members
+        self.pending = members
         reached = peers.send(nodes, kind(self.number, self.epoch, *fields))
         if reached != members:
             for index in nodes:
@@ -110,7 +118,7 @@ class Conversation:
                     self.on_silence(index, UNSENT)
         return reached
 
-    def ask_some(
+    def send_some(
         self,
         nodes: Iterable[int],
         count: int,
@@ -119,7 +127,7 @@ class Conversation:
     ) -> int:
         """Ask up to `count` other nodes more, in this order, and go on waiting for those that were asked before; return
         those that were reached as bits."""
-        peers = self._conversations.peers
+        peers = self._rpcs.peers
         message, reached = kind(self.number, self.epoch, *fields), 0
         for index in nodes:
             if not count:
@@ -128,28 +136,28 @@ class Conversation:
             if link is not None and link.send(message):
                 reached |= 1 << index
                 count -= 1
-        self.asked |= reached
+        self.pending |= reached
         return reached
 
     def renew(self, until_s: float) -> None:
         """Hear no more of what was asked before; `ask_some` asks anew."""
-        conversations = self._conversations
+        rpcs = self._rpcs
         if self.number:
-            del conversations.open[self.number]
+            del rpcs.open[self.number]
             self._answers.clear()
-        conversations.last_number = self.number = conversations.last_number + 1
-        conversations.open[self.number] = self
+        rpcs.last_number = self.number = rpcs.last_number + 1
+        rpcs.open[self.number] = self
         self.until_s = until_s
-        self.asked = 0
+        self.pending = 0
 
-    def has_moved(self, answer: m.Message | Silence) -> bool:
+    def has_moved(self, answer: m.Message | NoReply) -> bool:
         """Return whether a node has not done what it was asked because the ring is another: it says so, or its link has
         ended with the ring that this conversation belongs to."""
         if isinstance(answer, m.Refused):
             return answer.code == m.STALE_EPOCH
-        return (answer is LOST or answer is UNSENT) and self.epoch != self._conversations.peers.view.epoch
+        return (answer is LOST or answer is UNSENT) and self.epoch != self._rpcs.peers.view.epoch
 
-    def take_answers(self) -> list[Any]:
+    def take_replies(self) -> list[Any]:
         """Return what has come during a pause."""
         answers, self._answers = self._answers, []
         return answers
@@ -161,7 +169,7 @@ class Conversation:
         self._steps = steps
         self._go_on(None)
 
-    def tell(self, answer: Any) -> None:
+    def notify(self, answer: Any) -> None:
         """Send the generator something that it waits for."""
         if self._is_waiting:
             self._go_on(answer)
@@ -172,15 +180,15 @@ class Conversation:
         """Ask nobody any more, and hear nobody."""
         self._steps = self.owner = None  # so that nothing is left in a circle, for the garbage collector
         self._is_waiting = False
-        self.asked = 0
+        self.pending = 0
         if self.number:
-            del self._conversations.open[self.number]
+            del self._rpcs.open[self.number]
             self.number = 0
 
     def _go_on(self, answer: Any) -> None:
         """Let the generator do what it can, until it waits for something that is not there."""
         steps = self._steps
-        if steps is None or self._conversations.is_stopped:
+        if steps is None or self._rpcs.is_stopped:
             return
         self._is_waiting = False
         try:
@@ -190,15 +198,15 @@ class Conversation:
             if step is None:
                 self._is_waiting = True
             else:
-                self._conversations.pause(partial(self._go_on, None), step)
+                self._rpcs.pause(partial(self._go_on, None), step)
         except StopIteration:
             self.end()
         except Exception as defect:
             owner = self.owner
             self.end()
-            self._conversations.defects.take(defect, owner)
-        if self.complaint is not None:
-            complaint, self.complaint = self.complaint, None
+            self._rpcs.errors.take(defect, owner)
+        if self.protocol_error is not None:
+            complaint, self.protocol_error = self.protocol_error, None
             raise complaint
 
     # -- for the links
@@ -206,8 +214,8 @@ class Conversation:
     def on_reply(self, index: int, reply: m.Message) -> None:
         """Take the answer of a node that was asked."""
         bit = 1 << index
-        if self.asked & bit:
-            self.asked ^= bit
+        if self.pending & bit:
+            self.pending ^= bit
             if self._is_waiting:
                 self._go_on((index, reply))
             else:
@@ -215,38 +223,38 @@ class Conversation:
 
     def expire(self) -> None:
         """Time is up for all that have not answered, or for what is waited for otherwise."""
-        asked, number = self.asked, self.number
+        asked, number = self.pending, self.number
         self.until_s = math.inf
         if not asked and self._is_waiting:
-            self.tell((-1, EXPIRED))
+            self.notify((-1, EXPIRED))
         while asked and self.number == number:
             index = (asked & -asked).bit_length() - 1
             asked &= asked - 1
             self.on_silence(index, EXPIRED)
 
-    def on_silence(self, index: int, silence: Silence) -> None:
+    def on_silence(self, index: int, silence: NoReply) -> None:
         """A node that was asked will not answer."""
         bit = 1 << index
-        if self.asked & bit:
-            self.asked ^= bit
-            self.tell((index, silence))
+        if self.pending & bit:
+            self.pending ^= bit
+            self.notify((index, silence))
 
 
-class Conversations:
+class RpcTable:
     """The conversations of one node."""
 
     def __init__(self, peers: Peers, runtime: Runtime) -> None:
         self.peers = peers
-        self.defects = Defects()
-        self.open: dict[int, Conversation] = {}
+        self.errors = ErrorBoundary()
+        self.open: dict[int, Rpc] = {}
         """By the number that each request carries, and its reply."""
         self.is_stopped = False
         self._timers = runtime.timers
         self.last_number = 0
 
-    def begin(self, owner: Accountable | None = None) -> Conversation:
+    def begin(self, owner: ErrorOwner | None = None) -> Rpc:
         """Return a new conversation, to be `run`.  `owner` answers for what it raises."""
-        return Conversation(self, owner)
+        return Rpc(self, owner)
 
     def pause(self, go_on: Callable[[], None], delay_s: float) -> None:
         """Call `go_on` after a pause, which may be as short as this turn of the loop."""
@@ -270,7 +278,7 @@ class Conversations:
             if conversation.number <= last_number:
                 conversation.on_silence(index, LOST)
 
-    def sweep(self, now_s: float) -> None:
+    def tick(self, now_s: float) -> None:
         """End the waiting of those that have waited long enough."""
         for conversation in [late for late in self.open.values() if late.until_s < now_s]:
             conversation.expire()

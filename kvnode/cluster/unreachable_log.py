@@ -19,7 +19,7 @@ PAUSE_S_MAX: Final = 600.0
 
 _log: Final = logging.getLogger("kvnode")
 
-Absence = tuple[str, float, str]
+Unreachable = tuple[str, float, str]
 """Why a node is not linked: where it is dialled, the monotonic time since which it is away, and what the last attempt
 came to."""
 
@@ -27,16 +27,16 @@ _NAMED_MAX: Final = 8
 """Of a whole host, or of most nodes of a large cluster, no more are named in one line."""
 
 
-class Absences:
+class UnreachableLog:
     """Tells the log who is missing."""
 
-    def __init__(self, view: View, absence: Callable[[int], Absence | None]) -> None:
+    def __init__(self, view: View, absence: Callable[[int], Unreachable | None]) -> None:
         """`absence` says why a node is not linked, by its index."""
         self._view, self._absence = view, absence
         self._pause_s = FIRST_S
         self._said_s = 0.0
 
-    def sweep(self, now_s: float, *, serves: bool) -> None:
+    def tick(self, now_s: float, *, serves: bool) -> None:
         """Say it if it is time."""
         away = {
             self._view.names[index]: absence

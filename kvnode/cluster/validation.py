@@ -16,23 +16,23 @@ from kvclient.wire.values import (
     BALLOT_BYTES,
     BODY_HEADER_BYTES,
     ENTRY_ABSENT,
-    ENTRY_MERGES,
+    ENTRY_CRDT,
     NO_BALLOT,
     NO_VERSION,
     Ballot,
     Version,
     body_version,
 )
-from kvnode.core.model.crdt import does_merge
+from kvnode.core.model.crdt import is_crdt
 from kvnode.core.model.dedup import ENTRY_BYTES as WINDOW_ENTRY_BYTES
-from kvnode.core.model.hlc import STAMP_MAX
-from kvnode.core.model.intents import tail_check
-from kvnode.core.model.record import Entry, Image, Record
+from kvnode.core.model.hlc import TIMESTAMP_MAX
+from kvnode.core.model.intents import validate_txn_state
+from kvnode.core.model.record import Entry, KeyState, Record
 from kvnode.core.paxos.proposer import ReplicaState
 
 KEY_BYTES_MIN: Final = 5
 """Partition 2, a store's name of one byte, a zero byte, a key of one byte."""
-_FIRST_BYTE_MAX: Final = STAMP_MAX >> 56
+_FIRST_BYTE_MAX: Final = TIMESTAMP_MAX >> 56
 
 
 def is_ballot(ballot: bytes) -> bool:
@@ -66,8 +66,8 @@ def check_entry(entry: bytes) -> None:
     must be found above it."""
     if not is_body(entry, 1):
         raise m.MessageError(f"an overlay entry of {len(entry)} bytes, or of a time that no clock shows")
-    merges = does_merge(entry, 1)
-    if entry[0] > ENTRY_ABSENT | ENTRY_MERGES or merges != bool(entry[0] & ENTRY_MERGES):
+    merges = is_crdt(entry, 1)
+    if entry[0] > ENTRY_ABSENT | ENTRY_CRDT or merges != bool(entry[0] & ENTRY_CRDT):
         raise m.MessageError(f"an overlay entry with flags {entry[0]}, which do not fit what it holds")
     if merges:
         _check_state(entry, 1)
@@ -91,10 +91,10 @@ def check_record(ballot: bytes, body: bytes, window: bytes) -> None:
         )
     if len(window) % WINDOW_ENTRY_BYTES:
         try:
-            tail_check(window, WINDOW_ENTRY_BYTES)
+            validate_txn_state(window, WINDOW_ENTRY_BYTES)
         except ValueError as error:
             raise m.MessageError(str(error)) from None
-    if does_merge(body):
+    if is_crdt(body):
         _check_state(body)
 
 
@@ -109,7 +109,7 @@ def check_records(fields: list[bytes]) -> list[list[bytes]]:
     return records
 
 
-def promise_message(number: int, image: Image, floor: Ballot, before: Ballot) -> m.Promise:
+def promise_message(number: int, image: KeyState, floor: Ballot, before: Ballot) -> m.Promise:
     """Return the PROMISE that shows `image`; `before` is the promise that stood until now.  A floor is shown for an
     absent key only (R37)."""
     accepted, committed = image.accepted, image.committed
@@ -140,12 +140,12 @@ def _check_promise(promise: m.Promise) -> None:
         check_entry(promise.overlay)
     for ballot in (promise.floor, promise.promised):
         if ballot and not is_ballot(ballot):
-            raise m.MessageError(f"a promise with {m.shown(ballot)} for a ballot")
+            raise m.MessageError(f"a promise with {m.short_repr(ballot)} for a ballot")
 
 
 def _check_nack(nack: m.Nack) -> None:
     if not is_ballot(nack.promised):
-        raise m.MessageError(f"a refusal with {m.shown(nack.promised)} for a ballot")
+        raise m.MessageError(f"a refusal with {m.short_repr(nack.promised)} for a ballot")
 
 
 CHECKS: Final[dict[type[m.Message], Callable[[Any], None]]] = {
@@ -156,7 +156,7 @@ CHECKS: Final[dict[type[m.Message], Callable[[Any], None]]] = {
 """What raises MessageError unless an answer to a round or a read has the sizes that it must have."""
 
 
-def state_of(promise: m.Promise) -> ReplicaState:
+def parse_promise(promise: m.Promise) -> ReplicaState:
     """Return the state that a PROMISE shows."""
     return ReplicaState(
         promise.accepted_ballot,
@@ -169,9 +169,9 @@ def state_of(promise: m.Promise) -> ReplicaState:
     )
 
 
-def image_of(state: ReplicaState) -> Image:
+def to_key_state(state: ReplicaState) -> KeyState:
     """Return the image that a state shows."""
-    return Image(
+    return KeyState(
         state.accepted_ballot,
         state.accepted_ballot,
         state.accepted,

@@ -24,8 +24,8 @@ from xxhash import xxh3_64_intdigest
 from kvclient.wire.values import KEY_BYTES_MAX, STORE_BYTES_MAX
 from kvnode.config import DEFAULT_STORE, Config, StoreConfig
 from kvnode.core.membership import Epoch
-from kvnode.core.quorum import NOBODY, Quorums, Voters
-from kvnode.core.ring import RingNode, RingRecord, ring_of
+from kvnode.core.quorum import NO_QUORUMS, Quorums, Voters
+from kvnode.core.ring import RingNode, RingRecord, get_ring
 
 EPOCH: Final = 1
 """That in which a cluster is founded."""
@@ -62,7 +62,7 @@ class Placement(NamedTuple):
     store: StoreConfig
     others: tuple[int, ...]
     """The owners without this node."""
-    is_home: bool
+    is_local: bool
     """True if this node is an owner that answers clients: not before the ring is its own alone."""
     voters: Voters
     epoch: int
@@ -73,8 +73,8 @@ class View:
 
     def __init__(self, config: Config, home: int, epoch: Epoch | None = None) -> None:
         """`home` is this node's own index; without an `epoch` it is the first, as the configuration has it."""
-        self.home = home
-        self.home_bit = 1 << home
+        self.local = home
+        self.local_bit = 1 << home
         self.names = [node.id for node in config.nodes]
         """Of all nodes since this process began; the indexes of those that have left are not used again."""
         self.others: list[int] = []
@@ -87,15 +87,15 @@ class View:
         self.grace_ms_min = 1000 * min(store.gc_grace_s for store in config.stores.values())
         """The shortest gc_grace of any store: what is younger is stale in none (R37)."""
         self.max_offset_ms = config.limits.max_offset_ms
-        self.adopt(epoch or founded(config))
+        self.adopt(epoch or initial_epoch(config))
 
     def adopt(self, epoch: Epoch) -> None:
         """Go by another epoch from now on."""
         self.membership = epoch
         self.epoch = epoch.number
         self.partitions = epoch.ring.partitions
-        self.names += [node.id for node in epoch.living if node.id not in self.names]
-        self.others = [at for node in epoch.living if (at := self.names.index(node.id)) != self.home]
+        self.names += [node.id for node in epoch.live_nodes if node.id not in self.names]
+        self.others = [at for node in epoch.live_nodes if (at := self.names.index(node.id)) != self.local]
         old = _Layout(epoch, epoch.ring, self.names)
         new = _Layout(epoch, epoch.next, self.names) if epoch.next is not None else old
         self.digest = old.table.digest(epoch.ring.stores) ^ self._types
@@ -127,7 +127,7 @@ class View:
         self._rings = self._place_rings(epoch)
 
     @property
-    def takes_part(self) -> bool:
+    def is_active(self) -> bool:
         """False until this node has forgotten what it must not know in the present ring: it answers nobody (R42)."""
         return self.epoch == self.membership.number
 
@@ -146,13 +146,13 @@ class View:
         alike: dict[tuple[int, Quorums, int, Quorums], Voters],
     ) -> Placement:
         owners, quorums = old.owners(store.name, partition)
-        members, joining, joining_quorums = _bits(owners), 0, NOBODY
+        members, joining, joining_quorums = _bits(owners), 0, NO_QUORUMS
         also: tuple[int, ...] = ()
         if new is not old:
             also, joining_quorums = new.owners(store.name, partition)
             joining = _bits(also)
             if joining == members and joining_quorums == quorums:
-                joining, joining_quorums = 0, NOBODY
+                joining, joining_quorums = 0, NO_QUORUMS
         sets = (members, quorums, joining, joining_quorums)
         all_owners = tuple(dict.fromkeys([*owners, *also]))
         return Placement(
@@ -162,8 +162,8 @@ class View:
             members | joining,
             quorums,
             store,
-            tuple(index for index in all_owners if index != self.home),
-            self.home in owners,
+            tuple(index for index in all_owners if index != self.local),
+            self.local in owners,
             alike.setdefault(sets, Voters(*sets)),
             self.epoch,
         )
@@ -173,10 +173,10 @@ class View:
         owners = tuple(self.names.index(node.id) for node in epoch.ring.nodes if node.node_id not in epoch.dead)
         half, members = len(owners) // 2 + 1, _bits(owners)
         quorums = Quorums(len(owners), half, half)
-        others = tuple(index for index in owners if index != self.home)
+        others = tuple(index for index in owners if index != self.local)
         store, voters = self.stores[DEFAULT_STORE], Voters(members, quorums)
         return Placement(
-            RING_PREFIX, owners, owners, members, quorums, store, others, self.home in owners, voters, self.epoch
+            RING_PREFIX, owners, owners, members, quorums, store, others, self.local in owners, voters, self.epoch
         )
 
     def placements(self, partition: int) -> list[Placement]:
@@ -191,7 +191,7 @@ class View:
         number = key[len(RING_PREFIX) + len(_RINGS) :]
         if not key.startswith(_RINGS, 2) or not number.isdigit() or len(number) > _DIGITS_MAX:
             raise BadName("not the key of a ring")
-        return self._rings if int(number) == self.epoch else self._rings._replace(epoch=int(number), is_home=False)
+        return self._rings if int(number) == self.epoch else self._rings._replace(epoch=int(number), is_local=False)
 
     def of(self, name: bytes) -> Placement:
         """Return the placement of `store + 0x00 + key`.  Raises BadName."""
@@ -209,7 +209,7 @@ class View:
     def owns(self, key: bytes) -> bool:
         """Return whether this node is an owner of a row key, or is to be one."""
         placement = self.of_key(key)
-        return placement.epoch == self.membership.number and bool(placement.members & self.home_bit)
+        return placement.epoch == self.membership.number and bool(placement.members & self.local_bit)
 
     def is_row_key(self, key: bytes) -> bool:
         """Return whether a row key is a name behind the number of its partition.  A key that is none would be read as
@@ -234,7 +234,7 @@ class _Layout:
 
     def __init__(self, epoch: Epoch, ring: RingRecord, names: list[str]) -> None:
         self.ring = ring
-        self.table = ring_of(ring.nodes, ring.partitions)
+        self.table = get_ring(ring.nodes, ring.partitions)
         indexes = [-1 if node.node_id and node.node_id in epoch.dead else names.index(node.id) for node in ring.nodes]
         self._orders = [tuple(indexes[at] for at in order) for order in self.table.preference]
         self.preference = [tuple(at for at in order if at >= 0) for order in self._orders]
@@ -256,7 +256,7 @@ def ring_key(epoch: int) -> bytes:
     return b"%b%b%d" % (RING_PREFIX, _RINGS, epoch)
 
 
-def founded(config: Config) -> Epoch:
+def initial_epoch(config: Config) -> Epoch:
     """Return the first epoch of a cluster that is started with this configuration."""
     return Epoch(EPOCH, ring_record(config), None, {node.id: (node.host, node.port) for node in config.nodes})
 

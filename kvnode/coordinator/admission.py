@@ -18,24 +18,24 @@ from kvclient.wire.crdt import TAG_COUNTER, TYPES
 from kvclient.wire.messages import Message
 from kvclient.wire.values import VERSION_BYTES
 from kvnode.cluster.peers import ClientLink, Link
-from kvnode.cluster.rpc import EXPIRED, UNSENT, Conversation, Conversations, Steps
+from kvnode.cluster.rpc import EXPIRED, UNSENT, Rpc, RpcTable, Steps
 from kvnode.cluster.view import BadName, Placement
 from kvnode.config import Limits
-from kvnode.coordinator.authorization import Permission
-from kvnode.coordinator.eventual.crdt import Merges
+from kvnode.coordinator.authorization import Authorizer
+from kvnode.coordinator.eventual.crdt import CrdtWrites
 from kvnode.coordinator.eventual.lww import Eventual, EventualWrite
 from kvnode.coordinator.explain import Explanations
 from kvnode.coordinator.load_shedding import TEXT, Backlog
 from kvnode.coordinator.request import ForwardLink, Request
 from kvnode.coordinator.scan import Scans
-from kvnode.coordinator.slow_requests import Questions
+from kvnode.coordinator.slow_requests import SlowRequestQueue
 from kvnode.coordinator.strong.rounds import Strong
 from kvnode.coordinator.txn.two_phase_commit import Transactions
 from kvnode.coordinator.validation import BadField, Edits
 from kvnode.core.acl import READ, User
-from kvnode.core.model.hlc import is_credible
+from kvnode.core.model.hlc import is_plausible
 from kvnode.core.model.operation import CHECK_NONE, Operation, Result, read_operation
-from kvnode.core.model.version import version_stamp
+from kvnode.core.model.version import version_timestamp
 from kvnode.metrics import STATUS, Statistics
 from kvnode.runtime import Runtime
 
@@ -44,16 +44,16 @@ _HOT_KEYS_MAX: Final = 20
 Then = Callable[[Result], None]
 
 
-class Upkeep(Protocol):
+class Maintenance(Protocol):
     """What is done about copies and nodes when somebody asks for it."""
 
     def repair(self, store: str) -> None:
         """Begin to compare one store, or all (empty), unless that is under way."""
 
-    def demand_facts(self) -> dict[str, Any]:
+    def repair_progress(self) -> dict[str, Any]:
         """Return how far that is."""
 
-    def change(self, request: Request, change: m.Change) -> None:
+    def change(self, request: Request, change: m.ChangeMembership) -> None:
         """Change the set of nodes, and answer."""
 
 
@@ -66,24 +66,24 @@ class Admission:
 
     def __init__(
         self,
-        conversations: Conversations,
+        rpcs: RpcTable,
         strong: Strong,
         eventual: Eventual,
-        merges: Merges,
+        merges: CrdtWrites,
         transactions: Transactions,
         scans: Scans,
         explanations: Explanations,
-        questions: Questions,
-        upkeep: Upkeep,
+        questions: SlowRequestQueue,
+        upkeep: Maintenance,
         statistics: Statistics,
         runtime: Runtime,
         limits: Limits,
-        facts: Callable[[], dict[str, Any]],
-        permission: Permission,
+        stats: Callable[[], dict[str, Any]],
+        permission: Authorizer,
     ) -> None:
         """`facts` returns what STATUS shows."""
-        self._conversations = conversations
-        self._peers = conversations.peers
+        self._rpcs = rpcs
+        self._peers = rpcs.peers
         self._strong = strong
         self._eventual = eventual
         self._merges = merges
@@ -98,7 +98,7 @@ class Admission:
         self._timeout_ms_max = int(limits.timeout_s_max * 1000)
         self._value_bytes_in_flight_max = limits.outbox_bytes_max // 4
         self._edits = Edits(limits)
-        self._facts = facts
+        self._facts = stats
         self._permission = permission
         self._backlog = Backlog(runtime, self._begin, strong)
         self.is_serving = False
@@ -118,7 +118,7 @@ class Admission:
         """Take a client's request, if its user may ask that."""
         if link.user is not None and (why_not := self._permission.refusal(link, link.user, message)):
             link.send(m.Failed(message.number, m.DENIED, "not applied", int(_is_only_attempt(message)), why_not))
-            self._statistics.on_turned_away(_kind_of(message), m.DENIED)
+            self._statistics.on_rejected(_kind_of(message), m.DENIED)
         else:
             self._admit(link, message, is_forwarded=False)
 
@@ -130,7 +130,7 @@ class Admission:
         statistics, kind, number = self._statistics, type(message), message.number
         if self._backlog.is_shut and kind in _PATHS:
             link.send(m.Failed(number, "overloaded", "not applied", 0, TEXT))
-            statistics.on_turned_away(_kind_of(message), "overloaded")
+            statistics.on_rejected(_kind_of(message), "overloaded")
             return
         statistics.in_flight += 1
         link.requests += 1
@@ -160,7 +160,7 @@ class Admission:
                 return
             placement = self._peers.view.of(message.name)
             request.store_class = placement.store.type
-            if placement.is_home:
+            if placement.is_local:
                 statistics = self._statistics
                 statistics.until_sample -= 1
                 if not statistics.until_sample:
@@ -173,15 +173,15 @@ class Admission:
         except (BadName, BadField) as error:
             request.fail("invalid-request", str(error), is_final=_is_only_attempt(message))
         except Exception as defect:
-            self._conversations.defects.take(defect, request)
+            self._rpcs.errors.take(defect, request)
 
-    def _look(self, request: Request, message: m.Status | m.Scan | m.Compare | m.Change) -> None:
+    def _look(self, request: Request, message: m.Status | m.Scan | m.AntiEntropyRequest | m.ChangeMembership) -> None:
         if isinstance(message, m.Status):
             self._questions.ask(request, partial(self._status, request))
         elif isinstance(message, m.Scan):
             request.stands_for = 1
             self._questions.ask(request, partial(self._scans.scan, request, message))
-        elif isinstance(message, m.Change):
+        elif isinstance(message, m.ChangeMembership):
             self._questions.ask(request, partial(self._upkeep.change, request, message))
         else:
             self._questions.ask(request, partial(self._compare, request, message))
@@ -190,21 +190,21 @@ class Admission:
 
     def _status(self, request: Request) -> None:
         hot = [] if request.is_forwarded else self._hot_keys(cast(ClientLink, request.link).user)
-        request.answer(m.Result(request.number, {**self._facts(), "hot": hot}))
+        request.reply(m.Result(request.number, {**self._facts(), "hot": hot}))
 
     def _hot_keys(self, user: User | None) -> list[dict[str, Any]]:
         """Return the keys that are asked for most, of those that a user may read (S6)."""
         hot: list[dict[str, Any]] = []
         for name, per_s in self._statistics.hot.rates(self._clock.monotonic_s()):
-            if len(hot) < _HOT_KEYS_MAX and (user is None or user.may(READ, name)):
+            if len(hot) < _HOT_KEYS_MAX and (user is None or user.is_allowed(READ, name)):
                 store, _, key = name.decode().partition("\0")
                 hot.append({"store": store, "key": key, "per_s": round(per_s, 1)})
         return hot
 
-    def _compare(self, request: Request, message: m.Compare) -> None:
+    def _compare(self, request: Request, message: m.AntiEntropyRequest) -> None:
         if message.begin:
             self._upkeep.repair(message.store)
-        request.answer(m.Result(request.number, self._upkeep.demand_facts()))
+        request.reply(m.Result(request.number, self._upkeep.repair_progress()))
 
     def _get(self, request: Request, placement: Placement, get: m.Get) -> None:
         key, r, timeout_ms = placement.prefix + get.name, get.r, get.timeout_ms
@@ -240,9 +240,9 @@ class Admission:
         self._check_timeout(get.timeout_ms)
         request.is_explained = get.explain != 0
         key = placement.prefix + get.name
-        if reason := self._eventual.answer_alone(request, key, get.seen):
+        if reason := self._eventual.try_local_read(request, key, get.seen):
             request.kind = "session get, sent on"
-            why = f"{self._peers.view.names[self._peers.view.home]} did not answer alone: {reason}"
+            why = f"{self._peers.view.names[self._peers.view.local]} did not answer alone: {reason}"
             self._read_strongly(request, key, placement, get.timeout_ms, partial(_answer_sent_on, request, why))
 
     def _mutate(self, request: Request, placement: Placement, mutate: m.Mutate) -> None:
@@ -258,17 +258,17 @@ class Admission:
         if not 0 <= w <= placement.store.replicas:
             raise BadField(f"w is {w}; this store has {placement.store.replicas} replicas")
         operation = Operation(
-            steps, mutate.series, mutate.sequence, mutate.attempt, mutate.first_open,
+            steps, mutate.series, mutate.sequence, mutate.attempt, mutate.first_incomplete,
             issued_at_ms, mutate.deadline_ms, request.answer_result,
         )  # fmt: skip
-        operation.wanted = w if w > placement.quorums.q2 else 0
+        operation.min_replies = w if w > placement.quorums.q2 else 0
         request.weigh(content)
         self._strong.submit(placement.prefix + mutate.name, placement, operation)
 
     def _check_operation(self, mutate: m.Mutate) -> None:
         sequence, issued_at_ms = mutate.sequence, mutate.issued_at_ms
         is_id = len(mutate.series) == 8 and 0 < sequence < 1 << 63
-        if not is_id or not 0 <= mutate.first_open <= sequence or mutate.attempt < 1:
+        if not is_id or not 0 <= mutate.first_incomplete <= sequence or mutate.attempt < 1:
             raise BadField(
                 "the operation id is malformed: series of 8 bytes, sequence, first open one and attempt in order"
             )
@@ -283,7 +283,7 @@ class Admission:
         self._edits.check_content(message.content, message.ttl_ms)
         write.content, write.ttl_ms = message.content, message.ttl_ms
         request.weigh(message.content)
-        if not placement.is_home:
+        if not placement.is_local:
             self._eventual.keep(write)
         elif len(stamp) in (0, VERSION_BYTES + 1):
             self._eventual.write(write, stamp)
@@ -299,11 +299,11 @@ class Admission:
         request.weigh(merge.content)
         self._merges.merge(request, placement.prefix + merge.name, placement, max(1, w), deadline_s, act)
 
-    def _stamp(self, request: Request, placement: Placement, message: m.Stamp) -> None:
+    def _stamp(self, request: Request, placement: Placement, message: m.GetTimestamp) -> None:
         self._eventual.stamp(self._eventual_write(request, placement, message, 1))
 
     def _eventual_write(
-        self, request: Request, placement: Placement, message: m.Write | m.Stamp, w: int
+        self, request: Request, placement: Placement, message: m.Write | m.GetTimestamp, w: int
     ) -> EventualWrite:
         deadline_s, w = self._eventually(request, placement, message.timeout_ms, w)
         token = message.token
@@ -311,7 +311,7 @@ class Admission:
             raise BadField(f"the values of store {placement.store.name!r} merge: they take MERGE, not WRITE")
         if len(token) not in (0, VERSION_BYTES):
             raise BadField(f"a token has {VERSION_BYTES} bytes, not {len(token)}")
-        if not is_credible(version_stamp(token), self._clock.wall_ms()):
+        if not is_plausible(version_timestamp(token), self._clock.wall_ms()):
             raise BadField("the token is of a time that no clock shows: no node has given it")
         return EventualWrite(request, placement.prefix + message.name, placement, deadline_s, w, token)
 
@@ -352,22 +352,22 @@ class Admission:
             if not owners:
                 self._write(request, placement, message)
                 return
-        talk = self._conversations.begin(request)
-        talk.run(self._forwarded(talk, request, owners, message))
+        rpc = self._rpcs.begin(request)
+        rpc.run(self._forwarded(rpc, request, owners, message))
 
-    def _forwarded(self, talk: Conversation, request: Request, owners: tuple[int, ...], message: Any) -> Steps:
+    def _forwarded(self, rpc: Rpc, request: Request, owners: tuple[int, ...], message: Any) -> Steps:
         """Hand a request to the first owner that can be reached, and its answer to the client."""
         timeout_s = _timeout_s(message, self._clock.wall_ms()) + _FORWARD_GRACE_S
         has_effect = isinstance(message, m.Mutate | m.Write | m.Merge)
         for target in owners:
-            request.has_left = has_effect
-            talk.ask((target,), request.started_s + timeout_s, _forward, message)
+            request.may_have_effect = has_effect
+            rpc.send((target,), request.started_s + timeout_s, _forward, message)
             _, answer = yield
-            if isinstance(answer, m.Forwarded):
+            if isinstance(answer, m.ForwardReply):
                 answer.answer.number = request.number
-                request.answer(answer.answer)
+                request.reply(answer.answer)
             elif answer is UNSENT:
-                request.has_left = False
+                request.may_have_effect = False
                 continue
             elif has_effect:
                 request.leave_unknown()
@@ -422,13 +422,13 @@ _KINDS: dict[type[Message], str] = {
     m.SessionGet: "session get",
     m.Mutate: "strong put",
     m.Write: "eventual put",
-    m.Stamp: STATUS,
+    m.GetTimestamp: STATUS,
     m.Merge: "merge",
     m.Scan: "scan",
     m.Status: STATUS,
     m.Explain: "explain",
-    m.Compare: STATUS,
-    m.Change: STATUS,
+    m.AntiEntropyRequest: STATUS,
+    m.ChangeMembership: STATUS,
     m.Watch: STATUS,
 }
 _ACTIONS: Final = {m.DELETE: "strong delete", m.TRANSACT: "transact", m.ADD: "add", m.ATOMIC: "transact"}
@@ -437,7 +437,7 @@ _PATHS: dict[type[Message], Callable[[Admission, Request, Placement, Any], None]
     m.SessionGet: Admission._get_for_session,
     m.Mutate: Admission._mutate,
     m.Write: Admission._write,
-    m.Stamp: Admission._stamp,
+    m.GetTimestamp: Admission._stamp,
     m.Merge: Admission._merge,
     m.Explain: Admission._explain,
     m.Watch: Admission._watch,

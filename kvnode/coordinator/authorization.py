@@ -24,7 +24,7 @@ _WANTED: Final[dict[type[m.Message], str]] = {
     m.Explain: READ,
     m.Mutate: WRITE,
     m.Write: WRITE,
-    m.Stamp: WRITE,
+    m.GetTimestamp: WRITE,
     m.Merge: WRITE,
 }
 """What is not here is for those who may do everything."""
@@ -35,7 +35,7 @@ _NEXT_TOKEN: Final = operand_pack(1, INTEGER_MIN)
 """Who could add anything else, or let the counter expire, would make the tokens of others' locks repeat (R81)."""
 
 
-class Permission:
+class Authorizer:
     """Asked of each request of a user."""
 
     def __init__(self, audit: Audit) -> None:
@@ -53,11 +53,11 @@ class Permission:
         return ""
 
     def _note(self, link: ClientLink, wanted: str, name: bytes, message: Any) -> None:
-        if isinstance(message, m.Compare):
+        if isinstance(message, m.AntiEntropyRequest):
             self._audit.note("repair", link, store=message.store)
-        elif isinstance(message, m.Change) and not message.options & m.CHANGE_TRY:
+        elif isinstance(message, m.ChangeMembership) and not message.options & m.CHANGE_DRY_RUN:
             self._audit.note("change", link, what=message.what, of=message.node)
-        elif self._audit.notes_writes and wanted in (WRITE, COUNT):
+        elif self._audit.logs_writes and wanted in (WRITE, COUNT):
             store, _, key = name[:_NAME_BYTES_MAX].decode("utf-8", "replace").partition("\0")
             self._audit.note("write", link, store=store, key=key)
 
@@ -65,7 +65,7 @@ class Permission:
 def _needs(message: Any) -> list[tuple[str, bytes]]:
     """Return what a request wants, and of which names, or of all that begin so; nothing: everybody may ask that."""
     match message:
-        case m.Status() | m.Change(what="") | m.Compare(begin=0):
+        case m.Status() | m.ChangeMembership(what="") | m.AntiEntropyRequest(begin=0):
             return []
         case m.Scan():  # of no store: the names of all, which is for whoever may read all
             return [(READ, f"{message.store}\0{message.prefix}".encode() if message.store else b"")]
@@ -95,7 +95,7 @@ def _of_each_key(mutate: m.Mutate) -> list[tuple[str, bytes]]:
 
 def refusal(user: User, wanted: str, name: bytes) -> str:
     """Return why a user may not do something with a name, or with all that begin so; "" if he may."""
-    if user.may(wanted, name):
+    if user.is_allowed(wanted, name):
         return ""
     if not name:
         return f'user "{user.name}" may not do this: it takes a rule with do = "admin"'

@@ -18,20 +18,20 @@ from xxhash import xxh3_64_intdigest
 
 from kvclient.wire import messages as m
 from kvclient.wire.crdt import TAG_SIBLINGS, decode
-from kvclient.wire.values import BODY_HEADER_BYTES, NO_BALLOT, Ballot, body_expires_ms, etag_of
+from kvclient.wire.values import BODY_HEADER_BYTES, NO_BALLOT, Ballot, body_expires_ms, format_etag
 from kvnode.cluster.peers import ClientLink
-from kvnode.cluster.rpc import EXPIRED, Conversation, Conversations, Silence, Steps
-from kvnode.cluster.validation import image_of, state_of
+from kvnode.cluster.rpc import EXPIRED, NoReply, Rpc, RpcTable, Steps
+from kvnode.cluster.validation import parse_promise, to_key_state
 from kvnode.cluster.view import Placement
 from kvnode.coordinator.request import Request
 from kvnode.core.acl import READ
-from kvnode.core.model.crdt import does_merge, join
-from kvnode.core.model.dedup import Window, is_held
-from kvnode.core.model.record import NO_RECORD, Image, entry_version
+from kvnode.core.model.crdt import is_crdt, join
+from kvnode.core.model.dedup import DedupTable, has_write_intent
+from kvnode.core.model.record import NO_RECORD, KeyState, entry_version
 from kvnode.core.model.version import ballot_text, version_text
 from kvnode.core.paxos.proposer import ReplicaState
 from kvnode.core.paxos.quorum_read import Evidence, FastRead
-from kvnode.core.paxos.register import digest_of, visible_body
+from kvnode.core.paxos.register import make_digest, visible_body
 from kvnode.core.quorum import Quorums
 from kvnode.runtime import Clock
 
@@ -47,9 +47,9 @@ _SHOWN_BYTES: Final = 60
 class Explanations:
     """Answers EXPLAIN."""
 
-    def __init__(self, conversations: Conversations, clock: Clock) -> None:
-        self._conversations = conversations
-        self._names = conversations.peers.view.names
+    def __init__(self, rpcs: RpcTable, clock: Clock) -> None:
+        self._rpcs = rpcs
+        self._names = rpcs.peers.view.names
         self._clock = clock
         self._open = 0
 
@@ -58,24 +58,24 @@ class Explanations:
         if self._open >= _EXPLAINED_MAX:
             request.fail("overloaded", f"this node explains {_EXPLAINED_MAX} keys already; ask again")
             return
-        talk = self._conversations.begin(request)
-        talk.run(self._explain(talk, request, placement, name))
+        rpc = self._rpcs.begin(request)
+        rpc.run(self._explain(rpc, request, placement, name))
 
-    def _explain(self, talk: Conversation, request: Request, placement: Placement, name: bytes) -> Steps:
-        owners, states, facts = placement.owners, dict[int, ReplicaState](), dict[int, dict[str, Any]]()
+    def _explain(self, rpc: Rpc, request: Request, placement: Placement, name: bytes) -> Steps:
+        owners, states, stats = placement.owners, dict[int, ReplicaState](), dict[int, dict[str, Any]]()
         self._open += 1
         try:
             until_s = self._clock.monotonic_s() + _EXPLAIN_S
-            talk.ask(owners, until_s, m.Read, placement.prefix + name, m.READ_STATE)
+            rpc.send(owners, until_s, m.Read, placement.prefix + name, m.READ_STATE)
             for _ in owners:
                 index, answer = yield
                 if isinstance(answer, m.Promise):
-                    states[index] = state = state_of(answer)
-                    facts[index] = _replica_facts(state, answer.promised)
-                elif isinstance(answer, Silence):
-                    facts[index] = {"error": "no answer in time" if answer is EXPIRED else "not connected"}
+                    states[index] = state = parse_promise(answer)
+                    stats[index] = _replica_facts(state, answer.promised)
+                elif isinstance(answer, NoReply):
+                    stats[index] = {"error": "no answer in time" if answer is EXPIRED else "not connected"}
                 else:
-                    facts[index] = {"error": "refused to answer"}
+                    stats[index] = {"error": "refused to answer"}
         finally:
             self._open -= 1
         store, _, key = name.partition(b"\0")
@@ -85,37 +85,37 @@ class Explanations:
             "store": store.decode(),
             "partition": int.from_bytes(placement.prefix, "big"),
             "preference": [self._names[index] for index in placement.preference],
-            "replicas": [{"node": self._names[index], **facts[index]} for index in owners],
+            "replicas": [{"node": self._names[index], **stats[index]} for index in owners],
             "agree": not differ and len(states) == len(owners),
             "differ": differ,
             "strong_read": _strong_read(states, placement.quorums),
             "together": _together(states.values()),
             **_transactions(request, states, self._clock.wall_ms()),
         }
-        request.answer(m.Result(request.number, told))
+        request.reply(m.Result(request.number, told))
 
 
 def _transactions(request: Request, states: dict[int, ReplicaState], now_ms: int) -> dict[str, Any]:
     """Return which transaction holds the key, and whose followers it may still owe the news (R54, R55)."""
     _, record = max((state.greatest for state in states.values()), key=itemgetter(0), default=(NO_BALLOT, NO_RECORD))
-    window, told = Window.decode(record.window), dict[str, Any]()
+    window, told = DedupTable.decode(record.window), dict[str, Any]()
     if (intent := window.intent) is not None:
         told["held_by"] = {
             "transaction": f"{intent.series.hex()}/{intent.sequence}",
             "for_s": max(0, now_ms - intent.issued_ms) / 1000,
-            "decided_at": _shown_key(request, intent.decider),
+            "decided_at": _shown_key(request, intent.txn_primary),
             "only_checks": not intent.body,
         }
-    if window.debts:
+    if window.commit_records:
         told["owes"] = [
-            _shown_key(request, key) for debt in window.debts.values() for key in debt.keys[:_EXPLAINED_MAX]
+            _shown_key(request, key) for debt in window.commit_records.values() for key in debt.keys[:_EXPLAINED_MAX]
         ]
     return told
 
 
 def _shown_key(request: Request, key: bytes) -> str:
     """Name a key only to somebody who may read it (S6); who has asked is not known behind a node that forwards."""
-    if request.is_forwarded or ((user := cast(ClientLink, request.link).user) and not user.may(READ, key[2:])):
+    if request.is_forwarded or ((user := cast(ClientLink, request.link).user) and not user.is_allowed(READ, key[2:])):
         return "another key"
     return key[2:].replace(b"\0", b"/", 1).decode(errors="replace")
 
@@ -123,7 +123,7 @@ def _shown_key(request: Request, key: bytes) -> str:
 def _replica_facts(state: ReplicaState, promised: Ballot) -> dict[str, Any]:
     return {
         "digest": _digest(state),
-        "shows": _part(NO_BALLOT, visible_body(image_of(state))),
+        "shows": _part(NO_BALLOT, visible_body(to_key_state(state))),
         "accepted": _part(state.accepted_ballot, state.accepted.body),
         "committed": _part(state.committed_ballot, state.committed.body),
         "overlay": _part(NO_BALLOT, state.overlay[1:]),
@@ -136,20 +136,20 @@ def _part(ballot: bytes, body: bytes) -> dict[str, Any] | None:
     if not body:
         return None
     version, merged = body[:44], {}
-    if does_merge(body):
+    if is_crdt(body):
         merged = {"operations": _operations(body)}
         body = body[:BODY_HEADER_BYTES] + _merged(body)
     size = len(body) - BODY_HEADER_BYTES - 1
     content = body[BODY_HEADER_BYTES : BODY_HEADER_BYTES + _SHOWN_BYTES + 1]  # a copy of all of it would take long
     what = "deleted" if size < 0 else f"{size} byte{'' if size == 1 else 's'}"
-    facts: dict[str, Any] = {"version": version_text(version), "etag": etag_of(version), "value": what, **merged}  # type: ignore[arg-type]
+    stats: dict[str, Any] = {"version": version_text(version), "etag": format_etag(version), "value": what, **merged}  # type: ignore[arg-type]
     if size >= 0:  # the last character may be cut in the middle
         begin = _UTF8("backslashreplace").decode(content[1:], final=size <= _SHOWN_BYTES)
-        facts["begins"] = begin + ("..." if size > _SHOWN_BYTES else "")
+        stats["begins"] = begin + ("..." if size > _SHOWN_BYTES else "")
     expires_ms = body_expires_ms(body)
     if size >= 0 and expires_ms:
-        facts["expires_ms"] = expires_ms
-    return {"ballot": ballot_text(ballot), **facts} if ballot else facts  # type: ignore[arg-type]
+        stats["expires_ms"] = expires_ms
+    return {"ballot": ballot_text(ballot), **stats} if ballot else stats  # type: ignore[arg-type]
 
 
 def _operations(body: bytes) -> dict[str, int]:
@@ -163,8 +163,8 @@ def _operations(body: bytes) -> dict[str, int]:
 
 def _together(states: Iterable[ReplicaState]) -> dict[str, Any] | None:
     """Return what a round would make of a value that merges (R87); None for others."""
-    bodies = [visible_body(image_of(state)) for state in states]
-    return _part(NO_BALLOT, reduce(join, bodies)) if any(map(does_merge, bodies)) else None
+    bodies = [visible_body(to_key_state(state)) for state in states]
+    return _part(NO_BALLOT, reduce(join, bodies)) if any(map(is_crdt, bodies)) else None
 
 
 def _merged(body: bytes) -> bytes:
@@ -186,19 +186,19 @@ def _strong_read(states: dict[int, ReplicaState], quorums: Quorums) -> str:
     """Say what a strong read that got these answers would do."""
     if len(states) < quorums.read:
         return "is refused: too few replicas answer"
-    if any(is_held(image_of(state)) for state in states.values()):
+    if any(has_write_intent(to_key_state(state)) for state in states.values()):
         return "waits for the transaction that holds the key, or ends it if nobody is at work on it"
     read = FastRead(quorums)
     for index, state in states.items():
-        reading = read.on_digest(index, digest_of(image_of(state), state.floor))
+        reading = read.on_digest(index, make_digest(to_key_state(state), state.floor))
         if reading is Evidence.PROVED:
-            return _at_once([image_of(answer) for answer in states.values()], read.ballot)
+            return _at_once([to_key_state(answer) for answer in states.values()], read.ballot)
         if reading is Evidence.ROUND:
             return "runs a round first, to take in what was written eventually"
     return "runs a round, because no record is proved to be chosen"
 
 
-def _at_once(images: list[Image], ballot: Ballot) -> str:
+def _at_once(images: list[KeyState], ballot: Ballot) -> str:
     """Say what one round trip shows."""
     if not ballot:
         return "answers at once: absent"

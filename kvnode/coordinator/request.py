@@ -46,12 +46,12 @@ class Request:
 
     __slots__ = (
         "_value_bytes",
-        "has_left",
         "is_explained",
         "is_forwarded",
         "is_open",
         "kind",
         "link",
+        "may_have_effect",
         "number",
         "stands_for",
         "started_s",
@@ -72,7 +72,7 @@ class Request:
         self.stands_for = 0
         """For how many requests this one is timed."""
         self.is_explained = False
-        self.has_left = False
+        self.may_have_effect = False
         """True once something was sent, or written, that may take effect."""
         self._value_bytes = 0
         self.is_open = True
@@ -83,7 +83,7 @@ class Request:
             self._value_bytes = len(content)
             self.statistics.value_bytes_in_flight += len(content)
 
-    def answer(self, message: Message) -> None:
+    def reply(self, message: Message) -> None:
         """Send the answer; a second one is dropped (the deadline sweep may have been first)."""
         if not self.is_open:
             return
@@ -98,11 +98,11 @@ class Request:
         if self.stands_for:
             statistics.time(self.kind, self.started_s, self.stands_for)
         outcome = self._setback(message) if type(message) in _SETBACKS else "ok"
-        statistics.on_answer(self.kind, self.started_s, self.store_class, outcome)
+        statistics.on_reply(self.kind, self.started_s, self.store_class, outcome)
 
     def _shortened(self, message: Message) -> Message:
         """Return what a full link is told in place of an answer: after a GOODBYE, none would mean not applied (R21)."""
-        if isinstance(message, m.Item | m.Page | m.Result) and not self.has_left:
+        if isinstance(message, m.ItemReply | m.Page | m.Result) and not self.may_have_effect:
             return m.Failed(self.number, "overloaded", "not applied", 0, _UNREAD)
         if isinstance(message, m.Failed) or len(pack(message)) <= _SHORT_BYTES:
             return message
@@ -119,31 +119,31 @@ class Request:
 
     def fail(self, code: str, text: str = "", *, is_final: bool = False) -> None:
         """Answer that nothing was applied, by this attempt or, with `is_final`, by any attempt of the operation."""
-        self.answer(m.Failed(self.number, code, "not applied", int(is_final), text or TEXTS[code]))
+        self.reply(m.Failed(self.number, code, "not applied", int(is_final), text or TEXTS[code]))
 
     def leave_unknown(self, why: str = "in doubt") -> None:
         """Answer that the outcome is unknown; for ever, if asking again cannot find it out."""
-        self.answer(answer_of(self.number, Result(op.UNKNOWN, code=why)))
+        self.reply(answer_of(self.number, Result(op.UNKNOWN, code=why)))
 
-    def on_defect(self) -> None:
+    def on_internal_error(self) -> None:
         """Answer after an exception that nobody foresaw."""
-        if self.has_left:
+        if self.may_have_effect:
             self.leave_unknown()
         else:
             self.fail("internal")
 
     def answer_result(self, result: Result) -> None:
         """Answer with what a round or a read found."""
-        self.answer(answer_of(self.number, result))
+        self.reply(answer_of(self.number, result))
 
 
-def answer_of(number: int, result: Result) -> m.Applied | m.Item | m.Conflict | m.Fenced | m.Failed:
+def answer_of(number: int, result: Result) -> m.Applied | m.ItemReply | m.Conflict | m.Fenced | m.Failed:
     """Return what says a result on the wire."""
     kind, code = result.kind, result.code
     if kind is op.APPLIED:
         return m.Applied(number, result.version, 0)
     if kind is op.VALUE:
-        return m.Item(number, result.body, result.explanation or {})
+        return m.ItemReply(number, result.body, result.explanation or {})
     if kind is op.CONFLICT:
         return m.Conflict(number, result.body)
     if kind is op.FENCED:
@@ -184,8 +184,8 @@ class ForwardLink:
 
     def send(self, answer: Any) -> bool:
         """Send the answer back to the node that forwarded the request."""
-        return self._peer.send(m.Forwarded(self._number, answer))
+        return self._peer.send(m.ForwardReply(self._number, answer))
 
     def send_short(self, answer: Any) -> bool:
         """Send a short answer back."""
-        return self._peer.send_short(m.Forwarded(self._number, answer))
+        return self._peer.send_short(m.ForwardReply(self._number, answer))

@@ -20,13 +20,13 @@ from itertools import islice
 from typing import Final
 
 from kvclient.wire import messages as m
-from kvnode.cluster.error_boundary import Defects
+from kvnode.cluster.error_boundary import ErrorBoundary
 from kvnode.cluster.peers import Link
-from kvnode.cluster.rpc import MOVED_S, Conversation, Conversations, Steps
+from kvnode.cluster.rpc import MOVED_S, Rpc, RpcTable, Steps
 from kvnode.config import Limits
 from kvnode.coordinator.request import Request
-from kvnode.coordinator.slow_requests import Questions
-from kvnode.coordinator.strong.recovery import Decisions
+from kvnode.coordinator.slow_requests import SlowRequestQueue
+from kvnode.coordinator.strong.recovery import Recovery
 from kvnode.replica.register_cache import Registers, held_bytes
 from kvnode.runtime import Runtime
 
@@ -56,17 +56,17 @@ class Scans:
     """Answers SCAN."""
 
     def __init__(
-        self, conversations: Conversations, registers: Registers, decisions: Decisions, questions: Questions,
+        self, rpcs: RpcTable, registers: Registers, decisions: Recovery, questions: SlowRequestQueue,
         runtime: Runtime, limits: Limits, tell_ring: Callable[[Link], bool],
     ) -> None:  # fmt: skip
         """`tell_ring` sends a client the present ring unless it has that; False if it cannot."""
         self._tell_ring = tell_ring
-        self._conversations = conversations
-        self._view = conversations.peers.view
+        self._rpcs = rpcs
+        self._view = rpcs.peers.view
         self._registers = registers
         self._decisions = decisions
         self._questions = questions
-        self._defects = conversations.defects
+        self._defects = rpcs.errors
         self._clock = runtime.clock
         self._timeout_s = limits.timeout_s
         self._page_max = limits.scan_page_max
@@ -93,28 +93,28 @@ class Scans:
 
     def _scan(self, request: Request, scan: m.Scan) -> None:
         if scan.options & m.SCAN_COMPLETE:
-            talk = self._conversations.begin(request)
-            talk.run(self._confirm_ring(talk, request, scan))
+            rpc = self._rpcs.begin(request)
+            rpc.run(self._confirm_ring(rpc, request, scan))
         else:
             self._look(request, scan)
 
-    def _confirm_ring(self, talk: Conversation, request: Request, scan: m.Scan) -> Steps:
+    def _confirm_ring(self, rpc: Rpc, request: Request, scan: m.Scan) -> Steps:
         """Go on once so many owners say that they go by this node's ring that no later one has taken a write [J18]."""
         view, until_s = self._view, self._clock.monotonic_s() + _CAUGHT_UP_PART * self._timeout_s
-        while self._answers(request, scan):
+        while self._check_serves(request, scan):
             placements = [view.of_partition(scan.store, number) for number in set(scan.partitions)]
             others = tuple(sorted({index for placement in placements for index in placement.others}))
             lacking = {placement.voters for placement in placements}
-            agreeing, silent, is_changing = view.home_bit, len(others), False
-            talk.epoch = view.membership.number
-            talk.ask(others, until_s, m.ReadMany, _NO_KEYS)  # answered in this epoch alone (R40)
+            agreeing, silent, is_changing = view.local_bit, len(others), False
+            rpc.epoch = view.membership.number
+            rpc.send(others, until_s, m.ReadMany, _NO_KEYS)  # answered in this epoch alone (R40)
             while (lacking := {voters for voters in lacking if not voters.can_scan(agreeing)}) and silent:
                 index, answer = yield
                 silent -= 1
                 if isinstance(answer, m.Digests):
                     agreeing |= 1 << index
-                is_changing = is_changing or talk.has_moved(answer)
-            if not lacking and view.takes_part:
+                is_changing = is_changing or rpc.has_moved(answer)
+            if not lacking and view.is_active:
                 self._questions.ask(request, partial(self._look, request, scan))
                 return
             is_cut_off = bool([voters for voters in lacking if not voters.old.can_scan(agreeing)]) and not is_changing
@@ -126,13 +126,13 @@ class Scans:
     def _look(self, request: Request, scan: m.Scan) -> None:
         if scan.store:
             self._make_page(request, scan, frozenset())
-        elif self._answers(request, scan):
+        elif self._check_serves(request, scan):
             self._stores.ask(request, scan)
 
-    def _answers(self, request: Request, scan: m.Scan) -> bool:
+    def _check_serves(self, request: Request, scan: m.Scan) -> bool:
         """Return whether this node has the rows of all partitions that are asked for; refuse the request if not."""
         is_told = self._tell_ring(request.link)  # the ring says how many replicas the client must read [J18]
-        if is_told and all(self._view.of_partition(scan.store, number).is_home for number in scan.partitions):
+        if is_told and all(self._view.of_partition(scan.store, number).is_local for number in scan.partitions):
             return True
         request.fail("quorum-unreachable", _ELSEWHERE)
         return False
@@ -140,7 +140,7 @@ class Scans:
     def _make_page(self, request: Request, scan: m.Scan, told: frozenset[bytes]) -> None:
         """Make a page.  If keys in doubt are met the others are asked for them, and it is made anew; of what is `told`
         nobody can say more (R65)."""
-        if not self._answers(request, scan):
+        if not self._check_serves(request, scan):
             return
         with_values = scan.options & m.SCAN_VALUES
         doubtful: list[bytes] = []
@@ -152,7 +152,7 @@ class Scans:
                 more = m.MORE
                 break
             if steps >= _STEPS:
-                more = m.MORE_BEHIND
+                more = m.MORE_AFTER_CURSOR
                 break
             steps += 1 + row_bytes // _STEP_BYTES
             reached = key
@@ -164,7 +164,7 @@ class Scans:
         if fresh := frozenset(doubtful) - told:
             self._learn(request, scan, fresh, told)
             return
-        if more == m.MORE_BEHIND:
+        if more == m.MORE_AFTER_CURSOR:
             if scan.options & m.SCAN_STEPS:
                 page.append((reached.decode(), b""))
             elif page:
@@ -173,7 +173,7 @@ class Scans:
                 scan.after = reached.decode()
                 self._questions.ask(request, partial(self._make_page, request, scan, told))
                 return
-        request.answer(m.Page(request.number, page, more))
+        request.reply(m.Page(request.number, page, more))
 
     def _learn(self, request: Request, scan: m.Scan, keys: frozenset[bytes], told: frozenset[bytes]) -> None:
         def on_told(are_known: bool) -> None:
@@ -231,7 +231,7 @@ class _Names:
     def answer(self) -> None:
         """Answer with what was found."""
         names = [(name.decode(), b"") for name in self.names]
-        self.request.answer(m.Page(self.request.number, names, self.more))
+        self.request.reply(m.Page(self.request.number, names, self.more))
 
     def take(self) -> bool:
         """Take the least name of all partitions; return False if that was all."""
@@ -255,7 +255,7 @@ def _behind(name: bytes) -> bytes:
 class Stores:
     """Answers who asks for them."""
 
-    def __init__(self, registers: Registers, runtime: Runtime, defects: Defects) -> None:
+    def __init__(self, registers: Registers, runtime: Runtime, defects: ErrorBoundary) -> None:
         self._registers = registers
         self._runtime = runtime
         self._defects = defects

@@ -13,7 +13,7 @@ from collections import deque
 from collections.abc import Callable
 from functools import partial
 
-from kvnode.cluster.error_boundary import Defects
+from kvnode.cluster.error_boundary import ErrorBoundary
 from kvnode.cluster.peers import Link
 from kvnode.coordinator.request import Request
 from kvnode.runtime import Runtime
@@ -21,10 +21,10 @@ from kvnode.runtime import Runtime
 Work = Callable[[], None]
 
 
-class Questions:
+class SlowRequestQueue:
     """The questions of one node; each is a request in flight, of which there is a greatest number."""
 
-    def __init__(self, runtime: Runtime, defects: Defects) -> None:
+    def __init__(self, runtime: Runtime, defects: ErrorBoundary) -> None:
         self._clock = runtime.clock
         self._timers = runtime.timers
         self._defects = defects

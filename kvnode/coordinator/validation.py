@@ -12,10 +12,10 @@ import msgpack  # type: ignore[import-untyped]
 from kvclient.wire import messages as m
 from kvclient.wire.crdt import TYPES
 from kvclient.wire.integers import OPERAND_BYTES, operand_unpack
-from kvclient.wire.values import NO_VERSION, TTL_MS_MAX, Version, etag_parse
+from kvclient.wire.values import NO_VERSION, TTL_MS_MAX, Version, parse_etag
 from kvnode.cluster.view import Placement
 from kvnode.config import Limits
-from kvnode.core.model.crdt import Act, act_of
+from kvnode.core.model.crdt import CrdtOp, parse_op
 from kvnode.core.model.operation import CHECK_ABSENT, CHECK_ETAG, CHECK_NONE, Edit
 
 STEPS_MAX: Final = 4096
@@ -64,7 +64,7 @@ class Edits:
             return Edit(check, version, b"", 0, only_checks=True)
         if placement.store.type in TYPES:
             act = self.act(placement, action, content, ttl_ms, expires_at_ms)
-            return Edit(check, version, b"", 0, act=act)
+            return Edit(check, version, b"", 0, crdt_op=act)
         if action not in (m.PUT, m.DELETE, m.ADD):
             raise BadField(f"unknown action {action}")
         if action == m.PUT and not content:
@@ -80,7 +80,7 @@ class Edits:
 
     def act(
         self, placement: Placement, action: int, content: bytes, ttl_ms: int, expires_at_ms: int, read: bytes = b""
-    ) -> Act:
+    ) -> CrdtOp:
         """Return what an operation does to a value that merges.  Raises BadField."""
         store, bytes_max = placement.store, self._limits.merge_bytes_max
         self.check_content(content, ttl_ms)
@@ -90,7 +90,7 @@ class Edits:
                 " (merge_bytes_max): use one key for each part"
             )
         try:
-            return act_of(TYPES[store.type], action, content, expires_at_ms, bytes_max, read)
+            return parse_op(TYPES[store.type], action, content, expires_at_ms, bytes_max, read)
         except (KeyError, ValueError) as error:
             raise BadField(f"the values of store {store.name!r} are of type {store.type!r}: {error}") from None
 
@@ -137,4 +137,4 @@ def steps_in(packed: bytes) -> list[list[Any]]:
 
 def _checked_version(check: int, etag: str) -> Version:
     """Return the version that a check names: NO_VERSION if it names none."""
-    return (etag_parse(etag) or NO_VERSION) if check == CHECK_ETAG else NO_VERSION
+    return (parse_etag(etag) or NO_VERSION) if check == CHECK_ETAG else NO_VERSION

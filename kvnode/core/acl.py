@@ -29,11 +29,11 @@ class User(NamedTuple):
     counters: frozenset[bytes]
     is_admin: bool
 
-    def sees(self, store: str) -> bool:
+    def has_store_access(self, store: str) -> bool:
         """Return whether some rule is about a store."""
         return any(begin.startswith(f"{store}\0".encode()) or not begin for begin in self.readable)
 
-    def may(self, wanted: str, name: bytes = b"") -> bool:
+    def is_allowed(self, wanted: str, name: bytes = b"") -> bool:
         """Return whether the user may do something with a name, or with all that begin so."""
         if wanted == READ:
             return name.startswith(self.readable)
@@ -42,7 +42,7 @@ class User(NamedTuple):
         return name.startswith(self.writable) or (wanted == COUNT and name in self.counters)
 
 
-def user_of(name: str, rules: Iterable[tuple[str, str, str]]) -> User:
+def make_user(name: str, rules: Iterable[tuple[str, str, str]]) -> User:
     """Return what rules allow a user together; a rule is what to do, in which store, and how its keys begin.
 
     Who writes may read: a lost ETag check shows what stands there.

@@ -45,14 +45,14 @@ class _Heard:
         self.deviation_s = interval_s * _DEVIATION_MIN
 
 
-class Detector:
+class FailureDetector:
     """The suspicions of one node against the others, by node index.  `now_s` is monotonic time."""
 
     def __init__(self, interval_s: float) -> None:
         self._interval_s = interval_s
         self._heard: defaultdict[int, _Heard] = defaultdict(partial(_Heard, interval_s))
 
-    def heard(self, index: int, now_s: float) -> None:
+    def record_heartbeat(self, index: int, now_s: float) -> None:
         """Take an answer to a heartbeat."""
         node = self._heard[index]
         last_s, node.last_s = node.last_s, now_s
@@ -69,7 +69,7 @@ class Detector:
         """Expect nothing of a node whose link has ended; the outage is no sample of its rhythm."""
         self._heard[index].last_s = None
 
-    def forgive(self, pause_s: float) -> None:
+    def discount_pause(self, pause_s: float) -> None:
         """Leave out of every silence a time in which this node itself stood still and could not hear."""
         for node in self._heard.values():
             if node.last_s is not None:

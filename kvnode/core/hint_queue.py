@@ -35,18 +35,18 @@ class Hint(NamedTuple):
     """The entry that is owed; empty: whatever this node holds."""
 
 
-class Owed(IntEnum):
+class EnqueueResult(IntEnum):
     """What became of a hint that was to be noted."""
 
     NEW = 0
     """It is noted; its row must be written."""
-    HELD = 1
+    DUPLICATE = 1
     """It is there already, or something newer is."""
     FULL = 2
     """It is beyond a bound, and was counted as dropped."""
 
 
-class Ledger:
+class HintQueue:
     """What is owed to one node."""
 
     __slots__ = ("compared", "delivered", "dropped", "expired", "sent", "size_bytes", "stale", "waiting")
@@ -68,11 +68,11 @@ class Ledger:
         """How much the node may lack: what is owed, and what is owed no more and was not made up for."""
         return len(self) + self.dropped + self.expired - self.compared
 
-    def on_compared(self) -> None:
+    def mark_repaired(self) -> None:
         """Note that the node has everything that was there."""
         self.compared = self.dropped + self.expired
 
-    def holds(self, key: bytes) -> bool:
+    def contains(self, key: bytes) -> bool:
         """Return whether anything is owed under a key: then its row must stay."""
         return key in self.waiting or key in self.sent
 
@@ -91,26 +91,26 @@ class Ledger:
         for key, hint in self.waiting.items():
             if hint.since_ms >= before_ms:
                 return None
-            self.give_up(key)
+            self.discard(key)
             self.expired += 1
             return key
         return None
 
-    def pay(self, key: bytes) -> bool:
+    def acknowledge(self, key: bytes) -> bool:
         """Note that a hint that was sent is paid; True if nothing is owed under the key any more."""
         hint = self.sent.pop(key, None)
         if hint is not None:
             self.size_bytes -= hint.size_bytes
-        return not self.holds(key)
+        return not self.contains(key)
 
-    def give_up(self, key: bytes) -> None:
+    def discard(self, key: bytes) -> None:
         """Forget everything that is owed under a key."""
         for hints in (self.waiting, self.sent):
             hint = hints.pop(key, None)
             if hint is not None:
                 self.size_bytes -= hint.size_bytes
 
-    def put_back(self, key: bytes, *, first: bool) -> None:
+    def requeue(self, key: bytes, *, first: bool) -> None:
         """Let a hint that was sent wait again, before all others or behind them."""
         hint = self.sent.pop(key, None)
         if hint is None:
@@ -123,11 +123,11 @@ class Ledger:
                 self.waiting.move_to_end(key, last=False)
 
 
-class Ledgers:
+class HintQueues:
     """What is owed to every other node, by node index."""
 
     def __init__(self, targets: list[int], bytes_max: int, count_max: int) -> None:
-        self.by_node = {target: Ledger() for target in targets}
+        self.by_node = {target: HintQueue() for target in targets}
         self._bytes_max = bytes_max
         self._count_max = count_max
 
@@ -141,28 +141,30 @@ class Ledgers:
         """True unless there are `count_max` hints."""
         return self.total < self._count_max
 
-    def note(self, target: int, key: bytes, now_ms: int, version: Version = NO_VERSION, entry_bytes: int = 0) -> Owed:
+    def enqueue(
+        self, target: int, key: bytes, now_ms: int, version: Version = NO_VERSION, entry_bytes: int = 0
+    ) -> EnqueueResult:
         """Note that `target` may lack what is under `key`: the entry with this version, or what this node holds."""
         ledger = self.by_node[target]
         held, sent = ledger.waiting.get(key), ledger.sent.get(key)
         if held is not None and held.version >= version:
-            return Owed.HELD
+            return EnqueueResult.DUPLICATE
         if version and sent is not None and sent.version >= version:
-            return Owed.HELD
+            return EnqueueResult.DUPLICATE
         size_bytes = len(key) + HINT_BYTES + entry_bytes
         is_known = held is not None or sent is not None
         if ledger.size_bytes + size_bytes - (held.size_bytes if held is not None else 0) > self._bytes_max or (
             not is_known and not self.has_room
         ):
             ledger.dropped += 1
-            return Owed.FULL
+            return EnqueueResult.FULL
         since_ms = now_ms
         if held is not None:
             since_ms = held.since_ms
             ledger.size_bytes -= held.size_bytes
         ledger.waiting[key] = Hint(since_ms, size_bytes, version)
         ledger.size_bytes += size_bytes
-        return Owed.HELD if sent is not None and not version else Owed.NEW
+        return EnqueueResult.DUPLICATE if sent is not None and not version else EnqueueResult.NEW
 
     def restore(self, target: int, key: bytes, hint: Hint) -> None:
         """Take up a hint from its row, in the order of a scan."""

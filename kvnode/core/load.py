@@ -30,7 +30,7 @@ class Load(NamedTuple):
     """How long its disk took to make the last age of its directory durable."""
 
 
-def busy(loads: Sequence[Load | None]) -> int:
+def busy_nodes(loads: Sequence[Load | None]) -> int:
     """Return the nodes that are busier than the rest by far, as bits; None: nothing is known of that node."""
     known = [load.loop_us for load in loads if load is not None]
     if len(known) < 2:

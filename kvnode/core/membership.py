@@ -20,7 +20,7 @@ import msgpack  # type: ignore[import-untyped]
 
 from kvclient.wire.values import BALLOT_BYTES, NO_BALLOT, Ballot
 from kvnode.core.quorum import Quorums
-from kvnode.core.ring import RingNode, RingRecord, ring_of
+from kvnode.core.ring import RingNode, RingRecord, get_ring
 
 _FORMAT: Final = 1
 _FORMER_MAX: Final = 64
@@ -28,7 +28,7 @@ _FORMER_MAX: Final = 64
 Address = tuple[str, int]
 
 
-class Refusal(Exception):
+class ChangeRejected(Exception):
     """A change that must not begin; the text says why, and what to do."""
 
 
@@ -63,7 +63,7 @@ class Epoch(NamedTuple):
         return self.next is not None
 
     @property
-    def living(self) -> list[RingNode]:
+    def live_nodes(self) -> list[RingNode]:
         """The nodes that take part, each once."""
         old = [node for node in self.ring.nodes if not node.node_id or node.node_id not in self.dead]
         new = self.next.nodes if self.next else ()
@@ -71,7 +71,7 @@ class Epoch(NamedTuple):
 
     def member(self, name: str) -> RingNode | None:
         """Return the living node of that name, or None."""
-        return next((node for node in self.living if node.id == name), None)
+        return next((node for node in self.live_nodes if node.id == name), None)
 
     def pack(self) -> bytes:
         """Return the epoch as other nodes, and the disk, get it."""
@@ -137,11 +137,11 @@ def _record(plain: list[Any]) -> RingRecord:
 # -- what may follow
 
 
-def bound(epoch: Epoch, ids: Mapping[str, int]) -> Epoch:
+def bind_node_ids(epoch: Epoch, ids: Mapping[str, int]) -> Epoch:
     """Return an epoch that names the id of each node: the first one leaves that to what the nodes know (R1).  Raises
     Refusal if nobody has met one of them."""
     if unmet := [node.id for node in epoch.ring.nodes if not node.node_id and not ids.get(node.id)]:
-        raise Refusal(
+        raise ChangeRejected(
             f"nobody has met {' and '.join(unmet)} of the cluster file yet: whoever is in it must have run once before"
             " the first change"
         )
@@ -149,7 +149,7 @@ def bound(epoch: Epoch, ids: Mapping[str, int]) -> Epoch:
     return epoch._replace(ring=epoch.ring._replace(nodes=nodes))
 
 
-def begin(epoch: Epoch, ring: RingRecord, addresses: Mapping[str, Address], dead: tuple[int, ...] = ()) -> Epoch:
+def begin_change(epoch: Epoch, ring: RingRecord, addresses: Mapping[str, Address], dead: tuple[int, ...] = ()) -> Epoch:
     """Return the joint ring that leads to `ring`.  Raises Refusal if that cannot hold what is there."""
     check_idle(epoch)
     gone = tuple(dict.fromkeys([*epoch.dead, *dead]))
@@ -157,7 +157,7 @@ def begin(epoch: Epoch, ring: RingRecord, addresses: Mapping[str, Address], dead
     return epoch._replace(number=epoch.number + 1, next=ring, addresses={**epoch.addresses, **addresses}, dead=gone)
 
 
-def finished(epoch: Epoch, base: Ballot) -> Epoch:
+def finish_change(epoch: Epoch, base: Ballot) -> Epoch:
     """Return what follows a joint ring whose new owners have everything."""
     assert epoch.next is not None
     stay = {node.node_id for node in epoch.next.nodes}
@@ -169,11 +169,11 @@ def finished(epoch: Epoch, base: Ballot) -> Epoch:
     )
 
 
-def aborted(epoch: Epoch) -> Epoch:
+def abort_change(epoch: Epoch) -> Epoch:
     """Return what follows a joint ring that is given up: the old one, whatever has happened since (R43).  Raises
     Refusal if nothing is under way."""
     if epoch.next is None:
-        raise Refusal(f"nothing is under way; the ring is {epoch.number}")
+        raise ChangeRejected(f"nothing is under way; the ring is {epoch.number}")
     return _settled(epoch, epoch.ring)
 
 
@@ -189,7 +189,7 @@ def _check_room(epoch: Epoch, ring: RingRecord, dead: tuple[int, ...]) -> None:
     )
     for store, (copies, _, _) in ring.stores.items():
         if copies > len(ring.nodes) or (copies > left and left < before):
-            raise Refusal(
+            raise ChangeRejected(
                 f'store "{store}" has {copies} copies, and {left} nodes would be left: let another node join first, or'
                 " take the place (`kvnode replace`)"
             )
@@ -201,21 +201,23 @@ def _check_room(epoch: Epoch, ring: RingRecord, dead: tuple[int, ...]) -> None:
 def check_idle(epoch: Epoch) -> None:
     """Raise Refusal if a change is under way."""
     if epoch.next is not None:
-        raise Refusal(f"ring {epoch.number} is under way ({describe(epoch)}): wait for it, or `kvnode abort`")
+        raise ChangeRejected(f"ring {epoch.number} is under way ({describe(epoch)}): wait for it, or `kvnode abort`")
 
 
 def check_new(epoch: Epoch, name: str) -> None:
     """Raise Refusal if a ring has a node of that name."""
     if any(name == other.id for other in epoch.ring.nodes):
-        raise Refusal(f"{name} is a node of this ring already; a new one in its place is `kvnode replace {name}`")
+        raise ChangeRejected(
+            f"{name} is a node of this ring already; a new one in its place is `kvnode replace {name}`"
+        )
 
 
-def joined(epoch: Epoch, candidate: Candidate) -> Epoch:
+def begin_join(epoch: Epoch, candidate: Candidate) -> Epoch:
     """Return the joint ring in which a node comes in."""
     node = candidate.node
     check_new(epoch, node.id)
     ring = epoch.ring._replace(nodes=(*epoch.ring.nodes, _placed(epoch, node)))
-    return begin(epoch, ring, {node.id: candidate.address})
+    return begin_change(epoch, ring, {node.id: candidate.address})
 
 
 def _placed(epoch: Epoch, node: RingNode) -> RingNode:
@@ -224,45 +226,45 @@ def _placed(epoch: Epoch, node: RingNode) -> RingNode:
     return node._replace(place=f"{node.node_id:016x}" if node.id in taken else "")
 
 
-def left(epoch: Epoch, name: str, *, is_dead: bool, accepts_loss: bool = False) -> Epoch:
+def begin_leave(epoch: Epoch, name: str, *, is_dead: bool, accepts_loss: bool = False) -> Epoch:
     """Return the joint ring in which a node goes; `is_dead`: it is gone for good, with its disk."""
     node = _named(epoch, name)
     dead = (node.node_id,) if is_dead else ()
     _check_copies(epoch, dead, accepts_loss=accepts_loss)
     ring = epoch.ring._replace(nodes=tuple(other for other in epoch.ring.nodes if other != node))
-    return begin(epoch, ring, {}, dead)
+    return begin_change(epoch, ring, {}, dead)
 
 
-def check_place(epoch: Epoch, name: str, new: str) -> RingNode:
+def check_replaceable(epoch: Epoch, name: str, new: str) -> RingNode:
     """Return the node whose place another is to take.  Raises Refusal if there is none, or the other is a node, too."""
     if new != name:
         check_new(epoch, new)
     return _named(epoch, name)
 
 
-def replaced(epoch: Epoch, name: str, candidate: Candidate, *, is_dead: bool, accepts_loss: bool = False) -> Epoch:
+def begin_replace(epoch: Epoch, name: str, candidate: Candidate, *, is_dead: bool, accepts_loss: bool = False) -> Epoch:
     """Return the joint ring in which a node takes over another's place, and so exactly its partitions."""
-    old, new = check_place(epoch, name, candidate.node.id), candidate.node
+    old, new = check_replaceable(epoch, name, candidate.node.id), candidate.node
     dead = (old.node_id,) if is_dead or new.id == name else ()
     _check_copies(epoch, dead, accepts_loss=accepts_loss)
     new = new._replace(place=old.place or old.id, weight=old.weight, zone=new.zone or old.zone)
     if new.place == new.id:
         new = new._replace(place="")
     ring = epoch.ring._replace(nodes=tuple(new if other == old else other for other in epoch.ring.nodes))
-    return begin(epoch, ring, {new.id: candidate.address}, dead)
+    return begin_change(epoch, ring, {new.id: candidate.address}, dead)
 
 
-def applied(epoch: Epoch, wanted: RingRecord, waiting: Mapping[str, Candidate]) -> Epoch:
+def begin_apply(epoch: Epoch, wanted: RingRecord, waiting: Mapping[str, Candidate]) -> Epoch:
     """Return the joint ring that a cluster file leads to: zones, weights, copies and quorums as it says, and the nodes
     that it adds.  One that it lacks stays: only `left` removes."""
     if wanted.partitions != epoch.ring.partitions:
-        raise Refusal(
+        raise ChangeRejected(
             f"the cluster has {epoch.ring.partitions} partitions for ever, not {wanted.partitions}: `kvnode export"
             " --all` and `kvnode import` take the data to a new cluster"
         )
     said, known = {node.id: node for node in wanted.nodes}, {node.id for node in epoch.ring.nodes}
     if unknown := [name for name in said if name not in known and name not in waiting]:
-        raise Refusal(
+        raise ChangeRejected(
             f"the cluster file has {' and '.join(unknown)}, which the ring has not, and nobody of that name asks to"
             " join: start who is new, and take out who has left (`kvnode ring --toml` prints the nodes)"
         )
@@ -276,8 +278,8 @@ def applied(epoch: Epoch, wanted: RingRecord, waiting: Mapping[str, Candidate]) 
         nodes.append(_placed(epoch, who.node)._replace(zone=zone, weight=weight))
     ring = RingRecord(epoch.ring.partitions, tuple(nodes), wanted.stores)
     if ring == epoch.ring:
-        raise Refusal(f"ring {epoch.number} is what the cluster file says already")
-    return begin(epoch, ring, {who.node.id: who.address for who in newcomers})
+        raise ChangeRejected(f"ring {epoch.number} is what the cluster file says already")
+    return begin_change(epoch, ring, {who.node.id: who.address for who in newcomers})
 
 
 def _named(epoch: Epoch, name: str) -> RingNode:
@@ -285,7 +287,7 @@ def _named(epoch: Epoch, name: str) -> RingNode:
         if node.id == name:
             return node
     names = ", ".join(node.id for node in epoch.ring.nodes)
-    raise Refusal(f"there is no node {name} in the ring; its nodes are {names}")
+    raise ChangeRejected(f"there is no node {name} in the ring; its nodes are {names}")
 
 
 def _check_copies(epoch: Epoch, dead: tuple[int, ...], *, accepts_loss: bool) -> None:
@@ -295,10 +297,10 @@ def _check_copies(epoch: Epoch, dead: tuple[int, ...], *, accepts_loss: bool) ->
         return
     names = [node.id for node in epoch.ring.nodes if node.node_id in gone]
     indexes = {at for at, node in enumerate(epoch.ring.nodes) if node.node_id in gone}
-    table = ring_of(epoch.ring.nodes, epoch.ring.partitions)
+    table = get_ring(epoch.ring.nodes, epoch.ring.partitions)
     for store, sizes in epoch.ring.stores.items():
         if any(len(indexes & set(order[: sizes.n])) >= sizes.q2 for order in table.preference):
-            raise Refusal(
+            raise ChangeRejected(
                 f'store "{store}" has keys of which {sizes.q2} of {sizes.n} copies were enough for an answer, and'
                 f" {' and '.join(names)} may have had those: what was acknowledged may be lost; --accept-data-loss goes"
                 " on without it"
@@ -351,22 +353,22 @@ def roles(epoch: Epoch) -> list[Role]:
     return found + [Role(node, "joining", True) for key, node in new.items() if key not in old]
 
 
-def shares(ring: RingRecord) -> dict[str, list[int]]:
+def partition_counts(ring: RingRecord) -> dict[str, list[int]]:
     """Return of how many partitions each node has a copy, and of how many the first."""
     copies = max(sizes.n for sizes in ring.stores.values())
     found = {node.id: [0, 0] for node in ring.nodes}
-    for order in ring_of(ring.nodes, ring.partitions).preference:
+    for order in get_ring(ring.nodes, ring.partitions).preference:
         found[ring.nodes[order[0]].id][1] += 1
         for at in order[:copies]:
             found[ring.nodes[at].id][0] += 1
     return found
 
 
-def moves(epoch: Epoch) -> Counter[str]:
+def incoming_partitions(epoch: Epoch) -> Counter[str]:
     """Return how many partitions each node of a joint ring gets that it does not have."""
     assert epoch.next is not None
     copies = max(sizes.n for sizes in epoch.ring.stores.values()), max(sizes.n for sizes in epoch.next.stores.values())
-    old, new = (ring_of(ring.nodes, ring.partitions) for ring in (epoch.ring, epoch.next))
+    old, new = (get_ring(ring.nodes, ring.partitions) for ring in (epoch.ring, epoch.next))
     gets: Counter[str] = Counter()
     for before, after in zip(old.preference, new.preference, strict=True):
         had = {epoch.ring.nodes[at].node_id for at in before[: copies[0]]}

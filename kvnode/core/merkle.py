@@ -25,8 +25,8 @@ from typing import Final
 
 from xxhash import xxh3_64_intdigest
 
-from kvclient.wire.values import BODY_HEADER_BYTES, SHOWS_NOTHING, body_is_absent
-from kvnode.core.model.record import Image
+from kvclient.wire.values import BODY_HEADER_BYTES, EMPTY_CRDT, body_is_absent
+from kvnode.core.model.record import KeyState
 from kvnode.core.paxos.register import visible_body
 
 LEVELS: Final = (6, 9, 12)
@@ -35,12 +35,12 @@ BITS_MAX: Final = 12
 _MASK: Final = (1 << 64) - 1
 
 
-def position_of(key: bytes) -> int:
+def key_position(key: bytes) -> int:
     """Return where the row key `key` stands among all names, as 64 bits."""
     return xxh3_64_intdigest(key[2:])
 
 
-def item_of(key: bytes, image: Image) -> int:
+def item_hash(key: bytes, image: KeyState) -> int:
     """Return what a key contributes; 0 if there is nothing that another replica should have.
 
     Promises and accepted entries are no data (R13).  A settled tombstone and an absent key are equal (R38).  An item is
@@ -57,7 +57,7 @@ def item_of(key: bytes, image: Image) -> int:
         return 0
     else:
         item = xxh3_64_intdigest(key + body[:44])
-        has_value = len(body) > BODY_HEADER_BYTES and body[BODY_HEADER_BYTES] < SHOWS_NOTHING  # `body_is_absent`
+        has_value = len(body) > BODY_HEADER_BYTES and body[BODY_HEADER_BYTES] < EMPTY_CRDT  # `body_is_absent`
     return item | 1 if has_value else item & ~1
 
 
@@ -66,7 +66,7 @@ def shorten(node: int, salt: int) -> int:
     return (node * salt & _MASK) >> 32
 
 
-class Tree:
+class MerkleTree:
     """The tree of one range; 2 ** `bits` leaves."""
 
     __slots__ = ("bits", "count", "leaves", "root", "values")
@@ -115,7 +115,7 @@ class Tree:
         assert self.count >= self.values >= 0
 
 
-def levels_of(bits: int, keys: int) -> list[int]:
+def comparison_levels(bits: int, keys: int) -> list[int]:
     """Return the levels that a walk through two trees of `bits` (the smaller counts) and about `keys` keys looks at.
 
     Once a node has two keys or fewer, listing them costs less than another level.

@@ -41,7 +41,7 @@ class Quorums(NamedTuple):
         return Quorums(read + q2 - 1, min(self.q1, left), q2) if dead else self
 
 
-NOBODY: Final = Quorums(0, 0, 0)
+NO_QUORUMS: Final = Quorums(0, 0, 0)
 
 
 class Tally:
@@ -95,7 +95,7 @@ class Voters:
 
     __slots__ = ("_size", "joining", "joining_quorums", "members", "quorums")
 
-    def __init__(self, members: int, quorums: Quorums, joining: int = 0, joining_quorums: Quorums = NOBODY) -> None:
+    def __init__(self, members: int, quorums: Quorums, joining: int = 0, joining_quorums: Quorums = NO_QUORUMS) -> None:
         self.members = members
         self._size = members.bit_count()
         self.quorums = quorums
@@ -108,7 +108,7 @@ class Voters:
         return Voters(self.members, self.quorums)
 
     @property
-    def newcomers(self) -> int:
+    def joining_only(self) -> int:
         """Those that are to own the key, and do not yet (bits)."""
         return self.joining & ~self.members
 
@@ -127,21 +127,21 @@ class Voters:
             return Tally(self.members, need)
         return Tally(self.members, need, self.joining, min(joining_need, self.joining.bit_count()))
 
-    def are_enough(self, nodes: int, asked: int = 0) -> bool:
+    def can_complete_round(self, nodes: int, asked: int = 0) -> bool:
         """Return whether these nodes (bits) can carry a round to its end."""
         mine, joining = self.quorums, self.joining_quorums
         return self._tally(max(mine.q1, mine.q2, asked), max(joining.q1, joining.q2, asked)).is_won_by(nodes)
 
-    def lack_newcomers(self, nodes: int, asked: int = 0) -> bool:
+    def lacks_only_joining(self, nodes: int, asked: int = 0) -> bool:
         """Return whether these could carry a round to its end but for new owners, who are about to come: a change that
         keeps them away for long ends itself (R43)."""
-        return bool(self.joining) and self.old.are_enough(nodes, asked)
+        return bool(self.joining) and self.old.can_complete_round(nodes, asked)
 
-    def has(self, nodes: int, count: int) -> bool:
+    def includes_at_least(self, nodes: int, count: int) -> bool:
         """Return whether `count` of each set, or all of it, are among these nodes (bits): what R and W ask for."""
         return self._tally(count, count).is_won_by(nodes)
 
-    def prove(self, holders: int, heard: int, is_marked: bool) -> bool:
+    def proves_chosen(self, holders: int, heard: int, is_marked: bool) -> bool:
         """Return whether a ballot that `holders` have, the greatest of all that `heard` have answered with, is chosen:
         an accept quorum has it or, where one of them knows it to be chosen, so many were heard that none that is
         greater can be (R17)."""
@@ -149,17 +149,17 @@ class Voters:
             return True
         return is_marked and self._tally(self.quorums.evidence, self.joining_quorums.evidence).is_won_by(heard)
 
-    def is_whole(self, sources: int) -> bool:
+    def has_enough_sources(self, sources: int) -> bool:
         """Return whether a new owner has everything, which these (bits) have handed over, itself among them: the other
         old owners are no quorum of anything, not even of a read, and never will be again (R42)."""
         quorums = self.quorums
         needed = min(quorums.n + 1 - min(quorums.q1, quorums.q2, quorums.read), self.members.bit_count())
         return (sources & self.members).bit_count() >= needed
 
-    def may_follow(self, whole: int) -> bool:
+    def can_finish_change(self, whole: int) -> bool:
         """Return whether the new owners may go on alone, of whom these (bits) have everything: all that are new, and
         enough that a read meets one (R42)."""
-        return not self.newcomers & ~whole and (self.joining & whole).bit_count() >= self.joining_quorums.q2
+        return not self.joining_only & ~whole and (self.joining & whole).bit_count() >= self.joining_quorums.q2
 
     def can_read(self, heard: int) -> bool:
         """Return whether every accept quorum has a member among these nodes (R20)."""

@@ -32,13 +32,13 @@ _LEARN: Final = 0.3
 _DRIFT: Final = 1.01
 _DRIFT_AT_MIN: Final = 1.15
 """With next to no repair a high p99 has another cause, and is soon taken as the level of now."""
-DEBT_S: Final = 10.0
+DEFICIT_MAX_S: Final = 10.0
 """So many seconds of the whole rates is what a node can owe for what others sent it, and how long they wait for it."""
 _BUCKET_S: Final = 0.1
 """A bucket holds what is allowed in so long: more in one burst would be felt."""
 
 
-class Budget:
+class RateLimiter:
     """A token bucket of bytes and operations, and the share of the rates that is allowed."""
 
     __slots__ = (
@@ -48,7 +48,7 @@ class Budget:
         "_operations_per_s",
         "_then_s",
         "_was_used",
-        "level_ms",
+        "baseline_ms",
         "share",
         "used_bytes",
         "used_operations",
@@ -62,7 +62,7 @@ class Budget:
         self._then_s = now_s
         self._was_used = False
         self.share = 1.0
-        self.level_ms = 0.0
+        self.baseline_ms = 0.0
         """p99 of the clients' requests without repair, as far as it is known; 0: not yet."""
         self.used_bytes = 0
         self.used_operations = 0
@@ -83,7 +83,10 @@ class Budget:
         up, and what this node has to send would wait for all of them.
         """
         self._fill(now_s)
-        floors = min(self._bytes, -DEBT_S * self._bytes_per_s), min(self._operations, -DEBT_S * self._operations_per_s)
+        floors = (
+            min(self._bytes, -DEFICIT_MAX_S * self._bytes_per_s),
+            min(self._operations, -DEFICIT_MAX_S * self._operations_per_s),
+        )
         self._spend(size_bytes, operations)
         self._bytes, self._operations = max(self._bytes, floors[0]), max(self._operations, floors[1])
 
@@ -120,14 +123,14 @@ class Budget:
         if samples < SAMPLES_MIN:
             self.share = min(1.0, self.share + _INCREASE)
             return
-        if not self.level_ms:
-            self.level_ms = p99_ms
+        if not self.baseline_ms:
+            self.baseline_ms = p99_ms
         elif not was_used:
-            self.level_ms += (p99_ms - self.level_ms) * _LEARN
-        is_hurt = was_used and p99_ms > max(self.level_ms, _LEVEL_MS_MIN) * _HURT
+            self.baseline_ms += (p99_ms - self.baseline_ms) * _LEARN
+        is_hurt = was_used and p99_ms > max(self.baseline_ms, _LEVEL_MS_MIN) * _HURT
         if was_used:
             drift = _DRIFT_AT_MIN if self.share <= SHARE_MIN else _DRIFT
-            self.level_ms = min(p99_ms, self.level_ms * drift)
+            self.baseline_ms = min(p99_ms, self.baseline_ms * drift)
         self.share = max(SHARE_MIN, self.share / 2) if is_hurt else min(1.0, self.share + _INCREASE)
 
     def invariants(self) -> None:

@@ -110,7 +110,7 @@ class Ring:
 
 
 @lru_cache(maxsize=4)  # of 64 nodes and 4096 partitions it takes a third of a second, and has 4 MB
-def ring_of(nodes: tuple[RingNode, ...], partitions: int) -> Ring:
+def get_ring(nodes: tuple[RingNode, ...], partitions: int) -> Ring:
     """Return the table of a ring; the latest are remembered, for a change asks for its two again and again."""
     return Ring(nodes, partitions)
 

@@ -176,8 +176,8 @@ def malformed(message: str) -> StateError:
 def too_many_operations(store: str, count: int, most: int) -> StateError:
     """A transaction has more operations than the store takes."""
     text = f"the transaction contains {count} operations, which is more than what the state store supports: {most}"
-    facts = {"currentOpsTransaction": str(count), "maxOpsPerTransaction": str(most)}
-    return StateError(Kind.TOO_MANY_OPERATIONS, text, store=store, call=Call.TRANSACTION, metadata=facts)
+    stats = {"currentOpsTransaction": str(count), "maxOpsPerTransaction": str(most)}
+    return StateError(Kind.TOO_MANY_OPERATIONS, text, store=store, call=Call.TRANSACTION, metadata=stats)
 
 
 def unknown_operation(operation: str) -> StateError:

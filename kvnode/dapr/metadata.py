@@ -45,7 +45,7 @@ class About:
             raise errors.malformed(f"there are {ATTRIBUTES_MAX} attributes, which is the most: replace one of them")
         self._attributes[name] = text
 
-    def facts(self) -> dict[str, Any]:
+    def stats(self) -> dict[str, Any]:
         """Return the JSON object of `/v1.0/metadata`."""
         return {
             "id": self.app_id,

@@ -19,9 +19,9 @@ from typing import Any, TypeVar
 
 from kvclient import DeadlineExceeded, KvError, OutcomeUnknown, QuorumUnreachable
 from kvclient.client import Kv, Partitions
-from kvclient.net.addresses import Address, seeds_of
+from kvclient.net.addresses import Address, parse_seeds
 from kvclient.net.credentials import Credentials
-from kvclient.net.pool import Cluster
+from kvclient.net.pool import ConnectionPool
 from kvclient.options import Options
 from kvclient.store import Store
 from kvclient.wire.messages import Kinds
@@ -30,9 +30,9 @@ from kvnode.config import StoreConfig
 from kvnode.lab.message_flow import USUAL, Arrow, arrows_of
 from kvnode.lab.narrator import ClaimError, Reader, Teller
 from kvnode.local import fault_cluster, plan
-from kvnode.local.partition import cuts_of, describe, sides_of
+from kvnode.local.partition import describe, links_to_cut, parse_sides
 from kvnode.server import message_trace
-from kvnode.server.process import TAP_VARIABLE
+from kvnode.server.process import TRACE_VARIABLE
 
 PATIENCE_S = 60.0
 """For what must happen, even on a very busy machine."""
@@ -54,18 +54,18 @@ class Setup:
     limits: Mapping[str, Any] = field(default_factory=dict)
 
 
-class _Pinned(Cluster):
+class _Pinned(ConnectionPool):
     """The links of a client that can reach only the nodes that it was given."""
 
-    def _keep(self, address: Address) -> None:
+    def _maintain(self, address: Address) -> None:
         if address in self.seeds.addresses:
-            super()._keep(address)
+            super()._maintain(address)
 
 
 class Lab(Teller):
     """One run of an experiment.  `random` is seeded; `cluster` has more faults, such as `slow`, which draw no note."""
 
-    cluster: fault_cluster.Cluster
+    cluster: fault_cluster.FaultCluster
 
     def __init__(self, reader: Reader, seed: int) -> None:
         super().__init__(reader)
@@ -98,7 +98,7 @@ class Lab(Teller):
                 **setup.limits,
             }
             config = plan.on_free_ports(replace(config, stores=stores, limits=replace(config.limits, **limits)))
-            with fault_cluster.running(config, {TAP_VARIABLE: str(self._tape)}) as self.cluster:
+            with fault_cluster.running(config, {TRACE_VARIABLE: str(self._tape)}) as self.cluster:
                 asyncio.run(attended())
 
     async def client(self, name: str, *nodes: str, **options: Any) -> Kv:
@@ -110,11 +110,11 @@ class Lab(Teller):
 
         class Named(Credentials):
             @property
-            def greeting(self) -> dict[str, str]:
+            def hello_fields(self) -> dict[str, str]:
                 return {"name": name}
 
         self._homes[name] = nodes = nodes or tuple(self.cluster.names)
-        links = await _Pinned.open(seeds_of(map(self.cluster.address, nodes)), PATIENCE_S, Named())
+        links = await _Pinned.open(parse_seeds(map(self.cluster.address, nodes)), PATIENCE_S, Named())
         links.options = Options(**options)
         return await self._clients.enter_async_context(Kv(links, links.options))
 
@@ -158,9 +158,9 @@ class Lab(Teller):
         """Wait until all nodes that were not killed serve and hear each other."""
 
         async def are_linked() -> bool:
-            facts, alive = await self._observer.status(), set(self.cluster.names) - self._dead
+            stats, alive = await self._observer.status(), set(self.cluster.names) - self._dead
             return all(
-                facts[node]["state"] == "serving" and all(facts[node]["peers"][peer] == "up" for peer in alive - {node})
+                stats[node]["state"] == "serving" and all(stats[node]["peers"][peer] == "up" for peer in alive - {node})
                 for node in alive
             )
 
@@ -178,11 +178,11 @@ class Lab(Teller):
 
     async def partition(self, sides: str) -> None:
         """Cut the links between nodes: "n3", or "n1,n2/n3".  Messages are held back; clients keep their nodes."""
-        apart = sides_of(sides, self.cluster.names)
-        await self.cluster.cut(cuts_of(apart))
+        apart = parse_sides(sides, self.cluster.names)
+        await self.cluster.cut(links_to_cut(apart))
         self._cut = "the network is cut: " + " / ".join(sorted(", ".join(sorted(side)) for side in apart))
         if sum(map(len, apart)) > len(self.cluster.names):  # some node is on both sides
-            self._cut = "cut only between " + describe(cuts_of(apart)).replace("|", "and")
+            self._cut = "cut only between " + describe(links_to_cut(apart)).replace("|", "and")
         self.note(self._cut)
 
     async def heal(self) -> None:
@@ -194,7 +194,7 @@ class Lab(Teller):
 
     async def kill(self, *nodes: str) -> None:
         """Kill nodes with SIGKILL."""
-        await self.cluster.tell("kill", *nodes)
+        await self.cluster.control("kill", *nodes)
         self._dead.update(nodes)
         self.note(f"killed: {', '.join(nodes)}")
 
@@ -215,7 +215,7 @@ class Lab(Teller):
 
     def note(self, text: str) -> None:
         """Write across the diagram that is being recorded, if any."""
-        message_trace.append(self._tape, message_trace.Record("", "", True, text.encode()))
+        message_trace.append(self._tape, message_trace.TraceRecord("", "", True, text.encode()))
 
     @asynccontextmanager
     async def diagram(self, title: str, kinds: Kinds = USUAL, *, rows_max: int = 36) -> AsyncIterator[list[Arrow]]:

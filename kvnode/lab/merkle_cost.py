@@ -12,21 +12,21 @@ from array import array
 
 from xxhash import xxh3_64_intdigest
 
-from kvnode.core.merkle import BITS_MAX, Tree, children, levels_of, shorten
-from kvnode.core.model.record import EMPTY_IMAGE
+from kvnode.core.merkle import BITS_MAX, MerkleTree, children, comparison_levels, shorten
+from kvnode.core.model.record import EMPTY_KEY_STATE
 from kvnode.repair.anti_entropy import codec
 
 RANGES = 256
 DIFFERING = (0, 1, 10, 100, 1000, 10_000)
 _SALT = 0x9E3779B97F4A7C15
-KEY_BYTES = len(codec.pack_key(0, 0, EMPTY_IMAGE))
+KEY_BYTES = len(codec.pack_key(0, 0, EMPTY_KEY_STATE))
 
 
 class Replica:
     """The trees of one replica, and how many keys each of their leaves has."""
 
     def __init__(self) -> None:
-        self.trees = [Tree(BITS_MAX) for _ in range(RANGES)]
+        self.trees = [MerkleTree(BITS_MAX) for _ in range(RANGES)]
         self.keys_of = [array("H", bytes(2 << BITS_MAX)) for _ in range(RANGES)]
 
     def change(self, key: int, old: int, new: int) -> None:
@@ -70,7 +70,7 @@ def _compare(one: Replica, other: Replica, changed: list[int]) -> dict[str, int]
         if mine.root == theirs.root:
             continue
         level, numbers = 0, [0]
-        for deeper in levels_of(BITS_MAX, mine.count):
+        for deeper in comparison_levels(BITS_MAX, mine.count):
             asked = children(level, deeper, numbers)
             sent = [shorten(node, _SALT) for node in mine.nodes(deeper, asked)]
             numbers, level = theirs.differing(deeper, asked, sent, _SALT), deeper

@@ -10,22 +10,32 @@ from typing import Any, NamedTuple
 import msgpack  # type: ignore[import-untyped]
 
 from kvclient import content
-from kvclient.item import item_of_body
+from kvclient.item import item_from_body
 from kvclient.wire import messages as m
 from kvclient.wire.frames import pack
 from kvclient.wire.integers import OPERAND_BYTES, operand_unpack
-from kvnode.server.message_trace import Record
+from kvnode.server.message_trace import TraceRecord
 
 OF_CLIENTS: m.Kinds = (m.Get, m.SessionGet, m.Write, m.Mutate, m.Merge)
-USUAL: m.Kinds = (*OF_CLIENTS, m.Forward, m.Read, m.Entry, m.Prepare, m.Accept, m.Intend, m.Ask, m.Finish)
+USUAL: m.Kinds = (
+    *OF_CLIENTS,
+    m.Forward,
+    m.Read,
+    m.Entry,
+    m.Prepare,
+    m.Accept,
+    m.Prewrite,
+    m.CheckTxnStatus,
+    m.ResolveIntent,
+)
 """The requests that carry out a call.  Heartbeats, stamps, commits and repairs would bury them."""
 _ANSWERS: m.Kinds = (
-    *m.CLIENT_ANSWERS, m.Promise, m.Accepted, m.Nack, m.Unseen, m.Refused, m.Digest, m.Digests, m.Written, m.Forwarded,
-    m.Purged, m.Hinted, m.TreeDiffer, m.TreeLacks, m.Recorded, m.Checked, m.Report,
+    *m.CLIENT_REPLIES, m.Promise, m.Accepted, m.Nack, m.UnseenOverlay, m.Refused, m.Digest, m.Digests, m.Written, m.ForwardReply,
+    m.PurgeReply, m.HintsReply, m.TreeDiff, m.TreeKeysReply, m.RecordsReply, m.CheckCommitsReply, m.ProgressReply,
 )  # fmt: skip
 _CHECKS = {m.CHECK_NONE: "(strong)", m.CHECK_ETAG: "if unchanged", m.CHECK_ABSENT: "if absent"}
 _WORDS: dict[type, str] = {m.Applied: "ok", m.Promise: "its state"}  # a PROMISE answers a READ too
-_read = m.reader(m.GREETINGS, m.HEARTBEATS, m.CLIENT_REQUESTS, m.CLIENT_ANSWERS, m.BETWEEN_NODES)
+_read = m.reader(m.HANDSHAKES, m.HEARTBEATS, m.CLIENT_REQUESTS, m.CLIENT_REPLIES, m.BETWEEN_NODES)
 
 
 class Arrow(NamedTuple):
@@ -51,7 +61,7 @@ def arrows_of(tape: bytes, nodes: list[str], kinds: m.Kinds) -> list[Arrow]:
     arrows: list[Arrow | None] = []
     asked: set[tuple[str, str, int]] = set()
     under_way: dict[tuple[str, str, bytes], list[int]] = {}
-    for source, target, has_arrived, payload in map(Record._make, msgpack.Unpacker(BytesIO(tape))):
+    for source, target, has_arrived, payload in map(TraceRecord._make, msgpack.Unpacker(BytesIO(tape))):
         if not source:
             arrows.append(Arrow("", "", payload.decode()))
             continue
@@ -87,9 +97,9 @@ def label_of(message: m.Message) -> str:
             return _change(message.action, message)
         case m.Mutate():
             return f"{_change(message.action, message)} {_CHECKS[message.check]}"
-        case m.Forward(request=inner) | m.Forwarded(answer=inner):
+        case m.Forward(request=inner) | m.ForwardReply(answer=inner):
             return label_of(inner)
-        case m.Item():
+        case m.ItemReply():
             return _value(message.body)
         case m.Conflict() | m.ConflictAt():
             return f"refused: it is {_value(message.body)}"
@@ -116,7 +126,7 @@ def _key(name: bytes) -> str:
 
 
 def _value(body: bytes) -> str:
-    item = item_of_body("", body)
+    item = item_from_body("", body)
     return "nothing" if item is None else _short(item.value)
 
 

@@ -56,7 +56,7 @@ class Child:
         """False while it starts or waits, and when it is down: then its last words tell why."""
         return self.phase not in ("starting", "waiting", "down")
 
-    def facts(self) -> NodeState:
+    def stats(self) -> NodeState:
         """Return what the state file says of this process."""
         pid = self.pid
         return NodeState(self.name, self.address, pid, self._started if pid else "", self.phase, str(self.log))
@@ -92,7 +92,7 @@ class Child:
         self.gone.set()
         changed()
         if not expected:
-            say(self.epitaph(process.pid, code))
+            say(self.exit_message(process.pid, code))
 
     async def _announced(self, process: asyncio.subprocess.Process) -> AsyncIterator[Phase]:
         """Yield what a process says of itself (`logs.announce`), until it serves or ends."""
@@ -107,9 +107,9 @@ class Child:
     def last_words(self) -> str:
         """Return the last lines that the current or last process wrote to the log."""
         lines = statefile.tail(self.log, LOG_LINES, self._log_from)
-        return "".join(f"\n  {self.name}| {logs.message_of(line)}" for line in lines)
+        return "".join(f"\n  {self.name}| {logs.parse_message(line)}" for line in lines)
 
-    def epitaph(self, pid: int, code: int) -> str:
+    def exit_message(self, pid: int, code: int) -> str:
         """Return the sentence about a process that ended by itself or was killed by somebody."""
         if code < 0:
             how = f"was killed by {signal.Signals(-code).name}"

@@ -62,7 +62,7 @@ def start(config: Config, options: list[str], variables: Mapping[str, str] | Non
 def _wait_for_nodes(directory: Path, supervisor: subprocess.Popen[bytes], log: Path, log_from: int) -> dict[str, Any]:
     _wait_for_control(directory, supervisor, log, log_from)
     try:
-        return statefile.ask(directory, START_TIMEOUT_S, do="wait")
+        return statefile.send_request(directory, START_TIMEOUT_S, do="wait")
     except LocalError:
         raise _gave_up(supervisor, log, log_from) from None
 
@@ -92,14 +92,14 @@ def stop(directory: Path) -> list[str]:
 
     Node processes whose supervisor was killed are stopped too.  Raises LocalError if nothing runs there.
     """
-    state = statefile.load_own(directory)
+    state = statefile.load_trusted(directory)
     grace_s = _drain_timeout_s(directory) + STOP_MARGIN_S
     if not statefile.is_supervised(directory):
         orphans = state.orphans() if state else ()
         if not orphans:
             statefile.running(directory)
         return statefile.stop_orphans(orphans, grace_s)
-    statefile.ask(directory, grace_s, do="down")
+    statefile.send_request(directory, grace_s, do="down")
     deadline = time.monotonic() + grace_s
     while statefile.is_supervised(directory):
         if time.monotonic() > deadline:
@@ -132,7 +132,7 @@ def cluster(
     ours = ["--data-dir", str(directory), "--owner", str(os.getpid()), *([] if with_gateway else [NO_GATEWAY])]
     answer = start(config, [*ours, *options], variables)
     try:
-        idle = [child.id for child in statefile.children_of(answer) if child.state != "serving"]
+        idle = [child.id for child in statefile.parse_children(answer) if child.state != "serving"]
         if idle:
             words = "".join(answer["last_words"].get(name, "") for name in idle)
             raise LocalError(f"{', '.join(idle)} did not begin to serve{words}")

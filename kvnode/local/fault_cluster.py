@@ -17,12 +17,12 @@ from kvnode.local.partition import Pair
 from kvnode.server.process import FAULTS_VARIABLE
 from kvnode.util import files
 
-ASK_TIMEOUT_S = 90.0
+REQUEST_TIMEOUT_S = 90.0
 FAULTS = ".faults"
 """The folder, in the data directory, from which nodes read what is wrong with them."""
 
 
-class Cluster:
+class FaultCluster:
     """A running cluster and its faults; made by `running`."""
 
     def __init__(self, config: Config) -> None:
@@ -47,39 +47,41 @@ class Cluster:
 
     # -- processes
 
-    async def _ask(self, **request: Any) -> dict[str, Any]:
-        return await asyncio.to_thread(statefile.ask, self.directory, ASK_TIMEOUT_S, **request)
+    async def _request(self, **request: Any) -> dict[str, Any]:
+        return await asyncio.to_thread(statefile.send_request, self.directory, REQUEST_TIMEOUT_S, **request)
 
-    async def tell(self, what: str, *names: str) -> None:
+    async def control(self, what: str, *names: str) -> None:
         """Kill, pause or resume nodes, all at once; one that is down already stays down."""
-        await asyncio.gather(*(self._ask(do=what, node=name) for name in names), return_exceptions=True)
+        await asyncio.gather(*(self._request(do=what, node=name) for name in names), return_exceptions=True)
 
     async def restart(self, *names: str) -> None:
         """Start nodes again, after draining them if they run.  Raises LocalError, with what the node said."""
-        await asyncio.gather(*(self._ask(do="restart", node=name) for name in names))
+        await asyncio.gather(*(self._request(do="restart", node=name) for name in names))
 
     async def status(self, name: str) -> str:
         """Return how a node is: serving, down, paused, ...; "gone" if it has left."""
-        answer = await self._ask(do="status")
+        answer = await self._request(do="status")
         return str(next((node["state"] for node in answer["nodes"] if node["id"] == name), "gone"))
 
     # -- network
 
     async def cut(self, pairs: Iterable[Pair]) -> None:
         """Cut exactly these links."""
-        await self._ask(do="cut", links=sorted(pairs))
+        await self._request(do="cut", links=sorted(pairs))
 
     async def slow(self, pairs: Iterable[Pair], delay_ms: int, jitter_ms: int = 0, bytes_per_s: int = 0) -> None:
         """Make exactly these links slow."""
-        await self._ask(do="slow", links=sorted(pairs), delay_ms=delay_ms, jitter_ms=jitter_ms, bytes_per_s=bytes_per_s)
+        await self._request(
+            do="slow", links=sorted(pairs), delay_ms=delay_ms, jitter_ms=jitter_ms, bytes_per_s=bytes_per_s
+        )
 
     async def reset(self, pairs: Iterable[Pair]) -> None:
         """Break the connections dialled along these links."""
-        await self._ask(do="reset", links=sorted(pairs))
+        await self._request(do="reset", links=sorted(pairs))
 
     async def heal(self) -> None:
         """Mend every link: none is cut, none is slow."""
-        await self._ask(do="heal")
+        await self._request(do="heal")
 
     # -- clocks and disks
 
@@ -88,14 +90,14 @@ class Cluster:
         self._offsets_ms[name] = offset_ms
         self._write(name)
 
-    def set_disk(self, name: str, **facts: Any) -> None:
+    def set_disk(self, name: str, **stats: Any) -> None:
         """Make a node's disk go wrong in exactly this way; without facts it is healthy."""
-        self._disks[name] = facts
+        self._disks[name] = stats
         self._write(name)
 
     def _write(self, name: str) -> None:
-        facts = {"clock_offset_ms": self._offsets_ms.get(name, 0), **self._disks.get(name, {})}
-        files.replace(self._faults / f"{name}.json", json.dumps(facts).encode())
+        stats = {"clock_offset_ms": self._offsets_ms.get(name, 0), **self._disks.get(name, {})}
+        files.replace(self._faults / f"{name}.json", json.dumps(stats).encode())
 
     # -- afterwards
 
@@ -108,13 +110,13 @@ class Cluster:
         for name in self.names:
             state = await self.status(name)
             if state == "paused":
-                await self.tell("resume", name)
+                await self.control("resume", name)
             elif state != "serving":
                 await self.restart(name)
 
 
 @contextmanager
-def running(config: Config, variables: Mapping[str, str] | None = None) -> Iterator[Cluster]:
+def running(config: Config, variables: Mapping[str, str] | None = None) -> Iterator[FaultCluster]:
     """Run a cluster until the block ends; its processes get these environment variables too.
 
     Raises LocalError, with the last words of the nodes, unless every node serves.
@@ -122,4 +124,4 @@ def running(config: Config, variables: Mapping[str, str] | None = None) -> Itera
     faults = config.data_dir.absolute() / FAULTS
     with daemon.cluster(config, "--proxied", variables={FAULTS_VARIABLE: str(faults), **(variables or {})}):
         faults.mkdir(exist_ok=True)
-        yield Cluster(config)
+        yield FaultCluster(config)

@@ -21,7 +21,7 @@ Pair = tuple[str, str]
 """A link: the node that sends, and the node that receives."""
 
 
-def sides_of(text: str, names: Sequence[str]) -> list[set[str]]:
+def parse_sides(text: str, names: Sequence[str]) -> list[set[str]]:
     """Return the sides that `text` names, and the one of the nodes that it does not name, if any.
 
     Raises InvalidRequest for a node that is not one of `names`, for a side without nodes, and for a single side.
@@ -39,7 +39,7 @@ def sides_of(text: str, names: Sequence[str]) -> list[set[str]]:
     return sides
 
 
-def cuts_of(sides: Sequence[set[str]], *, one_way: bool = False) -> set[Pair]:
+def links_to_cut(sides: Sequence[set[str]], *, one_way: bool = False) -> set[Pair]:
     """Return the links that are cut between these sides; `one_way`: only those that lead out of the first."""
     everyone = sorted(set().union(*sides))
     apart = {pair for pair in permutations(everyone, 2) if not any(side.issuperset(pair) for side in sides)}

@@ -73,10 +73,10 @@ def _as_served(config: Config, before: Config | None, wanted: int) -> Config | N
     file says of them; None if no node has served there.  Raises LocalError if another number of nodes is wanted."""
     from kvnode.server import bootstrap  # and with it storage, which no command needs that only asks a cluster
 
-    note = bootstrap.latest_note(config.data_dir, config.cluster_name, before)
+    note = bootstrap.latest_snapshot(config.data_dir, config.cluster_name, before)
     if note is None:
         return None
-    ring = bootstrap.ring_of(note)
+    ring = bootstrap.parse_ring(note)
     if wanted not in (AUTO, len(ring.nodes)):
         raise LocalError(
             f"the cluster on {config.data_dir} has {len(ring.nodes)} nodes, not {wanted}: start it without --nodes;"
@@ -111,7 +111,7 @@ def source_of(file: Path | None, data_dir: Path | None) -> Path | None:
     candidates = (before, DEFAULT_CONFIG, None if data_dir else DEFAULT_DATA_DIR / CONFIG_FILE)
     found = next((path for path in candidates if path is not None and path.exists()), None)
     if found is not None:
-        refuse_foreign(found)
+        check_file_owner(found)
     return found
 
 
@@ -126,9 +126,9 @@ def cores() -> int:
     return max(1, min(count, quota // period))
 
 
-def refuse_foreign(path: Path) -> None:
+def check_file_owner(path: Path) -> None:
     """Raise LocalError for a configuration that nobody named and a stranger wrote, as one may lie in /tmp."""
-    if stranger := files.stranger(path):
+    if stranger := files.foreign_owner(path):
         raise LocalError(f"{path} belongs to another user ({stranger}): name it with --config {path} if it is meant")
 
 

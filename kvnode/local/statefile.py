@@ -171,17 +171,17 @@ def refuse_second(directory: Path) -> None:
         )
 
 
-def load_own(directory: Path) -> State | None:
+def load_trusted(directory: Path) -> State | None:
     """Do the same for somebody who is going to signal what it names.  Raises LocalError if a stranger wrote it."""
     path = directory / STATE_FILE
-    if path.exists() and (stranger := files.stranger(path)):
+    if path.exists() and (stranger := files.foreign_owner(path)):
         raise LocalError(f"{path} was written by {stranger}, and may name any process: run this command as that user")
     return load(directory)
 
 
 def running(directory: Path) -> State:
     """Return the state of the cluster that runs on `directory`.  Raises LocalError if no supervisor runs there."""
-    state = load_own(directory)
+    state = load_trusted(directory)
     if not is_supervised(directory):
         orphans = state.orphans() if state else ()
         if orphans:
@@ -196,7 +196,7 @@ def running(directory: Path) -> State:
     return state
 
 
-def ask(directory: Path, timeout_s: float, **request: Any) -> dict[str, Any]:
+def send_request(directory: Path, timeout_s: float, **request: Any) -> dict[str, Any]:
     """Send one request to the supervisor of `directory` and return its answer.
 
     Raises LocalError with the supervisor's sentence if it refuses, or if it cannot be reached in `timeout_s`.
@@ -220,7 +220,7 @@ def ask(directory: Path, timeout_s: float, **request: Any) -> dict[str, Any]:
     return answer
 
 
-def children_of(answer: Mapping[str, Any]) -> list[NodeState]:
+def parse_children(answer: Mapping[str, Any]) -> list[NodeState]:
     """Return the nodes, and the gateway if there is one, that an answer of the supervisor tells of."""
     return [NodeState(**child) for child in (*answer["nodes"], answer["gateway"]) if child]
 

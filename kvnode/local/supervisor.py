@@ -101,7 +101,7 @@ class Supervisor:
             for node in self.config.nodes:
                 self._plan_metrics(node)
             names = ", ".join(self.nodes)
-            logs.say_version(f"supervises {names} of cluster {self.config.cluster_name}, data in {self.directory}")
+            logs.log_version(f"supervises {names} of cluster {self.config.cluster_name}, data in {self.directory}")
             self._write_config()
             self._handle_signals()
             if owner:
@@ -199,7 +199,7 @@ class Supervisor:
         """Keep the cluster file as the ring is, and forget nodes that have left it, once their processes have ended."""
         from kvnode.server import bootstrap  # and with it storage, which a supervisor seldom needs
 
-        note = bootstrap.latest_note(self.directory, self.config.cluster_name)
+        note = bootstrap.latest_snapshot(self.directory, self.config.cluster_name)
         if note is None:
             return
         present = {node["name"] for node in note["nodes"]}
@@ -263,8 +263,8 @@ class Supervisor:
     def save(self) -> None:
         """Write the state file; a full disk is reported, the cluster goes on."""
         started = statefile.process_started(os.getpid()) or ""
-        nodes = tuple(node.facts() for node in self.nodes.values())
-        gateway = self.gateway.facts() if self.gateway else None
+        nodes = tuple(node.stats() for node in self.nodes.values())
+        gateway = self.gateway.stats() if self.gateway else None
         state = statefile.State(
             os.getpid(),
             started,
@@ -337,17 +337,17 @@ class Supervisor:
                 self._follow_ring()
             case other:
                 raise LocalError(f'the supervisor knows no request "{other}": it is another version of kvnode')
-        return self.facts()
+        return self.stats()
 
-    def facts(self) -> dict[str, Any]:
+    def stats(self) -> dict[str, Any]:
         """Return what every answer tells: how each process is, and what those that do not serve said last."""
         scheme = "https" if self.config.security.clients == "users" else "http"
         return {
             "metrics": {
                 at.id: f"{scheme}://{at.address}/metrics" for at in self._metrics.values() if at.id in self.nodes
             },
-            "nodes": [asdict(node.facts()) for node in self.nodes.values()],
-            "gateway": asdict(self.gateway.facts()) if self.gateway else None,
+            "nodes": [asdict(node.stats()) for node in self.nodes.values()],
+            "gateway": asdict(self.gateway.stats()) if self.gateway else None,
             "last_words": {child.name: child.last_words() for child in self.children if not child.settled_well},
             "page": f"{self.config.gateway.url}/" if self.gateway and self.gateway.pid else "",
             "cuts": self.network.cuts if self.network else [],

@@ -73,16 +73,16 @@ class _NodeCollector(Collector):
         self._node = node
 
     def collect(self) -> Iterator[Metric]:
-        facts, statistics = self._node.facts(), self._node.statistics
-        who = (self._node.config.cluster_name, facts["node"], facts["version"])
+        stats, statistics = self._node.stats(), self._node.statistics
+        who = (self._node.config.cluster_name, stats["node"], stats["version"])
         yield _family("kvnode_build_info cluster node version", "Who this is; always 1.", {who: 1})
         for name, path, text in _FACTS:
-            fact: Any = reduce(getitem, path.split("."), facts)
+            fact: Any = reduce(getitem, path.split("."), stats)
             values = {(label,): each for label, each in fact.items()} if isinstance(fact, dict) else {(): fact}
             yield _family(name, text, values, 1000 if path.endswith("_ms") else 1)
-        up = {(peer,): state == "up" for peer, state in facts["peers"].items()}
+        up = {(peer,): state == "up" for peer, state in stats["peers"].items()}
         yield _family("kvnode_peer_up peer", "1 while another node is linked and not silent.", up)
-        trips = {(peer,): link["rtt_ms"] for peer, link in facts["links"].items()}
+        trips = {(peer,): link["rtt_ms"] for peer, link in stats["links"].items()}
         yield _family("kvnode_peer_round_trip_seconds peer", "Time of the last heartbeat.", trips, 1000)
         yield _family("kvnode_requests_total kind store_class outcome", "Requests answered.", statistics.requests())
         took = {(kind,): histogram for kind, histogram in statistics.durations.items()}

@@ -26,7 +26,7 @@ class Routes:
 
     def __init__(self, node: Node) -> None:
         self._node = node
-        self._host = node.config.nodes[node.view.home].host.lower()
+        self._host = node.config.nodes[node.view.local].host.lower()
         self._text, self._made_s = "", -math.inf
 
     def answer(self, request: Request) -> Response:

@@ -34,7 +34,7 @@ from kvclient.wire.frames import (
     HEADER_BYTES,
     Decoder,
     FrameError,
-    fits_check,
+    check_fits,
     join,
     pack,
 )
@@ -53,7 +53,7 @@ REASON_CHARACTERS_MAX: Final = 500
 
 _log = logging.getLogger(__name__)
 
-_OWN_KINDS: Final = (*m.GREETINGS, *m.HEARTBEATS)
+_OWN_KINDS: Final = (*m.HANDSHAKES, *m.HEARTBEATS)
 """What is for the link itself."""
 _OWN: Final = frozenset[type[Message]](_OWN_KINDS)
 _read_stranger: Final = m.reader(_OWN_KINDS)
@@ -116,7 +116,7 @@ class PeerHandler(Protocol):
     def on_batch(self, link: Link, batch: list[Any]) -> None:
         """Take the messages of one frame.  Raises MessageError for malformed content: the link is closed with it."""
 
-    def on_heartbeat(self, index: int, pulse: m.Pulse) -> None:
+    def on_heartbeat(self, index: int, pulse: m.HeartbeatReply) -> None:
         """Hear that node `index` has answered a heartbeat, so everything that was sent to it before that was sent has
         been received; and how the node is."""
 
@@ -139,7 +139,7 @@ class Owner(Protocol):
     def answer_ping(self, link: Link, sent_ns: int) -> Message:
         """Return the answer to a PING."""
 
-    def on_pulse(self, link: Link, pulse: m.Pulse) -> None:
+    def on_heartbeat_reply(self, link: Link, pulse: m.HeartbeatReply) -> None:
         """The answer to our PING, on a link that we dialled."""
 
     def may_read(self, link: Link, data: bytes) -> bool:
@@ -169,17 +169,49 @@ class Link(asyncio.Protocol):
     """
 
     __slots__ = (
-        "_advanced", "_asked", "_call_soon", "_decoder", "_frame_s", "_full_s", "_greeting_s", "_heard",
-        "_is_greeted", "_is_held", "_is_reading", "_limits", "_linger_s", "_loop", "_on_batch",
-        "_outbox", "_outbox_bytes", "_outbox_bytes_max", "_owner", "_pings", "_silence_s_max",
-        "_transport", "code", "facts", "idle_s", "index", "is_admitted", "is_dialled", "is_full", "is_open",
-        "is_waiting", "kind", "quiet_s", "reason", "requests", "user", "was_dismissed",
+        "_advanced",
+        "_asked",
+        "_call_soon",
+        "_decoder",
+        "_frame_s",
+        "_full_s",
+        "_greeting_s",
+        "_heard",
+        "_is_greeted",
+        "_is_held",
+        "_is_reading",
+        "_limits",
+        "_linger_s",
+        "_loop",
+        "_on_batch",
+        "_outbox",
+        "_outbox_bytes",
+        "_outbox_bytes_max",
+        "_owner",
+        "_pings",
+        "_silence_s_max",
+        "_transport",
+        "code",
+        "idle_s",
+        "index",
+        "is_admitted",
+        "is_dialled",
+        "is_full",
+        "is_open",
+        "is_waiting",
+        "kind",
+        "quiet_s",
+        "reason",
+        "requests",
+        "stats",
+        "user",
+        "was_dismissed",
     )  # fmt: skip
 
     def __init__(self, owner: Owner, limits: Limits, *, dialled_index: int = -1) -> None:
         self.kind = ""
         self.index = dialled_index
-        self.facts: dict[str, Any] = {}
+        self.stats: dict[str, Any] = {}
         self.code = self.reason = ""
         self.requests = 0
         self.user: Any = None
@@ -234,7 +266,7 @@ class Link(asyncio.Protocol):
         is there leaves now, so that it shows whether the other side reads."""
         packed_bytes = len(self._outbox[-1])
         try:
-            fits_check(packed_bytes, self._limits.frame_bytes_max)
+            check_fits(packed_bytes, self._limits.frame_bytes_max)
         except FrameError as error:
             del self._outbox[-1]
             self._outbox_bytes -= packed_bytes
@@ -468,8 +500,8 @@ class Link(asyncio.Protocol):
             if self._pings > PINGS_MAX:
                 raise MessageError(f"more than {PINGS_MAX} PINGs came at once")
             self.send(self._owner.answer_ping(self, message.sent_ns))
-        elif self.is_admitted and self.is_dialled and isinstance(message, m.Pulse):
-            self._owner.on_pulse(self, message)
+        elif self.is_admitted and self.is_dialled and isinstance(message, m.HeartbeatReply):
+            self._owner.on_heartbeat_reply(self, message)
         elif not self._is_greeted and isinstance(message, m.Welcome if self.is_dialled else m.Hello):
             self._is_greeted = True
             self._owner.on_greeting(self, message.fields)

@@ -28,7 +28,7 @@ from contextlib import AsyncExitStack
 from statistics import median
 from typing import Any, Final, NamedTuple
 
-from kvclient.wire.messages import WELCOME_FIELDS, Hello, Message, MessageError, Ping, Pong, Pulse
+from kvclient.wire.messages import WELCOME_FIELDS, HeartbeatReply, Hello, Message, MessageError, Ping, Pong
 from kvnode.config import Limits
 from kvnode.net.connection import Link, PeerHandler
 from kvnode.net.listener import greeting_check, node_fields_check
@@ -240,7 +240,7 @@ class Dialer:
         """Judge a WELCOME; if it is good, the peer is up as soon as it has told the time."""
         greeting_check("WELCOME", welcome, WELCOME_FIELDS)
         node_fields_check("WELCOME", welcome)
-        link.kind, link.facts = "node", welcome
+        link.kind, link.stats = "node", welcome
         refusal = self._handler.accept_welcome(link.index, welcome)
         if refusal is not None:
             link.close(refusal.code, refusal.text)
@@ -254,9 +254,9 @@ class Dialer:
         """Answer, though the side that dialled asks."""
         return Pong(sent_ns, self._runtime.clock.machine_ms())
 
-    def on_pulse(self, link: Link, pulse: Pulse) -> None:
+    def on_heartbeat_reply(self, link: Link, pulse: HeartbeatReply) -> None:
         """Take one sample, for the answerer read its clock about half a round trip ago, and how the node is."""
-        latest_ms = max(pulse.time_ms, pulse.shown_ms)
+        latest_ms = max(pulse.time_ms, pulse.majority_time_ms)
         if latest_ms > _MS_MAX:
             raise MessageError(f"a clock that says {latest_ms} ms")
         clock = self._runtime.clock

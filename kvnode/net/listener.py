@@ -26,13 +26,13 @@ from kvclient.wire.messages import (
     IDLE,
     NODE_FIELDS,
     PROTOCOL_VERSION,
+    HeartbeatReply,
     Message,
     MessageError,
     Pong,
-    Pulse,
     Welcome,
-    fields_check,
-    shown,
+    check_fields,
+    short_repr,
 )
 from kvnode.config import Limits
 from kvnode.net.buffer_budget import Held
@@ -159,10 +159,10 @@ class Listener:
         greeting_check("HELLO", hello, HELLO_FIELDS)
         role = hello["role"]
         if role not in ("client", "node"):
-            raise MessageError(f'HELLO has role = {shown(role)}, expected "client" or "node"')
+            raise MessageError(f'HELLO has role = {short_repr(role)}, expected "client" or "node"')
         if role == "node":
             node_fields_check("HELLO", hello)
-        link.kind, link.facts = role, hello
+        link.kind, link.stats = role, hello
         self._handler.admit(link, hello, partial(self._answer, link))
 
     def answer_ping(self, link: Link, sent_ns: int) -> Message:
@@ -170,10 +170,10 @@ class Listener:
         time that this node goes by (R24)."""
         clock = self._runtime.clock
         if link.kind == "node":
-            return Pulse(sent_ns, clock.machine_ms(), *self._handler.pulse())
+            return HeartbeatReply(sent_ns, clock.machine_ms(), *self._handler.pulse())
         return Pong(sent_ns, clock.wall_ms())
 
-    def on_pulse(self, link: Link, pulse: Pulse) -> None:
+    def on_heartbeat_reply(self, link: Link, pulse: HeartbeatReply) -> None:
         """Ignore: the side that dialled asks."""
 
     def may_read(self, link: Link, data: bytes) -> bool:
@@ -275,15 +275,15 @@ def greeting_check(kind: str, fields: dict[str, Any], expected: dict[str, type])
         raise MessageError(
             f"the other side speaks protocol {protocol}, this node speaks {PROTOCOL_VERSION}; run one version on both"
         )
-    fields_check(kind, {"version": 1, **fields}, {"version": int, **expected})
+    check_fields(kind, {"version": 1, **fields}, {"version": int, **expected})
 
 
 def node_fields_check(kind: str, fields: dict[str, Any]) -> None:
     """Raise MessageError unless the identity of a node is there, with numbers of 64 bits and a possible address."""
-    fields_check(kind, fields, NODE_FIELDS)
+    check_fields(kind, fields, NODE_FIELDS)
     for name, expected_type in NODE_FIELDS.items():
         if expected_type is int and not 0 <= fields[name] <= _UINT64_MAX:
-            raise MessageError(f"{kind} has {name} = {shown(fields[name])}, expected a number of 0 to 2^64 - 1")
+            raise MessageError(f"{kind} has {name} = {short_repr(fields[name])}, expected a number of 0 to 2^64 - 1")
     host, port = fields.get("host", ""), fields.get("port", 0)  # earlier versions tell neither
     if not (type(host) is str and host.isprintable() and type(port) is int and 0 <= port <= _PORT_MAX):
-        raise MessageError(f"{kind} has host = {shown(host)} and port = {shown(port)}, which nobody can dial")
+        raise MessageError(f"{kind} has host = {short_repr(host)} and port = {short_repr(port)}, which nobody can dial")

@@ -63,7 +63,7 @@ class Doorstep(asyncio.Protocol):
         if not self._link.is_open:
             return
         channel = Channel(self._link, self._context, is_server=True)
-        channel.stand_before(self._transport)
+        channel.attach(self._transport)
         self._link.go_over(cast(asyncio.Transport, channel))
         self._transport.set_protocol(channel)
         self._transport.resume_reading()

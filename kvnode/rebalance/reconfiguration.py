@@ -19,19 +19,19 @@ from typing import Any, Final
 
 from kvclient.wire import messages as m
 from kvclient.wire.values import NO_VERSION, Ballot
-from kvnode.cluster.epochs import Epochs, decided
+from kvnode.cluster.epochs import Epochs, parse_decision
 from kvnode.cluster.identity import Identities
 from kvnode.cluster.peers import Link
-from kvnode.cluster.rpc import Conversation, Conversations, Steps
+from kvnode.cluster.rpc import Rpc, RpcTable, Steps
 from kvnode.cluster.validation import is_ballot
 from kvnode.cluster.view import ring_key
 from kvnode.coordinator.request import Request
 from kvnode.coordinator.strong.rounds import Strong
 from kvnode.core import membership
-from kvnode.core.membership import Candidate, Epoch, Refusal
+from kvnode.core.membership import Candidate, ChangeRejected, Epoch
 from kvnode.core.model.operation import APPLIED, CHECK_ABSENT, CONFLICT, Edit, Operation, Result
 from kvnode.core.ring import RingNode, RingRecord
-from kvnode.rebalance.streaming import HandOver
+from kvnode.rebalance.streaming import Streaming
 from kvnode.runtime import Runtime
 
 _STEP_S: Final = 0.5
@@ -43,21 +43,21 @@ _WITHOUT_QUORUM_S: Final = 30.0
 Reports = dict[str, dict[str, Any]]
 
 
-class RingChange:
+class Reconfiguration:
     """The changes that this node is asked for, and those that it carries on."""
 
     def __init__(
         self,
-        conversations: Conversations,
+        rpcs: RpcTable,
         epochs: Epochs,
         identities: Identities,
-        handover: HandOver,
+        handover: Streaming,
         strong: Strong,
         runtime: Runtime,
     ) -> None:
-        self._conversations = conversations
-        self._peers = conversations.peers
-        self._view = conversations.peers.view
+        self._rpcs = rpcs
+        self._peers = rpcs.peers
+        self._view = rpcs.peers.view
         self._epochs = epochs
         self._identities = identities
         self._handover = handover
@@ -70,13 +70,13 @@ class RingChange:
 
     def handlers(self) -> dict[type[m.Message], Any]:
         """Return the handler of each message kind that this takes."""
-        return {m.Progress: self.on_progress, m.Report: self._conversations.on_reply}
+        return {m.Progress: self.on_progress, m.ProgressReply: self._rpcs.on_reply}
 
     # -- what nodes say
 
     def on_progress(self, link: Link, progress: m.Progress) -> None:
         """Say how far this node is."""
-        link.send(m.Report(progress.number, self.report()))
+        link.send(m.ProgressReply(progress.number, self.report()))
 
     def report(self) -> dict[str, Any]:
         """Return how far this node is."""
@@ -89,107 +89,111 @@ class RingChange:
             "leaving": len(self._handover.leaving),
             "bytes": self._handover.stored_bytes,
             "promised": bytes(self._handover.promised),
-            "waiting": [[list(who.node), list(who.address), silent_s] for who, silent_s in self._identities.waiting()],
+            "waiting": [
+                [list(who.node), list(who.address), silent_s] for who, silent_s in self._identities.candidates()
+            ],
         }
 
-    def _gather(self, talk: Conversation) -> Generator[Any, Any, Reports]:
+    def _gather(self, rpc: Rpc) -> Generator[Any, Any, Reports]:
         """Ask every node how far it is; return what those say that answer, this one among them."""
         names = self._view.names
-        reports = {names[self._view.home]: self.report()}
+        reports = {names[self._view.local]: self.report()}
         others = tuple(index for index in self._view.others if names[index] not in self._outdated())
-        talk.ask(others, self._clock.monotonic_s() + _REPORT_S, _progress)
+        rpc.send(others, self._clock.monotonic_s() + _REPORT_S, _progress)
         for _ in others:
             index, answer = yield
-            if isinstance(answer, m.Report):
-                reports[names[index]] = _checked(answer.facts)
+            if isinstance(answer, m.ProgressReply):
+                reports[names[index]] = _checked(answer.stats)
         return reports
 
     def _outdated(self) -> list[str]:
         """Return the linked nodes of an earlier version, which would end a link over a question about rings."""
         nodes = [self._peers.nodes[index] for index in self._view.others]
-        return [node.name for node in nodes if node.link is not None and node.version < m.KNOWS_CHANGES]
+        return [node.name for node in nodes if node.link is not None and node.version < m.MIN_VERSION_MEMBERSHIP]
 
     # -- what people ask for
 
-    def change(self, request: Request, change: m.Change) -> None:
+    def change(self, request: Request, change: m.ChangeMembership) -> None:
         """Answer a CHANGE: with the ring that follows, how things are, or why not."""
-        talk = self._conversations.begin(request)
-        talk.run(self._change(talk, request, change))
+        rpc = self._rpcs.begin(request)
+        rpc.run(self._change(rpc, request, change))
 
-    def _change(self, talk: Conversation, request: Request, change: m.Change) -> Steps:
-        reports = yield from self._gather(talk)
+    def _change(self, rpc: Rpc, request: Request, change: m.ChangeMembership) -> Steps:
+        reports = yield from self._gather(rpc)
         before = self._view.membership
         try:
             after = self._next(before, reports, change) if change.what else before
-        except Refusal as refusal:
-            request.answer(m.Result(request.number, {"refused": str(refusal)}))
+        except ChangeRejected as refusal:
+            request.reply(m.Result(request.number, {"refused": str(refusal)}))
             return
-        if after is not before and not change.options & m.CHANGE_TRY:
-            request.has_left = True
-            failure = yield from self._propose(talk, after)
+        if after is not before and not change.options & m.CHANGE_DRY_RUN:
+            request.may_have_effect = True
+            failure = yield from self._propose(rpc, after)
             if failure:
-                request.answer(m.Result(request.number, {"refused": failure}))
+                request.reply(m.Result(request.number, {"refused": failure}))
                 return
-        request.answer(m.Result(request.number, self._facts(after, reports)))
+        request.reply(m.Result(request.number, self._facts(after, reports)))
 
-    def _next(self, epoch: Epoch, reports: Reports, change: m.Change) -> Epoch:
+    def _next(self, epoch: Epoch, reports: Reports, change: m.ChangeMembership) -> Epoch:
         """Return the ring that a change leads to.  Raises Refusal."""
         voters, up = self._view.of_key(ring_key(epoch.number)).voters, self._peers.up
-        if not voters.are_enough(up):
+        if not voters.can_complete_round(up):
             count, nodes = (up & voters.members).bit_count(), voters.members.bit_count()
-            raise Refusal(
+            raise ChangeRejected(
                 f"{count} of {nodes} nodes can be reached, and more than half must agree on a ring: start others first,"
                 ' or see "A machine is dead" in docs/operations.md'
             )
         if change.what == "abort":
-            return membership.aborted(epoch)
+            return membership.abort_change(epoch)
         membership.check_idle(epoch)
         is_up = change.node in reports
         is_gone = change.what in ("leave", "replace") and not is_up
         self._check_ready(epoch, reports, waits=not is_gone)  # others may wait for just that node
-        epoch = membership.bound(epoch, self._ids(reports))
+        epoch = membership.bind_node_ids(epoch, self._ids(reports))
         waiting = {name: who for name, (who, _) in self._waiting(reports).items()}
-        loses = bool(change.options & m.CHANGE_LOSES)
+        loses = bool(change.options & m.CHANGE_ACCEPT_LOSS)
         if change.what == "join":
             membership.check_new(epoch, change.node)
             if change.node not in waiting:
                 raise _not_asking(change.node)
-            return membership.joined(epoch, waiting[change.node])
+            return membership.begin_join(epoch, waiting[change.node])
         if change.what == "leave":
             is_dead = bool(change.options & m.CHANGE_DEAD)
             if is_dead and is_up:
-                raise Refusal(f"{change.node} is up: it can hand over what it has, so let it leave without --dead")
+                raise ChangeRejected(
+                    f"{change.node} is up: it can hand over what it has, so let it leave without --dead"
+                )
             if not is_dead and not is_up and epoch.member(change.node):
-                raise Refusal(
+                raise ChangeRejected(
                     f"{change.node} does not answer: start it, so that it can hand over what it has; if it is gone for"
                     f" good, `kvnode leave {change.node} --dead`"
                 )
-            return membership.left(epoch, change.node, is_dead=is_dead, accepts_loss=loses)
+            return membership.begin_leave(epoch, change.node, is_dead=is_dead, accepts_loss=loses)
         if change.what == "replace":
             by = change.by or change.node
-            membership.check_place(epoch, change.node, by)
+            membership.check_replaceable(epoch, change.node, by)
             if by == change.node and is_up:
-                raise Refusal(
+                raise ChangeRejected(
                     f"{by} is up, with all that it has: there is nothing to replace; `kvnode replace {by} NEW` gives"
                     " its place to another node"
                 )
             if by not in waiting:
                 raise _not_asking(by)
-            return membership.replaced(epoch, change.node, waiting[by], is_dead=not is_up, accepts_loss=loses)
+            return membership.begin_replace(epoch, change.node, waiting[by], is_dead=not is_up, accepts_loss=loses)
         if change.what == "apply":
-            return membership.applied(epoch, _wanted(change.ring), waiting)
-        raise Refusal(f"there is no change {change.what!r}")
+            return membership.begin_apply(epoch, _wanted(change.ring), waiting)
+        raise ChangeRejected(f"there is no change {change.what!r}")
 
     def _check_ready(self, epoch: Epoch, reports: Reports, *, waits: bool) -> None:
         """Raise Refusal if some node could not follow another change now; `waits`: or is busy with the one before."""
         if outdated := self._outdated():
-            raise Refusal(
+            raise ChangeRejected(
                 f"upgrade {' and '.join(outdated)} first: an earlier version runs there, which cannot follow a change"
             )
         busy = [name for name, report in reports.items() if report["leaving"] or report["epoch"] != epoch.number]
         if busy and waits:
             names = " and ".join(sorted(busy))
-            raise Refusal(f"what {names} owned before ring {epoch.number} is still being let go: wait a moment")
+            raise ChangeRejected(f"what {names} owned before ring {epoch.number} is still being let go: wait a moment")
 
     def _ids(self, reports: Reports) -> dict[str, int]:
         """Return the id of each node: what it says itself if it serves, else that which more than half of the others
@@ -206,7 +210,7 @@ class RingChange:
         """Return who asks any node to come in, by name, and for how many seconds it has not: it knows only nodes of its
         cluster file, and perhaps not this one."""
         epoch, found = self._view.membership, dict[str, tuple[Candidate, float]]()
-        known = {*epoch.dead, *epoch.former, *(node.node_id for node in epoch.living)}
+        known = {*epoch.dead, *epoch.former, *(node.node_id for node in epoch.live_nodes)}
         for node, (host, port), silent_s in chain.from_iterable(report["waiting"] for report in reports.values()):
             who = RingNode(*node)
             if who.node_id not in known and (who.id not in found or silent_s < found[who.id][1]):
@@ -216,7 +220,7 @@ class RingChange:
     def _facts(self, epoch: Epoch, reports: Reports) -> dict[str, Any]:
         """Return what people are shown of a ring."""
         ring = epoch.next or epoch.ring
-        shares, there = membership.shares(ring), {*reports, *self._outdated()}
+        shares, there = membership.partition_counts(ring), {*reports, *self._outdated()}
         return {
             "epoch": epoch.number,
             "is_joint": epoch.is_joint,
@@ -236,7 +240,7 @@ class RingChange:
                 }
                 for node, state, stays in membership.roles(epoch)
             ],
-            "gets": dict(membership.moves(epoch)) if epoch.is_joint else {},
+            "gets": dict(membership.incoming_partitions(epoch)) if epoch.is_joint else {},
             "progress": {
                 name: {field: report.get(field, 0) for field in ("epoch", "have", "wanted", "leaving", "bytes")}
                 for name, report in reports.items()
@@ -259,7 +263,7 @@ class RingChange:
             return []
         if not epoch.is_joint:
             return [f"{name} lets go of what others own now" for name, report in reports.items() if report["leaving"]]
-        said = [f"{node.id} does not answer" for node in epoch.living if node.id not in reports]
+        said = [f"{node.id} does not answer" for node in epoch.live_nodes if node.id not in reports]
         for name, report in reports.items():
             if report["epoch"] != epoch.number:
                 said.append(f"{name} has not adopted ring {epoch.number}")
@@ -269,13 +273,13 @@ class RingChange:
 
     # -- which ring follows
 
-    def _propose(self, talk: Conversation, epoch: Epoch) -> Generator[Any, Any, str]:
+    def _propose(self, rpc: Rpc, epoch: Epoch) -> Generator[Any, Any, str]:
         """Let it be decided that a ring follows the present one; return why it does not, or ""."""
         key, now_ms = ring_key(self._view.membership.number), self._clock.wall_ms()
         edit = Edit(CHECK_ABSENT, NO_VERSION, b"\0" + epoch.pack(), 0)
         series = self._rng.getrandbits(64).to_bytes(8, "big")
-        operation = Operation((edit,), series, 1, 1, 1, now_ms, now_ms + _PROPOSE_MS, talk.tell)
-        talk.renew(inf)
+        operation = Operation((edit,), series, 1, 1, 1, now_ms, now_ms + _PROPOSE_MS, rpc.notify)
+        rpc.renew(inf)
         self._strong.submit(key, self._view.of_key(key), operation)
         self._strong.start_ready()
         result: Result = yield
@@ -283,47 +287,47 @@ class RingChange:
             self._epochs.take(epoch)
             return ""
         if result.kind == CONFLICT:
-            other = decided(result.body)
+            other = parse_decision(result.body)
             self._epochs.take(other)
             return "" if other == epoch else f"ring {other.number} was decided meanwhile: {membership.describe(other)}"
         return f"it is not known whether that was decided ({result.code}): `kvnode ring` says what became of it"
 
     # -- carrying it on
 
-    def sweep(self, now_s: float) -> None:
+    def tick(self, now_s: float) -> None:
         """Carry on what is under way, if that is this node's turn."""
-        if not self._view.membership.is_joint or not self._is_first():
+        if not self._view.membership.is_joint or not self._is_driver():
             self._served_s = now_s
             return
         if now_s < self._next_s or self._is_driving:
             return
         self._next_s, self._is_driving = now_s + _STEP_S, True
-        talk = self._conversations.begin()
-        talk.run(self._carry_on(talk))
+        rpc = self._rpcs.begin()
+        rpc.run(self._carry_on(rpc))
 
-    def _is_first(self) -> bool:
+    def _is_driver(self) -> bool:
         """Return whether no other member of the present ring comes before this one that is up and goes by it: one whose
         disk has failed may never do so."""
         names, epoch, peers = self._view.names, self._view.membership, self._peers
         for name in sorted(node.id for node in epoch.ring.nodes if node.node_id not in epoch.dead):
             index = names.index(name)
-            if index == self._view.home:
+            if index == self._view.local:
                 return True
             if peers.up >> index & 1 and peers.nodes[index].epoch in (None, epoch.number):
                 return False
         return False
 
-    def _carry_on(self, talk: Conversation) -> Steps:
+    def _carry_on(self, rpc: Rpc) -> Steps:
         try:
-            reports = yield from self._gather(talk)
+            reports = yield from self._gather(rpc)
             epoch = self._view.membership
             if not epoch.is_joint:
                 return
             if self._may_follow(reports):
                 promised = max(Ballot(report["promised"]) for report in reports.values())
-                yield from self._propose(talk, membership.finished(epoch, promised))
-            elif self._takes_service_away(reports):
-                yield from self._propose(talk, membership.aborted(epoch))
+                yield from self._propose(rpc, membership.finish_change(epoch, promised))
+            elif self._blocks_quorum(reports):
+                yield from self._propose(rpc, membership.abort_change(epoch))
         finally:
             self._is_driving = False
 
@@ -335,21 +339,23 @@ class RingChange:
             for name, report in reports.items()
             if report["epoch"] == number and report["have"] == report["wanted"]
         )
-        return all(not voters.joining or voters.may_follow(whole) for voters in self._view.voters)
+        return all(not voters.joining or voters.can_finish_change(whole) for voters in self._view.voters)
 
-    def _takes_service_away(self, reports: Reports) -> bool:
+    def _blocks_quorum(self, reports: Reports) -> bool:
         """Return whether some key has been without its quorum for long that would have one in the old ring.  Who is
         linked and cannot follow, because its disk has failed, is none of a quorum."""
         view, now_s, up = self._view, self._clock.monotonic_s(), self._peers.up
         number, names = view.membership.number, view.names
         part = sum(1 << names.index(name) for name, report in reports.items() if report["epoch"] == number)
-        if all(voters.are_enough(part) or not voters.old.are_enough(up) for voters in self._view.voters):
+        if all(
+            voters.can_complete_round(part) or not voters.old.can_complete_round(up) for voters in self._view.voters
+        ):
             self._served_s = now_s
         return now_s - self._served_s > _WITHOUT_QUORUM_S
 
 
-def _not_asking(name: str) -> Refusal:
-    return Refusal(
+def _not_asking(name: str) -> ChangeRejected:
+    return ChangeRejected(
         f"{name} does not ask to join: start it with `kvnode node {name}`, an empty data directory, and a certificate"
         " of this cluster, which `kvnode certs` makes once the cluster file names it"
     )
@@ -359,20 +365,20 @@ def _wanted(packed: bytes) -> RingRecord:
     try:
         return membership.unpack_ring(packed)
     except ValueError as error:
-        raise Refusal(str(error)) from error
+        raise ChangeRejected(str(error)) from error
 
 
 def _progress(number: int, epoch: int) -> m.Progress:
     return m.Progress(number)
 
 
-def _checked(facts: dict[str, Any]) -> dict[str, Any]:
+def _checked(stats: dict[str, Any]) -> dict[str, Any]:
     """Return what another node has reported.  Raises MessageError if it cannot be."""
-    numbers = [facts.get(field) for field in ("epoch", "have", "wanted", "leaving")]
-    if any(type(number) is not int for number in numbers) or type(facts.get("ids")) is not dict:
+    numbers = [stats.get(field) for field in ("epoch", "have", "wanted", "leaving")]
+    if any(type(number) is not int for number in numbers) or type(stats.get("ids")) is not dict:
         raise m.MessageError("a report without its numbers")
-    if type(promised := facts.get("promised")) is not bytes or (promised and not is_ballot(promised)):
+    if type(promised := stats.get("promised")) is not bytes or (promised and not is_ballot(promised)):
         raise m.MessageError("a report without a ballot")
-    if type(facts.get("waiting")) is not list:
+    if type(stats.get("waiting")) is not list:
         raise m.MessageError("a report without those who wait to be let in")
-    return facts
+    return stats

@@ -25,15 +25,15 @@ import msgpack  # type: ignore[import-untyped]
 from kvclient.wire import messages as m
 from kvclient.wire.values import NO_BALLOT, Ballot
 from kvnode.cluster.peers import Link
-from kvnode.cluster.rpc import Conversation, Conversations, Steps
+from kvnode.cluster.rpc import Rpc, RpcTable, Steps
 from kvnode.cluster.validation import is_ballot
 from kvnode.cluster.view import EPOCH, RING_PREFIX, Placement
 from kvnode.coordinator.strong.rounds import Strong
 from kvnode.core.model.operation import ACCEPT_AGAIN
-from kvnode.core.model.record import EMPTY_IMAGE, Entry, Image
+from kvnode.core.model.record import EMPTY_KEY_STATE, Entry, KeyState
 from kvnode.core.quorum import Voters
-from kvnode.repair.anti_entropy.responder import ANSWER_S, Delivery, Records, Sending
-from kvnode.replica.acceptor import Acceptor, record_of
+from kvnode.repair.anti_entropy.responder import ANSWER_S, Delivery, Responder, Sending
+from kvnode.replica.acceptor import Acceptor, make_repair_record
 from kvnode.replica.register_cache import Registers
 from kvnode.runtime import Clock
 from kvnode.storage.engine import Engine
@@ -57,22 +57,22 @@ _TURN_S: Final = 0.2
 """How long each owner leaves a proposal to those before it."""
 
 
-class HandOver:
+class Streaming:
     """What this node gives to others, gets from them, and lets go."""
 
     def __init__(
         self,
-        conversations: Conversations,
+        rpcs: RpcTable,
         engine: Engine,
         registers: Registers,
         acceptor: Acceptor,
-        records: Records,
+        records: Responder,
         strong: Strong,
         clock: Clock,
     ) -> None:
-        self._conversations = conversations
-        self._peers = conversations.peers
-        self._view = conversations.peers.view
+        self._rpcs = rpcs
+        self._peers = rpcs.peers
+        self._view = rpcs.peers.view
         self._engine = engine
         self._registers = registers
         self._acceptor = acceptor
@@ -94,7 +94,7 @@ class HandOver:
 
     def handlers(self) -> dict[type[m.Message], Any]:
         """Return the handler of each message kind that this takes."""
-        return {m.Handed: self.on_handed}
+        return {m.PartitionStreamed: self.on_handed}
 
     def start(self) -> None:
         """Go on where an earlier process has ended."""
@@ -107,7 +107,7 @@ class HandOver:
         if self._view.membership.is_joint:
             self._registers.when_written(self._begin)
         elif self._view.membership.number > EPOCH and self._engine.load_meta(_LEFT) != self._mark:
-            self._let_go()
+            self._start_cleanup()
 
     # -- another ring
 
@@ -129,8 +129,8 @@ class HandOver:
                 view.epoch = number
                 then()
 
-        talk = self._conversations.begin()
-        talk.run(self._clear(number, partial(self._engine.put_meta, _ENTERED, mark, sync=True, then=on_durable)))
+        rpc = self._rpcs.begin()
+        rpc.run(self._clear(number, partial(self._engine.put_meta, _ENTERED, mark, sync=True, callback=on_durable)))
 
     def _clear(self, number: int, then: Callable[[], None]) -> Steps:
         for partition in filter(self._is_new_to_some, range(self._view.partitions)):
@@ -138,8 +138,8 @@ class HandOver:
                 for key, image in rows:
                     self._registers.drop(key)
                     if image.overlay and not self._acceptor.is_old(key, image.overlay):
-                        kept = EMPTY_IMAGE._replace(overlay=image.overlay)  # it may be nowhere else
-                        self._engine.put(key, kept, sync=False, then=None)
+                        kept = EMPTY_KEY_STATE._replace(overlay=image.overlay)  # it may be nowhere else
+                        self._engine.put(key, kept, sync=False, callback=None)
                 yield _PAUSE_S
                 if self._view.membership.number != number:
                     return
@@ -148,7 +148,7 @@ class HandOver:
     def on_epoch(self) -> None:
         """Begin what the present ring asks for."""
         for partition in self._heard:
-            self._engine.remove_meta(f"{_HANDED}{partition}", sync=False, then=None)
+            self._engine.remove_meta(f"{_HANDED}{partition}", sync=False, callback=None)
         self._noted.clear()
         self._heard.clear()
         self._expect()
@@ -158,7 +158,7 @@ class HandOver:
         if self._view.membership.is_joint:
             self._registers.when_written(self._begin)
         else:
-            self._let_go()
+            self._start_cleanup()
 
     @property
     def _mark(self) -> bytes:
@@ -169,14 +169,14 @@ class HandOver:
         return any(map(self._is_new_to, self._view.placements(partition)))
 
     def _is_new_to(self, placement: Placement) -> bool:
-        return bool(placement.voters.newcomers & self._view.home_bit)
+        return bool(placement.voters.joining_only & self._view.local_bit)
 
     # -- giving
 
     def _begin(self) -> None:
         """Hand over to every new owner what this node owns with the present ones."""
         self._promised = self._registers.promised()
-        home = self._view.home
+        home = self._view.local
         wanted: dict[int, list[int]] = {}
         for partition in range(self._view.partitions):
             joining = 0
@@ -190,8 +190,8 @@ class HandOver:
             first = len(partitions) * home // len(self._view.names)
             left = iter(partitions[first:] + partitions[:first])
             for _ in range(_AT_ONCE):
-                talk = self._conversations.begin()
-                talk.run(self._give(Delivery(talk, index), left))
+                rpc = self._rpcs.begin()
+                rpc.run(self._give(Delivery(rpc, index), left))
 
     def _give(self, delivery: Delivery, partitions: Iterator[int]) -> Steps:
         """Hand partitions over, one after the other, until the ring is another.
@@ -200,7 +200,7 @@ class HandOver:
         """
         for partition in partitions:
             while not (yield from self._give_partition(delivery, partition)):
-                if delivery.talk.epoch != self._view.epoch:
+                if delivery.rpc.epoch != self._view.epoch:
                     return
                 yield _RETRY_S
 
@@ -209,34 +209,36 @@ class HandOver:
         prefix, promised = partition.to_bytes(2, "big"), self._promised
         after, is_last = prefix, False
         while not is_last:
-            rows, is_last = self._registers.some_rows(after, prefix + b"\xff", _ROWS, _BYTES, is_shown=True)
+            rows, is_last = self._registers.some_rows(after, prefix + b"\xff", _ROWS, _BYTES, durable_only=True)
             wanted = [(key, image) for key, image in rows if self._is_for(key, delivery.index)]
             undecided = {key: image.accepted_ballot for key, image in wanted if image.accepted_ballot}
             promised = max([promised, *[image.promised for _, image in rows]])
-            if undecided and not (yield from self._decide(delivery.talk, undecided)):
+            if undecided and not (yield from self._decide(delivery.rpc, undecided)):
                 return False
-            records = [_whole(key, self._registers.shown(key) if key in undecided else image) for key, image in wanted]
+            records = [
+                _whole(key, self._registers.durable(key) if key in undecided else image) for key, image in wanted
+            ]
             if not (yield from self._records.send(delivery, [record for record in records if any(record[1:])])):
                 return False
             if not is_last:
                 after = rows[-1][0] + b"\0"
                 yield _PAUSE_S
-        answer = yield from self._records.ask(delivery, m.Handed, partition, promised)
-        return isinstance(answer, m.Recorded)
+        answer = yield from self._records.ask(delivery, m.PartitionStreamed, partition, promised)
+        return isinstance(answer, m.RecordsReply)
 
     def _is_for(self, key: bytes, index: int) -> bool:
         """Return whether this node hands a key to another."""
         voters = self._view.of_key(key).voters
-        return bool(voters.joining >> index & 1 and voters.members >> self._view.home & 1)
+        return bool(voters.joining >> index & 1 and voters.members >> self._view.local & 1)
 
-    def _decide(self, talk: Conversation, undecided: dict[bytes, Ballot]) -> Generator[Any, Any, bool]:
+    def _decide(self, rpc: Rpc, undecided: dict[bytes, Ballot]) -> Generator[Any, Any, bool]:
         """Wait until proposals are decided; False if the ring is another before.
 
         Mostly somebody is at it.  What nobody finishes takes a round in the joint ring, of one owner after the other:
         all at once would outbid each other, and whoever writes the key.
         """
         left, since_s = dict(undecided), self._clock.monotonic_s()
-        while talk.epoch == self._view.epoch:
+        while rpc.epoch == self._view.epoch:
             for key, ballot in list(left.items()):
                 image = self._registers.known(key)
                 if not image.accepted_ballot or image.committed_ballot >= ballot:
@@ -245,9 +247,9 @@ class HandOver:
                 return True
             turns = (self._clock.monotonic_s() - since_s) / _TURN_S
             begun = sum(
-                self._strong.resolve(key, placement, ACCEPT_AGAIN, talk.tell)
+                self._strong.resolve(key, placement, ACCEPT_AGAIN, rpc.notify)
                 for key in left
-                if turns > 1 + (placement := self._view.of_key(key)).owners.index(self._view.home)
+                if turns > 1 + (placement := self._view.of_key(key)).owners.index(self._view.local)
             )
             for _ in range(begun):
                 yield
@@ -256,7 +258,7 @@ class HandOver:
 
     # -- getting
 
-    def on_handed(self, link: Link, message: m.Handed) -> None:
+    def on_handed(self, link: Link, message: m.PartitionStreamed) -> None:
         """An old owner has nothing more of a partition that this node lacks."""
         number, partition = message.number, message.partition
         if not self._acceptor.takes(link, number, message.epoch):
@@ -264,7 +266,9 @@ class HandOver:
         if not 0 <= partition < self._view.partitions:
             raise m.MessageError(f"partition {partition} was handed over; there are {self._view.partitions}")
         if message.promised and not is_ballot(message.promised):
-            raise m.MessageError(f"partition {partition} was handed over with {m.shown(message.promised)} for a ballot")
+            raise m.MessageError(
+                f"partition {partition} was handed over with {m.short_repr(message.promised)} for a ballot"
+            )
         heard = {**self._heard.get(partition, {}), self._view.names[link.index]: message.promised}
         self._heard[partition] = heard
         row = msgpack.packb([message.epoch, {name: bytes(promised) for name, promised in heard.items()}])
@@ -272,22 +276,22 @@ class HandOver:
         def on_durable() -> None:  # and with it all that was put before
             if self._view.epoch == message.epoch:
                 self._noted[partition] = heard
-            link.send(m.Recorded(number, 0))
+            link.send(m.RecordsReply(number, 0))
 
-        self._engine.put_meta(f"{_HANDED}{partition}", row, sync=True, then=on_durable)
+        self._engine.put_meta(f"{_HANDED}{partition}", row, sync=True, callback=on_durable)
 
     def progress(self) -> tuple[int, int]:
         """Return of how many partitions this node has everything that it is to have, and of how many it is to."""
-        names, home = self._view.names, self._view.home_bit
+        names, home = self._view.names, self._view.local_bit
         for partition, voters in list(self._lacking.items()):
             sources = sum(1 << names.index(name) for name in self._noted.get(partition, {})) | home
-            if all(each.is_whole(sources) for each in voters):
+            if all(each.has_enough_sources(sources) for each in voters):
                 del self._lacking[partition]
         return self._wanted - len(self._lacking), self._wanted
 
     def _expect(self) -> None:
         """Look up what this node is to have in the present ring."""
-        home, lacking = self._view.home_bit, {}
+        home, lacking = self._view.local_bit, {}
         for partition in range(self._view.partitions):
             voters = {each.voters for each in self._view.placements(partition) if each.voters.joining & home}
             if voters:
@@ -306,26 +310,26 @@ class HandOver:
 
     # -- letting go
 
-    def _let_go(self) -> None:
+    def _start_cleanup(self) -> None:
         """Remove what this node owns no more, once all of it is on disk: who looks through the rows must meet it."""
-        is_gone = self._view.membership.member(self._view.names[self._view.home]) is None
+        is_gone = self._view.membership.member(self._view.names[self._view.local]) is None
         self.leaving = [
             partition
             for partition in range(self._view.partitions)
-            if is_gone or not all(placement.is_home for placement in self._view.placements(partition))
+            if is_gone or not all(placement.is_local for placement in self._view.placements(partition))
         ]
-        talk = self._conversations.begin()
-        self._registers.when_written(partial(talk.run, self._leave(talk, self._view.membership.number)))
+        rpc = self._rpcs.begin()
+        self._registers.when_written(partial(rpc.run, self._remove_unowned(rpc, self._view.membership.number)))
 
-    def _leave(self, talk: Conversation, number: int) -> Steps:
+    def _remove_unowned(self, rpc: Rpc, number: int) -> Steps:
         """Remove what this node does not own in a ring, until there is another: it may own that again."""
         yield 0.0
-        home = self._view.home_bit
+        home = self._view.local_bit
         while self.leaving and self._view.membership.number == number:
             for rows in self._foreign(self.leaving[0], lambda placement: not placement.members & home):
                 for entries in self._by_owners(rows):
                     while entries and self._view.membership.number == number:
-                        entries = yield from self._hand_back(talk, entries)
+                        entries = yield from self._return_entries(rpc, entries)
                         if entries:
                             yield _RETRY_S
                 if self._view.membership.number != number:
@@ -337,11 +341,11 @@ class HandOver:
                     return
             self.leaving.pop(0)
         if self._view.membership.number == number:
-            self._engine.put_meta(_LEFT, self._mark, sync=False, then=None)
+            self._engine.put_meta(_LEFT, self._mark, sync=False, callback=None)
 
     def _foreign(
         self, partition: int, is_wanted: Callable[[Placement], bool]
-    ) -> Generator[list[tuple[bytes, Image]], None, None]:
+    ) -> Generator[list[tuple[bytes, KeyState]], None, None]:
         """Yield the rows of a partition whose placement is wanted, some at a time."""
         prefix = partition.to_bytes(2, "big")
         after, is_last = prefix, False
@@ -351,7 +355,7 @@ class HandOver:
                 after = rows[-1][0] + b"\0"
                 yield [(key, image) for key, image in rows if is_wanted(self._view.of_key(key))]
 
-    def _by_owners(self, rows: list[tuple[bytes, Image]]) -> list[dict[bytes, Entry]]:
+    def _by_owners(self, rows: list[tuple[bytes, KeyState]]) -> list[dict[bytes, Entry]]:
         """Return the eventual writes among some rows, together those that go to the same nodes."""
         found: dict[Voters, dict[bytes, Entry]] = {}
         for key, image in rows:
@@ -359,24 +363,24 @@ class HandOver:
                 found.setdefault(self._view.of_key(key).voters, {})[key] = image.overlay
         return list(found.values())
 
-    def _hand_back(self, talk: Conversation, entries: dict[bytes, Entry]) -> Generator[Any, Any, dict[bytes, Entry]]:
+    def _return_entries(self, rpc: Rpc, entries: dict[bytes, Entry]) -> Generator[Any, Any, dict[bytes, Entry]]:
         """Give the owners of some keys eventual writes that may be here alone; return those that too few have taken."""
-        placement = talk.place(next(iter(entries)))
+        placement = rpc.place(next(iter(entries)))
         most = len(placement.owners) // 2 + 1
         fields = [field for key, entry in entries.items() for field in (key, NO_BALLOT, b"", b"", entry)]
-        talk.ask(placement.owners, self._clock.monotonic_s() + ANSWER_S, m.Hints, fields)
+        rpc.send(placement.owners, self._clock.monotonic_s() + ANSWER_S, m.Hints, fields)
         kept = dict.fromkeys(entries, 0)
         for _ in placement.owners:
             index, answer = yield
-            if isinstance(answer, m.Hinted):
+            if isinstance(answer, m.HintsReply):
                 for key, outcome in zip(entries, answer.outcomes, strict=False):
                     kept[key] |= (outcome != m.HINT_LATER) << index
-            if all(placement.voters.has(nodes, most) for nodes in kept.values()):
+            if all(placement.voters.includes_at_least(nodes, most) for nodes in kept.values()):
                 return {}
-        return {key: entries[key] for key, nodes in kept.items() if not placement.voters.has(nodes, most)}
+        return {key: entries[key] for key, nodes in kept.items() if not placement.voters.includes_at_least(nodes, most)}
 
 
-def _whole(key: bytes, image: Image) -> list[bytes]:
+def _whole(key: bytes, image: KeyState) -> list[bytes]:
     """Return the record of a key, that of a tombstone too which is on its way out: its new owner makes marks of its own
     (R35)."""
-    return record_of(key, image._replace(settled=False))
+    return make_repair_record(key, image._replace(settled=False))

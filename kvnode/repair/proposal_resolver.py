@@ -25,10 +25,10 @@ from kvnode.cluster.peers import Link
 from kvnode.cluster.repair_budget import RepairBudget
 from kvnode.cluster.view import View
 from kvnode.config import Limits
-from kvnode.coordinator.strong.recovery import Decisions
+from kvnode.coordinator.strong.recovery import Recovery
 from kvnode.coordinator.strong.rounds import Strong
 from kvnode.core.model.operation import ACCEPT_AGAIN, RESOLVE, Result
-from kvnode.core.model.record import Image
+from kvnode.core.model.record import KeyState
 from kvnode.replica.register_cache import Registers
 from kvnode.runtime import Runtime
 
@@ -60,7 +60,7 @@ class Resolver:
         view: View,
         registers: Registers,
         strong: Strong,
-        decisions: Decisions,
+        decisions: Recovery,
         budget: RepairBudget,
         runtime: Runtime,
         limits: Limits,
@@ -84,7 +84,7 @@ class Resolver:
         """Keys whose record met a floor, and that wait for the repair budget; the oldest first."""
         self._is_armed = False
 
-    def on_row(self, key: bytes, image: Image) -> None:
+    def on_row(self, key: bytes, image: KeyState) -> None:
         """Take a row that the row walk has met."""
         if image.accepted_ballot:
             self.ask(key)
@@ -94,7 +94,7 @@ class Resolver:
         """True while the row walk may bring more."""
         return len(self._tries) < self._keys_max and self._decisions.has_room
 
-    def sweep(self, now_s: float) -> None:
+    def tick(self, now_s: float) -> None:
         """Give their turn to keys that have waited long enough."""
         undecided = self._registers.undecided
         undecided.now_s = now_s
@@ -119,9 +119,9 @@ class Resolver:
     def ask(self, key: bytes) -> None:
         """Find out what became of a key's proposal, unless that is under way or the proposal is young."""
         is_known = key in self._tries or key in self._registers.undecided
-        if not is_known and self._decisions.has_room and self._view.of_key(key).is_home:
+        if not is_known and self._decisions.has_room and self._view.of_key(key).is_local:
             self._asked.add(key)
-            self._decisions.ask(key, partial(self._on_answer, key))
+            self._decisions.check_status(key, partial(self._on_answer, key))
 
     def _on_answer(self, key: bytes, is_known: bool) -> None:
         self._asked.discard(key)
@@ -132,7 +132,7 @@ class Resolver:
 
     def _add(self, key: bytes) -> None:
         owners = self._view.of_key(key).owners
-        turn_s = _TURNS_S * (owners.index(self._view.home) + 0.5 * self._rng.random())
+        turn_s = _TURNS_S * (owners.index(self._view.local) + 0.5 * self._rng.random())
         self._tries[key] = 0
         self._wait(key, self._clock.monotonic_s(), max(0.0, self._after_s - _ASK_AFTER_S) + turn_s)
 
@@ -189,7 +189,7 @@ class Resolver:
         self._is_armed = False
         self._accept_below()
 
-    def facts(self) -> dict[str, Any]:
+    def stats(self) -> dict[str, Any]:
         """Return what STATUS shows of it."""
         undecided = self._registers.undecided
         return {

@@ -28,15 +28,15 @@ from typing import Any, Final
 from kvclient.wire import messages as m
 from kvclient.wire.values import Ballot, body_expires_ms, body_is_absent
 from kvnode.cluster.repair_budget import RepairBudget
-from kvnode.cluster.rpc import Conversation, Conversations, Steps
+from kvnode.cluster.rpc import Rpc, RpcTable, Steps
 from kvnode.cluster.view import Placement
 from kvnode.config import Limits
 from kvnode.coordinator.strong.rounds import Strong
-from kvnode.core.model.dedup import Window
-from kvnode.core.model.operation import BURY, RESOLVE, Result
-from kvnode.core.model.record import Image
+from kvnode.core.model.dedup import DedupTable
+from kvnode.core.model.operation import ANCHOR, RESOLVE, Result
+from kvnode.core.model.record import KeyState
 from kvnode.core.paxos.register import visible_body
-from kvnode.replica.register_cache import Registers, is_mortal
+from kvnode.replica.register_cache import Registers, is_expiring
 from kvnode.runtime import Runtime
 
 _QUIET_S: Final = 1.0
@@ -61,16 +61,16 @@ class Purge:
 
     def __init__(
         self,
-        conversations: Conversations,
+        rpcs: RpcTable,
         registers: Registers,
         strong: Strong,
         budget: RepairBudget,
         runtime: Runtime,
         limits: Limits,
     ) -> None:
-        self._conversations = conversations
-        self._peers = conversations.peers
-        self._view = conversations.peers.view
+        self._rpcs = rpcs
+        self._peers = rpcs.peers
+        self._view = rpcs.peers.view
         self._registers = registers
         self._strong = strong
         self._budget = budget
@@ -93,12 +93,12 @@ class Purge:
 
     # -- what becomes known
 
-    def on_change(self, key: bytes, before: Image, after: Image) -> None:
+    def on_change(self, key: bytes, before: KeyState, after: KeyState) -> None:
         """Note a key that was deleted, or that will expire; called for every change, so it does no more."""
         committed, overlay = after.committed.body, after.overlay
         if after.settled and not overlay:
             return  # on its way already
-        if not ((committed and is_mortal(committed)) or (overlay and is_mortal(overlay, 1))):
+        if not ((committed and is_expiring(committed)) or (overlay and is_expiring(overlay, 1))):
             return
         if len(self._known) + len(self._noticed) < self._keys_max:
             self._noticed[key] = None
@@ -110,17 +110,17 @@ class Purge:
         """True while the row walk may bring more."""
         return len(self._known) + len(self._noticed) < self._keys_max
 
-    def on_row(self, key: bytes, image: Image) -> None:
+    def on_row(self, key: bytes, image: KeyState) -> None:
         """Take a row that the row walk has met."""
         body = visible_body(image)
-        if key not in self._known and body and is_mortal(body):
+        if key not in self._known and body and is_expiring(body):
             self._noticed[key] = None
 
-    def sweep(self, now_s: float) -> None:
+    def tick(self, now_s: float) -> None:
         """Take up what was noticed, and begin what is due."""
         for _ in range(min(len(self._noticed), _NOTICED_MAX)):
             key = self._noticed.popitem()[0]
-            if key not in self._known and self._view.of_key(key).owners[0] == self._view.home:
+            if key not in self._known and self._view.of_key(key).owners[0] == self._view.local:
                 self._known.add(key)
                 self._wait(key, now_s + _QUIET_S)
         self._go_on(now_s)
@@ -217,13 +217,13 @@ class Purge:
         else:
             self._wait_ms(key, expires_ms - now_ms)
 
-    def _await_grace(self, key: bytes, placement: Placement, image: Image, now_ms: int) -> None:
-        ends_ms = Window.decode(image.committed.window).ends_ms
+    def _await_grace(self, key: bytes, placement: Placement, image: KeyState, now_ms: int) -> None:
+        ends_ms = DedupTable.decode(image.committed.window).ends_ms
         if ends_ms > now_ms:
             self._wait_ms(key, ends_ms - now_ms)
         elif not image.anchored_ms or key in self._overtaken:
             self._overtaken.discard(key)
-            self._run_round(key, placement, BURY)
+            self._run_round(key, placement, ANCHOR)
         elif now_ms - image.anchored_ms < self._view.settle_after_ms(key):
             self._wait_ms(key, image.anchored_ms + self._view.settle_after_ms(key) - now_ms)
         else:
@@ -249,43 +249,43 @@ class Purge:
 
     def _start(self, key: bytes, placement: Placement, ballot: Ballot, *, is_settled: bool) -> None:
         self._running += 1
-        talk = self._conversations.begin()
-        talk.epoch = placement.epoch
-        talk.run(self._walk(talk, key, placement, ballot, is_settled))
+        rpc = self._rpcs.begin()
+        rpc.epoch = placement.epoch
+        rpc.run(self._walk(rpc, key, placement, ballot, is_settled))
 
-    def _walk(self, talk: Conversation, key: bytes, placement: Placement, ballot: Ballot, is_settled: bool) -> Steps:
-        yield from self._steps(talk, key, placement, ballot, is_settled)
+    def _walk(self, rpc: Rpc, key: bytes, placement: Placement, ballot: Ballot, is_settled: bool) -> Steps:
+        yield from self._steps(rpc, key, placement, ballot, is_settled)
         self._on_free()
 
-    def _steps(self, talk: Conversation, key: bytes, placement: Placement, ballot: Ballot, is_settled: bool) -> Steps:
+    def _steps(self, rpc: Rpc, key: bytes, placement: Placement, ballot: Ballot, is_settled: bool) -> Steps:
         """Take a tombstone that all N have accepted at `ballot` through the steps of R35, as far as it is time."""
         if not is_settled:
-            age_ms = yield from self._all(talk, placement.owners, m.Anchor, key, ballot)
+            age_ms = yield from self._run_step(rpc, placement.owners, m.Anchor, key, ballot)
             missing_ms = self._view.settle_after_ms(key) - age_ms
             if age_ms < 0 or missing_ms > 0:
                 if age_ms >= 0:
                     self._wait_ms(key, missing_ms)
                 return
-        if (yield from self._all(talk, placement.owners, m.Settle, key, ballot)) < 0:
+        if (yield from self._run_step(rpc, placement.owners, m.Settle, key, ballot)) < 0:
             return
-        if placement.others and (yield from self._all(talk, placement.others, m.Remove, key, ballot)) < 0:
+        if placement.others and (yield from self._run_step(rpc, placement.others, m.Remove, key, ballot)) < 0:
             return
         is_here = self._registers.get(key).latest.committed_ballot == ballot  # the last that could still ask for it
-        if is_here and (yield from self._all(talk, (self._view.home,), m.Remove, key, ballot)) < 0:
+        if is_here and (yield from self._run_step(rpc, (self._view.local,), m.Remove, key, ballot)) < 0:
             return
         self.purged += 1
         self._forget(key)
 
-    def _all(
-        self, talk: Conversation, asked: tuple[int, ...], kind: type[m.PurgeStep], key: bytes, ballot: Ballot
+    def _run_step(
+        self, rpc: Rpc, asked: tuple[int, ...], kind: type[m.PurgeStep], key: bytes, ballot: Ballot
     ) -> Generator[Any, Any, int]:
         """Ask for one step, which all must do; return for how long the last of them has had the tombstone anchored, or
         -1 if one could not, or has not answered: then the key is looked at again later."""
         age_ms = _FOR_EVER_MS
-        talk.ask(asked, self._clock.monotonic_s() + _ANSWER_S, kind, key, ballot)
+        rpc.send(asked, self._clock.monotonic_s() + _ANSWER_S, kind, key, ballot)
         for _ in asked:
             index, answer = yield
-            outcome = answer.outcome if isinstance(answer, m.Purged) else m.PURGE_SOON
+            outcome = answer.outcome if isinstance(answer, m.PurgeReply) else m.PURGE_SOON
             if outcome == m.PURGE_DONE:
                 age_ms = min(age_ms, answer.age_ms)
             elif outcome != m.PURGE_GONE or kind is m.Anchor or not self._has_settled(key, ballot):
@@ -304,7 +304,7 @@ class Purge:
         image = self._registers.get(key).latest
         return image.settled and image.committed_ballot == ballot
 
-    def facts(self) -> dict[str, Any]:
+    def stats(self) -> dict[str, Any]:
         """Return what STATUS shows of it."""
         waits_for: dict[str, int] = {}
         for index in self._blocked.values():

@@ -16,7 +16,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Protocol
 
-from kvnode.core.model.record import Image
+from kvnode.core.model.record import KeyState
 from kvnode.replica.register_cache import Registers
 from kvnode.runtime import Rng
 
@@ -38,7 +38,7 @@ class RowReader(Protocol):
     def has_room(self) -> bool:
         """False: the walk waits."""
 
-    def on_row(self, key: bytes, image: Image) -> None:
+    def on_row(self, key: bytes, image: KeyState) -> None:
         """Take one row."""
 
 
@@ -75,7 +75,7 @@ class RowWalk:
         self.walks = 0
         """Ends reached by any of the listeners."""
 
-    def sweep(self, now_s: float) -> None:
+    def tick(self, now_s: float) -> None:
         """Go on a little, from the place whose turn it is.  Raises DamagedRow."""
         if now_s < self._rests_until_s:
             return

@@ -14,9 +14,9 @@ from typing import Any, Final
 
 from kvnode.cluster.view import View
 from kvnode.coordinator.txn.two_phase_commit import Transactions
-from kvnode.core.model.dedup import ENTRY_BYTES, tail_of
-from kvnode.core.model.intents import Name, Tail
-from kvnode.core.model.record import Image
+from kvnode.core.model.dedup import ENTRY_BYTES, decode_txn_state
+from kvnode.core.model.intents import TxnId, TxnState
+from kvnode.core.model.record import KeyState
 from kvnode.replica.register_cache import Registers
 
 _AFTER_S: Final = 1.0
@@ -35,13 +35,13 @@ class Leftovers:
         self._view = view
         self._registers = registers
         self._transactions = transactions
-        self._known: dict[bytes, tuple[float, float, frozenset[Name]]] = {}
+        self._known: dict[bytes, tuple[float, float, frozenset[TxnId]]] = {}
         """When each was looked at last, since when it has had something of the same transactions, and of which; who was
         looked at longest ago is first."""
         self._now_s = 0.0
         self.ended = 0
 
-    def on_change(self, key: bytes, before: Image, after: Image) -> None:
+    def on_change(self, key: bytes, before: KeyState, after: KeyState) -> None:
         """Note a key; called for every change, so it does no more."""
         if len(after.committed.window) % ENTRY_BYTES:
             self.on_row(key, after)
@@ -51,36 +51,36 @@ class Leftovers:
         """True while the row walk may bring more."""
         return len(self._known) < _KEYS_MAX
 
-    def on_row(self, key: bytes, image: Image) -> None:
+    def on_row(self, key: bytes, image: KeyState) -> None:
         """Take a row that the row walk has met."""
         if len(image.committed.window) % ENTRY_BYTES and self.has_room:
             self._known.setdefault(key, (self._now_s, self._now_s, frozenset()))
 
-    def sweep(self, now_s: float) -> None:
+    def tick(self, now_s: float) -> None:
         """End what has been left for long enough."""
         self._now_s = now_s
         for key, (looked_s, since_s, before) in list(islice(self._known.items(), _LOOKED_AT_MAX)):
             if now_s - looked_s < _AFTER_S:
                 return
             del self._known[key]
-            placement, tail = self._view.of_key(key), tail_of(self._registers.known(key).committed.window)
-            names = frozenset(tail.debts if tail.intent is None else [*tail.debts, tail.intent.name])
-            if not (names and placement.is_home):
+            placement, tail = self._view.of_key(key), decode_txn_state(self._registers.known(key).committed.window)
+            names = frozenset(tail.commit_records if tail.intent is None else [*tail.commit_records, tail.intent.name])
+            if not (names and placement.is_local):
                 continue
             still = names & before if before else names
             self._known[key] = now_s, since_s if still else now_s, still or names
-            if still and now_s - since_s >= _AFTER_S + _TURN_S * placement.owners.index(self._view.home):
+            if still and now_s - since_s >= _AFTER_S + _TURN_S * placement.owners.index(self._view.local):
                 self._end(key, tail, still)
 
-    def _end(self, key: bytes, tail: Tail, names: frozenset[Name]) -> None:
+    def _end(self, key: bytes, tail: TxnState, names: frozenset[TxnId]) -> None:
         self.ended += 1
         if tail.intent is not None and tail.intent.name in names:
-            self._transactions.holds.end(key, tail.intent, is_older=False)
-        elif key not in self._transactions.paid:
-            for name in names & tail.debts.keys():
-                self._transactions.pay(key, tail.debts[name])
+            self._transactions.intent_resolver.resolve(key, tail.intent, is_older=False)
+        elif key not in self._transactions.resolved_primaries:
+            for name in names & tail.commit_records.keys():
+                self._transactions.resolve_secondaries(key, tail.commit_records[name])
 
-    def facts(self) -> dict[str, Any]:
+    def stats(self) -> dict[str, Any]:
         """Return what STATUS shows."""
         oldest_s = min((since_s for _, since_s, _ in self._known.values()), default=self._now_s)
         return {"open": len(self._known), "oldest_s": round(self._now_s - oldest_s, 1), "ended": self.ended}

@@ -23,7 +23,7 @@ from kvclient.wire.values import (
     Version,
     body_is_absent,
 )
-from kvnode.cluster.generation import DirectoryAge
+from kvnode.cluster.generation import DirectoryGeneration
 from kvnode.cluster.peers import Link
 from kvnode.cluster.promise_ceiling import Ceiling
 from kvnode.cluster.repair_budget import RepairBudget
@@ -37,11 +37,11 @@ from kvnode.cluster.validation import (
     promise_message,
 )
 from kvnode.cluster.view import View
-from kvnode.core.model.crdt import does_merge
-from kvnode.core.model.hlc import HybridClock, stamp_ms, stamp_of
-from kvnode.core.model.record import NO_ENTRY, NO_RECORD, Entry, Image, Record, entry_version
-from kvnode.core.model.version import ballot_ms, version_is_absent, version_sballot, version_stamp
-from kvnode.core.paxos.register import Register, Verdict, beyond, digest_of
+from kvnode.core.model.crdt import is_crdt
+from kvnode.core.model.hlc import HybridClock, timestamp_from_ms, timestamp_to_ms
+from kvnode.core.model.record import NO_ENTRY, NO_RECORD, Entry, KeyState, Record, entry_version
+from kvnode.core.model.version import ballot_ms, version_base_ballot, version_is_absent, version_timestamp
+from kvnode.core.paxos.register import Register, Verdict, make_digest, remaining_overlay
 from kvnode.replica.disk_space import DiskSpace
 from kvnode.replica.register_cache import CachedRegister, Registers
 from kvnode.runtime import Clock
@@ -54,7 +54,7 @@ _LATE_MS: Final = 1000
 
 Learn = Callable[[bytes, float, Callable[[], None]], None]
 """Calls back when a key is not in doubt any more, or at a deadline by the monotonic clock (R65)."""
-Reply = m.Promise | m.Accepted | m.Written | m.Hinted | m.Purged | m.Checked | m.Recorded
+Reply = m.Promise | m.Accepted | m.Written | m.HintsReply | m.PurgeReply | m.CheckCommitsReply | m.RecordsReply
 """What waits for the disk."""
 
 _DONE: Final = Verdict.DONE
@@ -68,7 +68,7 @@ class _Answer:
 
     __slots__ = ("image", "link", "register", "reply")
 
-    def __init__(self, register: Register, image: Image, link: Link, reply: Reply) -> None:
+    def __init__(self, register: Register, image: KeyState, link: Link, reply: Reply) -> None:
         self.register = register
         self.image = image
         self.link = link
@@ -91,7 +91,7 @@ class Acceptor:
         registers: Registers,
         ceiling: Ceiling,
         stamps: HybridClock,
-        age: DirectoryAge,
+        age: DirectoryGeneration,
         budget: RepairBudget,
         clock: Clock,
         learn: Learn,
@@ -135,7 +135,9 @@ class Acceptor:
         """R9, R11: promise, and show everything durable; a promise below the ceiling needs no sync."""
         number, epoch, key, ballot = prepare.number, prepare.epoch, prepare.key, prepare.ballot
         check_ballot(key, ballot)
-        if epoch != self._view.epoch or (self.disk.is_clogged and not (self._may_bury(key) or self._may_end(key))):
+        if epoch != self._view.epoch or (
+            self.disk.is_write_stalled and not (self._may_bury(key) or self._may_end(key))
+        ):
             self.refuse(link, number, epoch)
             return
         register = self._registers.get(key)
@@ -159,7 +161,7 @@ class Acceptor:
         body, window, next_ballot = accept.body, accept.window, accept.next_ballot
         check_ballot(key, ballot)
         if epoch != self._view.epoch or (
-            self.disk.is_clogged
+            self.disk.is_write_stalled
             and not (body_is_absent(body) and self._may_bury(key))
             and not self._may_end(key, Record(body, window))
         ):
@@ -169,21 +171,21 @@ class Acceptor:
             raise m.MessageError(
                 f"an accept of {len(body)} bytes of body, or with a next ballot that is none or not above its own"
             )
-        if window or does_merge(body):
+        if window or is_crdt(body):
             check_record(ballot, body, window)
         if accept.commit:
             self._commit(link, key, accept.commit, NO_RECORD)
         register = self._registers.get(key)
         if next_ballot > self._horizon:
-            self._horizon = stamp_of(self._clock.wall_ms() + self._max_offset_ms).to_bytes(8, "big")
+            self._horizon = timestamp_from_ms(self._clock.wall_ms() + self._max_offset_ms).to_bytes(8, "big")
         before = register.latest
         verdict = register.accept(ballot, Record(body, window), accept.base, next_ballot, self._horizon)
         image = register.latest
         if verdict is _DONE:
             self._registers.undecided.note(key)
             if before.settled:
-                self._registers.tell(key, before, image)
-            overlay = image.overlay and beyond(body, image.overlay)
+                self._registers.notify(key, before, image)
+            overlay = image.overlay and remaining_overlay(body, image.overlay)
             self._put(register, link, m.Accepted(number, overlay))
         elif verdict is _NACK:
             link.send(m.Nack(number, register.promise))
@@ -191,7 +193,9 @@ class Acceptor:
             text = "the promise asked for is further ahead of this node's clock than max_offset"
             link.send(m.Refused(number, "clock-skew", text))
         elif verdict is _UNSEEN:
-            link.send(m.Unseen(number, NO_ENTRY))  # the entry may not be durable yet, and the next prepare shows it
+            link.send(
+                m.UnseenOverlay(number, NO_ENTRY)
+            )  # the entry may not be durable yet, and the next prepare shows it
         else:
             self.answer(register, link, m.Accepted(number, NO_ENTRY))
 
@@ -204,7 +208,7 @@ class Acceptor:
         check_ballot(key, ballot)
         if commit.epoch != self._view.epoch:
             return
-        if body and self.disk.is_clogged:
+        if body and self.disk.is_write_stalled:
             self._registers.has_missed = True
             return
         if body:
@@ -242,7 +246,7 @@ class Acceptor:
         register = self._registers.get(key)
         if what == m.READ_DIGEST:
             link.send(m.Digest(number, register.digest or self._registers.digest(register)))
-        elif what == m.READ_SHOWN and register.doubt:
+        elif what == m.READ_RECOVERED and register.needs_recovery:
             again = partial(self.on_read, link, m.Read(number, epoch, key, m.READ_STATE))
             self._learn(key, self._clock.monotonic_s() + _LEARN_S, again)
         else:
@@ -256,7 +260,7 @@ class Acceptor:
         registers, keys = self._registers, read.keys
         if not all(map(registers.is_row_key, keys)):
             raise m.MessageError("digests were asked for of what is no key")
-        digests = [digest_of(registers.shown(key), registers.floors.get(key[:2], NO_BALLOT)) for key in keys]
+        digests = [make_digest(registers.durable(key), registers.floors.get(key[:2], NO_BALLOT)) for key in keys]
         link.send(m.Digests(read.number, digests))
 
     def on_entry(self, link: Link, message: m.Entry | m.Repair) -> None:
@@ -268,10 +272,10 @@ class Acceptor:
             raise m.MessageError(f"a key of {len(key)} bytes")
         check_entry(entry)
         version, now_ms = entry_version(entry), self._clock.wall_ms()
-        stamp = version_stamp(version)
+        stamp = version_timestamp(version)
         self._stamps.observe(stamp, now_ms)
         register = self._registers.get(key)
-        is_late = now_ms - stamp_ms(stamp) > _LATE_MS and type(message) is m.Entry
+        is_late = now_ms - timestamp_to_ms(stamp) > _LATE_MS and type(message) is m.Entry
         if is_late and self._is_stale(key, register, version, now_ms):
             self.stale += 1
             text = "the write is older than gc_grace, and the key may have been purged"
@@ -290,16 +294,16 @@ class Acceptor:
         records = check_records(hints.fields)
         if not self.takes(link, hints.number, hints.epoch):
             return
-        wait_ms = round(self._budget.take_in(sum(map(len, hints.fields)), len(records)) * 1000)
-        outcomes, _ = self.take(link, records, is_owed=True)
-        reply = m.Hinted(hints.number, wait_ms, outcomes)
+        wait_ms = round(self._budget.charge_incoming(sum(map(len, hints.fields)), len(records)) * 1000)
+        outcomes, _ = self.take(link, records, is_hint=True)
+        reply = m.HintsReply(hints.number, wait_ms, outcomes)
         on_their_way = [register for key, *_ in records if (register := self._registers.get(key)).pins]
         if on_their_way:
             self._put(on_their_way[-1], link, reply)  # the last row of all: groups complete in order
         else:
             link.send(reply)
 
-    def take(self, link: Link, records: list[list[bytes]], *, is_owed: bool) -> tuple[bytes, int]:
+    def take(self, link: Link, records: list[list[bytes]], *, is_hint: bool) -> tuple[bytes, int]:
         """Take what another replica holds of some keys (`record_of`), by R12 and R29; return a HINT_* for each, and how
         many have changed something here.
 
@@ -311,15 +315,15 @@ class Acceptor:
             verdict = self._commit(link, key, Ballot(ballot), Record(body, window)) if ballot else Verdict.REPEAT
             register, entry = self._registers.get(key), Entry(held)
             outcome, is_stored = m.HINT_TAKEN, False
-            if is_owed and verdict is Verdict.FLOOR:
+            if is_hint and verdict is Verdict.FLOOR:
                 outcome = m.HINT_LATER  # the sender has the record accepted above the floor first
-            elif is_owed and entry and self._is_stale(key, register, entry_version(entry), now_ms):
+            elif is_hint and entry and self._is_stale(key, register, entry_version(entry), now_ms):
                 outcome = m.HINT_STALE
                 self.stale += 1
             elif entry:
-                self._stamps.observe(version_stamp(entry_version(entry)), now_ms)
+                self._stamps.observe(version_timestamp(entry_version(entry)), now_ms)
                 is_stored = self._store(key, register, entry) is _DONE
-            if is_stored or (is_owed and register.pins):
+            if is_stored or (is_hint and register.pins):
                 self._put(register, link, m.Written(0, 0))
             outcomes.append(outcome)
             changed += is_stored or verdict is _DONE
@@ -329,12 +333,14 @@ class Acceptor:
         before = register.latest
         verdict = register.store(entry)
         if verdict is _DONE:
-            self._registers.tell(key, before, register.latest)
+            self._registers.notify(key, before, register.latest)
         return verdict
 
     def is_old(self, key: bytes, entry: Entry) -> bool:
         """Return whether the delete that an eventual write was superseded by may be purged (R37)."""
-        return self._clock.wall_ms() - stamp_ms(version_stamp(entry_version(entry))) > self._view.grace_ms(key)
+        return self._clock.wall_ms() - timestamp_to_ms(version_timestamp(entry_version(entry))) > self._view.grace_ms(
+            key
+        )
 
     def _is_stale(self, key: bytes, register: Register, version: Version, now_ms: int) -> bool:
         """Return whether an eventual write comes so late that it may be older than a purged delete (R37).
@@ -343,11 +349,11 @@ class Acceptor:
         request window of an absent key supersedes nothing, and a change that lies below the write's base may be of the
         key's next life.
         """
-        age_ms = now_ms - stamp_ms(version_stamp(version))
+        age_ms = now_ms - timestamp_to_ms(version_timestamp(version))
         if age_ms <= self._view.grace_ms_min:
             return False
         settled, known = register.latest.settled, register.latest.committed.version
-        if not settled and not version_is_absent(known) and version_sballot(version) <= version_sballot(known):
+        if not settled and not version_is_absent(known) and version_base_ballot(version) <= version_base_ballot(known):
             return False
         return age_ms > self._view.grace_ms(key)
 
@@ -356,7 +362,7 @@ class Acceptor:
     def takes(self, link: Link, number: int, epoch: int, *, frees_space: bool = False) -> bool:
         """Return whether a request may be done now; if not, it has been refused.  What frees space may be done in the
         reserve of a full disk, too."""
-        has_room = self.disk.may_free if frees_space else not self.disk.is_clogged
+        has_room = self.disk.may_free if frees_space else not self.disk.is_write_stalled
         is_taken = has_room and epoch == self._view.epoch
         if not is_taken:
             self.refuse(link, number, epoch)
@@ -392,10 +398,10 @@ class Acceptor:
             self._age.note()
         unsynced = self._view.unsynced
         is_synced = not unsynced or key[2 : key.index(0, 2)] not in unsynced
-        self._engine.put(key, image, sync=is_synced, then=_Answer(register, image, link, reply))
+        self._engine.put(key, image, sync=is_synced, callback=_Answer(register, image, link, reply))
 
 
-def record_of(key: bytes, image: Image) -> list[bytes]:
+def make_repair_record(key: bytes, image: KeyState) -> list[bytes]:
     """Return what another replica gets of a key (`messages.RECORD_FIELDS`): the committed record and the overlay, never
     a proposal (R13), and no settled tombstone (R38)."""
     if image.settled or not image.committed_ballot:

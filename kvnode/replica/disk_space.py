@@ -16,7 +16,7 @@ from typing import Final
 
 from kvclient.wire.values import body_expires_ms, body_is_absent
 from kvnode.core.model.dedup import ENTRY_BYTES
-from kvnode.core.model.record import NO_RECORD, Image, Record
+from kvnode.core.model.record import NO_RECORD, KeyState, Record
 from kvnode.core.paxos.register import visible_body
 from kvnode.storage.engine import Engine
 
@@ -32,7 +32,7 @@ class DiskSpace:
         self._groups = engine.groups
 
     @property
-    def is_clogged(self) -> bool:
+    def is_write_stalled(self) -> bool:
         """True while the disk cannot take more: full up to its reserve, or too far behind."""
         groups = self._groups
         return groups.backlog_bytes > BACKLOG_BYTES_MAX or not (groups.has_space or self._engine.writable)
@@ -43,14 +43,14 @@ class DiskSpace:
         engine = self._engine
         return self._groups.backlog_bytes <= BACKLOG_BYTES_MAX and (engine.writable or engine.has_reserve)
 
-    def may_bury(self, image: Image, now_ms: int) -> bool:
+    def may_bury(self, image: KeyState, now_ms: int) -> bool:
         """Return whether a round of this key may go on, though others may not: it is deleted here, or has expired."""
         body = visible_body(image)
         if not body or not self.may_free:
             return False
         return body_is_absent(body) or 0 < body_expires_ms(body) <= now_ms
 
-    def may_end(self, image: Image, record: Record = NO_RECORD) -> bool:
+    def may_end(self, image: KeyState, record: Record = NO_RECORD) -> bool:
         """Return whether a round of this key may go on because it may end a transaction that something waits for (R54).
         Its record must be no longer than the one that tells of that transaction."""
         size = len(record.body) + len(record.window)

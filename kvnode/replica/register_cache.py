@@ -27,16 +27,16 @@ from kvclient.wire.messages import MessageError
 from kvclient.wire.values import (
     BALLOT_BYTES,
     BODY_HEADER_BYTES,
+    EMPTY_CRDT,
     NO_BALLOT,
-    SHOWS_NOTHING,
     Ballot,
     body_expires_ms,
     body_is_absent,
 )
 from kvnode.config import Limits
-from kvnode.core.model.dedup import is_held
-from kvnode.core.model.record import EMPTY_IMAGE, Image, Record
-from kvnode.core.paxos.register import Register, Verdict, digest_of, visible_body
+from kvnode.core.model.dedup import has_write_intent
+from kvnode.core.model.record import EMPTY_KEY_STATE, KeyState, Record
+from kvnode.core.paxos.register import Register, Verdict, make_digest, visible_body
 from kvnode.storage.engine import Engine
 
 MISSED: Final = Ballot(b"\xff" * BALLOT_BYTES)
@@ -61,7 +61,7 @@ _ROW_OVERHEAD_BYTES: Final = 600
 """Python objects of one decoded row, measured with `sys.getsizeof` over an accepted and a committed record."""
 
 
-OnChange = Callable[[bytes, Image, Image], None]
+OnChange = Callable[[bytes, KeyState, KeyState], None]
 """Is called with a row key, and what this node knew and knows of it."""
 
 
@@ -118,9 +118,9 @@ class Undecided:
 class CachedRegister(Register):
     """A register with what the cache notes of it."""
 
-    __slots__ = ("dirty_s", "doubt", "is_dirty", "is_used", "key", "size_bytes")
+    __slots__ = ("dirty_s", "is_dirty", "is_used", "key", "needs_recovery", "size_bytes")
 
-    def __init__(self, key: bytes, image: Image, promised: Ballot, floor: Ballot) -> None:
+    def __init__(self, key: bytes, image: KeyState, promised: Ballot, floor: Ballot) -> None:
         Register.__init__(self, image, promised, floor)
         self.key = key
         self.is_used = False
@@ -128,7 +128,7 @@ class CachedRegister(Register):
         """True while it has a commit that no row carries."""
         self.dirty_s = 0.0
         """Since when."""
-        self.doubt = image.accepted_ballot
+        self.needs_recovery = image.accepted_ballot
         """Unless this is empty the key is in doubt (R65): a proposal that its row held when it was read, which may have
         been chosen, and shown, before this node was killed; or MISSED."""
         self.size_bytes = _size_bytes(image)
@@ -182,33 +182,33 @@ class Registers:
         """Return the register if it is in memory, without using it."""
         return self._cache.get(key)
 
-    def known(self, key: bytes) -> Image:
+    def known(self, key: bytes) -> KeyState:
         """Return what this node knows of a key, without keeping it in memory.  Raises DamagedRow."""
         register = self._cache.get(key)
-        return register.latest if register is not None else self._engine.load(key) or EMPTY_IMAGE
+        return register.latest if register is not None else self._engine.load(key) or EMPTY_KEY_STATE
 
-    def shown(self, key: bytes) -> Image:
+    def durable(self, key: bytes) -> KeyState:
         """Return what this node shows of a key (R6), without keeping it in memory.  Raises DamagedRow."""
         register = self._cache.get(key)
-        return register.durable if register is not None else self._engine.load(key) or EMPTY_IMAGE
+        return register.durable if register is not None else self._engine.load(key) or EMPTY_KEY_STATE
 
-    def is_in_doubt(self, key: bytes, stored: Image) -> bool:
+    def is_in_doubt(self, key: bytes, stored: KeyState) -> bool:
         """Return whether a key whose row holds `stored` may have shown something else before this node was killed
         (R65)."""
         register = self._cache.get(key)
-        return bool(stored.accepted_ballot if register is None else register.doubt)
+        return bool(stored.accepted_ballot if register is None else register.needs_recovery)
 
-    def may_hide(self, key: bytes, stored: Image) -> bool:
+    def may_hide(self, key: bytes, stored: KeyState) -> bool:
         """Return whether a key whose row holds `stored` may have an acknowledged write that it does not show (R71): in
         a proposal, in an intent, or among operations that merge and add up to nothing here."""
         register = self._cache.get(key)
         image = stored if register is None else register.durable
         overlay, tag_at = image.overlay, 1 + BODY_HEADER_BYTES
-        if image.accepted_ballot or is_held(image):
+        if image.accepted_ballot or has_write_intent(image):
             return True
-        return len(overlay) > tag_at and overlay[tag_at] >= SHOWS_NOTHING
+        return len(overlay) > tag_at and overlay[tag_at] >= EMPTY_CRDT
 
-    def visible(self, key: bytes, stored: Image, now_ms: int) -> bytes:
+    def visible(self, key: bytes, stored: KeyState, now_ms: int) -> bytes:
         """Return the body that a reader sees of a key (R8) whose row holds `stored`; empty if it is absent.
 
         Memory is ahead of the rows on disk.
@@ -219,7 +219,7 @@ class Registers:
             return b""
         return body
 
-    def rows(self, start: bytes, end: bytes) -> Generator[tuple[bytes, Image], None, None]:
+    def rows(self, start: bytes, end: bytes) -> Generator[tuple[bytes, KeyState], None, None]:
         """Yield the rows with start <= key < end, all of one partition, in key order, like `Engine.scan`.
 
         A key that two other disks have made chosen before this one had its first row is among them, with an empty
@@ -230,22 +230,22 @@ class Registers:
         return scan if rowless is None else _with(scan, [key for key in sorted(rowless) if start <= key < end])
 
     def some_rows(
-        self, start: bytes, end: bytes, rows_max: int, bytes_max: int, *, is_shown: bool = False
-    ) -> tuple[list[tuple[bytes, Image]], bool]:
+        self, start: bytes, end: bytes, rows_max: int, bytes_max: int, *, durable_only: bool = False
+    ) -> tuple[list[tuple[bytes, KeyState]], bool]:
         """Return the next rows with start <= key < end, and whether they are the last: so many at most, and none after
         so many bytes of records and entries.
 
         Each is what this node knows, or shows (R6): memory is ahead of the rows on disk.  A key without a row there is
         not met.  Raises DamagedRow.
         """
-        rows: list[tuple[bytes, Image]] = []
+        rows: list[tuple[bytes, KeyState]] = []
         size_bytes = 0
         with closing(self._engine.scan(start, end)) as scan:
             for key, image in scan:
                 size_bytes += held_bytes(image)  # a killed node has values that were accepted only
                 register = self._cache.get(key)
                 if register is not None:
-                    image = register.durable if is_shown else register.latest
+                    image = register.durable if durable_only else register.latest
                 rows.append((key, image))
                 if len(rows) == rows_max or size_bytes > bytes_max:
                     return rows, False
@@ -258,9 +258,9 @@ class Registers:
         if self.promise_base:
             promised = max(promised, self.promise_base.get(key[:2], NO_BALLOT))
         floor = self.floors.get(key[:2], NO_BALLOT)
-        register = CachedRegister(key, self._engine.load(key) or EMPTY_IMAGE, promised, floor)
+        register = CachedRegister(key, self._engine.load(key) or EMPTY_KEY_STATE, promised, floor)
         if self.behind:
-            register.doubt = MISSED
+            register.needs_recovery = MISSED
         self._total_bytes += register.size_bytes
         self._evict()  # before it is in the cache itself: its caller is about to use it
         self._cache[key] = register
@@ -279,10 +279,10 @@ class Registers:
             return register, Verdict.REPEAT
         verdict = register.commit(ballot, record)
         if verdict is Verdict.DONE:
-            self.tell(key, before, register.latest)
+            self.notify(key, before, register.latest)
             self.undecided.forget(key)
-            if register.doubt and register.doubt <= ballot:
-                register.doubt = NO_BALLOT
+            if register.needs_recovery and register.needs_recovery <= ballot:
+                register.needs_recovery = NO_BALLOT
             if not register.is_dirty:
                 register.is_dirty = True
                 register.dirty_s = self.undecided.now_s
@@ -295,7 +295,7 @@ class Registers:
                 self._rowless.setdefault(key[:2], set()).add(key)
         return register, verdict
 
-    def tell(self, key: bytes, before: Image, after: Image) -> None:
+    def notify(self, key: bytes, before: KeyState, after: KeyState) -> None:
         """Tell the listeners of a change."""
         for listener in self.listeners:
             listener(key, before, after)
@@ -303,7 +303,7 @@ class Registers:
     def digest(self, register: Register) -> bytes:
         """Return the digest of what a register shows, from its cache."""
         if not register.digest:
-            register.digest = digest_of(register.durable, register.floor)
+            register.digest = make_digest(register.durable, register.floor)
         return register.digest
 
     def on_put(self, register: CachedRegister) -> None:
@@ -335,22 +335,22 @@ class Registers:
             if register.is_dirty:
                 del self._dirty[key]
         self.undecided.forget(key)
-        self._engine.remove(key, sync=False, then=None)
+        self._engine.remove(key, sync=False, callback=None)
 
     def remove(self, register: CachedRegister, then: Callable[[], None]) -> None:
         """Remove the row of a purged key, after its floor, in one order for every crash (R36)."""
         prefix = register.key[:2]
         self.floors[prefix] = floor = max(register.floor, self.floors.get(prefix, NO_BALLOT))
-        self._engine.put_meta(_floor_name(prefix), floor, sync=True, then=None)
+        self._engine.put_meta(_floor_name(prefix), floor, sync=True, callback=None)
         self.on_put(register)
 
         def on_durable() -> None:
             register.on_removed()
             then()
 
-        self._engine.remove(register.key, sync=True, then=on_durable)
+        self._engine.remove(register.key, sync=True, callback=on_durable)
 
-    def sweep(self, now_s: float) -> None:
+    def tick(self, now_s: float) -> None:
         """Write commits that have been in memory only for long: a node that is killed then knows them still."""
         if self._rowless:
             self._forget_rowless()
@@ -370,7 +370,7 @@ class Registers:
 
     def when_written(self, then: Callable[[], None]) -> None:
         """Call `then` once every row that was put until now is on disk: groups complete in order."""
-        self._engine.remove_meta(_NOTHING, sync=False, then=then)
+        self._engine.remove_meta(_NOTHING, sync=False, callback=then)
 
     def flush(self) -> None:
         """Write every commit that is only in memory."""
@@ -383,7 +383,7 @@ class Registers:
     def _write(self, register: CachedRegister) -> None:
         image = register.latest
         self.on_put(register)
-        self._engine.put(register.key, image, sync=False, then=lambda: register.on_durable(image))
+        self._engine.put(register.key, image, sync=False, callback=lambda: register.on_durable(image))
 
     def _evict(self) -> None:
         cache = self._cache
@@ -408,12 +408,12 @@ class Registers:
 
 
 def _with(
-    scan: Generator[tuple[bytes, Image], None, None], keys: list[bytes]
-) -> Generator[tuple[bytes, Image], None, None]:
+    scan: Generator[tuple[bytes, KeyState], None, None], keys: list[bytes]
+) -> Generator[tuple[bytes, KeyState], None, None]:
     """Yield the rows of a scan, and an empty one for each of these keys that it lacks."""
     last = b""
     try:
-        for key, image in heapq.merge(scan, ((key, EMPTY_IMAGE) for key in keys), key=itemgetter(0)):
+        for key, image in heapq.merge(scan, ((key, EMPTY_KEY_STATE) for key in keys), key=itemgetter(0)):
             if key != last:
                 yield key, image
             last = key
@@ -421,10 +421,10 @@ def _with(
         scan.close()
 
 
-def is_mortal(body: bytes, at: int = 0) -> bool:
+def is_expiring(body: bytes, at: int = 0) -> bool:
     """Return whether a body, which begins at `at`, is a tombstone or will expire."""
     tag_at = at + BODY_HEADER_BYTES
-    return len(body) <= tag_at or body[tag_at] >= SHOWS_NOTHING or body_expires_ms(body, at) > 0
+    return len(body) <= tag_at or body[tag_at] >= EMPTY_CRDT or body_expires_ms(body, at) > 0
 
 
 def _floor_name(prefix: bytes) -> str:
@@ -435,13 +435,13 @@ def _partition_of(floor_name: str) -> bytes:
     return int(floor_name[len(_FLOORS) :]).to_bytes(2, "big")
 
 
-def held_bytes(image: Image) -> int:
+def held_bytes(image: KeyState) -> int:
     """Return the size of what an image holds: its records, with their windows, and its entry."""
     accepted, committed = image.accepted, image.committed
     records_bytes = len(accepted.body) + len(accepted.window) + len(committed.body) + len(committed.window)
     return records_bytes + len(image.overlay)
 
 
-def _size_bytes(image: Image) -> int:
+def _size_bytes(image: KeyState) -> int:
     """Return the size of a row in memory."""
     return _ROW_OVERHEAD_BYTES + held_bytes(image)

@@ -14,13 +14,13 @@ from __future__ import annotations
 from typing import Any, Final
 
 from kvclient.wire import messages as m
-from kvnode.cluster.generation import DirectoryAge
+from kvnode.cluster.generation import DirectoryGeneration
 from kvnode.cluster.peers import Link
 from kvnode.cluster.repair_budget import RepairBudget
 from kvnode.cluster.validation import check_ballot
 from kvnode.cluster.view import View
-from kvnode.core.model.hlc import stamp_of
-from kvnode.core.model.record import NO_RECORD, Image
+from kvnode.core.model.hlc import timestamp_from_ms
+from kvnode.core.model.record import NO_RECORD, KeyState
 from kvnode.core.model.version import ballot_greatest_at, ballot_ms
 from kvnode.core.paxos.register import Verdict
 from kvnode.replica.acceptor import Acceptor
@@ -30,8 +30,8 @@ from kvnode.runtime import Clock
 _ANSWERS: Final = {
     Verdict.DONE: m.PURGE_DONE,
     Verdict.REPEAT: m.PURGE_DONE,
-    Verdict.OTHER: m.PURGE_OTHER,
-    Verdict.SOON: m.PURGE_SOON,
+    Verdict.MISMATCH: m.PURGE_OTHER,
+    Verdict.TOO_EARLY: m.PURGE_SOON,
     Verdict.GONE: m.PURGE_GONE,
 }
 
@@ -47,7 +47,7 @@ class Tombstones:
         acceptor: Acceptor,
         registers: Registers,
         view: View,
-        age: DirectoryAge,
+        age: DirectoryGeneration,
         budget: RepairBudget,
         clock: Clock,
     ) -> None:
@@ -80,7 +80,7 @@ class Tombstones:
         before = register.latest
         verdict = register.settle(ballot, self._clock.wall_ms(), self._view.settle_after_ms(key))
         if verdict is Verdict.DONE:
-            self._registers.tell(key, before, register.latest)
+            self._registers.notify(key, before, register.latest)
         self._answer(link, step.number, register, verdict)
 
     def on_remove(self, link: Link, step: m.Remove) -> None:
@@ -89,14 +89,14 @@ class Tombstones:
             return
         key, ballot = step.key, step.ballot
         register = self._registers.get(key)
-        horizon = ballot_greatest_at(stamp_of(self._clock.wall_ms() + self._view.max_offset_ms))
+        horizon = ballot_greatest_at(timestamp_from_ms(self._clock.wall_ms() + self._view.max_offset_ms))
         verdict = register.remove(ballot, horizon)
         if verdict is not Verdict.DONE:
             self._answer(link, step.number, register, verdict)
             return
 
         def on_durable() -> None:
-            link.send(m.Purged(step.number, m.PURGE_DONE, 0))
+            link.send(m.PurgeReply(step.number, m.PURGE_DONE, 0))
 
         self._age.note()
         self._registers.remove(register, on_durable)
@@ -108,7 +108,7 @@ class Tombstones:
         """True: a row is dealt with at once."""
         return True
 
-    def on_row(self, key: bytes, image: Image) -> None:
+    def on_row(self, key: bytes, image: KeyState) -> None:
         """Leave a promise that is older than gc_grace to the floor: reads and deletes of keys that never were would
         fill the disk with such rows (R6)."""
         if not image.promised or image.accepted_ballot or image.committed_ballot or image.overlay:
@@ -118,7 +118,7 @@ class Tombstones:
         old_ms = self._clock.wall_ms() - self._view.settle_after_ms(key)
         if ballot_ms(image.promised) < old_ms:
             register = self._registers.get(key)
-            if register.forget_promise(ballot_greatest_at(stamp_of(old_ms))) is Verdict.DONE:
+            if register.forget_promise(ballot_greatest_at(timestamp_from_ms(old_ms))) is Verdict.DONE:
                 self._age.note()
                 self._registers.remove(register, lambda: None)
 
@@ -132,5 +132,5 @@ class Tombstones:
     def _answer(self, link: Link, number: int, register: CachedRegister, verdict: Verdict) -> None:
         anchored_ms = register.latest.anchored_ms
         age_ms = max(0, self._clock.wall_ms() - anchored_ms) if anchored_ms else 0
-        reply = m.Purged(number, _ANSWERS[verdict], age_ms)
+        reply = m.PurgeReply(number, _ANSWERS[verdict], age_ms)
         self._acceptor.answer(register, link, reply, is_changed=verdict is Verdict.DONE)

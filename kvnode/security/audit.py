@@ -32,18 +32,18 @@ class Audit:
     """What one node notes; `level` is `[security] audit`."""
 
     def __init__(self, level: str, now_s: Callable[[], float]) -> None:
-        self.notes_writes = level == "writes"
+        self.logs_writes = level == "writes"
         self._is_on, self._now_s = level != "off", now_s
         self._refused: dict[tuple[str, str], tuple[float, int]] = {}
         """When a line was written of an address and a user, and how many were not since: no stranger hides a user."""
 
-    def note(self, event: str, client: ClientLink | Stranger | None = None, **facts: Any) -> None:
+    def note(self, event: str, client: ClientLink | Stranger | None = None, **stats: Any) -> None:
         """Write a line."""
         if not self._is_on:
             return
         if client is not None:
-            facts = {"user": client.user.name if client.user else None, "address": client.address, **facts}
-        _log.info("%s", event, extra={"audit": {"event": event, **facts}})
+            stats = {"user": client.user.name if client.user else None, "address": client.address, **stats}
+        _log.info("%s", event, extra={"audit": {"event": event, **stats}})
 
     def refuse(self, event: str, client: ClientLink | Stranger, why: str) -> None:
         """Write a line of somebody who did not get what he wanted, unless there was one just now."""

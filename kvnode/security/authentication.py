@@ -14,10 +14,10 @@ from collections.abc import Callable, Iterable, Mapping
 from hashlib import sha256
 from typing import Any
 
-from kvclient.net.tls import uri_in, uri_of
-from kvclient.wire.messages import DENIED, fields_check
+from kvclient.net.tls import certificate_uri, make_uri
+from kvclient.wire.messages import DENIED, check_fields
 from kvnode.config import Config
-from kvnode.core.acl import User, user_of
+from kvnode.core.acl import User, make_user
 from kvnode.net.connection import Link
 from kvnode.security.audit import Audit, Stranger
 
@@ -28,7 +28,7 @@ class DeniedError(Exception):
     """This one may not come in; the text is one sentence."""
 
 
-class Gate:
+class Authenticator:
     """Judges the HELLO of everybody, before anything else looks at it."""
 
     def __init__(self, config: Config, audit: Audit, trusts: Callable[[Mapping[str, Any]], bool]) -> None:
@@ -42,10 +42,10 @@ class Gate:
     def go_by(self, config: Config) -> None:
         """Let the users of a cluster file in from now on, and no others."""
         users = [
-            (settings, user_of(name, [(rule.do, rule.store, rule.prefix) for rule in settings.may]))
+            (settings, make_user(name, [(rule.do, rule.store, rule.prefix) for rule in settings.may]))
             for name, settings in config.users.items()
         ]
-        self._by_uri = {uri_of(self._cluster, "user", user.name): user for _, user in users}
+        self._by_uri = {make_uri(self._cluster, "user", user.name): user for _, user in users}
         self._by_digest = {digest: user for settings, user in users for digest in settings.token_sha256}
 
     def refusal(self, link: Link, hello: dict[str, Any]) -> str:
@@ -55,8 +55,8 @@ class Gate:
             if hello["role"] == "node":
                 self._check_node(link, hello["name"])
             else:
-                fields_check("HELLO", {"token": "", **hello}, {"token": str})
-                hello["token"] = digest_of(hello.get("token", ""))  # the token itself is nowhere from here on
+                check_fields("HELLO", {"token": "", **hello}, {"token": str})
+                hello["token"] = hash_token(hello.get("token", ""))  # the token itself is nowhere from here on
                 self._recognize(link)
         except DeniedError as denied:
             self._audit.refuse("refused", link, str(denied))
@@ -68,7 +68,7 @@ class Gate:
     def lets_scrape(self, address: str, certificate: Mapping[str, Any], token: str, is_sealed: bool) -> bool:
         """Return whether somebody at the metrics port is a user (S14); why not goes to the audit log."""
         try:
-            self._user(uri_in(certificate), digest_of(token), is_sealed)
+            self._user(certificate_uri(certificate), hash_token(token), is_sealed)
         except DeniedError as denied:
             self._audit.refuse("refused", Stranger(address), f"/metrics: {denied}")
             return False
@@ -94,13 +94,13 @@ class Gate:
             raise DeniedError("the CA that has signed this certificate is not in the node's file of CAs: get a new one")
 
     def _check_node(self, link: Link, name: str) -> None:
-        uri = uri_in(link.certificate)
-        if uri != uri_of(self._cluster, "node", name):
+        uri = certificate_uri(link.certificate)
+        if uri != make_uri(self._cluster, "node", name):
             raise DeniedError(f"who says that he is node {name!r:.80} has to prove it, and shows {uri or 'nothing'}")
 
     def _recognize(self, link: Link) -> None:
         """Find out who a client is; None: nobody is asked, and everybody may do everything."""
-        uri, digest = uri_in(link.certificate), link.facts["token"]
+        uri, digest = certificate_uri(link.certificate), link.stats["token"]
         link.user = self._user(uri, digest, link.is_sealed) if self._is_asked else None
 
     def _user(self, uri: str, digest: str, is_sealed: bool) -> User:
@@ -123,6 +123,6 @@ def _check_time(certificate: Mapping[str, Any], now_s: float) -> None:
         raise DeniedError(f"this certificate has expired on {certificate['notAfter']}: `kvnode certs` makes a new one")
 
 
-def digest_of(token: str) -> str:
+def hash_token(token: str) -> str:
     """Return what the cluster file has of a token; "" of none."""
     return sha256(token.encode()).hexdigest() if token else ""

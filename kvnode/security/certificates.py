@@ -26,7 +26,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from kvclient.errors import ConfigError
-from kvclient.net.tls import uri_of
+from kvclient.net.tls import make_uri
 from kvnode.config import GATEWAY_SERVER, Config
 from kvnode.config.schema import first_twice
 from kvnode.util import files
@@ -69,7 +69,7 @@ def make(config: Config, days: int = DAYS, users: Iterable[str] = ()) -> list[st
 
 def _owners(config: Config, users: Iterable[str]) -> list[_Owner]:
     def owner(role: str, name: str, hosts: Iterable[str] = ()) -> _Owner:
-        uri = x509.UniformResourceIdentifier(uri_of(config.cluster_name, role, name))
+        uri = x509.UniformResourceIdentifier(make_uri(config.cluster_name, role, name))
         return _Owner(role, name, x509.SubjectAlternativeName([uri, *map(_host_name, dict.fromkeys(hosts))]))
 
     owners = [owner("node", node.id, [node.host]) for node in config.nodes]
@@ -96,7 +96,7 @@ def _authority(config: Config) -> tuple[Key, x509.Certificate]:
     if not path.exists() and config.ca.exists():
         raise ConfigError(f"{path} is missing: run this where the CA was made, for only that key makes certificates")
     if not path.exists():
-        begin_authority(config)
+        create_ca(config)
     try:
         key = serialization.load_pem_private_key(path.read_bytes(), None)
         ca = x509.load_pem_x509_certificates(config.ca.read_bytes())[0]
@@ -111,7 +111,7 @@ def _authority(config: Config) -> tuple[Key, x509.Certificate]:
     return key, ca
 
 
-def begin_authority(config: Config) -> None:
+def create_ca(config: Config) -> None:
     """Make a CA, under a name that no other has.  One that is there stays known, behind the new one."""
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, f"kvnode CA {secrets.token_hex(8)}")])
@@ -128,7 +128,7 @@ def begin_authority(config: Config) -> None:
     files.replace(config.ca, made.public_bytes(serialization.Encoding.PEM) + before)
 
 
-def end_old_authorities(config: Config) -> None:
+def remove_old_cas(config: Config) -> None:
     """Let only the newest CA count.  Raises ConfigError if that would lock a node out."""
     _, ca = _authority(config)
     if old := [node.id for node in config.nodes if not _signed_by(ca, config.pair(node.id)[0])]:

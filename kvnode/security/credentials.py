@@ -17,7 +17,7 @@ from contextlib import suppress
 from typing import Any, Final
 
 from kvclient.errors import ConfigError
-from kvclient.net.tls import Channel, context_of, uri_in, uri_of
+from kvclient.net.tls import Channel, certificate_uri, make_context, make_uri
 from kvnode.config import Config
 from kvnode.net.connection import Link
 from kvnode.net.tls_detection import Doorstep, Porter
@@ -60,15 +60,15 @@ class Credentials:
         if read == self._read:
             return False
         try:
-            accepting = context_of(ssl.PROTOCOL_TLS_SERVER, *map(str, self._paths))
-            dialling = context_of(ssl.PROTOCOL_TLS_CLIENT, *map(str, self._paths))
+            accepting = make_context(ssl.PROTOCOL_TLS_SERVER, *map(str, self._paths))
+            dialling = make_context(ssl.PROTOCOL_TLS_CLIENT, *map(str, self._paths))
             accepting.verify_mode = ssl.CERT_OPTIONAL  # who has none is refused in words, or has a token
             accepting.num_tickets = 0  # nobody resumes
             shown = _shown(accepting, dialling)
         except ssl.SSLError as error:
             why = getattr(error, "verify_message", "") or error.reason or error
             raise ConfigError(f"{cert} with {key.name} and {ca.name} cannot be used: {why}") from error
-        if (uri := uri_in(shown)) != self._uri_of(self._name):
+        if (uri := certificate_uri(shown)) != self._uri_of(self._name):
             raise ConfigError(f"{cert} is the certificate of {uri or 'nobody'}, not of {self._uri_of(self._name)}")
         issuers: dict[Any, Any] = {each["subject"]: each for each in dialling.get_ca_certs()}
         if shown["issuer"] not in issuers:  # `trusts` could not tell when it counts no more
@@ -103,7 +103,7 @@ class Credentials:
         return self.ends_s - time.time() < (self.ends_s - self._begins_s) / 3
 
     def _uri_of(self, name: str) -> str:
-        return uri_of(self._cluster, "node", name)
+        return make_uri(self._cluster, "node", name)
 
 
 def _shown(accepting: ssl.SSLContext, dialling: ssl.SSLContext) -> dict[str, Any]:

@@ -19,7 +19,7 @@ from contextlib import closing
 from pathlib import Path
 from typing import Any
 
-from kvnode.cluster.view import EPOCH, founded, ring_record
+from kvnode.cluster.view import EPOCH, initial_epoch, ring_record
 from kvnode.config import Config, StoreConfig
 from kvnode.coordinator.hints import store as hint_rows
 from kvnode.core.membership import Epoch
@@ -36,7 +36,7 @@ _NOWHERE = ("", 0)
 Note = dict[str, Any]
 
 
-def note_of(epoch: Epoch) -> Note:
+def make_snapshot(epoch: Epoch) -> Note:
     """Return what a node notes of its ring, as JSON has it; while it changes, with the nodes of both."""
     nodes = {node.id: node for ring in (epoch.ring, epoch.next or epoch.ring) for node in ring.nodes}
     return {
@@ -50,7 +50,7 @@ def note_of(epoch: Epoch) -> Note:
     }
 
 
-def latest_note(data_dir: Path, cluster: str, started_with: Config | None = None) -> Note | None:
+def latest_snapshot(data_dir: Path, cluster: str, started_with: Config | None = None) -> Note | None:
     """Return the latest ring that a node of a cluster has noted below `data_dir`; None if none has served there.
 
     `started_with`: what is known of directories without a note, because an earlier version served from them.
@@ -62,15 +62,15 @@ def latest_note(data_dir: Path, cluster: str, started_with: Config | None = None
 
 def first_epoch(config: Config, name: str) -> Epoch:
     """Return the ring of a node that has heard of no change."""
-    note = _noted(config.data_dir / name, config.cluster_name) or latest_note(config.data_dir, config.cluster_name)
+    note = _noted(config.data_dir / name, config.cluster_name) or latest_snapshot(config.data_dir, config.cluster_name)
     if note is None:
-        return founded(config)
+        return initial_epoch(config)
     said = {node.id: (node.host, node.port) for node in config.nodes}
     addresses = {node["name"]: said.get(node["name"]) or tuple(node.get("address", _NOWHERE)) for node in note["nodes"]}
-    return Epoch(EPOCH, ring_of(note), None, addresses)
+    return Epoch(EPOCH, parse_ring(note), None, addresses)
 
 
-def ring_of(note: Note) -> RingRecord:
+def parse_ring(note: Note) -> RingRecord:
     """Return the ring that was noted."""
     nodes = tuple(RingNode(node["name"], node["zone"], node["weight"]) for node in note["nodes"])
     stores = {name: Quorums(each["replicas"], each["q1"], each["q2"]) for name, each in note["stores"].items()}
@@ -91,7 +91,7 @@ def _noted(path: Path, cluster: str, started_with: Config | None = None) -> Note
     try:
         if directory.cluster_served(path) != cluster:
             return None
-        return directory.read_ring(path) or (note_of(founded(started_with)) if started_with else None)
+        return directory.read_ring(path) or (make_snapshot(initial_epoch(started_with)) if started_with else None)
     except StorageError:  # which that node says itself when it starts; it must not keep the others down
         return None
 
@@ -110,7 +110,7 @@ def keep_types(config: Config, engine: Engine) -> None:
                 " values over)"
             )
     if was != now:
-        engine.put_meta(_TYPES, json.dumps(now).encode(), sync=True, then=None)
+        engine.put_meta(_TYPES, json.dumps(now).encode(), sync=True, callback=None)
 
 
 def _has_rows(engine: Engine, partitions: int, store: str) -> bool:

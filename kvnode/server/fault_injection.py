@@ -63,22 +63,22 @@ _EXPECTED: dict[str, tuple[str, Callable[[Any], bool]]] = {
 def load(path: Path) -> Faults:
     """Return what the file says; nothing is wrong without one.  Raises ConfigError with one sentence."""
     try:
-        facts = json.loads(path.read_text("utf-8"))
+        stats = json.loads(path.read_text("utf-8"))
     except FileNotFoundError:
         return HEALTHY
     except OSError as error:
         raise ConfigError(f"{path} cannot be read: {error.strerror}") from error
     except ValueError as error:
         raise ConfigError(f"{path} is not JSON: {error}") from error
-    if not isinstance(facts, dict):
-        raise ConfigError(f"{path} holds {_shown(facts)}; an object with what is wrong with a node is expected")
-    for name, value in facts.items():
+    if not isinstance(stats, dict):
+        raise ConfigError(f"{path} holds {_shown(stats)}; an object with what is wrong with a node is expected")
+    for name, value in stats.items():
         if name not in _EXPECTED:
             raise ConfigError(f'{path}: there is no fault "{name}"; there are {", ".join(_EXPECTED)}')
         expected, is_possible = _EXPECTED[name]
         if not is_possible(value):
             raise ConfigError(f"{path}: {name} = {_shown(value)}; {expected} is expected")
-    return Faults(**facts)
+    return Faults(**stats)
 
 
 def _shown(value: object) -> str:

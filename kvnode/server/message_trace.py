@@ -24,7 +24,7 @@ from kvnode.security.credentials import Credentials
 TAPE_BYTES_MAX = 64 << 20
 
 
-class Record(NamedTuple):
+class TraceRecord(NamedTuple):
     """The payload of one frame, as it left a node or arrived at one.  On the tape it is a msgpack array."""
 
     source: str
@@ -33,7 +33,7 @@ class Record(NamedTuple):
     payload: bytes
 
 
-def append(tape: Path, record: Record) -> None:
+def append(tape: Path, record: TraceRecord) -> None:
     """Add a record to the tape, if there is a tape and it has room."""
     with suppress(FileNotFoundError), open(os.open(tape, os.O_WRONLY | os.O_APPEND), "ab", buffering=0) as file:
         if file.tell() < TAPE_BYTES_MAX:
@@ -87,9 +87,9 @@ class _Tap:
         self._transport.write(data)
 
     def _record(self, frames: Decoder, data: bytes) -> None:
-        other, has_arrived = str(self._link.facts.get("name", "client")), frames is self._in
+        other, has_arrived = str(self._link.stats.get("name", "client")), frames is self._in
         source, target = (other, self._name) if has_arrived else (self._name, other)
         with suppress(FrameError):  # the link finds that too, and ends
             for (payload,) in frames.feed(data):
                 if self._link.is_admitted:  # a HELLO may hold a token
-                    append(self._tape, Record(source, target, has_arrived, payload))
+                    append(self._tape, TraceRecord(source, target, has_arrived, payload))

@@ -48,7 +48,7 @@ from kvnode.util import files, logs
 SWITCH_INTERVAL_S = 0.0005
 """The storage thread needs the interpreter for a moment after each sync; with the default of 5 ms a busy loop would
 keep every acknowledgement waiting for that long."""
-RENEWED = "goes by what the files hold now"
+RELOADED = "goes by what the files hold now"
 RENEW_S = 60.0
 """Between two looks at the certificates."""
 CLOCK_OFFSET_VARIABLE = "KVNODE_CLOCK_OFFSET_MS"
@@ -59,7 +59,7 @@ PEERS_VARIABLE = "KVNODE_PEERS"
 Clients are still told the addresses.  With it `kvnode up --proxied` leads links through its proxies."""
 FAULTS_VARIABLE = "KVNODE_FAULTS"
 """Environment variable that names a directory of faults on purpose (`faults`), for tests."""
-TAP_VARIABLE = "KVNODE_TAP"
+TRACE_VARIABLE = "KVNODE_TAP"
 """Environment variable that names a file in which the node records its messages (`tap`), for the lab."""
 
 _BESIDE_NODES = (
@@ -99,7 +99,7 @@ async def run(config: Config, node_id: str, reread: Callable[[], Config], *, acc
         accept_data_loss=accept_data_loss,
     )
     files.narrow(config.data_dir, {*_BESIDE_NODES, *(node.id for node in config.nodes)})
-    logs.say_version(f"node {node_id} of cluster {config.cluster_name}, data in {directory.path}")
+    logs.log_version(f"node {node_id} of cluster {config.cluster_name}, data in {directory.path}")
     try:
         if directory.may_have_lost:
             _log.warning("%s", _loss_text(directory))
@@ -127,7 +127,7 @@ async def run(config: Config, node_id: str, reread: Callable[[], Config], *, acc
         node.process_facts = lambda: process_facts() | _facts_of_security(config, credentials)
         node.on_waiting = lambda text: _tell(f"kvnode {node_id} waits to be let in: {text}")
         node.on_serving = lambda: _announce(node, directory)
-        node.on_ring = lambda: directory.note_ring(bootstrap.note_of(node.view.membership))
+        node.on_ring = lambda: directory.save_ring(bootstrap.make_snapshot(node.view.membership))
         async with _monitored(node, credentials, *metrics_address):
             await _serve(node, loop, partial(_renew, node, credentials), reread)
         directory.mark_clean()
@@ -165,12 +165,12 @@ def _warn_of_faults() -> None:
 
 def _credentials(config: Config, node_id: str) -> Credentials:
     """Return the TLS of the node's links: with a tap inside, where the lab asks for that."""
-    tape = os.environ.get(TAP_VARIABLE)
+    tape = os.environ.get(TRACE_VARIABLE)
     if not tape:
         return Credentials(config, node_id)
     from kvnode.server.message_trace import Tapped
 
-    _log.warning("%s=%s: this node records keys and values there; unset it in production", TAP_VARIABLE, tape)
+    _log.warning("%s=%s: this node records keys and values there; unset it in production", TRACE_VARIABLE, tape)
     return Tapped(config, node_id, Path(tape))
 
 
@@ -223,7 +223,7 @@ def _renew(node: Node, credentials: Credentials, reread: Callable[[], Config] | 
     node.judge_again()  # also if nothing is new: certificates expire
     if taken:
         node.audit.note("reloaded", what=taken)
-        _log.info("%s: %s", RENEWED, " and ".join(taken))
+        _log.info("%s: %s", RELOADED, " and ".join(taken))
 
 
 @contextmanager
@@ -269,7 +269,7 @@ async def _serve(
 
 def _warn_of_reach(node: Node) -> None:
     """Say so if other machines can reach this one, or cannot though they should: many have their name at 127.0.1.1."""
-    own, listens_on = node.config.nodes[node.view.home], node.listener.addresses
+    own, listens_on = node.config.nodes[node.view.local], node.listener.addresses
     others_reach = [address for address in listens_on if not is_loopback(address)]
     if others_reach and node.config.security.clients != "users":
         _log.warning(
@@ -289,9 +289,11 @@ def _warn_of_reach(node: Node) -> None:
 
 
 def _announce(node: Node, directory: DataDirectory) -> None:
-    directory.note_ring(bootstrap.note_of(node.view.membership))  # first: a directory that has served is never without
+    directory.save_ring(
+        bootstrap.make_snapshot(node.view.membership)
+    )  # first: a directory that has served is never without
     directory.mark_bound()
-    address = node.config.nodes[node.view.home]
+    address = node.config.nodes[node.view.local]
     _tell(f"kvnode {address.id} serves on {address.address}")
 
 
@@ -315,8 +317,8 @@ def process_facts() -> dict[str, Any]:
 def _facts_of_security(config: Config, credentials: Credentials) -> dict[str, Any]:
     """Return what somebody should know: who may come in, and how long the certificate lasts once that is not long."""
     days = round((credentials.ends_s - time.time()) / 86_400, 1)
-    facts = {"clients": config.security.clients, "certificate_ends_s": credentials.ends_s}
-    return facts | ({"certificate_days": days} if credentials.is_ending else {})
+    stats = {"clients": config.security.clients, "certificate_ends_s": credentials.ends_s}
+    return stats | ({"certificate_days": days} if credentials.is_ending else {})
 
 
 def die(reason: str) -> NoReturn:

@@ -19,7 +19,7 @@ from random import Random
 
 from xxhash import xxh3_64_intdigest
 
-from kvnode.core.model.record import EMPTY_IMAGE, Image
+from kvnode.core.model.record import EMPTY_KEY_STATE, KeyState
 from kvnode.simulation.loop import SimLoop
 from kvnode.simulation.processes import Life, SimHandle
 from kvnode.storage import row_codec
@@ -30,7 +30,7 @@ from kvnode.storage.memory import MemoryDisk, MemoryEngine
 HANDOVER_S = 0.0001
 """At most so long after a group is on the disk does the loop hear of it; rows can be read already."""
 
-OnRow = Callable[[int, bytes, Image], None]
+OnRow = Callable[[int, bytes, KeyState], None]
 
 
 class SimDisk(MemoryDisk):
@@ -105,7 +105,7 @@ class SimDisk(MemoryDisk):
     def _tell(self, listener: OnRow, group: Group) -> None:
         for key, row in group.rows.items():
             if not key.startswith(row_codec.META_PREFIX):
-                listener(self.index, key, EMPTY_IMAGE if row is None else row_codec.decode(key, row))
+                listener(self.index, key, EMPTY_KEY_STATE if row is None else row_codec.decode(key, row))
 
     def flip_bit(self, key: bytes | None = None) -> bytes:
         """Flip one bit of a row at rest, of any row unless `key` says which; return the row's key."""
@@ -141,7 +141,7 @@ class SimEngine(MemoryEngine):
         self._timer: SimHandle | None = None
         disk.on_change = self._on_change
 
-    def load(self, key: bytes) -> Image | None:
+    def load(self, key: bytes) -> KeyState | None:
         """Return the row of `key`, or None.  Raises StorageError, or DamagedRow."""
         if self.disk.is_unreadable:
             self.disk.is_damaged = True

@@ -85,23 +85,23 @@ class SimLoop(asyncio.AbstractEventLoop):
         """Limits of a run, looked at now and then."""
         self.trace = 0
         self.network: Network
-        self.lives: list[Life] = []
+        self.processes: list[Life] = []
         self.failure: SimError | None = None
         self._rng = rng
         self._runnable: list[Life] = []
         self._timers: list[tuple[float, int, SimHandle]] = []
         self._timer_count = self._task_count = 0
         self._is_over = self._is_disposed = False
-        self.current = self.kernel = self.new_life("kernel", rng)
+        self.current = self.kernel = self.new_process("kernel", rng)
 
     # -- lives
 
-    def new_life(
+    def new_process(
         self, name: str, rng: random.Random, on_defect: Callable[[Life, BaseException], None] | None = None
     ) -> Life:
         """Return a new life.  Without `on_defect` an uncaught exception of it ends the run."""
-        life = Life(name, len(self.lives), rng, on_defect or self.fail)
-        self.lives.append(life)
+        life = Life(name, len(self.processes), rng, on_defect or self.fail)
+        self.processes.append(life)
         return life
 
     def kill(self, life: Life) -> None:
@@ -217,7 +217,7 @@ class SimLoop(asyncio.AbstractEventLoop):
         task.add_done_callback(self._finish, context=self.kernel.context)
         with self._running():
             self._turn()
-        for each in self.lives:
+        for each in self.processes:
             self._look_for_lost_exceptions(each)
         if self.failure is not None:
             raise self.failure
@@ -321,7 +321,7 @@ class SimLoop(asyncio.AbstractEventLoop):
 
     def pending(self) -> str:
         """Return what the lives wait for, for a person."""
-        tasks = [(life, task) for life in self.lives if not life.is_dead for task in life.tasks if not task.done()]
+        tasks = [(life, task) for life in self.processes if not life.is_dead for task in life.tasks if not task.done()]
         return "\n".join(f"{life.name}: {task.get_name()}: {_waits_in(task.get_coro())}" for life, task in tasks[:40])
 
     def note(self, number: int) -> None:
@@ -338,7 +338,7 @@ class SimLoop(asyncio.AbstractEventLoop):
         self._is_disposed = True
         self._runnable.clear()
         self._timers.clear()
-        for life in self.lives:
+        for life in self.processes:
             life.is_dead = True
             for task in life.tasks:
                 if not task.done():

@@ -93,7 +93,7 @@ class SimNetwork:
 
     # -- lives
 
-    def on_death(self, life: Life, *, silently: bool) -> None:
+    def on_process_exit(self, life: Life, *, silently: bool) -> None:
         """A life has ended: its connections end as the system ends them, or, `silently`, its whole machine is off."""
         for server in [server for server in self._listeners.values() if server.life is life]:
             self.forget(server)

@@ -7,7 +7,7 @@ import asyncio
 from kvnode.net.connection import Link
 
 
-class Unsealed:
+class PlaintextCredentials:
     """Stands in the place of `kvnode.credentials.Credentials`."""
 
     def accepted(self, link: Link) -> asyncio.Protocol:

@@ -21,7 +21,7 @@ from typing import Any, cast
 
 from xxhash import xxh3_64_intdigest
 
-from kvclient.net.tls import uri_of
+from kvclient.net.tls import make_uri
 from kvnode.simulation.loop import SimLoop
 from kvnode.simulation.processes import Life
 
@@ -297,7 +297,7 @@ class SimTransport(asyncio.Transport):
         """The other side cannot lie about who it is: this network has no TLS, and says the same."""
         other = self._into.sender.life.name
         return (
-            {"subjectAltName": (("URI", uri_of(self.loop.network.cluster, "node", other)),)}
+            {"subjectAltName": (("URI", make_uri(self.loop.network.cluster, "node", other)),)}
             if name == "peercert"
             else default
         )

@@ -47,7 +47,7 @@ from kvnode.simulation.clocks import SimClock, sim_runtime
 from kvnode.simulation.disks import OnRow, SimDisk, SimEngine
 from kvnode.simulation.loop import SimError, SimLoop
 from kvnode.simulation.network import SOCKET_BYTES, SimNetwork
-from kvnode.simulation.plaintext import Unsealed
+from kvnode.simulation.plaintext import PlaintextCredentials
 from kvnode.simulation.processes import Life, SimTask
 from kvnode.storage.errors import StorageError
 
@@ -132,7 +132,7 @@ class SimHost:
         self.incarnation += 1
         self.death = None
         loop = self.world.loop
-        self.life = life = loop.new_life(self.name, self.rng, self.on_defect)
+        self.life = life = loop.new_process(self.name, self.rng, self.on_defect)
         self.world.network.on_birth(life)
         if self.served.done():
             self.served = loop.create_future()
@@ -176,11 +176,11 @@ class SimHost:
         identity = ProcessIdentity(self.name, self.node_id, self.incarnation, self.rng.getrandbits(63))
         runtime = sim_runtime(loop, life, self.clock)
         self.since, self.is_clean = self.since if self.is_clean and self.since else self.incarnation, False
-        unsealed = cast(Credentials, Unsealed())
+        unsealed = cast(Credentials, PlaintextCredentials())
         self.node = Node(
             self.config, identity, self.engine, runtime, unsealed, is_new=not self.is_bound, since=self.since
         )
-        self.node.conversations.defects.on_defect = _raise_again
+        self.node.rpcs.errors.on_internal_error = _raise_again
         self.node.on_serving = partial(self._on_serving, life)
         self.node.on_refusal = lambda text: self._on_refusal(life, text)
         self.node.on_left = lambda text: self._on_left(life)
@@ -249,7 +249,7 @@ class SimHost:
     def _end(self, life: Life, *, silently: bool) -> None:
         self.ends_s.append(self.world.loop.now_s)
         self.world.loop.kill(life)
-        self.world.network.on_death(life, silently=silently)
+        self.world.network.on_process_exit(life, silently=silently)
         self.life = None
         self._settle()
         self.ended.set_result(None)
@@ -304,7 +304,7 @@ class SimWorld:
         """Hears of disks that are gone for good, by the numbers of their replicas."""
         self.on_event: Callable[..., None] | None = None
         """Hears what happens, for people: kind, time, and what belongs to it, all as text."""
-        self._life = self.loop.new_life(MAIN, self.rng)
+        self._life = self.loop.new_process(MAIN, self.rng)
 
     def stream(self, purpose: str) -> Random:
         """Return a random stream of its own for a purpose, so that one purpose does not disturb another."""
@@ -344,10 +344,10 @@ class SimWorld:
         for host in self.hosts:
             host.disk.on_durable, host.disk.on_written = on_durable, on_written
 
-    def tell(self, kind: str, *facts: str) -> None:
+    def tell(self, kind: str, *stats: str) -> None:
         """Tell whoever explains the run."""
         if self.on_event is not None:
-            self.on_event(kind, f"{self.now_ms:.3f}", *facts)
+            self.on_event(kind, f"{self.now_ms:.3f}", *stats)
 
     # -- running
 
@@ -379,7 +379,7 @@ class SimWorld:
 
         with (
             patch.object(client_runtime, "fraction", here(client_runtime.fraction, fraction)),
-            patch.object(client_runtime, "some_bytes", here(client_runtime.some_bytes, some_bytes)),
+            patch.object(client_runtime, "random_bytes", here(client_runtime.random_bytes, some_bytes)),
             patch.object(client_runtime, "now_s", here(client_runtime.now_s, loop.time)),
             patch.object(client_runtime, "slept_s", here(client_runtime.slept_s, lambda: 0.0)),
         ):
@@ -455,7 +455,7 @@ class SimWorld:
     def spawn(self, name: str, client: Callable[[], Coroutine[Any, Any, T]]) -> SimTask[T]:
         """Run a client as a host of its own and return its task, which may be awaited."""
         assert name not in self.clients, f"{name} runs already"
-        life = self.clients[name] = self.loop.new_life(name, self.stream(f"client {name}"))
+        life = self.clients[name] = self.loop.new_process(name, self.stream(f"client {name}"))
         return self.loop.start_task(life, client(), name)
 
     async def let(self, name: str, work: Callable[[kvclient.Kv], Coroutine[Any, Any, None]]) -> None:
@@ -480,7 +480,7 @@ class SimWorld:
         life = self.clients.pop(name)
         self.loop.before_kill(life)
         self.loop.kill(life)
-        self.network.on_death(life, silently=False)
+        self.network.on_process_exit(life, silently=False)
 
 
 def _raise_again(defect: Exception) -> None:

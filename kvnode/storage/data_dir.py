@@ -25,7 +25,7 @@ from typing import IO, Any
 
 from crc32c import crc32c
 
-from kvnode.storage.errors import REPLACE_IT, DamagedRow, StorageError
+from kvnode.storage.errors import REPLACE_NODE_ADVICE, DamagedRow, StorageError
 from kvnode.util import files
 
 IDENTITY_FILE = "identity.json"
@@ -129,12 +129,12 @@ class DataDirectory:
         if not self.identity.is_bound:
             self._replace(is_bound=True)
 
-    def note_ring(self, facts: dict[str, Any]) -> None:
+    def save_ring(self, stats: dict[str, Any]) -> None:
         """Note durably under which ring this node serves, unless that is what stands there."""
-        if facts["epoch"] > 1 and self.identity.format != CHANGED_FORMAT:
+        if stats["epoch"] > 1 and self.identity.format != CHANGED_FORMAT:
             self._replace(format=CHANGED_FORMAT)
-        if read_ring(self.path) != facts:
-            _write(self.path, RING_FILE, facts)
+        if read_ring(self.path) != stats:
+            _write(self.path, RING_FILE, stats)
 
     def mark_clean(self) -> None:
         """Note durably that everything acknowledged is synced.  Call it once the engine was closed without an error."""
@@ -156,8 +156,8 @@ def read_ring(path: Path) -> dict[str, Any] | None:
     only, and a node must not stay down for that.  Raises StorageError.
     """
     try:
-        facts = _read(path / RING_FILE)
-        return None if facts is None else _verified(facts)
+        stats = _read(path / RING_FILE)
+        return None if stats is None else _verified(stats)
     except ValueError:
         return None
 
@@ -206,7 +206,7 @@ def _new_identity(path: Path, cluster: str, node: str, random_bits: Callable[[in
     if any((path / "rows").iterdir()):
         raise StorageError(
             f"the data directory {path} holds rows but no identity.json, so it cannot be told whose they are; put"
-            f" the whole directory back, as its node left it, or {REPLACE_IT} (docs/protocol.md R44)"
+            f" the whole directory back, as its node left it, or {REPLACE_NODE_ADVICE} (docs/protocol.md R44)"
         )
     # Zero stands for "no node" on the wire.
     node_id = random_bits(NODE_ID_BITS) or 1
@@ -230,7 +230,7 @@ def _check_owner(path: Path, found: DirectoryIdentity, cluster: str, node: str) 
     if found.has_rows and not any((path / "rows").iterdir()):
         raise StorageError(
             f'the rows of node "{node}" are gone from {path}: it must not come back empty under its old identity:'
-            f" {REPLACE_IT} (docs/protocol.md R44)"
+            f" {REPLACE_NODE_ADVICE} (docs/protocol.md R44)"
         )
 
 
@@ -245,17 +245,17 @@ def _loss_text(path: Path) -> str:
 def _read_identity(path: Path) -> DirectoryIdentity | None:
     file = path / IDENTITY_FILE
     try:
-        facts = _read(file)
-        if facts is None:
+        stats = _read(file)
+        if stats is None:
             return None
-        if facts.get("format") == 1:
-            return DirectoryIdentity(**{**_verified(facts), "format": FORMAT, "since": facts["incarnation"] + 1})
-        if facts.get("format") not in (FORMAT, CHANGED_FORMAT):
+        if stats.get("format") == 1:
+            return DirectoryIdentity(**{**_verified(stats), "format": FORMAT, "since": stats["incarnation"] + 1})
+        if stats.get("format") not in (FORMAT, CHANGED_FORMAT):
             raise StorageError(
-                f"the data directory {path} has format {facts.get('format')}, this version reads up to"
+                f"the data directory {path} has format {stats.get('format')}, this version reads up to"
                 f" {CHANGED_FORMAT}; use the version of kvnode that wrote it"
             )
-        return DirectoryIdentity(**_verified(facts))
+        return DirectoryIdentity(**_verified(stats))
     except (ValueError, TypeError) as error:
         raise DamagedRow(f"the file {file} is damaged ({error})") from error
 
@@ -263,32 +263,32 @@ def _read_identity(path: Path) -> DirectoryIdentity | None:
 def _read(file: Path) -> dict[str, Any] | None:
     """Return what a file holds, with its checksum; None if there is no such file.  Raises ValueError, StorageError."""
     try:
-        facts = json.loads(file.read_bytes())
+        stats = json.loads(file.read_bytes())
     except FileNotFoundError:
         return None
     except OSError as error:
         raise StorageError(f"the file {file} cannot be read: {error.strerror}") from error
-    if not isinstance(facts, dict):
+    if not isinstance(stats, dict):
         raise ValueError("it holds no object")
-    return facts
+    return stats
 
 
-def _verified(facts: dict[str, Any]) -> dict[str, Any]:
+def _verified(stats: dict[str, Any]) -> dict[str, Any]:
     """Return facts without their checksum.  Raises ValueError if that is wrong."""
-    if facts.pop("crc32c", None) != _checksum(facts):
+    if stats.pop("crc32c", None) != _checksum(stats):
         raise ValueError("its checksum is wrong")
-    return facts
+    return stats
 
 
-def _write(path: Path, name: str, facts: dict[str, Any]) -> None:
+def _write(path: Path, name: str, stats: dict[str, Any]) -> None:
     try:
-        files.replace(path / name, json.dumps({**facts, "crc32c": _checksum(facts)}, indent=1).encode())
+        files.replace(path / name, json.dumps({**stats, "crc32c": _checksum(stats)}, indent=1).encode())
     except OSError as error:
         raise StorageError(f"the file {path / name} cannot be written: {error.strerror}") from error
 
 
-def _checksum(facts: dict[str, Any]) -> int:
-    return crc32c(json.dumps(facts, sort_keys=True).encode())
+def _checksum(stats: dict[str, Any]) -> int:
+    return crc32c(json.dumps(stats, sort_keys=True).encode())
 
 
 def _boot_id() -> str:

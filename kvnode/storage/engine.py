@@ -21,14 +21,14 @@ from __future__ import annotations
 from collections.abc import Callable, Generator
 from typing import Protocol
 
-from kvnode.core.model.record import Image
-from kvnode.storage.group_commit import Groups
+from kvnode.core.model.record import KeyState
+from kvnode.storage.group_commit import GroupCommitter
 
 
 class Engine(Protocol):
     """One node's durable rows.  All methods are called from the event loop's thread."""
 
-    groups: Groups
+    groups: GroupCommitter
     """What was put and is not complete.  The engine refuses nothing: refuse requests by its `backlog_bytes`."""
 
     @property
@@ -43,28 +43,28 @@ class Engine(Protocol):
     def syncs(self) -> int:
         """Number of completed syncs since start."""
 
-    def load(self, key: bytes) -> Image | None:
+    def load(self, key: bytes) -> KeyState | None:
         """Return the row of `key`, or None.  Raises DamagedRow."""
 
-    def put(self, key: bytes, image: Image, *, sync: bool, then: Callable[[], None] | None) -> None:
+    def put(self, key: bytes, image: KeyState, *, sync: bool, callback: Callable[[], None] | None) -> None:
         """Add a row to the open group; the group is synced if any row of it asks for that."""
 
-    def remove(self, key: bytes, *, sync: bool, then: Callable[[], None] | None) -> None:
+    def remove(self, key: bytes, *, sync: bool, callback: Callable[[], None] | None) -> None:
         """Let the open group remove the row of `key`, if there is one; it is part of that batch like a row put."""
 
     def load_meta(self, name: str) -> bytes | None:
         """Return a meta value, or None.  Raises DamagedRow."""
 
-    def put_meta(self, name: str, value: bytes, *, sync: bool, then: Callable[[], None] | None) -> None:
+    def put_meta(self, name: str, value: bytes, *, sync: bool, callback: Callable[[], None] | None) -> None:
         """Add a meta value to the open group, like `put`."""
 
-    def remove_meta(self, name: str, *, sync: bool, then: Callable[[], None] | None) -> None:
+    def remove_meta(self, name: str, *, sync: bool, callback: Callable[[], None] | None) -> None:
         """Let the open group remove a meta value, if there is one, like `remove`."""
 
     def scan_meta(self, prefix: str) -> Generator[tuple[str, bytes], None, None]:
         """Yield the meta values whose names begin with `prefix`, in the order of their bytes, like `scan`."""
 
-    def scan(self, start: bytes, end: bytes) -> Generator[tuple[bytes, Image], None, None]:
+    def scan(self, start: bytes, end: bytes) -> Generator[tuple[bytes, KeyState], None, None]:
         """Yield rows with start <= key < end in key order, from one snapshot, read as they are asked for.
 
         Close it when done before its end.  Raises DamagedRow.

@@ -1,6 +1,6 @@
 """Errors of the storage layer."""
 
-REPLACE_IT = (
+REPLACE_NODE_ADVICE = (
     "move its directory away, start it with an empty one, and let `kvnode replace` give it what the other replicas have"
 )
 """What to do with a node that lost rows (R44)."""
@@ -18,6 +18,6 @@ class DamagedRow(StorageError):
 
     def __init__(self, damage: str) -> None:
         super().__init__(
-            f"{damage}; this node's data cannot be trusted, so it must stay out: {REPLACE_IT}"
+            f"{damage}; this node's data cannot be trusted, so it must stay out: {REPLACE_NODE_ADVICE}"
             " (docs/protocol.md R44, R46, R47)"
         )

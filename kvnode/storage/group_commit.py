@@ -22,7 +22,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Final
 
-from kvnode.core.model.record import Image
+from kvnode.core.model.record import KeyState
 from kvnode.storage import row_codec
 
 GROUP_ROWS_MAX: Final = 4096
@@ -50,7 +50,7 @@ class Group:
         return self.bytes >= GROUP_BYTES_MAX or len(self.rows) >= GROUP_ROWS_MAX
 
 
-class Groups:
+class GroupCommitter:
     """Forms groups from rows and hands them on one at a time.  Belongs to the event loop's thread."""
 
     def __init__(
@@ -81,24 +81,24 @@ class Groups:
         """True if nothing is being written and nothing waits, or nothing ever will be written again."""
         return self.failure is not None or not (self._scheduled or self._written or self._full or self._open.rows)
 
-    def put(self, key: bytes, image: Image, *, sync: bool, then: Then | None) -> None:
+    def put(self, key: bytes, image: KeyState, *, sync: bool, callback: Then | None) -> None:
         """Add a row to the open group."""
-        self.add(key, row_codec.encode(key, image), sync, then)
+        self.add(key, row_codec.encode(key, image), sync, callback)
 
-    def remove(self, key: bytes, *, sync: bool, then: Then | None) -> None:
+    def remove(self, key: bytes, *, sync: bool, callback: Then | None) -> None:
         """Let the open group remove a row."""
-        self.add(key, None, sync, then)
+        self.add(key, None, sync, callback)
 
-    def put_meta(self, name: str, value: bytes, *, sync: bool, then: Then | None) -> None:
+    def put_meta(self, name: str, value: bytes, *, sync: bool, callback: Then | None) -> None:
         """Add a meta value to the open group."""
         key = row_codec.meta_key(name)
-        self.add(key, row_codec.encode_meta(key, value), sync, then)
+        self.add(key, row_codec.encode_meta(key, value), sync, callback)
 
-    def remove_meta(self, name: str, *, sync: bool, then: Then | None) -> None:
+    def remove_meta(self, name: str, *, sync: bool, callback: Then | None) -> None:
         """Let the open group remove a meta value."""
-        self.add(row_codec.meta_key(name), None, sync, then)
+        self.add(row_codec.meta_key(name), None, sync, callback)
 
-    def add(self, key: bytes, row: bytes | None, sync: bool, then: Then | None) -> None:
+    def add(self, key: bytes, row: bytes | None, sync: bool, callback: Then | None) -> None:
         """Add a row to the open group (None removes it); `then` runs when its group is complete."""
         if self._is_closed:
             return
@@ -112,8 +112,8 @@ class Groups:
         self.backlog_bytes += size
         if sync:
             group.sync = True
-        if then is not None:
-            group.thens.append(then)
+        if callback is not None:
+            group.thens.append(callback)
         if not self._scheduled and self._written is None:
             # The rest of this turn's rows belong into the same group.
             self._scheduled = True
@@ -133,8 +133,8 @@ class Groups:
         if not self._scheduled and (self._full or self._open.rows):
             self._scheduled = True
             self._call_soon(self._start)
-        for then in group.thens:
-            then()
+        for callback in group.thens:
+            callback()
         if self._idle is not None and self.is_idle:
             self._end_wait(self._idle)
 

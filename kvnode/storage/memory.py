@@ -12,9 +12,9 @@ from __future__ import annotations
 from bisect import bisect_left, insort
 from collections.abc import Callable, Generator
 
-from kvnode.core.model.record import Image
+from kvnode.core.model.record import KeyState
 from kvnode.storage import row_codec
-from kvnode.storage.group_commit import Group, Groups, Then
+from kvnode.storage.group_commit import Group, GroupCommitter, Then
 
 
 class MemoryDisk:
@@ -70,7 +70,7 @@ class MemoryEngine:
         self.sync_error: BaseException | None = None
         """Set it to let the next group fail."""
         self._call_soon = call_soon
-        self.groups = groups = Groups(call_soon, self._write, fatal)
+        self.groups = groups = GroupCommitter(call_soon, self._write, fatal)
         self.put, self.remove = groups.put, groups.remove
         self.put_meta, self.remove_meta = groups.put_meta, groups.remove_meta
         self._crashed = False
@@ -84,7 +84,7 @@ class MemoryEngine:
     def writable(self, has_space: bool) -> None:
         self.groups.has_space = has_space
 
-    def load(self, key: bytes) -> Image | None:
+    def load(self, key: bytes) -> KeyState | None:
         """Return the row of `key`, or None.  Raises DamagedRow."""
         row = self.disk.rows.get(key)
         return None if row is None else row_codec.decode(key, row)
@@ -95,7 +95,7 @@ class MemoryEngine:
         row = self.disk.rows.get(key)
         return None if row is None else row_codec.decode_meta(key, row)
 
-    def scan(self, start: bytes, end: bytes) -> Generator[tuple[bytes, Image], None, None]:
+    def scan(self, start: bytes, end: bytes) -> Generator[tuple[bytes, KeyState], None, None]:
         """Yield rows with start <= key < end in key order, as they were when the scan was asked for."""
         return (
             (key, row_codec.decode(key, row)) for key, row in self._snapshot(start, min(end, row_codec.META_PREFIX))

@@ -45,10 +45,10 @@ from rocksdict import (
 )
 
 from kvnode.config import Limits
-from kvnode.core.model.record import Image
+from kvnode.core.model.record import KeyState
 from kvnode.storage import row_codec
-from kvnode.storage.errors import REPLACE_IT, DamagedRow, StorageError
-from kvnode.storage.group_commit import Group, Groups
+from kvnode.storage.errors import REPLACE_NODE_ADVICE, DamagedRow, StorageError
+from kvnode.storage.group_commit import Group, GroupCommitter
 from kvnode.storage.wal_check import check_logs
 
 _LOOK_S = 0.05
@@ -70,7 +70,7 @@ _FILE_NAME = re.compile(r"[^\s:'\"]*(?:\d{6,}\.(?:sst|log|blob)|MANIFEST-\d+|CUR
 _DROPPED = re.compile(r"(\S+\.log): dropping \d+ bytes")
 
 T = TypeVar("T")
-Scan = Generator[tuple[bytes, Image], None, None]
+Scan = Generator[tuple[bytes, KeyState], None, None]
 Decode = Callable[[bytes, bytes], T]
 """What a scan makes of a key and its row."""
 
@@ -93,7 +93,7 @@ class RocksEngine:
         self._reserve_bytes = limits.disk_reserve_bytes
         self._fatal = fatal
         self._loop = loop
-        self.groups = groups = Groups(loop.call_soon, self._write, self._on_failure)
+        self.groups = groups = GroupCommitter(loop.call_soon, self._write, self._on_failure)
         self.put, self.remove = groups.put, groups.remove
         self.put_meta, self.remove_meta = groups.put_meta, groups.remove_meta
         self._scans: WeakSet[Generator[Any, None, None]] = WeakSet()
@@ -122,7 +122,7 @@ class RocksEngine:
         if not create and not (path / "CURRENT").exists():
             raise StorageError(
                 f"there are no rows in {path}, where this node had stored some; a node that lost its disk must not come"
-                f" back under its old identity: {REPLACE_IT} (docs/protocol.md R44)"
+                f" back under its old identity: {REPLACE_NODE_ADVICE} (docs/protocol.md R44)"
             )
         if not create and not any(path.glob("*.log")):
             raise DamagedRow(f"there is no write-ahead log (*.log) in {path}, where there always is one")
@@ -148,7 +148,7 @@ class RocksEngine:
         """False while less than half of the reserve is free."""
         return self.groups.has_space or self.free_bytes() * 2 >= self._reserve_bytes
 
-    def load(self, key: bytes) -> Image | None:
+    def load(self, key: bytes) -> KeyState | None:
         """Return the row of `key`, or None.  Raises DamagedRow."""
         row = self._load(key)
         return None if row is None else row_codec.decode(key, row)
@@ -252,10 +252,10 @@ class RocksEngine:
     def free_bytes(self) -> int:
         """Return how much more the disk takes; -1 if it does not say."""
         try:
-            facts = os.statvfs(self.path)
+            stats = os.statvfs(self.path)
         except OSError:
             return -1
-        return facts.f_bavail * facts.f_frsize
+        return stats.f_bavail * stats.f_frsize
 
     def _on_failure(self, error: BaseException) -> None:
         failure = StorageError(f"writing to {self.path} failed, so this node stops: {error}")
@@ -338,7 +338,7 @@ def _table_options(limits: Limits) -> BlockBasedOptions:
     return table
 
 
-def _row(key: bytes, row: bytes) -> tuple[bytes, Image]:
+def _row(key: bytes, row: bytes) -> tuple[bytes, KeyState]:
     return key, row_codec.decode(key, row)
 
 

@@ -25,7 +25,7 @@ from typing import Final, NoReturn
 from crc32c import crc32c
 
 from kvclient.wire.values import BALLOT_BYTES, NO_BALLOT
-from kvnode.core.model.record import NO_ENTRY, NO_RECORD, Entry, Image, Record
+from kvnode.core.model.record import NO_ENTRY, NO_RECORD, Entry, KeyState, Record
 from kvnode.storage.errors import DamagedRow
 
 ROW_FORMAT: Final = 1
@@ -53,7 +53,7 @@ _pack_head: Final = _HEAD.pack
 _unpack: Final = _HEAD.unpack_from
 
 
-def encode(key: bytes, image: Image) -> bytes:
+def encode(key: bytes, image: KeyState) -> bytes:
     """Return the row that holds `image` under the row key `key`."""
     promised, accepted_ballot, committed_ballot = image.promised, image.accepted_ballot, image.committed_ballot
     accepted, committed, overlay, anchored_ms = image.accepted, image.committed, image.overlay, image.anchored_ms
@@ -85,7 +85,7 @@ def encode(key: bytes, image: Image) -> bytes:
     return content + _pack_crc(crc32c(content, crc32c(key)))
 
 
-def decode(key: bytes, row: bytes) -> Image:
+def decode(key: bytes, row: bytes) -> KeyState:
     """Return the image that a row holds.  Raises DamagedRow for anything that `encode` did not return for this key."""
     _check_crc(key, row, _ROW_BYTES_MIN)
     form, flags, accepted_bytes, accepted_window, committed_bytes, committed_window, overlay_bytes = _unpack(row)
@@ -112,7 +112,7 @@ def decode(key: bytes, row: bytes) -> Image:
     overlay = Entry(row[overlay_at:-_CRC_BYTES]) if overlay_bytes else NO_ENTRY
     anchored_ms = _ANCHOR.unpack_from(row, anchor_at)[0] if flags & _ANCHORED else 0
     is_settled = flags & _SETTLED != 0
-    return Image(promised, accepted_ballot, accepted, committed_ballot, committed, overlay, is_settled, anchored_ms)
+    return KeyState(promised, accepted_ballot, accepted, committed_ballot, committed, overlay, is_settled, anchored_ms)
 
 
 def _record(row: bytes, at: int, body_bytes: int, end: int) -> Record:

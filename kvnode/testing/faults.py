@@ -11,7 +11,7 @@ from itertools import permutations
 from typing import Literal
 
 from kvclient.errors import InvalidRequest
-from kvnode.local.partition import Pair, cuts_of, sides_of
+from kvnode.local.partition import Pair, links_to_cut, parse_sides
 
 Action = Literal["kill", "restart", "pause", "resume"]
 DELAY_S_MAX = 60
@@ -49,7 +49,7 @@ class Faults(ABC):
         Clients still reach every node.  `one_way`: only what the first side sends is cut.
         """
         try:
-            links = cuts_of(sides_of(sides, self._nodes), one_way=one_way)
+            links = links_to_cut(parse_sides(sides, self._nodes), one_way=one_way)
         except InvalidRequest as error:
             raise ValueError(str(error)) from error
         self._cut(links)

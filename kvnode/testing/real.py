@@ -72,11 +72,11 @@ class Processes:
 
     def ask(self, **request: Any) -> dict[str, Any]:
         """Return the supervisor's answer to a request.  Raises LocalError."""
-        return statefile.ask(self._config.data_dir, daemon.START_TIMEOUT_S, **request)
+        return statefile.send_request(self._config.data_dir, daemon.START_TIMEOUT_S, **request)
 
     def states(self) -> dict[str, str]:
         """Return how each node is that has a process: serving, paused, ..."""
-        return {node.id: node.state for node in statefile.children_of(self.ask(do="status")) if node.pid}
+        return {node.id: node.state for node in statefile.parse_children(self.ask(do="status")) if node.pid}
 
     def _empty(self) -> bool:
         with ThreadPoolExecutor(1) as aside:  # the event loop of this thread is the tests' own
@@ -90,7 +90,7 @@ async def _delete_all(address: str) -> bool:
     """Delete keys until a complete scan finds none; return whether it came to that."""
     async with kvclient.connect(address) as kv:
         for _ in range(PASSES_MAX):
-            filled = [kv.store(name) for name, facts in (await kv.stores(complete=True)).items() if facts["has_keys"]]
+            filled = [kv.store(name) for name, stats in (await kv.stores(complete=True)).items() if stats["has_keys"]]
             if not filled:
                 return True
             for store in filled:

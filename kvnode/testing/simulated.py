@@ -149,13 +149,13 @@ class Simulation:
         scenario lasts.  Raises what `program` raises.
         """
         loop = self._world.loop
-        life = loop.new_life(MAIN, self._world.stream(f"process {len(loop.lives)}"))
+        life = loop.new_process(MAIN, self._world.stream(f"process {len(loop.processes)}"))
         task = loop.start_task(life, program)
         try:
             await asyncio.wait((task,), timeout=after)
         finally:
             loop.kill(life)
-            self._world.network.on_death(life, silently=False)
+            self._world.network.on_process_exit(life, silently=False)
         if task.done():
             task.result()
             return False

@@ -111,7 +111,7 @@ def _narrow(path: Path) -> None:
         )
 
 
-def stranger(path: Path) -> str:
+def foreign_owner(path: Path) -> str:
     """Return whose a file is that says what to do; "" if it is this user's, root's, or of who became root with sudo."""
     if path.stat().st_uid in _trusted():
         return ""

@@ -17,7 +17,7 @@ from contextlib import suppress
 from datetime import UTC, datetime
 
 from kvnode import __version__, is_compiled
-from kvnode.util.sanitize import on_one_line, visible
+from kvnode.util.sanitize import sanitize, sanitize_line
 
 LEVELS = ("debug", "info", "warning", "error")
 LEVEL_VARIABLE = "KVNODE_LOG_LEVEL"
@@ -37,9 +37,9 @@ class _Text(logging.Formatter):
     def format(self, record: logging.LogRecord) -> str:
         if hasattr(record, "audit"):
             return json.dumps({"time": _time(record), "node": self.name, **record.audit})
-        line = f"{_time(record)} {record.levelname:<7} {self.name} {on_one_line(record.getMessage())}"
+        line = f"{_time(record)} {record.levelname:<7} {self.name} {sanitize_line(record.getMessage())}"
         trace = _trace(self, record)
-        return line + "".join(f"\n  {part}" for part in visible(trace).splitlines())
+        return line + "".join(f"\n  {part}" for part in sanitize(trace).splitlines())
 
 
 class _Json(_Text):
@@ -48,7 +48,7 @@ class _Json(_Text):
     def format(self, record: logging.LogRecord) -> str:
         if hasattr(record, "audit"):
             return super().format(record)
-        facts = {
+        stats = {
             "time": _time(record),
             "level": record.levelname.lower(),
             "node": self.name,
@@ -56,7 +56,7 @@ class _Json(_Text):
             "message": record.getMessage(),
         }
         trace = _trace(self, record)
-        return json.dumps(facts | ({"traceback": trace} if trace else {}))
+        return json.dumps(stats | ({"traceback": trace} if trace else {}))
 
 
 def _time(record: logging.LogRecord) -> str:
@@ -67,7 +67,7 @@ def _trace(formatter: logging.Formatter, record: logging.LogRecord) -> str:
     return formatter.formatException(record.exc_info) if record.exc_info and record.exc_info[0] else ""
 
 
-def begin(name: str, level: str, *, as_json: bool, is_kept: bool) -> None:
+def configure(name: str, level: str, *, as_json: bool, is_kept: bool) -> None:
     """Log from now on, as `name`: a node's, or what else the process is.  `is_kept`: somebody will read it later."""
     handler = logging.StreamHandler(sys.stderr)
     handler.setFormatter((_Json if as_json else _Text)(name, is_kept=is_kept))
@@ -87,7 +87,7 @@ def is_kept() -> bool:
     return any(isinstance(one.formatter, _Text) and one.formatter.is_kept for one in logging.getLogger().handlers)
 
 
-def message_of(line: str) -> str:
+def parse_message(line: str) -> str:
     """Return what a line of a log says, without time, level and name; a line of another kind is returned as it is."""
     if line.startswith('{"time"'):
         with suppress(ValueError, KeyError, TypeError):
@@ -95,7 +95,7 @@ def message_of(line: str) -> str:
     return _HEAD.sub("", line, count=1) if _HEAD.match(line) else line
 
 
-def say_version(what: str) -> None:
+def log_version(what: str) -> None:
     """Begin with what runs here, and on what."""
     version = f"{__version__}{' (compiled)' if is_compiled() else ''}"
     logging.getLogger("kvnode").info("kvnode %s: %s", version, what)

@@ -12,7 +12,7 @@ import re
 _ORDERS = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2060-\u206f\ufeff\ud800-\udfff]")
 
 
-def visible(text: str) -> str:
+def sanitize(text: str) -> str:
     r"""Return a text in which such characters are escaped as JSON does it (\u001b): JSON stays the same JSON.
 
     Line breaks and tabs stay.
@@ -20,6 +20,6 @@ def visible(text: str) -> str:
     return _ORDERS.sub(lambda found: f"\\u{ord(found[0]):04x}", text)
 
 
-def on_one_line(text: str) -> str:
+def sanitize_line(text: str) -> str:
     """Do the same with line breaks too, for where a line is an entry."""
-    return visible(text).replace("\n", "\\n")
+    return sanitize(text).replace("\n", "\\n")

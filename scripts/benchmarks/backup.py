@@ -120,14 +120,14 @@ def main() -> None:
     if min(options.keys, options.clients, options.rounds, options.seconds) <= 0:
         parser.error("every number must be above 0")
     with tempfile.TemporaryDirectory() as folder:
-        facts = asyncio.run(measure(Path(folder), options))
+        stats = asyncio.run(measure(Path(folder), options))
     if options.json:
-        print(json.dumps(facts))
+        print(json.dumps(stats))
         return
-    rows = [[f"`{name}`", *(f"{figure:,.0f}" for figure in row.values())] for name, row in facts["commands"].items()]
+    rows = [[f"`{name}`", *(f"{figure:,.0f}" for figure in row.values())] for name, row in stats["commands"].items()]
     print(markdown(["command", "keys/s", "its CPU, µs a key", "all nodes' CPU, µs a key"], rows))
-    ratio = statistics.median(during / without for without, during in facts["p99_ms"])
-    rounds = ", ".join(f"{without:.1f} -> {during:.1f}" for without, during in facts["p99_ms"])
+    ratio = statistics.median(during / without for without, during in stats["p99_ms"])
+    rounds = ", ".join(f"{without:.1f} -> {during:.1f}" for without, during in stats["p99_ms"])
     print(f"\np99 during the paced backup: {ratio:.2f} times that without (ms: {rounds})")
 
 

@@ -339,7 +339,7 @@ def rows(found: dict[tuple[str, str], Result]) -> list[tuple[object, ...]]:
     return made
 
 
-def facts(found: dict[tuple[str, str], Result]) -> list[dict[str, Any]]:
+def stats(found: dict[tuple[str, str], Result]) -> list[dict[str, Any]]:
     """Return everything for machines."""
     names = ("ratio_to_echo", "ratio_to_echo_by_cpu", "ratio_to_kvclient")
     made = []

@@ -44,7 +44,7 @@ CALM_S: Final = 10.0
 START_S: Final = 90.0
 POLL_S: Final = 0.25
 
-Facts = dict[str, Any]
+Stats = dict[str, Any]
 
 
 class Change:
@@ -65,9 +65,11 @@ class Change:
     async def start(self) -> None:
         """Start the newcomer, and wait until it asks to be let in."""
         began_s = time.monotonic()
-        await asyncio.to_thread(statefile.ask, self._cluster.directory, START_S, do="start", node=self._node, like="")
+        await asyncio.to_thread(
+            statefile.send_request, self._cluster.directory, START_S, do="start", node=self._node, like=""
+        )
         while True:
-            if probe.asks_to_join(await self._ask(""), self._node, time.monotonic() - began_s):
+            if probe.has_requested_join(await self._ask(""), self._node, time.monotonic() - began_s):
                 return
             await asyncio.sleep(POLL_S)
 
@@ -76,32 +78,32 @@ class Change:
         addresses = [child.address.rpartition(":") for child in statefile.running(self._cluster.directory).nodes]
         nodes = [(host, int(port)) for host, _, port in addresses]
         began_s = time.perf_counter()
-        facts = await self._ask(self._what)
-        self.gets, self.partitions = sum(facts["gets"].values()), facts["partitions"]
-        while facts["is_joint"] or facts["waits_for"]:
-            if facts["is_joint"]:
+        stats = await self._ask(self._what)
+        self.gets, self.partitions = sum(stats["gets"].values()), stats["partitions"]
+        while stats["is_joint"] or stats["waits_for"]:
+            if stats["is_joint"]:
                 self.joint_s = time.perf_counter() - began_s
                 self._note(await probe.statuses(nodes))
             await asyncio.sleep(POLL_S)
-            facts = await self._ask("")
+            stats = await self._ask("")
         self.let_go_s = time.perf_counter() - began_s - self.joint_s
 
-    def _note(self, answers: list[Facts | probe.ProbeError]) -> None:
+    def _note(self, answers: list[Stats | probe.ProbeError]) -> None:
         for answer in answers:
             if isinstance(answer, dict) and answer["node"] == self._node:
                 self.used.append(answer["repair_budget"]["used"])
             elif isinstance(answer, dict):
                 self.allowed.append(answer["repair_budget"]["allowed"])
 
-    async def _ask(self, what: str) -> Facts:
-        wish = m.Change(1, what, self._node if what else "", "", 0, b"")
-        facts = await probe.change(self._cluster.addresses, "", wish)
-        if "refused" in facts:
-            raise SystemExit(f"the change was refused: {facts['refused']}")
-        return facts
+    async def _ask(self, what: str) -> Stats:
+        wish = m.ChangeMembership(1, what, self._node if what else "", "", 0, b"")
+        stats = await probe.change(self._cluster.addresses, "", wish)
+        if "refused" in stats:
+            raise SystemExit(f"the change was refused: {stats['refused']}")
+        return stats
 
 
-async def measure_change(what: str, keys: int, value: bytes, cluster: Cluster) -> Facts:
+async def measure_change(what: str, keys: int, value: bytes, cluster: Cluster) -> Stats:
     """Measure a change under load: "join" or "replace"."""
     change = Change(cluster, what, "n4" if what == "join" else "n3")
     async with kvclient.connect(cluster.texts, timeout=30) as kv:
@@ -142,7 +144,7 @@ async def _course(change: Change, watch: Watch, cluster: Cluster, *, is_lost: bo
     watch.begin("")
 
 
-def _seen(watch: Watch) -> Facts:
+def _seen(watch: Watch) -> Stats:
     """Return what users have noticed, part by part."""
 
     def each(of: Callable[[list[float]], float]) -> dict[str, float]:
@@ -160,7 +162,7 @@ def _seen(watch: Watch) -> Facts:
     }
 
 
-def _pace(change: Change, keys: int) -> Facts:
+def _pace(change: Change, keys: int) -> Stats:
     """Return how fast it went."""
     mean = statistics.fmean
     return {
@@ -179,9 +181,9 @@ def add_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--changes", nargs="+", choices=("join", "replace"), default=["join", "replace"])
 
 
-async def measure(arguments: argparse.Namespace) -> dict[str, Facts]:
+async def measure(arguments: argparse.Namespace) -> dict[str, Stats]:
     """Run the measures, each on a cluster of its own."""
-    found: dict[str, Facts] = {}
+    found: dict[str, Stats] = {}
     for what in arguments.changes:
         with running() as cluster:
             found[what] = await measure_change(what, arguments.member_keys, b"v" * arguments.value_bytes, cluster)

@@ -34,7 +34,7 @@ TICK_S = 0.002
 WITNESS_HZ = 100
 _FRAME_BYTES_MAX = 1 << 24
 
-Facts = dict[str, Any]
+Stats = dict[str, Any]
 
 
 class _Wire(asyncio.Protocol):
@@ -42,8 +42,8 @@ class _Wire(asyncio.Protocol):
 
     def __init__(self, sender: Sender) -> None:
         self._sender = sender
-        self._decoder = Decoder(_FRAME_BYTES_MAX, m.reader(m.GREETINGS, m.HEARTBEATS, m.CLIENT_ANSWERS))
-        self.welcome: asyncio.Future[Facts] = asyncio.get_running_loop().create_future()
+        self._decoder = Decoder(_FRAME_BYTES_MAX, m.reader(m.HANDSHAKES, m.HEARTBEATS, m.CLIENT_REPLIES))
+        self.welcome: asyncio.Future[Stats] = asyncio.get_running_loop().create_future()
         self.out: list[m.Message] = []
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -175,7 +175,7 @@ class Sender:
         self.done_s.clear()
 
 
-async def measure(arguments: argparse.Namespace, state: State) -> Facts:
+async def measure(arguments: argparse.Namespace, state: State) -> Stats:
     """Return what the cluster does with what it can do, with ten times that, and right afterwards."""
     sender, witness = (Sender(arguments.keys, arguments.value_bytes, timeout_s=5.0) for _ in range(2))
     for each in (sender, witness):
@@ -186,7 +186,7 @@ async def measure(arguments: argparse.Namespace, state: State) -> Facts:
     sender.clear()
     await asyncio.gather(sender.open(TIMES * sustainable, arguments.seconds), witness.witness(arguments.seconds))
     done = sender.outcomes["done"]
-    facts = {
+    stats = {
         "sustainable_per_s": sustainable,
         "asked_per_s": TIMES * sustainable,
         "done_per_s": done / arguments.seconds,
@@ -201,10 +201,10 @@ async def measure(arguments: argparse.Namespace, state: State) -> Facts:
         "outcomes": dict(sender.outcomes),
     }
     sender.forget()
-    facts["afterwards_per_s"] = await sender.closed(arguments.seconds)
-    return facts
+    stats["afterwards_per_s"] = await sender.closed(arguments.seconds)
+    return stats
 
 
-def rows(facts: Facts) -> list[tuple[str, str]]:
+def rows(stats: Stats) -> list[tuple[str, str]]:
     """Return the table's rows."""
-    return [(name, f"{value:,.2f}" if isinstance(value, float) else str(value)) for name, value in facts.items()]
+    return [(name, f"{value:,.2f}" if isinstance(value, float) else str(value)) for name, value in stats.items()]

@@ -55,7 +55,7 @@ IDLE_S = 30.0
 ENTRY_OVERHEAD_BYTES = 62
 """Of an overlay entry: flags, version, times, tag."""
 
-Facts = dict[str, Any]
+Stats = dict[str, Any]
 
 
 class Cluster:
@@ -66,21 +66,21 @@ class Cluster:
         self.addresses = [(host, int(port)) for host, _, port in (n.address.rpartition(":") for n in state.nodes)]
         self.texts = [node.address for node in state.nodes]
 
-    async def facts(self) -> list[Facts]:
+    async def stats(self) -> list[Stats]:
         """Return what each node that answers says of itself."""
         answers = await probe.statuses(self.addresses)
         return [answer for answer in answers if isinstance(answer, dict)]
 
     async def ask(self, what: str, node: str) -> None:
         """Kill or restart a node."""
-        await asyncio.to_thread(statefile.ask, self.directory, 700.0, do=what, node=node)
+        await asyncio.to_thread(statefile.send_request, self.directory, 700.0, do=what, node=node)
 
     async def until_equal(self) -> float:
         """Return how long it took until the trees of all nodes were the same."""
         began = time.perf_counter()
         while time.perf_counter() - began < EQUAL_TIMEOUT_S:
-            facts = await self.facts()
-            trees = [one["anti_entropy"] for one in facts]
+            stats = await self.stats()
+            trees = [one["anti_entropy"] for one in stats]
             is_ready = len(trees) == 3 and all(tree["trees"] == 1 for tree in trees)
             if is_ready and len({tree["roots"]["3"] for tree in trees}) == 1:
                 return time.perf_counter() - began
@@ -89,7 +89,7 @@ class Cluster:
 
     async def counted(self) -> dict[str, int]:
         """Return the sums of what all nodes counted of their comparisons."""
-        trees = [one["anti_entropy"] for one in await self.facts()]
+        trees = [one["anti_entropy"] for one in await self.stats()]
         return {name: sum(tree[name] for tree in trees) for name in ("sent_bytes", "sent_messages", "sent", "repaired")}
 
 
@@ -220,7 +220,7 @@ async def offered(load: Load, kind: str, request: Callable[[], Awaitable[None]],
         await asyncio.gather(task, return_exceptions=True)
 
 
-async def measure_return(keys: int, down_s: float, cluster: Cluster, value_bytes: int) -> Facts:
+async def measure_return(keys: int, down_s: float, cluster: Cluster, value_bytes: int) -> Stats:
     """Measure a node's return after an outage under writes."""
     value, quiet_s = b"v" * value_bytes, min(10.0, down_s)
     async with kvclient.connect(cluster.texts, timeout=30) as kv:
@@ -266,7 +266,7 @@ async def measure_return(keys: int, down_s: float, cluster: Cluster, value_bytes
     return found
 
 
-async def measure_stale(keys: int, cluster: Cluster, value_bytes: int) -> Facts:
+async def measure_stale(keys: int, cluster: Cluster, value_bytes: int) -> Stats:
     """Measure how hash trees alone repair a node of which 5 % of the keys are stale or missing."""
     old, new, stale = b"o" * value_bytes, b"n" * value_bytes, keys // 20
     async with kvclient.connect(cluster.texts, timeout=30) as kv:
@@ -298,16 +298,16 @@ async def measure_stale(keys: int, cluster: Cluster, value_bytes: int) -> Facts:
     }
 
 
-async def measure_idle(keys: int, cluster: Cluster, value_bytes: int) -> Facts:
+async def measure_idle(keys: int, cluster: Cluster, value_bytes: int) -> Stats:
     """Measure what nobody asked for: CPU and network of a quiet cluster, and of one comparison of everything."""
     async with kvclient.connect(cluster.texts, timeout=30) as kv:
         await put_all(kv, range(keys), b"v" * value_bytes, consistency="eventual")
     await cluster.until_equal()
     await asyncio.sleep(10.0)
-    facts = await cluster.facts()
-    idle = await _spent(facts, IDLE_S)
+    stats = await cluster.stats()
+    idle = await _spent(stats, IDLE_S)
     before = await cluster.counted()
-    cpu_s = _cpu_s(facts)
+    cpu_s = _cpu_s(stats)
     for host, port in cluster.addresses:
         await probe.repair(host, port, "", 1, "")
     is_running = True
@@ -315,11 +315,11 @@ async def measure_idle(keys: int, cluster: Cluster, value_bytes: int) -> Facts:
         await asyncio.sleep(0.2)
         asked = [await probe.repair(host, port, "", 0, "") for host, port in cluster.addresses]
         is_running = any(one["running"] for one in asked)
-    comparison_s = max(after - then for after, then in zip(_cpu_s(facts), cpu_s, strict=True))
+    comparison_s = max(after - then for after, then in zip(_cpu_s(stats), cpu_s, strict=True))
     after = await cluster.counted()
     interval_s = configuration.Limits().repair_interval_s
     comparison_bytes = after["sent_bytes"] - before["sent_bytes"]
-    rss_mib = max(facts["rss_bytes"] for facts in await cluster.facts()) / 2**20
+    rss_mib = max(stats["rss_bytes"] for stats in await cluster.stats()) / 2**20
     return {
         "keys": keys,
         "cpu_percent_of_a_core_per_node": round(idle["cpu_percent"] + comparison_s / interval_s * 100, 2),
@@ -330,20 +330,20 @@ async def measure_idle(keys: int, cluster: Cluster, value_bytes: int) -> Facts:
     }
 
 
-def _cpu_s(facts: list[Facts]) -> list[float]:
-    return [cpu_s(psutil.Process(one["pid"])) for one in facts]
+def _cpu_s(stats: list[Stats]) -> list[float]:
+    return [cpu_s(psutil.Process(one["pid"])) for one in stats]
 
 
-def _written_bytes(facts: list[Facts]) -> list[int]:
-    return [psutil.Process(one["pid"]).io_counters().write_chars for one in facts]
+def _written_bytes(stats: list[Stats]) -> list[int]:
+    return [psutil.Process(one["pid"]).io_counters().write_chars for one in stats]
 
 
-async def _spent(facts: list[Facts], seconds: float) -> dict[str, float]:
+async def _spent(stats: list[Stats], seconds: float) -> dict[str, float]:
     """Return CPU per node and what all nodes write per second, to sockets and files, without asking them anything."""
-    cpu_s, written = _cpu_s(facts), _written_bytes(facts)
+    cpu_s, written = _cpu_s(stats), _written_bytes(stats)
     await asyncio.sleep(seconds)
-    more = sum(_written_bytes(facts)) - sum(written)
-    busiest = max(after - before for after, before in zip(_cpu_s(facts), cpu_s, strict=True))
+    more = sum(_written_bytes(stats)) - sum(written)
+    busiest = max(after - before for after, before in zip(_cpu_s(stats), cpu_s, strict=True))
     return {"cpu_percent": busiest / seconds * 100, "bytes_per_s": more / seconds}
 
 
@@ -354,10 +354,10 @@ def add_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--measures", nargs="+", choices=MEASURES, default=list(MEASURES))
 
 
-async def measure(arguments: argparse.Namespace) -> dict[str, Facts]:
+async def measure(arguments: argparse.Namespace) -> dict[str, Stats]:
     """Run the measures, each on a cluster of its own."""
     scale, size = arguments.scale, arguments.value_bytes
-    found: dict[str, Facts] = {}
+    found: dict[str, Stats] = {}
     if "return" in arguments.measures:
         with running() as cluster:
             found["return"] = await measure_return(int(100_000 * scale), 60 * scale, cluster, size)
@@ -374,11 +374,11 @@ async def measure(arguments: argparse.Namespace) -> dict[str, Facts]:
     return found
 
 
-def rows(found: dict[str, Facts]) -> list[tuple[str, str, str]]:
+def rows(found: dict[str, Stats]) -> list[tuple[str, str, str]]:
     """Return the table's rows."""
     lines = []
-    for measure, facts in found.items():
-        for name, value in facts.items():
+    for measure, stats in found.items():
+        for name, value in stats.items():
             shown = (
                 ", ".join(f"{part} {ms:,}" for part, ms in value.items()) if isinstance(value, dict) else f"{value:,}"
             )

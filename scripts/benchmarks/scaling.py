@@ -48,8 +48,8 @@ def ring(hosts: int, each: int, partitions: int) -> tuple[object, ...]:
     owned = Counter(index for order in view.preference for index in order[:COPIES])
     first = Counter(order[0] for order in view.preference)
     mean = partitions / len(nodes)
-    facts = {"cluster": "local", "name": "n1", "epoch": 1}
-    sent = msgpack.packb(facts | table_for_clients(config, view))
+    stats = {"cluster": "local", "name": "n1", "epoch": 1}
+    sent = msgpack.packb(stats | table_for_clients(config, view))
     _, taken_ms = timed(lambda: Router(Table(msgpack.unpackb(sent))).refresh())
     most = f"{max(owned.values()) / mean / COPIES:.2f}", f"{max(first.values()) / mean:.2f}"
     return f"{hosts} x {each}", partitions, *most, f"{made_ms:.0f}", f"{len(sent) / 1000:.1f}", f"{taken_ms:.1f}"
@@ -65,7 +65,7 @@ def cluster(nodes: int) -> Iterator[object]:
 
                 def used() -> tuple[float, int]:
                     cpu_s = sum(sum(process.cpu_times()[:2]) for process in processes)
-                    return cpu_s, sum(facts.get("syncs", 0) for facts in kv.status().values())
+                    return cpu_s, sum(stats.get("syncs", 0) for stats in kv.status().values())
 
                 def per_node_and_s(work: Callable[[], object]) -> tuple[str, str]:
                     begun_s, (cpu_s, syncs) = time.monotonic(), used()

@@ -31,15 +31,15 @@ ACCOUNTS: Final = 1000
 HOT: Final = "account-hot"
 _TURNS: Final = 200
 
-Facts = dict[str, Any]
+Stats = dict[str, Any]
 Move = Callable[[str, str], Awaitable[object]]
 
 
-async def measure(arguments: argparse.Namespace, state: State) -> Facts:
+async def measure(arguments: argparse.Namespace, state: State) -> Stats:
     """Answer all three questions."""
-    facts: Facts = {}
+    stats: Stats = {}
     async with kvclient.connect([node.address for node in state.nodes], timeout=30) as kv:
-        facts |= await _latency(kv)
+        stats |= await _latency(kv)
 
         async def move(source: str, target: str) -> None:
             async def transfer(transaction: kvclient.Transaction) -> None:
@@ -49,20 +49,20 @@ async def measure(arguments: argparse.Namespace, state: State) -> Facts:
 
             await kv.atomically(transfer)
 
-        facts["moves"] = await _moves(move, arguments)
-        facts["hot"] = await _moves(move, arguments, is_hot=True)
+        stats["moves"] = await _moves(move, arguments)
+        stats["hot"] = await _moves(move, arguments, is_hot=True)
     if not (missing := other_stores.PEERS["etcd"].missing()):
-        facts["etcd"] = await _etcd(arguments)
+        stats["etcd"] = await _etcd(arguments)
     else:
-        facts["left_out"] = missing
-    return facts
+        stats["left_out"] = missing
+    return stats
 
 
 def _balance(item: kvclient.Item | None) -> int:
     return 0 if item is None else int(item.value)
 
 
-async def _latency(kv: kvclient.Kv) -> Facts:
+async def _latency(kv: kvclient.Kv) -> Stats:
     """Ask for one and the other in turns, one at a time, over keys of their own."""
     puts, transactions = [], []
     for number in range(_TURNS):
@@ -77,7 +77,7 @@ async def _latency(kv: kvclient.Kv) -> Facts:
     return {"put_ms": put_s * 1e3, "transact_ms": transact_s * 1e3, "latency_ratio": transact_s / put_s}
 
 
-async def _moves(move: Move, arguments: argparse.Namespace, *, is_hot: bool = False) -> Facts:
+async def _moves(move: Move, arguments: argparse.Namespace, *, is_hot: bool = False) -> Stats:
     """Let clients move money as fast as they can, each waiting for one answer at a time."""
     done, times_s, failed = Counter[int](), list[float](), 0
     begins_s = time.perf_counter() + WARM_UP_S
@@ -108,7 +108,7 @@ async def _moves(move: Move, arguments: argparse.Namespace, *, is_hot: bool = Fa
     }
 
 
-async def _etcd(arguments: argparse.Namespace) -> Facts:
+async def _etcd(arguments: argparse.Namespace) -> Stats:
     with tempfile.TemporaryDirectory(prefix="kvnode-bench-etcd-") as directory:
         async with other_stores.etcd(Path(directory)) as calls:
             client = calls.client
@@ -134,19 +134,19 @@ async def _etcd(arguments: argparse.Namespace) -> Facts:
             return await _moves(move, arguments)
 
 
-def rows(facts: Facts) -> list[tuple[str, str]]:
+def rows(stats: Stats) -> list[tuple[str, str]]:
     """Return what a person reads."""
     found = [
-        ("strong put, alone", f"{facts['put_ms']:.2f} ms"),
-        ("transaction over two keys, alone", f"{facts['transact_ms']:.2f} ms ({facts['latency_ratio']:.2f} times)"),
+        ("strong put, alone", f"{stats['put_ms']:.2f} ms"),
+        ("transaction over two keys, alone", f"{stats['transact_ms']:.2f} ms ({stats['latency_ratio']:.2f} times)"),
     ]
     for name, title in (("moves", f"moves between {ACCOUNTS:,} accounts"), ("hot", "all from one account")):
-        one = facts[name]
+        one = stats[name]
         found.append((title, f"{one['per_s']:,.0f} a second, p50 {one['p50_ms']:.1f} ms, p99 {one['p99_ms']:.1f} ms"))
-    found.append(("the slowest client's share there", f"{facts['hot']['slowest_to_mean']:.2f} of the mean"))
-    if "etcd" in facts:
-        ratio = facts["moves"]["per_s"] / facts["etcd"]["per_s"]
-        found.append(("the same moves in etcd", f"{facts['etcd']['per_s']:,.0f} a second (kvnode: {ratio:.2f} times)"))
+    found.append(("the slowest client's share there", f"{stats['hot']['slowest_to_mean']:.2f} of the mean"))
+    if "etcd" in stats:
+        ratio = stats["moves"]["per_s"] / stats["etcd"]["per_s"]
+        found.append(("the same moves in etcd", f"{stats['etcd']['per_s']:,.0f} a second (kvnode: {ratio:.2f} times)"))
     else:
-        found.append(("etcd", facts["left_out"]))
+        found.append(("etcd", stats["left_out"]))
     return found

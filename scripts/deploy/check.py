@@ -28,7 +28,7 @@ import yaml
 
 sys.path.append(str(Path(__file__).resolve().parents[2]))  # `scripts` is imported from the clone; it is not installed
 
-from kvnode.server.process import RENEWED
+from kvnode.server.process import RELOADED
 from scripts.deploy.containers import Container, Image, build, make_hosts, run
 
 HERE = Path(__file__).resolve().parent
@@ -183,7 +183,7 @@ def exercise(deployment: Deployment, addresses: list[str], folder: Path) -> None
     run("rm", *folder.glob("authority/kvnode-0.*"))
     deployment.certify()
     processes[0].send_signal(signal.SIGHUP)
-    expect("a running node takes a new key", lambda: f"{RENEWED}: certificates" in (folder / "0.log").read_text())
+    expect("a running node takes a new key", lambda: f"{RELOADED}: certificates" in (folder / "0.log").read_text())
     for process in processes:
         process.terminate()
     expect("SIGTERM ends all with code 0", lambda: all(process.poll() == 0 for process in processes))

@@ -24,7 +24,7 @@ CALLS: Final = ("append", "append", "append", "skew", "update", "peek", "read", 
 "read" are calls on one key, "peek" and "balance" are snapshots."""
 
 
-class Ledger:
+class TxnWorkload:
     """What all clients of a run have seen and done there."""
 
     def __init__(self, now_s: Callable[[], float]) -> None:
@@ -99,7 +99,7 @@ class Ledger:
         if (items := await self._tried(kv.snapshot(ACCOUNTS, timeout=timeout))) is not None:
             self.balances.append({key: _balance(item) for key, item in items.items()})
 
-    async def judge(self, read: Callable[[str], Awaitable[kvclient.Item | None]]) -> str:
+    async def verify(self, read: Callable[[str], Awaitable[kvclient.Item | None]]) -> str:
         """Read all lists and accounts at rest, and return what does not fit what clients were told; "" if all does."""
         keys = self.keys
         final = {key: _list(await read(key)) for key in keys if key not in ACCOUNTS}

@@ -355,8 +355,8 @@ async def unlinked(demo: Demo) -> None:
     """Return when the surviving node has noticed that the others are gone."""
     node = demo.config.nodes[0]
     for _ in range(200):
-        facts = await probe.status(node.host, node.port)
-        if set(facts["peers"].values()) == {"down"}:
+        stats = await probe.status(node.host, node.port)
+        if set(stats["peers"].values()) == {"down"}:
             return
         await asyncio.sleep(0.02)
     raise Failed(f"{node.id} still counts on dead peers")

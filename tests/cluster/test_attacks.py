@@ -15,8 +15,8 @@ from typing import Any
 
 import psutil
 import pytest
-from fuzzing import STRANGERS, Fuzzer
-from gateways import Http, run_gateway, settings_of
+from fuzzing import UNTYPED_VALUES, Fuzzer
+from gateways import Http, make_settings, run_gateway
 from processes import RealCluster, kvnode, run_cluster
 
 from kvclient.wire import messages as m
@@ -31,7 +31,7 @@ class Stranger:
 
     def __init__(self, connection: socket.socket, hello: dict[str, Any]) -> None:
         self.socket = connection
-        self._decoder = Decoder(16 * MIB, m.reader(m.GREETINGS, m.HEARTBEATS, m.CLIENT_ANSWERS))
+        self._decoder = Decoder(16 * MIB, m.reader(m.HANDSHAKES, m.HEARTBEATS, m.CLIENT_REPLIES))
         self._heard: deque[Any] = deque()
         self.greeting = self.ask(m.Hello(hello))
 
@@ -81,8 +81,8 @@ def dial(attacked: RealCluster) -> Iterator[Dial]:
         yield connect
         sockets.close()
         for at in range(3):
-            facts = connect(at).ask(m.Status(1)).facts
-            assert (facts["state"], facts["incarnation"], facts["defects"]) == ("serving", 1, 0)
+            stats = connect(at).ask(m.Status(1)).stats
+            assert (stats["state"], stats["incarnation"], stats["defects"]) == ("serving", 1, 0)
 
 
 def test_a_client_is_not_told_what_nodes_compare_and_is_no_node_by_repeating_the_rest(dial: Dial) -> None:
@@ -121,7 +121,7 @@ def test_json_that_is_none_harms_its_reader_alone(attacked: RealCluster, dial: D
         told = attacked.kvnode(*command)
         assert (told.returncode, "good" in told.stdout) == (0, True), told.stderr
     assert "Traceback" not in attacked.kvnode("get", "a").stderr
-    with run_gateway(settings_of(attacked)) as gateway, Http(gateway) as http:
+    with run_gateway(make_settings(attacked)) as gateway, Http(gateway) as http:
         items = http.post("/v1.0/state/statestore/bulk", json={"keys": ["b", "c"]}).json()
     assert [(item["key"], item.get("data"), "error" in item) for item in items] == [
         ("b", None, True),
@@ -162,7 +162,7 @@ def test_what_all_clients_make_a_node_hold_is_bounded(attacked: RealCluster, dia
 
 @pytest.mark.parametrize("name", HELLO)
 def test_a_hello_with_a_field_of_another_type_is_refused(dial: Dial, name: str) -> None:
-    for value in STRANGERS:
+    for value in UNTYPED_VALUES:
         if type(value) is not type(HELLO[name]):
             assert dial(**{name: value}).greeting.code == "protocol"
 
@@ -176,7 +176,7 @@ def test_requests_with_extreme_values_stop_no_process(dial: Dial) -> None:
     fuzzer.learn(m.Get(1, name, 1, 1, 1000, 0))
     fuzzer.learn(m.Scan(1, "fuzzed", "", [], "", 10, 0))
     for _ in range(100):
-        stranger.say(*map(fuzzer.invent, (*m.CLIENT_REQUESTS, m.Ping)))
+        stranger.say(*map(fuzzer.generate, (*m.CLIENT_REQUESTS, m.Ping)))
         while type(stranger.hear()) is not m.Pong:
             pass
     dial().put(b"fuzzed\0afterwards", b"\0v")

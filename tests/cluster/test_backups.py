@@ -35,10 +35,10 @@ async def write_for(kv: kvclient.Kv, seconds: float) -> int:
 
 async def refusal_of(cluster: Any, copy: Path, kv: kvclient.Kv, last: int) -> str:
     """Start n1 on a copy of its directory and return what it says; it must not serve, and the others still do."""
-    await asyncio.to_thread(cluster.tell, "kill", "n1")
+    await asyncio.to_thread(cluster.control, "kill", "n1")
     put_back(cluster, copy)
     with pytest.raises(LocalError, match="does not serve") as refused:
-        await asyncio.to_thread(cluster.tell, "restart", "n1")
+        await asyncio.to_thread(cluster.control, "restart", "n1")
     item = await kv.get("k", consistency="strong")
     assert item is not None
     assert item.value == last
@@ -46,9 +46,9 @@ async def refusal_of(cluster: Any, copy: Path, kv: kvclient.Kv, last: int) -> st
 
 
 async def test_a_copy_of_a_stopped_node_is_refused_once_the_node_went_on(cluster: Any, tmp_path: Path) -> None:
-    await asyncio.to_thread(cluster.tell, "kill", "n1")
+    await asyncio.to_thread(cluster.control, "kill", "n1")
     shutil.copytree(directory(cluster), tmp_path / "copy")
-    await asyncio.to_thread(cluster.tell, "restart", "n1")
+    await asyncio.to_thread(cluster.control, "restart", "n1")
     async with kvclient.connect(cluster.addresses) as kv:
         last = await write_for(kv, 0.5)
         assert "a copy or an old backup" in await refusal_of(cluster, tmp_path / "copy", kv, last)
@@ -58,9 +58,9 @@ async def test_a_snapshot_of_a_running_node_is_refused_once_the_node_went_on(clu
     """Its incarnation alone does not tell: the next start has the next number, as it should."""
     async with kvclient.connect(cluster.addresses) as kv:
         await write_for(kv, 0.5)
-        await asyncio.to_thread(cluster.tell, "pause", "n1")
+        await asyncio.to_thread(cluster.control, "pause", "n1")
         shutil.copytree(directory(cluster), tmp_path / "copy")
-        await asyncio.to_thread(cluster.tell, "resume", "n1")
+        await asyncio.to_thread(cluster.control, "resume", "n1")
         last = await write_for(kv, 2.5)
         text = await refusal_of(cluster, tmp_path / "copy", kv, last)
         assert "it is a backup, or its machine went back to a snapshot" in text
@@ -71,8 +71,8 @@ async def test_a_snapshot_of_a_node_that_did_not_change_since_serves(cluster: An
     async with kvclient.connect(cluster.addresses) as kv:
         await write_for(kv, 0.5)
         await asyncio.sleep(2.5)
-        await asyncio.to_thread(cluster.tell, "pause", "n1")
+        await asyncio.to_thread(cluster.control, "pause", "n1")
         shutil.copytree(directory(cluster), tmp_path / "copy")
-        await asyncio.to_thread(cluster.tell, "kill", "n1")
+        await asyncio.to_thread(cluster.control, "kill", "n1")
         put_back(cluster, tmp_path / "copy")
-        await asyncio.to_thread(cluster.tell, "restart", "n1")  # returns once it serves
+        await asyncio.to_thread(cluster.control, "restart", "n1")  # returns once it serves

@@ -39,7 +39,7 @@ def last_words(done: subprocess.CompletedProcess[str], code: int) -> str:
     assert "Traceback" not in done.stderr
     line = done.stderr.splitlines()[-1]
     assert " CRITICAL n" in line
-    return logs.message_of(line)
+    return logs.parse_message(line)
 
 
 # -- one operation
@@ -224,9 +224,9 @@ def test_explain_shows_every_replica(shared_cluster: Any) -> None:
     shared_cluster.kvnode("put", "explained", "1", "--consistency", "strong")
     done = shared_cluster.kvnode("explain", "explained")
     assert all(name in done.stdout for name in ("n1", "n2", "n3", "partition", "a plain get", "--consistency strong"))
-    facts = json.loads(shared_cluster.kvnode("explain", "explained", "--json").stdout)
-    assert sorted(facts["preference"]) == ["n1", "n2", "n3"]
-    assert {replica["node"] for replica in facts["replicas"]} == {"n1", "n2", "n3"}
+    stats = json.loads(shared_cluster.kvnode("explain", "explained", "--json").stdout)
+    assert sorted(stats["preference"]) == ["n1", "n2", "n3"]
+    assert {replica["node"] for replica in stats["replicas"]} == {"n1", "n2", "n3"}
 
 
 def test_piped_output_is_plain(shared_cluster: Any) -> None:
@@ -298,9 +298,9 @@ def test_a_name_that_does_not_resolve_is_named_as_that(command: Run) -> None:
 
 def test_status_by_address_knows_the_cluster_and_says_an_address_once(shared_cluster: Any, command: Run) -> None:
     done = command("status", "--address", shared_cluster.addresses[0], "--json")
-    facts = json.loads(done.stdout)
-    assert facts["cluster"] == shared_cluster.config.cluster_name
-    assert [node["state"] for node in facts["nodes"]] == ["serving"] * 3, "one that answers names the others"
+    stats = json.loads(done.stdout)
+    assert stats["cluster"] == shared_cluster.config.cluster_name
+    assert [node["state"] for node in stats["nodes"]] == ["serving"] * 3, "one that answers names the others"
     dead = f"127.0.0.1:{plan.free_ports(1)[0]}"
     first = command("status", "--address", dead).stdout.splitlines()[0]
     assert first.count(dead) == 1
@@ -340,9 +340,9 @@ def stranger() -> Iterator[str]:
 def test_what_is_no_kvnode_is_named_as_that(stranger: str, command: Run) -> None:
     assert stranger in sentence(command("put", "k", "v", "--address", stranger), 4)
     done = command("status", "--address", stranger, "--json")
-    (facts,) = json.loads(done.stdout)["nodes"]
-    assert (done.returncode, facts["state"]) == (1, "unreachable")
-    assert "not a kvnode" in facts["error"]
+    (stats,) = json.loads(done.stdout)["nodes"]
+    assert (done.returncode, stats["state"]) == (1, "unreachable")
+    assert "not a kvnode" in stats["error"]
 
 
 def test_a_cluster_with_another_name_is_refused(shared_cluster: Any, command: Run, tmp_path: Path) -> None:
@@ -364,14 +364,14 @@ def test_status_tells_serving_paused_and_dead_nodes_apart(cluster: Any) -> None:
     cluster.kvnode("pause", "n2")
     done = cluster.kvnode("status", "--json")
     assert done.returncode == 1
-    facts = json.loads(done.stdout)
-    assert facts["nodes"][2]["ops"] == {}  # nothing was asked for yet
-    assert facts["nodes"][2]["keys"] in (0, None)  # None while it counts
-    assert facts["problems"][0].startswith("no quorum for 256 of 256 partitions")
-    assert [node["state"] for node in facts["nodes"]] == ["down", "paused", "serving"]
-    assert [bool(node["pid"]) for node in facts["nodes"]] == [False, True, True]
+    stats = json.loads(done.stdout)
+    assert stats["nodes"][2]["ops"] == {}  # nothing was asked for yet
+    assert stats["nodes"][2]["keys"] in (0, None)  # None while it counts
+    assert stats["problems"][0].startswith("no quorum for 256 of 256 partitions")
+    assert [node["state"] for node in stats["nodes"]] == ["down", "paused", "serving"]
+    assert [bool(node["pid"]) for node in stats["nodes"]] == [False, True, True]
     assert {"epoch", "keys", "bytes", "clock_offset_ms", "hints", "repairs", "ops_per_s", "latency_ms"} <= set(
-        facts["nodes"][2]
+        stats["nodes"][2]
     )
     assert cluster.kvnode("resume", "n2").returncode == 0
     assert cluster.kvnode("restart", "n1").returncode == 0
@@ -396,8 +396,8 @@ def test_a_strong_write_that_nobody_answers_ends_with_code_5(new_cluster: Any) -
         explained = ((key, cluster.kvnode("explain", key, "--json").stdout) for key in keys)
         key = next(key for key, text in explained if json.loads(text)["preference"][0] == "n1")
         assert cluster.kvnode("put", key, "0", "--consistency", "strong").returncode == 0
-        cluster.tell("pause", "n2")
-        cluster.tell("pause", "n3")
+        cluster.control("pause", "n2")
+        cluster.control("pause", "n3")
         done = cluster.kvnode("put", key, "1", "--consistency", "strong", "--timeout", "1")
         assert "may or may not" in sentence(done, 5)
 
@@ -477,11 +477,11 @@ def test_a_node_whose_port_is_taken_ends_with_the_code_that_up_has(tmp_path: Pat
 
 def power_cut(identity: Path) -> None:
     """Let a data directory look as if the machine had been restarted while its process ran."""
-    facts = json.loads(identity.read_text())
-    del facts["crc32c"]
-    facts.update(boot_id="another boot", clean=False)
-    facts["crc32c"] = crc32c(json.dumps(facts, sort_keys=True).encode())
-    identity.write_text(json.dumps(facts))
+    stats = json.loads(identity.read_text())
+    del stats["crc32c"]
+    stats.update(boot_id="another boot", clean=False)
+    stats["crc32c"] = crc32c(json.dumps(stats, sort_keys=True).encode())
+    identity.write_text(json.dumps(stats))
 
 
 def test_a_possible_loss_is_refused_until_it_is_accepted_and_then_told(tmp_path: Path, command: Run) -> None:
@@ -538,8 +538,8 @@ def test_up_with_more_nodes_than_the_file_adds_them(tmp_path: Path, command: Run
     config = str(small_config(tmp_path))
     try:
         assert command("up", "--no-gateway", "--config", config, "--nodes", "2", "--detach").returncode == 0
-        facts = json.loads(command("status", "--config", config, "--json").stdout)
-        assert [node["state"] for node in facts["nodes"]] == ["serving"] * 2
+        stats = json.loads(command("status", "--config", config, "--json").stdout)
+        assert [node["state"] for node in stats["nodes"]] == ["serving"] * 2
     finally:
         command("down", "--config", config)
     done = command("up", "--no-gateway", "--config", config, "--nodes", "1", "--detach")

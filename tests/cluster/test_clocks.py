@@ -24,14 +24,14 @@ class Clocks:
         self._faults = faults
 
     def set(self, node: str, offset_ms: int) -> None:
-        facts = json.dumps({"clock_offset_ms": offset_ms})
-        files.replace(self._faults / f"{node}.json", facts.encode())
+        stats = json.dumps({"clock_offset_ms": offset_ms})
+        files.replace(self._faults / f"{node}.json", stats.encode())
 
     async def restart(self, *nodes: str) -> None:
         """Kill nodes, all before the first is started again."""
         for what in ("kill", "restart"):
             for node in nodes:
-                await asyncio.to_thread(self.cluster.tell, what, node)
+                await asyncio.to_thread(self.cluster.control, what, node)
 
 
 @pytest.fixture

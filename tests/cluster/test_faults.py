@@ -135,18 +135,18 @@ async def _check(kv: kvclient.Kv, book: Book) -> None:
 async def test_nothing_acknowledged_is_lost_while_nodes_are_killed_paused_and_restarted(cluster: Any) -> None:
     """Section 3, R21-R24, R45: one node at a time is hurt, so a majority always serves."""
 
-    async def tell(what: str, node: str) -> None:
-        await asyncio.to_thread(cluster.tell, what, node)
+    async def control(what: str, node: str) -> None:
+        await asyncio.to_thread(cluster.control, what, node)
 
     async with kvclient.connect(cluster.addresses) as kv:
         async with load(kv, seed=1) as book:
             await _some_operations(book)
             for hurt, heal in (("kill", "restart"), ("pause", "resume"), ("restart", "")):
                 for node in ("n1", "n2", "n3"):
-                    await tell(hurt, node)
+                    await control(hurt, node)
                     await _some_operations(book)
                     if heal:
-                        await tell(heal, node)
+                        await control(heal, node)
                     await _some_operations(book)
         assert sum(map(len, book.acknowledged.values())) > 0
         assert sum(book.increments.values()) > 0
@@ -159,9 +159,9 @@ async def test_a_majority_killed_at_once_loses_nothing(cluster: Any) -> None:
         async with load(kv, seed=2) as book:
             await _some_operations(book)
             for node in ("n1", "n2", "n3"):
-                await asyncio.to_thread(cluster.tell, "kill", node)
+                await asyncio.to_thread(cluster.control, "kill", node)
             for node in ("n3", "n1", "n2"):
-                await asyncio.to_thread(cluster.tell, "restart", node)
+                await asyncio.to_thread(cluster.control, "restart", node)
             await _some_operations(book)
         await _check(kv, book)
 
@@ -172,9 +172,9 @@ async def test_an_eventual_write_is_read_back_after_its_nodes_restart(cluster: A
         for number in range(100):
             await kv.put(f"e{number}", number, w=2)
         for node in ("n1", "n2", "n3"):
-            await asyncio.to_thread(cluster.tell, "kill", node)
+            await asyncio.to_thread(cluster.control, "kill", node)
         for node in ("n1", "n2", "n3"):
-            await asyncio.to_thread(cluster.tell, "restart", node)
+            await asyncio.to_thread(cluster.control, "restart", node)
         for number in range(100):
             item = await kv.get(f"e{number}", consistency="strong", timeout=20)
             assert item is not None

@@ -15,8 +15,8 @@ PATIENCE_S = 60.0
 
 async def hints(kv: kvclient.Kv, *names: str) -> dict[str, int]:
     """Return how many hints each of these nodes holds."""
-    facts = await kv.status()
-    return {name: facts[name].get("hints", -1) for name in names}
+    stats = await kv.status()
+    return {name: stats[name].get("hints", -1) for name in names}
 
 
 async def handed_over(kv: kvclient.Kv, *names: str) -> None:
@@ -30,7 +30,7 @@ async def handed_over(kv: kvclient.Kv, *names: str) -> None:
 async def shown_by_n3_alone(cluster: Any, wanted: dict[str, Any]) -> None:
     """Kill the others, and read what n3 has."""
     for name in ("n1", "n2"):
-        await asyncio.to_thread(cluster.tell, "kill", name)
+        await asyncio.to_thread(cluster.control, "kill", name)
     async with kvclient.connect([cluster.addresses[2]]) as kv:
         for key, value in wanted.items():
             item = await kv.get(key, consistency="eventual")
@@ -39,23 +39,23 @@ async def shown_by_n3_alone(cluster: Any, wanted: dict[str, Any]) -> None:
 
 
 async def test_a_node_that_was_away_is_handed_what_it_missed(cluster: Any) -> None:
-    tell = cluster.tell
-    await asyncio.to_thread(tell, "kill", "n3")
+    control = cluster.control
+    await asyncio.to_thread(control, "kill", "n3")
     async with kvclient.connect(cluster.addresses) as kv:
         for number in range(KEYS):
             consistency = "strong" if number % 3 == 0 else "eventual"
             for value in ("old", "new"):
                 await kv.put(f"key{number}", f"{value}{number}", consistency=consistency)
-    await asyncio.to_thread(tell, "kill", "n1")
-    await asyncio.to_thread(tell, "restart", "n1")
+    await asyncio.to_thread(control, "kill", "n1")
+    await asyncio.to_thread(control, "restart", "n1")
     async with kvclient.connect(cluster.addresses) as kv:
         owed = await hints(kv, "n1", "n2")
         assert sum(owed.values()) >= KEYS, "one for each key, however often it was written"
         shown = await asyncio.to_thread(cluster.kvnode, "status", "--wide")
         assert "n1 owes hints: n3 " in shown.stdout
-        facts = json.loads((await asyncio.to_thread(cluster.kvnode, "status", "--json")).stdout)
-        assert set(facts["nodes"][0]["hints_owed"]) == {"n3"}
-        await asyncio.to_thread(tell, "restart", "n3")
+        stats = json.loads((await asyncio.to_thread(cluster.kvnode, "status", "--json")).stdout)
+        assert set(stats["nodes"][0]["hints_owed"]) == {"n3"}
+        await asyncio.to_thread(control, "restart", "n3")
         await handed_over(kv, "n1", "n2")
     await shown_by_n3_alone(cluster, {f"key{number}": f"new{number}" for number in range(KEYS)})
 
@@ -64,13 +64,13 @@ async def test_what_a_paused_node_lost_with_its_connection_is_handed_over(cluste
     """It stands still under load, is suspected, and is killed: what waited in its sockets is gone."""
     written: dict[str, int] = {}
     async with kvclient.connect(cluster.addresses) as kv:
-        await asyncio.to_thread(cluster.tell, "pause", "n3")
+        await asyncio.to_thread(cluster.control, "pause", "n3")
         for number in range(KEYS // 5):
             with contextlib.suppress(kvclient.OutcomeUnknown, kvclient.DeadlineExceeded):  # it asks n3 for some
                 await kv.put(f"key{number}", number, consistency="eventual", timeout=0.5)
                 written[f"key{number}"] = number
-        await asyncio.to_thread(cluster.tell, "kill", "n3")
-        await asyncio.to_thread(cluster.tell, "restart", "n3")
+        await asyncio.to_thread(cluster.control, "kill", "n3")
+        await asyncio.to_thread(cluster.control, "restart", "n3")
         await handed_over(kv, "n1", "n2")
     assert written
     await shown_by_n3_alone(cluster, written)

@@ -50,7 +50,7 @@ class Running:
         self.code: int | None = None
 
     async def ask(self, **request: Any) -> dict[str, Any]:
-        return await asyncio.to_thread(statefile.ask, self.directory, 20, **request)
+        return await asyncio.to_thread(statefile.send_request, self.directory, 20, **request)
 
     def node(self, name: str) -> statefile.NodeState:
         state = statefile.load(self.directory)

@@ -24,7 +24,7 @@ import kvclient.sync
 from kvnode.config.security import Rule, UserConfig
 from kvnode.local import statefile
 from kvnode.monitoring.routes import FRESH_S
-from kvnode.security.authentication import digest_of
+from kvnode.security.authentication import hash_token
 
 ALERTS = ROOT / "scripts/deploy/alerts.yaml"
 RULES = yaml.safe_load(ALERTS.read_text())["groups"][0]["rules"]
@@ -32,7 +32,7 @@ PAGE = ROOT / "docs/monitoring.md"
 
 
 def urls(cluster: RealCluster) -> list[str]:
-    return list(statefile.ask(cluster.directory, 60, do="status")["metrics"].values())
+    return list(statefile.send_request(cluster.directory, 60, do="status")["metrics"].values())
 
 
 def get(url: str, verify: Any = False, **headers: str) -> httpx.Response:
@@ -150,7 +150,7 @@ def test_a_page_whose_name_resolves_to_the_node_gets_nothing(
 def test_a_node_is_ready_while_it_has_a_quorum_and_alive_without(cluster: RealCluster) -> None:
     before = urls(cluster)
     ready, live = (before[0].replace("metrics", path) for path in ("readyz", "livez"))
-    cluster.tell("kill", "n3")
+    cluster.control("kill", "n3")
     until(lambda: total(scraped(before[0]), "peer_up") == 1 and get(ready).status_code == 200)
     with kvclient.sync.connect(cluster.addresses) as kv:
         store = kv.store("default")
@@ -159,7 +159,7 @@ def test_a_node_is_ready_while_it_has_a_quorum_and_alive_without(cluster: RealCl
                 store.get("ada", consistency="strong")
             told = json.loads(asking.communicate()[0])
         assert ([key["key"] for key in told["hot"]], told["not_counted"]) == (["ada"], ["n3"])
-        cluster.tell("kill", "n2")
+        cluster.control("kill", "n2")
         until(lambda: get(ready).status_code == 503)
         assert (get(ready).text, get(live).status_code) == ("256 of this node's partitions have no quorum\n", 200)
         with pytest.raises(kvclient.KvError):
@@ -167,7 +167,7 @@ def test_a_node_is_ready_while_it_has_a_quorum_and_alive_without(cluster: RealCl
     found = scraped(before[0])
     assert total(found, "refusals_total", reason="quorum-unreachable") > 0
     assert total(found, "requests_total", outcome="not applied") > 0
-    cluster.tell("restart", "n2")
+    cluster.control("restart", "n2")
     until(lambda: get(ready).status_code == 200)
     assert get(before[1]).status_code == 200
 
@@ -175,7 +175,7 @@ def test_a_node_is_ready_while_it_has_a_quorum_and_alive_without(cluster: RealCl
 def test_metrics_are_for_users_and_hot_keys_for_their_readers(tmp_path: Path) -> None:
     users = {
         "admin": UserConfig(may=(Rule("admin"),)),
-        "shop": UserConfig((digest_of("secret"),), (Rule("read", "orders", "eu-"),)),
+        "shop": UserConfig((hash_token("secret"),), (Rule("read", "orders", "eu-"),)),
     }
     with run_cluster(tmp_path / "cluster", nodes=1, users=users) as cluster:
         (url,), ca, (cert, key) = urls(cluster), str(cluster.config.ca), map(str, cluster.config.pair("admin"))

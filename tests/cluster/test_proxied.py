@@ -25,8 +25,8 @@ def proxied(new_cluster: Callable[..., Any]) -> Iterator[Any]:
 
 async def peers(cluster: Any, name: str) -> dict[str, str]:
     node = cluster.config.node(name)
-    facts: dict[str, Any] = await probe.status(node.host, node.port)
-    return dict(facts["peers"])
+    stats: dict[str, Any] = await probe.status(node.host, node.port)
+    return dict(stats["peers"])
 
 
 async def until_peers_of(cluster: Any, name: str, **wanted: str) -> None:
@@ -91,7 +91,7 @@ async def test_under_resets_of_every_link_each_operation_happens_once_or_says_th
         updates = (kv.update("n", lambda n: n + 1, default=0) for _ in range(50))
         counting = asyncio.gather(*updates, return_exceptions=True)
         while not counting.done():
-            await asyncio.to_thread(statefile.ask, proxied.directory, 10, do="reset", links=links)
+            await asyncio.to_thread(statefile.send_request, proxied.directory, 10, do="reset", links=links)
             await asyncio.sleep(0.05)
         refused = [error for error in await counting if isinstance(error, KvError)]
         assert {error.outcome for error in refused} <= {"not applied"}
@@ -113,7 +113,7 @@ async def test_a_node_alone_with_its_clients_never_shows_what_it_cannot_prove(pr
 
 async def test_nodes_come_back_to_a_partition_that_stands(proxied: Any) -> None:
     await asyncio.to_thread(proxied.kvnode, "partition", "n3")
-    await asyncio.to_thread(proxied.tell, "restart", "n1")
+    await asyncio.to_thread(proxied.control, "restart", "n1")
     await until_peers_of(proxied, "n1", n2="up", n3="down")
 
 
@@ -123,7 +123,7 @@ def test_what_cannot_be_cut_is_refused_in_one_sentence(proxied: Any) -> None:
     assert 'no node "n9"; the nodes are n1, n2, n3' in unknown.stderr
     assert proxied.kvnode("partition", "n1,n2,n3").returncode == 2
     with pytest.raises(LocalError, match="not a control request"):
-        statefile.ask(proxied.directory, 10, do="slow", links=[])
+        statefile.send_request(proxied.directory, 10, do="slow", links=[])
 
 
 def test_without_proxies_the_network_cannot_be_cut(shared_cluster: Any) -> None:

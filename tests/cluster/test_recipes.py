@@ -115,7 +115,7 @@ async def test_no_cent_is_lost_or_made_when_a_node_is_killed_in_the_middle_of_tr
 
         looking = asyncio.ensure_future(look())
         payments = [pay("ada", "bob", 3), pay("bob", "ada", 1), pay("cy", "ada", 10)]
-        await asyncio.gather(*payments, asyncio.to_thread(cluster.tell, "kill", "n2"))
+        await asyncio.gather(*payments, asyncio.to_thread(cluster.control, "kill", "n2"))
         assert not looking.done()
         looking.cancel()
         assert [item.value for item in (await accounts.snapshot(names)).values()] == [1160, 1040, 800]

@@ -28,18 +28,18 @@ async def _explained(cluster: Any) -> list[dict[str, Any]]:
 def _repaired(cluster: Any) -> dict[str, Any]:
     done = cluster.kvnode("repair", "--json")
     assert done.returncode == 0, done
-    facts: dict[str, Any] = json.loads(done.stdout)
-    assert facts["complete"]
-    return facts
+    stats: dict[str, Any] = json.loads(done.stdout)
+    assert stats["complete"]
+    return stats
 
 
 def test_repair_brings_a_node_up_to_date_that_was_down(cluster: Any) -> None:
     asyncio.run(_write(cluster, "old"))
-    cluster.tell("kill", "n3")
+    cluster.control("kill", "n3")
     asyncio.run(_write(cluster, "new"))
-    cluster.tell("restart", "n3")
-    facts = _repaired(cluster)
-    assert {node["node"] for node in facts["nodes"]} == {"n1", "n2", "n3"}
+    cluster.control("restart", "n3")
+    stats = _repaired(cluster)
+    assert {node["node"] for node in stats["nodes"]} == {"n1", "n2", "n3"}
     for explained in asyncio.run(_explained(cluster)):
         shown = {repr([one["committed"], one["overlay"]]) for one in explained["replicas"]}
         assert len(shown) == 1, explained
@@ -55,7 +55,7 @@ def test_repair_brings_a_node_up_to_date_that_was_down(cluster: Any) -> None:
 
 
 def test_repair_says_whom_it_could_not_compare(cluster: Any) -> None:
-    cluster.tell("kill", "n2")
+    cluster.control("kill", "n2")
     done = cluster.kvnode("repair")
     assert done.returncode == 1
     assert any(line.split()[:3] == ["n1", "n3", "n2"] for line in done.stdout.splitlines())

@@ -48,7 +48,7 @@ def names(cluster: Any) -> list[str]:
 
 def ask(cluster: Any, *change: Any) -> Any:
     found = target.find(data_dir=cluster.directory)
-    return asyncio.run(probe.change(found.addresses, found.cluster, m.Change(1, *change, b"")))
+    return asyncio.run(probe.change(found.addresses, found.cluster, m.ChangeMembership(1, *change, b"")))
 
 
 @pytest.mark.parametrize(
@@ -66,8 +66,8 @@ def ask(cluster: Any, *change: Any) -> Any:
 def test_what_would_make_no_sense_is_refused_and_changes_nothing(shared_cluster: Any, command: str, said: str) -> None:
     done = shared_cluster.kvnode(*command.split())
     assert (done.returncode, said in done.stderr) == (4, True), done.stderr
-    facts = ring(shared_cluster)
-    assert (facts["epoch"], facts["is_joint"]) == (1, False)
+    stats = ring(shared_cluster)
+    assert (stats["epoch"], stats["is_joint"]) == (1, False)
 
 
 @pytest.mark.parametrize(
@@ -87,7 +87,7 @@ def test_a_slip_in_a_name_starts_no_node(shared_cluster: Any, command: str, said
 
 
 def test_who_waits_to_be_let_in_can_be_ended(shared_cluster: Any) -> None:
-    statefile.ask(shared_cluster.directory, 60, do="start", node="n9", like="")
+    statefile.send_request(shared_cluster.directory, 60, do="start", node="n9", like="")
     done = shared_cluster.kvnode("kill", "n9")
     assert (done.returncode, done.stdout) == (0, "n9: gone\n"), done.stderr
     assert not any(node.id == "n9" for node in statefile.running(shared_cluster.directory).nodes)
@@ -127,7 +127,9 @@ def test_a_cluster_grows_and_shrinks_and_starts_again_with_the_nodes_that_it_has
     assert filled.kvnode("leave", "n2").returncode == 0
     while any(node.id == "n2" for node in statefile.running(filled.directory).nodes):  # it ends by itself
         time.sleep(0.1)
-    statefile.ask(filled.directory, 60, do="start", node="n2", like="")  # before n5, which it does not know then
+    statefile.send_request(
+        filled.directory, 60, do="start", node="n2", like=""
+    )  # before n5, which it does not know then
     assert filled.kvnode("replace", "n1", "n5").returncode == 0
     done = filled.kvnode("join", "n2")
     assert done.returncode == 0, done.stderr
@@ -140,7 +142,7 @@ def test_a_cluster_grows_and_shrinks_and_starts_again_with_the_nodes_that_it_has
 
 def test_a_newcomer_that_does_not_answer_is_named_and_the_change_can_be_given_up_and_made_again(filled: Any) -> None:
     """R43: nothing depends on whoever comes."""
-    statefile.ask(filled.directory, 60, do="start", node="n4", like="")
+    statefile.send_request(filled.directory, 60, do="start", node="n4", like="")
     while "n4" not in ring(filled)["candidates"]:
         time.sleep(0.1)
     filled.kvnode("pause", "n4")
@@ -225,8 +227,8 @@ def test_the_ring_follows_an_edited_file_when_it_is_told_to(filled: Any, tmp_pat
         assert ring(filled)["epoch"] == epoch - 2
         done = kvnode("apply", "--config", str(file))
         assert done.returncode == 0, done.stderr
-        facts = ring(filled)
-        assert (facts["epoch"], facts["stores"]["default"], facts["nodes"][0]["weight"]) == (epoch, [copies, 2, 2], 2.5)
+        stats = ring(filled)
+        assert (stats["epoch"], stats["stores"]["default"], stats["nodes"][0]["weight"]) == (epoch, [copies, 2, 2], 2.5)
         assert filled.kvnode("status").stdout.startswith("all is well")
     done = kvnode("apply", "--config", str(file))
     assert (done.returncode, "ring 5 is what the cluster file says already" in done.stderr) == (4, True)

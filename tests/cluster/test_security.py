@@ -20,7 +20,7 @@ from processes import RealCluster, run_cluster
 
 import kvclient
 import kvclient.sync
-from kvclient.net.tls import context_of
+from kvclient.net.tls import make_context
 from kvclient.wire import messages as m
 from kvclient.wire.frames import Decoder, encode
 from kvnode import config as configuration
@@ -28,15 +28,15 @@ from kvnode.admin import probe
 from kvnode.config import Config
 from kvnode.config.security import Rule, UserConfig
 from kvnode.security import certificates
-from kvnode.security.authentication import digest_of
+from kvnode.security.authentication import hash_token
 from kvnode.util import files
 
 TOKEN = "marked-token-that-must-be-nowhere"
 USERS = {
     "admin": UserConfig(may=(Rule("admin"),)),
-    "shop": UserConfig((digest_of(TOKEN),), (Rule("write", "orders", "eu-"), Rule("read", "users"))),
+    "shop": UserConfig((hash_token(TOKEN),), (Rule("write", "orders", "eu-"), Rule("read", "users"))),
 }
-READ = m.reader(m.GREETINGS, m.CLIENT_ANSWERS, m.BETWEEN_NODES)
+READ = m.reader(m.HANDSHAKES, m.CLIENT_REPLIES, m.BETWEEN_NODES)
 
 
 @pytest.fixture(autouse=True)
@@ -118,9 +118,9 @@ def guarded(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RealCluster]:
 
 def node_hello(cluster: RealCluster, name: str = "n1", **changes: Any) -> m.Hello:
     """Return what node n1 might say, with a directory that is older than every other."""
-    facts = {"cluster": cluster.config.cluster_name, "name": name, "node_id": 7, "incarnation": 1 << 31, "process": 1}
-    facts |= {"epoch": 1, "found": 1 << 62, "age": 1 << 62}
-    return m.Hello({"protocol": m.PROTOCOL_VERSION, "role": "node", **facts, **changes})
+    stats = {"cluster": cluster.config.cluster_name, "name": name, "node_id": 7, "incarnation": 1 << 31, "process": 1}
+    stats |= {"epoch": 1, "found": 1 << 62, "age": 1 << 62}
+    return m.Hello({"protocol": m.PROTOCOL_VERSION, "role": "node", **stats, **changes})
 
 
 @pytest.mark.parametrize("what", ["no TLS", *IMPOSTORS])
@@ -130,7 +130,7 @@ def test_who_says_that_he_is_a_node_and_cannot_prove_it_is_refused(
     """S1, S2: and what he says behind that is not heard."""
     context = None
     if what != "no TLS":
-        context = context_of(ssl.PROTOCOL_TLS_CLIENT, *IMPOSTORS[what](guarded.config, tmp_path))
+        context = make_context(ssl.PROTOCOL_TLS_CLIENT, *IMPOSTORS[what](guarded.config, tmp_path))
         context.verify_mode = ssl.CERT_NONE
     raw = Raw(guarded.addresses[1], context)
     try:
@@ -155,7 +155,7 @@ def test_an_impostor_is_logged_once(guarded: RealCluster) -> None:
 
 def test_who_proves_it_is_judged_by_who_he_was_before(guarded: RealCluster) -> None:
     """R1; and so the test above would notice somebody who was let in."""
-    raw = Raw(guarded.addresses[1], context_of(ssl.PROTOCOL_TLS_CLIENT, *pair(guarded.config, "n1")))
+    raw = Raw(guarded.addresses[1], make_context(ssl.PROTOCOL_TLS_CLIENT, *pair(guarded.config, "n1")))
     raw.say(node_hello(guarded))
     assert [message.code for message in raw.hear()] == ["candidate"]
 
@@ -165,7 +165,7 @@ def test_after_all_that_every_node_serves_also_when_it_starts_again(guarded: Rea
     raw = Raw(guarded.addresses[2], None)
     raw.say(node_hello(guarded))
     raw.hear()
-    guarded.tell("restart", "n1")
+    guarded.control("restart", "n1")
     told = json.loads(guarded.kvnode("status", "--json").stdout)
     assert [node["state"] for node in told["nodes"]] == ["serving"] * 3
 
@@ -181,7 +181,7 @@ def test_a_handshake_that_breaks_off_harms_nobody(guarded: RealCluster, data: by
 
 def test_a_broken_record_behind_the_goodbye_harms_nobody(guarded: RealCluster) -> None:
     """TLS wants to answer it with an alert, and the node's half of the connection is shut."""
-    raw = Raw(guarded.addresses[0], context_of(ssl.PROTOCOL_TLS_CLIENT, str(guarded.config.ca)))
+    raw = Raw(guarded.addresses[0], make_context(ssl.PROTOCOL_TLS_CLIENT, str(guarded.config.ca)))
     raw.say(node_hello(guarded))
     assert [message.code for message in raw.hear()] == [m.DENIED]
     os.write(raw.socket.fileno(), b"\x17\x03\x03\x00\x20" + bytes(32))
@@ -254,7 +254,7 @@ def test_who_does_not_say_who_he_is_is_told_what_to_do(
 
 def test_a_client_tells_its_token_to_nobody_but_a_node(guarded: RealCluster) -> None:
     """S5: a user's certificate is of the same CA, and must not do."""
-    context = context_of(ssl.PROTOCOL_TLS_SERVER, *pair(guarded.config, "shop"))
+    context = make_context(ssl.PROTOCOL_TLS_SERVER, *pair(guarded.config, "shop"))
     heard: list[bytes] = []
 
     async def main() -> None:
@@ -277,7 +277,7 @@ def test_no_secret_is_anywhere_but_in_the_hands_of_who_has_it(guarded: RealClust
     processes = subprocess.run(["ps", "axeww"], capture_output=True, text=True, check=False).stdout
     written = [path.read_text("utf-8", "replace") for path in (guarded.directory / "logs").iterdir()]
     written.append((guarded.directory / "cluster.toml").read_text())
-    assert digest_of(TOKEN) in written[-1], "else nothing was looked for"
+    assert hash_token(TOKEN) in written[-1], "else nothing was looked for"
     for text in (told, processes, *written):
         assert TOKEN not in text
         assert "a marked value" not in text
@@ -352,12 +352,12 @@ async def test_a_reload_takes_what_is_good_and_opens_nothing(tmp_path: Path) -> 
 async def test_who_keeps_his_hello_until_his_ca_has_ended_is_refused(tmp_path: Path) -> None:
     with run_cluster(tmp_path / "cluster", nodes=1, users=USERS, handshake_timeout_s=60.0) as cluster:
         config = cluster.config
-        old = context_of(ssl.PROTOCOL_TLS_CLIENT, *pair(config, "admin"))
+        old = make_context(ssl.PROTOCOL_TLS_CLIENT, *pair(config, "admin"))
         old.verify_mode = ssl.CERT_NONE
         waiting = Raw(cluster.addresses[0], old)
-        certificates.begin_authority(config)
+        certificates.create_ca(config)
         certificates.make(config)
-        certificates.end_old_authorities(config)
+        certificates.remove_old_cas(config)
         reload(cluster, config)
         await until(lambda: noted(cluster, "reloaded"))
 
@@ -370,7 +370,7 @@ async def test_who_keeps_his_hello_until_his_ca_has_ended_is_refused(tmp_path: P
 
 def test_a_node_that_is_down_hides_no_refusal(guarded: RealCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     addresses = [("127.0.0.1", guarded.config.nodes[0].port), ("127.0.0.1", 1)]
-    leave = m.Change(1, "leave", "n2", "", 0, b"")
+    leave = m.ChangeMembership(1, "leave", "n2", "", 0, b"")
     monkeypatch.setenv("KVNODE_CA", str(guarded.config.ca))
     monkeypatch.setenv("KVNODE_TOKEN", TOKEN)
     with pytest.raises(kvclient.AccessDenied, match='do = "admin"'):

@@ -26,8 +26,8 @@ def write_lines(path: Path, count: int, prefix: str = "k", pad: int = 0) -> Path
 
 
 def report_of(done: Any) -> dict[str, Any]:
-    facts: dict[str, Any] = json.loads(done.stdout)
-    return facts
+    stats: dict[str, Any] = json.loads(done.stdout)
+    return stats
 
 
 def test_an_import_is_exported_line_by_line_as_it_was(shared_cluster: Any, tmp_path: Path) -> None:
@@ -35,8 +35,8 @@ def test_an_import_is_exported_line_by_line_as_it_was(shared_cluster: Any, tmp_p
     with file.open("a") as more:
         more.write('{"key": "copy/é\\n", "value": null}\n{"key": "copy/~bytes", "base64": "AAECAw=="}\n\n')
     done = shared_cluster.kvnode("import", str(file), "--json")
-    facts = report_of(done)
-    assert (done.returncode, facts["written"], facts["complete"]) == (0, 3002, True)
+    stats = report_of(done)
+    assert (done.returncode, stats["written"], stats["complete"]) == (0, 3002, True)
     out = tmp_path / "out.jsonl"
     assert shared_cluster.kvnode("export", "copy/", "--output", str(out)).returncode == 0
     wanted = sorted((json.loads(line) for line in file.read_text().splitlines() if line), key=lambda line: line["key"])
@@ -88,9 +88,9 @@ async def test_a_backup_gives_back_every_store_byte_for_byte_with_types_and_expi
             gone = '{"store": "forever", "key": "gone", "value": 1, "expires_at": "2001-01-01T00:00:00Z"}\n'
             file.write_bytes((exported.stdout + gone).encode("utf-8", "surrogateescape"))
             done = await asyncio.to_thread(two.kvnode, "import", str(file), "--json")
-            facts = report_of(done)
-            assert (done.returncode, facts["expired"]) == (0, 1), done.stderr
-            assert list(facts["stores"].values()) == [6, 6, 1]
+            stats = report_of(done)
+            assert (done.returncode, stats["expired"]) == (0, 1), done.stderr
+            assert list(stats["stores"].values()) == [6, 6, 1]
             wanted = await everything(kv)
             assert (len(wanted), len(wanted["siblings", "cart"][0])) == (13, 3)
             assert await everything(copy) == wanted
@@ -115,8 +115,8 @@ def test_a_file_may_be_imported_again(shared_cluster: Any, tmp_path: Path) -> No
     file = write_lines(tmp_path / "in.jsonl", 20, "twice/")
     shared_cluster.kvnode("import", str(file))
     shared_cluster.kvnode("delete", "twice/000003", "--consistency", "strong")
-    facts = report_of(shared_cluster.kvnode("import", str(file), "--json"))
-    assert (facts["written"], facts["before"], facts["complete"]) == (20, 0, True)
+    stats = report_of(shared_cluster.kvnode("import", str(file), "--json"))
+    assert (stats["written"], stats["before"], stats["complete"]) == (20, 0, True)
     assert json.loads(shared_cluster.kvnode("get", "twice/000003").stdout)["n"] == 3
 
 
@@ -130,8 +130,8 @@ def test_a_killed_import_goes_on_near_where_it_was(cluster: Any, tmp_path: Path)
     importer.send_signal(signal.SIGKILL)
     importer.communicate()
     done = json.loads(journal.read_text())["done"]
-    facts = report_of(cluster.kvnode("import", str(file), "--json"))
-    assert (facts["before"], facts["written"], facts["complete"]) == (done, 10_000 - done, True)
+    stats = report_of(cluster.kvnode("import", str(file), "--json"))
+    assert (stats["before"], stats["written"], stats["complete"]) == (done, 10_000 - done, True)
     assert not journal.exists()
     assert json.loads(cluster.kvnode("get", f"k{done:06}").stdout)["n"] == done
 
@@ -153,11 +153,11 @@ async def test_an_import_survives_the_death_of_a_node(cluster: Any, tmp_path: Pa
     importer = cluster.start("import", str(file), "--json")
     while not Path(f"{file}.kvnode-import").exists():
         time.sleep(0.01)
-    cluster.tell("kill", "n2")
+    cluster.control("kill", "n2")
     out, said = importer.communicate(timeout=120)
     assert importer.returncode == 0, said
     assert json.loads(out)["written"] == 5000
-    cluster.tell("restart", "n2")
+    cluster.control("restart", "n2")
     async with kvclient.connect(cluster.addresses, timeout=60) as kv:
         items = await kv.get_many([f"k{i:06}" for i in range(5000)], consistency="strong")
     assert [item.value["n"] if isinstance(item, kvclient.Item) else item for item in items.values()] == [*range(5000)]
@@ -165,20 +165,20 @@ async def test_an_import_survives_the_death_of_a_node(cluster: Any, tmp_path: Pa
 
 def test_an_import_without_a_majority_ends_with_counts_and_goes_on_later(cluster: Any, tmp_path: Path) -> None:
     file = write_lines(tmp_path / "in.jsonl", 300)
-    cluster.tell("kill", "n2")
-    cluster.tell("kill", "n3")
+    cluster.control("kill", "n2")
+    cluster.control("kill", "n3")
     for _ in range(2):  # what was refused for certain may be given a new id by the next run: nobody sent that
         done = cluster.kvnode("import", str(file), "--timeout", "600", "--concurrency", "4", "--json")
-        facts = report_of(done)
-        assert (done.returncode, facts["refused"], facts["unknown"]) == (4, 4, 0)
-        assert (facts["written"], facts["complete"]) == (0, False)
-        assert facts["seconds"] < 60
+        stats = report_of(done)
+        assert (done.returncode, stats["refused"], stats["unknown"]) == (4, 4, 0)
+        assert (stats["written"], stats["complete"]) == (0, False)
+        assert stats["seconds"] < 60
         assert "going on after" not in done.stderr
         assert "operation id" not in done.stderr
     assert cluster.kvnode("import", str(file)).stdout.endswith("run the same command again to go on\n")
-    cluster.tell("restart", "n2")
-    facts = report_of(cluster.kvnode("import", str(file), "--json"))
-    assert (facts["written"], facts["complete"]) == (300, True)
+    cluster.control("restart", "n2")
+    stats = report_of(cluster.kvnode("import", str(file), "--json"))
+    assert (stats["written"], stats["complete"]) == (300, True)
 
 
 def test_the_last_line_of_a_key_wins(shared_cluster: Any, tmp_path: Path) -> None:
@@ -206,8 +206,8 @@ def test_every_bad_line_is_named_and_left_out_with_keep_going(shared_cluster: An
     file = tmp_path / "in.jsonl"
     file.write_text(BAD)
     done = shared_cluster.kvnode("import", str(file), "--keep-going", "--json")
-    facts = report_of(done)
-    assert (done.returncode, facts["written"], facts["bad"], facts["complete"]) == (2, 2, 8, True)
+    stats = report_of(done)
+    assert (done.returncode, stats["written"], stats["bad"], stats["complete"]) == (2, 2, 8, True)
     named = [int(number) for number in re.findall(r"line (\d+): ", done.stderr)]
     assert sorted(named) == [2, 3, 4, 5, 6, 7, 8, 9]
     again = shared_cluster.kvnode("import", str(file), "--keep-going", "--json")
@@ -218,8 +218,8 @@ def test_a_bad_line_stops_an_import_otherwise(shared_cluster: Any, tmp_path: Pat
     file = tmp_path / "in.jsonl"
     file.write_text(BAD)
     done = shared_cluster.kvnode("import", str(file), "--concurrency", "1", "--json")
-    facts = report_of(done)
-    assert (done.returncode, facts["written"], facts["bad"], facts["complete"]) == (2, 1, 1, False)
+    stats = report_of(done)
+    assert (done.returncode, stats["written"], stats["bad"], stats["complete"]) == (2, 1, 1, False)
     assert "line 2: " in done.stderr
     said = shared_cluster.kvnode("import", str(file), "--concurrency", "1", "--again").stdout
     assert said.startswith("1 line written to store 'default' in ")
@@ -265,7 +265,7 @@ async def test_a_backup_is_restored_after_every_disk_is_deleted(
     """R90.  It is taken with one node dead and one stale; the restore is killed, and its cluster has another size."""
     file, cut = tmp_path / "backup.gz", tmp_path / "cut.gz"
     with new_cluster("cluster") as old:
-        old.tell("kill", "n3")
+        old.control("kill", "n3")
         async with kvclient.connect(old.addresses, consistency="quorum", timeout=30) as kv:
             await fill(kv)
             await kv.store("counters").put_many({f"k{number}": number for number in range(1, 2000)})
@@ -273,9 +273,9 @@ async def test_a_backup_is_restored_after_every_disk_is_deleted(
             await kv.add("lock-tokens", 7)
             await kv.store("siblings").get("cart", consistency="strong")
             wanted = await everything(kv, complete=True)
-        old.tell("kill", "n1")
+        old.control("kill", "n1")
         assert old.kvnode("backup", str(file), "--timeout", "1").returncode == 4
-        old.tell("restart", "n3")
+        old.control("restart", "n3")
         done = old.kvnode("backup", str(file), "--json", "--pace", "90", "--timeout", "30")
         assert (done.returncode, done.stderr, report_of(done)["keys"]) == (0, "", len(wanted))
     shutil.rmtree(old.directory)

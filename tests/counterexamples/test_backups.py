@@ -9,7 +9,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 
 from schedule import Case, both_ways, claim
-from simulation.small import put, read, run, world_of
+from simulation.small import put, read, run, start_world
 
 from kvnode.simulation.world import SimWorld
 from scripts.harness.simulator.mutants import durability
@@ -19,7 +19,7 @@ Between = Callable[[SimWorld], Awaitable[None]]
 
 def acknowledged_after_the_backup(between: Between) -> None:
     """n1 and n2 acknowledge a write while n3 is away; n1 goes back to before it, and n2 leaves n1 and n3 alone."""
-    world = world_of()
+    world = start_world()
 
     async def main() -> None:
         await world.serving()
@@ -64,8 +64,8 @@ def lost_in_the_midst_of_writes() -> None:
 
 
 CASES = [
-    Case("R1, R44", lost_after_a_quiet_time, durability.backups_are_not_told),
-    Case("R1, R44", lost_in_the_midst_of_writes, durability.backups_are_not_told),
+    Case("R1, R44", lost_after_a_quiet_time, durability.stale_data_directory_is_not_detected),
+    Case("R1, R44", lost_in_the_midst_of_writes, durability.stale_data_directory_is_not_detected),
 ]
 
 test_the_counterexample_is_excluded, test_it_comes_back_without_its_rule = both_ways(CASES)

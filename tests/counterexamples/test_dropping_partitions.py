@@ -5,9 +5,9 @@ Every scenario runs twice: as the product is, and with its rule switched off, wh
 
 from __future__ import annotations
 
-from membership_changes import HANDING_OVER, Changing, four, neighbour, shows, step_disk, take_no_part
+from membership_changes import STREAMING, MembershipWorld, four, neighbour, shows, stall_before_activation, step_disk
 from reaping import removed_at
-from schedule import Case, apart, both_ways, catch, claim, finished, put, seen_by, settle, write
+from schedule import Case, both_ways, catch, claim, finished, isolated, put, read_local, settle, write
 
 from kvclient.wire import messages as m
 from kvnode.config import StoreConfig
@@ -21,23 +21,23 @@ def what_is_handed_over_again_is_not_let_go() -> None:
     """A change is given up and repeated at once: the newcomer has still to give back an eventual write of the first
     time, and gets everything anew meanwhile."""
     world, a, b, c, d = four()
-    catch(world, *HANDING_OVER, m.Hints, m.Commit, target=b)
-    with apart(world, b):
+    catch(world, *STREAMING, m.Hints, m.Commit, target=b)
+    with isolated(world, b):
         put(world, b"new", a)
         settle(world)
     world.exchange(c, d, a, b, c, d)
     write(world, b"v", a, neighbour(world))
     hints = catch(world, m.Hints, source=d)
-    world.adopt(membership.aborted(world.membership), a, b, c, d)
-    with apart(world, d):
+    world.adopt(membership.abort_change(world.membership), a, b, c, d)
+    with isolated(world, d):
         world.run()
     world.exchange(c, d, a, b, c, d)
     world.run(0.5)
     assert world.has_everything(d)
-    hints.pour()
+    hints.release()
     world.end()
     assert world.membership.number == 5
-    with apart(world, a):
+    with isolated(world, a):
         claim(shows(finished(world, world.get("k", b)), b"new"), "a write was lost")
 
 
@@ -48,9 +48,9 @@ def who_has_let_go_takes_nothing_back() -> None:
     late = catch(world, m.Accepted, target=c)
     call = world.put("k", b"new", c)
     world.run()
-    world.stand(a, b, c, d)
+    world.finish_change(a, b, c, d)
     settle(world)
-    late.pour()
+    late.release()
     world.run(5.0)
     assert call.kind is m.Applied
     claim(removed_at(world, c), "a row is left that nobody will ever remove")
@@ -60,23 +60,23 @@ def who_has_let_go_lists_no_keys() -> None:
     """R43: a client asks it that has not heard of the ring: an empty page would say that there are none."""
     world, a, b, c, d = four()
     world.exchange(c, d, a, b, c, d)
-    world.stand(a, b, c, d)
+    world.finish_change(a, b, c, d)
     settle(world)
-    call = world.ask(c, m.Scan, "default", "", [*range(world.config.partitions)], "", 10, 0)
+    call = world.request(c, m.Scan, "default", "", [*range(world.config.partitions)], "", 10, 0)
     world.run()
-    claim(type(call.answer) is m.Failed or call.answer.rows, f"keys are missing: {call.answer}")
+    claim(type(call.reply) is m.Failed or call.reply.rows, f"keys are missing: {call.reply}")
 
 
 # -- eventual writes that nobody else has
 
 
-def write_at_who_leaves() -> tuple[Changing, int, int, int]:
+def write_at_who_leaves() -> tuple[MembershipWorld, int, int, int]:
     """Return a world whose last owner leaves, and has an eventual write that nobody else has; and the owners."""
     world, a, b, c, d = four()
     world.exchange(c, d, a, b, c, d)
     catch(world, m.Entry)
     write(world, b"v", c)
-    world.stand(a, b, d)
+    world.finish_change(a, b, d)
     return world, a, b, c
 
 
@@ -85,7 +85,7 @@ def who_leaves_gives_back_what_it_has_alone() -> None:
     world, a, b, c = write_at_who_leaves()
     world.adopt(world.membership, c)
     world.run(1.0)
-    claim(b"v" in (seen_by(world, a), seen_by(world, b)), "a write was lost")
+    claim(b"v" in (read_local(world, a), read_local(world, b)), "a write was lost")
 
 
 def who_leaves_gives_it_back_after_a_crash() -> None:
@@ -100,7 +100,7 @@ def who_leaves_gives_it_back_after_a_crash() -> None:
     hints.stop()
     world.restart(c)
     world.run(1.0)
-    claim(b"v" in (seen_by(world, a), seen_by(world, b)), "a write was lost")
+    claim(b"v" in (read_local(world, a), read_local(world, b)), "a write was lost")
 
 
 def who_leaves_waits_for_its_disk() -> None:
@@ -108,7 +108,7 @@ def who_leaves_waits_for_its_disk() -> None:
     world, a, b, c, d = four()
     world.exchange(c, d, a, b, c, d)
     catch(world, m.Entry)
-    world.stand(a, b, d)
+    world.finish_change(a, b, d)
     world.hold_disk(c)
     world.adopt(world.membership, c)
     step_disk(world, c)
@@ -119,16 +119,16 @@ def who_leaves_waits_for_its_disk() -> None:
     world.release_disk(c)
     world.run(1.0)
     assert call.kind is m.Applied
-    claim(b"v" in (seen_by(world, a, "other"), seen_by(world, b, "other")), "a write was lost")
+    claim(b"v" in (read_local(world, a, "other"), read_local(world, b, "other")), "a write was lost")
 
 
 # -- what is kept for owners that are away
 
 
-def keep_for_who_leaves() -> tuple[Changing, int, int]:
+def keep_for_who_leaves() -> tuple[MembershipWorld, int, int]:
     """Return a world whose one owner of "k" leaves, for which another node keeps a write; and who has its place, and
     that node."""
-    world = Changing(store=StoreConfig("default", replicas=1))
+    world = MembershipWorld(store=StoreConfig("default", replicas=1))
     (owner,) = world.owners("k")
     keeper = (owner + 1) % 3
     world.cut(owner, keeper)
@@ -140,49 +140,49 @@ def keep_for_who_leaves() -> tuple[Changing, int, int]:
 def what_is_kept_for_who_leaves_reaches_the_next_owner() -> None:
     """J6: nobody but the keeper has it."""
     world, owner, _ = keep_for_who_leaves()
-    world.stand(*range(4))
+    world.finish_change(*range(4))
     world.run(2.0)
-    claim(seen_by(world, owner) == b"v", "a write was lost")
+    claim(read_local(world, owner) == b"v", "a write was lost")
 
 
 def what_is_kept_for_who_has_left_outlives_a_crash() -> None:
     """J6: the keeper starts again when the owner is no node any more."""
     world, owner, keeper = keep_for_who_leaves()
-    with apart(world, owner):
-        world.stand(*range(4))
+    with isolated(world, owner):
+        world.finish_change(*range(4))
     world.crash(keeper)
     world.restart(keeper)
     world.run(2.0)
-    claim(seen_by(world, owner) == b"v", "a write was lost")
+    claim(read_local(world, owner) == b"v", "a write was lost")
 
 
 def what_is_kept_stays_while_the_keeper_takes_no_part() -> None:
     """R42: the owner is back just while the keeper forgets what it has from before of other keys."""
-    world = Changing(store=StoreConfig("default", replicas=1))
+    world = MembershipWorld(store=StoreConfig("default", replicas=1))
     (owner,) = world.owners("k")
     keeper, leaver = (owner + 1) % 3, (owner + 2) % 3
     world.cut(owner, keeper)
     write(world, b"v", keeper, w=0)
-    left = membership.left(world.membership, world.config.nodes[leaver].id, is_dead=False)
-    take_no_part(world, keeper, left)
-    world.mend(owner, keeper)
+    left = membership.begin_leave(world.membership, world.config.nodes[leaver].id, is_dead=False)
+    stall_before_activation(world, keeper, left)
+    world.reconnect(owner, keeper)
     world.run(1.0)
     world.release_disk(keeper)
     world.adopt(left, owner, leaver)
     world.run(2.0)
-    claim(seen_by(world, owner) == b"v", "a write was lost")
+    claim(read_local(world, owner) == b"v", "a write was lost")
 
 
 CASES = [
-    Case("R43", what_is_handed_over_again_is_not_let_go, rings.who_lets_go_does_not_notice_another_ring),
-    Case("R43", who_has_let_go_takes_nothing_back, rings.who_owns_a_key_no_more_takes_it_back),
-    Case("R43", who_has_let_go_lists_no_keys, rings.former_owners_list_keys),
-    Case("R43", who_leaves_gives_back_what_it_has_alone, rings.eventual_writes_are_dropped_by_who_leaves),
-    Case("R43", who_leaves_gives_it_back_after_a_crash, rings.who_starts_again_lets_nothing_go),
-    Case("R43", who_leaves_waits_for_its_disk, rings.what_is_on_its_way_to_the_disk_is_passed_over),
-    Case("R43", what_is_kept_for_who_leaves_reaches_the_next_owner, rings.what_was_kept_for_a_former_owner_is_dropped),
-    Case("R43", what_is_kept_for_who_has_left_outlives_a_crash, rings.what_was_kept_for_a_former_owner_is_dropped),
-    Case("R42", what_is_kept_stays_while_the_keeper_takes_no_part, rings.who_takes_no_part_goes_on),
+    Case("R43", what_is_handed_over_again_is_not_let_go, rings.cleanup_ignores_epoch_change),
+    Case("R43", who_has_let_go_takes_nothing_back, rings.former_replica_accepts_key),
+    Case("R43", who_has_let_go_lists_no_keys, rings.former_replicas_serve_scans),
+    Case("R43", who_leaves_gives_back_what_it_has_alone, rings.leaving_node_drops_eventual_writes),
+    Case("R43", who_leaves_gives_it_back_after_a_crash, rings.restart_skips_cleanup),
+    Case("R43", who_leaves_waits_for_its_disk, rings.streaming_skips_pending_writes),
+    Case("R43", what_is_kept_for_who_leaves_reaches_the_next_owner, rings.hints_for_former_replica_are_dropped),
+    Case("R43", what_is_kept_for_who_has_left_outlives_a_crash, rings.hints_for_former_replica_are_dropped),
+    Case("R42", what_is_kept_stays_while_the_keeper_takes_no_part, rings.non_participant_keeps_participating),
 ]
 
 test_the_counterexample_is_excluded, test_it_comes_back_without_its_rule = both_ways(CASES)
@@ -190,14 +190,14 @@ test_the_counterexample_is_excluded, test_it_comes_back_without_its_rule = both_
 
 def test_a_new_owner_keeps_a_write_while_it_reaches_no_old_one() -> None:
     """R41: until the ring has changed its own word is not enough, and it owes itself nothing."""
-    world = Changing(store=StoreConfig("default", replicas=1))
+    world = MembershipWorld(store=StoreConfig("default", replicas=1))
     (owner,) = world.owners("k")
     world.exchange(owner, 3, *range(4))
     world.cut(owner, 3)
     write(world, b"v", 3, w=0)
-    world.mend(owner, 3)
+    world.reconnect(owner, 3)
     world.run(2.0)
-    assert seen_by(world, owner) == b"v"
-    world.stand(*range(4))
+    assert read_local(world, owner) == b"v"
+    world.finish_change(*range(4))
     world.run(2.0)
-    assert seen_by(world, 3) == b"v"
+    assert read_local(world, 3) == b"v"

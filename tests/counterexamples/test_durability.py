@@ -76,9 +76,9 @@ def two_winners_for_one_etag(clock_a_ms: int, clock_c_ms: int) -> None:
     world.crash(b)
     world.restart(b)
     to_c.stop()
-    slow_promise.pour()
+    slow_promise.release()
     world.run()
-    to_c.pour()
+    to_c.release()
     world.run()
     winners = [call for call in (first, second) if call.kind is m.Applied]
     claim(len(winners) <= 1, "two writers won with one ETag")
@@ -127,17 +127,17 @@ def nothing_is_shown_before_it_is_durable() -> None:
     world.run(0.3)
     restart_all(world)
     after = world.read("k", c)
-    claim(not (before.answer and before.value == b"new") or after == b"new", "a value was read and then vanished")
+    claim(not (before.reply and before.value == b"new") or after == b"new", "a value was read and then vanished")
 
 
 CASES = [
-    Case("R19", a_restart_forgets_cached_promises, durability.cached_promises_survive),
-    Case("R1, R3, R5", a_ballot_is_never_issued_twice, durability.a_restart_begins_where_it_began),
-    Case("R11", promises_survive_a_crash, durability.promises_count_for_nothing_after_a_restart),
-    Case("R9", promises_above_the_ceiling_are_synced, durability.no_promise_is_synced),
-    Case("R45", acknowledged_is_synced, durability.answers_do_not_wait_for_the_disk),
-    Case("R45", all_nodes_lose_power_after_an_acknowledgement, durability.the_disk_syncs_nothing),
-    Case("R6", nothing_is_shown_before_it_is_durable, durability.reads_show_what_is_not_durable),
+    Case("R19", a_restart_forgets_cached_promises, durability.promise_cache_survives_restart),
+    Case("R1, R3, R5", a_ballot_is_never_issued_twice, durability.restart_reuses_incarnation),
+    Case("R11", promises_survive_a_crash, durability.restart_ignores_promise_ceiling),
+    Case("R9", promises_above_the_ceiling_are_synced, durability.promises_are_never_synced),
+    Case("R45", acknowledged_is_synced, durability.reply_before_sync),
+    Case("R45", all_nodes_lose_power_after_an_acknowledgement, durability.disk_never_syncs),
+    Case("R6", nothing_is_shown_before_it_is_durable, durability.reads_expose_unsynced_state),
 ]
 
 test_the_counterexample_is_excluded, test_it_comes_back_without_its_rule = both_ways(CASES)

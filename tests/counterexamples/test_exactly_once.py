@@ -24,7 +24,7 @@ def a_refusal_outlives_a_delayed_first_attempt() -> None:
     world, a, b, c = trio(old=b"there")
     issued = world.now_ms()
     second = finished(world, world.put("k", b"mine", a, create=True, sequence=500, attempt=2))
-    claim(second.kind is m.Conflict, str(second.answer))
+    claim(second.kind is m.Conflict, str(second.reply))
     finished(world, world.delete("k", b, series=RIVAL))
     first = finished(world, world.put("k", b"mine", c, create=True, sequence=500, issued_at_ms=issued))
     claim(first.kind is not m.Applied and world.read("k", a) is None, "a refused create took effect")
@@ -39,7 +39,7 @@ def retried_after(between) -> None:  # type: ignore[no-untyped-def]
     settle(world)
     before = world.read("k", a)
     again = finished(world, world.put("k", b"once", b, sequence=600, attempt=2, issued_at_ms=issued))
-    claim(again.kind is m.Applied and again.etag == first.etag, f"the retry was not recognized: {again.answer}")
+    claim(again.kind is m.Applied and again.etag == first.etag, f"the retry was not recognized: {again.reply}")
     claim(world.read("k", a) == before, "an applied operation was applied again")
 
 
@@ -86,19 +86,17 @@ def an_own_proposal_in_the_base_is_finished() -> None:
     world.run(0.5)
     accepts.stop()
     finished(world, call)
-    claim(
-        call.kind is m.Applied and world.read("k", b) == b"1", f"reported {call.answer}, reads {world.read('k', b)!r}"
-    )
+    claim(call.kind is m.Applied and world.read("k", b) == b"1", f"reported {call.reply}, reads {world.read('k', b)!r}")
 
 
 # -- C2, R25, R29: an eventual write has one version for ever
 
 
 def stamped(world: World, at: int) -> bytes:
-    call = finished(world, world.ask(at, m.Stamp, b"default\0k", 5000, b""))
-    assert call.answer is not None
-    assert type(call.answer) is m.Stamped
-    return bytes(call.answer.stamp)
+    call = finished(world, world.request(at, m.GetTimestamp, b"default\0k", 5000, b""))
+    assert call.reply is not None
+    assert type(call.reply) is m.TimestampReply
+    return bytes(call.reply.stamp)
 
 
 def a_stamped_write_happens_once() -> None:
@@ -113,7 +111,7 @@ def a_stamped_write_happens_once() -> None:
     finished(world, shown)
     claim(shown.value == b"w", "the write is not there")
     cas = finished(world, world.put("k", b"x", c, etag=shown.etag))
-    claim(cas.kind is m.Applied, str(cas.answer))
+    claim(cas.kind is m.Applied, str(cas.reply))
     for at in (a, b, c):
         again = finished(world, world.write("k", b"w", at, stamp=stamp, w=2))
         claim(again.kind is m.Applied, "a repeated write must be acknowledged")
@@ -133,9 +131,7 @@ def refused_on(etag: str) -> None:
         caught.stop()
     world.crash(c)
     now = world.read("k", a)
-    claim(
-        call.kind is not m.Conflict or call.value == now, f"a refusal showed {call.answer}, and then {now!r} was read"
-    )
+    claim(call.kind is not m.Conflict or call.value == now, f"a refusal showed {call.reply}, and then {now!r} was read")
 
 
 def a_failed_check_is_anchored() -> None:
@@ -152,12 +148,12 @@ def deleting_nothing_changes_nothing() -> None:
     """R34: a strong delete of an absent key makes no tombstone, on Q1 empty promises."""
     world, a, b, c = trio()
     call = finished(world, world.delete("k", a))
-    claim(call.kind is m.Applied and call.answer is not None and call.answer.version == b"", str(call.answer))
+    claim(call.kind is m.Applied and call.reply is not None and call.reply.version == b"", str(call.reply))
     claim(all(world.register(index, "k").is_absent for index in (a, b, c)), "a tombstone was made")
     folded = finished(world, world.write("k", b"eventual", b))
     settle(world)
     deleted = finished(world, world.delete("k", a))
-    claim(folded.kind is m.Applied and deleted.answer is not None and deleted.answer.version != b"", "no fold before")
+    claim(folded.kind is m.Applied and deleted.reply is not None and deleted.reply.version != b"", "no fold before")
     claim(world.read("k", c) is None, "the deleted value is still there")
 
 
@@ -174,7 +170,7 @@ def a_read_never_joins_one_already_sent() -> None:
     catch(world, m.Accept, source=b, target=a)
     put(world, b"new", b)
     second = world.get("k", a)
-    digests.pour()
+    digests.release()
     finished(world, first)
     finished(world, second)
     claim(second.value == b"new", "a strong read was stale")
@@ -191,19 +187,19 @@ def what_a_series_has_an_answer_for_is_not_run_again() -> None:
 
 
 CASES = [
-    Case("R23", a_refusal_outlives_a_delayed_first_attempt, retries.only_effects_are_remembered),
-    Case("R15, R24", a_fold_keeps_the_window, retries.a_fold_drops_the_window),
-    Case("R24", an_overwrite_keeps_the_window, retries.changes_drop_the_window),
-    Case("R34", a_delete_keeps_the_window, retries.changes_drop_the_window),
-    Case("R24", a_transaction_keeps_the_window, retries.changes_drop_the_window),
-    Case("R23, M1b", an_overwrite_keeps_the_window, retries.nothing_is_remembered),
-    Case("R23", what_a_series_has_an_answer_for_is_not_run_again, retries.marks_are_ignored),
-    Case("R18", an_own_proposal_in_the_base_is_finished, retries.nothing_is_remembered),
-    Case("R25, R29", a_stamped_write_happens_once, retries.a_repeated_write_is_stamped_anew),
-    Case("R17", a_failed_check_is_anchored, retries.promises_prove_everything),
-    Case("R17", an_unparsable_etag_needs_evidence_too, retries.promises_prove_everything),
-    Case("R17, R34", deleting_nothing_changes_nothing, retries.promises_prove_nothing),
-    Case("R14", a_read_never_joins_one_already_sent, retries.reads_join_what_runs),
+    Case("R23", a_refusal_outlives_a_delayed_first_attempt, retries.dedup_records_only_applied_operations),
+    Case("R15, R24", a_fold_keeps_the_window, retries.fold_drops_dedup_table),
+    Case("R24", an_overwrite_keeps_the_window, retries.write_drops_dedup_table),
+    Case("R34", a_delete_keeps_the_window, retries.write_drops_dedup_table),
+    Case("R24", a_transaction_keeps_the_window, retries.write_drops_dedup_table),
+    Case("R23, M1b", an_overwrite_keeps_the_window, retries.dedup_lookup_always_misses),
+    Case("R23", what_a_series_has_an_answer_for_is_not_run_again, retries.dedup_ignores_first_incomplete),
+    Case("R18", an_own_proposal_in_the_base_is_finished, retries.dedup_lookup_always_misses),
+    Case("R25, R29", a_stamped_write_happens_once, retries.retried_write_gets_new_timestamp),
+    Case("R17", a_failed_check_is_anchored, retries.promises_always_prove_base_chosen),
+    Case("R17", an_unparsable_etag_needs_evidence_too, retries.promises_always_prove_base_chosen),
+    Case("R17, R34", deleting_nothing_changes_nothing, retries.promises_never_prove_base_chosen),
+    Case("R14", a_read_never_joins_one_already_sent, retries.read_joins_read_in_progress),
 ]
 
 test_the_counterexample_is_excluded, test_it_comes_back_without_its_rule = both_ways(CASES)

@@ -5,7 +5,7 @@ Every scenario runs twice: as the product is, and with its rule switched off, wh
 
 from __future__ import annotations
 
-from schedule import Case, apart, both_ways, catch, claim, propose_and_die, seen_by, settle, trio
+from schedule import Case, both_ways, catch, claim, isolated, propose_and_die, read_local, settle, trio
 from world import EPOCH, World, WorldLink, body
 
 from kvclient.wire import messages as m
@@ -38,13 +38,13 @@ def a_hint_carries_no_proposal() -> None:
     world.put("k", b"other", b, create=True)
     world.run(0.1)
     assert late.messages
-    world.mend(a, c)
+    world.reconnect(a, c)
     world.run(0.3)
-    claim(seen_by(world, c) is None, "a proposal that nobody has chosen is shown")
-    late.pour()
-    world.mend(a, b)
+    claim(read_local(world, c) is None, "a proposal that nobody has chosen is shown")
+    late.release()
+    world.reconnect(a, b)
     settle(world, 8.0)
-    claim({seen_by(world, index) for index in (a, b, c)} == {b"other"}, "the replicas differ")
+    claim({read_local(world, index) for index in (a, b, c)} == {b"other"}, "the replicas differ")
 
 
 def an_old_hint_brings_nothing_back() -> None:
@@ -57,34 +57,34 @@ def an_old_hint_brings_nothing_back() -> None:
     message = m.Hints(1, EPOCH, [world.row_key("k"), b"", b"", b"", entry])
     world.hosts[a].node.on_batch(WorldLink(world, a, b), [message])
     settle(world)
-    claim(seen_by(world, a) is None, "a deleted key came back")
+    claim(read_local(world, a) is None, "a deleted key came back")
 
 
 def a_hint_is_kept_until_it_has_arrived() -> None:
     """R32: it went down with the connection over which it was sent."""
     world, a, b, c = trio()
-    with apart(world, c):
+    with isolated(world, c):
         call = world.write("k", b"v", a)
         world.run()
         assert call.kind is m.Applied
         for _ in range(4):  # until nothing but the hint remembers it
             world.run(1.0)
-            world.hosts[a].node.on_heartbeat(b, m.Pulse(int(world.scheduler.now_s * 1e9), 0, 1, 0, 0, 0, 0))
+            world.hosts[a].node.on_heartbeat(b, m.HeartbeatReply(int(world.scheduler.now_s * 1e9), 0, 1, 0, 0, 0, 0))
     lost = catch(world, m.Hints, target=c)
     world.run(0.1)
     assert lost.messages
     lost.stop()
-    with apart(world, c):
+    with isolated(world, c):
         world.run(0.1)
     settle(world, 0.5)
-    claim(seen_by(world, c) == b"v", "a hint was lost")
+    claim(read_local(world, c) == b"v", "a hint was lost")
 
 
 CASES = [
-    Case("R28, C10", a_hint_is_no_vote, hints.hints_count),
+    Case("R28, C10", a_hint_is_no_vote, hints.hints_count_toward_accept_quorum),
     Case("R13, C9", a_hint_carries_no_proposal, hints.hints_carry_proposals),
-    Case("R37", an_old_hint_brings_nothing_back, purge.late_writes_are_taken),
-    Case("R32", a_hint_is_kept_until_it_has_arrived, hints.hints_are_paid_when_sent),
+    Case("R37", an_old_hint_brings_nothing_back, purge.stale_writes_are_accepted),
+    Case("R32", a_hint_is_kept_until_it_has_arrived, hints.missing_reply_counts_as_hint_delivery),
 ]
 
 test_the_counterexample_is_excluded, test_it_comes_back_without_its_rule = both_ways(CASES)

@@ -5,7 +5,7 @@ Every scenario runs twice: as the product is, and with its rule switched off, wh
 
 from __future__ import annotations
 
-from schedule import Case, apart, both_ways, catch, claim, propose_and_die, put, seen_by, settle, trio
+from schedule import Case, both_ways, catch, claim, isolated, propose_and_die, put, read_local, settle, trio
 from world import World
 
 from kvclient.wire import messages as m
@@ -55,7 +55,7 @@ def the_base_is_chosen_by_ballot() -> None:
     with world.silenced(c):
         retry = world.put("k", b"dead", a, sequence=900, series=b"victim!!", attempt=2, issued_at_ms=issued)
         world.run(0.5)
-        claim(retry.kind is m.Failed and retry.outcome == "not applied" and retry.answer.is_final, str(retry.answer))
+        claim(retry.kind is m.Failed and retry.outcome == "not applied" and retry.reply.is_final, str(retry.reply))
         settle(world)
     with world.silenced(a):
         check = world.put("k", b"x", c, etag="not an etag")
@@ -74,7 +74,7 @@ def the_cached_ballot_is_exactly_the_promised_one() -> None:
     with world.silenced(a):
         second = world.put("k", b"2", b, etag=etag)
         world.run()
-    claim(second.kind is m.Applied, str(second.answer))
+    claim(second.kind is m.Applied, str(second.reply))
     third = world.put("k", b"3", a, etag=etag)
     world.run(2.0)
     claim(third.kind is m.Conflict, "two writers won with one ETag")
@@ -102,18 +102,18 @@ def repair_carries_no_undecided_proposal() -> None:
     Its coordinator lives and is about to try again: had it been killed, its replica would decide before it shows (R65).
     """
     world, a, b, c = trio()
-    with apart(world, a):
+    with isolated(world, a):
         put(world, b"old", b)
         settle(world)
     accepts = catch(world, m.Accept, source=c)
     proposed = world.put("k", b"undecided", c)
     world.run()
     assert accepts.messages, "the proposal was not made"
-    assert proposed.answer is None, "the proposal was decided"
+    assert proposed.reply is None, "the proposal was decided"
     with world.silenced(b):
         world.get("k", a, strong=False, r=2)
         world.run()
-        claim(seen_by(world, a) == b"old", f"an undecided proposal was read: {seen_by(world, a)!r}")
+        claim(read_local(world, a) == b"old", f"an undecided proposal was read: {read_local(world, a)!r}")
 
 
 # -- R20: the fast read
@@ -142,7 +142,9 @@ def a_read_proves_what_it_returns() -> None:
     world.crash(c)
     world.on_post = lambda source, target, message: True
     after = world.read("k", a)
-    claim(not (call.answer and call.kind is m.Item and call.value == b"undecided") or after == b"undecided", "flicker")
+    claim(
+        not (call.reply and call.kind is m.ItemReply and call.value == b"undecided") or after == b"undecided", "flicker"
+    )
 
 
 def lagging_replicas_prove_nothing() -> None:
@@ -152,13 +154,13 @@ def lagging_replicas_prove_nothing() -> None:
         a, b, _c, d, e = world.owners("k")
         put(world, b"old", a)
         settle(world)
-        with apart(world, d, e):
+        with isolated(world, d, e):
             put(world, b"new", a)
             settle(world)
         with world.silenced(a, b):
             call = world.get("k", d)
             world.run(0.5)
-        claim(call.kind is m.Item and call.value == b"new", f"a strong read was stale: {call.answer}")
+        claim(call.kind is m.ItemReply and call.value == b"new", f"a strong read was stale: {call.reply}")
 
 
 # -- R12: commit on an accept
@@ -175,20 +177,20 @@ def a_commit_on_a_refused_accept_stands() -> None:
     world.put("k", b"next", a)
     world.run()
     assert back.messages, "the accept was not refused"
-    claim(seen_by(world, b) == b"chosen", "the commit was lost with the accept that carried it")
+    claim(read_local(world, b) == b"chosen", "the commit was lost with the accept that carried it")
 
 
 CASES = [
-    Case("R12", a_commit_marks_and_drops_at_once, rounds.the_mark_is_lost),
-    Case("R15", accepted_below_committed_is_dead, rounds.accepted_goes_before_committed),
-    Case("R15, R24", the_base_is_chosen_by_ballot, rounds.the_base_is_chosen_by_version),
-    Case("R19", the_cached_ballot_is_exactly_the_promised_one, rounds.the_cached_ballot_jumps),
-    Case("R26", q2_acknowledgements_choose, rounds.one_acknowledgement_is_enough),
-    Case("R13", repair_carries_no_undecided_proposal, rounds.repair_copies_what_was_accepted),
-    Case("R20", a_primary_does_not_answer_alone, rounds.one_reply_answers_a_read),
-    Case("R20", lagging_replicas_prove_nothing, rounds.read_sets_are_too_small),
-    Case("R20", a_read_proves_what_it_returns, rounds.the_greatest_seen_is_returned),
-    Case("R12", a_commit_on_a_refused_accept_stands, rounds.the_commit_falls_with_the_accept),
+    Case("R12", a_commit_marks_and_drops_at_once, rounds.commit_is_not_recorded),
+    Case("R15", accepted_below_committed_is_dead, rounds.accepted_record_outranks_committed),
+    Case("R15, R24", the_base_is_chosen_by_ballot, rounds.base_is_chosen_by_version),
+    Case("R19", the_cached_ballot_is_exactly_the_promised_one, rounds.cached_ballot_exceeds_promise),
+    Case("R26", q2_acknowledgements_choose, rounds.accept_quorum_is_one),
+    Case("R13", repair_carries_no_undecided_proposal, rounds.read_repair_commits_accepted_record),
+    Case("R20", a_primary_does_not_answer_alone, rounds.read_quorum_is_one),
+    Case("R20", lagging_replicas_prove_nothing, rounds.read_quorum_is_too_small),
+    Case("R20", a_read_proves_what_it_returns, rounds.read_returns_highest_unchosen_ballot),
+    Case("R12", a_commit_on_a_refused_accept_stands, rounds.rejected_accept_drops_piggybacked_commit),
 ]
 
 test_the_counterexample_is_excluded, test_it_comes_back_without_its_rule = both_ways(CASES)

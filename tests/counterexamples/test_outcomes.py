@@ -6,7 +6,7 @@ Every scenario runs twice: as the product is, and with its rule switched off, wh
 
 from __future__ import annotations
 
-from schedule import Case, apart, both_ways, catch, claim, finished, put, settle, trio
+from schedule import Case, both_ways, catch, claim, finished, isolated, put, settle, trio
 
 from kvclient.wire import messages as m
 from scripts.harness.simulator.mutants import outcomes
@@ -22,13 +22,13 @@ def a_lone_accept_is_unknown_when_links_go() -> None:
     catch(world, m.Accept, source=a)
     call = world.put("k", b"lone", a)
     world.run()
-    with apart(world, a):
+    with isolated(world, a):
         finished(world, call)
     settle(world)
     with world.silenced(c):
         now = world.read("k", b)
     claim(not (now == b"lone" and call.outcome == "not applied"), "what was reported as not applied took effect")
-    claim(call.outcome != "not applied" or now == b"old", str(call.answer))
+    claim(call.outcome != "not applied" or now == b"old", str(call.reply))
 
 
 def a_lone_accept_is_unknown_at_the_deadline() -> None:
@@ -37,7 +37,7 @@ def a_lone_accept_is_unknown_at_the_deadline() -> None:
     catch(world, m.Accept, source=a)
     call = world.put("k", b"lone", a)
     world.run(7.0)
-    claim(call.answer is not None and call.outcome == "unknown", str(call.answer))
+    claim(call.reply is not None and call.outcome == "unknown", str(call.reply))
     world.on_post = lambda source, target, message: True
     claim(world.read("k", a) == b"lone", "the scenario is wrong: the proposal is gone")
 
@@ -55,12 +55,12 @@ def refused_by_all_is_not_applied() -> None:
     slow = catch(world, m.Prepare, source=a)
     while world.scheduler.turn() or world._deliver_any():
         pass
-    assert call.answer is None
+    assert call.reply is None
     world.cut(a, b)
     world.cut(a, c)
     world.run(0.4)
-    claim(slow.messages == [] or call.answer is not None, "no answer")
-    claim(call.answer is not None and call.outcome == "not applied", str(call.answer))
+    claim(slow.messages == [] or call.reply is not None, "no answer")
+    claim(call.reply is not None and call.outcome == "not applied", str(call.reply))
 
 
 def refused_by_all_is_not_applied_at_the_deadline() -> None:
@@ -73,7 +73,7 @@ def refused_by_all_is_not_applied_at_the_deadline() -> None:
     catch(world, m.Prepare, source=a)
     call = world.put("k", b"refused", a, timeout_ms=300)
     world.run(2.0)
-    claim(call.answer is not None and call.outcome == "not applied", str(call.answer))
+    claim(call.reply is not None and call.outcome == "not applied", str(call.reply))
 
 
 # -- R24: deadlines
@@ -106,7 +106,7 @@ def what_is_forgotten_is_not_denied() -> None:
     world.run(70.0)
     put(world, b"later", b, series=RIVAL)
     late = finished(world, world.put("k", b"once", a, sequence=700, attempt=2, issued_at_ms=issued))
-    claim(late.outcome == "unknown", f"of what took effect was said: {late.answer}")
+    claim(late.outcome == "unknown", f"of what took effect was said: {late.reply}")
 
 
 # -- R67: nothing is sent that cannot succeed
@@ -119,7 +119,7 @@ def too_few_links_are_refused_at_once() -> None:
     world.cut(a, c)
     call = world.put("k", b"v", a)
     world.run()
-    claim(call.answer is not None and call.outcome == "not applied", f"not refused at once: {call.answer}")
+    claim(call.reply is not None and call.outcome == "not applied", f"not refused at once: {call.reply}")
     claim(world.register(a, "k").promised == world.hosts[a].node.ceiling.restart_promise, "something was sent")
 
 
@@ -129,7 +129,7 @@ def too_few_replicas_for_w_are_refused_at_once() -> None:
     world.cut(a, c)
     call = world.write("k", b"v", a, w=3)
     world.run()
-    claim(call.answer is not None and call.outcome == "not applied", f"not refused at once: {call.answer}")
+    claim(call.reply is not None and call.outcome == "not applied", f"not refused at once: {call.reply}")
     claim(world.get("k", b, strong=False).value is None, "something was sent")
 
 
@@ -152,15 +152,15 @@ def what_has_expired_stays_expired() -> None:
 
 
 CASES = [
-    Case("R21", a_lone_accept_is_unknown_when_links_go, outcomes.doubt_is_always_cleared),
-    Case("R21", a_lone_accept_is_unknown_at_the_deadline, outcomes.no_accept_is_in_doubt),
-    Case("R21", refused_by_all_is_not_applied, outcomes.doubt_is_never_cleared),
-    Case("R21", refused_by_all_is_not_applied_at_the_deadline, outcomes.doubt_is_never_cleared),
-    Case("R24", a_deadline_is_kept_on_any_clock, outcomes.the_wall_clock_decides),
-    Case("R24", what_is_forgotten_is_not_denied, outcomes.late_refusals_are_final),
-    Case("R67", too_few_links_are_refused_at_once, outcomes.links_are_not_counted),
-    Case("R67", too_few_replicas_for_w_are_refused_at_once, outcomes.links_are_not_counted),
-    Case("R63", what_has_expired_stays_expired, outcomes.expiry_is_judged_by_the_reader),
+    Case("R21", a_lone_accept_is_unknown_when_links_go, outcomes.may_be_chosen_is_always_cleared),
+    Case("R21", a_lone_accept_is_unknown_at_the_deadline, outcomes.may_be_chosen_is_never_set),
+    Case("R21", refused_by_all_is_not_applied, outcomes.may_be_chosen_is_never_cleared),
+    Case("R21", refused_by_all_is_not_applied_at_the_deadline, outcomes.may_be_chosen_is_never_cleared),
+    Case("R24", a_deadline_is_kept_on_any_clock, outcomes.wall_clock_replaces_ballot_time),
+    Case("R24", what_is_forgotten_is_not_denied, outcomes.deadline_rejection_is_always_final),
+    Case("R67", too_few_links_are_refused_at_once, outcomes.quorum_reachability_is_not_checked),
+    Case("R67", too_few_replicas_for_w_are_refused_at_once, outcomes.quorum_reachability_is_not_checked),
+    Case("R63", what_has_expired_stays_expired, outcomes.expiry_uses_reader_clock),
 ]
 
 test_the_counterexample_is_excluded, test_it_comes_back_without_its_rule = both_ways(CASES)

@@ -6,13 +6,13 @@ Every scenario runs twice: as the product is, and with its rule switched off, wh
 
 from __future__ import annotations
 
-from schedule import Case, apart, both_ways, catch, claim, propose_and_die, put, seen_by, settle, trio, write
+from schedule import Case, both_ways, catch, claim, isolated, propose_and_die, put, read_local, settle, trio, write
 from world import Call
 
 from kvclient.wire import messages as m
-from kvclient.wire.values import BALLOT_BYTES, etag_parse
-from kvnode.coordinator.strong.recovery import PATIENCE_S
-from kvnode.core.model.record import EMPTY_IMAGE
+from kvclient.wire.values import BALLOT_BYTES, parse_etag
+from kvnode.coordinator.strong.recovery import STARTUP_GRACE_S
+from kvnode.core.model.record import EMPTY_KEY_STATE
 from kvnode.core.paxos import quorum_read, register
 from scripts.harness.simulator.mutants import overlay
 
@@ -28,10 +28,10 @@ def an_older_eventual_write_never_beats_a_strong_one() -> None:
     with world.silenced(a):
         put(world, b"u", b)
         settle(world)
-    entries.pour()
+    entries.release()
     settle(world)
     claim(world.read("k", a) == b"u", "a strong read returned an older eventual write")
-    claim(seen_by(world, c) == b"u", "an eventual write overrode a strong one that it had not seen")
+    claim(read_local(world, c) == b"u", "an eventual write overrode a strong one that it had not seen")
 
 
 def a_cached_ballot_is_not_a_time() -> None:
@@ -43,7 +43,7 @@ def a_cached_ballot_is_not_a_time() -> None:
     put(world, b"12:10", a)
     settle(world)
     for index in (a, b, c):
-        claim(seen_by(world, index) == b"12:10", "an eventual write beat a later strong one")
+        claim(read_local(world, index) == b"12:10", "an eventual write beat a later strong one")
 
 
 def a_clock_behind_loses_nothing_its_client_saw() -> None:
@@ -54,12 +54,12 @@ def a_clock_behind_loses_nothing_its_client_saw() -> None:
     world.set_clock(a, -300)
     entries = catch(world, m.Entry, source=b)
     first = write(world, b"first", b)
-    token = first.answer.version  # type: ignore[index]
+    token = first.reply.version  # type: ignore[index]
     write(world, b"second", a, token=token)
-    entries.pour()
+    entries.release()
     settle(world)
     for index in (a, b, c):
-        claim(seen_by(world, index) == b"second", "a write lost to one that its client had seen")
+        claim(read_local(world, index) == b"second", "a write lost to one that its client had seen")
 
 
 def a_write_on_a_strong_one_carries_its_ballot() -> None:
@@ -71,7 +71,7 @@ def a_write_on_a_strong_one_carries_its_ballot() -> None:
     write(world, b"w", a, w=3)
     settle(world)
     for index in (a, b, c):
-        claim(seen_by(world, index) == b"w", "an acknowledged write was dropped silently")
+        claim(read_local(world, index) == b"w", "an acknowledged write was dropped silently")
     claim(world.read("k", c) == b"w", "an acknowledged write was dropped silently")
 
 
@@ -81,9 +81,9 @@ def what_was_acked_at_one_is_read_when_it_is_there() -> None:
     world, a, b, c = trio(old=b"old")
     catch(world, m.Entry)
     write(world, b"w", a)
-    with apart(world, a):
+    with isolated(world, a):
         assert world.read("k", b) == b"old"
-    with apart(world, c):
+    with isolated(world, c):
         claim(world.read("k", a) == b"w", "the entry was there, and was not read")
     world.crash(a)
     claim(world.read("k", c) == b"w", "a value was read and then vanished")
@@ -92,16 +92,16 @@ def what_was_acked_at_one_is_read_when_it_is_there() -> None:
 def a_superseded_write_is_acknowledged_and_not_kept() -> None:
     """R29: an entry that is not visible over what is committed is acknowledged as superseded, and not stored."""
     world, a, b, c = trio(old=b"old")
-    stamp = world.ask(a, m.Stamp, b"default\0k", 5000, b"")
+    stamp = world.request(a, m.GetTimestamp, b"default\0k", 5000, b"")
     world.run()
     put(world, b"strong", b)
     settle(world)
-    call = write(world, b"late", c, stamp=stamp.answer.stamp, w=3)  # type: ignore[index]
+    call = write(world, b"late", c, stamp=stamp.reply.stamp, w=3)  # type: ignore[index]
     settle(world)
-    claim(call.answer is not None and call.answer.superseded == 1, f"not called superseded: {call.answer}")
+    claim(call.reply is not None and call.reply.superseded == 1, f"not called superseded: {call.reply}")
     for index in (a, b, c):
         claim(not world.register(index, "k").latest.overlay, "a superseded entry was stored")
-        claim(seen_by(world, index) == b"strong", "a superseded entry is shown")
+        claim(read_local(world, index) == b"strong", "a superseded entry is shown")
 
 
 def a_commit_hides_the_entries_that_missed_it() -> None:
@@ -112,10 +112,13 @@ def a_commit_hides_the_entries_that_missed_it() -> None:
         put(world, b"strong", a)
     world.crash(a)  # b has accepted it, and nobody there knows that it is chosen
     write(world, b"w", c)
-    claim(seen_by(world, b) in (b"w", b"old"), "an undecided proposal was shown")
+    claim(read_local(world, b) in (b"w", b"old"), "an undecided proposal was shown")
     call = world.read("k", b)
     settle(world)
-    claim(call == b"strong" and seen_by(world, c) == b"strong" == seen_by(world, b), "an acknowledged write was lost")
+    claim(
+        call == b"strong" and read_local(world, c) == b"strong" == read_local(world, b),
+        "an acknowledged write was lost",
+    )
 
 
 # -- R7: the base of an eventual write
@@ -136,13 +139,13 @@ def the_base_of_an_entry_is_chosen() -> None:
     world.run(0.01)  # the next ballot is greater
     with world.silenced(c):
         propose_and_die(world, a, lambda: world.put("k", b"branch", a))
-    with apart(world, a):
+    with isolated(world, a):
         write = world.write("k", b"w", a)
         world.run(5.0)  # a has just started: it waits for the others, but not for ever (R65)
-        assert write.kind is m.Applied, write.answer
+        assert write.kind is m.Applied, write.reply
         retry = strong(attempt=2)
         world.run(1.0)
-        assert retry.kind is m.Applied, retry.answer
+        assert retry.kind is m.Applied, retry.reply
     settle(world)
     claim(world.read("k", a) == b"strong", "an eventual write overrode a strong one that it had not seen")
 
@@ -154,13 +157,13 @@ def a_write_waits_for_the_commit_that_its_client_knows() -> None:
     write(world, b"next", b)
     settle(world)
     for index in (a, b, c):
-        claim(seen_by(world, index) == b"next", "a client's eventual write missed its own strong one")
+        claim(read_local(world, index) == b"next", "a client's eventual write missed its own strong one")
 
 
 def a_write_waits_50_ms_at_most() -> None:
     """R7: two of three nodes are dead, the proposal here stays undecided, and eventual writes go on."""
     world, a, b, c = trio()
-    world.run(PATIENCE_S)  # nobody is expected to start any more (R65)
+    world.run(STARTUP_GRACE_S)  # nobody is expected to start any more (R65)
     put(world, b"old", a)
     settle(world)
     accepts = catch(world, m.Accept, source=a)
@@ -171,7 +174,7 @@ def a_write_waits_50_ms_at_most() -> None:
     world.crash(c)
     call = world.write("k", b"w", a)
     world.run(0.07)
-    claim(call.kind is m.Applied, f"after 70 ms: {call.answer}")
+    claim(call.kind is m.Applied, f"after 70 ms: {call.reply}")
 
 
 def a_token_is_confirmed_before_it_is_a_base() -> None:
@@ -180,14 +183,14 @@ def a_token_is_confirmed_before_it_is_a_base() -> None:
     world, a, b, c = trio(old=b"old")
     catch(world, m.Commits, m.Commit, source=a)
     catch(world, m.Accept, source=a, target=b)
-    token = etag_parse(put(world, b"strong", a).etag)
+    token = parse_etag(put(world, b"strong", a).etag)
     world.crash(a)
     call = world.write("k", b"next", b, token=token or b"")
     world.run(1.0)
-    assert call.kind is m.Applied, call.answer
+    assert call.kind is m.Applied, call.reply
     settle(world)
     claim(world.read("k", c) == b"next", "a write lost to one that its client had seen")
-    claim(seen_by(world, b) == b"next", "a write lost to one that its client had seen")
+    claim(read_local(world, b) == b"next", "a write lost to one that its client had seen")
 
 
 def a_token_that_names_nothing_is_no_base() -> None:
@@ -198,10 +201,10 @@ def a_token_that_names_nothing_is_no_base() -> None:
     settle(world)
     call = world.put("k", b"strong", b)
     world.run(6.0)
-    claim(call.kind is m.Applied, f"no strong write is possible any more: {call.answer}")
+    claim(call.kind is m.Applied, f"no strong write is possible any more: {call.reply}")
     settle(world)
     for index in (a, b, c):
-        claim(seen_by(world, index) == b"strong", "a forged token beats every strong write to come")
+        claim(read_local(world, index) == b"strong", "a forged token beats every strong write to come")
 
 
 # -- R10: a steady strong writer
@@ -221,7 +224,7 @@ def a_cached_round_sees_the_overlay() -> None:
     world.run(0.5)
     world.release_disk(a)
     world.run(0.5)
-    claim(call.kind is m.Conflict and call.value == b"w", f"a write that all hold was passed over: {call.answer}")
+    claim(call.kind is m.Conflict and call.value == b"w", f"a write that all hold was passed over: {call.reply}")
 
 
 # -- R15: a quorum that missed a chosen change
@@ -230,8 +233,8 @@ def a_cached_round_sees_the_overlay() -> None:
 def an_entry_above_the_base_sends_the_round_back() -> None:
     """R15, R20: an entry names a chosen change that these replies have missed; it is never ignored."""
     digests = [
-        register.digest_of(EMPTY_IMAGE._replace(overlay=_entry(b"\x05")), register.NO_BALLOT),
-        register.digest_of(EMPTY_IMAGE, register.NO_BALLOT),
+        register.make_digest(EMPTY_KEY_STATE._replace(overlay=_entry(b"\x05")), register.NO_BALLOT),
+        register.make_digest(EMPTY_KEY_STATE, register.NO_BALLOT),
     ]
     read = quorum_read.FastRead(_quorums())
     outcomes = [read.on_digest(index, digest) for index, digest in enumerate(digests)]
@@ -247,21 +250,21 @@ def _quorums() -> quorum_read.Quorums:
 
 
 CASES = [
-    Case("R8, R15", an_older_eventual_write_never_beats_a_strong_one, overlay.ordered_by_stamp_alone),
-    Case("R7, R19", a_cached_ballot_is_not_a_time, overlay.ordered_by_stamp_alone),
-    Case("R29", a_clock_behind_loses_nothing_its_client_saw, overlay.stamps_know_only_the_clock),
-    Case("R7", a_write_on_a_strong_one_carries_its_ballot, overlay.ordered_by_stamp_alone),
-    Case("R20", what_was_acked_at_one_is_read_when_it_is_there, overlay.overlays_are_shown_unabsorbed),
+    Case("R8, R15", an_older_eventual_write_never_beats_a_strong_one, overlay.overlay_is_ordered_by_timestamp_only),
+    Case("R7, R19", a_cached_ballot_is_not_a_time, overlay.overlay_is_ordered_by_timestamp_only),
+    Case("R29", a_clock_behind_loses_nothing_its_client_saw, overlay.hlc_ignores_observed_timestamps),
+    Case("R7", a_write_on_a_strong_one_carries_its_ballot, overlay.overlay_is_ordered_by_timestamp_only),
+    Case("R20", what_was_acked_at_one_is_read_when_it_is_there, overlay.strong_read_returns_unfolded_overlay),
     Case("R15", what_was_acked_at_one_is_read_when_it_is_there, overlay.overlays_are_never_folded),
-    Case("R29", a_superseded_write_is_acknowledged_and_not_kept, overlay.every_entry_is_visible),
-    Case("R30", a_commit_hides_the_entries_that_missed_it, overlay.every_entry_is_visible),
-    Case("R7", the_base_of_an_entry_is_chosen, overlay.entries_build_on_proposals),
-    Case("R7", a_write_waits_for_the_commit_that_its_client_knows, overlay.writes_do_not_wait),
-    Case("R7", a_write_waits_50_ms_at_most, overlay.patience_is_endless),
-    Case("R7", a_token_is_confirmed_before_it_is_a_base, overlay.tokens_are_not_confirmed),
-    Case("R7", a_token_that_names_nothing_is_no_base, overlay.a_token_is_believed),
-    Case("R10", a_cached_round_sees_the_overlay, overlay.nothing_is_unseen),
-    Case("R15, R20", an_entry_above_the_base_sends_the_round_back, overlay.entries_prove_nothing),
+    Case("R29", a_superseded_write_is_acknowledged_and_not_kept, overlay.superseded_overlay_is_visible),
+    Case("R30", a_commit_hides_the_entries_that_missed_it, overlay.superseded_overlay_is_visible),
+    Case("R7", the_base_of_an_entry_is_chosen, overlay.eventual_write_builds_on_unchosen_proposal),
+    Case("R7", a_write_waits_for_the_commit_that_its_client_knows, overlay.eventual_write_ignores_undecided_proposal),
+    Case("R7", a_write_waits_50_ms_at_most, overlay.wait_for_undecided_proposal_is_unbounded),
+    Case("R7", a_token_is_confirmed_before_it_is_a_base, overlay.client_token_is_not_confirmed),
+    Case("R7", a_token_that_names_nothing_is_no_base, overlay.client_token_is_used_as_base),
+    Case("R10", a_cached_round_sees_the_overlay, overlay.accept_never_reports_unseen_overlay),
+    Case("R15, R20", an_entry_above_the_base_sends_the_round_back, overlay.fast_read_ignores_overlays),
 ]
 
 test_the_counterexample_is_excluded, test_it_comes_back_without_its_rule = both_ways(CASES)

@@ -6,8 +6,8 @@ Every scenario runs twice: as the product is, and with its rule switched off, wh
 
 from __future__ import annotations
 
-from membership_changes import HANDING_OVER, Changing, delay, four, shows, step_disk, take_no_part
-from schedule import Case, apart, both_ways, catch, claim, finished, put, seen_by, settle, write
+from membership_changes import STREAMING, MembershipWorld, delay, four, shows, stall_before_activation, step_disk
+from schedule import Case, both_ways, catch, claim, finished, isolated, put, read_local, settle, write
 from world import Call, World, name_of
 
 from kvclient.wire import messages as m
@@ -22,18 +22,18 @@ from scripts.harness.simulator.mutants import membership as rings
 
 def two_rings_never_have_one_number() -> None:
     """R39: a change is given up at a node that takes no part yet; it is killed, and the change comes to its end."""
-    world = Changing(store=StoreConfig("default", replicas=1))
+    world = MembershipWorld(store=StoreConfig("default", replicas=1))
     (a,) = world.owners("k")
     b, c = (a + 1) % 3, (a + 2) % 3
-    left = membership.left(world.membership, world.config.nodes[c].id, is_dead=False)
-    take_no_part(world, a, left)
+    left = membership.begin_leave(world.membership, world.config.nodes[c].id, is_dead=False)
+    stall_before_activation(world, a, left)
     world.adopt(left, b, c)
     catch(world, m.Ring, m.Commits, source=a)
-    call = finished(world, world.ask(a, m.Change, "abort", "", "", 0, b""))
+    call = finished(world, world.request(a, m.ChangeMembership, "abort", "", "", 0, b""))
     world.crash(a)
     world.restart(a)
     world.end()
-    is_given_up = "refused" not in call.answer.facts
+    is_given_up = "refused" not in call.reply.stats
     claim(
         world.membership.number == 3 and is_given_up == (len(world.membership.ring.nodes) == 3),
         "two rings are the third",
@@ -42,11 +42,11 @@ def two_rings_never_have_one_number() -> None:
 
 def who_comes_has_no_say() -> None:
     """J9: a node that was let in never starts, and the change is given up without it."""
-    world = Changing(1, store=StoreConfig("default", replicas=1))
+    world = MembershipWorld(1, store=StoreConfig("default", replicas=1))
     world.crash(1)
-    world.adopt(membership.joined(world.membership, world.candidate(1)), 0)
-    call = finished(world, world.ask(0, m.Change, "abort", "", "", 0, b""))
-    claim("refused" not in call.answer.facts, call.answer.facts)
+    world.adopt(membership.begin_join(world.membership, world.candidate(1)), 0)
+    call = finished(world, world.request(0, m.ChangeMembership, "abort", "", "", 0, b""))
+    claim("refused" not in call.reply.stats, call.reply.stats)
 
 
 def the_first_change_names_no_empty_disk() -> None:
@@ -54,61 +54,61 @@ def the_first_change_names_no_empty_disk() -> None:
     world = World(5)
     emptied, stranger, leaver = 2, 4, 3
     for host in world.hosts:
-        host.node.identities.wait_no_longer()
+        host.node.identities.stop_waiting()
     known = world.hosts[emptied].node.identities
     known_id = known.own.node_id
     for index in (0, 1, leaver):
-        world.hosts[index].node.identities.bind(known.facts(), lambda: None)
+        world.hosts[index].node.identities.bind(known.stats(), lambda: None)
     known.own, known.is_new = known.own._replace(node_id=7), True
-    world.hosts[stranger].node.identities.bind(known.facts(), lambda: None)
+    world.hosts[stranger].node.identities.bind(known.stats(), lambda: None)
     catch(world, m.Ring)
     name = world.config.nodes[leaver].id
-    finished(world, world.ask(stranger, m.Change, "leave", name, "", 0, b""))
+    finished(world, world.request(stranger, m.ChangeMembership, "leave", name, "", 0, b""))
     record = world.hosts[stranger].node.view.membership
     claim(record.ring.nodes[emptied].node_id == known_id, "an empty disk is an owner")
 
 
 def a_dead_owner_can_go_while_others_let_go() -> None:
     """R43: of two copies both must take back what a former owner has alone, and one of those nodes is gone for good."""
-    world = Changing(store=StoreConfig("default", replicas=2))
+    world = MembershipWorld(store=StoreConfig("default", replicas=2))
     for index in range(3):
-        world.hosts[index].node.identities.wait_no_longer()
-    world.adopt(membership.joined(world.membership, world.candidate(3)), *range(4))
+        world.hosts[index].node.identities.stop_waiting()
+    world.adopt(membership.begin_join(world.membership, world.candidate(3)), *range(4))
     keys = {key: world.hosts[0].node.view.of(name_of(key)).voters for key in map(str, range(100))}
-    key, voters = next((key, each) for key, each in keys.items() if each.newcomers and each.members & ~each.joining)
+    key, voters = next((key, each) for key, each in keys.items() if each.joining_only and each.members & ~each.joining)
     former = (voters.members & ~voters.joining).bit_length() - 1
     stays = (voters.members & voters.joining).bit_length() - 1
     write(world, b"v", stays, key)
     settle(world)
     hints = catch(world, m.Hints, source=former)
-    world.stand(*range(4))
+    world.finish_change(*range(4))
     world.crash(stays)
     hints.stop()
     world.run(1.0)
     asked = next(index for index in range(3) if index != stays)
     name = world.config.nodes[stays].id
-    call = finished(world, world.ask(asked, m.Change, "leave", name, "", m.CHANGE_DEAD, b""))
-    claim("refused" not in call.answer.facts, call.answer.facts)
+    call = finished(world, world.request(asked, m.ChangeMembership, "leave", name, "", m.CHANGE_DEAD, b""))
+    claim("refused" not in call.reply.stats, call.reply.stats)
 
 
 def a_node_that_cannot_follow_keeps_no_change_from_its_end() -> None:
     """R39: the one whose turn it would be to drive it has not got the joint ring on its disk."""
-    world = Changing()
+    world = MembershipWorld()
     world.hold_disk(0)
     old = next(index for index in world.owners("k") if index)
     world.exchange(old, 3, 1, 2, 3)
     for index in (1, 2, 3):
-        world.hosts[index].node.peers.on_pulse(0, 1, Load(0, 0, 0))
+        world.hosts[index].node.peers.on_heartbeat_reply(0, 1, Load(0, 0, 0))
     world.end()
     claim(world.membership.number == 3, "a change never ends")
 
 
 def a_change_that_takes_service_away_ends_itself() -> None:
     """R39: the new owner of a key is linked, and its disk takes nothing."""
-    world = Changing(store=StoreConfig("default", replicas=1))
+    world = MembershipWorld(store=StoreConfig("default", replicas=1))
     (owner,) = world.owners("k")
-    joint = membership.replaced(world.membership, world.config.nodes[owner].id, world.candidate(3), is_dead=False)
-    take_no_part(world, 3, joint)
+    joint = membership.begin_replace(world.membership, world.config.nodes[owner].id, world.candidate(3), is_dead=False)
+    stall_before_activation(world, 3, joint)
     world.adopt(joint, 0, 1, 2)
     world.end()
     world.run(40.0)
@@ -123,15 +123,15 @@ def a_stale_coordinator_reads_nothing() -> None:
     world, a, b, c, d = four()
     world.exchange(c, d, a, b, d)
     settle(world)
-    world.stand(a, b, d)
-    with apart(world, a, c):
+    world.finish_change(a, b, d)
+    with isolated(world, a, c):
         put(world, b"new", b)
         claim(shows(finished(world, world.get("k", c)), b"new"), "a stale value was read")
 
 
 def _scan(world: World, at: int, store: str = "default") -> Call:
     partition = int.from_bytes(world.row_key("k")[:2], "big")
-    return world.ask(at, m.Scan, store, "", [partition], "", 10, m.SCAN_VALUES | m.SCAN_COMPLETE)
+    return world.request(at, m.Scan, store, "", [partition], "", 10, m.SCAN_VALUES | m.SCAN_COMPLETE)
 
 
 def owners_that_missed_the_end_of_a_change_make_no_scan_complete() -> None:
@@ -140,8 +140,8 @@ def owners_that_missed_the_end_of_a_change_make_no_scan_complete() -> None:
     world.exchange(c, d, a, b, c, d)
     settle(world)
     assert finished(world, _scan(world, c)).kind is m.Page
-    with apart(world, a, c):
-        world.stand(b, d)
+    with isolated(world, a, c):
+        world.finish_change(b, d)
         put(world, b"new", b)
         kinds = {finished(world, _scan(world, at, store)).kind for at in (a, c) for store in ("default", "")}
         claim(kinds == {m.Failed}, "a backup lacks an acknowledged write")
@@ -153,8 +153,8 @@ def an_owner_that_missed_a_whole_change_makes_no_scan_complete() -> None:
     catch(world, m.Ring, target=c)
     world.exchange(c, d, a, b, d)
     settle(world)
-    world.stand(a, b, d)
-    with apart(world, a, c):
+    world.finish_change(a, b, d)
+    with isolated(world, a, c):
         put(world, b"new", b)
         claim(finished(world, _scan(world, c)).kind is m.Failed, "a backup lacks an acknowledged write")
 
@@ -175,10 +175,10 @@ def an_owner_that_has_handed_over_accepts_nothing_of_before() -> None:
     world, a, b, c, d = four()
     world.exchange(c, d, a, b, d)
     settle(world)
-    with apart(world, b, d):
+    with isolated(world, b, d):
         call = world.put("k", b"new", c)
         world.run(0.1)
-    world.stand(a, b, d)
+    world.finish_change(a, b, d)
     world.crash(a)
     claim(call.kind is not m.Applied or shows(finished(world, world.get("k", b)), b"new"), "a write was lost")
 
@@ -191,14 +191,14 @@ def a_ring_is_durable_before_it_is_used() -> None:
     settle(world)
     world.crash(a)
     world.restart(a)
-    with apart(world, b, d):
+    with isolated(world, b, d):
         put(world, b"new", c)
         settle(world)
     world.crash(c)
-    catch(world, *HANDING_OVER, m.Hints, source=a)
+    catch(world, *STREAMING, m.Hints, source=a)
     world.adopt(world.membership, a)
     world.end()
-    with apart(world, a):
+    with isolated(world, a):
         claim(shows(finished(world, world.get("k", b)), b"new"), "a write was lost")
 
 
@@ -220,7 +220,7 @@ def what_is_stored_is_not_refused() -> None:
     for index in owners:
         world.release_disk(index)
     world.run()
-    with apart(world, c):
+    with isolated(world, c):
         finished(world, call)
     world.adopt(world.membership, d)
     is_applied = finished(world, world.get("k", a)).value == b"new"
@@ -230,14 +230,14 @@ def what_is_stored_is_not_refused() -> None:
 def one_owner_of_another_ring_stops_nobody() -> None:
     """R40: a newcomer takes no part for long, and says so before the others, which are far away, can answer."""
     world, a, b, c, d = four()
-    joint = membership.replaced(world.membership, world.config.nodes[c].id, world.candidate(d), is_dead=False)
-    take_no_part(world, d, joint)
+    joint = membership.begin_replace(world.membership, world.config.nodes[c].id, world.candidate(d), is_dead=False)
+    stall_before_activation(world, d, joint)
     world.adopt(joint, a, b, c)
     settle(world)
     delay(world, 0.02, b, c)
     calls = [world.write("k", b"new", a, w=2, timeout_ms=1000), world.get("k", a, strong=False, r=2, timeout_ms=1000)]
     world.run(1.0)
-    claim([call.kind for call in calls] == [m.Applied, m.Item], f"all wait for one owner: {calls}")
+    claim([call.kind for call in calls] == [m.Applied, m.ItemReply], f"all wait for one owner: {calls}")
 
 
 def what_is_refused_for_its_ring_is_owed() -> None:
@@ -245,27 +245,27 @@ def what_is_refused_for_its_ring_is_owed() -> None:
     world, a, b, c, d = four()
     catch(world, m.TreeRoots)
     world.exchange(c, d, b, c, d)
-    world.adopt(membership.aborted(world.membership), b, c, d)
+    world.adopt(membership.abort_change(world.membership), b, c, d)
     write(world, b"new", a)
     world.adopt(world.membership, a)
     world.run(2.0)
-    claim(seen_by(world, b) == b"new", "a replica is not told what it has refused")
+    claim(read_local(world, b) == b"new", "a replica is not told what it has refused")
 
 
 def test_a_node_that_takes_no_part_yet_coordinates_for_newcomers() -> None:
     """It is new to some keys itself, and not linked with whoever is new to the ring."""
-    world = Changing(store=StoreConfig("default", replicas=2))
+    world = MembershipWorld(store=StoreConfig("default", replicas=2))
     before = world.membership
     ring = before.ring._replace(
         nodes=(*before.ring.nodes, world.candidate(3).node), stores={"default": Quorums(3, 2, 2)}
     )
-    joint = membership.begin(before, ring, {world.candidate(3).node.id: world.candidate(3).address})
+    joint = membership.begin_change(before, ring, {world.candidate(3).node.id: world.candidate(3).address})
     world.cut(0, 3)
-    take_no_part(world, 0, joint)
+    stall_before_activation(world, 0, joint)
     world.adopt(joint, 1, 2, 3)
     for key in map(str, range(20)):
         view = world.hosts[0].node.view.of(name_of(key))
-        if view.is_home:
+        if view.is_local:
             write(world, b"v", 0, key)
 
 
@@ -277,7 +277,7 @@ def a_read_of_a_joint_ring_asks_both_sets() -> None:
     world, a, b, c, d = four()
     world.exchange(c, d, a, b, c, d)
     settle(world)
-    world.stand(b, d)
+    world.finish_change(b, d)
     put(world, b"new", b)
     claim(shows(finished(world, world.get("k", a)), b"new"), "a stale value was read")
 
@@ -287,45 +287,45 @@ def a_write_of_a_joint_ring_is_held_by_both_sets() -> None:
     world, a, b, c, d = four()
     world.exchange(c, d, a, b, c, d)
     settle(world)
-    with apart(world, b, d):
+    with isolated(world, b, d):
         call = world.put("k", b"new", a)
         world.run()
-    world.stand(b, d)
+    world.finish_change(b, d)
     world.crash(a)
     claim(call.kind is not m.Applied or shows(finished(world, world.get("k", b)), b"new"), "a write was lost")
 
 
 def nobody_waits_for_the_dead() -> None:
     """J16: one of two disks is lost, and the change that is to replace it is given up."""
-    world = Changing(2, store=StoreConfig("default", replicas=2, q1=2, q2=1))
+    world = MembershipWorld(2, store=StoreConfig("default", replicas=2, q1=2, q2=1))
     a, b = world.owners("k")
     world.crash(b)
     world.exchange(b, 2, a, 2, is_dead=True)
-    world.adopt(membership.aborted(world.membership), a, 2)
+    world.adopt(membership.abort_change(world.membership), a, 2)
     calls = [world.put("k", b"v", a), world.write("l", b"v", a, w=2), world.get("m", a)]
     world.run(1.0)
     kinds = [call.kind for call in calls]
-    claim(kinds == [m.Applied, m.Applied, m.Item], f"a key waits for a disk that is gone: {calls}")
+    claim(kinds == [m.Applied, m.Applied, m.ItemReply], f"a key waits for a disk that is gone: {calls}")
 
 
 CASES = [
-    Case("R39", two_rings_never_have_one_number, rings.who_takes_no_part_decides_which_ring_follows),
-    Case("R39", who_comes_has_no_say, rings.newcomers_decide_which_ring_follows),
-    Case("R39", the_first_change_names_no_empty_disk, rings.every_node_says_itself_who_it_is),
-    Case("R39", a_dead_owner_can_go_while_others_let_go, rings.everybody_must_have_let_go),
-    Case("R39", a_node_that_cannot_follow_keeps_no_change_from_its_end, rings.who_cannot_follow_has_its_turn),
-    Case("R39", a_change_that_takes_service_away_ends_itself, rings.whoever_is_linked_serves),
-    Case("R40", a_stale_coordinator_reads_nothing, rings.replicas_answer_every_epoch),
-    Case("R40", an_owner_that_has_handed_over_accepts_nothing_of_before, rings.replicas_answer_every_epoch),
-    Case("R40", a_ring_is_durable_before_it_is_used, rings.a_ring_is_used_before_it_is_durable),
-    Case("R40", what_is_stored_is_not_refused, rings.what_is_stored_is_refused_in_the_next_ring),
-    Case("R40", one_owner_of_another_ring_stops_nobody, rings.all_owners_are_waited_for),
-    Case("R40", what_is_refused_for_its_ring_is_owed, rings.what_is_refused_for_its_ring_has_arrived),
-    Case("R41", a_read_of_a_joint_ring_asks_both_sets, rings.reads_ask_the_old_owners_alone),
-    Case("R41", a_write_of_a_joint_ring_is_held_by_both_sets, rings.new_owners_do_not_count),
-    Case("R41", nobody_waits_for_the_dead, rings.the_dead_are_waited_for),
-    Case("R71", owners_that_missed_the_end_of_a_change_make_no_scan_complete, rings.scans_believe_their_ring),
-    Case("R71", an_owner_that_missed_a_whole_change_makes_no_scan_complete, rings.scans_believe_their_ring),
+    Case("R39", two_rings_never_have_one_number, rings.non_participant_proposes_under_wrong_epoch),
+    Case("R39", who_comes_has_no_say, rings.joining_nodes_vote_on_next_ring),
+    Case("R39", the_first_change_names_no_empty_disk, rings.node_serves_without_identity_check),
+    Case("R39", a_dead_owner_can_go_while_others_let_go, rings.ring_change_waits_for_all_cleanup),
+    Case("R39", a_node_that_cannot_follow_keeps_no_change_from_its_end, rings.lagging_node_can_lead_ring_change),
+    Case("R39", a_change_that_takes_service_away_ends_itself, rings.connected_nodes_count_as_serving),
+    Case("R40", a_stale_coordinator_reads_nothing, rings.replicas_accept_any_epoch),
+    Case("R40", an_owner_that_has_handed_over_accepts_nothing_of_before, rings.replicas_accept_any_epoch),
+    Case("R40", a_ring_is_durable_before_it_is_used, rings.ring_is_used_before_sync),
+    Case("R40", what_is_stored_is_not_refused, rings.stored_write_is_rejected_after_ring_change),
+    Case("R40", one_owner_of_another_ring_stops_nobody, rings.quorum_requires_all_replicas),
+    Case("R40", what_is_refused_for_its_ring_is_owed, rings.stale_epoch_rejection_counts_as_delivery),
+    Case("R41", a_read_of_a_joint_ring_asks_both_sets, rings.joint_read_queries_old_replicas_only),
+    Case("R41", a_write_of_a_joint_ring_is_held_by_both_sets, rings.joint_quorum_ignores_new_replicas),
+    Case("R41", nobody_waits_for_the_dead, rings.quorums_include_dead_nodes),
+    Case("R71", owners_that_missed_the_end_of_a_change_make_no_scan_complete, rings.scan_skips_coverage_check),
+    Case("R71", an_owner_that_missed_a_whole_change_makes_no_scan_complete, rings.scan_skips_coverage_check),
 ]
 
 test_the_counterexample_is_excluded, test_it_comes_back_without_its_rule = both_ways(CASES)

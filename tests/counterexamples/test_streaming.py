@@ -7,9 +7,18 @@ from __future__ import annotations
 
 import itertools
 
-from membership_changes import HANDING_OVER, Changing, four, hold_disk_when, neighbour, shows, shows_nothing, step_disk
+from membership_changes import (
+    STREAMING,
+    MembershipWorld,
+    four,
+    hold_disk_when,
+    neighbour,
+    shows,
+    shows_nothing,
+    step_disk,
+)
 from reaping import removed_at
-from schedule import Case, apart, applied, both_ways, catch, claim, finished, propose_and_die, put, settle
+from schedule import Case, applied, both_ways, catch, claim, finished, isolated, propose_and_die, put, settle
 
 from kvclient.wire import messages as m
 from kvnode.config import Limits, StoreConfig
@@ -24,46 +33,46 @@ def promises_of_the_old_ring_hold_in_the_new_one() -> None:
     """J1: a proposal that its coordinator left with one owner, promised by one that leaves; its clock was ahead."""
     world, a, b, c, d = four(limits=Limits(max_offset_ms=2000))
     world.set_clock(c, 1500)
-    with apart(world, b):
+    with isolated(world, b):
         hold_disk_when(world, c, lambda source, target, message: source == c and type(message) is m.Accept)
         call = world.put("k", b"dead", c)
         world.run()
-    assert call.answer is None, "the proposal was decided"
+    assert call.reply is None, "the proposal was decided"
     world.crash(c)
     world.restart(c)
-    with apart(world, a):
+    with isolated(world, a):
         world.exchange(c, d, b, c, d)
         settle(world)
-        world.stand(b, c, d)
+        world.finish_change(b, c, d)
         put(world, b"new", b)
     world.adopt(world.membership, a)
-    with apart(world, d):
+    with isolated(world, d):
         claim(shows(finished(world, world.get("k", b)), b"new"), "a write was lost")
 
 
 def a_new_owner_hears_enough_of_the_old_ones() -> None:
     """J12: only one of them has told what it has, and it has missed the last write."""
     world, a, b, c, d = four()
-    with apart(world, b):
+    with isolated(world, b):
         put(world, b"new", a)
         settle(world)
     for source in (a, c):
-        catch(world, *HANDING_OVER, m.Hints, m.Commit, source=source)
+        catch(world, *STREAMING, m.Hints, m.Commit, source=source)
     world.exchange(c, d, a, b, c, d)
     world.end()
-    with apart(world, a):
+    with isolated(world, a):
         claim(shows(finished(world, world.get("k", b)), b"new"), "a write was lost")
 
 
 def two_of_four_owners_are_not_left_behind() -> None:
     """R42: they are no quorum of a round, but one of a read."""
-    world = Changing(5, store=StoreConfig("default", replicas=4))
+    world = MembershipWorld(5, store=StoreConfig("default", replicas=4))
     a, b, c, d = world.owners("k")
     (e,) = set(range(5)) - {a, b, c, d}
     put(world, b"old", a)
     settle(world)
     world.exchange(d, 5, a, b, e, 5)
-    with apart(world, c, d):
+    with isolated(world, c, d):
         world.end()
         call = world.put("k", b"new", a)
         world.run(1.0)
@@ -73,13 +82,13 @@ def two_of_four_owners_are_not_left_behind() -> None:
 def not_only_newcomers_are_brought_up() -> None:
     """J3: nobody comes or goes, but from now on one copy is enough for a read."""
     world, a, b, c, _ = four()
-    with apart(world, c):
+    with isolated(world, c):
         put(world, b"new", a)
         settle(world)
-    catch(world, *HANDING_OVER, m.Hints, m.Commit, target=c)
+    catch(world, *STREAMING, m.Hints, m.Commit, target=c)
     before = world.membership
     ring = before.ring._replace(stores={"default": Quorums(3, 1, 3)})
-    world.adopt(membership.begin(before, ring, {}), a, b, c)
+    world.adopt(membership.begin_change(before, ring, {}), a, b, c)
     world.end()
     claim(shows(finished(world, world.get("k", c)), b"new"), "a stale value was read")
 
@@ -88,32 +97,32 @@ def what_is_undecided_is_decided_before_it_is_handed_over() -> None:
     """J14: a chosen write, of which the one owner that hands it over does not know that it is chosen."""
     world, a, b, c, d = four()
     catch(world, m.Commits, source=c)
-    with apart(world, b):
+    with isolated(world, b):
         put(world, b"new", c)
     world.crash(c)
     world.exchange(c, d, a, b, d)
     world.run(0.7)
-    world.stand(a, b, d)
-    with apart(world, a):
+    world.finish_change(a, b, d)
+    with isolated(world, a):
         claim(shows(finished(world, world.get("k", b)), b"new"), "a write was lost")
 
 
 def an_absent_key_is_handed_over_with_its_ballot() -> None:
     """J2: a proposal was settled as not applied; who has no value, and not that ballot either, lets it come back."""
-    world = Changing()
+    world = MembershipWorld()
     a, b, c = world.owners("k")
     d = 3
     issued_at_ms = world.now_ms(a)
     propose_and_die(world, a, lambda: world.put("k", b"dead", a, sequence=900, series=b"victim!!", create=True))
-    with apart(world, a):
+    with isolated(world, a):
         world.run(6.0)
         retry = world.put("k", b"dead", b, sequence=900, series=b"victim!!", attempt=2, issued_at_ms=issued_at_ms)
         assert finished(world, retry).outcome == "not applied"
         settle(world)
         world.exchange(c, d, b, c, d)
         settle(world)
-        world.stand(b, c, d)
-    with apart(world, b):
+        world.finish_change(b, c, d)
+    with isolated(world, b):
         world.adopt(world.membership, a)
         claim(shows_nothing(finished(world, world.get("k", d))), "what was reported as not applied took effect")
 
@@ -133,11 +142,11 @@ def what_is_on_its_way_to_the_disk_is_handed_over() -> None:
     world.run(0.1)
     world.release_disk(a)
     world.run()
-    assert call.kind is m.Applied, call.answer
+    assert call.kind is m.Applied, call.reply
     world.crash(c)
     world.run(0.7)
-    world.stand(a, b, d)
-    with apart(world, a):
+    world.finish_change(a, b, d)
+    with isolated(world, a):
         claim(shows(finished(world, world.get("k", b)), b"new"), "a write was lost")
 
 
@@ -146,21 +155,21 @@ def what_is_handed_over_counts_once_it_is_durable() -> None:
     world, a, b, c, d = four()
     last = world.config.partitions - 1
     key = next(key for key in map(str, itertools.count()) if world.row_key(key)[:2] == last.to_bytes(2, "big"))
-    with apart(world, b):
+    with isolated(world, b):
         put(world, b"new", a, key)
         settle(world)
-    catch(world, *HANDING_OVER, m.Hints, m.Commit, target=b)
-    catch(world, *HANDING_OVER, m.Hints, source=c)
-    late = catch(world, *HANDING_OVER, source=a, target=d)
+    catch(world, *STREAMING, m.Hints, m.Commit, target=b)
+    catch(world, *STREAMING, m.Hints, source=c)
+    late = catch(world, *STREAMING, source=a, target=d)
     world.exchange(c, d, a, b, c, d)
     row = world.row_key(key)
     hold_disk_when(world, d, lambda source, target, message: type(message) is m.Records and row in message.fields)
-    late.pour()
+    late.release()
     world.end()
     world.crash(d)
     world.restart(d)
     world.adopt(world.membership, d)
-    with apart(world, a):
+    with isolated(world, a):
         claim(shows(finished(world, world.get(key, b)), b"new"), "a write was lost")
 
 
@@ -170,7 +179,7 @@ def what_is_handed_over_counts_once_it_is_durable() -> None:
 def an_old_row_does_not_come_back() -> None:
     """J5: the key was deleted, and its tombstone purged, while the owner that returns owned nothing."""
     world, a, b, c, d = four(store=StoreConfig("default", replicas=3, gc_grace_s=60))
-    with apart(world, c):
+    with isolated(world, c):
         world.exchange(c, d, a, b, d)
         settle(world)
         world.end()
@@ -180,7 +189,7 @@ def an_old_row_does_not_come_back() -> None:
     world.exchange(d, c, a, b, c, d)
     world.run(3.0)
     assert world.membership.number == 5
-    with apart(world, a):
+    with isolated(world, a):
         claim(shows_nothing(finished(world, world.get("k", b))), "a deleted value came back")
 
 
@@ -189,12 +198,12 @@ def nothing_is_purged_while_a_ring_is_joint() -> None:
     world, a, b, c, d = four(store=StoreConfig("default", replicas=3, gc_grace_s=60))
     world.exchange(c, d, a, b, c, d)
     settle(world)
-    with apart(world, d):
+    with isolated(world, d):
         world.end()
         applied(world, world.delete("k", a, timeout_ms=100))
         world.run(300.0)
-    world.stand(a, b, c, d)
-    with apart(world, a):
+    world.finish_change(a, b, c, d)
+    with isolated(world, a):
         claim(shows_nothing(finished(world, world.get("k", b))), "a deleted value came back")
 
 
@@ -203,9 +212,9 @@ def a_floor_of_before_turns_nothing_away() -> None:
     and nobody has got round to mending that."""
     world, a, b, c, d = four(store=StoreConfig("default", replicas=3, gc_grace_s=60))
     other = neighbour(world)
-    catch(world, *HANDING_OVER, m.Hints, m.Commit, target=b)
+    catch(world, *STREAMING, m.Hints, m.Commit, target=b)
     catch(world, m.BelowFloor)
-    with apart(world, b):
+    with isolated(world, b):
         put(world, b"new", a)
         settle(world)
     put(world, b"v", a, other)
@@ -217,23 +226,23 @@ def a_floor_of_before_turns_nothing_away() -> None:
     world.exchange(d, c, a, b, c, d)
     world.run(3.0)
     assert world.membership.number == 5
-    with apart(world, a):
+    with isolated(world, a):
         claim(shows(finished(world, world.get("k", b)), b"new"), "a write was lost")
 
 
 CASES = [
-    Case("R42", promises_of_the_old_ring_hold_in_the_new_one, rings.promises_of_the_old_ring_are_forgotten),
-    Case("R42", promises_of_the_old_ring_hold_in_the_new_one, rings.promises_are_not_raised),
-    Case("R42", a_new_owner_hears_enough_of_the_old_ones, rings.one_source_less_is_enough),
-    Case("R42", two_of_four_owners_are_not_left_behind, rings.one_source_less_is_enough),
-    Case("R42", not_only_newcomers_are_brought_up, rings.only_newcomers_must_have_everything),
-    Case("R42", what_is_undecided_is_decided_before_it_is_handed_over, rings.undecided_proposals_are_passed_over),
-    Case("R42", an_absent_key_is_handed_over_with_its_ballot, rings.equal_values_are_equal_copies),
-    Case("R42", what_is_on_its_way_to_the_disk_is_handed_over, rings.what_is_on_its_way_to_the_disk_is_passed_over),
-    Case("R42", what_is_handed_over_counts_once_it_is_durable, rings.what_is_handed_over_counts_at_once),
-    Case("R42", an_old_row_does_not_come_back, rings.what_is_known_from_before_stays),
-    Case("R42", nothing_is_purged_while_a_ring_is_joint, rings.deletes_are_purged_while_the_ring_is_joint),
-    Case("R42", a_floor_of_before_turns_nothing_away, rings.floors_of_before_hold),
+    Case("R42", promises_of_the_old_ring_hold_in_the_new_one, rings.old_ring_promises_are_lost),
+    Case("R42", promises_of_the_old_ring_hold_in_the_new_one, rings.ring_change_does_not_raise_promises),
+    Case("R42", a_new_owner_hears_enough_of_the_old_ones, rings.streaming_completes_with_too_few_sources),
+    Case("R42", two_of_four_owners_are_not_left_behind, rings.streaming_completes_with_too_few_sources),
+    Case("R42", not_only_newcomers_are_brought_up, rings.only_joining_nodes_must_finish_streaming),
+    Case("R42", what_is_undecided_is_decided_before_it_is_handed_over, rings.streaming_skips_undecided_proposals),
+    Case("R42", an_absent_key_is_handed_over_with_its_ballot, rings.streaming_skips_records_without_value),
+    Case("R42", what_is_on_its_way_to_the_disk_is_handed_over, rings.streaming_skips_pending_writes),
+    Case("R42", what_is_handed_over_counts_once_it_is_durable, rings.streamed_data_counts_before_sync),
+    Case("R42", an_old_row_does_not_come_back, rings.returning_replica_keeps_old_rows),
+    Case("R42", nothing_is_purged_while_a_ring_is_joint, rings.purge_runs_during_joint_ring),
+    Case("R42", a_floor_of_before_turns_nothing_away, rings.old_floors_reject_streamed_records),
 ]
 
 test_the_counterexample_is_excluded, test_it_comes_back_without_its_rule = both_ways(CASES)

@@ -12,7 +12,7 @@ from itertools import permutations, product
 from typing import Any
 
 from reaping import GRACE_S, WINDOW_S, absent_everywhere
-from schedule import Case, Caught, apart, both_ways, catch, claim, finished, put, settle, watch
+from schedule import Case, Caught, both_ways, catch, claim, finished, isolated, put, settle, watch
 from world import Call, World, keep, put_over
 
 from kvclient.wire import messages as m
@@ -38,11 +38,11 @@ def pair(**options: Any) -> tuple[World, str, str]:
 
 def paused(world: World, steps: dict[str, Any], at: int = 0, **options: Any) -> tuple[Call, Caught]:
     """Let a coordinator ask its followers, and not hear that they are ready."""
-    answers = catch(world, m.Forwarded, target=at)
+    answers = catch(world, m.ForwardReply, target=at)
     call = world.transact(steps, at, **options)
     world.run()
     assert answers.messages, "no follower has answered"
-    assert call.answer is None, "it did not wait for its followers"
+    assert call.reply is None, "it did not wait for its followers"
     return call, answers
 
 
@@ -70,8 +70,8 @@ def who_was_refused_does_not_decide() -> None:
     world, decider, follower = pair()
     call, answers = paused(world, {decider: b"new", follower: b"new"})
     assert finished(world, older(world, follower), 0.1).kind is m.Committed
-    answers.pour()
-    claim(finished(world, call).kind is m.Committed, f"it did not begin again: {call.answer}")
+    answers.release()
+    claim(finished(world, call).kind is m.Committed, f"it did not begin again: {call.reply}")
     claim_whole(world, decider, follower)
 
 
@@ -82,7 +82,7 @@ def who_finds_an_intent_takes_it_over() -> None:
     paused(world, steps, **name)
     retry, answers = paused(world, steps, 2, attempt=2, **name)
     assert finished(world, older(world, follower), 0.1).kind is m.Committed
-    answers.pour()
+    answers.release()
     finished(world, retry)
     claim_whole(world, decider, follower)
 
@@ -93,15 +93,15 @@ def a_late_refusal_spares_a_later_run() -> None:
     steps, name = {decider: b"new", follower: b"new"}, named(world)
     etag = finished(world, world.get(follower)).etag
     paused(world, steps, **name)
-    fates = catch(world, m.Forwarded, source=0, target=1)
+    fates = catch(world, m.ForwardReply, source=0, target=1)
     older(world, follower, keep(etag))
     world.run()
     assert fates.messages, "nobody has asked"
-    finishes = catch(world, m.Finish)
+    finishes = catch(world, m.ResolveIntent)
     assert finished(world, world.transact(steps, 2, attempt=2, **name)).kind is m.Committed
-    fates.pour()
+    fates.release()
     world.run()
-    finishes.pour()
+    finishes.release()
     world.run(0.1)
     claim_whole(world, decider, follower)
 
@@ -109,7 +109,7 @@ def a_late_refusal_spares_a_later_run() -> None:
 def a_repeated_intent_changes_nothing_again() -> None:
     """R55: a transaction is over, and its follower has changed since; then a copy of INTEND comes."""
     world, decider, follower = pair()
-    intends = watch(world, m.Intend)
+    intends = watch(world, m.Prewrite)
     assert finished(world, world.transact({decider: b"new", follower: b"new"})).kind is m.Committed
     settle(world)
     put(world, b"later", 1, follower)
@@ -159,7 +159,7 @@ def a_debt_outlives_the_window() -> None:
     """R55: two owners of the follower are away, until nobody remembers any request of that time."""
     world, decider, follower = strangers()
     away = world.owners(follower)[:2]
-    finishes = catch(world, m.Finish)
+    finishes = catch(world, m.ResolveIntent)
     call = world.transact({decider: b"new", follower: b"new"}, timeout_ms=100)
     assert finished(world, call, 0.05).kind is m.Committed
     for index in away:
@@ -176,11 +176,11 @@ def a_debt_is_paid_when_that_is_chosen() -> None:
     """R17, R55: one owner of the follower alone has taken FINISH; another meets that, and both lose power."""
     world, decider, follower = strangers()
     coordinator, (one, other, third) = world.owners(decider)[0], world.owners(follower)
-    finishes = catch(world, m.Finish)
+    finishes = catch(world, m.ResolveIntent)
     call = world.transact({decider: b"new", follower: b"new"}, timeout_ms=100)
     assert finished(world, call, 0.05).kind is m.Committed
     accepts = catch(world, m.Accept, source=one)
-    finishes.pour()
+    finishes.release()
     world.run()
     assert accepts.messages, "nobody has finished"
     accepts.stop()
@@ -200,7 +200,7 @@ def a_debt_is_paid_when_that_is_chosen() -> None:
         world.cut(*link)
     world.run(70.0)
     for link in links:
-        world.mend(*link)
+        world.reconnect(*link)
     put(world, b"later", world.owners(decider)[0], decider)
     claim(world.read(follower, other) == b"new", "half of a transaction is there")
 
@@ -223,7 +223,7 @@ def what_is_forgotten_is_not_decided_later() -> None:
     world, decider, follower = pair()
     _, answers = paused(world, {decider: b"new", follower: b"new"}, timeout_ms=1000)
     accepts = catch(world, m.Accept, source=0)
-    answers.pour()
+    answers.release()
     world.run()
     assert accepts.messages, "nothing was decided"
     accepts.stop()
@@ -260,7 +260,7 @@ def a_refused_retry_ends_the_first_attempt() -> None:
         world.cut(second, index)
     retry = finished(world, world.transact(steps, second, attempt=2, **name))
     assert (retry.code, retry.outcome) == ("quorum-unreachable", "not applied")
-    answers.pour()
+    answers.release()
     world.run(0.5)
     claim(world.read(decider, first) == b"old", "what was reported as not applied took effect")
 
@@ -274,21 +274,21 @@ def what_waits_may_have_been_decided() -> None:
         key for key in map("k{}".format, range(200))
         if world.owners(key)[0] == other and {*world.owners(key)} == {*world.owners(decider)}
     )  # fmt: skip
-    finishes = catch(world, m.Finish)
+    finishes = catch(world, m.ResolveIntent)
     assert finished(world, world.transact({stranger: b"x", decider: b"x"}), 0.01).kind is m.Committed
     settle(world, 0.01)
     accepts = catch(world, m.Accept, source=home)
-    finishes.pour()
+    finishes.release()
     world.run()
     assert accepts.messages, "nobody has finished"
     for index in world.owners(stranger):
         world.crash(index)
-    with apart(world, home):
+    with isolated(world, home):
         world.run()
     accepts.stop()
     call, answers = paused(world, {decider: b"new", follower: b"new"}, home, timeout_ms=2000)
     accepts = catch(world, m.Accept, source=home)
-    answers.pour()
+    answers.release()
     world.run()
     assert accepts.messages, "nothing was decided"
     world.hold_disk(home)
@@ -316,7 +316,7 @@ def a_write_passes_no_intent() -> None:
     missed.stop()
     write = world.put(follower, b"other", 2)
     world.run()
-    answers.pour()
+    answers.release()
     kinds = [finished(world, each).kind for each in (call, write)]
     claim(kinds != [m.Committed, m.Applied] or world.read(follower) == b"other", "a write was lost")
 
@@ -336,8 +336,8 @@ def claim_unseen(world: World, follower: str, call: Call, answers: Caught) -> No
     for _ in range(3):
         reads.append(world.get(follower))
         world.run(0.05)
-    shown = {read.value for read in reads if read.answer is not None}
-    answers.pour()
+    shown = {read.value for read in reads if read.reply is not None}
+    answers.release()
     is_applied = finished(world, call).kind is m.Committed
     claim(not is_applied or shown <= {b"checked"}, f"{shown} was read before the check, which held all the same")
 
@@ -363,7 +363,7 @@ def what_is_held_is_not_purged() -> None:
     world, decider, follower = strangers(store=store, limits=Limits(scan_pause_s=20.0))
     world.delete(follower, timeout_ms=100)
     settle(world)
-    finishes = catch(world, m.Finish)
+    finishes = catch(world, m.ResolveIntent)
     call = world.transact({decider: b"new", follower: b"new"}, timeout_ms=100)
     assert finished(world, call, 0.05).kind is m.Committed
     for index in world.owners(decider):
@@ -404,9 +404,9 @@ def who_holds_a_key_goes_before_those_who_wait_for_it() -> None:
         world.put(follower, b"younger")
     world.run()
     assert finished(world, older(world, contested), 0.01).kind is m.Committed
-    answers.pour()
+    answers.release()
     world.run(0.1)
-    claim(call.kind is m.Committed, f"who holds a key waits for those who wait for it: {call.answer}")
+    claim(call.kind is m.Committed, f"who holds a key waits for those who wait for it: {call.reply}")
 
 
 def who_was_refused_does_not_hold_a_key_at_its_turn() -> None:
@@ -415,7 +415,7 @@ def who_was_refused_does_not_hold_a_key_at_its_turn() -> None:
     holder, answers = paused(world, {decider: b"new", follower: b"new"})
     refused = world.transact({key_at(world, 2): b"x", follower: b"x", key_at(world, 1, 1): keep("AAAA")})
     assert finished(world, refused).kind is m.ConflictAt
-    answers.pour()
+    answers.release()
     assert finished(world, holder).kind is m.Committed
     write = world.put(follower, b"later")
     world.run()
@@ -428,7 +428,7 @@ def who_was_refused_does_not_hold_a_key_at_its_turn() -> None:
 def answered_before_its_end() -> tuple[World, str]:
     """Return a world in which a transaction is answered, and its follower does not know that it is decided."""
     world, decider, follower = pair()
-    catch(world, m.Finish)
+    catch(world, m.ResolveIntent)
     assert finished(world, world.transact({decider: b"new", follower: b"new"})).kind is m.Committed
     return world, follower
 
@@ -454,32 +454,32 @@ def an_eventual_read_after_the_answer_shows_it() -> None:
 
 
 CASES = [
-    Case("R55", who_was_refused_does_not_decide, transactions.asking_leaves_no_fence),
-    Case("R54", who_finds_an_intent_takes_it_over, transactions.runs_are_not_raised),
-    Case("R55", a_late_refusal_spares_a_later_run, transactions.a_refusal_ends_every_run),
-    Case("R55", a_repeated_intent_changes_nothing_again, transactions.what_is_finished_leaves_no_trace),
-    Case("R53", one_name_is_one_transaction, transactions.any_intent_will_do),
-    Case("R55", nobody_decides_before_all_are_ready, transactions.most_are_ready),
-    Case("R55", a_debt_outlives_the_window, transactions.debts_end_with_their_windows),
-    Case("R55", a_debt_outlives_the_window, transactions.debts_are_paid_by_trying),
-    Case("R17, R55", a_debt_is_paid_when_that_is_chosen, transactions.debts_are_paid_by_hearsay),
-    Case("R24, R55", what_is_forgotten_was_not_refused, transactions.what_is_forgotten_was_refused),
-    Case("R17, R55", what_is_forgotten_is_not_decided_later, transactions.what_is_forgotten_is_told_by_hearsay),
-    Case("R24, R35", a_fence_ends_with_its_transaction, transactions.fences_never_end),
-    Case("R55", a_refused_retry_ends_the_first_attempt, transactions.restarts_count_like_attempts),
-    Case("R55", a_refused_retry_ends_the_first_attempt, transactions.refusals_are_told_at_once),
-    Case("R21, R55", what_waits_may_have_been_decided, transactions.who_waits_has_proposed_nothing),
-    Case("R54", a_write_passes_no_intent, transactions.writes_go_over_intents),
-    Case("R54", what_is_held_takes_no_eventual_write, transactions.entries_are_folded_under_intents),
+    Case("R55", who_was_refused_does_not_decide, transactions.status_check_leaves_no_fence),
+    Case("R54", who_finds_an_intent_takes_it_over, transactions.intent_keeps_old_run_number),
+    Case("R55", a_late_refusal_spares_a_later_run, transactions.abort_rolls_back_every_run),
+    Case("R55", a_repeated_intent_changes_nothing_again, transactions.secondary_does_not_record_outcome),
+    Case("R53", one_name_is_one_transaction, transactions.intent_digest_is_not_compared),
+    Case("R55", nobody_decides_before_all_are_ready, transactions.commit_after_first_prewrite),
+    Case("R55", a_debt_outlives_the_window, transactions.commit_record_expires_with_dedup_entry),
+    Case("R55", a_debt_outlives_the_window, transactions.commit_record_is_cleared_without_acks),
+    Case("R17, R55", a_debt_is_paid_when_that_is_chosen, transactions.intent_is_assumed_resolved_without_accept),
+    Case("R24, R55", what_is_forgotten_was_not_refused, transactions.forgotten_outcome_is_reported_as_abort),
+    Case("R17, R55", what_is_forgotten_is_not_decided_later, transactions.forgotten_outcome_is_reported_without_accept),
+    Case("R24, R35", a_fence_ends_with_its_transaction, transactions.fences_never_expire),
+    Case("R55", a_refused_retry_ends_the_first_attempt, transactions.restarted_run_outranks_next_attempt),
+    Case("R55", a_refused_retry_ends_the_first_attempt, transactions.abort_is_reported_without_fence),
+    Case("R21, R55", what_waits_may_have_been_decided, transactions.blocked_round_clears_may_be_chosen),
+    Case("R54", a_write_passes_no_intent, transactions.writes_ignore_intents),
+    Case("R54", what_is_held_takes_no_eventual_write, transactions.overlay_is_folded_under_intent),
     Case("R54, R63", what_is_held_does_not_expire, transactions.values_expire_under_intents),
-    Case("R35, R54", what_is_held_is_not_purged, purge.windows_go_with_their_tombstones),
-    Case("R54", two_do_not_write_what_the_other_checks, transactions.what_is_only_checked_is_not_held),
-    Case("R54", the_older_one_goes_first, transactions.nobody_is_older),
-    Case("R54", who_holds_a_key_goes_before_those_who_wait_for_it, transactions.holders_wait_in_line),
-    Case("R54", who_was_refused_does_not_hold_a_key_at_its_turn, transactions.what_waits_is_not_refused),
-    Case("R56", a_strong_read_after_the_answer_shows_it, transactions.strong_reads_pass_intents),
-    Case("R56", an_eventual_write_after_the_answer_stands, transactions.eventual_operations_wait_for_nobody),
-    Case("R56", an_eventual_read_after_the_answer_shows_it, transactions.eventual_operations_wait_for_nobody),
+    Case("R35, R54", what_is_held_is_not_purged, purge.purge_drops_live_dedup_table),
+    Case("R54", two_do_not_write_what_the_other_checks, transactions.check_only_key_is_not_locked),
+    Case("R54", the_older_one_goes_first, transactions.older_transaction_has_no_priority),
+    Case("R54", who_holds_a_key_goes_before_those_who_wait_for_it, transactions.lock_holder_waits_in_queue),
+    Case("R54", who_was_refused_does_not_hold_a_key_at_its_turn, transactions.abort_skips_queued_prewrites),
+    Case("R56", a_strong_read_after_the_answer_shows_it, transactions.strong_reads_ignore_intents),
+    Case("R56", an_eventual_write_after_the_answer_stands, transactions.eventual_operations_ignore_intents),
+    Case("R56", an_eventual_read_after_the_answer_shows_it, transactions.eventual_operations_ignore_intents),
 ]
 
 test_the_counterexample_is_excluded, test_it_comes_back_without_its_rule = both_ways(CASES)

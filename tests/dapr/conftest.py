@@ -10,7 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from gateways import Gateway, Http, run_gateway, settings_of
+from gateways import Gateway, Http, make_settings, run_gateway
 from processes import RealCluster, cluster, own_packages, run_cluster
 
 from kvnode.config import Config, GatewayConfig, local
@@ -30,7 +30,7 @@ def real_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RealClust
 @pytest.fixture(scope="session")
 def settings(real_cluster: RealCluster) -> GatewaySettings:
     """The settings of the shared gateway, for others to change."""
-    return settings_of(real_cluster)
+    return make_settings(real_cluster)
 
 
 @pytest.fixture(scope="session")

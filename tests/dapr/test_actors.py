@@ -55,12 +55,12 @@ def lose_the_quorum(cluster: RealCluster, sidecar: httpx.Client) -> None:
 
     It fails twice, so that what its app began a little later has failed, too.
     """
-    cluster.tell("kill", "n3")
-    cluster.tell("pause", "n2")
+    cluster.control("kill", "n3")
+    cluster.control("pause", "n2")
     saves = [{"operation": "upsert", "request": {"key": key, "value": 1}} for key in "ab"]
     for _ in range(2):
         assert sidecar.post("/v1.0/state/statestore/transaction", json={"operations": saves}).is_server_error
-    cluster.tell("resume", "n2")
+    cluster.control("resume", "n2")
 
 
 @pytest.mark.parametrize("host_dies", [False, True], ids=["host lives", "host dies"])

@@ -14,7 +14,7 @@ from typing import Any
 
 import httpx
 import pytest
-from gateways import code, run_gateway, run_process, settings_of
+from gateways import code, make_settings, run_gateway, run_process
 from processes import run_cluster
 
 from kvnode.dapr import gateway as process
@@ -33,13 +33,13 @@ def test_a_gateway_is_healthy(http: Any) -> None:
 
 
 def test_metadata_lists_the_stores_and_takes_attributes(http: Any) -> None:
-    facts = http.get("/v1.0/metadata").json()
-    assert facts["id"] == "app"
-    assert [component["name"] for component in facts["components"]] == ["statestore", "strong", "short"]
+    stats = http.get("/v1.0/metadata").json()
+    assert stats["id"] == "app"
+    assert [component["name"] for component in stats["components"]] == ["statestore", "strong", "short"]
     component = {"name": "strong", "type": "state.kvnode", "version": "v1", "capabilities": list(CAPABILITIES)}
-    assert component in facts["components"]
-    assert facts["actorRuntime"]["runtimeStatus"] == "DISABLED"
-    assert facts["extended"]["daprRuntimeVersion"]
+    assert component in stats["components"]
+    assert stats["actorRuntime"]["runtimeStatus"] == "DISABLED"
+    assert stats["extended"]["daprRuntimeVersion"]
     assert http.put("/v1.0/metadata/a%2Fb", content="é").status_code == 204
     assert http.get("/v1.0/metadata").json()["extended"]["a/b"] == "é"
     assert http.put("/v1.0/metadata/daprRuntimeVersion", content="0").status_code == 204
@@ -149,21 +149,21 @@ def test_a_signal_ends_the_process_after_what_is_under_way(
 def test_the_truth_about_quorum_and_outcomes(tmp_path: Path) -> None:
     with (
         run_cluster(tmp_path / "cluster") as cluster,
-        run_gateway(settings_of(cluster)) as gateway,
+        run_gateway(make_settings(cluster)) as gateway,
         httpx.Client(base_url=gateway.url, timeout=30) as http,
     ):
         assert http.post("/v1.0/state/strong", json=[{"key": "k", "value": 1}]).status_code == 204
-        cluster.tell("kill", "n3")
+        cluster.control("kill", "n3")
         wait_until(http, 204)
         assert http.post("/v1.0/state/strong", json=[{"key": "k", "value": 2}]).status_code == 204
-        cluster.tell("kill", "n2")
+        cluster.control("kill", "n2")
         wait_until(http, 500)
         refused = http.get("/v1.0/healthz/outbound")
         assert "no quorum" in refused.json()["message"]
         assert http.get("/v1.0/healthz").status_code == 204  # the gateway itself is well
         refused = http.post("/v1.0/state/strong", json=[{"key": "k", "value": 3}])
         assert (*code(refused), refused.headers["x-outcome"]) == (503, "ERR_STATE_SAVE", "not-applied")
-        cluster.tell("restart", "n2")
+        cluster.control("restart", "n2")
         wait_until(http, 204)
         assert http.get("/v1.0/state/strong/k").json() == 2
 
@@ -185,17 +185,17 @@ def wait_until(http: httpx.Client, status: int) -> None:
 def test_it_outlives_its_cluster_and_ends_with_every_answer_true(tmp_path: Path) -> None:
     writers = Writers()
     with run_cluster(tmp_path / "cluster") as cluster:
-        with run_gateway(settings_of(cluster)) as gateway, httpx.Client(base_url=gateway.url, timeout=30) as http:
+        with run_gateway(make_settings(cluster)) as gateway, httpx.Client(base_url=gateway.url, timeout=30) as http:
             for node in ("n1", "n2", "n3"):
-                cluster.tell("kill", node)
+                cluster.control("kill", node)
             refused = http.post("/v1.0/state/strong", json=[{"key": "k", "value": 1}])
             assert (*code(refused), refused.headers["x-outcome"]) == (503, "ERR_STATE_SAVE", "not-applied")
             for node in ("n1", "n2", "n3"):
-                cluster.tell("restart", node)
+                cluster.control("restart", node)
             wait_until(http, 204)
             writers.start(gateway.url)
         writers.join()  # the gateway has stopped under them
-        with run_gateway(settings_of(cluster)) as gateway, httpx.Client(base_url=gateway.url, timeout=30) as http:
+        with run_gateway(make_settings(cluster)) as gateway, httpx.Client(base_url=gateway.url, timeout=30) as http:
             for answered, refused_ones in zip(writers.answered, writers.refused, strict=True):
                 assert http.get(f"/v1.0/state/strong/{answered}").status_code == 200
                 for key in refused_ones:

@@ -18,7 +18,7 @@ from processes import RealCluster
 
 import kvclient
 from kvnode import config as configuration
-from kvnode.cli.dashboard import Commands
+from kvnode.cli.dashboard import DashboardBackend
 from kvnode.config.security import Rule, SecurityConfig, UserConfig
 from kvnode.dapr import gateway as process
 from kvnode.dapr.settings import Bounds, GatewaySettings
@@ -103,9 +103,9 @@ async def test_faults_need_proxies_and_a_local_gateway(real_cluster: RealCluster
     public = replace(playground.config, gateway=replace(playground.config.gateway, host="192.0.2.1"))
     for config in (real_cluster.config, public):
         async with kvclient.connect(config.nodes[0].address) as kv:
-            assert not (await Commands(config).describe(kv, list((await kv.status()).values())))["has_faults"]
+            assert not (await DashboardBackend(config).describe(kv, list((await kv.status()).values())))["has_faults"]
             with pytest.raises(kvclient.AccessDenied, match="--proxied"):
-                await Commands(config).hurt(kv, "resume", "n1")
+                await DashboardBackend(config).inject_fault(kv, "resume", "n1")
 
 
 @pytest.mark.parametrize("padding", [0, 16 << 20], ids=["read", "more-than-sockets-hold"])
@@ -116,7 +116,7 @@ async def test_streams_are_bounded_and_do_not_hold_up_a_drain(
     settings = replace(settings, stores=stores, bounds=Bounds(live_pages_max=1))
     stopped, served = asyncio.Event(), asyncio.Queue[str]()
     async with asyncio.TaskGroup() as group, httpx.AsyncClient(timeout=30) as http:
-        console = Commands(real_cluster.config)
+        console = DashboardBackend(real_cluster.config)
         group.create_task(process.serve(settings, stopped, lambda at, _: served.put_nowait(at), console))
         url = httpx.URL(f"http://{await served.get()}/live/events")
         reader, writer = await asyncio.open_connection(url.host, url.port)
@@ -184,7 +184,7 @@ async def test_faults_are_made_and_mended_by_keyboard(page: Page, playground: Re
 
 
 async def test_the_page_says_that_its_gateway_is_gone_and_comes_back(page: Page, playground: RealCluster) -> None:
-    playground.tell("kill", "gateway")
+    playground.control("kill", "gateway")
     await expect(page.locator("#headline")).to_have_text("Not live")
-    playground.tell("restart", "gateway")
+    playground.control("restart", "gateway")
     await expect(page.locator("#headline")).to_have_text("All is well")

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import httpx
-from gateways import run_gateway, settings_of
+from gateways import make_settings, run_gateway
 from processes import run_cluster
 
 WRITERS = 6
@@ -114,7 +114,7 @@ class Race:
 def test_one_wins_each_race_while_a_node_is_killed_and_comes_back(tmp_path: Path) -> None:
     race = Race()
     with run_cluster(tmp_path / "cluster") as cluster, ExitStack() as stack:
-        gateways = [stack.enter_context(run_gateway(settings_of(cluster))) for _ in range(3)]
+        gateways = [stack.enter_context(run_gateway(make_settings(cluster))) for _ in range(3)]
         with httpx.Client(base_url=gateways[0].url, timeout=30) as http:
             start = {"key": "chain", "value": {"length": 0, "over": "", "by": "nobody"}}
             first = http.post(PATH, json=[start]).headers["etag"]
@@ -127,9 +127,9 @@ def test_one_wins_each_race_while_a_node_is_killed_and_comes_back(tmp_path: Path
                 client.start()
             try:
                 race.wait_for_more()
-                cluster.tell("kill", "n2")
+                cluster.control("kill", "n2")
                 race.wait_for_more()
-                cluster.tell("restart", "n2")
+                cluster.control("restart", "n2")
                 race.wait_for_more()
             finally:
                 race.over.set()

@@ -20,7 +20,7 @@ from dapr.clients import DaprClient
 from dapr.clients.exceptions import DaprGrpcError, DaprInternalError
 from dapr.clients.grpc._request import TransactionalStateOperation, TransactionOperationType
 from dapr.clients.grpc._state import Concurrency, Consistency, StateItem, StateOptions
-from gateways import Gateway, run_gateway_process, settings_of
+from gateways import Gateway, make_settings, run_gateway_process
 from grpc_client import Refusal
 from processes import RealCluster, run_cluster
 
@@ -199,7 +199,7 @@ async def test_save_get_delete_without_waiting(aio_client: AioClient, key: str) 
     assert isinstance(caught.value.__cause__, grpc.aio.AioRpcError)
     lost = Refusal(caught.value.__cause__)
     assert (lost.code, lost.reason) == (grpc.StatusCode.ABORTED, "ERR_STATE_SAVE")
-    assert lost.facts["outcome"] == "not-applied"
+    assert lost.stats["outcome"] == "not-applied"
     await aio_client.save_bulk_state("strong", [StateItem(key=key + each, value=each) for each in "abc"])
     bulk = await aio_client.get_bulk_state("strong", [key + each for each in "cba"])
     assert [item.text() for item in bulk.items] == ["c", "b", "a"]
@@ -239,7 +239,7 @@ ORDERS = 99
 def test_a_killed_node_fails_no_save_without_a_quorum_not_applied_without_an_answer_unknown(tmp_path: Path) -> None:
     with (
         run_cluster(tmp_path / "cluster") as cluster,
-        run_gateway_process(settings_of(cluster)) as gateway,
+        run_gateway_process(make_settings(cluster)) as gateway,
         environment(gateway),
         DaprClient() as client,
     ):
@@ -249,7 +249,7 @@ def test_a_killed_node_fails_no_save_without_a_quorum_not_applied_without_an_ans
         client.save_state("strong", "k", "1")
         check_quickstart(cluster, client, killed="n3")
         client.save_state("strong", "k", "2")
-        cluster.tell("kill", "n2")
+        cluster.control("kill", "n2")
         check_not_applied(gateway, client)
 
 
@@ -274,24 +274,24 @@ def check_quickstart(cluster: RealCluster, client: DaprClient, killed: str) -> N
         processed = [pool.submit(process_orders, customer) for customer in range(customers)]
         for _ in range(customers * ORDERS // 4):
             assert reached.acquire(timeout=60)
-        cluster.tell("pause", killed)
+        cluster.control("pause", killed)
         while reached.acquire(timeout=0.3):  # until everybody waits for that node
             pass
-        cluster.tell("kill", killed)
+        cluster.control("kill", killed)
         assert [orders.result() for orders in processed] == [ORDERS] * customers
 
 
 def check_unknown(cluster: RealCluster, client: DaprClient) -> None:
     nodes = [node.id for node in cluster.config.nodes]
     for node in nodes:
-        cluster.tell("pause", node)
+        cluster.control("pause", node)
     try:
         lost = refused(lambda: client.save_state("strong", "k", "unknown"))
         assert lost.code() is grpc.StatusCode.DEADLINE_EXCEEDED
         assert (lost.error_code(), outcome_of(lost)) == ("ERR_STATE_SAVE", "unknown")
     finally:
         for node in nodes:
-            cluster.tell("resume", node)
+            cluster.control("resume", node)
 
 
 def check_not_applied(gateway: Gateway, client: DaprClient) -> None:

@@ -59,9 +59,9 @@ def test_new_files_count_without_a_restart_and_broken_ones_do_not(
     certified.gateway_pair[0].write_text("broken")
     check_both_serve(sealed, certified)
     assert caplog.text.count("the certificate of before is still shown") == 1
-    certificates.begin_authority(certified)
+    certificates.create_ca(certified)
     certificates.make(certified)
-    certificates.end_old_authorities(certified)
+    certificates.remove_old_cas(certified)
     check_both_serve(sealed, certified)
 
 

@@ -18,14 +18,14 @@ from kvclient.wire.crdt import TAG_COUNTER, TAG_SET, TAG_SIBLINGS, decode
 from kvclient.wire.messages import ADD, PUT, REMOVE
 from kvclient.wire.values import NO_BALLOT, NO_VERSION, Ballot, body_content, body_is_absent
 from kvnode.core.model import crdt
-from kvnode.core.model.crdt import DELETES, Act, Who
+from kvnode.core.model.crdt import DELETES, CrdtOp, Origin
 from kvnode.core.model.dedup import KEEP_AFTER_DEADLINE_MS
 from kvnode.core.model.hlc import writer_id
-from kvnode.core.model.operation import ACCEPT_AGAIN, BURY, CHECK_NONE, Edit, Operation, identity_read
-from kvnode.core.model.record import EMPTY_IMAGE, Entry, Image
-from kvnode.core.model.version import ABSENT_VERSION, ballot_ms, version_stamp
+from kvnode.core.model.operation import ACCEPT_AGAIN, ANCHOR, CHECK_NONE, Edit, Operation, identity_read
+from kvnode.core.model.record import EMPTY_KEY_STATE, Entry, KeyState
+from kvnode.core.model.version import ABSENT_VERSION, ballot_ms, version_timestamp
 from kvnode.core.paxos.proposer import CachedPromise, Next, ReplicaState, Round
-from kvnode.core.paxos.register import Register, Verdict, beyond, visible_body
+from kvnode.core.paxos.register import Register, Verdict, remaining_overlay, visible_body
 from kvnode.core.quorum import Quorums, Voters
 
 MS = 1_000_000
@@ -69,11 +69,11 @@ def meaning(tag: int, events: Events) -> Any:
     return sorted(event.what for dot, event in events.items() if event.what and not is_seen(dot, events))
 
 
-def parts(act: Act, seen: dict[Any, int]) -> list[Event]:
+def parts(act: CrdtOp, seen: dict[Any, int]) -> list[Event]:
     """Return the operations that an act is: one for each element that it adds."""
-    if act.tag != TAG_SET or act.action == REMOVE or len(act.what) < 2:
-        return [Event(act.action, act.what, seen)]
-    return [Event(ADD if at else act.action, (element,), seen) for at, element in enumerate(act.what)]
+    if act.tag != TAG_SET or act.action == REMOVE or len(act.operand) < 2:
+        return [Event(act.action, act.operand, seen)]
+    return [Event(ADD if at else act.action, (element,), seen) for at, element in enumerate(act.operand)]
 
 
 class Replica:
@@ -82,9 +82,9 @@ class Replica:
     def __init__(self, node: int) -> None:
         self.node = node
         self.life = self.since = 1
-        self.register = Register(EMPTY_IMAGE, NO_BALLOT)
-        self.disk = EMPTY_IMAGE
-        self.rows: list[Image] = []
+        self.register = Register(EMPTY_KEY_STATE, NO_BALLOT)
+        self.disk = EMPTY_KEY_STATE
+        self.rows: list[KeyState] = []
         self.cached: CachedPromise | None = None
 
     def put(self) -> None:
@@ -104,9 +104,9 @@ class Replica:
         self.since = self.life
         self.register = Register(self.disk, self.disk.promised, self.register.floor)
 
-    def who(self, stamp: int) -> Who:
+    def who(self, stamp: int) -> Origin:
         node_id = (self.node + 1) << 32
-        return Who(writer_id(node_id, self.life), writer_id(node_id, self.since), stamp)
+        return Origin(writer_id(node_id, self.life), writer_id(node_id, self.since), stamp)
 
     def state(self) -> ReplicaState:
         _, *shown, _ = self.register.durable
@@ -145,24 +145,24 @@ class Schedule:
 
     # -- operations
 
-    def draw(self, *, strong: bool) -> Act:
+    def draw(self, *, strong: bool) -> CrdtOp:
         rng, expires_ms = self.rng, self.rng.choice((0, 0, MS + self.now + 40))
         if self.tag == TAG_COUNTER:
             if strong and rng.random() < 0.3:
-                return Act(TAG_COUNTER, PUT, rng.choice((0, 5)), expires_ms)
-            return Act(TAG_COUNTER, ADD, rng.randint(1, 99), expires_ms)
+                return CrdtOp(TAG_COUNTER, PUT, rng.choice((0, 5)), expires_ms)
+            return CrdtOp(TAG_COUNTER, ADD, rng.randint(1, 99), expires_ms)
         if self.tag == TAG_SET:
             elements = tuple(rng.sample("abc", rng.choice((0, 1, 2))))
-            return Act(TAG_SET, rng.choice((ADD, ADD, REMOVE, PUT)) if elements else PUT, elements, expires_ms)
+            return CrdtOp(TAG_SET, rng.choice((ADD, ADD, REMOVE, PUT)) if elements else PUT, elements, expires_ms)
         self.now += 1
-        return Act(TAG_SIBLINGS, PUT, rng.choice((b"", b"\x00%d" % self.now, b"\x00%d" % self.now)), expires_ms)
+        return CrdtOp(TAG_SIBLINGS, PUT, rng.choice((b"", b"\x00%d" % self.now, b"\x00%d" % self.now)), expires_ms)
 
     def operate(self, replica: Replica) -> None:
         """An eventual operation: from what is applied, not from what is durable; nothing is sent unless it is taken."""
         register, act = replica.register, self.draw(strong=False)
         body = visible_body(register.latest)
-        stamp = max(MS + self.now << 16, version_stamp(body[:44]) + 1)  # type: ignore[arg-type]
-        after = crdt.done(body, act, replica.who(stamp))
+        stamp = max(MS + self.now << 16, version_timestamp(body[:44]) + 1)  # type: ignore[arg-type]
+        after = crdt.apply_op(body, act, replica.who(stamp))
         if after == body:
             return
         before, state = decode(body_content(body)).seen if body_content(body) else {}, decode(body_content(after))
@@ -188,17 +188,17 @@ class Schedule:
         if (self.now - born <= GRACE_MS or is_known) and replica.register.store(entry) is Verdict.DONE:
             replica.put()
 
-    def round(self, home: Replica, identity: int = 0, act: Act | None = None) -> None:
+    def round(self, home: Replica, identity: int = 0, act: CrdtOp | None = None) -> None:
         """A round, whose messages come when they come."""
         act = act or self.draw(strong=True)
         now_ms = MS + self.now
         if identity:
             act = DELETES[self.tag]
-            operation = identity_read(identity, len(NODES) if identity == BURY else 0, now_ms, 5, lambda result: None)
+            operation = identity_read(identity, len(NODES) if identity == ANCHOR else 0, now_ms, 5, lambda result: None)
         else:
-            edit = Edit(CHECK_NONE, NO_VERSION, b"", 0, act=act)
+            edit = Edit(CHECK_NONE, NO_VERSION, b"", 0, crdt_op=act)
             operation = Operation((edit,), b"%08d" % self.now, 1, 1, 0, now_ms, now_ms + GRACE_MS)
-        cached, home.cached = None if identity == BURY else home.cached, None
+        cached, home.cached = None if identity == ANCHOR else home.cached, None
         ballots = [ballot(2 * self.now, home.node + 1, now_ms), ballot(2 * self.now + 1, home.node + 1, now_ms)]
         self.now += 1
         self.known[operation] = self.known_to_two()
@@ -225,7 +225,7 @@ class Schedule:
             if max(seen.get(actor, 0), self.excused.get(actor, 0)) < number:
                 raise Wrong("a round has passed over what a majority held")
 
-    def prepare(self, home: Replica, other: Replica, round_: Round, act: Act) -> None:
+    def prepare(self, home: Replica, other: Replica, round_: Round, act: CrdtOp) -> None:
         if other.register.prepare(round_.ballot, 1 << 40, 0) is not Verdict.DONE:
             return
         other.put()
@@ -241,7 +241,7 @@ class Schedule:
 
         self.late.append(promise)
 
-    def propose(self, home: Replica, round_: Round, act: Act) -> None:
+    def propose(self, home: Replica, round_: Round, act: CrdtOp) -> None:
         """Note what the register has done, should this record be chosen."""
         lineage = self.lineage[round_.ballot] = dict(self.lineage[round_.base_ballot])
         content = body_content(round_.record.body)
@@ -249,12 +249,12 @@ class Schedule:
         actor = max((actor for actor in seen if not int.from_bytes(actor[8:], "big")), default=None)
         new = [n for n in range(1, seen.get(actor, 0) + 1) if not {(actor, n)} & (lineage.keys() | self.events.keys())]
         has_expired = len(new) > len(parts(act, {}))
-        if has_expired or (body_is_absent(round_.record.body) and (act.action == REMOVE or not act.what)):
+        if has_expired or (body_is_absent(round_.record.body) and (act.action == REMOVE or not act.operand)):
             new = self.note(lineage, seen, actor, new, DELETES[self.tag])
         self.note(lineage, seen, actor, new, act)
         self.late += [lambda other=other: self.accept(home, other, round_) for other in self.replicas]
 
-    def note(self, lineage: Events, seen: dict[Any, int], actor: Any, new: list[int], act: Act) -> list[int]:
+    def note(self, lineage: Events, seen: dict[Any, int], actor: Any, new: list[int], act: CrdtOp) -> list[int]:
         """Name them.  Of a record that a later one has overtaken, and that cannot be chosen, some may be known."""
         whole = parts(act, {**seen, actor: new[0] - 1}) if new else []
         lineage.update({(actor, number): event for number, event in zip(new, whole, strict=False)})
@@ -265,7 +265,7 @@ class Schedule:
         verdict = register.accept(round_.ballot, record, round_.base_version, round_.next_ballot)
         if verdict not in (Verdict.DONE, Verdict.REPEAT):
             return
-        overlay = register.latest.overlay and beyond(record.body, register.latest.overlay)
+        overlay = register.latest.overlay and remaining_overlay(record.body, register.latest.overlay)
         other.put()
         other.sync()
 
@@ -277,7 +277,7 @@ class Schedule:
 
     def choose(self, home: Replica, round_: Round) -> None:
         self.tell(round_, round_.record.body, round_.ballot)
-        if round_.operations[0].identity == BURY:
+        if round_.operations[0].identity == ANCHOR:
             self.purge = self.purge or self.walk(round_)
         else:
             home.cached = round_.cached_promise()
@@ -291,7 +291,7 @@ class Schedule:
 
     def bury(self, home: Replica) -> None:
         """Delete the key while nothing else happens, and let all forget what it was asked."""
-        for act, identity in ((DELETES[self.tag], 0), (None, BURY)):
+        for act, identity in ((DELETES[self.tag], 0), (None, ANCHOR)):
             self.exchange()
             self.now += KEEP_AFTER_DEADLINE_MS + GRACE_MS
             self.round(home, identity, act)
@@ -332,7 +332,7 @@ class Schedule:
             if replica.register.remove(ballot, HORIZON) is Verdict.DONE:
                 replica.register.pins += 1
                 replica.register.on_removed()
-                replica.rows, replica.disk = [], EMPTY_IMAGE
+                replica.rows, replica.disk = [], EMPTY_KEY_STATE
             yield
 
     # -- a run

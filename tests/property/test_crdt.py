@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from kvclient.wire.crdt import TAG_COUNTER, TAG_SET, TAG_SIBLINGS, decode, encode
 from kvclient.wire.messages import ADD, PUT, REMOVE
 from kvclient.wire.values import body_content, body_is_absent, body_version
-from kvnode.core.model.crdt import DELETES, Act, Who, done, join, over
+from kvnode.core.model.crdt import DELETES, CrdtOp, Origin, apply_op, join, merge_overlay
 
 NODES = 3
 ELEMENTS = st.lists(st.sampled_from("abc"), min_size=1, max_size=2, unique=True).map(tuple)
@@ -28,8 +28,8 @@ def histories(draw: st.DrawFn, tag: int = 0) -> list[bytes]:
     for stamp in range(1, draw(st.integers(2, 12))):
         at, source = draw(AT), draw(AT)
         if source == at:
-            act = Act(*draw(ACTS[tag]), draw(st.sampled_from([0, 5, 9])))
-            shown[at] = done(shown[at], act, Who(at + 1, 0, stamp << 16))
+            act = CrdtOp(*draw(ACTS[tag]), draw(st.sampled_from([0, 5, 9])))
+            shown[at] = apply_op(shown[at], act, Origin(at + 1, 0, stamp << 16))
         else:
             shown[at] = join(shown[at], shown[source])
         states.append(shown[at])
@@ -54,7 +54,7 @@ def test_whatever_adds_an_operation_raises_the_version(states: list[bytes], data
     both = join(one, two)
     assert body_version(both) >= max(body_version(one), body_version(two))
     assert (body_version(both) == body_version(one)) == (both == one)
-    assert bool(over(one, b"\x03" + two)) == (both != one)
+    assert bool(merge_overlay(one, b"\x03" + two)) == (both != one)
 
 
 @given(histories())
@@ -67,8 +67,8 @@ def test_one_state_has_one_encoding(states: list[bytes]) -> None:
 
 def test_of_two_states_with_equally_many_operations_no_version_is_the_others() -> None:
     """R86: else replicas that differ would look alike."""
-    act = Act(TAG_COUNTER, ADD, 1)
-    one, other = (done(b"", act, Who(writer, 0, 1 << 16)) for writer in (1, 2))
+    act = CrdtOp(TAG_COUNTER, ADD, 1)
+    one, other = (apply_op(b"", act, Origin(writer, 0, 1 << 16)) for writer in (1, 2))
     assert body_version(one) != body_version(other)
 
 
@@ -76,12 +76,12 @@ def test_a_counter_as_large_as_it_may_be_is_deleted_all_the_same() -> None:
     """R89: to make up for what others have added takes room; an expiry that was refused would end the node."""
     body = b""
     for writer in range(1, 2500):
-        body = done(body, Act(TAG_COUNTER, ADD, 1, bytes_max=1 << 20), Who(writer, writer, writer << 16))
+        body = apply_op(body, CrdtOp(TAG_COUNTER, ADD, 1, bytes_max=1 << 20), Origin(writer, writer, writer << 16))
     assert len(body) > DELETES[TAG_COUNTER].bytes_max
-    assert body_is_absent(done(body, DELETES[TAG_COUNTER], Who(0, 0, 1 << 40)))
+    assert body_is_absent(apply_op(body, DELETES[TAG_COUNTER], Origin(0, 0, 1 << 40)))
 
 
 def test_replicas_that_know_two_operations_by_one_name_end_with_the_same() -> None:
     """R1: a directory may have been put back to a moment before.  One operation is lost then, but for all."""
-    one, other = (done(b"", Act(TAG_COUNTER, ADD, amount), Who(1, 0, 1 << 16)) for amount in (1, 2))
+    one, other = (apply_op(b"", CrdtOp(TAG_COUNTER, ADD, amount), Origin(1, 0, 1 << 16)) for amount in (1, 2))
     assert join(one, other) == join(other, one) in (one, other)

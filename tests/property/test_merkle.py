@@ -6,8 +6,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvclient.wire.values import BODY_HEADER_BYTES, NO_BALLOT, body_pack
-from kvnode.core.merkle import Tree, children, item_of, levels_of, position_of, shorten
-from kvnode.core.model.record import EMPTY_IMAGE, NO_RECORD, Image, Record, entry_make
+from kvnode.core.merkle import MerkleTree, children, comparison_levels, item_hash, key_position, shorten
+from kvnode.core.model.record import EMPTY_KEY_STATE, NO_RECORD, KeyState, Record, entry_make
 from kvnode.core.model.version import ballot_make, version_eventual, version_strong
 from kvnode.core.paxos.register import visible_body
 
@@ -15,8 +15,8 @@ _BALLOTS = [ballot_make(stamp << 16, 1, 1, 1) for stamp in range(1, 5)]
 _SALT = 0x9E3779B97F4A7C15
 
 
-def _image(committed: int, overlay: int, *, settled: bool = False, accepted: int = 0) -> Image:
-    image = EMPTY_IMAGE
+def _image(committed: int, overlay: int, *, settled: bool = False, accepted: int = 0) -> KeyState:
+    image = EMPTY_KEY_STATE
     if committed:
         ballot = _BALLOTS[committed - 1]
         body = body_pack(version_strong(ballot, 0), 0, 0, b"" if settled else b"\0value")
@@ -35,46 +35,46 @@ _IMAGES = st.builds(_image, st.integers(0, 3), st.integers(0, 3))
 _STATES = st.dictionaries(_KEYS, _IMAGES, max_size=60)
 
 
-def _tree(states: dict[bytes, Image], bits: int) -> Tree:
-    tree = Tree(bits)
+def _tree(states: dict[bytes, KeyState], bits: int) -> MerkleTree:
+    tree = MerkleTree(bits)
     for key, image in states.items():
-        tree.replace(position_of(key), 0, item_of(key, image))
+        tree.replace(key_position(key), 0, item_hash(key, image))
     return tree
 
 
-def _walk(one: Tree, other: Tree) -> tuple[int, list[int]]:
+def _walk(one: MerkleTree, other: MerkleTree) -> tuple[int, list[int]]:
     """Walk as two nodes do: `one` sends, `other` answers which nodes differ.  Return the last level, and its nodes."""
     level, numbers = 0, [0] if one.root != other.root else []
-    for deeper in levels_of(min(one.bits, other.bits), max(one.count, other.count)):
+    for deeper in comparison_levels(min(one.bits, other.bits), max(one.count, other.count)):
         numbers = children(level, deeper, numbers)
         sent = [shorten(node, _SALT) for node in one.nodes(deeper, numbers)]
         numbers, level = other.differing(deeper, numbers, sent, _SALT), deeper
     return level, numbers
 
 
-def _differing_keys(one: dict[bytes, Image], other: dict[bytes, Image]) -> set[bytes]:
-    empty = EMPTY_IMAGE
+def _differing_keys(one: dict[bytes, KeyState], other: dict[bytes, KeyState]) -> set[bytes]:
+    empty = EMPTY_KEY_STATE
     keys = one.keys() | other.keys()
-    return {key for key in keys if item_of(key, one.get(key, empty)) != item_of(key, other.get(key, empty))}
+    return {key for key in keys if item_hash(key, one.get(key, empty)) != item_hash(key, other.get(key, empty))}
 
 
 @given(_STATES, _STATES, st.sampled_from([0, 3, 6, 8, 9, 12]), st.sampled_from([6, 12]))
 def test_a_walk_finds_the_keys_that_differ_and_no_node_without_one(
-    one: dict[bytes, Image], other: dict[bytes, Image], bits: int, other_bits: int
+    one: dict[bytes, KeyState], other: dict[bytes, KeyState], bits: int, other_bits: int
 ) -> None:
     level, numbers = _walk(_tree(one, bits), _tree(other, other_bits))
     differing = _differing_keys(one, other)
-    assert set(numbers) == {position_of(key) >> (64 - level) for key in differing}
+    assert set(numbers) == {key_position(key) >> (64 - level) for key in differing}
 
 
 @given(_STATES, _STATES)
 def test_a_tree_is_what_its_keys_are_whatever_they_were_before(
-    before: dict[bytes, Image], after: dict[bytes, Image]
+    before: dict[bytes, KeyState], after: dict[bytes, KeyState]
 ) -> None:
     tree = _tree(before, 6)
     for key in before.keys() | after.keys():
-        old, new = (item_of(key, states.get(key, EMPTY_IMAGE)) for states in (before, after))
-        tree.replace(position_of(key), old, new)
+        old, new = (item_hash(key, states.get(key, EMPTY_KEY_STATE)) for states in (before, after))
+        tree.replace(key_position(key), old, new)
         tree.invariants()
     fresh = _tree(after, 6)
     assert (tree.root, tree.count, tree.leaves) == (fresh.root, fresh.count, fresh.leaves)
@@ -88,32 +88,32 @@ def test_a_tree_knows_how_many_keys_have_a_value() -> None:
     assert (tree.values, tree.count) == (2, 3)
     for image in (deleted, written_again):
         has_value = len(visible_body(image)) > BODY_HEADER_BYTES
-        assert item_of(b"\0\1s\0b", image) & 1 == has_value
+        assert item_hash(b"\0\1s\0b", image) & 1 == has_value
 
 
 def test_a_settled_tombstone_and_an_absent_key_are_equal() -> None:
     """R38: nothing spreads a settled tombstone again."""
     key = b"\0\1store\0key"
-    assert item_of(key, _image(1, 0, settled=True)) == item_of(key, EMPTY_IMAGE) == 0
-    assert item_of(key, _image(1, 2, settled=True)) == item_of(key, _image(0, 2))
+    assert item_hash(key, _image(1, 0, settled=True)) == item_hash(key, EMPTY_KEY_STATE) == 0
+    assert item_hash(key, _image(1, 2, settled=True)) == item_hash(key, _image(0, 2))
     unsettled = _image(1, 0)._replace(committed=Record(body_pack(version_strong(_BALLOTS[0], 0), 0, 0, b""), b""))
-    assert item_of(key, unsettled) != 0
+    assert item_hash(key, unsettled) != 0
 
 
 def test_promises_and_proposals_are_no_data() -> None:
     """R13: a proposal whose fate is unknown is never carried from replica to replica, so it must not count."""
     key = b"\0\1store\0key"
-    assert item_of(key, _image(0, 0, accepted=1)) == 0
-    assert item_of(key, _image(2, 1, accepted=1)) == item_of(key, _image(2, 1))
-    assert EMPTY_IMAGE.accepted is NO_RECORD
+    assert item_hash(key, _image(0, 0, accepted=1)) == 0
+    assert item_hash(key, _image(2, 1, accepted=1)) == item_hash(key, _image(2, 1))
+    assert EMPTY_KEY_STATE.accepted is NO_RECORD
 
 
 def test_an_entry_and_the_record_that_it_was_folded_into_are_not_equal() -> None:
     """A fold keeps the entry's version; the replica that has only the entry still lacks the record."""
     key = b"\0\1store\0key"
     entry = _image(0, 2)
-    folded = EMPTY_IMAGE._replace(committed_ballot=_BALLOTS[0], committed=Record(entry.overlay[1:], b""))
-    assert item_of(key, entry) != item_of(key, folded)
+    folded = EMPTY_KEY_STATE._replace(committed_ballot=_BALLOTS[0], committed=Record(entry.overlay[1:], b""))
+    assert item_hash(key, entry) != item_hash(key, folded)
 
 
 def test_one_difference_among_a_million_keys_costs_a_few_numbers() -> None:
@@ -121,7 +121,7 @@ def test_one_difference_among_a_million_keys_costs_a_few_numbers() -> None:
     states = {b"\0\1store\0key%d" % number: _image(1, 0) for number in range(4000)}
     one = _tree(states, 12)
     other = _tree({**states, b"\0\1store\0key7": _image(2, 0)}, 12)
-    levels = levels_of(12, 4000)
+    levels = comparison_levels(12, 4000)
     assert levels == [6, 9, 12]
     level, numbers = _walk(one, other)
     assert (level, len(numbers)) == (12, 1)

@@ -25,13 +25,13 @@ def test_whatever_is_shown_is_what_its_operations_mean(first: int) -> None:
 @pytest.mark.parametrize(
     "plant",
     [
-        crdt.actors_outlive_crashes,
-        crdt.the_register_has_one_name,
-        crdt.overlays_replace_each_other,
-        crdt.commits_drop_what_merges,
-        crdt.only_the_latest_is_folded,
-        crdt.joins_keep_what_was_removed,
-        crdt.a_removal_is_no_operation,
+        crdt.actor_id_is_reused_after_crash,
+        crdt.register_actor_id_is_constant,
+        crdt.crdt_overlays_replace_instead_of_merge,
+        crdt.commit_drops_crdt_overlay,
+        crdt.only_latest_crdt_overlay_is_folded,
+        crdt.merge_keeps_removed_elements,
+        crdt.removal_does_not_advance_version_vector,
     ],
 )
 def test_a_planted_mistake_is_found(

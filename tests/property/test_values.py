@@ -9,7 +9,7 @@ import pytest
 from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 
-from kvclient.wire.integers import INTEGER_MAX, INTEGER_MIN, integer_content, integer_of, sum_taken, with_sum
+from kvclient.wire.integers import INTEGER_MAX, INTEGER_MIN, integer_content, parse_integer, split_sum, with_sum
 from kvclient.wire.values import (
     BALLOT_BYTES,
     NO_BALLOT,
@@ -20,25 +20,25 @@ from kvclient.wire.values import (
     body_pack,
     body_times,
     body_version,
-    etag_of,
-    etag_parse,
+    format_etag,
+    parse_etag,
 )
-from kvnode.core.model.dedup import ADDED, Window, completed
-from kvnode.core.model.record import EMPTY_IMAGE, NO_ENTRY, NO_RECORD, Entry, Image, Record, entry_make
+from kvnode.core.model.dedup import ADDED, DedupTable, completed
+from kvnode.core.model.record import EMPTY_KEY_STATE, NO_ENTRY, NO_RECORD, Entry, KeyState, Record, entry_make
 from kvnode.core.model.version import (
     ballot_make,
-    ballot_stamp,
+    ballot_timestamp,
     entry_counts,
     entry_is_above,
     entry_visible,
+    version_base_ballot,
     version_eventual,
     version_fold,
-    version_sballot,
-    version_stamp,
     version_strong,
+    version_timestamp,
 )
 from kvnode.core.paxos.quorum_read import Evidence, FastRead
-from kvnode.core.paxos.register import digest_of, digest_parse, digests_agree
+from kvnode.core.paxos.register import digest_parse, digests_agree, make_digest
 from kvnode.core.quorum import Quorums
 
 U64 = st.integers(0, 2**64 - 1)
@@ -69,9 +69,9 @@ ENTRIES = st.builds(
 
 
 @st.composite
-def images(draw: st.DrawFn) -> Image:
+def images(draw: st.DrawFn) -> KeyState:
     """An image as rules can make it: accepted above committed, ballots with their records."""
-    image = EMPTY_IMAGE
+    image = EMPTY_KEY_STATE
     committed = draw(st.one_of(st.just(NO_BALLOT), CLOSE_BALLOTS))
     accepted = draw(st.one_of(st.just(NO_BALLOT), CLOSE_BALLOTS))
 
@@ -98,7 +98,7 @@ def test_ballots_compare_as_bytes_as_their_parts_do(one: tuple[int, ...], two: t
     """R5."""
     assert (ballot_make(*one) < ballot_make(*two)) == (one < two)  # type: ignore[arg-type]
     assert (ballot_make(*one) == ballot_make(*two)) == (one == two)  # type: ignore[arg-type]
-    assert ballot_stamp(ballot_make(*one)) == one[0]  # type: ignore[arg-type]
+    assert ballot_timestamp(ballot_make(*one)) == one[0]  # type: ignore[arg-type]
 
 
 @given(BALLOTS, U64, U64, BALLOTS, U64, U64)
@@ -108,16 +108,16 @@ def test_versions_compare_by_sballot_then_stamp_then_node(
     """R7."""
     one, two = version_eventual(ballot, stamp, node), version_eventual(other, other_stamp, other_node)
     assert (one < two) == ((ballot, stamp, node) < (other, other_stamp, other_node))
-    assert (version_sballot(one), version_stamp(one)) == (ballot, stamp)
+    assert (version_base_ballot(one), version_timestamp(one)) == (ballot, stamp)
 
 
 @given(versions(), versions())
 def test_a_fold_has_the_bases_sballot_and_lies_above_it_iff_its_stamp_does(base: Version, entry: Version) -> None:
     """R7.  Only over a tombstone that was purged has an entry a greater sballot; the fold keeps it."""
     folded = version_fold(base, entry)
-    assert version_sballot(folded) == max(version_sballot(base), version_sballot(entry))
+    assert version_base_ballot(folded) == max(version_base_ballot(base), version_base_ballot(entry))
     assert folded[BALLOT_BYTES:] == entry[BALLOT_BYTES:]
-    if version_sballot(entry) <= version_sballot(base):
+    if version_base_ballot(entry) <= version_base_ballot(base):
         assert (folded > base) == (entry[BALLOT_BYTES:] > base[BALLOT_BYTES:])
     assert folded >= entry
 
@@ -142,31 +142,31 @@ def test_an_entry_never_counts_over_its_own_fold(entry: Entry, base: Version) ->
 @given(versions())
 def test_an_etag_comes_back_as_its_version_and_needs_no_quoting(version: Version) -> None:
     """R7."""
-    etag = etag_of(version)
-    assert etag_parse(etag) == version
+    etag = format_etag(version)
+    assert parse_etag(etag) == version
     assert etag.replace("-", "").replace("_", "").isalnum()
 
 
 @given(st.one_of(st.text(), st.binary(max_size=90).map(lambda raw: raw.decode("latin-1"))))
 def test_whatever_text_is_no_etag_is_a_mismatch_and_never_an_error(text: str) -> None:
     """Section 2: an ETag that cannot be parsed is a mismatch."""
-    version = etag_parse(text)
-    assert version is None or etag_of(version) == text
+    version = parse_etag(text)
+    assert version is None or format_etag(version) == text
 
 
 @given(versions(), st.data())
 def test_a_damaged_etag_never_parses_to_the_same_version(version: Version, data: st.DataObject) -> None:
-    etag = etag_of(version)
+    etag = format_etag(version)
     at = data.draw(st.integers(0, len(etag) - 1))
     damaged = etag[:at] + data.draw(st.characters(codec="ascii")) + etag[at + 1 :]
     assume(damaged != etag)
-    assert etag_parse(damaged) != version
+    assert parse_etag(damaged) != version
 
 
 @given(versions(), st.sampled_from(["=", "==", "\n", " ", "A"]))
 def test_an_etag_with_something_more_is_none(version: Version, more: str) -> None:
-    assert etag_parse(etag_of(version) + more) is None
-    assert etag_parse(more + etag_of(version)) is None
+    assert parse_etag(format_etag(version) + more) is None
+    assert parse_etag(more + format_etag(version)) is None
 
 
 @given(versions(), U64, U64, st.binary(max_size=50))
@@ -180,9 +180,9 @@ def test_a_body_gives_back_its_parts(version: Version, expires_ms: int, created_
 
 
 @given(images(), st.one_of(st.just(NO_BALLOT), CLOSE_BALLOTS))
-def test_a_digest_gives_back_what_it_was_made_of(image: Image, floor: Ballot) -> None:
+def test_a_digest_gives_back_what_it_was_made_of(image: KeyState, floor: Ballot) -> None:
     """R20."""
-    digest = digest_parse(digest_of(image, floor))
+    digest = digest_parse(make_digest(image, floor))
     assert digest.accepted_ballot == image.accepted_ballot
     assert digest.accepted_version == image.accepted.version
     assert digest.committed_ballot == image.committed_ballot
@@ -205,8 +205,8 @@ def test_bytes_that_are_no_digest_raise_value_error_and_nothing_else(encoded: by
 
 
 @given(images(), st.data())
-def test_a_digest_with_a_byte_too_few_or_too_many_is_refused(image: Image, data: st.DataObject) -> None:
-    encoded = digest_of(image, NO_BALLOT)
+def test_a_digest_with_a_byte_too_few_or_too_many_is_refused(image: KeyState, data: st.DataObject) -> None:
+    encoded = make_digest(image, NO_BALLOT)
     cut = data.draw(st.integers(0, len(encoded) - 1))
     for malformed in (encoded[:cut], encoded + b"\x00"):
         with pytest.raises(ValueError, match="digest"):
@@ -214,9 +214,9 @@ def test_a_digest_with_a_byte_too_few_or_too_many_is_refused(image: Image, data:
 
 
 @given(images(), images())
-def test_digests_that_agree_unparsed_settle_a_fast_read_at_the_same_ballot(home: Image, other: Image) -> None:
+def test_digests_that_agree_unparsed_settle_a_fast_read_at_the_same_ballot(home: KeyState, other: KeyState) -> None:
     """R20: the short way is equal to the plain one."""
-    first, second = digest_of(home, NO_BALLOT), digest_of(other, NO_BALLOT)
+    first, second = make_digest(home, NO_BALLOT), make_digest(other, NO_BALLOT)
     if digests_agree(first, second):
         read = FastRead(Quorums(3, 2, 2))
         read.on_digest(0, first)
@@ -229,7 +229,7 @@ def test_digests_that_agree_unparsed_settle_a_fast_read_at_the_same_ballot(home:
     st.lists(images(), min_size=3, max_size=3), st.permutations(range(3)), st.one_of(st.just(NO_BALLOT), CLOSE_BALLOTS)
 )
 def test_what_all_digests_together_prove_does_not_depend_on_their_order(
-    states: list[Image], order: list[int], floor: Ballot
+    states: list[KeyState], order: list[int], floor: Ballot
 ) -> None:
     """R20: judged once all have answered."""
     for image in states:  # one ballot, one record: the same replica state may differ, a ballot's record may not
@@ -238,7 +238,7 @@ def test_what_all_digests_together_prove_does_not_depend_on_their_order(
     for sequence in (range(3), order):
         read = FastRead(Quorums(3, 1, 3), needed=3)
         for replica in sequence:
-            reading = read.on_digest(replica, digest_of(states[replica], floor))
+            reading = read.on_digest(replica, make_digest(states[replica], floor))
         readings.append((reading, read.ballot, sorted(read.laggards)))
     assert readings[0] == readings[1]
 
@@ -259,10 +259,10 @@ OPERATIONS = st.lists(
 )
 
 
-def window_of(operations: list[tuple[bytes, int, int, int, int, Version]]) -> Window:
-    window = Window()
+def window_of(operations: list[tuple[bytes, int, int, int, int, Version]]) -> DedupTable:
+    window = DedupTable()
     for series, mark, sequence, result, deadline_ms, version in operations:
-        if not window.is_answered(series, sequence):
+        if not window.is_acknowledged(series, sequence):
             window.record(series, min(mark, sequence), sequence, completed(result, 1, deadline_ms, version))
         window.invariants()
     return window
@@ -272,13 +272,13 @@ def window_of(operations: list[tuple[bytes, int, int, int, int, Version]]) -> Wi
 def test_a_window_comes_back_whole(operations: list[tuple[bytes, int, int, int, int, Version]]) -> None:
     """R23."""
     window = window_of(operations)
-    again = Window.decode(window.encode())
+    again = DedupTable.decode(window.encode())
     again.invariants()
     assert again.encode() == window.encode()
     assert again.size == window.size
     for series, _, sequence, *_ in operations:
         assert again.find(series, sequence) == window.find(series, sequence)
-        assert again.is_answered(series, sequence) == window.is_answered(series, sequence)
+        assert again.is_acknowledged(series, sequence) == window.is_acknowledged(series, sequence)
 
 
 @given(st.integers(INTEGER_MIN, INTEGER_MAX), st.integers(0, 65_535), st.integers(1, (1 << 48) - 1))
@@ -286,8 +286,8 @@ def test_a_window_gives_back_the_sum_of_an_add_with_its_version(total: int, inde
     """R72."""
     version = version_strong(ballot_make(issued_ms << 16, (1 << 64) - 1, (1 << 32) - 1, (1 << 48) - 1), index)
     outcome = completed(ADDED, issued_ms, issued_ms + 1, with_sum(version, total))
-    assert (sum_taken(outcome.version), outcome.issued_ms) == ((version, total), issued_ms)
-    assert integer_of(integer_content(total)) == total
+    assert (split_sum(outcome.version), outcome.issued_ms) == ((version, total), issued_ms)
+    assert parse_integer(integer_content(total)) == total
 
 
 @given(OPERATIONS, st.integers(0, 300_000))
@@ -298,27 +298,27 @@ def test_no_operation_whose_time_may_come_is_forgotten(
 
     What was below its mark when it came was answered before, and is not told to the window.
     """
-    window = Window()
+    window = DedupTable()
     told: dict[tuple[bytes, int], int] = {}
     for series, mark, sequence, result, deadline_ms, version in operations:
-        if not window.is_answered(series, sequence):
+        if not window.is_acknowledged(series, sequence):
             window.record(series, min(mark, sequence), sequence, completed(result, 1, deadline_ms, version))
             told[series, sequence] = deadline_ms
     window.expire(ballot_ms)
     window.invariants()
     for one, deadline_ms in told.items():
         if ballot_ms < deadline_ms + 60_000:
-            assert window.is_answered(*one) or window.find(*one)
+            assert window.is_acknowledged(*one) or window.find(*one)
 
 
 @given(st.binary(max_size=400))
 def test_bytes_that_are_no_window_are_refused(encoded: bytes) -> None:
     is_whole = len(encoded) % struct.calcsize(">8sQQBQ44s") == 0
     with nullcontext() if is_whole else pytest.raises(ValueError, match="request window"):
-        Window.decode(encoded)
+        DedupTable.decode(encoded)
 
 
 @settings(max_examples=20)
 @given(st.integers(0, VERSION_BYTES - 1))
 def test_a_short_version_has_no_etag_that_parses(size: int) -> None:
-    assert etag_parse(etag_of(Version(bytes(size)))) is None
+    assert parse_etag(format_etag(Version(bytes(size)))) is None

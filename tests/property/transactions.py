@@ -16,33 +16,33 @@ from typing import Final
 
 from unit.core.builders import MS, ballot
 
-from kvclient.wire.integers import INTEGER_MIN, integer_content, integer_of
+from kvclient.wire.integers import INTEGER_MIN, integer_content, parse_integer
 from kvclient.wire.values import NO_VERSION, Version, body_content, body_is_absent, body_pack, body_version
-from kvnode.core.model.dedup import KEEP_AFTER_DEADLINE_MS, Window
-from kvnode.core.model.intents import Intent, Name
+from kvnode.core.model.dedup import KEEP_AFTER_DEADLINE_MS, DedupTable
+from kvnode.core.model.intents import Intent, TxnId
 from kvnode.core.model.operation import (
     APPLIED,
     CHECK_ABSENT,
     CHECK_ETAG,
     CHECK_NONE,
     FENCED,
-    HELD,
+    LOCKED,
     NOT_APPLIED,
     RESOLVE,
     UNKNOWN,
     Edit,
     Operation,
-    Part,
     Result,
+    TxnStep,
     identity_read,
 )
 from kvnode.core.model.record import NO_ENTRY, NO_RECORD, Entry, entry_make, entry_version
-from kvnode.core.model.version import entry_counts, version_eventual, version_is_absent, version_sballot
+from kvnode.core.model.version import entry_counts, version_base_ballot, version_eventual, version_is_absent
 from kvnode.core.paxos import change
 from kvnode.core.paxos.change import Change
 from kvnode.core.txn import coordinator as transactions
 from kvnode.core.txn.coordinator import Next
-from kvnode.core.txn.participant import Ask, Decide, Finish, Forget, Intend
+from kvnode.core.txn.participant import CheckTxnStatus, CommitPrimary, DropCommitRecords, Prewrite, ResolveIntent
 
 SERIES: Final = b"session1"
 FOR_EVER_MS: Final = 1 << 62
@@ -70,7 +70,7 @@ class Key:
 
     @property
     def intent(self) -> Intent | None:
-        return Window.decode(self.record.window).intent
+        return DedupTable.decode(self.record.window).intent
 
     @property
     def folds(self) -> Entry:
@@ -80,7 +80,7 @@ class Key:
 
 
 def number_of(body: bytes) -> int:
-    return integer_of(body_content(body)) or 0
+    return parse_integer(body_content(body)) or 0
 
 
 class Wanted:
@@ -90,7 +90,7 @@ class Wanted:
         rng = walk.rng
         self.keys = keys
         self.writer = walk.new_writer()
-        self.first_open = walk.first_open()
+        self.first_incomplete = walk.first_incomplete()
         self.issued_ms = walk.now_ms
         self.deadline_ms = walk.now_ms + TIMEOUT_MS
         self.attempt = 0
@@ -111,7 +111,7 @@ class Wanted:
         return Edit(check, version, b"", 0, 1 << self.writer * _DIGIT_BITS, INTEGER_MIN)
 
     @property
-    def name(self) -> Name:
+    def name(self) -> TxnId:
         return SERIES, self.writer + 1
 
 
@@ -120,10 +120,10 @@ class Coordinator:
 
     def __init__(self, walk: Walk, wanted: Wanted) -> None:
         self.walk, self.wanted, self.attempt = walk, wanted, wanted.attempt
-        self.core = transactions.Course(wanted.attempt, len(wanted.keys))
+        self.core = transactions.TxnStateMachine(wanted.attempt, len(wanted.keys))
         self.is_over = False
         self.unfinished = set(wanted.keys[1:])
-        self.obey(Next.INTEND)
+        self.obey(Next.PREWRITE)
 
     def tell(self, on_answer: Callable[[], Next]) -> None:
         """Take an answer, unless it is dead or has done its work."""
@@ -133,17 +133,21 @@ class Coordinator:
     def obey(self, step: Next) -> None:
         """Do what follows."""
         walk, wanted, core = self.walk, self.wanted, self.core
-        if step is Next.INTEND:
+        if step is Next.PREWRITE:
             for at in range(1, len(wanted.keys)):
                 walk.send(partial(self.intend, at, core.run))
-        elif step is Next.DECIDE:
+        elif step is Next.COMMIT_PRIMARY:
             followers = [key.name for key in wanted.keys[1:]]
-            self.submit(Decide(core.run, wanted.issued_ms, followers), core.on_decided, (wanted.steps[wanted.keys[0]],))
-        elif step is Next.ASK:
-            self.submit(Ask(core.run_to_fence, wanted.deadline_ms), core.on_fate)
+            self.submit(
+                CommitPrimary(core.run, wanted.issued_ms, followers),
+                core.on_commit_result,
+                (wanted.steps[wanted.keys[0]],),
+            )
+        elif step is Next.CHECK_STATUS:
+            self.submit(CheckTxnStatus(core.run_to_fence, wanted.deadline_ms), core.on_status_result)
         elif step is not Next.WAIT:
             self.is_over = True
-            if step is Next.UNKNOWN and core.why is not None and core.why[1].kind not in (UNKNOWN, NOT_APPLIED):
+            if step is Next.UNKNOWN and core.failure is not None and core.failure[1].kind not in (UNKNOWN, NOT_APPLIED):
                 raise Wrong("a client is told what is not known")  # "not applied" speaks for one attempt there
             walk.answer(wanted, self.attempt, step)
             if step is not Next.UNKNOWN:
@@ -152,25 +156,27 @@ class Coordinator:
     def intend(self, at: int, run: int) -> None:
         """INTEND arrives at a follower."""
         wanted = self.wanted
-        part = Intend(run, wanted.issued_ms, b"digested", wanted.keys[0].name)
-        then = self.answered(lambda result: self.core.on_intended(at, run, result))
+        part = Prewrite(run, wanted.issued_ms, b"digested", wanted.keys[0].name)
+        then = self.answered(lambda result: self.core.on_prewrite_result(at, run, result))
         self.walk.round(wanted.keys[at], self.operation(part, (wanted.steps[wanted.keys[at]],), 1), then)
 
     def answered(self, on_result: Callable[[Result], Next]) -> Then:
         """Return who takes an answer that is on its way back from another node."""
         return lambda result: self.walk.send(lambda: self.tell(partial(on_result, result)))
 
-    def submit(self, part: Part, on_result: Callable[[Result], Next], steps: tuple[Edit, ...] = ()) -> None:
+    def submit(self, part: TxnStep, on_result: Callable[[Result], Next], steps: tuple[Edit, ...] = ()) -> None:
         """Let the decider do something: it is on this node, so that happens once, or in doubt."""
         operation = self.operation(part, steps, self.attempt)
         then = lambda result: self.tell(partial(on_result, result))  # noqa: E731
         self.walk.send(partial(self.walk.round, self.wanted.keys[0], operation, then), is_message=False)
 
-    def operation(self, part: Part, steps: tuple[Edit, ...], attempt: int) -> Operation:
+    def operation(self, part: TxnStep, steps: tuple[Edit, ...], attempt: int) -> Operation:
         """Return what a part is to its key."""
         wanted = self.wanted
         deadline_ms = wanted.deadline_ms if steps else FOR_EVER_MS
-        return Operation(steps, *wanted.name, attempt, wanted.first_open, wanted.issued_ms, deadline_ms, None, part)
+        return Operation(
+            steps, *wanted.name, attempt, wanted.first_incomplete, wanted.issued_ms, deadline_ms, None, part
+        )
 
     def finish(self, step: Next) -> None:
         """Tell the followers, and see to it that they know before the decider forgets."""
@@ -196,8 +202,8 @@ class Walk:
         self.rounds = self.writers = 0
         self.keys = {name: Key(name) for name in (b"a", b"b", b"c")[: self.rng.choice((2, 2, 3))]}
         self.late: list[tuple[Callable[[], None], bool]] = []
-        self.wanted: dict[Name, Wanted] = {}
-        self.decided: set[Name] = set()
+        self.wanted: dict[TxnId, Wanted] = {}
+        self.decided: set[TxnId] = set()
         self.coordinators: list[Coordinator] = []
         self.is_faulty = True
 
@@ -256,7 +262,7 @@ class Walk:
         self.rounds += 1
         clock_ms = self.now_ms + self.rng.randint(-2, 2)
         made = change.apply(ballot(self.rounds, ms=self.now_ms), key.record, key.folds, [operation], clock_ms)
-        if made.results[0] is HELD:
+        if made.results[0] is LOCKED:
             self.send(partial(self.round, key, operation, then), is_message=False)
             self.send(partial(self.ask, key))
         elif made.needs_accept and self.is_faulty and self.rng.random() < 0.08:
@@ -274,7 +280,7 @@ class Walk:
 
     def choose(self, key: Key, made: Change, operation: Operation) -> None:
         """A record is chosen."""
-        if isinstance(operation.part, Decide) and made.results[0].kind is APPLIED:
+        if isinstance(operation.part, CommitPrimary) and made.results[0].kind is APPLIED:
             self.decide(self.wanted[operation.name])
         key.record = made.record
         self.check()
@@ -289,18 +295,18 @@ class Walk:
             if fate.kind in (APPLIED, FENCED):
                 self.finish(key, intent.name, fate)
 
-        part = Ask(intent.run, intent.deadline_ms)
+        part = CheckTxnStatus(intent.run, intent.deadline_ms)
         operation = Operation((), *intent.name, 1, 0, intent.issued_ms, FOR_EVER_MS, None, part)
-        self.send(partial(self.round, self.keys[intent.decider], operation, on_fate))
+        self.send(partial(self.round, self.keys[intent.txn_primary], operation, on_fate))
 
-    def finish(self, key: Key, name: Name, fate: Result, then: Then | None = None) -> None:
+    def finish(self, key: Key, name: TxnId, fate: Result, then: Then | None = None) -> None:
         """Tell a follower the outcome."""
-        part = Finish(fate.kind is APPLIED, fate.run)
+        part = ResolveIntent(fate.kind is APPLIED, fate.run)
         self.send(lambda: self.round(key, Operation((), *name, 1, 0, 0, FOR_EVER_MS, None, part), then))
 
     def forget(self, wanted: Wanted) -> None:
         """Every follower has finished."""
-        operation = Operation((), *wanted.name, 1, 0, 0, FOR_EVER_MS, None, Forget([wanted.name]))
+        operation = Operation((), *wanted.name, 1, 0, 0, FOR_EVER_MS, None, DropCommitRecords([wanted.name]))
         self.send(partial(self.round, wanted.keys[0], operation), is_message=False)
 
     # -- clients
@@ -310,7 +316,7 @@ class Walk:
         self.writers += 1
         return self.writers - 1
 
-    def first_open(self) -> int:
+    def first_incomplete(self) -> int:
         """Return the mark of the session (R23): below it everything was answered."""
         return min([self.writers, *(each.writer + 1 for each in self.wanted.values() if not each.told)])
 
@@ -344,7 +350,7 @@ class Walk:
         content = integer_content(number_of(body) + (1 << self.new_writer() * _DIGIT_BITS))
         base = key.record.version
         stamp = (self.now_ms << 16) + self.writers
-        version: Version = version_eventual(version_sballot(base), stamp, 1)
+        version: Version = version_eventual(version_base_ballot(base), stamp, 1)
         is_absent = version_is_absent(base)
         entry = entry_make(body_pack(version, 0, self.now_ms, content), absent=is_absent)
         if not key.entry or entry_version(entry) > entry_version(key.entry):
@@ -386,7 +392,7 @@ class Walk:
         else:
             at = self.rng.randrange(1, len(coordinator.wanted.keys))
             late = Result(NOT_APPLIED, code="deadline-exceeded")
-            coordinator.tell(partial(coordinator.core.on_intended, at, coordinator.core.run, late))
+            coordinator.tell(partial(coordinator.core.on_prewrite_result, at, coordinator.core.run, late))
 
     def run(self) -> None:
         """Let things happen, and then come to an end."""

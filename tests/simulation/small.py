@@ -16,7 +16,7 @@ CONFIG = replace(local(3), partitions=4)
 VOLATILE = replace(CONFIG, stores={"default": StoreConfig(durability="os")})
 
 
-def world_of(config: Config = CONFIG) -> SimWorld:
+def start_world(config: Config = CONFIG) -> SimWorld:
     """Return a world whose nodes have been started."""
     world = SimWorld(1, config)
     for index in range(len(config.nodes)):
@@ -26,7 +26,7 @@ def world_of(config: Config = CONFIG) -> SimWorld:
 
 def serving(config: Config = CONFIG) -> SimWorld:
     """Return a world whose nodes serve."""
-    world = world_of(config)
+    world = start_world(config)
     world.run(world.serving())
     return world
 

@@ -11,7 +11,7 @@ import pytest
 from simulation.small import inside, run
 
 from kvclient.wire.values import Ballot
-from kvnode.core.model.record import EMPTY_IMAGE, Image
+from kvnode.core.model.record import EMPTY_KEY_STATE, KeyState
 from kvnode.simulation.disks import SimDisk, SimEngine
 from kvnode.simulation.loop import SimLoop
 from kvnode.storage.errors import DamagedRow
@@ -19,8 +19,8 @@ from kvnode.storage.errors import DamagedRow
 A, B = b"\0\0s\0a", b"\0\0s\0b"
 
 
-def image(number: int) -> Image:
-    return EMPTY_IMAGE._replace(promised=Ballot(number.to_bytes(28, "big")))
+def image(number: int) -> KeyState:
+    return EMPTY_KEY_STATE._replace(promised=Ballot(number.to_bytes(28, "big")))
 
 
 class Bench:
@@ -29,7 +29,7 @@ class Bench:
     def __init__(self, seed: int = 0) -> None:
         self.loop = SimLoop(Random(seed))  # type: ignore[abstract]  # what it lacks raises
         self.disk = SimDisk(0, Random(seed))
-        self.life = self.loop.new_life("node", Random(seed))
+        self.life = self.loop.new_process("node", Random(seed))
         self.engine = SimEngine(self.loop, self.life, self.disk, pytest.fail)
         self.done: list[str] = []
         self.close = self.loop.dispose
@@ -38,7 +38,9 @@ class Bench:
         self.loop.run(self.life, main)
 
     def put(self, key: bytes, number: int, *, sync: bool = True) -> None:
-        self.engine.put(key, image(number), sync=sync, then=lambda: self.done.append(f"{key[-1:].decode()}{number}"))
+        self.engine.put(
+            key, image(number), sync=sync, callback=lambda: self.done.append(f"{key[-1:].decode()}{number}")
+        )
 
 
 @inside(Bench)
@@ -107,7 +109,7 @@ def test_a_group_that_was_being_synced_when_power_failed_is_there_as_a_whole_or_
         assert bench.engine.load(A) == bench.engine.load(B)
         outcomes.add(bench.engine.load(A))
 
-    outcomes: set[Image | None] = set()
+    outcomes: set[KeyState | None] = set()
     for bench in map(Bench, range(20)):
         run(bench, main(bench))
     assert outcomes == {None, image(1)}
@@ -119,7 +121,7 @@ async def test_listeners_hear_what_is_written_and_what_is_durable_and_of_no_meta
     durable: list[int] = []
     bench.disk.on_written = lambda _, key, image: written.append(image.promised[-1])
     bench.disk.on_durable = lambda _, key, image: durable.append(image.promised[-1])
-    bench.engine.put_meta("m", b"1", sync=True, then=None)
+    bench.engine.put_meta("m", b"1", sync=True, callback=None)
     for number, sync in ((1, False), (2, False), (3, True), (4, False), (5, False)):
         bench.put(A, number, sync=sync)
         await asyncio.sleep(1)

@@ -130,7 +130,7 @@ async def test_a_restarted_node_votes_and_serves_only_after_the_others_could_ref
     key = host.node.view.of(b"default\0k").prefix + b"default\0k"
     early, late = Call(7, index=1), Call(8, index=1)
     host.node.on_batch(early, [m.Read(7, 1, key, 0)])
-    assert (early.answer.number, early.answer.code) == (7, "not-connected")
+    assert (early.reply.number, early.reply.code) == (7, "not-connected")
     await world.serving(0)
     assert 900 < world.now_ms - began_ms < 1500
     host.node.on_batch(late, [m.Read(8, 1, key, 0)])

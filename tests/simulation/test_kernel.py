@@ -19,11 +19,11 @@ class Bench:
 
     def __init__(self, seed: int = 0, *, fifo: bool = True) -> None:
         self.loop = SimLoop(Random(seed), fifo=fifo)  # type: ignore[abstract]  # what it lacks raises
-        self.life = self.new_life("main")
+        self.life = self.new_process("main")
         self.close = self.loop.dispose
 
-    def new_life(self, name: str) -> Life:
-        return self.loop.new_life(name, Random(name))
+    def new_process(self, name: str) -> Life:
+        return self.loop.new_process(name, Random(name))
 
     def run(self, main: Coroutine[Any, Any, Any]) -> Any:
         return self.loop.run(self.life, main)
@@ -54,7 +54,7 @@ def test_calls_of_one_life_run_in_their_order_or_in_one_that_the_seed_decides() 
 async def test_lives_take_turns_at_random_even_in_fifo_order(bench: Bench) -> None:
     seen: list[str] = []
     for name in "ab":
-        life = bench.new_life(name)
+        life = bench.new_process(name)
         for _ in range(10):
             bench.loop.post(life, 0.0, seen.append, name)
     await asyncio.sleep(1)
@@ -66,7 +66,7 @@ async def test_lives_take_turns_at_random_even_in_fifo_order(bench: Bench) -> No
 
 @inside(Bench)
 async def test_what_a_life_makes_belongs_to_it_also_when_another_wakes_it(bench: Bench) -> None:
-    other = bench.new_life("other")
+    other = bench.new_process("other")
     future = bench.loop.create_future()
     lives: list[Life] = []
 
@@ -86,7 +86,7 @@ async def test_what_a_life_makes_belongs_to_it_also_when_another_wakes_it(bench:
 
 @inside(Bench)
 async def test_a_killed_life_runs_no_finally_and_takes_no_further_step(bench: Bench) -> None:
-    other = bench.new_life("other")
+    other = bench.new_process("other")
     seen: list[str] = []
 
     async def hold() -> None:
@@ -113,7 +113,7 @@ async def test_a_killed_life_runs_no_finally_and_takes_no_further_step(bench: Be
 
 def calls_before_a_crash_at(microseconds: int) -> int:
     bench = Bench()
-    other, kernel = bench.new_life("other"), bench.loop.kernel
+    other, kernel = bench.new_process("other"), bench.loop.kernel
     seen: list[int] = []
     for number in range(20):
         bench.loop.post(other, EPOCH_S + 1, seen.append, number)

@@ -9,7 +9,7 @@ from simulation.small import CONFIG, inside, serving
 
 import kvclient
 from kvclient.wire import messages as m
-from kvnode.bulk.backup import survey
+from kvnode.bulk.backup import scan_all
 from kvnode.cluster.view import RING_PREFIX
 from kvnode.config import StoreConfig, local
 from kvnode.core import membership
@@ -26,7 +26,7 @@ async def test_a_node_that_is_killed_while_it_leaves_goes_on_with_that(world: Si
         for number in range(40):
             await kv.put(str(number), "v")
         link = next(link for link in kv._cluster.links.values() if link.is_open)
-        await link.ask(m.Change(0, "leave", leaver.name, "", 0, b""), world.loop.now_s + 8.0)
+        await link.send_request(m.ChangeMembership(0, "leave", leaver.name, "", 0, b""), world.loop.now_s + 8.0)
         while leaver.node.state != "leaving":
             await asyncio.sleep(0.001)
         world.crash(leaver.index)
@@ -39,8 +39,10 @@ async def test_a_node_that_is_killed_while_it_leaves_goes_on_with_that(world: Si
 
 async def _change_quorums(world: SimWorld, quorums: Quorums, *, until_epoch: int = 3) -> None:
     """Return as soon as the nodes are so far: clients hear of it up to a second later."""
-    epoch = membership.bound(world.hosts[0].node.view.membership, {host.name: host.node_id for host in world.hosts})
-    joint = membership.begin(epoch, epoch.ring._replace(stores={"default": quorums}), {})
+    epoch = membership.bind_node_ids(
+        world.hosts[0].node.view.membership, {host.name: host.node_id for host in world.hosts}
+    )
+    joint = membership.begin_change(epoch, epoch.ring._replace(stores={"default": quorums}), {})
     for host in world.hosts:
         world.loop.call_soon(host.node.epochs.take, joint, context=host.life.context)
     while any(host.node.view.epoch < until_epoch for host in world.hosts):
@@ -89,4 +91,4 @@ async def test_a_backup_does_not_wait_again_and_again_for_a_node_that_is_alone_i
         await _change_quorums(world, Quorums(3, 2, 2), until_epoch=2)
         _cut(world, *world.hosts)
         async with asyncio.timeout(15):  # of virtual time
-            assert (await survey(kv, "backup", 0.5))["default"].keys == 200
+            assert (await scan_all(kv, "backup", 0.5))["default"].keys == 200

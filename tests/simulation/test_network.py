@@ -56,14 +56,14 @@ class Pair:
     def __init__(self, seed: int = 0) -> None:
         self.loop = SimLoop(Random(seed))  # type: ignore[abstract]  # what it lacks raises
         self.network = self.loop.network = SimNetwork(self.loop, Random(seed), {ADDRESS: "b"})
-        self.lives = {name: self.loop.new_life(name, Random(name)) for name in "ab"}
+        self.processes = {name: self.loop.new_process(name, Random(name)) for name in "ab"}
         self.there, self.back = self.network.wire("a", "b"), self.network.wire("b", "a")
         self.accepted: list[End] = []
-        self.listen(self.lives["b"])
+        self.listen(self.processes["b"])
         self.close = self.loop.dispose
 
     def run(self, main: Coroutine[Any, Any, None]) -> None:
-        self.loop.run(self.lives["a"], main)
+        self.loop.run(self.processes["a"], main)
 
     def listen(self, life: Life) -> None:
         def accept() -> End:
@@ -82,8 +82,8 @@ class Pair:
 
     def kill(self, *, silently: bool) -> None:
         """Kill the process that listens."""
-        self.loop.kill(self.lives["b"])
-        self.network.on_death(self.lives["b"], silently=silently)
+        self.loop.kill(self.processes["b"])
+        self.network.on_process_exit(self.processes["b"], silently=silently)
 
 
 # -- making one
@@ -191,11 +191,11 @@ async def test_who_does_not_read_makes_the_writer_pause_and_resume(pair: Pair) -
 @inside(Pair)
 async def test_a_paused_process_does_not_read(pair: Pair) -> None:
     dialled, accepted = await pair.dial()
-    pair.loop.pause(pair.lives["b"])
+    pair.loop.pause(pair.processes["b"])
     dialled.transport.write(bytes(2 * SOCKET_BYTES))
     await asyncio.sleep(1)
     assert dialled.events == ["pause"]
-    pair.loop.resume(pair.lives["b"])
+    pair.loop.resume(pair.processes["b"])
     await asyncio.sleep(1)
     assert dialled.events == ["pause", "resume"]
     assert len(accepted.received) == 2 * SOCKET_BYTES
@@ -286,7 +286,7 @@ async def test_a_machine_that_is_off_says_nothing_until_it_is_on_again(pair: Pai
     await asyncio.sleep(100)
     assert dialled.events == []
     assert not dialling.done()
-    reborn = pair.loop.new_life("b", Random(1))
+    reborn = pair.loop.new_process("b", Random(1))
     pair.network.on_birth(reborn)
     pair.listen(reborn)
     await asyncio.sleep(1)

@@ -19,7 +19,7 @@ from scripts.harness.simulator.swarm import draw
 
 ROOT = Path(__file__).resolve().parents[2]
 SEEDS = (1, 6, 9, 22)
-MISTAKE = "one_acknowledgement_is_enough"
+MISTAKE = "accept_quorum_is_one"
 
 
 def digests_elsewhere(hash_seed: str) -> list[str]:
@@ -71,5 +71,5 @@ def test_a_failure_is_made_smaller_and_explained() -> None:
 def test_who_listens_changes_nothing() -> None:
     scenario = draw(SEEDS[1])
     heard: list[tuple[object, ...]] = []
-    assert run(scenario, lambda *facts: heard.append(facts)).digest == run(scenario).digest
+    assert run(scenario, lambda *stats: heard.append(stats)).digest == run(scenario).digest
     assert heard

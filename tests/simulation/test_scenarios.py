@@ -8,7 +8,7 @@ from collections import Counter
 import pytest
 
 from kvclient.wire.values import NO_BALLOT, Ballot, body_pack
-from kvnode.core.model.record import EMPTY_IMAGE, Record, entry_make
+from kvnode.core.model.record import EMPTY_KEY_STATE, Record, entry_make
 from kvnode.core.model.version import ballot_make, version_eventual, version_strong
 from scripts.harness.simulator.faults import KINDS, LASTING, Weather, weather_of
 from scripts.harness.simulator.nemesis import BLOWS
@@ -104,7 +104,7 @@ def test_two_records_with_one_ballot_are_seen() -> None:
     oracle = Oracle(2)
     ballot, one = accepted(b"\0one", 1)
     _, other = accepted(b"\0other", 1)
-    image = EMPTY_IMAGE._replace(promised=ballot, accepted_ballot=ballot, accepted=one)
+    image = EMPTY_KEY_STATE._replace(promised=ballot, accepted_ballot=ballot, accepted=one)
     oracle.on_durable(0, KEY, image)
     with pytest.raises(Violation, match="two records with one ballot"):
         oracle.on_durable(1, KEY, image._replace(accepted=other))
@@ -113,8 +113,8 @@ def test_two_records_with_one_ballot_are_seen() -> None:
 def test_what_is_committed_must_be_chosen() -> None:
     oracle = Oracle(2)
     ballot, record = accepted(b"\0one", 1)
-    held = EMPTY_IMAGE._replace(promised=ballot, accepted_ballot=ballot, accepted=record)
-    marked = EMPTY_IMAGE._replace(promised=ballot, committed_ballot=ballot, committed=record)
+    held = EMPTY_KEY_STATE._replace(promised=ballot, accepted_ballot=ballot, accepted=record)
+    marked = EMPTY_KEY_STATE._replace(promised=ballot, committed_ballot=ballot, committed=record)
     oracle.on_durable(0, KEY, held)
     with pytest.raises(Violation, match="never chosen"):
         oracle.on_durable(2, KEY, marked)
@@ -129,7 +129,7 @@ def test_a_replica_is_held_to_its_promises_for_ever() -> None:
     high, _ = accepted(b"\0high", 2)
     oracle.on_promised(0, KEY, high)
     with pytest.raises(Violation, match="accepted below a promise"):
-        oracle.on_durable(0, KEY, EMPTY_IMAGE._replace(promised=low, accepted_ballot=low, accepted=record))
+        oracle.on_durable(0, KEY, EMPTY_KEY_STATE._replace(promised=low, accepted_ballot=low, accepted=record))
     with pytest.raises(Violation, match="a promise was forgotten"):
         oracle.on_start(0, low)
     oracle.on_start(0, high)
@@ -138,7 +138,7 @@ def test_a_replica_is_held_to_its_promises_for_ever() -> None:
 def test_a_dead_proposal_must_not_be_shown() -> None:
     oracle = Oracle(2)
     ballot, record = accepted(b"\0one", 1)
-    oracle.on_durable(0, KEY, EMPTY_IMAGE._replace(promised=ballot, accepted_ballot=ballot, accepted=record))
+    oracle.on_durable(0, KEY, EMPTY_KEY_STATE._replace(promised=ballot, accepted_ballot=ballot, accepted=record))
     with pytest.raises(Violation, match="not chosen"):
         oracle.answered_shown(KEY, record.version, is_strong=True)
 
@@ -147,7 +147,7 @@ def test_an_eventual_write_is_lost_only_with_every_disk_that_ever_had_it() -> No
     """Section 3: it is durable on W disks, and may go with all of them before it has spread."""
     oracle = Oracle(2)
     version = version_eventual(NO_BALLOT, 1000 << 16, 1)
-    held = EMPTY_IMAGE._replace(
+    held = EMPTY_KEY_STATE._replace(
         promised=ballot_make(1, 1, 1, 1), overlay=entry_make(body_pack(version, 0, 0, b"\0one"), absent=True)
     )
     assert not oracle.is_lost(KEY, version, 0b111)

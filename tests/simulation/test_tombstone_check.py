@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvclient.wire.values import Ballot, body_pack
-from kvnode.core.model.record import EMPTY_IMAGE, Image, Record
+from kvnode.core.model.record import EMPTY_KEY_STATE, KeyState, Record
 from kvnode.core.model.version import ballot_make, version_strong
 from scripts.harness.simulator.oracle import Oracle
 from scripts.harness.simulator.swarm import NO_BIAS, draw
@@ -29,7 +29,7 @@ class Cemetery:
             for replica in REPLICAS:
                 self.write(replica, image)
 
-    def write(self, replica: int, image: Image) -> None:
+    def write(self, replica: int, image: KeyState) -> None:
         """Let a replica's disk sync a row."""
         self.oracle.on_durable(replica, KEY, image)
 
@@ -44,16 +44,16 @@ class Cemetery:
             self.write(replica, self.settled)
 
 
-def committed(number: int, content: bytes) -> Image:
+def committed(number: int, content: bytes) -> KeyState:
     """Return a row with a chosen record."""
     ballot = ballot_make(number << 32, 1, 1, number)
     record = Record(body_pack(version_strong(ballot, 0), 0, 0, content), b"")
-    return EMPTY_IMAGE._replace(promised=ballot, committed_ballot=ballot, committed=record)
+    return EMPTY_KEY_STATE._replace(promised=ballot, committed_ballot=ballot, committed=record)
 
 
-def accepted_of(image: Image) -> Image:
+def accepted_of(image: KeyState) -> KeyState:
     """Return the row in which the record was proposed."""
-    return EMPTY_IMAGE._replace(
+    return EMPTY_KEY_STATE._replace(
         promised=image.promised, accepted_ballot=image.committed_ballot, accepted=image.committed
     )
 
@@ -62,7 +62,7 @@ def test_what_all_have_settled_may_go() -> None:
     cemetery = Cemetery()
     cemetery.bury()
     for replica in REPLICAS:
-        cemetery.write(replica, EMPTY_IMAGE)
+        cemetery.write(replica, EMPTY_KEY_STATE)
     assert cemetery.oracle.graves.count == 3
 
 
@@ -82,14 +82,14 @@ def test_all_must_have_settled_it() -> None:
     cemetery = Cemetery()
     cemetery.bury(settled=2)
     with pytest.raises(Violation, match="removed before all had settled it"):
-        cemetery.write(0, EMPTY_IMAGE)
+        cemetery.write(0, EMPTY_KEY_STATE)
 
 
 @pytest.mark.parametrize("what", ["old", "tombstone"])
 def test_nothing_older_comes_back_nor_does_the_tombstone(what: str) -> None:
     cemetery = Cemetery()
     cemetery.bury()
-    cemetery.write(0, EMPTY_IMAGE)
+    cemetery.write(0, EMPTY_KEY_STATE)
     with pytest.raises(Violation, match="what was purged came back"):
         cemetery.write(0, getattr(cemetery, what))
 
@@ -97,14 +97,14 @@ def test_nothing_older_comes_back_nor_does_the_tombstone(what: str) -> None:
 def test_a_removal_may_be_hidden_by_a_later_row_of_its_group() -> None:
     cemetery = Cemetery()
     cemetery.bury()
-    cemetery.write(0, committed(3, b"")._replace(committed_ballot=Ballot(b""), committed=EMPTY_IMAGE.committed))
+    cemetery.write(0, committed(3, b"")._replace(committed_ballot=Ballot(b""), committed=EMPTY_KEY_STATE.committed))
     assert cemetery.oracle.graves.count == 1
 
 
 def test_a_floor_covers_what_was_promised() -> None:
     cemetery = Cemetery()
     cemetery.bury()
-    cemetery.write(0, EMPTY_IMAGE)
+    cemetery.write(0, EMPTY_KEY_STATE)
     tombstone, later = cemetery.tombstone.committed_ballot, committed(3, b"").committed_ballot
     cemetery.oracle.on_removed(0, KEY, later, later)
     with pytest.raises(Violation, match="a floor lies too low"):

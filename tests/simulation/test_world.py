@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-from simulation.small import CONFIG, inside, put, read, run, serving, world_of
+from simulation.small import CONFIG, inside, put, read, run, serving, start_world
 
 import kvclient
 from kvnode.simulation.loop import SimDefect
@@ -73,9 +73,9 @@ async def test_a_partitioned_minority_does_not_serve_strongly_until_it_is_healed
 
 
 def test_what_happens_and_what_nodes_log_is_told_to_who_listens(capfd: pytest.CaptureFixture[str]) -> None:
-    world = world_of()
+    world = start_world()
     told: list[tuple[str, ...]] = []
-    world.on_event = lambda *facts: told.append(facts)
+    world.on_event = lambda *stats: told.append(stats)
 
     async def main() -> None:
         await world.serving()
@@ -84,7 +84,7 @@ def test_what_happens_and_what_nodes_log_is_told_to_who_listens(capfd: pytest.Ca
 
     run(world, main())
     assert ("crash", "n1") in [(kind, name) for kind, _, name, *_ in told]
-    assert any(kind == "log" and facts[0] == "n2" and "n1 is down" in facts[1] for kind, _, *facts in told)
+    assert any(kind == "log" and stats[0] == "n2" and "n1 is down" in stats[1] for kind, _, *stats in told)
     assert capfd.readouterr().err == ""
 
 
@@ -115,7 +115,7 @@ async def test_a_client_is_killed_in_the_middle_of_a_call_without_a_word(world: 
 
 
 def test_what_a_client_raises_ends_the_run_if_nobody_asks_for_it() -> None:
-    world = world_of()
+    world = start_world()
 
     async def client() -> None:
         raise LookupError("the client's own")

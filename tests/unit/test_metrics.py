@@ -67,7 +67,7 @@ def test_a_busy_node_samples_few_requests_fairly_and_a_quiet_one_all(period: int
     assert sum(statistics.queued.counts) == pytest.approx(90_000, rel=0.01)
     assert [rate for _, rate in statistics.hot.rates(clock.now_s)] == pytest.approx([10_000 / period] * period, rel=0.3)
     clock.now_s += 2
-    statistics.on_sweep(clock.now_s, 0.0)
+    statistics.on_tick(clock.now_s, 0.0)
     assert samples(500, 20) == 500
 
 

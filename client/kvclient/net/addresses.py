@@ -35,7 +35,7 @@ class Seeds(NamedTuple):
     ca: str = ""
 
 
-def seeds_of(where: str | os.PathLike[str] | Iterable[str]) -> Seeds:
+def parse_seeds(where: str | os.PathLike[str] | Iterable[str]) -> Seeds:
     """Return what `where` names: "host:port", several with commas, an iterable of them, or a path to cluster.toml.
 
     Raises InvalidRequest for what is no address and ConfigError for what is wrong in the file.

@@ -32,7 +32,7 @@ from kvclient.wire import frames
 from kvclient.wire import messages as m
 
 
-class Silence(Enum):
+class NoReply(Enum):
     """What this side answers in the place of a node that does not."""
 
     UNSENT = "the connection was gone before the request left: it cannot have had any effect"
@@ -40,14 +40,33 @@ class Silence(Enum):
     EXPIRED = "the request left, and no answer came before its deadline"
 
 
-UNSENT: Final = Silence.UNSENT
-LOST: Final = Silence.LOST
-EXPIRED: Final = Silence.EXPIRED
-Answer = (
-    m.Item | m.Applied | m.Conflict | m.Committed | m.ConflictAt | m.Failed | m.Result | m.Stamped | m.Page | Silence
+UNSENT: Final = NoReply.UNSENT
+LOST: Final = NoReply.LOST
+EXPIRED: Final = NoReply.EXPIRED
+Reply = (
+    m.ItemReply
+    | m.Applied
+    | m.Conflict
+    | m.Committed
+    | m.ConflictAt
+    | m.Failed
+    | m.Result
+    | m.TimestampReply
+    | m.Page
+    | NoReply
 )
-Request = (
-    m.Get | m.Mutate | m.Write | m.Stamp | m.Merge | m.Scan | m.Status | m.Explain | m.Compare | m.SessionGet | m.Watch
+ClientRequest = (
+    m.Get
+    | m.Mutate
+    | m.Write
+    | m.GetTimestamp
+    | m.Merge
+    | m.Scan
+    | m.Status
+    | m.Explain
+    | m.AntiEntropyRequest
+    | m.SessionGet
+    | m.Watch
 )
 
 WELCOME_BYTES_MAX: Final = 4 * 1024 * 1024
@@ -67,15 +86,15 @@ _LATELY_TICKS: Final = 40
 BURST: Final = 4096
 """So many requests may be asked again, whatever else is refused: as many as are on their way at once."""
 _SWEEP_MIN_S: Final = 0.005
-_read: Final = m.reader(m.GREETINGS, m.HEARTBEATS, m.CLIENT_ANSWERS)
+_read: Final = m.reader(m.HANDSHAKES, m.HEARTBEATS, m.CLIENT_REPLIES)
 _NOTHING: Final = frozenset[type[m.Message]]()
-_LAST_ANSWERS: Final = frozenset(m.CLIENT_ANSWERS) - {m.Stamped}
+_LAST_ANSWERS: Final = frozenset(m.CLIENT_REPLIES) - {m.TimestampReply}
 """What ends an exchange.  A stamp does not: the write that waits for it follows (`ask`)."""
 _NOBODY: Final[Mapping[str, str]] = {}
 _FULL: Final = f"{OUTBOX_BYTES_MAX} bytes wait to be sent to the node: send less at once"
 
 
-class Link(asyncio.Protocol):
+class NodeConnection(asyncio.Protocol):
     """A connection from HELLO to its end.  Made by `dial.dial`."""
 
     def __init__(
@@ -103,7 +122,7 @@ class Link(asyncio.Protocol):
         self.welcomed: asyncio.Future[dict[str, Any]] = self.loop.create_future()
         self.lost: asyncio.Future[str] = self.loop.create_future()
         """Done with the reason when the connection has ended."""
-        self.on_news: Callable[[dict[str, Any]], None] = lambda facts: None
+        self.on_news: Callable[[dict[str, Any]], None] = lambda stats: None
         """Called with another WELCOME: the set of nodes has changed.  May raise NotConnected if it is unusable."""
         self._has_all_answers = False
         self.was_idle = False
@@ -114,9 +133,9 @@ class Link(asyncio.Protocol):
         self._decoder = frames.Decoder(WELCOME_BYTES_MAX, _read)
         self._frame_bytes_max = WELCOME_BYTES_MAX
         self._transport: asyncio.Transport | None = None
-        self._pending: dict[int, tuple[asyncio.Future[Answer], float, bool, m.Write | None]] = {}
+        self._pending: dict[int, tuple[asyncio.Future[Reply], float, bool, m.Write | None]] = {}
         self._large: dict[int, int] = {}  # exchange -> bytes, of those whose content is large
-        self._out: list[Request] = []
+        self._out: list[ClientRequest] = []
         self._last_id = self._asked_before = 0
         self._is_full = False
         self._sweep_at = inf
@@ -133,15 +152,15 @@ class Link(asyncio.Protocol):
 
     # -- requests
 
-    def ask(
+    def send_request(
         self,
-        message: Request,
+        message: ClientRequest,
         deadline_s: float,
         size: int = 0,
         *,
         patient: bool = False,
         write: m.Write | None = None,
-    ) -> asyncio.Future[Answer]:
+    ) -> asyncio.Future[Reply]:
         """Send a request, number it, and return the future of its answer.
 
         `deadline_s` is loop time.  `size` is the length of a large content.  A `patient` request waits out the node's
@@ -156,7 +175,7 @@ class Link(asyncio.Protocol):
             )
         if self._is_full:
             raise Overloaded(f"{OUTBOX_BYTES_MAX} bytes wait to be sent to {self.name}: send less at once")
-        future: asyncio.Future[Answer] = self.loop.create_future()
+        future: asyncio.Future[Reply] = self.loop.create_future()
         if not self.is_open:
             future.set_result(UNSENT)
             return future
@@ -293,7 +312,7 @@ class Link(asyncio.Protocol):
 
     def _receive_other(self, message: m.Message) -> bool:
         """Take a message that answers no request; return False if nothing more may be received."""
-        if isinstance(message, m.Stamped) and self.is_open:
+        if isinstance(message, m.TimestampReply) and self.is_open:
             self._on_stamp(message)
         elif isinstance(message, m.Pong):
             self._learn_time(message.sent_ns / 1e9, message.time_ms)
@@ -314,7 +333,7 @@ class Link(asyncio.Protocol):
             return False
         return True
 
-    def _on_stamp(self, stamped: m.Stamped) -> None:
+    def _on_stamp(self, stamped: m.TimestampReply) -> None:
         """Send the write that waited for this stamp, unless nobody waits for it any more: then it never was."""
         number = stamped.number
         held = self._pending.pop(number, None)
@@ -333,32 +352,32 @@ class Link(asyncio.Protocol):
             self.loop.call_soon(self._flush)
         self._out.append(write)
 
-    def _welcome(self, facts: dict[str, Any]) -> None:
+    def _welcome(self, stats: dict[str, Any]) -> None:
         try:
-            self._check_welcome(facts)
+            self._check_welcome(stats)
         except (KeyError, TypeError) as error:
             return self._refuse(f"its WELCOME has no usable {error}")
-        limits = facts["limits"]
-        self.name = facts["name"]
-        self.version = facts.get("version", 1)
+        limits = stats["limits"]
+        self.name = stats["name"]
+        self.version = stats.get("version", 1)
         self.in_flight_max = limits["link_requests_max"]
         self._frame_bytes_max = frames.client_frame_bytes_max(limits["value_bytes_max"])
         self._decoder.frame_bytes_max = 4 * limits["value_bytes_max"] + (1 << 20)
-        self._learn_time(self._hello_at, facts["time_ms"])
+        self._learn_time(self._hello_at, stats["time_ms"])
         self.is_open = True
-        self.is_serving = facts["serving"]
-        self.welcomed.set_result(facts)
+        self.is_serving = stats["serving"]
+        self.welcomed.set_result(stats)
         return None
 
-    def _hear_news(self, facts: dict[str, Any]) -> None:
+    def _hear_news(self, stats: dict[str, Any]) -> None:
         try:
-            self._check_welcome(facts)
-            self.is_serving = facts["serving"]
-            self.on_news(facts)
+            self._check_welcome(stats)
+            self.is_serving = stats["serving"]
+            self.on_news(stats)
         except (KeyError, TypeError, NotConnected) as error:
             self._refuse(f"its second WELCOME cannot be used: {error}")
 
-    def _check_welcome(self, facts: dict[str, Any]) -> None:
+    def _check_welcome(self, stats: dict[str, Any]) -> None:
         wanted = {
             **m.WELCOME_FIELDS,
             "nodes": list,
@@ -369,16 +388,16 @@ class Link(asyncio.Protocol):
             "serving": bool,
         }
         for name, kind in wanted.items():
-            if type(facts.get(name)) is not kind:
+            if type(stats.get(name)) is not kind:
                 raise KeyError(name)
-        if type(facts.get("version", 1)) is not int:
+        if type(stats.get("version", 1)) is not int:
             raise KeyError("version")
-        if facts["protocol"] != m.PROTOCOL_VERSION:
-            raise KeyError(f"protocol: it speaks {facts['protocol']}, this client {m.PROTOCOL_VERSION}")
-        if self._cluster and facts["cluster"] != self._cluster:
-            raise KeyError(f"cluster: it is {facts['cluster']!r:.80}, not {self._cluster!r:.80}")
+        if stats["protocol"] != m.PROTOCOL_VERSION:
+            raise KeyError(f"protocol: it speaks {stats['protocol']}, this client {m.PROTOCOL_VERSION}")
+        if self._cluster and stats["cluster"] != self._cluster:
+            raise KeyError(f"cluster: it is {stats['cluster']!r:.80}, not {self._cluster!r:.80}")
         for name in ("value_bytes_max", "timeout_s", "timeout_s_max", "link_requests_max", "scan_page_max"):
-            if type(facts["limits"].get(name)) not in (int, float):
+            if type(stats["limits"].get(name)) not in (int, float):
                 raise KeyError(f"limits.{name}")
 
     def _learn_time(self, sent_at_s: float, server_ms: int) -> None:

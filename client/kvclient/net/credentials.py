@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from kvclient.errors import ConfigError, InvalidRequest
-from kvclient.net.tls import Channel, context_of, role_in
+from kvclient.net.tls import Channel, make_context, role_in
 
 VARIABLES = ("KVNODE_CA", "KVNODE_CERT", "KVNODE_KEY", "KVNODE_TOKEN", "KVNODE_TOKEN_FILE")
 _PEM_EXPECTED = "PEM files are expected, and with a certificate its own key (key=..., KVNODE_KEY), without a password"
@@ -37,7 +37,7 @@ class Credentials(NamedTuple):
     def context(self) -> ssl.SSLContext | None:
         """Return what TLS needs, or None if there is to be none.  Raises ConfigError."""
         try:
-            return context_of(ssl.PROTOCOL_TLS_CLIENT, self.ca, self.cert, self.key) if self.ca else None
+            return make_context(ssl.PROTOCOL_TLS_CLIENT, self.ca, self.cert, self.key) if self.ca else None
         except OSError as error:
             files = ", ".join(filter(None, self[:3]))
             why = _PEM_EXPECTED if isinstance(error, ssl.SSLError) else error.strerror
@@ -46,18 +46,18 @@ class Credentials(NamedTuple):
     def behind(self, inner: asyncio.Protocol) -> asyncio.Protocol:
         """Return what stands between a link and its transport.  Raises ConfigError."""
         context = self.context()
-        return inner if context is None else Channel(inner, context, judge)
+        return inner if context is None else Channel(inner, context, check_node_uri)
 
     @property
-    def greeting(self) -> dict[str, str]:
+    def hello_fields(self) -> dict[str, str]:
         """What HELLO says of them."""
         return {"token": self.token} if self.token else {}
 
 
-NOBODY = Credentials()
+ANONYMOUS = Credentials()
 
 
-def judge(uri: str) -> str:
+def check_node_uri(uri: str) -> str:
     """Return what is wrong with whoever has this URI in his certificate, as the other end of a client's connection."""
     return "" if role_in(uri) == "node" else f"its certificate is that of {uri or 'nobody'}, which is no node"
 

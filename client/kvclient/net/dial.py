@@ -17,7 +17,7 @@ from typing import Any
 
 from kvclient.errors import ConfigError, NotConnected
 from kvclient.net.addresses import Address
-from kvclient.net.connection import Link
+from kvclient.net.connection import NodeConnection
 from kvclient.net.credentials import Credentials
 
 STAGGER_S = 0.25
@@ -26,24 +26,24 @@ STAGGER_S = 0.25
 
 async def dial(
     address: Address, cluster: str, shown: Credentials, timeout_s: float, on_change: Callable[[], None]
-) -> Link:
+) -> NodeConnection:
     """Connect, shake hands, and return the link; `link.welcomed` holds the node's facts.
 
     Raises NotConnected, with a sentence that says what is wrong at this address; `retryable` if that may pass.
     """
     deadline_s = asyncio.get_running_loop().time() + timeout_s
 
-    async def attempt(host: str) -> Link | NotConnected:
+    async def attempt(host: str) -> NodeConnection | NotConnected:
         left_s = max(0.0, deadline_s - asyncio.get_running_loop().time())
         try:
-            link = Link(address, cluster, on_change, shown.greeting)
+            link = NodeConnection(address, cluster, on_change, shown.hello_fields)
             return await _shake_hands(link, shown, host, left_s, timeout_s)
         except NotConnected as error:
             return error
 
     hosts = await _resolve(address, timeout_s)
     outcome = await (attempt(hosts[0]) if len(hosts) == 1 else _race(attempt, hosts))
-    if isinstance(outcome, Link):
+    if isinstance(outcome, NodeConnection):
         return outcome
     raise outcome
 
@@ -70,13 +70,13 @@ async def _resolve(address: Address, timeout_s: float) -> list[str]:
 
 
 async def _race(
-    attempt: Callable[[str], Coroutine[Any, Any, Link | NotConnected]], hosts: list[str]
-) -> Link | NotConnected:
+    attempt: Callable[[str], Coroutine[Any, Any, NodeConnection | NotConnected]], hosts: list[str]
+) -> NodeConnection | NotConnected:
     """Try hosts one after the other, but beside one that is silent; return the first link, or the last failure."""
-    waiting, trying = deque(hosts), set[asyncio.Task[Link | NotConnected]]()
-    outcomes: list[Link | NotConnected] = []
+    waiting, trying = deque(hosts), set[asyncio.Task[NodeConnection | NotConnected]]()
+    outcomes: list[NodeConnection | NotConnected] = []
     async with asyncio.TaskGroup() as group:
-        while (waiting or trying) and not any(isinstance(outcome, Link) for outcome in outcomes):
+        while (waiting or trying) and not any(isinstance(outcome, NodeConnection) for outcome in outcomes):
             if waiting:
                 trying.add(group.create_task(attempt(waiting.popleft())))
             ended, trying = await asyncio.wait(
@@ -85,13 +85,15 @@ async def _race(
             outcomes += [task.result() for task in ended]
         for task in trying:
             task.cancel()
-    links = [outcome for outcome in outcomes if isinstance(outcome, Link)]
+    links = [outcome for outcome in outcomes if isinstance(outcome, NodeConnection)]
     for late in links[1:]:
         late.close("another address of the name was faster")
     return links[0] if links else outcomes[-1]
 
 
-async def _shake_hands(link: Link, shown: Credentials, host: str, left_s: float, timeout_s: float) -> Link:
+async def _shake_hands(
+    link: NodeConnection, shown: Credentials, host: str, left_s: float, timeout_s: float
+) -> NodeConnection:
     """Connect a link to one IP address, of the `timeout_s` that all have within the `left_s` that are left."""
     address, is_through = link.address, False
     try:

@@ -19,14 +19,14 @@ from weakref import WeakValueDictionary
 from kvclient import runtime
 from kvclient.errors import InvalidRequest, NotConnected
 from kvclient.net.addresses import Address, Seeds
-from kvclient.net.connection import TICK_S, Answer, Link
-from kvclient.net.credentials import NOBODY, Credentials
+from kvclient.net.connection import TICK_S, NodeConnection, Reply
+from kvclient.net.credentials import ANONYMOUS, Credentials
 from kvclient.net.dial import dial
 from kvclient.net.routing import Router, Table
 from kvclient.operation_ids import IssuedIds, Series
 from kvclient.options import Options
-from kvclient.state.read_cache import Memory
-from kvclient.state.session import Seen
+from kvclient.state.read_cache import ReadCache
+from kvclient.state.session import SessionVersions
 from kvclient.wire.messages import Result, Status
 
 RECONNECT_MIN_S = 0.05
@@ -48,21 +48,21 @@ PROBE_TICKS = 2
 _log = logging.getLogger(__name__)
 
 
-class Cluster:
+class ConnectionPool:
     """Links, table and series of one client.  Use `await Cluster.open(...)`."""
 
     def __init__(self, seeds: Seeds, connect_timeout_s: float, shown: Credentials) -> None:
         self.seeds, self._shown = seeds, shown
         self.loop = asyncio.get_running_loop()
         self.series = Series()
-        self.seen = Seen()
-        self.memory = Memory(self.loop)
+        self.seen = SessionVersions()
+        self.memory = ReadCache(self.loop)
         self.issued = IssuedIds()
         self.options = Options()
         """The client's defaults, for stores without any of their own."""
         self._router: Router | None = None
         self.is_closed = False
-        self.resting: dict[str, Link] = {}
+        self.resting: dict[str, NodeConnection] = {}
         """Nodes that are not dialled until something is asked, by name, with the connection that they closed."""
         self.turns: WeakValueDictionary[bytes, asyncio.Lock] = WeakValueDictionary()
         """Keys for which transactions of this client have lost a race, by name (`atomically`)."""
@@ -82,8 +82,8 @@ class Cluster:
 
     @classmethod
     async def open(
-        cls, seeds: Seeds, connect_timeout_s: float, shown: Credentials = NOBODY, *, is_patient: bool = True
-    ) -> Cluster:
+        cls, seeds: Seeds, connect_timeout_s: float, shown: Credentials = ANONYMOUS, *, is_patient: bool = True
+    ) -> ConnectionPool:
         """Connect to the first node that answers, then to all nodes that it names, and show each who this is.
 
         Raises NotConnected if none of the seeds could be used in time, naming each with its last reason; at once if no
@@ -112,7 +112,7 @@ class Cluster:
         return self._router
 
     @property
-    def links(self) -> dict[str, Link]:
+    def links(self) -> dict[str, NodeConnection]:
         """The open links by node name."""
         return {} if self._router is None else self._router.links
 
@@ -201,7 +201,7 @@ class Cluster:
         async with asyncio.TaskGroup() as group:
             self._group = group
             for address in self.seeds.addresses:
-                self._keep(address)
+                self._maintain(address)
             group.create_task(self._tend())
             if not ready.done():
                 ready.set_result(None)
@@ -222,7 +222,7 @@ class Cluster:
         while others - set(self._failures) and (left_s := until_s - self.loop.time()) > 0:
             await self.wait_for_change(left_s)
 
-    def _keep(self, address: Address) -> None:
+    def _maintain(self, address: Address) -> None:
         """Keep a link to `address` from now on."""
         if address not in self._keepers and self._group is not None:
             self._keepers[address] = self._group.create_task(self._keeper(address))
@@ -242,7 +242,7 @@ class Cluster:
             backoff_s = min(2 * backoff_s, RECONNECT_MAX_S if self._router is not None else OPENING_MAX_S)
         del self._keepers[address]  # the node has left
 
-    async def _rest(self, ended: Link) -> None:
+    async def _rest(self, ended: NodeConnection) -> None:
         """Wait until this client has something to ask."""
         if self._seekers:
             return
@@ -254,7 +254,7 @@ class Cluster:
         finally:
             self.resting.pop(ended.name, None)
 
-    async def _stay_connected(self, address: Address) -> Link | None:
+    async def _stay_connected(self, address: Address) -> NodeConnection | None:
         """Connect, and return the link when it has ended; None if that node could not be reached."""
         cluster_name = self.seeds.cluster if self._router is None else self.table.cluster
         try:
@@ -289,7 +289,7 @@ class Cluster:
             _log.debug("%r; trying again", str(failure))
         self._tell()
 
-    def _adopt(self, link: Link) -> None:
+    def _adopt(self, link: NodeConnection) -> None:
         """Use a new link, and what its node says about the cluster.  Raises NotConnected if that is unusable."""
         if self._router is None:
             self._router = Router(Table(link.welcomed.result()))
@@ -297,18 +297,18 @@ class Cluster:
         link.on_news = self._follow
         self._follow(link.welcomed.result())
 
-    def _follow(self, facts: dict[str, Any]) -> None:
+    def _follow(self, stats: dict[str, Any]) -> None:
         """Go by what a node says about the cluster, unless that is older than what is known.  Raises NotConnected.
 
         A node that has left keeps its link until it has answered what it was asked.
         """
-        table = Table(facts)
+        table = Table(stats)
         if table.epoch >= self.table.epoch:
             self.router.table = table
         self.on_change()
         for name, address in zip(self.table.names, self.table.addresses, strict=True):
             if name not in self.links:
-                self._keep(address)
+                self._maintain(address)
 
     async def _tend(self) -> None:
         """Look after silent links, and ask nodes that do not serve whether they do now."""
@@ -323,11 +323,11 @@ class Cluster:
                 if ticks % PROBE_TICKS == 0 and link.is_open and not link.is_serving:
                     self._probe(link)
 
-    def _probe(self, link: Link) -> None:
-        def judge(future: asyncio.Future[Answer]) -> None:
+    def _probe(self, link: NodeConnection) -> None:
+        def judge(future: asyncio.Future[Reply]) -> None:
             answer = None if future.cancelled() else future.result()
-            if isinstance(answer, Result) and answer.facts.get("state") == "serving":
+            if isinstance(answer, Result) and answer.stats.get("state") == "serving":
                 link.note_serving(True)
 
         if link.in_flight < link.in_flight_max:
-            link.ask(Status(0), self.loop.time() + PROBE_TICKS * TICK_S).add_done_callback(judge)
+            link.send_request(Status(0), self.loop.time() + PROBE_TICKS * TICK_S).add_done_callback(judge)

@@ -14,8 +14,8 @@ from xxhash import xxh3_64_intdigest
 
 from kvclient.errors import NotConnected
 from kvclient.net.addresses import Address
-from kvclient.net.connection import Link
-from kvclient.options import StoreSettings, settings_of
+from kvclient.net.connection import NodeConnection
+from kvclient.options import StoreSettings, parse_settings
 from kvclient.wire.messages import VERSION
 
 
@@ -38,7 +38,7 @@ class Table:
             self.names = tuple(str(name) for name, _, _ in welcome["nodes"])
             self.addresses = tuple(Address(str(host), int(port)) for _, host, port in welcome["nodes"])
             fits = set(range(len(self.names))).issuperset(chain.from_iterable(self.preference))
-            self._stores = {name: settings_of(facts) for name, facts in welcome["stores"].items()}
+            self._stores = {name: parse_settings(stats) for name, stats in welcome["stores"].items()}
         except (TypeError, ValueError, AttributeError) as error:
             raise NotConnected(f"node {welcome['name']} describes its cluster in no usable way: {error}") from error
         if not fits or len(self.preference) != self.partitions or not self.partitions:
@@ -75,12 +75,12 @@ class Router:
 
     def __init__(self, table: Table) -> None:
         self.table = table
-        self.links: dict[str, Link] = {}
+        self.links: dict[str, NodeConnection] = {}
         """Open links by node name."""
         self.version = 1
         """What every connected node understands (`messages.VERSION`)."""
         self._partitions = table.partitions
-        self._best: list[Link | None] = [None] * table.partitions
+        self._best: list[NodeConnection | None] = [None] * table.partitions
 
     def refresh(self) -> None:
         """Compute the best links again.  Call it when a link or the table has changed."""
@@ -99,11 +99,11 @@ class Router:
                 f"{' and '.join(old)} cannot do this yet, so nothing was sent: upgrade the whole cluster"
             )
 
-    def pick(self, name: bytes) -> Link | None:
+    def pick(self, name: bytes) -> NodeConnection | None:
         """Return the link for a request on `name`, or None if no node serves."""
         return self._best[xxh3_64_intdigest(name) % self._partitions]
 
-    def owners(self, partition: int, copies: int | None = None) -> list[Link]:
+    def owners(self, partition: int, copies: int | None = None) -> list[NodeConnection]:
         """Return the usable links to the owners of a partition, best first: of `copies`, or with some fallbacks."""
         names = self.table.names
         order = self.table.preference[partition][:copies]
@@ -113,15 +113,15 @@ class Router:
         """Return whether there is a usable link to a node that holds a copy of `name`."""
         return bool(self.owners(self.table.partition(name), self.table.copies(name)))
 
-    def idlest(self, name: bytes) -> Link | None:
+    def idlest(self, name: bytes) -> NodeConnection | None:
         """Return the link to the owner of `name` with the fewest requests of this client in flight."""
         owners = self.owners(self.table.partition(name), self.table.copies(name))
         return min(owners, key=lambda link: link.in_flight, default=None)
 
-    def others(self) -> list[Link]:
+    def others(self) -> list[NodeConnection]:
         """Return every usable link."""
         return [link for link in self.links.values() if link.is_usable]
 
-    def _usable(self, name: str) -> Link | None:
+    def _usable(self, name: str) -> NodeConnection | None:
         link = self.links.get(name)
         return link if link is not None and link.is_usable else None

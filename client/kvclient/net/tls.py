@@ -28,12 +28,12 @@ class TlsError(ConnectionError):
     """The two sides do not come together; the text is a clause about the other one."""
 
 
-def uri_of(cluster: str, role: str, name: str) -> str:
+def make_uri(cluster: str, role: str, name: str) -> str:
     """Return how a certificate names a node or a user of a cluster."""
     return f"kvnode://{quote(cluster, safe='')}/{role}/{name}"
 
 
-def uri_in(certificate: Mapping[str, Any] | None) -> str:
+def certificate_uri(certificate: Mapping[str, Any] | None) -> str:
     """Return whose a verified certificate is, as `uri_of` says it; "" if there is none, or it is nobody's of ours."""
     names = (certificate or {}).get("subjectAltName", ())
     return next((text for kind, text in names if kind == "URI" and text.startswith("kvnode://")), "")
@@ -44,7 +44,7 @@ def role_in(uri: str) -> str:
     return (uri.split("/") + [""] * 4)[3]
 
 
-def context_of(role: int, ca: str, cert: str = "", key: str = "") -> ssl.SSLContext:
+def make_context(role: int, ca: str, cert: str = "", key: str = "") -> ssl.SSLContext:
     """Return what one side of a link needs, from the paths of PEM files.  Raises OSError, of which SSLError is one."""
     context = ssl.SSLContext(role)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
@@ -80,11 +80,11 @@ class Channel(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Begin the handshake; asyncio calls this."""
-        self.stand_before(transport)
+        self.attach(transport)
         self._protocol.connection_made(cast(asyncio.Transport, self))
         self._shake_hands()
 
-    def stand_before(self, transport: asyncio.BaseTransport) -> None:
+    def attach(self, transport: asyncio.BaseTransport) -> None:
         """Pass on to a transport what has nothing to do with TLS."""
         self._transport = transport = cast(asyncio.Transport, transport)
         self.get_write_buffer_size = transport.get_write_buffer_size
@@ -139,7 +139,7 @@ class Channel(asyncio.Protocol):
         except ssl.SSLZeroReturnError:  # the other side has said that nothing follows
             self._transport.close()
         except ssl.SSLError as error:
-            self._fail(trouble_of(error))
+            self._fail(describe_error(error))
         self._send_own()
         return parts[0] if len(parts) == 1 else b"".join(parts)
 
@@ -149,9 +149,9 @@ class Channel(asyncio.Protocol):
         except ssl.SSLWantReadError:
             pass
         except ssl.SSLError as error:
-            self._fail(trouble_of(error))
+            self._fail(describe_error(error))
         else:
-            complaint = self._judge(uri_in(self._tls.getpeercert()))
+            complaint = self._judge(certificate_uri(self._tls.getpeercert()))
             self._is_through = not complaint
             if complaint:
                 self._fail(complaint)
@@ -177,7 +177,7 @@ class Channel(asyncio.Protocol):
         self._transport.close()
 
 
-def trouble_of(error: ssl.SSLError) -> str:
+def describe_error(error: ssl.SSLError) -> str:
     """Return in words what is wrong with the other side."""
     reason = error.reason or str(error)
     if isinstance(error, ssl.SSLCertVerificationError):

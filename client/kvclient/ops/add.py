@@ -8,8 +8,8 @@ from __future__ import annotations
 from typing import Any, Final, cast
 
 from kvclient.errors import InvalidRequest, OperationRefused
-from kvclient.item import Item, content_of
-from kvclient.wire.integers import INTEGER_MAX, INTEGER_MIN, integer_of, operand_pack
+from kvclient.item import Item, item_content
+from kvclient.wire.integers import INTEGER_MAX, INTEGER_MIN, operand_pack, parse_integer
 
 VERSION: Final = 2
 """What a node must understand (`messages.VERSION`)."""
@@ -28,7 +28,7 @@ def operand_of(amount: object, least: int | None) -> bytes:
 def refusal(amount: Any, least: int | None, current: Item | None) -> OperationRefused:
     """Return what a refused add raises, with the item that stands there."""
     stands = "nothing" if current is None else (current.text or repr(current.raw))[:80]
-    number = integer_of(content_of(current))
+    number = parse_integer(item_content(current))
     if number is None:
         why = "which is no integer of 64 bits: put one there, or use another key"
     else:

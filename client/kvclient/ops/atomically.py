@@ -22,22 +22,22 @@ from typing import Any, Final, TypeVar
 
 from kvclient import runtime
 from kvclient.errors import DeadlineExceeded, EtagMismatch, InvalidRequest, KvError, OutcomeUnknown
-from kvclient.item import Item, item_of_body
-from kvclient.net.pool import Cluster
+from kvclient.item import Item, item_from_body
+from kvclient.net.pool import ConnectionPool
 from kvclient.ops import retry
 from kvclient.ops import transact as transactions
 from kvclient.ops.batch import each, several
-from kvclient.ops.transact import Part, Step
+from kvclient.ops.transact import KeySteps, Step
 from kvclient.ops.update import RACE_PAUSE_S
 from kvclient.options import Ttl
-from kvclient.state.session import Seen
+from kvclient.state.session import SessionVersions
 from kvclient.transaction import Delete, Operation, Put
 from kvclient.wire.messages import CHECK_ABSENT, CHECK_ETAG, CHECK_NONE, KEEP, Get
 from kvclient.wire.values import NO_VERSION, body_version
 
 Key = TypeVar("Key")
 Found = TypeVar("Found")
-PartOf = Callable[[Any, Sequence[Operation]], Part]
+PartOf = Callable[[Any, Sequence[Operation]], KeySteps]
 """Of a key, as its caller names it, and what is done there."""
 Read = Callable[[bytes], Awaitable[bytes]]
 _NO_STEP: Final[Step] = KEEP, CHECK_NONE, "", b"", 0
@@ -48,7 +48,7 @@ class _Touched:
 
     __slots__ = ("body", "is_checked", "part")
 
-    def __init__(self, part: Part, body: bytes | None = None) -> None:
+    def __init__(self, part: KeySteps, body: bytes | None = None) -> None:
         self.part = part
         """What was written there last, if anything."""
         self.body = body
@@ -61,15 +61,15 @@ class _Touched:
         """What the function is shown."""
         written = self.part.stands
         if written is None:
-            return item_of_body(self.part.key, self.body or b"")
+            return item_from_body(self.part.key, self.body or b"")
         return Item(self.part.key, NO_VERSION, written.content, 0, 0) if written.content else None
 
     @property
-    def sent(self) -> Part:
+    def sent(self) -> KeySteps:
         """What is done there in the end."""
         action, check, etag, content, ttl_ms = self.part.steps[0] if self.part.steps else _NO_STEP
         if self.is_checked:
-            read = item_of_body(self.part.key, self.body or b"")
+            read = item_from_body(self.part.key, self.body or b"")
             check, etag = (CHECK_ABSENT, "") if read is None else (CHECK_ETAG, read.etag)
         return self.part._replace(steps=[(action, check, etag, content, ttl_ms)])
 
@@ -126,16 +126,16 @@ class Transaction:
         part = self._part(key, operation)
         self._run.setdefault(part.name, _Touched(part)).part = part
 
-    def _part(self, key: Any, *operations: Operation) -> Part:
+    def _part(self, key: Any, *operations: Operation) -> KeySteps:
         if self._run.is_over:
             raise InvalidRequest("this transaction has ended: read and write only while its function runs")
         return self._part_of(key if self._store is None else (self._store, key), operations)
 
 
-class Tries:
+class TxnRetryLoop:
     """One call of `Store.atomically`: `begin` a run, then `commit` it, or `judge` what the function has raised."""
 
-    def __init__(self, cluster: Cluster, seen: Seen, part_of: PartOf, timeout_s: float) -> None:
+    def __init__(self, cluster: ConnectionPool, seen: SessionVersions, part_of: PartOf, timeout_s: float) -> None:
         self._cluster = cluster
         self._seen = seen
         self._part_of = part_of

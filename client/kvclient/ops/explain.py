@@ -10,8 +10,8 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 from kvclient.errors import AccessDenied
-from kvclient.net.connection import Request
-from kvclient.net.pool import Cluster
+from kvclient.net.connection import ClientRequest
+from kvclient.net.pool import ConnectionPool
 from kvclient.ops.retry import error_of
 from kvclient.wire.messages import Explain, Result
 
@@ -19,22 +19,24 @@ ANSWER_S = 2.0
 """A node asks the others for a second at most; one that says nothing itself for so long is silent."""
 _REFUSED = "is refused"
 
-Facts = dict[str, Any]
+Stats = dict[str, Any]
 
 
 async def ask_each(
-    cluster: Cluster, names: Iterable[str], request: Callable[[], Request], deadline_s: float
-) -> tuple[dict[str, Facts], dict[str, str]]:
+    cluster: ConnectionPool, names: Iterable[str], request: Callable[[], ClientRequest], deadline_s: float
+) -> tuple[dict[str, Stats], dict[str, str]]:
     """Ask nodes for facts, all at once; return what they say, and why the others say nothing, by name.
 
     Raises AccessDenied.
     """
-    asked = {name: (link, link.ask(request(), deadline_s)) for name in names if (link := cluster.links.get(name))}
-    told: dict[str, Facts] = {}
+    asked = {
+        name: (link, link.send_request(request(), deadline_s)) for name in names if (link := cluster.links.get(name))
+    }
+    told: dict[str, Stats] = {}
     silent = {name: "no connection" for name in names if name not in asked}
     for name, (link, answer) in asked.items():
         if isinstance(got := await answer, Result):
-            told[name] = got.facts
+            told[name] = got.stats
         elif isinstance(error := error_of(link, got), AccessDenied):
             raise error
         else:
@@ -42,7 +44,7 @@ async def ask_each(
     return told, silent
 
 
-async def explain(cluster: Cluster, store: str, key: str, name: bytes, deadline_s: float) -> Facts:
+async def explain(cluster: ConnectionPool, store: str, key: str, name: bytes, deadline_s: float) -> Stats:
     """Ask every owner of a key about it and return what they say together."""
     table, links = cluster.table, cluster.links
     partition = table.partition(name)
@@ -62,12 +64,12 @@ async def explain(cluster: Cluster, store: str, key: str, name: bytes, deadline_
     }
 
 
-def _together(owners: Iterable[str], told: Mapping[str, Facts], silent: Mapping[str, str]) -> Facts:
+def _together(owners: Iterable[str], told: Mapping[str, Stats], silent: Mapping[str, str]) -> Stats:
     """Return every replica's state: its own word, else what another has heard of it."""
     replicas = []
     for owner in owners:
         words = [*([told[owner]] if owner in told else []), *told.values()]
-        heard = (replica for facts in words for replica in facts["replicas"] if replica["node"] == owner)
+        heard = (replica for stats in words for replica in stats["replicas"] if replica["node"] == owner)
         found = next((replica for replica in heard if "error" not in replica), None)
         replicas.append(found or {"node": owner, "error": silent.get(owner, "no answer")})
     known = [replica for replica in replicas if "error" not in replica]
@@ -75,7 +77,7 @@ def _together(owners: Iterable[str], told: Mapping[str, Facts], silent: Mapping[
     return {"replicas": replicas, "agree": not differ and len(known) == len(replicas), "differ": differ}
 
 
-def _reads(usable: list[str], told: Mapping[str, Facts]) -> Facts:
+def _reads(usable: list[str], told: Mapping[str, Stats]) -> Stats:
     """Return who would answer a read now, and how: the first that can, in the order in which they are asked."""
     verdicts = [(owner, str(told[owner]["strong_read"])) for owner in usable]
     able = [found for found in verdicts if not found[1].startswith(_REFUSED)]

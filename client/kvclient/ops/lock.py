@@ -17,7 +17,7 @@ from typing import Any, Final, Protocol
 from kvclient import runtime
 from kvclient.errors import EtagMismatch, KvError, LockNotAcquired, NotConnected
 from kvclient.item import Item
-from kvclient.net.pool import Cluster
+from kvclient.net.pool import ConnectionPool
 from kvclient.options import Ttl
 
 TOKENS: Final = "lock-tokens"
@@ -161,7 +161,13 @@ class Lease:
 
 @asynccontextmanager
 async def hold(
-    cluster: Cluster, store: LockStore, key: str, value: Any, ttl_s: float, timeout_s: float, wait_s: float | None
+    cluster: ConnectionPool,
+    store: LockStore,
+    key: str,
+    value: Any,
+    ttl_s: float,
+    timeout_s: float,
+    wait_s: float | None,
 ) -> AsyncIterator[Lease]:
     """Hold a lock while the context lasts."""
     until_s = None if wait_s is None else cluster.loop.time() + wait_s

@@ -8,15 +8,17 @@ from __future__ import annotations
 
 from functools import partial
 
-from kvclient.net.pool import Cluster
+from kvclient.net.pool import ConnectionPool
 from kvclient.ops import retry
 from kvclient.options import SESSION_READ, ReadPlan
-from kvclient.state.session import Seen
-from kvclient.wire.messages import Get, Item, SessionGet
+from kvclient.state.session import SessionVersions
+from kvclient.wire.messages import Get, ItemReply, SessionGet
 from kvclient.wire.values import NO_VERSION, Version
 
 
-async def known(cluster: Cluster, own: Seen, message: Get, plan: ReadPlan, max_age_s: float, deadline_s: float) -> Item:
+async def known(
+    cluster: ConnectionPool, own: SessionVersions, message: Get, plan: ReadPlan, max_age_s: float, deadline_s: float
+) -> ItemReply:
     """Read a key for somebody who takes what this client knows, or knows himself what he has seen (`own`)."""
     name, seen = message.name, NO_VERSION
     ask = partial(retry.get, cluster, message, deadline_s)
@@ -32,13 +34,13 @@ async def known(cluster: Cluster, own: Seen, message: Get, plan: ReadPlan, max_a
     return await cluster.memory.read(name, plan, seen, max_age_s, deadline_s, ask)
 
 
-async def _for_session(cluster: Cluster, message: Get, seen: Version, deadline_s: float) -> Item:
+async def _for_session(cluster: ConnectionPool, message: Get, seen: Version, deadline_s: float) -> ItemReply:
     """Ask the idlest owner, who may answer alone; if that fails, or it knows no sessions, read strongly (R49)."""
     link = cluster.router.idlest(message.name)
     if link is not None and link.version > 1:
         request = SessionGet(0, message.name, seen, message.timeout_ms, message.explain)
-        answer = await link.ask(request, deadline_s)
-        if isinstance(answer, Item):
+        answer = await link.send_request(request, deadline_s)
+        if isinstance(answer, ItemReply):
             return answer
         return await retry.read(cluster, message, deadline_s, link, answer)
     return await retry.get(cluster, message, deadline_s)

@@ -7,26 +7,28 @@ Leaves to others: how the answer was got (`mutations`).
 from __future__ import annotations
 
 from kvclient.errors import EtagMismatch
-from kvclient.item import Item, item_of_body
+from kvclient.item import Item, item_from_body
 from kvclient.ops.write import Mutation
-from kvclient.state.session import Seen
-from kvclient.wire.integers import integer_content, sum_taken
+from kvclient.state.session import SessionVersions
+from kvclient.wire.integers import integer_content, split_sum
 from kvclient.wire.messages import ADD, CHECK_ABSENT, Applied, Conflict
 from kvclient.wire.values import VERSION_BYTES, Version
 
 
-def item_applied(seen: Seen, key: str, change: Mutation, answer: Applied | Conflict, issued_at_ms: int) -> Item:
+def item_applied(
+    seen: SessionVersions, key: str, change: Mutation, answer: Applied | Conflict, issued_at_ms: int
+) -> Item:
     """Return the item that a strong put or add made, with the times that the replicas compute (R63).  An add's expiry
     is not told (R72).  Raises EtagMismatch."""
     if change.action == ADD and isinstance(answer, Applied):
-        version, total = sum_taken(answer.version)
+        version, total = split_sum(answer.version)
         answer, change = Applied(0, version, 0), change._replace(content=integer_content(total), ttl_ms=0)
     version = version_applied(seen, key, change, answer)
     expires_ms = issued_at_ms + change.ttl_ms if change.ttl_ms else 0
     return Item(key, version, change.content, expires_ms, issued_at_ms)
 
 
-def version_applied(seen: Seen, key: str, change: Mutation, answer: Applied | Conflict) -> Version:
+def version_applied(seen: SessionVersions, key: str, change: Mutation, answer: Applied | Conflict) -> Version:
     """Return the version that a strong mutation made; empty if nothing changed.  Raises EtagMismatch."""
     if isinstance(answer, Conflict):
         raise mismatch(seen, key, change, answer)
@@ -35,14 +37,14 @@ def version_applied(seen: Seen, key: str, change: Mutation, answer: Applied | Co
     return answer.version
 
 
-def standing(seen: Seen, key: str, change: Mutation, conflict: Conflict) -> Item | None:
+def standing(seen: SessionVersions, key: str, change: Mutation, conflict: Conflict) -> Item | None:
     """Return the item that stood in the way."""
     if conflict.body:
         seen.note(change.name, Version(conflict.body[:VERSION_BYTES]))
-    return item_of_body(key, conflict.body)
+    return item_from_body(key, conflict.body)
 
 
-def mismatch(seen: Seen, key: str, change: Mutation, conflict: Conflict) -> EtagMismatch:
+def mismatch(seen: SessionVersions, key: str, change: Mutation, conflict: Conflict) -> EtagMismatch:
     """Return what a CONFLICT says, with the item that stands there."""
     current = standing(seen, key, change, conflict)
     store = change.name.partition(b"\0")[0].decode()

@@ -39,10 +39,10 @@ from kvclient.errors import (
     OutcomeUnknown,
     Overloaded,
 )
-from kvclient.net.connection import EXPIRED, LOST, UNSENT, Answer, Link
-from kvclient.net.pool import Cluster
+from kvclient.net.connection import EXPIRED, LOST, UNSENT, NodeConnection, Reply
+from kvclient.net.pool import ConnectionPool
 from kvclient.operation_ids import Series
-from kvclient.wire.messages import Failed, Get, Item, Merge, Message, Mutate, Stamp, Write
+from kvclient.wire.messages import Failed, Get, GetTimestamp, ItemReply, Merge, Message, Mutate, Write
 
 REFUSALS_MAX = 2
 OVERLOADS_MAX = 5
@@ -55,7 +55,7 @@ Kind = TypeVar("Kind", bound=Message)
 AnyRequest = TypeVar("AnyRequest", Get, Mutate | Write | Merge)
 
 
-def error_of(link: Link | None, answer: Answer) -> KvError:
+def error_of(link: NodeConnection | None, answer: Reply) -> KvError:
     """Return what an answer that is no success says."""
     if isinstance(answer, Failed):
         error = BY_CODE.get(answer.code, KvError)(answer.text)
@@ -72,10 +72,10 @@ def error_of(link: Link | None, answer: Answer) -> KvError:
 _log = logging.getLogger(__name__)
 
 
-class NodeChoice:
+class Failover:
     """The way of one request through the nodes."""
 
-    def __init__(self, cluster: Cluster, name: bytes, deadline_s: float) -> None:
+    def __init__(self, cluster: ConnectionPool, name: bytes, deadline_s: float) -> None:
         self._cluster = cluster
         self._name = name
         self._deadline_s = deadline_s
@@ -83,12 +83,12 @@ class NodeChoice:
         self._overloads = 0
         self._deaths: list[str] = []
         """Nodes whose connection died while the request waited there."""
-        self._again: Link | None = None
+        self._again: NodeConnection | None = None
         self._last: KvError | None = None
         self.is_stubborn = False
         """True: go on until the deadline, whatever is refused."""
 
-    def note(self, link: Link | None, answer: Answer) -> KvError:
+    def note(self, link: NodeConnection | None, answer: Reply) -> KvError:
         """Remember a refusal and return it as an error."""
         self._last = error = error_of(link, answer)
         if _log.isEnabledFor(logging.DEBUG):
@@ -109,7 +109,7 @@ class NodeChoice:
                 link.ask_time()  # for us there is time left: its clock, which deadlines are said in, may have been set
         return error
 
-    async def next(self) -> Link:
+    async def next(self) -> NodeConnection:
         """Return where to go now.  Raises the reason why there is nowhere to go, or no time."""
         cluster = self._cluster
         if len(self._deaths) >= DEATHS_MAX:
@@ -145,7 +145,7 @@ class NodeChoice:
                 await asyncio.sleep(min(left_s, PAUSE_S * (0.5 + runtime.fraction() / 2)))
                 paused = True
 
-    def _overloaded(self) -> Link | None:
+    def _overloaded(self) -> NodeConnection | None:
         again = self._again
         if again is None or self.is_stubborn or self._last is None:
             return again
@@ -153,7 +153,7 @@ class NodeChoice:
             raise self._last
         return self._again
 
-    def _best(self) -> tuple[Link | None, int]:
+    def _best(self) -> tuple[NodeConnection | None, int]:
         router = self._cluster.router
         links = router.owners(router.table.partition(self._name)) or router.others()
         if not links:
@@ -171,27 +171,29 @@ class NodeChoice:
         return error
 
 
-async def get(cluster: Cluster, message: Get, deadline_s: float) -> Item:
+async def get(cluster: ConnectionPool, message: Get, deadline_s: float) -> ItemReply:
     """Read a key from the best node for it, or from others."""
     link = cluster.router.pick(message.name)
-    answer = UNSENT if link is None else await link.ask(message, deadline_s)
-    return answer if isinstance(answer, Item) else await read(cluster, message, deadline_s, link, answer)
+    answer = UNSENT if link is None else await link.send_request(message, deadline_s)
+    return answer if isinstance(answer, ItemReply) else await read(cluster, message, deadline_s, link, answer)
 
 
-async def read(cluster: Cluster, message: Get, deadline_s: float, link: Link | None, answer: Answer) -> Item:
+async def read(
+    cluster: ConnectionPool, message: Get, deadline_s: float, link: NodeConnection | None, answer: Reply
+) -> ItemReply:
     """Repeat a read, on other nodes if need be, until one answers with an item."""
-    tour = NodeChoice(cluster, message.name, deadline_s)
-    while not isinstance(answer, Item):
+    tour = Failover(cluster, message.name, deadline_s)
+    while not isinstance(answer, ItemReply):
         error = tour.note(link, answer)
         if isinstance(error, InvalidRequest):
             raise error
         link = await tour.next()
         message = again(message, cluster, deadline_s)
-        answer = await link.ask(message, deadline_s)
+        answer = await link.send_request(message, deadline_s)
     return answer
 
 
-def again(message: AnyRequest, cluster: Cluster, deadline_s: float) -> AnyRequest:
+def again(message: AnyRequest, cluster: ConnectionPool, deadline_s: float) -> AnyRequest:
     """Return a copy of a request to be sent once more: the first may still wait to be written."""
     message = copy(message)
     if not isinstance(message, Mutate):
@@ -199,7 +201,7 @@ def again(message: AnyRequest, cluster: Cluster, deadline_s: float) -> AnyReques
     return message
 
 
-def can_stamp(cluster: Cluster, name: bytes, w: int) -> bool:
+def can_stamp(cluster: ConnectionPool, name: bytes, w: int) -> bool:
     """Return whether an eventual write may be stamped before it is sent: only owners stamp.
 
     With w="any" (0) and none of them in reach it is sent as it is, and once.
@@ -207,7 +209,9 @@ def can_stamp(cluster: Cluster, name: bytes, w: int) -> bool:
     return w > 0 or cluster.router.has_owner(name)
 
 
-def send(link: Link, message: Mutate | Write | Merge, deadline_s: float, *, may_repeat: bool) -> asyncio.Future[Answer]:
+def send(
+    link: NodeConnection, message: Mutate | Write | Merge, deadline_s: float, *, may_repeat: bool
+) -> asyncio.Future[Reply]:
     """Send a request with an effect.
 
     A WRITE that may be repeated asks for its stamp on the way: as long as none stands in it, it had no effect, whatever
@@ -215,16 +219,16 @@ def send(link: Link, message: Mutate | Write | Merge, deadline_s: float, *, may_
     """
     size = len(message.content)
     if may_repeat and isinstance(message, Write) and not message.stamp:
-        stamp = Stamp(0, message.name, message.timeout_ms, message.token)
-        return link.ask(stamp, deadline_s, size, write=message)
-    return link.ask(message, deadline_s, size, patient=not may_repeat)
+        stamp = GetTimestamp(0, message.name, message.timeout_ms, message.token)
+        return link.send_request(stamp, deadline_s, size, write=message)
+    return link.send_request(message, deadline_s, size, patient=not may_repeat)
 
 
 @dataclass
-class Retries:
+class WriteRetryLoop:
     """The further attempts of one request with an effect, until its outcome is definite or the time is up."""
 
-    cluster: Cluster
+    cluster: ConnectionPool
     message: Mutate | Write | Merge
     """The latest attempt."""
     deadline_s: float
@@ -238,9 +242,9 @@ class Retries:
     maybe: bool = field(default=False, init=False)
     """An attempt may have been applied."""
 
-    async def run(self, link: Link | None, answer: Answer, *wanted: type[Kind]) -> Kind:
+    async def run(self, link: NodeConnection | None, answer: Reply, *wanted: type[Kind]) -> Kind:
         """Return an answer of a wanted kind.  Raises OutcomeUnknown, or what says that nothing was applied."""
-        tour = NodeChoice(self.cluster, self.message.name, self.deadline_s)
+        tour = Failover(self.cluster, self.message.name, self.deadline_s)
         while not isinstance(answer, wanted):
             error = tour.note(link, answer)
             self._judge(answer, error)
@@ -257,7 +261,7 @@ class Retries:
                 raise
         return answer
 
-    def _judge(self, answer: Answer, error: KvError) -> None:
+    def _judge(self, answer: Reply, error: KvError) -> None:
         """Raise what ends the matter; otherwise remember whether this attempt may have been applied."""
         is_failed = isinstance(answer, Failed)
         is_unknown = not self._is_unstamped() and (
@@ -283,7 +287,7 @@ class Retries:
         if isinstance(message, Mutate):
             message.attempt += 1
             if self.series is not None:
-                message.first_open = self.series.first_open(message.name)
+                message.first_incomplete = self.series.first_incomplete(message.name)
         elif self._is_unstamped():
             self.may_repeat = can_stamp(self.cluster, message.name, message.w)
         return message

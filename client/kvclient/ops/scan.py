@@ -24,14 +24,14 @@ from operator import itemgetter
 from typing import Any, TypeVar
 
 from kvclient.errors import InternalError, InvalidRequest, KvError, NotConnected, QuorumUnreachable
-from kvclient.item import Item, item_of_body
-from kvclient.net.connection import LOST, Answer, Link
-from kvclient.net.pool import Cluster
+from kvclient.item import Item, item_from_body
+from kvclient.net.connection import LOST, NodeConnection, Reply
+from kvclient.net.pool import ConnectionPool
 from kvclient.ops.retry import DEATHS_MAX, PAUSE_S, REFUSALS_MAX, error_of
 from kvclient.options import prefix_check
 from kvclient.wire.messages import (
-    KNOWS_UNDECIDED,
-    MORE_BEHIND,
+    MIN_VERSION_UNDECIDED,
+    MORE_AFTER_CURSOR,
     SCAN_COMPLETE,
     SCAN_STEPS,
     SCAN_UNDECIDED,
@@ -51,7 +51,7 @@ Read = Callable[[list[str]], Awaitable[Mapping[str, Item | KvError | None]]]
 
 
 def scan(
-    cluster: Cluster,
+    cluster: ConnectionPool,
     store: str,
     prefix: str,
     *,
@@ -75,7 +75,7 @@ def scan(
 
 
 async def pages(
-    cluster: Cluster, store: str, read: Read, timeout_s: float, *, prefix: str = "", after: str = "",
+    cluster: ConnectionPool, store: str, read: Read, timeout_s: float, *, prefix: str = "", after: str = "",
     partitions: Sequence[int] = (), keys_max: int | None = None,
 ) -> AsyncIterator[list[Item]]:  # fmt: skip
     """Yield the items of a complete scan of some partitions, or all, as they arrive; a page may be empty."""
@@ -86,17 +86,19 @@ async def pages(
         for result in found.values():
             if isinstance(result, KvError):
                 raise result
-        items = [item_of_body(key, body) if body else found[key] for key, body in rows]
+        items = [item_from_body(key, body) if body else found[key] for key, body in rows]
         yield [item for item in items if isinstance(item, Item)]
 
 
-async def stores(cluster: Cluster, *, complete: bool, timeout_s: float, partitions: Sequence[int] = ()) -> list[str]:
+async def stores(
+    cluster: ConnectionPool, *, complete: bool, timeout_s: float, partitions: Sequence[int] = ()
+) -> list[str]:
     """Return the names of the stores that hold a key in some partitions, or in any, at the owners of "default"."""
     listing = _Scan(cluster, "", "", SCAN_COMPLETE if complete else 0, None, timeout_s)
     return [name async for rows in listing.rows("", partitions) for name, _ in rows]
 
 
-def read_quorum(cluster: Cluster, store: str) -> int:
+def read_quorum(cluster: ConnectionPool, store: str) -> int:
     """Return among how many replicas one has each strong write, and each that a majority has acknowledged."""
     settings = cluster.table.settings(store)
     return settings.replicas - min(settings.q2, settings.majority) + 1
@@ -123,7 +125,7 @@ async def next_chunk(items: AsyncIterator[T], count: int = CHUNK) -> list[T]:
 class _Stream:
     """Pages of some partitions from one node."""
 
-    link: Link
+    link: NodeConnection
     partitions: list[int]
     after: str
     rows: list[_Row] = field(default_factory=list)
@@ -136,7 +138,7 @@ class _Stream:
             raise KvError(f"{self.link.name} sent an empty page that is not the last, and came no further")
         if rows:
             self.after = rows[-1][0]
-        if more == MORE_BEHIND:
+        if more == MORE_AFTER_CURSOR:
             rows.pop()
         self.rows, self.is_last = rows, not more
 
@@ -153,7 +155,7 @@ class _RingChanged(Exception):
 
 @dataclass
 class _Scan:
-    cluster: Cluster
+    cluster: ConnectionPool
     store: str
     prefix: str
     options: int
@@ -180,7 +182,7 @@ class _Scan:
             return
         async for rows in self.rows(after):
             for key, body in rows:
-                item = item_of_body(key, body) if self.options & SCAN_VALUES else Item(key, NO_VERSION, b"", 0, 0)
+                item = item_from_body(key, body) if self.options & SCAN_VALUES else Item(key, NO_VERSION, b"", 0, 0)
                 if item is None:
                     continue
                 yield item
@@ -258,12 +260,12 @@ class _Scan:
         if self.limit is not None:
             limit = min(limit, self.limit)
         options = self.options | SCAN_STEPS
-        if options & SCAN_COMPLETE and stream.link.version >= KNOWS_UNDECIDED:
+        if options & SCAN_COMPLETE and stream.link.version >= MIN_VERSION_UNDECIDED:
             options |= SCAN_UNDECIDED
         message = Scan(0, self.store, self.prefix, stream.partitions, stream.after, limit, options)
-        return stream.link.ask(message, deadline_s)
+        return stream.link.send_request(message, deadline_s)
 
-    def _refused(self, stream: _Stream, answer: Answer) -> KvError:
+    def _refused(self, stream: _Stream, answer: Reply) -> KvError:
         name = stream.link.name
         self._refusals[name] = self._refusals.get(name, 0) + 1
         error = error_of(stream.link, answer)
@@ -277,7 +279,7 @@ class _Scan:
         owners = {link.name for partition in partitions for link in self._owners(partition)}
         return bool(owners) and all(self._refusals.get(name, 0) >= REFUSALS_MAX for name in owners)
 
-    def _owners(self, partition: int) -> list[Link]:
+    def _owners(self, partition: int) -> list[NodeConnection]:
         """Return who can be asked for a partition, best first: only an owner has the rows."""
         links = self.cluster.router.owners(partition, self._replicas)
         return [link for link in links if link.name not in self._read_at[partition]]
@@ -292,7 +294,7 @@ class _Scan:
             shares.setdefault(link.name, _Stream(link, [], after)).partitions.append(partition)
         return list(shares.values())
 
-    async def _await_owner(self, partition: int, deadline_s: float) -> list[Link]:
+    async def _await_owner(self, partition: int, deadline_s: float) -> list[NodeConnection]:
         cluster = self.cluster
         while not cluster.is_closed and (left_s := deadline_s - cluster.loop.time()) > 0:
             self._check_ring()

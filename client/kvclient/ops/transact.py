@@ -17,12 +17,12 @@ import msgpack  # type: ignore[import-untyped]
 from kvclient import content as contents
 from kvclient.errors import InvalidRequest
 from kvclient.item import Item
-from kvclient.net.pool import Cluster
+from kvclient.net.pool import ConnectionPool
 from kvclient.operation_ids import OperationId
 from kvclient.ops import add, results, write
 from kvclient.ops.write import Mutation
-from kvclient.options import etag_on_wire, ttl_ms_of
-from kvclient.state.session import Seen
+from kvclient.options import etag_on_wire, parse_ttl_ms
+from kvclient.state.session import SessionVersions
 from kvclient.transaction import OPERATIONS_MAX, Add, Check, Delete, Operation, Operations, Put
 from kvclient.wire.messages import (
     ADD,
@@ -32,7 +32,7 @@ from kvclient.wire.messages import (
     CHECK_NONE,
     DELETE,
     KEEP,
-    KNOWS_ATOMIC,
+    MIN_VERSION_ATOMIC,
     PUT,
     TRANSACT,
     Applied,
@@ -44,7 +44,7 @@ from kvclient.wire.messages import (
 Step = tuple[int, int, str, bytes, int]
 
 
-class Part(NamedTuple):
+class KeySteps(NamedTuple):
     """What a transaction does to one key."""
 
     said: Any
@@ -77,9 +77,9 @@ def steps_of(operations: Operations, ttl_ms: int, *, is_first_write: bool) -> li
 
 
 async def run(
-    cluster: Cluster,
-    seen: Seen,
-    parts: Sequence[Part],
+    cluster: ConnectionPool,
+    seen: SessionVersions,
+    parts: Sequence[KeySteps],
     timeout_s: float,
     operation_id: str | OperationId | None = None,
     *,
@@ -95,11 +95,11 @@ async def run(
     (name, steps), *others = packed
     told: Committed | ConflictAt
     if others:
-        change = Mutation(name, ATOMIC, CHECK_NONE, "", b"", 0, 0, KNOWS_ATOMIC, packed, since_s)
+        change = Mutation(name, ATOMIC, CHECK_NONE, "", b"", 0, 0, MIN_VERSION_ATOMIC, packed, since_s)
         told, issued_at_ms = await write.commit(cluster, change, timeout_s, operation_id)
     else:
         actions = {action for action, *_ in sent[0].steps}
-        version = KNOWS_ATOMIC if KEEP in actions else add.VERSION if ADD in actions else 1
+        version = MIN_VERSION_ATOMIC if KEEP in actions else add.VERSION if ADD in actions else 1
         change = Mutation(name, TRANSACT, CHECK_NONE, "", steps, 0, version=version)
         answer, issued_at_ms = await write.mutate(cluster, change, timeout_s, operation_id)
         told = ConflictAt(0, 0, answer.body) if isinstance(answer, Conflict) else Committed(0, [answer.version])
@@ -120,7 +120,7 @@ async def run(
     return made
 
 
-def _check(parts: Sequence[Part], size: int, value_bytes_max: int) -> None:
+def _check(parts: Sequence[KeySteps], size: int, value_bytes_max: int) -> None:
     """Raise InvalidRequest for a transaction that no node takes."""
     count = sum(len(part.steps) for part in parts)
     if not 1 <= count <= OPERATIONS_MAX or not all(part.steps for part in parts):
@@ -145,7 +145,7 @@ def _step(operation: Operation, ttl_ms: int, is_first_write: bool) -> Step:
         return DELETE, _check_of(operation.etag, create=False), etag_on_wire(operation.etag), b"", 0
     if not isinstance(operation, Put | Add):
         raise InvalidRequest(f"a transaction is made of kvclient.Put, Delete, Add and Check, not {operation!r:.80}")
-    ttl_ms = ttl_ms if operation.ttl is None else ttl_ms_of(operation.ttl)
+    ttl_ms = ttl_ms if operation.ttl is None else parse_ttl_ms(operation.ttl)
     if isinstance(operation, Add):
         return ADD, CHECK_NONE, "", add.operand_of(operation.amount, operation.least), ttl_ms
     create = is_first_write and operation.etag is None if operation.create is None else operation.create

@@ -25,8 +25,8 @@ from typing import Any, Final
 from kvclient import content as contents
 from kvclient import runtime
 from kvclient.errors import DeadlineExceeded, EtagMismatch, InvalidRequest, KvError, NotConnected, OutcomeUnknown
-from kvclient.item import Item, content_of
-from kvclient.net.pool import Cluster
+from kvclient.item import Item, item_content
+from kvclient.net.pool import ConnectionPool
 from kvclient.operation_ids import OperationId, operation_id_of
 from kvclient.ops import results
 from kvclient.ops import write as mutations
@@ -136,7 +136,10 @@ class Update:
 
 
 async def run(
-    cluster: Cluster, submit: Callable[[Update], Awaitable[Item]], call: Update, operation_id: str | OperationId | None
+    cluster: ConnectionPool,
+    submit: Callable[[Update], Awaitable[Item]],
+    call: Update,
+    operation_id: str | OperationId | None,
 ) -> Item:
     """Return the item that a call makes, or what stands there if an earlier one with this id has made its own."""
     if operation_id is not None:
@@ -151,7 +154,7 @@ async def run(
     return await submit(call)
 
 
-async def _settle(cluster: Cluster, call: Update, operation: OperationId) -> Version | None:
+async def _settle(cluster: ConnectionPool, call: Update, operation: OperationId) -> Version | None:
     """Return the version that an earlier write made; after None it is never applied.  Raises OutcomeUnknown."""
     write = operation._replace(part=0)
     never = Mutation(call.name, DELETE, CHECK_ETAG, "?", b"", 0)  # no version has this ETag, so it only takes the id
@@ -164,7 +167,7 @@ async def _settle(cluster: Cluster, call: Update, operation: OperationId) -> Ver
     return answer.version if isinstance(answer, Applied) else None
 
 
-async def _run_named(cluster: Cluster, call: Update, operation: OperationId, *, is_new: bool) -> Version:
+async def _run_named(cluster: ConnectionPool, call: Update, operation: OperationId, *, is_new: bool) -> Version:
     """Update under an id that the caller chose, unless that was done before; return the version that it made.
 
     `is_new`: that was certainly not done before.  Else what the function raises may be the work of this very update: a
@@ -177,7 +180,7 @@ async def _run_named(cluster: Cluster, call: Update, operation: OperationId, *, 
     name = operation
     while call.deadline_s > cluster.loop.time():
         try:
-            call.apply(content_of(base))
+            call.apply(item_content(base))
         except Exception as error:
             if is_new:
                 raise

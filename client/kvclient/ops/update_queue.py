@@ -26,8 +26,8 @@ from typing import Final
 
 from kvclient import runtime
 from kvclient.errors import EtagMismatch, KvError, Overloaded
-from kvclient.item import Item, content_of
-from kvclient.net.pool import Cluster
+from kvclient.item import Item, item_content
+from kvclient.net.pool import ConnectionPool
 from kvclient.operation_ids import OperationId
 from kvclient.ops import results, write
 from kvclient.ops.update import Update
@@ -49,10 +49,10 @@ WINS_MAX: Final = 64
 """After so many wins in a row a client that knows of no others lets them go first, to see whether there are any."""
 
 
-class Turns:
+class UpdateQueue:
     """The calls of one client, by key."""
 
-    def __init__(self, cluster: Cluster) -> None:
+    def __init__(self, cluster: ConnectionPool) -> None:
         self._cluster = cluster
         self._busy: dict[bytes, _Key] = {}
         self._idle: dict[bytes, _Key] = {}
@@ -86,7 +86,7 @@ class Turns:
 class _Key:
     """The calls for one key, and the task that serves them while any waits."""
 
-    def __init__(self, cluster: Cluster) -> None:
+    def __init__(self, cluster: ConnectionPool) -> None:
         self._cluster = cluster
         self._loop = cluster.loop
         self._task: asyncio.Task[None] | None = None
@@ -119,7 +119,7 @@ class _Key:
         if self._task is not None:
             self._task.cancel()  # what is under way has nobody to tell
             self._task = None
-        if len(content_of(self._base)) > IDLE_BYTES_MAX:
+        if len(item_content(self._base)) > IDLE_BYTES_MAX:
             self._know(None, for_s=0.0)
         return True
 
@@ -163,7 +163,7 @@ class _Key:
     def _apply(self) -> list[Update]:
         """Run the functions of the calls that wait, each on what the one before made, and return these calls."""
         until_s = self._loop.time() + APPLYING_S
-        content = content_of(self._base)
+        content = item_content(self._base)
         calls: list[Update] = []
         while self._waiting and (not calls or self._loop.time() < until_s):
             call = self._waiting.popleft()

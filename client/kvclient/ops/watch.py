@@ -16,12 +16,12 @@ from typing import Final
 
 from kvclient import runtime
 from kvclient.errors import Overloaded
-from kvclient.item import Item, item_of_body
-from kvclient.net.connection import EXPIRED, Link, Silence
-from kvclient.net.pool import Cluster
+from kvclient.item import Item, item_from_body
+from kvclient.net.connection import EXPIRED, NodeConnection, NoReply
+from kvclient.net.pool import ConnectionPool
 from kvclient.ops import retry
 from kvclient.wire.messages import Failed, Get, Watch
-from kvclient.wire.messages import Item as ItemMessage
+from kvclient.wire.messages import ItemReply as ItemMessage
 from kvclient.wire.values import Version, body_expires_ms, body_is_absent, body_version
 
 Note = Callable[[bytes, Version], None]
@@ -36,7 +36,9 @@ PAUSE_S: Final = 1.0
 """Where nobody can be waited for a strong read is made so often."""
 
 
-async def watch(cluster: Cluster, note: Note, key: str, name: bytes, timeout_s: float) -> AsyncIterator[Item | None]:
+async def watch(
+    cluster: ConnectionPool, note: Note, key: str, name: bytes, timeout_s: float
+) -> AsyncIterator[Item | None]:
     """Yield the item of a key, None if it is absent, and again whenever it is another; `note` hears of each version."""
     last: Item | None = None
     is_first = True
@@ -46,20 +48,20 @@ async def watch(cluster: Cluster, note: Note, key: str, name: bytes, timeout_s: 
             body = await _read(cluster, name, timeout_s)
         if body:
             note(name, body_version(body))
-        item = item_of_body(key, body)
+        item = item_from_body(key, body)
         if is_first or item != last:
             is_first, last = False, item
             yield item
-        body = await _news(cluster, name, body)
+        body = await _wait_for_change(cluster, name, body)
 
 
-async def _read(cluster: Cluster, name: bytes, timeout_s: float) -> bytes:
+async def _read(cluster: ConnectionPool, name: bytes, timeout_s: float) -> bytes:
     """Read the key strongly."""
     message = Get(0, name, 1, 0, int(timeout_s * 1000) or 1, 0)
     return (await retry.get(cluster, message, cluster.loop.time() + timeout_s)).body
 
 
-async def _news(cluster: Cluster, name: bytes, body: bytes) -> bytes | None:
+async def _wait_for_change(cluster: ConnectionPool, name: bytes, body: bytes) -> bytes | None:
     """Return the body that a replica shows after this one; None if it is time for a strong read."""
     router, now_s = cluster.router, cluster.loop.time()
     table, seen = router.table, body_version(body)
@@ -71,19 +73,19 @@ async def _news(cluster: Cluster, name: bytes, body: bytes) -> bytes | None:
         owners[0].watchers += 1
         try:
             question = Watch(0, name, seen, int(wait_s * 1000))
-            answer = await owners[0].ask(question, now_s + wait_s + PAUSE_S)
+            answer = await owners[0].send_request(question, now_s + wait_s + PAUSE_S)
         except Overloaded as error:  # at this side's own bounds
             answer = Failed(0, error.code, "not applied", 0, str(error))
         finally:
             owners[0].watchers -= 1
         if isinstance(answer, ItemMessage):
             return answer.body if body_version(answer.body) > seen else None
-        if isinstance(answer, Silence):  # a lost link: the next question goes to another owner
+        if isinstance(answer, NoReply):  # a lost link: the next question goes to another owner
             return None if answer is EXPIRED else body
     await asyncio.sleep(PAUSE_S * (0.5 + runtime.fraction() / 2))
     return None
 
 
-def _has_room(link: Link) -> bool:
+def _has_room(link: NodeConnection) -> bool:
     """Return whether a node can be waited for: that leaves half of its connection to calls that do not wait."""
     return link.version >= VERSION and 2 * link.in_flight < link.in_flight_max

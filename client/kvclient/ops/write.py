@@ -15,7 +15,7 @@ import msgpack  # type: ignore[import-untyped]
 
 from kvclient.errors import InvalidRequest, KvError, OutcomeUnknown
 from kvclient.net.connection import UNSENT
-from kvclient.net.pool import Cluster
+from kvclient.net.pool import ConnectionPool
 from kvclient.operation_ids import OperationId, operation_id_of
 from kvclient.ops import retry
 from kvclient.options import ReadPlan
@@ -26,7 +26,7 @@ from kvclient.wire.messages import (
     Committed,
     Conflict,
     ConflictAt,
-    Item,
+    ItemReply,
     Merge,
     Message,
     Mutate,
@@ -62,7 +62,7 @@ class Mutation(NamedTuple):
 
 
 async def mutate(
-    cluster: Cluster,
+    cluster: ConnectionPool,
     change: Mutation,
     timeout_s: float,
     operation_id: str | OperationId | None = None,
@@ -87,7 +87,7 @@ async def mutate(
 
 
 async def commit(
-    cluster: Cluster, change: Mutation, timeout_s: float, operation_id: str | OperationId | None = None
+    cluster: ConnectionPool, change: Mutation, timeout_s: float, operation_id: str | OperationId | None = None
 ) -> tuple[Committed | ConflictAt, int]:
     """Run one ATOMIC mutation, as `mutate` does any other."""
     began_s = cluster.loop.time()
@@ -106,7 +106,7 @@ def _body_made(answer: Applied | Conflict, content: bytes, created_ms: int, ttl_
 
 
 async def _mutate(
-    cluster: Cluster,
+    cluster: ConnectionPool,
     change: Mutation,
     timeout_s: float,
     operation_id: str | OperationId | None,
@@ -121,28 +121,32 @@ async def _mutate(
         return answer, operation.issued_at_ms
     name, action, check, etag, content, ttl_ms, w, version, *_ = change
     cluster.router.check_version(version)
-    link = cluster.router.pick(name) or await retry.NodeChoice(cluster, name, deadline_s).next()
+    link = cluster.router.pick(name) or await retry.Failover(cluster, name, deadline_s).next()
     now_s = cluster.loop.time()
     series = cluster.series
     names = change.names
     sequence = series.begin(*names)
     if change.parts:
-        content = _parts_packed(change, series.first_open, link.server_ms(change.since_s) if change.since_s else 0)
+        content = _parts_packed(
+            change, series.first_incomplete, link.server_ms(change.since_s) if change.since_s else 0
+        )
     issued_at_ms = link.server_ms(now_s)
     deadline_ms = issued_at_ms + max(1, round((deadline_s - now_s) * 1000))
     message = Mutate(
-        0, name, series.id, sequence, 1, series.first_open(name), issued_at_ms, deadline_ms,
+        0, name, series.id, sequence, 1, series.first_incomplete(name), issued_at_ms, deadline_ms,
         action, check, etag, content, ttl_ms, w,
     )  # fmt: skip
     if named is not None:
         named(OperationId(series.id, sequence, issued_at_ms, deadline_ms))
     try:
-        first = await link.ask(message, deadline_s, len(content))
+        first = await link.send_request(message, deadline_s, len(content))
         if isinstance(first, wanted):
             answer = first
         else:
             text = str(OperationId(series.id, sequence, issued_at_ms, deadline_ms))
-            again = retry.Retries(cluster, message, deadline_s, may_repeat=True, operation_id=text, series=series)
+            again = retry.WriteRetryLoop(
+                cluster, message, deadline_s, may_repeat=True, operation_id=text, series=series
+            )
             answer = await again.run(link, first, *wanted)
     except BaseException as error:
         if isinstance(error, KvError) and error.outcome == "not applied":
@@ -155,17 +159,17 @@ async def _mutate(
     return answer, issued_at_ms
 
 
-def _parts_packed(change: Mutation, first_open: Callable[[bytes], int], since_ms: int) -> bytes:
+def _parts_packed(change: Mutation, first_incomplete: Callable[[bytes], int], since_ms: int) -> bytes:
     """Return the content of an ATOMIC mutation.
 
     Every attempt repeats it as it is: an earlier first open sequence only lets a node remember for longer.
     """
-    packed: bytes = msgpack.packb([since_ms, [(name, first_open(name), steps) for name, steps in change.parts]])
+    packed: bytes = msgpack.packb([since_ms, [(name, first_incomplete(name), steps) for name, steps in change.parts]])
     return packed
 
 
 async def _mutate_named(
-    cluster: Cluster,
+    cluster: ConnectionPool,
     change: Mutation,
     deadline_s: float,
     operation: OperationId,
@@ -189,15 +193,15 @@ async def _mutate_named(
         0, name, operation.series, operation.sequence, attempt or 2, 0, *operation.times,
         action, check, etag, content, ttl_ms, w,
     )  # fmt: skip
-    again = retry.Retries(
+    again = retry.WriteRetryLoop(
         cluster, message, deadline_s, may_repeat=True, operation_id=str(operation), is_named=not attempt
     )
     next_attempt = 0
     try:
         try:
             cluster.router.check_version(version)
-            link = cluster.router.pick(name) or await retry.NodeChoice(cluster, name, deadline_s).next()
-            answer = await link.ask(message, deadline_s, len(content))
+            link = cluster.router.pick(name) or await retry.Failover(cluster, name, deadline_s).next()
+            answer = await link.send_request(message, deadline_s, len(content))
         except KvError as error:
             if attempt:
                 raise
@@ -212,7 +216,7 @@ async def _mutate_named(
             cluster.issued.end(operation, next_attempt)
 
 
-async def _wait_for_the_first(cluster: Cluster, operation: OperationId, deadline_s: float) -> None:
+async def _wait_for_the_first(cluster: ConnectionPool, operation: OperationId, deadline_s: float) -> None:
     """Wait while another call of this client is the only one that sent this id.  Raises OutcomeUnknown."""
     while (ending := cluster.issued.in_flight(operation)) is not None:
         await asyncio.wait((ending,), timeout=max(0.0, deadline_s - cluster.loop.time()))
@@ -222,20 +226,22 @@ async def _wait_for_the_first(cluster: Cluster, operation: OperationId, deadline
             )
 
 
-async def merge(cluster: Cluster, message: Merge, timeout_s: float) -> Item | Conflict:
+async def merge(cluster: ConnectionPool, message: Merge, timeout_s: float) -> ItemReply | Conflict:
     """Run one eventual operation on a value that merges.  It is sent once: what is lost is OutcomeUnknown."""
     began_s = cluster.loop.time()
     deadline_s = began_s + timeout_s
     link = cluster.router.pick(message.name)
     try:
         answer = UNSENT if link is None else await retry.send(link, message, deadline_s, may_repeat=False)
-        return await retry.Retries(cluster, message, deadline_s, may_repeat=False).run(link, answer, Item, Conflict)
+        return await retry.WriteRetryLoop(cluster, message, deadline_s, may_repeat=False).run(
+            link, answer, ItemReply, Conflict
+        )
     finally:  # what others have done meanwhile is a part of it: it is read again
         cluster.memory.on_written(message.name, began_s, ReadPlan(0, message.w), b"")
 
 
 async def write(
-    cluster: Cluster, name: bytes, w: int, content: bytes, ttl_ms: int, timeout_s: float, *, exactly_once: bool
+    cluster: ConnectionPool, name: bytes, w: int, content: bytes, ttl_ms: int, timeout_s: float, *, exactly_once: bool
 ) -> Applied:
     """Run one eventual write (empty content: a delete).
 
@@ -253,7 +259,7 @@ async def write(
 
 
 async def _write(
-    cluster: Cluster, name: bytes, w: int, content: bytes, ttl_ms: int, deadline_s: float, *, exactly_once: bool
+    cluster: ConnectionPool, name: bytes, w: int, content: bytes, ttl_ms: int, deadline_s: float, *, exactly_once: bool
 ) -> Applied:
     may_repeat = exactly_once and retry.can_stamp(cluster, name, w)
     timeout_ms = max(1, int((deadline_s - cluster.loop.time()) * 1000))
@@ -262,5 +268,5 @@ async def _write(
     answer = UNSENT if link is None else await retry.send(link, message, deadline_s, may_repeat=may_repeat)
     if isinstance(answer, Applied):
         return answer
-    again = retry.Retries(cluster, message, deadline_s, may_repeat=may_repeat)
+    again = retry.WriteRetryLoop(cluster, message, deadline_s, may_repeat=may_repeat)
     return await again.run(link, answer, Applied)

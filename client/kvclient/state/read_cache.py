@@ -20,7 +20,7 @@ from typing import Final
 
 from kvclient.errors import DeadlineExceeded, KvError
 from kvclient.options import ReadPlan
-from kvclient.wire.messages import Item
+from kvclient.wire.messages import ItemReply
 from kvclient.wire.values import Version, body_version
 
 BYTES_MAX: Final = 16 * 1024 * 1024
@@ -33,7 +33,7 @@ class _Known:
 
     __slots__ = ("answer", "began_s", "plan", "size_bytes")
 
-    def __init__(self, began_s: float, plan: ReadPlan, answer: asyncio.Future[Item | KvError | None]) -> None:
+    def __init__(self, began_s: float, plan: ReadPlan, answer: asyncio.Future[ItemReply | KvError | None]) -> None:
         self.began_s = began_s
         self.plan = plan
         """How it was read: it serves who asks for as much or less."""
@@ -44,10 +44,10 @@ class _Known:
     def is_before(self, version: Version) -> bool:
         """Return whether the answer is there, and shows less than `version`."""
         found = self.answer.result() if self.answer.done() else None
-        return isinstance(found, Item) and body_version(found.body) < version
+        return isinstance(found, ItemReply) and body_version(found.body) < version
 
 
-class Memory:
+class ReadCache:
     """The answers that one client knows, by name of the key."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
@@ -66,8 +66,8 @@ class Memory:
         seen: Version,
         max_age_s: float,
         deadline_s: float,
-        ask: Callable[[], Awaitable[Item]],
-    ) -> Item:
+        ask: Callable[[], Awaitable[ItemReply]],
+    ) -> ItemReply:
         """Return an answer whose request began at most `max_age_s` ago and which shows `seen` or later, else `ask`."""
         while (known := self._find(name, plan, seen, max_age_s)) is not None:
             if not known.answer.done():
@@ -90,10 +90,12 @@ class Memory:
         self._known.move_to_end(name)
         return known
 
-    async def _ask(self, name: bytes, known: _Known, deadline_s: float, ask: Callable[[], Awaitable[Item]]) -> Item:
+    async def _ask(
+        self, name: bytes, known: _Known, deadline_s: float, ask: Callable[[], Awaitable[ItemReply]]
+    ) -> ItemReply:
         self._forget(name)
         self._known[name] = known
-        outcome: Item | KvError | None = None
+        outcome: ItemReply | KvError | None = None
         try:
             outcome = answer = await ask()
             return answer
@@ -112,7 +114,7 @@ class Memory:
         if before is None or not body:
             return
         made = _Known(began_s, plan, self._loop.create_future())
-        made.answer.set_result(Item(0, body, {}))
+        made.answer.set_result(ItemReply(0, body, {}))
         is_later = before.answer.done() and not before.is_before(body_version(body))  # another write was faster
         self._known[name] = known = before if is_later else made
         self._keep(name, known)
@@ -120,7 +122,7 @@ class Memory:
     def _keep(self, name: bytes, known: _Known) -> None:
         """Keep an answer that is there, if it is one, and forget others for it."""
         found = known.answer.result()
-        if not isinstance(found, Item):
+        if not isinstance(found, ItemReply):
             self._forget(name)
             return
         known.size_bytes = len(name) + len(found.body) + _OVERHEAD_BYTES

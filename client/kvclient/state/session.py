@@ -26,14 +26,14 @@ _HASH_BYTES: Final = 8
 _COMPLETE, _PARTIAL = b"\0", b"\1"
 
 
-class Seen:
+class SessionVersions:
     """The greatest version told of each of the last `SEEN_KEYS_MAX` keys.
 
     An eventual write of the client carries it, so that it never loses to a value that its client had seen, whatever the
     clocks say (R50); a read of a session, so that it never goes back (R49).
     """
 
-    def __init__(self, token: str | None = None, client: Seen | None = None) -> None:
+    def __init__(self, token: str | None = None, client: SessionVersions | None = None) -> None:
         """`token`: go on from there.  `client`: hears of everything that nodes tell, but not of what a token claims."""
         self._client = client
         known, self._is_partial = _parse(token) if token else ({}, False)

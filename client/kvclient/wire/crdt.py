@@ -29,11 +29,11 @@ from typing import Annotated, Any, Final, NamedTuple, NewType
 
 import msgspec
 
-from kvclient.wire.values import SHOWS_NOTHING, TAG_JSON
+from kvclient.wire.values import EMPTY_CRDT, TAG_JSON
 
 Actor = NewType("Actor", bytes)
-Shown = tuple[str, Any]
-Dots = dict[tuple[Actor, int], Shown]
+DotValue = tuple[str, Any]
+Dots = dict[tuple[Actor, int], DotValue]
 
 TAG_COUNTER, TAG_SET, TAG_SIBLINGS = 2, 3, 4
 TYPES: Final = {"counter": TAG_COUNTER, "set": TAG_SET, "siblings": TAG_SIBLINGS}
@@ -76,13 +76,13 @@ def encode(state: State) -> bytes:
     places = {actor: place for place, actor in enumerate(actors)}
     dots = [(element, places[actor], number, shown) for (actor, number), (element, shown) in state.dots.items()]
     dots.sort(key=lambda dot: dot[:3])
-    tag = state.tag if state.value else state.tag | SHOWS_NOTHING
+    tag = state.tag if state.value else state.tag | EMPTY_CRDT
     return bytes([tag]) + _pack(([(actor, state.seen[actor]) for actor in actors], dots))
 
 
 def decode(content: bytes) -> State:
     """Return the state that content holds.  Raises ValueError for what is none."""
-    tag = content[0] & ~SHOWS_NOTHING
+    tag = content[0] & ~EMPTY_CRDT
     try:
         seen, dots = _unpack(memoryview(content)[1:])
     except msgspec.DecodeError as error:
@@ -101,7 +101,7 @@ def decode(content: bytes) -> State:
 # -- what an operation is sent with
 
 
-def operand_of(tag: int, content: bytes) -> Any:
+def parse_operand(tag: int, content: bytes) -> Any:
     """Return what an operation is about, of the content of a plain value: an amount, elements (in order and each once),
     or that very content.  Raises ValueError."""
     if not content or content[0] > TAG_JSON:

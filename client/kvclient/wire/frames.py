@@ -51,11 +51,11 @@ def encode(messages: Sequence[Message], frame_bytes_max: int) -> bytes:
     """
     packed = [pack(message) for message in messages]
     for one in packed:
-        fits_check(len(one), frame_bytes_max)
+        check_fits(len(one), frame_bytes_max)
     return join(packed, sum(map(len, packed)))
 
 
-def fits_check(packed_bytes: int, frame_bytes_max: int) -> None:
+def check_fits(packed_bytes: int, frame_bytes_max: int) -> None:
     """Raise FrameError if one packed message exceeds the receiver's limit."""
     if packed_bytes >= frame_bytes_max:  # the array around it takes one byte more
         raise FrameError(f"a message of {packed_bytes} bytes exceeds the frame limit of {frame_bytes_max} bytes")

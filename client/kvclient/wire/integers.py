@@ -23,7 +23,7 @@ _SUM_END: Final = BALLOT_BYTES + _SUM.size
 _integer = re.compile(rb"%c[ \t\n\r]*(-?(?:0|[1-9][0-9]{0,18}))[ \t\n\r]*" % TAG_JSON).fullmatch
 
 
-def integer_of(content: bytes) -> int | None:
+def parse_integer(content: bytes) -> int | None:
     """Return the integer that a key holds; None if it holds something else."""
     if not content:
         return 0
@@ -52,7 +52,7 @@ def with_sum(version: Version, total: int) -> Version:
     return Version(version[:BALLOT_BYTES] + _SUM.pack(total) + version[_SUM_END:])
 
 
-def sum_taken(answer: Version) -> tuple[Version, int]:
+def split_sum(answer: Version) -> tuple[Version, int]:
     """Return the version that an add has made, and its sum."""
     (total,) = _SUM.unpack_from(answer, BALLOT_BYTES)
     return Version(answer[:BALLOT_BYTES] + bytes(_SUM.size) + answer[_SUM_END:]), total

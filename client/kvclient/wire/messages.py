@@ -25,11 +25,11 @@ VERSION: Final = 5
 does, in HELLO.  2: ADD, WATCH, MERGE and SESSION_GET.  3: changes of the ring; a client takes another WELCOME.
 4: ATOMIC.  5: SCAN_UNDECIDED."""
 
-KNOWS_CHANGES: Final = 3
+MIN_VERSION_MEMBERSHIP: Final = 3
 """The version from which on nodes and clients can hear of another ring."""
-KNOWS_ATOMIC: Final = 4
+MIN_VERSION_ATOMIC: Final = 4
 """That from which on nodes take part in transactions over several keys: all must (R58)."""
-KNOWS_UNDECIDED: Final = 5
+MIN_VERSION_UNDECIDED: Final = 5
 """That from which on a node takes SCAN_UNDECIDED."""
 
 BATCH_MESSAGES_MAX: Final = 8192
@@ -83,7 +83,7 @@ class Pong(Message, tag=4):
     time_ms: int
 
 
-class Pulse(Message, tag=5):
+class HeartbeatReply(Message, tag=5):
     """The answer to a node's PING: as PONG, and how the answerer is."""
 
     sent_ns: int
@@ -95,7 +95,7 @@ class Pulse(Message, tag=5):
     """By how much its event loop is late."""
     commit_us: int
     """How long its disk takes."""
-    shown_ms: int
+    majority_time_ms: int
     """The latest time that a majority of the nodes is known to have shown (R4)."""
 
 
@@ -151,7 +151,7 @@ class Mutate(Message, tag=11):
     sequence: int
     attempt: int
     """From 1."""
-    first_open: int
+    first_incomplete: int
     """The series' first operation without an outcome."""
     issued_at_ms: int
     deadline_ms: int
@@ -188,7 +188,7 @@ class Write(Message, tag=12):
     """As STAMPED has it, or empty."""
 
 
-class Stamp(Message, tag=13):
+class GetTimestamp(Message, tag=13):
     """Ask for the stamp of a write that follows -> STAMPED (R25)."""
 
     number: int
@@ -225,7 +225,7 @@ class Explain(Message, tag=16):
     name: bytes
 
 
-class Compare(Message, tag=17):
+class AntiEntropyRequest(Message, tag=17):
     """Ask how far the comparison of replicas is, of one store or all ("") -> RESULT."""
 
     number: int
@@ -263,7 +263,7 @@ class SessionGet(Message, tag=19):
     explain: int
 
 
-class Change(Message, tag=9):
+class ChangeMembership(Message, tag=9):
     """Change the set of nodes, or ask what that would come to -> RESULT (R39)."""
 
     number: int
@@ -278,7 +278,7 @@ class Change(Message, tag=9):
     """Of "apply": the nodes and copies that there are to be."""
 
 
-CHANGE_TRY, CHANGE_DEAD, CHANGE_LOSES = 1, 2, 4
+CHANGE_DRY_RUN, CHANGE_DEAD, CHANGE_ACCEPT_LOSS = 1, 2, 4
 """Change nothing, and say what would be done; the node is gone for good; go on although writes may be lost with it."""
 
 
@@ -295,11 +295,11 @@ class Watch(Message, tag=29):
 
 # -- answers to them
 
-NO_MORE, MORE, MORE_BEHIND = 0, 1, 2
+NO_MORE, MORE, MORE_AFTER_CURSOR = 0, 1, 2
 """That was all; go on after the last key; the last row is no key of the page, it says after what to go on."""
 
 
-class Item(Message, tag=20):
+class ItemReply(Message, tag=20):
     """What a key holds."""
 
     number: int
@@ -343,10 +343,10 @@ class Result(Message, tag=24):
     """Facts that were asked for."""
 
     number: int
-    facts: dict[str, Any]
+    stats: dict[str, Any]
 
 
-class Stamped(Message, tag=25):
+class TimestampReply(Message, tag=25):
     """The stamp of a write, to be sent unchanged in WRITE."""
 
     number: int
@@ -385,7 +385,7 @@ class Page(Message, tag=26):
 
 # -- between replicas; every request carries the epoch of the ring (R40)
 
-READ_DIGEST, READ_STATE, READ_SHOWN = 0, 1, 2
+READ_DIGEST, READ_STATE, READ_RECOVERED = 0, 1, 2
 """Of a key: its digest; the whole state; the whole state, once what it holds of an earlier life is decided (R65)."""
 
 
@@ -446,7 +446,7 @@ class Nack(Message, tag=34):
     promised: Ballot
 
 
-class Unseen(Message, tag=35):
+class UnseenOverlay(Message, tag=35):
     """The accept would have passed over an overlay entry (R10)."""
 
     number: int
@@ -538,7 +538,7 @@ class Forward(Message, tag=44):
     """A client's request that another node should answer -> FORWARDED."""
 
     number: int
-    request: Get | Mutate | Write | Stamp | Explain | Merge
+    request: Get | Mutate | Write | GetTimestamp | Explain | Merge
 
 
 class Fenced(Message, tag=54):
@@ -548,11 +548,11 @@ class Fenced(Message, tag=54):
     run: int
 
 
-class Forwarded(Message, tag=45):
+class ForwardReply(Message, tag=45):
     """The answer to it, or to a part of a transaction."""
 
     number: int
-    answer: Item | Applied | Conflict | Failed | Result | Stamped | Page | Committed | ConflictAt | Fenced
+    answer: ItemReply | Applied | Conflict | Failed | Result | TimestampReply | Page | Committed | ConflictAt | Fenced
 
 
 class Commits(Message, tag=46):
@@ -562,11 +562,11 @@ class Commits(Message, tag=46):
     commits: Annotated[list[bytes], Meta(max_length=2 * COMMITS_MAX)]
 
 
-class Aged(Message, tag=47):
+class GenerationUpdate(Message, tag=47):
     """The sender's process, and the age that its data directory has now (R1): no answer."""
 
     process: int
-    age: int
+    generation: int
 
 
 class ReadMany(Message, tag=48):
@@ -584,7 +584,7 @@ class Digests(Message, tag=49):
     digests: Annotated[list[bytes], Meta(max_length=READ_MANY_MAX)]
 
 
-class Owed(Message, tag=50):
+class PendingHints(Message, tag=50):
     """How many hints the sender still has for the receiver (R32, R65): no answer."""
 
     hints: int
@@ -593,7 +593,7 @@ class Owed(Message, tag=50):
 # -- parts of a transaction over several keys, for an owner of one of them (R53-R58) -> FORWARDED
 
 
-class Part(Message):
+class TxnRequest(Message):
     """What one transaction wants of one key."""
 
     number: int
@@ -607,21 +607,21 @@ class Part(Message):
     deadline_ms: int
 
 
-class Intend(Part, tag=51):
+class Prewrite(TxnRequest, tag=51):
     """Check, and keep what the key is to become -> APPLIED, CONFLICT, FENCED or FAILED."""
 
-    first_open: int
+    first_incomplete: int
     since_ms: int
     """The older transaction goes first."""
     digest: bytes
     """8 bytes, of all that the transaction does."""
-    decider: bytes
+    txn_primary: bytes
     """The key where it is decided."""
     steps: bytes
     """As the content of a TRANSACT."""
 
 
-class Ask(Part, tag=52):
+class CheckTxnStatus(TxnRequest, tag=52):
     """Ask the decider what became of a transaction -> APPLIED, FENCED, or FAILED if it is being worked on.  Unless it
     is, that makes sure that no run up to this one will take effect."""
 
@@ -629,7 +629,7 @@ class Ask(Part, tag=52):
     """An older transaction waits for it."""
 
 
-class Finish(Part, tag=53):
+class ResolveIntent(TxnRequest, tag=53):
     """End the intent of a transaction -> APPLIED."""
 
     is_applied: int
@@ -663,7 +663,7 @@ class Remove(PurgeStep, tag=62):
     """Step 3."""
 
 
-class Purged(Message, tag=63):
+class PurgeReply(Message, tag=63):
     """What became of a step."""
 
     number: int
@@ -688,7 +688,7 @@ class Hints(Message, tag=70):
     fields: Annotated[list[bytes], Meta(max_length=HINTS_MAX * RECORD_FIELDS)]
 
 
-class Hinted(Message, tag=71):
+class HintsReply(Message, tag=71):
     """What became of each."""
 
     number: int
@@ -709,7 +709,7 @@ class TreeRoots(Message, tag=80):
     roots: bytes
 
 
-class TreeDiffer(Message, tag=81):
+class TreeDiff(Message, tag=81):
     """Numbers of those that differ."""
 
     number: int
@@ -732,7 +732,7 @@ class TreeNodes(Message, tag=82):
     shortened: bytes
 
 
-class TreeList(Message, tag=83):
+class TreeKeys(Message, tag=83):
     """Keys below some leaves -> TREE_LACKS."""
 
     number: int
@@ -748,7 +748,7 @@ class TreeList(Message, tag=83):
     keys: bytes
 
 
-class TreeLacks(Message, tag=84):
+class TreeKeysReply(Message, tag=84):
     """What came of it."""
 
     number: int
@@ -766,7 +766,7 @@ class Records(Message, tag=85):
     fields: Annotated[list[bytes], Meta(max_length=RECORDS_MAX * RECORD_FIELDS)]
 
 
-class Recorded(Message, tag=86):
+class RecordsReply(Message, tag=86):
     """How many have changed something."""
 
     number: int
@@ -781,7 +781,7 @@ class CheckCommits(Message, tag=87):
     commits: Annotated[list[bytes], Meta(max_length=2 * RECORDS_MAX)]
 
 
-class Checked(Message, tag=88):
+class CheckCommitsReply(Message, tag=88):
     """How many have changed something, and which need their records."""
 
     number: int
@@ -798,7 +798,7 @@ class Ring(Message, tag=90):
     ring: bytes
 
 
-class Handed(Message, tag=91):
+class PartitionStreamed(Message, tag=91):
     """Of this partition the receiver has all that the sender had -> RECORDED, once all of it is durable."""
 
     number: int
@@ -814,26 +814,36 @@ class Progress(Message, tag=92):
     number: int
 
 
-class Report(Message, tag=93):
+class ProgressReply(Message, tag=93):
     """What a node says of it; see `kvnode.repair.handover`."""
 
     number: int
-    facts: dict[str, Any]
+    stats: dict[str, Any]
 
 
 Kinds = tuple[type[Message], ...]
 
-GREETINGS: Final[Kinds] = (Hello, Welcome, Goodbye)
-HEARTBEATS: Final[Kinds] = (Ping, Pong, Pulse)
+HANDSHAKES: Final[Kinds] = (Hello, Welcome, Goodbye)
+HEARTBEATS: Final[Kinds] = (Ping, Pong, HeartbeatReply)
 CLIENT_REQUESTS: Final[Kinds] = (
-    Get, Mutate, Write, Stamp, Scan, Status, Explain, Compare, SessionGet, Watch, Merge, Change,
+    Get, Mutate, Write, GetTimestamp, Scan, Status, Explain, AntiEntropyRequest, SessionGet, Watch, Merge, ChangeMembership,
 )  # fmt: skip
-CLIENT_ANSWERS: Final[Kinds] = (Item, Applied, Conflict, Failed, Result, Stamped, Page, Committed, ConflictAt)
+CLIENT_REPLIES: Final[Kinds] = (
+    ItemReply,
+    Applied,
+    Conflict,
+    Failed,
+    Result,
+    TimestampReply,
+    Page,
+    Committed,
+    ConflictAt,
+)
 BETWEEN_NODES: Final[Kinds] = (
-    Prepare, Promise, Accept, Accepted, Nack, Unseen, Commit, UnknownBallot, BelowFloor, Refused, Read, Digest, Entry,
-    Repair, Written, Forward, Forwarded, Commits, Aged, ReadMany, Digests, Owed, Anchor, Settle, Remove, Purged, Hints,
-    Hinted, TreeRoots, TreeDiffer, TreeNodes, TreeList, TreeLacks, Records, Recorded, CheckCommits, Checked,
-    Ring, Handed, Progress, Report, Intend, Ask, Finish,
+    Prepare, Promise, Accept, Accepted, Nack, UnseenOverlay, Commit, UnknownBallot, BelowFloor, Refused, Read, Digest, Entry,
+    Repair, Written, Forward, ForwardReply, Commits, GenerationUpdate, ReadMany, Digests, PendingHints, Anchor, Settle, Remove, PurgeReply, Hints,
+    HintsReply, TreeRoots, TreeDiff, TreeNodes, TreeKeys, TreeKeysReply, Records, RecordsReply, CheckCommits, CheckCommitsReply,
+    Ring, PartitionStreamed, Progress, ProgressReply, Prewrite, CheckTxnStatus, ResolveIntent,
 )  # fmt: skip
 """A client's requests and their answers travel inside FORWARD and FORWARDED only."""
 
@@ -852,16 +862,16 @@ class MessageError(Exception):
     """A message whose content cannot be; the link must be closed with this reason."""
 
 
-def fields_check(kind: str, fields: dict[str, Any], expected: Mapping[str, type]) -> None:
+def check_fields(kind: str, fields: dict[str, Any], expected: Mapping[str, type]) -> None:
     """Raise MessageError unless `fields` has every expected field with its type; others are let through."""
     for name, expected_type in expected.items():
         if name not in fields:
             raise MessageError(f"{kind} lacks the field {name!r}")
         if type(fields[name]) is not expected_type:
-            raise MessageError(f"{kind} has {name} = {shown(fields[name])}, expected {expected_type.__name__}")
+            raise MessageError(f"{kind} has {name} = {short_repr(fields[name])}, expected {expected_type.__name__}")
 
 
-def shown(value: Any) -> str:
+def short_repr(value: Any) -> str:
     """Return a short text of what a stranger sent; its cost does not depend on the size of `value`."""
     if isinstance(value, bytes | str):
         return f"{value[:60]!r}{'...' if len(value) > 60 else ''}"

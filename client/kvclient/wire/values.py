@@ -30,19 +30,19 @@ BODY_HEADER_BYTES: Final = 60
 
 NO_BALLOT: Final = Ballot(b"")
 NO_VERSION: Final = Version(b"")
-NO_SBALLOT: Final = Ballot(bytes(BALLOT_BYTES))
+NO_BASE_BALLOT: Final = Ballot(bytes(BALLOT_BYTES))
 """The sballot of a version that is based on no strong change at all."""
 
 TAG_BYTES: Final = 0
 TAG_JSON: Final = 1
 TOMBSTONE: Final = b""
 
-SHOWS_NOTHING: Final = 128
+EMPTY_CRDT: Final = 128
 """Added to the tag of a value that merges when there is nothing in it: to readers a tombstone."""
 
 ENTRY_ABSENT: Final = 1
 """Entry flag: the base of this eventual write was "no such key" (R7)."""
-ENTRY_MERGES: Final = 2
+ENTRY_CRDT: Final = 2
 """Entry flag: a value that merges; it needs no base."""
 
 KEY_BYTES_MAX: Final = 1024
@@ -87,7 +87,7 @@ def body_content(body: bytes) -> bytes:
 def body_is_absent(body: bytes, at: int = 0) -> bool:
     """Return whether a body, which begins at `at`, says that there is no such key: it is none, or a tombstone, or a
     value that merges and shows nothing."""
-    return len(body) <= at + BODY_HEADER_BYTES or body[at + BODY_HEADER_BYTES] >= SHOWS_NOTHING
+    return len(body) <= at + BODY_HEADER_BYTES or body[at + BODY_HEADER_BYTES] >= EMPTY_CRDT
 
 
 def version_stamp_ms(version: Version) -> int:
@@ -105,18 +105,18 @@ def version_before(version: Version, place: int) -> Version:
     return Version(below.to_bytes(VERSION_BYTES, "big") + (_PLACES - place).to_bytes(4, "big"))
 
 
-def etag_of(version: Version) -> str:
+def format_etag(version: Version) -> str:
     """Return the text form of a version: opaque, URL-safe, equal iff the versions are equal."""
     return urlsafe_b64encode(version).rstrip(b"=").decode("ascii")
 
 
-def etag_parse(etag: str) -> Version | None:
+def parse_etag(etag: str) -> Version | None:
     """Return the version that `etag` names, or None if it names none (which every check treats as a mismatch)."""
     try:
         raw = urlsafe_b64decode(etag.encode("ascii") + b"==")
     except (ValueError, UnicodeEncodeError):
         return None
     version = Version(raw)
-    if len(raw) != VERSION_BYTES or etag_of(version) != etag:
+    if len(raw) != VERSION_BYTES or format_etag(version) != etag:
         return None
     return version

@@ -14,41 +14,41 @@ from functools import partial
 from kvclient.wire import messages as m
 from kvclient.wire.crdt import TAG_SIBLINGS, decode
 from kvclient.wire.values import body_content, body_expires_ms, body_is_absent, body_version
-from kvnode.cluster.rpc import EXPIRED, MOVED_S, Conversation, Conversations, Steps
+from kvnode.cluster.rpc import EXPIRED, MOVED_S, Rpc, RpcTable, Steps
 from kvnode.cluster.view import Placement
 from kvnode.coordinator.hints.handoff import Hints
 from kvnode.coordinator.request import Request
-from kvnode.coordinator.strong.recovery import Decisions
+from kvnode.coordinator.strong.recovery import Recovery
 from kvnode.coordinator.strong.rounds import Strong
-from kvnode.core.model.crdt import Act, Refused, Who, done, entry_of
-from kvnode.core.model.dedup import is_held
+from kvnode.core.model.crdt import CrdtOp, LimitExceeded, Origin, apply_op, make_overlay_entry
+from kvnode.core.model.dedup import has_write_intent
 from kvnode.core.model.hlc import HybridClock
 from kvnode.core.model.operation import read_operation
 from kvnode.core.model.record import Entry, entry_version
-from kvnode.core.model.version import version_stamp
+from kvnode.core.model.version import version_timestamp
 from kvnode.core.paxos.register import visible_body
 from kvnode.replica.register_cache import Registers
 from kvnode.runtime import Runtime
 
 
-class Merges:
+class CrdtWrites:
     """The eventual operations on values that merge, of one coordinator."""
 
     def __init__(
         self,
-        conversations: Conversations,
+        rpcs: RpcTable,
         registers: Registers,
         stamps: HybridClock,
         since: int,
         strong: Strong,
-        decisions: Decisions,
+        decisions: Recovery,
         hints: Hints,
         runtime: Runtime,
     ) -> None:
         """`since`: the first writer of this node that has forgotten nothing (R85)."""
-        self._conversations = conversations
-        self._peers = conversations.peers
-        self._home = self._peers.view.home
+        self._rpcs = rpcs
+        self._peers = rpcs.peers
+        self._home = self._peers.view.local
         self._registers = registers
         self._stamps = stamps
         self._since = since
@@ -60,32 +60,36 @@ class Merges:
         """Of the largest value that was made here, with what it keeps of those who changed it."""
         self.siblings_max = 0
 
-    def merge(self, request: Request, key: bytes, placement: Placement, w: int, deadline_s: float, act: Act) -> None:
+    def merge(self, request: Request, key: bytes, placement: Placement, w: int, deadline_s: float, act: CrdtOp) -> None:
         """Do an operation here, and answer with the item that it makes once W owners have it, this one among them."""
-        talk = self._conversations.begin(request)
-        talk.run(self._merge(talk, request, key, placement, w, deadline_s, act))
+        rpc = self._rpcs.begin(request)
+        rpc.run(self._merge(rpc, request, key, placement, w, deadline_s, act))
 
     def _merge(
         self,
-        talk: Conversation,
+        rpc: Rpc,
         request: Request,
         key: bytes,
         placement: Placement,
         w: int,
         deadline_s: float,
-        act: Act,
+        act: CrdtOp,
     ) -> Steps:
-        if not placement.voters.has(self._peers.up, w):
+        if not placement.voters.includes_at_least(self._peers.up, w):
             request.fail("quorum-unreachable")
             return
-        if self._registers.get(key).doubt:  # else a removal may pass over what this node itself had shown (R65)
-            self._decisions.learn(key, deadline_s, partial(talk.tell, None))
+        if self._registers.get(
+            key
+        ).needs_recovery:  # else a removal may pass over what this node itself had shown (R65)
+            self._decisions.learn(key, deadline_s, partial(rpc.notify, None))
             yield
-        if is_held(self._registers.get(key).latest):  # else a removal may pass over what its client knows to be there
-            yield from self._strong.until_free(talk, key, deadline_s)
+        if has_write_intent(
+            self._registers.get(key).latest
+        ):  # else a removal may pass over what its client knows to be there
+            yield from self._strong.until_free(rpc, key, deadline_s)
         if self._has_expired(key):  # only the register can end it for all: what it had not seen then counts anew
             now_ms, left_s = self._clock.wall_ms(), deadline_s - self._clock.monotonic_s()
-            self._strong.submit(key, placement, read_operation(now_ms, max(0, int(left_s * 1000)), talk.tell))
+            self._strong.submit(key, placement, read_operation(now_ms, max(0, int(left_s * 1000)), rpc.notify))
             self._strong.start_ready()
             result = yield
             if result.code or self._has_expired(key):  # it may not be on disk yet, and then no round sees it
@@ -93,44 +97,44 @@ class Merges:
                 return
 
         if placement.epoch != self._peers.view.epoch:
-            placement = talk.place(key)
-            if not placement.is_home:
+            placement = rpc.place(key)
+            if not placement.is_local:
                 request.fail("quorum-unreachable")
                 return
         # No other operation may come between this look and the store: both would get one name.  And it starts from
         # what is applied, durable or not, for the same reason.
         register = self._registers.get(key)
         before = visible_body(register.latest)
-        stamp = self._stamps.issue(self._clock.wall_ms(), version_stamp(body_version(before)))
+        stamp = self._stamps.issue(self._clock.wall_ms(), version_timestamp(body_version(before)))
         try:
-            body = done(before, act, Who(self._stamps.writer, self._since, stamp))
-        except Refused:
-            request.answer(m.Conflict(request.number, visible_body(register.durable)))
+            body = apply_op(before, act, Origin(self._stamps.writer, self._since, stamp))
+        except LimitExceeded:
+            request.reply(m.Conflict(request.number, visible_body(register.durable)))
             return
         if body == before and not register.latest.overlay:  # else what stands may be on no disk, or on this one alone
-            request.answer(m.Item(request.number, visible_body(register.durable), {}))
+            request.reply(m.ItemReply(request.number, visible_body(register.durable), {}))
             return
         self._measure(body_content(body), act)
-        entry = entry_of(body)
+        entry = make_overlay_entry(body)
         self._hints.on_send(key, placement.members)
-        talk.ask((self._home,), deadline_s, m.Entry, key, entry)
+        rpc.send((self._home,), deadline_s, m.Entry, key, entry)
         if entry_version(register.latest.overlay) != body_version(body):  # others must not have what this node has not
             _, refusal = yield
-            is_elsewhere = talk.has_moved(refusal)  # this node takes no part in the present one yet
+            is_elsewhere = rpc.has_moved(refusal)  # this node takes no part in the present one yet
             code = refusal.code if isinstance(refusal, m.Refused) else "overloaded"
             request.fail("quorum-unreachable" if is_elsewhere else code)
             return
-        request.has_left = True
+        request.may_have_effect = True
         if w > 1:
-            talk.ask_some(placement.others, len(placement.others), m.Entry, key, entry)
+            rpc.send_some(placement.others, len(placement.others), m.Entry, key, entry)
         else:
             self._peers.send(placement.others, m.Entry(0, placement.epoch, key, entry))
 
-        yield from self._until_kept(talk, request, key, placement, w, entry, body)
+        yield from self._until_kept(rpc, request, key, placement, w, entry, body)
 
     def _until_kept(
         self,
-        talk: Conversation,
+        rpc: Rpc,
         request: Request,
         key: bytes,
         placement: Placement,
@@ -139,23 +143,23 @@ class Merges:
         body: bytes,
     ) -> Steps:
         """Answer once W owners have what was made here, which was sent to them."""
-        kept, deadline_s, has_moved = 0, talk.until_s, False
-        while not placement.voters.has(kept, w) or not kept >> self._home & 1:
+        kept, deadline_s, has_moved = 0, rpc.until_s, False
+        while not placement.voters.includes_at_least(kept, w) or not kept >> self._home & 1:
             index, answer = yield
             kept |= isinstance(answer, m.Written) << index
-            has_moved = has_moved or talk.has_moved(answer)
-            possible = kept | talk.asked
-            if answer is not EXPIRED and placement.voters.has(possible, w) and possible >> self._home & 1:
+            has_moved = has_moved or rpc.has_moved(answer)
+            possible = kept | rpc.pending
+            if answer is not EXPIRED and placement.voters.includes_at_least(possible, w) and possible >> self._home & 1:
                 continue
             if answer is EXPIRED or not has_moved or self._clock.monotonic_s() >= deadline_s:
                 request.leave_unknown("sent once")
                 return
             yield MOVED_S  # what was made stays the same, and who has it already joins nothing new
-            placement, kept, has_moved = talk.place(key), 0, False
-            talk.ask(placement.owners, deadline_s, m.Entry, key, entry)
-        request.answer(m.Item(request.number, body, {}))
+            placement, kept, has_moved = rpc.place(key), 0, False
+            rpc.send(placement.owners, deadline_s, m.Entry, key, entry)
+        request.reply(m.ItemReply(request.number, body, {}))
 
-    def _measure(self, content: bytes, act: Act) -> None:
+    def _measure(self, content: bytes, act: CrdtOp) -> None:
         self.bytes_max = max(self.bytes_max, len(content))
         if act.tag == TAG_SIBLINGS:
             self.siblings_max = max(self.siblings_max, len(decode(content).dots))

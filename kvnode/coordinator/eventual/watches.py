@@ -14,7 +14,7 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from kvclient.wire.values import Version, body_is_absent, body_version
-from kvnode.core.model.record import Image
+from kvnode.core.model.record import KeyState
 from kvnode.core.paxos.register import visible_body
 from kvnode.replica.register_cache import Registers
 from kvnode.runtime import TimerHandle, Timers
@@ -63,7 +63,7 @@ class Watches:
         for number in tuple(self._waits.get(key, ())):
             self._end(key, number)
 
-    def _on_change(self, key: bytes, before: Image, after: Image) -> None:
+    def _on_change(self, key: bytes, before: KeyState, after: KeyState) -> None:
         if key in self._waits:
             self._look_soon(key)
 

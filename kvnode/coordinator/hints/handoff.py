@@ -28,16 +28,16 @@ from itertools import islice
 from typing import Any, Final
 
 from kvclient.wire import messages as m
-from kvnode.cluster.peers import SWEEP_S, Link
+from kvnode.cluster.peers import TICK_S, Link
 from kvnode.cluster.repair_budget import RepairBudget
-from kvnode.cluster.rpc import Conversation, Conversations, Silence, Steps
+from kvnode.cluster.rpc import NoReply, Rpc, RpcTable, Steps
 from kvnode.config import Limits
-from kvnode.coordinator.hints.store import HintRows
+from kvnode.coordinator.hints.store import HintStore
 from kvnode.coordinator.hints.unacked import Unconfirmed
-from kvnode.core.hint_queue import HINT_BYTES, Hint, Ledger, Ledgers, Owed
-from kvnode.core.model.record import EMPTY_IMAGE, Entry, entry_version
-from kvnode.core.rate_limiter import DEBT_S
-from kvnode.replica.acceptor import record_of
+from kvnode.core.hint_queue import HINT_BYTES, EnqueueResult, Hint, HintQueue, HintQueues
+from kvnode.core.model.record import EMPTY_KEY_STATE, Entry, entry_version
+from kvnode.core.rate_limiter import DEFICIT_MAX_S
+from kvnode.replica.acceptor import make_repair_record
 from kvnode.replica.register_cache import Registers
 from kvnode.runtime import Runtime
 from kvnode.storage.engine import Engine
@@ -64,24 +64,24 @@ class Hints:
 
     def __init__(
         self,
-        conversations: Conversations,
+        rpcs: RpcTable,
         registers: Registers,
         engine: Engine,
         budget: RepairBudget,
         runtime: Runtime,
         limits: Limits,
     ) -> None:
-        self._conversations = conversations
-        self._peers = peers = conversations.peers
+        self._rpcs = rpcs
+        self._peers = peers = rpcs.peers
         self._view = view = peers.view
         self._registers = registers
         self._budget = budget
         self._clock = runtime.clock
         self._age_ms = round(limits.hint_age_s * 1000)
         self.is_on = limits.hint_bytes_max > 0
-        self.ledgers = Ledgers(view.others, limits.hint_bytes_max, limits.hints_max)
+        self.queues = HintQueues(view.others, limits.hint_bytes_max, limits.hints_max)
         self.unconfirmed = Unconfirmed(limits.hints_max)
-        self._rows = HintRows(view.names, engine)
+        self._rows = HintStore(view.names, engine)
         self._claims: deque[tuple[int, Iterator[tuple[bytes, int]]]] = deque()
         self._losses: defaultdict[int, int] = defaultdict(int)
         self._doubted = 0
@@ -100,27 +100,27 @@ class Hints:
     def on_epoch(self) -> None:
         """Keep a ledger for everybody."""
         for index in self._view.others:
-            self.ledgers.by_node.setdefault(index, Ledger())
+            self.queues.by_node.setdefault(index, HintQueue())
 
     # -- hints arise
 
     def on_send(self, key: bytes, members: int) -> None:
         """Hear that something under `key` is about to be sent to its owners (bits); call before its row is put."""
-        missing = members & (~self._peers.up | self._peers.doubted)
+        missing = members & (~self._peers.up | self._peers.degraded)
         self.unconfirmed.keys[key] = members & ~missing  # who is owed it need not be asked whether it has arrived
         if missing:
             self.note(key, missing)
 
     def note(self, key: bytes, missing: int) -> None:
         """Note that these nodes (bits) may lack what is, or is about to be, under `key`; call before its row is put."""
-        missing &= ~self._view.home_bit
+        missing &= ~self._view.local_bit
         if not self.is_on:
             return
         now_ms = self._clock.wall_ms()
         while missing:
             target = (missing & -missing).bit_length() - 1
             missing &= missing - 1
-            if self.ledgers.note(target, key, now_ms) is Owed.NEW:
+            if self.queues.enqueue(target, key, now_ms) is EnqueueResult.NEW:
                 self._rows.put(target, key, now_ms)
 
     def keep(self, key: bytes, owners: tuple[int, ...], entry: Entry, *, sync: bool, then: Callable[[], None]) -> bool:
@@ -131,9 +131,9 @@ class Hints:
         if not self.is_on:
             return False
         now_ms, version = self._clock.wall_ms(), entry_version(entry)
-        rows = [t for t in owners if self.ledgers.note(t, key, now_ms, version, len(entry)) is Owed.NEW]
+        rows = [t for t in owners if self.queues.enqueue(t, key, now_ms, version, len(entry)) is EnqueueResult.NEW]
         for target in rows:
-            self._rows.put(target, key, now_ms, entry, sync=sync, then=then if target == rows[-1] else None)
+            self._rows.put(target, key, now_ms, entry, sync=sync, callback=then if target == rows[-1] else None)
         return bool(rows)
 
     # -- what is heard of the others
@@ -150,11 +150,11 @@ class Hints:
             self._refusing |= 1 << link.index
         if refused.code in ("overloaded", "clock-skew"):
             self._peers.on_refusal(link.index, self._clock.monotonic_s())
-            if link.index == self._view.home:
+            if link.index == self._view.local:
                 self._registers.has_missed = True  # it cannot owe itself
-        self._conversations.on_reply(link, refused)
+        self._rpcs.on_reply(link, refused)
 
-    def sweep(self, now_s: float) -> None:
+    def tick(self, now_s: float) -> None:
         """Note new hints of nodes that were lost, give up old ones, and pay what can be paid."""
         peers = self._peers
         if not self.is_on:
@@ -162,30 +162,30 @@ class Hints:
             self._payable = peers.up
             self._tell_debts()
             return
-        self._rows.load(self.ledgers, self._registers.is_row_key, self._pass_on)
-        missing = peers.doubted & ~self._doubted
+        self._rows.load(self.queues, self._registers.is_row_key, self._redirect)
+        missing = peers.degraded & ~self._doubted
         if self._refusing and now_s >= self._ask_s:
             missing, self._refusing, self._ask_s = missing | self._refusing, 0, now_s + _REFUSED_S
-        for target in self.ledgers.by_node:
+        for target in self.queues.by_node:
             losses = peers.nodes[target].losses
             if losses != self._losses[target] or missing >> target & 1:
                 self._losses[target] = losses
                 self._claim(target, now_s)
-        self._doubted = peers.doubted
-        self.unconfirmed.sweep(now_s, peers.up & ~self._view.home_bit)
+        self._doubted = peers.degraded
+        self.unconfirmed.tick(now_s, peers.up & ~self._view.local_bit)
         self._look_through_claims()
-        self._payable = peers.up & ~peers.doubted
+        self._payable = peers.up & ~peers.degraded
         for target, _ in self._claims:  # what is paid before it is claimed would be owed, and sent, twice
             self._payable &= ~(1 << target)
-        for target, ledger in self.ledgers.by_node.items():
+        for target, ledger in self.queues.by_node.items():
             if ledger.waiting:
                 self._expire(target, ledger)
-                if target not in self._view.others and self._view.takes_part:
+                if target not in self._view.others and self._view.is_active:
                     self._gather(target, ledger)
             if target not in self._paid and self._may_pay(target):
                 self._paid.add(target)
-                talk = self._conversations.begin()
-                talk.run(self._pay(talk, target))
+                rpc = self._rpcs.begin()
+                rpc.run(self._pay(rpc, target))
         self._tell_debts()
 
     def _tell_debts(self) -> None:
@@ -193,17 +193,17 @@ class Hints:
         uses a key until then (R65)."""
         if self._rows.is_loading:
             return
-        for target, ledger in self.ledgers.by_node.items():
+        for target, ledger in self.queues.by_node.items():
             peer = self._peers.nodes[target]
             told, link = (peer.losses, ledger.missing > 0), peer.link
             if link is None or not self._payable >> target & 1 or self._told.get(target) == told:
                 continue
-            if link.send(m.Owed(ledger.missing)):
+            if link.send(m.PendingHints(ledger.missing)):
                 self._told[target] = told
 
     def on_compared(self, target: int) -> None:
         """Hear that a node holds what this one holds, whatever hints were given up."""
-        self.ledgers.by_node[target].on_compared()
+        self.queues.by_node[target].mark_repaired()
 
     def _claim(self, target: int, now_s: float) -> None:
         """Owe a node what was sent of late and it has not vouched for, a little at a time."""
@@ -212,7 +212,7 @@ class Hints:
             if len(self._claims) < _CLAIMS_MAX:
                 self._claims.append((target, iter(keys.items())))
             else:
-                self.ledgers.by_node[target].dropped += len(keys)
+                self.queues.by_node[target].dropped += len(keys)
 
     def _look_through_claims(self) -> None:
         left = _CLAIMED_TOGETHER
@@ -228,7 +228,7 @@ class Hints:
 
     # -- hints end
 
-    def _expire(self, target: int, ledger: Ledger) -> None:
+    def _expire(self, target: int, ledger: HintQueue) -> None:
         before_ms = self._clock.wall_ms() - self._age_ms
         for _ in range(_CLAIMED_TOGETHER):
             key = ledger.take_expired(before_ms)
@@ -237,53 +237,53 @@ class Hints:
             self._rows.remove(target, key)
 
     def _may_pay(self, target: int) -> bool:
-        is_payable = self._view.takes_part and self._payable >> target & 1
-        return bool(is_payable and self.ledgers.by_node[target].waiting)
+        is_payable = self._view.is_active and self._payable >> target & 1
+        return bool(is_payable and self.queues.by_node[target].waiting)
 
-    def _pay(self, talk: Conversation, target: int) -> Steps:
+    def _pay(self, rpc: Rpc, target: int) -> Steps:
         """Send a node what it is owed, a batch at a time, for as long as it can be paid."""
-        ledger = self.ledgers.by_node[target]
+        ledger = self.queues.by_node[target]
         while self._may_pay(target):
-            talk.epoch = self._view.epoch  # what is sent was looked up just before
+            rpc.epoch = self._view.epoch  # what is sent was looked up just before
             wait_s = self._budget.wait_s()
             if wait_s <= 0.0:
                 records, size_bytes = self._gather(target, ledger)
                 if not records:
                     break
                 fields = [field for record in records for field in record]
-                if talk.ask((target,), self._clock.monotonic_s() + _ANSWER_S, m.Hints, fields):
+                if rpc.send((target,), self._clock.monotonic_s() + _ANSWER_S, m.Hints, fields):
                     self._budget.charge(size_bytes, len(records))
                 _, answer = yield
-                wait_s = self._on_answer(target, [key for key, *_ in records], answer)
+                wait_s = self._on_reply(target, [key for key, *_ in records], answer)
             if wait_s > 0.0:
                 yield wait_s
         self._paid.discard(target)
 
-    def _on_answer(self, target: int, keys: list[bytes], answer: m.Message | Silence) -> float:
+    def _on_reply(self, target: int, keys: list[bytes], answer: m.Message | NoReply) -> float:
         """Take what became of each hint of a batch, and return how long to wait before the next.  Without an answer, or
         with a refusal, all of them wait again."""
-        ledger = self.ledgers.by_node[target]
-        if not isinstance(answer, m.Hinted) or len(answer.outcomes) != len(keys) or answer.wait_ms < 0:
+        ledger = self.queues.by_node[target]
+        if not isinstance(answer, m.HintsReply) or len(answer.outcomes) != len(keys) or answer.wait_ms < 0:
             for key in reversed(keys):
-                ledger.put_back(key, first=True)
-            if isinstance(answer, m.Hinted):
+                ledger.requeue(key, first=True)
+            if isinstance(answer, m.HintsReply):
                 self._paid.discard(target)
                 text = f"{len(answer.outcomes)} outcomes, and {answer.wait_ms} ms to wait, for {len(keys)} hints"
                 raise m.MessageError(text)
-            return SWEEP_S
+            return TICK_S
         for key, outcome in zip(keys, answer.outcomes, strict=True):
             if outcome == m.HINT_LATER:
-                ledger.put_back(key, first=False)
+                ledger.requeue(key, first=False)
                 continue
             if outcome == m.HINT_STALE:
                 ledger.stale += 1
             else:
                 ledger.delivered += 1
-            self._discharge(target, ledger, key)
+            self._complete(target, ledger, key)
         is_refused = m.HINT_LATER in answer.outcomes
-        return max(min(answer.wait_ms / 1000, DEBT_S), self._budget.wait_s(), _LATER_S if is_refused else 0.0)
+        return max(min(answer.wait_ms / 1000, DEFICIT_MAX_S), self._budget.wait_s(), _LATER_S if is_refused else 0.0)
 
-    def _gather(self, target: int, ledger: Ledger) -> tuple[list[list[bytes]], int]:
+    def _gather(self, target: int, ledger: HintQueue) -> tuple[list[list[bytes]], int]:
         """Take the oldest hints that can be paid, a batch at most; return the records that they stand for, and what
         these cost."""
         now_ms, view = self._clock.wall_ms(), self._view
@@ -299,69 +299,69 @@ class Hints:
             placement = view.of_key(key)
             if placement.epoch != view.epoch or not placement.members >> target & 1:
                 if hint.version and (entry := self._rows.entry(target, key)):
-                    self._pass_on(key, entry)
-                self._discharge(target, ledger, key)
+                    self._redirect(key, entry)
+                self._complete(target, ledger, key)
                 continue
             age_ms = now_ms - hint.since_ms
             if age_ms > view.grace_ms_min and age_ms > view.grace_ms(key):
                 ledger.expired += 1  # it may bring back what was deleted since (R37)
-                self._discharge(target, ledger, key)
+                self._complete(target, ledger, key)
                 continue
-            record = self._kept(target, key, hint) if hint.version else self._held(key)
+            record = self._kept(target, key, hint) if hint.version else self._local_record(key)
             if record is None:
-                ledger.put_back(key, first=False)
+                ledger.requeue(key, first=False)
             elif not any(record[1:]):
-                self._discharge(target, ledger, key)
+                self._complete(target, ledger, key)
             else:
                 records.append(record)
                 size_bytes += HINT_BYTES + sum(map(len, record)) - len(record[1])  # they stand for the ballot, too
         return records, size_bytes
 
-    def _pass_on(self, key: bytes, entry: Entry) -> None:
+    def _redirect(self, key: bytes, entry: Entry) -> None:
         """What was kept for a node that does not own the key any more is for those who do (R43)."""
         placement = self._view.of_key(key)
-        if placement.members & self._view.home_bit:
-            self._peers.send((self._view.home,), m.Entry(0, placement.epoch, key, entry))
+        if placement.members & self._view.local_bit:
+            self._peers.send((self._view.local,), m.Entry(0, placement.epoch, key, entry))
         self.keep(key, placement.others, entry, sync=False, then=lambda: None)
 
-    def _held(self, key: bytes) -> list[bytes] | None:
+    def _local_record(self, key: bytes) -> list[bytes] | None:
         """Return the record of what this replica holds; None: not yet."""
         register = self._registers.peek(key)
         if register is not None and register.pins:
             return None  # what is newer is not durable yet, and must not be shown (R6)
-        image = self._registers.shown(key)
+        image = self._registers.durable(key)
         if image.accepted_ballot:
             self._registers.undecided.hurry(key)
             return None
-        return record_of(key, image)
+        return make_repair_record(key, image)
 
     def _kept(self, target: int, key: bytes, hint: Hint) -> list[bytes] | None:
         """Return the record of the entry that was kept for a node; None: its row is not written yet."""
         entry = self._rows.entry(target, key)
         if not entry or entry_version(entry) != hint.version:
             return None
-        return record_of(key, EMPTY_IMAGE._replace(overlay=entry))
+        return make_repair_record(key, EMPTY_KEY_STATE._replace(overlay=entry))
 
-    def _discharge(self, target: int, ledger: Ledger, key: bytes) -> None:
-        if ledger.pay(key):
+    def _complete(self, target: int, ledger: HintQueue, key: bytes) -> None:
+        if ledger.acknowledge(key):
             self._rows.remove(target, key)
 
     # -- facts
 
-    def owes(self, target: int) -> bool:
+    def has_pending_for(self, target: int) -> bool:
         """Return whether anything waits to be sent to a node: what is owed is paid before trees are compared."""
-        return target in self.ledgers.by_node and len(self.ledgers.by_node[target]) > 0
+        return target in self.queues.by_node and len(self.queues.by_node[target]) > 0
 
     @property
-    def has_some(self) -> bool:
+    def has_pending(self) -> bool:
         """True while this node owes anything, or may yet find that it does."""
-        return self._rows.is_loading or self.ledgers.total > 0
+        return self._rows.is_loading or self.queues.total > 0
 
-    def facts(self) -> dict[str, Any]:
+    def stats(self) -> dict[str, Any]:
         """Return what STATUS shows: hints in all and by node, and what became of those that ended, since start."""
-        ledgers = self.ledgers.by_node
+        ledgers = self.queues.by_node
         return {
-            "hints": self.ledgers.total,
+            "hints": self.queues.total,
             "hints_owed": {self._view.names[target]: len(ledger) for target, ledger in ledgers.items() if len(ledger)},
             "hints_delivered": sum(ledger.delivered for ledger in ledgers.values()),
             "hints_dropped": {

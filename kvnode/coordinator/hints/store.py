@@ -15,7 +15,7 @@ from itertools import islice
 from typing import Final
 
 from kvclient.wire.values import NO_VERSION
-from kvnode.core.hint_queue import HINT_BYTES, Hint, Ledgers
+from kvnode.core.hint_queue import HINT_BYTES, Hint, HintQueues
 from kvnode.core.model.record import NO_ENTRY, Entry, entry_version
 from kvnode.storage.engine import Engine
 
@@ -33,7 +33,7 @@ def keeps_entries(engine: Engine, store: str) -> bool:
     return any(len(row) > _TIME_BYTES and name.split("/", 3)[3].startswith(f"{store}\0") for name, row in rows)
 
 
-class HintRows:
+class HintStore:
     """The rows of hints of one node."""
 
     def __init__(self, names: list[str], engine: Engine) -> None:
@@ -51,17 +51,17 @@ class HintRows:
         entry: Entry = NO_ENTRY,
         *,
         sync: bool = False,
-        then: Callable[[], None] | None = None,
+        callback: Callable[[], None] | None = None,
     ) -> None:
         """Write that something is owed; `then` runs once that is durable."""
         row = since_ms.to_bytes(_TIME_BYTES, "big") + entry
-        self._engine.put_meta(self._name(target, key), row, sync=sync, then=then)
+        self._engine.put_meta(self._name(target, key), row, sync=sync, callback=callback)
 
     def remove(self, target: int, key: bytes) -> None:
         """Remove a row that is not needed any more."""
         if self._left is not None:
             self._gone.add((target, key))
-        self._engine.remove_meta(self._name(target, key), sync=False, then=None)
+        self._engine.remove_meta(self._name(target, key), sync=False, callback=None)
 
     def entry(self, target: int, key: bytes) -> Entry:
         """Return the entry that is kept for a node; empty if there is none, or its row is not written yet."""
@@ -83,7 +83,7 @@ class HintRows:
         return self._left is not None
 
     def load(
-        self, ledgers: Ledgers, is_row_key: Callable[[bytes], bool], pass_on: Callable[[bytes, Entry], None]
+        self, ledgers: HintQueues, is_row_key: Callable[[bytes], bool], pass_on: Callable[[bytes, Entry], None]
     ) -> None:
         """Take up hints from their rows, a little at a time; `pass_on` gets what is kept for a node that has left."""
         if self._left is None:
@@ -100,8 +100,8 @@ class HintRows:
             if ledger is None or not is_possible:  # there is no such node any more, or other bounds
                 if ledger is None and is_possible and len(row) > _TIME_BYTES:
                     pass_on(key, Entry(row[_TIME_BYTES:]))
-                self._engine.remove_meta(name, sync=False, then=None)
-            elif not ledger.holds(key) and (target, key) not in self._gone:
+                self._engine.remove_meta(name, sync=False, callback=None)
+            elif not ledger.contains(key) and (target, key) not in self._gone:
                 entry = Entry(row[_TIME_BYTES:])
                 version = entry_version(entry) if entry else NO_VERSION
                 since_ms = int.from_bytes(row[:_TIME_BYTES], "big")

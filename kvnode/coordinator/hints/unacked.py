@@ -39,7 +39,7 @@ class Unconfirmed:
         """Note that node `index` has answered a heartbeat that was sent at that time."""
         self._vouched_s[index] = max(self._vouched_s[index], sent_s - _SYNC_S)
 
-    def sweep(self, now_s: float, up: int) -> None:
+    def tick(self, now_s: float, up: int) -> None:
         """Close the present generation if it is time, and forget those for which all vouch that are up.
 
         `up` are the other nodes with a link, as bits: nobody else can vouch.

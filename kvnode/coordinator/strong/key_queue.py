@@ -11,11 +11,11 @@ from math import inf
 from typing import Final, Protocol
 
 from kvclient.wire.values import NO_BALLOT, Ballot
-from kvnode.cluster.rpc import Conversation
+from kvnode.cluster.rpc import Rpc
 from kvnode.cluster.view import Placement
-from kvnode.core.model.intents import Intent, Name
+from kvnode.core.model.intents import Intent, TxnId
 from kvnode.core.model.operation import FENCED, NOT_APPLIED, UNKNOWN, Operation, Result
-from kvnode.core.txn.participant import Ask, Decide, Finish, Intend
+from kvnode.core.txn.participant import CheckTxnStatus, CommitPrimary, Prewrite, ResolveIntent
 
 BATCH_MAX: Final = 256
 """Operations of one round: bounds the record's window growth and the time of one turn."""
@@ -26,10 +26,10 @@ _UNKNOWN: Final = Result(UNKNOWN, code="in doubt")
 class QueueOwner(Protocol):
     """The component that runs rounds for the operations in a `KeyQueue`."""
 
-    def intent_of(self, queue: KeyQueue) -> Intent | None:
+    def current_intent(self, queue: KeyQueue) -> Intent | None:
         """Return the intent that locks the queue's key, or None."""
 
-    def on_defect(self, queue: KeyQueue) -> None:
+    def on_internal_error(self, queue: KeyQueue) -> None:
         """Fail the operations of the running round after an internal error."""
 
 
@@ -37,17 +37,33 @@ class KeyQueue:
     """The operations that wait for a key, and those that are worked on."""
 
     __slots__ = (
-        "attempts", "batch", "complaint", "endings", "holder", "intends", "is_held", "is_starting", "key", "placement",
-        "reached", "refusers", "seen", "since_s", "strong", "talk", "until_s", "waiting",
+        "attempts",
+        "batch",
+        "complaint",
+        "endings",
+        "holder",
+        "intends",
+        "is_held",
+        "is_starting",
+        "key",
+        "placement",
+        "reached",
+        "refusers",
+        "rpc",
+        "seen",
+        "since_s",
+        "strong",
+        "until_s",
+        "waiting",
     )  # fmt: skip
 
     def __init__(self, strong: QueueOwner, key: bytes, placement: Placement) -> None:
         self.strong = strong
         self.key = key
         self.placement = placement
-        self.talk: Conversation
+        self.rpc: Rpc
         self.waiting: list[Operation] = []
-        self.intends: dict[Name, Operation] = {}
+        self.intends: dict[TxnId, Operation] = {}
         """Transactions that want to hold the key, each with its latest run."""
         self.endings: list[Operation] = []
         """What ends a transaction, here or elsewhere: it never waits for one."""
@@ -76,9 +92,9 @@ class KeyQueue:
         """Begin the next round as if there had been none."""
         self.attempts, self.seen, self.complaint, self.refusers = 0, NO_BALLOT, "", 0
 
-    def on_defect(self) -> None:
+    def on_internal_error(self) -> None:
         """Let the operations that are worked on answer for what was raised."""
-        self.strong.on_defect(self)
+        self.strong.on_internal_error(self)
 
     # -- what comes
 
@@ -94,32 +110,32 @@ class KeyQueue:
         on it.  One that holds it already is never refused for a full queue: it is full of those who wait for that one.
         """
         part, name = operation.part, operation.name
-        if isinstance(part, Intend):
+        if isinstance(part, Prewrite):
             self._fence(name, part.run)
             if (later := self.intends.get(name)) is not None:
-                assert isinstance(later.part, Intend)
-                operation.answer(Result(FENCED, run=later.part.run))
+                assert isinstance(later.part, Prewrite)
+                operation.complete(Result(FENCED, run=later.part.run))
             elif len(self.intends) >= intends_max and not self._is_held_by(name):
-                operation.answer(Result(NOT_APPLIED, code="overloaded"))
+                operation.complete(Result(NOT_APPLIED, code="overloaded"))
             else:
                 self.intends[name] = operation
-        elif isinstance(part, Ask | Finish):
-            if isinstance(part, Finish) and not part.is_applied:
+        elif isinstance(part, CheckTxnStatus | ResolveIntent):
+            if isinstance(part, ResolveIntent) and not part.is_applied:
                 self._fence(name, part.run)
             self.endings.append(operation)
         else:
             self.waiting.append(operation)
 
-    def _is_held_by(self, name: Name) -> bool:
-        intent = self.strong.intent_of(self)
+    def _is_held_by(self, name: TxnId) -> bool:
+        intent = self.strong.current_intent(self)
         return intent is not None and intent.name == name
 
-    def _fence(self, name: Name, run: int) -> None:
+    def _fence(self, name: TxnId, run: int) -> None:
         """Answer a transaction that waits to hold the key with a run up to this one."""
         waiting = self.intends.get(name)
-        if waiting is not None and isinstance(waiting.part, Intend) and waiting.part.run <= run:
+        if waiting is not None and isinstance(waiting.part, Prewrite) and waiting.part.run <= run:
             del self.intends[name]
-            waiting.answer(Result(FENCED, run=waiting.part.run))
+            waiting.complete(Result(FENCED, run=waiting.part.run))
 
     def put_back(self, operations: list[Operation]) -> None:
         """Let operations wait again, before the others."""
@@ -138,20 +154,22 @@ class KeyQueue:
         if len(self.batch) > 1:
             count = batch_size(self.batch)
             self.batch, self.waiting = self.batch[:count], self.batch[count:]
-        if self.intends and not (self.batch and self.batch[0].wanted):
+        if self.intends and not (self.batch and self.batch[0].min_replies):
             self.batch.append(self.intends.pop(min(self.intends, key=lambda name: _age(self.intends[name]))))
 
-    def take_held(self, intent: Intent) -> None:
+    def take_while_locked(self, intent: Intent) -> None:
         """Take what a transaction that holds the key lets pass: itself, and readers if it only checks."""
         own = self.intends.pop(intent.name, None)
         self.batch = [own] if own is not None else []
         if own is None and not intent.body and self.holder is None:
-            self.batch = [each for each in self.waiting if each.is_read and not each.wanted]
-            self.waiting = [each for each in self.waiting if not each.is_read or each.wanted]
+            self.batch = [each for each in self.waiting if each.is_read and not each.min_replies]
+            self.waiting = [each for each in self.waiting if not each.is_read or each.min_replies]
 
     def has_older(self, intent: Intent) -> bool:
         """Return whether an older transaction waits for the one that holds the key."""
-        return any(_age(each) < intent.age for each in (*self.waiting, *self.intends.values()) if each.part is not None)
+        return any(
+            _age(each) < intent.priority for each in (*self.waiting, *self.intends.values()) if each.part is not None
+        )
 
     # -- who has waited for too long
 
@@ -167,23 +185,23 @@ class KeyQueue:
 def batch_size(waiting: list[Operation]) -> int:
     """Return how many operations share what comes next.  One that asks for more replicas than a quorum goes alone: the
     others must not wait for those, nor fail without them."""
-    if waiting and waiting[0].wanted:
+    if waiting and waiting[0].min_replies:
         return 1
     for index, operation in enumerate(waiting):
-        if operation.wanted or index == BATCH_MAX:
+        if operation.min_replies or index == BATCH_MAX:
             return index
     return len(waiting)
 
 
 def _age(operation: Operation) -> tuple[int, bytes, int]:
     """Return what orders transactions, as `Intent.age` does."""
-    since_ms = operation.part.since_ms if isinstance(operation.part, Intend | Decide) else FOR_EVER_MS
+    since_ms = operation.part.since_ms if isinstance(operation.part, Prewrite | CommitPrimary) else FOR_EVER_MS
     return since_ms, operation.series, operation.sequence
 
 
 def fail(operation: Operation, code: str, *, is_final: bool = False) -> None:
     """Give an operation up: unknown if an accept of it may still be chosen, else not applied (R21)."""
     if operation.may_be_chosen and not operation.is_read:
-        operation.answer(_UNKNOWN)
+        operation.complete(_UNKNOWN)
     else:
-        operation.answer(Result(NOT_APPLIED, code=code, is_final=is_final))
+        operation.complete(Result(NOT_APPLIED, code=code, is_final=is_final))

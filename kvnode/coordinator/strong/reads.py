@@ -22,8 +22,8 @@ from typing import Any, Final
 
 from kvclient.wire import messages as m
 from kvclient.wire.values import NO_BALLOT, NO_VERSION, Ballot, body_expires_ms, body_is_absent
-from kvnode.cluster.rpc import EXPIRED, Conversation, Conversations, Silence
-from kvnode.cluster.validation import state_of
+from kvnode.cluster.rpc import EXPIRED, NoReply, Rpc, RpcTable
+from kvnode.cluster.validation import parse_promise
 from kvnode.cluster.view import Placement
 from kvnode.config import Limits
 from kvnode.coordinator.strong.commits import Commits
@@ -63,16 +63,30 @@ class _Reading:
     """One quorum read of one key."""
 
     __slots__ = (
-        "asked", "first", "hedged_s", "home", "is_hedged", "is_second", "key", "latest", "missing", "needed",
-        "operations", "placement", "proof", "repaired", "started_s", "talk",
+        "asked",
+        "first",
+        "hedged_s",
+        "home",
+        "is_hedged",
+        "is_second",
+        "key",
+        "latest",
+        "missing",
+        "needed",
+        "operations",
+        "placement",
+        "proof",
+        "repaired",
+        "rpc",
+        "started_s",
     )  # fmt: skip
 
-    def __init__(self, talk: Conversation, key: bytes, placement: Placement, operations: list[Operation]) -> None:
-        self.talk = talk
+    def __init__(self, rpc: Rpc, key: bytes, placement: Placement, operations: list[Operation]) -> None:
+        self.rpc = rpc
         self.key = key
         self.placement = placement
         self.operations = operations
-        self.needed = max(placement.quorums.read, operations[0].wanted)
+        self.needed = max(placement.quorums.read, operations[0].min_replies)
         self.started_s = self.hedged_s = 0.0
         self.home = b""
         """This node's own digest."""
@@ -100,24 +114,24 @@ class StrongReads:
 
     def __init__(
         self,
-        conversations: Conversations,
+        rpcs: RpcTable,
         registers: Registers,
         commits: Commits,
         statistics: Statistics,
         runtime: Runtime,
         limits: Limits,
     ) -> None:
-        self._peers = conversations.peers
-        self._home = self._peers.view.home
+        self._peers = rpcs.peers
+        self._home = self._peers.view.local
         self._registers = registers
         self._commits = commits
         self._statistics = statistics
         self._clock, self._timers = runtime.clock, runtime.timers
         self._limits = limits
         self.hedge = Hedge(limits.hedge_min_s, limits.hedge_max_s)
-        self._open: dict[Conversation, _Reading] = {}
+        self._open: dict[Rpc, _Reading] = {}
         """Those that are not hedged yet, oldest first."""
-        self._hedged: dict[Conversation, _Reading] = {}
+        self._hedged: dict[Rpc, _Reading] = {}
         self._unanswered: defaultdict[int, int] = defaultdict(int)
         """Hedges since a node last answered, by its place."""
         self._avoid_until_s: dict[int, float] = {}
@@ -125,11 +139,11 @@ class StrongReads:
         self._turn = 0
 
     def read(
-        self, talk: Conversation, key: bytes, placement: Placement, operations: list[Operation]
+        self, rpc: Rpc, key: bytes, placement: Placement, operations: list[Operation]
     ) -> Generator[Any, Any, Result | str]:
         """Read a key for operations that wait together; return the result, the code of a failure, or "" if only a round
         can tell (R20)."""
-        reading = _Reading(talk, key, placement, operations)
+        reading = _Reading(rpc, key, placement, operations)
         try:
             found = self._begin(reading)
             while found is _WAIT or found is _AGAIN:
@@ -142,7 +156,7 @@ class StrongReads:
                 elif reading.is_second:
                     found = _ROUND
                 else:  # everybody answered and nothing is proved: let the writer finish
-                    self._forget(talk)
+                    self._forget(rpc)
                     yield self._limits.hedge_min_s
                     if placement.epoch != self._peers.view.membership.number:
                         return ""  # this node's own copy is of another ring by now, and may be gone (R40)
@@ -150,27 +164,27 @@ class StrongReads:
                     reading.is_second = reading.is_hedged = True
                     found = self._begin(reading)
         finally:
-            self._forget(talk)
+            self._forget(rpc)
         return "" if isinstance(found, _Step) else found
 
-    def _forget(self, talk: Conversation) -> None:
-        if self._open.pop(talk, None) is None:
-            self._hedged.pop(talk, None)
+    def _forget(self, rpc: Rpc) -> None:
+        if self._open.pop(rpc, None) is None:
+            self._hedged.pop(rpc, None)
 
     def _begin(self, reading: _Reading) -> _Found:
         """Ask a quorum, or all owners the second time."""
-        now_s, talk = self._clock.monotonic_s(), reading.talk
+        now_s, rpc = self._clock.monotonic_s(), reading.rpc
         reading.home = self._registers.digest(self._registers.get(reading.key))
         if reading.is_second:
             reading.hedged_s = now_s
-            self._hedged[talk] = reading
+            self._hedged[rpc] = reading
         else:
             reading.started_s = now_s
-            self._open[talk] = reading
+            self._open[rpc] = reading
         if not self._is_armed:
             self._is_armed = True
             self._timers.call_later(self.hedge.delay_s, self._sweep_hedges)
-        talk.renew(inf)  # until the last of the operations is answered, which `strong` tells
+        rpc.renew(inf)  # until the last of the operations is answered, which `strong` tells
         count = len(reading.placement.others) if reading.is_second else reading.needed - 1
         if self._ask(reading, count) + 1 < reading.needed:
             return "quorum-unreachable"
@@ -178,14 +192,14 @@ class StrongReads:
             return self._judge(reading, self._begin_proof(reading))
         return _WAIT
 
-    def _hear(self, reading: _Reading, index: int, answer: m.Message | Silence | _Step) -> _Found:
+    def _hear(self, reading: _Reading, index: int, answer: m.Message | NoReply | _Step) -> _Found:
         """Take anything but a digest."""
         if isinstance(answer, m.Promise):
-            return self._on_state(reading, state_of(answer))
+            return self._on_state(reading, parse_promise(answer))
         if answer is _HEDGE:
             self._hedge(reading)
             return _WAIT
-        if answer is _ROUND or (isinstance(answer, m.Refused) and reading.talk.has_moved(answer)):
+        if answer is _ROUND or (isinstance(answer, m.Refused) and reading.rpc.has_moved(answer)):
             return _ROUND  # which tries again until this node has the ring that the other has
         return "deadline-exceeded" if answer is EXPIRED else self._without(reading, index)
 
@@ -200,7 +214,7 @@ class StrongReads:
             others = self._by_speed(others)
         if reading.asked:
             others = tuple([index for index in others if not reading.asked >> index & 1])
-        reached = reading.talk.ask_some(others, count, m.Read, reading.key, m.READ_DIGEST)
+        reached = reading.rpc.send_some(others, count, m.Read, reading.key, m.READ_DIGEST)
         reading.asked |= reached
         return reached.bit_count()
 
@@ -227,7 +241,7 @@ class StrongReads:
         try:
             verdict = reading.proof.on_digest(index, digest)
         except ValueError as error:
-            reading.talk.complaint = m.MessageError(str(error))
+            reading.rpc.protocol_error = m.MessageError(str(error))
             return self._without(reading, index)
         return self._judge(reading, verdict)
 
@@ -242,7 +256,7 @@ class StrongReads:
         if verdict is Evidence.PROVED:
             for laggard in proof.laggards:
                 self._repair(reading, laggard, proof.ballot)
-            if proof.is_unmarked:
+            if proof.needs_commit_notification:
                 self._commits.remind(key, proof.ballot, placement)
             return self._record(reading, proof.ballot)
         if verdict is Evidence.ROUND:
@@ -279,9 +293,9 @@ class StrongReads:
             self._registers.commit(key, ballot, image.accepted)  # it is proved to be chosen
             return self._result(reading, image.accepted.body)
         if not reading.missing:
-            reading.missing, talk, others = ballot, reading.talk, reading.placement.others
-            talk.renew(inf)
-            reading.asked |= talk.ask_some(others, len(others), m.Read, key, m.READ_STATE)
+            reading.missing, rpc, others = ballot, reading.rpc, reading.placement.others
+            rpc.renew(inf)
+            reading.asked |= rpc.send_some(others, len(others), m.Read, key, m.READ_STATE)
         return _WAIT
 
     def _on_state(self, reading: _Reading, state: ReplicaState) -> _Found:
@@ -301,7 +315,7 @@ class StrongReads:
     def _result(self, reading: _Reading, body: bytes) -> _Found:
         if body and 0 < body_expires_ms(body) <= self._clock.wall_ms() and not body_is_absent(body):
             return _ROUND  # expired by this clock; the round decides by its ballot's (R63)
-        if not reading.talk.number & 7 and not reading.is_second:
+        if not reading.rpc.number & 7 and not reading.is_second:
             was_first = not reading.is_hedged or reading.first >> reading.latest & 1
             self.hedge.observe(self._clock.monotonic_s() - (reading.started_s if was_first else reading.hedged_s))
         explanation = None
@@ -311,9 +325,9 @@ class StrongReads:
         return Result(VALUE, NO_VERSION, body, "", False, explanation)
 
     def _explain(self, reading: _Reading) -> dict[str, Any]:
-        names, asked = self._peers.view.names, reading.asked & ~reading.talk.asked  # who has answered
+        names, asked = self._peers.view.names, reading.asked & ~reading.rpc.pending  # who has answered
         if reading.proof is not None:
-            answered = reading.proof.answered
+            answered = reading.proof.responders
         else:
             answered = [self._home, *(index for index in range(len(names)) if asked >> index & 1)]
         return {
@@ -341,13 +355,13 @@ class StrongReads:
         """Remind the reads that are older than the hedge delay; oldest first, so the sweep is short.  Those that have a
         quorum of answers, and only a silent replica could still decide, go to a round."""
         now_s = self._clock.monotonic_s()
-        for talk, reading in list(islice(self._open.items(), _SWEEP_MAX)):
+        for rpc, reading in list(islice(self._open.items(), _SWEEP_MAX)):
             if now_s - reading.started_s < self.hedge.delay_s:
                 break
-            talk.tell((self._home, _HEDGE))
-        for talk, reading in list(self._hedged.items()):
+            rpc.notify((self._home, _HEDGE))
+        for rpc, reading in list(self._hedged.items()):
             if reading.waits_in_vain and now_s - reading.hedged_s >= self._limits.hedge_max_s:
-                talk.tell((self._home, _ROUND))
+                rpc.notify((self._home, _ROUND))
         self._is_armed = bool(self._open or self._hedged)
         if self._is_armed:
             self._timers.call_later(self.hedge.delay_s, self._sweep_hedges)
@@ -356,7 +370,7 @@ class StrongReads:
         """Ask all others, and remember who made that necessary."""
         now_s, others = self._clock.monotonic_s(), reading.placement.others
         reading.is_hedged, reading.hedged_s, reading.first = True, now_s, reading.asked
-        self._hedged[reading.talk] = self._open.pop(reading.talk)
+        self._hedged[reading.rpc] = self._open.pop(reading.rpc)
         for index in others:
             if reading.asked >> index & 1:
                 self._unanswered[index] += 1

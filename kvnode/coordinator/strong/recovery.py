@@ -27,18 +27,18 @@ from typing import Final
 
 from kvclient.wire import messages as m
 from kvclient.wire.values import NO_BALLOT, Ballot
-from kvnode.cluster.rpc import Conversation, Conversations, Steps
+from kvnode.cluster.rpc import Rpc, RpcTable, Steps
 from kvnode.cluster.view import Placement
 from kvnode.coordinator.strong.rounds import Strong
 from kvnode.core.model.operation import ACCEPT_AGAIN, Result, read_operation
 from kvnode.core.model.record import NO_RECORD
 from kvnode.core.paxos.quorum_read import latest_chosen
-from kvnode.core.paxos.register import Digest, digest_of, digest_parse
+from kvnode.core.paxos.register import Digest, digest_parse, make_digest
 from kvnode.core.quorum import Voters
 from kvnode.replica.register_cache import MISSED, Registers
 from kvnode.runtime import Runtime
 
-PATIENCE_S: Final = 10.0
+STARTUP_GRACE_S: Final = 10.0
 """How long after its start a node waits for others to be there: all may have been killed, and start one by one."""
 ASKED_MAX: Final = 4096
 _ANSWER_S: Final = 0.25
@@ -50,16 +50,16 @@ _WAITED: Final = 0.9
 Then = Callable[[bool], None]
 
 
-class Decisions:
+class Recovery:
     """The questions of one node."""
 
-    def __init__(self, conversations: Conversations, registers: Registers, strong: Strong, runtime: Runtime) -> None:
-        self._conversations = conversations
-        self._peers = conversations.peers
+    def __init__(self, rpcs: RpcTable, registers: Registers, strong: Strong, runtime: Runtime) -> None:
+        self._rpcs = rpcs
+        self._peers = rpcs.peers
         self._registers = registers
         self._strong = strong
         self._clock, self._timers = runtime.clock, runtime.timers
-        self._patient_until_s = runtime.clock.monotonic_s() + PATIENCE_S
+        self._patient_until_s = runtime.clock.monotonic_s() + STARTUP_GRACE_S
         self._waiting: dict[bytes, list[tuple[float, Then]]] = {}
         """Who waits for each key, and until when; 0: for no more than the answers to one question."""
         self._next: list[bytes] = []
@@ -100,7 +100,7 @@ class Decisions:
         for key in keys:
             self._ask_for(key, until_s, on_key)
 
-    def ask(self, key: bytes, then: Then) -> None:
+    def check_status(self, key: bytes, then: Then) -> None:
         """Ask what became of a proposal that no request waits for; `then` hears whether the answers tell it."""
         self._ask_for(key, 0.0, then)
 
@@ -131,26 +131,26 @@ class Decisions:
             alike.setdefault(placement.voters, (placement, []))[1].append(key)
         for placement, group in alike.values():
             for start in range(0, len(group), m.READ_MANY_MAX):
-                talk = self._conversations.begin()
-                talk.run(self._question(talk, placement, group[start : start + m.READ_MANY_MAX]))
+                rpc = self._rpcs.begin()
+                rpc.run(self._question(rpc, placement, group[start : start + m.READ_MANY_MAX]))
 
-    def _question(self, talk: Conversation, placement: Placement, keys: list[bytes]) -> Steps:
+    def _question(self, rpc: Rpc, placement: Placement, keys: list[bytes]) -> Steps:
         """Ask the other owners of some keys what they have, and judge by every answer what is not known yet."""
         left = {key: at for at, key in enumerate(keys)}
         lacking: set[bytes] = set()
         answers: dict[int, list[Digest]] = {}
-        asked_s, silent, heard = self._clock.monotonic_s(), len(placement.others), self._peers.view.home_bit
-        talk.ask(placement.others, asked_s + _ANSWER_MAX_S, m.ReadMany, keys)
+        asked_s, silent, heard = self._clock.monotonic_s(), len(placement.others), self._peers.view.local_bit
+        rpc.send(placement.others, asked_s + _ANSWER_MAX_S, m.ReadMany, keys)
         is_quorum = placement.voters.can_read(heard)
         while True:
             if is_quorum:
-                talk.until_s = min(talk.until_s, asked_s + _ANSWER_S)
-                self._judge(left, lacking, answers, placement.voters, may_owe=talk.asked & self._registers.behind)
+                rpc.until_s = min(rpc.until_s, asked_s + _ANSWER_S)
+                self._judge(left, lacking, answers, placement.voters, may_owe=rpc.pending & self._registers.behind)
             if not left or not silent:
                 break
             index, answer = yield
             silent -= 1
-            if isinstance(answer, m.Digests) and (digests := _parsed(talk, answer, len(keys))):
+            if isinstance(answer, m.Digests) and (digests := _parsed(rpc, answer, len(keys))):
                 answers[index] = digests
                 heard |= 1 << index
                 is_quorum = placement.voters.can_read(heard)
@@ -171,11 +171,11 @@ class Decisions:
         """Take out of `left` what the answers tell; note in `lacking` of what another owner has something chosen, or an
         entry, that is not here.  `may_owe`: who has not answered, and may have an eventual write alone."""
         for key, at in list(left.items()):
-            if may_owe and self._registers.get(key).doubt == MISSED:
+            if may_owe and self._registers.get(key).needs_recovery == MISSED:
                 continue
             others = {index: answer[at] for index, answer in answers.items()}
-            home = digest_parse(digest_of(self._registers.get(key).durable, NO_BALLOT))
-            ballot = latest_chosen({self._peers.view.home: home, **others}, voters)
+            home = digest_parse(make_digest(self._registers.get(key).durable, NO_BALLOT))
+            ballot = latest_chosen({self._peers.view.local: home, **others}, voters)
             if ballot is None:
                 continue
             if self._lacks_entry(key, home, others.values()) or not self._take(key, ballot):
@@ -187,7 +187,9 @@ class Decisions:
     def _lacks_entry(self, key: bytes, home: Digest, others: Collection[Digest]) -> bool:
         """Return whether an eventual write was missed while this node was down."""
         shown = max(home.overlay_version, home.committed_version)
-        return self._registers.get(key).doubt == MISSED and any(other.overlay_version > shown for other in others)
+        return self._registers.get(key).needs_recovery == MISSED and any(
+            other.overlay_version > shown for other in others
+        )
 
     def _take(self, key: bytes, ballot: Ballot) -> bool:
         """Note that a ballot is the latest chosen one; False if its record is not here."""
@@ -196,7 +198,7 @@ class Decisions:
             if register.latest.accepted_ballot != ballot:
                 return False
             self._registers.commit(key, ballot, NO_RECORD)
-        register.doubt = NO_BALLOT
+        register.needs_recovery = NO_BALLOT
         return True
 
     def _decide(self, key: bytes, copies: int) -> None:
@@ -223,7 +225,7 @@ class Decisions:
         if result.code:
             self._ask_later(key)
         else:
-            self._registers.get(key).doubt = NO_BALLOT
+            self._registers.get(key).needs_recovery = NO_BALLOT
             self._finish(key, is_known=True)
 
     def _ask_later(self, key: bytes) -> None:
@@ -243,14 +245,14 @@ class Decisions:
         for _, then in self._waiting.pop(key):
             then(is_known)
 
-    def on_owed(self, index: int, count: int) -> None:
+    def on_pending_hints(self, index: int, count: int) -> None:
         """Hear from another node how much of what this one has missed it has still to hand over."""
         if not count:
             self._registers.behind &= ~(1 << index)
 
     # -- time
 
-    def sweep(self, now_s: float) -> None:
+    def tick(self, now_s: float) -> None:
         """Expect nothing more of nodes that are away, let go who can wait no longer, and ask again."""
         if self._registers.behind and not self.is_patient:
             self._registers.behind &= self._peers.up
@@ -271,12 +273,12 @@ class Decisions:
             self._ask_next()
 
 
-def _parsed(talk: Conversation, answer: m.Digests, count: int) -> list[Digest]:
+def _parsed(rpc: Rpc, answer: m.Digests, count: int) -> list[Digest]:
     """Return the digests of `count` keys; none, and a complaint, if they cannot be read."""
     try:
         if len(answer.digests) == count:
             return [digest_parse(encoded) for encoded in answer.digests]
-        talk.complaint = m.MessageError(f"{len(answer.digests)} digests of {count} keys")
+        rpc.protocol_error = m.MessageError(f"{len(answer.digests)} digests of {count} keys")
     except ValueError as error:
-        talk.complaint = m.MessageError(f"digests were asked for: {error}")
+        rpc.protocol_error = m.MessageError(f"digests were asked for: {error}")
     return []

@@ -22,8 +22,8 @@ from typing import Any, Final
 from kvclient.wire import messages as m
 from kvclient.wire.values import NO_BALLOT
 from kvnode.cluster.promise_ceiling import Ceiling
-from kvnode.cluster.rpc import EXPIRED, MOVED_S, Conversation, Conversations, Silence, Steps
-from kvnode.cluster.validation import state_of
+from kvnode.cluster.rpc import EXPIRED, MOVED_S, NoReply, Rpc, RpcTable, Steps
+from kvnode.cluster.validation import parse_promise
 from kvnode.cluster.view import Placement
 from kvnode.config import Limits
 from kvnode.coordinator.hints.handoff import Hints
@@ -31,12 +31,12 @@ from kvnode.coordinator.strong.commits import Commits
 from kvnode.coordinator.strong.key_queue import BATCH_MAX, KeyQueue, batch_size, fail
 from kvnode.coordinator.strong.promise_cache import PromiseCache
 from kvnode.coordinator.strong.reads import StrongReads
-from kvnode.core.model.dedup import intent_on, tail_of
+from kvnode.core.model.dedup import decode_txn_state, latest_intent
 from kvnode.core.model.intents import Intent
 from kvnode.core.model.operation import (
     ACCEPT_AGAIN,
-    BURY,
-    HELD,
+    ANCHOR,
+    LOCKED,
     NOT_APPLIED,
     RESOLVE,
     Operation,
@@ -67,7 +67,7 @@ class Strong:
 
     def __init__(
         self,
-        conversations: Conversations,
+        rpcs: RpcTable,
         registers: Registers,
         ceiling: Ceiling,
         commits: Commits,
@@ -76,8 +76,8 @@ class Strong:
         runtime: Runtime,
         limits: Limits,
     ) -> None:
-        self._conversations = conversations
-        self._peers = conversations.peers
+        self._rpcs = rpcs
+        self._peers = rpcs.peers
         self._registers = registers
         self._ceiling = ceiling
         self._commits = commits
@@ -97,7 +97,7 @@ class Strong:
         """How long rounds have taken lately."""
         self._begun = self._retried = self._prepares_avoided = 0
 
-    def facts(self) -> dict[str, Any]:
+    def stats(self) -> dict[str, Any]:
         """Return what STATUS shows of rounds, since start."""
         return {
             "begun": self._begun,
@@ -117,7 +117,7 @@ class Strong:
         if queue is None:
             return
         if len(queue.waiting) >= self._limits.key_queue_max:
-            operation.answer(Result(NOT_APPLIED, code="overloaded"))
+            operation.complete(Result(NOT_APPLIED, code="overloaded"))
             return
         queue.waiting.append(operation)
         if queue.is_held and operation.is_read:
@@ -133,7 +133,7 @@ class Strong:
     def _open(self, key: bytes, placement: Placement, operation: Operation) -> KeyQueue | None:
         """Return a new queue; None if this node has too many already, and `operation` is refused."""
         if len(self._queues) >= self._limits.requests_in_flight_max:  # a stuck disk keeps keys past deadlines
-            operation.answer(Result(NOT_APPLIED, code="overloaded"))
+            operation.complete(Result(NOT_APPLIED, code="overloaded"))
             return None
         queue = self._queues[key] = KeyQueue(self, key, placement)
         self.ready.append(queue)
@@ -148,13 +148,13 @@ class Strong:
                 queue.give_up(code)
             self._look_again(queue)
 
-    def until_free(self, talk: Conversation, key: bytes, deadline_s: float) -> Steps:
+    def until_free(self, rpc: Rpc, key: bytes, deadline_s: float) -> Steps:
         """Let an eventual operation wait for a transaction that is about to change its key, and that its client may
         know already: a strong read does.  Without a quorum, or after a second, what is committed counts (R56)."""
-        talk.renew(inf)
+        rpc.renew(inf)
         left_s = min(_HELD_S, deadline_s - self._clock.monotonic_s())
-        read = read_operation(self._clock.wall_ms(), max(1, int(left_s * 1000)), talk.tell)
-        self.submit(key, talk.place(key), read)
+        read = read_operation(self._clock.wall_ms(), max(1, int(left_s * 1000)), rpc.notify)
+        self.submit(key, rpc.place(key), read)
         self.start_ready()
         yield
 
@@ -187,7 +187,7 @@ class Strong:
             return False
         queue.is_held = False  # what settles a proposal does not wait for a transaction
         copies = 0
-        if identity == BURY:
+        if identity == ANCHOR:
             copies = placement.quorums.n
             self._promises.take(key)  # the round is to see every replica's overlay, at a ballot of its own time
         now_ms, timeout_s = self._clock.wall_ms(), self._limits.timeout_s
@@ -197,9 +197,9 @@ class Strong:
 
     def _start(self, queue: KeyQueue) -> None:
         queue.is_starting, queue.until_s = False, inf
-        queue.talk = talk = self._conversations.begin(queue)
-        talk.epoch = queue.placement.epoch
-        talk.run(self._work(queue))
+        queue.rpc = rpc = self._rpcs.begin(queue)
+        rpc.epoch = queue.placement.epoch
+        rpc.run(self._work(queue))
 
     # -- one key
 
@@ -214,10 +214,10 @@ class Strong:
             if queue.attempts or queue.placement.voters.joining or not _are_reads(queue.batch):
                 yield from self._round(queue)
                 continue
-            found = yield from self._reads.read(queue.talk, queue.key, queue.placement, queue.batch)
+            found = yield from self._reads.read(queue.rpc, queue.key, queue.placement, queue.batch)
             if isinstance(found, Result):
                 for operation in queue.batch:
-                    operation.answer(found)
+                    operation.complete(found)
             elif found:
                 yield from self._give_up(queue, found)
             else:
@@ -233,9 +233,9 @@ class Strong:
         if queue.endings:
             queue.batch, queue.endings, queue.holder = queue.endings, [], None
             return True
-        intent = self.intent_of(queue)
+        intent = self.current_intent(queue)
         if intent is not None:
-            queue.take_held(intent)
+            queue.take_while_locked(intent)
             if queue.batch:
                 return True
             queue.is_held = True
@@ -250,18 +250,18 @@ class Strong:
         queue.take_all()
         return bool(queue.batch) or self._take_batch(queue)  # whoever was answered may have asked for more
 
-    def intent_of(self, queue: KeyQueue) -> Intent | None:
+    def current_intent(self, queue: KeyQueue) -> Intent | None:
         """Return the intent of the transaction that holds a key, as far as this node knows."""
-        return intent_on(self._registers.get(queue.key).latest) or queue.holder
+        return latest_intent(self._registers.get(queue.key).latest) or queue.holder
 
     def _follow(self, queue: KeyQueue) -> bool:
         """Go on where the key lives since the ring has changed; False if that is elsewhere (R40)."""
-        queue.placement = queue.talk.place(queue.key)
-        return queue.placement.is_home
+        queue.placement = queue.rpc.place(queue.key)
+        return queue.placement.is_local
 
     def _take_more(self, queue: KeyQueue) -> None:
         """Let reads that digests could not answer share their round with what has come meanwhile (R20)."""
-        if not queue.batch[0].wanted:
+        if not queue.batch[0].min_replies:
             count = min(BATCH_MAX - len(queue.batch), batch_size(queue.waiting))
             queue.batch, queue.waiting = queue.batch + queue.waiting[:count], queue.waiting[count:]
 
@@ -281,9 +281,9 @@ class Strong:
 
     def _round(self, queue: KeyQueue) -> Steps:
         """Run a round over the batch: leave to propose, unless a cached promise gives it, and a proposal (R14-R19)."""
-        voters, wanted = queue.placement.voters, queue.batch[0].wanted
-        if not voters.are_enough(self._peers.up, wanted):
-            if voters.lack_newcomers(self._peers.up, wanted):
+        voters, wanted = queue.placement.voters, queue.batch[0].min_replies
+        if not voters.can_complete_round(self._peers.up, wanted):
+            if voters.lacks_only_joining(self._peers.up, wanted):
                 queue.put_back(queue.batch)
                 queue.batch = []
                 yield MOVED_S
@@ -297,7 +297,7 @@ class Strong:
             self._prepares_avoided += 1
             self._propose(queue, round_)
         else:
-            queue.talk.ask(queue.placement.owners, inf, m.Prepare, queue.key, round_.ballot)
+            queue.rpc.send(queue.placement.owners, inf, m.Prepare, queue.key, round_.ballot)
         queue.until_s = self._until_s(queue)
         step = Next.WAIT
         while step is Next.WAIT:
@@ -315,7 +315,7 @@ class Strong:
     def _make_round(self, queue: KeyQueue) -> Round:
         """Return a new round; it is in phase 2 already if the key's cached promise allows that."""
         placement, cached = queue.placement, self._promises.take(queue.key)
-        if self.riders and not queue.batch[0].wanted and (rider := self.riders.pop(queue.key, None)) is not None:
+        if self.riders and not queue.batch[0].min_replies and (rider := self.riders.pop(queue.key, None)) is not None:
             queue.batch.append(rider)
         now_ms = self._clock.wall_ms()
         ballot, next_ballot = self._ceiling.ballot(cached.ballot if cached else queue.seen, now_ms)
@@ -331,7 +331,7 @@ class Strong:
         key, placement, record = queue.key, queue.placement, round_.record
         commit = self._commits.take(key)
         self._hints.on_send(key, placement.members)
-        queue.reached = queue.talk.ask(
+        queue.reached = queue.rpc.send(
             placement.owners, inf, m.Accept, key, round_.ballot, record.body, record.window, round_.base_version,
             round_.next_ballot, commit,
         )  # fmt: skip
@@ -342,15 +342,15 @@ class Strong:
         timeout_s = self._limits.round_timeout_s
         return queue.since_s + max(timeout_s, _SLACK * min(self.round_s, timeout_s))
 
-    def _hear(self, queue: KeyQueue, round_: Round, index: int, answer: m.Message | Silence) -> Next:
+    def _hear(self, queue: KeyQueue, round_: Round, index: int, answer: m.Message | NoReply) -> Next:
         """Tell a round what an owner has answered."""
         if isinstance(answer, m.Accepted):
             return round_.on_accepted(index, Entry(answer.overlay))
         if isinstance(answer, m.Promise):
-            return round_.on_promise(index, state_of(answer), self._clock.wall_ms())
+            return round_.on_promise(index, parse_promise(answer), self._clock.wall_ms())
         if isinstance(answer, m.Nack):
             return round_.on_nack(index, answer.promised)
-        if isinstance(answer, Silence):
+        if isinstance(answer, NoReply):
             return Next.RETRY if answer is EXPIRED else round_.on_lost(index)
         if isinstance(answer, m.Refused):
             queue.complaint = answer.code
@@ -366,7 +366,7 @@ class Strong:
         if step is Next.CHOSEN:
             self._registers.commit(key, round_.ballot, round_.record)
             self._commits.add(key, round_.ballot, placement)
-            if identity != BURY and queue.placement.epoch == self._peers.view.epoch:  # else others have promised it
+            if identity != ANCHOR and queue.placement.epoch == self._peers.view.epoch:  # else others have promised it
                 self._promises.keep(key, round_.cached_promise())
         elif round_.base_ballot:  # proved to be chosen: this replica may lag behind what was just told
             self._registers.commit(key, round_.base_ballot, round_.base)
@@ -374,7 +374,7 @@ class Strong:
                 self._commits.remind(key, round_.base_ballot, placement)
         held = []
         for operation, result in zip(round_.operations, round_.results, strict=True):
-            if result is HELD:
+            if result is LOCKED:
                 if step is Next.CHOSEN:  # whatever was proposed with it before is dead by now
                     operation.may_be_chosen = False
                 held.append(operation)
@@ -382,11 +382,11 @@ class Strong:
             if operation.is_explained:
                 answered = [name for index, name in enumerate(self._peers.view.names) if round_.tally.yes >> index & 1]
                 result.explanation = {"path": "round", "answered": answered, "repaired": []}
-            if identity == BURY and step is Next.CHOSEN:
+            if identity == ANCHOR and step is Next.CHOSEN:
                 result.anchor = round_.anchor()
-            operation.answer(result)
+            operation.complete(result)
         if held:
-            queue.holder = tail_of((round_.record if round_.sent else round_.base).window).intent
+            queue.holder = decode_txn_state((round_.record if round_.sent else round_.base).window).intent
             queue.put_back(held)
         queue.forget_failures()
 
@@ -407,8 +407,8 @@ class Strong:
             yield longest_s * self._rng.random()
         elif code == "overloaded" and any(op.may_be_chosen and not op.is_read for op in queue.batch):
             yield _LAST_REFUSAL_S
-        for index, answer in queue.talk.take_answers():
-            if not isinstance(answer, m.Accepted | Silence):
+        for index, answer in queue.rpc.take_replies():
+            if not isinstance(answer, m.Accepted | NoReply):
                 round_.on_refused(index)
         round_.clear_if_refused(queue.reached)  # if by now all have refused its record, it had no effect (R21)
         if code:
@@ -417,11 +417,11 @@ class Strong:
     def _why_hopeless(self, queue: KeyQueue, round_: Round) -> str:
         """Return why no other round can succeed now, as an error code; empty if one may."""
         voters = queue.placement.voters
-        if not (voters.are_enough(self._peers.up) or voters.lack_newcomers(self._peers.up)):
+        if not (voters.can_complete_round(self._peers.up) or voters.lacks_only_joining(self._peers.up)):
             return "quorum-unreachable"
-        if round_.operations[0].identity == BURY and round_.seen == round_.ballot:
+        if round_.operations[0].identity == ANCHOR and round_.seen == round_.ballot:
             return "quorum-unreachable"  # one of all N is silent: who waits for the key must not wait for that
-        if voters.are_enough(~queue.refusers):
+        if voters.can_complete_round(~queue.refusers):
             return ""
         horizon_ms = self._clock.wall_ms() + self._limits.max_offset_ms
         if queue.complaint == "clock-skew" and ballot_ms(round_.ballot) > horizon_ms:
@@ -437,14 +437,16 @@ class Strong:
         if queue.waiting:
             yield 0.0  # what waits may have to be given up just as fast
 
-    def on_defect(self, queue: KeyQueue) -> None:
+    def on_internal_error(self, queue: KeyQueue) -> None:
         """Give up what the key works on; operations that shared it try again one by one, so that the one which is to
         blame fails alone."""
-        queue.talk.end()
+        queue.rpc.end()
         operations, queue.batch = [op for op in queue.batch if op.on_result is not None], []
         if len(operations) > 1:
             for operation in operations:
-                operation.wanted = operation.wanted or 1  # it goes alone, and asks for nothing beyond the quorum
+                operation.min_replies = (
+                    operation.min_replies or 1
+                )  # it goes alone, and asks for nothing beyond the quorum
             queue.put_back(operations)
         else:
             for operation in operations:
@@ -456,7 +458,7 @@ class Strong:
 
     # -- time
 
-    def sweep(self, now_s: float) -> None:
+    def tick(self, now_s: float) -> None:
         """Answer what is past its deadline, and give up rounds that are silent (R18)."""
         now_ms = self._clock.wall_ms()
         for queue in list(self._queues.values()):
@@ -477,9 +479,9 @@ class Strong:
                 is_read_for_nobody = queue.until_s == inf and not any(op.on_result for op in queue.batch)
                 if queue.until_s < now_s or (queue.batch and is_read_for_nobody):
                     queue.until_s = inf
-                    queue.talk.tell((-1, EXPIRED))
+                    queue.rpc.notify((-1, EXPIRED))
             except Exception as defect:
-                self._conversations.defects.take(defect, queue)
+                self._rpcs.errors.take(defect, queue)
 
     def fail_all(self) -> None:
         """Answer everything that is still open; called when a drain has taken too long."""

@@ -17,16 +17,16 @@ from typing import Any, Final
 from kvclient.wire import messages as m
 from kvclient.wire.messages import Message
 from kvnode.cluster.peers import Link
-from kvnode.cluster.rpc import EXPIRED, MOVED_S, Conversation, Conversations, Steps
+from kvnode.cluster.rpc import EXPIRED, MOVED_S, Rpc, RpcTable, Steps
 from kvnode.config import Limits
 from kvnode.coordinator.request import answer_of, result_of
 from kvnode.coordinator.strong.key_queue import FOR_EVER_MS
 from kvnode.coordinator.strong.rounds import Strong
 from kvnode.coordinator.validation import BadField, Edits
-from kvnode.core.model.dedup import intent_on
-from kvnode.core.model.intents import Intent, Name
-from kvnode.core.model.operation import APPLIED, FENCED, NOT_APPLIED, Operation, Part, Result
-from kvnode.core.txn.participant import Ask, Finish, Intend, restarts
+from kvnode.core.model.dedup import latest_intent
+from kvnode.core.model.intents import Intent, TxnId
+from kvnode.core.model.operation import APPLIED, FENCED, NOT_APPLIED, Operation, Result, TxnStep
+from kvnode.core.txn.participant import CheckTxnStatus, Prewrite, ResolveIntent, restarts
 from kvnode.replica.register_cache import Registers
 from kvnode.runtime import Runtime
 
@@ -53,37 +53,35 @@ class Errands:
 
     def __init__(self, left: list[Errand]) -> None:
         self.left = left
-        self.talks: list[Conversation] = []
+        self.rpcs: list[Rpc] = []
 
     def end(self) -> None:
         """Ask nobody any more, and hear nobody."""
         self.left.clear()
-        for talk in self.talks:
-            talk.end()
+        for rpc in self.rpcs:
+            rpc.end()
 
 
-class Holds:
+class IntentResolver:
     """The keys of this node that transactions hold."""
 
-    def __init__(
-        self, conversations: Conversations, registers: Registers, strong: Strong, runtime: Runtime, limits: Limits
-    ) -> None:
-        self._conversations = conversations
-        self._peers = conversations.peers
+    def __init__(self, rpcs: RpcTable, registers: Registers, strong: Strong, runtime: Runtime, limits: Limits) -> None:
+        self._rpcs = rpcs
+        self._peers = rpcs.peers
         self._registers = registers
         self._strong = strong
         self._clock, self._timers = runtime.clock, runtime.timers
         self._edits = Edits(limits)
-        self.at_work: dict[Name, int] = {}
+        self.at_work: dict[TxnId, int] = {}
         """Transactions that this node coordinates, and the run of each that it is at."""
         self._looked: dict[bytes, float] = {}
         """Keys that something waits for, and since when."""
         self._asking: set[bytes] = set()
-        strong.on_held = self.end
+        strong.on_held = self.resolve
 
     # -- who waits
 
-    def end(self, key: bytes, intent: Intent, is_older: bool) -> None:
+    def resolve(self, key: bytes, intent: Intent, is_older: bool) -> None:
         """See to it that a transaction lets go of a key; `is_older`: an older one waits for it."""
         if key in self._asking:
             return
@@ -98,7 +96,7 @@ class Holds:
         since_s = self._looked.get(key)
         if since_s is None:
             return
-        intent = intent_on(self._registers.get(key).latest)
+        intent = latest_intent(self._registers.get(key).latest)
         if intent is None:
             del self._looked[key]
             self._go_on(key)
@@ -110,18 +108,18 @@ class Holds:
     def _begin(self, key: bytes, intent: Intent, *, is_older: bool) -> None:
         self._looked.pop(key, None)
         self._asking.add(key)
-        talk = self._conversations.begin()
-        talk.run(self._end(talk, key, intent, is_older=is_older))
+        rpc = self._rpcs.begin()
+        rpc.run(self._end(rpc, key, intent, is_older=is_older))
 
-    def _end(self, talk: Conversation, key: bytes, intent: Intent, *, is_older: bool) -> Steps:
+    def _end(self, rpc: Rpc, key: bytes, intent: Intent, *, is_older: bool) -> Steps:
         """Ask what became of a transaction, and end its intent here."""
         until_s = self._clock.monotonic_s() + _ASKED_S
         fields = (*intent.name, intent.run, intent.issued_ms, intent.deadline_ms, int(is_older))
-        fate = yield from self._ask(talk, intent.decider, until_s, m.Ask, *fields)
+        fate = yield from self._ask(rpc, intent.txn_primary, until_s, m.CheckTxnStatus, *fields)
         code = ""
         if fate.kind in (APPLIED, FENCED):
-            part = Finish(fate.kind is APPLIED, fate.run)
-            operation = Operation((), *intent.name, 1, 0, 0, FOR_EVER_MS, talk.tell, part)
+            part = ResolveIntent(fate.kind is APPLIED, fate.run)
+            operation = Operation((), *intent.name, 1, 0, 0, FOR_EVER_MS, rpc.notify, part)
             self._strong.submit_part(key, self._peers.view.of_key(key), operation)
             self._strong.start_ready()
             yield
@@ -139,39 +137,37 @@ class Holds:
     def ask_all(self, errands: list[Errand], until_s: float) -> Errands:
         """Ask an owner of each key for its part of a transaction."""
         asked = Errands(errands)
-        while errands and len(asked.talks) < _AT_ONCE_MAX:
-            talk = self._conversations.begin()
-            asked.talks.append(talk)
-            talk.run(self._ask_some(talk, asked, until_s))
+        while errands and len(asked.rpcs) < _AT_ONCE_MAX:
+            rpc = self._rpcs.begin()
+            asked.rpcs.append(rpc)
+            rpc.run(self._ask_some(rpc, asked, until_s))
         return asked
 
-    def _ask_some(self, talk: Conversation, errands: Errands, until_s: float) -> Steps:
+    def _ask_some(self, rpc: Rpc, errands: Errands, until_s: float) -> Steps:
         while errands.left:
             key, then, kind, fields = errands.left.pop()
-            then((yield from self._ask(talk, key, until_s, kind, *fields)))
+            then((yield from self._ask(rpc, key, until_s, kind, *fields)))
 
-    def _ask(
-        self, talk: Conversation, key: bytes, until_s: float, kind: Any, *fields: Any
-    ) -> Generator[Any, Any, Result]:
+    def _ask(self, rpc: Rpc, key: bytes, until_s: float, kind: Any, *fields: Any) -> Generator[Any, Any, Result]:
         """Let an owner of a key do a part of a transaction, which may be done again at will, and return its result; if
         nobody answers in time, that nobody can tell."""
         if not self._peers.view.is_row_key(key):  # an intent or a debt names it, which another node has made
             return Result(NOT_APPLIED, code="quorum-unreachable")
         refusals = 0
         while (now_s := self._clock.monotonic_s()) < until_s:
-            placement = talk.place(key)
-            if not placement.voters.are_enough(self._peers.up):
+            placement = rpc.place(key)
+            if not placement.voters.can_complete_round(self._peers.up):
                 return Result(NOT_APPLIED, code="quorum-unreachable")
             owners = self._peers.by_trust(
                 tuple(index for index in placement.owners if placement.voters.members >> index & 1)
             )
-            talk.ask((owners[refusals % len(owners)],), min(until_s, now_s + _SILENT_S), kind, key, *fields)
+            rpc.send((owners[refusals % len(owners)],), min(until_s, now_s + _SILENT_S), kind, key, *fields)
             self._strong.start_ready()
             _, answer = yield
-            if isinstance(answer, m.Forwarded):
+            if isinstance(answer, m.ForwardReply):
                 return result_of(answer.answer)
             if answer is not EXPIRED:
-                refusals += not talk.has_moved(answer)
+                refusals += not rpc.has_moved(answer)
                 yield MOVED_S
         return Result(NOT_APPLIED, code="deadline-exceeded")
 
@@ -179,31 +175,31 @@ class Holds:
 
     def handlers(self) -> dict[type[Message], Any]:
         """Return the handler of each part that another node may send."""
-        return {m.Intend: self._on_intend, m.Ask: self._on_ask, m.Finish: self._on_finish}
+        return {m.Prewrite: self._on_intend, m.CheckTxnStatus: self._on_ask, m.ResolveIntent: self._on_finish}
 
-    def _on_intend(self, link: Link, intend: m.Intend) -> None:
-        part = Intend(intend.run, intend.since_ms, intend.digest, intend.decider)
+    def _on_intend(self, link: Link, intend: m.Prewrite) -> None:
+        part = Prewrite(intend.run, intend.since_ms, intend.digest, intend.txn_primary)
         self._take(link, intend, part, intend.deadline_ms, intend.steps)
 
-    def _on_ask(self, link: Link, ask: m.Ask) -> None:
+    def _on_ask(self, link: Link, ask: m.CheckTxnStatus) -> None:
         is_late = self._clock.wall_ms() > ask.deadline_ms
         if self.at_work.get((ask.series, ask.sequence), 0) >= ask.run and not (ask.is_older or is_late):
             _answer(link, ask.number, Result(NOT_APPLIED, code="being decided"))
         else:
-            self._take(link, ask, Ask(ask.run, ask.deadline_ms))
+            self._take(link, ask, CheckTxnStatus(ask.run, ask.deadline_ms))
 
-    def _on_finish(self, link: Link, finish: m.Finish) -> None:
-        self._take(link, finish, Finish(bool(finish.is_applied), finish.run))
+    def _on_finish(self, link: Link, finish: m.ResolveIntent) -> None:
+        self._take(link, finish, ResolveIntent(bool(finish.is_applied), finish.run))
 
     def _take(
-        self, link: Link, message: m.Part, part: Part, deadline_ms: int = FOR_EVER_MS, packed: bytes = b""
+        self, link: Link, message: m.TxnRequest, part: TxnStep, deadline_ms: int = FOR_EVER_MS, packed: bytes = b""
     ) -> None:
         """Queue a part for a key of this node."""
         view, key, number = self._peers.view, message.key, message.number
         if not view.is_row_key(key):
             raise m.MessageError("a part of a transaction for what is no key")
         placement = view.of_key(key)
-        if message.epoch != view.epoch or not placement.is_home:
+        if message.epoch != view.epoch or not placement.is_local:
             link.send(
                 m.Refused(number, m.STALE_EPOCH, f"this node goes by epoch {view.epoch}, or owns the key no more")
             )
@@ -213,13 +209,13 @@ class Holds:
         except BadField:  # this node's limits are others than the coordinator's
             _answer(link, number, Result(NOT_APPLIED, code="other limits"))
             return
-        first_open = message.first_open if isinstance(message, m.Intend) else 0
+        first_incomplete = message.first_incomplete if isinstance(message, m.Prewrite) else 0
         operation = Operation(
-            steps, message.series, message.sequence, 1, first_open, message.issued_at_ms, deadline_ms,
+            steps, message.series, message.sequence, 1, first_incomplete, message.issued_at_ms, deadline_ms,
             partial(_answer, link, number), part,
         )  # fmt: skip
         self._strong.submit_part(key, placement, operation)
 
 
 def _answer(link: Link, number: int, result: Result) -> None:
-    link.send(m.Forwarded(number, answer_of(number, result)))
+    link.send(m.ForwardReply(number, answer_of(number, result)))

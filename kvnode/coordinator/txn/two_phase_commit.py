@@ -22,14 +22,14 @@ from xxhash import xxh3_64_digest
 
 from kvclient.wire import messages as m
 from kvclient.wire.values import Version
-from kvnode.cluster.rpc import Conversation, Conversations, Steps
+from kvnode.cluster.rpc import Rpc, RpcTable, Steps
 from kvnode.config import Limits
 from kvnode.coordinator.request import Request, answer_of
 from kvnode.coordinator.strong.key_queue import FOR_EVER_MS
 from kvnode.coordinator.strong.rounds import Strong
-from kvnode.coordinator.txn.intent_resolver import Errand, Errands, Holds
+from kvnode.coordinator.txn.intent_resolver import Errand, Errands, IntentResolver
 from kvnode.coordinator.validation import STEPS_MAX, BadField, Edits, parts_of
-from kvnode.core.model.intents import Debt, Name
+from kvnode.core.model.intents import CommitRecord, TxnId
 from kvnode.core.model.operation import (
     APPLIED,
     CONFLICT,
@@ -38,14 +38,14 @@ from kvnode.core.model.operation import (
     VALUE,
     Edit,
     Operation,
-    Part,
     Result,
+    TxnStep,
     read_operation,
 )
-from kvnode.core.paxos.key_state import fails
+from kvnode.core.paxos.key_state import precondition_fails
 from kvnode.core.paxos.register import visible_body
-from kvnode.core.txn.coordinator import Course, Next
-from kvnode.core.txn.participant import ATTEMPT_MAX, Ask, Decide, Forget, restarts
+from kvnode.core.txn.coordinator import Next, TxnStateMachine
+from kvnode.core.txn.participant import ATTEMPT_MAX, CheckTxnStatus, CommitPrimary, DropCommitRecords, restarts
 from kvnode.replica.register_cache import Registers
 from kvnode.runtime import Runtime
 
@@ -83,7 +83,7 @@ class _Work:
         self.digest = b""
 
     @property
-    def name(self) -> Name:
+    def name(self) -> TxnId:
         """Series and sequence."""
         return self.mutate.series, self.mutate.sequence
 
@@ -93,18 +93,18 @@ class Transactions:
 
     def __init__(
         self,
-        conversations: Conversations,
+        rpcs: RpcTable,
         registers: Registers,
         strong: Strong,
-        holds: Holds,
+        holds: IntentResolver,
         runtime: Runtime,
         limits: Limits,
     ) -> None:
-        self._conversations = conversations
-        self._peers = conversations.peers
+        self._rpcs = rpcs
+        self._peers = rpcs.peers
         self._registers = registers
         self._strong = strong
-        self.holds = holds
+        self.intent_resolver = holds
         self._clock, self._timers, self._rng = runtime.clock, runtime.timers, runtime.rng
         self._edits = Edits(limits)
         self._bytes_max = limits.value_bytes_max // 2
@@ -114,10 +114,10 @@ class Transactions:
         left_s = (mutate.deadline_ms - self._clock.wall_ms()) / 1000
         work = _Work(mutate, self._clock.monotonic_s() + left_s)
         self._read(work)
-        if any(self._peers.nodes[index].version < m.KNOWS_ATOMIC for index in self._peers.view.others):
+        if any(self._peers.nodes[index].version < m.MIN_VERSION_ATOMIC for index in self._peers.view.others):
             raise BadField("some nodes are of a version without transactions over several keys: upgrade them first")
-        talk = self._conversations.begin(request)
-        talk.run(self._coordinate(talk, request, work))
+        rpc = self._rpcs.begin(request)
+        rpc.run(self._coordinate(rpc, request, work))
 
     def _read(self, work: _Work) -> None:
         """Take apart what is asked for, and check all of it."""
@@ -131,7 +131,7 @@ class Transactions:
         for name, mark, packed in parts:
             place = view.of(name)
             steps = self._edits.of_steps(place, packed, mutate.issued_at_ms)
-            if any(step.amount is not None or (step.act and step.act.action not in _SETTING) for step in steps):
+            if any(step.amount is not None or (step.crdt_op and step.crdt_op.action not in _SETTING) for step in steps):
                 raise BadField("only a transaction on one key adds")
             work.steps = work.steps or steps
             work.keys.append(place.prefix + name)
@@ -145,76 +145,76 @@ class Transactions:
 
     # -- the conversation
 
-    def _coordinate(self, talk: Conversation, request: Request, work: _Work) -> Steps:
+    def _coordinate(self, rpc: Rpc, request: Request, work: _Work) -> Steps:
         """A transaction from INTEND to FORGET.  What `talk` is told is what its `Course` is to be told."""
-        if work.mutate.attempt == 1 and (body := (yield from self._sure_conflict(talk, work))) is not None:
-            request.answer(m.ConflictAt(request.number, 0, body))
+        if work.mutate.attempt == 1 and (body := (yield from self._sure_conflict(rpc, work))) is not None:
+            request.reply(m.ConflictAt(request.number, 0, body))
             return
-        course = Course(work.mutate.attempt, len(work.keys))
-        request.has_left = True
+        course = TxnStateMachine(work.mutate.attempt, len(work.keys))
+        request.may_have_effect = True
         try:
-            step = yield from self._run(talk, work, course)
+            step = yield from self._run(rpc, work, course)
         finally:
-            if self.holds.at_work.get(work.name) == course.run:
-                del self.holds.at_work[work.name]
+            if self.intent_resolver.at_work.get(work.name) == course.run:
+                del self.intent_resolver.at_work[work.name]
         if step is Next.APPLIED and course.lacks_versions:
-            yield from self._pay(talk, work.keys[0], work.name, work.keys[1:], course.versions)
-            request.answer(_answer(request.number, course, step))
+            yield from self._pay(rpc, work.keys[0], work.name, work.keys[1:], course.versions)
+            request.reply(_answer(request.number, course, step))
             return
-        request.answer(_answer(request.number, course, step))
+        request.reply(_answer(request.number, course, step))
         if step is Next.APPLIED:
-            yield from self._pay(talk, work.keys[0], work.name, work.keys[1:], [])
+            yield from self._pay(rpc, work.keys[0], work.name, work.keys[1:], [])
         elif step is Next.REFUSED:
-            finishes = _finishes(work.keys[1:], work.name, course.refused_up_to, lambda at, result: None)
-            self.holds.ask_all(finishes, self._now_s() + _FINISH_S)
+            finishes = _resolve_calls(work.keys[1:], work.name, course.refused_up_to, lambda at, result: None)
+            self.intent_resolver.ask_all(finishes, self._now_s() + _FINISH_S)
 
-    def _run(self, talk: Conversation, work: _Work, course: Course) -> Generator[Any, Any, Next]:
+    def _run(self, rpc: Rpc, work: _Work, course: TxnStateMachine) -> Generator[Any, Any, Next]:
         """Do what `course` says until it has ended, and return how."""
-        step, errands = Next.INTEND, Errands([])
+        step, errands = Next.PREWRITE, Errands([])
         while step < Next.APPLIED:
             if step is not Next.WAIT:
                 errands.end()
-            if step is Next.INTEND:
-                self.holds.at_work[work.name] = course.run
-                errands = self.holds.ask_all(_intends(talk, work, course), work.deadline_s)
-            elif step is Next.DECIDE:
-                decide = Decide(course.run, work.since_ms, work.keys[1:])
-                self._submit(talk, work, work.steps, decide, course.on_decided)
-            elif step is Next.ASK:
-                ask = Ask(course.run_to_fence, work.mutate.deadline_ms)
-                self._submit(talk, work, (), ask, course.on_fate)
+            if step is Next.PREWRITE:
+                self.intent_resolver.at_work[work.name] = course.run
+                errands = self.intent_resolver.ask_all(_intends(rpc, work, course), work.deadline_s)
+            elif step is Next.COMMIT_PRIMARY:
+                decide = CommitPrimary(course.run, work.since_ms, work.keys[1:])
+                self._submit(rpc, work, work.steps, decide, course.on_commit_result)
+            elif step is Next.CHECK_STATUS:
+                ask = CheckTxnStatus(course.run_to_fence, work.mutate.deadline_ms)
+                self._submit(rpc, work, (), ask, course.on_status_result)
             step = (yield)()
-            if step is Next.INTEND:
+            if step is Next.PREWRITE:
                 doublings = min(max(0, restarts(course.run) - _RESTARTS_AT_ONCE), _DOUBLINGS_MAX)
                 yield _PAUSE_S * 2**doublings * self._rng.random()
         errands.end()
-        talk.take_answers()  # of followers that were not waited for
+        rpc.take_replies()  # of followers that were not waited for
         return step
 
     def _now_s(self) -> float:
         return self._clock.monotonic_s()
 
-    def _sure_conflict(self, talk: Conversation, work: _Work) -> Generator[Any, Any, bytes | None]:
+    def _sure_conflict(self, rpc: Rpc, work: _Work) -> Generator[Any, Any, bytes | None]:
         """Return what stands at the decider if its own check fails: then nobody else need be asked.  It is read only if
         the check fails at this node already."""
         key = work.keys[0]
-        if not fails(work.steps, visible_body(self._registers.get(key).durable)):
+        if not precondition_fails(work.steps, visible_body(self._registers.get(key).durable)):
             return None
         timeout_ms = max(1, work.mutate.deadline_ms - self._clock.wall_ms())
-        read = read_operation(self._clock.wall_ms(), timeout_ms, talk.tell)
+        read = read_operation(self._clock.wall_ms(), timeout_ms, rpc.notify)
         self._strong.submit(key, self._peers.view.of_key(key), read)
         self._strong.start_ready()
         result = yield
-        return result.body if result.kind is VALUE and fails(work.steps, result.body) else None
+        return result.body if result.kind is VALUE and precondition_fails(work.steps, result.body) else None
 
     def _submit(
-        self, talk: Conversation, work: _Work, steps: tuple[Edit, ...], part: Part, on_result: Callable[[Result], Next]
+        self, rpc: Rpc, work: _Work, steps: tuple[Edit, ...], part: TxnStep, on_result: Callable[[Result], Next]
     ) -> None:
         """Let the decider do something, and tell `talk` that `on_result` is to hear of it."""
         mutate, key = work.mutate, work.keys[0]
         operation = Operation(
             steps, *work.name, mutate.attempt, work.marks[0], mutate.issued_at_ms,
-            mutate.deadline_ms + (0 if steps else _LAST_MS), lambda result: talk.tell(partial(on_result, result)), part,
+            mutate.deadline_ms + (0 if steps else _LAST_MS), lambda result: rpc.notify(partial(on_result, result)), part,
         )  # fmt: skip
         self._strong.submit_part(key, self._peers.view.of_key(key), operation)
         self._strong.start_ready()
@@ -222,21 +222,19 @@ class Transactions:
     # -- what followers are owed
 
     @property
-    def paid(self) -> Container[bytes]:
+    def resolved_primaries(self) -> Container[bytes]:
         """Deciders whose debts need only be forgotten."""
         return self._strong.riders
 
-    def pay(self, key: bytes, debt: Debt) -> None:
+    def resolve_secondaries(self, key: bytes, debt: CommitRecord) -> None:
         """End what the followers of a decided transaction may still hold, whoever has coordinated it."""
-        talk = self._conversations.begin()
-        talk.run(self._pay(talk, key, (debt.series, debt.sequence), debt.keys, []))
+        rpc = self._rpcs.begin()
+        rpc.run(self._pay(rpc, key, (debt.series, debt.sequence), debt.keys, []))
 
-    def _pay(
-        self, talk: Conversation, key: bytes, name: Name, followers: list[bytes], versions: list[Version]
-    ) -> Steps:
+    def _pay(self, rpc: Rpc, key: bytes, name: TxnId, followers: list[bytes], versions: list[Version]) -> Steps:
         """Finish all followers; `versions`, if it is not empty, gets what each has become."""
-        finishes = _finishes(followers, name, 0, lambda at, result: talk.tell((at, result)))
-        self.holds.ask_all(finishes, self._now_s() + _FINISH_S)
+        finishes = _resolve_calls(followers, name, 0, lambda at, result: rpc.notify((at, result)))
+        self.intent_resolver.ask_all(finishes, self._now_s() + _FINISH_S)
         is_done = True
         for _ in followers:
             at, result = yield
@@ -246,10 +244,10 @@ class Transactions:
         if is_done:
             rider = self._strong.riders.get(key)
             if rider is None:
-                rider = Operation((), *name, 1, 0, 0, FOR_EVER_MS, lambda result: None, Forget([]))
+                rider = Operation((), *name, 1, 0, 0, FOR_EVER_MS, lambda result: None, DropCommitRecords([]))
                 self._strong.riders[key] = rider
                 self._timers.call_later(_FORGET_S, partial(self._forget, key, rider))
-            assert isinstance(rider.part, Forget)
+            assert isinstance(rider.part, DropCommitRecords)
             rider.part.names.append(name)
 
     def _forget(self, key: bytes, rider: Operation) -> None:
@@ -260,37 +258,37 @@ class Transactions:
             self._strong.start_ready()
 
 
-def _intends(talk: Conversation, work: _Work, course: Course) -> list[Errand]:
+def _intends(rpc: Rpc, work: _Work, course: TxnStateMachine) -> list[Errand]:
     """Return what each follower is asked: to be ready for a run."""
     mutate, run = work.mutate, course.run
 
     def then(at: int, result: Result) -> None:
-        talk.tell(partial(course.on_intended, at, run, result))
+        rpc.notify(partial(course.on_prewrite_result, at, run, result))
 
     fixed = work.since_ms, work.digest, work.keys[0]
     return [
         (
-            key, partial(then, at), m.Intend,
+            key, partial(then, at), m.Prewrite,
             (*work.name, run, mutate.issued_at_ms, mutate.deadline_ms, work.marks[at], *fixed, work.packed[at]),
         )
         for at, key in enumerate(work.keys) if at
     ]  # fmt: skip
 
 
-def _finishes(
-    followers: list[bytes], name: Name, refused_up_to: int, then: Callable[[int, Result], None]
+def _resolve_calls(
+    followers: list[bytes], name: TxnId, refused_up_to: int, then: Callable[[int, Result], None]
 ) -> list[Errand]:
     """Return what ends the intent of each follower: applied (0), or refused up to a run.  `then` takes its position and
     what came of it."""
     fields = (*name, refused_up_to, 0, 0, int(not refused_up_to))
-    return [(key, partial(then, at), m.Finish, fields) for at, key in enumerate(followers, 1)]
+    return [(key, partial(then, at), m.ResolveIntent, fields) for at, key in enumerate(followers, 1)]
 
 
-def _answer(number: int, course: Course, step: Next) -> m.Message:
+def _answer(number: int, course: TxnStateMachine, step: Next) -> m.Message:
     """Return what the client is told."""
     if step is Next.APPLIED:
         return m.Committed(number, course.versions)
-    position, result = course.why or (0, Result(UNKNOWN, code="in doubt"))
+    position, result = course.failure or (0, Result(UNKNOWN, code="in doubt"))
     if result.kind is CONFLICT:
         return m.ConflictAt(number, position, result.body)
     if step is Next.REFUSED and result.kind is UNKNOWN:  # of a follower: and no run will ever be decided

@@ -27,19 +27,19 @@ from kvclient.wire.crdt import (
     TAG_SIBLINGS,
     Actor,
     Dots,
-    Shown,
+    DotValue,
     State,
     decode,
     encode,
-    operand_of,
+    parse_operand,
 )
 from kvclient.wire.messages import ADD, DELETE, PUT, REMOVE
 from kvclient.wire.values import (
     BODY_HEADER_BYTES,
+    EMPTY_CRDT,
     ENTRY_ABSENT,
-    ENTRY_MERGES,
-    NO_SBALLOT,
-    SHOWS_NOTHING,
+    ENTRY_CRDT,
+    NO_BASE_BALLOT,
     TAG_JSON,
     Version,
     body_content,
@@ -48,12 +48,12 @@ from kvclient.wire.values import (
     body_times,
     body_version,
 )
-from kvnode.core.model.hlc import stamp_ms
+from kvnode.core.model.hlc import timestamp_to_ms
 from kvnode.core.model.record import NO_ENTRY, Entry, entry_version
-from kvnode.core.model.version import version_stamp
+from kvnode.core.model.version import version_timestamp
 
 SIBLINGS_MAX: Final = 100
-_FLAGS: Final = bytes([ENTRY_MERGES | ENTRY_ABSENT])
+_FLAGS: Final = bytes([ENTRY_CRDT | ENTRY_ABSENT])
 _PAIR: Final = struct.Struct(">QQ")
 _HASH_BITS: Final = 24
 _NEVER: Final = 1 << 64
@@ -61,11 +61,11 @@ _NUMBER_MAX: Final = 1 << 32
 _COUNT_MAX: Final = (1 << 40) - 1
 
 
-class Refused(Exception):
+class LimitExceeded(Exception):
     """An operation cannot be done on what stands there: the value would outgrow its bounds (R89)."""
 
 
-class Who(NamedTuple):
+class Origin(NamedTuple):
     """Who does an operation, and when.  The register is writer 0, since ever."""
 
     writer: int
@@ -75,13 +75,13 @@ class Who(NamedTuple):
     """Above that of the value which is changed."""
 
 
-class Act(NamedTuple):
+class CrdtOp(NamedTuple):
     """What an operation does to a value that merges.  It is fixed before it is tried for the first time (R16)."""
 
     tag: int
     action: int
     """PUT (of nothing: delete), ADD or REMOVE."""
-    what: Any
+    operand: Any
     """Of a counter an integer, of a set different elements, of siblings content; a type's empty value is nothing."""
     expires_at_ms: int = 0
     """Of a put, and of whatever makes the value; others leave it as it is.  0: never."""
@@ -92,13 +92,13 @@ class Act(NamedTuple):
 
 _ACTIONS: Final = {TAG_COUNTER: (PUT, ADD), TAG_SET: (PUT, ADD, REMOVE), TAG_SIBLINGS: (PUT,)}
 DELETES: Final = {
-    TAG_COUNTER: Act(TAG_COUNTER, PUT, 0),
-    TAG_SET: Act(TAG_SET, PUT, ()),
-    TAG_SIBLINGS: Act(TAG_SIBLINGS, PUT, b""),
+    TAG_COUNTER: CrdtOp(TAG_COUNTER, PUT, 0),
+    TAG_SET: CrdtOp(TAG_SET, PUT, ()),
+    TAG_SIBLINGS: CrdtOp(TAG_SIBLINGS, PUT, b""),
 }
 
 
-def act_of(tag: int, action: int, content: bytes, expires_at_ms: int, bytes_max: int, read: bytes = b"") -> Act:
+def parse_op(tag: int, action: int, content: bytes, expires_at_ms: int, bytes_max: int, read: bytes = b"") -> CrdtOp:
     """Return what a request asks for.  Raises ValueError."""
     if action == DELETE:
         return DELETES[tag]
@@ -109,10 +109,10 @@ def act_of(tag: int, action: int, content: bytes, expires_at_ms: int, bytes_max:
     seen = decode(read).seen if read else None
     if seen and not 0 < min(seen.values()) <= max(seen.values()) <= _NUMBER_MAX:
         raise ValueError("no client can have read that")  # it would hide what is done from now on
-    return Act(tag, action, operand_of(tag, content), expires_at_ms, bytes_max, seen)
+    return CrdtOp(tag, action, parse_operand(tag, content), expires_at_ms, bytes_max, seen)
 
 
-def done(body: bytes, act: Act, who: Who) -> bytes:
+def apply_op(body: bytes, act: CrdtOp, who: Origin) -> bytes:
     """Return the body after one more operation; the same body if that changes nothing.  Raises Refused."""
     state = _state(body, act.tag)
     actor = _actor(state.seen, who)
@@ -124,63 +124,63 @@ def done(body: bytes, act: Act, who: Who) -> bytes:
     seen = _union(state.seen, act.read or {})
     seen[actor] = number + max(0, len(new) - 1)
     content = encode(State(act.tag, seen, dots))
-    if new and act.what and len(content) > act.bytes_max:  # to delete a counter makes up for what others have added
-        raise Refused
+    if new and act.operand and len(content) > act.bytes_max:  # to delete a counter makes up for what others have added
+        raise LimitExceeded
     return _pack(seen, content, who.stamp, _times(body, content, act, who.stamp))
 
 
-def _actor(seen: dict[Actor, int], who: Who) -> Actor:
+def _actor(seen: dict[Actor, int], who: Origin) -> Actor:
     """Return as whom an operation is done: as its writer was known here before, if nothing can be forgotten of that."""
     first, last = _PAIR.pack(0, who.since)[8:], _PAIR.pack(0, who.writer)[8:]
     own = [actor for actor in seen if actor[8:] == last or first <= actor[8:] < last]
     return max(own, default=Actor(_PAIR.pack(who.stamp, who.writer)))
 
 
-def _count(state: State, act: Act, actor: Actor, stamp: int) -> tuple[Dots, list[Shown]]:
+def _count(state: State, act: CrdtOp, actor: Actor, stamp: int) -> tuple[Dots, list[DotValue]]:
     """A put, which only the register may do, makes the sum what it says; what it had not seen counts after it."""
     kept = {dot: shown for dot, shown in state.dots.items() if dot[0] != actor}
-    subtotal = act.what - sum([part for _, part in kept.values()]) + (state.value if act.action == ADD else 0)
+    subtotal = act.operand - sum([part for _, part in kept.values()]) + (state.value if act.action == ADD else 0)
     if act.action == ADD and abs(subtotal) > AMOUNT_MAX:
-        raise Refused
+        raise LimitExceeded
     return kept, [("", subtotal)] if subtotal else []
 
 
-def _collect(state: State, act: Act, actor: Actor, stamp: int) -> tuple[Dots, list[Shown]]:
+def _collect(state: State, act: CrdtOp, actor: Actor, stamp: int) -> tuple[Dots, list[DotValue]]:
     """An element is added anew even if it is there: who removes it, and has not seen that, removes the old one."""
-    replaced = frozenset(act.what)
+    replaced = frozenset(act.operand)
     kept = {dot: shown for dot, shown in state.dots.items() if act.action != PUT and shown[0] not in replaced}
-    return kept, [] if act.action == REMOVE else [(element, None) for element in act.what]
+    return kept, [] if act.action == REMOVE else [(element, None) for element in act.operand]
 
 
-def _replace(state: State, act: Act, actor: Actor, stamp: int) -> tuple[Dots, list[Shown]]:
+def _replace(state: State, act: CrdtOp, actor: Actor, stamp: int) -> tuple[Dots, list[DotValue]]:
     read = state.seen if act.read is None else act.read
     kept = {dot: shown for dot, shown in state.dots.items() if dot[1] > read.get(dot[0], 0)}
-    if act.what and len(kept) >= SIBLINGS_MAX:
-        raise Refused
-    return kept, [("", (stamp, act.what))] if act.what else []
+    if act.operand and len(kept) >= SIBLINGS_MAX:
+        raise LimitExceeded
+    return kept, [("", (stamp, act.operand))] if act.operand else []
 
 
 _KINDS: Final = {TAG_COUNTER: _count, TAG_SET: _collect, TAG_SIBLINGS: _replace}
 
 
-def _times(body: bytes, content: bytes, act: Act, stamp: int) -> tuple[int, int]:
+def _times(body: bytes, content: bytes, act: CrdtOp, stamp: int) -> tuple[int, int]:
     """Return when the value expires and was made, in this order.
 
     What leaves nothing changes neither.  Else a value that somebody has added to while it expired here would never
     expire: the later operation says when, and that would be the expiry's own.
     """
     expires_ms, created_ms = body_times(body) if body else (0, 0)
-    if content[0] >= SHOWS_NOTHING:
+    if content[0] >= EMPTY_CRDT:
         return expires_ms, created_ms
     sets = act.action == PUT or body_is_absent(body)
     after_ms = act.expires_at_ms if sets else expires_ms
-    return after_ms, max(stamp_ms(stamp), created_ms + (after_ms != expires_ms))
+    return after_ms, max(timestamp_to_ms(stamp), created_ms + (after_ms != expires_ms))
 
 
 # -- joins
 
 
-def does_merge(body: bytes, at: int = 0) -> bool:
+def is_crdt(body: bytes, at: int = 0) -> bool:
     """Return whether a body, which begins at `at`, holds a value that merges."""
     return len(body) > at + BODY_HEADER_BYTES and body[at + BODY_HEADER_BYTES] > TAG_JSON
 
@@ -194,7 +194,7 @@ def join(one: bytes, other: bytes) -> bytes:
         return one or other
     if not body_content(one):
         return other
-    one_tag, other_tag = one[BODY_HEADER_BYTES] & ~SHOWS_NOTHING, other[BODY_HEADER_BYTES] & ~SHOWS_NOTHING
+    one_tag, other_tag = one[BODY_HEADER_BYTES] & ~EMPTY_CRDT, other[BODY_HEADER_BYTES] & ~EMPTY_CRDT
     if one_tag != other_tag:  # no store has both; all replicas keep the same one, where raising would stop them
         return one if one_tag > other_tag else other
     left, right = decode(body_content(one)), decode(body_content(other))
@@ -204,7 +204,7 @@ def join(one: bytes, other: bytes) -> bytes:
     if seen == right.seen:
         return other
     dots = _left(left, right) | _left(right, left)
-    stamp = max(version_stamp(body_version(one)), version_stamp(body_version(other)))
+    stamp = max(version_timestamp(body_version(one)), version_timestamp(body_version(other)))
     times = max(body_times(one), body_times(other), key=lambda times: (times[1], times[0] or _NEVER))
     return _pack(seen, encode(State(left.tag, seen, dots)), stamp, times)
 
@@ -218,22 +218,22 @@ def _left(state: State, other: State) -> Dots:
     return {dot: shown for dot, shown in state.dots.items() if dot in other.dots or dot[1] > other.seen.get(dot[0], 0)}
 
 
-def over(record: bytes, one: Entry, other: Entry = NO_ENTRY) -> Entry:
+def merge_overlay(record: bytes, one: Entry, other: Entry = NO_ENTRY) -> Entry:
     """Return the entry that has the operations of a record's body and of these entries; none if the record has all."""
     body = join(record, join(one[1:], other[1:]))
-    return NO_ENTRY if body == record else entry_of(body)
+    return NO_ENTRY if body == record else make_overlay_entry(body)
 
 
-def entry_of(body: bytes) -> Entry:
+def make_overlay_entry(body: bytes) -> Entry:
     """Return the overlay entry for a value that merges: it needs no base."""
     return Entry(_FLAGS + body)
 
 
-def folded(base: bytes, one: Entry, other: Entry) -> Entry:
+def combine_entries(base: bytes, one: Entry, other: Entry) -> Entry:
     """Return what a round folds into its base of two entries that count over it: the later one, or both where they
     merge.  The first may be none."""
-    if other[0] & ENTRY_MERGES:
-        return over(base, one, other)
+    if other[0] & ENTRY_CRDT:
+        return merge_overlay(base, one, other)
     return max(one, other, key=entry_version)
 
 
@@ -251,4 +251,4 @@ def _pack(seen: dict[Actor, int], content: bytes, stamp: int, times: tuple[int, 
 
     Only clients that make up what they have read bring the count to its end.  They must not end the nodes with it."""
     count = min(sum(seen.values()), _COUNT_MAX) << _HASH_BITS | xxh3_64_intdigest(content) >> 64 - _HASH_BITS
-    return body_pack(Version(NO_SBALLOT + _PAIR.pack(stamp, count)), *times, content)
+    return body_pack(Version(NO_BASE_BALLOT + _PAIR.pack(stamp, count)), *times, content)

@@ -21,9 +21,9 @@ import struct
 from typing import ClassVar, Final
 
 from kvclient.wire.values import BALLOT_BYTES, VERSION_BYTES, Version
-from kvnode.core.model.intents import Debt, Intent, Name, Tail, tail_encode, tail_split
-from kvnode.core.model.record import Image
-from kvnode.core.model.value_object import Plain
+from kvnode.core.model.intents import CommitRecord, Intent, TxnId, TxnState, tail_encode, tail_split
+from kvnode.core.model.record import KeyState
+from kvnode.core.model.value_object import ValueObject
 
 ENTRIES_MAX: Final = 1024
 """Entries per key (R24): 1,024 x 77 bytes keep a record's window under 80 KiB."""
@@ -63,7 +63,7 @@ _NO_STAMP: Final = bytes(8)
 _NOBODY: Final = bytes(8)
 
 
-class Completed(Plain):
+class Completed(ValueObject):
     """How an operation ended: APPLIED with its version, ADDED with version and sum, UNCHANGED, or REFUSED."""
 
     __slots__ = ("deadline_ms", "result", "stamped")
@@ -112,11 +112,11 @@ def fenced(run: int, issued_ms: int, deadline_ms: int) -> Completed:
     return completed(FENCED, issued_ms, deadline_ms, version)
 
 
-class Window:
+class DedupTable:
     """The decoded window of one record.  Change it only on the way to a new record, then `encode`."""
 
     __slots__ = (
-        "_earliest_ms", "_first_open", "_series", "debts", "forgot_issued_ms", "forgot_until_ms", "intent", "size",
+        "_earliest_ms", "_first_open", "_series", "commit_records", "forgot_issued_ms", "forgot_until_ms", "intent", "size",
     )  # fmt: skip
 
     def __init__(self) -> None:
@@ -131,36 +131,36 @@ class Window:
         """None that was issued later was crowded out."""
         self.intent: Intent | None = None
         """Of the transaction that holds the key (R54)."""
-        self.debts: dict[Name, Debt] = {}
+        self.commit_records: dict[TxnId, CommitRecord] = {}
         """What is decided here, and may not be known yet to its followers (R55)."""
 
     @classmethod
-    def decode(cls, encoded: bytes) -> Window:
+    def decode(cls, encoded: bytes) -> DedupTable:
         """Return the window that `encode` wrote.  Raises ValueError for anything else."""
         window = cls()
         if len(encoded) % _ENTRY.size:
-            encoded, (window.intent, window.debts) = tail_split(encoded)
-        for series, first_open, sequence, result, deadline_ms, stamped in _ENTRY.iter_unpack(encoded):
+            encoded, (window.intent, window.commit_records) = tail_split(encoded)
+        for series, first_incomplete, sequence, result, deadline_ms, stamped in _ENTRY.iter_unpack(encoded):
             if result == FORGOTTEN:
                 window.forgot_until_ms, window.forgot_issued_ms = deadline_ms, sequence
                 continue
-            window._first_open[series] = max(first_open, window._first_open.get(series, 0))
+            window._first_open[series] = max(first_incomplete, window._first_open.get(series, 0))
             window._series.setdefault(series, {})[sequence] = Completed(result, deadline_ms, stamped)
             window.size += 1
         return window
 
     def encode(self) -> bytes:
         """Return the window as bytes: one fixed-width entry after the other, then what transactions keep here."""
-        pack, first_open = _ENTRY.pack, self._first_open
+        pack, first_incomplete = _ENTRY.pack, self._first_open
         entries = [
-            pack(series, first_open[series], sequence, entry.result, entry.deadline_ms, entry.stamped)
+            pack(series, first_incomplete[series], sequence, entry.result, entry.deadline_ms, entry.stamped)
             for series, entries in self._series.items()
             for sequence, entry in entries.items()
         ]
         if self.forgot_until_ms:
             entries.append(pack(_NOBODY, 0, self.forgot_issued_ms, FORGOTTEN, self.forgot_until_ms, NO_VERSION_PADDED))
-        if self.intent is not None or self.debts:
-            entries.append(tail_encode(self.intent, self.debts, _ENTRY.size))
+        if self.intent is not None or self.commit_records:
+            entries.append(tail_encode(self.intent, self.commit_records, _ENTRY.size))
         return b"".join(entries)
 
     # -- what it knows
@@ -170,7 +170,7 @@ class Window:
         entries = self._series.get(series)
         return entries.get(sequence) if entries else None
 
-    def is_answered(self, series: bytes, sequence: int) -> bool:
+    def is_acknowledged(self, series: bytes, sequence: int) -> bool:
         """Return whether the operation is older than its series' first open one: answered, so never run it."""
         return sequence < self._first_open.get(series, 0)
 
@@ -182,7 +182,7 @@ class Window:
 
     # -- what it remembers
 
-    def make_room(self, series: bytes, first_open: int, issued_ms: int, ballot_ms: int) -> bool:
+    def make_room(self, series: bytes, first_incomplete: int, issued_ms: int, ballot_ms: int) -> bool:
         """Make room for one more operation, once `first_open` has advanced; False if there is none: refuse new work.
 
         No series crowds out its own operations, nor those that came with them: others of its burst are on their way,
@@ -190,7 +190,7 @@ class Window:
         """
         if issued_ms > ballot_ms + AHEAD_MS and self.size >= ENTRIES_MAX // 2 and self._is_ahead(ballot_ms + AHEAD_MS):
             return False
-        if self.size < ENTRIES_MAX or any(sequence < first_open for sequence in self._series.get(series, ())):
+        if self.size < ENTRIES_MAX or any(sequence < first_incomplete for sequence in self._series.get(series, ())):
             return True
         if not self._earliest_ms:
             self._earliest_ms = {
@@ -220,7 +220,7 @@ class Window:
             self._forget(series, sequence)
         self._earliest_ms = {}
 
-    def record(self, series: bytes, first_open: int, sequence: int, outcome: Completed) -> None:
+    def record(self, series: bytes, first_incomplete: int, sequence: int, outcome: Completed) -> None:
         """Remember how an operation ended and forget those of its series below `first_open`, which must not exceed
         `sequence`.
 
@@ -230,10 +230,10 @@ class Window:
         entries = self._series.get(series)
         if entries is None:
             entries = self._series[series] = {}
-            self._first_open[series] = first_open
+            self._first_open[series] = first_incomplete
         else:
-            first_open = self._first_open[series] = max(first_open, self._first_open[series])
-            for answered in [known for known in entries if known < first_open]:
+            first_incomplete = self._first_open[series] = max(first_incomplete, self._first_open[series])
+            for answered in [known for known in entries if known < first_incomplete]:
                 outcome = _inheriting(outcome, entries.pop(answered))
                 self.size -= 1
         self.size += sequence not in entries
@@ -285,17 +285,17 @@ def _inheriting(outcome: Completed, replaced: Completed) -> Completed:
     return outcome
 
 
-def tail_of(window: bytes) -> Tail:
+def decode_txn_state(window: bytes) -> TxnState:
     """Return what an encoded window has of transactions over several keys."""
-    return tail_split(window)[1] if len(window) % ENTRY_BYTES else Tail(None, {})
+    return tail_split(window)[1] if len(window) % ENTRY_BYTES else TxnState(None, {})
 
 
-def intent_on(image: Image) -> Intent | None:
+def latest_intent(image: KeyState) -> Intent | None:
     """Return the intent that the latest record of a key has, as far as a replica knows: it may be a mere proposal."""
-    return tail_of((image.accepted if image.accepted_ballot else image.committed).window).intent
+    return decode_txn_state((image.accepted if image.accepted_ballot else image.committed).window).intent
 
 
-def is_held(image: Image) -> bool:
+def has_write_intent(image: KeyState) -> bool:
     """Return whether a transaction may have changed the key already, as far as a replica knows (R56)."""
     windows = image.accepted.window, image.committed.window  # what finishes it may be a mere proposal here
     intents = [tail_split(window)[1].intent for window in windows if len(window) % ENTRY_BYTES]

@@ -25,18 +25,18 @@ _TURNS: Final = 0x7F
 _FAR: Final = 0x80
 """In a writer: his stamps far ahead are a series of their own.  Else a token could come to one of them, once time is
 near, and it would be issued a second time."""
-STAMP_MAX: Final = (1 << 63) - 1
+TIMESTAMP_MAX: Final = (1 << 63) - 1
 """What is above no clock ever says; a replica that sends such a one is none."""
 _CREDIBLE_MS: Final = 100 * 365 * 86_400_000
 """How far ahead a stamp may be that a client brings: the clock here may begin in 1970."""
 
 
-def stamp_of(ms: int) -> int:
+def timestamp_from_ms(ms: int) -> int:
     """Return the first stamp of a millisecond."""
     return ms << COUNTER_BITS
 
 
-def stamp_ms(stamp: int) -> int:
+def timestamp_to_ms(stamp: int) -> int:
     """Return the milliseconds of a stamp."""
     return stamp >> COUNTER_BITS
 
@@ -47,10 +47,10 @@ def writer_id(node_id: int, incarnation: int) -> int:
     return node_id & ~0xFFFFFF | (incarnation & 0xFFFF) << 8
 
 
-def is_credible(stamp: int, physical_ms: int) -> bool:
+def is_plausible(stamp: int, physical_ms: int) -> bool:
     """Return whether a node may have given this stamp to the client that brings it.  The bound moves on with time, so
     there is always room above what was let in: it ends nobody's writes of the key."""
-    return stamp <= stamp_of(physical_ms + _CREDIBLE_MS)
+    return stamp <= timestamp_from_ms(physical_ms + _CREDIBLE_MS)
 
 
 class HybridClock:
@@ -68,7 +68,7 @@ class HybridClock:
 
     def issue(self, physical_ms: int, above: int = 0) -> int:
         """Return a new stamp greater than `above`, which is at most STAMP_MAX; it counts with the `writer` of now."""
-        horizon = stamp_of(physical_ms + self.max_offset_ms)
+        horizon = timestamp_from_ms(physical_ms + self.max_offset_ms)
         self.writer &= ~_FAR
         if self.last > horizon:  # time went back: this node's clock was ahead, alone
             self._far = self.last = 0
@@ -78,10 +78,10 @@ class HybridClock:
             self._far = max(self._far, above) + 1
             return self._far
         reached = self._far if self._far <= horizon else 0
-        self.last = max(stamp_of(physical_ms) - 1, self.last, above, reached) + 1
+        self.last = max(timestamp_from_ms(physical_ms) - 1, self.last, above, reached) + 1
         return self.last
 
     def observe(self, stamp: int, physical_ms: int) -> None:
         """Merge a stamp received from another node, unless it is far ahead (R2)."""
-        if stamp > self.last and stamp <= stamp_of(physical_ms + self.max_offset_ms):
+        if stamp > self.last and stamp <= timestamp_from_ms(physical_ms + self.max_offset_ms):
             self.last = stamp

@@ -12,18 +12,18 @@ from typing import Any, ClassVar, Final, Protocol
 
 from kvclient.wire.messages import CHECK_ABSENT, CHECK_ETAG, CHECK_NONE
 from kvclient.wire.values import NO_BALLOT, NO_VERSION, Ballot, Version
-from kvnode.core.model.crdt import Act
-from kvnode.core.model.value_object import Plain
+from kvnode.core.model.crdt import CrdtOp
+from kvnode.core.model.value_object import ValueObject
 
 __all__ = ["CHECK_ABSENT", "CHECK_ETAG", "CHECK_NONE", "Edit", "Operation", "Result"]
 
 
-class Edit(Plain):
+class Edit(ValueObject):
     """One change of an operation.  A transaction on one key has several; all of them hold, or none is done."""
 
-    __slots__ = ("act", "amount", "check", "content", "expires_at_ms", "least", "only_checks", "version")
+    __slots__ = ("amount", "check", "content", "crdt_op", "expires_at_ms", "least", "only_checks", "version")
     __match_args__: ClassVar[tuple[str, ...]] = (
-        "check", "version", "content", "expires_at_ms", "amount", "least", "act", "only_checks",
+        "check", "version", "content", "expires_at_ms", "amount", "least", "crdt_op", "only_checks",
     )  # fmt: skip
 
     def __init__(
@@ -34,7 +34,7 @@ class Edit(Plain):
         expires_at_ms: int,
         amount: int | None = None,
         least: int = 0,
-        act: Act | None = None,
+        crdt_op: CrdtOp | None = None,
         only_checks: bool = False,
     ) -> None:
         self.check = check
@@ -49,12 +49,12 @@ class Edit(Plain):
         """What an add adds to the integer that stands there; then `content` is empty."""
         self.least = least
         """The least sum that it may make."""
-        self.act = act
+        self.crdt_op = crdt_op
         """What it does to a value that merges; then it is the only step, and has no content of its own (R87)."""
         self.only_checks = only_checks
 
 
-class Part(Protocol):
+class TxnStep(Protocol):
     """What an operation is of a transaction over several keys (`parts`)."""
 
     def do(self, key: Any, operation: Operation) -> Result:
@@ -74,17 +74,17 @@ class Operation:
         "attempt",
         "created_at_ms",
         "deadline_ms",
-        "first_open",
+        "first_incomplete",
         "identity",
         "is_explained",
         "is_read",
         "may_be_chosen",
+        "min_replies",
         "on_result",
         "part",
         "sequence",
         "series",
         "steps",
-        "wanted",
         "was_proposed",
     )
 
@@ -94,11 +94,11 @@ class Operation:
         series: bytes,
         sequence: int,
         attempt: int,
-        first_open: int,
+        first_incomplete: int,
         created_at_ms: int,
         deadline_ms: int,
         on_result: Callable[[Result], None] | None = None,
-        part: Part | None = None,
+        part: TxnStep | None = None,
     ) -> None:
         self.steps = steps
         self.part = part
@@ -107,7 +107,7 @@ class Operation:
         self.series = series
         self.sequence = sequence
         self.attempt = attempt
-        self.first_open = first_open
+        self.first_incomplete = first_incomplete
         self.created_at_ms = created_at_ms
         self.deadline_ms = deadline_ms
         self.on_result = on_result
@@ -115,7 +115,7 @@ class Operation:
         self.may_be_chosen = False
         self.is_explained = False
         self.identity = 0
-        self.wanted = 0
+        self.min_replies = 0
         """Answers that are wanted beyond a quorum's (R27): then it shares no round.  0: the quorum's."""
 
     @property
@@ -123,7 +123,7 @@ class Operation:
         """Series and sequence: the same in every attempt."""
         return self.series, self.sequence
 
-    def answer(self, result: Result) -> None:
+    def complete(self, result: Result) -> None:
         """Tell whoever waits for the operation, once."""
         tell, self.on_result = self.on_result, None
         if tell is not None:
@@ -140,7 +140,7 @@ RESOLVE: Final = 1
 """What was found becomes known as chosen, by whatever proves it (R32)."""
 ACCEPT_AGAIN: Final = 2
 """It is accepted again, at the round's own ballot, by a quorum (R12)."""
-BURY: Final = 3
+ANCHOR: Final = 3
 """A tombstone is accepted at the round's own ballot by all N; anything else is left as it is (R35)."""
 
 
@@ -155,7 +155,7 @@ def identity_read(kind: int, wanted: int, now_ms: int, timeout_s: float, then: C
 def read_operation(now_ms: int, timeout_ms: int, then: Callable[[Result], None], wanted: int = 0) -> Operation:
     """Return a strong read."""
     operation = Operation((), b"", 0, 1, 0, now_ms, now_ms + timeout_ms, then)
-    operation.wanted = wanted
+    operation.min_replies = wanted
     return operation
 
 
@@ -168,7 +168,7 @@ UNKNOWN: Final = "unknown"
 FENCED: Final = "fenced"
 
 
-class Result(Plain):
+class Result(ValueObject):
     """What a round says to one operation; it may be told only when the round's evidence is in.
 
     VALUE and CONFLICT carry the current `body` (without content: absent), APPLIED the new `version`
@@ -204,5 +204,5 @@ class Result(Plain):
         self.run = run
 
 
-HELD: Final = Result("held")
+LOCKED: Final = Result("held")
 """A transaction holds the key: the operation was not run, and waits (R54)."""

@@ -18,7 +18,7 @@ from kvclient.wire.values import (
     body_expires_ms,
     body_is_absent,
 )
-from kvnode.core.model.value_object import Plain
+from kvnode.core.model.value_object import ValueObject
 
 Entry = NewType("Entry", bytes)
 """An overlay entry: one byte of flags, then a body.  Empty: no entry."""
@@ -26,7 +26,7 @@ Entry = NewType("Entry", bytes)
 NO_ENTRY: Final = Entry(b"")
 
 
-class Record(Plain):
+class Record(ValueObject):
     """One value of the register: the body that readers see and the request window of R23 in its encoded form."""
 
     __slots__ = ("body", "window")
@@ -87,7 +87,7 @@ def entry_is_absent_based(entry: Entry) -> bool:
     return bool(entry[0] & ENTRY_ABSENT)
 
 
-class Image(Plain):
+class KeyState(ValueObject):
     """Everything of R6 for one key, as one row of storage holds it.
 
     `accepted` and `committed` are `NO_RECORD` where their ballot is `NO_BALLOT`.  `promised` is the promise that the
@@ -124,5 +124,5 @@ class Image(Plain):
         (R35, step 1); 0: it has not.  Whatever else changes the image ends it."""
 
 
-EMPTY_IMAGE: Final = Image(NO_BALLOT, NO_BALLOT, NO_RECORD, NO_BALLOT, NO_RECORD, NO_ENTRY, False)
+EMPTY_KEY_STATE: Final = KeyState(NO_BALLOT, NO_BALLOT, NO_RECORD, NO_BALLOT, NO_RECORD, NO_ENTRY, False)
 """The image of a key that this replica has never stored."""

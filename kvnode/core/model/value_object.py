@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from typing import Any, ClassVar, Self
 
 
-class Plain:
+class ValueObject:
     """A class of plain data; `__match_args__` names its fields in the order of its constructor."""
 
     __slots__ = ()
@@ -24,7 +24,7 @@ class Plain:
         return iter([getattr(self, name) for name in self.__match_args__])
 
     def __eq__(self, other: object) -> bool:
-        return isinstance(other, Plain) and type(self) is type(other) and list(self) == list(other)
+        return isinstance(other, ValueObject) and type(self) is type(other) and list(self) == list(other)
 
     def __hash__(self) -> int:
         return hash(tuple(self))

@@ -13,7 +13,7 @@ from __future__ import annotations
 import struct
 from typing import Final
 
-from kvclient.wire.values import BALLOT_BYTES, ENTRY_MERGES, NO_SBALLOT, VERSION_BYTES, Ballot, Version
+from kvclient.wire.values import BALLOT_BYTES, ENTRY_CRDT, NO_BASE_BALLOT, VERSION_BYTES, Ballot, Version
 from kvnode.core.model.record import Entry
 
 _BALLOT: Final = struct.Struct(">QQIQ")
@@ -29,14 +29,14 @@ def ballot_make(stamp: int, node_id: int, incarnation: int, number: int) -> Ball
     return Ballot(_pack_ballot(stamp, node_id, incarnation, number))
 
 
-def ballot_stamp(ballot: Ballot) -> int:
+def ballot_timestamp(ballot: Ballot) -> int:
     """Return the hybrid time of a ballot; 0 for none."""
     return _stamp_in(ballot)[0] if ballot else 0
 
 
 def ballot_ms(ballot: Ballot) -> int:
     """Return the milliseconds of a ballot's time (R24, R63); 0 for none."""
-    return ballot_stamp(ballot) >> 16
+    return ballot_timestamp(ballot) >> 16
 
 
 def ballot_text(ballot: Ballot) -> str:
@@ -69,7 +69,7 @@ class BallotIssuer:
     def issue(self, stamp: int, seen: Ballot) -> Ballot:
         """Return a new ballot with time `stamp`, or one counter step above `seen` if that is later."""
         self._number += 1
-        return ballot_make(max(stamp, ballot_stamp(seen) + 1), self._node_id, self._incarnation, self._number)
+        return ballot_make(max(stamp, ballot_timestamp(seen) + 1), self._node_id, self._incarnation, self._number)
 
     def follow(self, ballot: Ballot) -> Ballot:
         """Return a new ballot right above one of this issuer's own: the `next` of an accept (R16, R19)."""
@@ -84,7 +84,7 @@ def version_strong(ballot: Ballot, index: int) -> Version:
 
 def version_eventual(sballot: Ballot, stamp: int, writer: int) -> Version:
     """Return the version of an eventual write that is based on the chosen change `sballot` (R7)."""
-    return Version((sballot or NO_SBALLOT) + _pack_tail(stamp, writer))
+    return Version((sballot or NO_BASE_BALLOT) + _pack_tail(stamp, writer))
 
 
 def version_fold(base: Version, entry: Version) -> Version:
@@ -93,7 +93,7 @@ def version_fold(base: Version, entry: Version) -> Version:
     The entry's sballot is greater only where it names a tombstone that was purged since: then the fold keeps it, or the
     copies of the entry would stand above it for ever.
     """
-    return Version(max(base[:BALLOT_BYTES] or NO_SBALLOT, entry[:BALLOT_BYTES]) + entry[BALLOT_BYTES:])
+    return Version(max(base[:BALLOT_BYTES] or NO_BASE_BALLOT, entry[:BALLOT_BYTES]) + entry[BALLOT_BYTES:])
 
 
 ABSENT_VERSION: Final = Version(bytes(VERSION_BYTES))
@@ -106,12 +106,12 @@ def version_is_absent(version: Version) -> bool:
     return not version or version == ABSENT_VERSION
 
 
-def version_sballot(version: Version) -> Ballot:
+def version_base_ballot(version: Version) -> Ballot:
     """Return the ballot of the chosen change that a version is based on."""
     return Ballot(version[:BALLOT_BYTES])
 
 
-def version_stamp(version: Version) -> int:
+def version_timestamp(version: Version) -> int:
     """Return the stamp of an eventual version; 0 for a strong one."""
     return int.from_bytes(version[BALLOT_BYTES : BALLOT_BYTES + 8], "big")
 
@@ -121,8 +121,8 @@ def version_text(version: Version) -> str:
     if len(version) != VERSION_BYTES:
         return "-"
     stamp, last = _STRONG_TAIL.unpack(version[BALLOT_BYTES:])
-    sballot = version_sballot(version)
-    base = "no strong change" if sballot == NO_SBALLOT else ballot_text(sballot)
+    sballot = version_base_ballot(version)
+    base = "no strong change" if sballot == NO_BASE_BALLOT else ballot_text(sballot)
     return f"{base} + {last}" if stamp == 0 else f"{base} + {stamp >> 16}.{stamp & 0xFFFF}@{last:016x}"
 
 
@@ -132,7 +132,7 @@ def entry_counts(entry: Entry, base: Version, base_is_absent: bool) -> bool:
     `base` is empty if there is no record; `base_is_absent` also holds for a settled tombstone.  A value that merges
     always does: that it is the later one says nothing of what it has (R87).
     """
-    if entry[0] and (base_is_absent or entry[0] & ENTRY_MERGES):
+    if entry[0] and (base_is_absent or entry[0] & ENTRY_CRDT):
         return True
     version = entry[1 : 1 + VERSION_BYTES]
     return bool(base) and version[:BALLOT_BYTES] == base[:BALLOT_BYTES] and version > base
@@ -140,7 +140,7 @@ def entry_counts(entry: Entry, base: Version, base_is_absent: bool) -> bool:
 
 def entry_is_above(entry: Entry, base: Version) -> bool:
     """Return whether an entry *that does not count* names a change above `base`: missed, or purged since (R15)."""
-    return entry[1 : 1 + BALLOT_BYTES] > (base[:BALLOT_BYTES] or NO_SBALLOT)
+    return entry[1 : 1 + BALLOT_BYTES] > (base[:BALLOT_BYTES] or NO_BASE_BALLOT)
 
 
 def entry_visible(entry: Entry, committed: Version, committed_is_settled: bool) -> bool:

@@ -27,10 +27,10 @@ from kvnode.core.model import dedup as windows
 from kvnode.core.model.dedup import Completed
 from kvnode.core.model.operation import (
     ACCEPT_AGAIN,
+    ANCHOR,
     APPLIED,
-    BURY,
     CONFLICT,
-    HELD,
+    LOCKED,
     NOT_APPLIED,
     UNKNOWN,
     VALUE,
@@ -38,12 +38,12 @@ from kvnode.core.model.operation import (
     Result,
 )
 from kvnode.core.model.record import NO_ENTRY, NO_RECORD, Entry, Record, entry_body
-from kvnode.core.model.value_object import Plain
+from kvnode.core.model.value_object import ValueObject
 from kvnode.core.model.version import ABSENT_VERSION, version_fold
-from kvnode.core.paxos.key_state import Key, merged_version
+from kvnode.core.paxos.key_state import WorkingState, merged_version
 
 
-class Change(Plain):
+class Change(ValueObject):
     """The outcome of a round's work: the record to propose and one result per operation, in order.
 
     `needs_accept` is False if nothing changed and every result may be told on the promises' evidence (R17).
@@ -68,12 +68,12 @@ def apply(
     `is_settled`: the base is a settled tombstone.  It is never accepted again as it is: it would be a delete anew, over
     eventual writes whose replicas have removed it before (R38).
     """
-    key = Key(ballot, base, now_ms)
-    if key.is_held:  # it keeps its value, whatever has come or gone meanwhile (R54)
+    key = WorkingState(ballot, base, now_ms)
+    if key.is_locked:  # it keeps its value, whatever has come or gone meanwhile (R54)
         entry = NO_ENTRY
     elif entry:
         _fold(key, base, entry)
-    if key.content and not key.is_held and 0 < body_expires_ms(key.body) <= key.ballot_ms:
+    if key.content and not key.is_locked and 0 < body_expires_ms(key.body) <= key.ballot_ms:
         if key.content[0] in crdt.DELETES:
             key.do(crdt.DELETES[key.content[0]])
         else:
@@ -96,47 +96,47 @@ def _unrecorded(operation: Operation, result: Result) -> Result:
     return result if operation.is_read or operation.is_first_try else Result(UNKNOWN, code="in doubt")
 
 
-def _fold(key: Key, base: Record, entry: Entry) -> None:
+def _fold(key: WorkingState, base: Record, entry: Entry) -> None:
     body = entry_body(entry)
     key.take(body_pack(version_fold(base.version, body_version(body)), *body_times(body), body_content(body)))
 
 
-def _run(key: Key, operation: Operation) -> Result:
+def _run(key: WorkingState, operation: Operation) -> Result:
     if operation.part is not None:
         return operation.part.do(key, operation)
     if operation.is_read:
-        if key.is_held and not operation.identity:
-            return HELD
-        if operation.identity == ACCEPT_AGAIN or (operation.identity == BURY and key.body and not key.content):
+        if key.is_locked and not operation.identity:
+            return LOCKED
+        if operation.identity == ACCEPT_AGAIN or (operation.identity == ANCHOR and key.body and not key.content):
             key.must_accept = True  # of an absent key, too, or a proposal left behind would stay (R65)
         return Result(VALUE, body=key.body)
     return mutate(key, operation)
 
 
-def mutate(key: Key, operation: Operation) -> Result:
+def mutate(key: WorkingState, operation: Operation) -> Result:
     """Run a mutation, unless it has run already or may not any more; what a transaction decides is one, too."""
     known = key.window.find(operation.series, operation.sequence)
     if known is not None and known.result != windows.FENCED:
-        result, act = _repeat(key, known), operation.steps[0].act
+        result, act = _repeat(key, known), operation.steps[0].crdt_op
         if act is not None and result.kind == APPLIED and (act.action != PUT or _stands(key, result.version)):
             return Result(APPLIED, version=merged_version(key, act))
         return result
-    if key.window.is_answered(operation.series, operation.sequence):
+    if key.window.is_acknowledged(operation.series, operation.sequence):
         return Result(UNKNOWN, code="answered")
-    if key.is_held:
-        return HELD
+    if key.is_locked:
+        return LOCKED
     if max(key.ballot_ms, key.now_ms) > operation.deadline_ms:
         return _too_late(key, operation)
     if key.window.may_have_forgotten(operation.created_at_ms, operation.deadline_ms, key.ballot_ms):
         return _crowded_out(operation)
-    if not key.window.make_room(operation.series, operation.first_open, operation.created_at_ms, key.ballot_ms):
+    if not key.window.make_room(operation.series, operation.first_incomplete, operation.created_at_ms, key.ballot_ms):
         # An earlier accept of it may be on its way: only a record chosen above that makes "no" true (R17, R21)
         key.must_accept = key.must_accept or not operation.is_first_try
         return Result(NOT_APPLIED, code="overloaded")
     return _execute(key, operation)
 
 
-def _repeat(key: Key, known: Completed) -> Result:
+def _repeat(key: WorkingState, known: Completed) -> Result:
     """Answer a retry from the window; the identity round that carries it makes the answer true for ever (R18)."""
     key.must_accept = True
     if known.result == windows.REFUSED:
@@ -145,7 +145,7 @@ def _repeat(key: Key, known: Completed) -> Result:
     return Result(APPLIED, version=known.version if is_known else key.version)
 
 
-def _too_late(key: Key, operation: Operation) -> Result:
+def _too_late(key: WorkingState, operation: Operation) -> Result:
     """Refuse an operation past its deadline: for good if this round's ballot, once chosen, shuts out every round that
     could still run it (R24)."""
     if operation.is_first_try:
@@ -167,7 +167,7 @@ def _crowded_out(operation: Operation) -> Result:
     return Result(UNKNOWN, code="crowded out")
 
 
-def _stands(key: Key, known: Version) -> bool:
+def _stands(key: WorkingState, known: Version) -> bool:
     """Return whether nothing was done since to a value that merges.
 
     The window has no room for the stamp of its version (R23).  Of one that has gone by that does no harm: no ETag of
@@ -176,23 +176,23 @@ def _stands(key: Key, known: Version) -> bool:
     return key.version[-8:] == known[-8:]
 
 
-def _execute(key: Key, operation: Operation) -> Result:
+def _execute(key: WorkingState, operation: Operation) -> Result:
     steps = operation.steps
     outcome, version = key.edit(steps, operation.created_at_ms)
     _remember(key, operation, outcome, version)
     if outcome == windows.REFUSED:
         return Result(CONFLICT, body=key.body)
-    if steps[0].act is not None:
-        return Result(APPLIED, version=merged_version(key, steps[0].act))
+    if steps[0].crdt_op is not None:
+        return Result(APPLIED, version=merged_version(key, steps[0].crdt_op))
     # Unchanged: of the tombstone, for a session must not see what was before (R49)
     return Result(APPLIED, version=key.version if outcome == windows.UNCHANGED else version)
 
 
-def _remember(key: Key, operation: Operation, result: int, version: Version) -> None:
+def _remember(key: WorkingState, operation: Operation, result: int, version: Version) -> None:
     """Record an outcome.  One that changed nothing is recorded only for a later attempt: an earlier one, still on its
     way, would run after the client was told (R17, R23); and where it decides a transaction (R55)."""
     if result in (windows.UNCHANGED, windows.REFUSED) and operation.is_first_try and operation.part is None:
         return
     key.must_accept = True
     outcome = windows.completed(result, operation.created_at_ms, operation.deadline_ms, version)
-    key.window.record(operation.series, operation.first_open, operation.sequence, outcome)
+    key.window.record(operation.series, operation.first_incomplete, operation.sequence, outcome)

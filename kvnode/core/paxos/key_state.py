@@ -6,22 +6,22 @@ operation may run at all, and what is remembered of it (`change`, `parts`).
 
 from __future__ import annotations
 
-from kvclient.wire.integers import INTEGER_MAX, integer_content, integer_of, with_sum
+from kvclient.wire.integers import INTEGER_MAX, integer_content, parse_integer, with_sum
 from kvclient.wire.messages import PUT
 from kvclient.wire.values import Ballot, Version, body_content, body_expires_ms, body_is_absent, body_pack, body_version
 from kvnode.core.model import crdt
 from kvnode.core.model import dedup as windows
-from kvnode.core.model.dedup import NO_VERSION_PADDED, Window
+from kvnode.core.model.dedup import NO_VERSION_PADDED, DedupTable
 from kvnode.core.model.operation import CHECK_ABSENT, CHECK_ETAG, Edit
 from kvnode.core.model.record import Record
-from kvnode.core.model.version import ballot_make, ballot_ms, ballot_stamp, version_stamp, version_strong
+from kvnode.core.model.version import ballot_make, ballot_ms, ballot_timestamp, version_strong, version_timestamp
 
 
-class Key:
+class WorkingState:
     """The key while a batch runs over it.  Answers show its body, a tombstone's too: its version is a token (R50)."""
 
     __slots__ = (
-        "ballot", "ballot_ms", "body", "changes", "content", "is_held", "must_accept", "now_ms", "version", "window",
+        "ballot", "ballot_ms", "body", "changes", "content", "is_locked", "must_accept", "now_ms", "version", "window",
     )  # fmt: skip
 
     def __init__(self, ballot: Ballot, base: Record, now_ms: int) -> None:
@@ -29,10 +29,10 @@ class Key:
         self.ballot_ms = ballot_ms(ballot)
         self.now_ms = now_ms
         self.take(base.body)
-        self.window = Window.decode(base.window)
+        self.window = DedupTable.decode(base.window)
         self.changes = 0
         self.must_accept = False
-        self.is_held = self.window.intent is not None
+        self.is_locked = self.window.intent is not None
         """A transaction holds it (R54), or did when the round began: then entries were not folded, so nobody else's
         operation may run before the next."""
 
@@ -42,10 +42,10 @@ class Key:
         self.version = body_version(body)
         self.content = b"" if body_is_absent(body) else body_content(body)
 
-    def do(self, act: crdt.Act) -> bool:
+    def do(self, act: crdt.CrdtOp) -> bool:
         """Do one more operation on a value that merges, as the register; False if it changes nothing."""
-        stamp = max(ballot_stamp(self.ballot), version_stamp(self.version) + 1)
-        body = crdt.done(self.body, act, crdt.Who(0, 0, stamp))
+        stamp = max(ballot_timestamp(self.ballot), version_timestamp(self.version) + 1)
+        body = crdt.apply_op(self.body, act, crdt.Origin(0, 0, stamp))
         if body == self.body:
             return False
         self.take(body)
@@ -62,7 +62,7 @@ class Key:
     def edit(self, steps: tuple[Edit, ...], created_at_ms: int) -> tuple[int, Version]:
         """Do the steps of an operation; return how it ends (`window`), and the version that says so: an add's with its
         sum.  REFUSED: a check failed, and nothing was done."""
-        if (act := steps[0].act) is not None:
+        if (act := steps[0].crdt_op) is not None:
             return self._merge(steps[0], act)
         content, changed, total = self.content, False, None
         expires_at_ms = body_expires_ms(self.body) if content else 0
@@ -88,7 +88,7 @@ class Key:
             return windows.APPLIED, self.version
         return windows.ADDED, with_sum(self.version, total)
 
-    def _merge(self, step: Edit, act: crdt.Act) -> tuple[int, Version]:
+    def _merge(self, step: Edit, act: crdt.CrdtOp) -> tuple[int, Version]:
         """Change a value that merges; the register is one of those who do (R87)."""
         if (step.check == CHECK_ABSENT and self.content) or (
             step.check == CHECK_ETAG and not (self.content and step.version == self.version)
@@ -96,22 +96,22 @@ class Key:
             return windows.REFUSED, NO_VERSION_PADDED
         try:
             is_changed = self.do(act)
-        except crdt.Refused:
+        except crdt.LimitExceeded:
             return windows.REFUSED, NO_VERSION_PADDED
         return (windows.APPLIED, self.version) if is_changed else (windows.UNCHANGED, NO_VERSION_PADDED)
 
 
 def _sum(content: bytes, amount: int, least: int) -> int | None:
     """Return what an add makes of a key, or None if it is refused (R72)."""
-    number = integer_of(content)
+    number = parse_integer(content)
     return None if number is None or not least <= number + amount <= INTEGER_MAX else number + amount
 
 
-def fails(steps: tuple[Edit, ...], body: bytes) -> bool:
+def precondition_fails(steps: tuple[Edit, ...], body: bytes) -> bool:
     """Return whether a check of these steps fails where `body` stands."""
-    return Key(ballot_make(0, 0, 0, 0), Record(body, b""), 0).edit(steps, 0)[0] == windows.REFUSED
+    return WorkingState(ballot_make(0, 0, 0, 0), Record(body, b""), 0).edit(steps, 0)[0] == windows.REFUSED
 
 
-def merged_version(key: Key, act: crdt.Act) -> Version:
+def merged_version(key: WorkingState, act: crdt.CrdtOp) -> Version:
     """Return what the answer to an operation on a value that merges says: the version, or the whole body."""
     return key.version if act.action == PUT else Version(key.body)

@@ -26,12 +26,12 @@ from enum import IntEnum
 from typing import ClassVar, NamedTuple
 
 from kvclient.wire.values import NO_BALLOT, NO_VERSION, Ballot, body_expires_ms
-from kvnode.core.model.crdt import folded
+from kvnode.core.model.crdt import combine_entries
 from kvnode.core.model.dedup import ENTRY_BYTES
 from kvnode.core.model.operation import Operation, Result
 from kvnode.core.model.record import NO_ENTRY, NO_RECORD, Entry, Record, entry_body, entry_version
-from kvnode.core.model.value_object import Plain
-from kvnode.core.model.version import entry_counts, entry_is_above, version_is_absent, version_sballot
+from kvnode.core.model.value_object import ValueObject
+from kvnode.core.model.version import entry_counts, entry_is_above, version_base_ballot, version_is_absent
 from kvnode.core.paxos import change
 from kvnode.core.quorum import Voters
 
@@ -65,7 +65,7 @@ class Next(IntEnum):
     RETRY = 4
 
 
-class CachedPromise(Plain):
+class CachedPromise(ValueObject):
     """Leave to start the next round of a key in phase 2, at exactly `ballot`, once (R19).
 
     `record` was chosen at the ballot before it; `overlay` is the latest entry that its acknowledgements showed.
@@ -109,7 +109,7 @@ class Round:
         self.next_ballot = next_ballot
         self.operations = operations
         self.voters = voters
-        self.tally = voters.to_prepare(operations[0].wanted if operations and operations[0].is_read else 0)
+        self.tally = voters.to_prepare(operations[0].min_replies if operations and operations[0].is_read else 0)
         self.promises: dict[int, ReplicaState] = {}
         self.base_ballot = NO_BALLOT
         self.base = NO_RECORD
@@ -166,7 +166,7 @@ class Round:
             if ballot in (promise.accepted_ballot, promise.committed_ballot):
                 holders |= 1 << replica
                 is_marked = is_marked or promise.committed_ballot == ballot
-        return self.voters.prove(holders, self.tally.yes, is_marked)
+        return self.voters.proves_chosen(holders, self.tally.yes, is_marked)
 
     # -- phase 2
 
@@ -183,7 +183,7 @@ class Round:
             if not candidate:
                 continue
             if entry_counts(candidate, base.version, False):
-                entry = folded(base.body, entry, candidate)
+                entry = combine_entries(base.body, entry, candidate)
             elif entry_is_above(candidate, base.version):
                 return Next.RETRY
         if base.expires_at_ms or (entry and body_expires_ms(entry_body(entry))):
@@ -196,7 +196,7 @@ class Round:
     def _propose(self, outcome: change.Change) -> Next:
         self.record, self.results = outcome.record, outcome.results
         self.sent = True
-        self.tally = self.voters.to_accept(max([0, *[operation.wanted for operation in self.operations]]))
+        self.tally = self.voters.to_accept(max([0, *[operation.min_replies for operation in self.operations]]))
         for operation in self.operations:
             operation.was_proposed = True
             if not operation.may_be_chosen:
@@ -209,7 +209,7 @@ class Round:
         if not self.sent:
             return Next.WAIT
         if overlay:
-            self.overlay = folded(self.record.body, self.overlay, overlay)
+            self.overlay = combine_entries(self.record.body, self.overlay, overlay)
         self.tally.add_yes(replica)
         return Next.CHOSEN if self.tally.won else Next.WAIT
 
@@ -272,10 +272,10 @@ def _entry_to_fold(
         overlay = promise.overlay
         if not overlay:
             continue
-        sballot = version_sballot(entry_version(overlay))
+        sballot = version_base_ballot(entry_version(overlay))
         is_above = entry_is_above(overlay, version)
         if entry_counts(overlay, version, is_absent) or (is_above and sballot < ballot):
-            entry = folded(base.body, entry, overlay)
+            entry = combine_entries(base.body, entry, overlay)
         elif is_above:
             stale = max(stale, sballot)
     return entry, stale

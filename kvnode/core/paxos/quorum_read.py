@@ -18,8 +18,8 @@ from collections.abc import Collection, Mapping
 from enum import IntEnum
 
 from kvclient.wire.values import NO_BALLOT, NO_VERSION, Ballot, Version
-from kvnode.core.model.dedup import is_held
-from kvnode.core.model.record import Entry, Image
+from kvnode.core.model.dedup import has_write_intent
+from kvnode.core.model.record import Entry, KeyState
 from kvnode.core.model.version import entry_counts, entry_is_above, version_is_absent
 from kvnode.core.paxos.register import Digest, digest_parse
 from kvnode.core.quorum import Quorums, Voters
@@ -58,10 +58,10 @@ def latest_chosen(digests: Mapping[int, Digest], voters: Voters) -> Ballot | Non
     if not ballot or any(digest.committed_ballot == ballot for digest in digests.values()):
         return ballot
     holders = sum(1 << replica for replica, digest in digests.items() if digest.accepted_ballot == ballot)
-    return ballot if voters.prove(holders, heard, False) else None
+    return ballot if voters.proves_chosen(holders, heard, False) else None
 
 
-def why_not_alone(image: Image, seen: Version, now_ms: int) -> str:
+def local_read_obstacle(image: KeyState, seen: Version, now_ms: int) -> str:
     """Return why a replica may not answer a session by itself, which has seen `seen` of the key; "" if it may (R49).
 
     A settled tombstone is no record: its key may have begun a new life, whose versions may be smaller (R38).
@@ -73,7 +73,7 @@ def why_not_alone(image: Image, seen: Version, now_ms: int) -> str:
         return "the session has seen a later version"
     if image.overlay:
         return "an eventual write stands over its record"
-    if is_held(image):
+    if has_write_intent(image):
         return "a transaction may have changed the key"
     return "its record has expired" if 0 < committed.expires_at_ms <= now_ms else ""
 
@@ -99,9 +99,9 @@ class FastRead:
         if replica in self._digests:
             return Evidence.PENDING
         self._digests[replica] = digest_parse(encoded)
-        return Evidence.PENDING if len(self._digests) < self.needed else self._judge()
+        return Evidence.PENDING if len(self._digests) < self.needed else self._evaluate()
 
-    def _judge(self) -> Evidence:
+    def _evaluate(self) -> Evidence:
         digests = self._digests.values()
         ballot = max(digest.greatest for digest in digests)
         if self._needs_round(ballot):
@@ -115,7 +115,7 @@ class FastRead:
     def _needs_round(self, ballot: Ballot) -> bool:
         """Return whether some entry counts over the record at `ballot`, or proves that the replies missed a change; or
         a transaction may have changed the key already (R56)."""
-        if any(digest.is_held and digest.greatest == ballot for digest in self._digests.values()):
+        if any(digest.is_locked and digest.greatest == ballot for digest in self._digests.values()):
             return True
         entries = [digest for digest in self._digests.values() if digest.overlay_version]
         if not entries:
@@ -145,7 +145,7 @@ class FastRead:
         )
 
     @property
-    def answered(self) -> list[int]:
+    def responders(self) -> list[int]:
         """Replicas that have answered, in the order in which they did."""
         return list(self._digests)
 
@@ -160,7 +160,7 @@ class FastRead:
         return len(self._digests) >= self.needed
 
     @property
-    def is_unmarked(self) -> bool:
+    def needs_commit_notification(self) -> bool:
         """True if a replica holds the settled record only as accepted: the mark may be lost, send it again (R20)."""
         return any(digest.accepted_ballot == self.ballot for digest in self._digests.values()) and bool(self.ballot)
 

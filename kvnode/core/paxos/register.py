@@ -22,20 +22,20 @@ from __future__ import annotations
 from enum import IntEnum
 from typing import Any, Final, NamedTuple
 
-from kvclient.wire.values import ENTRY_MERGES, NO_BALLOT, Ballot, Version, body_version
+from kvclient.wire.values import ENTRY_CRDT, NO_BALLOT, Ballot, Version, body_version
 from kvnode.core.model import crdt
-from kvnode.core.model.dedup import is_held
+from kvnode.core.model.dedup import has_write_intent
 from kvnode.core.model.record import (
-    EMPTY_IMAGE,
+    EMPTY_KEY_STATE,
     NO_ENTRY,
     NO_RECORD,
     Entry,
-    Image,
+    KeyState,
     Record,
     entry_is_absent_based,
     entry_version,
 )
-from kvnode.core.model.version import ballot_ms, ballot_stamp, entry_counts, entry_is_above, entry_visible
+from kvnode.core.model.version import ballot_ms, ballot_timestamp, entry_counts, entry_is_above, entry_visible
 
 NO_HORIZON: Final = b"\xff" * 8
 
@@ -62,9 +62,9 @@ class Verdict(IntEnum):
     """A commit at or below the floor of an absent key (R12)."""
     SUPERSEDED = 7
     """An entry that is not visible over what is here: acknowledged, not stored (R29)."""
-    OTHER = 8
+    MISMATCH = 8
     """A step of a purge met something else than the tombstone that it is about."""
-    SOON = 9
+    TOO_EARLY = 9
     """A step of a purge came before its time."""
     GONE = 10
     """A step of a purge met an absent key at or above its ballot: it was removed before."""
@@ -75,7 +75,7 @@ class Register:
 
     __slots__ = ("digest", "durable", "floor", "latest", "pins", "promised")
 
-    def __init__(self, image: Image, promised: Ballot, floor: Ballot = NO_BALLOT) -> None:
+    def __init__(self, image: KeyState, promised: Ballot, floor: Ballot = NO_BALLOT) -> None:
         self.latest = image
         self.durable = image
         self.promised = max(promised, image.promised)
@@ -105,7 +105,10 @@ class Register:
         standing = self.promise
         if ballot <= standing:
             return Verdict.NACK
-        if ballot_ms(ballot) > physical_ms + max_offset_ms and ballot_stamp(ballot) > ballot_stamp(standing) + 1:
+        if (
+            ballot_ms(ballot) > physical_ms + max_offset_ms
+            and ballot_timestamp(ballot) > ballot_timestamp(standing) + 1
+        ):
             return Verdict.SKEW
         self.promised = ballot
         return Verdict.DONE
@@ -129,10 +132,12 @@ class Register:
             return Verdict.NACK
         if base and image.overlay and _is_unseen(image.overlay, record, base):
             return Verdict.UNSEEN
-        if next_ballot > horizon and ballot_stamp(next_ballot) > ballot_stamp(ballot) + 1:
+        if next_ballot > horizon and ballot_timestamp(next_ballot) > ballot_timestamp(ballot) + 1:
             return Verdict.SKEW
         self.promised = next_ballot
-        self.latest = Image(next_ballot, ballot, record, image.committed_ballot, image.committed, image.overlay, False)
+        self.latest = KeyState(
+            next_ballot, ballot, record, image.committed_ballot, image.committed, image.overlay, False
+        )
         return Verdict.DONE
 
     def _repeat(self, ballot: Ballot, record: Record) -> Verdict:
@@ -167,14 +172,14 @@ class Register:
     def store(self, entry: Entry) -> Verdict:
         """Keep an eventual write if it is newer than what is here (R29, R30); the promise has no say."""
         image = self.latest
-        if entry[0] & ENTRY_MERGES:
-            entry = crdt.over(image.committed.body, image.overlay, entry)
+        if entry[0] & ENTRY_CRDT:
+            entry = crdt.merge_overlay(image.committed.body, image.overlay, entry)
         version, held = entry_version(entry), entry_version(image.overlay)
         if held == version:
             return Verdict.REPEAT
         if held > version or not entry_visible(entry, image.committed.version, image.settled):
             return Verdict.SUPERSEDED
-        self.latest = Image(
+        self.latest = KeyState(
             image.promised, image.accepted_ballot, image.accepted, image.committed_ballot, image.committed, entry,
             image.settled,
         )  # fmt: skip
@@ -202,7 +207,7 @@ class Register:
         if image.settled:
             return Verdict.REPEAT
         if not image.anchored_ms or now_ms < image.anchored_ms + grace_ms:
-            return Verdict.SOON
+            return Verdict.TOO_EARLY
         self.latest = image._replace(settled=True, overlay=NO_ENTRY)  # one that is left does not count
         return Verdict.DONE
 
@@ -217,21 +222,21 @@ class Register:
         if verdict is not Verdict.DONE:
             return verdict
         if not self.latest.settled or self.latest.overlay:
-            return Verdict.OTHER
-        return self._leave_floor(ballot, horizon)
+            return Verdict.MISMATCH
+        return self._raise_floor(ballot, horizon)
 
     def forget_promise(self, horizon: Ballot) -> Verdict:
         """Leave the promise of a key that has never been more than promised to the floor (R6)."""
         if not self.is_absent or self.latest.overlay or self.pins:
-            return Verdict.OTHER
-        return self._leave_floor(NO_BALLOT, horizon)
+            return Verdict.MISMATCH
+        return self._raise_floor(NO_BALLOT, horizon)
 
-    def _leave_floor(self, ballot: Ballot, horizon: Ballot) -> Verdict:
+    def _raise_floor(self, ballot: Ballot, horizon: Ballot) -> Verdict:
         floor = max(self.floor, self.promised, ballot)
         if floor > horizon:
-            return Verdict.SOON
+            return Verdict.TOO_EARLY
         self.floor = floor
-        self.latest = EMPTY_IMAGE
+        self.latest = EMPTY_KEY_STATE
         self.digest = b""
         return Verdict.DONE
 
@@ -243,10 +248,10 @@ class Register:
             return Verdict.GONE
         committed = image.committed
         if image.committed_ballot != ballot or image.accepted_ballot or committed.window or not committed.is_tombstone:
-            return Verdict.OTHER
+            return Verdict.MISMATCH
         overlay, version = image.overlay, committed.version
         if overlay and (entry_counts(overlay, version, image.settled) or entry_is_above(overlay, version)):
-            return Verdict.OTHER
+            return Verdict.MISMATCH
         return Verdict.DONE
 
     # -- what readers see
@@ -259,7 +264,7 @@ class Register:
             self.durable = self.latest
         self.digest = b""
 
-    def on_durable(self, image: Image) -> None:
+    def on_durable(self, image: KeyState) -> None:
         """Take `latest`, whose row has become durable, as the one to show, without losing a commit made since (R6).
 
         Call once per row put, in order, with `pins` counted up at the put.  With no row left on its way everything in
@@ -297,15 +302,15 @@ class Register:
 def _is_unseen(overlay: Entry, record: Record, base: Version) -> bool:
     """Return whether an accept without a prepare passes over an entry (R10): a later one than its base has or, where
     values merge, one with an operation that its record lacks."""
-    if overlay[0] & ENTRY_MERGES:
-        return bool(crdt.over(record.body, overlay))
+    if overlay[0] & ENTRY_CRDT:
+        return bool(crdt.merge_overlay(record.body, overlay))
     return entry_version(overlay) > base
 
 
-def _committed(image: Image, ballot: Ballot, record: Record) -> Image:
+def _committed(image: KeyState, ballot: Ballot, record: Record) -> KeyState:
     keeps = image.accepted_ballot > ballot
-    overlay = image.overlay and beyond(record.body, image.overlay)
-    return Image(
+    overlay = image.overlay and remaining_overlay(record.body, image.overlay)
+    return KeyState(
         image.promised,
         image.accepted_ballot if keeps else NO_BALLOT,
         image.accepted if keeps else NO_RECORD,
@@ -316,15 +321,15 @@ def _committed(image: Image, ballot: Ballot, record: Record) -> Image:
     )
 
 
-def beyond(record: bytes, overlay: Entry) -> Entry:
+def remaining_overlay(record: bytes, overlay: Entry) -> Entry:
     """Return what is left of an overlay once a record's body is committed: none if that supersedes it, or has all of it
     (R30)."""
-    if overlay[0] & ENTRY_MERGES:
-        return crdt.over(record, overlay)
+    if overlay[0] & ENTRY_CRDT:
+        return crdt.merge_overlay(record, overlay)
     return overlay if entry_visible(overlay, body_version(record), False) else NO_ENTRY
 
 
-def visible_body(image: Image) -> bytes:
+def visible_body(image: KeyState) -> bytes:
     """Return the body that a replica shows for an image: overlay or committed (R8); empty if there is neither."""
     overlay = image.overlay
     if overlay and entry_visible(overlay, image.committed.version, image.settled):
@@ -355,7 +360,7 @@ class Digest(NamedTuple):
     floor: Ballot
     overlay_flags: int
     is_settled: bool
-    is_held: bool
+    is_locked: bool
     """A transaction is about to change the greatest record (R56)."""
 
     @property
@@ -364,7 +369,7 @@ class Digest(NamedTuple):
         return max(self.accepted_ballot, self.committed_ballot)
 
 
-def digest_of(image: Image, floor: Ballot) -> bytes:
+def make_digest(image: KeyState, floor: Ballot) -> bytes:
     """Return the digest of an image; the first byte says which parts follow, so a quiet key needs 73 bytes."""
     flags, parts = 0, []
     if image.accepted_ballot:
@@ -379,7 +384,7 @@ def digest_of(image: Image, floor: Ballot) -> bytes:
     if floor and not flags & (_ACCEPTED | _COMMITTED):
         flags |= _FLOOR
         parts.append(floor)
-    if is_held(image):
+    if has_write_intent(image):
         flags |= _HELD
     return bytes([flags]) + b"".join(parts)
 

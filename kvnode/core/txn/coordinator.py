@@ -29,20 +29,28 @@ class Next(IntEnum):
     """What the caller does next."""
 
     WAIT = 0
-    INTEND = 1
-    DECIDE = 2
-    ASK = 3
+    PREWRITE = 1
+    COMMIT_PRIMARY = 2
+    CHECK_STATUS = 3
     APPLIED = 4
     REFUSED = 5
     UNKNOWN = 6
 
 
-class Course:
+class TxnStateMachine:
     """One coordinator's work on one transaction; position 0 is the decider, the others are followers."""
 
     __slots__ = (
-        "_attempt", "_is_in_doubt", "_is_intending", "_is_sure", "_ready", "refused_up_to", "run", "run_to_fence",
-        "versions", "why",
+        "_attempt",
+        "_is_in_doubt",
+        "_is_prewriting",
+        "_is_sure",
+        "_ready",
+        "failure",
+        "refused_up_to",
+        "run",
+        "run_to_fence",
+        "versions",
     )  # fmt: skip
 
     def __init__(self, attempt: int, keys: int) -> None:
@@ -50,12 +58,12 @@ class Course:
         self.run = first_run(attempt)
         self.versions: list[Version] = [NO_VERSION] * keys
         """What each key has become; empty: nobody knows, or it was only checked."""
-        self.why: tuple[int, Result] | None = None
+        self.failure: tuple[int, Result] | None = None
         """At which key it failed, and how; None while it has not."""
         self.refused_up_to = 0
         self.run_to_fence = self.run
         self._ready: set[int] = set()
-        self._is_intending = True
+        self._is_prewriting = True
         self._is_sure = attempt == 1
         """No run of this attempt can decide without this coordinator's doing, nor has one in doubt."""
         self._is_in_doubt = False
@@ -66,9 +74,9 @@ class Course:
         """After APPLIED: true if the decider alone has told this, so that followers must be asked what they became."""
         return len(self._ready) < len(self.versions) - 1
 
-    def on_intended(self, position: int, run: int, result: Result) -> Next:
+    def on_prewrite_result(self, position: int, run: int, result: Result) -> Next:
         """Take a follower's answer to INTEND."""
-        if run != self.run or not self._is_intending:
+        if run != self.run or not self._is_prewriting:
             return Next.WAIT
         if result.kind is not APPLIED:
             return self._on_refusal(position, result)
@@ -76,61 +84,61 @@ class Course:
         self._ready.add(position)
         if len(self._ready) < len(self.versions) - 1:
             return Next.WAIT
-        self._is_intending = False
-        return Next.DECIDE
+        self._is_prewriting = False
+        return Next.COMMIT_PRIMARY
 
-    def on_decided(self, result: Result) -> Next:
+    def on_commit_result(self, result: Result) -> Next:
         """Take the decider's answer to DECIDE."""
         if result.kind is APPLIED:
             return self._on_applied(result)
         if result.kind is CONFLICT:  # and recorded: no run will ever decide
-            self.why, self.refused_up_to = (0, result), RUN_MAX
+            self.failure, self.refused_up_to = (0, result), RUN_MAX
             return Next.REFUSED
         if result.kind is not UNKNOWN:
             return self._on_refusal(0, result)
         self._is_sure, self._is_in_doubt = False, True
-        self.why = (0, result)
+        self.failure = (0, result)
         if result.code != "in doubt":
             return Next.UNKNOWN
-        self.why, self.run_to_fence = None, self.run
-        return Next.ASK
+        self.failure, self.run_to_fence = None, self.run
+        return Next.CHECK_STATUS
 
-    def on_fate(self, result: Result) -> Next:
+    def on_status_result(self, result: Result) -> Next:
         """Take the decider's answer to ASK."""
         if result.kind is APPLIED:
             return self._on_applied(result)
         if result.kind is FENCED and not result.is_final:  # perhaps it was applied, and that is forgotten (R24)
-            self.why = (0, Result(UNKNOWN, code="too late to tell"))
+            self.failure = (0, Result(UNKNOWN, code="too late to tell"))
             return Next.UNKNOWN
         if result.kind is not FENCED:
-            if self.why is None or self._is_in_doubt or self.why[1].kind is not NOT_APPLIED:
-                self.why = (0, Result(UNKNOWN, code="in doubt"))
+            if self.failure is None or self._is_in_doubt or self.failure[1].kind is not NOT_APPLIED:
+                self.failure = (0, Result(UNKNOWN, code="in doubt"))
             return Next.UNKNOWN  # else this attempt has no effect, though others may have
         self.refused_up_to = result.run
-        return self._begin_again(result.run) if self.why is None else Next.REFUSED
+        return self._begin_again(result.run) if self.failure is None else Next.REFUSED
 
     def _on_applied(self, result: Result) -> Next:
         self.versions[0] = result.version
         return Next.APPLIED
 
     def _on_refusal(self, position: int, result: Result) -> Next:
-        self._is_intending = False
+        self._is_prewriting = False
         if result.kind is FENCED:
             return self._begin_again(result.run)
-        self.why = position, result
+        self.failure = position, result
         if self._is_sure:
             self.refused_up_to = last_run(self._attempt)
             return Next.REFUSED
         self.run_to_fence = RUN_MAX if result.kind is CONFLICT else self.run  # who asks once more hears the same
-        return Next.ASK
+        return Next.CHECK_STATUS
 
     def _begin_again(self, fence: int) -> Next:
         """This run was refused for somebody who waited: begin the next, above the fence; unless that is of a later
         attempt, which others work on."""
         run = 1 + (self.run if fence == RUN_MAX else max(self.run, fence))
         if run > last_run(self._attempt):
-            self.why = (0, Result(UNKNOWN, code="in doubt"))
+            self.failure = (0, Result(UNKNOWN, code="in doubt"))
             return Next.UNKNOWN
-        self.run, self._is_intending = run, True
+        self.run, self._is_prewriting = run, True
         self._ready.clear()
-        return Next.INTEND
+        return Next.PREWRITE

@@ -21,11 +21,11 @@ from typing import ClassVar, Final
 
 from kvclient.wire.values import NO_VERSION, Version, body_version
 from kvnode.core.model import dedup as windows
-from kvnode.core.model.intents import Intent, Name, debt_of
-from kvnode.core.model.operation import APPLIED, CONFLICT, FENCED, HELD, NOT_APPLIED, Operation, Result
-from kvnode.core.model.value_object import Plain
+from kvnode.core.model.intents import Intent, TxnId, debt_of
+from kvnode.core.model.operation import APPLIED, CONFLICT, FENCED, LOCKED, NOT_APPLIED, Operation, Result
+from kvnode.core.model.value_object import ValueObject
 from kvnode.core.paxos.change import mutate
-from kvnode.core.paxos.key_state import Key
+from kvnode.core.paxos.key_state import WorkingState
 
 _RESTART_BITS: Final = 32
 RUN_MAX: Final = (1 << 63) - 1
@@ -50,19 +50,19 @@ def restarts(run: int) -> int:
     return run & ((1 << _RESTART_BITS) - 1)
 
 
-class Intend(Plain):
+class Prewrite(ValueObject):
     """Ask a follower to hold itself ready (R54)."""
 
-    __slots__ = ("decider", "digest", "run", "since_ms")
-    __match_args__: ClassVar[tuple[str, ...]] = ("run", "since_ms", "digest", "decider")
+    __slots__ = ("digest", "run", "since_ms", "txn_primary")
+    __match_args__: ClassVar[tuple[str, ...]] = ("run", "since_ms", "digest", "txn_primary")
 
-    def __init__(self, run: int, since_ms: int, digest: bytes, decider: bytes) -> None:
+    def __init__(self, run: int, since_ms: int, digest: bytes, txn_primary: bytes) -> None:
         self.run = run
         self.since_ms = since_ms
         self.digest = digest
-        self.decider = decider
+        self.txn_primary = txn_primary
 
-    def do(self, key: Key, operation: Operation) -> Result:
+    def do(self, key: WorkingState, operation: Operation) -> Result:
         """APPLIED: the intent stands, or has become the value already.  CONFLICT: a check failed."""
         window, held = key.window, key.window.intent
         known = window.find(*operation.name)
@@ -71,8 +71,8 @@ class Intend(Plain):
             return Result(APPLIED, version=_version_made(known))
         if held is not None and held.name == operation.name:
             return self._renew(key, held)
-        if key.is_held:
-            return HELD
+        if key.is_locked:
+            return LOCKED
         if code := _why_not(key, operation):
             return Result(NOT_APPLIED, code=code)
         before, changes = key.body, key.changes
@@ -83,13 +83,13 @@ class Intend(Plain):
         if outcome == windows.REFUSED:
             return Result(CONFLICT, body=before)
         window.intent = Intent(
-            operation.series, operation.sequence, self.run, operation.first_open, operation.created_at_ms,
-            operation.deadline_ms, self.since_ms, self.digest, self.decider, made,
+            operation.series, operation.sequence, self.run, operation.first_incomplete, operation.created_at_ms,
+            operation.deadline_ms, self.since_ms, self.digest, self.txn_primary, made,
         )  # fmt: skip
-        key.is_held = key.must_accept = True
+        key.is_locked = key.must_accept = True
         return Result(APPLIED, version=body_version(made))
 
-    def _renew(self, key: Key, held: Intent) -> Result:
+    def _renew(self, key: WorkingState, held: Intent) -> Result:
         """An intent of this transaction is here.  From now on it is this run's, too: who refuses an earlier one must
         not remove it."""
         if held.digest != self.digest:
@@ -105,20 +105,20 @@ def _version_made(known: windows.Completed | None) -> Version:
     return known.version if known is not None and known.result == windows.APPLIED else NO_VERSION
 
 
-def _why_not(key: Key, operation: Operation) -> str:
+def _why_not(key: WorkingState, operation: Operation) -> str:
     """Return why a transaction may not begin to hold a key; "" if it may (R24)."""
     window, deadline_ms, created_ms = key.window, operation.deadline_ms, operation.created_at_ms
-    if window.is_answered(*operation.name):
+    if window.is_acknowledged(*operation.name):
         return "answered"
     if max(key.ballot_ms, key.now_ms) > deadline_ms:
         return "deadline-exceeded"
     if window.may_have_forgotten(created_ms, deadline_ms, key.ballot_ms):
         return "crowded out"
-    has_room = window.make_room(operation.series, operation.first_open, created_ms, key.ballot_ms)
+    has_room = window.make_room(operation.series, operation.first_incomplete, created_ms, key.ballot_ms)
     return "" if has_room else "overloaded"
 
 
-class Decide(Plain):
+class CommitPrimary(ValueObject):
     """Decide the transaction, if the decider's own checks hold (R55)."""
 
     __slots__ = ("followers", "run", "since_ms")
@@ -130,11 +130,11 @@ class Decide(Plain):
         self.followers = followers
         """Row keys; all have said that they are ready for this run."""
 
-    def do(self, key: Key, operation: Operation) -> Result:
+    def do(self, key: WorkingState, operation: Operation) -> Result:
         """As an ordinary mutation, but FENCED if it was asked for and refused before."""
         window, name = key.window, operation.name
         known = window.find(*name)
-        if known is None and name in window.debts:
+        if known is None and name in window.commit_records:
             key.must_accept = True
             return Result(APPLIED)
         if known is not None and known.result == windows.FENCED:
@@ -142,16 +142,16 @@ class Decide(Plain):
                 key.must_accept = True
                 return Result(FENCED, run=known.run)
             known = None
-        if known is None and sum(len(debt.packed) for debt in window.debts.values()) > DEBTS_BYTES_MAX:
+        if known is None and sum(len(debt.packed) for debt in window.commit_records.values()) > DEBTS_BYTES_MAX:
             key.must_accept = key.must_accept or not operation.is_first_try  # as for a full window (R17, R21)
             return Result(NOT_APPLIED, code="overloaded")
         result = mutate(key, operation)
         if result.kind == APPLIED and known is None:
-            window.debts[name] = debt_of(*name, self.followers)
+            window.commit_records[name] = debt_of(*name, self.followers)
         return result
 
 
-class Ask(Plain):
+class CheckTxnStatus(ValueObject):
     """Ask the decider what became of a transaction; if nothing, see to it that nothing will, up to a run (R55)."""
 
     __slots__ = ("deadline_ms", "run")
@@ -162,13 +162,15 @@ class Ask(Plain):
         self.deadline_ms = deadline_ms
         """Of the transaction, which may be asked for long after it: until then a fence is needed (R24)."""
 
-    def do(self, key: Key, operation: Operation) -> Result:
+    def do(self, key: WorkingState, operation: Operation) -> Result:
         """APPLIED or FENCED.  `is_final`: it was never applied.  Else that is forgotten; but then no follower
         has an intent of an applied one, for there is no debt."""
         window, name = key.window, operation.name
         known = window.find(*name)
         key.must_accept = True  # also if nothing is noted: a decision that one replica has could be chosen later
-        if name in window.debts or (known is not None and known.result not in (windows.FENCED, windows.REFUSED)):
+        if name in window.commit_records or (
+            known is not None and known.result not in (windows.FENCED, windows.REFUSED)
+        ):
             return Result(APPLIED, version=_version_made(known))
         if known is None and self._is_forgotten(key, operation):
             return Result(FENCED, run=RUN_MAX)
@@ -182,17 +184,17 @@ class Ask(Plain):
         window.record(operation.series, 0, operation.sequence, refused)
         return Result(FENCED, run=run, is_final=True)
 
-    def _is_forgotten(self, key: Key, operation: Operation) -> bool:
+    def _is_forgotten(self, key: WorkingState, operation: Operation) -> bool:
         """Return whether the window may have known the outcome, and so refuses every run by itself (R24)."""
         window, ballot_ms = key.window, key.ballot_ms
         return (
-            window.is_answered(*operation.name)
+            window.is_acknowledged(*operation.name)
             or window.may_have_forgotten(operation.created_at_ms, self.deadline_ms, ballot_ms)
             or ballot_ms >= self.deadline_ms + windows.KEEP_AFTER_DEADLINE_MS
         )
 
 
-class Finish(Plain):
+class ResolveIntent(ValueObject):
     """End the intent of a transaction (R55).  Said to be done only once that is chosen, even if none is here: another
     one that did it may not have been."""
 
@@ -204,7 +206,7 @@ class Finish(Plain):
         self.run = run
         """Unless it is applied: up to which run it is refused."""
 
-    def do(self, key: Key, operation: Operation) -> Result:
+    def do(self, key: WorkingState, operation: Operation) -> Result:
         """APPLIED: no intent is left that this speaks of; with the version that it has become, if that is known."""
         window, held = key.window, key.window.intent
         key.must_accept = True
@@ -216,24 +218,24 @@ class Finish(Plain):
             if held.body:
                 key.take(held.body)
             done = windows.completed(outcome, held.issued_ms, held.deadline_ms, version)
-            window.record(held.series, held.first_open, held.sequence, done)
+            window.record(held.series, held.first_incomplete, held.sequence, done)
         elif held.run > self.run:
             return Result(APPLIED)
         window.intent = None
         return Result(APPLIED, version=body_version(held.body) if self.is_applied else NO_VERSION)
 
 
-class Forget(Plain):
+class DropCommitRecords(ValueObject):
     """Drop debts: every follower is known to have finished (R55)."""
 
     __slots__ = ("names",)
     __match_args__: ClassVar[tuple[str, ...]] = ("names",)
 
-    def __init__(self, names: list[Name]) -> None:
+    def __init__(self, names: list[TxnId]) -> None:
         self.names = names
 
-    def do(self, key: Key, operation: Operation) -> Result:
+    def do(self, key: WorkingState, operation: Operation) -> Result:
         """APPLIED."""
         for name in self.names:
-            key.must_accept = key.window.debts.pop(name, None) is not None or key.must_accept
+            key.must_accept = key.window.commit_records.pop(name, None) is not None or key.must_accept
         return Result(APPLIED)

@@ -186,12 +186,12 @@ def error_info(reason: str, metadata: Mapping[str, str]) -> error_details_pb2.Er
 
 def facts_of(error: StateError) -> dict[str, str]:
     """Return the metadata of an error's ErrorInfo: always `outcome`, and of a bulk call what failed of it."""
-    facts = {name: cut(text) for name, text in error.metadata.items()} | {"outcome": errors.word_of(error.outcome)}
+    stats = {name: cut(text) for name, text in error.metadata.items()} | {"outcome": errors.word_of(error.outcome)}
     failures = [(at, errors.word_of(cause.outcome)) for at, (_, cause) in enumerate(error.items) if cause is not None]
     if failures:
-        facts["failures"] = str(len(failures))
-        facts["failed"] = _failed(failures)
-    return facts
+        stats["failures"] = str(len(failures))
+        stats["failed"] = _failed(failures)
+    return stats
 
 
 def _failed(failures: Iterable[tuple[int, str]]) -> str:

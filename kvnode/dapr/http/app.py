@@ -262,7 +262,7 @@ class Api:
             case "GET", ["healthz", "outbound"]:
                 return await self._outbound()
             case "GET", ["metadata"]:
-                return responses.of_json(200, self._about.facts())
+                return responses.of_json(200, self._about.stats())
             case "PUT", ["metadata", name]:
                 self._about.set(decoded(name), _utf8(await request.body()))
                 return NO_CONTENT

@@ -29,7 +29,7 @@ from kvnode.dapr.admission import Admission, Held
 from kvnode.dapr.http.connection_limits import IS_STREAM
 from kvnode.dapr.options import check_key
 from kvnode.dapr.settings import SEPARATOR, GatewaySettings
-from kvnode.util.sanitize import on_one_line
+from kvnode.util.sanitize import sanitize_line
 
 ANSWER_S = 1.0
 REST_S = 0.25
@@ -43,7 +43,7 @@ STREAM_S = 300
 HOT_MAX = 8
 _PRIVATE = {"cache-control": "no-store", "x-content-type-options": "nosniff", "x-accel-buffering": "no"}
 
-Facts = Mapping[str, Any]
+Stats = Mapping[str, Any]
 Buckets = Counter[tuple[float, float]]
 """How many requests took from so many seconds to so many."""
 _log = logging.getLogger("kvnode.dapr")
@@ -52,13 +52,13 @@ _log = logging.getLogger("kvnode.dapr")
 class Console(Protocol):
     """What the commands know and do; the gateway may not import them."""
 
-    async def describe(self, kv: kvclient.Kv, nodes: Sequence[Facts]) -> Facts:
+    async def describe(self, kv: kvclient.Kv, nodes: Sequence[Stats]) -> Stats:
         """Return what the page shows of nodes that say this of themselves; it names no key and no store."""
 
-    def explain(self, facts: Facts) -> Facts:
+    def explain(self, stats: Stats) -> Stats:
         """Return what `Store.explain` has found, in words."""
 
-    async def hurt(self, kv: kvclient.Kv, what: str, node: str) -> None:
+    async def inject_fault(self, kv: kvclient.Kv, what: str, node: str) -> None:
         """Do what a button says.  Raises kvclient.AccessDenied or kvclient.InvalidRequest."""
 
 
@@ -69,7 +69,7 @@ class Live:
         self._settings, self._console, self._admission = settings, console, admission
         self._kv: kvclient.Kv | None = None
         self._history: deque[tuple[float, float, float | None]] = deque(maxlen=POINTS_MAX)
-        self._told: Mapping[str, Facts] = {}
+        self._told: Mapping[str, Stats] = {}
         self._state = b""
         self._streams: set[asyncio.Event] = set()
         self._wanted = asyncio.Event()
@@ -145,16 +145,18 @@ class Live:
         held = Held(self._admission)
         held.admit(0, None)
         try:
-            facts = await self._connected().store(store.store).explain(check_key(name, store.key_prefix, key))
+            stats = await self._connected().store(store.store).explain(check_key(name, store.key_prefix, key))
         finally:
             held.let_go()
         # A transaction names its other keys, which may be anybody's.
-        shown = {**facts, "store": name, "key": key, "held_by": None, "owes": None}
+        shown = {**stats, "store": name, "key": key, "held_by": None, "owes": None}
         return JSONResponse(self._console.explain(shown), headers=_PRIVATE)
 
-    async def hurt(self, request: Request) -> Response:
+    async def inject_fault(self, request: Request) -> Response:
         """Do `what` to `node`.  Raises StateError, kvclient.KvError."""
-        await self._console.hurt(self._connected(), request.path_params["what"], request.query_params.get("node", ""))
+        await self._console.inject_fault(
+            self._connected(), request.path_params["what"], request.query_params.get("node", "")
+        )
         self._wanted.set()
         return Response(status_code=204)
 
@@ -164,7 +166,7 @@ class Live:
         return self._kv
 
 
-def timed_between(before: Facts, now: Facts) -> Buckets:
+def timed_between(before: Stats, now: Stats) -> Buckets:
     """Return how long a node's requests took between two looks; nothing unless it told at both."""
     pairs = zip(before.get("latency_buckets", ()), now.get("latency_buckets", ()), strict=False)
     return Counter({(low_s, high_s): count - old for (*_, old), (low_s, high_s, count) in pairs if count > old})
@@ -180,7 +182,7 @@ def p99_ms(buckets: Buckets) -> float | None:
     return None
 
 
-def hot_of(nodes: Sequence[Facts], settings: GatewaySettings) -> list[Facts]:
+def hot_of(nodes: Sequence[Stats], settings: GatewaySettings) -> list[Stats]:
     """Return the hottest keys that callers can ask for, as they would: `store`, `key`, `label`, `per_s`."""
     rates: Counter[tuple[str, str]] = Counter()
     for hot in (hot for node in nodes for hot in node.get("hot", ())):
@@ -190,7 +192,7 @@ def hot_of(nodes: Sequence[Facts], settings: GatewaySettings) -> list[Facts]:
                 rates[name, key] += hot["per_s"]
                 break
     return [
-        {"store": name, "key": key, "label": on_one_line(key), "per_s": per_s}
+        {"store": name, "key": key, "label": sanitize_line(key), "per_s": per_s}
         for (name, key), per_s in rates.most_common(HOT_MAX)
     ]
 

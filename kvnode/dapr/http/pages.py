@@ -102,7 +102,7 @@ def _live_routes(live: Live) -> list[Route]:
         *(Route(path, partial(file, *which)) for path, which in _LIVE_FILES.items()),
         Route("/live/events", live, methods=["GET"]),
         Route("/live/explain", live.explain),
-        Route("/live/faults/{what}", live.hurt, methods=["POST"]),
+        Route("/live/faults/{what}", live.inject_fault, methods=["POST"]),
     ]
 
 

@@ -85,7 +85,7 @@ async def repair(lab: Lab) -> None:
     values = [await lab.value(n2, key) for key in missed]
     lab.claim(values == ["old"] * MISSED, f"n2 has room again, and still holds {MISSED} old values.")
 
-    async with lab.diagram("`kvnode repair`", (m.TreeRoots, m.TreeNodes, m.TreeList, m.Records), rows_max=20):
+    async with lab.diagram("`kvnode repair`", (m.TreeRoots, m.TreeNodes, m.TreeKeys, m.Records), rows_max=20):
         words = "-m", "kvnode", "repair", "--json", "--address", lab.cluster.address("n1")
         command = await asyncio.create_subprocess_exec(sys.executable, *words, stdout=asyncio.subprocess.PIPE)
         told = json.loads((await command.communicate())[0])["nodes"][0]

@@ -93,7 +93,7 @@ async def _lose_answers(lab: Lab) -> None:
 
     async def are_accepted() -> bool:
         told = await asyncio.gather(*map(bob.explain, "ab"))
-        copies = [copy for facts in told for copy in facts["replicas"] if copy["node"] != "n1"]
+        copies = [copy for stats in told for copy in stats["replicas"] if copy["node"] != "n1"]
         return all((copy.get("accepted") or copy.get("committed") or {}).get("begins") == "1" for copy in copies)
 
     async with lab.diagram("Both commands count, but Ada is never told", (Mutate, Accept)):

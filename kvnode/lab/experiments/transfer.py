@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager, suppress
 from itertools import permutations
 
 from kvclient import Kv
-from kvclient.wire.messages import Finish, Intend, Mutate
+from kvclient.wire.messages import Mutate, Prewrite, ResolveIntent
 from kvnode.lab import bank
 from kvnode.lab.harness import PATIENCE_S, Lab
 from kvnode.lab.message_flow import OF_CLIENTS
@@ -50,9 +50,9 @@ async def run(lab: Lab) -> None:
 
     async def has_begun() -> bool:
         told = await asyncio.gather(kv.explain("ada"), kv.explain("bob"))
-        return any("held_by" in facts for facts in told) or "t3" in await lab.value(kv, "ada")
+        return any("held_by" in stats for stats in told) or "t3" in await lab.value(kv, "ada")
 
-    async with lab.diagram("The transaction, without the copying of each step", (Mutate, Intend, Finish)):
+    async with lab.diagram("The transaction, without the copying of each step", (Mutate, Prewrite, ResolveIntent)):
         async with _doomed(lab, "transaction", "t3") as go_on:
             await lab.cluster.slow(permutations(lab.cluster.names, 2), 200)
             go_on()

@@ -21,7 +21,7 @@ from typing import NamedTuple
 
 from kvclient.wire.messages import MessageError
 from kvclient.wire.values import BALLOT_BYTES, VERSION_BYTES
-from kvnode.core.model.record import Image, entry_version
+from kvnode.core.model.record import KeyState, entry_version
 
 _ROOT = struct.Struct(">BHQ")
 _KEY = struct.Struct(">QIQQ")
@@ -84,7 +84,7 @@ def unpack_positions(packed: bytes) -> list[int]:
     return list(struct.unpack(f">{len(packed) // 8}Q", packed))
 
 
-def pack_key(position: int, shortened: int, image: Image) -> bytes:
+def pack_key(position: int, shortened: int, image: KeyState) -> bytes:
     """Return what is told of one key."""
     return _KEY.pack(position, shortened, *times_of(image))
 
@@ -100,7 +100,7 @@ def _check(packed: bytes, size: int) -> None:
         raise MessageError(f"{len(packed)} bytes are no list of {size} bytes each")
 
 
-def times_of(image: Image) -> tuple[int, int]:
+def times_of(image: KeyState) -> tuple[int, int]:
     """Return the times that order visible versions as far as they go: of the sballot, and the stamp."""
     version = max(image.committed.body[:VERSION_BYTES], entry_version(image.overlay))
     return int.from_bytes(version[:8], "big"), int.from_bytes(version[BALLOT_BYTES : BALLOT_BYTES + 8], "big")

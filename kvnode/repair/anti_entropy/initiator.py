@@ -22,13 +22,13 @@ from collections.abc import Generator, Iterable
 from typing import Any
 
 from kvclient.wire import messages as m
-from kvnode.cluster.rpc import Conversations, Steps
+from kvnode.cluster.rpc import RpcTable, Steps
 from kvnode.config import Limits
 from kvnode.coordinator.hints.handoff import Hints
-from kvnode.coordinator.strong.recovery import Decisions
-from kvnode.core.merkle import BITS_MAX, LEVELS, children, item_of, levels_of, shorten
+from kvnode.coordinator.strong.recovery import Recovery
+from kvnode.core.merkle import BITS_MAX, LEVELS, children, comparison_levels, item_hash, shorten
 from kvnode.repair.anti_entropy import codec
-from kvnode.repair.anti_entropy.responder import Delivery, Records, Sending
+from kvnode.repair.anti_entropy.responder import Delivery, Responder, Sending
 from kvnode.repair.anti_entropy.trees import Trees
 from kvnode.runtime import Clock
 
@@ -53,22 +53,22 @@ Range = tuple[int, int]
 Differing = Generator[Any, Any, "list[Range] | None"]
 
 
-class Comparison:
+class AntiEntropy:
     """The comparisons that this node begins."""
 
     def __init__(
         self,
-        conversations: Conversations,
+        rpcs: RpcTable,
         trees: Trees,
-        records: Records,
+        records: Responder,
         hints: Hints,
-        decisions: Decisions,
+        decisions: Recovery,
         clock: Clock,
         limits: Limits,
     ) -> None:
-        self._conversations = conversations
-        self._peers = conversations.peers
-        self._view = view = conversations.peers.view
+        self._rpcs = rpcs
+        self._peers = rpcs.peers
+        self._view = view = rpcs.peers.view
         self._names = view.names
         self._trees = trees
         self._records = records
@@ -79,7 +79,7 @@ class Comparison:
         self._every_s = limits.repair_interval_s
         self._asked: list[int] = []
         self._partners: dict[int, Partner] = {}
-        self._keeping = conversations.begin()
+        self._keeping = rpcs.begin()
         self._find_partners()
         self._active = -1
         self._salt = 1
@@ -92,7 +92,7 @@ class Comparison:
 
     def start(self) -> None:
         """Build the trees, and begin to compare."""
-        self._keeping = self._conversations.begin()
+        self._keeping = self._rpcs.begin()
         self._keeping.run(self._keep_trees())
 
     def on_epoch(self) -> None:
@@ -105,7 +105,7 @@ class Comparison:
     def _find_partners(self) -> None:
         names, before = self._names, self._partners
         sharing = [index for index in self._view.others if self._shared(index)]
-        self._asked = [index for index in sharing if names[index] > names[self._view.home]]
+        self._asked = [index for index in sharing if names[index] > names[self._view.local]]
         for index in before.keys() - set(sharing):  # a comparison with it may be on its way to its end
             before[index].due_s = NEVER_S
         self._partners = before | {
@@ -135,7 +135,7 @@ class Comparison:
             if partner.due_s > now_s + RETURN_S:  # a disk that fills up again and again must not put it off
                 partner.soon(now_s)
 
-    def sweep(self, now_s: float) -> None:
+    def tick(self, now_s: float) -> None:
         """Begin what is due."""
         if not self._trees.is_ready or self._active >= 0:
             return
@@ -144,15 +144,15 @@ class Comparison:
             return
         for index, partner in self._partners.items():
             if partner.due_s <= now_s and self._peers.up >> index & 1:
-                if now_s < partner.returned_s + HINTS_S and self._hints.owes(index):
+                if now_s < partner.returned_s + HINTS_S and self._hints.has_pending_for(index):
                     continue
                 self._compare(index, "")
                 return
 
     def _compare(self, index: int, store: str) -> None:
         self._active = index
-        talk = self._conversations.begin()
-        talk.run(self._in_turn(Delivery(talk, index), store))
+        rpc = self._rpcs.begin()
+        rpc.run(self._in_turn(Delivery(rpc, index), store))
 
     def _in_turn(self, delivery: Delivery, store: str) -> Steps:
         yield 0.0
@@ -175,7 +175,7 @@ class Comparison:
         else:
             demand.is_running = False
 
-    def demand_facts(self) -> dict[str, Any]:
+    def repair_progress(self) -> dict[str, Any]:
         """Return how far the comparison on demand is."""
         demand = self.demand
         return {
@@ -198,7 +198,7 @@ class Comparison:
             (copies, partition)
             for partition, ranges in enumerate(self._view.ranges)
             for copies, placement in sorted(ranges.items())
-            if placement.is_home and placement.voters.members >> index & 1
+            if placement.is_local and placement.voters.members >> index & 1
         ]
 
     def _comparison(self, delivery: Delivery, store: str) -> Steps:
@@ -219,7 +219,7 @@ class Comparison:
             if not store:
                 partner.on_compared(now_s)
                 self._hints.on_compared(index)
-                self._decisions.on_owed(index, 0)
+                self._decisions.on_pending_hints(index, 0)
         elif not demand.is_running:
             partner.on_failure(now_s)
         elif demand.may_retry(index) and self._peers.up >> index & 1:
@@ -263,7 +263,7 @@ class Comparison:
                 return None
             roots.append((copies, partition, tree.root))
         answer = yield from self._records.ask(delivery, m.TreeRoots, codec.pack_roots(roots))
-        if not isinstance(answer, m.TreeDiffer) or not answer.bits:
+        if not isinstance(answer, m.TreeDiff) or not answer.bits:
             return None
         if not LEVELS[0] <= answer.bits <= BITS_MAX:
             raise m.MessageError(f"trees of 2 ** {answer.bits} leaves")
@@ -277,13 +277,13 @@ class Comparison:
             return False
         self._salt = salt = (self._salt + _SALT) % (1 << 64) | 1
         level, numbers, count = 0, [0], tree.count
-        for below in levels_of(min(tree.bits, self._partners[delivery.index].bits), count):
+        for below in comparison_levels(min(tree.bits, self._partners[delivery.index].bits), count):
             tree = self._trees.get(*of) or tree
             nodes = [shorten(node, salt) for node in tree.nodes(below, children(level, below, numbers))]
             answer = yield from self._records.ask(
                 delivery, m.TreeNodes, *of, level, below, salt, codec.pack_numbers(numbers), codec.pack_nodes(nodes)
             )
-            if not isinstance(answer, m.TreeDiffer):
+            if not isinstance(answer, m.TreeDiff):
                 return False
             level, numbers = below, codec.unpack_numbers(answer.numbers, 1 << below)
         per_list = max(1, _KEYS_MAX * (1 << level) // max(1, count))
@@ -304,14 +304,14 @@ class Comparison:
                 yield rows
                 continue
             for key, position, image in rows:
-                item = item_of(key, image)
+                item = item_hash(key, image)
                 if item:
                     keys[position] = key
                     told.append(codec.pack_key(position, shorten(item, salt), image))
         answer = yield from self._records.ask(
-            delivery, m.TreeList, *of, level, salt, int(sends_all), store, codec.pack_numbers(numbers), b"".join(told)
+            delivery, m.TreeKeys, *of, level, salt, int(sends_all), store, codec.pack_numbers(numbers), b"".join(told)
         )
-        if not isinstance(answer, m.TreeLacks):
+        if not isinstance(answer, m.TreeKeysReply):
             return False
         delivery.sent += answer.sent
         delivery.changed += answer.changed
@@ -325,7 +325,7 @@ class Comparison:
         partitions = len(self._trees.partitions)
         return round(self._trees.built / partitions, 3) if partitions else 1.0
 
-    def facts(self) -> dict[str, Any]:
+    def stats(self) -> dict[str, Any]:
         """Return what STATUS shows."""
         now_s = self._clock.monotonic_s()
         return {

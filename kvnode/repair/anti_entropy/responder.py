@@ -24,16 +24,16 @@ from kvclient.wire.frames import pack
 from kvclient.wire.values import NO_BALLOT, Ballot
 from kvnode.cluster.peers import Link
 from kvnode.cluster.repair_budget import RepairBudget
-from kvnode.cluster.rpc import Conversation, Conversations, Fields, Silence, Steps
+from kvnode.cluster.rpc import Fields, NoReply, Rpc, RpcTable, Steps
 from kvnode.cluster.validation import check_ballot, check_records
 from kvnode.cluster.view import BadName
-from kvnode.core.merkle import children, item_of, position_of, shorten
-from kvnode.core.model.crdt import does_merge
-from kvnode.core.model.record import NO_RECORD, Image
+from kvnode.core.merkle import children, item_hash, key_position, shorten
+from kvnode.core.model.crdt import is_crdt
+from kvnode.core.model.record import NO_RECORD, KeyState
 from kvnode.core.paxos.register import Verdict, visible_body
 from kvnode.repair.anti_entropy import codec
 from kvnode.repair.anti_entropy.trees import Trees
-from kvnode.replica.acceptor import Acceptor, record_of
+from kvnode.replica.acceptor import Acceptor, make_repair_record
 from kvnode.replica.register_cache import Registers
 from kvnode.runtime import Runtime
 
@@ -47,7 +47,7 @@ _MARKS_PER_OPERATION = 4
 _UNMARKED_MAX = 15
 """Batches that go without marks before those are tried again."""
 
-Asking = Generator[Any, Any, "m.Message | Silence"]
+Asking = Generator[Any, Any, "m.Message | NoReply"]
 Sending = Generator[Any, Any, bool]
 Marking = Generator[Any, Any, "list[list[bytes]] | None"]
 
@@ -55,10 +55,10 @@ Marking = Generator[Any, Any, "list[list[bytes]] | None"]
 class Delivery:
     """A conversation in which another node gets what it lacks, and what came of it."""
 
-    __slots__ = ("changed", "index", "sent", "talk", "unmarked", "unmarked_next")
+    __slots__ = ("changed", "index", "rpc", "sent", "unmarked", "unmarked_next")
 
-    def __init__(self, talk: Conversation, index: int) -> None:
-        self.talk = talk
+    def __init__(self, rpc: Rpc, index: int) -> None:
+        self.rpc = rpc
         self.index = index
         self.sent = 0
         """Records, and marks that were enough."""
@@ -69,20 +69,20 @@ class Delivery:
         """How many that will be when marks are in vain the next time."""
 
 
-class Records:
+class Responder:
     """Answers about this node's trees, sends records, and takes them."""
 
     def __init__(
         self,
-        conversations: Conversations,
+        rpcs: RpcTable,
         trees: Trees,
         acceptor: Acceptor,
         registers: Registers,
         budget: RepairBudget,
         runtime: Runtime,
     ) -> None:
-        self._conversations = conversations
-        self._view = conversations.peers.view
+        self._rpcs = rpcs
+        self._view = rpcs.peers.view
         self._trees = trees
         self._acceptor = acceptor
         self._registers = registers
@@ -107,7 +107,7 @@ class Records:
         return {
             m.TreeRoots: self.on_roots,
             m.TreeNodes: self.on_nodes,
-            m.TreeList: self.on_list,
+            m.TreeKeys: self.on_list,
             m.Records: self.on_records,
             m.CheckCommits: self.on_check_commits,
         }
@@ -134,7 +134,7 @@ class Records:
         elif link.index == self._guest:
             self._guest_until_s = 0.0
         bits = self._trees.bits if self._trees.is_ready else 0
-        self._answer(link, m.TreeDiffer(number, bits, codec.pack_numbers(differing)))
+        self._answer(link, m.TreeDiff(number, bits, codec.pack_numbers(differing)))
 
     def on_nodes(self, link: Link, walk: m.TreeNodes) -> None:
         """Answer which nodes below some of a tree differ here."""
@@ -152,9 +152,9 @@ class Records:
             if any(parent >> level for parent in parents):
                 raise m.MessageError(f"a walk below a node that level {level} does not have")
             numbers = tree.differing(below, children(level, below, parents), shortened, walk.salt)
-        self._answer(link, m.TreeDiffer(walk.number, self._trees.bits, codec.pack_numbers(numbers)))
+        self._answer(link, m.TreeDiff(walk.number, self._trees.bits, codec.pack_numbers(numbers)))
 
-    def on_list(self, link: Link, message: m.TreeList) -> None:
+    def on_list(self, link: Link, message: m.TreeKeys) -> None:
         """Send what the other node lacks of some nodes' keys, then answer what this one lacks."""
         number, partition, level = message.number, message.partition, message.level
         codec.unpack_numbers(message.numbers), codec.unpack_keys(message.keys)
@@ -166,17 +166,17 @@ class Records:
             link.send(m.Refused(number, "busy", "a list for this node is being made already"))
             return
         self._listing.add(link.index)
-        talk = self._conversations.begin()
-        talk.run(self._answer_list(Delivery(talk, link.index), link, message))
+        rpc = self._rpcs.begin()
+        rpc.run(self._answer_list(Delivery(rpc, link.index), link, message))
 
-    def _answer_list(self, delivery: Delivery, link: Link, message: m.TreeList) -> Steps:
+    def _answer_list(self, delivery: Delivery, link: Link, message: m.TreeKeys) -> Steps:
         yield 0.0
         try:
             yield from self._list(delivery, link, message)
         finally:
             self._listing.discard(link.index)
 
-    def _list(self, delivery: Delivery, link: Link, message: m.TreeList) -> Steps:
+    def _list(self, delivery: Delivery, link: Link, message: m.TreeKeys) -> Steps:
         salt, sends_all = message.salt, message.sends
         wanted = frozenset(codec.unpack_numbers(message.numbers))
         theirs = codec.unpack_keys(message.keys)
@@ -187,9 +187,11 @@ class Records:
                 yield rows
                 continue
             for key, position, image in rows:
-                goes, comes = _judge(item_of(key, image), image, theirs.pop(position, None), salt, sends_all)
+                goes, comes = _sync_directions(
+                    item_hash(key, image), image, theirs.pop(position, None), salt, sends_all
+                )
                 if goes:
-                    batch.append(record_of(key, image))
+                    batch.append(make_repair_record(key, image))
                 if comes:
                     lacked.append(position)
             if _is_full(len(batch), sum(map(_size_bytes, batch))):
@@ -200,13 +202,13 @@ class Records:
             if (yield from self.send(delivery, batch)):
                 lacked.extend(theirs)
                 packed = codec.pack_positions(lacked)
-                self._answer(link, m.TreeLacks(message.number, delivery.sent, delivery.changed, packed))
+                self._answer(link, m.TreeKeysReply(message.number, delivery.sent, delivery.changed, packed))
                 return
         link.send(m.Refused(message.number, "not-connected", "the node that asked does not answer"))
 
     def read(
         self, copies: int, partition: int, level: int, wanted: frozenset[int], store: str
-    ) -> Generator[float | list[tuple[bytes, int, Image]], None, None]:
+    ) -> Generator[float | list[tuple[bytes, int, KeyState]], None, None]:
         """Yield (key, position, image) of the keys below some nodes of a range, in slices, and pauses between them."""
         trees = self._trees
         prefix = partition.to_bytes(2, "big")
@@ -216,7 +218,7 @@ class Records:
             rows, is_last = trees.slice(prefix, after, is_shown=True)
             found = []
             for key, image in rows:
-                position = position_of(key)
+                position = key_position(key)
                 if position >> shift in wanted and trees.copies_of(key) == copies and key.startswith(head):
                     found.append((key, position, image))
             yield found
@@ -242,7 +244,7 @@ class Records:
     def records_of(self, keys: list[bytes]) -> Iterator[list[bytes]]:
         """Yield the records of some keys, each read when it is asked for."""
         for key in keys:
-            yield record_of(key, self._registers.shown(key))
+            yield make_repair_record(key, self._registers.durable(key))
 
     def _send_batch(self, delivery: Delivery, batch: list[list[bytes]]) -> Sending:
         if delivery.unmarked:
@@ -255,7 +257,7 @@ class Records:
         if batch:
             fields = [field for record in batch for field in record]
             answer = yield from self._ask_paced(delivery, m.Records, fields, len(batch))
-            if not isinstance(answer, m.Recorded):
+            if not isinstance(answer, m.RecordsReply):
                 return False
             self._on_sent(delivery, len(batch), answer.changed)
         return True
@@ -268,7 +270,7 @@ class Records:
             return batch
         commits = [part for record in marked for part in record[:2]]
         answer = yield from self._ask_paced(delivery, m.CheckCommits, commits, _operations(len(marked)))
-        if not isinstance(answer, m.Checked):
+        if not isinstance(answer, m.CheckCommitsReply):
             return None
         lacking = codec.unpack_numbers(answer.lacking, len(marked))
         if len(set(lacking)) < len(lacking):
@@ -303,15 +305,15 @@ class Records:
         owned = [record for record in records if self._is_owned(record[0])]
         if self._view.membership.is_joint:
             self._lift_floors(owned)
-        _, changed = self._acceptor.take(link, owned, is_owed=False)
+        _, changed = self._acceptor.take(link, owned, is_hint=False)
         self.repaired += changed
-        self._reply(link, m.Recorded(message.number, changed), _size_bytes(message.fields), len(records))
+        self._reply(link, m.RecordsReply(message.number, changed), _size_bytes(message.fields), len(records))
 
     def _lift_floors(self, records: list[list[bytes]]) -> None:
         """What this node is handed of keys that are new to it was not purged since, whatever floor it has from an
         earlier time: nobody purges while the ring is joint (R42)."""
         for key, ballot, *_ in records:
-            if ballot and self._view.of_key(key).voters.newcomers & self._view.home_bit:
+            if ballot and self._view.of_key(key).voters.joining_only & self._view.local_bit:
                 self._registers.get(key).floor = NO_BALLOT
 
     def on_check_commits(self, link: Link, message: m.CheckCommits) -> None:
@@ -333,7 +335,7 @@ class Records:
                 changed += 1
             elif verdict is not Verdict.REPEAT:
                 lacking.append(at // 2)
-        reply = m.Checked(message.number, changed, codec.pack_numbers(lacking))
+        reply = m.CheckCommitsReply(message.number, changed, codec.pack_numbers(lacking))
         self.repaired += changed
         self._reply(link, reply, _size_bytes(fields), _operations(len(fields) // 2))
 
@@ -343,7 +345,7 @@ class Records:
             placement = self._view.of_key(key)
         except BadName as error:
             raise m.MessageError(str(error)) from None
-        return placement.prefix == key[:2] and bool(placement.members & self._view.home_bit)
+        return placement.prefix == key[:2] and bool(placement.members & self._view.local_bit)
 
     def _reply(self, link: Link, reply: m.Message, size_bytes: int, operations: int) -> None:
         """Count what came against the repair budget, and answer when that is out of debt."""
@@ -358,10 +360,10 @@ class Records:
 
     def ask(self, delivery: Delivery, kind: Callable[[int, int, *Fields], m.Message], *fields: *Fields) -> Asking:
         """Ask the other node something that is counted, and return its answer."""
-        if delivery.talk.ask((delivery.index,), self._clock.monotonic_s() + ANSWER_S, kind, *fields):
+        if delivery.rpc.send((delivery.index,), self._clock.monotonic_s() + ANSWER_S, kind, *fields):
             self._count(kind(0, 0, *fields))
         _, answer = yield
-        return cast("m.Message | Silence", answer)
+        return cast("m.Message | NoReply", answer)
 
     def _answer(self, link: Link, reply: m.Message) -> None:
         if link.send(reply):
@@ -384,11 +386,13 @@ def _is_full(records: int, size_bytes: int) -> bool:
     return records >= m.RECORDS_MAX or size_bytes >= _BATCH_BYTES
 
 
-def _judge(item: int, image: Image, theirs: codec.Listed | None, salt: int, sends_all: int) -> tuple[bool, bool]:
+def _sync_directions(
+    item: int, image: KeyState, theirs: codec.Listed | None, salt: int, sends_all: int
+) -> tuple[bool, bool]:
     """Return whether the other node must get this key from here, and whether this node must get it from there."""
     if theirs is None:
         return bool(item), False
-    times, sends_all = codec.times_of(image), sends_all or does_merge(visible_body(image))  # each may lack something
+    times, sends_all = codec.times_of(image), sends_all or is_crdt(visible_body(image))  # each may lack something
     if not item:  # R38: the tombstone that is settled here is not fetched again, but what was written since is
         return False, not image.settled or bool(sends_all) or times != theirs.times
     if shorten(item, salt) == theirs.item:

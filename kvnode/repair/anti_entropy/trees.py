@@ -26,8 +26,8 @@ from typing import Final
 from kvnode.cluster.repair_budget import RepairBudget
 from kvnode.cluster.view import View
 from kvnode.config import Config
-from kvnode.core.merkle import BITS_MAX, LEVELS, Tree, item_of, position_of
-from kvnode.core.model.record import Image
+from kvnode.core.merkle import BITS_MAX, LEVELS, MerkleTree, item_hash, key_position
+from kvnode.core.model.record import KeyState
 from kvnode.replica.register_cache import Registers
 from kvnode.storage.engine import Engine
 
@@ -51,7 +51,7 @@ class _Building:
 
     __slots__ = ("cursor", "noted", "partition", "trees")
 
-    def __init__(self, partition: int, trees: dict[int, Tree]) -> None:
+    def __init__(self, partition: int, trees: dict[int, MerkleTree]) -> None:
         self.partition = partition
         self.trees = trees
         self.cursor = b""
@@ -86,7 +86,7 @@ class Trees:
         self._budget = budget
         per_partition = config.limits.tree_leaves_max // config.partitions
         self.bits = max(LEVELS[0], min(BITS_MAX, per_partition.bit_length() - 1))
-        self._trees: list[dict[int, Tree] | None] = [None] * config.partitions
+        self._trees: list[dict[int, MerkleTree] | None] = [None] * config.partitions
         self._building: _Building | None = None
         self.drifted = 0
         """Trees that were not what the rows say, and were replaced: rot, or a bug."""
@@ -102,7 +102,7 @@ class Trees:
         self.all_copies = sorted(set(self._copies.values()))
         self._is_mixed = len(self.all_copies) > 1
         for partition, ranges in enumerate(view.ranges):
-            owned = [copies for copies in sorted(ranges) if ranges[copies].is_home]
+            owned = [copies for copies in sorted(ranges) if ranges[copies].is_local]
             if owned != self._owned[partition]:
                 self._owned[partition], self._trees[partition] = owned, None
                 if self._building is not None and self._building.partition == partition:
@@ -124,7 +124,7 @@ class Trees:
         """True once every range has its tree."""
         return not any(self._trees[partition] is None for partition in self.partitions)
 
-    def get(self, copies: int, partition: int) -> Tree | None:
+    def get(self, copies: int, partition: int) -> MerkleTree | None:
         """Return the tree of a range, or None if this node does not own it or has not built it."""
         trees = self._trees[partition] if 0 <= partition < len(self._trees) else None
         return trees.get(copies) if trees is not None else None
@@ -151,7 +151,7 @@ class Trees:
 
     # -- kept by every change
 
-    def on_change(self, key: bytes, before: Image, after: Image) -> None:
+    def on_change(self, key: bytes, before: KeyState, after: KeyState) -> None:
         """Take a change of what a key holds (R32); O(1), and nothing at all before the key's tree is built."""
         partition = key[0] << 8 | key[1]
         if partition >= len(self._trees):
@@ -160,11 +160,11 @@ class Trees:
         is_building = building is not None and building.partition == partition
         if trees is None and not is_building:
             return
-        old, new = item_of(key, before), item_of(key, after)
+        old, new = item_hash(key, before), item_hash(key, after)
         copies = self.copies_of(key)
         if old == new or copies not in self._owned[partition]:
             return
-        position = position_of(key)
+        position = key_position(key)
         if trees is not None:
             trees[copies].replace(position, old, new)
         if building is not None and is_building:
@@ -180,7 +180,9 @@ class Trees:
 
     def build(self, partition: int) -> Generator[float, None, bool]:
         """Build a partition's trees, in place of those that it has; False if too much changed meanwhile."""
-        building = self._building = _Building(partition, {copies: Tree(self.bits) for copies in self._owned[partition]})
+        building = self._building = _Building(
+            partition, {copies: MerkleTree(self.bits) for copies in self._owned[partition]}
+        )
         yield from self._until_written()
         if self._building is not building:
             return False
@@ -192,7 +194,7 @@ class Trees:
                 copies = self.copies_of(key)
                 building.noted.pop(key, None)
                 if copies in building.trees:
-                    building.trees[copies].replace(position_of(key), 0, item_of(key, image))
+                    building.trees[copies].replace(key_position(key), 0, item_hash(key, image))
             if is_last:
                 break
             building.cursor = after = rows[-1][0]
@@ -213,13 +215,13 @@ class Trees:
         engine = self._engine
         while engine.groups.backlog_bytes and not arrived:
             if engine.writable:
-                engine.put_meta(_BARRIER_META, b"", sync=False, then=lambda: arrived.append(True))
+                engine.put_meta(_BARRIER_META, b"", sync=False, callback=lambda: arrived.append(True))
                 while not arrived:
                     yield _BARRIER_S
             else:
                 yield 1.0
 
-    def _replace(self, partition: int, trees: dict[int, Tree]) -> None:
+    def _replace(self, partition: int, trees: dict[int, MerkleTree]) -> None:
         known = self._trees[partition]
         if known is not None:
             for copies, tree in trees.items():
@@ -230,10 +232,10 @@ class Trees:
 
     # -- reading a partition
 
-    def slice(self, prefix: bytes, after: bytes, *, is_shown: bool) -> tuple[list[tuple[bytes, Image]], bool]:
+    def slice(self, prefix: bytes, after: bytes, *, is_shown: bool) -> tuple[list[tuple[bytes, KeyState]], bool]:
         """Return the next rows of a partition and whether they are the last, like `Registers.some_rows`."""
         start = after + b"\0" if after != prefix else prefix
-        return self._registers.some_rows(start, prefix + b"\xff", SLICE_ROWS, SLICE_BYTES, is_shown=is_shown)
+        return self._registers.some_rows(start, prefix + b"\xff", SLICE_ROWS, SLICE_BYTES, durable_only=is_shown)
 
     def pause_s(self) -> float:
         """Return how long to pause between two slices."""

@@ -5,9 +5,9 @@ The product has no such switch, and this is no part of what is installed.  Pytho
 
 # mypy: disable-error-code="method-assign"
 
-from kvnode.security.authentication import Gate
+from kvnode.security.authentication import Authenticator
 from kvnode.security.credentials import Credentials
 
 Credentials.accepted = lambda self, link: link
 Credentials.dialled = lambda self, link, name: link
-Gate._check_node = lambda self, link, name: None
+Authenticator._check_node = lambda self, link, name: None

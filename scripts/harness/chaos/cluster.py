@@ -51,7 +51,7 @@ class Lost(NamedTuple):
     until_ns: int
 
 
-class Cluster(fault_cluster.Cluster):
+class Cluster(fault_cluster.FaultCluster):
     """A running cluster and its faults; made by `running`."""
 
     def __init__(self, config: Config, small_disk: SmallDisk | None) -> None:
@@ -114,17 +114,17 @@ class Cluster(fault_cluster.Cluster):
     async def start(self, name: str, like: str = "") -> None:
         """Start a node with an empty disk, which then waits to be let in: perhaps in the place of `like`.  Raises
         LocalError."""
-        await self.tell("kill", name)
+        await self.control("kill", name)
         for path in (self.directory / name).glob("*"):  # the directory itself may be a disk
             shutil.rmtree(path) if path.is_dir() else path.unlink()
-        answer = await self._ask(do="start", node=name, like=like)
+        answer = await self._request(do="start", node=name, like=like)
         state = next(node["state"] for node in answer["nodes"] if node["id"] == name)
         if state != "waiting":
             raise LocalError(f"{name} has a new disk and is {state}{answer['last_words'].get(name, '')}")
 
     async def reload(self) -> None:
         """Tell the nodes that run to read their certificates again."""
-        await self._ask(do="reload", config="")
+        await self._request(do="reload", config="")
 
     async def restore(self) -> None:
         """Undo everything, a full disk too."""
@@ -154,7 +154,7 @@ class Cluster(fault_cluster.Cluster):
     def _all_deaths(self) -> list[Death]:
         log = self.directory / statefile.LOGS / daemon.LOG_NAME
         whole, _, _ = log.read_text("utf-8", "replace").rpartition("\n")  # the last line may still be written
-        said = map(logs.message_of, whole.splitlines())
+        said = map(logs.parse_message, whole.splitlines())
         return [Death(match[1], words) for words in said if (match := _DEATH.match(words))]
 
 

@@ -83,11 +83,11 @@ class Healed(NamedTuple):
         return f"{len(self.differing)} do not" if self.after_s is None else f"{self.after_s:.1f} s"
 
 
-def state_of(facts: dict[str, Any]) -> State:
+def state_of(stats: dict[str, Any]) -> State:
     """Return what EXPLAIN said of a key."""
-    held = [_held(replica) for replica in facts["replicas"] if "error" not in replica]
-    silent = [f"{replica['node']}: {replica['error']}" for replica in facts["replicas"] if "error" in replica]
-    return State(facts["key"], tuple(held), ", ".join(silent))
+    held = [_held(replica) for replica in stats["replicas"] if "error" not in replica]
+    silent = [f"{replica['node']}: {replica['error']}" for replica in stats["replicas"] if "error" in replica]
+    return State(stats["key"], tuple(held), ", ".join(silent))
 
 
 def _held(replica: dict[str, Any]) -> Held:
@@ -109,15 +109,15 @@ def _held(replica: dict[str, Any]) -> Held:
 def unpaid_of(statuses: Iterable[dict[str, Any] | ProbeError]) -> dict[str, int]:
     """Return which nodes owe hints, hold proposals that nobody has decided, or do not say; and how many each."""
     found: dict[str, int] = {}
-    for facts in statuses:
-        if isinstance(facts, ProbeError):
-            found[str(facts)] = 1
+    for stats in statuses:
+        if isinstance(stats, ProbeError):
+            found[str(stats)] = 1
             continue
-        found |= {f"{facts['node']} owes {count} hints to {to}": count for to, count in facts["hints_owed"].items()}
-        if undecided := facts["proposals"]["undecided"]:
-            found[f"{facts['node']} has {undecided} undecided proposals"] = undecided
-        if held := facts["transactions"]["open"]:
-            found[f"{facts['node']} has {held} keys with something of a transaction"] = held
+        found |= {f"{stats['node']} owes {count} hints to {to}": count for to, count in stats["hints_owed"].items()}
+        if undecided := stats["proposals"]["undecided"]:
+            found[f"{stats['node']} has {undecided} undecided proposals"] = undecided
+        if held := stats["transactions"]["open"]:
+            found[f"{stats['node']} has {held} keys with something of a transaction"] = held
     return found
 
 

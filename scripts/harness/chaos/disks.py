@@ -60,8 +60,8 @@ class SmallDisk:
 
     def fill(self, leave_bytes: int) -> None:
         """Take all space but `leave_bytes`."""
-        facts = os.statvfs(self.path)
-        taken = facts.f_bavail * facts.f_frsize - leave_bytes
+        stats = os.statvfs(self.path)
+        taken = stats.f_bavail * stats.f_frsize - leave_bytes
         if taken > 0:
             with open(self.path / _BALLAST, "ab") as ballast:
                 os.posix_fallocate(ballast.fileno(), ballast.tell(), taken)

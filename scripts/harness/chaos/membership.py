@@ -25,7 +25,7 @@ CHANGE_S: Final = 120.0
 _ASK_S: Final = 5.0
 _POLL_S: Final = 0.2
 
-Facts = dict[str, Any]
+Stats = dict[str, Any]
 
 
 class Change(NamedTuple):
@@ -37,33 +37,33 @@ class Change(NamedTuple):
     comes: str = ""
     """The id of the node that is to be there afterwards."""
 
-    def has_happened(self, facts: Facts) -> bool:
+    def has_happened(self, stats: Stats) -> bool:
         """Return whether a ring that is not joint shows it."""
-        nodes = {node["id"]: node["name"] for node in facts["nodes"]}
+        nodes = {node["id"]: node["name"] for node in stats["nodes"]}
         return self.comes in nodes if self.comes else self.node not in nodes.values()
 
 
-def latest(answers: Iterable[Facts | None]) -> Facts | None:
+def latest(answers: Iterable[Stats | None]) -> Stats | None:
     """Return what the node says that has the latest ring; None if nobody answers."""
-    return max((facts for facts in answers if facts), key=lambda facts: int(facts["epoch"]), default=None)
+    return max((stats for stats in answers if stats), key=lambda stats: int(stats["epoch"]), default=None)
 
 
-def members(facts: Facts) -> dict[str, str]:
+def members(stats: Stats) -> dict[str, str]:
     """Return the nodes of a ring, those that come or go among them, with their addresses."""
-    return {node["name"]: node["address"] for node in facts["nodes"] if node["state"] != "dead"}
+    return {node["name"]: node["address"] for node in stats["nodes"] if node["state"] != "dead"}
 
 
-def unsettled(facts: Facts | None) -> list[str]:
+def unsettled(stats: Stats | None) -> list[str]:
     """Say why a change is not over."""
-    if facts is None:
+    if stats is None:
         return ["no node says which ring there is"]
-    under_way = [f"ring {facts['epoch']} is still joint: {facts['what']}"] if facts["is_joint"] else []
+    under_way = [f"ring {stats['epoch']} is still joint: {stats['what']}"] if stats["is_joint"] else []
     behind = [
-        f"{name} still goes by ring {report['epoch']}, not by {facts['epoch']}"
-        for name, report in facts["progress"].items()
-        if report["epoch"] != facts["epoch"]
+        f"{name} still goes by ring {report['epoch']}, not by {stats['epoch']}"
+        for name, report in stats["progress"].items()
+        if report["epoch"] != stats["epoch"]
     ]
-    return [*under_way, *facts["waits_for"], *behind]
+    return [*under_way, *stats["waits_for"], *behind]
 
 
 def free_name(names: Sequence[str]) -> str:
@@ -71,18 +71,18 @@ def free_name(names: Sequence[str]) -> str:
     return next(name for number in count(1) if (name := f"n{number}") not in names)
 
 
-async def look(cluster: Cluster) -> Facts | None:
+async def look(cluster: Cluster) -> Stats | None:
     """Return the ring as it is now, and let the cluster follow it."""
-    asked = [_ask(cluster, host, port, m.Change(1, "", "", "", 0, b"")) for host, port in cluster.hosts]
-    facts = latest(await asyncio.gather(*asked))
-    if facts is not None:
-        cluster.follow(members(facts))
-    return facts
+    asked = [_ask(cluster, host, port, m.ChangeMembership(1, "", "", "", 0, b"")) for host, port in cluster.hosts]
+    stats = latest(await asyncio.gather(*asked))
+    if stats is not None:
+        cluster.follow(members(stats))
+    return stats
 
 
-async def _ask(cluster: Cluster, host: str, port: int, change: m.Change) -> Facts | None:
+async def _ask(cluster: Cluster, host: str, port: int, change: m.ChangeMembership) -> Stats | None:
     try:
-        return dict((await probe.ask(host, port, cluster.config.cluster_name, change, _ASK_S)).message.facts)
+        return dict((await probe.request(host, port, cluster.config.cluster_name, change, _ASK_S)).message.stats)
     except ProbeError:
         return None
 
@@ -91,9 +91,9 @@ async def arrived(cluster: Cluster, name: str) -> str:
     """Return the id of a node that was started to come in, once it has asked for that.  Raises LocalError."""
     began_s = time.monotonic()
     while (waited_s := time.monotonic() - began_s) < CHANGE_S:
-        facts = await look(cluster)
-        if facts is not None and probe.asks_to_join(facts, name, waited_s):
-            return str(facts["candidates"][name]["id"])
+        stats = await look(cluster)
+        if stats is not None and probe.has_requested_join(stats, name, waited_s):
+            return str(stats["candidates"][name]["id"])
         await asyncio.sleep(_POLL_S)
     raise LocalError(f"{name} was started and has not asked to be let in for {CHANGE_S:g} s")
 
@@ -105,16 +105,16 @@ async def change(cluster: Cluster, wanted: Change, begun: Callable[[], None]) ->
     """
     began_s, said = time.monotonic(), "nobody answers"
     while time.monotonic() - began_s < CHANGE_S:
-        facts = await look(cluster)
-        if facts is not None and not facts["is_joint"] and wanted.has_happened(facts):
+        stats = await look(cluster)
+        if stats is not None and not stats["is_joint"] and wanted.has_happened(stats):
             begun()
-            if not (reasons := unsettled(facts)):
+            if not (reasons := unsettled(stats)):
                 return time.monotonic() - began_s
             said = "; ".join(reasons)
-        elif facts is not None and facts["is_joint"]:
+        elif stats is not None and stats["is_joint"]:
             begun()
-            said = "; ".join(unsettled(facts))
-        elif facts is not None:
+            said = "; ".join(unsettled(stats))
+        elif stats is not None:
             said = await ask(cluster, wanted) or said
         await asyncio.sleep(_POLL_S)
     raise LocalError(f"{wanted.what} {wanted.node} {wanted.by} has not happened in {CHANGE_S:g} s: {said}")
@@ -122,13 +122,13 @@ async def change(cluster: Cluster, wanted: Change, begun: Callable[[], None]) ->
 
 async def ask(cluster: Cluster, wanted: Change) -> str:
     """Ask for a change once; return why it is refused, or ""."""
-    message = m.Change(1, wanted.what, wanted.node, wanted.by, 0, b"")
+    message = m.ChangeMembership(1, wanted.what, wanted.node, wanted.by, 0, b"")
     for host, port in cluster.hosts:
-        facts = await _ask(cluster, host, port, message)
-        if facts is not None:
-            if "refused" not in facts:
-                cluster.follow(members(facts))
-            return str(facts.get("refused", ""))
+        stats = await _ask(cluster, host, port, message)
+        if stats is not None:
+            if "refused" not in stats:
+                cluster.follow(members(stats))
+            return str(stats.get("refused", ""))
     return "nobody answers"
 
 
@@ -136,10 +136,10 @@ async def give_up(cluster: Cluster) -> None:
     """Ask until no change is under way, and everybody has let go.  Raises LocalError."""
     began_s, reasons = time.monotonic(), [""]
     while time.monotonic() - began_s < CHANGE_S:
-        facts = await look(cluster)
-        if not (reasons := unsettled(facts)):
+        stats = await look(cluster)
+        if not (reasons := unsettled(stats)):
             return
-        if facts is not None and facts["is_joint"]:
+        if stats is not None and stats["is_joint"]:
             await ask(cluster, Change("abort"))
         await asyncio.sleep(_POLL_S)
     raise LocalError(f"a change that is given up does not end in {CHANGE_S:g} s: {'; '.join(reasons)}")

@@ -41,15 +41,15 @@ class Counts(NamedTuple):
         return ", ".join(f"{count} {what}" for count, what in told)
 
 
-def counts_of(facts: dict[str, Any]) -> Counts:
+def counts_of(stats: dict[str, Any]) -> Counts:
     """Return what a node's STATUS counts since its start."""
-    compared = facts["anti_entropy"]["repaired"]
+    compared = stats["anti_entropy"]["repaired"]
     return Counts(
-        hints=facts["hints_delivered"],
+        hints=stats["hints_delivered"],
         comparisons=compared,
-        reads=facts["repairs"] - compared,
-        resolved=facts["proposals"]["resolved"],
-        purged=facts["tombstones"]["purged"],
+        reads=stats["repairs"] - compared,
+        resolved=stats["proposals"]["resolved"],
+        purged=stats["tombstones"]["purged"],
     )
 
 
@@ -69,9 +69,9 @@ class Tally:
 
     def look(self, statuses: Iterable[dict[str, Any] | ProbeError]) -> None:
         """Take what nodes say of themselves."""
-        for facts in statuses:
-            if not isinstance(facts, ProbeError):
-                self._last[facts["node"], facts["pid"]] = counts_of(facts)
+        for stats in statuses:
+            if not isinstance(stats, ProbeError):
+                self._last[stats["node"], stats["pid"]] = counts_of(stats)
 
     async def run(self, stop: asyncio.Event) -> None:
         """Look every moment until told to stop."""

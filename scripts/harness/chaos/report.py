@@ -103,14 +103,14 @@ def _head(course: Course, judged: Verdict, whole: Summary) -> str:
     count = len(judged.violations)
     word = "No violation" if judged.is_ok else f"{count} violation{'s' if count > 1 else ''}"
     unjudged = len(judged.unjudged)
-    facts = (
+    stats = (
         (word, "of any promise"),
         (f"{len(course.windows)}", "times something was done to it"),
         (f"{len(course.operations):,}", f"operations, {f'{unjudged} keys not judged' if unjudged else 'all judged'}"),
         (f"{whole.unknown:,}", "outcomes left unknown"),
         (f"{whole.gap_s:.1f} s", "longest time without a success"),
     )
-    cells = "".join(f"<div><b>{fact}</b><span>{what}</span></div>" for fact, what in facts)
+    cells = "".join(f"<div><b>{fact}</b><span>{what}</span></div>" for fact, what in stats)
     minutes = (course.end_ns - course.begin_ns) / 60 / SECOND_NS
     return (
         "<h1>kvnode under chaos</h1>"

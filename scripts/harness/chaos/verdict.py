@@ -23,7 +23,7 @@ from scripts.harness.chaos.convergence import State
 from scripts.harness.chaos.nemeses.base import MAJORITY_SERVES, NOBODY_NOTICES, NOTHING_FAILS
 from scripts.harness.chaos.run import Course, Window
 from scripts.harness.chaos.workload import TIMEOUT_S, Complaint, Unread
-from scripts.harness.checkers.check import judge
+from scripts.harness.checkers.check import check_history
 from scripts.harness.checkers.operation import Operation
 from scripts.harness.checkers.report import Finding
 
@@ -257,7 +257,7 @@ def _coordinated(course: Course) -> list[Operation]:
 
 def _of_history(operations: Sequence[Operation]) -> list[Judgement]:
     judgements = []
-    for result in judge(operations).checkers:
+    for result in check_history(operations).checkers:
         found = [Violation(finding.key, finding.message, finding) for finding in result.findings]
         judged = f"{result.keys} keys" + (f", {len(result.unknown)} NOT JUDGED" if result.unknown else "")
         if len(result.unknown) > max(1, UNJUDGED_SHARE_MAX * result.keys):

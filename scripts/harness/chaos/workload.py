@@ -24,8 +24,8 @@ from typing import Any, Final, NamedTuple
 import kvclient
 from kvclient import Item, Kv, KvError
 from kvclient.errors import EtagMismatch, OutcomeUnknown
-from kvclient.net.addresses import seeds_of
-from kvclient.net.pool import Cluster as Links
+from kvclient.net.addresses import parse_seeds
+from kvclient.net.pool import ConnectionPool as Links
 from kvclient.options import Options
 from scripts.harness.chaos.cluster import Cluster
 from scripts.harness.chaos.cpu_pressure import Cpu, cpu
@@ -34,7 +34,7 @@ from scripts.harness.chaos.keys import Key, Keys, Kind, store_of
 from scripts.harness.checkers.history import Recorder
 from scripts.harness.checkers.operation import Function, Mode
 from scripts.harness.checkers.tokens import operand
-from scripts.harness.txn_workload import ACCOUNTS, CALLS, Ledger
+from scripts.harness.txn_workload import ACCOUNTS, CALLS, TxnWorkload
 
 Mix = dict[Kind, dict[str, int]]
 """How often what is asked, of each kind of key."""
@@ -97,14 +97,14 @@ TEMPERS: Final = (STRONG, Temper(_EVENTUAL), STRONG, Temper(_EVENTUAL, (1, 1, 1,
 class OneNode(Links):
     """A client's links if it knows one node only, and never gets to know another."""
 
-    def _keep(self, address: Any) -> None:
+    def _maintain(self, address: Any) -> None:
         if address in self.seeds.addresses:
-            super()._keep(address)
+            super()._maintain(address)
 
 
 async def connect_to(address: str) -> Kv:
     """Connect to one node for good."""
-    return Kv(await OneNode.open(seeds_of([address]), TIMEOUT_S), Options(timeout=TIMEOUT_S))
+    return Kv(await OneNode.open(parse_seeds([address]), TIMEOUT_S), Options(timeout=TIMEOUT_S))
 
 
 class Client:
@@ -360,7 +360,7 @@ class Load:
     """What could not be read although nothing was wrong any more."""
     alone: set[int] = field(default_factory=set)
     complaints: list[Complaint] = field(default_factory=list)
-    ledger: Ledger = field(default_factory=lambda: Ledger(time.monotonic))
+    ledger: TxnWorkload = field(default_factory=lambda: TxnWorkload(time.monotonic))
     disorder: str = ""
     """Why what transactions over several keys were told has no order; "": it has one."""
     _trading: int = 0
@@ -443,7 +443,7 @@ class Load:
         """
         keys = self.keys.recorded
         async with await self._connected("") as kv:
-            self.disorder = await self.ledger.judge(partial(kv.get, consistency="strong", timeout=_patience_s()))
+            self.disorder = await self.ledger.verify(partial(kv.get, consistency="strong", timeout=_patience_s()))
             await self._read_all(kv, keys, "", [("strong", None), ("eventual", self.cluster.replicas)])
         await asyncio.sleep(REPAIR_S)
         failed = {unread.key for unread in self.unread}

@@ -38,7 +38,7 @@ STEPS_PER_OPERATION: Final = 20
 """What each key may take anyway."""
 
 
-def judge(
+def check_history(
     operations: Iterable[Operation],
     finals: Iterable[Operation] = (),
     *,

@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from dataclasses import replace
 from typing import Final
 
-from kvclient.wire.values import NO_VERSION, Version, etag_parse
+from kvclient.wire.values import NO_VERSION, Version, parse_etag
 from scripts.harness.checkers import superseded
 from scripts.harness.checkers.keyed import KeyHistory, returned_ns, shows, value_shown
 from scripts.harness.checkers.operation import Operation, describe
@@ -50,7 +50,7 @@ def _goes_back(history: KeyHistory, own: Iterable[Operation]) -> Finding | None:
     for answer in own:
         if not answer.is_ok:
             continue
-        version = etag_parse(answer.saw_etag or "") or NO_VERSION
+        version = parse_etag(answer.saw_etag or "") or NO_VERSION
         if shows(answer):
             ended = replace(answer, call_ns=returned_ns(answer))  # what happens meanwhile may be in it
             for before, earlier in told:

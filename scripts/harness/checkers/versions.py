@@ -18,7 +18,7 @@ from collections.abc import Iterable, Iterator
 from itertools import accumulate
 from typing import Final
 
-from kvclient.wire.values import Version, etag_parse
+from kvclient.wire.values import Version, parse_etag
 from scripts.harness.checkers.keyed import ABSENT, NEVER_NS, KeyHistory, returned_ns, shows, value_left, value_shown
 from scripts.harness.checkers.operation import Operation, describe
 from scripts.harness.checkers.report import Finding
@@ -100,6 +100,6 @@ def may_leave_absent(operation: Operation) -> bool:
 
 def _versions(history: KeyHistory) -> Iterator[tuple[Version, Operation]]:
     for operation in history.operations:
-        version = None if operation.saw_etag is None else etag_parse(operation.saw_etag)
+        version = None if operation.saw_etag is None else parse_etag(operation.saw_etag)
         if version is not None:
             yield version, operation

@@ -14,7 +14,7 @@ from typing import Any, Final
 
 import kvclient
 from kvclient.errors import KvError, OutcomeUnknown
-from kvclient.item import item_of_body
+from kvclient.item import item_from_body
 from kvnode.core.paxos.register import visible_body
 from kvnode.simulation.world import SimWorld
 from scripts.harness.checkers.tokens import TOKENS_MAX, applied, miscounts, operand, times
@@ -112,7 +112,7 @@ class Joined:
                 if self._world.loop.now_s > end_s:
                     broken("replicas do not heal", f"{key}: {held}")
                 await asyncio.sleep(0.25)
-            item = item_of_body(key, held.pop()) if held else None
+            item = item_from_body(key, held.pop()) if held else None
             value = union(item.siblings) if item and store_of(key) == "siblings" else item and item.value
             if not is_kept:  # what was removed may be back
                 outcomes = ["unknown" if outcome == "deleted" else outcome for outcome in outcomes]

@@ -14,7 +14,7 @@ from typing import Any, Final, Literal
 from kvclient.wire import messages as m
 from kvclient.wire.frames import Decoder
 from kvclient.wire.values import BODY_HEADER_BYTES, body_content, body_version
-from kvnode.core.model.record import Image
+from kvnode.core.model.record import KeyState
 from kvnode.core.paxos.register import digest_parse
 from kvnode.simulation.clocks import WALL_EPOCH_MS
 from kvnode.simulation.loop import EPOCH_S
@@ -28,7 +28,7 @@ Sort = Literal["fault", "client", "message", "disk", "verdict"]
 
 _BALLOT: Final = struct.Struct(">QQIQ")
 _FRAME_BYTES_MAX: Final = 64 << 20
-_read: Final = m.reader(m.GREETINGS, m.HEARTBEATS, m.CLIENT_REQUESTS, m.CLIENT_ANSWERS, m.BETWEEN_NODES)
+_read: Final = m.reader(m.HANDSHAKES, m.HEARTBEATS, m.CLIENT_REQUESTS, m.CLIENT_REPLIES, m.BETWEEN_NODES)
 
 
 @dataclass(frozen=True)
@@ -75,7 +75,7 @@ class _Telling:
         self._disks: dict[int, str] = {}
         world = trial.world
         self._hosts = {host.node_id: host.name for host in world.hosts}
-        world.on_event = lambda kind, at, *facts: self.tell("fault", "", " ".join((kind, *facts)))
+        world.on_event = lambda kind, at, *stats: self.tell("fault", "", " ".join((kind, *stats)))
         world.network.on_bytes = self._on_bytes
         for host in world.hosts:
             host.disk.on_written = self._also(host.disk.on_written)
@@ -99,8 +99,8 @@ class _Telling:
 
     # -- disks
 
-    def _also(self, before: Callable[[int, bytes, Image], None] | None) -> Callable[[int, bytes, Image], None]:
-        def on_written(index: int, key: bytes, image: Image) -> None:
+    def _also(self, before: Callable[[int, bytes, KeyState], None] | None) -> Callable[[int, bytes, KeyState], None]:
+        def on_written(index: int, key: bytes, image: KeyState) -> None:
             if key[2:] == self._name:
                 held = self._image(image)
                 if self._disks.get(index) != held:
@@ -115,7 +115,7 @@ class _Telling:
         hosts = self._trial.world.hosts
         return next((host.name for host in hosts if host.replica == replica), f"disk {replica}")
 
-    def _image(self, image: Image) -> str:
+    def _image(self, image: KeyState) -> str:
         parts = [f"promised {self._ballot(image.promised)}"]
         if image.accepted_ballot:
             parts.append(f"accepted {self._ballot(image.accepted_ballot)} {self._body(image.accepted.body)}")
@@ -216,10 +216,10 @@ _TELL: Final[dict[type[m.Message], Callable[[_Telling, Any], str]]] = {
     m.Written: lambda telling, message: "superseded" if message.superseded else "",
     m.Refused: lambda telling, message: str(message.code),
     m.Failed: lambda telling, message: f"{message.code}, {message.outcome}",
-    m.Item: lambda telling, message: telling._body(message.body),
+    m.ItemReply: lambda telling, message: telling._body(message.body),
     m.Conflict: lambda telling, message: telling._body(message.body),
     m.Applied: lambda telling, message: telling._version(message.version),
-    m.Stamped: lambda telling, message: telling._version(message.stamp[1:]),
+    m.TimestampReply: lambda telling, message: telling._version(message.stamp[1:]),
     m.Mutate: lambda telling, message: f"attempt {message.attempt}",
     m.Get: lambda telling, message: "strong" if message.strong else f"eventual r={message.r}",
     m.Write: lambda telling, message: f"w={message.w}" + (" stamped" if message.stamp else ""),

@@ -26,8 +26,8 @@ _SLOW_DISKS: Final = ("slow disk", "held disk")
 def stop_comparing(host: SimHost) -> None:
     """Keep the process that was just started on a host from beginning comparisons."""
     host.hints.append(host.node.hints)
-    comparison = host.node.repair.comparison
-    comparison.sweep = lambda now_s: None  # type: ignore[method-assign]
+    comparison = host.node.repair.anti_entropy
+    comparison.tick = lambda now_s: None  # type: ignore[method-assign]
     catch_up = comparison.catch_up
 
     def missed() -> None:
@@ -41,7 +41,7 @@ def compare_again(world: SimWorld) -> None:
     """Let every process compare."""
     for host in world.hosts:
         if host.is_up:
-            vars(host.node.repair.comparison).pop("sweep", None)
+            vars(host.node.repair.anti_entropy).pop("tick", None)
 
 
 def excuse(world: SimWorld, scenario: Scenario, operations: list[Operation]) -> str:
@@ -64,7 +64,7 @@ def excuse(world: SimWorld, scenario: Scenario, operations: list[Operation]) -> 
             return f"{host.name} had no room for what it coordinated, and would have compared"
         if not host.is_serving:
             return f"{host.name} stays out, with what it owes"
-        dropped = [hints.facts()["hints_dropped"] for hints in host.hints]
+        dropped = [hints.stats()["hints_dropped"] for hints in host.hints]
         if any(count for each in dropped for count in each.values()):
             return f"{host.name} has dropped hints: {dropped}"
     return ""

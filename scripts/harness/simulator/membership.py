@@ -67,7 +67,7 @@ class Rings:
             host.name for host in self._world.members if host.is_up and host.node.state in ("leaving", "left")
         ]:
             return f"{going} have not ended"
-        leaving = [node.identities.own.name for node in nodes if node.repair.handover.leaving]
+        leaving = [node.identities.own.name for node in nodes if node.repair.streaming.leaving]
         return f"{leaving} let go what they owned" if leaving else ""
 
     # -- what he does
@@ -120,9 +120,9 @@ class Rings:
         links = [link for link in kv._cluster.links.values() if link.is_open]
         if links:
             link = self._world.loop.current.rng.choice(links)
-            question = m.Change(0, what, host.name, "", 0, ring)
-            answer = await link.ask(question, self._world.loop.now_s + ANSWER_S)
-            self.said = answer.facts if isinstance(answer, m.Result) else {"answer": repr(answer)}
+            question = m.ChangeMembership(0, what, host.name, "", 0, ring)
+            answer = await link.send_request(question, self._world.loop.now_s + ANSWER_S)
+            self.said = answer.stats if isinstance(answer, m.Result) else {"answer": repr(answer)}
 
 
 def _latest(world: SimWorld) -> Epoch:

@@ -26,14 +26,14 @@ from kvclient.wire.values import (
     BALLOT_BYTES,
     BODY_HEADER_BYTES,
     NO_BALLOT,
-    NO_SBALLOT,
+    NO_BASE_BALLOT,
     NO_VERSION,
     VERSION_BYTES,
     Ballot,
     Version,
 )
-from kvnode.core.model.record import EMPTY_IMAGE, Entry, Image, Record
-from kvnode.core.model.version import ballot_ms, ballot_text, version_sballot, version_text
+from kvnode.core.model.record import EMPTY_KEY_STATE, Entry, KeyState, Record
+from kvnode.core.model.version import ballot_ms, ballot_text, version_base_ballot, version_text
 from scripts.harness.simulator.tombstone_check import Graves
 from scripts.harness.simulator.violation import broken
 
@@ -117,7 +117,7 @@ class _Key:
     """How each operation ended, by any chosen record."""
     changes: set[Version] = field(default_factory=set)
     """Versions that chosen records have, or that were made on the way to them."""
-    bases: set[Ballot] = field(default_factory=lambda: {NO_SBALLOT})
+    bases: set[Ballot] = field(default_factory=lambda: {NO_BASE_BALLOT})
     """Sballots of these versions."""
     entries: dict[Version, Entry] = field(default_factory=dict)
     """Every overlay entry that was ever durable anywhere."""
@@ -127,7 +127,7 @@ class _Key:
     """Stamp and node of every entry that reached a replica."""
     written: dict[bytes, Version] = field(default_factory=dict)
     """The version of each content that was written without consensus; clients write each once."""
-    disks: dict[int, Image] = field(default_factory=dict)
+    disks: dict[int, KeyState] = field(default_factory=dict)
     """What each replica has on disk."""
     shown: dict[int, Version] = field(default_factory=dict)
     """The greatest version that each replica has shown to an eventual read."""
@@ -172,18 +172,20 @@ class Oracle:
 
     # -- what disks say
 
-    def on_durable(self, replica: int, key: bytes, image: Image, *, is_synced: bool = True) -> None:
+    def on_durable(self, replica: int, key: bytes, image: KeyState, *, is_synced: bool = True) -> None:
         """Take a row that is on a replica's disk.  One that was written and not synced (a mark) may be lost again."""
         known = self._keys[key]
-        if replica in known.left and image == EMPTY_IMAGE and not known.disks.get(replica, EMPTY_IMAGE).settled:
+        if replica in known.left and image == EMPTY_KEY_STATE and not known.disks.get(replica, EMPTY_KEY_STATE).settled:
             known.forget(replica)
             return
         if is_synced:
-            before = known.disks.get(replica, EMPTY_IMAGE)
-            if before.settled and image.committed_ballot < before.committed_ballot and image != EMPTY_IMAGE:
-                self.on_durable(replica, key, EMPTY_IMAGE)  # the row's removal was replaced by a later row of its group
-                before = EMPTY_IMAGE
-            if image != EMPTY_IMAGE:
+            before = known.disks.get(replica, EMPTY_KEY_STATE)
+            if before.settled and image.committed_ballot < before.committed_ballot and image != EMPTY_KEY_STATE:
+                self.on_durable(
+                    replica, key, EMPTY_KEY_STATE
+                )  # the row's removal was replaced by a later row of its group
+                before = EMPTY_KEY_STATE
+            if image != EMPTY_KEY_STATE:
                 self._check_kept(replica, key, before, image)
             self.graves.on_row(replica, key, _name(key), known.disks, image, self._now_ms())
             known.disks[replica] = image
@@ -195,14 +197,14 @@ class Oracle:
         if image.overlay:
             self._take_entry(replica, key, known, image.overlay)
 
-    def on_written(self, replica: int, key: bytes, image: Image) -> None:
+    def on_written(self, replica: int, key: bytes, image: KeyState) -> None:
         """Take a row that is written, and perhaps never synced: what it calls committed may be shown already (R6)."""
         if image.committed_ballot:
             known = self._keys[key]
             self._check_commit(key, known, image)
-            self.graves.check_alive(replica, key, _name(key), known.disks.get(replica, EMPTY_IMAGE), image)
+            self.graves.check_alive(replica, key, _name(key), known.disks.get(replica, EMPTY_KEY_STATE), image)
 
-    def _check_commit(self, key: bytes, known: _Key, image: Image) -> None:
+    def _check_commit(self, key: bytes, known: _Key, image: KeyState) -> None:
         if image.committed_ballot not in known.windows and not self._is_chosen_since(
             key, known, image.committed_ballot
         ):
@@ -215,7 +217,7 @@ class Oracle:
         """Check a starting replica: what it counts as promised covers every promise that it ever gave (R9, R11); for
         a key that it has purged, the floor of the partition does (R36)."""
         for key, known in self._keys.items():
-            given, image = known.promises.get(replica, NO_BALLOT), known.disks.get(replica, EMPTY_IMAGE)
+            given, image = known.promises.get(replica, NO_BALLOT), known.disks.get(replica, EMPTY_KEY_STATE)
             floor = NO_BALLOT if image.accepted_ballot or image.committed_ballot else floors.get(key[:2], NO_BALLOT)
             if not (image.accepted_ballot or image.committed_ballot):
                 self.graves.check_floor(replica, key, _name(key), NO_BALLOT, floor)
@@ -223,7 +225,7 @@ class Oracle:
                 broken("a promise was forgotten", f"{_name(key)} at replica {replica}: {ballot_text(given)}")
 
     @staticmethod
-    def _check_kept(replica: int, key: bytes, before: Image, after: Image) -> None:
+    def _check_kept(replica: int, key: bytes, before: KeyState, after: KeyState) -> None:
         held = max(before.accepted_ballot, before.committed_ballot)
         if max(after.accepted_ballot, after.committed_ballot) < held or after.promised < before.promised:
             broken("a durable row fell back", f"{_name(key)} at replica {replica}, from {ballot_text(held)}")
@@ -287,7 +289,7 @@ class Oracle:
     @staticmethod
     def _note(known: _Key, version: Version) -> None:
         known.changes.add(version)
-        known.bases.add(version_sballot(version))
+        known.bases.add(version_base_ballot(version))
 
     def _check_successor(self, key: bytes, known: _Key, earlier: Ballot, later: Ballot) -> None:
         """Check a chosen record against the one chosen before it, unless that was purged between them."""
@@ -298,7 +300,7 @@ class Oracle:
             broken("a chosen record was passed over", f"{_name(key)}: {_record(above)} over {_record(below)}, unseen")
         if below.version == above.version and below.body != above.body:
             broken("one version names two values", f"{_name(key)}: {_record(below)}, {_record(above)}")
-        if version_sballot(above.version) > later:
+        if version_base_ballot(above.version) > later:
             broken("a version is younger than its ballot", f"{_name(key)}: {_record(above)}")
         kept = known.windows[later]
         marks: dict[bytes, int] = {}
@@ -322,7 +324,7 @@ class Oracle:
         content = entry[1 + BODY_HEADER_BYTES :]
         if content and known.written.setdefault(content, version) != version:
             broken("an eventual write was stamped twice", f"{_name(key)}: {content[1:41]!r}")
-        if version_sballot(version) not in known.bases:
+        if version_base_ballot(version) not in known.bases:
             broken("an eventual write is based on what was never chosen", f"{_name(key)}: {version_text(version)}")
         if self._stamps.setdefault(version[BALLOT_BYTES:], (key, entry)) != (key, entry):
             broken("a stamp was issued twice", f"{_name(key)}: {version_text(version)}")
@@ -361,7 +363,7 @@ class Oracle:
         in its place, or that the replica does not own the key any more, and the vote counts all the same.
         """
         known = self._keys[key]
-        image = known.disks.get(replica, EMPTY_IMAGE)
+        image = known.disks.get(replica, EMPTY_KEY_STATE)
         if max(image.accepted_ballot, image.committed_ballot) > ballot or replica in known.left:
             self._vote(replica, key, known, ballot, record)
 
@@ -381,7 +383,7 @@ class Oracle:
         it cannot vouch for it because no quorum answers (R65), or what was shown has been purged since (R38)."""
         known = self._keys[key]
         before = known.shown.get(replica, NO_VERSION)
-        is_buried = self.graves.purged(key) or known.disks.get(replica, EMPTY_IMAGE).settled
+        is_buried = self.graves.purged(key) or known.disks.get(replica, EMPTY_KEY_STATE).settled
         if version < before and is_vouched and not is_buried:
             text = f"{version_text(version)} after {version_text(before)}"
             broken("a replica shows less than it had shown", f"{_name(key)} at replica {replica}: {text}")

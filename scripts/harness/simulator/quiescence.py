@@ -20,7 +20,7 @@ import kvclient
 from kvclient.errors import KvError
 from kvclient.wire.values import body_content, body_times, body_version
 from kvnode.core.model.dedup import ENTRY_BYTES
-from kvnode.core.model.record import Image
+from kvnode.core.model.record import KeyState
 from kvnode.core.model.version import version_text
 from kvnode.core.paxos.register import visible_body
 from kvnode.simulation.world import SimHost
@@ -53,7 +53,7 @@ POLL_S_MAX: Final = 2.0
 Shown = str | int | None
 
 
-def _latest(host: SimHost, key: bytes, row: Image) -> Image:
+def _latest(host: SimHost, key: bytes, row: KeyState) -> KeyState:
     """Return what a node knows of a key: a commit may be in memory only."""
     register = host.node.registers.peek(key)
     return row if register is None else register.latest
@@ -173,7 +173,7 @@ class Rest:
         for key in self._scenario.keys:
             stands[key] = await self._read(kv, key, "strong", lambda: 0, is_final=True)
             await self._read(kv, key, "eventual", lambda: 1, is_final=True)
-        if wrong := await self._watch.ledger.judge(partial(kv.get, consistency="strong", timeout=READ_TIMEOUT_S)):
+        if wrong := await self._watch.ledger.verify(partial(kv.get, consistency="strong", timeout=READ_TIMEOUT_S)):
             broken("transactions are not serializable", wrong)
         await self._check_scan(kv, stands)
         await self._check_watchers(stands)

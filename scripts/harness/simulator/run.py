@@ -16,13 +16,13 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final
 
-from kvclient.wire.values import etag_parse
+from kvclient.wire.values import parse_etag
 from kvnode.config import Config, Limits, NodeConfig, StoreConfig, local
 from kvnode.core.paxos.register import InvariantViolation
 from kvnode.simulation.clocks import WALL_EPOCH_MS
 from kvnode.simulation.loop import EPOCH_S, SimDefect, SimStuck
 from kvnode.simulation.world import SimHost, SimWorld
-from scripts.harness.checkers.check import judge
+from scripts.harness.checkers.check import check_history
 from scripts.harness.checkers.history import Operation
 from scripts.harness.checkers.operation import describe
 from scripts.harness.simulator.crdt_check import TYPES
@@ -223,14 +223,14 @@ class Trial:
 
     def _judge(self) -> None:
         """Judge what clients saw."""
-        report = judge(map(self._owed, self.watch.recorder.operations))
+        report = check_history(map(self._owed, self.watch.recorder.operations))
         self.unjudged = len(report.unknown)
         for finding in report.findings:
             broken(finding.checker, f"{finding.key}: {finding.message}", map(_line, finding.evidence))
 
     def _owed(self, operation: Operation) -> Operation:
         """Return an operation as it is judged: an eventual write all of whose disks stay out may be seen or not."""
-        version = etag_parse(operation.saw_etag or "")
+        version = parse_etag(operation.saw_etag or "")
         if operation.is_strong or operation.is_read or version is None:
             return operation
         out = (1 << self.world.replicas) - 1 - sum(1 << host.replica for host in self.world.hosts if host.is_serving)

@@ -13,9 +13,9 @@ from dataclasses import dataclass, field
 from typing import NoReturn
 
 from kvclient.wire.values import NO_BALLOT, NO_VERSION, Ballot, Version
-from kvnode.core.model.hlc import stamp_ms
-from kvnode.core.model.record import EMPTY_IMAGE, Entry, Image
-from kvnode.core.model.version import ballot_ms, ballot_text, version_stamp, version_text
+from kvnode.core.model.hlc import timestamp_to_ms
+from kvnode.core.model.record import EMPTY_KEY_STATE, Entry, KeyState
+from kvnode.core.model.version import ballot_ms, ballot_text, version_text, version_timestamp
 from scripts.harness.simulator.violation import broken
 
 
@@ -36,7 +36,7 @@ class Grave:
     """That tombstone's version."""
 
     def check_buried(
-        self, replica: int, name: str, before: Image, disks: dict[int, Image], replicas: int
+        self, replica: int, name: str, before: KeyState, disks: dict[int, KeyState], replicas: int
     ) -> Ballot | None:
         """Check that what a replica has removed was a tombstone that all N have settled (R35); return its ballot, or
         None if there was nothing but a promise."""
@@ -80,16 +80,18 @@ class Graves:
         grave = self._graves.get(key)
         return NO_VERSION if grave is None else grave.version
 
-    def on_row(self, replica: int, key: bytes, name: str, disks: dict[int, Image], image: Image, now_ms: float) -> None:
+    def on_row(
+        self, replica: int, key: bytes, name: str, disks: dict[int, KeyState], image: KeyState, now_ms: float
+    ) -> None:
         """Take a row that replaces the one in `disks`."""
-        before = disks.get(replica, EMPTY_IMAGE)
+        before = disks.get(replica, EMPTY_KEY_STATE)
         grave = self._graves.get(key)
         if grave is None:
-            if not (image.anchored_ms or image.settled or image == EMPTY_IMAGE):
+            if not (image.anchored_ms or image.settled or image == EMPTY_KEY_STATE):
                 return
             grave = self._graves[key] = Grave()
-        if image == EMPTY_IMAGE:
-            if before != EMPTY_IMAGE:
+        if image == EMPTY_KEY_STATE:
+            if before != EMPTY_KEY_STATE:
                 self.count += grave.check_buried(replica, name, before, disks, self._replicas) is not None
             return
         if image.anchored_ms:
@@ -100,7 +102,7 @@ class Graves:
             self.check_alive(replica, key, name, before, image)
 
     def _on_settled(
-        self, grave: Grave, replica: int, name: str, disks: dict[int, Image], image: Image, now_ms: float
+        self, grave: Grave, replica: int, name: str, disks: dict[int, KeyState], image: KeyState, now_ms: float
     ) -> None:
         """Check a tombstone that is settled: all N have had it for gc_grace (R35)."""
         ballot, bit = image.committed_ballot, 1 << replica
@@ -116,7 +118,7 @@ class Graves:
         if self._grace_ms and now_ms - max(anchored.values(), default=now_ms) < self._grace_ms:
             broken("settled before gc_grace", f"{name}, {ballot_text(ballot)} at replica {replica}")
 
-    def check_alive(self, replica: int, key: bytes, name: str, before: Image, image: Image) -> None:
+    def check_alive(self, replica: int, key: bytes, name: str, before: KeyState, image: KeyState) -> None:
         """Check a row that is written after a removal: nothing in it is older than what was removed (R36-R38)."""
         grave = self._graves.get(key)
         if grave is None or not grave.purged:
@@ -134,7 +136,7 @@ class Graves:
         stamp tells, if clocks do.
         """
         version = Version(entry[1:45])
-        is_old = bool(self._grace_ms) and stamp_ms(version_stamp(version)) < ballot_ms(grave.purged)
+        is_old = bool(self._grace_ms) and timestamp_to_ms(version_timestamp(version)) < ballot_ms(grave.purged)
         return version < grave.version and is_old
 
     def check_floor(self, replica: int, key: bytes, name: str, promised: Ballot, floor: Ballot) -> None:

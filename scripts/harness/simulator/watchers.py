@@ -12,7 +12,7 @@ from typing import Final, Protocol
 import kvclient
 from kvclient.errors import KvError
 from kvclient.wire.values import NO_VERSION, Version, version_stamp_ms
-from kvnode.core.model.version import version_sballot, version_text
+from kvnode.core.model.version import version_base_ballot, version_text
 from scripts.harness.simulator.oracle import Oracle
 from scripts.harness.simulator.violation import broken
 
@@ -69,6 +69,6 @@ class Watcher:
     def _may_come_back(self, version: Version) -> bool:
         """Return whether a state may follow on a greater one: that was an eventual write that others did not have, or
         has been purged."""
-        is_lost = version_stamp_ms(self._latest) and version_sballot(version) == version_sballot(self._latest)
+        is_lost = version_stamp_ms(self._latest) and version_base_ballot(version) == version_base_ballot(self._latest)
         is_purged = self._watch.oracle.graves.version(self._watch.row_key(self.key)) >= self._latest
         return bool(is_lost) or is_purged

@@ -65,19 +65,19 @@ def witness(host: SimHost, oracle: Oracle) -> None:
         key = message.key
         promised, floors = oracle.promised(replica, key), host.node.registers.floors
 
-        def on_yes(answer: m.Purged) -> None:
+        def on_yes(answer: m.PurgeReply) -> None:
             if answer.outcome == m.PURGE_DONE:
                 oracle.on_removed(replica, key, promised, floors.get(key[:2], NO_BALLOT))
 
-        remove(_WitnessedLink(link, m.Purged, on_yes), message)
+        remove(_WitnessedLink(link, m.PurgeReply, on_yes), message)
 
     eventual, registers = host.node.eventual, host.node.registers
-    answer_from_home = eventual._answer_from_home
+    answer_from_home = eventual._reply_from_local
 
     def on_shown(request: Any, key: bytes) -> None:
         register = registers.get(key)
         version = body_version(visible_body(register.durable))
-        oracle.on_shown(replica, key, version, is_vouched=not register.doubt)
+        oracle.on_shown(replica, key, version, is_vouched=not register.needs_recovery)
         answer_from_home(request, key)
 
     drop = registers.drop
@@ -87,7 +87,7 @@ def witness(host: SimHost, oracle: Oracle) -> None:
         drop(key)
 
     registers.drop = on_dropped  # type: ignore[method-assign]
-    eventual._answer_from_home = on_shown  # type: ignore[method-assign]
+    eventual._reply_from_local = on_shown  # type: ignore[method-assign]
     _see_proposals(host, oracle)
     _see_rings(host, oracle)
     table[m.Prepare], table[m.Accept], table[m.Entry] = on_prepare, on_accept, on_entry

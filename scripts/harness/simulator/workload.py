@@ -32,7 +32,7 @@ from scripts.harness.simulator.oracle import Oracle
 from scripts.harness.simulator.scenario import Act
 from scripts.harness.simulator.violation import broken
 from scripts.harness.simulator.watchers import Watcher
-from scripts.harness.txn_workload import Ledger
+from scripts.harness.txn_workload import TxnWorkload
 
 SLACK_S: Final = 1.0
 """What a call may take beyond its timeout."""
@@ -56,7 +56,7 @@ class Watch:
         self.last_writes = Recorder(lambda: round(world.loop.now_s * 1e9))
         """What is written after the final reads: told to people, and not judged with the rest."""
         self.joined = Joined(world)
-        self.ledger = Ledger(world.loop.time)
+        self.ledger = TxnWorkload(world.loop.time)
         self.watchers: list[Watcher] = []
         self.holders = Holders()
         self.adds: Counter[str] = Counter()

@@ -4,7 +4,7 @@ No hint is noted, and no trees are compared.  Python imports this by itself when
 """
 
 from kvnode.coordinator.hints.handoff import Hints
-from kvnode.repair.anti_entropy.initiator import Comparison
+from kvnode.repair.anti_entropy.initiator import AntiEntropy
 
-Comparison.sweep = lambda self, now_s: None
+AntiEntropy.tick = lambda self, now_s: None
 Hints.note = lambda self, key, missing: None

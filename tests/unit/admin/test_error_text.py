@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvclient.errors import InvalidRequest, KvError, OutcomeUnknown
-from kvclient.options import Options, StoreSettings, WritePlan, check_of, plan_read, plan_write, ttl_ms_of
+from kvclient.options import Options, StoreSettings, WritePlan, parse_ttl_ms, plan_read, plan_write, select_check
 from kvnode.admin import error_text
 
 
@@ -21,10 +21,10 @@ PLAN = WritePlan(True, False, 1, 0)
 @pytest.mark.parametrize(
     ("call", "said"),
     [
-        (lambda: check_of(PLAN, "x", True), "--create says that the key is absent, --etag that it is there"),
+        (lambda: select_check(PLAN, "x", True), "--create says that the key is absent, --etag that it is there"),
         (lambda: plan_read(StoreSettings(), Options(r=4)), "-r 4 must be 1 to 3"),
         (lambda: plan_write(StoreSettings(), Options(w=0)), "-w 0 must be 1 to 3"),
-        (lambda: ttl_ms_of(-1), "--ttl -1 must be above 0 and at most 3153600000 seconds"),
+        (lambda: parse_ttl_ms(-1), "--ttl -1 must be above 0 and at most 3153600000 seconds"),
     ],
 )
 def test_a_refused_argument_is_named_as_it_was_typed(call: object, said: str) -> None:

@@ -15,7 +15,7 @@ from scripted import ScriptedCluster
 
 import kvclient
 from kvclient.errors import ConfigError, InvalidRequest
-from kvclient.net.addresses import seeds_of
+from kvclient.net.addresses import parse_seeds
 from kvclient.wire import messages as m
 from kvnode.admin.target import Target
 from kvnode.bulk import archive, backup, importer, jsonl, restore
@@ -45,7 +45,7 @@ async def taken(kv: kvclient.Kv, file: Path) -> dict[str, Any]:
 async def restored(cluster: Any, file: Path) -> importer.Report:
     job = importer.ImportJob(str(file), "default", True, 5.0, "strong", 1, False, None, again=False)
     target, data = (
-        Target(seeds_of([node.address for node in cluster.nodes]).addresses, ()),
+        Target(parse_seeds([node.address for node in cluster.nodes]).addresses, ()),
         io.BytesIO(file.read_bytes()),
     )
     return await restore.fill(await cluster.connect(), target, job, data, archive.check(data, job.file))
@@ -83,7 +83,7 @@ async def test_a_write_that_only_its_coordinator_knows_to_be_chosen_is_in_a_back
 async def test_a_transaction_of_which_followers_have_not_heard_the_end_is_in_a_backup(
     cluster: Any, kv: kvclient.Kv, file: Path
 ) -> None:
-    catch(cluster.world, m.Finish)
+    catch(cluster.world, m.ResolveIntent)
     await kv.transact({key: kvclient.Put(b"v") for key in "abcdef"})
     assert await taken(kv, file) == dict.fromkeys("abcdef", b"v")
 

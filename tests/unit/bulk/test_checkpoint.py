@@ -9,7 +9,7 @@ import pytest
 
 from kvclient.errors import ConfigError
 from kvnode.bulk import checkpoint
-from kvnode.bulk.checkpoint import STEP, Journal, Source
+from kvnode.bulk.checkpoint import STEP, Checkpoint, Source
 
 SOURCE = Source("digest", 10, "default", "strong", {"n1": 1, "n2": 2})
 
@@ -19,14 +19,14 @@ def path(tmp_path: Path) -> Path:
     return tmp_path / "file.kvnode-import"
 
 
-def loaded(path: Path) -> Journal:
+def loaded(path: Path) -> Checkpoint:
     found = checkpoint.load(path)
     assert found is not None
     return found
 
 
 def test_it_is_written_after_so_many_lines_and_at_the_end(path: Path) -> None:
-    kept = Journal(path, SOURCE)
+    kept = Checkpoint(path, SOURCE)
     kept.note(STEP - 1)
     assert not path.exists()
     kept.note(STEP)
@@ -42,7 +42,7 @@ def test_it_is_written_after_so_many_lines_and_at_the_end(path: Path) -> None:
 
 
 def test_two_imports_never_share_a_journal(path: Path) -> None:
-    kept = Journal(path, SOURCE)
+    kept = Checkpoint(path, SOURCE)
     kept.save()
     with pytest.raises(ConfigError, match="another import"):
         checkpoint.load(path)
@@ -58,7 +58,7 @@ def test_two_imports_never_share_a_journal(path: Path) -> None:
 
 
 def test_a_journal_without_a_path_is_kept_nowhere(tmp_path: Path) -> None:
-    kept = Journal(None, SOURCE)
+    kept = Checkpoint(None, SOURCE)
     kept.save()
     kept.save()
     assert list(tmp_path.iterdir()) == []
@@ -94,16 +94,16 @@ def test_a_file_that_is_no_journal_is_refused_and_left_alone(path: Path, text: s
 
 @pytest.mark.parametrize("name", ["done", "bad", "source"])
 def test_a_journal_with_a_part_missing_or_damaged_is_refused(path: Path, name: str) -> None:
-    kept = Journal(path, SOURCE)
+    kept = Checkpoint(path, SOURCE)
     kept.save()
-    facts = json.loads(path.read_text())
-    for damaged in ({key: value for key, value in facts.items() if key != name}, {**facts, name: "damaged"}):
+    stats = json.loads(path.read_text())
+    for damaged in ({key: value for key, value in stats.items() if key != name}, {**stats, name: "damaged"}):
         path.write_text(json.dumps(damaged))
         with pytest.raises(ConfigError, match="progress"):
             checkpoint.load(path)
 
 
 def test_a_directory_that_cannot_be_written_is_refused_before_anything_is_sent(tmp_path: Path) -> None:
-    kept = Journal(tmp_path / "missing" / "file", SOURCE)
+    kept = Checkpoint(tmp_path / "missing" / "file", SOURCE)
     with pytest.raises(ConfigError, match="--progress"):
         kept.save()

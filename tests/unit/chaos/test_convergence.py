@@ -18,15 +18,15 @@ def part(version: str, value: str = "3 bytes") -> dict[str, Any]:
 
 
 def replica(node: str, committed: str = "", overlay: str = "", **more: Any) -> dict[str, Any]:
-    facts = {"committed": part(committed) if committed else None, "overlay": part(overlay) if overlay else None}
-    return {"node": node, "accepted": None, "settled": False, **facts, **more}
+    stats = {"committed": part(committed) if committed else None, "overlay": part(overlay) if overlay else None}
+    return {"node": node, "accepted": None, "settled": False, **stats, **more}
 
 
 def state(*replicas: dict[str, Any]) -> State:
     return state_of({"key": "k", "replicas": list(replicas)})
 
 
-def facts(node: str, owed: dict[str, int] | None = None, undecided: int = 0) -> dict[str, Any]:
+def stats(node: str, owed: dict[str, int] | None = None, undecided: int = 0) -> dict[str, Any]:
     return {
         "node": node,
         "hints_owed": owed or {},
@@ -69,12 +69,12 @@ def test_a_state_says_what_every_replica_holds_and_who_is_silent() -> None:
 
 def test_debts_undecided_proposals_and_silence_are_told() -> None:
     silent = ProbeError("nobody listens on n3")
-    assert unpaid_of([facts("n1", {"n2": 3}), facts("n2", undecided=1), silent]) == {
+    assert unpaid_of([stats("n1", {"n2": 3}), stats("n2", undecided=1), silent]) == {
         "n1 owes 3 hints to n2": 3,
         "n2 has 1 undecided proposals": 1,
         "nobody listens on n3": 1,
     }
-    assert unpaid_of([facts("n1")]) == {}
+    assert unpaid_of([stats("n1")]) == {}
 
 
 class ScriptedKv:
@@ -100,7 +100,7 @@ SAME, OTHER = state(replica("n1", "5"), replica("n2", "5")), state(replica("n1",
 @pytest.fixture
 def owed(monkeypatch: pytest.MonkeyPatch) -> list[list[dict[str, Any]]]:
     """What nodes answer when they are asked for their debts; the last answer stays."""
-    answers = [[facts("n1")]]
+    answers = [[stats("n1")]]
 
     async def statuses(nodes: Any) -> list[dict[str, Any]]:
         return [] if not nodes else answers.pop(0) if len(answers) > 1 else answers[0]
@@ -120,7 +120,7 @@ async def test_a_key_that_has_agreed_is_not_asked_again(owed: Any) -> None:
 
 async def test_at_rest_all_keys_are_asked_once_more_when_nothing_is_owed(owed: list[list[dict[str, Any]]]) -> None:
     """What is decided last may change what had agreed before."""
-    owed[:] = [[facts("n1", undecided=1)], [facts("n1")]]
+    owed[:] = [[stats("n1", undecided=1)], [stats("n1")]]
     kv: Any = ScriptedKv(a=[SAME, OTHER, SAME], b=[SAME])
     healed = await until_agreed(kv, ["a", "b"], 60, [("127.0.0.1", 1)])
     assert healed.after_s is not None
@@ -129,7 +129,7 @@ async def test_at_rest_all_keys_are_asked_once_more_when_nothing_is_owed(owed: l
 
 
 async def test_what_does_not_agree_in_time_is_returned(owed: list[list[dict[str, Any]]]) -> None:
-    owed[:] = [[facts("n1", {"n2": 1})]]
+    owed[:] = [[stats("n1", {"n2": 1})]]
     kv: Any = ScriptedKv(a=[SAME], b=[OTHER])
     healed = await until_agreed(kv, ["a", "b"], 0, [("127.0.0.1", 1)])
     assert healed.after_s is None
@@ -145,7 +145,7 @@ async def test_a_slow_machine_has_time_while_less_and_less_is_amiss_but_not_for_
     owed: list[list[dict[str, Any]]], monkeypatch: pytest.MonkeyPatch, owing: list[int], is_healed: bool
 ) -> None:
     """Every look takes a second here, and healing may take two."""
-    owed[:] = [[facts("n1", {"n2": hints} if hints else {})] for hints in owing]
+    owed[:] = [[stats("n1", {"n2": hints} if hints else {})] for hints in owing]
     monkeypatch.setattr(convergence, "monotonic", count().__next__)
     kv: Any = ScriptedKv(a=[SAME])
     healed = await until_agreed(kv, ["a"], 2, [("127.0.0.1", 1)])

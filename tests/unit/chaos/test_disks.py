@@ -10,13 +10,13 @@ import pytest
 
 from kvclient.wire.values import Ballot
 from kvnode.config import Limits
-from kvnode.core.model.record import EMPTY_IMAGE
+from kvnode.core.model.record import EMPTY_KEY_STATE
 from kvnode.storage.rocksdb import RocksEngine
 from kvnode.storage.wal_check import check_logs
 from scripts.harness.chaos import disks
 
 ROWS = 20
-IMAGE = EMPTY_IMAGE._replace(promised=Ballot(bytes(27) + b"\1"))
+IMAGE = EMPTY_KEY_STATE._replace(promised=Ballot(bytes(27) + b"\1"))
 
 
 async def written(rows: Path) -> None:
@@ -27,7 +27,7 @@ async def written(rows: Path) -> None:
     engine = RocksEngine.open(aside, Limits(), pytest.fail, loop)
     for number in range(ROWS):
         done = loop.create_future()
-        engine.put(b"\0\1default\0%d" % number, IMAGE, sync=True, then=lambda done=done: done.set_result(None))
+        engine.put(b"\0\1default\0%d" % number, IMAGE, sync=True, callback=lambda done=done: done.set_result(None))
         await done
     rows.mkdir()
     for path in aside.iterdir():

@@ -8,7 +8,7 @@ from kvnode.admin.probe import ProbeError
 from scripts.harness.chaos.repair_stats import Counts, Tally
 
 
-def facts(node: str, process: int, hints: int, repaired: int = 0, by_reads: int = 0) -> dict[str, Any]:
+def stats(node: str, process: int, hints: int, repaired: int = 0, by_reads: int = 0) -> dict[str, Any]:
     return {
         "node": node,
         "pid": process,
@@ -23,9 +23,9 @@ def facts(node: str, process: int, hints: int, repaired: int = 0, by_reads: int 
 def test_what_a_node_counted_before_a_restart_is_not_lost() -> None:
     tally = Tally(list)
     assert tally.counts == Counts()
-    tally.look([facts("n1", 1, 5, 3, 2), facts("n2", 1, 1)])
+    tally.look([stats("n1", 1, 5, 3, 2), stats("n2", 1, 1)])
     before = tally.counts
     assert before == Counts(hints=6, comparisons=3, reads=2)
-    tally.look([ProbeError("nobody listens"), facts("n2", 1, 4)])
-    tally.look([facts("n1", 2, 1)])
+    tally.look([ProbeError("nobody listens"), stats("n2", 1, 4)])
+    tally.look([stats("n1", 2, 1)])
     assert tally.counts.since(before) == Counts(hints=4)

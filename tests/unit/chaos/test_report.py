@@ -131,7 +131,7 @@ def test_more_than_a_few_keys_that_could_not_be_judged_are_a_violation(
 ) -> None:
     """A run that was not judged proves nothing, and says so however it ends."""
     result = CheckerResult("linear", "It is.", keys, unknown=[f"k{number}" for number in range(unknown)])
-    monkeypatch.setattr(verdict, "judge", lambda operations: Report(1, keys, {}, [result]))
+    monkeypatch.setattr(verdict, "check_history", lambda operations: Report(1, keys, {}, [result]))
     judged = verdict.of(course)
     assert judged.is_ok == is_ok
     assert f"NOT JUDGED: {unknown} keys (k0 by linear" in str(judged)
@@ -300,15 +300,15 @@ def test_the_words_of_the_supervisor_about_a_death_are_understood(tmp_path: Path
     log = hurt.directory / statefile.LOGS / daemon.LOG_NAME
     log.parent.mkdir(parents=True)
     nodes = [Child(node.id, f"node {node.id}", node.address, hurt.directory) for node in config.nodes]
-    log.write_text("".join(f"{node.epitaph(7, code)}\n" for node, code in zip(nodes, (1, -9, 0), strict=True)))
+    log.write_text("".join(f"{node.exit_message(7, code)}\n" for node, code in zip(nodes, (1, -9, 0), strict=True)))
     assert [death.node for death in hurt.deaths()] == ["n1", "n2", "n3"]
     hurt.excuse("n2", "SIGKILL")
     assert len(hurt.deaths()) == 3, "an excuse comes before the death"
     with log.open("a") as again:
-        again.write(f"{nodes[1].epitaph(8, -9)}\n{nodes[0].epitaph(8, -9)}\n")
+        again.write(f"{nodes[1].exit_message(8, -9)}\n{nodes[0].exit_message(8, -9)}\n")
     assert [death.node for death in hurt.deaths()] == ["n1", "n2", "n3", "n1"]
     hurt.excuse("n2", "SIGKILL")
     hurt.end_excuses()
     with log.open("a") as again:
-        again.write(f"{nodes[1].epitaph(9, -9)}\n")
+        again.write(f"{nodes[1].exit_message(9, -9)}\n")
     assert [death.node for death in hurt.deaths()] == ["n1", "n2", "n3", "n1", "n2"], "an excuse has an end"

@@ -25,13 +25,13 @@ from unit.checkers.histories import (
     wrote,
 )
 
-from kvclient.wire.values import Version, etag_of
-from scripts.harness.checkers.check import judge
+from kvclient.wire.values import Version, format_etag
+from scripts.harness.checkers.check import check_history
 from scripts.harness.checkers.history import Operation
 
 
 def version(number: int) -> str:
-    return etag_of(Version(number.to_bytes(44, "big")))
+    return format_etag(Version(number.to_bytes(44, "big")))
 
 
 def etagged(operation: Operation, number: int) -> Operation:
@@ -158,7 +158,7 @@ PLANTED = {
 @pytest.mark.parametrize("name", PLANTED)
 def test_a_planted_violation_is_caught_by_the_checker_that_must(name: str) -> None:
     caught_by, operations = PLANTED[name]
-    report = judge(history(*operations))
+    report = check_history(history(*operations))
     caught = {finding.checker for finding in report.findings}
     assert not report.is_ok
     assert set(caught_by) <= caught, str(report)
@@ -170,7 +170,7 @@ def test_a_planted_violation_is_found_among_good_operations(name: str) -> None:
     caught_by, operations = PLANTED[name]
     others = [replace(one, key="other") for one in good_history(1, 100)]
     planted = [replace(one, key="planted") for one in operations]
-    report = judge(history(*others, *planted))
+    report = check_history(history(*others, *planted))
     assert {finding.key for finding in report.findings} == {"planted"}
     assert set(caught_by) <= {finding.checker for finding in report.findings}
     assert all({one.key for one in finding.evidence} == {"planted"} for finding in report.findings)
@@ -260,14 +260,14 @@ def test_a_planted_violation_is_found_among_good_operations(name: str) -> None:
     ],
 )
 def test_what_keeps_every_promise_is_not_blamed(operations: list[Operation]) -> None:
-    report = judge(history(*operations))
+    report = check_history(history(*operations))
     assert report.is_ok, str(report)
     assert not report.unknown
 
 
 @pytest.mark.parametrize("seed", range(30))
 def test_random_good_histories_are_not_blamed(seed: int) -> None:
-    report = judge(good_history(seed, 150, clients=2 + seed % 6, unknown=0.05, weak=0.25 * (seed % 2)))
+    report = check_history(good_history(seed, 150, clients=2 + seed % 6, unknown=0.05, weak=0.25 * (seed % 2)))
     assert report.is_ok, str(report)
     assert not report.unknown
 
@@ -275,12 +275,12 @@ def test_random_good_histories_are_not_blamed(seed: int) -> None:
 def test_finals_that_were_recorded_apart_are_judged() -> None:
     operations = history(wrote("a", 0, 1))
     apart = [replace(read(saw, 8, 9), index=100 + at, is_final=False) for at, saw in enumerate(["a", None])]
-    assert {finding.checker for finding in judge(operations, apart).findings} >= {"convergence", "superseded"}
+    assert {finding.checker for finding in check_history(operations, apart).findings} >= {"convergence", "superseded"}
 
 
 def test_what_cannot_be_judged_is_unknown_and_not_ok_by_silence() -> None:
     lost = [counted(None, 0, None, by=2 << number) for number in range(40)]
-    report = judge(history(*lost, counted(None, 0, 1, by=2), read(2 << 41, 5, 6)), steps_max=1000)
+    report = check_history(history(*lost, counted(None, 0, 1, by=2), read(2 << 41, 5, 6)), steps_max=1000)
     [linear] = [checker for checker in report.checkers if checker.name == "linear"]
     assert linear.verdict == "unknown"
     assert ("linear", "k") in report.unknown
@@ -290,19 +290,19 @@ def test_what_cannot_be_judged_is_unknown_and_not_ok_by_silence() -> None:
 def test_hard_keys_share_what_searches_may_cost() -> None:
     lost = [counted(None, 0, None, by=2 << number) for number in range(30)]
     hard = [replace(one, key=f"k{key}") for key in range(50) for one in [*lost, read(1, 5, 6)]]
-    report = judge(history(*hard), steps_max=1000, steps_in_all_max=2000)
+    report = check_history(history(*hard), steps_max=1000, steps_in_all_max=2000)
     assert len([name for name, _ in report.unknown if name == "linear"]) == 50
 
 
 def test_an_empty_history_has_nothing_to_judge() -> None:
-    report = judge([])
+    report = check_history([])
     assert report.is_ok
     assert {checker.verdict for checker in report.checkers} == {"nothing to judge"}
 
 
 def test_a_report_is_plain_json() -> None:
     caught_by, operations = PLANTED["a stale read"]
-    report = judge(history(*operations)).as_json()
+    report = check_history(history(*operations)).as_json()
     assert report["ok"] is False
     [linear] = [checker for checker in report["checkers"] if checker["name"] == "linear"]
     assert [one["text"] for one in linear["findings"][0]["evidence"]] == [

@@ -19,7 +19,7 @@ def replica(name: str, state: dict[str, Any] | None, promised: str = "-", **more
 
 
 def shown(*replicas: dict[str, Any], **more: Any) -> list[str]:
-    facts = {
+    stats = {
         "key": "k",
         "store": "s",
         "partition": 7,
@@ -32,7 +32,7 @@ def shown(*replicas: dict[str, Any], **more: Any) -> list[str]:
         "strong_read_by": "n2",
         "eventual_read_by": "n1",
     }
-    return explain.text_of({**facts, **more}).splitlines()
+    return explain.text_of({**stats, **more}).splitlines()
 
 
 def test_ballots_have_short_names_in_their_order_and_a_legend() -> None:

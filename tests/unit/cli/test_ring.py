@@ -19,7 +19,7 @@ def node(name: str, state: str = "serving", *, stays: bool = True) -> dict[str, 
     }  # fmt: skip
 
 
-def facts(*nodes: dict[str, Any], **more: Any) -> dict[str, Any]:
+def stats(*nodes: dict[str, Any], **more: Any) -> dict[str, Any]:
     made = {
         "epoch": 7, "is_joint": False, "what": "nobody is joining or leaving", "partitions": 8, "nodes": list(nodes),
         "gets": {}, "progress": {}, "waits_for": [], "candidates": {},
@@ -28,7 +28,7 @@ def facts(*nodes: dict[str, Any], **more: Any) -> dict[str, Any]:
 
 
 def test_a_ring_is_a_line_and_a_table() -> None:
-    assert ring.picture(facts(node("n1"), node("n2"))).splitlines() == [
+    assert ring.picture(stats(node("n1"), node("n2"))).splitlines() == [
         "ring 7: 2 nodes, 8 partitions; nobody is joining or leaving",
         "node  state    address  zone  weight  partitions  primary",
         "n1    serving  n1:7401  a          1           4        2",
@@ -38,7 +38,7 @@ def test_a_ring_is_a_line_and_a_table() -> None:
 
 def test_what_a_change_waits_for_is_named_and_so_is_who_waits_for_one() -> None:
     candidates = {"n2": {"address": "n2:7401"}, "n4": {"address": "n4:7401"}}
-    joint = facts(
+    joint = stats(
         node("n1"), node("n2", "dead", stays=False), node("n3", "joining"),
         is_joint=True, what="n3 replaces n2", waits_for=["n3 does not answer"], candidates=candidates,
     )  # fmt: skip
@@ -51,11 +51,11 @@ def test_what_a_change_waits_for_is_named_and_so_is_who_waits_for_one() -> None:
 
 def test_a_plan_says_who_gets_how_much() -> None:
     held = {name: {"bytes": 4 << 20} for name in ("n1", "n2")}
-    planned = facts(
+    planned = stats(
         node("n1"), node("n2"), node("n3", "joining"), is_joint=True, what="n3 joins", gets={"n3": 4}, progress=held
     )
     assert ring.plan_text(planned) == "ring 7: n3 joins; n3 gets 4 of 8 partitions, about 2.7 MiB"
-    assert ring.plan_text(facts(node("n1"), node("n2"))) == "ring 7: n1, n2 again, as before"
+    assert ring.plan_text(stats(node("n1"), node("n2"))) == "ring 7: n1, n2 again, as before"
 
 
 @pytest.mark.parametrize(
@@ -73,7 +73,9 @@ def test_each_change_has_a_sentence_for_its_end(wish: Wish, done: str) -> None:
 
 
 def test_a_trial_has_the_options_of_the_change_and_one_more() -> None:
-    assert Wish("leave", "n1", options=m.CHANGE_DEAD).message(m.CHANGE_TRY).options == m.CHANGE_DEAD | m.CHANGE_TRY
+    assert (
+        Wish("leave", "n1", options=m.CHANGE_DEAD).message(m.CHANGE_DRY_RUN).options == m.CHANGE_DEAD | m.CHANGE_DRY_RUN
+    )
 
 
 def test_a_node_that_comes_or_goes_is_shown_so_while_it_serves() -> None:
@@ -84,11 +86,11 @@ def test_a_node_that_comes_or_goes_is_shown_so_while_it_serves() -> None:
 
 
 def test_who_is_new_is_told_from_a_member_with_a_new_disk() -> None:
-    assert newcomers(facts(node("n1"), node("n2"), candidates={"n4": {}, "n2": {}, "n3": {}})) == ["n3", "n4"]
+    assert newcomers(stats(node("n1"), node("n2"), candidates={"n4": {}, "n2": {}, "n3": {}})) == ["n3", "n4"]
 
 
 def test_progress_is_a_part_of_all_that_moves_and_the_first_reason_why_it_goes_on() -> None:
     progress = {"n1": {"have": 3, "wanted": 4}, "n2": {"have": 0, "wanted": 2}}
-    moving = facts(progress=progress, waits_for=["n1 does not answer", "n2 has 0 of 2 partitions"])
+    moving = stats(progress=progress, waits_for=["n1 does not answer", "n2 has 0 of 2 partitions"])
     assert (ring.part_done(moving), ring.reasons(moving)) == (50, "n1 does not answer, and 1 more")
-    assert (ring.part_done(facts()), ring.reasons(facts())) == (0, "the next ring is being decided")
+    assert (ring.part_done(stats()), ring.reasons(stats())) == (0, "the next ring is being decided")

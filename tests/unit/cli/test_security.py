@@ -15,7 +15,7 @@ from kvclient.net.credentials import VARIABLES
 from kvnode import config as configuration
 from kvnode.admin import target
 from kvnode.cli.security import certs, token
-from kvnode.security.authentication import digest_of
+from kvnode.security.authentication import hash_token
 from kvnode.util import files
 
 FILE = """[cluster]
@@ -48,11 +48,11 @@ def test_a_token_is_shown_once_and_the_file_gets_its_digest(tmp_path: Path) -> N
     """S5"""
     first, second = run(token, "shop"), run(token, "shop")
     assert first.stdout != second.stdout
-    assert first.stderr == f'[users.shop]\ntoken_sha256 = ["{digest_of(first.stdout.strip())}"]\n'
+    assert first.stderr == f'[users.shop]\ntoken_sha256 = ["{hash_token(first.stdout.strip())}"]\n'
     out = tmp_path / "shop.token"
     told = run(token, "shop", "--out", str(out))
     assert (told.stdout, out.stat().st_mode & 0o777) == ("", 0o600)
-    assert digest_of(out.read_text().strip()) in told.stderr
+    assert hash_token(out.read_text().strip()) in told.stderr
     with pytest.raises(ConfigError, match="is there already"):
         run(token, "shop", "--out", str(out))
 

@@ -82,7 +82,7 @@ def test_a_lost_quorum_comes_first() -> None:
 
 
 @pytest.mark.parametrize(
-    ("facts", "said"),
+    ("stats", "said"),
     [
         (
             {"disk": {"free_bytes": MIB, "reserve_bytes": 64 * MIB, "is_full": True}},
@@ -96,9 +96,9 @@ def test_a_lost_quorum_comes_first() -> None:
         ({"peers": {"n2": "up", "n3": "silent"}}, "n1 and n3 do not reach each other"),
     ],
 )
-def test_what_is_wrong_with_one_node_is_said_with_its_name(facts: dict[str, Any], said: str) -> None:
+def test_what_is_wrong_with_one_node_is_said_with_its_name(stats: dict[str, Any], said: str) -> None:
     nodes = cluster()
-    nodes[0] |= facts
+    nodes[0] |= stats
     (sentence,) = problems(nodes)
     assert said in sentence
 
@@ -141,13 +141,13 @@ def test_status_says_if_transactions_cannot_end() -> None:
 
 
 def test_what_is_owed_is_said_below_the_table() -> None:
-    facts = {
+    stats = {
         "node": "n1",
         "hints_owed": {"n3": 1200},
         "hints_dropped": {"full": 5, "expired": 0, "stale": 1},
         "peers": {"n2": "up", "n3": "silent"},
     }
-    assert status.owed_lines(facts) == [
+    assert status.owed_lines(stats) == [
         "n1 owes hints: n3 1,200",
         "n1 has dropped hints since its start: 5 full, 1 stale; anti-entropy finds what they stood for",
         "n1 hears nothing of n3, which is connected",

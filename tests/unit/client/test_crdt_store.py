@@ -54,7 +54,7 @@ async def test_siblings_are_merged_by_the_function_and_survive_pickling(cluster:
     world.cut(0, 1), world.cut(0, 2)
     for at, value in ((0, b'\1["tea"]'), (1, b'\1["milk"]')):
         cluster.answer(m.Merge(1, name, 1, 5000, m.PUT, value, 0, b""), at)
-    world.mend(0, 1), world.mend(0, 2)
+    world.reconnect(0, 1), world.reconnect(0, 2)
     item = await carts.get("k", r=3)
     assert (sorted(item.siblings), item.value, item.text) == ([["milk"], ["tea"]], ["milk", "tea"], '["milk","tea"]')
     assert pickle.loads(pickle.dumps(item)).siblings == item.siblings

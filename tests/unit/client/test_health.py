@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 import kvclient
-from kvclient.health import Health, judge
+from kvclient.health import Health, evaluate
 from kvclient.net.routing import Table
 from kvclient.wire import messages as m
 
@@ -38,8 +38,8 @@ def serving(names: str, sees: str | None = None) -> dict[str, dict[str, Any]]:
     return {f"n{digit}": {"state": "serving", "peers": peers} for digit in names}
 
 
-def check(table: Table, facts: dict[str, dict[str, Any]], *stores: str) -> Health:
-    return judge(table, stores or ("default",), facts)
+def check(table: Table, stats: dict[str, dict[str, Any]], *stores: str) -> Health:
+    return evaluate(table, stores or ("default",), stats)
 
 
 def test_all_nodes_up_is_healthy_and_says_nothing() -> None:
@@ -55,18 +55,18 @@ def test_a_majority_is_enough_and_no_less_is(up: str) -> None:
 
 
 def test_nodes_that_are_up_but_cut_off_from_each_other_have_no_quorum() -> None:
-    facts = {name: {"state": "serving", "peers": {}} for name in NAMES[:3]}
-    health = check(table(3), facts)
+    stats = {name: {"state": "serving", "peers": {}} for name in NAMES[:3]}
+    health = check(table(3), stats)
     assert not health.ok
     assert "not connected to each other" in health.reason
 
 
 @pytest.mark.parametrize("state", ["silent", "down"])
 def test_a_peer_under_suspicion_does_not_count(state: str) -> None:
-    facts = {"n1": {"state": "serving", "peers": {"n2": state, "n3": "down"}}}
-    assert not check(table(3), facts).ok
-    facts["n1"]["peers"]["n3"] = "up"
-    assert check(table(3), facts).ok
+    stats = {"n1": {"state": "serving", "peers": {"n2": state, "n3": "down"}}}
+    assert not check(table(3), stats).ok
+    stats["n1"]["peers"]["n3"] = "up"
+    assert check(table(3), stats).ok
 
 
 def test_one_node_that_sees_a_majority_is_enough_even_if_this_client_sees_only_it() -> None:
@@ -75,8 +75,8 @@ def test_one_node_that_sees_a_majority_is_enough_even_if_this_client_sees_only_i
 
 @pytest.mark.parametrize("state", ["joining", "draining", "unreachable"])
 def test_a_node_that_does_not_serve_takes_no_requests(state: str) -> None:
-    facts = {name: {"state": state, "peers": dict.fromkeys(NAMES, "up")} for name in NAMES[:3]}
-    health = check(table(3), facts)
+    stats = {name: {"state": state, "peers": dict.fromkeys(NAMES, "up")} for name in NAMES[:3]}
+    health = check(table(3), stats)
     assert not health.ok
     assert health.nodes["n1"] == state
 
@@ -90,11 +90,11 @@ def test_each_partition_has_owners_of_its_own() -> None:
 
 def test_each_store_has_quorums_of_its_own() -> None:
     cluster = table(3, all={"replicas": 3, "q1": 1, "q2": 3}, one={"replicas": 1, "q1": 1, "q2": 1})
-    facts = serving("12")
-    assert check(cluster, facts).ok
-    assert not check(cluster, facts, "default", "all").ok
-    assert check(cluster, facts, "one").without_quorum == 1
-    assert check(cluster, facts, "a store that the cluster does not name").ok
+    stats = serving("12")
+    assert check(cluster, stats).ok
+    assert not check(cluster, stats, "default", "all").ok
+    assert check(cluster, stats, "one").without_quorum == 1
+    assert check(cluster, stats, "a store that the cluster does not name").ok
 
 
 async def test_a_client_asks_every_node(cluster: Any, kv: kvclient.Kv) -> None:
@@ -104,7 +104,7 @@ async def test_a_client_asks_every_node(cluster: Any, kv: kvclient.Kv) -> None:
     for node in cluster.nodes[:2]:
         node.rule = lambda message: m.Result(message.number, {"state": "serving", "peers": {"n1": "up", "n2": "up"}})
     assert (await kv.health()).ok
-    states = {name: facts["state"] for name, facts in (await kv.status()).items()}
+    states = {name: stats["state"] for name, stats in (await kv.status()).items()}
     assert list(states.items()) == [("n1", "serving"), ("n2", "serving"), ("n3", "unreachable")]
     cluster.nodes[1].rule = lambda message: "hold"
     cluster.nodes[0].rule = lambda message: m.Result(message.number, {"state": "serving", "peers": {"n2": "silent"}})
@@ -115,6 +115,6 @@ async def test_a_client_asks_every_node(cluster: Any, kv: kvclient.Kv) -> None:
 
 @pytest.mark.parametrize(("state", "is_ok"), [("unreachable", True), ("paused", False), ("down", False)])
 def test_a_node_that_is_known_to_be_gone_counts_for_nobody(state: str, is_ok: bool) -> None:
-    facts = serving("12", sees="123") | {"n3": {"state": state}}
-    del facts["n2"]
-    assert judge(table(3), ["default"], facts | {"n2": {"state": state}}).ok is is_ok
+    stats = serving("12", sees="123") | {"n3": {"state": state}}
+    del stats["n2"]
+    assert evaluate(table(3), ["default"], stats | {"n2": {"state": state}}).ok is is_ok

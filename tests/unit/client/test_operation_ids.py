@@ -43,7 +43,7 @@ class Marks(RuleBasedStateMachine):
     @invariant()
     def the_mark_is_the_least_open_sequence(self) -> None:
         for name, sequences in self.open.items():
-            assert self.series.first_open(name) == min(sequences, default=0)
+            assert self.series.first_incomplete(name) == min(sequences, default=0)
 
     @invariant()
     def only_open_names_take_memory(self) -> None:

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from kvclient.errors import ConfigError, InvalidRequest
-from kvclient.net.addresses import Address, seeds_of
+from kvclient.net.addresses import Address, parse_seeds
 from kvclient.options import (
     Options,
     ReadPlan,
@@ -18,13 +18,13 @@ from kvclient.options import (
     WritePlan,
     etag_on_wire,
     key_bytes,
+    parse_settings,
+    parse_ttl_ms,
     plan_read,
     plan_write,
     prefix_check,
     seconds,
-    settings_of,
     store_prefix,
-    ttl_ms_of,
 )
 
 FIVE = StoreSettings(replicas=5, q2=4)
@@ -92,13 +92,13 @@ def test_the_call_wins_over_the_store_and_the_store_over_the_client() -> None:
 @pytest.mark.parametrize("given", [0, -1, math.nan, math.inf, -math.inf, "1", b"1", True, 1e12, [1]])
 def test_absurd_times_are_refused(given: Any) -> None:
     with pytest.raises(InvalidRequest):
-        ttl_ms_of(given)
+        parse_ttl_ms(given)
     with pytest.raises(InvalidRequest):
         seconds("timeout", given, 3600)
 
 
 def test_times_within_bounds_are_milliseconds_on_the_wire() -> None:
-    assert (ttl_ms_of(0.0001), ttl_ms_of(1.5), ttl_ms_of(60), ttl_ms_of("never")) == (1, 1500, 60_000, 0)
+    assert (parse_ttl_ms(0.0001), parse_ttl_ms(1.5), parse_ttl_ms(60), parse_ttl_ms("never")) == (1, 1500, 60_000, 0)
     assert seconds("timeout", 3600, 3600) == 3600.0
 
 
@@ -128,7 +128,7 @@ def test_an_etag_that_names_no_version_stays_a_mismatch_that_can_be_sent() -> No
 
 
 def test_settings_take_what_they_know_and_ignore_what_a_newer_node_adds() -> None:
-    assert settings_of({"replicas": 1, "q2": 1, "durability": "os", "news": 1}) == StoreSettings(replicas=1, q2=1)
+    assert parse_settings({"replicas": 1, "q2": 1, "durability": "os", "news": 1}) == StoreSettings(replicas=1, q2=1)
 
 
 @pytest.mark.parametrize(
@@ -140,7 +140,7 @@ def test_settings_take_what_they_know_and_ignore_what_a_newer_node_adds() -> Non
     ],
 )
 def test_addresses_are_host_and_port(where: Any, addresses: list[tuple[str, int]]) -> None:
-    assert seeds_of(where).addresses == tuple(Address(*address) for address in addresses)
+    assert parse_seeds(where).addresses == tuple(Address(*address) for address in addresses)
 
 
 @pytest.mark.parametrize(
@@ -148,13 +148,13 @@ def test_addresses_are_host_and_port(where: Any, addresses: list[tuple[str, int]
 )
 def test_what_is_no_address_is_refused(where: Any) -> None:
     with pytest.raises(InvalidRequest):
-        seeds_of(where)
+        parse_seeds(where)
 
 
 def test_of_cluster_toml_only_nodes_and_name_are_read(tmp_path: Any) -> None:
     path = tmp_path / "cluster.toml"
     path.write_text('[cluster]\nname = "c"\nfuture = 1\n[[nodes]]\nid = "n"\nhost = "h"\nport = 7\n[whatever]\n')
-    assert seeds_of(str(path)) == seeds_of(path) == ((Address("h", 7),), "c", "")
+    assert parse_seeds(str(path)) == parse_seeds(path) == ((Address("h", 7),), "c", "")
 
 
 def test_the_file_says_whose_certificates_count_if_only_users_may_come_in(tmp_path: Path) -> None:
@@ -163,7 +163,7 @@ def test_the_file_says_whose_certificates_count_if_only_users_may_come_in(tmp_pa
     files = {"": ".kvnode/certs/ca.pem", 'certs = "/pki"': "/pki/ca.pem", 'ca = "my.pem"': ".kvnode/certs/my.pem"}
     for more, ca in files.items():
         path.write_text(text + more)
-        assert seeds_of(path).ca == str(tmp_path / ca)
+        assert parse_seeds(path).ca == str(tmp_path / ca)
 
 
 @pytest.mark.parametrize(
@@ -174,6 +174,6 @@ def test_a_configuration_without_addresses_is_a_config_error(tmp_path: Any, text
     path = tmp_path / "cluster.toml"
     path.write_text(text)
     with pytest.raises(ConfigError, match=r"cluster\.toml"):
-        seeds_of(path)
+        parse_seeds(path)
     with pytest.raises(ConfigError, match="cannot be read"):
-        seeds_of(tmp_path / "absent.toml")
+        parse_seeds(tmp_path / "absent.toml")

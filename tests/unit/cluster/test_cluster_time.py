@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvnode.cluster.cluster_time import LeapGuard
+from kvnode.cluster.cluster_time import ClusterClock
 
 HOUR_MS = 3_600_000
 
@@ -43,8 +43,8 @@ def machine() -> Machine:
 
 
 @pytest.fixture
-def steady(machine: Machine) -> LeapGuard:
-    return LeapGuard(machine, 500)
+def steady(machine: Machine) -> ClusterClock:
+    return ClusterClock(machine, 500)
 
 
 # -- one node by itself
@@ -52,7 +52,7 @@ def steady(machine: Machine) -> LeapGuard:
 
 @pytest.mark.parametrize("pause_s", [0.0, 0.01, 0.6, 30.0, 86_400.0])
 def test_a_clock_that_runs_is_followed_however_seldom_it_is_read(
-    machine: Machine, steady: LeapGuard, pause_s: float
+    machine: Machine, steady: ClusterClock, pause_s: float
 ) -> None:
     for _ in range(5):
         machine.elapse(pause_s)
@@ -61,7 +61,7 @@ def test_a_clock_that_runs_is_followed_however_seldom_it_is_read(
 
 def test_a_process_that_is_stopped_between_two_readings_follows_its_clock_when_it_goes_on(machine: Machine) -> None:
     machine.stop_s = 60.0
-    steady = LeapGuard(machine, 500)
+    steady = ClusterClock(machine, 500)
     machine.elapse(1.0)
     steady.wall_ms()
     assert steady.wall_ms() == machine.now_ms
@@ -77,7 +77,7 @@ def test_a_process_that_is_stopped_between_two_readings_follows_its_clock_when_i
 
 @pytest.mark.parametrize("read_before", [True, False])
 def test_after_a_leap_ahead_the_node_goes_on_from_the_time_before(
-    machine: Machine, steady: LeapGuard, read_before: bool
+    machine: Machine, steady: ClusterClock, read_before: bool
 ) -> None:
     steady.wall_ms()
     machine.elapse(0.3)
@@ -93,12 +93,12 @@ def test_after_a_leap_ahead_the_node_goes_on_from_the_time_before(
     assert steady.wall_ms() == machine.now_ms
 
 
-def test_a_leap_within_the_offset_that_is_allowed_is_followed(machine: Machine, steady: LeapGuard) -> None:
+def test_a_leap_within_the_offset_that_is_allowed_is_followed(machine: Machine, steady: ClusterClock) -> None:
     machine.elapse(0.1, leap_ms=400)
     assert steady.wall_ms() == machine.now_ms
 
 
-def test_a_clock_that_goes_back_is_followed_and_watched_from_there(machine: Machine, steady: LeapGuard) -> None:
+def test_a_clock_that_goes_back_is_followed_and_watched_from_there(machine: Machine, steady: ClusterClock) -> None:
     """No majority has shown the later time, so nobody else goes by it."""
     steady.wall_ms()
     machine.elapse(1.0, leap_ms=-300_000)
@@ -123,11 +123,11 @@ def test_a_clock_that_goes_back_is_followed_and_watched_from_there(machine: Mach
     ],
 )
 def test_a_leap_is_followed_once_most_machines_show_the_same(
-    machine: Machine, steady: LeapGuard, offsets_ms: list[int], nodes: int, is_followed: bool
+    machine: Machine, steady: ClusterClock, offsets_ms: list[int], nodes: int, is_followed: bool
 ) -> None:
     steady.wall_ms()
     machine.elapse(1.0, leap_ms=300_000)
-    steady.hear([(offset_ms, 0) for offset_ms in offsets_ms], nodes)
+    steady.on_offsets([(offset_ms, 0) for offset_ms in offsets_ms], nodes)
     assert (steady.wall_ms() == machine.now_ms) == is_followed
 
 
@@ -136,11 +136,11 @@ def test_a_leap_is_followed_once_most_machines_show_the_same(
     [(300_000, 250, True), (300_000, 251, False), (299_900, 150, True), (300_200, 30_000, False), (0, 200, False)],
 )
 def test_a_leap_is_followed_over_a_long_way_if_the_others_bear_it_out_at_their_worst(
-    machine: Machine, steady: LeapGuard, offset_ms: int, error_ms: int, is_followed: bool
+    machine: Machine, steady: ClusterClock, offset_ms: int, error_ms: int, is_followed: bool
 ) -> None:
     steady.wall_ms()
     machine.elapse(1.0, leap_ms=300_000)
-    steady.hear([(offset_ms, error_ms)], 3)
+    steady.on_offsets([(offset_ms, error_ms)], 3)
     assert (steady.wall_ms() == machine.now_ms) == is_followed
 
 
@@ -153,19 +153,19 @@ class Cluster:
     def __init__(self, *aheads_ms: int) -> None:
         self.machines = [Machine(ahead_ms) for ahead_ms in aheads_ms]
         self.disks = [0] * len(aheads_ms)
-        self.nodes: list[LeapGuard | None] = [LeapGuard(machine, 500) for machine in self.machines]
+        self.nodes: list[ClusterClock | None] = [ClusterClock(machine, 500) for machine in self.machines]
         self.hear()
 
     @property
-    def up(self) -> list[LeapGuard]:
+    def up(self) -> list[ClusterClock]:
         return [node for node in self.nodes if node is not None]
 
     def hear(self) -> None:
         for node in self.up:
             for other in self.up:
-                node.learn(other.shown_ms())
+                node.learn(other.majority_time_ms())
             others = [other for other in self.up if other is not node]
-            node.hear([(other.machine_ms() - node.wall_ms(), 0) for other in others], len(self.nodes))
+            node.on_offsets([(other.machine_ms() - node.wall_ms(), 0) for other in others], len(self.nodes))
 
     def pass_s(self, seconds: int) -> None:
         for _ in range(seconds):
@@ -183,10 +183,10 @@ class Cluster:
     def stop(self, index: int) -> None:
         node = self.nodes[index]
         assert node is not None
-        self.disks[index], self.nodes[index] = node.shown_ms(), None
+        self.disks[index], self.nodes[index] = node.majority_time_ms(), None
 
     def start(self, index: int) -> None:
-        self.nodes[index] = LeapGuard(self.machines[index], 500, self.disks[index])
+        self.nodes[index] = ClusterClock(self.machines[index], 500, self.disks[index])
         self.hear()
         self.hear()
 

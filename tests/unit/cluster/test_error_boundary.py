@@ -30,7 +30,7 @@ def world() -> World:
     """Three nodes that survive defects, as outside of tests."""
     world = World(3)
     for host in world.hosts:
-        host.node.conversations.defects.on_defect = lambda defect: None
+        host.node.rpcs.errors.on_internal_error = lambda defect: None
     return world
 
 
@@ -95,13 +95,13 @@ def test_a_reply_that_raises_fails_the_request_that_waits_for_it(world: World, m
         raise PlantedError("when all replicas had answered")
 
     monkeypatch.setattr(explain, "_replica_facts", raising)
-    failed_alone(world, world.ask(0, m.Explain, name_of("k")))
+    failed_alone(world, world.request(0, m.Explain, name_of("k")))
 
 
 def test_a_forwarded_request_fails_at_the_node_that_works_on_it(poisoned: None) -> None:
     world = World(4)
     for host in world.hosts:
-        host.node.conversations.defects.on_defect = lambda defect: None
+        host.node.rpcs.errors.on_internal_error = lambda defect: None
     stranger = next(index for index in range(4) if index not in world.owners("k"))
     failed_alone(world, world.put("k", POISON, at=stranger))
 
@@ -114,7 +114,7 @@ def test_a_defect_is_logged_once_with_its_traceback(world: World, caplog: pytest
             world.run(1.0)
     (record,) = [record for record in caplog.records if record.exc_info]
     assert "in a change function" in record.getMessage()
-    assert world.hosts[world.owners("k")[0]].node.facts()["defects"] == 5
+    assert world.hosts[world.owners("k")[0]].node.stats()["defects"] == 5
 
 
 @pytest.mark.parametrize(

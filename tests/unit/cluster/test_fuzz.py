@@ -13,7 +13,7 @@ from typing import Any
 import msgpack  # type: ignore[import-untyped]
 import pytest
 from fuzzing import Fuzzer
-from reaping import compares
+from reaping import start_anti_entropy
 from world import Call, World, name_of, put_over
 
 from kvclient.wire import messages as m
@@ -38,7 +38,7 @@ class Fuzzed(World):
     def __init__(self, seed: int) -> None:
         self.fuzzer, self.is_hostile = Fuzzer(seed), False
         super().__init__(4, seed, merging=tuple(MERGING))
-        compares(self)
+        start_anti_entropy(self)
 
     def attack(self) -> None:
         """Mix work with invented messages, and with absences that leave something to repair."""
@@ -47,7 +47,7 @@ class Fuzzed(World):
             if step % 50 == 10:
                 self.cut(0, 1)
             elif step % 50 == 30:
-                self.mend(0, 1)
+                self.reconnect(0, 1)
             self.work()
             self.invent()
             if self.rng.random() < 0.5:
@@ -76,43 +76,45 @@ class Fuzzed(World):
             lambda: self.mutate(key, m.TRANSACT, msgpack.packb(put_over("", b"t")), at),
             lambda: self.transact({key: b"t", other: None}, at),
             lambda: self.write(key, rng.choice((b"e", None)), at, w=rng.randrange(4)),
-            lambda: self.ask(at, m.Get, name, rng.randrange(2), 2, 5000, rng.randrange(2)),
-            lambda: self.ask(at, m.Merge, name_of(key, store), 2, 5000, *MERGING[store], 0, b""),
-            lambda: self.ask(at, m.Get, name_of(key, store), rng.randrange(2), 2, 5000, 0),
+            lambda: self.request(at, m.Get, name, rng.randrange(2), 2, 5000, rng.randrange(2)),
+            lambda: self.request(at, m.Merge, name_of(key, store), 2, 5000, *MERGING[store], 0, b""),
+            lambda: self.request(at, m.Get, name_of(key, store), rng.randrange(2), 2, 5000, 0),
             lambda: self.write_stamped(key, at),
-            lambda: self.ask(at, m.SessionGet, name, seen, 5000, 0),
-            lambda: self.ask(at, m.Watch, name, seen, 1000),
-            lambda: self.ask(at, m.Scan, "default", "", list(range(16)), "", 10, rng.randrange(8)),
-            lambda: self.ask(at, m.Explain, name),
-            lambda: self.ask(at, m.Status),
-            lambda: self.ask(at, m.Compare, 1, ""),
-            lambda: self.ask(at, m.Change, rng.choice(("", "join", "leave", "apply")), "n4", "", m.CHANGE_TRY, b""),
+            lambda: self.request(at, m.SessionGet, name, seen, 5000, 0),
+            lambda: self.request(at, m.Watch, name, seen, 1000),
+            lambda: self.request(at, m.Scan, "default", "", list(range(16)), "", 10, rng.randrange(8)),
+            lambda: self.request(at, m.Explain, name),
+            lambda: self.request(at, m.Status),
+            lambda: self.request(at, m.AntiEntropyRequest, 1, ""),
+            lambda: self.request(
+                at, m.ChangeMembership, rng.choice(("", "join", "leave", "apply")), "n4", "", m.CHANGE_DRY_RUN, b""
+            ),
         )
         rng.choice(requests)()
 
     def write_stamped(self, key: str, at: int) -> None:
-        call = self.ask(at, m.Stamp, name_of(key), 5000, b"")
+        call = self.request(at, m.GetTimestamp, name_of(key), 5000, b"")
         self.run()
-        if call.kind is m.Stamped:
-            self.write(key, b"s", at, stamp=call.answer.stamp, token=call.answer.stamp[1:])
+        if call.kind is m.TimestampReply:
+            self.write(key, b"s", at, stamp=call.reply.stamp, token=call.reply.stamp[1:])
 
 
 class HostileClients(Fuzzed):
     """Nodes are honest, so no link between them may end."""
 
-    def ask(self, index: int, kind: type[m.Message], *fields: Any) -> Call:
+    def request(self, index: int, kind: type[m.Message], *fields: Any) -> Call:
         request = kind(1, *fields)
         self.fuzzer.learn(request)
         for _ in range(4 * self.is_hostile):
-            self._send(index, self.fuzzer.spoil(request))
-        return super().ask(index, kind, *fields)
+            self._send(index, self.fuzzer.mutate(request))
+        return super().request(index, kind, *fields)
 
     def invent(self) -> None:
-        self._send(self.rng.randrange(4), self.fuzzer.invent(self.rng.choice(m.CLIENT_REQUESTS)))
+        self._send(self.rng.randrange(4), self.fuzzer.generate(self.rng.choice(m.CLIENT_REQUESTS)))
 
     def _send(self, index: int, request: Any) -> None:
-        if type(request) is m.Change:
-            request.options |= m.CHANGE_TRY  # to take a node out is no attack
+        if type(request) is m.ChangeMembership:
+            request.options |= m.CHANGE_DRY_RUN  # to take a node out is no attack
         self.hosts[index].node.on_batch(Call(request.number), [request])
 
 
@@ -123,18 +125,18 @@ class HostileNodes(Fuzzed):
 
     def _start(self, *arguments: Any) -> Any:
         host = super()._start(*arguments)
-        host.node.conversations.defects.on_defect = lambda defect: None  # a request may fail of a ruined value
+        host.node.rpcs.errors.on_internal_error = lambda defect: None  # a request may fail of a ruined value
         return host
 
     def post(self, source: int, target: int, message: Any) -> bool:
         self.fuzzer.learn(message)
         if self.is_hostile and self.rng.random() < 0.1:
-            message = self.fuzzer.spoil(message)
+            message = self.fuzzer.mutate(message)
         return super().post(source, target, message)
 
     def invent(self) -> None:
         source, target = self.rng.sample(range(4), 2)
-        super().post(source, target, self.fuzzer.invent(self.rng.choice(m.BETWEEN_NODES)))
+        super().post(source, target, self.fuzzer.generate(self.rng.choice(m.BETWEEN_NODES)))
 
     def deliver(self, source: int, target: int) -> Any:
         try:
@@ -142,7 +144,7 @@ class HostileNodes(Fuzzed):
         except m.MessageError:
             self.ended += 1
             self.cut(source, target)
-            self.mend(source, target)
+            self.reconnect(source, target)
         except InvariantViolation as violation:
             if not any(words in str(violation) for words in TWO_RECORDS):
                 raise
@@ -159,7 +161,7 @@ def test_no_request_of_a_client_harms_a_node_or_a_link_between_nodes(seed: int) 
     for key in "abcdef":
         call = world.put(key, b"afterwards", series=b"innocent")
         world.run(0.5)
-        assert call.kind is m.Applied, call.answer
+        assert call.kind is m.Applied, call.reply
         assert world.read(key) == b"afterwards"
 
 
@@ -169,6 +171,6 @@ def test_no_message_of_a_node_stops_another(seed: int) -> None:
     world = HostileNodes(seed)
     world.attack()
     assert world.ended, "else nothing was malformed"
-    calls = [world.ask(index, m.Status) for index in range(4)]
+    calls = [world.request(index, m.Status) for index in range(4)]
     world.run(1.0)
-    assert [call.answer.facts["state"] for call in calls] == ["serving"] * 4
+    assert [call.reply.stats["state"] for call in calls] == ["serving"] * 4

@@ -7,8 +7,8 @@ from collections.abc import Callable
 
 from unit.fakes import ManualClock
 
-from kvnode.cluster.generation import PERIOD_S, DirectoryAge
-from kvnode.core.model.record import EMPTY_IMAGE
+from kvnode.cluster.generation import PERIOD_S, DirectoryGeneration
+from kvnode.core.model.record import EMPTY_KEY_STATE
 from kvnode.storage.memory import MemoryDisk, MemoryEngine
 
 
@@ -24,7 +24,7 @@ class House:
     def start(self) -> None:
         self.soon.clear()
         self.engine = MemoryEngine(self.soon.append, print, self.disk)
-        self.age = DirectoryAge(self.engine, self.clock)
+        self.age = DirectoryGeneration(self.engine, self.clock)
         self.told: list[int] = []
         self.age.on_raised = self.told.append
 
@@ -35,11 +35,11 @@ class House:
     def put(self, key: bytes = b"\0\0s\0k") -> None:
         if not self.age.is_noted:
             self.age.note()
-        self.engine.put(key, EMPTY_IMAGE, sync=True, then=None)
+        self.engine.put(key, EMPTY_KEY_STATE, sync=True, callback=None)
 
     def pass_s(self, elapsed_s: float) -> None:
         self.clock.now_s += elapsed_s
-        self.age.sweep(self.clock.now_s)
+        self.age.tick(self.clock.now_s)
         self.turn()
 
 

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from unit.fakes import ManualClock
 
-from kvnode.cluster.generation import DirectoryAge
+from kvnode.cluster.generation import DirectoryGeneration
 from kvnode.cluster.identity import Identities, ProcessIdentity
 from kvnode.cluster.view import View
 from kvnode.config import local
@@ -29,43 +29,43 @@ class House:
 
     def start(self, *, is_new: bool = False) -> None:
         self.engine = MemoryEngine(self.soon.append, print, self.disk)
-        self.age = DirectoryAge(self.engine, self.clock)
+        self.age = DirectoryGeneration(self.engine, self.clock)
         self.members = Identities(self.config, View(self.config, 0), self.own, self.engine, self.age, is_new=is_new)
 
     def turn(self) -> None:
         while self.soon:
             self.soon.popleft()()
 
-    def facts(self, name: str = "n2", **changes: Any) -> dict[str, Any]:
+    def stats(self, name: str = "n2", **changes: Any) -> dict[str, Any]:
         own, view = ProcessIdentity(name, 200, 5, 9), View(self.config, 0)
-        return Identities(self.config, view, own, self.engine, self.age, is_new=False).facts() | changes
+        return Identities(self.config, view, own, self.engine, self.age, is_new=False).stats() | changes
 
-    def bound(self, facts: dict[str, Any]) -> list[str]:
+    def bound(self, stats: dict[str, Any]) -> list[str]:
         told: list[str] = []
-        self.members.bind(facts, lambda: told.append("bound"))
+        self.members.bind(stats, lambda: told.append("bound"))
         return told
 
 
 def test_a_second_meeting_waits_for_the_disk_of_the_first() -> None:
     """R1: both handshakes of a pair may be under way; neither WELCOME leaves before the binding is on disk."""
     house = House()
-    facts = house.facts()
-    assert house.members.judge(facts) is None
-    first, second = house.bound(facts), house.bound(facts)
+    stats = house.stats()
+    assert house.members.check_handshake(stats) is None
+    first, second = house.bound(stats), house.bound(stats)
     assert (first, second) == ([], [])
     house.turn()
     assert (first, second) == (["bound"], ["bound"])
-    assert house.bound(facts) == ["bound"]
+    assert house.bound(stats) == ["bound"]
 
 
 def test_bindings_survive_a_restart() -> None:
     house = House()
-    house.bound(house.facts())
+    house.bound(house.stats())
     house.turn()
     house.engine.crash()
     house.start()
-    assert house.members.judge(house.facts(node_id=201)) is not None
-    assert house.bound(house.facts()) == ["bound"]
+    assert house.members.check_handshake(house.stats(node_id=201)) is not None
+    assert house.bound(house.stats()) == ["bound"]
 
 
 @pytest.mark.parametrize(
@@ -83,9 +83,9 @@ def test_bindings_survive_a_restart() -> None:
 )
 def test_only_a_later_incarnation_of_the_same_directory_may_return(changes: dict[str, int], is_refused: bool) -> None:
     house = House()
-    house.bound(house.facts())
+    house.bound(house.stats())
     house.turn()
-    refusal = house.members.judge(house.facts(**changes))
+    refusal = house.members.check_handshake(house.stats(**changes))
     assert (refusal is not None) is is_refused
     if refusal is not None:
         has_new_id = "node_id" in changes
@@ -116,12 +116,12 @@ def test_a_directory_that_is_younger_than_what_was_heard_of_it_is_refused(
 ) -> None:
     """R1, R44: a backup of the present incarnation, or a machine that went back to a snapshot of itself."""
     house = House()
-    house.bound(house.facts())
-    house.members.on_aged("n2", 9, 8)
-    house.members.sweep(0.0)
+    house.bound(house.stats())
+    house.members.on_generation("n2", 9, 8)
+    house.members.tick(0.0)
     house.turn()
     for _ in range(2):
-        refusal = house.members.judge(house.facts(**changes))
+        refusal = house.members.check_handshake(house.stats(**changes))
         assert (refusal is not None) is is_refused
         if refusal is not None:
             assert refusal[0] == "identity"
@@ -134,13 +134,13 @@ def test_the_ages_of_all_nodes_are_written_down_together() -> None:
     """A sync for each would be as many in a second as there are pairs of nodes."""
     house = House(33)
     for number in range(2, 34):
-        house.bound(house.facts(f"n{number}"))
+        house.bound(house.stats(f"n{number}"))
     house.turn()
     syncs = house.engine.syncs
     for age, now_s in ((1, 0.0), (2, 0.1), (3, 0.2), (4, 0.3)):
         for number in range(2, 34):
-            house.members.on_aged(f"n{number}", 9, age)
-        house.members.sweep(now_s)
+            house.members.on_generation(f"n{number}", 9, age)
+        house.members.tick(now_s)
         house.turn()
     assert house.engine.syncs == syncs + 2
 
@@ -148,25 +148,25 @@ def test_the_ages_of_all_nodes_are_written_down_together() -> None:
 def test_an_answer_that_was_overtaken_by_a_later_age_of_the_same_process_is_not_refused() -> None:
     """Its WELCOME and what it tells come over two links."""
     house = House()
-    house.bound(house.facts())
-    house.members.on_aged("n2", 9, 8)
-    assert house.members.judge(house.facts(age=7), "n2") is None
-    assert house.members.judge(house.facts(age=7, found=0, **NEXT), "n2") is not None
+    house.bound(house.stats())
+    house.members.on_generation("n2", 9, 8)
+    assert house.members.check_handshake(house.stats(age=7), "n2") is None
+    assert house.members.check_handshake(house.stats(age=7, found=0, **NEXT), "n2") is not None
 
 
 def test_what_an_earlier_process_told_late_is_not_held_against_the_present_one() -> None:
     house = House()
-    house.bound(house.facts())
-    house.bound(house.facts(found=4, **NEXT))
-    house.members.on_aged("n2", 9, 8)
-    assert house.members.judge(house.facts(found=4, age=4, **NEXT)) is None
+    house.bound(house.stats())
+    house.bound(house.stats(found=4, **NEXT))
+    house.members.on_generation("n2", 9, 8)
+    assert house.members.check_handshake(house.stats(found=4, age=4, **NEXT)) is None
 
 
 def test_a_directory_that_was_never_heard_of_may_have_any_age() -> None:
     """Also at a node that has lost what it remembered, or was put back itself."""
     house = House()
-    house.members.on_aged("n2", 9, 8)
-    assert house.members.judge(house.facts(found=0, age=0)) is None
+    house.members.on_generation("n2", 9, 8)
+    assert house.members.check_handshake(house.stats(found=0, age=0)) is None
 
 
 @pytest.mark.parametrize(
@@ -179,7 +179,7 @@ def test_a_directory_that_was_never_heard_of_may_have_any_age() -> None:
 )
 def test_strangers_are_refused_and_bind_nothing(changes: dict[str, Any], expected: str) -> None:
     house = House()
-    refusal = house.members.judge(house.facts(**changes))
+    refusal = house.members.check_handshake(house.stats(**changes))
     assert refusal is not None
     assert refusal[0] == "cluster"
     assert expected in refusal[1]
@@ -188,19 +188,19 @@ def test_strangers_are_refused_and_bind_nothing(changes: dict[str, Any], expecte
 def test_who_is_no_member_is_turned_away_for_now_and_remembered() -> None:
     """R44: somebody may let it in."""
     house = House()
-    refusal = house.members.judge(house.facts("n2") | {"name": "n9", "node_id": 900})
+    refusal = house.members.check_handshake(house.stats("n2") | {"name": "n9", "node_id": 900})
     assert refusal is not None
     assert refusal[0] == "candidate"
     assert "`kvnode join n9`" in refusal[1]
-    assert [who.node.node_id for who, _ in house.members.waiting()] == [900]
-    house.members.sweep(100.0)
-    assert not house.members.waiting(), "it has not asked for long"
+    assert [who.node.node_id for who, _ in house.members.candidates()] == [900]
+    house.members.tick(100.0)
+    assert not house.members.candidates(), "it has not asked for long"
 
 
 def test_the_answer_to_a_dial_must_come_from_the_node_that_was_dialled() -> None:
     house = House()
-    assert house.members.judge(house.facts("n2"), "n2") is None
-    assert house.members.judge(house.facts("n2"), "n3") is not None
+    assert house.members.check_handshake(house.stats("n2"), "n2") is None
+    assert house.members.check_handshake(house.stats("n2"), "n3") is not None
 
 
 @pytest.mark.parametrize(("nodes", "needed"), [(1, 0), (2, 1), (3, 2), (4, 2), (5, 3), (7, 4)])
@@ -226,16 +226,16 @@ def test_a_known_directory_serves_once_nobody_who_can_be_reached_has_refused_it(
 def test_a_known_directory_does_not_wait_for_ever_for_who_does_not_answer() -> None:
     members = House(3).members
     members.on_bound_by("n2")
-    members.wait_no_longer()
+    members.stop_waiting()
     assert members.may_serve
 
 
 def test_a_node_of_an_earlier_version_is_judged_by_what_it_compares_itself() -> None:
     """A cluster is upgraded node by node: such a node shows no digest of placements, and looks at "ring" only."""
     house = House()
-    before = {name: fact for name, fact in house.facts().items() if name != "placing"}
-    assert house.members.judge(before) is None
-    assert house.members.judge({**before, "ring": 1}) is not None
+    before = {name: fact for name, fact in house.stats().items() if name != "placing"}
+    assert house.members.check_handshake(before) is None
+    assert house.members.check_handshake({**before, "ring": 1}) is not None
 
 
 def test_a_directory_that_was_replaced_must_not_come_back_under_its_name() -> None:
@@ -243,9 +243,9 @@ def test_a_directory_that_was_replaced_must_not_come_back_under_its_name() -> No
     house = House()
     view = house.members._view
     view.adopt(view.membership._replace(number=3, former=(200,)))
-    house.bound(house.facts(node_id=201, epoch=3))
+    house.bound(house.stats(node_id=201, epoch=3))
     house.turn()
-    refusal = house.members.judge(house.facts())
+    refusal = house.members.check_handshake(house.stats())
     assert refusal is not None
     assert refusal[0] == "identity"
     assert refusal[1].startswith("n2 was replaced: ring 3 has another directory under its name")

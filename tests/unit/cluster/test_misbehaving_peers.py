@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 from msgspec.structs import replace
-from reaping import compares
-from schedule import apart, put, seen_by
+from reaping import start_anti_entropy
+from schedule import isolated, put, read_local
 from world import EPOCH, World, WorldLink
 
 from kvclient.wire import messages as m
@@ -64,7 +64,7 @@ def send(world: World, message: m.Message, *, target: int = 0, source: int = 1) 
 @pytest.mark.parametrize("key", NO_ROW_KEYS.values(), ids=NO_ROW_KEYS)
 def test_a_key_that_can_have_no_row_gets_none(key: bytes) -> None:
     world = World(3)
-    compares(world)
+    start_anti_entropy(world)
     before = set(world.hosts[0].engine.disk.rows)
     taken = {type(message) for message in about(key) if send(world, message)}
     assert taken <= {m.Records}, "its sender may have the ring of another configuration"
@@ -88,7 +88,7 @@ def test_a_part_of_the_wrong_size_reaches_no_row(short: bytes) -> None:
         m.Commit(EPOCH, key, *v, short),
         m.Commit(EPOCH, key, BALLOT, b"\1", b""),
         m.Commit(EPOCH, key, BALLOT, short, b""),
-        m.Handed(1, EPOCH, 0, short),
+        m.PartitionStreamed(1, EPOCH, 0, short),
         m.Hints(1, EPOCH, [key, *v, short, b""]),
         m.Records(1, EPOCH, [key, *v, short, b""]),
         m.Entry(1, EPOCH, key, b"\1"),
@@ -133,12 +133,12 @@ def test_a_malformed_answer_ends_its_link_and_no_node(short: bytes) -> None:
         m.TreeNodes(1, EPOCH, 3, 1000, 0, 6, 1, b"\0\0", bytes(4 * 64)),
         m.TreeNodes(1, EPOCH, 3, 5, -1, 6, 1, b"\0\0", bytes(4 * 64)),
         m.TreeRoots(1, EPOCH, (b"\3\0\0" + b"\1" * 8) * 70_000),
-        m.TreeList(1, EPOCH, 3, -1, 6, 1, 0, "", b"\0\0", b""),
+        m.TreeKeys(1, EPOCH, 3, -1, 6, 1, 0, "", b"\0\0", b""),
     ],
 )
 def test_questions_about_trees_that_cannot_be_harm_nobody(message: m.Message) -> None:
     world = World(3)
-    compares(world)
+    start_anti_entropy(world)
     send(world, message)
     world.run(5.0)
     put(world, b"v", 0)
@@ -149,21 +149,21 @@ def test_questions_about_trees_that_cannot_be_harm_nobody(message: m.Message) ->
 def test_a_malformed_answer_ends_a_comparison_and_not_all_of_them(answer: tuple[int, bytes], at: int) -> None:
     """Of one comparison the answer number `at` is malformed; the next comparison is as good as any."""
     world = World(3)
-    compares(world)
+    start_anti_entropy(world)
     for host in world.hosts:
         host.node.hints.is_on = False
-    with apart(world, 2):
+    with isolated(world, 2):
         put(world, b"v", 0)
     answers = 0
 
     def spoil(source: int, target: int, message: Any) -> bool:
         nonlocal answers
-        if type(message) is not m.TreeDiffer or target:
+        if type(message) is not m.TreeDiff or target:
             return True
         answers += 1
-        return answers <= at or send(world, m.TreeDiffer(message.number, *answer), source=source)
+        return answers <= at or send(world, m.TreeDiff(message.number, *answer), source=source)
 
-    anti_entropy = world.hosts[0].node.repair.comparison
+    anti_entropy = world.hosts[0].node.repair.anti_entropy
     world.on_post = spoil
     anti_entropy.repair("")
     world.run(10.0)
@@ -171,5 +171,5 @@ def test_a_malformed_answer_ends_a_comparison_and_not_all_of_them(answer: tuple[
     for _ in range(2):
         anti_entropy.repair("")
         world.run(10.0)
-    assert not anti_entropy.demand_facts()["running"]
-    assert seen_by(world, 2) == b"v"
+    assert not anti_entropy.repair_progress()["running"]
+    assert read_local(world, 2) == b"v"

@@ -8,7 +8,7 @@ from unit.fakes import ManualClock
 from world import World
 
 from kvclient.wire import messages as m
-from kvnode.cluster.generation import DirectoryAge
+from kvnode.cluster.generation import DirectoryGeneration
 from kvnode.cluster.peers import Peers
 from kvnode.cluster.view import View
 from kvnode.config import local
@@ -32,34 +32,34 @@ class Measured:
 
 def peers_of_one() -> Peers:
     clock, config = ManualClock(), local(3)
-    age = DirectoryAge(MemoryEngine(lambda then: None, print), clock)
+    age = DirectoryGeneration(MemoryEngine(lambda then: None, print), clock)
     return Peers(View(config, 0), config.limits, Statistics(clock), age, Measured())
 
 
 def test_a_node_that_is_far_busier_than_the_rest_is_noted_until_it_is_not() -> None:
     one = peers_of_one()
-    one.on_pulse(1, 1, QUIET)
-    one.on_pulse(2, 1, LATE)
+    one.on_heartbeat_reply(1, 1, QUIET)
+    one.on_heartbeat_reply(2, 1, LATE)
     assert one.busy == 0b100
-    one.on_pulse(2, 1, QUIET)
+    one.on_heartbeat_reply(2, 1, QUIET)
     assert one.busy == 0
 
 
 def test_what_a_node_told_does_not_outlive_its_link() -> None:
     one = peers_of_one()
-    one.on_pulse(1, 1, QUIET)
-    one.on_pulse(2, 1, LATE)
+    one.on_heartbeat_reply(1, 1, QUIET)
+    one.on_heartbeat_reply(2, 1, LATE)
     one.on_lost(2)
     assert one.busy == 0
-    one.on_pulse(1, 1, QUIET)
+    one.on_heartbeat_reply(1, 1, QUIET)
     assert one.busy == 0
 
 
 @pytest.mark.parametrize("load", [Load(-1, 50_000, 0), Load(0, -1, 0), Load(0, 1 << 62, 0)])
 def test_an_impossible_load_is_not_believed(load: Load) -> None:
     one = peers_of_one()
-    one.on_pulse(1, 1, QUIET)
-    one.on_pulse(2, 1, load)
+    one.on_heartbeat_reply(1, 1, QUIET)
+    one.on_heartbeat_reply(2, 1, load)
     assert one.busy == 0
 
 
@@ -68,20 +68,20 @@ def test_the_loop_counts_as_late_by_how_late_sweeps_are_but_a_pause_is_no_load()
     now_s = 0.0
     for _ in range(200):
         now_s += 0.05 + 0.02
-        one.sweep(now_s)
+        one.tick(now_s)
     assert one.load().loop_us == pytest.approx(20_000, rel=0.01)
     now_s += 3600.0
-    one.sweep(now_s)
+    one.tick(now_s)
     assert one.load().loop_us < 100_000
 
 
 def test_status_shows_what_is_known_of_every_other_node() -> None:
     one = peers_of_one()
-    one.detector.heard(1, 10.0)
-    one.on_pulse(1, 1, Load(7, 1500, 2250))
-    facts = one.facts(11.0)
-    assert facts["peers"] == {"n2": "down", "n3": "down"}
-    assert facts["links"]["n2"] == {
+    one.detector.record_heartbeat(1, 10.0)
+    one.on_heartbeat_reply(1, 1, Load(7, 1500, 2250))
+    stats = one.stats(11.0)
+    assert stats["peers"] == {"n2": "down", "n3": "down"}
+    assert stats["links"]["n2"] == {
         "state": "down",
         "phi": 0.3,
         "rtt_ms": 0.457,
@@ -91,7 +91,7 @@ def test_status_shows_what_is_known_of_every_other_node() -> None:
         "load": {"in_flight": 7, "loop_ms": 1.5, "commit_ms": 2.2},
         "busy": False,
     }
-    assert facts["links"]["n3"] == {
+    assert stats["links"]["n3"] == {
         "state": "down",
         "phi": 0.0,
         "rtt_ms": None,
@@ -101,7 +101,7 @@ def test_status_shows_what_is_known_of_every_other_node() -> None:
         "load": None,
         "busy": False,
     }
-    assert facts["load"] == {"in_flight": 0, "loop_ms": 0.0, "commit_ms": 0.0}
+    assert stats["load"] == {"in_flight": 0, "loop_ms": 0.0, "commit_ms": 0.0}
 
 
 def asked_by(world: World, home: int) -> list[int]:

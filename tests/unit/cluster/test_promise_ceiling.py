@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from schedule import put, settle, trio
 
-from kvnode.core.model.hlc import stamp_ms
+from kvnode.core.model.hlc import timestamp_to_ms
 from kvnode.core.model.version import ballot_greatest_at
 
 
@@ -68,4 +68,4 @@ def test_a_clock_that_is_far_ahead_raises_no_ceiling_by_what_others_ask() -> Non
     put(world, b"v", a)
     settle(world)
     ceiling = world.hosts[b].node.ceiling.durable
-    assert 0 < stamp_ms(ceiling) - world.now_ms() < 1000
+    assert 0 < timestamp_to_ms(ceiling) - world.now_ms() < 1000

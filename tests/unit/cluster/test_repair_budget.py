@@ -12,7 +12,7 @@ from kvnode.metrics import Statistics
 def _answer(statistics: Statistics, clock: ManualClock, count: int, latency_s: float) -> None:
     for _ in range(count):
         statistics.in_flight += 1
-        statistics.on_answer("strong put", clock.now_s - latency_s)
+        statistics.on_reply("strong put", clock.now_s - latency_s)
 
 
 def test_recent_latencies_are_those_since_the_last_look() -> None:
@@ -40,9 +40,9 @@ def test_repair_slows_while_clients_wait_longer_and_recovers() -> None:
         clock.now_s += 0.5
         assert pace.take(100)
         _answer(statistics, clock, 800, latency_s)
-        pace.sweep(clock.now_s)
-        assert pace.facts()["allowed"] == expected
-    assert pace.facts()["operations_per_s"] == 2
+        pace.tick(clock.now_s)
+        assert pace.stats()["allowed"] == expected
+    assert pace.stats()["operations_per_s"] == 2
     pace.charge(10**9)
     assert not pace.take(1)
     assert pace.wait_s() > 1
@@ -56,13 +56,13 @@ def test_few_clients_are_observed_for_longer_and_many_sooner() -> None:
     for answered, seconds, expected in ((800, 0.25, 0.5), (80, 0.25, 0.5), (80, 0.25, 0.25), (8, 0.5, 0.25)):
         clock.now_s += seconds
         assert pace.take(100)
-        pace.budget.level_ms = 5.0
+        pace.budget.baseline_ms = 5.0
         _answer(statistics, clock, answered, 0.05)
-        pace.sweep(clock.now_s)
-        assert pace.facts()["allowed"] == expected
+        pace.tick(clock.now_s)
+        assert pace.stats()["allowed"] == expected
     clock.now_s += 0.5
-    pace.sweep(clock.now_s)
-    assert pace.facts()["allowed"] > 0.25, "nobody is there to be hurt"
+    pace.tick(clock.now_s)
+    assert pace.stats()["allowed"] > 0.25, "nobody is there to be hurt"
 
 
 def test_what_can_wait_is_slow_while_hints_come_in() -> None:
@@ -71,7 +71,7 @@ def test_what_can_wait_is_slow_while_hints_come_in() -> None:
     assert pace.slowness == 1.0
     pace.charge(100)
     assert pace.slowness == 1.0, "that was no hint"
-    assert pace.take_in(100, 1) == 0.0
+    assert pace.charge_incoming(100, 1) == 0.0
     assert pace.slowness == 8.0
     pace.budget.share = 0.5
     assert pace.slowness == 16.0

@@ -6,11 +6,11 @@ import logging
 
 import pytest
 
-from kvnode.cluster.unreachable_log import FIRST_S, PAUSE_S_MAX, Absence, Absences
+from kvnode.cluster.unreachable_log import FIRST_S, PAUSE_S_MAX, Unreachable, UnreachableLog
 from kvnode.cluster.view import View
 from kvnode.config import local
 
-REFUSED: Absence = "db1:7401", 100.0, "connection refused"
+REFUSED: Unreachable = "db1:7401", 100.0, "connection refused"
 
 
 @pytest.fixture(autouse=True)
@@ -18,10 +18,10 @@ def everything(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO)
 
 
-def sweep(away: dict[int, Absence], *, until_s: int, begin_s: int = 100, serves: bool = False) -> None:
-    absences = Absences(View(local(3), 1), away.get)
+def sweep(away: dict[int, Unreachable], *, until_s: int, begin_s: int = 100, serves: bool = False) -> None:
+    absences = UnreachableLog(View(local(3), 1), away.get)
     for now_s in range(begin_s, until_s):
-        absences.sweep(float(now_s), serves=serves)
+        absences.tick(float(now_s), serves=serves)
 
 
 def test_a_node_that_waits_says_for_whom_and_why(caplog: pytest.LogCaptureFixture) -> None:
@@ -39,7 +39,7 @@ def test_a_node_that_serves_says_whom_it_cannot_reach(caplog: pytest.LogCaptureF
 
 
 def test_of_many_nodes_some_are_named_and_the_others_counted(caplog: pytest.LogCaptureFixture) -> None:
-    Absences(View(local(33), 0), lambda _: REFUSED).sweep(110.0, serves=True)
+    UnreachableLog(View(local(33), 0), lambda _: REFUSED).tick(110.0, serves=True)
     (said,) = caplog.messages
     assert said.count("connection refused") == 8
     assert said.endswith("; and 24 more")

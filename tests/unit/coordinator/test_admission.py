@@ -28,7 +28,7 @@ def refused(call: Call, world: World, sent: list[int]) -> None:
     world.run()
     assert (call.code, call.outcome) == ("invalid-request", "not applied")
     assert sent == []
-    assert call.answer.text, "an error says what was wrong"
+    assert call.reply.text, "an error says what was wrong"
     for index in range(3):
         assert not world.hosts[index].engine.load(world.row_key("k"))
         assert world.hosts[index].node.statistics.in_flight == 0
@@ -56,10 +56,10 @@ def test_a_bad_name_is_refused(kind: str, name: bytes) -> None:
         "get": (m.Get, name, 1, 1, 1000, 0),
         "put": (m.Mutate, name, SERIES, 1, 1, 0, now, now + 1000, m.PUT, 0, "", b"\0v", 0, 0),
         "write": (m.Write, name, 1, 1000, b"\0v", 0, b"", b""),
-        "stamp": (m.Stamp, name, 1000, b""),
+        "stamp": (m.GetTimestamp, name, 1000, b""),
         "explain": (m.Explain, name),
     }[kind]
-    call = world.ask(0, *request)
+    call = world.request(0, *request)
     world.run()
     assert (call.code, call.outcome) == ("invalid-request", "not applied")
     assert sent == []
@@ -71,11 +71,11 @@ def test_a_bad_name_is_refused(kind: str, name: bytes) -> None:
 )
 def test_a_get_out_of_bounds_is_refused(strong: int, r: int, timeout_ms: int) -> None:
     world, sent = spied()
-    refused(world.ask(world.owners("k")[0], m.Get, NAME, strong, r, timeout_ms, 0), world, sent)
+    refused(world.request(world.owners("k")[0], m.Get, NAME, strong, r, timeout_ms, 0), world, sent)
 
 
 GOOD: dict[str, Any] = {
-    "series": SERIES, "sequence": 5, "attempt": 1, "first_open": 0, "issued": 0, "deadline": 1000, "action": m.PUT,
+    "series": SERIES, "sequence": 5, "attempt": 1, "first_incomplete": 0, "issued": 0, "deadline": 1000, "action": m.PUT,
     "check": 0, "etag": "", "content": b"\0v", "ttl": 0, "w": 0,
 }  # fmt: skip
 
@@ -85,7 +85,7 @@ def mutated(world: World, **fields: Any) -> Call:
     mutation = GOOD | fields
     mutation["issued"] += world.now_ms()
     mutation["deadline"] += mutation["issued"]
-    return world.ask(world.owners("k")[0], m.Mutate, NAME, *mutation.values())
+    return world.request(world.owners("k")[0], m.Mutate, NAME, *mutation.values())
 
 
 @pytest.mark.parametrize(
@@ -93,7 +93,7 @@ def mutated(world: World, **fields: Any) -> Call:
     [
         *[("series", b""), ("series", b"1234567"), ("series", b"123456789")],
         *[("sequence", 0), ("sequence", -1), ("sequence", 1 << 63)],
-        *[("attempt", 0), ("attempt", -1), ("first_open", -1), ("first_open", 6)],
+        *[("attempt", 0), ("attempt", -1), ("first_incomplete", -1), ("first_incomplete", 6)],
         *[
             ("deadline", 0),
             ("deadline", -1),
@@ -172,7 +172,9 @@ def test_an_eventual_write_out_of_bounds_is_refused(
     w: int, timeout_ms: int, content: bytes, ttl_ms: int, token: bytes, stamp: bytes
 ) -> None:
     world, sent = spied()
-    refused(world.ask(world.owners("k")[0], m.Write, NAME, w, timeout_ms, content, ttl_ms, token, stamp), world, sent)
+    refused(
+        world.request(world.owners("k")[0], m.Write, NAME, w, timeout_ms, content, ttl_ms, token, stamp), world, sent
+    )
 
 
 @pytest.mark.parametrize(
@@ -180,7 +182,7 @@ def test_an_eventual_write_out_of_bounds_is_refused(
 )
 def test_a_scan_out_of_bounds_is_refused(prefix: str, partitions: list[int], limit: int) -> None:
     world, sent = spied()
-    refused(world.ask(0, m.Scan, "default", prefix, partitions, "", limit, 1), world, sent)
+    refused(world.request(0, m.Scan, "default", prefix, partitions, "", limit, 1), world, sent)
 
 
 # -- forwarding
@@ -200,10 +202,15 @@ def test_any_node_takes_any_request_one_hop_away() -> None:
     settle(world)
     written = world.write("k", b"w", outside)
     weak = world.get("k", outside, strong=False)
-    explained = world.ask(outside, m.Explain, NAME)
-    stamp = world.ask(outside, m.Stamp, NAME, 1000, b"")
+    explained = world.request(outside, m.Explain, NAME)
+    stamp = world.request(outside, m.GetTimestamp, NAME, 1000, b"")
     world.run()
-    assert [call.kind for call in (written, weak, explained, stamp)] == [m.Applied, m.Item, m.Result, m.Stamped]
+    assert [call.kind for call in (written, weak, explained, stamp)] == [
+        m.Applied,
+        m.ItemReply,
+        m.Result,
+        m.TimestampReply,
+    ]
     assert world.hosts[outside].engine.load(world.row_key("k")) is None
     assert owners
 
@@ -227,7 +234,7 @@ def test_no_owner_that_is_up_is_refused_at_once() -> None:
 @pytest.mark.parametrize("kind", ["put", "write", "get"])
 def test_a_link_lost_after_forwarding_is_unknown_for_what_has_effects(kind: str) -> None:
     world, outside, owners = outsider()
-    catch(world, m.Forwarded)
+    catch(world, m.ForwardReply)
     ask = {"put": lambda: world.put("k", b"v", outside), "write": lambda: world.write("k", b"v", outside)}
     call = ask.get(kind, lambda: world.get("k", outside))()
     world.run()
@@ -266,11 +273,11 @@ def test_a_newcomer_forwards_to_old_owners_only_however_they_are(are_cut_off: bo
 def test_a_request_is_forwarded_once_only() -> None:
     world, outside, _ = outsider()
     other = next(index for index in range(5) if index not in (*world.owners("k"), outside))
-    answers = watch(world, m.Forwarded)
+    answers = watch(world, m.ForwardReply)
     world.post(other, outside, m.Forward(9, m.Get(1, NAME, 1, 1, 1000, 0)))
     world.run()
     [(_, _, forwarded)] = answers
-    assert (forwarded.number, forwarded.answer.code) == (9, "not-connected")
+    assert (forwarded.number, forwarded.reply.code) == (9, "not-connected")
 
 
 # -- bounds and states
@@ -283,13 +290,13 @@ def test_a_full_node_refuses_at_once() -> None:
     open_ = [world.put("k", b"v", a) for _ in range(16)]
     refused_ = world.put("k", b"v", a)
     assert (refused_.code, refused_.outcome) == ("overloaded", "not applied")
-    assert all(call.answer is None for call in open_)
+    assert all(call.reply is None for call in open_)
 
 
 def test_a_node_that_does_not_serve_says_so() -> None:
     world, a, _, _ = trio()
     world.hosts[a].node.admission.is_serving = False
-    for call in (world.put("k", b"v", a), world.get("k", a), world.write("k", b"v", a), world.ask(a, m.Status)):
+    for call in (world.put("k", b"v", a), world.get("k", a), world.write("k", b"v", a), world.request(a, m.Status)):
         assert (call.code, call.outcome) == ("not-connected", "not applied")
     world.hosts[a].node.admission.is_serving = True
     assert put(world, b"v", a).kind is m.Applied
@@ -333,7 +340,7 @@ def test_large_values_in_flight_are_bounded_by_their_bytes() -> None:
     world = World(3, limits=Limits(outbox_bytes_max=1 << 20))
     a = world.owners("k")[0]
     calls = [world.put(f"k{number}", b"v" * 100_000, a) for number in range(8)]
-    assert {call.code for call in calls if call.answer} == {"overloaded"}
+    assert {call.code for call in calls if call.reply} == {"overloaded"}
     world.run()
     outcomes = [call.kind for call in calls]
     assert 0 < outcomes.count(m.Applied) < 8

@@ -10,7 +10,7 @@ from world import Call, World
 
 from kvclient.wire import messages as m
 from kvclient.wire.integers import INTEGER_MIN, operand_pack
-from kvnode.core.acl import User, user_of
+from kvnode.core.acl import User, make_user
 
 NAME = b"orders\0eu-1"
 REQUESTS = [
@@ -21,23 +21,23 @@ REQUESTS = [
     m.Mutate(1, NAME, b"session1", 1, 1, 1, 1, 5001, m.PUT, 0, "", b"\0x", 0, 0),
     m.Mutate(1, NAME, b"session1", 1, 1, 1, 1, 5001, m.ADD, 0, "", bytes(17), 0, 0),
     m.Write(1, NAME, 1, 5000, b"\0x", 0, b"", b""),
-    m.Stamp(1, NAME, 5000, b""),
+    m.GetTimestamp(1, NAME, 5000, b""),
     m.Merge(1, NAME, 1, 5000, m.ADD, b"x", 0, b""),
     m.Scan(1, "orders", "", [0], "", 10, 0),
     m.Scan(1, "", "", [0], "", 10, 0),
-    m.Compare(1, 1, ""),
-    m.Change(1, "leave", "n1", "", 0, b""),
+    m.AntiEntropyRequest(1, 1, ""),
+    m.ChangeMembership(1, "leave", "n1", "", 0, b""),
     m.Status(1),
 ]
-WRITES = {m.Mutate, m.Write, m.Stamp, m.Merge}
-ADMINS = {m.Compare, m.Change}
+WRITES = {m.Mutate, m.Write, m.GetTimestamp, m.Merge}
+ADMINS = {m.AntiEntropyRequest, m.ChangeMembership}
 
 
 def asked(world: World, user: User | None, request: Any) -> str:
     """Return the code of the refusal of a request, or ""."""
     call = Call(1, user=user)
     world.hosts[0].node.on_batch(call, [request])
-    return call.code if call.answer else ""
+    return call.code if call.reply else ""
 
 
 def test_no_kind_is_forgotten() -> None:
@@ -47,11 +47,11 @@ def test_no_kind_is_forgotten() -> None:
 @pytest.mark.parametrize("request_", REQUESTS, ids=lambda request: type(request).__name__)
 def test_who_has_no_rule_gets_nothing_but_the_status(request_: Any) -> None:
     world = World()
-    assert (asked(world, user_of("nobody", []), request_) == m.DENIED) == (type(request_) is not m.Status)
-    reader = user_of("reader", [("read", "orders", "")])
+    assert (asked(world, make_user("nobody", []), request_) == m.DENIED) == (type(request_) is not m.Status)
+    reader = make_user("reader", [("read", "orders", "")])
     is_more = type(request_) in WRITES | ADMINS or (type(request_) is m.Scan and not request_.store)
     assert (asked(world, reader, request_) == m.DENIED) == is_more
-    for everybody in (user_of("admin", [("admin", "", "")]), None):
+    for everybody in (make_user("admin", [("admin", "", "")]), None):
         assert asked(world, everybody, request_) != m.DENIED
 
 
@@ -74,32 +74,32 @@ def atomic(*parts: tuple[bytes, int]) -> m.Mutate:
     ],
 )
 def test_of_a_transaction_each_key_needs_a_permission(parts: tuple[tuple[bytes, int], ...], may: bool) -> None:
-    user = user_of("shop", [("write", "orders", "eu-"), ("read", "users", "")])
+    user = make_user("shop", [("write", "orders", "eu-"), ("read", "users", "")])
     assert (asked(World(), user, atomic(*parts)) != m.DENIED) == may
 
 
 @pytest.mark.parametrize("content", [b"", b"\xc1", b"\x90", b"\x92\x00\x90", msgpack.packb([0, [[5, 1, b"\x90"]]])])
 def test_a_transaction_that_cannot_be_read_is_refused(content: bytes) -> None:
     mutate = m.Mutate(1, NAME, b"session1", 1, 1, 1, 1, 5001, m.ATOMIC, 0, "", content, 0, 0)
-    assert asked(World(), user_of("writer", [("write", "orders", "")]), mutate) == m.DENIED
+    assert asked(World(), make_user("writer", [("write", "orders", "")]), mutate) == m.DENIED
 
 
 def test_an_action_that_nobody_has_thought_of_needs_an_admin() -> None:
     """It may name more keys than the one that is looked at."""
     mutate = m.Mutate(1, NAME, b"session1", 1, 1, 1, 1, 5001, 99, 0, "", b"", 0, 0)
-    assert asked(World(), user_of("writer", [("write", "orders", "")]), mutate) == m.DENIED
-    assert asked(World(), user_of("admin", [("admin", "", "")]), mutate) == "invalid-request"
+    assert asked(World(), make_user("writer", [("write", "orders", "")]), mutate) == m.DENIED
+    assert asked(World(), make_user("admin", [("admin", "", "")]), mutate) == "invalid-request"
 
 
 def test_a_refusal_says_nothing_of_earlier_attempts() -> None:
     """R21: they may have come before the rule was taken away."""
     world = World()
     for attempt in (1, 2):
-        call = Call(1, user=user_of("nobody", []))
+        call = Call(1, user=make_user("nobody", []))
         mutate = m.Mutate(1, NAME, b"session1", 1, attempt, 1, 1, 5001, m.PUT, 0, "", b"\0x", 0, 0)
         world.hosts[0].node.on_batch(call, [mutate])
         assert call.refusal == ("denied", "not applied", int(attempt == 1))
-        assert call.answer.text == 'user "nobody" may not write "eu-1" of store "orders"'
+        assert call.reply.text == 'user "nobody" may not write "eu-1" of store "orders"'
 
 
 @pytest.mark.parametrize(("amount", "ttl_ms", "may"), [(1, 0, True), (-1, 0, False), (2**62, 0, False), (1, 5, False)])
@@ -107,7 +107,7 @@ def test_who_may_lock_takes_the_next_token_and_cannot_spoil_the_counter(amount: 
     """R81: the locks of other users count there too."""
     operand = operand_pack(amount, INTEGER_MIN)
     add = m.Mutate(1, b"orders\0lock-tokens", b"session1", 1, 1, 1, 1, 5001, m.ADD, 0, "", operand, ttl_ms, 0)
-    assert (asked(World(), user_of("shop", [("write", "orders", "eu-")]), add) != m.DENIED) == may
+    assert (asked(World(), make_user("shop", [("write", "orders", "eu-")]), add) != m.DENIED) == may
 
 
 def test_the_audit_log_says_what_was_asked_of_the_cluster_but_not_what_was_only_tried(
@@ -116,9 +116,9 @@ def test_the_audit_log_says_what_was_asked_of_the_cluster_but_not_what_was_only_
     """S12"""
     caplog.set_level("INFO", "kvnode.audit")
     for request in (
-        m.Compare(1, 1, "orders"),
-        *(m.Change(1, "leave", "n9", "", how, b"") for how in (m.CHANGE_TRY, 0)),
+        m.AntiEntropyRequest(1, 1, "orders"),
+        *(m.ChangeMembership(1, "leave", "n9", "", how, b"") for how in (m.CHANGE_DRY_RUN, 0)),
     ):
-        asked(World(), user_of("admin", [("admin", "", "")]), request)
+        asked(World(), make_user("admin", [("admin", "", "")]), request)
     repair, change = (record.audit for record in caplog.records if hasattr(record, "audit"))
     assert (repair["store"], change["what"], change["of"]) == ("orders", "leave", "n9")

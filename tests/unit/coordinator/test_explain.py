@@ -6,7 +6,7 @@ from copy import copy
 from typing import Any
 
 import pytest
-from schedule import apart, catch, propose_and_die, put, settle, trio
+from schedule import catch, isolated, propose_and_die, put, settle, trio
 from world import Call, World, name_of
 
 from kvclient.wire import messages as m
@@ -14,7 +14,7 @@ from kvclient.wire.values import body_content
 from kvnode.cluster.generation import PERIOD_S
 from kvnode.config import StoreConfig
 from kvnode.coordinator import scan
-from kvnode.coordinator.strong.recovery import PATIENCE_S
+from kvnode.coordinator.strong.recovery import STARTUP_GRACE_S
 
 KEYS = ["", "a", "a/1", "a/2", "ab", "b", "é", "éa", "ê", "z", "\U0001f600", "\U0001f600x"]
 
@@ -24,7 +24,7 @@ def scanned(world: World, prefix: str = "", *, at: int = 0, after: str = "", lim
     keys: list[str] = []
     while True:
         page = page_of(world, prefix, at=at, after=after, limit=limit)
-        rows, more = page.answer.rows, page.answer.more
+        rows, more = page.reply.rows, page.reply.more
         assert len(rows) <= limit
         keys += [key for key, _ in rows]
         if not more:
@@ -35,7 +35,7 @@ def scanned(world: World, prefix: str = "", *, at: int = 0, after: str = "", lim
 def page_of(
     world: World, prefix: str = "", *, at: int = 0, after: str = "", limit: int = 1000, values: int = 1
 ) -> Call:
-    call = world.ask(at, m.Scan, "default", prefix, list(range(16)), after, limit, values)
+    call = world.request(at, m.Scan, "default", prefix, list(range(16)), after, limit, values)
     world.run()
     assert call.kind is m.Page
     return call
@@ -67,8 +67,8 @@ def test_a_scan_goes_on_after_a_key_that_need_not_exist() -> None:
 
 def test_a_scan_shows_values_only_if_asked() -> None:
     world = filled()
-    assert all(body_content(body) for _, body in page_of(world).answer.rows)  # type: ignore[index]
-    assert not any(body for _, body in page_of(world, values=0).answer.rows)  # type: ignore[index]
+    assert all(body_content(body) for _, body in page_of(world).reply.rows)  # type: ignore[index]
+    assert not any(body for _, body in page_of(world, values=0).reply.rows)  # type: ignore[index]
 
 
 def test_a_scan_keeps_to_its_store() -> None:
@@ -76,7 +76,7 @@ def test_a_scan_keeps_to_its_store() -> None:
     for store in ("default", "defaul", "default2"):
         now = world.now_ms()
         name = f"{store}\0k-{store}".encode()
-        world.ask(0, m.Mutate, name, b"session1", 1, 1, 0, now, now + 1000, m.PUT, 0, "", b"\0v", 0, 0)
+        world.request(0, m.Mutate, name, b"session1", 1, 1, 0, now, now + 1000, m.PUT, 0, "", b"\0v", 0, 0)
         world.run()
     assert scanned(world) == ["k-default"]
 
@@ -98,7 +98,7 @@ def test_a_scan_shows_the_overlay_and_commits_that_no_row_has() -> None:
     world.write("e", b"eventual", 0, w=3)
     put(world, b"new", 0, "a")
     settle(world)
-    rows = dict(page_of(world, at=1).answer.rows)  # type: ignore[index]
+    rows = dict(page_of(world, at=1).reply.rows)  # type: ignore[index]
     assert body_content(rows["e"]) == b"\0eventual"
     assert body_content(rows["a"]) == b"\0new"
 
@@ -106,14 +106,14 @@ def test_a_scan_shows_the_overlay_and_commits_that_no_row_has() -> None:
 def test_a_scan_never_shows_an_undecided_proposal() -> None:
     world = filled()
     propose_and_die(world, 1, lambda: world.put("fresh", b"v", 1))
-    with apart(world, 1):
-        world.run(PATIENCE_S + 1.0)
+    with isolated(world, 1):
+        world.run(STARTUP_GRACE_S + 1.0)
         assert "fresh" not in scanned(world, at=1)
 
 
 def test_a_scan_shows_what_a_repair_brought() -> None:
     world, a, _, c = trio()
-    with apart(world, c):
+    with isolated(world, c):
         put(world, b"v", a)
         settle(world)
     assert scanned(world, at=c) == []
@@ -128,8 +128,8 @@ def test_a_page_of_large_values_ends_early_and_goes_on() -> None:
         put(world, bytes(300_000), 0, f"k{number}")
     settle(world)
     first = page_of(world)
-    assert len(first.answer.rows) < 8
-    assert first.answer.more == 1
+    assert len(first.reply.rows) < 8
+    assert first.reply.more == 1
     assert scanned(world) == [f"k{number}" for number in range(8)]
 
 
@@ -151,13 +151,13 @@ def test_a_scan_over_deleted_keys_ends_pages_with_how_far_it_has_come(
     after, found, pages, more = "", [], 0, m.MORE
     while more:
         options = m.SCAN_VALUES + understands_steps * m.SCAN_STEPS
-        answer = page_of(world, after=after, limit=4, values=options).answer
-        assert answer is not None
-        rows, more = answer.rows, answer.more
+        reply = page_of(world, after=after, limit=4, values=options).reply
+        assert reply is not None
+        rows, more = reply.rows, reply.more
         assert rows or not more
         pages, after = pages + 1, rows[-1][0] if rows else after
-        found += [key for key, _ in (rows[:-1] if more == m.MORE_BEHIND else rows)]
-        assert understands_steps or more != m.MORE_BEHIND
+        found += [key for key, _ in (rows[:-1] if more == m.MORE_AFTER_CURSOR else rows)]
+        assert understands_steps or more != m.MORE_AFTER_CURSOR
     assert found == keys[:3] + keys[35:]
     assert pages >= 8 if understands_steps else pages < 6
 
@@ -184,7 +184,7 @@ def test_costly_questions_are_answered_one_in_a_turn_and_clients_take_turns() ->
     node = world.hosts[0].node
     scan = m.Scan(0, "default", "", list(range(16)), "", 1000, 0)
     node.on_batch(greedy, [copy(scan) for _ in range(50)])
-    node.on_batch(modest, [m.Status(1), m.Get(2, name_of("k"), 0, 1, 1000, 0), m.Compare(3, 0, "")])
+    node.on_batch(modest, [m.Status(1), m.Get(2, name_of("k"), 0, 1, 1000, 0), m.AntiEntropyRequest(3, 0, "")])
     assert order == ["greedy", "modest"], "one question at once, and what is no costly question"
     assert greedy.requests == 49, "those that wait count as in flight"
     world.run()
@@ -199,26 +199,26 @@ def test_costly_questions_are_answered_one_in_a_turn_and_clients_take_turns() ->
 
 
 def explained(world: World, at: int = 0) -> dict[str, Any]:
-    call = world.ask(at, m.Explain, name_of("k"))
+    call = world.request(at, m.Explain, name_of("k"))
     world.run(1.2)
     assert call.kind is m.Result
-    facts: dict[str, Any] = call.answer.facts
-    return facts
+    stats: dict[str, Any] = call.reply.stats
+    return stats
 
 
 def test_an_explanation_shows_every_replica_and_whether_they_agree() -> None:
     world, a, _, _ = trio()
-    facts = explained(world)
-    assert (facts["key"], facts["store"], facts["agree"]) == ("k", "default", True)
-    assert "absent" in facts["strong_read"]
+    stats = explained(world)
+    assert (stats["key"], stats["store"], stats["agree"]) == ("k", "default", True)
+    assert "absent" in stats["strong_read"]
     put(world, b"v", a)
     settle(world)
-    facts = explained(world)
-    assert facts["agree"]
-    assert "at once" in facts["strong_read"]
-    assert [bool(replica["committed"]) for replica in facts["replicas"]] == [True] * 3
-    assert [replica["settled"] for replica in facts["replicas"]] == [False] * 3
-    assert not facts["strong_read"].endswith("deleted")
+    stats = explained(world)
+    assert stats["agree"]
+    assert "at once" in stats["strong_read"]
+    assert [bool(replica["committed"]) for replica in stats["replicas"]] == [True] * 3
+    assert [replica["settled"] for replica in stats["replicas"]] == [False] * 3
+    assert not stats["strong_read"].endswith("deleted")
     world.delete("k", a)
     settle(world)
     assert explained(world)["strong_read"].endswith(": deleted")
@@ -229,13 +229,13 @@ def test_an_explanation_names_who_does_not_answer() -> None:
     put(world, b"v", a)
     world.crash(b)
     catch(world, m.Read, target=c)
-    facts = explained(world, a)
+    stats = explained(world, a)
     names = [world.config.nodes[index].id for index in (a, b, c)]
-    by_name = {replica["node"]: replica for replica in facts["replicas"]}
+    by_name = {replica["node"]: replica for replica in stats["replicas"]}
     assert by_name[names[1]]["error"] == "not connected"
     assert by_name[names[2]]["error"] == "no answer in time"
-    assert (facts["agree"], facts["differ"]) == (False, False)
-    assert "too few" in facts["strong_read"]
+    assert (stats["agree"], stats["differ"]) == (False, False)
+    assert "too few" in stats["strong_read"]
 
 
 def test_an_explanation_tells_of_an_overlay_and_of_undecided_proposals() -> None:
@@ -244,9 +244,9 @@ def test_an_explanation_tells_of_an_overlay_and_of_undecided_proposals() -> None
     world.run()
     assert "written eventually" in explained(world)["strong_read"]
     propose_and_die(world, c, lambda: world.put("k", b"maybe", c))
-    facts = explained(world)
-    assert (facts["agree"], facts["differ"]) == (False, True)
-    assert sum(replica["accepted"] is not None for replica in facts["replicas"]) == 1
+    stats = explained(world)
+    assert (stats["agree"], stats["differ"]) == (False, True)
+    assert sum(replica["accepted"] is not None for replica in stats["replicas"]) == 1
 
 
 def test_an_explanation_tells_how_large_a_value_is_and_when_it_expires() -> None:
@@ -280,21 +280,21 @@ def test_status_counts_what_was_done() -> None:
     put(world, b"v", a)
     world.read("k", a)
     world.crash((a + 1) % 3)
-    call = world.ask(a, m.Status)
+    call = world.request(a, m.Status)
     world.run()
-    facts = call.answer.facts
-    assert facts["ops"]["strong put"] == 1
-    assert facts["ops"]["strong get"] == 1
-    assert sorted(facts["peers"].values()) == ["down", "up"]
-    assert facts["syncs"] > 0
-    assert facts["in_flight"] == 1  # this request
+    stats = call.reply.stats
+    assert stats["ops"]["strong put"] == 1
+    assert stats["ops"]["strong get"] == 1
+    assert sorted(stats["peers"].values()) == ["down", "up"]
+    assert stats["syncs"] > 0
+    assert stats["in_flight"] == 1  # this request
 
 
 def test_questions_for_the_status_are_no_operations() -> None:
     world = World(3)
     for _ in range(20):
-        call = world.ask(0, m.Status)
+        call = world.request(0, m.Status)
         world.run(1.0)
-    facts = call.answer.facts
-    assert (facts["ops"], facts["ops_per_s"]) == ({}, 0.0)
+    stats = call.reply.stats
+    assert (stats["ops"], stats["ops_per_s"]) == ({}, 0.0)
     assert world.hosts[0].node.statistics.answered == 0

@@ -52,7 +52,7 @@ class Busy:
     def _begin(self, request: Request, message: Any) -> None:
         self.begun.append(self.clock.now_s - request.started_s)
         self.clock.now_s += EACH_S
-        request.answer(m.Applied(request.number, b"", 0))
+        request.reply(m.Applied(request.number, b"", 0))
 
     def start_ready(self) -> None:
         """All that can be begun now was begun."""
@@ -78,14 +78,14 @@ class Busy:
             before_s = self.clock.now_s
             self.turns.turn()
             self.clock.now_s = max(self.clock.now_s, before_s + EACH_S / 10)
-        return Counter(call.code or "begun" for call in self.calls[first:] if call.answer)
+        return Counter(call.code or "begun" for call in self.calls[first:] if call.reply)
 
 
 def test_a_burst_is_worked_off_and_nobody_is_refused() -> None:
     """Although it takes two seconds, for which somebody always waits."""
     node = Busy()
     calls = [node.ask() for _ in range(1000)]
-    while not all(call.answer for call in calls):
+    while not all(call.reply for call in calls):
         node.turns.turn()
     assert {call.kind for call in calls} == {m.Applied}
 
@@ -113,7 +113,7 @@ def test_who_would_wait_longer_than_half_of_his_timeout_is_refused_at_once() -> 
     node.pass_s(0.9, 3 * CAPACITY)
     assert len(node.backlog) > 0.5 * CAPACITY
     assert node.ask(timeout_s=0.5).code == "overloaded"
-    assert node.ask(timeout_s=5.0).answer is None
+    assert node.ask(timeout_s=5.0).reply is None
 
 
 def test_nothing_is_begun_for_who_has_gone_or_whose_time_is_up() -> None:
@@ -150,7 +150,7 @@ def test_fewer_begin_while_what_was_begun_takes_long_but_some_always() -> None:
     assert counts == sorted(counts, reverse=True)
     assert counts[-1] == SHARE_MIN
     node.round_s = 0.01
-    while not all(call.answer for call in calls):
+    while not all(call.reply for call in calls):
         before = len(node.begun)
         node.turns.turn()
     assert {call.kind for call in calls} == {m.Applied}
@@ -184,7 +184,7 @@ def test_fewer_begin_while_others_are_refused_for_these_hear_of_it_once_a_turn()
     node.pass_s(5.0, 10 * CAPACITY)
     counts = []
     for _ in range(30):
-        while node.ask().answer is None:  # until the queue is as long as may be
+        while node.ask().reply is None:  # until the queue is as long as may be
             pass
         before = len(node.begun)
         node.turns.turn()

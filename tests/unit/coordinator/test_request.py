@@ -16,25 +16,25 @@ def fill_links(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Call, "send", lambda *_: False)
 
 
-def answer(world: World, call: Call) -> Any:
+def reply(world: World, call: Call) -> Any:
     world.run()
-    assert call.answer is not None, "after a GOODBYE `drained` or `idle`, no answer means not applied"
-    return call.answer
+    assert call.reply is not None, "after a GOODBYE `drained` or `idle`, no answer means not applied"
+    return call.reply
 
 
 @pytest.mark.parametrize("at", range(4))  # one of them forwards
 def test_an_add_that_counts_is_never_called_not_applied(monkeypatch: pytest.MonkeyPatch, at: int) -> None:
     world = World(4, store=StoreConfig("default", type="counter", replicas=3))
     fill_links(monkeypatch)
-    call = world.ask(at, m.Merge, name_of("k"), 3, 5000, m.ADD, b"\x017", 0, b"")
-    assert isinstance(answer(world, call), m.Item)
+    call = world.request(at, m.Merge, name_of("k"), 3, 5000, m.ADD, b"\x017", 0, b"")
+    assert isinstance(reply(world, call), m.ItemReply)
 
 
 def test_short_answers_are_sent_and_long_ones_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
     world = World()
     fill_links(monkeypatch)
-    assert isinstance(answer(world, world.put("k", b"v")), m.Applied)
-    assert answer(world, world.get("", 0)).code == "invalid-request"
-    assert answer(world, world.transact(dict.fromkeys("abcdefghijklmnop", b"v"))).outcome == "unknown"
-    for read in (world.get("k"), world.ask(0, m.Status), world.ask(0, m.Scan, "default", "", [0], "", 10, 0)):
-        assert (answer(world, read).outcome, read.code) == ("not applied", "overloaded")
+    assert isinstance(reply(world, world.put("k", b"v")), m.Applied)
+    assert reply(world, world.get("", 0)).code == "invalid-request"
+    assert reply(world, world.transact(dict.fromkeys("abcdefghijklmnop", b"v"))).outcome == "unknown"
+    for read in (world.get("k"), world.request(0, m.Status), world.request(0, m.Scan, "default", "", [0], "", 10, 0)):
+        assert (reply(world, read).outcome, read.code) == ("not applied", "overloaded")

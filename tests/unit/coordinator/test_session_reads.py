@@ -14,29 +14,29 @@ from kvclient.wire.values import NO_VERSION, Version, body_version
 
 def session_get(world: World, at: int, seen: bytes = NO_VERSION, key: str = "k") -> Call:
     """Read for a session to the end; the answer is explained."""
-    return finished(world, world.ask(at, m.SessionGet, name_of(key), seen, 5000, 1))
+    return finished(world, world.request(at, m.SessionGet, name_of(key), seen, 5000, 1))
 
 
 def test_a_replica_that_has_what_the_session_saw_answers_without_asking_anybody() -> None:
     world, a, b, _ = trio()
-    version = put(world, b"new", a).answer.version
+    version = put(world, b"new", a).reply.version
     settle(world)
     sent = watch(world, m.Read, m.Prepare)
-    answer = session_get(world, b, version)
-    assert (answer.value, sent) == (b"new", [])
-    assert answer.answer.explanation["path"] == "session"
+    reply = session_get(world, b, version)
+    assert (reply.value, sent) == (b"new", [])
+    assert reply.reply.explanation["path"] == "session"
 
 
 def test_a_replica_that_lags_behind_the_session_asks_the_others() -> None:
     """The news that a write is chosen is on its way: whoever made it sees it, who did not may see the value before."""
     world, a, b, _ = trio(old=b"old")
     marks = catch(world, m.Commits, m.Commit)
-    version = put(world, b"new", a).answer.version
+    version = put(world, b"new", a).reply.version
     assert session_get(world, b).value == b"old"
-    answer = session_get(world, b, version)
-    assert answer.value == b"new"
-    assert "the session has seen a later version" in answer.answer.explanation["session"]
-    marks.pour()
+    reply = session_get(world, b, version)
+    assert reply.value == b"new"
+    assert "the session has seen a later version" in reply.reply.explanation["session"]
+    marks.release()
 
 
 def delete(world: World, at: int) -> None:
@@ -59,20 +59,20 @@ def test_only_a_chosen_record_with_nothing_over_it_is_answered_alone(
 ) -> None:
     world, a, _, _ = trio()
     prepare(world, a)
-    answer = session_get(world, a)
-    assert answer.value == value
-    assert reason in answer.answer.explanation.get("session", "")
-    assert bool(reason) == ("session" in answer.answer.explanation)
+    reply = session_get(world, a)
+    assert reply.value == value
+    assert reason in reply.reply.explanation.get("session", "")
+    assert bool(reason) == ("session" in reply.reply.explanation)
 
 
 def test_a_session_that_saw_a_delete_is_not_shown_the_value_before() -> None:
     world, a, b, _ = trio(old=b"old")
     marks = catch(world, m.Commits, m.Commit)
     delete(world, a)
-    tombstone = body_version(session_get(world, a).answer.body)
+    tombstone = body_version(session_get(world, a).reply.body)
     assert tombstone
     assert session_get(world, b, tombstone).value is None
-    marks.pour()
+    marks.release()
 
 
 def test_a_session_that_deleted_what_others_had_deleted_is_not_shown_the_value_before() -> None:
@@ -82,7 +82,7 @@ def test_a_session_that_deleted_what_others_had_deleted_is_not_shown_the_value_b
         delete(world, a)
         again = finished(world, world.delete("k", a))
     assert session_get(world, b).value == b"old"
-    assert session_get(world, b, again.answer.version).value is None
+    assert session_get(world, b, again.reply.version).value is None
 
 
 def test_whatever_a_token_claims_costs_a_strong_read_and_no_more() -> None:
@@ -96,9 +96,9 @@ def test_a_restarted_replica_answers_alone_again_once_it_was_sent_what_it_missed
     world, a, _, _ = trio(old=b"v")
     restart_all(world)
     world.hosts[a].node.registers.behind = 2
-    assert "missed" in session_get(world, a).answer.explanation["session"]
+    assert "missed" in session_get(world, a).reply.explanation["session"]
     world.hosts[a].node.registers.behind = 0
-    assert "session" not in session_get(world, a).answer.explanation
+    assert "session" not in session_get(world, a).reply.explanation
 
 
 def test_a_node_without_a_copy_has_an_owner_read_strongly() -> None:

@@ -14,7 +14,7 @@ NAMES = ["a", "a\x01", "ab", "default", "statestore", "é"]
 
 def write(world: World, name: str, content: bytes = b"\0v", ttl_ms: int = 0) -> None:
     """Write one key, or delete it (no content); `name` is store, NUL, key."""
-    call = world.ask(0, m.Write, name.encode(), 1, 5000, content, ttl_ms, b"", b"")
+    call = world.request(0, m.Write, name.encode(), 1, 5000, content, ttl_ms, b"", b"")
     world.run()
     assert call.kind is m.Applied
 
@@ -23,10 +23,10 @@ def listed(world: World, *, at: int = 0, prefix: str = "", after: str = "", limi
     """Return the names on all pages."""
     names: list[str] = []
     while True:
-        call = world.ask(at, m.Scan, "", prefix, list(range(16)), after, limit, 0)
+        call = world.request(at, m.Scan, "", prefix, list(range(16)), after, limit, 0)
         world.run()
         assert call.kind is m.Page
-        rows, more = call.answer.rows, call.answer.more
+        rows, more = call.reply.rows, call.reply.more
         assert len(rows) <= limit
         names += [name for name, _ in rows]
         if not more:
@@ -81,6 +81,6 @@ def test_many_deletes_are_passed_over_in_several_looks(monkeypatch: pytest.Monke
 
 def test_questions_that_come_together_are_answered_one_after_the_other() -> None:
     world = filled()
-    calls = [world.ask(0, m.Scan, "", "", list(range(16)), "", limit, 0) for limit in (1, 2, 1000)]
+    calls = [world.request(0, m.Scan, "", "", list(range(16)), "", limit, 0) for limit in (1, 2, 1000)]
     world.run()
-    assert [len(call.answer.rows) for call in calls if call.answer] == [1, 2, len(NAMES)]
+    assert [len(call.reply.rows) for call in calls if call.reply] == [1, 2, len(NAMES)]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from kvclient.wire.integers import INTEGER_MIN
 from kvclient.wire.values import NO_BALLOT, NO_VERSION, Ballot, Version, body_pack
 from kvnode.core.model.operation import CHECK_ABSENT, CHECK_ETAG, CHECK_NONE, Edit, Operation
-from kvnode.core.model.record import EMPTY_IMAGE, NO_ENTRY, NO_RECORD, Entry, Image, Record, entry_make
+from kvnode.core.model.record import EMPTY_KEY_STATE, NO_ENTRY, NO_RECORD, Entry, KeyState, Record, entry_make
 from kvnode.core.model.version import ballot_make, version_eventual, version_strong
 from kvnode.core.paxos.proposer import ReplicaState
 from kvnode.core.paxos.register import Register
@@ -53,9 +53,9 @@ def image(
     *,
     value: bytes = b"v",
     settled: bool = False,
-) -> Image:
+) -> KeyState:
     """An image whose records were changes of their ballots."""
-    return EMPTY_IMAGE._replace(
+    return EMPTY_KEY_STATE._replace(
         promised=ballot(accepted) if accepted else NO_BALLOT,  # an accept promises at least its own ballot
         accepted_ballot=ballot(accepted) if accepted else NO_BALLOT,
         accepted=record(accepted, value) if accepted else NO_RECORD,
@@ -79,7 +79,7 @@ def promise(
     return ReplicaState(*shown, NO_BALLOT)
 
 
-def register(state: Image = EMPTY_IMAGE, promised: int = 0, floor: int = 0) -> Register:
+def register(state: KeyState = EMPTY_KEY_STATE, promised: int = 0, floor: int = 0) -> Register:
     made = Register(state, ballot(promised) if promised else NO_BALLOT, ballot(floor) if floor else NO_BALLOT)
     made.invariants()
     return made

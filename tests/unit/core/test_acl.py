@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvnode.core.acl import ADMIN, COUNT, READ, WRITE, user_of
+from kvnode.core.acl import ADMIN, COUNT, READ, WRITE, make_user
 
 RULES = [("write", "orders", "eu-"), ("read", "users", "")]
 
@@ -32,13 +32,13 @@ RULES = [("write", "orders", "eu-"), ("read", "users", "")]
     ],
 )
 def test_what_no_rule_allows_is_refused(wanted: str, name: bytes, may: bool) -> None:
-    assert user_of("shop", RULES).may(wanted, name) is may
+    assert make_user("shop", RULES).is_allowed(wanted, name) is may
 
 
 def test_an_admin_may_do_everything_and_who_has_no_rule_nothing() -> None:
     for wanted in (READ, WRITE, COUNT, ADMIN):
-        assert user_of("admin", [("admin", "", "")]).may(wanted, b"any\0key")
-        assert not user_of("nobody", []).may(wanted, b"any\0key")
+        assert make_user("admin", [("admin", "", "")]).is_allowed(wanted, b"any\0key")
+        assert not make_user("nobody", []).is_allowed(wanted, b"any\0key")
 
 
 words = st.text("ab\0", max_size=3)
@@ -48,12 +48,12 @@ names = st.builds(lambda store, key: f"{store}\0{key}".encode(), st.text("ab", m
 
 @given(rules, rules, names, st.sampled_from([READ, WRITE, COUNT, ADMIN]))
 def test_more_rules_never_take_anything_away(some: list, more: list, name: bytes, wanted: str) -> None:  # type: ignore[type-arg]
-    assert user_of("u", some).may(wanted, name) <= user_of("u", some + more).may(wanted, name)
+    assert make_user("u", some).is_allowed(wanted, name) <= make_user("u", some + more).is_allowed(wanted, name)
 
 
 @given(rules, names, st.binary(max_size=3))
 def test_what_a_scan_may_show_may_be_read_key_by_key(some: list, begin: bytes, rest: bytes) -> None:  # type: ignore[type-arg]
     """A scan asks for all names that begin in one way."""
-    user = user_of("u", some)
-    assert user.may(READ, begin) <= user.may(READ, begin + rest)
-    assert user.may(WRITE, begin) <= user.may(READ, begin), "who writes may read"
+    user = make_user("u", some)
+    assert user.is_allowed(READ, begin) <= user.is_allowed(READ, begin + rest)
+    assert user.is_allowed(WRITE, begin) <= user.is_allowed(READ, begin), "who writes may read"

@@ -7,20 +7,20 @@ import math
 
 import pytest
 
-from kvnode.core.failure_detector import THRESHOLD, Detector, phi_of
+from kvnode.core.failure_detector import THRESHOLD, FailureDetector, phi_of
 
 STEADY = [1.0] * 20
 JITTERY = [0.4, 1.6] * 10
 SLOW = [3.0] * 20
 
 
-def fed(intervals_s: list[float], *, interval_s: float = 1.0) -> tuple[Detector, float]:
+def fed(intervals_s: list[float], *, interval_s: float = 1.0) -> tuple[FailureDetector, float]:
     """Return a detector that has heard node 1 after each of these intervals, and the time of the last."""
-    detector, now_s = Detector(interval_s), 100.0
-    detector.heard(1, now_s)
+    detector, now_s = FailureDetector(interval_s), 100.0
+    detector.record_heartbeat(1, now_s)
     for pause_s in intervals_s:
         now_s += pause_s
-        detector.heard(1, now_s)
+        detector.record_heartbeat(1, now_s)
     return detector, now_s
 
 
@@ -67,7 +67,7 @@ def test_a_silence_is_judged_by_what_is_usual_for_the_node(
 def test_a_node_that_is_heard_again_is_trusted_again() -> None:
     detector, now_s = fed(STEADY)
     assert detector.suspects(now_s + 9.0)
-    detector.heard(1, now_s + 9.0)
+    detector.record_heartbeat(1, now_s + 9.0)
     assert not detector.suspects(now_s + 10.0)
 
 
@@ -82,13 +82,13 @@ def test_nothing_is_expected_of_a_node_that_was_never_heard_or_whose_link_has_en
 def test_an_outage_is_no_sample_of_the_rhythm() -> None:
     detector, now_s = fed(STEADY)
     detector.lost(1)
-    detector.heard(1, now_s + 3600.0)
+    detector.record_heartbeat(1, now_s + 3600.0)
     assert detector.suspects(now_s + 3602.5) == 0b010
 
 
 def test_a_node_that_stood_still_itself_blames_nobody() -> None:
     detector, now_s = fed(STEADY)
-    detector.forgive(30.0)
+    detector.discount_pause(30.0)
     assert not detector.suspects(now_s + 31.0)
     assert detector.suspects(now_s + 33.0)
 

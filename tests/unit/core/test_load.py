@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvnode.core.load import BUSY_US_MIN, Load, busy
+from kvnode.core.load import BUSY_US_MIN, Load, busy_nodes
 
 
 def loads(*loops_us: int | None) -> list[Load | None]:
@@ -32,8 +32,8 @@ def loads(*loops_us: int | None) -> list[Load | None]:
 def test_a_node_is_busy_if_it_is_far_above_the_median_of_those_that_told(
     loops_us: tuple[int | None, ...], expected: int
 ) -> None:
-    assert busy(loads(*loops_us)) == expected
+    assert busy_nodes(loads(*loops_us)) == expected
 
 
 def test_many_requests_or_a_slow_disk_alone_make_no_node_busy_for_reads() -> None:
-    assert busy([Load(0, 0, 0), Load(10_000, 0, 0), Load(0, 0, 900_000)]) == 0
+    assert busy_nodes([Load(0, 0, 0), Load(10_000, 0, 0), Load(0, 0, 900_000)]) == 0

@@ -7,7 +7,7 @@ from collections.abc import Callable
 import pytest
 
 from kvnode.core import membership
-from kvnode.core.membership import Candidate, Epoch, Refusal, Role
+from kvnode.core.membership import Candidate, ChangeRejected, Epoch, Role
 from kvnode.core.quorum import Quorums
 from kvnode.core.ring import RingNode, RingRecord
 
@@ -34,52 +34,55 @@ Change = Callable[[Epoch], Epoch]
 @pytest.mark.parametrize(
     ("change", "said"),
     [
-        (lambda now: membership.joined(now, candidate(9, "n2")), "n2 is a node of this ring already"),
+        (lambda now: membership.begin_join(now, candidate(9, "n2")), "n2 is a node of this ring already"),
         (
-            lambda now: membership.left(now, "n7", is_dead=False),
+            lambda now: membership.begin_leave(now, "n7", is_dead=False),
             "there is no node n7 in the ring; its nodes are n1,",
         ),
-        (lambda now: membership.replaced(now, "n1", candidate(9, "n2"), is_dead=True), "n2 is a node of this ring"),
-        (membership.aborted, "nothing is under way"),
-        (lambda now: membership.applied(now, now.ring, {}), "ring 5 is what the cluster file says already"),
-        (lambda now: membership.applied(now, now.ring._replace(partitions=8), {}), "64 partitions for ever, not 8"),
         (
-            lambda now: membership.applied(now, now.ring._replace(nodes=(node(8), node(9))), WAITING),
+            lambda now: membership.begin_replace(now, "n1", candidate(9, "n2"), is_dead=True),
+            "n2 is a node of this ring",
+        ),
+        (membership.abort_change, "nothing is under way"),
+        (lambda now: membership.begin_apply(now, now.ring, {}), "ring 5 is what the cluster file says already"),
+        (lambda now: membership.begin_apply(now, now.ring._replace(partitions=8), {}), "64 partitions for ever, not 8"),
+        (
+            lambda now: membership.begin_apply(now, now.ring._replace(nodes=(node(8), node(9))), WAITING),
             "the cluster file has n8, which the ring has not",
         ),
         (
-            lambda now: membership.applied(now, now.ring._replace(stores={"default": Quorums(5, 3, 3)}), {}),
+            lambda now: membership.begin_apply(now, now.ring._replace(stores={"default": Quorums(5, 3, 3)}), {}),
             "has 5 copies, and 4 nodes would be left",
         ),
     ],
 )
 def test_a_change_that_makes_no_sense_is_refused(change: Change, said: str) -> None:
-    with pytest.raises(Refusal, match=said):
+    with pytest.raises(ChangeRejected, match=said):
         change(epoch())
 
 
 def test_nobody_leaves_who_is_needed_for_a_copy_and_the_dead_are_none() -> None:
     """R39."""
-    with pytest.raises(Refusal, match="has 3 copies, and 2 nodes would be left"):
-        membership.left(epoch(3), "n1", is_dead=False)
-    given_up = membership.aborted(membership.left(epoch(4), "n1", is_dead=True))
+    with pytest.raises(ChangeRejected, match="has 3 copies, and 2 nodes would be left"):
+        membership.begin_leave(epoch(3), "n1", is_dead=False)
+    given_up = membership.abort_change(membership.begin_leave(epoch(4), "n1", is_dead=True))
     assert given_up.dead == (1,)
-    with pytest.raises(Refusal, match="has 3 copies, and 2 nodes would be left"):
-        membership.left(given_up, "n2", is_dead=False)
-    assert membership.replaced(given_up, "n1", candidate(9), is_dead=True).next is not None
+    with pytest.raises(ChangeRejected, match="has 3 copies, and 2 nodes would be left"):
+        membership.begin_leave(given_up, "n2", is_dead=False)
+    assert membership.begin_replace(given_up, "n1", candidate(9), is_dead=True).next is not None
 
 
 def test_strong_writes_that_may_be_gone_are_given_up_only_when_told_to() -> None:
     one_copy = epoch(4, 1)
-    with pytest.raises(Refusal, match="what was acknowledged may be lost; --accept-data-loss goes on"):
-        membership.left(one_copy, "n1", is_dead=True)
-    assert membership.left(one_copy, "n1", is_dead=True, accepts_loss=True).dead == (1,)
+    with pytest.raises(ChangeRejected, match="what was acknowledged may be lost; --accept-data-loss goes on"):
+        membership.begin_leave(one_copy, "n1", is_dead=True)
+    assert membership.begin_leave(one_copy, "n1", is_dead=True, accepts_loss=True).dead == (1,)
 
 
 def test_a_file_changes_weights_zones_and_copies_and_adds_nodes_but_removes_none() -> None:
     now = epoch()
     said = RingRecord(64, (RingNode("n1", "a", 2.0), RingNode("n9", "b", 3.0)), {"default": Quorums(2, 1, 2)})
-    next_ring = membership.applied(now, membership.unpack_ring(membership.pack_ring(said)), WAITING).next
+    next_ring = membership.begin_apply(now, membership.unpack_ring(membership.pack_ring(said)), WAITING).next
     assert next_ring is not None
     assert next_ring.stores == said.stores
     assert next_ring.nodes == (RingNode("n1", "a", 2.0, 1), *now.ring.nodes[1:], RingNode("n9", "b", 3.0, 9))
@@ -89,13 +92,13 @@ def test_a_node_whose_weight_changes_takes_part_once() -> None:
     """Who waits for an answer of each node would wait for ever."""
     now = epoch()
     heavy = (node(1, weight=2.0), *now.ring.nodes[1:])
-    joint = membership.applied(now, now.ring._replace(nodes=heavy), {})
-    assert joint.living == list(heavy)
+    joint = membership.begin_apply(now, now.ring._replace(nodes=heavy), {})
+    assert joint.live_nodes == list(heavy)
 
 
 def test_who_comes_goes_or_is_gone_is_told_by_name() -> None:
     now = epoch()
-    joint = membership.replaced(now, "n2", candidate(9, "n2"), is_dead=False)
+    joint = membership.begin_replace(now, "n2", candidate(9, "n2"), is_dead=False)
     new = node(9, "n2")._replace(zone="z9")
     assert membership.roles(joint) == [
         Role(now.ring.nodes[0], "serving", True),
@@ -104,13 +107,13 @@ def test_who_comes_goes_or_is_gone_is_told_by_name() -> None:
         Role(now.ring.nodes[3], "serving", True),
         Role(new, "joining", True),
     ]
-    assert [role.state for role in membership.roles(membership.left(now, "n4", is_dead=False))][3] == "leaving"
+    assert [role.state for role in membership.roles(membership.begin_leave(now, "n4", is_dead=False))][3] == "leaving"
     first = now._replace(ring=now.ring._replace(nodes=tuple(each._replace(node_id=0) for each in now.ring.nodes)))
     assert [role.state for role in membership.roles(first)] == ["serving"] * 4
 
 
 def test_shares_add_up_to_all_copies() -> None:
-    owned, led = zip(*membership.shares(epoch().ring).values(), strict=True)
+    owned, led = zip(*membership.partition_counts(epoch().ring).values(), strict=True)
     assert (sum(owned), sum(led)) == (3 * 64, 64)
 
 

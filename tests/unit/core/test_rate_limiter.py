@@ -6,14 +6,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvnode.core.rate_limiter import DEBT_S, SHARE_MIN, Budget
+from kvnode.core.rate_limiter import DEFICIT_MAX_S, SHARE_MIN, RateLimiter
 
 
-def budget_of() -> Budget:
-    return Budget(bytes_per_s=1000.0, operations_per_s=100.0, now_s=0.0)
+def budget_of() -> RateLimiter:
+    return RateLimiter(bytes_per_s=1000.0, operations_per_s=100.0, now_s=0.0)
 
 
-def taken(budget: Budget, begin_s: float, end_s: float, size_bytes: int) -> int:
+def taken(budget: RateLimiter, begin_s: float, end_s: float, size_bytes: int) -> int:
     """Return how often a repair was allowed when it was asked for every 10 ms."""
     return sum(
         budget.take(begin_s + step / 100, size_bytes) for step in range(int((end_s - begin_s) * 100)) for _ in range(9)
@@ -46,11 +46,11 @@ def test_what_others_send_leaves_ten_seconds_of_debt_at_most() -> None:
     budget = budget_of()
     for _ in range(10):
         budget.charge(0.0, 1_000_000, 10_000)
-    assert DEBT_S < budget.wait_s(0.0) < DEBT_S + 0.1
+    assert DEFICIT_MAX_S < budget.wait_s(0.0) < DEFICIT_MAX_S + 0.1
     assert budget.used_bytes == 10_000_000
-    assert budget.take(DEBT_S + 0.1, 50_000)
-    budget.charge(DEBT_S + 0.1, 1_000_000)
-    assert 49 < budget.wait_s(DEBT_S + 0.1) < 50, "what this node has sent itself is paid off in full"
+    assert budget.take(DEFICIT_MAX_S + 0.1, 50_000)
+    budget.charge(DEFICIT_MAX_S + 0.1, 1_000_000)
+    assert 49 < budget.wait_s(DEFICIT_MAX_S + 0.1) < 50, "what this node has sent itself is paid off in full"
 
 
 def test_time_that_stands_still_or_goes_back_fills_nothing() -> None:

@@ -100,7 +100,7 @@ async def attack(client: Client, seed: int) -> None:
                 assert refused.code in REFUSALS, (name, raw, refused.message)
                 assert refused.info is not None or refused.request is not None, (name, raw, refused.message)
                 if refused.info is not None:
-                    assert refused.facts["outcome"] in ("not-applied", "partial"), (name, raw, refused.message)
+                    assert refused.stats["outcome"] in ("not-applied", "partial"), (name, raw, refused.message)
 
 
 @pytest.mark.parametrize("seed", range(3))

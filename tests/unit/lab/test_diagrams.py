@@ -28,7 +28,7 @@ def test_a_message_is_drawn_once_and_crossed_out_unless_it_arrived(tmp_path: Pat
         ("n2", "n1", True, [digest]),
     ):
         message_trace.append(
-            tape, message_trace.Record(source, target, has_arrived, encode(messages, 1024)[HEADER_BYTES:])
+            tape, message_trace.TraceRecord(source, target, has_arrived, encode(messages, 1024)[HEADER_BYTES:])
         )
     assert diagrams.text(nodes, arrows_of(tape.read_bytes(), nodes, USUAL)) == [
         "  n1           n2          n3",
@@ -46,7 +46,7 @@ def test_a_narrow_terminal_gets_every_word_of_a_label() -> None:
 
 
 def test_nothing_is_recorded_without_a_tape(tmp_path: Path) -> None:
-    message_trace.append(tmp_path / "tape", message_trace.Record("n1", "n2", True, b"secret"))
+    message_trace.append(tmp_path / "tape", message_trace.TraceRecord("n1", "n2", True, b"secret"))
     assert list(tmp_path.iterdir()) == []
 
 
@@ -56,7 +56,7 @@ def test_labels_stay_text_in_a_picture() -> None:
 
 
 def test_a_claim_that_does_not_hold_ends_the_experiment_and_is_in_its_report() -> None:
-    teller = Teller(_Terminal(asks=False))
+    teller = Teller(_Terminal(interactive=False))
     with pytest.raises(ClaimError, match="Bob read 10"):
         teller.claim(False, "Bob read 10.")
     assert "NOT seen: Bob read 10." in teller.html[-1]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvclient.errors import InvalidRequest
-from kvnode.local.partition import cuts_of, describe, sides_of
+from kvnode.local.partition import describe, links_to_cut, parse_sides
 
 THREE = ["n1", "n2", "n3"]
 FIVE = [*THREE, "n4", "n5"]
@@ -22,11 +22,11 @@ FIVE = [*THREE, "n4", "n5"]
     ],
 )
 def test_links_are_cut_between_those_whom_no_side_has_both(text: str, one_way: bool, cut: str) -> None:
-    assert describe(cuts_of(sides_of(text, THREE), one_way=one_way)) == cut
+    assert describe(links_to_cut(parse_sides(text, THREE), one_way=one_way)) == cut
 
 
 def test_in_a_ring_each_node_reaches_its_two_neighbours() -> None:
-    ring = cuts_of(sides_of("n1,n2/n2,n3/n3,n4/n4,n5/n5,n1", FIVE))
+    ring = links_to_cut(parse_sides("n1,n2/n2,n3/n3,n4/n4,n5/n5,n1", FIVE))
     for name in FIVE:
         assert len([pair for pair in ring if pair[0] == name]) == 2
 
@@ -42,4 +42,4 @@ def test_in_a_ring_each_node_reaches_its_two_neighbours() -> None:
 )
 def test_what_names_no_partition_is_refused_with_what_would(text: str, said: str) -> None:
     with pytest.raises(InvalidRequest, match=said):
-        sides_of(text, THREE)
+        parse_sides(text, THREE)

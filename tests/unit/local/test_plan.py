@@ -10,7 +10,7 @@ import pytest
 
 from kvclient.errors import ConfigError
 from kvnode import config as configuration
-from kvnode.cluster.view import founded
+from kvnode.cluster.view import initial_epoch
 from kvnode.config import NodeConfig, StoreConfig
 from kvnode.local import plan
 from kvnode.local.statefile import LocalError
@@ -123,7 +123,7 @@ def test_nodes_partitions_and_copies_are_those_under_which_data_was_written(
     served(before)
     (tmp_path / "new.toml").write_text(replace(before, **change).to_toml())  # type: ignore[arg-type]
     planned = plan.make(tmp_path / "new.toml")
-    assert founded(planned) == founded(before)
+    assert initial_epoch(planned) == initial_epoch(before)
     assert "the ring" in caplog.text
 
 

@@ -19,7 +19,7 @@ from kvnode.config import Limits, local
 from kvnode.net.connection import Link, Refusal
 from kvnode.net.listener import Listener
 from kvnode.security.credentials import Credentials
-from kvnode.simulation.plaintext import Unsealed
+from kvnode.simulation.plaintext import PlaintextCredentials
 
 NODE = {"name": "n2", "node_id": 2, "incarnation": 1, "process": 9, "epoch": 1, "found": 3, "age": 4}
 CLIENT_HELLO: dict[str, Any] = {"protocol": PROTOCOL_VERSION, "cluster": "", "role": "client"}
@@ -28,7 +28,7 @@ WELCOME_FIELDS: dict[str, Any] = {"protocol": PROTOCOL_VERSION, "cluster": "c", 
 BIG = 1 << 26
 
 
-class Plain(Unsealed):
+class Plain(PlaintextCredentials):
     """How links and strangers meet: without TLS."""
 
     def stranger(self, inner: asyncio.Protocol, *, is_server: bool) -> asyncio.Protocol:
@@ -65,7 +65,7 @@ class _Channel(Channel):
 
 way: Plain | Sealed = Plain()
 """Each test of this room goes both (`conftest`)."""
-READ = m.reader(m.GREETINGS, m.HEARTBEATS, m.CLIENT_REQUESTS, m.CLIENT_ANSWERS, m.BETWEEN_NODES)
+READ = m.reader(m.HANDSHAKES, m.HEARTBEATS, m.CLIENT_REQUESTS, m.CLIENT_REPLIES, m.BETWEEN_NODES)
 
 
 async def settled(is_true: Callable[[], bool], each_turn: Callable[[], object] = lambda: None) -> None:
@@ -152,7 +152,7 @@ class Door(Hearing):
 
     def answer_with(self, size: int) -> None:
         """Answer each request with so many bytes."""
-        self.on_batch_do = lambda link, batch: [link.send(m.Item(each.number, bytes(size), {})) for each in batch]
+        self.on_batch_do = lambda link, batch: [link.send(m.ItemReply(each.number, bytes(size), {})) for each in batch]
 
 
 class Stranger:

@@ -17,9 +17,9 @@ from kvclient.wire.messages import (
     PROTOCOL_VERSION,
     Accepted,
     Goodbye,
+    HeartbeatReply,
     Hello,
     Prepare,
-    Pulse,
     Status,
     Welcome,
 )
@@ -63,7 +63,7 @@ class Caller(Hearing):
     def on_batch(self, link: Link, batch: list[Any]) -> None:
         self._note("batch", link.index, batch)
 
-    def on_heartbeat(self, index: int, pulse: Pulse) -> None:
+    def on_heartbeat(self, index: int, pulse: HeartbeatReply) -> None:
         self._note("heartbeat", index, pulse)
 
     def on_unreachable(self, index: int) -> None:
@@ -110,7 +110,7 @@ class Street:
         """Answer the first heartbeat of a connection, with our own time."""
         before = self.caller.count("up", 0)
         ping = await one.hear()
-        await one.say(Pulse(ping.sent_ns, self.clock.wall_ms(), 1, 0, 0, 0, 0))
+        await one.say(HeartbeatReply(ping.sent_ns, self.clock.wall_ms(), 1, 0, 0, 0, 0))
         await self.caller.until(lambda: self.caller.count("up", 0) == before + 1)
 
     async def idle(self) -> None:
@@ -157,7 +157,7 @@ async def test_a_peer_is_up_once_it_has_told_the_time() -> None:
         await one.come_up(stranger)
         assert [each[0] for each in one.caller.heard] == ["welcome", "heartbeat", "up"]
         link = one.peers.links[0]
-        assert (link.kind, link.index, link.facts) == ("node", 0, WELCOME_FIELDS)
+        assert (link.kind, link.index, link.stats) == ("node", 0, WELCOME_FIELDS)
         assert link.send(Prepare(1, 1, b"k", b"b"))
         assert await stranger.hear() == Prepare(1, 1, b"k", b"b")
         await stranger.say(Accepted(1, b""))
@@ -176,7 +176,7 @@ async def test_a_link_is_replaced_without_a_gap_and_still_brings_its_answers() -
         new, heartbeats = one.peers.links[0], one.caller.count("heartbeat")
         assert [each[0] for each in one.caller.heard[-3:]] == ["relinked", "heartbeat", "up"]
         assert one.peers.connections == [old, new]
-        await first.say(Pulse(ping.sent_ns, 0, 1, 0, 0, 0, 0), Accepted(1, b""))
+        await first.say(HeartbeatReply(ping.sent_ns, 0, 1, 0, 0, 0, 0), Accepted(1, b""))
         first.hang_up()
         await one.caller.until(lambda: one.caller.count("retired") == 1)
         assert ("batch", 0, [Accepted(1, b"")]) in one.caller.heard
@@ -292,18 +292,24 @@ async def test_an_answered_heartbeat_is_reported_with_the_time_at_which_it_was_s
         ping = await stranger.hear()
         sent_s = one.clock.now_s
         one.clock.now_s += 0.5
-        await stranger.say(Pulse(ping.sent_ns, one.clock.wall_ms(), 1, 17, 2500, 900, 5))
+        await stranger.say(HeartbeatReply(ping.sent_ns, one.clock.wall_ms(), 1, 17, 2500, 900, 5))
         await one.caller.until(lambda: one.caller.count("heartbeat") == 2)
         (*_, pulse) = one.caller.heard[-1]
         assert pulse.sent_ns / 1e9 == pytest.approx(sent_s)
-        assert (pulse.epoch, pulse.in_flight, pulse.loop_us, pulse.commit_us, pulse.shown_ms) == (1, 17, 2500, 900, 5)
+        assert (pulse.epoch, pulse.in_flight, pulse.loop_us, pulse.commit_us, pulse.majority_time_ms) == (
+            1,
+            17,
+            2500,
+            900,
+            5,
+        )
 
 
 @pytest.mark.parametrize("sent_ns", [-1, 0, 1 << 62])
 async def test_an_answer_to_a_ping_that_was_never_sent_is_no_sample(sent_ns: int) -> None:
     async with street() as one:
         stranger = await one.answered()
-        await stranger.say(Pulse(sent_ns, 5, 1, 0, 0, 0, 0), Accepted(1, b""))
+        await stranger.say(HeartbeatReply(sent_ns, 5, 1, 0, 0, 0, 0), Accepted(1, b""))
         await one.caller.until(lambda: one.caller.count("batch") == 1)
         assert one.peers.offset_ms(0) == (0, 0)
 
@@ -314,7 +320,7 @@ async def answer_after(one: Street, stranger: Stranger, rtt_s: float, ahead_ms: 
     one.clock.now_s = ping.sent_ns / 1e9 + rtt_s
     wall_ms = round(one.clock.wall_ms() - rtt_s * 500 + ahead_ms)
     heard = one.caller.count("heartbeat")
-    await stranger.say(Pulse(ping.sent_ns, wall_ms, 1, 0, 0, 0, 0))
+    await stranger.say(HeartbeatReply(ping.sent_ns, wall_ms, 1, 0, 0, 0, 0))
     await one.caller.until(lambda: one.caller.count("heartbeat") > heard)
     one.timers.advance(Limits().heartbeat_s)
 
@@ -394,7 +400,7 @@ async def test_a_peer_that_answers_its_pings_stays_up() -> None:
         stranger = await one.answered()
         for _ in range(30):
             ping = await stranger.hear()
-            await stranger.say(Pulse(ping.sent_ns, 0, 1, 0, 0, 0, 0), Accepted(1, b""))
+            await stranger.say(HeartbeatReply(ping.sent_ns, 0, 1, 0, 0, 0, 0), Accepted(1, b""))
             before = one.caller.count("batch")
             await one.caller.until(lambda before=before: one.caller.count("batch") > before)  # type: ignore[misc]
             one.timers.advance(Limits().heartbeat_s)
@@ -434,7 +440,7 @@ async def test_a_healthy_link_resets_the_pause() -> None:
         one.peers._peers[0].failures = 12
         stranger = await one.answered()
         ping = await stranger.hear()
-        await stranger.say(Pulse(ping.sent_ns, 0, 1, 0, 0, 0, 0))
+        await stranger.say(HeartbeatReply(ping.sent_ns, 0, 1, 0, 0, 0, 0))
         await settled(lambda: not one.peers._peers[0].failures)
         stranger.hang_up()
         await one.idle()

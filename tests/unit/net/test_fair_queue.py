@@ -9,7 +9,7 @@ import pytest
 from unit.net.harness import House, Stranger, opened, settled
 
 from kvclient.wire.frames import HEADER_BYTES
-from kvclient.wire.messages import Goodbye, Item, MessageError, Ping, Status
+from kvclient.wire.messages import Goodbye, ItemReply, MessageError, Ping, Status
 from kvnode.net.connection import PINGS_MAX, Link
 from kvnode.net.fair_queue import REQUESTS_A_TURN, WAITING_MAX
 
@@ -23,7 +23,7 @@ def answering(house: House, size: int = 0, served: list[tuple[Link, int]] | None
         for done, message in enumerate(batch, 1):
             if served is not None:
                 served.append((link, message.number))
-            link.send(Item(message.number, bytes(size), {}))
+            link.send(ItemReply(message.number, bytes(size), {}))
             if link.is_full:
                 return done
         return len(batch)
@@ -46,7 +46,7 @@ async def test_a_frame_with_very_many_requests_leaves_turns_to_others(house: Hou
     await greedy.say(*asking(8 * REQUESTS_A_TURN))
     await settled(lambda: bool(served))
     await modest.say(Status(-1))
-    assert await modest.hear() == Item(-1, b"", {})
+    assert await modest.hear() == ItemReply(-1, b"", {})
     at = next(at for at, (_, number) in enumerate(served) if number == -1)
     assert at <= 4 * REQUESTS_A_TURN
     assert await answered(greedy, 8 * REQUESTS_A_TURN) == list(range(8 * REQUESTS_A_TURN))
@@ -168,8 +168,8 @@ async def test_an_answer_that_does_not_fit_leaves_room_for_one_that_says_so() ->
         one = await house.guest()
         one.writer.transport.pause_reading()  # type: ignore[attr-defined]
         (link,) = house.door.links
-        sent = sum(link.send(Item(number, bytes(MIB), {})) for number in range(64))
+        sent = sum(link.send(ItemReply(number, bytes(MIB), {})) for number in range(64))
         assert 8 <= sent < 20
-        assert link.send_short(Item(99, b"", {}))
+        assert link.send_short(ItemReply(99, b"", {}))
         one.writer.transport.resume_reading()  # type: ignore[attr-defined]
         assert await answered(one, sent + 1) == [*range(sent), 99]

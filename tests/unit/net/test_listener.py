@@ -16,13 +16,13 @@ from kvclient.wire.messages import (
     Forward,
     Get,
     Goodbye,
+    HeartbeatReply,
     Hello,
-    Item,
+    ItemReply,
     MessageError,
     Ping,
     Pong,
     Prepare,
-    Pulse,
     Status,
     Welcome,
     Write,
@@ -30,7 +30,7 @@ from kvclient.wire.messages import (
 from kvnode.config import Limits
 from kvnode.net.connection import LINGER_S, Link, Refusal
 from kvnode.net.listener import AddressError, Listener
-from kvnode.simulation.plaintext import Unsealed
+from kvnode.simulation.plaintext import PlaintextCredentials
 
 
 async def goodbye(stranger: Stranger) -> tuple[str, str]:
@@ -50,7 +50,7 @@ async def test_a_client_is_welcomed_and_its_requests_reach_the_handler(house: Ho
     await house.door.until(lambda: len(house.door.messages) == 2)
     assert house.door.batches == [[Get(1, b"default\0k", 0, 1, 5000, 0), Status(2)]]
     (link,) = house.door.links
-    assert (link.kind, link.index, link.facts, link.is_open) == ("client", -1, CLIENT_HELLO, True)
+    assert (link.kind, link.index, link.stats, link.is_open) == ("client", -1, CLIENT_HELLO, True)
     assert house.listener.connections == 1
 
 
@@ -206,9 +206,9 @@ async def test_strangers_are_logged_once_per_second_at_most(house: House, caplog
         (([], 1), "Expected `int`, got `array`"),
         (Prepare(1, 1, b"k", b"b" * 28), "does not belong here: Invalid value 30"),  # type: ignore[arg-type]
         (Forward(1, Status(1)), "does not belong here: Invalid value 44"),  # type: ignore[arg-type]
-        (Item(1, b"", {}), "does not belong here: Invalid value 20"),
+        (ItemReply(1, b"", {}), "does not belong here: Invalid value 20"),
         (Pong(1, 1), "PONG came on a link of a client"),
-        (Pulse(1, 1, 1, 0, 0, 0, 0), "PULSE came on a link of a client"),
+        (HeartbeatReply(1, 1, 1, 0, 0, 0, 0), "PULSE came on a link of a client"),
         (Welcome({}), "does not belong here: Invalid value 1"),
         (Hello(CLIENT_HELLO), "does not belong here: Invalid value 0"),
     ],
@@ -270,7 +270,7 @@ async def test_a_reset_in_mid_frame_is_one_loss(house: House) -> None:
     await house.door.until(lambda: bool(house.door.lost))
     link = house.door.lost[0]
     assert not link.is_open
-    assert link.send(Item(1, b"", {})) is False
+    assert link.send(ItemReply(1, b"", {})) is False
     assert link.code == "lost"
 
 
@@ -288,7 +288,7 @@ async def test_ping_of_a_node_is_answered_with_the_wall_clock_the_epoch_the_load
     guest = await house.guest(NODE_HELLO)
     house.clock.offset_ms = 4321
     await guest.say(Ping(17), Prepare(1, 1, b"k", b"b" * 28), Ping(18))
-    assert await guest.hear() == Pulse(17, house.clock.wall_ms(), 1, 17, 2500, 900, 5)
+    assert await guest.hear() == HeartbeatReply(17, house.clock.wall_ms(), 1, 17, 2500, 900, 5)
     assert (await guest.hear()).sent_ns == 18
     assert house.door.messages == [Prepare(1, 1, b"k", b"b" * 28)]
 
@@ -350,9 +350,9 @@ async def test_close_is_idempotent_and_the_loss_is_told_once(house: House) -> No
 async def test_what_was_sent_before_close_arrives_before_the_goodbye(house: House) -> None:
     guest = await house.guest()
     link = house.door.links[0]
-    assert link.send(Item(1, b"x" * 3_000_000, {}))
+    assert link.send(ItemReply(1, b"x" * 3_000_000, {}))
     link.close("test", "bye")
-    assert [type(message) for message in await guest.hear_all()] == [Item, Goodbye]
+    assert [type(message) for message in await guest.hear_all()] == [ItemReply, Goodbye]
 
 
 # -- time
@@ -477,7 +477,7 @@ async def test_a_reader_that_never_reads_is_not_read_either_and_then_closed() ->
         answered: list[bool] = []
 
         def answer(link: Link, batch: list[Any]) -> None:
-            answered.extend(link.send(Item(message.number, bytes(100_000), {})) for message in batch)
+            answered.extend(link.send(ItemReply(message.number, bytes(100_000), {})) for message in batch)
 
         house.door.on_batch_do = answer
         guest = await house.guest()
@@ -488,7 +488,7 @@ async def test_a_reader_that_never_reads_is_not_read_either_and_then_closed() ->
             number += 1
             guest.writer.write(encode([Status(number)], 1000))
             await asyncio.sleep(0)
-        while link.send(Item(0, bytes(100_000), {})):
+        while link.send(ItemReply(0, bytes(100_000), {})):
             await asyncio.sleep(0)
         assert link.unsent_bytes <= (1 << 21) + 100_100
         assert all(answered)
@@ -520,7 +520,7 @@ async def test_many_sends_in_one_turn_stop_at_the_outbox_limit() -> None:
         await house.guest()
         link = house.door.links[0]
         sent = 0
-        while sent < 1000 and link.send(Item(sent, bytes(10_000), {})):
+        while sent < 1000 and link.send(ItemReply(sent, bytes(10_000), {})):
             sent += 1
         assert sent < 1000
         assert (1 << 18) < link.unsent_bytes <= (1 << 19) + 20_000, "a client gets a quarter"
@@ -529,9 +529,9 @@ async def test_many_sends_in_one_turn_stop_at_the_outbox_limit() -> None:
 async def test_a_message_beyond_the_frame_limit_is_not_sent_and_harms_nothing(house: House) -> None:
     guest = await house.guest()
     link = house.door.links[0]
-    assert link.send(Item(1, b"", {}))
-    assert link.send(Item(2, bytes(Limits().frame_bytes_max), {})) is False
-    assert link.send(Item(3, b"", {}))
+    assert link.send(ItemReply(1, b"", {}))
+    assert link.send(ItemReply(2, bytes(Limits().frame_bytes_max), {})) is False
+    assert link.send(ItemReply(3, b"", {}))
     assert [(await guest.hear()).number, (await guest.hear()).number] == [1, 3]
 
 
@@ -539,8 +539,8 @@ async def test_what_cannot_be_packed_is_the_callers_error_and_harms_nothing(hous
     guest = await house.guest()
     link = house.door.links[0]
     with pytest.raises(TypeError):
-        link.send(Item(1, object(), {}))  # type: ignore[arg-type]
-    assert link.send(Item(2, b"", {}))
+        link.send(ItemReply(1, object(), {}))  # type: ignore[arg-type]
+    assert link.send(ItemReply(2, b"", {}))
     assert (await guest.hear()).number == 2
 
 
@@ -548,7 +548,9 @@ async def test_what_cannot_be_packed_is_the_callers_error_and_harms_nothing(hous
 
 
 async def test_a_port_in_use_is_a_config_error_that_names_the_address(house: House) -> None:
-    second = Listener("127.0.0.1", house.listener.port, house.door, Limits(), manual_runtime()[0], Unsealed().accepted)
+    second = Listener(
+        "127.0.0.1", house.listener.port, house.door, Limits(), manual_runtime()[0], PlaintextCredentials().accepted
+    )
     with pytest.raises(
         AddressError, match=f"cannot listen on 127.0.0.1:{house.listener.port}: the address is in use by "
     ):
@@ -558,7 +560,7 @@ async def test_a_port_in_use_is_a_config_error_that_names_the_address(house: Hou
 @pytest.mark.parametrize("host", ["203.0.113.1", "no such host", "x" * 100 + ".invalid"])
 async def test_a_host_that_is_not_ours_is_a_config_error_that_names_it(house: House, host: str) -> None:
     with pytest.raises(AddressError, match=f"cannot listen on {host}:7401"):
-        await Listener(host, 7401, house.door, Limits(), manual_runtime()[0], Unsealed().accepted).start()
+        await Listener(host, 7401, house.door, Limits(), manual_runtime()[0], PlaintextCredentials().accepted).start()
 
 
 async def test_shutdown_goes_in_stages(house: House) -> None:
@@ -568,7 +570,7 @@ async def test_shutdown_goes_in_stages(house: House) -> None:
         await asyncio.open_connection("127.0.0.1", house.listener.port)
     await guest.say(Status(1))
     await house.door.until(lambda: bool(house.door.messages))
-    assert house.door.links[0].send(Item(1, b"answer", {}))
+    assert house.door.links[0].send(ItemReply(1, b"answer", {}))
 
     async with passing(house.timers):
         assert await house.listener.drain()
@@ -589,7 +591,7 @@ async def test_drain_gives_up_after_its_timeout() -> None:
         guest.writer.transport.pause_reading()  # type: ignore[attr-defined]
         link = house.door.links[0]
         while link.unsent_bytes < 1 << 20:
-            assert link.send(Item(0, bytes(1_000_000), {}))
+            assert link.send(ItemReply(0, bytes(1_000_000), {}))
             await asyncio.sleep(0)
         async with passing(house.timers):
             assert await house.listener.drain() is False

@@ -14,7 +14,7 @@ from unit.net import harness as houses
 from unit.net.harness import House, Sealed, Stranger, settled
 
 from kvclient.wire.frames import encode
-from kvclient.wire.messages import Item, Status
+from kvclient.wire.messages import ItemReply, Status
 from kvnode.net.tls_detection import Porter
 
 
@@ -42,12 +42,12 @@ async def test_a_damaged_record_behind_a_request_ends_the_link_and_nothing_else(
     """The answer to the request is queued when TLS is over already."""
     raised: list[Any] = []
     asyncio.get_running_loop().set_exception_handler(lambda loop, context: raised.append(context))
-    house.door.on_batch_do = lambda link, batch: link.send(Item(1, b"x", {}))
+    house.door.on_batch_do = lambda link, batch: link.send(ItemReply(1, b"x", {}))
     guest = await house.guest()
     link, transport = house.door.links[0], guest.writer.transport
     transport.pause_reading()  # type: ignore[attr-defined]
     while not link.unsent_bytes:  # else the connection is gone before the answer is
-        link.send(Item(0, bytes(100_000), {}))
+        link.send(ItemReply(0, bytes(100_000), {}))
         await asyncio.sleep(0)
     first, second = (sealed_by(guest, encode([Status(number)], 1000)) for number in (1, 2))
     send(
@@ -104,5 +104,5 @@ async def test_a_value_of_many_records_comes_whole_byte_by_byte(house: House) ->
         send(guest, data[at : at + 1])
         await asyncio.sleep(0)
     await house.door.until(lambda: len(house.door.messages) == 2)
-    house.door.links[0].send(Item(1, b"x" * 300_000, {}))
+    house.door.links[0].send(ItemReply(1, b"x" * 300_000, {}))
     assert len((await guest.hear()).body) == 300_000

@@ -14,15 +14,15 @@ from kvnode.replica.register_cache import Undecided
 
 
 def proposals(world: World, index: int) -> dict[str, Any]:
-    facts: dict[str, Any] = world.hosts[index].node.repair.facts()["proposals"]
-    return facts
+    stats: dict[str, Any] = world.hosts[index].node.repair.stats()["proposals"]
+    return stats
 
 
 def forget_rounds(world: World, index: int) -> None:
     """Let a node know nothing any more of the rounds that it runs."""
     queues = world.hosts[index].node.strong._queues
     for queue in queues.values():
-        queue.talk.end()
+        queue.rpc.end()
     queues.clear()
 
 
@@ -126,7 +126,7 @@ def test_in_a_minority_it_waits_and_does_not_spin() -> None:
     assert undecided(world) == [c]
     assert proposals(world, c)["undecided"] == 1
     for other in (a, b):
-        world.mend(c, other)
+        world.reconnect(c, other)
     world.run(70.0)
     assert undecided(world) == []
 

@@ -9,20 +9,20 @@ from reaping import (
     GRACE_S,
     WINDOW_S,
     absent_everywhere,
-    buried,
-    compares,
-    mourning,
-    mourning_until,
+    delete_and_purge,
+    purge_world,
+    purge_world_at_step,
     removed_at,
+    start_anti_entropy,
     trees_are_right,
 )
-from schedule import apart, catch, finished, propose_and_die, put, restart_all, seen_by, settle
+from schedule import catch, finished, isolated, propose_and_die, put, read_local, restart_all, settle
 from world import World, name_of
 
 from kvclient.wire import messages as m
 from kvclient.wire.values import BALLOT_BYTES
 from kvnode.config import Limits, StoreConfig
-from kvnode.core.model.record import EMPTY_IMAGE, Image
+from kvnode.core.model.record import EMPTY_KEY_STATE, KeyState
 from kvnode.core.model.version import ballot_make, ballot_ms
 from kvnode.repair import proposal_resolver
 
@@ -30,13 +30,13 @@ STEPS = [m.Anchor, m.Settle, m.Remove]
 
 
 def tombstones(world: World, index: int) -> dict[str, Any]:
-    facts: dict[str, Any] = world.hosts[index].node.repair.facts()["tombstones"]
-    return facts
+    stats: dict[str, Any] = world.hosts[index].node.repair.stats()["tombstones"]
+    return stats
 
 
 def test_a_deleted_key_leaves_no_row_and_a_floor_above_it() -> None:
     """R35, R36"""
-    world, a, b, c = mourning()
+    world, a, b, c = purge_world()
     ballot = world.register(a, "k").latest.committed_ballot
     world.run(WINDOW_S + GRACE_S - 5.0)
     assert not removed_at(world, a), "it was purged before gc_grace"
@@ -52,7 +52,7 @@ def test_a_deleted_key_leaves_no_row_and_a_floor_above_it() -> None:
 
 def test_an_eventual_delete_is_folded_and_purged() -> None:
     """R34"""
-    world, a, b, _c = mourning(deleted=False, put_first=False)
+    world, a, b, _c = purge_world(deleted=False, put_first=False)
     world.write("k", b"v", a)
     settle(world)
     world.write("k", None, b)
@@ -63,7 +63,7 @@ def test_an_eventual_delete_is_folded_and_purged() -> None:
 @pytest.mark.parametrize("is_strong", [True, False])
 def test_what_has_expired_is_made_a_tombstone_and_purged(is_strong: bool) -> None:
     """R63"""
-    world, a, b, _c = mourning(deleted=False, put_first=False)
+    world, a, b, _c = purge_world(deleted=False, put_first=False)
     if is_strong:
         put(world, b"v", a, ttl_ms=30_000, timeout_ms=100)
     else:
@@ -76,7 +76,7 @@ def test_what_has_expired_is_made_a_tombstone_and_purged(is_strong: bool) -> Non
 
 
 def test_a_live_key_is_left_alone() -> None:
-    world, a, _b, c = mourning()
+    world, a, _b, c = purge_world()
     put(world, b"new", c)
     world.run(3 * GRACE_S)
     assert world.read("k", a) == b"new"
@@ -91,16 +91,16 @@ def test_a_crash_in_any_step_costs_neither_safety_nor_the_purge(
     kind: type[m.PurgeStep], reached: int, victim: int
 ) -> None:
     """The primary has sent a step to none, one or both of the others when it, or one of them, loses power."""
-    world, a, b, c, caught = mourning_until(kind)
+    world, a, b, c, caught = purge_world_at_step(kind)
     for target in (b, c)[:reached]:
-        caught.pour(target=target)
+        caught.release(target=target)
         world.run()
     caught.stop()
     world.crash((a, b)[victim])
     world.restart((a, b)[victim])
     for at in (a, b, c):
         assert world.read("k", at) is None
-        assert seen_by(world, at) is None
+        assert read_local(world, at) is None
     world.invariants()
     world.run(3 * GRACE_S)
     assert absent_everywhere(world), "a tombstone was leaked"
@@ -112,10 +112,10 @@ def test_a_crash_in_any_step_costs_neither_safety_nor_the_purge(
 @pytest.mark.parametrize("reached", [0, 1, 2])
 @pytest.mark.parametrize("is_strong", [True, False])
 def test_a_write_between_the_steps_lives(kind: type[m.PurgeStep], reached: int, is_strong: bool) -> None:
-    world, a, b, c, caught = mourning_until(kind)
-    compares(world)
+    world, a, b, c, caught = purge_world_at_step(kind)
+    start_anti_entropy(world)
     for target in (b, c)[:reached]:
-        caught.pour(target=target)
+        caught.release(target=target)
         world.run()
     if is_strong:
         put(world, b"new", c)
@@ -123,10 +123,10 @@ def test_a_write_between_the_steps_lives(kind: type[m.PurgeStep], reached: int, 
         call = world.write("k", b"new", c)
         settle(world)
         assert call.kind is m.Applied
-    caught.pour()
+    caught.release()
     world.run(3 * GRACE_S)
     assert [world.read("k", at) for at in (a, b, c)] == [b"new"] * 3
-    assert [seen_by(world, at) for at in (a, b, c)] == [b"new"] * 3
+    assert [read_local(world, at) for at in (a, b, c)] == [b"new"] * 3
     assert trees_are_right(world)
     world.invariants()
 
@@ -135,16 +135,16 @@ def test_a_write_between_the_steps_lives(kind: type[m.PurgeStep], reached: int, 
 def test_a_primary_that_missed_a_round_of_the_same_version_finds_out(is_settled: bool) -> None:
     """A refused retry is recorded with the tombstone, whose version stays (R23): no hash tree shows it.  The
     primary has anchored the tombstone, or has settled it as the first."""
-    world, a, b, _, lost = mourning_until(m.Settle)
+    world, a, b, _, lost = purge_world_at_step(m.Settle)
     if not is_settled:
-        world, a, b, _ = mourning()
+        world, a, b, _ = purge_world()
         world.run(WINDOW_S + GRACE_S / 2)
     image = world.register(a, "k").latest
     assert image.anchored_ms
     assert image.settled is is_settled
     for host in world.hosts:
         host.node.hints.is_on = False
-    with apart(world, a):
+    with isolated(world, a):
         assert finished(world, world.put("k", b"x", b, etag="AAAA", attempt=2, timeout_ms=100)).kind is m.Conflict
         settle(world)
     lost.stop()
@@ -154,7 +154,7 @@ def test_a_primary_that_missed_a_round_of_the_same_version_finds_out(is_settled:
 
 def test_two_primaries_hinder_each_other_and_break_nothing() -> None:
     """A configuration that differs between two nodes makes both of them begin."""
-    world, a, b, c = mourning()
+    world, a, b, c = purge_world()
     for _ in range(40):
         for index in (b, c):
             purge = world.hosts[index].node.repair.purge
@@ -171,10 +171,10 @@ def test_two_primaries_hinder_each_other_and_break_nothing() -> None:
 
 def test_a_step_for_another_ballot_does_nothing() -> None:
     """A walk that has lost its tombstone to another round stops."""
-    world, a, b, _c, caught = mourning_until(m.Settle)
+    world, a, b, _c, caught = purge_world_at_step(m.Settle)
     caught.stop()
     before = world.register(b, "k").latest
-    answers = catch(world, m.Purged, source=b)
+    answers = catch(world, m.PurgeReply, source=b)
     for kind in STEPS:
         world.post(a, b, kind(77, 1, world.row_key("k"), ballot_make(1 << 60, 1, 1, 1)))
     world.run()
@@ -184,7 +184,7 @@ def test_a_step_for_another_ballot_does_nothing() -> None:
 
 def test_nothing_is_settled_before_this_replicas_own_time() -> None:
     """R35: a coordinator whose clock was set forward asks too soon; each replica refuses by its own."""
-    world, a, b, _c = mourning()
+    world, a, b, _c = purge_world()
     world.run(WINDOW_S + 20.0)
     assert world.register(b, "k").latest.anchored_ms
     ballot = world.register(b, "k").latest.committed_ballot
@@ -196,8 +196,8 @@ def test_nothing_is_settled_before_this_replicas_own_time() -> None:
 
 def test_a_replica_that_was_away_has_its_own_full_grace() -> None:
     """R35: step 2 comes gc_grace after the last of all N has the tombstone."""
-    world, a, b, c = mourning()
-    with apart(world, c):
+    world, a, b, c = purge_world()
+    with isolated(world, c):
         world.run(3 * GRACE_S)
         assert tombstones(world, a)["waits_for"] == {world.config.nodes[c].id: 1}
     world.run(GRACE_S - 5.0)
@@ -209,9 +209,9 @@ def test_a_replica_that_was_away_has_its_own_full_grace() -> None:
 
 def test_no_round_begins_while_a_replica_is_silent() -> None:
     """Its link is open, but its heartbeats have not been answered: nobody who writes the key waits for it."""
-    world, a, _b, c = mourning()
+    world, a, _b, c = purge_world()
     detector = world.hosts[a].node.peers.detector
-    detector.heard(c, world.scheduler.now_s)
+    detector.record_heartbeat(c, world.scheduler.now_s)
     rounds = catch(world, m.Prepare, m.Accept, source=a)
     world.run(WINDOW_S + 20.0)
     assert not rounds.messages
@@ -224,8 +224,8 @@ def test_no_round_begins_while_a_replica_is_silent() -> None:
 
 def test_a_key_that_goes_on_waits_for_nobody() -> None:
     """It was in the way of a replica that was away, and is written anew: it is not counted until it is forgotten."""
-    world, a, _b, c = mourning()
-    with apart(world, c):
+    world, a, _b, c = purge_world()
+    with isolated(world, c):
         world.run(WINDOW_S + 5.0)
         assert tombstones(world, a)["waits_for"] == {world.config.nodes[c].id: 1}
     put(world, b"new", a, ttl_ms=19_000, timeout_ms=100)
@@ -236,7 +236,7 @@ def test_a_key_that_goes_on_waits_for_nobody() -> None:
 
 
 def test_a_proposal_of_unknown_fate_is_decided_first() -> None:
-    world, a, _b, c = mourning()
+    world, a, _b, c = purge_world()
     propose_and_die(world, c, lambda: world.put("k", b"maybe", c, timeout_ms=100))
     world.run(WINDOW_S + 3 * GRACE_S)
     value = world.read("k", a)
@@ -254,7 +254,7 @@ def fill(world: World, *indexes: int, has_reserve: bool = True) -> None:
 @pytest.mark.parametrize("how", ["deleted", "eventual", "expired"])
 def test_a_full_disk_is_freed_of_what_is_gone(full: int, how: str) -> None:
     """R35, R68: below the reserve writes are refused, and the rounds and steps of a purge go on."""
-    world, a, b, c = mourning(deleted=how == "deleted", put_first=how == "deleted")
+    world, a, b, c = purge_world(deleted=how == "deleted", put_first=how == "deleted")
     if how == "eventual":
         world.write("k", b"v", a)
         settle(world)
@@ -272,7 +272,7 @@ def test_a_full_disk_is_freed_of_what_is_gone(full: int, how: str) -> None:
 
 
 def test_half_of_the_reserve_is_for_nobody() -> None:
-    world, a, b, c = mourning()
+    world, a, b, c = purge_world()
     world.run(WINDOW_S + 20.0)
     fill(world, b, has_reserve=False)
     world.run(3 * GRACE_S)
@@ -286,7 +286,7 @@ def test_half_of_the_reserve_is_for_nobody() -> None:
 
 @pytest.mark.patches
 def test_without_budget_nothing_is_purged() -> None:
-    world, a, _b, _c = mourning()
+    world, a, _b, _c = purge_world()
     world.hosts[a].node.budget.take = lambda cost: False
     world.run(4 * GRACE_S)
     assert tombstones(world, a)["waiting"] == 1
@@ -317,7 +317,7 @@ def test_the_pace_is_what_the_repair_budget_allows(operations_per_s: int) -> Non
 
 def test_a_full_ledger_is_not_in_the_way_of_the_resolver() -> None:
     """What was accepted in an earlier life is found by the row walk alone."""
-    world, a, _b, _c = mourning(deleted=False)
+    world, a, _b, _c = purge_world(deleted=False)
     propose_and_die(world, a, lambda: world.put("k", b"left", a, timeout_ms=100))
     world.hosts[a].node.repair.purge._keys_max = 0
     world.run(20.0)
@@ -335,7 +335,7 @@ def test_what_the_ledger_has_no_room_for_is_found_by_the_scan() -> None:
 
 
 def test_a_restart_forgets_nothing_that_is_to_go() -> None:
-    world, _a, _b, _c = mourning()
+    world, _a, _b, _c = purge_world()
     for _ in range(3):
         restart_all(world)
         world.run(WINDOW_S)
@@ -346,13 +346,13 @@ def test_a_restart_forgets_nothing_that_is_to_go() -> None:
 def test_a_promise_alone_is_left_to_the_floor() -> None:
     """R6: the row of a key of which nothing but a promise is known goes, and its promise is kept.  R68: not on a disk
     without its reserve, for a floor and a removal are written before they free anything."""
-    world, a, b, _c = mourning(deleted=False, put_first=False)
+    world, a, b, _c = purge_world(deleted=False, put_first=False)
     ballot = ballot_make((world.now_ms(a) + 480) << 16, 9, 1, 1)
     world.post(b, a, m.Prepare(5, 1, world.row_key("k"), ballot))
     world.run()
     fill(world, a, has_reserve=False)
     world.run(2 * GRACE_S)
-    assert world.hosts[a].engine.load(world.row_key("k")) == EMPTY_IMAGE._replace(promised=ballot)
+    assert world.hosts[a].engine.load(world.row_key("k")) == EMPTY_KEY_STATE._replace(promised=ballot)
     fill(world, a)
     world.run(GRACE_S)
     assert world.hosts[a].engine.load(world.row_key("k")) is None
@@ -363,10 +363,10 @@ def test_a_promise_alone_is_left_to_the_floor() -> None:
 
 def test_a_floor_never_stands_far_ahead_of_the_clock() -> None:
     """A promise from a clock that was ahead would, as a floor, stop all new keys of the partition."""
-    world, a, b, c, caught = mourning_until(m.Remove)
+    world, a, b, c, caught = purge_world_at_step(m.Remove)
     register = world.register(b, "k")
     register.promised = ballot_make((world.now_ms(b) + 60_000) << 16, 9, 1, 1)
-    caught.pour()
+    caught.release()
     world.run(30.0)
     assert not removed_at(world, b)
     assert ballot_ms(world.hosts[b].node.registers.floors.get(world.row_key("k")[:2], b"")) == 0  # type: ignore[arg-type]
@@ -379,10 +379,10 @@ def test_a_floor_never_stands_far_ahead_of_the_clock() -> None:
 
 def test_a_late_stamp_is_refused_by_its_coordinator() -> None:
     """R37, R25"""
-    world, a, _b, _c = mourning(deleted=False, put_first=False)
-    stamped = world.ask(a, m.Stamp, name_of("k"), 1000, b"")
+    world, a, _b, _c = purge_world(deleted=False, put_first=False)
+    stamped = world.request(a, m.GetTimestamp, name_of("k"), 1000, b"")
     world.run()
-    stamp = stamped.answer.stamp
+    stamp = stamped.reply.stamp
     world.run(GRACE_S + 1.0)
     call = world.write("k", b"v", a, stamp=stamp)
     world.run()
@@ -391,37 +391,37 @@ def test_a_late_stamp_is_refused_by_its_coordinator() -> None:
 
 def test_a_repair_is_taken_however_old_it_is() -> None:
     """R37: a replica that lacks an old eventual write gets it, or it would never converge."""
-    world, a, b, c = mourning(deleted=False, put_first=False)
-    with apart(world, c):
+    world, a, b, c = purge_world(deleted=False, put_first=False)
+    with isolated(world, c):
         world.write("k", b"old", a)
         world.run(3 * GRACE_S)
     world.get("k", b, strong=False, r=3)
     settle(world)
-    assert seen_by(world, c) == b"old"
+    assert read_local(world, c) == b"old"
 
 
 def test_a_commit_below_the_floor_of_a_live_key_is_accepted_once_more() -> None:
     """R12: a replica that missed the record, in a partition with a floor above it, gets it by a round."""
-    world, a, _b, c = mourning(deleted=False, put_first=False)
-    with apart(world, c):
+    world, a, _b, c = purge_world(deleted=False, put_first=False)
+    with isolated(world, c):
         put(world, b"v", a)
         settle(world)
     register = world.register(c, "k")
     register.floor = ballot_make(world.now_ms(c) << 16, 9, 1, 1)
     register.digest = b""
-    image: Image = world.register(a, "k").latest
+    image: KeyState = world.register(a, "k").latest
     assert image.committed_ballot < register.floor
     for _ in range(3):
         world.read("k", a)
         world.get("k", a, strong=False, r=3)
         world.run(1.0)
-    assert seen_by(world, c) == b"v"
+    assert read_local(world, c) == b"v"
     assert world.register(c, "k").latest.committed_ballot > register.floor
 
 
 @pytest.mark.patches
 def test_a_round_above_a_floor_asks_the_repair_budget() -> None:
-    world, a, _b, c = mourning(deleted=False)
+    world, a, _b, c = purge_world(deleted=False)
     ballot = world.register(a, "k").latest.committed_ballot
     rounds = catch(world, m.Prepare, m.Accept, source=a)
     for is_allowed in (False, True):
@@ -439,11 +439,11 @@ def test_a_round_above_a_floor_asks_the_repair_budget() -> None:
 def test_a_record_that_is_late_for_a_floor_gets_there_whatever_it_costs(value_bytes: int) -> None:
     """R12, R36: a replica missed a record and was killed; before it is handed over, a purge leaves there a floor that
     is as high as the promise of every earlier life (R11).  Sending a large record spends the budget for its round."""
-    world, a, _b, c = mourning()
+    world, a, _b, c = purge_world()
     names = (f"n{number}" for number in range(1000))
     late = next(name for name in names if world.row_key(name)[:2] == world.row_key("k")[:2])
     world.run(WINDOW_S + GRACE_S - 10.0)
-    with apart(world, c):
+    with isolated(world, c):
         put(world, bytes(value_bytes), a, late)
         world.run(1.0)
         world.write("x", b"v", c)
@@ -455,14 +455,14 @@ def test_a_record_that_is_late_for_a_floor_gets_there_whatever_it_costs(value_by
     assert absent_everywhere(world)
     hints.stop()
     world.run(60.0)
-    assert seen_by(world, c, late) == bytes(value_bytes)
+    assert read_local(world, c, late) == bytes(value_bytes)
 
 
 def test_records_below_a_floor_are_accepted_again_a_few_at_a_time_and_not_without_end(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(proposal_resolver, "_BELOW_MAX", 40)
-    world, a, _b, c = mourning(deleted=False, put_first=False)
+    world, a, _b, c = purge_world(deleted=False, put_first=False)
     for number in range(60):
         put(world, b"v", a, f"k{number}")
     world.run(1.0)
@@ -482,7 +482,7 @@ def test_records_below_a_floor_are_accepted_again_a_few_at_a_time_and_not_withou
 @pytest.mark.parametrize("kind", STEPS)
 @pytest.mark.parametrize(("key", "ballot"), [(b"\0\0d\0k", b"short"), (b"k", bytes(BALLOT_BYTES))])
 def test_a_malformed_step_is_refused(kind: type[m.PurgeStep], key: bytes, ballot: bytes) -> None:
-    world, a, b, _c = mourning(deleted=False)
+    world, a, b, _c = purge_world(deleted=False)
     world.post(a, b, kind(1, 1, key, ballot))
     with pytest.raises(m.MessageError):
         world.run()
@@ -492,7 +492,7 @@ def test_a_malformed_step_is_refused(kind: type[m.PurgeStep], key: bytes, ballot
 @pytest.mark.parametrize("kind", STEPS)
 def test_a_step_of_another_epoch_is_refused(kind: type[m.PurgeStep]) -> None:
     """R40"""
-    world, a, b, _c, caught = mourning_until(m.Settle)
+    world, a, b, _c, caught = purge_world_at_step(m.Settle)
     caught.stop()
     before = world.register(b, "k").latest
     answers = catch(world, m.Refused, source=b)
@@ -503,11 +503,11 @@ def test_a_step_of_another_epoch_is_refused(kind: type[m.PurgeStep]) -> None:
 
 
 def test_a_buried_key_is_absent_for_every_kind_of_read() -> None:
-    world, a, b, c = mourning(deleted=False)
-    buried(world, b)
+    world, a, b, c = purge_world(deleted=False)
+    delete_and_purge(world, b)
     for at in (a, b, c):
         assert world.read("k", at) is None
-        assert seen_by(world, at) is None
+        assert read_local(world, at) is None
     call = world.delete("k", c)
     world.run(1.0)
     assert call.kind is m.Applied

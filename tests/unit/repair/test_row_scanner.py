@@ -10,7 +10,7 @@ import pytest
 
 from kvclient.wire.values import NO_BALLOT, Ballot
 from kvnode.config import Limits
-from kvnode.core.model.record import EMPTY_IMAGE, Image, Record
+from kvnode.core.model.record import EMPTY_KEY_STATE, KeyState, Record
 from kvnode.repair import row_scanner
 from kvnode.repair.row_scanner import REST_S, ROWS, RowWalk
 from kvnode.replica.register_cache import Registers
@@ -20,9 +20,9 @@ from kvnode.storage.memory import MemoryEngine
 @dataclass
 class Listener:
     has_room: bool = True
-    seen: list[tuple[bytes, Image]] = field(default_factory=list)
+    seen: list[tuple[bytes, KeyState]] = field(default_factory=list)
 
-    def on_row(self, key: bytes, image: Image) -> None:
+    def on_row(self, key: bytes, image: KeyState) -> None:
         self.seen.append((key, image))
 
 
@@ -32,7 +32,7 @@ class Bench:
         self.engine = MemoryEngine(self.soon.append, pytest.fail)
         self.keys = [(number % 3).to_bytes(2, "big") + b"default\0k%06d" % number for number in range(rows)]
         for key in self.keys:
-            self.engine.put(key, row(1), sync=True, then=None)
+            self.engine.put(key, row(1), sync=True, callback=None)
         self.settle()
         self.registers = Registers(self.engine, lambda key: True, Limits(), NO_BALLOT)
         self.listener, self.other = Listener(), Listener()
@@ -43,8 +43,8 @@ class Bench:
             self.soon.pop(0)()
 
 
-def row(number: int) -> Image:
-    return EMPTY_IMAGE._replace(promised=Ballot(bytes([number]) * 28))
+def row(number: int) -> KeyState:
+    return EMPTY_KEY_STATE._replace(promised=Ballot(bytes([number]) * 28))
 
 
 @pytest.mark.parametrize("rows", [0, 1, ROWS - 1, ROWS, ROWS + 1, 5 * ROWS])
@@ -52,7 +52,7 @@ def test_every_row_is_shown_once_a_walk(rows: int) -> None:
     bench = Bench(rows)
     sweeps = 0
     while not bench.scan.walks:
-        bench.scan.sweep(10.0 + sweeps)
+        bench.scan.tick(10.0 + sweeps)
         sweeps += 1
     assert [key for key, _ in bench.listener.seen] == sorted(bench.keys)
     assert sweeps == rows // ROWS + 1
@@ -60,23 +60,23 @@ def test_every_row_is_shown_once_a_walk(rows: int) -> None:
 
 def test_it_begins_after_a_while_and_again_after_a_pause() -> None:
     bench = Bench(3)
-    bench.scan.sweep(0.5)
+    bench.scan.tick(0.5)
     assert bench.listener.seen == []
-    bench.scan.sweep(5.0)
-    bench.scan.sweep(6.0)
+    bench.scan.tick(5.0)
+    bench.scan.tick(6.0)
     assert len(bench.listener.seen) == 3
-    bench.scan.sweep(80.0)
+    bench.scan.tick(80.0)
     assert len(bench.listener.seen) == 6
 
 
 def test_it_waits_for_who_has_no_room() -> None:
     bench = Bench(2 * ROWS)
-    bench.scan.sweep(10.0)
+    bench.scan.tick(10.0)
     bench.listener.has_room = bench.other.has_room = False
-    bench.scan.sweep(11.0)
+    bench.scan.tick(11.0)
     assert len(bench.listener.seen) == len(bench.other.seen) == ROWS
     bench.listener.has_room = bench.other.has_room = True
-    bench.scan.sweep(12.0)
+    bench.scan.tick(12.0)
     assert len(bench.listener.seen) == len(bench.other.seen) == 2 * ROWS
 
 
@@ -86,35 +86,35 @@ def test_who_has_no_room_holds_up_nobody_and_misses_nothing(stops_after: int) ->
     for sweep in range(12):
         if sweep == stops_after:
             bench.listener.has_room = False
-        bench.scan.sweep(10.0 + sweep)
+        bench.scan.tick(10.0 + sweep)
     assert [key for key, _ in bench.other.seen] == sorted(bench.keys)
     assert len(bench.listener.seen) == min(stops_after, 5) * ROWS
     bench.listener.has_room = True
     for sweep in range(12):
-        bench.scan.sweep(30.0 + sweep)
+        bench.scan.tick(30.0 + sweep)
     assert [key for key, _ in bench.listener.seen] == sorted(bench.keys)
 
 
 def test_who_lags_behind_takes_turns_with_the_others_and_they_begin_again_together() -> None:
     bench = Bench(5 * ROWS)
     bench.listener.has_room = False
-    bench.scan.sweep(10.0)
-    bench.scan.sweep(11.0)
+    bench.scan.tick(10.0)
+    bench.scan.tick(11.0)
     bench.listener.has_room = True
     for sweep in range(4):
-        bench.scan.sweep(12.0 + sweep)
+        bench.scan.tick(12.0 + sweep)
     assert (len(bench.listener.seen), len(bench.other.seen)) == (2 * ROWS, 4 * ROWS)
     for sweep in range(8):
-        bench.scan.sweep(20.0 + sweep)
+        bench.scan.tick(20.0 + sweep)
     assert len(bench.listener.seen) == len(bench.other.seen) == 5 * ROWS
-    bench.scan.sweep(100.0)
+    bench.scan.tick(100.0)
     assert len(bench.listener.seen) == len(bench.other.seen) == 6 * ROWS
 
 
 def test_what_is_in_memory_is_ahead_of_the_disk_and_nothing_is_loaded() -> None:
     bench = Bench(3)
     bench.registers.get(bench.keys[1]).latest = row(9)
-    bench.scan.sweep(10.0)
+    bench.scan.tick(10.0)
     assert dict(bench.listener.seen) == {bench.keys[0]: row(1), bench.keys[1]: row(9), bench.keys[2]: row(1)}
     assert bench.registers.peek(bench.keys[0]) is None
 
@@ -122,13 +122,13 @@ def test_what_is_in_memory_is_ahead_of_the_disk_and_nothing_is_loaded() -> None:
 def test_a_sweep_reads_few_large_values_and_rests_before_the_next(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(row_scanner, "SWEEP_BYTES", 1000)
     bench = Bench(10)
-    large = EMPTY_IMAGE._replace(committed=Record(b"v" * 200, b"w" * 200))
+    large = EMPTY_KEY_STATE._replace(committed=Record(b"v" * 200, b"w" * 200))
     for key in bench.keys:
-        bench.engine.put(key, large, sync=True, then=None)
+        bench.engine.put(key, large, sync=True, callback=None)
     bench.settle()
-    bench.scan.sweep(10.0)
+    bench.scan.tick(10.0)
     assert len(bench.listener.seen) == 3
-    bench.scan.sweep(10.0 + REST_S / 2)
+    bench.scan.tick(10.0 + REST_S / 2)
     assert len(bench.listener.seen) == 3
-    bench.scan.sweep(10.0 + REST_S)
+    bench.scan.tick(10.0 + REST_S)
     assert len(bench.listener.seen) == 6

@@ -9,7 +9,7 @@ import pytest
 from world import Call, World
 
 from kvclient.wire import messages as m
-from kvnode.core.model.dedup import Window
+from kvnode.core.model.dedup import DedupTable
 
 DECIDER, FOLLOWER = 0, 1
 
@@ -22,8 +22,8 @@ def keys_of(world: World) -> tuple[str, str]:
 
 def is_open(world: World, key: str) -> bool:
     """Return whether any living node has an intent or a debt there."""
-    windows = [Window.decode(world.register(at, key).latest.committed.window) for at in (1, 2)]
-    return any(window.intent or window.debts for window in windows)
+    windows = [DedupTable.decode(world.register(at, key).latest.committed.window) for at in (1, 2)]
+    return any(window.intent or window.commit_records for window in windows)
 
 
 @contextmanager
@@ -42,7 +42,7 @@ def begin(world: World, lost: type[m.Message]) -> tuple[Call, str, str]:
     return call, decider, follower
 
 
-@pytest.mark.parametrize(("lost", "stands"), [(m.Forwarded, None), (m.Finish, b"1")])
+@pytest.mark.parametrize(("lost", "stands"), [(m.ForwardReply, None), (m.ResolveIntent, b"1")])
 def test_what_a_dead_coordinator_leaves_is_ended_by_an_owner(lost: type[m.Message], stands: bytes | None) -> None:
     """Before the decision nothing has happened, after it everything has."""
     world = World()
@@ -57,7 +57,7 @@ def test_what_a_dead_coordinator_leaves_is_ended_by_an_owner(lost: type[m.Messag
 
 def test_after_a_restart_of_all_nodes_the_row_walk_finds_it() -> None:
     world = World()
-    _, decider, follower = begin(world, m.Finish)
+    _, decider, follower = begin(world, m.ResolveIntent)
     world.run(0.1)
     for index in range(3):
         world.hosts[index].node.registers.flush()
@@ -78,4 +78,4 @@ def test_a_transaction_that_is_worked_on_is_left_alone() -> None:
         world.transact(dict.fromkeys(keys_of(world), b"%d" % number))
         world.run(0.2)
     assert leftovers.ended == 0
-    assert leftovers.facts()["oldest_s"] < 1.0
+    assert leftovers.stats()["oldest_s"] < 1.0

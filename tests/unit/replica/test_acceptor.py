@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from schedule import apart, catch, put, settle, trio
+from schedule import catch, isolated, put, settle, trio
 from world import World
 
 from kvclient.wire import messages as m
@@ -20,12 +20,12 @@ def test_every_kind_that_a_link_lets_through_has_a_handler() -> None:
 def test_a_repair_is_dropped_while_the_disk_is_too_far_behind(monkeypatch: pytest.MonkeyPatch) -> None:
     """R12: nobody waits for it, so it must not fill the memory."""
     world, a, _, c = trio()
-    with apart(world, c):
+    with isolated(world, c):
         put(world, bytes(2000), a)
         settle(world)
     monkeypatch.setattr(disk_space, "BACKLOG_BYTES_MAX", 1000)
     world.hold_disk(c)
-    world.hosts[c].engine.put_meta("filler", bytes(2000), sync=True, then=None)
+    world.hosts[c].engine.put_meta("filler", bytes(2000), sync=True, callback=None)
     backlog_bytes = world.hosts[c].engine.groups.backlog_bytes
     assert backlog_bytes > 1000
     for _ in range(4):
@@ -44,7 +44,7 @@ def test_a_repair_is_dropped_while_the_disk_is_too_far_behind(monkeypatch: pytes
 def test_unseen_shows_no_entry() -> None:
     """R6: the entry in the way may not be durable yet; the next prepare shows it once it is."""
     world, a, b, _ = trio(old=b"v")
-    unseen = catch(world, m.Unseen, source=b)
+    unseen = catch(world, m.UnseenOverlay, source=b)
     world.hold_disk(b)
     world.write("k", b"entry", b)
     held = catch(world, m.Entry, source=b)

@@ -5,12 +5,12 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from schedule import put, seen_by, settle, trio
+from schedule import put, read_local, settle, trio
 from world import EPOCH, World, body
 
 from kvclient.wire import messages as m
 from kvnode.config import StoreConfig
-from kvnode.core.model.hlc import stamp_ms
+from kvnode.core.model.hlc import timestamp_to_ms
 from kvnode.core.model.record import entry_make
 from kvnode.core.model.version import ballot_make, version_eventual, version_strong
 
@@ -37,7 +37,7 @@ def hand(world: World, at: int, *parts: Any, epoch: int = EPOCH, key: str = "k")
 
 def taken(*outcomes: int, wait_ms: int = 0) -> tuple[Any, ...]:
     """Return the answer that says these outcomes."""
-    return m.Hinted(7, wait_ms, bytes(outcomes))
+    return m.HintsReply(7, wait_ms, bytes(outcomes))
 
 
 def entry_of(world: World, age_ms: int = 0, sballot: bytes = b"") -> bytes:
@@ -68,7 +68,7 @@ def test_record_and_entry_go_together() -> None:
     answers = hand(world, a, ballot, record, b"", entry_of(world, sballot=ballot))
     world.run()
     assert answers == [taken(m.HINT_TAKEN)]
-    assert seen_by(world, a) == b"e"
+    assert read_local(world, a) == b"e"
     assert world.register(a, "k").latest.committed_ballot == ballot
 
 
@@ -82,7 +82,7 @@ def test_what_is_acknowledged_survives_a_crash(what: str) -> None:
     assert answers == [taken(m.HINT_TAKEN)]
     world.crash(a)
     world.restart(a)
-    assert seen_by(world, a) == {"record": b"r", "entry": b"e", "nothing": None}[what]
+    assert read_local(world, a) == {"record": b"r", "entry": b"e", "nothing": None}[what]
 
 
 def test_what_is_older_than_what_is_here_changes_nothing_and_is_acknowledged() -> None:
@@ -104,7 +104,7 @@ def test_an_entry_older_than_gc_grace_is_refused(age_ms: int, *, is_taken: bool)
     answers = hand(world, 0, b"", b"", b"", entry_of(world, age_ms))
     world.run()
     assert answers == [taken(m.HINT_TAKEN if is_taken else m.HINT_STALE)]
-    assert seen_by(world, 0) == (b"e" if is_taken else None)
+    assert read_local(world, 0) == (b"e" if is_taken else None)
 
 
 def test_an_entry_from_a_clock_far_ahead_is_taken_and_moves_no_clock() -> None:
@@ -112,8 +112,8 @@ def test_an_entry_from_a_clock_far_ahead_is_taken_and_moves_no_clock() -> None:
     world, a, _, _ = trio()
     hand(world, a, b"", b"", b"", entry_of(world, -5000))
     world.run()
-    assert seen_by(world, a) == b"e"
-    assert stamp_ms(world.hosts[a].node.stamps.last) <= world.now_ms(a)
+    assert read_local(world, a) == b"e"
+    assert timestamp_to_ms(world.hosts[a].node.hlc.last) <= world.now_ms(a)
 
 
 def test_a_record_at_or_below_the_floor_is_settled_above_it_first() -> None:
@@ -122,7 +122,7 @@ def test_a_record_at_or_below_the_floor_is_settled_above_it_first() -> None:
     ballot, record = record_of(world)
     world.register(a, "k").floor = ballot  # type: ignore[assignment]
     answers = hand(world, a, ballot, record, b"", b"")
-    assert [type(answer) for answer in answers] == [m.BelowFloor, m.Hinted]
+    assert [type(answer) for answer in answers] == [m.BelowFloor, m.HintsReply]
     assert answers[1] == taken(m.HINT_LATER)
     assert world.register(a, "k").is_absent
 
@@ -160,7 +160,7 @@ def test_hints_count_against_the_repair_budget_of_the_receiver() -> None:
         charged.extend((size_bytes, operations))
         return 0.25
 
-    world.hosts[a].node.budget.take_in = charge
+    world.hosts[a].node.budget.charge_incoming = charge
     answers = hand(world, a, b"", b"", b"", entry_of(world))
     settle(world)
     assert charged
@@ -183,7 +183,7 @@ def test_the_hints_of_a_batch_are_acknowledged_together_each_for_itself() -> Non
     assert world.hosts[0].engine.syncs == syncs + 1
     world.crash(0)
     world.restart(0)
-    assert [seen_by(world, 0, f"key{number}") for number in range(3)] == [b"e", None, b"e"]
+    assert [read_local(world, 0, f"key{number}") for number in range(3)] == [b"e", None, b"e"]
 
 
 def test_a_batch_that_brings_nothing_new_is_acknowledged_at_once() -> None:

@@ -11,7 +11,7 @@ from schedule import put, settle
 from world import World
 
 from kvclient.wire import messages as m
-from kvclient.wire.values import NO_BALLOT, NO_SBALLOT, NO_VERSION, Ballot, Version, body_pack
+from kvclient.wire.values import NO_BALLOT, NO_BASE_BALLOT, NO_VERSION, Ballot, Version, body_pack
 from kvnode.config import Limits
 from kvnode.core.model.record import NO_RECORD, Record
 from kvnode.core.model.version import ballot_make
@@ -63,7 +63,7 @@ def test_rows_of_which_only_the_promise_changes_count_with_all_their_bytes() -> 
     for key in KEYS:
         put(world, bytes(20_000), 1, key)
         world.run(1.0)  # past the ceilings, so that the promise is a row of its own
-        assert world.put(key, b"", 0, etag="garbage").answer is None
+        assert world.put(key, b"", 0, etag="garbage").reply is None
         world.run()
     for host in world.hosts:
         registers = host.node.registers
@@ -142,10 +142,10 @@ def test_eviction_under_contention_keeps_every_invariant(seed: int) -> None:
     for _ in range(100):
         world.run(0.02)
         world.invariants()
-    assert all(call.kind in (m.Applied, m.Item) for call in calls)
+    assert all(call.kind in (m.Applied, m.ItemReply) for call in calls)
 
 
-RECORD = Record(body_pack(Version(NO_SBALLOT + bytes(16)), 0, 0, b"\0v"), b"")
+RECORD = Record(body_pack(Version(NO_BASE_BALLOT + bytes(16)), 0, 0, b"\0v"), b"")
 BALLOTS = [Ballot(ballot_make(stamp << 16, 9, 1, stamp)) for stamp in range(5)]
 
 
@@ -222,7 +222,7 @@ def test_a_key_that_others_have_made_chosen_is_listed_before_its_first_row_is_on
         register.accept(BALLOTS[1], RECORD, NO_VERSION, BALLOTS[2])
         registers.on_put(register)
         image = register.latest
-        engine.put(row_key(number), image, sync=True, then=partial(register.on_durable, image))
+        engine.put(row_key(number), image, sync=True, callback=partial(register.on_durable, image))
         if number == 1:
             run(turns)
     assert listed(registers) == [row_key(1)], "a proposal is nobody's to see"
@@ -230,7 +230,7 @@ def test_a_key_that_others_have_made_chosen_is_listed_before_its_first_row_is_on
     assert listed(registers) == [row_key(1), row_key(3)]
     run(turns)
     assert listed(registers) == [row_key(1), row_key(3)], "no key comes twice"
-    registers.sweep(0.0)
+    registers.tick(0.0)
     assert not registers._rowless
 
 

@@ -8,13 +8,13 @@ import logging
 import pytest
 from unit.fakes import manual_runtime
 
-from kvnode.core.acl import user_of
+from kvnode.core.acl import make_user
 from kvnode.security.audit import Audit
 from kvnode.util import logs
 
 
 class Client:
-    user = user_of("shop", [])
+    user = make_user("shop", [])
     address = "10.0.0.9"
 
 

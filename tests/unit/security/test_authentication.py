@@ -10,7 +10,7 @@ import pytest
 
 from kvnode.config import local
 from kvnode.security.audit import Audit
-from kvnode.security.authentication import Gate
+from kvnode.security.authentication import Authenticator
 
 ENDS = "Jan  5 09:00:00 2030 GMT"
 
@@ -18,8 +18,8 @@ ENDS = "Jan  5 09:00:00 2030 GMT"
 @pytest.mark.parametrize(("kind", "late_s", "ends"), [("client", -1, False), ("client", 1, True), ("node", 1, False)])
 def test_the_link_of_a_client_ends_with_its_certificate(kind: str, late_s: int, ends: bool) -> None:
     closed: list[str] = []
-    link: Any = SimpleNamespace(kind=kind, certificate={"notAfter": ENDS}, facts={"token": ""}, user=None, address="")
+    link: Any = SimpleNamespace(kind=kind, certificate={"notAfter": ENDS}, stats={"token": ""}, user=None, address="")
     link.close = lambda code, reason: closed.append(reason)
-    gate = Gate(local(1), Audit("off", lambda: 0.0), lambda certificate: True)
+    gate = Authenticator(local(1), Audit("off", lambda: 0.0), lambda certificate: True)
     gate.judge_again([link], ssl.cert_time_to_seconds(ENDS) + late_s)
     assert [f"expired on {ENDS}" in reason for reason in closed] == [True] * ends

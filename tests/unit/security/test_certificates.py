@@ -59,14 +59,14 @@ def test_a_ca_is_exchanged_in_three_steps_and_nobody_is_strange_between_them(con
     certificates.make(config)
     nodes = Credentials(config, "n1"), Credentials(config, "n2")
     first = nodes[0].accepting.get_ca_certs()
-    certificates.begin_authority(config)
+    certificates.create_ca(config)
     assert [node.renew() for node in nodes] == [True, True]
     assert len(nodes[0].accepting.get_ca_certs()) == 2
     assert certificates.make(config) == ["n1", "n2"]
     assert [node.renew() for node in nodes] == [True, True]
     old = {"issuer": first[0]["subject"]}
     assert nodes[0].trusts(old)
-    certificates.end_old_authorities(config)
+    certificates.remove_old_cas(config)
     assert [node.renew() for node in nodes] == [True, True]
     assert not nodes[0].trusts(old)
     assert nodes[0].trusts({}), "who showed none is judged by other things"
@@ -75,9 +75,9 @@ def test_a_ca_is_exchanged_in_three_steps_and_nobody_is_strange_between_them(con
 def test_on_one_machine_a_node_that_was_away_meanwhile_comes_back(config: Config) -> None:
     """It was in no cluster file when the CA was exchanged."""
     Credentials(config, "n2")
-    certificates.begin_authority(config)
+    certificates.create_ca(config)
     certificates.make(replace(config, nodes=config.nodes[:1]))
-    certificates.end_old_authorities(replace(config, nodes=config.nodes[:1]))
+    certificates.remove_old_cas(replace(config, nodes=config.nodes[:1]))
     Credentials(config, "n2")
     config.pair("n2")[0].write_text("broken")
     Credentials(config, "n2")
@@ -99,9 +99,9 @@ def test_where_others_reach_a_node_its_certificate_is_not_made_by_itself(config:
 
 def test_the_old_ca_does_not_end_before_the_nodes_have_certificates_of_the_new_one(config: Config) -> None:
     certificates.make(config)
-    certificates.begin_authority(config)
+    certificates.create_ca(config)
     with pytest.raises(ConfigError, match="n1, n2 would be locked out"):
-        certificates.end_old_authorities(config)
+        certificates.remove_old_cas(config)
 
 
 def test_a_crash_between_a_key_and_its_certificate_is_mended(config: Config) -> None:
@@ -111,7 +111,7 @@ def test_a_crash_between_a_key_and_its_certificate_is_mended(config: Config) -> 
 
 
 def test_a_broken_ca_is_named(config: Config) -> None:
-    certificates.begin_authority(config)
+    certificates.create_ca(config)
     config.ca.write_text("broken")
     with pytest.raises(ConfigError, match=r"ca\.pem or ca\.key is broken"):
         certificates.make(config)

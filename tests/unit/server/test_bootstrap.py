@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from kvnode.cluster.view import founded
+from kvnode.cluster.view import initial_epoch
 from kvnode.config import Config, NodeConfig, StoreConfig, local
-from kvnode.coordinator.hints.store import HintRows
+from kvnode.coordinator.hints.store import HintStore
 from kvnode.core.membership import Epoch
-from kvnode.core.model.record import EMPTY_IMAGE, Entry
+from kvnode.core.model.record import EMPTY_KEY_STATE, Entry
 from kvnode.server import bootstrap
 from kvnode.storage.data_dir import DataDirectory
 from kvnode.storage.errors import StorageError
@@ -34,7 +34,7 @@ def start(
         volatile=False,
     )
     if serves and notes:
-        directory.note_ring(note or bootstrap.note_of(founded(config)))
+        directory.save_ring(note or bootstrap.make_snapshot(initial_epoch(config)))
     if serves:
         directory.mark_bound()
     directory.close()
@@ -79,7 +79,7 @@ def test_the_ring_counts_where_an_edited_file_is_of_another_mind_and_that_is_sai
     start(config)
     edited = change(config)
     epoch = bootstrap.first_epoch(edited, "n1")
-    assert epoch.ring == founded(config).ring
+    assert epoch.ring == initial_epoch(config).ring
     assert bootstrap.difference(config, epoch.ring) == ""
     assert said in bootstrap.difference(edited, epoch.ring)
 
@@ -110,30 +110,30 @@ def test_a_new_directory_believes_its_neighbours_more_than_a_file_in_which_all_n
 
 def test_a_directory_of_an_earlier_version_has_no_note_and_goes_by_what_was_started_or_the_file(config: Config) -> None:
     start(config, notes=False)
-    assert bootstrap.first_epoch(config, "n1") == founded(config)
-    assert bootstrap.latest_note(config.data_dir, "local") is None
-    assert bootstrap.latest_note(config.data_dir, "local", config) == bootstrap.note_of(founded(config))
+    assert bootstrap.first_epoch(config, "n1") == initial_epoch(config)
+    assert bootstrap.latest_snapshot(config.data_dir, "local") is None
+    assert bootstrap.latest_snapshot(config.data_dir, "local", config) == bootstrap.make_snapshot(initial_epoch(config))
 
 
 def test_a_note_without_addresses_is_read(config: Config) -> None:
     """They are there since the set of nodes can change."""
-    note = bootstrap.note_of(founded(config))
+    note = bootstrap.make_snapshot(initial_epoch(config))
     for node in note["nodes"]:
         del node["address"]
     start(config, note=note)
     assert json.loads((config.data_dir / "n1" / "ring.json").read_text())["epoch"] == 1
-    assert bootstrap.first_epoch(config, "n1") == founded(config)
+    assert bootstrap.first_epoch(config, "n1") == initial_epoch(config)
 
 
 def test_the_latest_note_counts_and_a_damaged_one_stops_nobody(config: Config) -> None:
     start(config)
-    start(config, "n2", note={**bootstrap.note_of(founded(config)), "epoch": 7})
-    latest = bootstrap.latest_note(config.data_dir, "local")
+    start(config, "n2", note={**bootstrap.make_snapshot(initial_epoch(config)), "epoch": 7})
+    latest = bootstrap.latest_snapshot(config.data_dir, "local")
     assert latest is not None
     assert latest["epoch"] == 7
     (config.data_dir / "n1" / "identity.json").write_text("{}")
     (config.data_dir / "n2" / "ring.json").write_text("rotten")
-    assert bootstrap.latest_note(config.data_dir, "local") is None
+    assert bootstrap.latest_snapshot(config.data_dir, "local") is None
 
 
 def test_a_store_keeps_its_type_while_it_has_rows() -> None:
@@ -142,7 +142,7 @@ def test_a_store_keeps_its_type_while_it_has_rows() -> None:
     typed = with_store(plain, StoreConfig("likes", type="counter"))
     for config in (plain, typed, plain, typed):
         bootstrap.keep_types(config, engine)
-    engine.put(b"\0\7likes\0k", EMPTY_IMAGE._replace(overlay=Entry(b"\3" + bytes(61))), sync=True, then=None)
+    engine.put(b"\0\7likes\0k", EMPTY_KEY_STATE._replace(overlay=Entry(b"\3" + bytes(61))), sync=True, callback=None)
     bootstrap.keep_types(typed, engine)
     with pytest.raises(
         StorageError, match=r'"likes" holds data of type = "counter", .* says "value": put "counter" back'
@@ -153,6 +153,6 @@ def test_a_store_keeps_its_type_while_it_has_rows() -> None:
 def test_a_write_that_is_kept_for_others_keeps_the_type_too() -> None:
     """R89: its owners would get a plain value among their counters."""
     engine, plain = MemoryEngine(lambda then: then(), lambda error: None), Config("c", (), Path("x"))
-    HintRows(["n1"], engine).put(0, b"\0\7likes\0a/b", 1, Entry(b"\1" + bytes(61)))
+    HintStore(["n1"], engine).put(0, b"\0\7likes\0a/b", 1, Entry(b"\1" + bytes(61)))
     with pytest.raises(StorageError, match='"likes" holds data of type = "value"'):
         bootstrap.keep_types(with_store(plain, StoreConfig("likes", type="counter")), engine)

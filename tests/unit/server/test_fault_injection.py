@@ -14,13 +14,13 @@ import pytest
 from kvclient.errors import ConfigError
 from kvclient.wire.values import Ballot
 from kvnode.config import Limits
-from kvnode.core.model.record import EMPTY_IMAGE
+from kvnode.core.model.record import EMPTY_KEY_STATE
 from kvnode.runtime import RealClock
 from kvnode.server import fault_injection, process
 from kvnode.server.fault_injection import HEALTHY, Faults, Follower
 
 KEY = b"\0\1default\0k"
-IMAGE = EMPTY_IMAGE._replace(promised=Ballot(bytes(27) + b"\1"))
+IMAGE = EMPTY_KEY_STATE._replace(promised=Ballot(bytes(27) + b"\1"))
 
 
 class Bench:
@@ -40,17 +40,17 @@ class Bench:
         self.failures.append(error)
         self._failed.set()
 
-    async def become(self, **facts: Any) -> None:
+    async def become(self, **stats: Any) -> None:
         draft = self.path.with_suffix(".new")
-        draft.write_text(json.dumps(facts))
+        draft.write_text(json.dumps(stats))
         draft.replace(self.path)
         async with asyncio.timeout(10):
-            while self.engine.faults != Faults(**facts):
+            while self.engine.faults != Faults(**stats):
                 await asyncio.sleep(0)
 
     async def put(self) -> None:
         done = asyncio.Event()
-        self.engine.put(KEY, IMAGE, sync=True, then=done.set)
+        self.engine.put(KEY, IMAGE, sync=True, callback=done.set)
         waiting = {asyncio.ensure_future(done.wait()), asyncio.ensure_future(self._failed.wait())}
         _, pending = await asyncio.wait(waiting, timeout=10, return_when=asyncio.FIRST_COMPLETED)
         for task in pending:

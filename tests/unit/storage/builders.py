@@ -6,16 +6,16 @@ import asyncio
 
 from kvclient.wire.values import NO_BALLOT, Ballot
 from kvnode.config import Limits
-from kvnode.core.model.record import NO_ENTRY, NO_RECORD, Image, Record
+from kvnode.core.model.record import NO_ENTRY, NO_RECORD, KeyState, Record
 from kvnode.storage.engine import Engine
 
 LIMITS = Limits(disk_reserve_bytes=0, write_buffer_bytes=1 << 20, block_cache_bytes=1 << 20)
 
 
-def image(number: int, size: int = 61) -> Image:
+def image(number: int, size: int = 61) -> KeyState:
     """Return an image that differs for each number."""
     ballot = Ballot(number.to_bytes(28, "big"))
-    return Image(ballot, NO_BALLOT, NO_RECORD, ballot, Record(number.to_bytes(size, "big"), b""), NO_ENTRY, False)
+    return KeyState(ballot, NO_BALLOT, NO_RECORD, ballot, Record(number.to_bytes(size, "big"), b""), NO_ENTRY, False)
 
 
 def key(number: int, partition: int = 0) -> bytes:
@@ -26,5 +26,5 @@ def key(number: int, partition: int = 0) -> bytes:
 async def written(engine: Engine, *, sync: bool = True) -> None:
     """Return when what was put has been written, and synced."""
     done = asyncio.Event()
-    engine.put_meta("mark", b"", sync=sync, then=done.set)
+    engine.put_meta("mark", b"", sync=sync, callback=done.set)
     await done.wait()

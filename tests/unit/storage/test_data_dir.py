@@ -22,10 +22,10 @@ class Opener:
         self.opened: list[DataDirectory] = []
 
     def __call__(self, **changes: Any) -> DataDirectory:
-        facts: dict[str, Any] = {
+        stats: dict[str, Any] = {
             "cluster": "c", "node": "n1", "random_bits": lambda bits: 2**bits - 7, "volatile": False, "boot_id": "boot1"
         }  # fmt: skip
-        self.opened.append(DataDirectory.open(self.path, **{**facts, **changes}))
+        self.opened.append(DataDirectory.open(self.path, **{**stats, **changes}))
         return self.opened[-1]
 
     def run_once(self, *, clean: bool = True, **changes: Any) -> DataDirectory:
@@ -108,8 +108,8 @@ def test_a_directory_of_another_cluster_or_node_is_refused(start: Opener, other:
 
 def test_a_directory_of_another_format_is_refused(start: Opener) -> None:
     start.run_once()
-    facts = identity(start.path)
-    (start.path / "identity.json").write_text(json.dumps({**facts, "format": 4}))
+    stats = identity(start.path)
+    (start.path / "identity.json").write_text(json.dumps({**stats, "format": 4}))
     with pytest.raises(StorageError, match="has format 4, this version reads up to 3; use the version of kvnode"):
         start()
 
@@ -118,7 +118,7 @@ def test_a_directory_that_has_heard_of_another_ring_is_closed_to_earlier_version
     """R39: they would go by the cluster file."""
     for epoch, form in ((1, 2), (2, 3), (3, 3)):
         directory = start()
-        directory.note_ring({"epoch": epoch})
+        directory.save_ring({"epoch": epoch})
         directory.close()
         assert identity(start.path)["format"] == form
 
@@ -132,8 +132,8 @@ def test_since_is_the_first_start_after_the_last_crash(start: Opener) -> None:
 def test_a_directory_of_the_format_before_opens_as_after_a_crash(start: Opener) -> None:
     """R85: whoever served from it did not keep `since` up."""
     start.run_once()
-    facts = {name: fact for name, fact in identity(start.path).items() if name not in ("since", "crc32c")}
-    _write(start.path, "identity.json", {**facts, "format": 1})
+    stats = {name: fact for name, fact in identity(start.path).items() if name not in ("since", "crc32c")}
+    _write(start.path, "identity.json", {**stats, "format": 1})
     assert (start().identity.since, identity(start.path)["format"]) == (2, 2)
 
 

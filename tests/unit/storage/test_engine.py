@@ -14,7 +14,7 @@ from kvnode.storage.engine import Engine
 
 async def put_all(engine: Engine, count: int, partition: int = 0) -> None:
     for number in range(count):
-        engine.put(key(number, partition), image(number), sync=False, then=None)
+        engine.put(key(number, partition), image(number), sync=False, callback=None)
     await written(engine)
 
 
@@ -26,7 +26,7 @@ async def test_a_key_that_was_never_put_is_none(engine: Engine) -> None:
 async def test_no_callback_runs_before_the_loop_has_turned(engine: Engine) -> None:
     """R6, R45: what is not durable is not acknowledged."""
     ran: list[int] = []
-    engine.put(key(1), image(1), sync=True, then=lambda: ran.append(engine.syncs))
+    engine.put(key(1), image(1), sync=True, callback=lambda: ran.append(engine.syncs))
     assert ran == []
     await written(engine)
     assert ran == [1]
@@ -40,14 +40,14 @@ async def test_callbacks_run_once_in_the_order_of_the_puts(engine: Engine) -> No
         def run() -> None:
             ran.append(number)
             if number < 300:  # each callback puts another row, into a later group
-                engine.put(key(number % 7), image(number), sync=number % 3 == 0, then=then(number + 50))
+                engine.put(key(number % 7), image(number), sync=number % 3 == 0, callback=then(number + 50))
             elif number == 349:
                 done.set()
 
         return run
 
     for number in range(50):
-        engine.put(key(number % 7), image(number), sync=number % 2 == 0, then=then(number))
+        engine.put(key(number % 7), image(number), sync=number % 2 == 0, callback=then(number))
     await done.wait()
     assert ran == sorted(ran)
     assert len(ran) == len(set(ran)) == 350
@@ -56,13 +56,13 @@ async def test_callbacks_run_once_in_the_order_of_the_puts(engine: Engine) -> No
 async def test_rows_of_one_turn_share_one_sync(engine: Engine) -> None:
     """R45: group commit."""
     for number in range(100):
-        engine.put(key(number), image(number), sync=True, then=None)
+        engine.put(key(number), image(number), sync=True, callback=None)
     await written(engine)
     assert engine.syncs == 1
 
 
 async def test_a_group_that_asks_for_no_sync_gets_none(engine: Engine) -> None:
-    engine.put(key(1), image(1), sync=False, then=None)
+    engine.put(key(1), image(1), sync=False, callback=None)
     await written(engine, sync=False)
     assert engine.syncs == 0
     assert engine.load(key(1)) == image(1)
@@ -71,14 +71,14 @@ async def test_a_group_that_asks_for_no_sync_gets_none(engine: Engine) -> None:
 async def test_the_last_row_of_a_key_in_a_group_stands_and_every_callback_runs(engine: Engine) -> None:
     ran: list[int] = []
     for number in range(5):
-        engine.put(key(1), image(number), sync=True, then=lambda number=number: ran.append(number))  # type: ignore[misc]
+        engine.put(key(1), image(number), sync=True, callback=lambda number=number: ran.append(number))  # type: ignore[misc]
     await written(engine)
     assert ran == [0, 1, 2, 3, 4]
     assert engine.load(key(1)) == image(4)
 
 
 async def test_meta_values_are_kept_apart_from_rows(engine: Engine) -> None:
-    engine.put_meta("ceiling", b"\x00\x01", sync=True, then=None)
+    engine.put_meta("ceiling", b"\x00\x01", sync=True, callback=None)
     await put_all(engine, 1)
     assert engine.load_meta("ceiling") == b"\x00\x01"
     assert engine.load_meta("ceilin") is None
@@ -100,8 +100,8 @@ async def test_a_scan_does_not_see_what_is_put_after_its_first_row(engine: Engin
     await put_all(engine, 10)
     scan = engine.scan(b"", b"\xff\xff")
     assert next(scan) == (key(0), image(0))
-    engine.put(key(5), image(999), sync=True, then=None)
-    engine.put(key(11), image(11), sync=True, then=None)
+    engine.put(key(5), image(999), sync=True, callback=None)
+    engine.put(key(11), image(11), sync=True, callback=None)
     await written(engine)
     assert list(scan) == [(key(i), image(i)) for i in range(1, 10)]
 
@@ -125,7 +125,7 @@ async def test_an_engine_can_be_closed_under_a_scan(engine: Engine) -> None:
 async def test_close_finishes_what_was_put(engine: Engine, sync: bool) -> None:
     ran: list[int] = []
     for number in range(20):
-        engine.put(key(number), image(number), sync=sync, then=lambda number=number: ran.append(number))  # type: ignore[misc]
+        engine.put(key(number), image(number), sync=sync, callback=lambda number=number: ran.append(number))  # type: ignore[misc]
     await engine.close()
     assert ran == list(range(20))
     await engine.close()
@@ -139,8 +139,8 @@ async def test_what_is_put_after_the_end_is_neither_written_nor_acknowledged_nor
     for sync in (False, True):
         while not closing.done():
             await asyncio.sleep(0)
-            engine.put(key(1), image(1), sync=sync, then=lambda: acknowledged.append(True))
-        engine.put(key(2), image(2), sync=sync, then=lambda: acknowledged.append(True))
+            engine.put(key(1), image(1), sync=sync, callback=lambda: acknowledged.append(True))
+        engine.put(key(2), image(2), sync=sync, callback=lambda: acknowledged.append(True))
         await asyncio.sleep(0)
     assert not acknowledged
     assert engine.groups.failure is None
@@ -150,7 +150,7 @@ async def test_a_flood_is_written_in_bounded_groups(engine: Engine) -> None:
     """A group at its bound is closed; later rows wait behind it, and nothing is refused or lost."""
     count = 2 * group_commit.GROUP_ROWS_MAX
     for number in range(count):
-        engine.put(key(number), image(number), sync=True, then=None)
+        engine.put(key(number), image(number), sync=True, callback=None)
     assert engine.groups.backlog_bytes > count * 61
     await written(engine)
     assert engine.groups.backlog_bytes == 0
@@ -168,29 +168,29 @@ async def test_an_engine_says_how_much_it_takes_and_leaves(engine: Engine) -> No
 async def test_a_removed_row_is_gone_from_loads_and_scans_and_may_come_again(engine: Engine) -> None:
     """R35: step 3."""
     await put_all(engine, 3)
-    engine.remove(key(1), sync=True, then=None)
+    engine.remove(key(1), sync=True, callback=None)
     await written(engine)
     assert engine.load(key(1)) is None
     assert [found for found, _ in engine.scan(b"", b"\xff")] == [key(0), key(2)]
-    engine.put(key(1), image(9), sync=True, then=None)
+    engine.put(key(1), image(9), sync=True, callback=None)
     await written(engine)
     assert engine.load(key(1)) == image(9)
 
 
 async def test_removing_what_is_not_there_is_no_error(engine: Engine) -> None:
-    engine.remove(key(1), sync=False, then=None)
-    engine.remove_meta("nothing", sync=True, then=None)
+    engine.remove(key(1), sync=False, callback=None)
+    engine.remove_meta("nothing", sync=True, callback=None)
     await written(engine)
     assert engine.syncs == 1
 
 
 async def test_the_later_of_put_and_remove_in_one_group_stands(engine: Engine) -> None:
-    engine.put(key(1), image(1), sync=True, then=None)
-    engine.remove(key(1), sync=True, then=None)
-    engine.remove(key(2), sync=True, then=None)
-    engine.put(key(2), image(2), sync=True, then=None)
-    engine.put_meta("a", b"1", sync=True, then=None)
-    engine.remove_meta("a", sync=True, then=None)
+    engine.put(key(1), image(1), sync=True, callback=None)
+    engine.remove(key(1), sync=True, callback=None)
+    engine.remove(key(2), sync=True, callback=None)
+    engine.put(key(2), image(2), sync=True, callback=None)
+    engine.put_meta("a", b"1", sync=True, callback=None)
+    engine.remove_meta("a", sync=True, callback=None)
     await written(engine)
     assert (engine.load(key(1)), engine.load(key(2)), engine.load_meta("a")) == (None, image(2), None)
 
@@ -199,8 +199,8 @@ async def test_meta_values_are_scanned_by_prefix_in_order_and_without_rows(engin
     await put_all(engine, 1)
     names = ["floor/00001", "floor/00002", "floor", "floos", "hint/n2/7/default\0ä", "\uffff", "mark"]
     for name in names:
-        engine.put_meta(name, name.encode(), sync=False, then=None)
-    engine.remove_meta("floor/00003", sync=True, then=None)
+        engine.put_meta(name, name.encode(), sync=False, callback=None)
+    engine.remove_meta("floor/00003", sync=True, callback=None)
     await written(engine)
     assert list(engine.scan_meta("floor/")) == [("floor/00001", b"floor/00001"), ("floor/00002", b"floor/00002")]
     assert [name for name, _ in engine.scan_meta("")] == sorted(names, key=str.encode)
@@ -209,10 +209,10 @@ async def test_meta_values_are_scanned_by_prefix_in_order_and_without_rows(engin
 
 async def test_a_scan_of_meta_values_shows_them_as_they_were_when_it_began(engine: Engine) -> None:
     for name in ("x/1", "x/2", "x/3"):
-        engine.put_meta(name, b"", sync=False, then=None)
+        engine.put_meta(name, b"", sync=False, callback=None)
     await written(engine)
     scan = engine.scan_meta("x/")
     assert next(scan)[0] == "x/1"
-    engine.remove_meta("x/2", sync=True, then=None)
+    engine.remove_meta("x/2", sync=True, callback=None)
     await written(engine)
     assert [name for name, _ in scan] == ["x/2", "x/3"]

@@ -7,7 +7,7 @@ from collections.abc import Callable
 import pytest
 
 from kvnode.storage import group_commit
-from kvnode.storage.group_commit import Group, Groups
+from kvnode.storage.group_commit import Group, GroupCommitter
 
 
 class Bench:
@@ -18,7 +18,7 @@ class Bench:
         self.written: list[Group] = []
         self.failures: list[BaseException] = []
         self.ran: list[object] = []
-        self.groups = Groups(self.soon.append, self.written.append, self.failures.append)
+        self.groups = GroupCommitter(self.soon.append, self.written.append, self.failures.append)
 
     def add(self, key: bytes, sync: bool = True) -> None:
         self.groups.add(key, b"row", sync, lambda: self.ran.append(key))

@@ -20,8 +20,8 @@ async def engine() -> MemoryEngine:
     """One synced group, then three that were only written, each changing key 0 and adding a key of its own."""
     engine = started()
     for number in range(4):
-        engine.put(key(0), image(number), sync=number == 0, then=None)
-        engine.put(key(10 + number), image(number), sync=False, then=None)
+        engine.put(key(0), image(number), sync=number == 0, callback=None)
+        engine.put(key(10 + number), image(number), sync=False, callback=None)
         await written(engine, sync=False)
     return engine
 
@@ -42,7 +42,7 @@ async def test_a_crash_loses_the_open_group_and_runs_no_callback() -> None:
     """R6, R45."""
     soon: list[Callable[[], None]] = []
     engine = MemoryEngine(soon.append, pytest.fail)
-    engine.put(key(1), image(1), sync=True, then=lambda: pytest.fail("acknowledged"))
+    engine.put(key(1), image(1), sync=True, callback=lambda: pytest.fail("acknowledged"))
     soon.pop()()
     disk = engine.crash()
     while soon:
@@ -55,19 +55,19 @@ async def test_a_failed_sync_is_fatal_and_acknowledges_nothing() -> None:
     failures: list[BaseException] = []
     engine = MemoryEngine(asyncio.get_running_loop().call_soon, failures.append)
     engine.sync_error = OSError("disk")
-    engine.put(key(1), image(1), sync=True, then=lambda: pytest.fail("acknowledged"))
+    engine.put(key(1), image(1), sync=True, callback=lambda: pytest.fail("acknowledged"))
     await engine.close()
     assert failures == [engine.sync_error]
     engine.sync_error = None
-    engine.put(key(1), image(1), sync=True, then=lambda: pytest.fail("acknowledged"))
+    engine.put(key(1), image(1), sync=True, callback=lambda: pytest.fail("acknowledged"))
     await engine.close()
     assert engine.crash().rows == {}
 
 
 async def test_a_power_cut_brings_back_what_was_removed_without_a_sync(engine: MemoryEngine) -> None:
-    engine.remove(key(0), sync=True, then=None)
+    engine.remove(key(0), sync=True, callback=None)
     await written(engine)
-    engine.remove(key(10), sync=False, then=None)
+    engine.remove(key(10), sync=False, callback=None)
     await written(engine, sync=False)
     after = started(engine.crash())
     assert (after.load(key(0)), after.load(key(10))) == (None, image(0))

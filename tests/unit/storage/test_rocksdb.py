@@ -169,7 +169,7 @@ async def test_a_large_row_lies_apart_and_is_checked_there(tmp_path: Path, reope
     engine = reopened(tmp_path / "rows")
     large = image(7, 100_000)
     for number in range(3):
-        engine.put(key(number), large if number == 1 else image(number), sync=False, then=None)
+        engine.put(key(number), large if number == 1 else image(number), sync=False, callback=None)
     await engine.close()
     engine = reopened(tmp_path / "rows")  # recovery writes the log's rows into files
     assert engine.load(key(1)) == large
@@ -204,8 +204,8 @@ async def test_a_row_that_rocksdb_thinks_whole_is_still_checked(tmp_path: Path, 
 
 async def test_rows_and_meta_values_survive_a_clean_restart(tmp_path: Path, reopened: Any) -> None:
     engine = reopened(tmp_path)
-    engine.put(key(1), image(1), sync=False, then=None)
-    engine.put_meta("ceiling", b"abc", sync=False, then=None)
+    engine.put(key(1), image(1), sync=False, callback=None)
+    engine.put_meta("ceiling", b"abc", sync=False, callback=None)
     await engine.close()
     engine = reopened(tmp_path, create=False)
     assert engine.load(key(1)) == image(1)
@@ -291,12 +291,12 @@ async def test_a_failed_write_or_sync_is_fatal_and_acknowledges_nothing(
     await written(engine)
     engine.disk.fails = fails
     engine.disk.calls.clear()
-    engine.put(key(2), image(2), sync=True, then=lambda: pytest.fail("acknowledged"))
+    engine.put(key(2), image(2), sync=True, callback=lambda: pytest.fail("acknowledged"))
     error = await asyncio.wait_for(fatal, 30)
     assert isinstance(error, StorageError)
     assert str(error) == f"writing to {tmp_path} failed, so this node stops: IO error: No space left on device"
     engine.disk.fails = ""
-    engine.put(key(3), image(3), sync=True, then=lambda: pytest.fail("acknowledged"))
+    engine.put(key(3), image(3), sync=True, callback=lambda: pytest.fail("acknowledged"))
     await engine.close()
     assert engine.disk.calls == calls
     assert engine.syncs == 1
@@ -323,7 +323,7 @@ async def test_rows_that_are_not_synced_fill_the_disk_no_further_than_its_reserv
     engine._reserve_bytes = 1000
     monkeypatch.setattr(os, "statvfs", lambda path: SimpleNamespace(f_bavail=0, f_frsize=1))
     for number in range(3):
-        engine.put(key(number), image(number, 20_000), sync=False, then=None)
+        engine.put(key(number), image(number, 20_000), sync=False, callback=None)
     await written(engine, sync=False)
     await engine.close()  # the thread has looked by then
     assert not engine.groups.has_space
@@ -338,7 +338,7 @@ async def test_below_the_reserve_the_disk_counts_as_full_until_there_is_space_ag
     free = SimpleNamespace(f_bavail=0, f_frsize=1)
     monkeypatch.setattr(os, "statvfs", lambda path: free)
     assert engine.writable
-    engine.put(key(1), image(1), sync=True, then=None)
+    engine.put(key(1), image(1), sync=True, callback=None)
     await written(engine)
     assert not engine.writable
     assert not engine.has_reserve

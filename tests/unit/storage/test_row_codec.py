@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvclient.wire.values import BALLOT_BYTES, NO_BALLOT, Ballot
-from kvnode.core.model.record import EMPTY_IMAGE, NO_RECORD, Entry, Image, Record
+from kvnode.core.model.record import EMPTY_KEY_STATE, NO_RECORD, Entry, KeyState, Record
 from kvnode.storage import row_codec
 from kvnode.storage.errors import DamagedRow
 
@@ -17,7 +17,7 @@ ballots = st.binary(min_size=BALLOT_BYTES, max_size=BALLOT_BYTES).map(Ballot)
 records = st.builds(Record, st.binary(min_size=60, max_size=300), st.binary(max_size=100))
 proposals = st.one_of(st.just((NO_BALLOT, NO_RECORD)), st.tuples(ballots, records))
 images = st.builds(
-    lambda promised, accepted, committed, overlay, settled, anchored_ms: Image(
+    lambda promised, accepted, committed, overlay, settled, anchored_ms: KeyState(
         promised, *accepted, *committed, Entry(overlay), settled, anchored_ms
     ),
     st.one_of(st.just(NO_BALLOT), ballots),
@@ -29,7 +29,7 @@ images = st.builds(
 )
 keys = st.binary(min_size=3, max_size=100)
 
-FULL = Image(
+FULL = KeyState(
     Ballot(b"p" * BALLOT_BYTES),
     Ballot(b"a" * BALLOT_BYTES),
     Record(b"A" * 70, b"aw"),
@@ -39,7 +39,7 @@ FULL = Image(
     True,
 )
 SOME = [
-    EMPTY_IMAGE,
+    EMPTY_KEY_STATE,
     FULL,
     FULL._replace(accepted_ballot=NO_BALLOT, accepted=NO_RECORD),
     FULL._replace(settled=False, anchored_ms=1),
@@ -47,12 +47,12 @@ SOME = [
 
 
 @given(keys, images)
-def test_an_image_comes_back_as_it_was(key: bytes, image: Image) -> None:
+def test_an_image_comes_back_as_it_was(key: bytes, image: KeyState) -> None:
     assert row_codec.decode(key, row_codec.encode(key, image)) == image
 
 
 @pytest.mark.parametrize("image", SOME)
-def test_a_row_cut_short_anywhere_is_refused(image: Image) -> None:
+def test_a_row_cut_short_anywhere_is_refused(image: KeyState) -> None:
     row = row_codec.encode(KEY, image)
     for size in range(len(row)):
         with pytest.raises(DamagedRow):
@@ -61,13 +61,13 @@ def test_a_row_cut_short_anywhere_is_refused(image: Image) -> None:
 
 @pytest.mark.parametrize("image", SOME)
 @pytest.mark.parametrize("more", [b"\0", b"x", b"\0" * 22, b"\xff" * 500])
-def test_trailing_bytes_are_refused(image: Image, more: bytes) -> None:
+def test_trailing_bytes_are_refused(image: KeyState, more: bytes) -> None:
     with pytest.raises(DamagedRow):
         row_codec.decode(KEY, row_codec.encode(KEY, image) + more)
 
 
 @pytest.mark.parametrize("image", SOME)
-def test_any_flipped_bit_is_caught_by_the_checksum(image: Image) -> None:
+def test_any_flipped_bit_is_caught_by_the_checksum(image: KeyState) -> None:
     """R46."""
     row = bytearray(row_codec.encode(KEY, image))
     for bit in range(8 * len(row)):
@@ -78,7 +78,7 @@ def test_any_flipped_bit_is_caught_by_the_checksum(image: Image) -> None:
 
 
 @given(keys, keys, images)
-def test_a_row_under_another_key_is_refused(key: bytes, other: bytes, image: Image) -> None:
+def test_a_row_under_another_key_is_refused(key: bytes, other: bytes, image: KeyState) -> None:
     """R46: the checksum covers the key, so a misdirected write is caught."""
     if key != other:
         with pytest.raises(DamagedRow):
@@ -137,6 +137,6 @@ def test_a_meta_key_sorts_behind_every_row_key() -> None:
 def test_a_row_is_not_taken_for_a_meta_value_nor_the_other_way_round() -> None:
     key = row_codec.meta_key("x")
     with pytest.raises(DamagedRow):
-        row_codec.decode_meta(key, row_codec.encode(key, EMPTY_IMAGE))
+        row_codec.decode_meta(key, row_codec.encode(key, EMPTY_KEY_STATE))
     with pytest.raises(DamagedRow):
         row_codec.decode(key, row_codec.encode_meta(key, bytes(30)))

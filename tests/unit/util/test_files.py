@@ -74,7 +74,7 @@ def test_a_new_file_is_ours_whoever_a_share_says_it_is(tmp_path: Path, monkeypat
 def test_an_import_keeps_no_progress_in_a_link(tmp_path: Path) -> None:
     (tmp_path / "precious").write_text("precious")
     (tmp_path / "progress.new").symlink_to(tmp_path / "precious")
-    kept = checkpoint.Journal(tmp_path / "progress", checkpoint.Source("", 0, "default", "strong", {}))
+    kept = checkpoint.Checkpoint(tmp_path / "progress", checkpoint.Source("", 0, "default", "strong", {}))
     with pytest.raises(checkpoint.ConfigError, match="it is a link"):
         kept.save()
     assert (tmp_path / "precious").read_text() == "precious"
@@ -107,14 +107,14 @@ def test_what_a_stranger_wrote_is_not_obeyed(tmp_path: Path, monkeypatch: pytest
     state = statefile.State(1, "", "", "", ())
     statefile.save(tmp_path, state)
     plan.DEFAULT_CONFIG.write_text("")
-    plan.refuse_foreign(plan.DEFAULT_CONFIG)
+    plan.check_file_owner(plan.DEFAULT_CONFIG)
     for path in (tmp_path / statefile.STATE_FILE, plan.DEFAULT_CONFIG):
         os.chown(path, STRANGER, -1)
     with pytest.raises(LocalError, match="run this command as that user"):
-        statefile.load_own(tmp_path)
+        statefile.load_trusted(tmp_path)
     with pytest.raises(LocalError, match=r"name it with --config cluster\.toml"):
         plan.make()
     with pytest.raises(PermissionError, match="another user's"):
         files.open_own(tmp_path / statefile.STATE_FILE)
     monkeypatch.setenv("SUDO_UID", str(STRANGER))  # who became root is no stranger
-    assert statefile.load_own(tmp_path) == state
+    assert statefile.load_trusted(tmp_path) == state

@@ -27,33 +27,33 @@ def as_before() -> Iterator[None]:
 
 
 def test_a_line_has_its_time_level_and_name(capsys: pytest.CaptureFixture[str]) -> None:
-    logs.begin("n1", "info", as_json=False, is_kept=True)
+    logs.configure("n1", "info", as_json=False, is_kept=True)
     log.warning("node %s is down", "n2")
     log.debug("not told")
     line = capsys.readouterr().err
     assert re.fullmatch(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{3}Z WARNING n1 node n2 is down\n", line)
-    assert logs.message_of(line.rstrip()) == "node n2 is down"
+    assert logs.parse_message(line.rstrip()) == "node n2 is down"
 
 
 def test_what_others_say_stays_on_its_line(capsys: pytest.CaptureFixture[str]) -> None:
-    logs.begin("n1", "info", as_json=False, is_kept=True)
+    logs.configure("n1", "info", as_json=False, is_kept=True)
     log.warning("turned away: %s", "x\n2026-01-01T00:00:00.000Z CRITICAL n1 this node stops\x1b[2J")
     assert len(capsys.readouterr().err.splitlines()) == 1
 
 
 @pytest.mark.parametrize("as_json", [False, True])
 def test_a_traceback_is_part_of_what_failed(capsys: pytest.CaptureFixture[str], as_json: bool) -> None:
-    logs.begin("n1", "info", as_json=as_json, is_kept=True)
+    logs.configure("n1", "info", as_json=as_json, is_kept=True)
     try:
         raise ValueError("no such thing")
     except ValueError:
         log.exception("a request failed")
     first, *rest = capsys.readouterr().err.splitlines()
-    assert logs.message_of(first) == "a request failed"
+    assert logs.parse_message(first) == "a request failed"
     if as_json:
         assert rest == []
-        facts = json.loads(first)
-        assert (facts["level"], facts["node"], "no such thing" in facts["traceback"]) == ("error", "n1", True)
+        stats = json.loads(first)
+        assert (stats["level"], stats["node"], "no such thing" in stats["traceback"]) == ("error", "n1", True)
     else:
         assert rest[-1] == "  ValueError: no such thing"
         assert all(line.startswith("  ") for line in rest)
@@ -63,12 +63,12 @@ def test_libraries_are_heard_from_warnings_on_unless_everything_is_asked_for(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     for level, heard in (("info", ["late"]), ("debug", ["late", "Started server process"])):
-        logs.begin("gateway", level, as_json=False, is_kept=True)
+        logs.configure("gateway", level, as_json=False, is_kept=True)
         logging.getLogger("uvicorn.error").warning("late")
         logging.getLogger("uvicorn.error").info("Started server process")
-        assert [logs.message_of(line) for line in capsys.readouterr().err.splitlines()] == heard
+        assert [logs.parse_message(line) for line in capsys.readouterr().err.splitlines()] == heard
 
 
 def test_lines_of_another_kind_are_left_as_they_are() -> None:
     for line in ("kvnode: no", '{"time": 1', '{"time": 1}', "", "Traceback (most recent call last):"):
-        assert logs.message_of(line) == line
+        assert logs.parse_message(line) == line

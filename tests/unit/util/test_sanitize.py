@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from kvnode.util.sanitize import on_one_line, visible
+from kvnode.util.sanitize import sanitize, sanitize_line
 
 
 @pytest.mark.parametrize(
@@ -23,7 +23,7 @@ from kvnode.util.sanitize import on_one_line, visible
     ],
 )
 def test_orders_to_a_terminal_are_escaped(order: str) -> None:
-    shown = visible(order)
+    shown = sanitize(order)
     assert "\\u" in shown
     assert all(character.isprintable() for character in shown)
 
@@ -31,11 +31,11 @@ def test_orders_to_a_terminal_are_escaped(order: str) -> None:
 def test_json_stays_the_same_json() -> None:
     value = {"a": "\x7f\x9b\u202e", "b": "é\U0001f600"}
     text = json.dumps(value, ensure_ascii=False)
-    assert text != visible(text)
-    assert json.loads(visible(text)) == value
+    assert text != sanitize(text)
+    assert json.loads(sanitize(text)) == value
 
 
 def test_text_of_any_language_and_its_lines_stay() -> None:
     text = "é שלום \U0001f469\u200d\U0001f680\n\ttext"
-    assert visible(text) == text
-    assert on_one_line("a\nb") == "a\\nb"
+    assert sanitize(text) == text
+    assert sanitize_line("a\nb") == "a\\nb"

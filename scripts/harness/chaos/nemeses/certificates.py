@@ -12,13 +12,13 @@ import time
 from collections.abc import Callable
 from typing import Final
 
-from kvclient.net.tls import context_of
+from kvclient.net.tls import make_context
 from kvnode import config as configuration
 from kvnode.config import Config
 from kvnode.local import statefile
-from kvnode.local.fault_cluster import ASK_TIMEOUT_S
+from kvnode.local.fault_cluster import REQUEST_TIMEOUT_S
 from kvnode.security import certificates
-from kvnode.server.process import RENEWED
+from kvnode.server.process import RELOADED
 from scripts.harness.chaos.cluster import Cluster, LocalError
 from scripts.harness.chaos.nemeses.base import NOTHING_FAILS, Attack, nemesis
 
@@ -36,9 +36,9 @@ async def rotate_certs(attack: Attack) -> None:
 @nemesis(NOTHING_FAILS, "certificates")
 async def rotate_ca(attack: Attack) -> None:
     """Exchange the CA in three steps: begin a new one, give every node a certificate of it, end the old one."""
-    await _step(attack, certificates.begin_authority, "every node knows a new CA")
+    await _step(attack, certificates.create_ca, "every node knows a new CA")
     await _step(attack, certificates.make, "every node has a certificate of it")
-    await _step(attack, certificates.end_old_authorities, "the old CA counts no more")
+    await _step(attack, certificates.remove_old_cas, "the old CA counts no more")
     await _check_shown(attack)
 
 
@@ -55,8 +55,8 @@ async def _step(attack: Attack, change: Callable[[Config], object], words: str) 
     await asyncio.to_thread(change, config)
     before, began_s = _renewals(cluster), time.monotonic()
     while behind := [name for name, count in _renewals(cluster).items() if count == before.get(name)]:
-        if time.monotonic() - began_s > ASK_TIMEOUT_S:
-            raise LocalError(f"{', '.join(behind)} did not take the new files within {ASK_TIMEOUT_S:g} s")
+        if time.monotonic() - began_s > REQUEST_TIMEOUT_S:
+            raise LocalError(f"{', '.join(behind)} did not take the new files within {REQUEST_TIMEOUT_S:g} s")
         await cluster.reload()
         await asyncio.sleep(_POLL_S)
     attack.say(words)
@@ -66,7 +66,7 @@ async def _step(attack: Attack, change: Callable[[Config], object], words: str) 
 def _renewals(cluster: Cluster) -> dict[str, int]:
     """Return how often each node has taken what the files hold."""
     logs = cluster.directory / statefile.LOGS
-    return {name: (logs / f"{name}.log").read_text("utf-8", "replace").count(RENEWED) for name in cluster.names}
+    return {name: (logs / f"{name}.log").read_text("utf-8", "replace").count(RELOADED) for name in cluster.names}
 
 
 async def _check_shown(attack: Attack) -> None:
@@ -74,7 +74,7 @@ async def _check_shown(attack: Attack) -> None:
     if not attack.is_alone:
         return
     cluster = attack.cluster
-    context = context_of(ssl.PROTOCOL_TLS_CLIENT, str(cluster.config.ca))
+    context = make_context(ssl.PROTOCOL_TLS_CLIENT, str(cluster.config.ca))
     for name, (host, port) in zip(cluster.names, cluster.hosts, strict=True):
         _, writer = await asyncio.open_connection(host, port, ssl=context)
         shown = writer.get_extra_info("ssl_object").getpeercert(binary_form=True)

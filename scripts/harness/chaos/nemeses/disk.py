@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from kvnode.storage.errors import REPLACE_IT
+from kvnode.storage.errors import REPLACE_NODE_ADVICE
 from scripts.harness.chaos import disks, probes
 from scripts.harness.chaos.cluster import LocalError
 from scripts.harness.chaos.nemeses.base import MAJORITY_SERVES, NOTHING_LOST, Attack, nemesis
@@ -118,7 +118,7 @@ async def failing_sync(attack: Attack) -> None:
 async def torn_tail(attack: Attack) -> None:
     """Kill a node in the middle of a write: its log ends in half a record."""
     victim = attack.victim()
-    await attack.cluster.tell("kill", victim)
+    await attack.cluster.control("kill", victim)
     attack.say(f"SIGKILL to {victim}: {disks.tear_tail(attack.cluster.rows(victim), attack.rng)}")
     await attack.wait(0.3)
     await attack.cluster.restart(victim)
@@ -132,8 +132,8 @@ async def torn_tail(attack: Attack) -> None:
 async def bit_flip(attack: Attack) -> None:
     """Turn over one bit of one node's files, and turn it back afterwards."""
     victim = attack.victim()
-    attack.cluster.excuse(victim, REPLACE_IT)
-    await attack.cluster.tell("kill", victim)
+    attack.cluster.excuse(victim, REPLACE_NODE_ADVICE)
+    await attack.cluster.control("kill", victim)
     flip = disks.Flip.draw(attack.cluster.rows(victim), attack.rng)
     flip.turn()
     attack.say(f"{victim}: {flip} is turned over")
@@ -143,12 +143,12 @@ async def bit_flip(attack: Attack) -> None:
         noticed = await attack.cluster.status(victim) != "serving"
         attack.say(f"{victim} {'stopped when it read it' if noticed else 'has not read it, or need not'}")
     except LocalError as refusal:
-        if REPLACE_IT not in str(refusal):
+        if REPLACE_NODE_ADVICE not in str(refusal):
             raise
         attack.say(f"{victim} refuses to start: {_damage(str(refusal), attack.cluster.rows(victim))}")
         await attack.wait(0.3)
     finally:
-        await attack.cluster.tell("kill", victim)
+        await attack.cluster.control("kill", victim)
         flip.turn()
         await attack.cluster.restart(victim)
         attack.say(f"{victim}: the bit is turned back")
@@ -156,5 +156,5 @@ async def bit_flip(attack: Attack) -> None:
 
 def _damage(words: str, rows: Path) -> str:
     """Return what a node says is damaged, without what to do about it."""
-    line = next((line for line in words.splitlines() if REPLACE_IT in line), words)
+    line = next((line for line in words.splitlines() if REPLACE_NODE_ADVICE in line), words)
     return line.partition("; this node")[0].rpartition("kvnode: ")[2].replace(str(rows), "rows")

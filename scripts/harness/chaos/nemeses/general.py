@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 from typing import Final
 
-from kvnode.local.partition import cuts_of
+from kvnode.local.partition import links_to_cut
 from scripts.harness.chaos.cluster import GC_GRACE_S
 from scripts.harness.chaos.nemeses.base import CLOCK_FREE, MAJORITY_SERVES, NOTHING_LOST, Attack, nemesis
 
@@ -24,7 +24,7 @@ PURGE_S: Final = 10
 
 async def _kill(attack: Attack, victims: list[str]) -> None:
     attack.say(f"SIGKILL to {', '.join(victims)}")
-    await attack.cluster.tell("kill", *victims)
+    await attack.cluster.control("kill", *victims)
     await attack.wait(0.5)
     attack.say(f"{', '.join(victims)} started again")
     await attack.cluster.restart(*victims)
@@ -53,11 +53,11 @@ async def pause(attack: Attack) -> None:
     """Stop a node in its tracks (SIGSTOP); it goes on later as if nothing had happened."""
     victim = attack.victim()
     attack.say(f"SIGSTOP to {victim}")
-    await attack.cluster.tell("pause", victim)
+    await attack.cluster.control("pause", victim)
     try:
         await attack.wait(0.6)
     finally:
-        await attack.cluster.tell("resume", victim)
+        await attack.cluster.control("resume", victim)
         attack.say(f"{victim} goes on")
 
 
@@ -66,7 +66,7 @@ async def absence(attack: Attack) -> None:
     """Kill a node, and start it again when hints have been given up and deletes are old enough to be purged."""
     victim = attack.victim()
     attack.say(f"SIGKILL to {victim}, which stays away for {GC_GRACE_S + PURGE_S} s")
-    await attack.cluster.tell("kill", victim)
+    await attack.cluster.control("kill", victim)
     await asyncio.sleep(GC_GRACE_S + PURGE_S)
     await attack.cluster.restart(victim)
     attack.say(f"{victim} is back")
@@ -109,7 +109,7 @@ async def partition(attack: Attack) -> None:
     """Cut the network into a majority and a minority."""
     side = set(attack.victims(attack.cluster.majority))
     rest = set(attack.cluster.names) - side
-    await _cut(attack, cuts_of([side, rest]), f"cut: {', '.join(sorted(side))} | {', '.join(sorted(rest))}")
+    await _cut(attack, links_to_cut([side, rest]), f"cut: {', '.join(sorted(side))} | {', '.join(sorted(rest))}")
 
 
 @nemesis("Progress wherever a coordinator reaches a quorum: no stable leader is needed.", "cut")
@@ -118,7 +118,7 @@ async def bridge(attack: Attack) -> None:
     names = attack.victims(len(attack.cluster.names))
     middle = len(names) // 2
     sides = [set(names[: middle + 1]), set(names[middle:])]
-    await _cut(attack, cuts_of(sides), f"cut: {names[middle]} bridges the others")
+    await _cut(attack, links_to_cut(sides), f"cut: {names[middle]} bridges the others")
 
 
 @nemesis(
@@ -132,7 +132,7 @@ async def ring(attack: Attack) -> None:
         pairs = {(names[i], names[(i + 1) % 3]) for i in range(3)}
         words = "nothing passes " + ", ".join(f"{one} > {other}" for one, other in sorted(pairs))
     else:
-        pairs = cuts_of([{names[i], names[(i + 1) % count]} for i in range(count)])
+        pairs = links_to_cut([{names[i], names[(i + 1) % count]} for i in range(count)])
         words = "ring: " + " - ".join(names)
     await _cut(attack, pairs, words)
 
@@ -251,7 +251,7 @@ async def clock_back_restart(attack: Attack) -> None:
     """Kill a node and start it again with its clock a minute behind."""
     victim = attack.victim()
     attack.say(f"SIGKILL to {victim}, and its clock goes back a minute")
-    await attack.cluster.tell("kill", victim)
+    await attack.cluster.control("kill", victim)
     attack.cluster.set_clock(victim, -60_000)
     try:
         await attack.cluster.restart(victim)

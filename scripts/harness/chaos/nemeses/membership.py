@@ -81,7 +81,7 @@ async def _replace(attack: Attack, victim: str) -> None:
     since_ns = await attack.spread()
     attack.say(f"SIGKILL to {victim}, and its disk is lost")
     with _moving(attack, victim):
-        await cluster.tell("kill", victim)
+        await cluster.control("kill", victim)
         cluster.lost.append(Lost(victim if is_everywhere else "", since_ns, time.monotonic_ns()))
         await cluster.start(victim)
         node_id = await membership.arrived(cluster, victim)
@@ -141,6 +141,6 @@ async def abort(attack: Attack) -> None:
         await membership.give_up(cluster)
         if set(cluster.names) == before:
             attack.say("that is given up")
-            await cluster.tell("kill", name)
+            await cluster.control("kill", name)
         else:
             attack.say(f"it was over before: the ring has {', '.join(cluster.names)}")

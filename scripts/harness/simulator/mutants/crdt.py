@@ -8,60 +8,60 @@ from typing import Any
 from kvclient.net.connection import UNSENT
 from kvclient.ops import retry, write
 from kvclient.wire.crdt import Actor, decode, encode
-from kvclient.wire.messages import REMOVE, Conflict, Item
-from kvclient.wire.values import ENTRY_MERGES, body_content, body_times, body_version
+from kvclient.wire.messages import REMOVE, Conflict, ItemReply
+from kvclient.wire.values import ENTRY_CRDT, body_content, body_times, body_version
 from kvnode.coordinator.eventual import crdt as merges
-from kvnode.coordinator.eventual.crdt import Merges
+from kvnode.coordinator.eventual.crdt import CrdtWrites
 from kvnode.core.model import crdt
 from kvnode.core.model.record import NO_ENTRY, entry_version
-from kvnode.core.model.version import version_stamp
+from kvnode.core.model.version import version_timestamp
 from kvnode.core.paxos import proposer
 from kvnode.core.paxos.register import Register
 from scripts.harness.simulator.patching import Patcher
 
 
-def actors_outlive_crashes(patch: Patcher) -> None:
+def actor_id_is_reused_after_crash(patch: Patcher) -> None:
     actor = crdt._actor
     patch.setattr(crdt, "_actor", lambda seen, who: actor(seen, who._replace(since=who.writer & ~0xFFFFFF)))
 
 
-def the_register_has_one_name(patch: Patcher) -> None:
+def register_actor_id_is_constant(patch: Patcher) -> None:
     actor = crdt._actor
     patch.setattr(crdt, "_actor", lambda seen, who: actor(seen, who) if who.writer else Actor(bytes(16)))
 
 
-def overlays_replace_each_other(patch: Patcher) -> None:
+def crdt_overlays_replace_instead_of_merge(patch: Patcher) -> None:
     store = Register.store
 
     def replaced(register: Any, entry: Any) -> Any:
-        if entry[0] & ENTRY_MERGES:
+        if entry[0] & ENTRY_CRDT:
             register.latest = register.latest._replace(overlay=NO_ENTRY)
         return store(register, entry)
 
     patch.setattr(Register, "store", replaced)
 
 
-def commits_drop_what_merges(patch: Patcher) -> None:
-    patch.setattr("kvnode.core.paxos.register.beyond", lambda record, overlay: NO_ENTRY)
+def commit_drops_crdt_overlay(patch: Patcher) -> None:
+    patch.setattr("kvnode.core.paxos.register.remaining_overlay", lambda record, overlay: NO_ENTRY)
 
 
-def only_the_latest_is_folded(patch: Patcher) -> None:
+def only_latest_crdt_overlay_is_folded(patch: Patcher) -> None:
     def latest(base: Any, one: Any, other: Any) -> Any:
         last = max(one, other, key=entry_version)
-        return crdt.over(base, last) if last[0] & ENTRY_MERGES else last
+        return crdt.merge_overlay(base, last) if last[0] & ENTRY_CRDT else last
 
-    patch.setattr(proposer, "folded", latest)
+    patch.setattr(proposer, "combine_entries", latest)
 
 
-def joins_keep_what_was_removed(patch: Patcher) -> None:
+def merge_keeps_removed_elements(patch: Patcher) -> None:
     def left(state: Any, other: Any) -> Any:
         return {dot: x for dot, x in state.dots.items() if dot in other.dots or dot[1] >= other.seen.get(dot[0], 0)}
 
     patch.setattr(crdt, "_left", left)
 
 
-def a_removal_is_no_operation(patch: Patcher) -> None:
-    done = crdt.done
+def removal_does_not_advance_version_vector(patch: Patcher) -> None:
+    done = crdt.apply_op
 
     def uncounted(body: Any, act: Any, who: Any) -> Any:
         after = done(body, act, who)
@@ -69,12 +69,12 @@ def a_removal_is_no_operation(patch: Patcher) -> None:
             return after
         seen = decode(body_content(body)).seen
         content = encode(decode(body_content(after))._replace(seen=seen))
-        return crdt._pack(seen, content, version_stamp(body_version(after)), body_times(after))
+        return crdt._pack(seen, content, version_timestamp(body_version(after)), body_times(after))
 
-    patch.setattr(crdt, "done", uncounted)
+    patch.setattr(crdt, "apply_op", uncounted)
 
 
-def versions_have_no_hash(patch: Patcher) -> None:
+def crdt_version_omits_content_hash(patch: Patcher) -> None:
     patch.setattr(crdt, "xxh3_64_intdigest", lambda content: 0)
 
 
@@ -104,15 +104,15 @@ class _AllBehind:
         return _Behind(self._registers.get(key))
 
 
-def operations_begin_with_the_disk(patch: Patcher) -> None:
-    merge = Merges._merge
+def crdt_op_ignores_unsynced_state(patch: Patcher) -> None:
+    merge = CrdtWrites._merge
 
     def stale(merges: Any, *arguments: Any) -> Any:
         behind = copy(merges)
         behind._registers = _AllBehind(merges._registers)
         return merge(behind, *arguments)
 
-    patch.setattr(Merges, "_merge", stale)
+    patch.setattr(CrdtWrites, "_merge", stale)
 
 
 class _Alike:
@@ -120,18 +120,18 @@ class _Alike:
         return False
 
 
-def others_hear_of_what_is_not_kept(patch: Patcher) -> None:
+def crdt_op_is_replicated_without_local_store(patch: Patcher) -> None:
     patch.setattr(merges, "entry_version", lambda entry: _Alike())
 
 
-def lost_operations_are_sent_again(patch: Patcher) -> None:
+def client_retries_crdt_op(patch: Patcher) -> None:
     async def merge(cluster: Any, message: Any, timeout_s: float) -> Any:
         deadline_s = cluster.loop.time() + timeout_s
-        again = retry.Retries(cluster, message, deadline_s, may_repeat=True)
-        return await again.run(None, UNSENT, Item, Conflict)
+        again = retry.WriteRetryLoop(cluster, message, deadline_s, may_repeat=True)
+        return await again.run(None, UNSENT, ItemReply, Conflict)
 
     patch.setattr(write, "merge", merge)
 
 
-def accepts_pass_over_what_merges(patch: Patcher) -> None:
+def accept_ignores_unmerged_crdt_overlay(patch: Patcher) -> None:
     patch.setattr("kvnode.core.paxos.register._is_unseen", lambda overlay, record, base: entry_version(overlay) > base)

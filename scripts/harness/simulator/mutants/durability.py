@@ -17,32 +17,32 @@ from kvnode.storage.memory import MemoryDisk
 from scripts.harness.simulator.patching import Patcher
 
 
-def cached_promises_survive(patch: Patcher) -> None:
+def promise_cache_survives_restart(patch: Patcher) -> None:
     kept: dict[bytes, CachedPromise] = {}
     patch.setattr(PromiseCache, "keep", lambda cache, key, cached: kept.__setitem__(key, cached))
     patch.setattr(PromiseCache, "take", lambda cache, key: kept.get(key))
 
 
-def a_restart_begins_where_it_began(patch: Patcher) -> None:
+def restart_reuses_incarnation(patch: Patcher) -> None:
     init = BallotIssuer.__init__
     patch.setattr(BallotIssuer, "__init__", lambda issuer, node, incarnation: init(issuer, node, 1))
     patch.setattr("kvnode.cluster.promise_ceiling.ballot_greatest_at", lambda stamp: Ballot(b""))
     patch.setattr("kvnode.node.writer_id", lambda node, incarnation: node)
 
 
-def promises_count_for_nothing_after_a_restart(patch: Patcher) -> None:
+def restart_ignores_promise_ceiling(patch: Patcher) -> None:
     patch.setattr("kvnode.cluster.promise_ceiling.ballot_greatest_at", lambda stamp: Ballot(b""))
 
 
-def no_promise_is_synced(patch: Patcher) -> None:
+def promises_are_never_synced(patch: Patcher) -> None:
     patch.setattr("kvnode.cluster.promise_ceiling.Ceiling.covers", lambda ceilings, ballot: True)
 
 
-def backups_are_not_told(patch: Patcher) -> None:
+def stale_data_directory_is_not_detected(patch: Patcher) -> None:
     patch.setattr("kvnode.cluster.identity.Identities._judge_age", lambda *arguments, **options: None)
 
 
-def answers_do_not_wait_for_the_disk(patch: Patcher) -> None:
+def reply_before_sync(patch: Patcher) -> None:
     honest: Any = Acceptor._put
 
     def hasty(replica: Any, *arguments: Any) -> Any:
@@ -60,7 +60,7 @@ class _Nobody:
         return True
 
 
-def the_disk_syncs_nothing(patch: Patcher) -> None:
+def disk_never_syncs(patch: Patcher) -> None:
     write = MemoryDisk.write
 
     def lazy(disk: Any, group: Any) -> Any:
@@ -70,13 +70,13 @@ def the_disk_syncs_nothing(patch: Patcher) -> None:
     patch.setattr(MemoryDisk, "write", lazy)
 
 
-def reads_show_what_is_not_durable(patch: Patcher) -> None:
+def reads_expose_unsynced_state(patch: Patcher) -> None:
     patch.setattr(register.Register, "durable", property(lambda self: self.latest, lambda self, image: None))
-    digest = property(lambda self: register.digest_of(self.latest, self.floor), lambda self, cached: None)
+    digest = property(lambda self: register.make_digest(self.latest, self.floor), lambda self, cached: None)
     patch.setattr(register.Register, "digest", digest)
 
 
-def what_cannot_be_read_is_absent(patch: Patcher) -> None:
+def unreadable_row_is_treated_as_absent(patch: Patcher) -> None:
     init: Any = Registers.__init__
 
     def hopeful(registers: Any, *arguments: Any, **options: Any) -> None:

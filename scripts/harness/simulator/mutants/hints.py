@@ -5,18 +5,18 @@ from __future__ import annotations
 from typing import Any
 
 from kvclient.wire import messages as m
-from kvnode.cluster.rpc import UNSENT, Silence
+from kvnode.cluster.rpc import UNSENT, NoReply
 from kvnode.coordinator.hints.handoff import Hints
-from kvnode.coordinator.hints.store import HintRows
+from kvnode.coordinator.hints.store import HintStore
 from kvnode.coordinator.strong.rounds import Strong
-from kvnode.core.hint_queue import Ledger
+from kvnode.core.hint_queue import HintQueue
 from kvnode.core.model.record import NO_ENTRY
-from scripts.harness.simulator.mutants.purge import late_writes_are_taken
+from scripts.harness.simulator.mutants.purge import stale_writes_are_accepted
 from scripts.harness.simulator.patching import Patcher
 
 
 def hints_carry_proposals(patch: Patcher) -> None:
-    held = Hints._held
+    held = Hints._local_record
 
     def hopeful(handoff: Any, key: Any) -> Any:
         image = handoff._registers.get(key).durable
@@ -24,34 +24,34 @@ def hints_carry_proposals(patch: Patcher) -> None:
             return [key, image.accepted_ballot, *image.accepted, image.overlay]
         return held(handoff, key)
 
-    patch.setattr(Hints, "_held", hopeful)
+    patch.setattr(Hints, "_local_record", hopeful)
 
 
-def hints_count(patch: Patcher) -> None:
+def hints_count_toward_accept_quorum(patch: Patcher) -> None:
     propose = Strong._propose
 
     def counting(strong: Any, queue: Any, round_: Any) -> None:
         propose(strong, queue, round_)
-        for index, answer in queue.talk.take_answers():
-            queue.talk.tell((index, m.Accepted(0, NO_ENTRY) if answer is UNSENT else answer))
+        for index, answer in queue.rpc.take_replies():
+            queue.rpc.notify((index, m.Accepted(0, NO_ENTRY) if answer is UNSENT else answer))
 
     patch.setattr(Strong, "_propose", counting)
 
 
-def hints_never_grow_old(patch: Patcher) -> None:
+def hints_never_expire(patch: Patcher) -> None:
     """Neither side looks at the age of a hint."""
-    take = Ledger.take
+    take = HintQueue.take
 
     def young(ledger: Any) -> Any:
         taken = take(ledger)
         return taken and (taken[0], taken[1]._replace(since_ms=1 << 62))
 
-    patch.setattr(Ledger, "take", young)
-    late_writes_are_taken(patch)
+    patch.setattr(HintQueue, "take", young)
+    stale_writes_are_accepted(patch)
 
 
-def hints_end_with_their_process(patch: Patcher) -> None:
-    patch.setattr(HintRows, "begin_loading", lambda rows: None)
+def hints_are_lost_on_restart(patch: Patcher) -> None:
+    patch.setattr(HintStore, "begin_loading", lambda rows: None)
 
 
 def hints_are_cleared_when_sent(patch: Patcher) -> None:
@@ -61,17 +61,17 @@ def hints_are_cleared_when_sent(patch: Patcher) -> None:
     def hopeful(handoff: Any, target: Any, ledger: Any) -> Any:
         records, size_bytes = gather(handoff, target, ledger)
         for key, *_ in records:
-            handoff._discharge(target, ledger, key)
+            handoff._complete(target, ledger, key)
         return records, size_bytes
 
     patch.setattr(Hints, "_gather", hopeful)
 
 
-def hints_are_paid_when_sent(patch: Patcher) -> None:
-    on_answer = Hints._on_answer
+def missing_reply_counts_as_hint_delivery(patch: Patcher) -> None:
+    on_answer = Hints._on_reply
 
     def trusting(handoff: Any, target: Any, keys: Any, answer: Any) -> Any:
-        taken = m.Hinted(0, 0, bytes(len(keys)))
-        return on_answer(handoff, target, keys, taken if isinstance(answer, Silence) else answer)
+        taken = m.HintsReply(0, 0, bytes(len(keys)))
+        return on_answer(handoff, target, keys, taken if isinstance(answer, NoReply) else answer)
 
-    patch.setattr(Hints, "_on_answer", trusting)
+    patch.setattr(Hints, "_on_reply", trusting)

@@ -7,7 +7,7 @@ from kvclient.ops.lock import Lease
 from scripts.harness.simulator.patching import Patcher
 
 
-def a_lock_is_held_before_its_first_renewal(patch: Patcher) -> None:
+def lock_is_granted_before_first_renewal(patch: Patcher) -> None:
     write = Lease._write
 
     async def hasty(lease: Lease, timeout_s: float) -> None:
@@ -17,7 +17,7 @@ def a_lock_is_held_before_its_first_renewal(patch: Patcher) -> None:
     patch.setattr(Lease, "_write", hasty)
 
 
-def a_lock_lasts_from_the_answer_on(patch: Patcher) -> None:
+def lease_is_timed_from_the_reply(patch: Patcher) -> None:
     write = Lease._write
 
     async def generous(lease: Lease, timeout_s: float) -> None:

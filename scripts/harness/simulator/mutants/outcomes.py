@@ -8,13 +8,13 @@ from kvclient.wire.values import body_times
 from kvnode.coordinator.eventual.lww import Eventual
 from kvnode.coordinator.strong.reads import StrongReads
 from kvnode.core.model.operation import NOT_APPLIED, VALUE, Result
-from kvnode.core.paxos.key_state import Key
+from kvnode.core.paxos.key_state import WorkingState
 from kvnode.core.paxos.proposer import Round
 from kvnode.core.quorum import Voters
 from scripts.harness.simulator.patching import Patcher
 
 
-def doubt_is_always_cleared(patch: Patcher) -> None:
+def may_be_chosen_is_always_cleared(patch: Patcher) -> None:
     def forgetful(round_: Any, reached: Any) -> Any:
         for operation in round_.operations:
             operation.may_be_chosen = False
@@ -22,7 +22,7 @@ def doubt_is_always_cleared(patch: Patcher) -> None:
     patch.setattr(Round, "clear_if_refused", forgetful)
 
 
-def no_accept_is_in_doubt(patch: Patcher) -> None:
+def may_be_chosen_is_never_set(patch: Patcher) -> None:
     propose = Round._propose
 
     def sure(round_: Any, outcome: Any) -> Any:
@@ -34,16 +34,16 @@ def no_accept_is_in_doubt(patch: Patcher) -> None:
     patch.setattr(Round, "_propose", sure)
 
 
-def doubt_is_never_cleared(patch: Patcher) -> None:
+def may_be_chosen_is_never_cleared(patch: Patcher) -> None:
     patch.setattr(Round, "clear_if_refused", lambda round_, reached: None)
 
 
-def one_refusal_clears_doubt(patch: Patcher) -> None:
+def one_rejection_clears_may_be_chosen(patch: Patcher) -> None:
     clear = Round.clear_if_refused
     patch.setattr(Round, "clear_if_refused", lambda round_, reached: clear(round_, 0 if round_.refused else reached))
 
 
-def late_refusals_are_final(patch: Patcher) -> None:
+def deadline_rejection_is_always_final(patch: Patcher) -> None:
     def too_late(key: Any, operation: Any) -> Result:
         key.must_accept = key.must_accept or not operation.is_first_try
         return Result(NOT_APPLIED, code="deadline-exceeded", is_final=True)
@@ -51,22 +51,22 @@ def late_refusals_are_final(patch: Patcher) -> None:
     patch.setattr("kvnode.core.paxos.change._too_late", too_late)
 
 
-def the_wall_clock_decides(patch: Patcher) -> None:
-    init = Key.__init__
+def wall_clock_replaces_ballot_time(patch: Patcher) -> None:
+    init = WorkingState.__init__
 
     def by_clock(key: Any, ballot: Any, base: Any, now_ms: Any) -> Any:
         init(key, ballot, base, now_ms)
         key.ballot_ms = now_ms
 
-    patch.setattr(Key, "__init__", by_clock)
+    patch.setattr(WorkingState, "__init__", by_clock)
 
 
-def links_are_not_counted(patch: Patcher) -> None:
-    patch.setattr(Voters, "are_enough", lambda voters, nodes, asked=0: True)
-    patch.setattr(Eventual, "_can_reach", lambda eventual, talk, write: True)
+def quorum_reachability_is_not_checked(patch: Patcher) -> None:
+    patch.setattr(Voters, "can_complete_round", lambda voters, nodes, asked=0: True)
+    patch.setattr(Eventual, "_can_reach", lambda eventual, rpc, write: True)
 
 
-def expiry_is_judged_by_the_reader(patch: Patcher) -> None:
+def expiry_uses_reader_clock(patch: Patcher) -> None:
     def result(reads: Any, reading: Any, body: Any) -> Any:
         is_late = body and 0 < body_times(body)[0] <= reads._clock.wall_ms()
         return Result(VALUE, body=b"" if is_late else body)

@@ -10,14 +10,14 @@ from kvnode.coordinator.strong.reads import StrongReads
 from kvnode.core.model.hlc import HybridClock
 from kvnode.core.model.operation import VALUE, Result
 from kvnode.core.model.record import Record
-from kvnode.core.model.version import ballot_stamp, version_sballot, version_stamp
+from kvnode.core.model.version import ballot_timestamp, version_base_ballot, version_timestamp
 from kvnode.core.paxos import proposer, quorum_read, register
 from scripts.harness.simulator.patching import Patcher
 
 
-def ordered_by_stamp_alone(patch: Patcher) -> None:
+def overlay_is_ordered_by_timestamp_only(patch: Patcher) -> None:
     def stamp(version: Any) -> Any:
-        return version_stamp(version) or ballot_stamp(version_sballot(version))
+        return version_timestamp(version) or ballot_timestamp(version_base_ballot(version))
 
     def later(entry: Any, base: Any, *rest: Any) -> Any:
         return not base or stamp(entry[1:45]) > stamp(base)
@@ -27,16 +27,16 @@ def ordered_by_stamp_alone(patch: Patcher) -> None:
         patch.setattr(room, name, later)
 
 
-def stamps_know_only_the_clock(patch: Patcher) -> None:
+def hlc_ignores_observed_timestamps(patch: Patcher) -> None:
     issue = HybridClock.issue
     patch.setattr(HybridClock, "issue", lambda stamps, now_ms, above=0: issue(stamps, now_ms))
 
 
-def overlays_are_shown_unabsorbed(patch: Patcher) -> None:
+def strong_read_returns_unfolded_overlay(patch: Patcher) -> None:
     read = StrongReads.read
 
-    def unabsorbed(reads: Any, talk: Any, key: Any, *rest: Any) -> Any:
-        found = yield from read(reads, talk, key, *rest)
+    def unabsorbed(reads: Any, rpc: Any, key: Any, *rest: Any) -> Any:
+        found = yield from read(reads, rpc, key, *rest)
         return found or Result(VALUE, body=register.visible_body(reads._registers.get(key).durable))
 
     patch.setattr(StrongReads, "read", unabsorbed)
@@ -46,11 +46,11 @@ def overlays_are_never_folded(patch: Patcher) -> None:
     patch.setattr(proposer, "entry_counts", lambda entry, base, is_absent: False)
 
 
-def every_entry_is_visible(patch: Patcher) -> None:
+def superseded_overlay_is_visible(patch: Patcher) -> None:
     patch.setattr(register, "entry_visible", lambda entry, committed, is_settled: True)
 
 
-def entries_build_on_proposals(patch: Patcher) -> None:
+def eventual_write_builds_on_unchosen_proposal(patch: Patcher) -> None:
     stamp = Eventual._stamp
 
     def hopeful(eventual: Any, write: Any, image: Any) -> Any:
@@ -61,23 +61,23 @@ def entries_build_on_proposals(patch: Patcher) -> None:
     patch.setattr(Eventual, "_stamp", hopeful)
 
 
-def writes_do_not_wait(patch: Patcher) -> None:
+def eventual_write_ignores_undecided_proposal(patch: Patcher) -> None:
     def hurried(eventual: Any, key: bytes, token: Any) -> bool:
         return not _is_unconfirmed(token, eventual._registers.get(key).latest)
 
     patch.setattr(Eventual, "_is_clear", hurried)
-    patch.setattr(Eventual, "_until_decided", lambda eventual, talk, write: iter(()))
+    patch.setattr(Eventual, "_until_decided", lambda eventual, rpc, write: iter(()))
 
 
-def patience_is_endless(patch: Patcher) -> None:
+def wait_for_undecided_proposal_is_unbounded(patch: Patcher) -> None:
     patch.setattr("kvnode.coordinator.eventual.lww._UNDECIDED_WAIT_S", 1000.0)
 
 
-def tokens_are_not_confirmed(patch: Patcher) -> None:
+def client_token_is_not_confirmed(patch: Patcher) -> None:
     patch.setattr("kvnode.coordinator.eventual.lww._is_unconfirmed", lambda seen, image: False)
 
 
-def a_token_is_believed(patch: Patcher) -> None:
+def client_token_is_used_as_base(patch: Patcher) -> None:
     stamp = Eventual._stamp
 
     def trusting(eventual: Any, write: Any, image: Any) -> Any:
@@ -89,7 +89,7 @@ def a_token_is_believed(patch: Patcher) -> None:
     patch.setattr(Eventual, "_stamp", trusting)
 
 
-def nothing_is_unseen(patch: Patcher) -> None:
+def accept_never_reports_unseen_overlay(patch: Patcher) -> None:
     accept = register.Register.accept
 
     def blind(self: Any, ballot: Any, record: Any, base: Any, *rest: Any) -> Any:
@@ -98,5 +98,5 @@ def nothing_is_unseen(patch: Patcher) -> None:
     patch.setattr(register.Register, "accept", blind)
 
 
-def entries_prove_nothing(patch: Patcher) -> None:
+def fast_read_ignores_overlays(patch: Patcher) -> None:
     patch.setattr(quorum_read.FastRead, "_needs_round", lambda read, ballot: False)

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import Any
 
-from kvclient.wire.values import NO_BALLOT, NO_SBALLOT, body_times
+from kvclient.wire.values import NO_BALLOT, NO_BASE_BALLOT, body_times
 from kvnode.cluster.view import View
 from kvnode.core.model import operation
-from kvnode.core.model.dedup import Window
-from kvnode.core.model.hlc import stamp_of
-from kvnode.core.model.record import EMPTY_IMAGE, NO_RECORD
+from kvnode.core.model.dedup import DedupTable
+from kvnode.core.model.hlc import timestamp_from_ms
+from kvnode.core.model.record import EMPTY_KEY_STATE, NO_RECORD
 from kvnode.core.model.version import ballot_greatest_at, version_is_absent
 from kvnode.core.paxos import change, proposer, register
 from kvnode.core.paxos.proposer import Round
@@ -22,16 +22,16 @@ from kvnode.replica.tombstones import Tombstones
 from scripts.harness.simulator.patching import Patcher
 
 
-def floors_forget_promises(patch: Patcher) -> None:
+def floor_ignores_promises(patch: Patcher) -> None:
     def leave(self: Any, ballot: Any, horizon: Any) -> Any:
         self.floor = self.promised = max(self.floor, ballot)
-        self.latest, self.digest = EMPTY_IMAGE, b""
+        self.latest, self.digest = EMPTY_KEY_STATE, b""
         return Verdict.DONE
 
-    patch.setattr(Register, "_leave_floor", leave)
+    patch.setattr(Register, "_raise_floor", leave)
 
 
-def floors_are_not_kept(patch: Patcher) -> None:
+def restart_loses_floors_and_promises(patch: Patcher) -> None:
     begin = Registers.__init__
 
     def start(self: Any, *arguments: Any) -> None:
@@ -42,7 +42,7 @@ def floors_are_not_kept(patch: Patcher) -> None:
     patch.setattr(Registers, "__init__", start)
 
 
-def floors_end_with_their_process(patch: Patcher) -> None:
+def restart_loses_floors(patch: Patcher) -> None:
     begin = Registers.__init__
 
     def start(self: Any, *arguments: Any) -> None:
@@ -52,22 +52,22 @@ def floors_end_with_their_process(patch: Patcher) -> None:
     patch.setattr(Registers, "__init__", start)
 
 
-def most_are_all(patch: Patcher) -> None:
-    ask_all = Purge._all
+def purge_skips_unreachable_replicas(patch: Patcher) -> None:
+    ask_all = Purge._run_step
 
-    def few(self: Any, talk: Any, asked: Any, *step: Any) -> Any:
+    def few(self: Any, rpc: Any, asked: Any, *step: Any) -> Any:
         up = tuple(index for index in asked if self._peers.up >> index & 1)
-        return (yield from ask_all(self, talk, up, *step))
+        return (yield from ask_all(self, rpc, up, *step))
 
     def identity(kind: int, copies: int, *rest: Any) -> Any:
         return operation.identity_read(kind, 0, *rest)
 
     patch.setattr(Purge, "_missing", lambda self, placement: -1)
-    patch.setattr(Purge, "_all", few)
+    patch.setattr(Purge, "_run_step", few)
     patch.setattr("kvnode.coordinator.strong.rounds.identity_read", identity)
 
 
-def nothing_is_settled(patch: Patcher) -> None:
+def purge_skips_settle_step(patch: Patcher) -> None:
     remove = Register.remove
 
     def settle(self: Any, ballot: Any, now_ms: int, grace_ms: int) -> Any:
@@ -86,15 +86,15 @@ def nothing_is_settled(patch: Patcher) -> None:
     patch.setattr(Register, "remove", at_once)
 
 
-def no_grace_is_given(patch: Patcher) -> None:
+def purge_skips_grace_period(patch: Patcher) -> None:
     patch.setattr(View, "settle_after_ms", lambda view, name: 0)
 
 
-def late_writes_are_taken(patch: Patcher) -> None:
+def stale_writes_are_accepted(patch: Patcher) -> None:
     patch.setattr(Acceptor, "_is_stale", lambda replica, key, register, version, now_ms: False)
 
 
-def only_what_is_absent_is_late(patch: Patcher) -> None:
+def staleness_is_checked_only_for_absent_keys(patch: Patcher) -> None:
     is_stale = Acceptor._is_stale
 
     def stale(self: Any, key: bytes, register: Any, version: Any, now_ms: int) -> bool:
@@ -104,7 +104,7 @@ def only_what_is_absent_is_late(patch: Patcher) -> None:
     patch.setattr(Acceptor, "_is_stale", stale)
 
 
-def any_change_outdates_late_writes(patch: Patcher) -> None:
+def staleness_is_unchecked_after_any_change(patch: Patcher) -> None:
     is_stale = Acceptor._is_stale
 
     def stale(self: Any, key: bytes, register: Any, version: Any, now_ms: int) -> bool:
@@ -115,21 +115,21 @@ def any_change_outdates_late_writes(patch: Patcher) -> None:
     patch.setattr(Acceptor, "_is_stale", stale)
 
 
-def refusals_wake_tombstones(patch: Patcher) -> None:
+def rejected_operation_rewrites_settled_tombstone(patch: Patcher) -> None:
     apply = change.apply
     patch.setattr(change, "apply", lambda *arguments, is_settled=False: apply(*arguments))
 
 
-def folds_forget_purged_tombstones(patch: Patcher) -> None:
-    patch.setattr(change, "version_fold", lambda base, entry: (base[:28] or NO_SBALLOT) + entry[28:])
+def fold_ignores_purged_tombstone(patch: Patcher) -> None:
+    patch.setattr(change, "version_fold", lambda base, entry: (base[:28] or NO_BASE_BALLOT) + entry[28:])
 
 
-def what_is_purged_was_missed(patch: Patcher) -> None:
+def fold_never_assumes_purge(patch: Patcher) -> None:
     fold = proposer._entry_to_fold
     patch.setattr(proposer, "_entry_to_fold", lambda promises, base, absent, _: fold(promises, base, absent, NO_BALLOT))
 
 
-def only_absent_keys_were_purged(patch: Patcher) -> None:
+def fold_assumes_purge_only_for_absent_keys(patch: Patcher) -> None:
     fold = proposer._entry_to_fold
 
     def absent_only(promises: Any, base: Any, is_absent: bool, ballot: Any) -> Any:
@@ -138,8 +138,8 @@ def only_absent_keys_were_purged(patch: Patcher) -> None:
     patch.setattr(proposer, "_entry_to_fold", absent_only)
 
 
-def windows_go_with_their_tombstones(patch: Patcher) -> None:
-    patch.setattr(Window, "ends_ms", 0)
+def purge_drops_live_dedup_table(patch: Patcher) -> None:
+    patch.setattr(DedupTable, "ends_ms", 0)
     patch.setattr(Round, "anchor", lambda self: self.ballot if self.record.body == self.base.body else NO_BALLOT)
     purgeable = Register._purgeable
 
@@ -154,7 +154,7 @@ def windows_go_with_their_tombstones(patch: Patcher) -> None:
     patch.setattr(Register, "_purgeable", blind)
 
 
-def settled_tombstones_are_spread(patch: Patcher) -> None:
+def read_repair_spreads_settled_tombstones(patch: Patcher) -> None:
     def behind(read: Any) -> list[int]:
         return [replica for replica, digest in read._digests.items() if digest.greatest < read.ballot]
 
@@ -162,7 +162,7 @@ def settled_tombstones_are_spread(patch: Patcher) -> None:
     patch.setattr("kvnode.coordinator.eventual.lww.spread_version", lambda state, body: body[:44])
 
 
-def commits_pass_under_floors(patch: Patcher) -> None:
+def commit_ignores_floor(patch: Patcher) -> None:
     commit = Register.commit
 
     def deaf(self: Any, ballot: Any, record: Any = NO_RECORD) -> Any:
@@ -174,7 +174,7 @@ def commits_pass_under_floors(patch: Patcher) -> None:
     patch.setattr(register.Register, "commit", deaf)
 
 
-def what_has_expired_goes_at_once(patch: Patcher) -> None:
+def expired_value_is_dropped_without_tombstone(patch: Patcher) -> None:
     """Each replica drops what has expired by its own clock, without a tombstone and without the others."""
     look = Tombstones.on_row
 
@@ -182,8 +182,8 @@ def what_has_expired_goes_at_once(patch: Patcher) -> None:
         expires_ms = body_times(image.committed.body)[0] if image.committed.body else 0
         if expires_ms and expires_ms <= self._clock.wall_ms() and not image.accepted_ballot and not image.overlay:
             register = self._registers.get(key)
-            horizon = ballot_greatest_at(stamp_of(self._clock.wall_ms() + self._view.max_offset_ms))
-            if not register.pins and register.latest == image and register._leave_floor(NO_BALLOT, horizon) == 0:
+            horizon = ballot_greatest_at(timestamp_from_ms(self._clock.wall_ms() + self._view.max_offset_ms))
+            if not register.pins and register.latest == image and register._raise_floor(NO_BALLOT, horizon) == 0:
                 self._registers.remove(register, lambda: None)
                 return
         look(self, key, image)

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Any
 
 from kvclient.wire.values import NO_BALLOT
-from kvnode.cluster.cluster_time import LeapGuard
+from kvnode.cluster.cluster_time import ClusterClock
 from kvnode.replica.disk_space import DiskSpace
 from kvnode.replica.register_cache import CachedRegister
 from scripts.harness.simulator.patching import Patcher
@@ -25,24 +25,24 @@ def _for_ever(ask: Callable[..., bool], answer: bool) -> Callable[..., bool]:
     return asked
 
 
-def time_is_set_back_with_the_clocks(patch: Patcher) -> None:
-    patch.setattr(LeapGuard, "learn", lambda steady, shown_ms: None)
+def cluster_time_can_go_backwards(patch: Patcher) -> None:
+    patch.setattr(ClusterClock, "learn", lambda steady, shown_ms: None)
 
 
-def leaps_are_followed(patch: Patcher) -> None:
-    patch.setattr(LeapGuard, "wall_ms", LeapGuard.machine_ms)
+def cluster_time_follows_clock_jumps(patch: Patcher) -> None:
+    patch.setattr(ClusterClock, "wall_ms", ClusterClock.machine_ms)
 
 
-def a_disk_is_clogged_for_ever(patch: Patcher) -> None:
-    honest: Any = DiskSpace.is_clogged
-    patch.setattr(DiskSpace, "is_clogged", property(_for_ever(honest.fget, answer=True)))
+def write_stall_never_ends(patch: Patcher) -> None:
+    honest: Any = DiskSpace.is_write_stalled
+    patch.setattr(DiskSpace, "is_write_stalled", property(_for_ever(honest.fget, answer=True)))
 
 
-def what_is_in_doubt_is_absent(patch: Patcher) -> None:
+def restart_skips_key_recovery(patch: Patcher) -> None:
     make = CachedRegister.__init__
 
     def make_certain(self: Any, *arguments: Any) -> None:
         make(self, *arguments)
-        self.doubt = NO_BALLOT
+        self.needs_recovery = NO_BALLOT
 
     patch.setattr(CachedRegister, "__init__", make_certain)

@@ -4,27 +4,27 @@ from __future__ import annotations
 
 from typing import Any
 
-from kvnode.core.merkle import item_of
-from kvnode.core.model.record import NO_ENTRY, Image
+from kvnode.core.merkle import item_hash
+from kvnode.core.model.record import NO_ENTRY, KeyState
 from kvnode.repair.anti_entropy import codec, initiator, responder, trees
-from kvnode.replica.acceptor import record_of
+from kvnode.replica.acceptor import make_repair_record
 from scripts.harness.simulator.patching import Patcher
 
 
-def replicas_are_never_compared(patch: Patcher) -> None:
-    patch.setattr(initiator.Comparison, "_compare", lambda self, index, store: None)
+def anti_entropy_never_runs(patch: Patcher) -> None:
+    patch.setattr(initiator.AntiEntropy, "_compare", lambda self, index, store: None)
 
 
-def comparisons_carry_proposals(patch: Patcher) -> None:
-    def item(key: bytes, image: Image) -> int:
-        return item_of(key, _adopted(image))
+def anti_entropy_carries_proposals(patch: Patcher) -> None:
+    def item(key: bytes, image: KeyState) -> int:
+        return item_hash(key, _adopted(image))
 
-    def record(key: bytes, image: Image) -> Any:
-        return record_of(key, _adopted(image))
+    def record(key: bytes, image: KeyState) -> Any:
+        return make_repair_record(key, _adopted(image))
 
     for module in (trees, responder, initiator):
-        patch.setattr(module, "item_of", item)
-    patch.setattr(responder, "record_of", record)
+        patch.setattr(module, "item_hash", item)
+    patch.setattr(responder, "make_repair_record", record)
     replace = trees.Trees._replace
 
     def unnoticed(self: Any, partition: int, built: Any) -> None:
@@ -34,27 +34,27 @@ def comparisons_carry_proposals(patch: Patcher) -> None:
     patch.setattr(trees.Trees, "_replace", unnoticed)
 
 
-def _adopted(image: Image) -> Image:
+def _adopted(image: KeyState) -> KeyState:
     if not image.accepted_ballot:
         return image
     return image._replace(committed_ballot=image.accepted_ballot, committed=image.accepted)
 
 
-def overlays_are_not_compared(patch: Patcher) -> None:
+def anti_entropy_ignores_overlays(patch: Patcher) -> None:
     for module in (trees, responder, initiator):
-        patch.setattr(module, "item_of", lambda key, image: item_of(key, image._replace(overlay=NO_ENTRY)))
+        patch.setattr(module, "item_hash", lambda key, image: item_hash(key, image._replace(overlay=NO_ENTRY)))
 
 
-def only_one_side_sends(patch: Patcher) -> None:
-    judge = responder._judge
-    patch.setattr(responder, "_judge", lambda *arguments: (judge(*arguments)[0], False))
+def anti_entropy_is_one_way(patch: Patcher) -> None:
+    judge = responder._sync_directions
+    patch.setattr(responder, "_sync_directions", lambda *arguments: (judge(*arguments)[0], False))
     patch.setattr(codec, "pack_positions", lambda positions: b"")
 
 
-def a_tree_misses_commits(patch: Patcher) -> None:
+def merkle_tree_misses_commits(patch: Patcher) -> None:
     on_change = trees.Trees.on_change
 
-    def forgetful(self: Any, key: bytes, before: Image, after: Image) -> None:
+    def forgetful(self: Any, key: bytes, before: KeyState, after: KeyState) -> None:
         if before.committed_ballot == after.committed_ballot:
             on_change(self, key, before, after)
 

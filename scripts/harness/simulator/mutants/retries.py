@@ -4,23 +4,23 @@ from __future__ import annotations
 
 from typing import Any
 
-from kvclient.wire.integers import integer_of, with_sum
+from kvclient.wire.integers import parse_integer, with_sum
 from kvclient.wire.values import body_pack
 from kvnode.coordinator.eventual.lww import Eventual
 from kvnode.coordinator.strong.rounds import Strong
 from kvnode.core.model import dedup as windows
-from kvnode.core.model.dedup import Window
+from kvnode.core.model.dedup import DedupTable
 from kvnode.core.model.operation import CHECK_ETAG, CONFLICT, Result
 from kvnode.core.model.record import Record
 from kvnode.core.model.version import ABSENT_VERSION
 from kvnode.core.paxos import change
 from kvnode.core.paxos.change import Change
-from kvnode.core.paxos.key_state import Key
+from kvnode.core.paxos.key_state import WorkingState
 from kvnode.core.paxos.proposer import Next, Round
 from scripts.harness.simulator.patching import Patcher
 
 
-def only_effects_are_remembered(patch: Patcher) -> None:
+def dedup_records_only_applied_operations(patch: Patcher) -> None:
     remember = change._remember
 
     def careless(key: Any, operation: Any, result: Any, version: Any) -> Any:
@@ -30,41 +30,41 @@ def only_effects_are_remembered(patch: Patcher) -> None:
     patch.setattr(change, "_remember", careless)
 
 
-def a_fold_drops_the_window(patch: Patcher) -> None:
+def fold_drops_dedup_table(patch: Patcher) -> None:
     fold = change._fold
 
     def forgetful(key: Any, base: Any, entry: Any) -> Any:
         fold(key, base, entry)
-        key.window = Window()
+        key.window = DedupTable()
 
     patch.setattr(change, "_fold", forgetful)
 
 
-def changes_drop_the_window(patch: Patcher) -> None:
-    honest = Key.set
+def write_drops_dedup_table(patch: Patcher) -> None:
+    honest = WorkingState.set
 
     def forgetful(key: Any, *arguments: Any) -> Any:
         honest(key, *arguments)
-        key.window = Window()
+        key.window = DedupTable()
 
-    patch.setattr(Key, "set", forgetful)
-
-
-def nothing_is_remembered(patch: Patcher) -> None:
-    patch.setattr(Window, "find", lambda window, series, sequence: None)
+    patch.setattr(WorkingState, "set", forgetful)
 
 
-def adds_are_not_remembered(patch: Patcher) -> None:
-    find = Window.find
+def dedup_lookup_always_misses(patch: Patcher) -> None:
+    patch.setattr(DedupTable, "find", lambda window, series, sequence: None)
+
+
+def adds_are_not_deduplicated(patch: Patcher) -> None:
+    find = DedupTable.find
 
     def forgetful(window: Any, session: Any, sequence: Any) -> Any:
         known = find(window, session, sequence)
         return None if known is not None and known.result == windows.ADDED else known
 
-    patch.setattr(Window, "find", forgetful)
+    patch.setattr(DedupTable, "find", forgetful)
 
 
-def sums_are_not_remembered(patch: Patcher) -> None:
+def retried_add_returns_current_value(patch: Patcher) -> None:
     """Who asks again is told what stands there by now."""
     repeat = change._repeat
 
@@ -72,25 +72,25 @@ def sums_are_not_remembered(patch: Patcher) -> None:
         told = repeat(key, known)
         if known.result != windows.ADDED:
             return told
-        return told._replace(version=with_sum(told.version, integer_of(key.content) or 0))
+        return told._replace(version=with_sum(told.version, parse_integer(key.content) or 0))
 
     patch.setattr(change, "_repeat", forgetful)
 
 
-def marks_are_ignored(patch: Patcher) -> None:
-    patch.setattr(Window, "is_answered", lambda window, series, sequence: False)
+def dedup_ignores_first_incomplete(patch: Patcher) -> None:
+    patch.setattr(DedupTable, "is_acknowledged", lambda window, series, sequence: False)
 
 
-def outcomes_are_dropped_before_their_deadlines(patch: Patcher) -> None:
-    expire = Window.expire
-    patch.setattr(Window, "expire", lambda window, ballot_ms: expire(window, ballot_ms + 70_000))
+def dedup_entries_expire_early(patch: Patcher) -> None:
+    expire = DedupTable.expire
+    patch.setattr(DedupTable, "expire", lambda window, ballot_ms: expire(window, ballot_ms + 70_000))
 
 
-def nobody_notes_what_is_forgotten(patch: Patcher) -> None:
-    patch.setattr(Window, "may_have_forgotten", lambda window, issued_ms, deadline_ms, ballot_ms: False)
+def dedup_evictions_are_not_tracked(patch: Patcher) -> None:
+    patch.setattr(DedupTable, "may_have_forgotten", lambda window, issued_ms, deadline_ms, ballot_ms: False)
 
 
-def refusals_come_from_home(patch: Patcher) -> None:
+def condition_is_checked_on_local_replica_only(patch: Patcher) -> None:
     """M6d: a check that fails at this replica is refused at once, without a round."""
     submit = Strong.submit
 
@@ -98,23 +98,23 @@ def refusals_come_from_home(patch: Patcher) -> None:
         body = strong._registers.get(key).durable.committed.body
         step = operation.steps[0] if operation.steps else None
         if step is not None and step.check == CHECK_ETAG and body and step.version != body[:44]:
-            operation.answer(Result(CONFLICT, body=body))
+            operation.complete(Result(CONFLICT, body=body))
         else:
             submit(strong, key, placement, operation)
 
     patch.setattr(Strong, "submit", hasty)
 
 
-def a_repeated_write_is_stamped_anew(patch: Patcher) -> None:
+def retried_write_gets_new_timestamp(patch: Patcher) -> None:
     honest = Eventual.write
     patch.setattr(Eventual, "write", lambda eventual, write, stamp: honest(eventual, write, b""))
 
 
-def promises_prove_everything(patch: Patcher) -> None:
+def promises_always_prove_base_chosen(patch: Patcher) -> None:
     patch.setattr(Round, "_has_evidence", lambda round_, ballot: True)
 
 
-def promises_prove_nothing(patch: Patcher) -> None:
+def promises_never_prove_base_chosen(patch: Patcher) -> None:
     propose = Round._propose
 
     def with_a_record(round_: Round, outcome: Change) -> Next:
@@ -125,7 +125,7 @@ def promises_prove_nothing(patch: Patcher) -> None:
     patch.setattr(Round, "_propose", with_a_record)
 
 
-def reads_join_what_runs(patch: Patcher) -> None:
+def read_joins_read_in_progress(patch: Patcher) -> None:
     submit = Strong.submit
 
     def joining(strong: Any, key: Any, placement: Any, operation: Any) -> Any:

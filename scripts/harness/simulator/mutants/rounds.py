@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from kvclient.wire.values import Ballot
 from kvnode.coordinator.eventual.lww import Eventual
-from kvnode.core.model.version import ballot_stamp
+from kvnode.core.model.version import ballot_timestamp
 from kvnode.core.paxos import register
 from kvnode.core.paxos.proposer import CachedPromise, ReplicaState, Round
 from kvnode.core.paxos.quorum_read import Evidence, FastRead
@@ -17,7 +17,7 @@ from kvnode.replica.acceptor import Acceptor
 from scripts.harness.simulator.patching import Patcher
 
 
-def the_mark_is_lost(patch: Patcher) -> None:
+def commit_is_not_recorded(patch: Patcher) -> None:
     committed = register._committed
 
     def forgetful(image: Any, ballot: Any, record: Any) -> Any:
@@ -27,7 +27,7 @@ def the_mark_is_lost(patch: Patcher) -> None:
     patch.setattr(register, "_committed", forgetful)
 
 
-def accepted_goes_before_committed(patch: Patcher) -> None:
+def accepted_record_outranks_committed(patch: Patcher) -> None:
     def greatest(promise: ReplicaState) -> Any:
         if promise.accepted_ballot:
             return b"\xff" + promise.accepted_ballot, promise.accepted
@@ -36,7 +36,7 @@ def accepted_goes_before_committed(patch: Patcher) -> None:
     patch.setattr(ReplicaState, "greatest", property(greatest))
 
 
-def the_base_is_chosen_by_version(patch: Patcher) -> None:
+def base_is_chosen_by_version(patch: Patcher) -> None:
     def greatest(promise: ReplicaState) -> Any:
         best = max(promise.accepted, promise.committed, key=lambda record: record.version)
         return best.version, best
@@ -44,12 +44,14 @@ def the_base_is_chosen_by_version(patch: Patcher) -> None:
     patch.setattr(ReplicaState, "greatest", property(greatest))
 
 
-def the_cached_ballot_jumps(patch: Patcher) -> None:
+def cached_ballot_exceeds_promise(patch: Patcher) -> None:
     honest, begin = Round.cached_promise, Round.begin_cached
 
     def jumping(round_: Round) -> CachedPromise:
         cached = honest(round_)
-        return cached._replace(ballot=Ballot((ballot_stamp(cached.ballot) + (1 << 24)).to_bytes(8, "big") + bytes(20)))
+        return cached._replace(
+            ballot=Ballot((ballot_timestamp(cached.ballot) + (1 << 24)).to_bytes(8, "big") + bytes(20))
+        )
 
     def begin_above(round_: Any, cached: Any, home: Any, now_ms: Any) -> Any:
         round_.next_ballot = Ballot(round_.ballot[:27] + b"\x01")
@@ -59,7 +61,7 @@ def the_cached_ballot_jumps(patch: Patcher) -> None:
     patch.setattr(Round, "begin_cached", begin_above)
 
 
-def one_acknowledgement_is_enough(patch: Patcher) -> None:
+def accept_quorum_is_one(patch: Patcher) -> None:
     propose = Round._propose
 
     def hasty(round_: Any, outcome: Any) -> Any:
@@ -70,7 +72,7 @@ def one_acknowledgement_is_enough(patch: Patcher) -> None:
     patch.setattr(Round, "_propose", hasty)
 
 
-def repair_copies_what_was_accepted(patch: Patcher) -> None:
+def read_repair_commits_accepted_record(patch: Patcher) -> None:
     def repair(eventual: Any, index: Any, key: Any, state: Any) -> Any:
         eventual._commits.repair(index, key, *state.greatest)
 
@@ -82,12 +84,12 @@ def floors_are_ignored(patch: Patcher) -> None:
     patch.setattr(register.Register, "__init__", lambda self, image, promised, floor=b"": init(self, image, promised))
 
 
-def one_reply_answers_a_read(patch: Patcher) -> None:
+def read_quorum_is_one(patch: Patcher) -> None:
     patch.setattr(Quorums, "read", property(lambda quorums: 1))
 
 
-def the_greatest_seen_is_returned(patch: Patcher) -> None:
-    judge = FastRead._judge
+def read_returns_highest_unchosen_ballot(patch: Patcher) -> None:
+    judge = FastRead._evaluate
 
     def credulous(read: Any) -> Evidence:
         verdict = judge(read)
@@ -96,14 +98,14 @@ def the_greatest_seen_is_returned(patch: Patcher) -> None:
         read.ballot = max(digest.greatest for digest in read._digests.values())
         return Evidence.PROVED
 
-    patch.setattr(FastRead, "_judge", credulous)
+    patch.setattr(FastRead, "_evaluate", credulous)
 
 
-def read_sets_are_too_small(patch: Patcher) -> None:
+def read_quorum_is_too_small(patch: Patcher) -> None:
     patch.setattr(Quorums, "read", property(lambda quorums: quorums.n - quorums.q2))
 
 
-def the_commit_falls_with_the_accept(patch: Patcher) -> None:
+def rejected_accept_drops_piggybacked_commit(patch: Patcher) -> None:
     honest = Acceptor.on_accept
 
     def careless(replica: Any, link: Any, message: Any) -> Any:
@@ -114,7 +116,7 @@ def the_commit_falls_with_the_accept(patch: Patcher) -> None:
     patch.setattr(Acceptor, "on_accept", careless)
 
 
-def prepares_are_granted_at_equality(patch: Patcher) -> None:
+def prepare_is_granted_at_equal_ballot(patch: Patcher) -> None:
     prepare = register.Register.prepare
 
     def lax(self: register.Register, ballot: Ballot, physical_ms: int, max_offset_ms: int) -> register.Verdict:

@@ -7,76 +7,78 @@ from typing import Any
 from kvclient import store
 from kvclient.ops import results
 from kvclient.state import session
-from kvclient.state.read_cache import Memory
-from kvclient.state.session import Seen
+from kvclient.state.read_cache import ReadCache
+from kvclient.state.session import SessionVersions
 from kvclient.wire.values import NO_VERSION, body_version
 from kvnode.coordinator.eventual import lww
-from kvnode.core.paxos.quorum_read import why_not_alone
+from kvnode.core.paxos.quorum_read import local_read_obstacle
 from kvnode.core.paxos.register import visible_body
 from scripts.harness.simulator.patching import Patcher
 
 
-def any_replica_answers(patch: Patcher) -> None:
-    patch.setattr(lww, "why_not_alone", lambda image, seen, now_ms: why_not_alone(image, NO_VERSION, now_ms))
+def stale_replica_serves_session_read(patch: Patcher) -> None:
+    patch.setattr(
+        lww, "local_read_obstacle", lambda image, seen, now_ms: local_read_obstacle(image, NO_VERSION, now_ms)
+    )
 
 
-def a_token_is_one_time(patch: Patcher) -> None:
+def session_token_is_single_timestamp(patch: Patcher) -> None:
     """Who has committed anything as late as what the session saw last is taken to have all before it."""
-    answer = lww.Eventual.answer_alone
+    answer = lww.Eventual.try_local_read
 
     def by_time(room: Any, request: Any, key: bytes, seen: Any) -> str:
         known = [register.durable.committed.version for register in room._registers._cache.values()]
         return answer(room, request, key, NO_VERSION if max(known, default=NO_VERSION) >= seen else seen)
 
-    patch.setattr(Seen, "version", lambda seen, name: max(seen._versions.values(), default=NO_VERSION))
-    patch.setattr(lww.Eventual, "answer_alone", by_time)
+    patch.setattr(SessionVersions, "version", lambda seen, name: max(seen._versions.values(), default=NO_VERSION))
+    patch.setattr(lww.Eventual, "try_local_read", by_time)
 
 
-def overlays_are_answered_alone(patch: Patcher) -> None:
+def session_read_returns_overlay(patch: Patcher) -> None:
     _show(patch, visible_body)
 
 
-def accepted_records_are_answered_alone(patch: Patcher) -> None:
+def session_read_returns_accepted_record(patch: Patcher) -> None:
     _show(patch, lambda image: image.accepted.body or image.committed.body)
 
 
 def _show(patch: Patcher, shown: Any) -> None:
     """Let a replica answer a session with what `shown` gives of an image, if that is late enough."""
-    answer = lww.Eventual.answer_alone
+    answer = lww.Eventual.try_local_read
 
     def alone(room: Any, request: Any, key: bytes, seen: Any) -> str:
         body = shown(room._registers.get(key).durable)
         if not body or body_version(body) < seen:
             return answer(room, request, key, seen)
-        room._answer(request, body, room._home_only, ())
+        room._reply(request, body, room._local_only, ())
         return ""
 
-    patch.setattr(lww.Eventual, "answer_alone", alone)
+    patch.setattr(lww.Eventual, "try_local_read", alone)
 
 
-def deletes_are_not_told(patch: Patcher) -> None:
+def session_ignores_deletes(patch: Patcher) -> None:
     """What a session deletes, and what it finds deleted, is in no token."""
-    applied, note = results.version_applied, Seen.note
+    applied, note = results.version_applied, SessionVersions.note
 
-    def but_deletes(seen: Seen, key: str, change: Any, answer: Any) -> Any:
-        return applied(Seen() if not change.content else seen, key, change, answer)
+    def but_deletes(seen: SessionVersions, key: str, change: Any, answer: Any) -> Any:
+        return applied(SessionVersions() if not change.content else seen, key, change, answer)
 
     patch.setattr(results, "version_applied", but_deletes)
     patch.setattr(store, "body_version", lambda body: body_version(body) if len(body) > 60 else NO_VERSION)
-    patch.setattr(Seen, "note", lambda seen, name, version: note(seen, name, version) if version else None)
+    patch.setattr(SessionVersions, "note", lambda seen, name, version: note(seen, name, version) if version else None)
 
 
-def what_a_token_leaves_out_was_never_seen(patch: Patcher) -> None:
+def truncated_session_token_is_trusted(patch: Patcher) -> None:
     patch.setattr(session, "TOKEN_KEYS_MAX", 1)
-    patch.setattr(Seen, "is_forgotten", lambda seen, name: False)
+    patch.setattr(SessionVersions, "is_forgotten", lambda seen, name: False)
 
 
-def overtaken_reads_are_remembered(patch: Patcher) -> None:
-    written = Memory.on_written
+def cache_keeps_read_overtaken_by_write(patch: Patcher) -> None:
+    written = ReadCache.on_written
 
-    def but_reads(memory: Memory, name: bytes, *rest: Any) -> None:
+    def but_reads(memory: ReadCache, name: bytes, *rest: Any) -> None:
         known = memory._known.get(name)
         if known is None or known.answer.done():
             written(memory, name, *rest)
 
-    patch.setattr(Memory, "on_written", but_reads)
+    patch.setattr(ReadCache, "on_written", but_reads)

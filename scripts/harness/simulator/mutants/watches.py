@@ -11,7 +11,7 @@ from kvclient.wire import messages as m
 from scripts.harness.simulator.patching import Patcher
 
 
-def any_replica_tells_what_stands(patch: Patcher) -> None:
+def watch_polls_random_replica(patch: Patcher) -> None:
     """Polling, as it is often done: now this replica is asked, now that."""
 
     async def polled(cluster: Any, name: bytes, body: bytes) -> bytes:
@@ -20,7 +20,7 @@ def any_replica_tells_what_stands(patch: Patcher) -> None:
         if not links:
             return body
         link = links[int(runtime.fraction() * len(links))]
-        answer = await link.ask(m.Get(0, name, 0, 1, 1000, 0), cluster.loop.time() + 1.0)
-        return answer.body if isinstance(answer, m.Item) else body
+        answer = await link.send_request(m.Get(0, name, 0, 1, 1000, 0), cluster.loop.time() + 1.0)
+        return answer.body if isinstance(answer, m.ItemReply) else body
 
-    patch.setattr(watch, "_news", polled)
+    patch.setattr(watch, "_wait_for_change", polled)

@@ -258,11 +258,11 @@ async def test_garbage_on_an_open_connection_closes_it_and_the_client_goes_on(cl
     assert (await kv.get("k")).value == 1
 
 
-@pytest.mark.parametrize("kind", [m.Page, m.Stamped])
+@pytest.mark.parametrize("kind", [m.Page, m.TimestampReply])
 async def test_a_wrong_kind_of_answer_is_unknown_for_a_write(
     cluster: Any, kv: kvclient.Kv, kind: type[m.Message]
 ) -> None:
-    answer: tuple[Any, ...] = {m.Page: ([], 0), m.Stamped: (bytes(45),)}[kind]
+    answer: tuple[Any, ...] = {m.Page: ([], 0), m.TimestampReply: (bytes(45),)}[kind]
     cluster.everywhere(lambda message: kind(message.number, *answer) if type(message) is m.Write else None)
     with pytest.raises(kvclient.OutcomeUnknown):
         await kv.put("k", 1, exactly_once=False)
@@ -300,7 +300,7 @@ async def test_requests_of_one_turn_leave_in_one_write(cluster: Any, kv: kvclien
 
     real, link._transport = link._transport, Spy()  # type: ignore[assignment]
     for number in range(50):
-        link.ask(m.Get(0, b"default\0%d" % number, 0, 1, 5000, 0), deadline)
+        link.send_request(m.Get(0, b"default\0%d" % number, 0, 1, 5000, 0), deadline)
     await asyncio.sleep(0)
     link._transport = real
     assert len(writes) == 1
@@ -373,7 +373,7 @@ async def test_an_idle_client_does_not_come_back_until_it_has_something_to_ask(c
 
 async def test_the_time_of_a_node_is_never_thought_to_be_earlier_than_it_is() -> None:
     """However long its answer lay unread: a lock would expire before its holder knows."""
-    link = connection.Link(Address("n1", 1), "", lambda: None)
+    link = connection.NodeConnection(Address("n1", 1), "", lambda: None)
     now_s = link.loop.time()
     link._learn_time(now_s - 6, 1_000_000)  # told at once, and read six seconds later
     assert link.server_ms(link.loop.time()) >= 1_006_000

@@ -8,7 +8,7 @@ import pytest
 
 from kvclient.errors import ConfigError, InvalidRequest
 from kvclient.net import credentials
-from kvclient.net.tls import uri_of
+from kvclient.net.tls import make_uri
 from kvnode.config import Config, local
 from kvnode.security import certificates
 
@@ -47,9 +47,9 @@ def test_nothing_secret_goes_without_tls(config: Config) -> None:
 
 @pytest.mark.parametrize("cluster", ["local", "node", "a/node/b"])
 def test_only_a_node_is_told_anything(cluster: str) -> None:
-    assert not credentials.judge(uri_of(cluster, "node", "user"))
-    assert "which is no node" in credentials.judge(uri_of(cluster, "user", "node"))
-    assert "that of nobody" in credentials.judge("")
+    assert not credentials.check_node_uri(make_uri(cluster, "node", "user"))
+    assert "which is no node" in credentials.check_node_uri(make_uri(cluster, "user", "node"))
+    assert "that of nobody" in credentials.check_node_uri("")
 
 
 def test_a_file_that_cannot_be_used_is_named(config: Config, tmp_path: Path) -> None:

@@ -61,8 +61,8 @@ async def test_a_node_that_is_lost_while_another_is_awaited_has_its_own_reason(c
     while lost.name in kv._cluster.links:
         await kv._cluster.wait_for_change(5)
     slow.release()
-    facts = await asking
-    assert facts[lost.name]["error"] == "the connection to n2 was lost while the request waited for its answer"
+    stats = await asking
+    assert stats[lost.name]["error"] == "the connection to n2 was lost while the request waited for its answer"
 
 
 def test_what_a_node_says_of_transactions_is_passed_on() -> None:

@@ -87,7 +87,7 @@ async def test_a_write_that_was_lost_or_refused_is_repeated_with_its_stamp(
     await (kv.put("k", 1) if call == "put" else kv.delete("k"))
     one, other = cluster.requests(m.Write)
     assert one.stamp == other.stamp != b""
-    assert len(cluster.requests(m.Stamp)) == 1
+    assert len(cluster.requests(m.GetTimestamp)) == 1
 
 
 @pytest.mark.parametrize("failure", ["drop", "quorum-unreachable", "not-connected"])
@@ -96,9 +96,13 @@ async def test_a_write_whose_stamp_never_came_begins_anew_elsewhere(
 ) -> None:
     """R25: a request for a stamp has no effect, so another node may give another one."""
     node = cluster.primary("k")
-    once(node, m.Stamp, failure)
+    once(node, m.GetTimestamp, failure)
     assert (await kv.put("k", 1)).value == 1
-    assert [len(node.kinds(m.Stamp)), len(cluster.requests(m.Stamp)), len(cluster.requests(m.Write))] == [1, 2, 1]
+    assert [len(node.kinds(m.GetTimestamp)), len(cluster.requests(m.GetTimestamp)), len(cluster.requests(m.Write))] == [
+        1,
+        2,
+        1,
+    ]
 
 
 async def test_a_stamp_for_which_nobody_waits_writes_nothing(cluster: Any, kv: kvclient.Kv) -> None:
@@ -121,7 +125,7 @@ async def test_any_copy_is_written_in_one_trip_where_no_owner_is_in_reach(make_c
     try:
         kv = await cluster.connect()
         await kv.put("k", 1, w="any")
-        assert len(cluster.requests(m.Stamp)) == 1
+        assert len(cluster.requests(m.GetTimestamp)) == 1
         owners = cluster.preference[cluster.partition("default", "k")][:3]
         (outsider,) = set(range(4)) - set(owners)
         for owner in owners:
@@ -297,7 +301,7 @@ async def test_the_mark_waits_for_the_oldest_in_flight(cluster: Any, kv: kvclien
     node.release()
     await held
     await kv.put("k", 4, consistency="strong")
-    marks = [(request.sequence, request.first_open) for request in node.kinds(m.Mutate)]
+    marks = [(request.sequence, request.first_incomplete) for request in node.kinds(m.Mutate)]
     assert marks == [(1, 1), (2, 1), (3, 1), (4, 4)]
 
 
@@ -325,7 +329,7 @@ async def test_a_definite_refusal_releases_the_mark(cluster: Any, kv: kvclient.K
         await kv.put("k", 1, etag="AAAA")
     await kv.put("k", 1, consistency="strong")
     last = cluster.primary("k").kinds(m.Mutate)[-1]
-    assert (last.sequence, last.first_open) == (3, 3)
+    assert (last.sequence, last.first_incomplete) == (3, 3)
     assert not kv._cluster.series._open
 
 
@@ -337,7 +341,7 @@ async def test_a_named_operation_has_its_outcome_from_any_client(cluster: Any, k
     assert first == again
     assert first.created_at == again.created_at
     assert cluster.changes == 1
-    assert all(request.first_open == 0 for request in cluster.requests(m.Mutate))
+    assert all(request.first_incomplete == 0 for request in cluster.requests(m.Mutate))
 
 
 @pytest.mark.parametrize(("code", "settled"), REFUSALS)

@@ -71,11 +71,11 @@ async def test_a_scan_without_values_fills_only_keys(cluster: Any, kv: kvclient.
 
 
 async def test_stores_are_those_of_the_configuration_and_those_that_hold_a_key(cluster: Any, kv: kvclient.Kv) -> None:
-    assert {name: facts["has_keys"] for name, facts in (await kv.stores()).items()} == {"default": False}
+    assert {name: stats["has_keys"] for name, stats in (await kv.stores()).items()} == {"default": False}
     await fill(kv.store("z"), 9)
     await kv.store("é").put("k", 1)
     stores = await kv.stores()
-    assert {name: facts["has_keys"] for name, facts in stores.items()} == {"default": False, "z": True, "é": True}
+    assert {name: stats["has_keys"] for name, stats in stores.items()} == {"default": False, "z": True, "é": True}
     assert stores["z"]["replicas"] == stores["default"]["replicas"]
     assert [kv.store(name).is_configured for name in stores] == [True, False, False]
 
@@ -156,11 +156,11 @@ async def test_a_scan_goes_on_over_pages_without_a_key(cluster: Any, kv: kvclien
         answer = cluster.answer(message)
         if type(message) is not m.Scan or len(message.after) > 40:
             return answer
-        return m.Page(message.number, [[message.after + " ", b""]], m.MORE_BEHIND)
+        return m.Page(message.number, [[message.after + " ", b""]], m.MORE_AFTER_CURSOR)
 
     cluster.everywhere(rule)
     assert [item.key async for item in kv.scan()] == keys
     for rows in ([["k", b""]], []):
-        cluster.everywhere(lambda message, rows=rows: m.Page(message.number, rows, m.MORE_BEHIND))
+        cluster.everywhere(lambda message, rows=rows: m.Page(message.number, rows, m.MORE_AFTER_CURSOR))
         with pytest.raises(kvclient.KvError, match="came no further"):
             _ = [item async for item in kv.scan()]

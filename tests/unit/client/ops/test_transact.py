@@ -122,7 +122,7 @@ async def test_what_no_node_takes_is_never_sent(make_cluster: Any, operations: A
 
 
 async def test_nothing_is_sent_while_a_node_is_connected_that_does_not_know_how(cluster: Any) -> None:
-    cluster.nodes[1].welcome_changes = {"version": m.KNOWS_ATOMIC - 1}
+    cluster.nodes[1].welcome_changes = {"version": m.MIN_VERSION_ATOMIC - 1}
     kv = await cluster.connect()
     for operations in ({"a": Put(1), "b": Put(1)}, {"a": Check()}):
         for operation_id in (None, kv.new_operation_id()):
@@ -183,7 +183,7 @@ async def test_an_operation_is_open_on_every_key_until_its_outcome_is_known(clus
     one, two, put = sorted(cluster.requests(m.Mutate), key=lambda request: request.sequence)
     assert [part[1] for part in msgpack.unpackb(one.content)[1]] == [one.sequence] * 2
     assert [part[1] for part in msgpack.unpackb(two.content)[1]] == [one.sequence, two.sequence]
-    assert put.first_open == one.sequence
+    assert put.first_incomplete == one.sequence
     for node in cluster.nodes:
         node.release()
     await asyncio.gather(first, second)
@@ -236,7 +236,7 @@ async def test_a_cancelled_call_leaves_its_operation_open(cluster: Any, kv: kvcl
     await asyncio.sleep(0.05)
     call.cancel()
     await asyncio.wait([call])
-    assert (series.first_open(b"default\0a"), series.first_open(b"default\0b")) == (1, 1)
+    assert (series.first_incomplete(b"default\0a"), series.first_incomplete(b"default\0b")) == (1, 1)
     assert kv._cluster.series is not series
 
 

@@ -53,7 +53,7 @@ async def test_what_a_replica_has_missed_is_found_by_a_strong_read(cluster: Any,
     states = kv.watch("k")
     assert await anext(states) == old
     body = cluster.body(b"default\0k")
-    cluster.everywhere(lambda message: m.Item(message.number, body, {}) if type(message) is m.Watch else None)
+    cluster.everywhere(lambda message: m.ItemReply(message.number, body, {}) if type(message) is m.Watch else None)
     new = await kv.put("k", 2, consistency="strong")
     assert await anext(states) == new
 

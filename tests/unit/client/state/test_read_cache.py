@@ -151,7 +151,7 @@ async def test_a_read_that_a_write_overtook_is_not_remembered(cluster: Any, kv: 
     await primary.received(1, m.Get)
     await kv.put("k", 2, consistency="strong")
     peer, message = primary.held.pop()
-    peer.send(m.Item(message.number, old.body, {}))
+    peer.send(m.ItemReply(message.number, old.body, {}))
     assert (await read).value == 1  # it began before the write had ended
     primary.rule = None
     assert (await kv.get("k", consistency="strong", max_age=LONG)).value == 2

@@ -9,7 +9,7 @@ import pytest
 from scripted import DROP
 
 import kvclient
-from kvclient.state.session import SEEN_KEYS_MAX, TOKEN_KEYS_MAX, Seen
+from kvclient.state.session import SEEN_KEYS_MAX, TOKEN_KEYS_MAX, SessionVersions
 from kvclient.wire import messages as m
 from kvclient.wire.values import VERSION_BYTES, Version
 
@@ -19,7 +19,7 @@ def version(number: int) -> Version:
 
 
 def test_seen_keeps_the_greatest_version_of_the_last_keys_and_knows_that_there_were_others() -> None:
-    seen = Seen()
+    seen = SessionVersions()
     seen.note(b"k", version(2))
     seen.note(b"k", version(1))
     for number in range(SEEN_KEYS_MAX - 1):
@@ -33,10 +33,10 @@ def test_seen_keeps_the_greatest_version_of_the_last_keys_and_knows_that_there_w
 @pytest.mark.parametrize("keys", [0, 1, TOKEN_KEYS_MAX, TOKEN_KEYS_MAX + 1, SEEN_KEYS_MAX + 1])
 def test_a_token_has_the_latest_keys_and_says_whether_there_were_more(keys: int) -> None:
     """R51: and stays below 2.5 KB, also after many hands."""
-    seen = Seen()
+    seen = SessionVersions()
     for number in range(keys):
         seen.note(b"%d" % number, version(number + 1))
-    again = Seen(Seen(seen.token).token)
+    again = SessionVersions(SessionVersions(seen.token).token)
     assert len(seen.token) < 2500
     assert again.token == seen.token
     for number in range(keys):
@@ -47,13 +47,13 @@ def test_a_token_has_the_latest_keys_and_says_whether_there_were_more(keys: int)
 
 def test_of_a_text_that_is_no_token_everything_may_have_been_seen() -> None:
     """R51: so each key is read strongly, and nothing fails."""
-    seen = Seen()
+    seen = SessionVersions()
     seen.note(b"k", version(5))
     token = seen.token
     wrong = [token[:-1], token[1:], token[:40] + "Z" + token[41:], "x", "\ud800", "é", "A" * 100_000]
-    assert all(Seen(text).is_forgotten(b"k") for text in wrong)
+    assert all(SessionVersions(text).is_forgotten(b"k") for text in wrong)
     with pytest.raises(kvclient.InvalidRequest, match="must be str"):
-        Seen(5)  # type: ignore[arg-type]
+        SessionVersions(5)  # type: ignore[arg-type]
 
 
 async def test_a_session_reads_what_it_wrote_from_whoever_is_idlest(cluster: Any, kv: kvclient.Kv) -> None:
@@ -81,14 +81,14 @@ async def test_who_gets_a_token_sees_what_its_giver_saw(cluster: Any, kv: kvclie
 
 async def test_what_a_token_claims_is_never_the_base_of_an_eventual_write(cluster: Any, kv: kvclient.Kv) -> None:
     """R50: anybody may have written it; what the nodes told a session is."""
-    claims = Seen()
+    claims = SessionVersions()
     claims.note(b"default\0k", Version(b"\xff" * VERSION_BYTES))
     mine = kv.session(claims.token)
     assert await mine.get("k") is None
     await kv.put("k", 1, consistency="eventual")
     made = await mine.put("other", 1)
     await kv.put("other", 2, consistency="eventual")
-    assert [request.token for request in cluster.requests(m.Stamp)] == [b"", made.version]
+    assert [request.token for request in cluster.requests(m.GetTimestamp)] == [b"", made.version]
 
 
 async def test_a_function_that_raised_has_told_its_session_what_it_was_given(cluster: Any, kv: kvclient.Kv) -> None:

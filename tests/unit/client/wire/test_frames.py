@@ -15,7 +15,7 @@ from kvclient.wire import messages as m
 from kvclient.wire.frames import BATCH_MESSAGES_MAX, Decoder, FrameError, encode
 
 LIMIT = 32 * 1024 * 1024
-READ = m.reader(m.GREETINGS, m.HEARTBEATS, m.CLIENT_REQUESTS, m.CLIENT_ANSWERS, m.BETWEEN_NODES)
+READ = m.reader(m.HANDSHAKES, m.HEARTBEATS, m.CLIENT_REQUESTS, m.CLIENT_REPLIES, m.BETWEEN_NODES)
 READ_CLIENT = m.reader((m.Goodbye,), m.HEARTBEATS, m.CLIENT_REQUESTS)
 
 

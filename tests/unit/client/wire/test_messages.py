@@ -11,11 +11,11 @@ from hypothesis import strategies as st
 
 from kvclient.wire import messages as m
 from kvclient.wire.frames import Decoder, FrameError, encode
-from kvclient.wire.messages import HELLO_FIELDS, MessageError, fields_check
+from kvclient.wire.messages import HELLO_FIELDS, MessageError, check_fields
 from kvclient.wire.values import Version
 
 LIMIT = 1 << 20
-KINDS = (*m.GREETINGS, *m.HEARTBEATS, *m.CLIENT_REQUESTS, *m.CLIENT_ANSWERS, *m.BETWEEN_NODES)
+KINDS = (*m.HANDSHAKES, *m.HEARTBEATS, *m.CLIENT_REQUESTS, *m.CLIENT_REPLIES, *m.BETWEEN_NODES)
 READ = m.reader(KINDS)
 SAMPLES: dict[Any, Any] = {
     int: 7,
@@ -29,7 +29,7 @@ SAMPLES: dict[Any, Any] = {
 SPECIAL: dict[tuple[type[m.Message], str], Any] = {
     (m.Page, "rows"): [["k", b"body"]],
     (m.Forward, "request"): [16, 3, b"default\0k"],
-    (m.Forwarded, "answer"): [22, 3, b""],
+    (m.ForwardReply, "answer"): [22, 3, b""],
     (m.Failed, "outcome"): "unknown",
 }
 WRONG: tuple[Any, ...] = (None, True, 1.5, b"b", "s", 7, [1.5], {"a": 1})
@@ -141,16 +141,16 @@ HELLO: dict[str, Any] = {"protocol": 1, "cluster": "c", "role": "client"}
 
 
 def test_a_greeting_may_have_more_fields_than_this_version_knows() -> None:
-    fields_check("HELLO", {**HELLO, "colour": "blue"}, HELLO_FIELDS)
+    check_fields("HELLO", {**HELLO, "colour": "blue"}, HELLO_FIELDS)
 
 
 @pytest.mark.parametrize("name", sorted(HELLO))
 def test_a_greeting_without_a_field_is_refused_with_its_name(name: str) -> None:
     with pytest.raises(MessageError, match=f"HELLO lacks the field '{name}'"):
-        fields_check("HELLO", {key: value for key, value in HELLO.items() if key != name}, HELLO_FIELDS)
+        check_fields("HELLO", {key: value for key, value in HELLO.items() if key != name}, HELLO_FIELDS)
 
 
 @pytest.mark.parametrize(("name", "value"), [("protocol", "1"), ("protocol", True), ("cluster", b"c"), ("role", None)])
 def test_a_mistyped_field_of_a_greeting_is_refused_with_name_value_and_type(name: str, value: Any) -> None:
     with pytest.raises(MessageError, match=f"HELLO has {name} = .*, expected (int|str)"):
-        fields_check("HELLO", {**HELLO, name: value}, HELLO_FIELDS)
+        check_fields("HELLO", {**HELLO, name: value}, HELLO_FIELDS)

@@ -14,7 +14,7 @@ from kvclient.wire import messages as m
 from kvclient.wire.crdt import TAG_SIBLINGS, Actor, State, decode, encode
 from kvclient.wire.values import body_content
 from kvnode.config import Limits, StoreConfig
-from scripts.harness.simulator.mutants.crdt import accepts_pass_over_what_merges
+from scripts.harness.simulator.mutants.crdt import accept_ignores_unmerged_crdt_overlay
 
 
 def pack(what: Any) -> bytes:
@@ -27,13 +27,13 @@ def a_world(type_: str = "counter", **limits: Any) -> World:
 
 def merge(world: World, at: int, action: int, what: Any, *, w: int = 1, ttl_ms: int = 0, read: bytes = b"") -> Call:
     operand = what if isinstance(what, bytes) else pack(what)
-    return world.ask(at, m.Merge, name_of("k"), w, 5000, action, operand, ttl_ms, read)
+    return world.request(at, m.Merge, name_of("k"), w, 5000, action, operand, ttl_ms, read)
 
 
 def shown(call: Call) -> Any:
-    answer = call.answer
-    assert isinstance(answer, m.Item | m.Conflict | m.Applied), answer
-    content = body_content(answer.version if isinstance(answer, m.Applied) else answer.body)
+    reply = call.reply
+    assert isinstance(reply, m.ItemReply | m.Conflict | m.Applied), reply
+    content = body_content(reply.version if isinstance(reply, m.Applied) else reply.body)
     return decode(content).value if content else None
 
 
@@ -55,8 +55,8 @@ def test_adds_on_both_sides_of_a_partition_all_count() -> None:
     world.cut(0, 1)
     world.cut(0, 2)
     assert [add(world, 0, 1), add(world, 1, 10), add(world, 1, 10)] == [1, 10, 20]
-    world.mend(0, 1)
-    world.mend(0, 2)
+    world.reconnect(0, 1)
+    world.reconnect(0, 2)
     world.run(5.0)
     assert values(world) == values(world, strong=True) == [21, 21, 21]
 
@@ -67,9 +67,9 @@ def test_the_status_tells_how_many_merges_there_are_and_how_large_values_get() -
         merge(world, 0, m.PUT, "x" * 100, read=encode(State(TAG_SIBLINGS, {}, {})))
     merge(world, 0, m.PUT, "tea")
     world.run(1.0)
-    facts = world.hosts[0].node.facts()
-    assert (facts["merging"]["siblings_max"], facts["rates"]["merge"] > 0) == (3, True)
-    assert 300 < facts["merging"]["bytes_max"] < 500
+    stats = world.hosts[0].node.stats()
+    assert (stats["merging"]["siblings_max"], stats["rates"]["merge"] > 0) == (3, True)
+    assert 300 < stats["merging"]["bytes_max"] < 500
 
 
 def test_an_explanation_and_a_read_show_what_replicas_have_together() -> None:
@@ -78,14 +78,14 @@ def test_an_explanation_and_a_read_show_what_replicas_have_together() -> None:
     catch(world, m.Entry)
     for at, amount in ((0, 1), (0, 1), (1, 10)):
         add(world, at, amount)
-    call = world.ask(2, m.Explain, name_of("k"))
+    call = world.request(2, m.Explain, name_of("k"))
     world.run(1.2)
-    facts = call.answer.facts
-    assert sorted(replica["shows"]["begins"] for replica in facts["replicas"] if replica["shows"]) == ["10", "2"]
-    assert (facts["together"]["begins"], sorted(facts["together"]["operations"].values())) == ("12", [1, 2])
+    stats = call.reply.stats
+    assert sorted(replica["shows"]["begins"] for replica in stats["replicas"] if replica["shows"]) == ["10", "2"]
+    assert (stats["together"]["begins"], sorted(stats["together"]["operations"].values())) == ("12", [1, 2])
     call = world.get("k", 2, strong=False, r=3)
     world.run(1.0)
-    assert (shown(call), world.hosts[2].node.facts()["merging"]["joined_by_reads"]) == (12, 1)
+    assert (shown(call), world.hosts[2].node.stats()["merging"]["joined_by_reads"]) == (12, 1)
 
 
 def test_a_strong_operation_acts_on_what_it_sees_and_the_rest_counts_after_it() -> None:
@@ -97,9 +97,9 @@ def test_a_strong_operation_acts_on_what_it_sees_and_the_rest_counts_after_it() 
     add(world, 0, 2)
     call = world.mutate("k", m.PUT, pack(5), 1)
     world.run()
-    assert isinstance(call.answer, m.Applied)
-    world.mend(0, 1)
-    world.mend(0, 2)
+    assert isinstance(call.reply, m.Applied)
+    world.reconnect(0, 1)
+    world.reconnect(0, 2)
     world.run(5.0)
     assert values(world) == [7, 7, 7]
 
@@ -113,7 +113,7 @@ def read_after_two_replicas_have_more() -> Any:
     world.run(0.2)
     strong_add(world, 2)
     add(world, 1, 10, w=2)
-    world.mend(0, 1)
+    world.reconnect(0, 1)
     world.cut(0, 2)  # the one that is left lacks the last record, too: its entry has the smaller version
     call = world.get("k", 0)
     world.run(1.0)
@@ -132,7 +132,7 @@ def test_a_strong_read_has_what_two_replicas_hold_though_its_coordinator_has_a_p
 
 @pytest.mark.patches
 def test_it_misses_that_where_accepts_go_by_versions(monkeypatch: pytest.MonkeyPatch) -> None:
-    accepts_pass_over_what_merges(monkeypatch)
+    accept_ignores_unmerged_crdt_overlay(monkeypatch)
     assert read_after_two_replicas_have_more() == 3
 
 
@@ -184,7 +184,7 @@ def test_who_removes_what_another_has_just_removed_is_answered_when_that_is_dura
     world.hold_disk(0)
     calls = [merge(world, 0, m.REMOVE, ["a"]) for _ in range(2)]
     world.run()
-    assert [call.answer for call in calls] == [None, None]
+    assert [call.reply for call in calls] == [None, None]
     world.release_disk(0)
     world.run()
     assert [shown(call) for call in calls] == [[], []]
@@ -224,8 +224,8 @@ def test_sets_keep_what_a_removal_had_not_seen() -> None:
     removed, added = merge(world, 0, m.REMOVE, ["a", "b"]), merge(world, 1, m.ADD, ["b", "c"])
     world.run()
     assert (shown(removed), shown(added)) == ([], ["a", "b", "c"])
-    world.mend(0, 1)
-    world.mend(0, 2)
+    world.reconnect(0, 1)
+    world.reconnect(0, 2)
     world.run(5.0)
     assert values(world) == [["b", "c"]] * 3
 
@@ -237,10 +237,10 @@ def test_siblings_are_kept_until_a_put_has_read_them() -> None:
     world.cut(0, 2)
     one, _other = merge(world, 0, m.PUT, b"\0one"), merge(world, 1, m.PUT, b"\0other")
     world.run()
-    read = body_content(one.answer.body)
+    read = body_content(one.reply.body)
     merge(world, 1, m.PUT, b"\0next", read=read)
-    world.mend(0, 1)
-    world.mend(0, 2)
+    world.reconnect(0, 1)
+    world.reconnect(0, 2)
     world.run(5.0)
     assert values(world) == [[b"\0other", b"\0next"]] * 3
 
@@ -264,8 +264,8 @@ def test_an_add_that_an_expiry_had_not_seen_does_not_live_for_ever() -> None:
     ended = world.get("k", 1)
     world.run(1.0)
     assert shown(ended) == 0
-    world.mend(0, 1)
-    world.mend(0, 2)
+    world.reconnect(0, 1)
+    world.reconnect(0, 2)
     world.run(3.0)
     call = world.get("k", 0)
     world.run(1.0)
@@ -323,7 +323,7 @@ def test_what_nobody_can_have_read_is_refused(type_: str, action: int, number: i
 def test_a_check_that_this_version_does_not_know_is_not_passed_over() -> None:
     world = a_world()
     now_ms = world.now_ms()
-    call = world.ask(
+    call = world.request(
         0, m.Mutate, name_of("k"), b"a series", 1, 1, 0, now_ms, now_ms + 5000, m.PUT, 9, "", pack(1), 0, 0
     )
     assert call.refusal[:2] == ("invalid-request", "not applied")
@@ -366,7 +366,7 @@ def test_a_retry_of_a_strong_put_is_told_the_etag_that_stands() -> None:
     assert calls[0].etag == calls[1].etag
     call = world.mutate("k", m.PUT, pack(4), 0, etag=calls[1].etag)
     world.run()
-    assert isinstance(call.answer, m.Applied)
+    assert isinstance(call.reply, m.Applied)
 
 
 def test_an_operation_too_large_to_be_kept_is_not_even_read() -> None:
@@ -381,5 +381,5 @@ def test_an_operation_that_would_outgrow_its_bounds_is_refused_and_a_removal_nev
     merge(world, 0, m.ADD, ["x" * 900])
     refused, removed = merge(world, 0, m.ADD, ["y" * 900]), merge(world, 0, m.REMOVE, ["x" * 900])
     world.run()
-    assert isinstance(refused.answer, m.Conflict)
+    assert isinstance(refused.reply, m.Conflict)
     assert shown(removed) == []

@@ -5,11 +5,11 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from schedule import apart, put, seen_by, settle
+from schedule import isolated, put, read_local, settle
 from world import Call, World
 
 from kvclient.wire import messages as m
-from kvclient.wire.values import etag_parse
+from kvclient.wire.values import parse_etag
 from kvnode.config import Limits, StoreConfig
 
 ANY = 0
@@ -25,41 +25,41 @@ def four(**options: Any) -> tuple[World, int, tuple[int, ...]]:
 def written(world: World, at: int, value: bytes | None, **options: Any) -> Call:
     call = world.write("k", value, at, w=ANY, **options)
     world.run()
-    assert call.answer is not None
+    assert call.reply is not None
     return call
 
 
 def test_a_write_is_kept_for_all_owners_and_handed_over() -> None:
     world, outsider, owners = four()
-    with apart(world, outsider):
+    with isolated(world, outsider):
         assert written(world, outsider, b"v").kind is m.Applied
-        assert world.hosts[outsider].node.facts()["hints"] == 3
+        assert world.hosts[outsider].node.stats()["hints"] == 3
     settle(world, 0.5)
     for index in owners:
-        assert seen_by(world, index) == b"v"
-    assert world.hosts[outsider].node.facts()["hints"] == 0
+        assert read_local(world, index) == b"v"
+    assert world.hosts[outsider].node.stats()["hints"] == 0
     assert world.read("k") == b"v", "and a strong read folds it in"
 
 
 def test_a_kept_write_is_durable_when_it_is_acknowledged() -> None:
     world, outsider, owners = four()
-    with apart(world, outsider):
+    with isolated(world, outsider):
         world.hold_disk(outsider)
         call = world.write("k", b"v", outsider, w=ANY)
         world.run()
-        assert call.answer is None
+        assert call.reply is None
         world.release_disk(outsider)
         world.run()
         assert call.kind is m.Applied
         world.crash(outsider)
         world.restart(outsider)
     settle(world, 0.5)
-    assert seen_by(world, owners[2]) == b"v"
+    assert read_local(world, owners[2]) == b"v"
 
 
 def test_a_disk_that_is_stuck_leaves_the_outcome_unknown() -> None:
     world, outsider, _ = four()
-    with apart(world, outsider):
+    with isolated(world, outsider):
         world.hold_disk(outsider)
         call = world.write("k", b"v", outsider, w=ANY, timeout_ms=300)
         world.run(0.5)
@@ -70,33 +70,33 @@ def test_a_disk_that_is_stuck_leaves_the_outcome_unknown() -> None:
 
 def test_the_newest_entry_of_a_key_is_kept() -> None:
     world, outsider, owners = four()
-    with apart(world, outsider):
+    with isolated(world, outsider):
         for number in range(5):
             assert written(world, outsider, b"%d" % number).kind is m.Applied
-        assert world.hosts[outsider].node.facts()["hints"] == 3
+        assert world.hosts[outsider].node.stats()["hints"] == 3
     settle(world, 0.5)
-    assert {seen_by(world, index) for index in owners} == {b"4"}
+    assert {read_local(world, index) for index in owners} == {b"4"}
 
 
 def test_a_kept_write_never_beats_a_strong_one_that_it_had_not_seen() -> None:
     """R7: its base is "no such key"."""
     world, outsider, owners = four()
-    with apart(world, outsider):
+    with isolated(world, outsider):
         written(world, outsider, b"weak")
         put(world, b"strong", owners[0])
         assert written(world, outsider, b"weaker").kind is m.Applied
     settle(world, 0.5)
     for index in owners:
-        assert seen_by(world, index) == b"strong"
+        assert read_local(world, index) == b"strong"
     assert world.read("k") == b"strong"
-    assert world.hosts[outsider].node.facts()["hints"] == 0
+    assert world.hosts[outsider].node.stats()["hints"] == 0
 
 
 def test_a_token_that_names_a_strong_change_is_refused_where_it_cannot_be_confirmed() -> None:
     """R28."""
     world, outsider, owners = four()
-    token = etag_parse(put(world, b"strong", owners[0]).etag)
-    with apart(world, outsider):
+    token = parse_etag(put(world, b"strong", owners[0]).etag)
+    with isolated(world, outsider):
         assert written(world, outsider, b"v", token=token).code == "quorum-unreachable"
 
 
@@ -105,46 +105,46 @@ def test_a_token_of_an_eventual_write_is_outbid() -> None:
     world, outsider, owners = four()
     call = world.write("k", b"v", owners[0])
     world.run()
-    token = etag_parse(call.etag)
+    token = parse_etag(call.etag)
     assert token
-    with apart(world, outsider):
+    with isolated(world, outsider):
         kept = written(world, outsider, b"later", token=token)
-        assert (etag_parse(kept.etag) or b"") > token
+        assert (parse_etag(kept.etag) or b"") > token
 
 
 @pytest.mark.parametrize("w", [1, 2, None])
 def test_a_write_that_asks_for_replicas_is_not_kept(w: int | None) -> None:
     """R28, C10: hints count with "any" only, and never for a strong write."""
     world, outsider, _ = four()
-    with apart(world, outsider):
+    with isolated(world, outsider):
         call = world.put("k", b"v", outsider) if w is None else world.write("k", b"v", outsider, w=w)
         world.run()
         assert call.code == "quorum-unreachable"
-        assert world.hosts[outsider].node.facts()["hints"] == 0
+        assert world.hosts[outsider].node.stats()["hints"] == 0
 
 
 def test_with_an_owner_in_reach_the_write_goes_there() -> None:
     world, outsider, owners = four()
     assert written(world, outsider, b"v").kind is m.Applied
-    assert seen_by(world, owners[0]) == b"v"
-    assert world.hosts[outsider].node.facts()["hints"] == 0
+    assert read_local(world, owners[0]) == b"v"
+    assert world.hosts[outsider].node.stats()["hints"] == 0
 
 
 def test_owners_under_suspicion_are_not_waited_for() -> None:
     world, outsider, owners = four()
     node = world.hosts[outsider].node
     for index in owners:
-        node.on_heartbeat(index, m.Pulse(int(world.scheduler.now_s * 1e9), 0, 1, 0, 0, 0, 0))
+        node.on_heartbeat(index, m.HeartbeatReply(int(world.scheduler.now_s * 1e9), 0, 1, 0, 0, 0, 0))
     world.run(3.0)
     with world.silenced(*owners):
         assert written(world, outsider, b"v").kind is m.Applied
-    assert node.facts()["hints"] == 3
-    assert set(node.facts()["peers"].values()) == {"silent"}
+    assert node.stats()["hints"] == 3
+    assert set(node.stats()["peers"].values()) == {"silent"}
 
 
 def test_without_room_nothing_is_kept() -> None:
     world, outsider, _ = four(limits=Limits(hint_bytes_max=0))
-    with apart(world, outsider):
+    with isolated(world, outsider):
         assert written(world, outsider, b"v").code == "quorum-unreachable"
 
 
@@ -152,9 +152,9 @@ def test_a_kept_write_older_than_gc_grace_is_given_up() -> None:
     """R37: the key may have been deleted and purged since."""
     world = World(4, store=StoreConfig("default", replicas=3, gc_grace_s=60))
     outsider = next(index for index in range(4) if index not in world.owners("k"))
-    with apart(world, outsider):
+    with isolated(world, outsider):
         written(world, outsider, b"v")
         world.run(61.0)
     settle(world, 0.5)
-    assert world.hosts[outsider].node.facts()["hints"] == 0
-    assert seen_by(world, world.owners("k")[0]) is None
+    assert world.hosts[outsider].node.stats()["hints"] == 0
+    assert read_local(world, world.owners("k")[0]) is None

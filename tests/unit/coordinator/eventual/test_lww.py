@@ -5,14 +5,14 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from schedule import apart, catch, put, restart_all, seen_by, settle, trio, write
+from schedule import catch, isolated, put, read_local, restart_all, settle, trio, write
 from world import Call, World, name_of
 
 from kvclient.wire import messages as m
-from kvclient.wire.values import etag_parse
+from kvclient.wire.values import parse_etag
 from kvnode.config import StoreConfig
 from kvnode.coordinator.eventual import lww
-from kvnode.core.model.hlc import STAMP_MAX, stamp_ms
+from kvnode.core.model.hlc import TIMESTAMP_MAX, timestamp_to_ms
 
 
 def token_at(world: World, offset_ms: int) -> bytes:
@@ -31,7 +31,7 @@ def written(world: World, value: bytes, at: int, **options: Any) -> Call:
 def test_no_stamp_of_a_client_leaves_later_writes_without_one(field: str) -> None:
     """R2, R25: a write must lie above what is there, so nobody may bring the last stamp that there is."""
     world, a, _, _ = trio()
-    last = bytes(28) + (STAMP_MAX - 1).to_bytes(8, "big") + bytes(8)
+    last = bytes(28) + (TIMESTAMP_MAX - 1).to_bytes(8, "big") + bytes(8)
     made_up = written(world, b"made up", a, **{field: last if field == "token" else b"\1" + last})
     assert (made_up.code, made_up.outcome) == ("invalid-request", "not applied")
     for value in (b"1", b"2"):
@@ -47,7 +47,7 @@ def test_a_write_is_acknowledged_by_w_disks(w: int) -> None:
     call = world.write("k", b"v", a, w=w)
     world.run()
     for count, index in enumerate((a, b, c), 1):
-        assert call.answer is None
+        assert call.reply is None
         world.release_disk(index)
         world.run()
         if count == w:
@@ -88,33 +88,33 @@ def test_one_of_three_nodes_takes_writes_and_reads() -> None:
     world.crash(b)
     world.crash(c)
     write(world, b"v", a)
-    assert seen_by(world, a) == b"v"
+    assert read_local(world, a) == b"v"
 
 
 def test_a_read_takes_the_greatest_of_r_and_repairs_the_others() -> None:
     """R31."""
     world, a, _b, c = trio()
-    with apart(world, c):
+    with isolated(world, c):
         write(world, b"v", a, w=2)
-    assert seen_by(world, c) is None
+    assert read_local(world, c) is None
     read = world.get("k", c, strong=False, r=2)
     world.run()
     assert read.value == b"v"
-    assert seen_by(world, c) == b"v"
+    assert read_local(world, c) == b"v"
 
 
 def test_a_read_names_only_those_that_the_budget_let_it_repair() -> None:
     world, a, _b, c = trio()
-    with apart(world, c):
+    with isolated(world, c):
         world.write("k", b"v", a, w=2)
         world.run()
     for host in world.hosts:
         host.node.budget.charge(1 << 40)
-    read = world.ask(a, m.Get, name_of("k"), 0, 3, 5000, 1)
+    read = world.request(a, m.Get, name_of("k"), 0, 3, 5000, 1)
     world.run()
     assert read.value == b"v"
-    assert read.answer.explanation["repaired"] == []
-    assert seen_by(world, c) is None
+    assert read.reply.explanation["repaired"] == []
+    assert read_local(world, c) is None
 
 
 @pytest.mark.parametrize("is_asked", [False, True])
@@ -141,8 +141,8 @@ def test_a_write_goes_above_the_token_of_any_clock_and_no_clock_follows_it(offse
     world, a, _, _ = trio()
     token = token_at(world, offset_ms)
     call = write(world, b"v", a, token=token)
-    assert (etag_parse(call.etag) or b"") > token
-    assert stamp_ms(world.hosts[a].node.stamps.last) <= world.now_ms(a) + 500
+    assert (parse_etag(call.etag) or b"") > token
+    assert timestamp_to_ms(world.hosts[a].node.hlc.last) <= world.now_ms(a) + 500
 
 
 def test_what_a_clock_far_ahead_has_stamped_is_taken_and_a_later_write_wins_over_it() -> None:
@@ -151,10 +151,10 @@ def test_what_a_clock_far_ahead_has_stamped_is_taken_and_a_later_write_wins_over
     world.set_clock(a, 7_200_000)
     assert written(world, b"ahead", a, w=3).kind is m.Applied
     assert written(world, b"later", b, w=3).kind is m.Applied
-    assert [seen_by(world, index) for index in (a, b, c)] == [b"later"] * 3
+    assert [read_local(world, index) for index in (a, b, c)] == [b"later"] * 3
     world.set_clock(a, 0)
     assert written(world, b"last", a, w=3).kind is m.Applied
-    assert [seen_by(world, index) for index in (a, b, c)] == [b"last"] * 3
+    assert [read_local(world, index) for index in (a, b, c)] == [b"last"] * 3
 
 
 def test_a_node_whose_clock_went_back_while_it_was_down_writes_at_once() -> None:
@@ -165,7 +165,7 @@ def test_a_node_whose_clock_went_back_while_it_was_down_writes_at_once() -> None
     world.restart(a, offset_ms=-2000)
     assert written(world, b"after", a).kind is m.Applied
     settle(world)
-    assert seen_by(world, c) == b"after"
+    assert read_local(world, c) == b"after"
 
 
 # -- policies and forms
@@ -176,10 +176,10 @@ def test_a_strong_only_store_refuses_eventual_writes_and_serves_eventual_reads()
     world = World(3, store=StoreConfig("default", replicas=3, mix="strong-only"))
     put(world, b"v", world.owners("k")[0])
     settle(world)
-    for call in (world.write("k", b"w"), world.ask(world.owners("k")[0], m.Stamp, b"default\0k", 5000, b"")):
+    for call in (world.write("k", b"w"), world.request(world.owners("k")[0], m.GetTimestamp, b"default\0k", 5000, b"")):
         world.run()
         assert (call.code, call.outcome) == ("invalid-request", "not applied")
-    assert seen_by(world, world.owners("k")[0]) == b"v"
+    assert read_local(world, world.owners("k")[0]) == b"v"
 
 
 def test_an_eventual_delete_hides_the_value_everywhere() -> None:
@@ -187,7 +187,7 @@ def test_an_eventual_delete_hides_the_value_everywhere() -> None:
     world, a, b, c = trio(old=b"v")
     world.write("k", None, b, w=3)
     settle(world)
-    assert [seen_by(world, index) for index in (a, b, c)] == [None] * 3
+    assert [read_local(world, index) for index in (a, b, c)] == [None] * 3
     assert world.read("k", c) is None
 
 
@@ -198,9 +198,9 @@ def test_a_later_write_wins_whichever_arrives_first() -> None:
     world.run(0.01)
     world.write("k", b"second", b)
     world.run()
-    entries.pour()
+    entries.release()
     settle(world)
-    assert [seen_by(world, index) for index in (a, b, c)] == [b"second"] * 3
+    assert [read_local(world, index) for index in (a, b, c)] == [b"second"] * 3
 
 
 def test_expiry_runs_from_the_stamp() -> None:
@@ -208,9 +208,9 @@ def test_expiry_runs_from_the_stamp() -> None:
     world, a, b, _ = trio()
     world.write("k", b"v", a, ttl_ms=1000, w=3)
     world.run(0.9)
-    assert seen_by(world, b) == b"v"
+    assert read_local(world, b) == b"v"
     world.run(0.2)
-    assert seen_by(world, b) is None
+    assert read_local(world, b) is None
     assert world.read("k", a) is None
 
 
@@ -220,7 +220,7 @@ def test_with_w_of_one_the_others_get_the_entry_and_do_not_answer() -> None:
     answers = catch(world, m.Written)
     write(world, b"v", a)
     assert not answers.messages
-    assert [seen_by(world, index) for index in (b, c)] == [b"v", b"v"]
+    assert [read_local(world, index) for index in (b, c)] == [b"v", b"v"]
 
 
 def test_a_full_disk_at_the_coordinator_leaves_the_write_to_the_others() -> None:
@@ -228,7 +228,7 @@ def test_a_full_disk_at_the_coordinator_leaves_the_write_to_the_others() -> None
     world, a, b, _c = trio()
     world.hosts[a].engine.writable = False
     write(world, b"v", a)
-    assert seen_by(world, b) == b"v"
+    assert read_local(world, b) == b"v"
 
 
 @pytest.mark.parametrize("w", [1, 2, 3])
@@ -240,7 +240,7 @@ def test_where_no_disk_has_room_a_write_is_not_applied(w: int) -> None:
     call = world.write("k", b"v", a, w=w)
     world.run()
     assert (call.code, call.outcome) == ("overloaded", "not applied")
-    assert [seen_by(world, index) for index in (a, b, c)] == [None] * 3
+    assert [read_local(world, index) for index in (a, b, c)] == [None] * 3
 
 
 def test_a_write_that_another_owner_may_have_stored_is_not_called_not_applied() -> None:
@@ -269,7 +269,7 @@ def test_a_stamp_that_nobody_issued_is_refused_and_sent_to_nobody() -> None:
     call = world.write("k", b"v", a, stamp=stamp_with(world, UNHEARD))
     world.run()
     assert (call.code, call.outcome) == ("invalid-request", "not applied")
-    assert call.answer.is_final == 0, "an earlier sending of a true stamp may have been applied: nothing is settled"
+    assert call.reply.is_final == 0, "an earlier sending of a true stamp may have been applied: nothing is settled"
     assert not sent.messages
     sent.stop()
     put(world, b"new", b)
@@ -280,15 +280,15 @@ def test_a_stamp_that_nobody_issued_is_refused_and_sent_to_nobody() -> None:
 def test_a_stamp_is_taken_by_a_replica_that_missed_its_base(value: bytes | None) -> None:
     """R25: the same version goes to any coordinator; one that has missed the base learns of it first."""
     world, a, b, c = trio(old=b"old")
-    with apart(world, c):
+    with isolated(world, c):
         put(world, b"base", a)
         settle(world)
-        stamped = world.ask(a, m.Stamp, b"default\0k", 5000, b"")
+        stamped = world.request(a, m.GetTimestamp, b"default\0k", 5000, b"")
         world.run()
-    assert stamped.kind is m.Stamped
+    assert stamped.kind is m.TimestampReply
     for index in (c, b):
-        call = write(world, value, index, stamp=stamped.answer.stamp)
-        assert call.answer.version == stamped.answer.stamp[1:]
+        call = write(world, value, index, stamp=stamped.reply.stamp)
+        assert call.reply.version == stamped.reply.stamp[1:]
     assert world.read("k", b) == value
 
 
@@ -312,16 +312,16 @@ def test_a_write_of_who_saw_the_key_deleted_is_not_superseded_by_that_delete(str
     world, a, b, c = trio()
     put(world, b"old", b)
     settle(world)
-    with apart(world, a):
+    with isolated(world, a):
         world.delete("k", b)
         settle(world)
         absent = world.get("k", c, strong=strong)
         world.run()
     assert absent.value is None
-    call = world.write("k", b"mine", a, token=absent.answer.body[:44])
+    call = world.write("k", b"mine", a, token=absent.reply.body[:44])
     world.run(0.1)
     assert call.kind is m.Applied
-    assert not call.answer.superseded, "superseded"
+    assert not call.reply.superseded, "superseded"
     assert world.read("k", b) == b"mine"
 
 
@@ -333,8 +333,8 @@ def test_an_expired_value_is_shown_without_its_content() -> None:
     seen = world.get("k", a, strong=False)
     world.run()
     assert seen.value is None
-    assert seen.answer.body[:44] == call.answer.version
-    assert b"secret" not in seen.answer.body
+    assert seen.reply.body[:44] == call.reply.version
+    assert b"secret" not in seen.reply.body
 
 
 @pytest.mark.patches
@@ -347,11 +347,11 @@ def test_reads_that_wait_for_a_silent_replica_hold_a_bounded_amount(monkeypatch:
     with world.silenced(2):
         calls = [world.get("k", 0, strong=False, r=3, timeout_ms=3_600_000) for _ in range(50)]
         world.run()
-        refused = [call for call in calls if call.answer]
+        refused = [call for call in calls if call.reply]
         assert {call.code for call in refused} == {"overloaded"}
         assert 0 < len(calls) - len(refused) <= 10
     world.run(1.0)
-    assert all(call.answer for call in calls)
+    assert all(call.reply for call in calls)
     assert world.hosts[0].node.eventual._states_bytes == 0
 
 

@@ -17,8 +17,8 @@ def watch(world: World, at: int, after: Call | None = None, timeout_ms: int = 30
     """Watch a key at a node, having seen what an earlier answer told."""
     seen = NO_VERSION
     if after is not None:
-        seen = after.answer.version if after.kind is m.Applied else body_version(after.answer.body)
-    call = world.ask(at, m.Watch, name_of(key), seen, timeout_ms)
+        seen = after.reply.version if after.kind is m.Applied else body_version(after.reply.body)
+    call = world.request(at, m.Watch, name_of(key), seen, timeout_ms)
     world.run()
     return call
 
@@ -28,12 +28,12 @@ def test_a_watch_is_answered_by_the_next_change_and_at_once_by_one_that_was_miss
     world, a, b, _ = trio()
     write: Any = world.put if is_strong else world.write
     first = watch(world, b)
-    assert first.answer is None
+    assert first.reply is None
     write("k", b"1", a)
     settle(world)
     assert first.value == b"1"
     second = watch(world, b, first)
-    assert second.answer is None
+    assert second.reply is None
     write("k", b"2", a)
     settle(world)
     assert second.value == b"2"
@@ -49,7 +49,7 @@ def test_a_watch_that_hears_of_nothing_later_ends_with_what_is_there() -> None:
         new = put(world, b"new", a)
         settle(world)
         late = watch(world, c, new, 500)
-        assert late.answer is None
+        assert late.reply is None
         world.run(0.6)
         assert (late.value, late.etag) == (b"old", old.etag)
     assert b != c
@@ -64,7 +64,7 @@ def test_an_eventual_write_is_told_when_it_is_on_disk(is_there_before: bool) -> 
     world.write("k", b"v", a)
     world.run()
     waiting = waiting or watch(world, b)
-    assert waiting.answer is None
+    assert waiting.complete is None
     world.release_disk(b)
     world.run()
     assert waiting.value == b"v"
@@ -77,8 +77,8 @@ def test_a_delete_is_news_for_who_saw_the_value_and_not_for_who_saw_nothing() ->
     world.delete("k", a)
     settle(world)
     assert somebody.value is None
-    assert watch(world, a).answer is None
-    assert nobody.answer is None
+    assert watch(world, a).reply is None
+    assert nobody.reply is None
 
 
 def test_who_waits_is_no_request_in_flight_and_finds_a_limit() -> None:
@@ -86,11 +86,11 @@ def test_who_waits_is_no_request_in_flight_and_finds_a_limit() -> None:
     a = world.owners("k")[0]
     waiting = [watch(world, a) for _ in range(2)]
     node = world.hosts[a].node
-    assert (node.statistics.in_flight, node.facts()["watchers"]) == (0, 2)
+    assert (node.statistics.in_flight, node.stats()["watchers"]) == (0, 2)
     assert watch(world, a).refusal == ("overloaded", "not applied", 0)
     put(world, b"v", a)
     assert [call.value for call in waiting] == [b"v", b"v"]
-    assert (node.statistics.in_flight, node.facts()["watchers"]) == (0, 0)
+    assert (node.statistics.in_flight, node.stats()["watchers"]) == (0, 0)
 
 
 def test_many_who_watch_one_key_are_all_told_though_not_in_one_turn() -> None:
@@ -113,7 +113,7 @@ def test_a_key_that_is_always_being_written_is_looked_at_once_a_turn(monkeypatch
         look_again(then)
 
     monkeypatch.setattr(registers, "when_written", counted)
-    assert world.ask(a, m.Watch, name_of("k"), b"\xff" * VERSION_BYTES, 30_000).answer is None
+    assert world.request(a, m.Watch, name_of("k"), b"\xff" * VERSION_BYTES, 30_000).reply is None
     world.slow_disk(a, 0.001)
     for _ in range(100):
         world.write("k", b"v", a)
@@ -130,7 +130,7 @@ def test_only_an_owner_can_be_watched() -> None:
 @pytest.mark.parametrize(("seen", "timeout_ms"), [(b"x", 1000), (b"", 0), (b"", 3_600_001)])
 def test_a_watch_out_of_bounds_is_refused(seen: bytes, timeout_ms: int) -> None:
     world = World(3)
-    assert world.ask(0, m.Watch, name_of("k"), seen, timeout_ms).code == "invalid-request"
+    assert world.request(0, m.Watch, name_of("k"), seen, timeout_ms).code == "invalid-request"
     assert world.hosts[0].node.statistics.in_flight == 0
 
 
@@ -142,4 +142,4 @@ def test_who_waits_for_a_key_that_has_moved_asks_an_owner_of_now() -> None:
     world.hosts[a].node.eventual.watches.leave(lambda key: key.endswith(b"other"))
     world.run()
     assert moved.value == b"v"
-    assert stays.answer is None
+    assert stays.reply is None

@@ -7,13 +7,13 @@ from typing import Any
 
 import pytest
 from msgspec.structs import replace
-from schedule import apart, catch, propose_and_die, put, seen_by, settle, trio, write
+from schedule import catch, isolated, propose_and_die, put, read_local, settle, trio, write
 from world import World, WorldLink
 
 from kvclient.wire import messages as m
 from kvnode.config import Limits, StoreConfig
 from kvnode.coordinator.hints import handoff, store
-from kvnode.core.hint_queue import HINT_BYTES, Ledgers
+from kvnode.core.hint_queue import HINT_BYTES, HintQueues
 from kvnode.storage.memory import MemoryEngine
 
 
@@ -23,13 +23,13 @@ def hints(world: World, index: int) -> list[str]:
 
 
 def owed(world: World, index: int) -> int:
-    return int(world.hosts[index].node.hints.ledgers.total)
+    return int(world.hosts[index].node.hints.queues.total)
 
 
 def owing(keys: int, value: bytes = b"v") -> tuple[World, int, int]:
     """Return a world, and two nodes of which the first owes the second some keys, which it can pay now."""
     world, a, _, c = trio()
-    with apart(world, c):
+    with isolated(world, c):
         for number in range(keys):
             write(world, value, a, f"key{number}")
     return world, a, c
@@ -38,19 +38,19 @@ def owing(keys: int, value: bytes = b"v") -> tuple[World, int, int]:
 def beat(world: World, at: int, *others: int) -> None:
     """Let node `at` hear an answer to a heartbeat that it sends these others now."""
     for other in others:
-        world.hosts[at].node.on_heartbeat(other, m.Pulse(int(world.scheduler.now_s * 1e9), 0, 1, 0, 0, 0, 0))
+        world.hosts[at].node.on_heartbeat(other, m.HeartbeatReply(int(world.scheduler.now_s * 1e9), 0, 1, 0, 0, 0, 0))
 
 
 @pytest.mark.parametrize("w", [1, 2])
 def test_a_write_whose_replica_is_away_is_handed_over_when_it_is_back(w: int) -> None:
     """R32, without any read."""
     world, a, _, c = trio()
-    with apart(world, c):
+    with isolated(world, c):
         write(world, b"v", a, w=w)
         assert owed(world, a) == 1
-        assert seen_by(world, c) is None
+        assert read_local(world, c) is None
     settle(world)
-    assert seen_by(world, c) == b"v"
+    assert read_local(world, c) == b"v"
     assert owed(world, a) == 0
     assert hints(world, a) == []
 
@@ -58,7 +58,7 @@ def test_a_write_whose_replica_is_away_is_handed_over_when_it_is_back(w: int) ->
 def test_a_commit_that_a_replica_missed_is_handed_over() -> None:
     """R32: the record goes as committed, by R12."""
     world, a, _, c = trio()
-    with apart(world, c):
+    with isolated(world, c):
         put(world, b"v", a)
         world.run(0.5)
     settle(world)
@@ -78,7 +78,7 @@ def test_a_mark_that_was_lost_is_handed_over() -> None:
     world.run(0.1)
     assert lost.messages
     lost.stop()
-    with apart(world, c):
+    with isolated(world, c):
         world.run(0.1)
     settle(world)
     assert world.register(c, "k").latest.committed.content == b"\0v"
@@ -86,21 +86,21 @@ def test_a_mark_that_was_lost_is_handed_over() -> None:
 
 def test_a_thousand_writes_of_a_key_make_one_hint() -> None:
     world, a, _, c = trio()
-    with apart(world, c):
+    with isolated(world, c):
         for number in range(50):
             write(world, b"%d" % number, a)
         assert owed(world, a) == 1
         assert len(hints(world, a)) == 1
         sent = catch(world, m.Hints)
-    sent.pour()
+    sent.release()
     world.run(0.2)
-    assert seen_by(world, c) == b"49"
+    assert read_local(world, c) == b"49"
 
 
 def test_hints_survive_the_crash_of_their_holder() -> None:
     """A crash loses what was not synced: the hint was synced with the write that it is about."""
     world, a, b, c = trio()
-    with apart(world, c):
+    with isolated(world, c):
         for number in range(5):
             write(world, b"v", a, f"key{number}")
         world.crash(a)
@@ -109,7 +109,7 @@ def test_hints_survive_the_crash_of_their_holder() -> None:
         assert owed(world, a) == 5
     settle(world, 0.5)
     for number in range(5):
-        assert seen_by(world, c, f"key{number}") == b"v"
+        assert read_local(world, c, f"key{number}") == b"v"
     assert owed(world, a) == 0
     assert hints(world, a) == []
     assert b not in (a, c)
@@ -128,9 +128,9 @@ def test_what_was_on_its_way_when_a_replica_was_lost_is_owed() -> None:
     world.cut(a, c)
     world.run(0.1)
     assert owed(world, a) == 1
-    world.mend(a, c)
+    world.reconnect(a, c)
     settle(world)
-    assert seen_by(world, c) == b"v"
+    assert read_local(world, c) == b"v"
 
 
 def test_what_a_replica_has_vouched_for_is_not_owed_when_it_is_lost() -> None:
@@ -149,7 +149,7 @@ def test_what_a_replica_has_vouched_for_is_not_owed_when_it_is_lost() -> None:
 def test_what_was_owed_and_is_paid_is_not_owed_again_when_the_replica_is_lost() -> None:
     """It was written a moment before the replica came back, and no heartbeat has vouched for it since."""
     world, a, _, c = trio()
-    with apart(world, c):
+    with isolated(world, c):
         write(world, b"v", a)
     world.run(0.2)
     assert owed(world, a) == 0
@@ -166,12 +166,12 @@ def test_nothing_is_paid_before_all_claims_are_made(monkeypatch: pytest.MonkeyPa
     for number in range(20):
         write(world, b"old", a, f"key{number}")
     world.run(1.2)  # so that these are of an earlier generation
-    with apart(world, c):
+    with isolated(world, c):
         world.run(0.05)
         for number in range(20):
             write(world, b"new", a, f"key{number}")
     settle(world, 3.0)
-    assert world.hosts[a].node.hints.facts()["hints_delivered"] == 20
+    assert world.hosts[a].node.hints.stats()["hints_delivered"] == 20
 
 
 def test_a_silent_replica_is_owed_what_is_sent_to_it() -> None:
@@ -185,7 +185,7 @@ def test_a_silent_replica_is_owed_what_is_sent_to_it() -> None:
         for _ in range(3):
             world.run(1.0)
             beat(world, a, b)
-        assert world.hosts[a].node.facts()["peers"] == {
+        assert world.hosts[a].node.stats()["peers"] == {
             f"n{b + 1}": "up",
             f"n{c + 1}": "silent",
         }
@@ -195,7 +195,7 @@ def test_a_silent_replica_is_owed_what_is_sent_to_it() -> None:
     beat(world, a, b, c)
     settle(world)
     assert owed(world, a) == 0
-    assert seen_by(world, c, "early") == b"early"
+    assert read_local(world, c, "early") == b"early"
 
 
 def test_a_replica_whose_disk_was_full_is_handed_what_it_refused() -> None:
@@ -213,14 +213,14 @@ def test_a_replica_whose_disk_was_full_is_handed_what_it_refused() -> None:
     world.hosts[c].engine.writable = True
     beat(world, a, b, c)
     world.run(2.0)
-    assert seen_by(world, c) == b"v"
+    assert read_local(world, c) == b"v"
     assert owed(world, a) == 0
 
 
 def test_a_proposal_is_never_handed_over() -> None:
     """R13: the hint waits until it is decided, which its holder brings about, and then carries what is committed."""
     world, a, b, c = trio()
-    with apart(world, c):
+    with isolated(world, c):
         propose_and_die(world, a, lambda: world.put("k", b"v", a))
         world.cut(a, b)
         world.cut(a, c)
@@ -229,7 +229,7 @@ def test_a_proposal_is_never_handed_over() -> None:
         assert world.register(a, "k").latest.accepted_ballot
     hinted = catch(world, m.Hints)
     hinted.stop()
-    world.mend(a, b)
+    world.reconnect(a, b)
     sent: list[Any] = []
     world.on_post = lambda source, target, message: sent.append(message) or True if type(message) is m.Hints else True
     world.run(0.5)
@@ -245,7 +245,7 @@ def test_a_proposal_is_never_handed_over() -> None:
 def test_an_eventual_write_with_a_number_is_not_acknowledged_by_hints() -> None:
     """R28."""
     world, a, _, c = trio()
-    with apart(world, c):
+    with isolated(world, c):
         call = world.write("k", b"v", a, w=3)
         world.run()
         assert call.code == "quorum-unreachable"
@@ -254,7 +254,7 @@ def test_an_eventual_write_with_a_number_is_not_acknowledged_by_hints() -> None:
 def test_a_deleted_key_is_not_brought_back_by_an_old_hint() -> None:
     """The hint says only that there is something; what there is, is looked up when it is sent."""
     world, a, b, c = trio()
-    with apart(world, c):
+    with isolated(world, c):
         write(world, b"v", a)
         assert owed(world, a) == 1
         call = world.delete("k", b)
@@ -263,78 +263,78 @@ def test_a_deleted_key_is_not_brought_back_by_an_old_hint() -> None:
         world.run(0.2)
     settle(world, 0.5)
     for index in (a, b, c):
-        assert seen_by(world, index) is None
+        assert read_local(world, index) is None
     assert world.read("k", c) is None
 
 
 def test_hints_are_bounded_and_dropped_ones_are_counted() -> None:
     world = World(3, limits=Limits(hints_max=5))
     a, _, c = world.owners("k")
-    with apart(world, c):
+    with isolated(world, c):
         for number in range(9):
             write(world, b"v", a, f"key{number}")
-    facts = world.hosts[a].node.facts()
-    assert facts["hints"] == 5
-    assert facts["hints_owed"] == {f"n{c + 1}": 5}
-    assert facts["hints_dropped"]["full"] == 4
+    stats = world.hosts[a].node.stats()
+    assert stats["hints"] == 5
+    assert stats["hints_owed"] == {f"n{c + 1}": 5}
+    assert stats["hints_dropped"]["full"] == 4
     assert len(hints(world, a)) == 5
 
 
 def test_without_room_for_hints_there_are_none() -> None:
     world = World(3, limits=Limits(hint_bytes_max=0))
     a, _, c = world.owners("k")
-    with apart(world, c):
+    with isolated(world, c):
         write(world, b"v", a)
         world.run(0.2)
         assert owed(world, a) == 0
         assert hints(world, a) == []
         assert not world.hosts[a].node.hints.unconfirmed.keys
     settle(world)
-    assert seen_by(world, c) is None
+    assert read_local(world, c) is None
 
 
 def test_a_hint_is_given_up_at_its_age() -> None:
     world = World(3, limits=Limits(hint_age_s=60.0))
     a, _, c = world.owners("k")
-    with apart(world, c):
+    with isolated(world, c):
         write(world, b"v", a)
         world.run(59.0)
         assert owed(world, a) == 1
         world.run(2.0)
         assert owed(world, a) == 0
         assert hints(world, a) == []
-    assert world.hosts[a].node.facts()["hints_dropped"]["expired"] == 1
+    assert world.hosts[a].node.stats()["hints_dropped"]["expired"] == 1
 
 
 def test_a_hint_is_given_up_after_the_stores_gc_grace() -> None:
     """R37: what it carries may have been deleted since, and the tombstone purged."""
     world = World(3, store=StoreConfig("default", replicas=3, gc_grace_s=60))
     a, _, c = world.owners("k")
-    with apart(world, c):
+    with isolated(world, c):
         write(world, b"v", a)
         world.run(61.0)
     settle(world)
     assert owed(world, a) == 0
-    assert world.hosts[a].node.facts()["hints_dropped"]["expired"] == 1
-    assert seen_by(world, c) is None
+    assert world.hosts[a].node.stats()["hints_dropped"]["expired"] == 1
+    assert read_local(world, c) is None
 
 
 def test_a_key_written_while_its_hint_is_on_the_way_stays_owed() -> None:
     world, a, _, c = trio()
-    with apart(world, c):
+    with isolated(world, c):
         write(world, b"old", a)
-    answers = catch(world, m.Hinted, source=c, target=a)
+    answers = catch(world, m.HintsReply, source=c, target=a)
     world.run(0.1)
     assert answers.messages
     world.hosts[a].node.peers.suspected = 1 << c
-    world.hosts[a].node.peers.doubted = 1 << c
+    world.hosts[a].node.peers.degraded = 1 << c
     lost = catch(world, m.Entry, target=c)
     write(world, b"new", a)
     assert lost.messages
     lost.stop()
-    answers.pour()
+    answers.release()
     settle(world, 1.0)
-    assert seen_by(world, c) == b"new"
+    assert read_local(world, c) == b"new"
     assert owed(world, a) == 0
 
 
@@ -344,21 +344,21 @@ def test_an_expired_link_puts_back_what_was_sent() -> None:
     world.run(0.1)
     assert lost.messages
     lost.stop()
-    with apart(world, c):
+    with isolated(world, c):
         world.run(0.1)
         assert owed(world, a) == 3
     settle(world)
     assert owed(world, a) == 0
-    assert seen_by(world, c, "key2") == b"v"
+    assert read_local(world, c, "key2") == b"v"
 
 
 def test_a_debt_whose_answer_is_lost_is_sent_again() -> None:
     """The receiver had no room for its answer: without a limit the hint would wait for it until the link ends, and all
     other hints to that node behind a few such."""
     world, a, _, c = trio()
-    with apart(world, c):
+    with isolated(world, c):
         write(world, b"v", a)
-    answers = catch(world, m.Hinted, source=c, target=a)
+    answers = catch(world, m.HintsReply, source=c, target=a)
     world.run(1.0)
     assert answers.messages
     answers.stop()
@@ -366,9 +366,9 @@ def test_a_debt_whose_answer_is_lost_is_sent_again() -> None:
     assert owed(world, a) == 1
     world.run(20.0)
     assert owed(world, a) == 0
-    answers.pour()  # a late one pays nothing twice
+    answers.release()  # a late one pays nothing twice
     world.run()
-    assert world.hosts[a].node.hints.facts()["hints_delivered"] == 1
+    assert world.hosts[a].node.hints.stats()["hints_delivered"] == 1
 
 
 @pytest.mark.patches
@@ -397,7 +397,7 @@ def test_the_repair_budget_sets_the_pace(monkeypatch: pytest.MonkeyPatch) -> Non
 def test_a_receiver_may_ask_for_a_pause() -> None:
     """The receiving side has a budget, too."""
     world, a, c = owing(150)
-    world.hosts[c].node.budget.take_in = lambda size_bytes, operations: 1.0
+    world.hosts[c].node.budget.charge_incoming = lambda size_bytes, operations: 1.0
     world.run(0.9)
     assert owed(world, a) == 150 - handoff.BATCH_HINTS
     world.run(1.0)
@@ -407,7 +407,7 @@ def test_a_receiver_may_ask_for_a_pause() -> None:
 @pytest.mark.patches
 def test_a_receiver_cannot_ask_for_a_pause_without_end() -> None:
     world, a, c = owing(40)
-    world.hosts[c].node.budget.take_in = lambda size_bytes, operations: 1e6
+    world.hosts[c].node.budget.charge_incoming = lambda size_bytes, operations: 1e6
     world.run(0.5)
     assert owed(world, a) == 40 - handoff.BATCH_HINTS
     world.run(10.0)
@@ -421,10 +421,10 @@ def test_one_batch_is_on_the_way_at_once(monkeypatch: pytest.MonkeyPatch) -> Non
     held = catch(world, m.Hints, target=c)
     world.run(0.2)
     assert [len(message.fields) for _, _, message in held.messages] == [3 * m.RECORD_FIELDS]
-    held.pour()
+    held.release()
     settle(world, 0.5)
     assert owed(world, a) == 0
-    assert all(seen_by(world, c, f"key{number}") == b"v" for number in range(10))
+    assert all(read_local(world, c, f"key{number}") == b"v" for number in range(10))
 
 
 def test_a_batch_is_bounded_by_its_bytes_as_well() -> None:
@@ -437,11 +437,11 @@ def test_a_batch_is_bounded_by_its_bytes_as_well() -> None:
 def test_what_is_refused_for_now_is_sent_again_a_moment_later() -> None:
     """The rest of its batch is paid."""
     world, a, c = owing(3)
-    answers = catch(world, m.Hinted, source=c, target=a)
+    answers = catch(world, m.HintsReply, source=c, target=a)
     world.run(0.1)
     [(source, target, message)] = answers.messages
     answers.messages = [(source, target, replace(message, outcomes=bytes([m.HINT_TAKEN, m.HINT_LATER, m.HINT_TAKEN])))]
-    answers.pour()
+    answers.release()
     world.run(0.5)
     assert owed(world, a) == 1
     settle(world, 1.0)
@@ -451,11 +451,11 @@ def test_what_is_refused_for_now_is_sent_again_a_moment_later() -> None:
 @pytest.mark.parametrize(("wait_ms", "outcomes"), [(0, b""), (0, bytes(4)), (-1, bytes(3))])
 def test_an_answer_that_fits_no_batch_ends_the_link_and_pays_nothing(wait_ms: int, outcomes: bytes) -> None:
     world, a, c = owing(3)
-    answers = catch(world, m.Hinted, source=c, target=a)
+    answers = catch(world, m.HintsReply, source=c, target=a)
     world.run(0.1)
     [(_, _, message)] = answers.messages
     with pytest.raises(m.MessageError):
-        world.hosts[a].node.on_batch(WorldLink(world, a, c), [m.Hinted(message.number, wait_ms, outcomes)])
+        world.hosts[a].node.on_batch(WorldLink(world, a, c), [m.HintsReply(message.number, wait_ms, outcomes)])
     assert owed(world, a) == 3
     assert len(hints(world, a)) == 3
 
@@ -464,7 +464,7 @@ def test_a_key_that_is_owed_again_keeps_its_row() -> None:
     """Also if it was paid a moment before."""
     world, a, _, c = trio()
     rows = world.hosts[a].node.hints._rows
-    with apart(world, c):
+    with isolated(world, c):
         write(world, b"v", a)
         rows.remove(c, world.row_key("k"))
         rows.put(c, world.row_key("k"), world.now_ms())
@@ -478,7 +478,7 @@ def test_a_key_that_is_owed_again_keeps_its_row() -> None:
 def test_a_hint_that_is_paid_while_rows_are_taken_up_is_not_taken_up() -> None:
     """Its row stands among those that are still read: known without a row, it would get none when it is owed anew."""
     engine = MemoryEngine(lambda then: then(), pytest.fail)
-    rows, ledgers = store.HintRows(["a", "b"], engine), Ledgers([1], 1 << 20, 1 << 10)
+    rows, ledgers = store.HintStore(["a", "b"], engine), HintQueues([1], 1 << 20, 1 << 10)
     keys = [b"\0\0default\0%03d" % number for number in range(300)]
     for key in keys:
         rows.put(1, key, 1000)
@@ -493,7 +493,7 @@ def test_a_hint_that_is_paid_while_rows_are_taken_up_is_not_taken_up() -> None:
 
 def test_hints_for_a_node_that_is_no_longer_configured_are_removed() -> None:
     world, a, _, _ = trio()
-    world.hosts[a].engine.put_meta(f"{store.PREFIX}gone/0000/default\0k", bytes(8), sync=True, then=None)
+    world.hosts[a].engine.put_meta(f"{store.PREFIX}gone/0000/default\0k", bytes(8), sync=True, callback=None)
     world.run()
     world.crash(a)
     world.restart(a)
@@ -511,10 +511,10 @@ def test_what_was_lost_with_a_link_is_owed_though_the_next_link_answers_at_once(
     assert owed(world, a) == 0
     lost.stop()
     world.cut(a, c)
-    world.mend(a, c)
+    world.reconnect(a, c)
     beat(world, a, b, c)
     settle(world)
-    assert seen_by(world, c) == b"v"
+    assert read_local(world, c) == b"v"
 
 
 def test_a_restarted_node_trusts_nothing_that_debts_were_given_up_for_until_it_was_compared() -> None:
@@ -530,8 +530,8 @@ def test_a_restarted_node_trusts_nothing_that_debts_were_given_up_for_until_it_w
     world.restart(c)
     world.run(1.0)
     assert world.hosts[c].node.registers.behind & 1 << a
-    assert seen_by(world, c) == b"new"
+    assert read_local(world, c) == b"new"
     world.hosts[a].node.hints.on_compared(c)
-    world.hosts[c].node.decisions.on_owed(b, 0)
+    world.hosts[c].node.recovery.on_pending_hints(b, 0)
     world.run(1.0)
     assert not world.hosts[c].node.registers.behind

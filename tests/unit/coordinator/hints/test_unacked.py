@@ -36,12 +36,12 @@ def test_a_heartbeat_vouches_for_what_was_sent_a_second_before_it() -> None:
 def test_what_all_vouch_for_is_forgotten() -> None:
     recent = Unconfirmed(100)
     recent.keys[b"a"] = 0b111
-    recent.sweep(10.0, ALL_UP)
+    recent.tick(10.0, ALL_UP)
     recent.vouch(1, 12.0)
-    recent.sweep(12.0, ALL_UP)
+    recent.tick(12.0, ALL_UP)
     assert keys_of(recent, 2) == [b"a"]
     recent.vouch(2, 12.0)
-    recent.sweep(13.0, ALL_UP)
+    recent.tick(13.0, ALL_UP)
     assert keys_of(recent, 2) == []
     assert recent.forgotten == 0
 
@@ -50,19 +50,19 @@ def test_a_node_that_is_down_holds_nothing_back() -> None:
     """It is owed what is sent while it is away, key by key."""
     recent = Unconfirmed(100)
     recent.keys[b"a"] = 0b111
-    recent.sweep(10.0, ALL_UP)
+    recent.tick(10.0, ALL_UP)
     recent.vouch(1, 12.0)
-    recent.sweep(12.0, 0b010)
+    recent.tick(12.0, 0b010)
     assert keys_of(recent, 2) == []
 
 
 def test_a_generation_lasts_a_second() -> None:
     recent = Unconfirmed(100)
-    recent.sweep(10.0, ALL_UP)
+    recent.tick(10.0, ALL_UP)
     recent.keys[b"a"] = 0b111
-    recent.sweep(10.5, ALL_UP)
+    recent.tick(10.5, ALL_UP)
     assert b"a" in recent.keys
-    recent.sweep(11.0, ALL_UP)
+    recent.tick(11.0, ALL_UP)
     assert recent.keys == {}
 
 
@@ -71,10 +71,10 @@ def test_the_keys_are_bounded_and_those_forgotten_early_are_counted() -> None:
     for second in range(5):
         for number in range(4):
             recent.keys[b"%d/%d" % (second, number)] = 0b111
-        recent.sweep(10.0 + second, ALL_UP)
+        recent.tick(10.0 + second, ALL_UP)
     assert len(keys_of(recent, 1)) <= 10
     assert recent.forgotten == 12
     recent.keys = {b"%d" % number: 0b111 for number in range(11)}
-    recent.sweep(14.5, ALL_UP)
+    recent.tick(14.5, ALL_UP)
     assert recent.keys == {}
     assert recent.forgotten == 12 + 8 + 11

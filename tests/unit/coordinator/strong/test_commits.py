@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 from msgspec.structs import replace
-from schedule import apart, catch, put, settle, trio
+from schedule import catch, isolated, put, settle, trio
 from world import WorldLink
 
 from kvclient.wire import messages as m
@@ -32,7 +32,7 @@ def test_a_mark_rides_on_the_next_accept_of_its_key() -> None:
     world.put("k", b"2", a)
     world.run()
     assert {message.commit for _, _, message in accepts.messages} == {chosen}
-    accepts.pour()
+    accepts.release()
     world.run()
     assert marks.messages == []
     assert all(world.register(index, "k").latest.committed_ballot == chosen for index in (b, c))
@@ -64,7 +64,7 @@ def test_an_unknown_ballot_that_is_no_longer_the_latest_gets_the_latest() -> Non
     world.run(0.03)
     put(world, b"2", a)
     lost.stop()
-    answers.pour()
+    answers.release()
     settle(world)
     assert world.register(c, "k").latest.committed.content == b"\0002"
 
@@ -77,7 +77,7 @@ def test_what_a_replica_missed_is_owed_to_it_while_the_repair_budget_is_spent() 
     world.hosts[a].node.budget.charge(2 * world.config.limits.repair_bytes_per_s)
     world.run(1.0)
     assert records.messages == []
-    assert world.hosts[a].node.hints.ledgers.by_node[c].waiting
+    assert world.hosts[a].node.hints.queues.by_node[c].waiting
     records.stop()
     world.run(2.0)
     settle(world)
@@ -100,7 +100,7 @@ def test_what_a_full_link_does_not_take_is_owed() -> None:
 
 def test_a_node_that_was_away_is_not_owed_marks_for_ever() -> None:
     world, a, _, c = trio()
-    with apart(world, c):
+    with isolated(world, c):
         for number in range(50):
             put(world, b"v", a, f"key{number}")
         world.run(1.0)
@@ -140,6 +140,6 @@ def test_marks_of_another_epoch_are_ignored() -> None:
     put(world, b"v", a)
     world.run(0.03)
     held.messages = [(source, target, replace(message, epoch=2)) for source, target, message in held.messages]
-    held.pour()
+    held.release()
     world.run()
     assert not world.register(b, "k").latest.committed_ballot

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from schedule import apart, catch, propose_and_die, put, settle, trio, watch
+from schedule import catch, isolated, propose_and_die, put, settle, trio, watch
 from world import World
 
 from kvclient.wire import messages as m
@@ -29,7 +29,7 @@ def test_reads_that_arrive_later_share_the_next_gathering() -> None:
     later = [world.get("k", a) for _ in range(5)]
     world.run()
     assert len(asked) == 1
-    digests.pour()
+    digests.release()
     world.run()
     assert first.value == later[0].value == later[4].value == b"v"
     assert len(asked) == 2
@@ -72,7 +72,7 @@ def test_a_silent_replica_does_not_keep_an_undecided_key_from_being_read(silent:
 
 def test_a_record_that_is_not_here_is_fetched_and_kept() -> None:
     world, a, _b, c = trio()
-    with apart(world, c):
+    with isolated(world, c):
         put(world, b"v", a)
         settle(world)
     assert world.register(c, "k").is_absent
@@ -85,12 +85,12 @@ def test_a_record_that_is_not_here_is_fetched_and_kept() -> None:
 def test_a_holder_that_falls_silent_during_the_fetch_does_not_stop_the_read() -> None:
     """The digest that proves the ballot comes from b; then b pauses, and the others hold it under later proposals."""
     world, a, b, c = trio()
-    with apart(world, c):
+    with isolated(world, c):
         put(world, b"v", a)
         settle(world)
     catch(world, m.Promise, m.Digest, source=a, target=c)  # a is slow, too, at first
     call = world.get("k", c)
-    assert call.answer is None
+    assert call.reply is None
     world.run()
     world.run(0.01)
     for index in (a, b):
@@ -104,7 +104,7 @@ def test_a_holder_that_falls_silent_during_the_fetch_does_not_stop_the_read() ->
 def test_a_read_repairs_nobody_while_the_budget_is_spent() -> None:
     """R20: it never waits or fails for that; the next read, or what heals without one, does it."""
     world, a, _b, c = trio()
-    with apart(world, c):
+    with isolated(world, c):
         put(world, b"v", a)
         settle(world)
     for host in world.hosts:
@@ -118,7 +118,7 @@ def test_a_read_repairs_nobody_while_the_budget_is_spent() -> None:
 def test_laggards_are_repaired_by_every_read_that_saw_them() -> None:
     """R20, R31."""
     world, a, _b, c = trio()
-    with apart(world, c):
+    with isolated(world, c):
         put(world, b"v", a)
         settle(world)
     for _ in range(2):  # one of two reads asks c
@@ -173,12 +173,12 @@ def test_each_read_of_a_gathering_is_answered_at_its_own_deadline() -> None:
     hasty, patient = (world.get("k", a, timeout_ms=timeout_ms) for timeout_ms in (300, 3000))
     world.run()
     later = catch(world, m.Digest)
-    digests.pour()
+    digests.release()
     world.run(0.4)
     assert first.value == b"v"
     assert (hasty.code, hasty.outcome) == ("deadline-exceeded", "not applied")
-    assert patient.answer is None
-    later.pour()
+    assert patient.reply is None
+    later.release()
     world.run()
     assert patient.value == b"v"
 
@@ -213,7 +213,7 @@ def test_a_silent_majority_ends_a_read_at_its_deadline() -> None:
     with world.silenced(b, c):
         call = world.get("k", a, timeout_ms=700)
         world.run(0.6)
-        assert call.answer is None
+        assert call.reply is None
         world.run(0.3)
         assert (call.code, call.outcome) == ("deadline-exceeded", "not applied")
 
@@ -249,7 +249,7 @@ def test_a_coordinator_that_lags_has_the_record_at_once_though_another_owner_is_
     world.cut(c, b)
     put(world, b"new", a)
     settle(world)
-    world.mend(c, a)
+    world.reconnect(c, a)
     for name, index in (("the coordinator", c), ("who has it", a)):
         world.hosts[index].engine.writable = name != full
     call = world.get("k", c)

@@ -4,7 +4,7 @@
 from __future__ import annotations
 
 import pytest
-from schedule import apart, catch, finished, propose_and_die, put, seen_by, settle, trio, watch
+from schedule import catch, finished, isolated, propose_and_die, put, read_local, settle, trio, watch
 from world import World
 
 from kvclient.wire import messages as m
@@ -38,12 +38,12 @@ def test_a_value_that_was_shown_is_shown_after_a_kill(count: int) -> None:
     put(world, b"v", owners[0])
     settle(world)
     killed(world, *owners[:count])
-    assert [seen_by(world, index) for index in owners] == [b"v"] * 3
+    assert [read_local(world, index) for index in owners] == [b"v"] * 3
 
 
 def test_a_read_of_two_replicas_waits_for_both_to_know() -> None:
     world, a, b, c = trio()
-    with apart(world, c):
+    with isolated(world, c):
         put(world, b"v", a)
         settle(world)
     killed(world, a, b)
@@ -58,7 +58,7 @@ def test_a_deleted_key_stays_deleted_after_a_kill() -> None:
     assert finished(world, world.delete("k", a)).kind is m.Applied
     settle(world)
     killed(world, a, b, c)
-    assert [seen_by(world, index) for index in (a, b, c)] == [None] * 3
+    assert [read_local(world, index) for index in (a, b, c)] == [None] * 3
 
 
 def test_an_eventual_write_over_which_a_strong_one_stood_does_not_come_back() -> None:
@@ -67,7 +67,7 @@ def test_an_eventual_write_over_which_a_strong_one_stood_does_not_come_back() ->
     put(world, b"strong", a)
     settle(world)
     killed(world, a, b, c)
-    assert [seen_by(world, index) for index in (a, b, c)] == [b"strong"] * 3
+    assert [read_local(world, index) for index in (a, b, c)] == [b"strong"] * 3
 
 
 @pytest.mark.parametrize("stamped", [False, True])
@@ -77,11 +77,11 @@ def test_an_eventual_write_after_a_kill_is_not_undone(stamped: bool) -> None:
     killed(world, a)
     stamp = b""
     if stamped:
-        stamp = finished(world, world.ask(a, m.Stamp, b"default\0k", 5000, b"")).answer.stamp
+        stamp = finished(world, world.request(a, m.GetTimestamp, b"default\0k", 5000, b"")).reply.stamp
     assert finished(world, world.write("k", b"new", a, stamp=stamp)).kind is m.Applied
     settle(world, 5.0)
     assert world.read("k", b) == b"new"
-    assert [seen_by(world, index) for index in (a, b, c)] == [b"new"] * 3
+    assert [read_local(world, index) for index in (a, b, c)] == [b"new"] * 3
 
 
 def test_an_eventual_write_after_its_strong_ones_coordinator_died_is_not_undone() -> None:
@@ -107,9 +107,9 @@ def test_hundreds_of_keys_take_one_question_to_each_owner() -> None:
 def test_what_is_known_is_not_asked_for_again() -> None:
     world, a, b, c = trio(old=b"v")
     killed(world, a, b, c)
-    seen_by(world, a)
+    read_local(world, a)
     questions = watch(world, m.ReadMany)
-    assert seen_by(world, a) == b"v"
+    assert read_local(world, a) == b"v"
     assert not questions
 
 
@@ -123,15 +123,15 @@ def test_marks_reach_the_disk_of_a_node_that_rests() -> None:
     killed(world, a, b, c)
     world.run(0.2)  # nobody owes anybody anything
     questions = watch(world, m.ReadMany)
-    assert [seen_by(world, index) for index in (a, b, c)] == [b"v"] * 3
+    assert [read_local(world, index) for index in (a, b, c)] == [b"v"] * 3
     assert not questions
 
 
 def test_a_scan_shows_what_was_shown_before_a_kill() -> None:
     world = many_killed()
     for index in range(3):
-        call = world.ask(index, m.Scan, "default", "", list(range(16)), "", 1000, m.SCAN_VALUES)
-        page = finished(world, call).answer
+        call = world.request(index, m.Scan, "default", "", list(range(16)), "", 1000, m.SCAN_VALUES)
+        page = finished(world, call).reply
         assert [key for key, _ in page.rows] == sorted(KEYS)
         assert {body_content(body) for _, body in page.rows} == {b"\0v"}
 
@@ -145,7 +145,7 @@ def test_a_proposal_that_nobody_chose_is_not_shown_as_long_as_nobody_can_choose_
     for other in (b, c):
         world.cut(a, other)
     world.run(15.0)
-    assert seen_by(world, a) == b"old"
+    assert read_local(world, a) == b"old"
     assert finished(world, world.write("k", b"new", a)).kind is m.Applied
 
 
@@ -170,7 +170,7 @@ def test_a_node_that_starts_first_waits_for_the_others() -> None:
     world.restart(a)
     call = world.get("k", a, strong=False)
     world.run(3.0)
-    assert call.answer is None
+    assert call.reply is None
     world.restart(b)
     world.run(0.1)
     assert call.value == b"v"
@@ -186,10 +186,10 @@ def test_without_a_quorum_a_complete_scan_fails_and_any_other_goes_by_what_is_kn
         world.crash(index)
     world.restart(a)
     scan = (m.Scan, "default", "", list(range(16)), "", 1000)
-    strict, lax = world.ask(a, *scan, m.SCAN_COMPLETE), world.ask(a, *scan, 0)
+    strict, lax = world.request(a, *scan, m.SCAN_COMPLETE), world.request(a, *scan, 0)
     world.run(6.0)
     assert strict.code == "quorum-unreachable"
-    assert [key for key, _ in lax.answer.rows] == ["known"]
+    assert [key for key, _ in lax.reply.rows] == ["known"]
 
 
 @pytest.mark.parametrize(("n", "q1", "q2"), [(1, 1, 1), (3, 1, 3), (3, 3, 1), (5, 2, 4), (5, 4, 2)])
@@ -200,7 +200,7 @@ def test_any_quorums_will_do(n: int, q1: int, q2: int) -> None:
     put(world, b"v", owners[0])
     settle(world)
     killed(world, *owners)
-    assert [seen_by(world, index) for index in owners] == [b"v"] * n
+    assert [read_local(world, index) for index in owners] == [b"v"] * n
 
 
 def test_what_was_written_while_a_node_was_down_is_shown_by_it_at_once() -> None:
@@ -221,7 +221,7 @@ def test_what_one_other_replica_alone_has_is_shown_too(seed: int) -> None:
     """It was acknowledged by one disk (w = 1), and waits there to be handed over."""
     world, a, b, c = trio(seed, old=b"old")
     world.crash(a)
-    with apart(world, c):
+    with isolated(world, c):
         assert finished(world, world.write("k", b"new", b)).kind is m.Applied
         world.on_post = lambda source, target, message: type(message) is not m.Hints
     world.restart(a)
@@ -246,13 +246,13 @@ def test_once_it_has_everything_a_restarted_node_asks_nobody() -> None:
     for key in KEYS:
         put(world, b"v", b, key)
     world.restart(a)
-    call = world.ask(a, m.Scan, "default", "", list(range(16)), "", 1000, 0)
-    assert call.answer is None, "a scan waits for what was missed"
+    call = world.request(a, m.Scan, "default", "", list(range(16)), "", 1000, 0)
+    assert call.reply is None, "a scan waits for what was missed"
     world.run(3.0)
-    page = call.answer
+    page = call.reply
     assert len(page.rows) == len(KEYS)
     questions = watch(world, m.ReadMany)
-    assert {seen_by(world, a, key) for key in KEYS} == {b"v"}
+    assert {read_local(world, a, key) for key in KEYS} == {b"v"}
     assert not questions
 
 
@@ -264,6 +264,6 @@ def test_a_node_whose_others_stay_away_serves_what_it_has() -> None:
     for index in (a, b, c):
         world.crash(index, keep_unsynced=99)
     world.restart(a)
-    assert seen_by(world, a) == b"v"
+    assert read_local(world, a) == b"v"
     assert finished(world, world.write("k", b"new", a)).kind is m.Applied
-    assert seen_by(world, a) == b"new"
+    assert read_local(world, a) == b"new"

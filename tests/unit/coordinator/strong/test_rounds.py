@@ -6,11 +6,11 @@ from __future__ import annotations
 import random
 
 import pytest
-from schedule import apart, catch, put, seen_by, settle, trio, watch, write
+from schedule import catch, isolated, put, read_local, settle, trio, watch, write
 from world import Call, World
 
 from kvclient.wire import messages as m
-from kvclient.wire.values import etag_parse
+from kvclient.wire.values import parse_etag
 from kvnode.config import Limits, StoreConfig
 from kvnode.core.model.dedup import ENTRIES_MAX
 
@@ -53,7 +53,7 @@ def test_a_full_queue_refuses_at_once_and_nothing_of_it_is_applied() -> None:
     waiting = [world.put("k", b"w%d" % number, a) for number in range(4)]
     refused = world.put("k", b"refused", a)
     assert (refused.code, refused.outcome) == ("overloaded", "not applied")
-    accepts.pour()
+    accepts.release()
     world.run()
     assert all(call.kind is m.Applied for call in (first, *waiting))
     assert world.read("k", a) == b"w3"
@@ -82,10 +82,10 @@ def test_dueling_coordinators_make_progress(seed: int) -> None:
     for _ in range(600):
         for at in owners:
             kind, call = open_.get(at, ("", None))
-            if call is not None and call.answer is None:
+            if call is not None and call.reply is None:
                 continue
             done += kind == "cas" and call is not None and call.kind is m.Applied
-            if kind == "get" and call is not None and call.kind is m.Item:
+            if kind == "get" and call is not None and call.kind is m.ItemReply:
                 open_[at] = ("cas", world.put("k", b"%d" % (int(call.value or b"") + 1), at, etag=call.etag))
             else:
                 open_[at] = ("get", world.get("k", at))
@@ -152,7 +152,7 @@ def test_one_full_disk_does_not_fail_a_write_that_others_can_take() -> None:
     catch(world, m.Accept, source=b)
     rival = world.put("k", b"rival", b)
     world.run(0.001)
-    assert rival.answer is None
+    assert rival.reply is None
     call = world.put("k", b"new", a)  # its first round is nacked by b and refused by c
     world.run(0.5)
     assert call.kind is m.Applied
@@ -230,7 +230,7 @@ def test_a_late_retry_finds_out_what_became_of_it() -> None:
         promises = catch(world, m.Promise, m.Accepted)
         retry = world.put("k", b"v", at, sequence=77, attempt=2, issued_at_ms=issued)
         world.run(hold_s)
-        promises.pour()
+        promises.release()
         world.run(1.0)
         assert retry.kind is m.Applied
         assert retry.etag == first.etag
@@ -259,7 +259,7 @@ def test_no_number_of_clients_with_one_write_each_locks_a_key(timeout_ms: int) -
             for number in range(first, first + 8)
         ]
         world.run(0.016)
-        assert {call.kind for call in calls} == {m.Applied}, [call.answer for call in calls]
+        assert {call.kind for call in calls} == {m.Applied}, [call.reply for call in calls]
     retry = world.put(
         "k", b"0", b, series=b"%08d" % 0, sequence=1, attempt=2, issued_at_ms=issued, timeout_ms=timeout_ms
     )
@@ -299,7 +299,7 @@ def test_each_shape_writes_with_as_many_nodes_down_as_it_can_spare(
 def test_a_coordinator_that_returns_carries_on_where_others_are() -> None:
     world, a, b, _ = trio()
     put(world, b"1", a)
-    with apart(world, a):
+    with isolated(world, a):
         put(world, b"2", b)
     put(world, b"3", a)
     assert world.read("k", b) == b"3"
@@ -334,14 +334,14 @@ def test_a_coordinator_whose_clock_jumps_ahead_does_not_poison_a_key_by_the_next
 def test_a_round_that_only_answers_brings_the_proved_record_home() -> None:
     """R7, R20: a token that such a round confirmed is then a base that this replica knows."""
     world, a, b, c = trio()
-    with apart(world, a):
+    with isolated(world, a):
         seen = put(world, b"strong", b)
         settle(world)
     refused = world.put("k", b"x", a, etag="no such version")
     world.run()
     assert refused.kind is m.Conflict
     assert world.register(a, "k").durable.committed.content == b"\0strong"
-    call = world.write("k", b"eventual", a, token=etag_parse(seen.etag) or b"")
+    call = world.write("k", b"eventual", a, token=parse_etag(seen.etag) or b"")
     world.run(0.2)
     assert call.kind is m.Applied
     assert {world.read("k", index) for index in (a, b, c)} == {b"eventual"}
@@ -350,14 +350,14 @@ def test_a_round_that_only_answers_brings_the_proved_record_home() -> None:
 def test_a_refused_retry_does_not_hide_an_eventual_write_that_it_had_not_seen() -> None:
     """Section 3: only a strong *write* supersedes; a refusal that is recorded changes nothing (R7, R23)."""
     world, a, b, c = trio()
-    with apart(world, c):
+    with isolated(world, c):
         write(world, b"eventual", c)
         refused = world.put("k", b"x", a, etag="no such version", attempt=2)
         world.run()
         assert refused.kind is m.Conflict
     settle(world, 1.0)
     assert world.read("k", b) == b"eventual" or world.read("k", c) == b"eventual"
-    assert seen_by(world, c) == b"eventual"
+    assert read_local(world, c) == b"eventual"
 
 
 def test_stuck_disks_do_not_let_slots_pile_up() -> None:
@@ -372,7 +372,7 @@ def test_stuck_disks_do_not_let_slots_pile_up() -> None:
         calls += [world.put(f"key {turn}/{number}", b"v", a, timeout_ms=100) for number in range(8)]
         world.run(1.0)
         assert len(world.hosts[a].node.strong._queues) <= 16
-    assert not any(call.answer is None or call.kind is m.Applied for call in calls)
+    assert not any(call.reply is None or call.kind is m.Applied for call in calls)
     for index in (a, b):
         world.release_disk(index)
     world.run(5.0)
@@ -404,9 +404,9 @@ def test_two_defects_of_a_key_in_one_turn_start_one_worker() -> None:
     calls = [world.put("k", b"%d" % number, a) for number in range(3)]
     strong = world.hosts[a].node.strong
     (queue,) = strong._queues.values()
-    strong.on_defect(queue)
-    strong.on_defect(queue)
+    strong.on_internal_error(queue)
+    strong.on_internal_error(queue)
     world.run(1.0)
-    assert all(call.answer for call in calls)
+    assert all(call.reply for call in calls)
     assert not strong._queues
-    assert world.hosts[a].node.facts()["defects"] == 0
+    assert world.hosts[a].node.stats()["defects"] == 0

@@ -10,11 +10,11 @@ import pytest
 from schedule import finished
 from world import Call, World, keep, name_of, put_over
 
-from kvclient.item import item_of_body
+from kvclient.item import item_from_body
 from kvclient.wire import messages as m
 from kvclient.wire.frames import pack
-from kvnode.core.acl import user_of
-from kvnode.core.model.dedup import Window, intent_on
+from kvnode.core.acl import make_user
+from kvnode.core.model.dedup import DedupTable, latest_intent
 
 
 def key_at(world: World, primary: int, number: int = 0) -> str:
@@ -28,8 +28,8 @@ def tails(world: World) -> list[tuple[int, str]]:
     for index, host in enumerate(world.hosts):
         for key, register in host.node.registers._cache.items():
             for record in (register.latest.accepted, register.latest.committed):
-                window = Window.decode(record.window)
-                if host.is_up and (window.intent or window.debts):
+                window = DedupTable.decode(record.window)
+                if host.is_up and (window.intent or window.commit_records):
                     left.append((index, key.decode(errors="replace")))
     return left
 
@@ -55,7 +55,7 @@ def test_the_versions_told_are_those_that_stand(world: World) -> None:
     world.run()
     found = [world.get(key) for key in ("a", "b")]
     world.run()
-    assert [each.answer.body[:44] for each in found] == call.answer.versions
+    assert [each.reply.body[:44] for each in found] == call.reply.versions
 
 
 @pytest.mark.parametrize(("checked", "position"), [("a", 0), ("b", 1), ("c", 2)])
@@ -68,7 +68,7 @@ def test_one_failed_check_ends_all_and_says_where(world: World, checked: str, po
     call = world.transact(steps)
     world.run()
     assert call.kind is m.ConflictAt
-    assert (call.answer.position, call.answer.body[-3:]) == (position, b"new")
+    assert (call.reply.position, call.reply.body[-3:]) == (position, b"new")
     assert [world.read(key) for key in "abc"] == [b"new" if key == checked else None for key in "abc"]
     world.run(2.0)
     assert not tails(world)
@@ -97,14 +97,14 @@ def test_many_that_cross_are_all_applied_and_the_key_shows_the_last(world: World
 def test_explain_names_the_decider_only_to_who_may_read_it(world: World) -> None:
     """S6."""
     decider, follower = key_at(world, 0), key_at(world, 1)
-    world.on_post = lambda source, target, message: not isinstance(message, m.Forwarded)
+    world.on_post = lambda source, target, message: not isinstance(message, m.ForwardReply)
     world.transact({decider: b"1", follower: b"1"})
     world.run()
     for prefix, shown in (("", f"default/{decider}"), (follower, "another key")):
-        call = Call(1, user=user_of("reader", [("read", "default", prefix)]))
+        call = Call(1, user=make_user("reader", [("read", "default", prefix)]))
         world.hosts[1].node.on_batch(call, [m.Explain(1, name_of(follower))])
         world.run()
-        assert call.answer.facts["held_by"]["decided_at"] == shown
+        assert call.reply.stats["held_by"]["decided_at"] == shown
 
 
 def test_who_dies_before_the_decision_leaves_nothing(world: World) -> None:
@@ -112,20 +112,20 @@ def test_who_dies_before_the_decision_leaves_nothing(world: World) -> None:
     decider, follower = key_at(world, 0), key_at(world, 1)
     world.put(follower, b"old")
     world.run()
-    world.on_post = lambda source, target, message: not isinstance(message, m.Forwarded)
+    world.on_post = lambda source, target, message: not isinstance(message, m.ForwardReply)
     call = world.transact({decider: b"1", follower: b"1"})
     world.run()
     world.on_post = lambda source, target, message: True
-    assert intent_on(world.register(1, follower).latest) is not None
+    assert latest_intent(world.register(1, follower).latest) is not None
     world.crash(0)
     assert [world.read(follower, 1), world.read(decider, 1)] == [b"old", None]
-    assert call.answer is None
+    assert call.reply is None
 
 
 def test_who_dies_after_the_decision_has_changed_all_keys(world: World) -> None:
     """R55: the decider's record says so, wherever it is asked for."""
     decider, follower = key_at(world, 0), key_at(world, 1)
-    world.on_post = lambda source, target, message: not isinstance(message, m.Finish)
+    world.on_post = lambda source, target, message: not isinstance(message, m.ResolveIntent)
     call = world.transact({decider: b"1", follower: b"1"})
     world.run()
     world.on_post = lambda source, target, message: True
@@ -142,7 +142,7 @@ def test_a_strong_write_waits_for_the_transaction_that_holds_the_key(world: Worl
     world.run()
     put = world.put(follower, b"2")
     world.run(0.01)
-    assert (call.answer, put.answer) == (None, None)
+    assert (call.reply, put.reply) == (None, None)
     world.release(1, 0)
     world.run(0.5)
     assert (call.kind, put.kind) == (m.Committed, m.Applied)
@@ -155,7 +155,7 @@ def test_an_eventual_read_after_the_answer_shows_what_was_changed(world: World, 
     decider, follower = key_at(world, 0), key_at(world, 1)
     world.put(follower, b"old")
     world.run()
-    world.on_post = lambda source, target, message: not isinstance(message, m.Finish)
+    world.on_post = lambda source, target, message: not isinstance(message, m.ResolveIntent)
     call = world.transact({decider: b"1", follower: b"1"})
     world.run()
     assert call.kind is m.Committed
@@ -169,9 +169,9 @@ def test_a_session_that_was_told_no_version_sees_what_was_changed(world: World) 
     decider, follower = key_at(world, 0), key_at(world, 1)
     world.put(follower, b"old")
     world.run(0.2)
-    world.on_post = lambda source, target, message: not isinstance(message, m.Finish)
+    world.on_post = lambda source, target, message: not isinstance(message, m.ResolveIntent)
     assert finished(world, world.transact({decider: b"1", follower: b"1"})).kind is m.Committed
-    reads = [world.ask(at, m.SessionGet, name_of(follower), b"", 1000, 0) for at in range(3)]
+    reads = [world.request(at, m.SessionGet, name_of(follower), b"", 1000, 0) for at in range(3)]
     world.run(0.5)
     assert [read.value for read in reads] == [b"1"] * 3
 
@@ -181,7 +181,7 @@ def test_an_eventual_write_after_the_answer_stands(world: World) -> None:
     decider, follower = key_at(world, 0), key_at(world, 1)
     world.put(follower, b"old")
     world.run()
-    world.on_post = lambda source, target, message: not isinstance(message, m.Finish)
+    world.on_post = lambda source, target, message: not isinstance(message, m.ResolveIntent)
     world.transact({decider: b"1", follower: b"1"})
     world.run()
     write = world.write(follower, b"later")
@@ -195,12 +195,12 @@ def test_readers_pass_a_key_that_is_only_checked(world: World) -> None:
     decider, checked = key_at(world, 0), key_at(world, 1)
     put = world.put(checked, b"old")
     world.run()
-    world.on_post = lambda source, target, message: not isinstance(message, m.Forwarded)
+    world.on_post = lambda source, target, message: not isinstance(message, m.ForwardReply)
     world.transact({decider: b"1", checked: keep(put.etag)})
     world.run(0.0)
     get, other = world.get(checked), world.put(checked, b"new")
     world.run()
-    assert (get.value, other.answer) == (b"old", None)
+    assert (get.value, other.reply) == (b"old", None)
     world.on_post = lambda source, target, message: True
     world.run(1.0)
     assert other.kind is m.Applied
@@ -213,7 +213,7 @@ def test_the_same_operation_asked_for_again_is_told_the_same(world: World) -> No
     world.run()
     again = world.transact({"a": b"1", "b": b"2"}, at=world.owners("a")[1], attempt=2, **fields)
     world.run()
-    assert again.answer.versions == first.answer.versions
+    assert again.reply.versions == first.reply.versions
     world.run(3.0)
     assert not tails(world)
 
@@ -234,10 +234,10 @@ def test_what_takes_long_gets_through_although_those_who_wait_ask_another_node(w
     call, writes = world.transact(dict.fromkeys(keys, b"1"), at=2), dict[str, Call]()
     for _ in range(600):
         for key in followers:
-            if key not in writes or writes[key].answer is not None:
+            if key not in writes or writes[key].reply is not None:
                 writes[key] = world.put(key, b"2")
         world.run(0.005)
-        if call.answer is not None:
+        if call.reply is not None:
             break
     assert call.kind is m.Committed
 
@@ -261,18 +261,18 @@ def test_values_that_merge_take_part_and_keep_what_a_transaction_had_not_seen() 
     keys = [f"k{number}" for number in range(100)]
     decider = next(key for key in keys if world.hosts[0].node.view.of(name_of(key, "counter")).owners[0] == 0)
     follower = next(key for key in keys if world.hosts[0].node.view.of(name_of(key, "counter")).owners[0] == 1)
-    world.on_post = lambda source, target, message: not isinstance(message, m.Finish)
+    world.on_post = lambda source, target, message: not isinstance(message, m.ResolveIntent)
     five = [[m.PUT, m.CHECK_NONE, "", b"\x015", 0]]
     call = world.transact({decider: five, follower: five}, at=0, store="counter")
     world.run()
-    add = world.ask(1, m.Merge, name_of(follower, "counter"), 1, 1000, m.ADD, b"\x012", 0, b"")
+    add = world.request(1, m.Merge, name_of(follower, "counter"), 1, 1000, m.ADD, b"\x012", 0, b"")
     world.run(0.1)
     world.on_post = lambda source, target, message: True
     world.run(1.0)
-    assert (call.kind, add.kind) == (m.Committed, m.Item)
-    shown = [world.ask(1, m.Get, name_of(key, "counter"), 1, 1, 1000, 0) for key in (decider, follower)]
+    assert (call.kind, add.kind) == (m.Committed, m.ItemReply)
+    shown = [world.request(1, m.Get, name_of(key, "counter"), 1, 1, 1000, 0) for key in (decider, follower)]
     world.run()
-    assert [item_of_body("k", each.answer.body).value for each in shown] == [5, 7]  # type: ignore[union-attr]
+    assert [item_from_body("k", each.reply.body).value for each in shown] == [5, 7]  # type: ignore[union-attr]
 
 
 @pytest.mark.parametrize("attempt", [1, 2])
@@ -282,9 +282,9 @@ def test_two_nodes_that_work_on_one_transaction_do_not_chase_each_other(world: W
     runs = set()
 
     def post(source: int, target: int, message: m.Message) -> bool:
-        if isinstance(message, m.Intend) and message.sequence == 77:
+        if isinstance(message, m.Prewrite) and message.sequence == 77:
             runs.add((source, message.run))
-        return not (isinstance(message, m.Forwarded) and target == 0)
+        return not (isinstance(message, m.ForwardReply) and target == 0)
 
     world.on_post = post
     world.transact({key_at(world, 0, 1): b"0", follower: b"0"}, at=0, since_ms=1)
@@ -302,9 +302,9 @@ def test_full_disks_keep_no_key_held(world: World) -> None:
     for key in (follower, other):
         world.put(key, b"old")
     world.run(0.2)
-    world.on_post = lambda source, target, message: not isinstance(message, m.Finish)
+    world.on_post = lambda source, target, message: not isinstance(message, m.ResolveIntent)
     assert finished(world, world.transact({decider: b"1", follower: b"1"})).kind is m.Committed
-    world.on_post = lambda source, target, message: not isinstance(message, m.Forwarded)
+    world.on_post = lambda source, target, message: not isinstance(message, m.ForwardReply)
     world.transact({decider: b"2", other: b"2"})
     world.run()
     for host in world.hosts:
@@ -314,7 +314,7 @@ def test_full_disks_keep_no_key_held(world: World) -> None:
     world.run(5.0)
     assert [read.value for read in reads] == [b"1", b"old"]
     assert not [
-        key for index, key in tails(world) if intent_on(world.hosts[index].node.registers.get(key.encode()).latest)
+        key for index, key in tails(world) if latest_intent(world.hosts[index].node.registers.get(key.encode()).latest)
     ]
 
 
@@ -329,11 +329,11 @@ def test_a_removal_after_the_answer_removes_what_the_transaction_had_put() -> No
         )
         for at in (0, 1)
     )
-    world.on_post = lambda source, target, message: not isinstance(message, m.Finish)
+    world.on_post = lambda source, target, message: not isinstance(message, m.ResolveIntent)
     both = [[m.PUT, m.CHECK_NONE, "", b'\x01["a","b"]', 0]]
     assert finished(world, world.transact({decider: both, follower: both}, at=0, store="set")).kind is m.Committed
-    removal = world.ask(1, m.Merge, name_of(follower, "set"), 1, 1000, m.REMOVE, b'\x01["b"]', 0, b"")
-    assert item_of_body("k", finished(world, removal, 0.5).answer.body).value == ["a"]  # type: ignore[union-attr]
+    removal = world.request(1, m.Merge, name_of(follower, "set"), 1, 1000, m.REMOVE, b'\x01["b"]', 0, b"")
+    assert item_from_body("k", finished(world, removal, 0.5).reply.body).value == ["a"]  # type: ignore[union-attr]
 
 
 @pytest.mark.parametrize("attempt", [1 << 31, 1 << 32, (1 << 64) - 1])
@@ -361,7 +361,7 @@ def test_an_eventual_read_shows_what_was_changed_also_while_that_is_being_finish
     finishing: list[m.Message] = []
 
     def pass_on(source: int, target: int, message: Any) -> bool:
-        if isinstance(message, m.Finish):
+        if isinstance(message, m.ResolveIntent):
             finishing.append(message)
         return not (finishing and isinstance(message, m.Accepted))
 

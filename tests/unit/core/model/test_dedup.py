@@ -19,7 +19,7 @@ from kvnode.core.model.dedup import (
     REFUSED,
     UNCHANGED,
     Completed,
-    Window,
+    DedupTable,
     completed,
 )
 
@@ -30,8 +30,8 @@ def done(deadline_ms: int = 1000, result: int = APPLIED, number: int = 1, issued
     return completed(result, issued_ms, deadline_ms, version(number))
 
 
-def window(*entries: tuple[bytes, int, int, Completed]) -> Window:
-    made = Window()
+def window(*entries: tuple[bytes, int, int, Completed]) -> DedupTable:
+    made = DedupTable()
     for series, mark, sequence, outcome in entries:
         made.record(series, mark, sequence, outcome)
     made.invariants()
@@ -57,9 +57,9 @@ def test_an_outcome_has_its_version_and_its_time_of_issue() -> None:
 def test_an_operation_below_its_series_mark_was_answered_and_one_at_it_was_not() -> None:
     """R23."""
     made = window((A, 3, 5, done()))
-    assert made.is_answered(A, 2)
-    assert not made.is_answered(A, 3)
-    assert not made.is_answered(B, 2)
+    assert made.is_acknowledged(A, 2)
+    assert not made.is_acknowledged(A, 3)
+    assert not made.is_acknowledged(B, 2)
 
 
 def test_recording_forgets_the_operations_below_the_mark_and_no_others() -> None:
@@ -73,7 +73,7 @@ def test_recording_forgets_the_operations_below_the_mark_and_no_others() -> None
 def test_a_mark_never_falls() -> None:
     """R23: an attempt delayed from before the mark advanced carries an old one."""
     made = window((A, 4, 6, done()), (A, 1, 5, done()))
-    assert made.is_answered(A, 3)
+    assert made.is_acknowledged(A, 3)
     assert made.find(A, 5) is not None
 
 
@@ -82,7 +82,7 @@ def test_an_entry_inherits_the_latest_deadline_of_those_it_replaces() -> None:
     made = window((A, 1, 1, done(9000)), (A, 1, 2, done(500)), (A, 3, 3, done(700)))
     assert made.find(A, 3) == done(9000)
     made.expire(700 + KEEP_AFTER_DEADLINE_MS)
-    assert made.is_answered(A, 1)
+    assert made.is_acknowledged(A, 1)
 
 
 def test_an_earlier_deadline_is_not_inherited() -> None:
@@ -109,13 +109,13 @@ def test_a_mark_goes_with_the_last_entry_that_carries_it_and_not_before() -> Non
     made = window((A, 5, 5, done(1000)), (A, 5, 6, done(2000)))
     made.expire(1000 + KEEP_AFTER_DEADLINE_MS)
     assert made.find(A, 5) is None
-    assert made.is_answered(A, 4)
+    assert made.is_acknowledged(A, 4)
     made.expire(2000 + KEEP_AFTER_DEADLINE_MS)
-    assert not made.is_answered(A, 4)
+    assert not made.is_acknowledged(A, 4)
     assert made.encode() == b""
 
 
-def full() -> Window:
+def full() -> DedupTable:
     return window(*((A, 1, sequence, done(issued_ms=sequence)) for sequence in range(1, ENTRIES_MAX + 1)))
 
 
@@ -142,7 +142,7 @@ def test_nobody_is_crowded_out_within_half_a_second() -> None:
 
 def test_operations_of_the_future_fill_half_of_a_window() -> None:
     """R24: they cannot be crowded out before their time has come, and would lock the key until then."""
-    made, ahead_ms = Window(), AHEAD_MS + 2
+    made, ahead_ms = DedupTable(), AHEAD_MS + 2
     for number in range(ENTRIES_MAX):
         series = b"%08d" % number
         if made.make_room(series, 1, ahead_ms, 1):
@@ -180,7 +180,7 @@ def test_what_was_forgotten_is_noted_for_as_long_as_somebody_may_ask() -> None:
     made.expire(1001)
     assert made.size == 0
     assert made.ends_ms == 1000 + KEEP_AFTER_DEADLINE_MS
-    again = Window.decode(made.encode())
+    again = DedupTable.decode(made.encode())
     assert again.may_have_forgotten(1, 1000, 1001)
     again.expire(made.ends_ms)
     assert again.encode() == b""
@@ -189,7 +189,7 @@ def test_what_was_forgotten_is_noted_for_as_long_as_somebody_may_ask() -> None:
 def test_a_window_of_before_times_of_issue_were_noted_is_read_as_it_was_meant() -> None:
     """Its eight bytes are zeros: nothing of it makes room before its deadline."""
     old = struct.pack(">8sQQBQ44s", A, 2, 3, APPLIED, 1000, version(9))
-    made = Window.decode(old)
+    made = DedupTable.decode(old)
     assert made.encode() == old
     found = made.find(A, 3)
     assert found

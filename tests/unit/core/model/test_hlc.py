@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from kvnode.core.model.hlc import HybridClock, stamp_ms, stamp_of, writer_id
+from kvnode.core.model.hlc import HybridClock, timestamp_from_ms, timestamp_to_ms, writer_id
 
 NOW_MS = 1_700_000_000_000
 FAR_MS = NOW_MS + 7_200_000
@@ -22,27 +22,30 @@ def test_stamps_rise_while_time_stands_or_falls_a_little() -> None:
 @pytest.mark.parametrize("above_ms", [NOW_MS - 9000, NOW_MS + 20, NOW_MS + 500, NOW_MS + 501, FAR_MS])
 def test_a_stamp_is_greater_than_what_it_must_be_above(above_ms: int) -> None:
     """R29: whatever clock that was of."""
-    above = stamp_of(above_ms) + 5
-    assert HybridClock(500).issue(NOW_MS, above) == max(above + 1, stamp_of(NOW_MS))
+    above = timestamp_from_ms(above_ms) + 5
+    assert HybridClock(500).issue(NOW_MS, above) == max(above + 1, timestamp_from_ms(NOW_MS))
 
 
 @pytest.mark.parametrize("ahead_ms", [501, 5_000, 10**9])
 def test_a_stamp_far_ahead_moves_no_clock(ahead_ms: int) -> None:
     """R2: neither when it is received, nor when a key needs one above it."""
     made = HybridClock(500)
-    far = stamp_of(NOW_MS + ahead_ms)
+    far = timestamp_from_ms(NOW_MS + ahead_ms)
     made.observe(far, NOW_MS)
     assert made.issue(NOW_MS, above=far) == far + 1
-    assert made.issue(NOW_MS) == stamp_of(NOW_MS)
+    assert made.issue(NOW_MS) == timestamp_from_ms(NOW_MS)
 
 
 @pytest.mark.parametrize(
     ("received", "following"),
     [
-        (stamp_of(NOW_MS) + 9, stamp_of(NOW_MS) + 10),
-        (stamp_of(NOW_MS) + 0xFFFF, stamp_of(NOW_MS + 1)),  # a full counter carries into the milliseconds
-        (stamp_of(NOW_MS + 500), stamp_of(NOW_MS + 500) + 1),  # exactly max_offset ahead
-        (stamp_of(NOW_MS - 400), stamp_of(NOW_MS) + 1),
+        (timestamp_from_ms(NOW_MS) + 9, timestamp_from_ms(NOW_MS) + 10),
+        (
+            timestamp_from_ms(NOW_MS) + 0xFFFF,
+            timestamp_from_ms(NOW_MS + 1),
+        ),  # a full counter carries into the milliseconds
+        (timestamp_from_ms(NOW_MS + 500), timestamp_from_ms(NOW_MS + 500) + 1),  # exactly max_offset ahead
+        (timestamp_from_ms(NOW_MS - 400), timestamp_from_ms(NOW_MS) + 1),
     ],
 )
 def test_the_next_stamp_is_greater_than_the_last_and_than_what_was_received(received: int, following: int) -> None:
@@ -56,8 +59,8 @@ def test_the_next_stamp_is_greater_than_the_last_and_than_what_was_received(rece
 def test_a_clock_that_was_ahead_alone_is_back_at_once() -> None:
     """R4."""
     made = HybridClock(500)
-    assert stamp_ms(made.issue(FAR_MS)) == FAR_MS
-    assert stamp_ms(made.issue(NOW_MS)) == NOW_MS
+    assert timestamp_to_ms(made.issue(FAR_MS)) == FAR_MS
+    assert timestamp_to_ms(made.issue(NOW_MS)) == NOW_MS
 
 
 @pytest.mark.parametrize("seed", range(20))
@@ -89,5 +92,5 @@ def test_no_life_of_a_node_stamps_as_another_did() -> None:
 def test_a_token_does_not_come_to_a_stamp_that_was_issued_far_ahead() -> None:
     """Simulator seed 22725."""
     made = HybridClock(100, writer_id(1 << 40, 1))
-    issued = [(made.issue(ms, stamp_of(168)), made.writer) for ms in (0, 0, 68, 68)]
+    issued = [(made.issue(ms, timestamp_from_ms(168)), made.writer) for ms in (0, 0, 68, 68)]
     assert len(set(issued)) == len(issued)

@@ -11,8 +11,8 @@ from kvnode.core.model.version import (
     BallotIssuer,
     ballot_greatest_at,
     ballot_make,
-    ballot_stamp,
     ballot_text,
+    ballot_timestamp,
     entry_counts,
     entry_is_above,
     entry_visible,
@@ -46,7 +46,7 @@ def test_an_issued_ballot_lies_above_the_one_seen_and_does_not_wait_for_time(tim
     seen = ballot_make(1000, 2**64 - 1, 2**32 - 1, 2**64 - 1)
     made = BallotIssuer(1, 1).issue(time, seen)
     assert made > seen
-    assert ballot_stamp(made) == issued
+    assert ballot_timestamp(made) == issued
 
 
 def test_the_following_ballot_has_the_same_time_and_lies_above() -> None:
@@ -55,7 +55,7 @@ def test_the_following_ballot_has_the_same_time_and_lies_above() -> None:
     made = issuer.issue(7, NO_BALLOT)
     next_ballot = issuer.follow(made)
     assert next_ballot > made
-    assert ballot_stamp(next_ballot) == 7
+    assert ballot_timestamp(next_ballot) == 7
     assert next_ballot < BallotIssuer(2, 1).issue(7, NO_BALLOT), "no other node's ballot of the same time lies between"
 
 

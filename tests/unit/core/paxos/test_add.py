@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 from unit.core.builders import MS, add, ballot, create, delete, operation, put, version
 
-from kvclient.wire.integers import INTEGER_MAX, INTEGER_MIN, sum_taken, with_sum
+from kvclient.wire.integers import INTEGER_MAX, INTEGER_MIN, split_sum, with_sum
 from kvclient.wire.values import TOMBSTONE, body_pack, body_times
 from kvnode.core.model import dedup as windows
-from kvnode.core.model.dedup import Window
+from kvnode.core.model.dedup import DedupTable
 from kvnode.core.model.operation import APPLIED, CONFLICT, Edit, Operation, Result
 from kvnode.core.model.record import NO_ENTRY, NO_RECORD, Record
 from kvnode.core.paxos.change import Change, apply
@@ -40,7 +40,7 @@ def test_an_add_makes_the_sum_with_what_stands_and_tells_it(base: Record, amount
     """R72: what is absent, deleted or expired counts as 0."""
     change = run(base, operation(add(amount)))
     assert change.record.content == content
-    assert sum_taken(change.results[0].version) == (change.record.version, int(content[1:]))
+    assert split_sum(change.results[0].version) == (change.record.version, int(content[1:]))
 
 
 @pytest.mark.parametrize("attempt", [1, 2])
@@ -78,7 +78,7 @@ def test_a_repeated_add_is_told_its_own_sum_and_version_whatever_was_added_since
     """R23, R72: people make ids of it."""
     adds = [operation(add(4**number), sequence=number + 1) for number in range(3)]
     first = run(holding(FIVE), *adds)
-    assert [sum_taken(result.version)[1] for result in first.results] == [6, 10, 26]
+    assert [split_sum(result.version)[1] for result in first.results] == [6, 10, 26]
     later = run(first.record, operation(add(100), series=b"another-"), at=10)
     again = run(later.record, *(operation(add(1), sequence=number, attempt=2) for number in (3, 1, 2)), at=11)
     assert [again.results[place].version for place in (1, 2, 0)] == [result.version for result in first.results]
@@ -88,7 +88,7 @@ def test_a_repeated_add_is_told_its_own_sum_and_version_whatever_was_added_since
 def test_steps_of_a_transaction_add_to_what_the_one_before_has_left() -> None:
     """R57, R72: the answer has a sum only if an add was the last."""
     change = run(holding(b"\x00text"), operation(delete(), create(b""), delete(), add(3), add(4)))
-    assert sum_taken(change.results[0].version) == (version(9), 7)
+    assert split_sum(change.results[0].version) == (version(9), 7)
     assert run(holding(FIVE), operation(add(3), put(b"x"))).results == [Result(APPLIED, version(9))]
     refused = run(holding(FIVE), operation(put(b"x"), add(3)))
     assert (refused.results[0].kind, refused.record) == (CONFLICT, holding(FIVE))
@@ -97,6 +97,6 @@ def test_steps_of_a_transaction_add_to_what_the_one_before_has_left() -> None:
 def test_a_sum_is_remembered_for_as_long_as_any_outcome() -> None:
     """R24, R72: its time of issue stands where that of the others does."""
     change = run(holding(FIVE), operation(add(-6)))
-    found = Window.decode(change.record.window).find(b"s" * 8, 1)
+    found = DedupTable.decode(change.record.window).find(b"s" * 8, 1)
     assert found is not None
     assert (found.result, found.issued_ms, found.version) == (windows.ADDED, MS, with_sum(version(9), -1))

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 from unit.core.builders import MS, ballot, cas, create, delete, entry, eventual, operation, put, record, version
 
-from kvclient.wire.values import NO_SBALLOT, NO_VERSION, Version, body_content, body_times, body_version
+from kvclient.wire.values import NO_BASE_BALLOT, NO_VERSION, Version, body_content, body_times, body_version
 from kvnode.core.model import dedup as windows
-from kvnode.core.model.dedup import KEEP_AFTER_DEADLINE_MS, KEPT_LATE_MAX, Completed, Window, completed
+from kvnode.core.model.dedup import KEEP_AFTER_DEADLINE_MS, KEPT_LATE_MAX, Completed, DedupTable, completed
 from kvnode.core.model.operation import APPLIED, CONFLICT, NOT_APPLIED, UNKNOWN, VALUE, Operation, Result
 from kvnode.core.model.record import NO_ENTRY, NO_RECORD, Entry, Record
 from kvnode.core.paxos.change import Change, apply
@@ -22,14 +22,14 @@ def run(
     return apply(BALLOT if at_ms is None else ballot(9, ms=at_ms), base, entry, list(operations), now_ms)
 
 
-def window_of(change: Change) -> Window:
-    made = Window.decode(change.record.window)
+def window_of(change: Change) -> DedupTable:
+    made = DedupTable.decode(change.record.window)
     made.invariants()
     return made
 
 
 def remembered(*entries: tuple[int, int, Completed]) -> Record:
-    made = Window()
+    made = DedupTable()
     for mark, sequence, outcome in entries:
         made.record(b"s" * 8, mark, sequence, outcome)
     return BASE._replace(window=made.encode())
@@ -71,7 +71,7 @@ def test_a_fold_over_nothing_has_no_sballot_and_keeps_the_entrys_version() -> No
     """R7."""
     change = run(operation(), base=NO_RECORD, entry=entry(0, 5))
     assert change.record.version == eventual(0, 5)
-    assert change.record.version[:28] == NO_SBALLOT
+    assert change.record.version[:28] == NO_BASE_BALLOT
 
 
 def test_a_fold_keeps_the_registers_request_window() -> None:
@@ -241,7 +241,7 @@ def test_a_later_attempts_delete_of_nothing_is_recorded_in_a_tombstone() -> None
 
 def test_recording_advances_the_series_mark() -> None:
     base = remembered((1, 1, completed(windows.APPLIED, MS, MS + 5000, version(3))))
-    assert window_of(run(operation(put(), sequence=2, mark=2), base=base)).is_answered(b"s" * 8, 1)
+    assert window_of(run(operation(put(), sequence=2, mark=2), base=base)).is_acknowledged(b"s" * 8, 1)
 
 
 # -- retries
@@ -364,7 +364,7 @@ CLIENT = b"a" * 8
 
 def crowded(count: int, *, issued_ms: int = MS - 2000, deadline_ms: int = MS + 10**6, are_many: bool = True) -> Record:
     """A base that remembers so many operations, each issued a moment after the one before."""
-    made = Window()
+    made = DedupTable()
     for number in range(1, count + 1):
         series = number.to_bytes(8, "big") if are_many else CLIENT
         outcome = completed(windows.APPLIED, issued_ms + number // 100, deadline_ms, version(3))

@@ -259,7 +259,7 @@ def test_an_acknowledgement_after_a_refusal_by_the_same_replica_does_not_count()
 def test_more_acknowledgements_are_waited_for_when_asked_for_and_never_fewer() -> None:
     """R27."""
     more, fewer = operation(put()), operation(put())
-    more.wanted, fewer.wanted = 3, 1
+    more.min_replies, fewer.min_replies = 3, 1
     made = proposing(more)
     assert [made.on_accepted(replica, NO_ENTRY) for replica in range(3)] == [WAIT, WAIT, CHOSEN]
     made = proposing(fewer)

@@ -8,9 +8,9 @@ import pytest
 from unit.core.builders import ballot, entry, image
 
 from kvclient.wire.values import NO_BALLOT
-from kvnode.core.model.record import EMPTY_IMAGE, Image
+from kvnode.core.model.record import EMPTY_KEY_STATE, KeyState
 from kvnode.core.paxos.quorum_read import Evidence, FastRead
-from kvnode.core.paxos.register import digest_of
+from kvnode.core.paxos.register import make_digest
 from kvnode.core.quorum import Quorums
 
 N3, N4, N4_READ_LIGHT, N5, N5_READ_LIGHT = (
@@ -23,13 +23,13 @@ N3, N4, N4_READ_LIGHT, N5, N5_READ_LIGHT = (
 SIZES = [N3, N4, N4_READ_LIGHT, N5, N5_READ_LIGHT, Quorums(1, 1, 1)]
 PENDING, SETTLED, UNPROVED, ROUND = Evidence.PENDING, Evidence.PROVED, Evidence.UNPROVED, Evidence.ROUND
 
-C3, A3, A5, NOTHING = image(committed=3), image(accepted=3), image(accepted=5), EMPTY_IMAGE
+C3, A3, A5, NOTHING = image(committed=3), image(accepted=3), image(accepted=5), EMPTY_KEY_STATE
 
 
-def gather(quorums: Quorums, *states: Image, floor: int = 0, is_second: bool = False) -> tuple[FastRead, Evidence]:
+def gather(quorums: Quorums, *states: KeyState, floor: int = 0, is_second: bool = False) -> tuple[FastRead, Evidence]:
     read, reading = FastRead(quorums, is_second=is_second), PENDING
     for replica, state in enumerate(states):
-        reading = read.on_digest(replica, digest_of(state, ballot(floor) if floor else NO_BALLOT))
+        reading = read.on_digest(replica, make_digest(state, ballot(floor) if floor else NO_BALLOT))
     return read, reading
 
 
@@ -72,7 +72,7 @@ def test_a_mark_below_the_greatest_ballot_proves_nothing() -> None:
     read, reading = gather(N3, C3, A5)
     assert reading is PENDING
     assert read.is_inconclusive
-    assert read.on_digest(2, digest_of(C3, NO_BALLOT)) is UNPROVED
+    assert read.on_digest(2, make_digest(C3, NO_BALLOT)) is UNPROVED
 
 
 def test_a_further_reply_may_settle_what_was_inconclusive() -> None:
@@ -98,7 +98,7 @@ def test_a_second_digest_of_one_replica_does_not_count() -> None:
     """R28."""
     read = FastRead(N3)
     for _ in range(3):
-        assert read.on_digest(1, digest_of(C3, NO_BALLOT)) is PENDING
+        assert read.on_digest(1, make_digest(C3, NO_BALLOT)) is PENDING
     assert read.replies == 1
     assert not read.is_inconclusive
 
@@ -106,24 +106,24 @@ def test_a_second_digest_of_one_replica_does_not_count() -> None:
 def test_more_replies_than_the_quorum_are_waited_for_when_asked_for() -> None:
     """R27."""
     read = FastRead(N3, needed=3)
-    assert read.on_digest(0, digest_of(C3, NO_BALLOT)) is PENDING
-    assert read.on_digest(1, digest_of(C3, NO_BALLOT)) is PENDING
+    assert read.on_digest(0, make_digest(C3, NO_BALLOT)) is PENDING
+    assert read.on_digest(1, make_digest(C3, NO_BALLOT)) is PENDING
     assert not read.is_inconclusive
-    assert read.on_digest(2, digest_of(C3, NO_BALLOT)) is SETTLED
-    assert read.answered == [0, 1, 2]
+    assert read.on_digest(2, make_digest(C3, NO_BALLOT)) is SETTLED
+    assert read.responders == [0, 1, 2]
 
 
 def test_fewer_replies_than_the_quorum_are_never_enough() -> None:
     """R27: never lower."""
     read = FastRead(N3, needed=1)
-    assert read.on_digest(0, digest_of(C3, NO_BALLOT)) is PENDING
+    assert read.on_digest(0, make_digest(C3, NO_BALLOT)) is PENDING
 
 
 def test_a_malformed_digest_is_a_value_error_and_no_reply() -> None:
     read = FastRead(N3)
     with pytest.raises(ValueError, match="digest"):
         read.on_digest(0, b"")
-    assert read.on_digest(1, digest_of(C3, NO_BALLOT)) is PENDING
+    assert read.on_digest(1, make_digest(C3, NO_BALLOT)) is PENDING
 
 
 # -- the overlay
@@ -140,7 +140,9 @@ def test_a_malformed_digest_is_a_value_error_and_no_reply() -> None:
         (image(committed=3, value=b"", settled=True), image(overlay=entry(0, 1))),
     ],
 )
-def test_an_entry_that_counts_or_proves_the_replies_stale_sends_the_read_to_a_round(states: tuple[Image, ...]) -> None:
+def test_an_entry_that_counts_or_proves_the_replies_stale_sends_the_read_to_a_round(
+    states: tuple[KeyState, ...],
+) -> None:
     """R20, M8d: an overlay value is absorbed by an accept before a strong read returns it."""
     for order in permutations(states):
         assert gather(N3, *order)[1] is ROUND

@@ -6,15 +6,15 @@ import pytest
 from unit.core.builders import MS, ballot, entry, eventual, image, record, register, version
 
 from kvclient.wire.values import NO_BALLOT, NO_VERSION
-from kvnode.core.model.record import EMPTY_IMAGE, NO_ENTRY, NO_RECORD, Entry, Image, Record
+from kvnode.core.model.record import EMPTY_KEY_STATE, NO_ENTRY, NO_RECORD, Entry, KeyState, Record
 from kvnode.core.model.version import ballot_make
 from kvnode.core.paxos.register import (
     InvariantViolation,
     Register,
     Verdict,
-    digest_of,
     digest_parse,
     digests_agree,
+    make_digest,
     visible_body,
 )
 
@@ -39,7 +39,7 @@ def commit(made: Register, number: int, *, with_record: bool = False) -> Verdict
     return verdict
 
 
-def put(made: Register) -> Image:
+def put(made: Register) -> KeyState:
     """What a replica does to write a row; call `made.on_durable` with it later."""
     made.pins += 1
     return made.latest
@@ -52,7 +52,7 @@ def test_a_prepare_above_the_promise_is_promised() -> None:
     made = register(promised=3)
     assert prepare(made, 4) is Verdict.DONE
     assert made.promise == ballot(4)
-    assert made.latest == EMPTY_IMAGE, "a promise below the ceiling needs no row (R11)"
+    assert made.latest == EMPTY_KEY_STATE, "a promise below the ceiling needs no row (R11)"
 
 
 @pytest.mark.parametrize("number", [3, 2])
@@ -66,7 +66,7 @@ def test_a_prepare_at_or_below_the_promise_is_refused(number: int) -> None:
 @pytest.mark.parametrize(
     "state", [image(accepted=5), image(committed=5), image(5, 4), image(accepted=0, committed=5, overlay=entry(5, 1))]
 )
-def test_a_prepare_at_or_below_what_is_accepted_or_committed_is_refused(state: Image) -> None:
+def test_a_prepare_at_or_below_what_is_accepted_or_committed_is_refused(state: KeyState) -> None:
     """R6: the effective promise."""
     made = register(state)
     assert made.promise == ballot(5)
@@ -93,7 +93,7 @@ def test_a_prepare_from_a_clock_too_far_ahead_is_refused_and_changes_nothing() -
 def test_a_prepare_one_counter_step_above_what_is_held_is_taken_from_any_clock() -> None:
     """R5: else a poisoned key could never be written again by a good clock."""
     far = (MS + 10**6) << 16
-    made = Register(EMPTY_IMAGE, ballot_make(far, 1, 1, 1))
+    made = Register(EMPTY_KEY_STATE, ballot_make(far, 1, 1, 1))
     assert made.prepare(ballot_make(far + 2, 1, 1, 2), MS, OFFSET_MS) is Verdict.SKEW
     assert made.prepare(ballot_make(far + 1, 1, 1, 2), MS, OFFSET_MS) is Verdict.DONE
     assert made.prepare(ballot_make(far + 1, 1, 1, 3), MS, OFFSET_MS) is Verdict.DONE
@@ -101,7 +101,7 @@ def test_a_prepare_one_counter_step_above_what_is_held_is_taken_from_any_clock()
 
 def test_a_stale_prepare_from_a_clock_ahead_is_a_nack_and_not_a_skew() -> None:
     far = (MS + 10**6) << 16
-    made = Register(EMPTY_IMAGE, ballot_make(far, 2, 1, 1))
+    made = Register(EMPTY_KEY_STATE, ballot_make(far, 2, 1, 1))
     assert made.prepare(ballot_make(far, 1, 1, 1), MS, OFFSET_MS) is Verdict.NACK
 
 
@@ -120,7 +120,7 @@ def test_an_accept_at_the_promise_is_accepted_and_promises_the_next_ballot() -> 
     """R10, R19."""
     made = register(promised=3)
     assert accept(made, 3, next_ballot=8) is Verdict.DONE
-    assert made.latest == Image(ballot(8), ballot(3), record(3), NO_BALLOT, NO_RECORD, NO_ENTRY, False)
+    assert made.latest == KeyState(ballot(8), ballot(3), record(3), NO_BALLOT, NO_RECORD, NO_ENTRY, False)
     assert made.promise == ballot(8)
     assert prepare(made, 8) is Verdict.NACK
     assert accept(made, 7) is Verdict.NACK
@@ -136,7 +136,7 @@ def test_an_accept_below_the_promise_is_refused(state: Register) -> None:
 
 @pytest.mark.parametrize("state", [image(accepted=4), image(committed=4)])
 @pytest.mark.parametrize("other", [record(4, b"other"), record(4, window=b"another window")])
-def test_another_record_at_the_same_ballot_is_a_broken_invariant(state: Image, other: Record) -> None:
+def test_another_record_at_the_same_ballot_is_a_broken_invariant(state: KeyState, other: Record) -> None:
     """R10, R18: stop the process."""
     with pytest.raises(InvariantViolation, match="two records"):
         register(state).accept(ballot(4), other, NO_VERSION, ballot(5))
@@ -144,7 +144,7 @@ def test_another_record_at_the_same_ballot_is_a_broken_invariant(state: Image, o
 
 
 @pytest.mark.parametrize("state", [image(accepted=4), image(committed=4), image(6, 4)])
-def test_a_repeated_accept_is_acknowledged_and_changes_nothing(state: Image) -> None:
+def test_a_repeated_accept_is_acknowledged_and_changes_nothing(state: KeyState) -> None:
     """R10: even below a greater promise, for it was done before."""
     made = register(state, promised=9)
     assert accept(made, 4) is Verdict.REPEAT
@@ -291,7 +291,7 @@ def test_the_same_entry_again_is_a_repeat() -> None:
     ],
 )
 def test_an_entry_that_is_older_or_had_not_seen_the_record_is_superseded_and_not_stored(
-    state: Image, late: object
+    state: KeyState, late: object
 ) -> None:
     """R29, C4: on any clock."""
     made = register(state)
@@ -337,7 +337,7 @@ def test_a_settled_tombstone_takes_an_entry_flagged_absent() -> None:
 
 def test_a_replica_shows_its_overlay_else_what_is_committed_and_never_a_proposal() -> None:
     """R8: no dirty reads."""
-    assert visible_body(EMPTY_IMAGE) == b""
+    assert visible_body(EMPTY_KEY_STATE) == b""
     assert visible_body(image(accepted=5)) == b""
     assert visible_body(image(accepted=5, committed=3)) == record(3).body
     assert visible_body(image(committed=3, overlay=entry(3, 1))) == entry(3, 1)[1:]
@@ -353,7 +353,7 @@ def test_nothing_is_shown_before_its_row_is_durable() -> None:
     accept(made, 3)
     row = put(made)
     made.store(entry(0, 1))
-    assert made.durable == EMPTY_IMAGE
+    assert made.durable == EMPTY_KEY_STATE
     made.on_durable(row)
     assert made.durable.accepted_ballot == ballot(3)
     made.invariants()
@@ -462,7 +462,7 @@ def test_a_loaded_row_is_shown_and_its_promise_stands() -> None:
         image(committed=3, overlay=entry(2, 1)),
     ],
 )
-def test_a_state_that_no_sequence_of_rules_allows_is_a_broken_invariant(broken: Image) -> None:
+def test_a_state_that_no_sequence_of_rules_allows_is_a_broken_invariant(broken: KeyState) -> None:
     with pytest.raises(InvariantViolation):
         Register(broken, NO_BALLOT).invariants()
 
@@ -481,7 +481,7 @@ def test_a_promise_below_its_row_and_a_commit_shown_but_not_held_are_broken_inva
 # -- digests (R20)
 
 STATES = [
-    EMPTY_IMAGE,
+    EMPTY_KEY_STATE,
     image(accepted=3),
     image(committed=3),
     image(5, 3),
@@ -500,9 +500,9 @@ def test_a_digest_of_an_intent_without_a_record_is_refused(flags: int) -> None:
 
 
 @pytest.mark.parametrize("other", STATES)
-def test_digests_agree_only_with_a_committed_home_and_the_same_greatest_ballot(other: Image) -> None:
+def test_digests_agree_only_with_a_committed_home_and_the_same_greatest_ballot(other: KeyState) -> None:
     """R20."""
-    home = digest_of(image(committed=3), NO_BALLOT)
+    home = make_digest(image(committed=3), NO_BALLOT)
     agrees = other in (image(accepted=3), image(committed=3))
-    assert digests_agree(home, digest_of(other, NO_BALLOT)) is agrees
-    assert not digests_agree(digest_of(other, NO_BALLOT), digest_of(image(committed=4), NO_BALLOT))
+    assert digests_agree(home, make_digest(other, NO_BALLOT)) is agrees
+    assert not digests_agree(make_digest(other, NO_BALLOT), make_digest(image(committed=4), NO_BALLOT))

@@ -6,9 +6,9 @@ import pytest
 from unit.core.builders import MS, ballot, entry, image, record, register
 
 from kvclient.wire.values import NO_BALLOT, NO_VERSION
-from kvnode.core.model.record import EMPTY_IMAGE, NO_ENTRY, Entry, Image
+from kvnode.core.model.record import EMPTY_KEY_STATE, NO_ENTRY, Entry, KeyState
 from kvnode.core.model.version import ballot_greatest_at
-from kvnode.core.paxos.register import Register, Verdict, digest_of
+from kvnode.core.paxos.register import Register, Verdict, make_digest
 
 GRACE_MS = 1000
 HORIZON = ballot_greatest_at((MS + 500) << 16)
@@ -25,7 +25,7 @@ def test_the_three_steps_leave_nothing_but_a_floor() -> None:
     made.on_durable(made.latest)
     assert made.remove(ballot(5), HORIZON) is Verdict.DONE
     made.invariants()
-    assert made.latest == EMPTY_IMAGE
+    assert made.latest == EMPTY_KEY_STATE
     assert made.floor == made.promise == ballot(9), "C11: the floor is not below the promise"
 
 
@@ -41,21 +41,21 @@ def test_repeated_steps_are_acknowledged_and_keep_their_time() -> None:
 @pytest.mark.parametrize("elapsed_ms", [-10_000, 0, GRACE_MS - 1])
 def test_nothing_is_settled_too_soon(elapsed_ms: int) -> None:
     made = register(ANCHORED)
-    assert made.settle(ballot(5), MS + elapsed_ms, GRACE_MS) is Verdict.SOON
+    assert made.settle(ballot(5), MS + elapsed_ms, GRACE_MS) is Verdict.TOO_EARLY
     assert made.latest == ANCHORED
 
 
 def test_nothing_is_settled_that_was_not_anchored_nor_removed_that_was_not_settled() -> None:
     made = register(TOMBSTONE)
-    assert made.settle(ballot(5), MS + 10 * GRACE_MS, GRACE_MS) is Verdict.SOON
+    assert made.settle(ballot(5), MS + 10 * GRACE_MS, GRACE_MS) is Verdict.TOO_EARLY
     for state in (TOMBSTONE, ANCHORED):
         made = register(state)
-        assert made.remove(ballot(5), HORIZON) is Verdict.OTHER
+        assert made.remove(ballot(5), HORIZON) is Verdict.MISMATCH
         assert made.latest == state
 
 
 OTHERS = [
-    EMPTY_IMAGE,
+    EMPTY_KEY_STATE,
     image(committed=4, value=b""),
     image(committed=6, value=b""),
     image(committed=5),
@@ -70,7 +70,7 @@ OTHERS = [
 
 @pytest.mark.parametrize("state", OTHERS)
 @pytest.mark.parametrize("settled", [False, True])
-def test_whatever_is_not_that_tombstone_alone_is_left_as_it_is(state: Image, settled: bool) -> None:
+def test_whatever_is_not_that_tombstone_alone_is_left_as_it_is(state: KeyState, settled: bool) -> None:
     state = state._replace(settled=settled and bool(state.committed_ballot) and not state.accepted_ballot)
     made = Register(state, NO_BALLOT)
     for verdict in (
@@ -78,20 +78,20 @@ def test_whatever_is_not_that_tombstone_alone_is_left_as_it_is(state: Image, set
         made.settle(ballot(5), MS + GRACE_MS, GRACE_MS),
         made.remove(ballot(5), HORIZON),
     ):
-        assert verdict is Verdict.OTHER
+        assert verdict is Verdict.MISMATCH
     assert made.latest == state
 
 
 def test_an_entry_that_was_based_on_no_such_key_counts_over_a_settled_tombstone() -> None:
     made = register(SETTLED)
     assert made.store(entry(0, 1)) is Verdict.DONE
-    assert made.remove(ballot(5), HORIZON) is Verdict.OTHER
+    assert made.remove(ballot(5), HORIZON) is Verdict.MISMATCH
     assert made.latest.overlay == entry(0, 1)
 
 
-@pytest.mark.parametrize(("floor", "verdict"), [(4, Verdict.OTHER), (5, Verdict.GONE), (6, Verdict.GONE)])
+@pytest.mark.parametrize(("floor", "verdict"), [(4, Verdict.MISMATCH), (5, Verdict.GONE), (6, Verdict.GONE)])
 def test_what_was_removed_before_is_gone(floor: int, verdict: Verdict) -> None:
-    made = register(EMPTY_IMAGE, floor=floor)
+    made = register(EMPTY_KEY_STATE, floor=floor)
     assert made.anchor(ballot(5), MS) is verdict
     assert made.settle(ballot(5), MS, 0) is verdict
     assert made.remove(ballot(5), HORIZON) is verdict
@@ -100,7 +100,7 @@ def test_what_was_removed_before_is_gone(floor: int, verdict: Verdict) -> None:
 def test_a_promise_from_a_clock_far_ahead_makes_no_floor() -> None:
     made = register(SETTLED)
     made.promised = ballot(9, ms=MS + 60_000)
-    assert made.remove(ballot(5), HORIZON) is Verdict.SOON
+    assert made.remove(ballot(5), HORIZON) is Verdict.TOO_EARLY
     assert (made.latest, made.floor) == (SETTLED, NO_BALLOT)
 
 
@@ -114,7 +114,7 @@ def test_a_floor_never_falls() -> None:
     ("change", "state"),
     [("accept", ANCHORED), ("accept", SETTLED), ("commit", ANCHORED), ("commit", SETTLED), ("store", ANCHORED)],
 )
-def test_any_change_ends_what_was_anchored_or_settled(change: str, state: Image) -> None:
+def test_any_change_ends_what_was_anchored_or_settled(change: str, state: KeyState) -> None:
     """A purge of the old ballot must not go on over what came since."""
     made = register(state)
     if change == "accept":
@@ -150,7 +150,7 @@ def test_until_the_removal_is_durable_the_settled_tombstone_is_shown() -> None:
     assert made.durable == SETTLED
     made.invariants()
     made.on_removed()
-    assert made.durable == EMPTY_IMAGE
+    assert made.durable == EMPTY_KEY_STATE
 
 
 def test_a_new_life_that_begins_before_the_removal_is_durable_shows_no_old_commit() -> None:
@@ -186,12 +186,12 @@ def test_a_commit_after_the_removal_is_shown_at_once() -> None:
 def test_the_digest_of_a_removed_key_carries_its_floor() -> None:
     """R37"""
     made = register(SETTLED)
-    made.digest = digest_of(made.durable, made.floor)
+    made.digest = make_digest(made.durable, made.floor)
     made.remove(ballot(5), HORIZON)
     made.pins += 1
     made.on_removed()
     assert made.digest == b""
-    assert ballot(5) in digest_of(made.durable, made.floor)
+    assert ballot(5) in make_digest(made.durable, made.floor)
 
 
 @pytest.mark.parametrize("number", [4, 5])
@@ -201,7 +201,7 @@ def test_a_purged_key_refuses_whatever_lies_at_or_below_its_floor(number: int) -
     assert made.prepare(ballot(number), MS, 500) is Verdict.NACK
     assert made.accept(ballot(number), record(number), NO_VERSION, ballot(number + 1)) is Verdict.NACK
     assert made.commit(ballot(number), record(number)) is Verdict.FLOOR
-    assert made.latest == EMPTY_IMAGE
+    assert made.latest == EMPTY_KEY_STATE
     assert made.prepare(ballot(6), MS, 500) is Verdict.DONE
     assert made.accept(ballot(6), record(6), NO_VERSION, ballot(7)) is Verdict.DONE
     assert register(floor=5).commit(ballot(6), record(6)) is Verdict.DONE
@@ -211,19 +211,19 @@ def test_a_purged_key_refuses_whatever_lies_at_or_below_its_floor(number: int) -
 
 
 def test_a_promise_alone_becomes_a_floor() -> None:
-    made = register(EMPTY_IMAGE._replace(promised=ballot(7)))
+    made = register(EMPTY_KEY_STATE._replace(promised=ballot(7)))
     assert made.forget_promise(HORIZON) is Verdict.DONE
-    assert (made.latest, made.floor, made.promise) == (EMPTY_IMAGE, ballot(7), ballot(7))
+    assert (made.latest, made.floor, made.promise) == (EMPTY_KEY_STATE, ballot(7), ballot(7))
 
 
-@pytest.mark.parametrize("state", [image(5), image(committed=5), EMPTY_IMAGE._replace(overlay=entry(0, 1))])
-def test_a_key_that_holds_more_keeps_its_row(state: Image) -> None:
+@pytest.mark.parametrize("state", [image(5), image(committed=5), EMPTY_KEY_STATE._replace(overlay=entry(0, 1))])
+def test_a_key_that_holds_more_keeps_its_row(state: KeyState) -> None:
     made = register(state)
-    assert made.forget_promise(HORIZON) is Verdict.OTHER
+    assert made.forget_promise(HORIZON) is Verdict.MISMATCH
     assert made.latest == state
 
 
 def test_a_row_on_its_way_is_waited_for() -> None:
-    made = register(EMPTY_IMAGE._replace(promised=ballot(7)))
+    made = register(EMPTY_KEY_STATE._replace(promised=ballot(7)))
     made.pins = 1
-    assert made.forget_promise(HORIZON) is Verdict.OTHER
+    assert made.forget_promise(HORIZON) is Verdict.MISMATCH

@@ -241,7 +241,7 @@ async def test_an_instance_without_an_init_is_not_configured(process: Process, c
                     grpc.StatusCode.FAILED_PRECONDITION,
                     "DAPR_STATE_NOT_CONFIGURED",
                 )
-                assert refused.facts["http_code"] == "500"
+                assert refused.stats["http_code"] == "500"
     assert not cluster.requests()
 
 
@@ -279,7 +279,7 @@ async def test_an_init_that_cannot_be_obeyed_is_refused_and_changes_nothing(
     refused = await refused_init(client, properties)
     assert (refused.code, refused.reason) == (grpc.StatusCode.INVALID_ARGUMENT, "ERR_MALFORMED_REQUEST")
     assert text in refused.message
-    assert refused.facts["kit_error"] == "true"
+    assert refused.stats["kit_error"] == "true"
     await client.call("Set", setting("k"))
     assert (process.settings.directory / "instances.json").read_bytes() == before
 
@@ -463,7 +463,7 @@ def assert_etag(refused: Refusal, code: grpc.StatusCode) -> None:
 
 def assert_kit(refused: Refusal, code: grpc.StatusCode, http_code: int, tag: str) -> None:
     assert refused.code is code
-    assert (refused.facts["kit_error"], refused.facts["http_code"], refused.facts["tag"]) == (
+    assert (refused.stats["kit_error"], refused.stats["http_code"], refused.stats["tag"]) == (
         "true", str(http_code), tag,
     )  # fmt: skip
     assert refused.info is not None
@@ -498,7 +498,7 @@ async def test_without_a_quorum_a_call_is_503_and_not_applied(client: Client, cl
     ):
         refused = await client.refused(call, request)
         assert_kit(refused, grpc.StatusCode.UNAVAILABLE, 503, tag)
-        assert refused.facts["outcome"] == "not-applied"
+        assert refused.stats["outcome"] == "not-applied"
 
 
 async def test_the_words_of_the_api_are_left_to_the_sidecar_which_puts_its_own(client: Client, cluster: Any) -> None:
@@ -520,7 +520,7 @@ async def test_a_write_whose_answer_is_lost_is_504_and_unknown(client: Client, c
     cluster.everywhere(lambda message: cluster.nodes[0].DROP if type(message) is m.Write else None)
     refused = await client.refused("Set", setting("k"))
     assert_kit(refused, grpc.StatusCode.DEADLINE_EXCEEDED, 504, "ERR_STATE_SAVE")
-    assert refused.facts["outcome"] == "unknown"
+    assert refused.stats["outcome"] == "unknown"
 
 
 async def test_other_failures_keep_their_status_for_the_caller(client: Client, cluster: Any) -> None:
@@ -574,8 +574,8 @@ async def test_before_the_cluster_is_reached_an_init_waits_and_other_calls_are_n
     async with process.connected() as client:
         await client.call("Ping")
         for call in ("Get", "Set", "Delete", "BulkGet", "BulkSet", "BulkDelete"):
-            assert (await client.refused(call)).facts["http_code"] == "503"
-        assert (await refused_init(client, {}, timeout=0.5)).facts["http_code"] == "503"
+            assert (await client.refused(call)).stats["http_code"] == "503"
+        assert (await refused_init(client, {}, timeout=0.5)).stats["http_code"] == "503"
         waiting = asyncio.ensure_future(init(client, store="users"))
         await cluster.start()
         await waiting

@@ -204,7 +204,7 @@ async def test_a_first_write_without_an_etag_creates(client: Client, empty: str 
     lost = await client.refused("SaveState", saving(item("k", etag=empty, first=True)))
     assert (lost.code, lost.reason) == (grpc.StatusCode.ABORTED, "ERR_STATE_SAVE")
     assert "possible etag mismatch" in lost.message
-    assert lost.facts["outcome"] == "not-applied"
+    assert lost.stats["outcome"] == "not-applied"
 
 
 async def test_an_etag_is_checked_whatever_the_concurrency_says(client: Client) -> None:
@@ -273,7 +273,7 @@ async def test_illegal_keys_are_refused_before_anything_is_asked(
 async def test_too_many_operations_say_how_many_may_be(client: Client) -> None:
     refused = await client.refused("ExecuteStateTransaction", transaction(*[("upsert", item("a"))] * 4097))
     assert (refused.code, refused.reason) == (grpc.StatusCode.INVALID_ARGUMENT, "DAPR_STATE_TOO_MANY_TRANSACTIONS")
-    assert (refused.facts["currentOpsTransaction"], refused.facts["maxOpsPerTransaction"]) == ("4097", "4096")
+    assert (refused.stats["currentOpsTransaction"], refused.stats["maxOpsPerTransaction"]) == ("4097", "4096")
 
 
 async def test_an_unknown_operation_is_unimplemented(client: Client) -> None:
@@ -318,7 +318,7 @@ async def test_without_a_quorum_a_call_is_unavailable_and_not_applied(
     cluster.everywhere(lambda message: cluster.nodes[0].failed(message, "quorum-unreachable"))
     refused = await client.refused(call, request_)
     assert (refused.code, refused.reason) == (grpc.StatusCode.UNAVAILABLE, reason)
-    assert refused.facts["outcome"] == "not-applied"
+    assert refused.stats["outcome"] == "not-applied"
 
 
 async def test_a_write_whose_answer_is_lost_is_unknown(client: Client, cluster: Any) -> None:
@@ -329,7 +329,7 @@ async def test_a_write_whose_answer_is_lost_is_unknown(client: Client, cluster: 
     ):
         refused = await client.refused(call, request)
         assert refused.code is grpc.StatusCode.DEADLINE_EXCEEDED
-        assert refused.facts["outcome"] == "unknown"
+        assert refused.stats["outcome"] == "unknown"
 
 
 async def test_an_overloaded_cluster_says_when_to_come_again(client: Client, cluster: Any) -> None:
@@ -344,7 +344,7 @@ async def test_the_callers_deadline_is_the_clusters(client: Client, cluster: Any
     refused = await client.refused("GetState", runtime_pb2.GetStateRequest(store_name="s", key="k"), timeout=1)
     assert cluster.requests(m.Get)[0].timeout_ms < 1000
     assert refused.code in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED)
-    assert refused.facts["outcome"] == "not-applied"  # the gateway's words, not the channel's: it was in time
+    assert refused.stats["outcome"] == "not-applied"  # the gateway's words, not the channel's: it was in time
     cluster.everywhere(None)
     await get(client, "k")
     assert cluster.requests(m.Get)[-1].timeout_ms > 10_000
@@ -362,9 +362,9 @@ async def test_a_bulk_save_that_partly_failed_names_what_failed(client: Client) 
     await client.call("SaveState", saving(item("there")))
     refused = await client.refused("SaveState", saving(item("a"), item("there", first=True), item("b")))
     assert (refused.code, refused.reason) == (grpc.StatusCode.ABORTED, "ERR_STATE_SAVE")
-    assert refused.facts["outcome"] == "partial"
-    assert json.loads(refused.facts["failed"]) == {"not-applied": [1]}
-    assert refused.facts["failures"] == "1"
+    assert refused.stats["outcome"] == "partial"
+    assert json.loads(refused.stats["failed"]) == {"not-applied": [1]}
+    assert refused.stats["failures"] == "1"
     assert "there" in refused.message
     bulk = await client.call("GetBulkState", runtime_pb2.GetBulkStateRequest(store_name="s", keys=["a", "b"]))
     assert [each.data for each in bulk.items] == [b"1", b"1"]
@@ -375,10 +375,10 @@ async def test_a_refusal_of_long_keys_fits_into_what_clients_accept(client: Clie
     await client.call("SaveState", saving(*(item(key) for key in keys)))
     refused = await client.refused("SaveState", saving(*(item(key, first=True) for key in keys)))
     assert refused.code is grpc.StatusCode.ABORTED
-    assert refused.facts["failures"] == "50"
-    assert json.loads(refused.facts["failed"]) == {"not-applied": list(range(50))}
+    assert refused.stats["failures"] == "50"
+    assert json.loads(refused.stats["failed"]) == {"not-applied": list(range(50))}
     lone = await client.refused("SaveState", saving(item(keys[0], first=True)))
-    assert lone.facts["outcome"] == "not-applied"
+    assert lone.stats["outcome"] == "not-applied"
     assert (await client.refused("GetState", runtime_pb2.GetStateRequest(store_name="€" * 30_000))).info is not None
 
 
@@ -439,7 +439,7 @@ async def test_beyond_its_bounds_the_gateway_refuses_at_once(gateway: Gateway, c
             await asyncio.sleep(0)
         refused = await (await gateway.connect()).refused("SaveState", saving(item("l", bytes(60))))
         assert (refused.code, refused.reason) == (grpc.StatusCode.UNAVAILABLE, "ERR_STATE_SAVE")
-        assert refused.facts["outcome"] == "not-applied"
+        assert refused.stats["outcome"] == "not-applied"
         cluster.everywhere(None)
         for node in cluster.nodes:
             node.release()
@@ -456,7 +456,7 @@ async def test_a_defect_is_logged_and_its_outcome_unknown(
 
     monkeypatch.setattr(runtime.messages, "save_of", broken)
     refused = await client.refused("SaveState", saving(item("k")))
-    assert (refused.code, refused.facts["outcome"]) == (grpc.StatusCode.INTERNAL, "unknown")
+    assert (refused.code, refused.stats["outcome"]) == (grpc.StatusCode.INTERNAL, "unknown")
     assert "a defect" in caplog.text
     assert "a defect" not in refused.message
 
@@ -468,7 +468,7 @@ async def test_before_the_cluster_is_reached_a_call_is_unavailable_and_not_appli
     client = await gateway.start(begun=False)
     for call in ("GetState", "SaveState", "DeleteState", "GetBulkState", "DeleteBulkState", "ExecuteStateTransaction"):
         refused = await client.refused(call)
-        assert (refused.code, refused.facts["outcome"]) == (grpc.StatusCode.UNAVAILABLE, "not-applied")
+        assert (refused.code, refused.stats["outcome"]) == (grpc.StatusCode.UNAVAILABLE, "not-applied")
     assert (await client.call("GetMetadata")).id == "app"
 
 
@@ -485,8 +485,8 @@ async def test_the_gateway_says_what_it_serves(client: Client) -> None:
 
 
 def test_every_refusal_fits_into_eight_kibibytes_of_trailers() -> None:
-    facts = {"failed": "x" * server.TEXT_BYTES_MAX, "outcome": "partial", "failures": "1000"}
-    fault = server.Fault(grpc.StatusCode.ABORTED, server.cut("€" * 5000), server.error_info("ERR_STATE_SAVE", facts))
+    stats = {"failed": "x" * server.TEXT_BYTES_MAX, "outcome": "partial", "failures": "1000"}
+    fault = server.Fault(grpc.StatusCode.ABORTED, server.cut("€" * 5000), server.error_info("ERR_STATE_SAVE", stats))
     percent_encoded = 3 * len(fault.message.encode())
     in_base64 = 4 * len(fault.trailers()[0][1]) // 3
     assert percent_encoded + in_base64 < 7 * 1024
@@ -495,12 +495,12 @@ def test_every_refusal_fits_into_eight_kibibytes_of_trailers() -> None:
 def test_failed_items_are_told_as_far_as_there_is_room() -> None:
     lost, refused = (errors.StateError(errors.Kind.UNKNOWN, "x", outcome=word) for word in ("unknown", "not applied"))
     items = [("k", lost if number % 2 else refused) for number in range(10_000)]
-    facts = server.facts_of(errors.StateError(errors.Kind.UNKNOWN, "x", outcome="unknown", items=items))
-    assert len(facts["failed"]) <= server.TEXT_BYTES_MAX
-    told = json.loads(facts["failed"])
+    stats = server.facts_of(errors.StateError(errors.Kind.UNKNOWN, "x", outcome="unknown", items=items))
+    assert len(stats["failed"]) <= server.TEXT_BYTES_MAX
+    told = json.loads(stats["failed"])
     assert told["not-applied"][:3] == [0, 2, 4]
     assert told["unknown"][:3] == [1, 3, 5]
-    assert facts["failures"] == "10000"
+    assert stats["failures"] == "10000"
 
 
 def test_a_text_is_cut_between_characters() -> None:

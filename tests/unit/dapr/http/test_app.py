@@ -125,7 +125,7 @@ async def test_a_word_one_letter_or_one_level_off_is_refused_and_nothing_is_aske
     response = await http.post(path, json=body, headers=headers)
     assert (response.status_code, response.json()["errorCode"]) == (400, "ERR_MALFORMED_REQUEST")
     assert response.headers["x-outcome"] == "not-applied"
-    assert not cluster.requests(m.Get, m.Stamp, m.Write, m.Mutate)
+    assert not cluster.requests(m.Get, m.GetTimestamp, m.Write, m.Mutate)
 
 
 PAGE = {"origin": "https://evil.example", "sec-fetch-site": "cross-site", "content-type": "text/plain"}
@@ -147,7 +147,7 @@ async def test_a_page_of_another_site_reaches_neither_the_cluster_nor_the_pages(
         assert (response.status_code, response.json()["errorCode"]) == (403, "ERR_PERMISSION_DENIED")
         assert response.headers["x-outcome"] == "not-applied"
         assert not [name for name in response.headers if name.startswith("access-control")]
-    assert not cluster.requests(m.Get, m.Stamp, m.Write, m.Mutate)
+    assert not cluster.requests(m.Get, m.GetTimestamp, m.Write, m.Mutate)
 
 
 async def test_the_gateways_own_page_writes_and_health_is_told_to_whoever_asks(http: httpx.AsyncClient) -> None:

@@ -11,11 +11,11 @@ from world import World
 
 from kvclient.wire import messages as m
 from kvclient.wire.values import NO_BALLOT, body_pack
-from kvnode.core.merkle import item_of, shorten
-from kvnode.core.model.record import EMPTY_IMAGE, Image, Record, entry_make
+from kvnode.core.merkle import item_hash, shorten
+from kvnode.core.model.record import EMPTY_KEY_STATE, KeyState, Record, entry_make
 from kvnode.core.model.version import ballot_make, version_eventual, version_strong
 from kvnode.repair.anti_entropy import codec, responder
-from kvnode.replica.acceptor import record_of
+from kvnode.replica.acceptor import make_repair_record
 
 _UINT64 = st.integers(0, (1 << 64) - 1)
 
@@ -34,8 +34,8 @@ def test_numbers_nodes_and_positions_come_back_as_they_were(
     assert codec.unpack_positions(codec.pack_positions(positions)) == positions
 
 
-def _image(committed_ms: int, overlay_ms: int, *, settled: bool = False) -> Image:
-    image = EMPTY_IMAGE
+def _image(committed_ms: int, overlay_ms: int, *, settled: bool = False) -> KeyState:
+    image = EMPTY_KEY_STATE
     ballot = ballot_make(committed_ms << 16, 1, 1, 1) if committed_ms else NO_BALLOT
     if committed_ms:
         record = Record(body_pack(version_strong(ballot, 0), 0, 0, b"\0s"), b"w")
@@ -49,7 +49,7 @@ def _image(committed_ms: int, overlay_ms: int, *, settled: bool = False) -> Imag
 # what is here, what is there -> sent from here, fetched from there
 _TABLE = [
     ("only here", _image(5, 0), None, (True, False)),
-    ("only there", EMPTY_IMAGE, _image(5, 0), (False, True)),
+    ("only there", EMPTY_KEY_STATE, _image(5, 0), (False, True)),
     ("the same", _image(5, 6), _image(5, 6), (False, False)),
     ("a later record here", _image(7, 0), _image(5, 0), (True, False)),
     ("a later record there", _image(5, 0), _image(7, 0), (False, True)),
@@ -63,20 +63,20 @@ _TABLE = [
 
 @pytest.mark.parametrize(("_", "here", "there", "expected"), _TABLE)
 def test_who_has_the_later_version_sends_it(
-    _: str, here: Image, there: Image | None, expected: tuple[bool, bool]
+    _: str, here: KeyState, there: KeyState | None, expected: tuple[bool, bool]
 ) -> None:
     key = b"\0\1store\0key"
     told = None
     if there is not None:
-        item = shorten(item_of(key, there), 3)
+        item = shorten(item_hash(key, there), 3)
         told = codec.unpack_keys(codec.pack_key(1, item, there))[1]
-    assert responder._judge(item_of(key, here), here, told, 3, 0) == expected
+    assert responder._sync_directions(item_hash(key, here), here, told, 3, 0) == expected
 
 
 def test_what_did_not_help_is_tried_both_ways() -> None:
     key, here, there = b"\0\1store\0key", _image(7, 0), _image(5, 0)
-    told = codec.Listed(shorten(item_of(key, there), 3), codec.times_of(there))
-    assert responder._judge(item_of(key, here), here, told, 3, 1) == (True, True)
+    told = codec.Listed(shorten(item_hash(key, there), 3), codec.times_of(there))
+    assert responder._sync_directions(item_hash(key, here), here, told, 3, 1) == (True, True)
 
 
 def test_a_record_holds_what_is_committed_and_the_overlay_only() -> None:
@@ -84,9 +84,9 @@ def test_a_record_holds_what_is_committed_and_the_overlay_only() -> None:
     key = b"\0\1store\0key"
     image = _image(5, 6)
     dirty = image._replace(accepted_ballot=ballot_make(9 << 16, 1, 1, 1), accepted=Record(b"x" * 61, b"y"))
-    assert record_of(key, dirty) == record_of(key, image)
-    assert record_of(key, image)[1:] == [image.committed_ballot, *image.committed, image.overlay]
-    assert record_of(key, _image(5, 0, settled=True))[1:] == [b"", b"", b"", b""]
+    assert make_repair_record(key, dirty) == make_repair_record(key, image)
+    assert make_repair_record(key, image)[1:] == [image.committed_ballot, *image.committed, image.overlay]
+    assert make_repair_record(key, _image(5, 0, settled=True))[1:] == [b"", b"", b"", b""]
 
 
 _KEY = b"\0\1default\0k"
@@ -96,10 +96,10 @@ _GARBAGE: list[tuple[Any, ...]] = [
     m.TreeNodes(1, 1, 3, 0, 0, 6, 3, b"\0\0", b"\0\0\0\0"),
     m.TreeNodes(1, 1, 3, 0, 0, 99, 3, b"\0\0", b"\0" * 256),
     m.TreeNodes(1, 1, 3, 0, 0, 6, 3, b"\0\7", b"\0" * 256),
-    m.TreeList(1, 1, 3, 99, 6, 3, 0, "", b"", b""),
-    m.TreeList(1, 1, 3, 0, -1, 3, 0, "", b"", b""),
-    m.TreeList(1, 1, 3, 0, 6, 3, 0, "", b"\0", b""),
-    m.TreeList(1, 1, 3, 0, 6, 3, 0, "", b"", b"123"),
+    m.TreeKeys(1, 1, 3, 99, 6, 3, 0, "", b"", b""),
+    m.TreeKeys(1, 1, 3, 0, -1, 3, 0, "", b"", b""),
+    m.TreeKeys(1, 1, 3, 0, 6, 3, 0, "", b"\0", b""),
+    m.TreeKeys(1, 1, 3, 0, 6, 3, 0, "", b"", b"123"),
     m.CheckCommits(1, 1, [_KEY]),
     m.CheckCommits(1, 1, [_KEY, b"short"]),
     m.Records(1, 1, [_KEY]),

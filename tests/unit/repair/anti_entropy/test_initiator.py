@@ -8,26 +8,26 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from reaping import compares, mourning_until, trees_are_right
-from schedule import apart, catch, propose_and_die, seen_by, watch
+from reaping import purge_world_at_step, start_anti_entropy, trees_are_right
+from schedule import catch, isolated, propose_and_die, read_local, watch
 from world import World, name_of
 
 from kvclient.wire import messages as m
 from kvclient.wire.values import Ballot
 from kvnode.config import Limits
-from kvnode.core.model.record import EMPTY_IMAGE, Record
+from kvnode.core.model.record import EMPTY_KEY_STATE, Record
 from kvnode.repair.anti_entropy import initiator, trees
 from kvnode.storage.errors import DamagedRow
 
 LIMITS = Limits(repair_interval_s=5.0, tree_rebuild_s=1e6, tree_leaves_max=1 << 12, hint_bytes_max=0)
-TREE_KINDS = {m.TreeRoots, m.TreeDiffer, m.TreeNodes, m.TreeList, m.TreeLacks, m.Records, m.Recorded}
+TREE_KINDS = {m.TreeRoots, m.TreeDiff, m.TreeNodes, m.TreeKeys, m.TreeKeysReply, m.Records, m.RecordsReply}
 
 
 def healing(limits: Limits = LIMITS, nodes: int = 3, seed: int = 0) -> World:
     """Return a world whose nodes compare their trees."""
     world = World(nodes, seed, limits=limits)
     for host in world.hosts:
-        host.node.repair.comparison.start()
+        host.node.repair.anti_entropy.start()
     world.run(0.2)
     return world
 
@@ -35,7 +35,7 @@ def healing(limits: Limits = LIMITS, nodes: int = 3, seed: int = 0) -> World:
 def behind(world: World, away: int, keys: int, *, strong: bool) -> None:
     """Write keys while a node is away; it comes back and hears nothing of them."""
     others = [index for index in range(len(world.hosts)) if index != away]
-    with apart(world, away):
+    with isolated(world, away):
         for number in range(keys):
             (world.put if strong else world.write)(f"k{number}", b"new", others[number % len(others)])
             world.run()
@@ -66,7 +66,7 @@ def test_a_node_that_was_away_gets_everything_without_a_read(away: int, strong: 
 
 def test_two_sides_exchange_what_each_has_alone() -> None:
     world = healing()
-    with apart(world, 2):
+    with isolated(world, 2):
         for number in range(20):
             world.write(f"k{number}", b"left", 0)
             world.write(f"k{number + 20}", b"right", 2)
@@ -96,15 +96,15 @@ def test_a_few_differences_among_many_keys_cost_a_few_messages() -> None:
     for number in range(600):
         world.put(f"k{number}", b"old", number % 3)
     world.run(10.0)
-    sent = [host.node.repair.records.sent_bytes for host in world.hosts]
-    with apart(world, 2):
+    sent = [host.node.repair.responder.sent_bytes for host in world.hosts]
+    with isolated(world, 2):
         world.put("k7", b"new", 0)
         world.run(0.5)
     world.run(5.5)
     assert differing(world, 600) == []
-    more = [host.node.repair.records.sent_bytes - before for host, before in zip(world.hosts, sent, strict=True)]
+    more = [host.node.repair.responder.sent_bytes - before for host, before in zip(world.hosts, sent, strict=True)]
     assert sum(more) < 5000, more
-    assert sum(host.node.repair.records.repaired for host in world.hosts) == 1
+    assert sum(host.node.repair.responder.repaired for host in world.hosts) == 1
 
 
 @pytest.mark.patches
@@ -115,7 +115,7 @@ def test_a_proposal_is_never_carried_to_another_replica() -> None:
     world.run(10.0)
     propose_and_die(world, 0, lambda: world.put("k0", b"dead", 0))
     world.hosts[0].node.budget.take = lambda cost: False  # it would decide the proposal
-    world.hosts[0].node.repair.comparison.start()
+    world.hosts[0].node.repair.anti_entropy.start()
     carried = catch(world, m.Records)
     world.run(30.0)
     assert world.register(0, "k0").latest.accepted_ballot
@@ -130,7 +130,7 @@ def test_messages_that_get_lost_delay_and_break_nothing() -> None:
     world.on_post = lambda source, target, message: type(message) not in TREE_KINDS or rng.random() < 0.8
     world.run(120.0)
     world.cut(0, 2)
-    world.mend(0, 2)
+    world.reconnect(0, 2)
     world.on_post = lambda source, target, message: True
     world.run(initiator._RETRY_S_MAX + 400.0)
     assert differing(world, 40) == []
@@ -184,7 +184,7 @@ def test_a_restarted_node_builds_its_trees_from_its_rows() -> None:
     world.run(1.0)
     world.restart(1)
     assert not world.hosts[1].node.repair.trees.is_ready
-    world.hosts[1].node.repair.comparison.start()
+    world.hosts[1].node.repair.anti_entropy.start()
     world.run(30.0)
     assert differing(world, 30) == []
     assert trees_are_right(world)
@@ -198,7 +198,7 @@ def test_a_tree_that_is_built_while_keys_change_is_right() -> None:
         world.write(f"k{number}", b"v", number % 3)
     world.run(1.0)
     for host in world.hosts:
-        host.node.repair.comparison.start()
+        host.node.repair.anti_entropy.start()
     for step in range(300):
         key = f"k{rng.randrange(500)}"
         if step % 40 == 0:
@@ -218,11 +218,11 @@ def test_a_slice_ends_after_so_many_bytes_wherever_in_a_row_they_are(monkeypatch
     world = healing()
     engine, prefix, ballot = world.hosts[0].engine, b"\0\1", Ballot(bytes(28))
     large = Record(b"v" * 200, b"w" * 200)
-    accepted = EMPTY_IMAGE._replace(accepted_ballot=ballot, accepted=large)
-    committed = EMPTY_IMAGE._replace(committed_ballot=ballot, committed=large)
+    accepted = EMPTY_KEY_STATE._replace(accepted_ballot=ballot, accepted=large)
+    committed = EMPTY_KEY_STATE._replace(committed_ballot=ballot, committed=large)
     for number in range(10):
         row = accepted if number < 5 else committed
-        engine.put(prefix + b"default\0%06d" % number, row, sync=True, then=None)
+        engine.put(prefix + b"default\0%06d" % number, row, sync=True, callback=None)
     world.run()
     own, after, slices, is_last = world.hosts[0].node.repair.trees, prefix, [], False
     while not is_last:
@@ -275,33 +275,33 @@ def test_a_settled_tombstone_is_not_sent_and_not_asked_for() -> None:
     register = world.register(2, "k0")
     before = register.latest
     register.latest = register.durable = before._replace(settled=True)
-    node.registers.tell(world.row_key("k0"), before, register.latest)
+    node.registers.notify(world.row_key("k0"), before, register.latest)
     world.run(30.0)
     assert register.latest.settled
-    assert sum(host.node.repair.records.repaired for host in world.hosts) == 0
-    assert node.repair.records.sent == 0
+    assert sum(host.node.repair.responder.repaired for host in world.hosts) == 0
+    assert node.repair.responder.sent == 0
 
 
 @pytest.mark.parametrize("is_strong", [True, False])
 def test_what_was_written_over_a_settled_tombstone_is_fetched(is_strong: bool) -> None:
     """R32, R38: the others have removed the tombstone, and the key is written again, while a node that still has it is
     away.  Nothing is owed to that node any more."""
-    world, a, b, c, removals = mourning_until(m.Remove)
+    world, a, b, c, removals = purge_world_at_step(m.Remove)
     assert b == 2, "of two nodes the first asks: this must be the one that is asked"
-    compares(world)
+    start_anti_entropy(world)
     for host in world.hosts:
         host.node.hints.is_on = False
-    removals.pour(target=c)
+    removals.release(target=c)
     world.run()
-    with apart(world, b):
+    with isolated(world, b):
         call = world.put("k", b"new", c) if is_strong else world.write("k", b"new", c)
         world.run(0.2)
         assert call.kind is m.Applied
     assert world.register(b, "k").latest.settled
     for index in (a, c):
-        world.hosts[index].node.repair.comparison.repair("")
+        world.hosts[index].node.repair.anti_entropy.repair("")
     world.run(20.0)
-    assert seen_by(world, b) == b"new"
+    assert read_local(world, b) == b"new"
     assert trees_are_right(world)
 
 
@@ -314,7 +314,7 @@ def test_a_node_that_another_repairs_is_not_taken_for_one_that_cannot_take_write
     refused = watch(world, m.Refused)
     for _ in range(200):
         world.run(0.05)
-        assert not any(host.node.peers.doubted for host in world.hosts)
+        assert not any(host.node.peers.degraded for host in world.hosts)
     assert refused
 
 
@@ -334,16 +334,16 @@ def test_records_for_a_key_of_others_change_nothing() -> None:
 def compare(world: World, store: str = "") -> None:
     """Ask every node to compare now, as `kvnode repair` does."""
     for index in range(len(world.hosts)):
-        call = world.ask(index, m.Compare, 1, store)
+        call = world.request(index, m.AntiEntropyRequest, 1, store)
         world.run()
         assert call.kind is m.Result
 
 
 def progress(world: World, index: int) -> dict[str, Any]:
-    call = world.ask(index, m.Compare, 0, "")
+    call = world.request(index, m.AntiEntropyRequest, 0, "")
     world.run()
-    facts: dict[str, Any] = call.answer.facts
-    return facts
+    stats: dict[str, Any] = call.reply.stats
+    return stats
 
 
 def test_a_comparison_on_demand_does_not_wait_for_the_schedule() -> None:
@@ -355,11 +355,11 @@ def test_a_comparison_on_demand_does_not_wait_for_the_schedule() -> None:
     compare(world)
     assert progress(world, 0)["running"]
     world.run(20.0)
-    facts = [progress(world, index) for index in range(3)]
-    assert not any(one["running"] for one in facts)
-    assert sum(one["repaired"] for one in facts) == 10
-    assert [one["ranges"] for one in facts] == [one["compared"] for one in facts] == [32, 16, 0]
-    assert not any(one["failed"] for one in facts)
+    stats = [progress(world, index) for index in range(3)]
+    assert not any(one["running"] for one in stats)
+    assert sum(one["repaired"] for one in stats) == 10
+    assert [one["ranges"] for one in stats] == [one["compared"] for one in stats] == [32, 16, 0]
+    assert not any(one["failed"] for one in stats)
     assert differing(world, 10) == []
 
 
@@ -375,10 +375,10 @@ def test_a_comparison_on_demand_names_who_could_not_be_compared() -> None:
 def test_a_comparison_of_one_store_repairs_that_store() -> None:
     world = healing(replace(LIMITS, repair_interval_s=100_000.0))
     world.run(10.0)
-    with apart(world, 2):
+    with isolated(world, 2):
         for store in ("one", "two"):
             for number in range(10):
-                world.ask(0, m.Write, f"{store}\0k{number}".encode(), 1, 5000, b"\0v", 0, b"", b"")
+                world.request(0, m.Write, f"{store}\0k{number}".encode(), 1, 5000, b"\0v", 0, b"", b"")
         world.run(1.0)
     compare(world, "one")
     world.run(30.0)
@@ -397,7 +397,7 @@ def test_a_node_to_which_hints_are_owed_is_compared_after_them() -> None:
     behind(world, 2, 10, strong=False)
     catch(world, m.Hints)
     for index in range(2):
-        world.hosts[index].node.repair.comparison.on_peer_up(2)
+        world.hosts[index].node.repair.anti_entropy.on_peer_up(2)
     world.run(30.0)
     assert len(differing(world, 10)) == 10
     world.run(initiator.HINTS_S)
@@ -413,9 +413,9 @@ def killed(world: World, keys: int, value_bytes: int) -> list[int]:
     assert differing(world, keys) == []
     world.crash(2)
     world.restart(2)
-    world.hosts[2].node.repair.comparison.start()
+    world.hosts[2].node.repair.anti_entropy.start()
     assert len(differing(world, keys)) == keys, "a commit was on disk"
-    return [host.node.repair.records.sent_bytes for host in world.hosts[:2]]
+    return [host.node.repair.responder.sent_bytes for host in world.hosts[:2]]
 
 
 def test_a_killed_node_gets_marks_for_what_it_had_accepted_and_no_records() -> None:
@@ -427,10 +427,10 @@ def test_a_killed_node_gets_marks_for_what_it_had_accepted_and_no_records() -> N
     assert not records.messages
     records.stop()
     assert differing(world, 200) == []
-    sent = [host.node.repair.records.sent_bytes for host in world.hosts[:2]]
+    sent = [host.node.repair.responder.sent_bytes for host in world.hosts[:2]]
     assert sum(sent) - sum(before) < 60_000, "records of 200,000 bytes"
-    marked = sum(host.node.repair.records.marked for host in world.hosts)
-    assert marked == world.hosts[2].node.repair.records.repaired
+    marked = sum(host.node.repair.responder.marked for host in world.hosts)
+    assert marked == world.hosts[2].node.repair.responder.repaired
     assert marked > 100, "the resolver of the killed node was not sooner"
     assert trees_are_right(world)
     world.invariants()
@@ -443,7 +443,7 @@ def test_records_follow_marks_where_a_node_does_not_hold_them_and_soon_go_alone(
     world.run(20.0)
     assert differing(world, 600) == []
     assert 0 < len(marks) <= 6, "most batches go without marks that are in vain"
-    assert sum(host.node.repair.records.marked for host in world.hosts) == 0
+    assert sum(host.node.repair.responder.marked for host in world.hosts) == 0
     assert trees_are_right(world)
 
 
@@ -461,13 +461,13 @@ def test_an_entry_over_a_record_goes_with_it() -> None:
     """A mark alone would leave the entry behind: what has one is sent whole."""
     world = healing()
     killed(world, 10, 10)
-    with apart(world, 2):
+    with isolated(world, 2):
         for number in range(10):
             world.write(f"k{number}", b"later", 0)
             world.run(0.01)
     world.run(20.0)
     assert differing(world, 10) == []
-    assert all(seen_by(world, 2, f"k{number}") == b"later" for number in range(10))
+    assert all(read_local(world, 2, f"k{number}") == b"later" for number in range(10))
 
 
 @pytest.mark.parametrize("numbers", [b"\xff\xff", bytes(20_000)])
@@ -479,7 +479,7 @@ def test_a_malformed_answer_to_marks_ends_the_comparison(numbers: bytes) -> None
     def distort(source: int, target: int, message: Any) -> bool:
         assert type(message) is not m.Records or len(message.fields) <= 5 * 64
         if type(message) is m.CheckCommits:
-            world.post(target, source, m.Checked(message.number, 1, numbers))
+            world.post(target, source, m.CheckCommitsReply(message.number, 1, numbers))
             return False
         return True
 
@@ -500,13 +500,13 @@ def test_a_node_whose_disk_was_full_gets_what_it_coordinated_and_could_not_keep(
     call = world.write("k", b"v", at)
     world.run(10.0)
     assert call.kind is m.Applied
-    compared = [host.node.repair.comparison.comparisons for host in world.hosts]
-    assert seen_by(world, at) is None
+    compared = [host.node.repair.anti_entropy.comparisons for host in world.hosts]
+    assert read_local(world, at) is None
     world.hosts[at].engine.writable = True
     world.run(10.0)
-    assert seen_by(world, at) == b"v"
+    assert read_local(world, at) == b"v"
     for index, host in enumerate(world.hosts):
-        assert host.node.repair.comparison.comparisons == compared[index] + (2 if index == at else 0)
+        assert host.node.repair.anti_entropy.comparisons == compared[index] + (2 if index == at else 0)
 
 
 @pytest.mark.parametrize("at", [0, 1, 2])
@@ -519,10 +519,10 @@ def test_a_record_for_which_there_was_no_room_is_asked_for_once_there_is(at: int
     assert call.kind is m.Applied
     lost.stop()
     world.hosts[at].engine.writable = False
-    records.pour()
+    records.release()
     records.stop()
     world.run(5.0)
-    assert seen_by(world, at) is None
+    assert read_local(world, at) is None
     world.hosts[at].engine.writable = True
     world.run(10.0)
-    assert seen_by(world, at) == b"v"
+    assert read_local(world, at) == b"v"
