@@ -1,21 +1,27 @@
 #!/usr/bin/env python3
-"""How fast is it: a closed loop of clients against real nodes, beside the floor in the same run.
+"""Benchmark throughput and latency with closed-loop clients against real nodes.
 
-Starts node processes of its own (three unless --nodes says otherwise, fsync, a temporary directory, free ports) and
-drives them from this process, with one kvclient and uvloop, the way `scripts/floor.py` drives its bare-bones nodes: N
-workers, each with one request in flight, random keys, one second of warming up.  With the floor (the default) each
-repetition measures both, one after the other, and the ratio is that of the medians: what a number says about this
-machine cancels out.
+The script starts its own nodes (three unless --nodes is given) with fsync, in a temporary directory and on free ports.
+It drives them from this process with one kvclient on uvloop: N workers, each with one request in flight, on random
+keys, after a one-second warm-up.
 
-Nodes meet over TLS, as always.  With --tls a second cluster runs whose nodes are made to do without (`unsealed/`), and
-each workload is measured on both in turn.
+By default, each repetition also measures the floor, a minimal quorum store (`scripts/floor.py`) driven in the same way.
+The ratio of the two medians is largely independent of the machine.
 
-Workloads (all of them unless --workloads names some):
-  strong-put     put, consistency strong                    strong-get    get, consistency strong
-  first-write    put over the ETag of one's own last put    eventual-get  get, consistency eventual
-  eventual-put   put, consistency eventual                  mixed         95 % strong get, 5 % strong put
-  one-trip-put   the same with exactly_once=False           latency       strong put, one client, one request at a time
-  hot-key        strong put of one key by everybody     hot-add       add to one key by everybody
+Nodes always connect to each other over TLS. With --tls, a second cluster is patched to run without TLS
+(`benchmarks/no_tls/`), and each workload alternates between the two clusters.
+
+Workloads (default: all; select with --workloads):
+  strong-put     strong put
+  strong-get     strong get
+  eventual-put   eventual put
+  eventual-get   eventual get
+  first-write    conditional put, using the ETag of the previous put
+  one-trip-put   eventual put with exactly_once=False
+  mixed          95% strong gets, 5% strong puts
+  latency        strong put, one request at a time
+  hot-key        strong put, all workers on one key
+  hot-add        add, all workers on one key
 """
 
 from __future__ import annotations
@@ -69,7 +75,7 @@ from scripts.benchmarks.common import (
 FLOOR = Path(__file__).with_name("floor.py")
 UNSEALED = Path(__file__).resolve().parent / "benchmarks" / "no_tls"
 WITHOUT_TLS = " without TLS"
-"""Behind the name of a workload."""
+"""Suffix added to the name of a workload that runs without TLS."""
 FLOOR_LINE = re.compile(r"floor (put|get): +(\d+) ops/s +p50 +([\d.]+) ms +p99 +([\d.]+) ms")
 NEAREST_FLOOR = {
     "strong-put": "put",
@@ -88,7 +94,7 @@ Operation = Callable[[random.Random, str], Awaitable[object]]
 
 
 class Result(NamedTuple):
-    """What one measurement, or the median of several, says."""
+    """The result of one measurement, or the median of several."""
 
     ops_per_s: float
     p50_ms: float
@@ -100,7 +106,7 @@ class Result(NamedTuple):
 
 
 class Bench:
-    """One client, the nodes that it drives, and the clocks of all their processes."""
+    """Runs workloads through one client, and tracks the CPU time of the client and node processes."""
 
     def __init__(self, arguments: argparse.Namespace, kv: kvclient.Kv, state: State) -> None:
         self.arguments = arguments
@@ -125,7 +131,8 @@ class Bench:
             "latency": lambda rng, key: kv.put(key, value, consistency="strong"),
             "hot-key": lambda rng, key: kv.put("hot", value, consistency="strong"),
             "hot-add": lambda rng, key: kv.add("count", 1),
-            # keys of its own: the first strong read of an eventually written key is a write, for it absorbs the overlay
+            # Use separate keys: the first strong read after an eventual write folds the overlay, which is itself a
+            # write.
             "eventual-put": lambda rng, key: kv.put(f"ev{key[3:]}", value, consistency="eventual"),
             "one-trip-put": lambda rng, key: kv.put(f"ev{key[3:]}", value, consistency="eventual", exactly_once=False),
             "strong-get": lambda rng, key: kv.get(key, consistency="strong"),
@@ -146,12 +153,14 @@ class Bench:
             etag = etags.pop(key, None)
             if etag is not None:
                 break
-            key = f"key{rng.randrange(self.arguments.keys):08}"  # another worker is at this one
+            key = f"key{rng.randrange(self.arguments.keys):08}"  # another worker is using that key
         item = await self.kv.put(key, self.value, etag=etag)
         etags[key] = item.etag
 
     async def fill(self, prefix: str, keys: int) -> None:
-        """Put every key that was not put yet, so that gets find what they ask for and checks have an ETag."""
+        """Write any of the first `keys` keys not yet written, so that gets find a value and conditional puts have an
+        ETag.
+        """
 
         async def put(key: str) -> None:
             item = await self.kv.put(key, self.value, consistency="strong")
@@ -163,7 +172,7 @@ class Bench:
         self._filled[prefix] = max(keys, self._filled.get(prefix, 0))
 
     async def measure(self, operation: Operation, workers: int, keys: int) -> Result:
-        """Run a closed loop of `workers` over random keys and return what it shows, without its first second."""
+        """Run `operation` in a closed loop of `workers` on random keys, and return the result excluding the warm-up."""
         seconds = self.arguments.seconds
         costs, (latencies, errors) = await asyncio.gather(
             self._costs(), closed_loop(operation, workers, keys, seconds, KvError)
@@ -175,7 +184,9 @@ class Bench:
         return Result(ops_per_s, p50_ms, p99_ms, p999_ms, cpu_us_per_op, syncs_per_s, errors)
 
     async def _costs(self) -> tuple[dict[str, float], float]:
-        """Return the CPU seconds per second of each process and the syncs per second of all nodes, after warming up."""
+        """Return each process's CPU seconds per second, and the total fsyncs per second of all nodes, after the
+        warm-up.
+        """
         await asyncio.sleep(WARM_UP_S)
         since, cpu, syncs = time.perf_counter(), self._cpu_s(), await self._syncs()
         await asyncio.sleep(self.arguments.seconds - 0.2)
@@ -191,12 +202,12 @@ class Bench:
         return sum(answer.get("syncs", 0) for answer in answers if isinstance(answer, dict))
 
     def rss_mib(self) -> float:
-        """Return the resident memory of the largest node."""
+        """Return the largest resident set size of any node, in MiB."""
         return max(float(p.memory_info().rss) for name, p in self.processes.items() if name != "client") / 2**20
 
 
 def median(results: list[Result]) -> Result:
-    """Return the median of each number over the repetitions; errors are added up."""
+    """Return the median of each field over the repetitions, except for errors, which are summed."""
     columns = {name: [getattr(result, name) for result in results] for name in Result._fields}
     cpu = {
         name: statistics.median(used[name] for used in columns["cpu_us_per_op"]) for name in results[0].cpu_us_per_op
@@ -208,7 +219,7 @@ def median(results: list[Result]) -> Result:
 
 
 def run_floor(arguments: argparse.Namespace, concurrency: int) -> dict[str, Result]:
-    """Run the floor with the same settings and return its put and get."""
+    """Run the baseline `floor.py` with the same settings, and return its "put" and "get" results."""
     ports = plan.free_ports(1)[0]
     command = [sys.executable, str(FLOOR), "--concurrency", str(concurrency), "--seconds", str(arguments.seconds)]
     command += ["--value-bytes", str(arguments.value_bytes), "--keys", str(arguments.keys)]
@@ -219,7 +230,7 @@ def run_floor(arguments: argparse.Namespace, concurrency: int) -> dict[str, Resu
 
 @contextmanager
 def cluster_of(nodes: int) -> Iterator[State]:
-    """Run a cluster on free ports and a temporary directory until the block ends."""
+    """Run a cluster on free ports in a temporary directory for the duration of the block."""
     with tempfile.TemporaryDirectory(prefix="kvnode-bench-") as directory:
         config = replace(configuration.local(nodes, directory), partitions=configuration.partitions_for(nodes))
         with daemon.cluster(plan.on_free_ports(config)) as state:
@@ -228,7 +239,7 @@ def cluster_of(nodes: int) -> Iterator[State]:
 
 @contextmanager
 def unsealed_cluster_of(nodes: int) -> Iterator[State]:
-    """Run one whose nodes do not speak TLS; exit if they do, for then the comparison would show nothing."""
+    """Run a cluster whose nodes do not use TLS. Exit if they still do, because the comparison would be meaningless."""
     path = os.pathsep.join(filter(None, [str(UNSEALED), os.environ.get("PYTHONPATH")]))
     with ExitStack() as stack:
         with patch.dict(os.environ, PYTHONPATH=path):
@@ -243,9 +254,10 @@ def unsealed_cluster_of(nodes: int) -> Iterator[State]:
 async def measure_all(
     arguments: argparse.Namespace, states: Mapping[str, State]
 ) -> tuple[dict[str, Result], dict[str, Result]]:
-    """Return the medians of every workload and of the floor: "put", "get", and "latency" with one request at a time.
+    """Return the median results of the workloads and of the baseline (`floor.py`).
 
-    `states` are the clusters, by what is put behind the names of their workloads.
+    The baseline results are "put", "get" and "latency" (one request at a time). `states` maps a workload name suffix to
+    the cluster that runs those workloads.
     """
     ours: dict[str, list[Result]] = {name + suffix: [] for name in arguments.workloads for suffix in states}
     floor: dict[str, list[Result]] = {}
@@ -260,7 +272,7 @@ async def measure_all(
                     result = await bench.workload(name)
                     ours[name + suffix].append(result)
                     say(f"{repetition + 1}/{arguments.repeat} {name}{suffix}: {result.ops_per_s:,.0f} ops/s")
-            benches.reverse()  # none is always the first
+            benches.reverse()  # alternate which cluster runs first
             if arguments.floor:
                 for name, result in (await asyncio.to_thread(floors, arguments)).items():
                     floor.setdefault(name, []).append(result)
@@ -269,7 +281,7 @@ async def measure_all(
 
 
 def floors(arguments: argparse.Namespace) -> dict[str, Result]:
-    """Return the floor's numbers for the workloads that are measured."""
+    """Return the baseline (`floor.py`) results that the selected workloads are compared with."""
     found = run_floor(arguments, arguments.concurrency) if set(arguments.workloads) - {"latency"} else {}
     if "latency" in arguments.workloads:
         found["latency"] = run_floor(arguments, 1)["put"]
@@ -277,7 +289,10 @@ def floors(arguments: argparse.Namespace) -> dict[str, Result]:
 
 
 def ratio(name: str, ours: Result, floor: dict[str, Result]) -> float | None:
-    """Return how a workload compares with the floor: in ops/s, for latency in its p50 (less is better)."""
+    """Return the ratio of a workload's throughput to the baseline's, or None if the baseline was not measured.
+
+    For the "latency" workload the ratio is of p50 latencies, so lower is better.
+    """
     name = name.removesuffix(WITHOUT_TLS)
     if name == "latency":
         return ours.p50_ms / floor[name].p50_ms if name in floor else None
@@ -286,15 +301,18 @@ def ratio(name: str, ours: Result, floor: dict[str, Result]) -> float | None:
 
 
 def tls_costs(ours: Mapping[str, Result]) -> dict[str, float]:
-    """Return the nodes' CPU for an operation with TLS, divided by that without, of each workload that has both."""
+    """Return the ratio of node CPU time per operation with TLS to that without, for each workload
+    measured both ways.
+    """
     cpu = {name: sum(result.cpu_us_per_op.values()) - result.cpu_us_per_op["client"] for name, result in ours.items()}
     return {name: cpu[name] / cpu[name + WITHOUT_TLS] for name in ours if cpu.get(name + WITHOUT_TLS)}
 
 
 async def measure_memory(arguments: argparse.Namespace, state: State) -> dict[str, float]:
-    """Return the memory of an empty and of a full node, and the speed of the full store beside the empty one's.
+    """Measure a node's memory use and throughput, first with an empty store and then with a full one.
 
-    The keys are put strong: the first strong read of an eventual value is a write, since it must absorb it (R20).
+    The keys are loaded with strong writes, because the first strong read after an eventual write is itself a write
+    (R20).
     """
     async with kvclient.connect([node.address for node in state.nodes], timeout=30) as kv:
         bench = Bench(arguments, kv, state)
@@ -315,11 +333,11 @@ async def measure_memory(arguments: argparse.Namespace, state: State) -> dict[st
         return stats
 
 
-# -- what is printed
+# -- output
 
 
 def say(sentence: str) -> None:
-    """Tell whoever watches how far it is."""
+    """Print a progress message to stderr if stderr is a terminal."""
     if show.is_terminal(sys.stderr):
         print(sentence, file=sys.stderr)
 
@@ -328,7 +346,7 @@ HEADERS = ("workload", "ops/s", "p50 ms", "p99 ms", "p99.9", "syncs/s", "CPU µs
 
 
 def rows(ours: dict[str, Result], floor: dict[str, Result]) -> list[tuple[object, ...]]:
-    """Return the table's rows: every workload, then the floor."""
+    """Return the rows of the result table: the workloads, followed by the baseline."""
     made: list[tuple[object, ...]] = []
     for name, result in ours.items():
         cpu = result.cpu_us_per_op
@@ -348,7 +366,7 @@ def rows(ours: dict[str, Result], floor: dict[str, Result]) -> list[tuple[object
 
 
 def print_notes(ours: Mapping[str, Result]) -> None:
-    """Print what stands below the table."""
+    """Print the notes below the result table."""
     for name, cost in tls_costs(ours).items():
         print(f"{name}: with TLS the nodes take {cost:.2f} times the CPU that they take without")
     print("ratios are ops/s to the nearest operation of the floor; for latency, p50 to p50 (less is better)")
@@ -356,7 +374,7 @@ def print_notes(ours: Mapping[str, Result]) -> None:
 
 
 def facts_of(arguments: argparse.Namespace, ours: dict[str, Result], floor: dict[str, Result]) -> dict[str, Any]:
-    """Return everything for machines."""
+    """Return the document that --json prints."""
     names = ("nodes", "concurrency", "value_bytes", "seconds", "keys", "repeat")
     return {
         "machine": machine(),
@@ -368,7 +386,7 @@ def facts_of(arguments: argparse.Namespace, ours: dict[str, Result], floor: dict
 
 
 def parse() -> argparse.Namespace:
-    """Return the command line's settings."""
+    """Parse and validate the command line."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--nodes", type=int, default=3, help="number of nodes (3); the floor always has three")
     parser.add_argument("--concurrency", type=int, default=64, help="requests in flight (64)")
@@ -406,7 +424,7 @@ def parse() -> argparse.Namespace:
 
 
 def main() -> None:
-    """Run what the command line asks for."""
+    """Run the benchmark selected on the command line."""
     arguments = parse()
 
     def tell(stats: Any, headers: tuple[str, ...], rows: Sequence[tuple[object, ...]]) -> None:

@@ -1,16 +1,16 @@
 #!/usr/bin/env python3
-"""Real processes under every fault: does the cluster keep its promises, and what do its clients notice?
+"""Inject faults into a real cluster under load, and check its consistency and availability guarantees.
 
-Starts `kvnode up` with a proxy between every two nodes, and clients that never stop.  Nemeses run one after the other,
-first alone, then in pairs (`--list` names them); then everything is mended, all replicas must come to hold the same
-without any read, every key is read from every node, and the history of all operations is judged.  Exit code 1 on any
-violation, and if too many keys could not be judged.
+The script starts a cluster with a proxy between every pair of nodes, and runs clients continuously. Faults run one
+after another, first alone and then in pairs (see --list). All faults are then removed, the replicas must converge
+without any reads, every key is read from every node, and the operation history is checked. The exit code is 1 if there
+is a violation or too many keys could not be checked.
 
 \b
-  scripts/chaos.py                                          one minute, drawn from the seed
-  scripts/chaos.py --seconds 600 --report chaos.html        every fault, alone and in pairs
-  scripts/chaos.py --faults pause,partition+kill-one        these only, two of them together
-  scripts/chaos.py --perseus                                availability while one of three nodes is cut off
+  scripts/chaos.py                                      one minute of faults chosen by the seed
+  scripts/chaos.py --seconds 600 --report chaos.html    every fault, alone and in pairs
+  scripts/chaos.py --faults pause,partition+kill-one    only these faults; + runs two together
+  scripts/chaos.py --perseus                            availability with one of three nodes isolated
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ HEALING_HEADERS = (
 )  # fmt: skip
 
 EVIDENCE_MAX = 10
-"""Operations shown of each violation; the report has all of them."""
+"""Maximum number of operations printed per violation. The HTML report shows all of them."""
 
 
 @click.command(help=__doc__)
@@ -75,7 +75,7 @@ def main(
     is_perseus: bool,
     is_list: bool,
 ) -> None:
-    """Run what the command line asks for."""
+    """Run the chaos test selected on the command line."""
     if is_list:
         print(output.table(("fault", "what", "promise"), [(n.name, n.what, n.promise) for n in NEMESES.values()]))
         return
@@ -84,7 +84,7 @@ def main(
         plan = schedule.make(seconds, time.time_ns() % 1_000_000 if seed is None else seed, names)
     except ValueError as error:
         raise click.BadParameter(str(error), param_hint="--faults") from error
-    os.umask(files.UMASK)  # nemeses make keys, which nodes refuse if others can read them (S8)
+    os.umask(files.UMASK)  # nemeses create private keys, which nodes reject if others can read them (S8)
     if not disks.is_in_namespace():
         disks.enter_namespace()
     with tempfile.TemporaryDirectory(prefix="kvnode-chaos-") as scratch:
@@ -120,7 +120,7 @@ def _timed() -> Callable[[str], None]:
 
 
 def _tell(course: run.Course, judged: verdict.Verdict, page: Path | None) -> None:
-    """Print what was seen and the verdict."""
+    """Print the client statistics, the repair statistics and the checker results."""
     rows = [_row(w.name, client_stats.summary(course.operations, w.begin_ns, w.end_ns)) for w in course.windows]
     moments_ns = course.begin_ns, course.hold_ns, course.rest_ns, course.end_ns
     rows.append(_row("all of it", client_stats.whole(course.operations, *moments_ns)))

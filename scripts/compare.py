@@ -1,10 +1,11 @@
 #!/usr/bin/env python3
-"""How fast is it beside others: etcd, NATS JetStream KV and Redis, each with three copies and its asyncio client.
+"""Compare kvnode with etcd, NATS JetStream KV and Redis, each with three replicas and its asyncio client.
 
-Every round starts each store anew on this machine (free ports, a temporary directory), fills it, measures it and stops
-it; the next round begins with another.  All are driven alike, by one process with uvloop: workers with one request each
-in flight, random keys, one second of warming up.  The floor is the least that a three-node store in Python can do
-(`floor.py`).  Nothing is installed: what is missing is named, with the command that gets it, and left out.
+In every round, each store is started on this machine (free ports, a temporary directory), filled, measured and stopped.
+The order rotates between rounds. One process on uvloop drives all stores in the same way: workers with one request in
+flight each, on random keys, after a one-second warm-up. The floor (`floor.py`) is a minimal three-node store in Python
+that serves as a baseline. The script installs nothing: it skips a missing store and prints the command that installs
+it.
 
     scripts/compare.py --json > figures.json
     scripts/compare.py --figures figures.json --svg docs/pictures/comparison.svg --page docs/performance.md
@@ -43,7 +44,7 @@ MEASURES = {
 
 
 async def measure(peer: Peer, arguments: argparse.Namespace) -> dict[str, float]:
-    """Run a store and return each of MEASURES once."""
+    """Start a store and take each measurement in `MEASURES` once."""
     value, keys, seconds = b"v" * arguments.value_bytes, arguments.keys, arguments.seconds
     with tempfile.TemporaryDirectory(prefix="kvnode-compare-") as directory:
         async with peer.run(Path(directory)) as calls:
@@ -61,9 +62,9 @@ async def measure(peer: Peer, arguments: argparse.Namespace) -> dict[str, float]
 
 
 async def compare(names: Sequence[str], arguments: argparse.Namespace) -> dict[str, Any]:
-    """Measure these stores in alternating rounds and return everything that is to be said of them.
+    """Measure the named stores in alternating rounds, and return the document that --json prints.
 
-    SIGINT and SIGTERM cancel it, which stops the store that runs.
+    SIGINT and SIGTERM cancel the comparison and stop the running store.
     """
     task = asyncio.current_task()
     assert task is not None
@@ -89,11 +90,11 @@ async def compare(names: Sequence[str], arguments: argparse.Namespace) -> dict[s
     }
 
 
-# -- what is said about it
+# -- output
 
 
 def rows(stores: Mapping[str, Mapping[str, Any]]) -> list[tuple[str, ...]]:
-    """Return the table's rows: of every measure the median, and the lowest and highest of all rounds."""
+    """Return one table row per store, with the median, minimum and maximum of each measurement over all rounds."""
     return [
         (
             f"{store['title']} ({store['versions']})",
@@ -109,14 +110,14 @@ HEADERS = ("store (server, client)", *MEASURES.values(), "an answered put is", "
 
 
 def spread(figures: Sequence[float]) -> str:
-    """Return a median, and between which figures it lies."""
+    """Format figures as "median (minimum-maximum)", or as a single number if there is only one."""
     digits = 0 if statistics.median(figures) >= 20 else 2
     middle, low, high = (f"{figure:,.{digits}f}" for figure in (statistics.median(figures), min(figures), max(figures)))
     return f"{middle} ({low}-{high})" if len(figures) > 1 else middle
 
 
 def conditions(figures: Mapping[str, Any]) -> str:
-    """Return in a sentence where and how the figures were taken."""
+    """Return a one-line description of the settings and the machine used for the figures."""
     place, settings = figures["machine"], figures["settings"]
     return (
         f"{settings['concurrency']} in flight, values of {settings['value_bytes']} bytes, {settings['rounds']} rounds; "
@@ -126,12 +127,12 @@ def conditions(figures: Mapping[str, Any]) -> str:
 
 
 def as_markdown(figures: Mapping[str, Any]) -> str:
-    """Return the table of the page."""
+    """Return the benchmark conditions and the result table as Markdown."""
     return f"{conditions(figures)}.\n\n{markdown(HEADERS, rows(figures['stores']))}"
 
 
 def parse() -> argparse.Namespace:
-    """Return the command line's settings."""
+    """Parse and validate the command line."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--only", nargs="+", choices=PEERS, default=[], metavar="NAME", help=f"of {', '.join(PEERS)}")
     parser.add_argument("--rounds", type=int, default=3, help="of which median, lowest and highest are shown (3)")
@@ -152,7 +153,7 @@ def parse() -> argparse.Namespace:
 
 
 def main() -> None:
-    """Compare, and show what comes of it."""
+    """Run the comparison, or load saved figures, and print the results."""
     arguments = parse()
     if arguments.figures:
         figures = arguments.figures

@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
-"""Make the Python modules of `kvnode/dapr/protos/*.proto` anew, or with `--check` say whether they are up to date.
+"""Regenerate the Python modules for `kvnode/dapr/protos/*.proto`, or check that they are up to date.
 
-A module is its serialized descriptor and one call (`kvnode/dapr/protos/pool.py`); beside it lies what a type checker
-reads.  `--check` compares; it changes nothing and exits with 1 if something differs.
+Each module contains its serialized descriptor and one call to `kvnode/dapr/protos/pool.py`, and has a `.pyi` stub.
+`--check` changes nothing and exits with code 1 if a file is stale.
 """
 
 from __future__ import annotations
@@ -22,7 +22,10 @@ BYTES_PER_LINE = 24
 
 
 def generate() -> dict[Path, str]:
-    """Return the text of every generated file, by its path below the root.  Raises SystemExit for a wrong `.proto`."""
+    """Return the text of every generated file, keyed by its path relative to the repository root.
+
+    Raises SystemExit if a `.proto` file does not compile.
+    """
     sources = sorted(str(path.relative_to(ROOT)) for path in (ROOT / PROTOS).glob("*.proto"))
     with tempfile.TemporaryDirectory() as scratch:
         described = Path(scratch) / "descriptors"
@@ -53,7 +56,7 @@ def _module(file: FileDescriptorProto) -> str:
 
 
 def _stub(text: str) -> str:
-    return text.replace("_Mapping]", "_Mapping[str, object]]")  # a strict type checker wants to know a mapping of what
+    return text.replace("_Mapping]", "_Mapping[str, object]]")  # strict mypy requires type parameters
 
 
 def _stem_name(name: str) -> str:
@@ -61,7 +64,7 @@ def _stem_name(name: str) -> str:
 
 
 def main() -> None:
-    """Generate, or check."""
+    """Write the generated files, or with `--check` only compare them."""
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--check", action="store_true", help="compare instead of writing")
     check = parser.parse_args().check

@@ -1,8 +1,9 @@
 #!/usr/bin/env python3
-"""The smallest useful fault script: kill a node under load, and check that nothing which was acknowledged is lost.
+"""A minimal fault-injection script: kill a node under load and check that no acknowledged write is lost.
 
-Copy it.  Other faults: "pause", "resume", "restart"; and, with `detached.cluster(config, "--proxied")`, the network:
-`statefile.ask(directory, 10, do="cut", links=[["n1", "n2"], ["n2", "n1"]])` and `do="heal"`.
+Copy it as a starting point. The other process faults are "pause", "resume" and "restart". For network faults, start the
+cluster with `daemon.cluster(config, "--proxied")`, then call `statefile.ask(directory, 10, do="cut", links=[["n1",
+"n2"], ["n2", "n1"]])`, and later `do="heal"`.
 """
 
 import argparse
@@ -17,14 +18,14 @@ from kvnode.local import daemon, plan, statefile
 
 
 async def main(addresses: list[str], directory: str) -> int:
-    """Write a thousand keys, one after the other, and kill and restart n2 meanwhile; return how many were lost."""
+    """Write 1,000 keys sequentially while killing and restarting n2. Return the number of lost writes."""
     async with kvclient.connect(addresses, consistency="strong") as kv:
         for number in range(1000):
             if number in (300, 600):
                 do = "kill" if number == 300 else "restart"
                 await asyncio.to_thread(statefile.send_request, Path(directory), 60, do=do, node="n2")
                 print(f"n2: {do}")
-            await kv.put(f"key-{number}", number)  # raises unless a majority of the disks has it
+            await kv.put(f"key-{number}", number)  # raises unless a majority has stored the write
         items = await kv.get_many([f"key-{number}" for number in range(1000)])
     return sum(getattr(items[f"key-{number}"], "value", None) != number for number in range(1000))
 

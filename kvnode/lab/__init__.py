@@ -1,2 +1,5 @@
-"""Experiments on a real cluster: `experiments` are the lessons, `frame` is what they work with, `arrows` says what was
-sent, and `drawing` shows it."""
+"""Interactive experiments that demonstrate replication patterns on a real cluster (`kvnode lab`).
+
+`experiments` contains the lessons, `harness` runs the cluster and injects faults, `message_flow` parses the recorded
+messages, and `diagrams` draws them.
+"""

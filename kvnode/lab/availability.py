@@ -1,4 +1,4 @@
-"""How long a cluster is silent when one of its three nodes is cut off: the measure, and the figures of others."""
+"""Measure the outage when one of three nodes is isolated, and list published figures for other stores."""
 
 from collections.abc import Iterable
 from itertools import pairwise
@@ -11,10 +11,12 @@ PUBLISHED: Final = (
     ("Riak 2.2.3, strong", "8 s", "1 s"),
     ("Consul 1.0.2", "14 s", "8 s"),
 )
-"""Full outage on isolation and on rejoin, as the README of SOURCE has them; of a leader, where there is one."""
+"""Full outage on isolation and on rejoin, from the README of `SOURCE`. The isolated node is the leader, if there is
+one.
+"""
 
 
 def longest_gap_s(moments: Iterable[float], begin_s: float, end_s: float) -> float:
-    """Return the longest stretch of a span that has none of these moments in it."""
+    """Return the longest interval between `begin_s` and `end_s` that contains none of the timestamps in `moments`."""
     within = sorted(at_s for at_s in moments if begin_s <= at_s < end_s)
     return max(later - earlier for earlier, later in pairwise([begin_s, *within, end_s]))

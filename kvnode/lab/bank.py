@@ -1,6 +1,6 @@
-"""The program that the experiment `transfer` kills: `python -m kvnode.lab.bank ADDRESSES WAY NAME` pays Bob.
+"""The money transfer program that the `transfer` experiment kills: `python -m kvnode.lab.bank ADDRESSES METHOD NAME`.
 
-An account is one key that holds its bookings by name, such as {"old": 100, "t1": -30}; its balance is their sum.
+An account is one key that maps entry names to amounts, such as {"old": 100, "t1": -30}. The balance is their sum.
 """
 
 import asyncio
@@ -13,27 +13,29 @@ Account = dict[str, int]
 
 
 def booked(account: Account, name: str, amount: int) -> Account:
-    """Return the account with this booking, unless it has one of that name: so every step may be repeated."""
+    """Return the account with the entry added, unless it already has one with that name. This makes every step
+    idempotent.
+    """
     return account if name in account else {**account, name: amount}
 
 
 async def two_writes(kv: kvclient.Kv, name: str) -> None:
-    """Take the money from Ada, and then give it to Bob."""
+    """Debit Ada and then credit Bob, in two separate writes."""
     await kv.update("ada", lambda account: booked(account, name, -AMOUNT))
     await _stand_still()
     await kv.update("bob", lambda account: booked(account, name, AMOUNT))
 
 
 async def compensate(kv: kvclient.Kv, name: str) -> None:
-    """Give Ada back what the transfer `name` has taken from her, unless it has reached Bob."""
-    # A booking of 0 takes the name, so a program that was slow rather than dead cannot pay Bob after the refund.
+    """Refund Ada for the transfer `name`, unless the money has already reached Bob."""
+    # An entry of 0 reserves the name, so a program that was only slow cannot credit Bob after the refund.
     bob = await kv.update("bob", lambda account: booked(account, name, 0))
     if not bob.value[name]:
         await kv.update("ada", lambda account: booked(account, f"undo {name}", -account[name]))
 
 
 async def transaction(kv: kvclient.Kv, name: str) -> None:
-    """Make the same two writes as one transaction."""
+    """Debit Ada and credit Bob in one transaction."""
 
     async def move(tx: kvclient.Transaction) -> None:
         accounts = {who: item.value if item else {} for who, item in (await tx.get_many(["ada", "bob"])).items()}
@@ -45,7 +47,7 @@ async def transaction(kv: kvclient.Kv, name: str) -> None:
 
 
 async def _stand_still() -> None:
-    """Tell the lab that the worst moment for a crash has come, and wait until it closes our input."""
+    """Print "halfway" so that the lab can kill this process between the two writes, then wait until stdin is closed."""
     sys.stdout.write("halfway\n")
     sys.stdout.flush()
     await asyncio.to_thread(sys.stdin.read)

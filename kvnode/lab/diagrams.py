@@ -1,4 +1,4 @@
-"""Sequence diagrams as text and as SVG, and the page of a report, which needs no other file."""
+"""Render sequence diagrams as text or SVG, and build the self-contained HTML page of a lab report."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ pre, .seen, .failed, .guess { padding: .6em 1em; background: #f6f8fa; overflow-x
 
 
 def _columns(lanes: list[str], arrows: list[Arrow], label_max: int = _LABEL_MAX) -> dict[str, int]:
-    """Return where each lane is, in characters: as far left as the labels allow."""
+    """Return the column of each lane, in characters, placing every lane as far left as the labels allow."""
     columns: dict[str, int] = {}
     for lane in lanes:
         least = [at + max(min(10, label_max // 3), len(other), len(lane)) + 2 for other, at in columns.items()]
@@ -35,7 +35,10 @@ def _columns(lanes: list[str], arrows: list[Arrow], label_max: int = _LABEL_MAX)
 
 
 def text(lanes: list[str], arrows: list[Arrow], width: int = 120) -> list[str]:
-    """Return a diagram in ASCII: the names, then a text for each arrow.  Labels are wrapped to fit `width` columns."""
+    """Render a sequence diagram as ASCII: a header line with the lane names, then one string per arrow.
+
+    Labels are wrapped to fit `width` columns, so a string may span several lines.
+    """
     layouts = [_columns(lanes, arrows, label_max) for label_max in range(_LABEL_MAX, _LABEL_MIN, -1)]
     columns = next((each for each in layouts if each[lanes[-1]] + len(lanes[-1]) < width), layouts[-1])
     head = empty = ""
@@ -57,7 +60,7 @@ def text(lanes: list[str], arrows: list[Arrow], width: int = 120) -> list[str]:
 
 
 def svg(lanes: list[str], arrows: list[Arrow], title: str) -> str:
-    """Return a diagram as an SVG element that is also a whole file."""
+    """Render a sequence diagram as an SVG element, which is also valid as a standalone file."""
     columns = {lane: at * _CHARACTER_PX for lane, at in _columns(lanes, arrows).items()}
     span = min(columns.values()) + max(columns.values())
     width = max([span, *(len(arrow.label) * _CHARACTER_PX for arrow in arrows)]) + 48
@@ -91,6 +94,6 @@ def svg(lanes: list[str], arrows: list[Arrow], title: str) -> str:
 
 
 def page(title: str, parts: list[str]) -> str:
-    """Return a page made of these pieces of HTML."""
+    """Return a complete HTML page that contains the given HTML fragments."""
     head = '<!doctype html><html lang="en"><meta charset="utf-8"><meta name="viewport" content="width=device-width">'
     return "\n".join([head, f"<title>{escape(title)}</title><style>{_STYLE}</style>", *parts, "</html>\n"])

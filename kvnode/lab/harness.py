@@ -1,7 +1,6 @@
-"""What an experiment works with: a cluster of its own, named clients, faults, and diagrams of what was sent.
+"""The environment of an experiment: a temporary cluster, named clients, fault injection and message diagrams.
 
-Decides: when a cluster is ready, and that nothing of it stays behind.  Leaves to others: the faults themselves
-(`local.faulty`) and the words (`telling`).
+The harness waits until the cluster is ready, and removes its processes and files afterwards.
 """
 
 from __future__ import annotations
@@ -35,19 +34,22 @@ from kvnode.server import message_trace
 from kvnode.server.process import TRACE_VARIABLE
 
 PATIENCE_S = 60.0
-"""For what must happen, even on a very busy machine."""
+"""Timeout for events that are certain to happen. It is long enough for a heavily loaded machine."""
 POLL_S = 0.05
 STRAGGLERS_S = 0.5
-"""How long a diagram waits for messages that are still on their way."""
+"""How long a diagram waits for messages that are still in flight."""
 UNAVAILABLE = (QuorumUnreachable, DeadlineExceeded, OutcomeUnknown)
-"""How a call ends whose node cannot reach enough copies."""
+"""The errors that a call can raise when its coordinator cannot reach enough replicas."""
 
 T = TypeVar("T")
 
 
 @dataclass(frozen=True)
 class Setup:
-    """The cluster of an experiment: nodes n1, n2, ...; stores beside the usual ones; fields of `config.Limits`."""
+    """Cluster settings for an experiment: the node count, additional stores, and overrides for `config.Limits`.
+
+    The nodes are named n1, n2 and so on.
+    """
 
     nodes: int = 3
     stores: Sequence[StoreConfig] = ()
@@ -55,7 +57,7 @@ class Setup:
 
 
 class _Pinned(ConnectionPool):
-    """The links of a client that can reach only the nodes that it was given."""
+    """A client connection pool that connects only to its seed nodes and ignores the other nodes that it discovers."""
 
     def _maintain(self, address: Address) -> None:
         if address in self.seeds.addresses:
@@ -63,7 +65,10 @@ class _Pinned(ConnectionPool):
 
 
 class Lab(Teller):
-    """One run of an experiment.  `random` is seeded; `cluster` has more faults, such as `slow`, which draw no note."""
+    """One run of an experiment, with methods to create clients, inject faults and draw diagrams.
+
+    `random` is a seeded generator. `cluster` offers further faults, such as `slow`, which add no note to diagrams.
+    """
 
     cluster: fault_cluster.FaultCluster
 
@@ -76,7 +81,11 @@ class Lab(Teller):
         self._cut = ""
 
     def perform(self, run: Callable[[Lab], Awaitable[None]], setup: Setup) -> None:
-        """Start a cluster, run an experiment on it, and remove it.  Raises ClaimError, LocalError and KvError."""
+        """Start a temporary cluster, run an experiment on it, and remove the cluster.
+
+        Raises ClaimError if a claim of the experiment is false, LocalError if the cluster cannot be controlled, and
+        KvError if a call fails unexpectedly.
+        """
 
         async def attended() -> None:
             async with self._clients:
@@ -84,7 +93,7 @@ class Lab(Teller):
                 await self.ready()
                 try:
                     await run(self)
-                except ExceptionGroup as group:  # of a TaskGroup: the first error ended the other tasks
+                except ExceptionGroup as group:  # from a TaskGroup, where the first error cancelled the other tasks
                     raise group.exceptions[0] from group
 
         with tempfile.TemporaryDirectory(prefix="kvnode-lab-") as directory:
@@ -102,10 +111,11 @@ class Lab(Teller):
                 asyncio.run(attended())
 
     async def client(self, name: str, *nodes: str, **options: Any) -> Kv:
-        """Return a client that has this name in diagrams, and reaches only `nodes` (none: all).
+        """Return a client that appears as `name` in diagrams and connects only to `nodes` (all nodes if none are
+        given).
 
-        `options` are the defaults of its calls, as for `kvclient.connect`.  The lab closes it.  One that is named
-        "lab" is left out of diagrams.
+        `options` are the defaults for its calls, as in `kvclient.connect`. The lab closes the client. A client named
+        "lab" is omitted from diagrams.
         """
 
         class Named(Credentials):
@@ -118,24 +128,30 @@ class Lab(Teller):
         links.options = Options(**options)
         return await self._clients.enter_async_context(Kv(links, links.options))
 
-    # -- looking and waiting
+    # -- reading and waiting
 
     @staticmethod
     async def value(store: Store, key: str, **options: Any) -> Any:
-        """Return the value that `store.get` finds; None if there is none."""
+        """Return the value of `key`, or None if the key does not exist."""
         item = await store.get(key, **options)
         return None if item is None else item.value
 
     @staticmethod
     async def attempt(call: Awaitable[T], expected: tuple[type[KvError], ...] = UNAVAILABLE) -> T | KvError:
-        """Return the result of a call, or its error.  One that is not `expected` is raised: it proves no lesson."""
+        """Await a call and return its result, or its exception if that is of an `expected` type.
+
+        Other exceptions propagate, so that an unrelated failure cannot satisfy an experiment's claim.
+        """
         try:
             return await call
         except expected as error:
             return error
 
     def keys_at(self, nodes: Sequence[str], count: int, prefix: str, store: str = "default") -> list[str]:
-        """Return `count` keys whose first copies are on these nodes, in any order; one node: it is their primary."""
+        """Return `count` keys whose preference lists start with `nodes`, in any order.
+
+        If one node is given, it is the primary of the keys.
+        """
         table = Partitions(self._observer).table
         firsts = [{table.names[index] for index in order[: len(nodes)]} for order in table.preference]
         keys = (f"{prefix}-{number}" for number in range(100 * count * table.partitions))
@@ -143,9 +159,9 @@ class Lab(Teller):
         return list(islice(fitting, count))
 
     async def until(self, condition: Callable[[], Awaitable[T]], what: str) -> T:
-        """Return the first true result of `condition()`; a KvError means not yet.
+        """Poll `condition()` and return its first truthy result. A KvError counts as a falsy result.
 
-        Raises ClaimError after PATIENCE_S.
+        Raises ClaimError after `WAIT_TIMEOUT_S`.
         """
         deadline_s = time.monotonic() + PATIENCE_S
         while isinstance(found := await self.attempt(condition(), (KvError,)), KvError) or not found:
@@ -155,7 +171,7 @@ class Lab(Teller):
         return found
 
     async def ready(self) -> None:
-        """Wait until all nodes that were not killed serve and hear each other."""
+        """Wait until all nodes that were not killed are serving and connected to each other."""
 
         async def are_linked() -> bool:
             stats, alive = await self._observer.status(), set(self.cluster.names) - self._dead
@@ -167,26 +183,29 @@ class Lab(Teller):
         await self.until(are_linked, "the nodes hear each other")
 
     async def agreed(self, key: str, store: str = "default") -> None:
-        """Wait until all copies of a key are the same."""
+        """Wait until all replicas of a key hold the same state."""
 
         async def agree() -> object:
             return (await self._observer.store(store).explain(key))["agree"]
 
         await self.until(agree, f"all copies of {key} are the same")
 
-    # -- faults; each is a note in the diagram that is being recorded
+    # -- faults; each one adds a note to the diagram being recorded
 
     async def partition(self, sides: str) -> None:
-        """Cut the links between nodes: "n3", or "n1,n2/n3".  Messages are held back; clients keep their nodes."""
+        """Partition the nodes into `sides`, such as "n3" or "n1,n2/n3".
+
+        Messages between the sides are held back, not dropped. Client connections are not affected.
+        """
         apart = parse_sides(sides, self.cluster.names)
         await self.cluster.cut(links_to_cut(apart))
         self._cut = "the network is cut: " + " / ".join(sorted(", ".join(sorted(side)) for side in apart))
-        if sum(map(len, apart)) > len(self.cluster.names):  # some node is on both sides
+        if sum(map(len, apart)) > len(self.cluster.names):  # a node is on more than one side
             self._cut = "cut only between " + describe(links_to_cut(apart)).replace("|", "and")
         self.note(self._cut)
 
     async def heal(self) -> None:
-        """Mend every link, and wait until the nodes have noticed."""
+        """Remove all network faults and wait until the nodes have reconnected."""
         self._cut = ""
         self.note("the network is whole again")
         await self.cluster.heal()
@@ -199,7 +218,7 @@ class Lab(Teller):
         self.note(f"killed: {', '.join(nodes)}")
 
     async def restart(self, *nodes: str) -> None:
-        """Start nodes again; unless there is a partition, wait until the others hear them."""
+        """Restart nodes. Unless the network is partitioned, wait until the other nodes have reconnected to them."""
         self.note(f"started again: {', '.join(nodes)}")
         await self.cluster.restart(*nodes)
         self._dead.difference_update(nodes)
@@ -207,21 +226,24 @@ class Lab(Teller):
             await self.ready()
 
     def set_clock(self, node: str, offset_ms: int) -> None:
-        """Make a node's clock wrong.  It follows a moment later: wait for `clock_offset_ms` in its status."""
+        """Offset a node's clock. The change takes effect shortly afterwards; poll `clock_offset_ms` in the node's
+        status.
+        """
         self.cluster.set_clock(node, offset_ms)
         self.note(f"the clock of {node} is off by {offset_ms:+} ms")
 
     # -- diagrams
 
     def note(self, text: str) -> None:
-        """Write across the diagram that is being recorded, if any."""
+        """Add a note to the diagram being recorded, if there is one."""
         message_trace.append(self._tape, message_trace.TraceRecord("", "", True, text.encode()))
 
     @asynccontextmanager
     async def diagram(self, title: str, kinds: Kinds = USUAL, *, rows_max: int = 36) -> AsyncIterator[list[Arrow]]:
-        """Record what is sent during the block, then draw the requests of these kinds, and their answers.
+        """Record the messages sent during the block, then draw the requests of the given types and their replies.
 
-        Afterwards the list that it yields has every arrow, also those beyond `rows_max`.  Blocks do not nest.
+        After the block, the yielded list contains every arrow, including those omitted because of `rows_max`. Blocks
+        cannot be nested.
         """
         arrows: list[Arrow] = []
         self._tape.touch(exist_ok=False)
@@ -244,7 +266,9 @@ class Lab(Teller):
         self.draw(title, self._lanes(shown), shown)
 
     def _lanes(self, arrows: list[Arrow]) -> list[str]:
-        """Return the nodes, with the clients that reach the first one on their left and the others on their right."""
+        """Return the lanes of a diagram in order: the clients connected to the first node, the nodes, the other
+        clients.
+        """
         nodes = self.cluster.names
         clients = sorted({end for arrow in arrows for end in (arrow.source, arrow.target)} - {"", *nodes})
         left = [name for name in clients if nodes[0] in self._homes.get(name, nodes)]

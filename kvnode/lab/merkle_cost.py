@@ -1,8 +1,8 @@
-"""What finding differences costs: hash trees of two replicas over a million keys, of which d differ.
+"""Measure the cost of finding the differing keys of two replicas with Merkle trees, without running a cluster.
 
-No cluster: the trees and the walk are the product's (`kvnode.core.merkle`), the bytes those of its packed messages
-(`kvnode.repair.packing`).  Each range that differs takes one question and one answer a level, and one each
-for the keys below the leaves that differ; the roots of all ranges are one message.
+The trees and their traversal come from `kvnode.core.merkle`, and the message sizes from
+`kvnode.repair.anti_entropy.codec`. The roots of all ranges are sent in one message. Each differing range then takes one
+request and one reply per tree level, plus one of each for the keys under the differing leaves.
 """
 
 from __future__ import annotations
@@ -23,14 +23,14 @@ KEY_BYTES = len(codec.pack_key(0, 0, EMPTY_KEY_STATE))
 
 
 class Replica:
-    """The trees of one replica, and how many keys each of their leaves has."""
+    """The Merkle trees of one replica, and the number of keys under each leaf."""
 
     def __init__(self) -> None:
         self.trees = [MerkleTree(BITS_MAX) for _ in range(RANGES)]
         self.keys_of = [array("H", bytes(2 << BITS_MAX)) for _ in range(RANGES)]
 
     def change(self, key: int, old: int, new: int) -> None:
-        """Let a key have another state: 0 is none."""
+        """Update the trees for a key whose state changes from `old` to `new`. State 0 means that the key is absent."""
         position = _position(key)
         self.trees[key % RANGES].replace(position, _item(key, old), _item(key, new))
         self.keys_of[key % RANGES][position >> (64 - BITS_MAX)] += not old
@@ -45,7 +45,9 @@ def _item(key: int, state: int) -> int:
 
 
 def measure(keys: int, rng: random.Random) -> dict[int, dict[str, int]]:
-    """Return, for each number of differing keys, what a comparison sends, and how many of them it finds."""
+    """Return, for each count in `DIFFERING`, the traffic of an anti-entropy session and the number of differences
+    found.
+    """
     one, other = Replica(), Replica()
     for key in range(keys):
         one.change(key, 0, 1)

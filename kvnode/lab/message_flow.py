@@ -1,4 +1,4 @@
-"""From the tape (`kvnode.tap`) to the arrows of a diagram: which messages are shown, and in which words."""
+"""Convert a message trace (`kvnode.server.message_trace`) into the labelled arrows of a sequence diagram."""
 
 from __future__ import annotations
 
@@ -28,18 +28,18 @@ USUAL: m.Kinds = (
     m.CheckTxnStatus,
     m.ResolveIntent,
 )
-"""The requests that carry out a call.  Heartbeats, stamps, commits and repairs would bury them."""
+"""The request types drawn by default. Heartbeats, timestamps, commits and repair traffic would clutter the diagram."""
 _ANSWERS: m.Kinds = (
     *m.CLIENT_REPLIES, m.Promise, m.Accepted, m.Nack, m.UnseenOverlay, m.Refused, m.Digest, m.Digests, m.Written, m.ForwardReply,
     m.PurgeReply, m.HintsReply, m.TreeDiff, m.TreeKeysReply, m.RecordsReply, m.CheckCommitsReply, m.ProgressReply,
 )  # fmt: skip
 _CHECKS = {m.CHECK_NONE: "(strong)", m.CHECK_ETAG: "if unchanged", m.CHECK_ABSENT: "if absent"}
-_WORDS: dict[type, str] = {m.Applied: "ok", m.Promise: "its state"}  # a PROMISE answers a READ too
+_WORDS: dict[type, str] = {m.Applied: "ok", m.Promise: "its state"}  # Promise is also the reply to a Read
 _read = m.reader(m.HANDSHAKES, m.HEARTBEATS, m.CLIENT_REQUESTS, m.CLIENT_REPLIES, m.BETWEEN_NODES)
 
 
 class Arrow(NamedTuple):
-    """One message; or, without source and target, a note across the diagram."""
+    """One message in a sequence diagram, or a note across the diagram if `source` and `target` are empty."""
 
     source: str
     target: str
@@ -49,14 +49,14 @@ class Arrow(NamedTuple):
 
     @property
     def is_answer(self) -> bool:
-        """Whether it answers a request."""
+        """Whether the message is a reply to a request."""
         return isinstance(self.message, _ANSWERS)
 
 
 def arrows_of(tape: bytes, nodes: list[str], kinds: m.Kinds) -> list[Arrow]:
-    """Return the notes, the requests of these kinds, and their answers.
+    """Return the notes in a message trace, the requests of the given types, and the replies to those requests.
 
-    A message stands where it arrived, or where it was sent if it has not arrived.
+    A message is ordered by its arrival, or by the time it was sent if it never arrived.
     """
     arrows: list[Arrow | None] = []
     asked: set[tuple[str, str, int]] = set()
@@ -75,7 +75,7 @@ def arrows_of(tape: bytes, nodes: list[str], kinds: m.Kinds) -> list[Arrow]:
                 sent.append(len(arrows))
             elif sent:
                 arrows[sent.pop(0)] = None
-            elif source in nodes:  # it was sent before the recording began
+            elif source in nodes:  # sent before the recording started
                 continue
             if not is_awaited:
                 asked.add((source, target, number))
@@ -84,7 +84,7 @@ def arrows_of(tape: bytes, nodes: list[str], kinds: m.Kinds) -> list[Arrow]:
 
 
 def label_of(message: m.Message) -> str:
-    """Return a message in a few words."""
+    """Return a short description of a message, for use as an arrow label."""
     match message:
         case m.Get():
             how = " (strong)" if message.strong else f" (r={message.r})" if message.r > 1 else ""

@@ -1,4 +1,4 @@
-"""How a lesson is told: everything goes to the reader at once, and into the report."""
+"""Output of an experiment. Text, tables and diagrams go to the terminal immediately and into the HTML report."""
 
 from __future__ import annotations
 
@@ -15,20 +15,20 @@ from kvnode.local.statefile import LocalError
 
 
 class ClaimError(LocalError):
-    """What an experiment claims is not what happened."""
+    """The observed result contradicts a claim of the experiment."""
 
 
 class Reader(Protocol):
-    """Whoever follows a lesson."""
+    """The user interface that displays an experiment and reads the user's guesses."""
 
     def show(self, text: str, style: str = "") -> None:
-        """Show lines.  Styles: "heading", "seen", "failed", "guess", "aside", "code"."""
+        """Display text in a style: "heading", "seen", "failed", "guess", "aside", "code", or "" for plain text."""
 
     def table(self, headers: Sequence[str], rows: Sequence[Sequence[Any]]) -> None:
-        """Show a table."""
+        """Display a table."""
 
     async def choose(self, count: int) -> int | None:
-        """Return which of so many options the reader takes, from 0, or None."""
+        """Prompt the user to choose one of `count` options. Return its zero-based index, or None if the user skips."""
 
 
 def _width() -> int:
@@ -36,7 +36,7 @@ def _width() -> int:
 
 
 class Teller:
-    """The voice of an experiment.  `html` has the pieces of its report."""
+    """Writes an experiment's output to a `Reader`, and collects the fragments of its HTML report in `html`."""
 
     def __init__(self, reader: Reader) -> None:
         self.html: list[str] = []
@@ -51,16 +51,19 @@ class Teller:
         self.html.append(f'<{tag} class="{style}">{marked}</{tag}>')
 
     def heading(self, text: str) -> None:
-        """Begin a part of the lesson; the first heading is its title."""
+        """Start a new section. The first heading becomes the title of the report."""
         self._tell(text, "heading", "h2" if self.html else "h1")
 
     def say(self, text: str) -> None:
-        """Tell paragraphs, which blank lines separate.  Other line breaks and indentation do not count."""
+        """Print paragraphs separated by blank lines. Other line breaks and indentation are ignored."""
         for paragraph in re.split(r"\n\s*\n", text.strip()):
             self._tell(" ".join(paragraph.split()))
 
     async def guess(self, question: str, *options: str, answer: str) -> None:
-        """Let the reader guess, which may take minutes.  `answer`, one of the options, is told after the next claim."""
+        """Prompt the user to predict a result, which may take minutes.
+
+        `answer` must be one of the options. It is revealed after the next claim.
+        """
         right = options.index(answer)
         listed = "".join(f"\n  {number}. {option}" for number, option in enumerate(options, 1))
         self._tell(f"Guess: {question}{listed}", "guess")
@@ -69,7 +72,7 @@ class Teller:
         self._solution = f"{verdict}The answer is {right + 1}: {answer}"
 
     def claim(self, holds: object, text: str) -> None:
-        """Tell what was seen.  Raises ClaimError unless it `holds`."""
+        """Report an observation. Raises ClaimError if `holds` is false."""
         if not holds:
             self._tell(f"NOT seen: {text}", "failed")
             raise ClaimError(f"the experiment did not show what it claims: {text}")
@@ -79,7 +82,7 @@ class Teller:
             self._solution = ""
 
     def table(self, headers: Sequence[str], rows: Iterable[Sequence[Any]]) -> None:
-        """Show a table."""
+        """Print a table and add it to the report."""
         rows = list(rows)
         self._reader.table(headers, rows)
         lines = [("th", headers), *(("td", row) for row in rows)]
@@ -87,7 +90,7 @@ class Teller:
         self.html.append(f"<table><tr>{'</tr><tr>'.join(cells)}</tr></table>")
 
     def copy(self, *lines: str) -> None:
-        """End with lines of code to take home."""
+        """Print the closing section, with example code that the user can copy."""
         self.heading("To copy")
         code = "\n".join(lines)
         self.html.append(f"<pre>{escape(code)}</pre>")
@@ -96,7 +99,7 @@ class Teller:
         self._reader.show(textwrap.indent(code, "    "), "code")
 
     def draw(self, title: str, lanes: list[str], arrows: list[Arrow]) -> None:
-        """Show a sequence diagram; the first one says how to read it."""
+        """Print a sequence diagram and add it to the report. The first diagram includes the legend."""
         self._tell(f"{title}. {self._legend}".strip(), "aside")
         self._legend = ""
         styles = ("guess" if not arrow.source else "" if arrow.has_arrived else "failed" for arrow in arrows)

@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
-"""How fast `kvnode backup` and `kvnode restore` are on three nodes, and what clients notice of a backup.
+"""Benchmark `kvnode backup` and `kvnode restore` on three nodes, and the effect of a backup on client latency.
 
-The commands run as processes of their own, and their whole time counts.  Clients' latencies are taken in turns without
-a backup and with one.
+Each command runs as a separate process and is timed from start to exit. Client latency is measured alternately with and
+without a running backup.
 """
 
 from __future__ import annotations
@@ -37,14 +37,14 @@ VALUE_BYTES = 100
 
 @contextmanager
 def three_nodes(directory: Path) -> Iterator[Config]:
-    """Run a new cluster until the block ends."""
+    """Run a new three-node cluster for the duration of the block."""
     config = plan.on_free_ports(configuration.local(3, directory))
     with daemon.cluster(config):
         yield config
 
 
 async def run(config: Config, *arguments: str) -> None:
-    """Run a command to its end, or until this is cancelled."""
+    """Run a kvnode command to completion, and kill it if the task is cancelled."""
     command = (sys.executable, "-m", "kvnode", *arguments, "--data-dir", str(config.data_dir))
     process = await asyncio.create_subprocess_exec(*command, stdout=subprocess.DEVNULL)
     try:
@@ -57,13 +57,13 @@ async def run(config: Config, *arguments: str) -> None:
 
 
 async def timed(config: Config, keys: int, *arguments: str) -> dict[str, float]:
-    """Return the keys a second of a command, and the processor time that a key takes it and the nodes."""
+    """Run a kvnode command. Return its keys per second, and the CPU time per key of the command and of the nodes."""
     nodes = [psutil.Process(node.pid) for node in statefile.running(config.data_dir).nodes]
 
     def clocks() -> tuple[float, float, float]:
         return time.monotonic(), os.times().children_user + os.times().children_system, sum(map(cpu_s, nodes))
 
-    await run(config, "stores")  # starting a child collects those that have ended, whose time must not count
+    await run(config, "stores")  # starting a child reaps earlier ones, whose CPU time must not be counted
     before = clocks()
     await run(config, *arguments)
     wall_s, command_s, nodes_s = ((end - begin) / keys for begin, end in zip(before, clocks(), strict=True))
@@ -71,7 +71,9 @@ async def timed(config: Config, keys: int, *arguments: str) -> dict[str, float]:
 
 
 async def latencies(kv: kvclient.Kv, config: Config, file: str, options: argparse.Namespace) -> list[list[float]]:
-    """Return for each round the p99 of strong gets and puts, in milliseconds, without a backup and with one."""
+    """Return, for each round, the p99 latency in milliseconds of strong gets and puts without and with a running
+    backup.
+    """
 
     async def operation(rng: random.Random, key: str) -> None:
         await (kv.get(key) if rng.random() < 0.5 else kv.put(key, rng.randbytes(VALUE_BYTES)))
@@ -94,7 +96,7 @@ async def latencies(kv: kvclient.Kv, config: Config, file: str, options: argpars
 
 
 async def measure(folder: Path, options: argparse.Namespace) -> dict[str, Any]:
-    """Fill a cluster, back it up, and restore that into another."""
+    """Fill a cluster, back it up, and restore the backup into a second cluster."""
     file, keys, commands = str(folder / "backup.gz"), options.keys, {}
     with three_nodes(folder / "old") as config:
         async with kvclient.connect([node.address for node in config.nodes], consistency="strong", timeout=30) as kv:
@@ -108,7 +110,7 @@ async def measure(folder: Path, options: argparse.Namespace) -> dict[str, Any]:
 
 
 def main() -> None:
-    """Measure, and print a table or JSON."""
+    """Run the benchmark and print a table or JSON."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.ArgumentDefaultsHelpFormatter)
     parser.add_argument("--keys", type=int, default=100_000, help=f"of {VALUE_BYTES} random bytes each")
     parser.add_argument("--clients", type=int, default=8, help="operations in flight while latencies are taken")

@@ -1,7 +1,6 @@
-"""The figures of `compare.py` as a picture for the README: a bar for each store and measure, as SVG.
+"""Draw the results of `compare.py` as an SVG bar chart for the README, with one bar per store and measurement.
 
-Decides: how it is drawn.  A bar ends at the median of all rounds, and the thin line on it goes from
-the lowest to the highest.
+A bar shows the median of all rounds. The thin line on it spans the minimum to the maximum.
 """
 
 from __future__ import annotations
@@ -23,7 +22,10 @@ OTHERS: Final = "#8b6f3a"
 
 
 def draw(stores: Mapping[str, Mapping[str, Any]], footnote: str) -> str:
-    """Return the picture; each store has a `title`, what its `put` is worth, and a list of figures for each measure."""
+    """Return the bar chart as SVG.
+
+    Each store has a `title`, its durability guarantee in `put`, and a list of figures per measurement in `rounds`.
+    """
     height = TOP + ROW * len(stores) + 34
     label = "; ".join(
         f"{store['title']}: " + ", ".join(f"{shown(store['rounds'][measure])} {what}" for measure, what in PANELS)
@@ -45,7 +47,7 @@ def draw(stores: Mapping[str, Mapping[str, Any]], footnote: str) -> str:
 
 
 def shown(figures: Sequence[float]) -> str:
-    """Return the median of some figures as text."""
+    """Format the median of the figures."""
     middle = statistics.median(figures)
     return f"{middle:,.0f}" if middle >= 100 else f"{middle:.2f}"
 

@@ -1,4 +1,4 @@
-"""What the scripts that measure share: keys that are put before, a closed loop of workers, quantiles, the machine."""
+"""Shared benchmark helpers: preloading keys, closed-loop workers, quantiles, machine details and Markdown output."""
 
 from __future__ import annotations
 
@@ -21,27 +21,27 @@ from kvnode import is_compiled
 
 WARM_UP_S = 1.0
 _WORKERS = 256
-"""Puts on their way at once."""
+"""Number of concurrent puts in `fill`."""
 
 
 def quantile(values: Sequence[float], part: float) -> float | None:
-    """Return a quantile of sorted values; None if there are none."""
+    """Return the quantile `part` (0 to 1) of sorted values, or None if there are no values."""
     return values[min(len(values) - 1, int(part * len(values)))] if values else None
 
 
 def quantile_ms(times_s: Iterable[float], part: float) -> float:
-    """Return a quantile of times, in milliseconds; 0 if there are none."""
+    """Return the quantile `part` (0 to 1) of durations given in seconds, in milliseconds; 0 if there are none."""
     return (quantile(sorted(times_s), part) or 0.0) * 1e3
 
 
 def cpu_s(process: psutil.Process) -> float:
-    """Return the processor time that a process has used."""
+    """Return the user and system CPU seconds that a process has used."""
     times = process.cpu_times()
     return float(times.user + times.system)
 
 
 async def fill(keys: Iterable[str], put: Callable[[str], Awaitable[object]]) -> None:
-    """Put every key once, many at once."""
+    """Call `put` once for every key, using concurrent workers."""
     left = iter(keys)
 
     async def worker() -> None:
@@ -58,9 +58,10 @@ async def closed_loop(
     seconds: float,
     tolerated: type[Exception] | tuple[()] = (),
 ) -> tuple[list[float], int]:
-    """Let so many workers do one operation after the other, each on a random key, for WARM_UP_S and `seconds`.
+    """Run `operation` on random keys in a closed loop of `workers`, for `WARM_UP_S` plus `seconds`.
 
-    Returns how many seconds each took that began after warming up, and how many failed with what is tolerated.
+    Returns the latencies in seconds of the operations that started after the warm-up, and the number of operations that
+    raised a `tolerated` exception.
     """
     latencies_s: list[float] = []
     errors = 0
@@ -85,7 +86,7 @@ async def closed_loop(
 
 
 def machine() -> dict[str, Any]:
-    """Return what figures depend on: cores, versions, and how long this disk takes to sync a few bytes."""
+    """Return the details that affect benchmark results: core count, versions, build type and fsync latency."""
     return {
         "cpus": os.cpu_count(),
         "python": platform.python_version(),
@@ -108,7 +109,7 @@ def _sync_ms() -> float:
 
 
 def printed(file: str) -> Any:
-    """Return what `--json` has printed into a file: the type of an option of argparse."""
+    """Load a file written with `--json`. For use as the `type` of an argparse option."""
     try:
         return json.loads(Path(file).read_text(encoding="utf-8"))
     except (OSError, ValueError) as error:
@@ -116,12 +117,12 @@ def printed(file: str) -> Any:
 
 
 def markdown(headers: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
-    """Return a table for a page."""
+    """Format a Markdown table."""
     return "\n".join(f"| {' | '.join(line)} |" for line in (headers, ["---"] * len(headers), *rows))
 
 
 def write_into(page: Path, script: str, text: str) -> None:
-    """Replace what is between this script's marks on a page."""
+    """Replace the text between the marker comments for `script` in a Markdown page."""
     begin, end = f"<!-- scripts/{script} --page writes this: -->", "<!-- until here -->"
     above, begun, rest = page.read_text(encoding="utf-8").partition(begin)
     _, ended, below = rest.partition(end)

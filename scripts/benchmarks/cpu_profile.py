@@ -1,9 +1,9 @@
-"""Where the processor time of a request goes on the nodes: the measures of `bench.py --parts`.
+"""Break down the nodes' CPU time per request by component (`bench.py --parts`).
 
-While the three nodes serve strong puts, and then strong gets, `perf` looks 500 times in a second of their processor
-time what they are at, and shares that time out.  A look counts for the innermost function that says whose work it is:
-a socket call of the kernel, a library, or a room of ours (ARCHITECTURE.md), together with all of Python's own functions
-that it called.  Needs compiled modules: the interpreter's functions have no names that `perf` could read.
+While three nodes serve strong puts and then strong gets, `perf` samples their stacks 500 times per CPU second. Each
+sample is attributed to the innermost recognized function: a kernel socket or file call, a library, or a kvnode package
+(see ARCHITECTURE.md). Interpreter functions are attributed to their caller. This requires compiled modules, because
+`perf` cannot see the names of interpreted functions.
 """
 
 from __future__ import annotations
@@ -37,21 +37,21 @@ LIBRARIES: Final = (
     (re.compile(r"msgpack|msgspec|crc32c|xxhash"), "msgpack, msgspec, checksums"),
     (re.compile(r"uvloop"), "event loop"),
 )
-"""What a function's name and library tell, in this order."""
+"""Patterns that map a stack frame's symbol and library to a component. The first match wins."""
 OURS: Final = re.compile(r"\bCPy(?:Def|Py)_(\w+?)___")
-"""A compiled function; its module, or the room if two modules have the same name."""
+"""Matches a mypyc-compiled function and captures its module, or its package if two modules have the same name."""
 ROOMS: Final = {
     module.name.partition(".")[0]: module.parent.name
-    for module in Path(kvnode.__path__[0]).parent.glob("kv*/**/*.so")  # kvnode and kvclient, where they are installed
+    for module in Path(kvnode.__path__[0]).parent.glob("kv*/**/*.so")  # the installed kvnode and kvclient packages
 }
 
 Operation = Callable[[random.Random, str], Awaitable[object]]
 Parts = dict[str, dict[str, float]]
-"""For "put" and "get": microseconds of all nodes together by part."""
+"""For "put" and "get": CPU microseconds per request by component, summed over all nodes."""
 
 
 async def measure(arguments: argparse.Namespace, state: State) -> Parts:
-    """Return what each part takes of a strong put and of a strong get."""
+    """Return the CPU time per component of a strong put and of a strong get."""
     value, found = b"v" * arguments.value_bytes, {}
     nodes = [psutil.Process(node.pid) for node in state.nodes]
     async with kvclient.connect([node.address for node in state.nodes], timeout=10) as kv:
@@ -93,7 +93,10 @@ async def _look(nodes: Iterable[psutil.Process], seconds: float) -> Counter[str]
 
 
 def part_of(stack: Iterable[str]) -> str:
-    """Return whose work a look has met: `stack` has a function a line, with its library, the innermost first."""
+    """Return the component that a sampled stack is attributed to.
+
+    `stack` has one line per frame, with symbol and library, innermost first.
+    """
     for function in stack:
         if ours := OURS.search(function):
             return f"kvnode: {ROOMS.get(ours[1], ours[1])}"
@@ -104,7 +107,7 @@ def part_of(stack: Iterable[str]) -> str:
 
 
 def rows(found: Parts, before: Parts) -> list[tuple[str, ...]]:
-    """Return the table's rows, the dearest part of a put first; with an earlier measurement, both."""
+    """Return the table rows, ordered by descending cost per put. If `before` is not empty, its figures are included."""
     columns = [measured[name] for name in ("put", "get") for measured in (before, found) if measured]
     parts = sorted({part for column in columns for part in column}, key=lambda part: -found["put"].get(part, 0))
     made = [(part, *(f"{column.get(part, 0):.1f}" for column in columns)) for part in parts]
@@ -112,5 +115,5 @@ def rows(found: Parts, before: Parts) -> list[tuple[str, ...]]:
 
 
 def headers(before: Parts) -> tuple[str, ...]:
-    """Return what stands above `rows`."""
+    """Return the column headers for `rows`."""
     return ("µs on all nodes", *(("put before", "put", "get before", "get") if before else ("put", "get")))

@@ -1,8 +1,9 @@
 #!/usr/bin/env python3
-"""The yardsticks of `bench.py --gateway`: the least that an HTTP and a gRPC server can do here with the same libraries.
+"""Minimal HTTP and gRPC echo servers, built on the gateway's libraries, as baselines for `bench.py --gateway`.
 
-`echo.py http PORT` is a bare Starlette application on uvicorn with the gateway's settings; `echo.py grpc PORT` a
-grpc.aio server with one method.  Both answer with what was sent, and a GET with so many bytes as its query says.
+`echo_server.py http PORT` runs a bare Starlette application on uvicorn with the gateway's settings. `echo_server.py
+grpc PORT` runs a grpc.aio server with one method. Both return the request body. An HTTP GET returns the number of bytes
+given in its query string.
 """
 
 from __future__ import annotations
@@ -22,14 +23,14 @@ METHOD = "/echo.Echo/Say"
 
 
 async def echo(request: Request) -> Response:
-    """Answer with the body, or with as many bytes as were asked for."""
+    """Return the request body or, for a GET, the number of bytes given in the query string."""
     if request.method == "GET":
         return Response(b"v" * int(request.url.query or 0), media_type="application/json")
     return Response(await request.body(), media_type="application/json")
 
 
 async def serve_http(port: int) -> None:
-    """Serve until killed."""
+    """Run the HTTP echo server until the process is killed."""
     app = Starlette(routes=[Route("/echo", echo, methods=["GET", "POST"])])
     config = uvicorn.Config(
         app, host="127.0.0.1", port=port, http="httptools", ws="none", loop="none", lifespan="off", log_level="error",
@@ -39,7 +40,7 @@ async def serve_http(port: int) -> None:
 
 
 async def serve_grpc(port: int) -> None:
-    """Serve until killed."""
+    """Run the gRPC echo server until the process is killed."""
 
     async def say(request: bytes, context: grpc.aio.ServicerContext[bytes, bytes]) -> bytes:
         return request

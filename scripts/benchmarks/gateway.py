@@ -1,11 +1,13 @@
-"""What Dapr's API costs: the measures of `bench.py --gateway`.
+"""Benchmark the overhead of the Dapr state API (`bench.py --gateway`).
 
-Saves and gets, strong and eventual, with 64 requests in flight, three ways in the same run: HTTP with 64 keep-alive
-connections, gRPC, and kvclient itself.  Beside them the least that the same servers can do here (`echo.py`): a bare
-Starlette application and a grpc.aio server that answer with what was sent.  The load comes from this process, the same
-for an API and for its echo, but behind the API there are three nodes that want the same cores.  So there are two
-ratios: of ops/s, which says what this machine can do with all of them on it, and of the server's own CPU time for a
-request (echo over API), which says what the API costs beside the least that its libraries cost.
+Strong and eventual saves and gets run with 64 requests in flight over three interfaces: HTTP with 64 keep-alive
+connections, gRPC, and kvclient directly. The baselines are a bare Starlette application and a grpc.aio server that echo
+the request (`echo_server.py`).
+
+This process generates the same load for an API and its echo server, but behind the API three nodes compete for the same
+cores. Two ratios are therefore reported. The throughput ratio shows what this machine achieves with everything running
+on it. The ratio of server CPU time per request (echo divided by API) shows the API's cost relative to that of its
+libraries.
 """
 
 from __future__ import annotations
@@ -46,29 +48,29 @@ METHODS = {"get": "GetState", "save": "SaveState"}
 WORKLOADS = ("save strong", "save eventual", "get strong", "get eventual")
 
 Once = Callable[[int], Awaitable[bool]]
-"""Makes request number so-and-so and says whether it succeeded."""
+"""Sends the request with the given sequence number and returns whether it succeeded."""
 
 
 class Result(NamedTuple):
-    """One measurement, or the median of several."""
+    """The result of one measurement, or the median of several."""
 
     ops_per_s: float
     p50_ms: float
     p99_ms: float
     cpu_us: float
-    """CPU time of the server for one request; 0 where there is none between."""
+    """Server CPU time per request; 0 when kvclient talks to the nodes directly."""
     failed: int
 
 
 class Server(NamedTuple):
-    """A server that is measured: its port, and the process whose CPU time counts."""
+    """A server under test: its port, and the process whose CPU time is measured."""
 
     port: int
     process: psutil.Process
 
 
 class Connection(asyncio.Protocol):
-    """One keep-alive connection that has one request in flight."""
+    """A minimal HTTP keep-alive connection with one request in flight at a time."""
 
     def __init__(self) -> None:
         self._buffer = b""
@@ -76,17 +78,17 @@ class Connection(asyncio.Protocol):
         self._transport: Any = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Be ready."""
+        """Store the transport."""
         self._transport = transport
 
     def ask(self, request: bytes) -> asyncio.Future[int]:
-        """Send a request; the future is its status."""
+        """Send a request and return a future for the response's status code."""
         self._answer = asyncio.get_running_loop().create_future()
         self._transport.write(request)
         return self._answer
 
     def data_received(self, data: bytes) -> None:
-        """Take the answer, or a part of it."""
+        """Buffer response data, and resolve the pending future once the response is complete."""
         buffer = self._buffer + data if self._buffer else data
         end = buffer.find(b"\r\n\r\n")
         if end >= 0:
@@ -100,17 +102,17 @@ class Connection(asyncio.Protocol):
         self._buffer = buffer
 
     def connection_lost(self, error: Exception | None) -> None:
-        """Fail what waits."""
+        """Fail the pending request, if any."""
         if self._answer is not None and not self._answer.done():
             self._answer.set_exception(error or ConnectionResetError("the server closed the connection"))
 
     def close(self) -> None:
-        """Hang up."""
+        """Close the connection."""
         self._transport.close()
 
 
 class Ways:
-    """How each workload is asked for, each way, and its echo."""
+    """Builds and runs the requests of each workload for HTTP, gRPC, their echo servers, and kvclient."""
 
     def __init__(self, arguments: argparse.Namespace, http_port: int, grpc_port: int, gateway: psutil.Process) -> None:
         self.arguments = arguments
@@ -119,12 +121,15 @@ class Ways:
         self._ports = {"HTTP": http_port, "gRPC": grpc_port}
 
     def key(self, number: int, consistency: str) -> str:
-        """Return the key of a request: the first strong read of an eventually written key is a write, so each level has
-        keys of its own."""
+        """Return the key for request `number`.
+
+        Each consistency level has separate keys, because the first strong read after an eventual write is itself a
+        write.
+        """
         return f"{consistency[:2]}{number % int(self.arguments.keys):08}"
 
     def http_request(self, workload: str, number: int) -> bytes:
-        """Return the bytes of an HTTP request."""
+        """Return an encoded HTTP request for the gateway."""
         what, consistency = workload.split()
         if what == "get":
             path = f"/v1.0/state/{STORE}/{self.key(number, consistency)}?consistency={consistency}"
@@ -135,13 +140,13 @@ class Ways:
         return _post(f"/v1.0/state/{STORE}", head + self.value + b"}]")
 
     def http_echo(self, workload: str, number: int) -> bytes:
-        """Return the same for the echo."""
+        """Return an equivalent HTTP request for the echo server."""
         if workload.startswith("get"):
             return f"GET /echo?{len(self.value)} HTTP/1.1\r\nhost: localhost\r\n\r\n".encode()
         return _post("/echo", self.http_request(workload, number).partition(b"\r\n\r\n")[2])
 
     def grpc_request(self, workload: str, number: int) -> bytes:
-        """Return the bytes of a gRPC request."""
+        """Return a serialized gRPC request."""
         what, consistency = workload.split()
         level = f"CONSISTENCY_{consistency.upper()}"
         if what == "get":
@@ -153,7 +158,7 @@ class Ways:
 
     @asynccontextmanager
     async def http(self, port: int, request: Callable[[int], bytes]) -> AsyncIterator[list[Once]]:
-        """Give one worker's call for each of the connections."""
+        """Open one HTTP connection per worker, and yield a request function for each."""
         loop = asyncio.get_running_loop()
         made = [await loop.create_connection(Connection, "127.0.0.1", port) for _ in range(self.arguments.concurrency)]
 
@@ -171,7 +176,7 @@ class Ways:
 
     @asynccontextmanager
     async def grpc(self, port: int, method: str, request: Callable[[int], bytes]) -> AsyncIterator[list[Once]]:
-        """Give one worker's call for each of the requests in flight, over a few channels."""
+        """Yield one gRPC request function per worker. The workers share `CHANNELS` channels."""
         options = [("grpc.use_local_subchannel_pool", 1)]
         channels = [grpc.aio.insecure_channel(f"127.0.0.1:{port}", options) for _ in range(CHANNELS)]
 
@@ -195,7 +200,7 @@ class Ways:
 
     @asynccontextmanager
     async def direct(self, kv: kvclient.Kv, workload: str) -> AsyncIterator[list[Once]]:
-        """Give one worker's call for each of the requests in flight."""
+        """Yield one request function per worker that calls kvclient directly."""
         what, consistency = workload.split()
         store, value = kv.store(STORE), self.value
 
@@ -209,7 +214,7 @@ class Ways:
         yield [put if what == "save" else get] * self.arguments.concurrency
 
     async def measure(self, kv: kvclient.Kv, echoes: dict[str, Server]) -> dict[tuple[str, str], Result]:
-        """Measure everything once."""
+        """Measure every workload once over every interface."""
         found: dict[tuple[str, str], Result] = {}
         for workload in WORKLOADS:
             async with self.direct(kv, workload) as workers:
@@ -231,7 +236,7 @@ class Ways:
         return found
 
     async def _run(self, workers: list[Once], server: psutil.Process | None) -> Result:
-        """Run a closed loop of these workers, without its first second."""
+        """Run the workers in a closed loop and return the result, excluding the warm-up."""
         latencies: list[float] = []
         failed, number = 0, 0
         start = time.perf_counter() + WARM_UP_S
@@ -240,7 +245,7 @@ class Ways:
         async def work(once: Once) -> None:
             nonlocal failed, number
             while (begin := time.perf_counter()) < stop:
-                number += 7919  # a prime: every key, in no order that a cache would like
+                number += 7919  # a prime stride visits every key in a cache-unfriendly order
                 is_done = await once(number)
                 if begin >= start:
                     latencies.append(time.perf_counter() - begin)
@@ -265,7 +270,7 @@ def _post(path: str, body: bytes) -> bytes:
 
 @contextmanager
 def echoes() -> Iterator[dict[str, Server]]:
-    """Run both echoes."""
+    """Run the HTTP and gRPC echo servers for the duration of the block."""
     ports = dict(zip(("http", "grpc"), plan.free_ports(2), strict=True))
     started = [subprocess.Popen([sys.executable, str(ECHO), kind, str(port)]) for kind, port in ports.items()]
     try:
@@ -292,7 +297,7 @@ def _is_taken(port: int) -> bool:
 
 
 async def measure(arguments: argparse.Namespace, say: Callable[[str], None]) -> dict[tuple[str, str], Result]:
-    """Return the medians of every workload, each way."""
+    """Return the median result for each pair of workload and interface."""
     found: dict[tuple[str, str], list[Result]] = {}
     with tempfile.TemporaryDirectory(prefix="kvnode-bench-") as directory, echoes() as ports:
         config = plan.on_free_ports(configuration.local(3, directory))
@@ -320,7 +325,10 @@ def _median(results: list[Result]) -> Result:
 
 
 def ratios(found: dict[tuple[str, str], Result], workload: str, way: str) -> tuple[float | None, ...]:
-    """Return how an API compares with its echo (ops/s, then CPU) and with kvclient; None: nothing to compare."""
+    """Return an API's throughput and CPU ratios to its echo server, and its throughput ratio to kvclient.
+
+    A ratio is None if there is nothing to compare with.
+    """
     if way not in ("HTTP", "gRPC"):
         return None, None, None
     ours, least = found[workload, way], found[workload, f"{way} echo"]
@@ -329,7 +337,7 @@ def ratios(found: dict[tuple[str, str], Result], workload: str, way: str) -> tup
 
 
 def rows(found: dict[tuple[str, str], Result]) -> list[tuple[object, ...]]:
-    """Return the table's rows."""
+    """Return the rows of the result table."""
     made: list[tuple[object, ...]] = []
     for (workload, way), result in found.items():
         parts = ("-" if part is None else f"{part:.2f}" for part in ratios(found, workload, way))
@@ -340,7 +348,7 @@ def rows(found: dict[tuple[str, str], Result]) -> list[tuple[object, ...]]:
 
 
 def stats(found: dict[tuple[str, str], Result]) -> list[dict[str, Any]]:
-    """Return everything for machines."""
+    """Return the document that --json prints."""
     names = ("ratio_to_echo", "ratio_to_echo_by_cpu", "ratio_to_kvclient")
     made = []
     for (workload, way), result in found.items():

@@ -1,19 +1,19 @@
-"""What users notice of nodes that come and go: the measures of `bench.py --membership`.
+"""Benchmark the effect of membership changes on clients (`bench.py --membership`).
 
-  join     a fourth node joins three
-  replace  one of three has lost its disk, and a new one takes its place
+  join     A fourth node joins a three-node cluster.
+  replace  One of three nodes loses its disk and is replaced.
 
-How it is kept fair.  First a closed loop finds what the three nodes can do, half strong gets and half strong puts of
-random keys.  Half of that is then asked from the warming up to the end, by an open load: requests begin when they are
-due, whatever became of the earlier ones, and their time counts from then on.  So where none fails the longest of these
-times is for how long a key was without a success at most, among those that were asked for; and each partition that
-changes hands is asked for many times meanwhile.  The newcomer's process has started before `before`, or before
-`during` where a disk is lost: what that costs is the machine's, not the change's, and the table shows it as
-`starting`.
+A closed loop first finds the throughput of three nodes for an even mix of strong gets and puts on random keys. Half of
+that rate is then offered as an open-loop load: requests start on schedule regardless of earlier ones, and latency is
+measured from the scheduled time. If no request fails, the maximum latency therefore bounds how long any requested key
+was unavailable; every partition that moves is requested many times during the change.
 
-How fast the hand-over went is told by the nodes' repair budgets, of which all that is sent and taken is a part: `used`
-is the mean part of the whole budget at the newcomer, which takes everything, `allowed` what the latency of clients left
-of it at the others, which send.
+The joining node's process starts before the `before` phase, or before `during` when a disk is lost. Its start-up cost
+is due to the machine and not to the change, so it is reported separately as `starting`.
+
+Streaming is limited by the nodes' repair budgets. `used` is the mean fraction of the budget that the joining node,
+which receives all the data, consumed. `allowed` is the mean fraction available on the sending nodes after throttling
+for client latency.
 """
 
 from __future__ import annotations
@@ -48,22 +48,24 @@ Stats = dict[str, Any]
 
 
 class Change:
-    """One change of the set of nodes, and what it was seen to do."""
+    """Runs one membership change and records its progress."""
 
     def __init__(self, cluster: Cluster, what: str, node: str) -> None:
         self._cluster, self._what, self._node = cluster, what, node
         self.gets = 0
-        """Partitions of which somebody gets a copy."""
+        """Number of partition replicas that are streamed to a new owner."""
         self.partitions = 1
-        """All that there are."""
+        """Total number of partitions."""
         self.joint_s = self.let_go_s = 0.0
-        """How long the ring was joint, and how long it took until nobody had what others own."""
+        """Seconds spent in the joint configuration, and further seconds until the old owners had dropped the moved
+        data.
+        """
         self.used: list[float] = []
         self.allowed: list[float] = []
-        """What the newcomer told of its repair budget, and the others of theirs."""
+        """Repair budget samples: `used` from the joining node, `allowed` from the other nodes."""
 
     async def start(self) -> None:
-        """Start the newcomer, and wait until it asks to be let in."""
+        """Start the joining node and wait until it requests admission."""
         began_s = time.monotonic()
         await asyncio.to_thread(
             statefile.send_request, self._cluster.directory, START_S, do="start", node=self._node, like=""
@@ -74,7 +76,7 @@ class Change:
             await asyncio.sleep(POLL_S)
 
     async def run(self) -> None:
-        """Begin the change, and return when it is over."""
+        """Start the membership change and wait until it completes."""
         addresses = [child.address.rpartition(":") for child in statefile.running(self._cluster.directory).nodes]
         nodes = [(host, int(port)) for host, _, port in addresses]
         began_s = time.perf_counter()
@@ -104,7 +106,7 @@ class Change:
 
 
 async def measure_change(what: str, keys: int, value: bytes, cluster: Cluster) -> Stats:
-    """Measure a change under load: "join" or "replace"."""
+    """Measure a "join" or "replace" under load."""
     change = Change(cluster, what, "n4" if what == "join" else "n3")
     async with kvclient.connect(cluster.texts, timeout=30) as kv:
         await put_all(kv, range(keys), value, consistency="strong")
@@ -145,7 +147,7 @@ async def _course(change: Change, watch: Watch, cluster: Cluster, *, is_lost: bo
 
 
 def _seen(watch: Watch) -> Stats:
-    """Return what users have noticed, part by part."""
+    """Return the request counts, failures and latencies of each phase."""
 
     def each(of: Callable[[list[float]], float]) -> dict[str, float]:
         return {part: of([*chain(*watch.parts.get((part, "strong"), {}).values())]) for part in PARTS}
@@ -163,7 +165,7 @@ def _seen(watch: Watch) -> Stats:
 
 
 def _pace(change: Change, keys: int) -> Stats:
-    """Return how fast it went."""
+    """Return the duration and streaming rate of a membership change."""
     mean = statistics.fmean
     return {
         "partitions_handed_over": change.gets,
@@ -175,14 +177,14 @@ def _pace(change: Change, keys: int) -> Stats:
 
 
 def add_options(parser: argparse.ArgumentParser) -> None:
-    """Add the options of these measures."""
+    """Add this benchmark's command-line options to `parser`."""
     parser.add_argument("--membership", action="store_true", help="measure what users notice of nodes that come and go")
     parser.add_argument("--member-keys", type=int, default=20_000, help="keys of --membership (20,000)")
     parser.add_argument("--changes", nargs="+", choices=("join", "replace"), default=["join", "replace"])
 
 
 async def measure(arguments: argparse.Namespace) -> dict[str, Stats]:
-    """Run the measures, each on a cluster of its own."""
+    """Run the selected benchmarks, each on a new cluster."""
     found: dict[str, Stats] = {}
     for what in arguments.changes:
         with running() as cluster:

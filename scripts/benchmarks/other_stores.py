@@ -1,10 +1,8 @@
-"""The stores that `compare.py` measures: how three copies of each are started, and asked from asyncio.
+"""Start and connect to the stores that `compare.py` measures, each with three replicas.
 
-Decides: the settings of each, and its client.  All run on this machine, on free ports, with their data below one
-directory; each is given what makes it fast without loosening what it promises: where one member leads, the client is
-connected to it.  Leaves to others: what is asked of them, and what is said about it (`compare`).
-
-The clients are the ones that are kept up and work from asyncio: aetcd for etcd, nats-py, and redis-py with hiredis.
+All stores run on this machine, on free ports, with their data under one directory. Each is configured for speed without
+weakening its guarantees; if it has a leader, the client connects to the leader. The clients are maintained asyncio
+libraries: aetcd, nats-py, and redis-py with hiredis.
 """
 
 from __future__ import annotations
@@ -38,32 +36,32 @@ T = TypeVar("T")
 
 
 class Calls(NamedTuple):
-    """What a client of a running store can be asked for."""
+    """The put and get functions of a client connected to a running store."""
 
     put: Callable[[str, bytes], Awaitable[object]]
     get: Callable[[str], Awaitable[object]]
     client: Any = None
-    """The client itself, where more is asked for (`bench_transactions`)."""
+    """The underlying client, for benchmarks that need other calls (`transactions`)."""
 
 
 class Peer(NamedTuple):
-    """A store, what its answers are worth as it is set here, and what it takes to run it."""
+    """A store to benchmark: its guarantees as configured here, how to run it, and its dependencies."""
 
     title: str
     put: str
-    """What is certain when a put is answered."""
+    """The durability guarantee of an acknowledged put."""
     get: str
-    """What a get returns."""
+    """The consistency guarantee of a get."""
     run: Callable[[Path], AbstractAsyncContextManager[Calls]]
     program: str = ""
-    """The server, on PATH; empty for what comes with this repository."""
+    """Name of the server executable on PATH; empty for stores in this repository."""
     get_program: str = ""
     client: str = ""
-    """The distribution of the client; its module is `module`."""
+    """The client's pip requirement. `module` is its import name."""
     module: str = ""
 
     def missing(self) -> str:
-        """Return a sentence that says what is missing here, and how to get it; nothing if nothing is."""
+        """Return a message that lists the missing dependencies and how to install them, or "" if none are missing."""
         wanted = []
         if self.program and not find(self.program):
             wanted.append(f"there is no {self.program} on PATH ({self.get_program})")
@@ -72,7 +70,7 @@ class Peer(NamedTuple):
         return f"{self.title} is left out: {', and '.join(wanted)}." if wanted else ""
 
     def versions(self) -> str:
-        """Return which server and which client are measured."""
+        """Return the server and client versions as text."""
         if not self.program:
             return kvclient.__version__
         said = subprocess.run([find(self.program), "--version"], stdout=subprocess.PIPE, text=True, check=True).stdout
@@ -82,13 +80,16 @@ class Peer(NamedTuple):
 
 
 def find(program: str) -> str:
-    """Return the path of a program, which may also lie beside this Python; empty if there is none."""
+    """Return the path of an executable in this Python's directory or on PATH, or "" if it is not found."""
     return shutil.which(program, path=os.pathsep.join((str(Path(sys.executable).parent), os.environ["PATH"]))) or ""
 
 
 @contextmanager
 def servers(directory: Path, commands: Sequence[Sequence[str]], **environment: str) -> Iterator[None]:
-    """Run these until the block ends.  Each has a session of its own: ctrl-C reaches only who stops them."""
+    """Run the commands as server processes for the duration of the block.
+
+    Each process has its own session, so Ctrl-C reaches only this script, which then stops them.
+    """
     variables = {**os.environ, **environment}
     running = []
     try:
@@ -97,16 +98,16 @@ def servers(directory: Path, commands: Sequence[Sequence[str]], **environment: s
                 running.append(subprocess.Popen(command, stdout=log, stderr=log, env=variables, start_new_session=True))
         yield
     finally:
-        for process in running:  # their data goes with them: nothing is left that a slower end would save
+        for process in running:  # the data is discarded, so a graceful shutdown would gain nothing
             process.kill()
         for process in running:
             process.wait()
 
 
 async def when_ready(directory: Path, attempt: Callable[[], Awaitable[T]]) -> T:
-    """Return what an attempt returns as soon as the servers are ready for it.
+    """Retry `attempt` until it succeeds, and return its result.
 
-    Raises TimeoutError with their last words after START_TIMEOUT_S.
+    Raises TimeoutError, with the end of each server's log, after `START_TIMEOUT_S`.
     """
     give_up = time.monotonic() + START_TIMEOUT_S
     while True:
@@ -125,7 +126,7 @@ def _last_words(directory: Path) -> str:
 
 @asynccontextmanager
 async def kvnode(directory: Path) -> AsyncIterator[Calls]:
-    """Run three nodes with default settings."""
+    """Run three kvnode nodes with default settings."""
     with daemon.cluster(plan.on_free_ports(configuration.local(COPIES, directory))) as state:
         async with kvclient.connect([node.address for node in state.nodes], timeout=10) as kv:
             store = kv.store("default", consistency="strong")
@@ -133,7 +134,7 @@ async def kvnode(directory: Path) -> AsyncIterator[Calls]:
 
 
 def _free_in_a_row() -> int:
-    """Return the first of as many free ports in a row as there are copies: so the floor's nodes find each other."""
+    """Return the first of `COPIES` consecutive free ports. The nodes of `floor.py` find each other by port offset."""
     while True:
         first = plan.free_ports(1)[0]
         with ExitStack() as held, suppress(OSError):
@@ -144,7 +145,7 @@ def _free_in_a_row() -> int:
 
 @asynccontextmanager
 async def floor(directory: Path) -> AsyncIterator[Calls]:
-    """Run the floor's three nodes, and ask them as its own client does."""
+    """Run the three nodes of the baseline `floor.py`, and connect with its own client."""
     import scripts.floor
 
     yardstick: Any = scripts.floor
@@ -158,7 +159,7 @@ async def floor(directory: Path) -> AsyncIterator[Calls]:
             _, client.link = await when_ready(directory, connect)
 
         async def answer(client: Any) -> None:
-            """A node that does not know both of the others yet never answers."""
+            """Check that a node serves requests. It does not reply until it is connected to both other nodes."""
             for kind in (yardstick.PUT, yardstick.GET, yardstick.GET):
                 await asyncio.wait_for(client.call(kind, "ready", *[b""][kind != yardstick.PUT :]), 1.0)
 
@@ -174,7 +175,7 @@ async def floor(directory: Path) -> AsyncIterator[Calls]:
 
 @asynccontextmanager
 async def etcd(directory: Path) -> AsyncIterator[Calls]:
-    """Run three members with default settings."""
+    """Run three etcd members with default settings."""
     import aetcd
 
     ports = plan.free_ports(2 * COPIES)
@@ -202,7 +203,7 @@ async def etcd(directory: Path) -> AsyncIterator[Calls]:
 
 @asynccontextmanager
 async def nats(directory: Path, *, sync_interval: str) -> AsyncIterator[Calls]:
-    """Run three servers and make a bucket with three replicas."""
+    """Run three NATS servers and create a key-value bucket with three replicas."""
     import nats
 
     ports = plan.free_ports(2 * COPIES)
@@ -218,7 +219,7 @@ async def nats(directory: Path, *, sync_interval: str) -> AsyncIterator[Calls]:
         commands.append([find("nats-server"), "--config", str(settings)])
 
     async def not_yet(error: Exception) -> None:
-        """Take what `started` hears, too, where the client would log it."""
+        """Ignore connection errors during start-up, which the client would otherwise log. `when_ready` retries."""
 
     async def leader() -> int:
         server = f"nats://{HOST}:{ports[0]}"
@@ -236,7 +237,7 @@ async def nats(directory: Path, *, sync_interval: str) -> AsyncIterator[Calls]:
 
 @asynccontextmanager
 async def redis(directory: Path) -> AsyncIterator[Calls]:
-    """Run a primary and two replicas, all with an append-only file."""
+    """Run a Redis primary and two replicas, all with an append-only file."""
     from redis.asyncio import Redis
 
     ports = plan.free_ports(COPIES)

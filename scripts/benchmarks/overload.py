@@ -1,16 +1,16 @@
-"""What is left when far too much is asked: the measure of `bench.py --overload`.
+"""Benchmark a cluster under heavy overload (`bench.py --overload`).
 
-First it finds what the cluster can do, then it asks `TIMES` as much, and counts what is done in time, how soon the rest
-is refused, and whether the cluster is itself again afterwards.
+The benchmark finds the sustainable throughput and then offers `TIMES` that rate. It measures how many requests complete
+in time, how quickly the rest are rejected, and whether throughput recovers afterwards.
 
-How it is kept fair.  The load is open: requests leave when they are due, whatever became of the earlier ones, as those
-of many clients would.  The sender speaks the protocol itself, some 10 µs a request, for it shares the machine with the
-nodes: real clients, in processes of their own, would take all of it and leave nothing to measure.  It never asks again.
-Both rates are measured by the same sender, the sustainable one with `IN_FLIGHT` requests on their way at any moment.
+The overload is open-loop: requests are sent on schedule regardless of earlier ones, like those of many independent
+clients. The sender uses the wire protocol directly, at about 10 µs per request, because real clients would use all the
+CPU that it shares with the nodes. It never retries. The same sender measures the sustainable rate, with `IN_FLIGHT`
+requests outstanding.
 
-What floods a node also waits in its own connections.  So a witness, who asks `WITNESS_HZ` times a second over others,
-tells how soon anybody else is refused, and beside that how soon a PING is answered, which takes a node no work: that is
-the floor of this machine.
+The flood also queues in the sender's own connections. An observer therefore sends `OBSERVER_HZ` requests per second
+over separate connections, to measure how quickly other clients are rejected. It also measures the latency of Ping,
+which costs a node no work and so gives the lower bound on this machine.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ Stats = dict[str, Any]
 
 
 class _Wire(asyncio.Protocol):
-    """One connection of the sender."""
+    """The load generator's connection to one node."""
 
     def __init__(self, sender: Sender) -> None:
         self._sender = sender
@@ -59,14 +59,14 @@ class _Wire(asyncio.Protocol):
                 self.welcome.set_result(batch[0].fields)
 
     def flush(self) -> None:
-        """Send what is due."""
+        """Send the queued messages."""
         if self.out:
             self._transport.write(encode(self.out, _FRAME_BYTES_MAX))
             self.out = []
 
 
 class Sender:
-    """Puts random keys strongly, and counts the answers."""
+    """A load generator that sends strong puts for random keys and counts the replies."""
 
     def __init__(self, keys: int, value_bytes: int, timeout_s: float) -> None:
         self._names = [b"default\0key%08d" % number for number in range(keys)]
@@ -77,13 +77,13 @@ class Sender:
         self._number = 0
         self._sent_s: dict[int, float] = {}
         self.outcomes: Counter[str] = Counter()
-        """Requests by what became of them: "done" in time, "late", or the code of the refusal."""
+        """Request counts by outcome: "done" within the timeout, "late", or the error code of a rejection."""
         self.refused_s: list[float] = []
         self.done_s: list[float] = []
         self.pinged_s: list[float] = []
 
     async def connect(self, addresses: list[str]) -> None:
-        """Open a connection to every node, and learn which keys are whose."""
+        """Connect to every node and compute the primary of each key."""
         loop = asyncio.get_running_loop()
         for address in addresses:
             host, _, port = address.rpartition(":")
@@ -99,11 +99,11 @@ class Sender:
 
     @property
     def in_flight(self) -> int:
-        """Requests without an answer."""
+        """Number of requests awaiting a reply."""
         return len(self._sent_s)
 
     def put(self, count: int) -> None:
-        """Send so many requests."""
+        """Send `count` strong puts."""
         now_s, issued_ms = time.perf_counter(), time.time_ns() // 1_000_000
         deadline_ms = issued_ms + round(self._timeout_s * 1000)
         for _ in range(count):
@@ -118,14 +118,14 @@ class Sender:
             wire.flush()
 
     def take(self, batch: list[Any]) -> None:
-        """Count answers."""
+        """Record the outcome and latency of each reply in a batch."""
         now_s, outcomes = time.perf_counter(), self.outcomes
         for answer in batch:
             if isinstance(answer, m.Pong):
                 self.pinged_s.append(now_s - answer.sent_ns / 1e9)
                 continue
             sent_s = self._sent_s.pop(answer.number, None)
-            if sent_s is None:  # of before `clear`
+            if sent_s is None:  # sent before the last `reset`
                 continue
             took_s = now_s - sent_s
             if not isinstance(answer, m.Applied):
@@ -138,7 +138,7 @@ class Sender:
                 self.done_s.append(took_s)
 
     async def closed(self, seconds: float) -> float:
-        """Keep `IN_FLIGHT` requests on their way, and return how many are done in a second."""
+        """Keep `IN_FLIGHT` requests outstanding for `seconds`, and return the successful requests per second."""
         end_s = time.perf_counter() + seconds
         done = self.outcomes["done"]
         while time.perf_counter() < end_s:
@@ -147,7 +147,7 @@ class Sender:
         return (self.outcomes["done"] - done) / seconds
 
     async def open(self, rate: float, seconds: float) -> None:
-        """Send `rate` requests a second."""
+        """Send `rate` requests per second for `seconds`, without waiting for replies."""
         begin_s, sent = time.perf_counter(), 0
         while (elapsed_s := time.perf_counter() - begin_s) < seconds:
             due = int(rate * elapsed_s)
@@ -156,7 +156,7 @@ class Sender:
             await asyncio.sleep(TICK_S)
 
     async def witness(self, seconds: float) -> None:
-        """Ask now and then, and ping every node."""
+        """Send one put, and a Ping to every node, `OBSERVER_HZ` times per second."""
         for _ in range(int(seconds * WITNESS_HZ)):
             for wire in self._wires:
                 wire.out.append(m.Ping(int(time.perf_counter() * 1e9)))
@@ -164,19 +164,19 @@ class Sender:
             await asyncio.sleep(1 / WITNESS_HZ)
 
     def forget(self) -> None:
-        """Count anew, as if nothing were on its way."""
+        """Reset the counters and ignore the replies to requests still in flight."""
         self._sent_s.clear()
         self.clear()
 
     def clear(self) -> None:
-        """Count anew."""
+        """Reset the counters."""
         self.outcomes.clear()
         self.refused_s.clear()
         self.done_s.clear()
 
 
 async def measure(arguments: argparse.Namespace, state: State) -> Stats:
-    """Return what the cluster does with what it can do, with ten times that, and right afterwards."""
+    """Measure the cluster at its sustainable rate, at `TIMES` that rate, and again immediately afterwards."""
     sender, witness = (Sender(arguments.keys, arguments.value_bytes, timeout_s=5.0) for _ in range(2))
     for each in (sender, witness):
         await each.connect([node.address for node in state.nodes])
@@ -206,5 +206,5 @@ async def measure(arguments: argparse.Namespace, state: State) -> Stats:
 
 
 def rows(stats: Stats) -> list[tuple[str, str]]:
-    """Return the table's rows."""
+    """Return the rows of the result table."""
     return [(name, f"{value:,.2f}" if isinstance(value, float) else str(value)) for name, value in stats.items()]

@@ -1,22 +1,22 @@
-"""How well does it heal: the measures of `bench.py --healing`.
+"""Benchmark replica repair (`bench.py --healing`).
 
-  return      one of three nodes is down while others' clients write; when it is back, how long until all replicas are
-              equal, and what do clients notice
-  stale       one node returns with 5 % of its keys stale or missing, and hash trees alone find them: time and bytes
-  difference  what it costs to find d differing keys among 1,000,000 (`kvnode.lab.trees`)
-  idle        what a healthy cluster with many keys spends on its health
+  return      One of three nodes is down during writes. Measures time to convergence and the effect on clients.
+  stale       A node returns with 5% of its keys stale or missing. Measures time and bytes with anti-entropy alone.
+  difference  Cost of finding d differing keys among 1,000,000 (`kvnode.lab.merkle_cost`).
+  idle        Background cost of repair in a healthy cluster with many keys.
 
-Whether replicas are equal is asked of their hash trees (STATUS shows the roots), without reading a key.
+Convergence is detected from the Merkle roots in each node's status, without reading any key.
 
-How `return` is kept fair.  The load is open: requests begin when they are due, whatever became of the earlier ones, and
-their time counts from then on, so a cluster that stalls is not spared.  The clients that are watched offer the same
-load from the warming up to the end, before, while and after the node is away: `STRONG_PER_S` strong requests, half of
-them gets, and `EVENTUAL_PER_S` eventual writes.  They use a store with two copies, so as not to blur the roots; while
-the node is away one with three, for of two copies strong writes need both.  Three nodes and this client on two cores
-are busy with that, not saturated; the table says how busy the machine was in each part, and if all cores were busy
-before the node went away, the ratios say nothing.  Only while the node is away others write `WRITES_PER_S` random keys
-of the measure.  p99 is that of a whole part, and that of its seconds (`p99_s`: what the p99 of nine of ten single
-seconds stays below), which shows a bad second, and not a lone pause of the machine.
+The `return` benchmark uses an open-loop load: requests start on schedule regardless of earlier ones, and latency is
+measured from the scheduled time, so stalls are not hidden. The measured clients offer the same load throughout:
+`STRONG_PER_S` strong requests, half of them gets, and `EVENTUAL_PER_S` eventual writes. They use a store with two
+replicas, so that they do not change the roots being compared. While the node is down they use a store with three,
+because strong writes to two replicas need both. Only during the outage, other clients write `WRITES_PER_S` random keys
+of the measured data set.
+
+This load keeps two cores busy but not saturated. The table shows CPU use per phase; if all cores were busy before the
+outage, the ratios are meaningless. p99 is reported for each whole phase, and also as `p99_s`, the 90th percentile of
+the per-second p99 values, which reveals bad seconds but ignores a single pause of the machine.
 """
 
 from __future__ import annotations
@@ -53,13 +53,13 @@ WARM_S = 5.0
 EQUAL_TIMEOUT_S = 300.0
 IDLE_S = 30.0
 ENTRY_OVERHEAD_BYTES = 62
-"""Of an overlay entry: flags, version, times, tag."""
+"""Size of an overlay entry without its value: flags, version, timestamps and tag."""
 
 Stats = dict[str, Any]
 
 
 class Cluster:
-    """Three nodes, and what is asked of all of them."""
+    """A running three-node cluster, with helpers to query and control its nodes."""
 
     def __init__(self, config: Config, state: State) -> None:
         self.directory = config.data_dir
@@ -67,7 +67,7 @@ class Cluster:
         self.texts = [node.address for node in state.nodes]
 
     async def stats(self) -> list[Stats]:
-        """Return what each node that answers says of itself."""
+        """Return the status of every node that responds."""
         answers = await probe.statuses(self.addresses)
         return [answer for answer in answers if isinstance(answer, dict)]
 
@@ -76,7 +76,7 @@ class Cluster:
         await asyncio.to_thread(statefile.send_request, self.directory, 700.0, do=what, node=node)
 
     async def until_equal(self) -> float:
-        """Return how long it took until the trees of all nodes were the same."""
+        """Wait until the Merkle roots of all nodes are equal, and return the seconds waited."""
         began = time.perf_counter()
         while time.perf_counter() - began < EQUAL_TIMEOUT_S:
             stats = await self.stats()
@@ -88,14 +88,14 @@ class Cluster:
         raise SystemExit(f"the replicas were not equal within {EQUAL_TIMEOUT_S:g} s")
 
     async def counted(self) -> dict[str, int]:
-        """Return the sums of what all nodes counted of their comparisons."""
+        """Return the anti-entropy counters, summed over all nodes."""
         trees = [one["anti_entropy"] for one in await self.stats()]
         return {name: sum(tree[name] for tree in trees) for name in ("sent_bytes", "sent_messages", "sent", "repaired")}
 
 
 @contextmanager
 def running(**limits: Any) -> Iterator[Cluster]:
-    """Start three nodes with two stores: "default" with three copies, "watched" with two."""
+    """Run three nodes with two stores: "default" with three replicas and "watched" with two."""
     with tempfile.TemporaryDirectory(prefix="kvnode-bench-") as directory:
         config = plan.on_free_ports(configuration.local(3, Path(directory)))
         stores = {**config.stores, "watched": StoreConfig("watched", replicas=2)}
@@ -105,12 +105,12 @@ def running(**limits: Any) -> Iterator[Cluster]:
 
 
 async def put_all(kv: kvclient.Kv, numbers: range, value: bytes, **options: Any) -> None:
-    """Put many keys, with many at once."""
+    """Write the numbered keys concurrently."""
     await fill((f"key{number:08}" for number in numbers), lambda key: kv.put(key, value, **options))
 
 
 class Watch:
-    """How long each request took, part by part of the measurement and second by second, by kind."""
+    """Records request latencies by benchmark phase, request kind and second."""
 
     def __init__(self) -> None:
         self.parts: dict[tuple[str, str], dict[int, list[float]]] = {}
@@ -119,32 +119,32 @@ class Watch:
         self.part = ""
 
     def begin(self, part: str) -> None:
-        """Note what comes now under this name."""
+        """Start a new phase with the given name."""
         self.busy[self.part] = psutil.cpu_percent()
         self.part = part
         self.errors[part] = 0
 
     def note(self, part: str, kind: str, due_s: float) -> None:
-        """Note a request of a part that was due at that time and is answered now."""
+        """Record the latency of a request that was scheduled for `due_s` and has just completed."""
         now_s = time.perf_counter()
         self.parts.setdefault((part, kind), {}).setdefault(int(now_s), []).append(now_s - due_s)
 
     def p99_ms(self, part: str, kind: str) -> float:
-        """Return the 99th percentile of a part in milliseconds."""
+        """Return the p99 latency of a phase, in milliseconds."""
         return quantile_ms(chain(*self.parts.get((part, kind), {}).values()), 0.99)
 
     def p99_of_seconds_ms(self, part: str, kind: str) -> float:
-        """Return the p99 that nine of ten seconds of a part stay below."""
+        """Return the 90th percentile of a phase's per-second p99 latencies, in milliseconds."""
         return quantile(sorted(quantile_ms(one, 0.99) for one in self.parts.get((part, kind), {}).values()), 0.9) or 0.0
 
 
 class Load:
-    """Clients that ask at a steady rate, whatever becomes of it: strong gets and puts, and eventual writes."""
+    """An open-loop load generator for strong gets, strong puts and eventual writes."""
 
     def __init__(self, kv: kvclient.Kv, keys: int, value: bytes) -> None:
         self.watch = Watch()
         self.written: set[int] = set()
-        """Keys of the measure that were written while the node was away."""
+        """Keys of the measured data set that were written while the node was down."""
         self.is_away = False
         self._kv = kv
         self._watched = kv.store("watched")
@@ -153,7 +153,7 @@ class Load:
         self._rng = random.Random(1)
 
     async def strong(self) -> None:
-        """Get or put one key."""
+        """Send one strong get or put."""
         store = self._kv if self.is_away else self._watched
         key = f"w{self._rng.randrange(2000)}"
         if self._rng.random() < 0.5:
@@ -162,18 +162,18 @@ class Load:
             await store.put(key, self._value, consistency="strong")
 
     async def eventual(self) -> None:
-        """Write one key."""
+        """Send one eventual write."""
         store = self._kv if self.is_away else self._watched
         await store.put(f"w{self._rng.randrange(2000, 10_000)}", self._value, consistency="eventual")
 
     async def write(self) -> None:
-        """Write one key of the measure."""
+        """Write one random key of the measured data set."""
         number = self._rng.randrange(self._keys)
         self.written.add(number)
         await self._kv.put(f"key{number:08}", self._value, consistency="eventual")
 
     async def offer(self, kind: str, request: Callable[[], Awaitable[None]], per_s: int) -> None:
-        """Begin requests when they are due, until this is cancelled; then wait for them."""
+        """Start `per_s` requests per second until cancelled, then wait for those still in flight."""
         open_: set[asyncio.Task[None]] = set()
         due_s = time.perf_counter()
         try:
@@ -199,7 +199,7 @@ class Load:
 
 @asynccontextmanager
 async def loaded(kv: kvclient.Kv, keys: int, value: bytes) -> AsyncIterator[Load]:
-    """Let clients work while the block runs."""
+    """Run the strong and eventual load for the duration of the block."""
     load = Load(kv, keys, value)
     load.watch.begin("warm")
     async with (
@@ -211,7 +211,7 @@ async def loaded(kv: kvclient.Kv, keys: int, value: bytes) -> AsyncIterator[Load
 
 @asynccontextmanager
 async def offered(load: Load, kind: str, request: Callable[[], Awaitable[None]], per_s: int) -> AsyncIterator[None]:
-    """Offer requests of a kind while the block runs."""
+    """Send `per_s` requests of one kind per second for the duration of the block."""
     task = asyncio.create_task(load.offer(kind, request, per_s))
     try:
         yield
@@ -221,7 +221,7 @@ async def offered(load: Load, kind: str, request: Callable[[], Awaitable[None]],
 
 
 async def measure_return(keys: int, down_s: float, cluster: Cluster, value_bytes: int) -> Stats:
-    """Measure a node's return after an outage under writes."""
+    """Measure convergence time and client latency when a node returns after missing writes."""
     value, quiet_s = b"v" * value_bytes, min(10.0, down_s)
     async with kvclient.connect(cluster.texts, timeout=30) as kv:
         await put_all(kv, range(keys), value, consistency="eventual")
@@ -267,14 +267,14 @@ async def measure_return(keys: int, down_s: float, cluster: Cluster, value_bytes
 
 
 async def measure_stale(keys: int, cluster: Cluster, value_bytes: int) -> Stats:
-    """Measure how hash trees alone repair a node of which 5 % of the keys are stale or missing."""
+    """Measure how anti-entropy alone repairs a node on which 5% of the keys are stale or missing."""
     old, new, stale = b"o" * value_bytes, b"n" * value_bytes, keys // 20
     async with kvclient.connect(cluster.texts, timeout=30) as kv:
         await put_all(kv, range(keys), old, consistency="eventual", w=3)
         await cluster.until_equal()
         await cluster.ask("kill", "n3")
         await asyncio.sleep(1.0)
-        begin = keys - stale // 2  # half of them are there and stale, half are missing
+        begin = keys - stale // 2  # half of these keys will be stale and half missing
         await put_all(kv, range(begin, begin + stale), new, consistency="eventual", w=2)
         before = await cluster.counted()
         began = time.perf_counter()
@@ -299,7 +299,7 @@ async def measure_stale(keys: int, cluster: Cluster, value_bytes: int) -> Stats:
 
 
 async def measure_idle(keys: int, cluster: Cluster, value_bytes: int) -> Stats:
-    """Measure what nobody asked for: CPU and network of a quiet cluster, and of one comparison of everything."""
+    """Measure the CPU and network use of an idle cluster, and of one full anti-entropy pass."""
     async with kvclient.connect(cluster.texts, timeout=30) as kv:
         await put_all(kv, range(keys), b"v" * value_bytes, consistency="eventual")
     await cluster.until_equal()
@@ -339,7 +339,10 @@ def _written_bytes(stats: list[Stats]) -> list[int]:
 
 
 async def _spent(stats: list[Stats], seconds: float) -> dict[str, float]:
-    """Return CPU per node and what all nodes write per second, to sockets and files, without asking them anything."""
+    """Return the busiest node's CPU percentage and the bytes per second that all nodes write to sockets and files.
+
+    The figures come from the operating system, so measuring adds no load to the nodes.
+    """
     cpu_s, written = _cpu_s(stats), _written_bytes(stats)
     await asyncio.sleep(seconds)
     more = sum(_written_bytes(stats)) - sum(written)
@@ -348,14 +351,14 @@ async def _spent(stats: list[Stats], seconds: float) -> dict[str, float]:
 
 
 def add_options(parser: argparse.ArgumentParser) -> None:
-    """Add the options of these measures."""
+    """Add this benchmark's command-line options to `parser`."""
     parser.add_argument("--healing", action="store_true", help="measure healing instead: how fast, at what cost")
     parser.add_argument("--scale", type=float, default=1.0, help="part of the keys and times of --healing (1)")
     parser.add_argument("--measures", nargs="+", choices=MEASURES, default=list(MEASURES))
 
 
 async def measure(arguments: argparse.Namespace) -> dict[str, Stats]:
-    """Run the measures, each on a cluster of its own."""
+    """Run the selected benchmarks, each on a new cluster."""
     scale, size = arguments.scale, arguments.value_bytes
     found: dict[str, Stats] = {}
     if "return" in arguments.measures:
@@ -375,7 +378,7 @@ async def measure(arguments: argparse.Namespace) -> dict[str, Stats]:
 
 
 def rows(found: dict[str, Stats]) -> list[tuple[str, str, str]]:
-    """Return the table's rows."""
+    """Return the rows of the result table."""
     lines = []
     for measure, stats in found.items():
         for name, value in stats.items():

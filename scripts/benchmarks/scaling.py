@@ -1,9 +1,10 @@
 #!/usr/bin/env python3
-"""What the number of nodes costs by itself: the figures of docs/scaling.md.
+"""Measure the overhead that grows with cluster size, for docs/scaling.md.
 
-Two tables.  The ring of large clusters: how evenly keys are spread, how long a node computes it at its start, and what
-each client gets of it from each node, with the CPU time for taking it.  Then real clusters of the numbers of nodes that
-the command line names (3, 9 and 16 unless told otherwise), at rest and with one strong write at a time.
+The first table covers the rings of large clusters: how evenly keys are distributed, how long a node takes to compute
+the ring at start-up, and the size and client CPU cost of the routing table that each node sends to each client. The
+second table covers real clusters of the given sizes (default: 3, 9 and 16 nodes), both idle and with one strong write
+at a time.
 """
 
 from __future__ import annotations
@@ -27,20 +28,20 @@ from kvnode.cluster.view import View, table_for_clients
 from kvnode.local import daemon, plan
 
 RINGS = ((3, 1, 256), (3, 16, 256), (3, 16, 4096), (10, 16, 256), (10, 16, 4096))
-"""Hosts, nodes on each, partitions."""
+"""Cluster shapes to measure, as (hosts, nodes per host, partitions)."""
 SECONDS = 10.0
 COPIES = 3
 T = TypeVar("T")
 
 
 def timed(work: Callable[[], T]) -> tuple[T, float]:
-    """Return what `work` returns, and its CPU time in milliseconds."""
+    """Call `work` and return its result and its CPU time in milliseconds."""
     begun_s = time.process_time()
     return work(), (time.process_time() - begun_s) * 1e3
 
 
 def ring(hosts: int, each: int, partitions: int) -> tuple[object, ...]:
-    """Return a row about the ring of a cluster."""
+    """Return the table row for the ring of `hosts` hosts with `each` nodes per host."""
     config = configuration.local(hosts * each)
     nodes = tuple(replace(node, zone=str(number // each)) for number, node in enumerate(config.nodes))
     config = replace(config, nodes=nodes, partitions=partitions)
@@ -56,7 +57,7 @@ def ring(hosts: int, each: int, partitions: int) -> tuple[object, ...]:
 
 
 def cluster(nodes: int) -> Iterator[object]:
-    """Return a row about a real cluster, cell by cell."""
+    """Start a real cluster of `nodes` nodes and yield the cells of its table row."""
     with tempfile.TemporaryDirectory(prefix="kvnode-bench-") as directory:
         config = replace(configuration.local(nodes, directory), partitions=configuration.partitions_for(nodes))
         with daemon.cluster(plan.on_free_ports(config)) as state:
@@ -79,7 +80,7 @@ def cluster(nodes: int) -> Iterator[object]:
                         kv.put(f"key{number}", number, consistency="strong")
                         time.sleep(0.05)
 
-                time.sleep(SECONDS / 2)  # they have just begun
+                time.sleep(SECONDS / 2)  # let start-up activity finish
                 yield nodes
                 yield from per_node_and_s(lambda: time.sleep(SECONDS))
                 yield from per_node_and_s(write)

@@ -1,11 +1,13 @@
-"""What transactions over several keys cost: the measure of `bench.py --transactions`.
+"""Benchmark multi-key transactions (`bench.py --transactions`).
 
-Three questions.  How long is the answer to one over two keys on its way, beside that to a strong put, asked in turns?
-How many moves of money between two of many accounts are made a second, and how many does etcd make of the same work,
-which reads both balances and writes them if nobody has changed them since?  And if all move money from or to one
-account, does everybody get his turn?
+It measures three things:
 
-etcd is measured where it is installed, as in `compare.py`, right after kvnode and with as many clients.
+- The latency of a two-key transaction, alternating with a strong put for comparison.
+- The throughput of transfers between two of many accounts.
+- The fairness between clients when every transfer uses the same account.
+
+If etcd is installed, it runs the same transfers right after kvnode, with the same number of clients and set up as in
+`compare.py`. Each etcd transfer reads both balances and writes them if neither has changed.
 """
 
 from __future__ import annotations
@@ -36,7 +38,7 @@ Move = Callable[[str, str], Awaitable[object]]
 
 
 async def measure(arguments: argparse.Namespace, state: State) -> Stats:
-    """Answer all three questions."""
+    """Measure transaction latency, throughput and fairness."""
     stats: Stats = {}
     async with kvclient.connect([node.address for node in state.nodes], timeout=30) as kv:
         stats |= await _latency(kv)
@@ -63,7 +65,7 @@ def _balance(item: kvclient.Item | None) -> int:
 
 
 async def _latency(kv: kvclient.Kv) -> Stats:
-    """Ask for one and the other in turns, one at a time, over keys of their own."""
+    """Measure strong puts and two-key transactions alternately, one at a time and on separate keys."""
     puts, transactions = [], []
     for number in range(_TURNS):
         begun_s = time.perf_counter()
@@ -78,7 +80,7 @@ async def _latency(kv: kvclient.Kv) -> Stats:
 
 
 async def _moves(move: Move, arguments: argparse.Namespace, *, is_hot: bool = False) -> Stats:
-    """Let clients move money as fast as they can, each waiting for one answer at a time."""
+    """Run closed-loop clients that transfer money between accounts, and return throughput, latency and fairness."""
     done, times_s, failed = Counter[int](), list[float](), 0
     begins_s = time.perf_counter() + WARM_UP_S
     ends_s = begins_s + arguments.seconds
@@ -135,7 +137,7 @@ async def _etcd(arguments: argparse.Namespace) -> Stats:
 
 
 def rows(stats: Stats) -> list[tuple[str, str]]:
-    """Return what a person reads."""
+    """Return the rows of the result table."""
     found = [
         ("strong put, alone", f"{stats['put_ms']:.2f} ms"),
         ("transaction over two keys, alone", f"{stats['transact_ms']:.2f} ms ({stats['latency_ratio']:.2f} times)"),

@@ -1,12 +1,13 @@
 #!/usr/bin/env python3
-"""Checks the files of this folder by running what they say, without a container engine.
+"""Test the deployment files in this directory by running them, without a container engine.
 
     sudo .venv/bin/python scripts/deploy/check.py
 
-The Dockerfile's steps run in a bare Debian root, which stands in for the base images.  Then three network namespaces
-are three hosts, with the commands, users and mounts of compose.yaml, of kubernetes.yaml, and of kvnode@.service.
-Needs Linux, root, debootstrap, iproute2, and a few minutes.  With KVNODE_COMPILE=1 the image is compiled.
-What needs none of that is in tests/cluster/test_packages.py.
+The Dockerfile's steps run in a minimal Debian root that replaces the base images. Three network namespaces then act as
+three hosts and run the commands, users and mounts of compose.yaml, kubernetes.yaml and kvnode@.service.
+
+Requires Linux, root, debootstrap and iproute2, and takes a few minutes. Set KVNODE_COMPILE=1 to build a compiled image.
+The checks that need none of this are in tests/cluster/test_packages.py.
 """
 
 from __future__ import annotations
@@ -38,19 +39,19 @@ NODES = 3
 
 @dataclass
 class Deployment:
-    """Three nodes as one of the files describes them."""
+    """A three-node deployment, as described by one of the deployment files."""
 
     nodes: list[Container]
     names: list[str]
-    """Under which the platform lets them find each other."""
+    """The host names by which the nodes reach each other on this platform."""
     live: list[str]
     ready: list[str]
     certify: Callable[[], object]
-    """Makes the certificates that are missing in the folder `authority`, and hands them out."""
+    """Creates any missing certificates in the `authority` directory and distributes them to the nodes."""
 
 
 def compose(image: Image, folder: Path) -> Deployment:
-    """Return what compose.yaml describes."""
+    """Return the deployment that compose.yaml describes."""
     services = yaml.safe_load((HERE / "compose.yaml").read_text())["services"]
 
     def container(host: int, name: str) -> Container:
@@ -74,7 +75,7 @@ def compose(image: Image, folder: Path) -> Deployment:
 
 
 def kubernetes(image: Image, folder: Path) -> Deployment:
-    """Return what kubernetes.yaml describes, its volumes laid out as the kubelet does."""
+    """Return the deployment that kubernetes.yaml describes, with its volumes laid out as the kubelet would."""
     *_, stateful = yaml.safe_load_all((HERE / "kubernetes.yaml").read_text())
     pod = stateful["spec"]["template"]["spec"]
     (spec,), group = pod["containers"], pod["securityContext"]["fsGroup"]
@@ -98,7 +99,10 @@ def kubernetes(image: Image, folder: Path) -> Deployment:
 
 
 def systemd(image: Image, folder: Path) -> Deployment:
-    """Return what kvnode@.service runs; of its sandbox only the user and the read-only root."""
+    """Return the deployment that kvnode@.service describes.
+
+    Of the unit's sandbox settings, only the user and the read-only root are emulated.
+    """
     unit = dict(re.findall(r"^(\w+)=(.*)", (HERE / "kvnode@.service").read_text(), re.MULTILINE))
     owner, group = image.user.split(":")
     shared = [(HERE / "cluster.toml", "/etc/kvnode/cluster.toml", True), (folder / "certs", "/etc/kvnode/certs", True)]
@@ -128,7 +132,9 @@ def _certificates(folder: Path) -> list[Path]:
 
 
 def _project(files: Iterable[Path], volume: Path, group: int, mode: int) -> None:
-    """Fill the volume of a Secret or a ConfigMap: root's files, behind a link that an update turns elsewhere."""
+    """Populate a Secret or ConfigMap volume as the kubelet does: root-owned files behind a symlink that updates
+    replace.
+    """
     version = f"..{time.time_ns()}"
     for file in files:
         run("install", "-D", f"--group={group}", f"--mode={mode:o}", file, volume / version / file.name)
@@ -137,7 +143,7 @@ def _project(files: Iterable[Path], volume: Path, group: int, mode: int) -> None
 
 
 def expect(claim: str, holds: Callable[[], bool]) -> None:
-    """Wait until a claim holds.  Raises ClickException if it does not."""
+    """Wait until `holds()` is true, then print `claim`. Raises ClickException on timeout."""
     deadline_s = time.monotonic() + PATIENCE_S
     while not holds():
         if time.monotonic() > deadline_s:
@@ -147,7 +153,7 @@ def expect(claim: str, holds: Callable[[], bool]) -> None:
 
 
 def exercise(deployment: Deployment, addresses: list[str], folder: Path) -> None:
-    """Take a deployment through its first start, a dead node, a new address, a new key and its end."""
+    """Test a deployment's first start, a node failure, an address change, key rotation and shutdown."""
     first, second, third = nodes = deployment.nodes
 
     def start(node: Container) -> subprocess.Popen[bytes]:
@@ -193,7 +199,9 @@ def exercise(deployment: Deployment, addresses: list[str], folder: Path) -> None
 @click.option("--base", type=click.Path(path_type=Path), help="Where the bare root is kept for the next run.")
 @click.option("--scratch", type=click.Path(path_type=Path), hidden=True)
 def main(base: Path | None, scratch: Path | None) -> None:
-    """Run again in namespaces of its own, whose mounts and processes end with it, and there run the checks."""
+    """Re-execute in new mount and PID namespaces, so that no mounts or processes are left behind, and
+    run the checks.
+    """
     if os.geteuid() != 0 or not all(map(shutil.which, ("debootstrap", "ip", "unshare"))):
         raise click.ClickException("this needs root, and on Debian: apt install debootstrap iproute2")
     if scratch is None:

@@ -1,6 +1,6 @@
-"""As much of a container engine as `check.py` needs: a Dockerfile's steps in a bare root, and hosts to run them on.
+"""A minimal container engine for `check.py`: it runs Dockerfile steps in a chroot and creates virtual hosts.
 
-Nothing here cleans up: it runs in mount and process namespaces of its own, and everything ends with them.
+Nothing here cleans up. The caller runs in its own mount and PID namespaces, and everything ends with them.
 """
 
 from __future__ import annotations
@@ -14,37 +14,39 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 _FOR_PIP = ("/etc/resolv.conf", "/etc/hosts", "/etc/pip.conf", "/etc/ssl/certs/ca-certificates.crt")
-"""With these files of the machine, and its variables, pip finds the same index inside as outside."""
+"""Host files copied into the image so that pip, given the same environment variables, uses the same
+index as the host.
+"""
 
 
 def run(*command: str | Path) -> str:
-    """Return what a command prints.  Raises CalledProcessError."""
+    """Run a command and return its stdout. Raises CalledProcessError if it fails."""
     return subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True).stdout
 
 
 @dataclass
 class Image:
-    """A stage of a Dockerfile: its files, and what it says about running them."""
+    """One Dockerfile stage: its root file system and its run-time settings."""
 
     root: Path
     environment: list[str] = field(default_factory=lambda: ["PATH=/usr/sbin:/usr/bin"])
     directory: str = "/"
     user: str = "0:0"
     commands: dict[str, list[str]] = field(default_factory=dict)
-    """ENTRYPOINT, CMD and HEALTHCHECK."""
+    """The ENTRYPOINT, CMD and HEALTHCHECK commands, by instruction name."""
 
     def at(self, path: str) -> Path:
-        """Return where a path of the image is, seen from outside."""
+        """Return the host path of a path inside the image."""
         return self.root / Path(self.directory, path).relative_to("/")
 
     def inside(self, *command: str) -> list[str]:
-        """Return the command line that runs `command` in it."""
+        """Return the command line that runs `command` inside the image."""
         chroot = ["chroot", f"--userspec={self.user}", str(self.root)]
         return [*chroot, "/usr/bin/env", "-i", f"--chdir={self.directory}", *self.environment, *command]
 
 
 def build(dockerfile: Path, context: Path, base: Path, scratch: Path) -> Image:
-    """Take the steps of a Dockerfile, every FROM being `base`.  An ARG in the environment overrides its default."""
+    """Run the steps of a Dockerfile, using `base` for every FROM. Environment variables override ARG defaults."""
     stages: dict[str, Image] = {}
     image = Image(base)
     passed = [f"{name}={value}" for name, value in os.environ.items() if "PIP_" in name or "_PROXY" in name.upper()]
@@ -86,7 +88,7 @@ def _layer_over(base: Path, root: Path) -> Path:
 
 
 def make_hosts(count: int) -> list[str]:
-    """Make network namespaces `host0`, ... on a bridge that leads nowhere else, and return their addresses."""
+    """Create the network namespaces `host0`, `host1`, ... on an isolated bridge, and return their IP addresses."""
     run("mount", "--mkdir", "-t", "tmpfs", "tmpfs", "/run/netns")
     steps = ["netns add switch", "-n switch link add br0 up type bridge"]
     addresses = [f"192.0.2.{number + 1}" for number in range(count)]
@@ -105,16 +107,16 @@ def make_hosts(count: int) -> list[str]:
 
 @dataclass
 class Container:
-    """An image on a host, with a root that cannot be written."""
+    """An image that runs on a virtual host with a read-only root file system."""
 
     image: Image
     host: int
     mounts: Sequence[tuple[Path, str, bool]]
-    """What, where, and whether it is read-only."""
+    """Bind mounts, as (source, target, is read-only)."""
     command: Sequence[str]
 
     def inside(self, *command: str) -> list[str]:
-        """Return the command line that runs `command` in it, as one process: signals reach it."""
+        """Return the command line that runs `command` in the container. It uses exec, so signals reach the command."""
         steps = [["mount", "-o", "remount,bind,ro", str(self.image.root)]]
         for source, target, is_read_only in self.mounts:
             if source.is_file():

@@ -1,9 +1,9 @@
-"""The walk-through of `scripts/demo`: a real cluster, real data, a node killed in the middle, and nothing lost.
+"""The walk-through run by `scripts/demo`: kill a node of a real cluster under load and verify that no data is lost.
 
-Three node processes (fsync on) on free ports take the ISO tables that `pycountry` ships.  While `kvnode import` runs,
-one node is killed with SIGKILL, and eight clients race increments on one counter all the time.  Then everything is
-compared with what was asked for, and once more after a node has lost its disk.  Each step says what it proves; the
-first that fails ends it with exit code 1.
+Three node processes, with fsync and on free ports, import the ISO tables shipped with `pycountry`. One node is killed
+with SIGKILL during the import, while eight clients concurrently increment one counter. All data is then compared with
+its source, and again after a node loses its disk. Each step prints what it demonstrates. The first failure ends the run
+with exit code 1.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ from scripts.walkthrough.gateway import save_and_lose
 
 IMPORTS_IN_FLIGHT = 32
 KILL_AFTER = 0.25
-"""The node is killed once this part of the records is written."""
+"""Fraction of the records that is written before the node is killed."""
 REFUSED_WITHIN_S = 1.0
 HEALED_KEYS = 200
 HEALED_WITHIN_S = 60.0
@@ -53,7 +53,7 @@ TABLES: dict[str, tuple[str, str]] = {
 
 
 class Proof(NamedTuple):
-    """A line of the closing table."""
+    """One row of the summary table."""
 
     title: str
     proves: str
@@ -62,7 +62,7 @@ class Proof(NamedTuple):
 
 @dataclass
 class Demo:
-    """The state of the walk-through."""
+    """The cluster, test data and results shared by the steps of the walk-through."""
 
     config: Config
     scratch: Path
@@ -78,16 +78,16 @@ class Demo:
 
     @property
     def addresses(self) -> list[str]:
-        """Every node's address."""
+        """The addresses of all nodes."""
         return [node.address for node in self.config.nodes]
 
     def begin(self, title: str, what: str) -> None:
-        """Announce a step."""
+        """Print the heading of the next step."""
         self.console.print(f"\n[bold]{len(self.proofs) + 1}/{STEPS}  {title}[/bold]")
         self.console.print(f"     {what}", style="dim")
 
     def prove(self, title: str, proves: str, measured: str) -> None:
-        """Note that a step held."""
+        """Record and print the result of a step that passed."""
         self.proofs.append(Proof(title, proves, measured))
         self.console.print(f"     [green]holds[/green]  {measured}")
         self.console.print(f"     proves {proves}")
@@ -97,7 +97,7 @@ class Demo:
         return [sys.executable, "-m", "kvnode", *arguments, "--data-dir", str(self.directory)]
 
     async def kvnode(self, *arguments: str) -> None:
-        """Run a kvnode command.  Raises Failed with what it said."""
+        """Run a kvnode command. Raises StepFailed with its output if it fails."""
         command = self.command(*arguments)
         process = await asyncio.create_subprocess_exec(
             *command, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.STDOUT
@@ -119,11 +119,11 @@ def records() -> dict[str, Any]:
     return found
 
 
-# -- the steps
+# -- steps
 
 
 async def import_with_a_death(demo: Demo) -> None:
-    """Import everything; kill a node in the middle."""
+    """Import all records, and kill a node partway through."""
     victim = demo.config.nodes[1].id
     demo.begin(
         f"kvnode import: {len(demo.records):,} records, written strong",
@@ -157,7 +157,7 @@ async def import_with_a_death(demo: Demo) -> None:
 
 
 async def written(demo: Demo, count: float) -> None:
-    """Return when the nodes have answered so many strong puts."""
+    """Wait until the nodes have served `count` strong puts in total."""
     addresses = [(node.host, node.port) for node in demo.config.nodes]
     give_up = time.monotonic() + 120
     while time.monotonic() < give_up:
@@ -169,7 +169,7 @@ async def written(demo: Demo, count: float) -> None:
 
 
 async def restart(demo: Demo) -> None:
-    """Start the dead node again while the clients go on."""
+    """Restart the killed node while the clients keep running."""
     victim = demo.config.nodes[1].id
     demo.begin(f"kvnode restart {victim}", "it recovers from its own disk and serves again")
     before, started = demo.counter.applied, time.monotonic()
@@ -187,7 +187,7 @@ async def restart(demo: Demo) -> None:
 
 
 async def read_back(demo: Demo, consistency: Consistency) -> int:
-    """Read every record with a new client, compare it with its source, and return how many there are."""
+    """Read every record with a new client, compare it with its source, and return the number of records."""
     async with kvclient.connect(demo.addresses) as kv:
         items = await kv.get_many(demo.records, consistency=consistency, timeout=30)
     wrong = [
@@ -198,7 +198,7 @@ async def read_back(demo: Demo, consistency: Consistency) -> int:
 
 
 async def compare(demo: Demo, _kv: Kv) -> None:
-    """Read every record back and compare it with its source."""
+    """Verify every record with a strong read."""
     demo.begin("read every record back", "consistency strong, compared with the ISO tables field by field")
     started = time.monotonic()
     count = await read_back(demo, "strong")
@@ -210,7 +210,7 @@ async def compare(demo: Demo, _kv: Kv) -> None:
 
 
 async def count(demo: Demo, kv: Kv) -> None:
-    """Compare the counter with what the clients were told."""
+    """Check that the counter equals the number of acknowledged increments."""
     counter = demo.counter
     demo.begin("the counter", f"{CLIENTS} clients raced first-writes on it, through the kill and the restart")
     item = await kv.get("counter", consistency="strong")
@@ -225,7 +225,7 @@ async def count(demo: Demo, kv: Kv) -> None:
 
 
 async def second_create(demo: Demo, kv: Kv) -> None:
-    """Create a key that exists."""
+    """Check that creating an existing key fails."""
     demo.begin("a second create", "put country/DE with create=True, though it exists")
     lost = await mismatch(kv.put("country/DE", {"name": "somebody else's"}, create=True))
     expect(lost.current is not None and lost.current.value == demo.records["country/DE"], "the error lacks the item")
@@ -235,7 +235,7 @@ async def second_create(demo: Demo, kv: Kv) -> None:
 
 
 async def stale_etag(demo: Demo, kv: Kv) -> None:
-    """Write over an old ETag."""
+    """Check that a write with a stale ETag fails."""
     demo.begin("a stale ETag", "two writers read the same version; the slower one writes over what it never saw")
     first = await kv.put("note", "first", consistency="strong")
     second = await kv.put("note", "second", etag=first.etag)
@@ -251,7 +251,7 @@ async def stale_etag(demo: Demo, kv: Kv) -> None:
 
 
 async def other_languages(demo: Demo, kv: Kv) -> None:
-    """Use the same cluster through Dapr's state API."""
+    """Use the same cluster through the Dapr state API."""
     demo.begin("the gateway", "Dapr's state API for programs in any language; `kvnode up` starts it")
     gateway = demo.config.gateway
     measured = await save_and_lose(f"http://{gateway.host}:{gateway.http_port}", kv)
@@ -259,7 +259,7 @@ async def other_languages(demo: Demo, kv: Kv) -> None:
 
 
 async def heal(demo: Demo, kv: Kv) -> None:
-    """Kill a node, write, start it again, and wait until it has everything: nobody reads."""
+    """Kill a node, write some keys, restart the node, and wait until it catches up without any reads."""
     victim = demo.config.nodes[2].id
     demo.begin(
         f"{victim} is away for {HEALED_KEYS} writes",
@@ -282,8 +282,11 @@ async def heal(demo: Demo, kv: Kv) -> None:
 
 
 async def equal(demo: Demo) -> tuple[int, int]:
-    """Wait until the hash trees of all nodes are equal; return how many keys the others have sent because they owed
-    them, and how many the last one got because trees differed."""
+    """Wait until the Merkle roots of all nodes are equal.
+
+    Returns the number of hints delivered by the first two nodes, and the number of keys that anti-entropy repaired on
+    the third.
+    """
     addresses = [(node.host, node.port) for node in demo.config.nodes]
     give_up = time.monotonic() + HEALED_WITHIN_S
     while time.monotonic() < give_up:
@@ -297,7 +300,7 @@ async def equal(demo: Demo) -> tuple[int, int]:
 
 
 async def lost_disk(demo: Demo, _kv: Kv) -> None:
-    """Delete a node's data directory, and let a new node take its place."""
+    """Delete a node's data directory and replace the node."""
     victim = demo.config.nodes[1].id
     demo.begin(
         f"the disk of {victim} is lost",
@@ -318,7 +321,7 @@ async def lost_disk(demo: Demo, _kv: Kv) -> None:
 
 
 async def two_dead(demo: Demo) -> None:
-    """Kill two of three nodes; eventual goes on, strong is refused."""
+    """Kill two of three nodes, and check that eventual requests succeed while strong writes are rejected."""
     alive, *dead = (node.id for node in demo.config.nodes)
     demo.begin(
         f"two of three nodes dead: {' and '.join(dead)}", "eventual requests go on; strong ones cannot, and say so"
@@ -352,7 +355,7 @@ async def two_dead(demo: Demo) -> None:
 
 
 async def unlinked(demo: Demo) -> None:
-    """Return when the surviving node has noticed that the others are gone."""
+    """Wait until the surviving node reports both peers as down."""
     node = demo.config.nodes[0]
     for _ in range(200):
         stats = await probe.status(node.host, node.port)
@@ -363,7 +366,7 @@ async def unlinked(demo: Demo) -> None:
 
 
 async def walk(demo: Demo) -> None:
-    """Do every step."""
+    """Run all steps that follow the start of the cluster."""
     async with racing(demo.addresses, demo.counter):
         await import_with_a_death(demo)
         await restart(demo)
@@ -374,7 +377,7 @@ async def walk(demo: Demo) -> None:
 
 
 def run(demo: Demo) -> bool:
-    """Start the cluster, walk through, and stop it; return whether everything held."""
+    """Start the cluster, run all steps, and stop the cluster. Return whether every step passed."""
     names = [node.id for node in demo.config.nodes]
     try:
         demo.begin(
@@ -393,14 +396,14 @@ def run(demo: Demo) -> bool:
 
 
 def tell_logs(demo: Demo) -> None:
-    """Show what the nodes said last."""
+    """Print the last lines of each log."""
     for log in sorted((demo.directory / statefile.LOGS).glob("*.log")):
         for line in statefile.tail(log, 5):
             demo.console.print(f"  {log.stem}| {escape(line)}", style="dim")
 
 
 def main() -> None:
-    """Walk through, say what held, and exit with 0 only if everything did."""
+    """Run the walk-through and print a summary. Exit with code 0 only if every step passed."""
     scratch = Path(sys.argv[1])
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
     console = Console(soft_wrap=True, highlight=False)

@@ -1,4 +1,4 @@
-"""What the steps of the walk-through expect, and the sentence about one that did not hold."""
+"""Assertions and error formatting for the steps of the walk-through."""
 
 from __future__ import annotations
 
@@ -10,17 +10,17 @@ from kvclient import EtagMismatch
 
 
 class Failed(Exception):
-    """A step of the walk-through did not hold; the text says what was expected and what was found."""
+    """A step of the walk-through failed. The message gives the expected and the actual result."""
 
 
 def expect(holds: bool, sentence: str) -> None:
-    """Raise Failed unless it holds."""
+    """Raise StepFailed with `message` if `holds` is false."""
     if not holds:
         raise Failed(sentence)
 
 
 async def mismatch(write: Awaitable[object]) -> EtagMismatch:
-    """Return the error of a write that must lose."""
+    """Await a conditional write that must fail, and return its EtagMismatch."""
     try:
         await write
     except EtagMismatch as lost:
@@ -30,7 +30,7 @@ async def mismatch(write: Awaitable[object]) -> EtagMismatch:
 
 
 def reason(error: BaseException) -> str:
-    """Return the sentence of an error, or of the first one in a group."""
+    """Return the message of an exception, or of the first exception in a group, escaped for rich."""
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]
     return escape(str(error) or repr(error))

@@ -1,7 +1,7 @@
-"""Eight clients that race increments on one counter, and count what they are told.
+"""Eight clients that concurrently increment one counter and count their acknowledged increments.
 
-An increment counts as applied when `update` says so.  One whose outcome is unknown (its node died) is asked for again
-with the same operation id until it is settled, which never applies it twice (R23).
+An increment is counted when `update` returns. If its outcome is unknown because a node failed, it is retried with the
+same operation id until the outcome is known, which never applies it twice (R23).
 """
 
 from __future__ import annotations
@@ -22,17 +22,17 @@ SETTLE_WITHIN_S = 60.0
 
 @dataclass
 class Counter:
-    """What the racing clients were told."""
+    """The increments acknowledged to the clients, and the flag that stops the clients."""
 
     applied: int = 0
     settled: int = 0
-    """Of these: the outcome was unknown first, and found by asking again with the same id."""
+    """How many of the applied increments first had an unknown outcome and were resolved by a retry with the same id."""
     is_over: bool = False
 
 
 @asynccontextmanager
 async def racing(addresses: list[str], counter: Counter) -> AsyncIterator[None]:
-    """Let eight clients, each with connections of its own, race increments until the block ends."""
+    """Run eight clients, each with its own connections, that increment the counter for the duration of the block."""
     async with asyncio.TaskGroup() as group:
         for _ in range(CLIENTS):
             group.create_task(race(addresses, counter))
@@ -43,7 +43,7 @@ async def racing(addresses: list[str], counter: Counter) -> AsyncIterator[None]:
 
 
 async def race(addresses: list[str], counter: Counter) -> None:
-    """Increment, one after the other, and count what is reported."""
+    """Increment the counter in a loop, and count the acknowledged increments."""
     async with kvclient.connect(addresses) as kv:
         while not counter.is_over:
             try:
@@ -63,15 +63,15 @@ def increment(value: int) -> int:
 
 
 async def settle(kv: Kv, operation_id: str) -> None:
-    """Ask with the same id until the increment is applied.  Raises Failed if that cannot be said."""
+    """Retry an increment with the same operation id until it is applied. Raises StepFailed on timeout."""
     give_up = time.monotonic() + SETTLE_WITHIN_S
     while time.monotonic() < give_up:
         try:
             await kv.update("counter", increment, default=0, operation_id=operation_id)
-        except OutcomeUnknown as error:  # the same id; or, once that is settled as never applied, the id of another try
+        except OutcomeUnknown as error:  # the same id, or a new attempt's id if the old one was never applied
             operation_id = error.operation_id
         except KvError:
-            await asyncio.sleep(0.1)  # nothing was applied by this call; the old question stands
+            await asyncio.sleep(0.1)  # this call applied nothing, so the original outcome is still unknown
         else:
             return
     raise Failed(f"the outcome of the increment {operation_id} could not be settled in {SETTLE_WITHIN_S:g} s")

@@ -1,4 +1,4 @@
-"""The walk-through's step in another language: Dapr's state API over HTTP, and kvclient looking over its shoulder."""
+"""The gateway step of the walk-through: use the Dapr state API over HTTP, and cross-check the results with kvclient."""
 
 from __future__ import annotations
 
@@ -9,11 +9,14 @@ from scripts.walkthrough.assertions import expect
 
 STORE = "statestore"
 NUMBER = "12345678901234567890"
-"""More digits than a float has: it must come back as it was sent."""
+"""An integer with more digits than a float can hold. It must be returned unchanged."""
 
 
 async def save_and_lose(url: str, kv: Kv) -> str:
-    """Save over HTTP, read it through kvclient, and lose with a stale ETag; return what was seen.  Raises Failed."""
+    """Save a value over HTTP, read it with kvclient, and check that a save with a stale ETag fails.
+
+    Returns a summary of the results. Raises StepFailed if a check fails.
+    """
     async with httpx.AsyncClient(base_url=f"{url}/v1.0/state/{STORE}", timeout=10) as http:
         strong = {"consistency": "strong"}
         body = f'[{{"key": "http", "value": {{"n": {NUMBER}}}, "options": {{"consistency": "strong"}}}}]'

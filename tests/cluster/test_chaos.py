@@ -1,4 +1,4 @@
-"""`scripts/chaos.py` finds what it looks for: a cluster that does not heal is told apart from one that does."""
+"""`scripts/chaos.py` detects a cluster whose replicas do not converge, and validates its arguments."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ CHAOS = HERE.parents[1] / "scripts" / "chaos.py"
 
 
 def chaos(*arguments: str, planted: Path | None = None) -> subprocess.CompletedProcess[str]:
-    """Run chaos, with nodes that import what is planted."""
+    """Run `scripts/chaos.py`. `mutant` is a directory with a `sitecustomize.py` that the nodes import."""
     places = [*([str(planted)] if planted else []), os.environ.get("PYTHONPATH", "")]
     environment = {**os.environ, "PYTHONPATH": os.pathsep.join(filter(None, places))}
     command = [sys.executable, CHAOS, "--seconds", "20", *arguments]
@@ -24,8 +24,8 @@ def chaos(*arguments: str, planted: Path | None = None) -> subprocess.CompletedP
 
 @pytest.mark.sampled(0)
 @pytest.mark.patches
-def test_replicas_that_do_not_heal_by_themselves_are_a_violation() -> None:
-    """R32: reads would hide it, so they come afterwards."""
+def test_replicas_that_do_not_converge_without_reads_are_a_violation() -> None:
+    """R32: read repair would hide the divergence, so the final reads run after the convergence check."""
     done = chaos("--seed", "3", "--faults", "kill-one", "--heal-within", "3", planted=HERE / "no_repair")
     assert done.returncode == 1, done.stdout + done.stderr
     held = r"n\d holds .+; n\d holds .+; n\d holds .+"
@@ -33,7 +33,7 @@ def test_replicas_that_do_not_heal_by_themselves_are_a_violation() -> None:
     assert re.search(violation + r"  at \d+\.\d+ s  process", done.stdout), done.stdout
 
 
-def test_chaos_lists_its_faults_and_refuses_others() -> None:
+def test_chaos_lists_its_faults_and_rejects_unknown_ones() -> None:
     listed = chaos("--list")
     assert listed.returncode == 0
     assert "kill-one" in listed.stdout

@@ -1,4 +1,4 @@
-"""`kvnode lab`: every experiment shows what it claims, and nothing of it stays behind."""
+"""`kvnode lab`: the claims of every experiment hold, and no processes or files are left behind."""
 
 import os
 import pty
@@ -23,7 +23,7 @@ def lab(*arguments: str) -> subprocess.CompletedProcess[str]:
 
 @pytest.mark.sampled(3)
 @pytest.mark.parametrize("name", experiments.find())
-def test_an_experiment_shows_what_it_claims(name: str, tmp_path: Path) -> None:
+def test_experiment_claims_hold(name: str, tmp_path: Path) -> None:
     done = lab(name, "--no-input", "--report", str(tmp_path / "report.html"))
     assert done.returncode == 0, done.stdout + done.stderr
     page = (tmp_path / "report.html").read_text("utf-8")
@@ -41,14 +41,14 @@ def test_every_experiment_is_listed_and_documented() -> None:
     assert {name for *_, name in experiments.PATTERNS} <= set(experiments.find())
 
 
-def test_a_slip_in_the_name_is_answered_with_the_right_one() -> None:
+def test_misspelled_experiment_name_gets_a_suggestion() -> None:
     done = lab("stale_read")
     assert done.returncode == 2
     assert "did you mean stale-read?" in done.stderr
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGHUP])
-def test_a_reader_who_guesses_and_then_leaves_leaves_nothing_behind(number: int, tmp_path: Path) -> None:
+def test_interrupted_interactive_run_leaves_no_processes_or_files(number: int, tmp_path: Path) -> None:
     ours, theirs = pty.openpty()
     with (
         subprocess.Popen(

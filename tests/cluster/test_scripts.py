@@ -1,4 +1,4 @@
-"""The scripts that readers copy do what they say."""
+"""Smoke tests for the example and benchmark scripts."""
 
 from __future__ import annotations
 
@@ -12,19 +12,19 @@ from scripts import compare
 SCRIPTS = Path(__file__).parents[2] / "scripts"
 
 
-def test_kill_node_kills_a_node_under_load_and_finds_nothing_lost() -> None:
+def test_kill_node_script_loses_no_acknowledged_write() -> None:
     done = subprocess.run([sys.executable, SCRIPTS / "kill_node.py"], capture_output=True, text=True, check=False)
     assert done.stdout.splitlines() == ["n2: kill", "n2: restart", "1000 writes were acknowledged, 0 are lost"]
     assert (done.returncode, done.stderr) == (0, "")
 
 
-def test_the_demo_refuses_arguments_instead_of_running_all_the_same() -> None:
+def test_demo_rejects_arguments() -> None:
     done = subprocess.run([SCRIPTS / "demo", "--help"], capture_output=True, text=True, check=False)
     assert (done.returncode, done.stdout) == (2, "")
     assert "takes no arguments" in done.stderr
 
 
-def test_compare_has_every_measure_of_a_store_that_it_ran() -> None:
+def test_compare_reports_every_measurement_of_a_store() -> None:
     small = ["--rounds", "1", "--seconds", "0.5", "--keys", "10", "--concurrency", "4"]
     command = [sys.executable, SCRIPTS / "compare.py", "--only", "floor", *small, "--json"]
     done = subprocess.run(command, capture_output=True, text=True, check=False)

@@ -1,12 +1,15 @@
-"""The lessons.  Each module has a docstring whose first line says what is seen, `async def run(lab)`, and a `SETUP` if
-three usual nodes will not do."""
+"""The lab's experiments, one per module.
+
+Each module has a docstring whose first line is the experiment's summary, and defines `async def run(lab)`. It also
+defines `SETUP` if it needs something other than three nodes with default settings.
+"""
 
 from importlib import import_module
 from pkgutil import iter_modules
 from types import ModuleType
 
 FIRST = ("stale_read", "lost_update", "read_after_write", "split_brain", "primary_backup", "quorums")
-"""These build on each other, and explain the words that the others use."""
+"""Experiments that are listed first. They build on each other and introduce the terms that the others use."""
 PATTERNS = (
     ("multi-master", "either of two writes will do", "split-brain"),
     ("CRDTs", "every write must count, even in a cut", "split-brain"),
@@ -22,15 +25,15 @@ PATTERNS = (
     ("sharding", "there are more keys than one node takes", "hot-shard"),
     ("Merkle trees", "large copies differ in a few keys", "merkle"),
 )
-"""Each with when to use it, and the experiment that shows why."""
+"""Rows of (pattern, when to use it, experiment that demonstrates it)."""
 
 
 def find() -> dict[str, ModuleType]:
-    """Return every experiment, by the name that people type, in the order in which to take them."""
+    """Return all experiment modules in the recommended order, keyed by their command-line names."""
     names = (*FIRST, *(each.name for each in iter_modules(__path__) if each.name not in FIRST))
     return {name.replace("_", "-"): import_module(f"{__name__}.{name}") for name in names}
 
 
 def summary(experiment: ModuleType) -> str:
-    """Return what is seen in an experiment, in one line."""
+    """Return the one-line summary of an experiment."""
     return (experiment.__doc__ or "").partition("\n")[0]

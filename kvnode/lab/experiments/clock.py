@@ -1,4 +1,4 @@
-"""A clock that is ahead lets an old write beat newer ones."""
+"""A fast clock lets an old write override newer ones."""
 
 import time
 
@@ -9,11 +9,13 @@ from kvnode.lab.lww_store import Replica
 
 HOUR_S, SLIGHTLY_S = 3600, 25
 SETUP = Setup(limits={"max_offset_ms": 60_000, "timeout_s": 90.0})
-"""A node trusts its own clock within half of `max_offset_ms`; a request's deadline must outlast that error."""
+"""A node trusts its own clock within half of `max_offset_ms`. The request timeout must be longer than that error."""
 
 
 async def run(lab: Lab) -> None:
-    """Write at a node whose clock is ahead, and then at another: in a toy, and in the cluster."""
+    """Write through a node with a fast clock and then through another node, first in a toy store, then
+    in the cluster.
+    """
     lab.say("""
         Many stores stamp each write with the time, and keep the one with the greatest timestamp. We begin with a toy
         of forty lines that does just that (`kvnode/lab/toy.py`). It has three copies, and the clock of n3 is an hour

@@ -1,4 +1,4 @@
-"""A node is cut off, and the others go on without electing a leader."""
+"""A node is isolated, and the others continue without a leader election."""
 
 import asyncio
 import time
@@ -11,7 +11,7 @@ WRITES, WATCH_S, PAUSE_S = 20, 1.5, 0.005
 
 
 async def run(lab: Lab) -> None:
-    """Keep writing while the primary is cut off and comes back, and measure the longest silence."""
+    """Keep writing while the primary is isolated and then reconnected, and measure the longest outage."""
     lab.say("""
         In many stores every write goes through one node, the leader. If it is cut off, the others must notice that
         and elect a new one. This is a failover, and until it is over nobody can write.

@@ -1,4 +1,4 @@
-"""Everybody asks for one key, and one node gets all the requests."""
+"""All clients use one key, so one node receives all the requests."""
 
 import asyncio
 from collections.abc import Awaitable, Iterable
@@ -10,7 +10,7 @@ CALLS, PARTS, BAR = 300, 30, 40
 
 
 async def run(lab: Lab) -> None:
-    """Send the same number of calls in several ways, and let the nodes count what reaches them."""
+    """Send the same number of calls in several ways, and count the requests that each node receives."""
     lab.say(f"""
         Sharding spreads keys over nodes: a hash of its name gives each key a primary, the node that clients ask
         first. Here there are three nodes, and each has a copy of every key. An app reads {CALLS} different profiles.
@@ -89,7 +89,10 @@ async def run(lab: Lab) -> None:
 
 
 async def load(lab: Lab, kv: Kv, calls: Iterable[Awaitable[object]]) -> tuple[list[int], int]:
-    """Make all calls at once.  Show and return how many requests each node answered; also return the rounds of all."""
+    """Run all calls concurrently and print the load per node.
+
+    Returns the number of requests that each node served, and the total number of Paxos rounds.
+    """
     before = await kv.status()
     await asyncio.gather(*calls)
     after = await kv.status()

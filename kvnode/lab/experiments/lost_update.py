@@ -1,4 +1,4 @@
-"""Two writers both succeed, and one change is gone."""
+"""Two writes both succeed, but one update is lost."""
 
 import asyncio
 
@@ -10,7 +10,7 @@ PAYMENTS = 20
 
 
 async def run(lab: Lab) -> None:
-    """Let two clients pay into one account at the same time, in four ways."""
+    """Have two clients deposit into one account concurrently, in four different ways."""
     lab.say("""
         An account holds 100, with a copy on each of three nodes. Ada pays in 10 and Bob pays in 20. Each reads the
         balance, adds to it, and writes the sum back. Both happen to read before either writes. Nothing is broken, and

@@ -1,4 +1,4 @@
-"""Two copies find a thousand differences among a million keys, without listing them all."""
+"""Two replicas find a thousand differences among a million keys without listing every key."""
 
 import asyncio
 import json
@@ -13,7 +13,7 @@ MILLION, KEYS, MISSED = 1_000_000, 5_000, 5
 
 
 async def run(lab: Lab) -> None:
-    """Compare trees over a million keys in this process, then repair real nodes that have fewer."""
+    """Compare Merkle trees over a million keys in this process, then repair two real nodes that hold fewer keys."""
     lab.say(f"""
         Two copies of a million keys differ in a thousand, and nobody knows in which. A list of all keys and their
         versions would take {MILLION * merkle_cost.KEY_BYTES / 1e6:.0f} MB. So each copy keeps hash trees (Merkle trees), one
@@ -52,7 +52,7 @@ async def run(lab: Lab) -> None:
 
 
 async def repair(lab: Lab) -> None:
-    """Let a real node miss some writes, and run `kvnode repair`."""
+    """Make a real node miss some writes, then run `kvnode repair`."""
     lab.heading(f"The same on two real nodes, with {KEYS:,} keys")
     lab.say(f"""
         n1 and n2 hold the same keys. Then n2's disk is full for a moment, and it misses {MISSED} writes: again one key
@@ -62,7 +62,10 @@ async def repair(lab: Lab) -> None:
     n1, n2 = await lab.client("Ada", "n1"), await lab.client("Bob", "n2")
 
     async def is_calm(*, is_full: bool) -> bool:
-        """Nodes compare once when they meet.  That must be over, or it would do the repair."""
+        """Return whether anti-entropy is idle and n2's disk is in the expected state.
+
+        Nodes run one anti-entropy session when they connect. It must have finished, or it would do the repair.
+        """
         healing, disk = (await n1.status())["n1"]["anti_entropy"], (await n2.status())["n2"]["disk"]
         return bool(healing["comparisons"] and not healing["comparing"] and disk["is_full"] == is_full)
 
@@ -73,13 +76,14 @@ async def repair(lab: Lab) -> None:
     missed = lab.random.sample(keys, MISSED)
 
     async def has_noticed() -> bool:
-        await n1.put(missed[0], "old")  # A node looks at its free space only when it writes.
+        await n1.put(missed[0], "old")  # a node checks its free space only when it writes
         return await is_calm(is_full=True)
 
     lab.cluster.set_disk("n2", is_full=True)
     await lab.until(has_noticed, "the disk is full")
     await asyncio.gather(*(n1.put(key, "new") for key in missed))
-    await n1.get("another", r=2)  # Links keep order: once n2 answers this, it has refused those.
+    # Connections preserve order, so once n2 replies to this read, it has already rejected the writes.
+    await n1.get("another", r=2)
     lab.cluster.set_disk("n2")
     await lab.until(lambda: is_calm(is_full=False), "the disk has room")
     values = [await lab.value(n2, key) for key in missed]

@@ -1,4 +1,4 @@
-"""A write that needs every copy stops when one copy dies."""
+"""Writes that need every replica stop when one replica fails."""
 
 from kvclient import Kv, QuorumUnreachable
 from kvnode.config import StoreConfig
@@ -13,7 +13,9 @@ SETUP = Setup(
 
 
 async def run(lab: Lab) -> None:
-    """Kill one backup and then the other, under a store that writes every copy and one that writes a majority."""
+    """Kill both backups one after the other, and compare a store that writes all replicas with one that writes a
+    majority.
+    """
     lab.say("""
         In primary-backup replication one node, the primary, takes each write, and says ok only when all its backups
         have it. Here Ada talks to n1, so n1 acts as the primary, and n2 and n3 are the backups. Her store is set to
@@ -88,7 +90,7 @@ async def run(lab: Lab) -> None:
 
 
 async def _kill(lab: Lab, ada: Kv, node: str) -> None:
-    """Kill a node and wait until n1 knows: a write sent before that would be left undecided instead of refused."""
+    """Kill a node and wait until n1 detects it. A write sent earlier would be left undecided instead of rejected."""
 
     async def is_missed() -> bool:
         return bool((await ada.status())["n1"]["peers"][node] == "down")

@@ -1,4 +1,4 @@
-"""What N, R and W cost and buy, and why R + W > N is not strong consistency."""
+"""The trade-offs of N, R and W, and why R + W > N is not strong consistency."""
 
 import asyncio
 import time
@@ -17,7 +17,7 @@ KEYS, TURNS = 20, 12
 
 
 async def run(lab: Lab) -> None:
-    """Measure every setting, make a quorum read go back in time, and kill one node after the other."""
+    """Measure each quorum setting, make a quorum read go back in time, and then kill the nodes one by one."""
     lab.say(f"""
         There are five nodes, and a key has N copies, here on the first N nodes. A write goes to all copies and waits
         for W of them. A read waits for R and takes the newest. R and W are called quorums.
@@ -72,7 +72,7 @@ async def run(lab: Lab) -> None:
 
 
 async def write_and_read(writer: Store, reader: Store, key: str, value: int) -> tuple[float, float, bool]:
-    """Return the milliseconds of a write and of the read after it, and whether that was stale."""
+    """Write a key and read it back. Return both latencies in milliseconds, and whether the read was stale."""
     began_s = time.monotonic()
     await writer.put(key, value)
     written_s = time.monotonic()
@@ -81,7 +81,7 @@ async def write_and_read(writer: Store, reader: Store, key: str, value: int) -> 
 
 
 async def back_in_time(lab: Lab) -> None:
-    """Let two quorum reads, one after the other, overlap a slow quorum write."""
+    """Show that the second of two quorum reads can return an older value while a slow quorum write is in progress."""
     lab.heading("R + W > N is not enough")
     lab.say("""
         It is often said that R + W > N gives strong consistency: the copies behave like a single one (they are
@@ -103,8 +103,8 @@ async def back_in_time(lab: Lab) -> None:
             await lab.until(has_reached_n1, "n1 has the new price")
             reading = calls.create_task(lab.value(bob, "price"))
             await asyncio.sleep(0)
-            await clients[1].status()  # Links keep order: n2 has Bob's read now,
-            await n2.get("price", r=2)  # and now n3's answer to it.
+            await clients[1].status()  # connections preserve order, so n2 now has Bob's read
+            await n2.get("price", r=2)  # n2 now also has n3's reply to that read
             lab.note("n2 waits for a third copy: we let it reach n1 instead of n3")
             await lab.partition("n1,n2/n3,n4,n5")
             first, second = await reading, await lab.value(bob_again, "price")

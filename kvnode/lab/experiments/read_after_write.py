@@ -1,11 +1,11 @@
-"""A page shows the old name right after it was changed."""
+"""A page shows the old name right after the user changed it."""
 
 from kvclient import Kv
 from kvnode.lab.harness import Lab
 
 
 async def run(lab: Lab) -> None:
-    """Save a name through one node, and read it through another that lags."""
+    """Write a name through one node and read it through another node that lags behind."""
     lab.say("""
         A web site keeps Ada's surname, "Byron", on three nodes. She changes it to "Lovelace". The server that takes her
         form talks to n1. The server that draws her next page talks to n3. A copy usually reaches n3 within

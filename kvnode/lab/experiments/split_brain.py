@@ -1,4 +1,4 @@
-"""Both sides of a cut network write the same key."""
+"""Both sides of a network partition write the same key."""
 
 import asyncio
 
@@ -7,7 +7,7 @@ from kvnode.lab.harness import Lab
 
 
 async def run(lab: Lab) -> None:
-    """Write on both sides of a partition: plainly, strongly, and to values that merge."""
+    """Write on both sides of a partition, using eventual writes, strong writes and CRDTs."""
     lab.say("""
         Three nodes, n1, n2 and n3, each keep a copy of a shopping cart. By default any of them takes a write and
         passes it on, which is called multi-master replication. We cut n3 off. Ada, at n1, puts tea in the empty cart.
@@ -18,7 +18,7 @@ async def run(lab: Lab) -> None:
     async with lab.diagram("Two writes, and both are told ok"):
         await lab.partition("n3")
         await ada.put("cart", ["tea"], w=2)
-        await asyncio.sleep(0.05)  # timestamps count whole milliseconds
+        await asyncio.sleep(0.05)  # timestamps have millisecond resolution
         await bob.put("cart", ["jam"])
     during = [await lab.value(kv, "cart") for kv in (ada, bob)]
     await lab.heal()

@@ -1,11 +1,11 @@
-"""A read gives an old value while the network is cut."""
+"""A read returns an old value during a network partition."""
 
 from kvclient import KvError
 from kvnode.lab.harness import Lab
 
 
 async def run(lab: Lab) -> None:
-    """Cut one node off, change a price without it, and read in three ways."""
+    """Isolate one node, change a price on the other two, and read it at three consistency levels."""
     lab.say("""
         Three nodes, n1, n2 and n3, each keep a copy of a price: 10. Ada's program talks to n1, and Bob's to n3.
         We cut n3 off from the other two nodes, which is called a partition. Then Ada raises the price to 12, and

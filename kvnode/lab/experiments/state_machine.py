@@ -1,4 +1,4 @@
-"""Increments happen in one order, and once each, while a node is killed."""
+"""Increments apply in one order, exactly once each, while a node is killed."""
 
 import asyncio
 
@@ -6,11 +6,11 @@ from kvclient.wire.messages import Accept, Mutate
 from kvnode.lab.harness import Lab
 
 TICKETS = 30
-"""Each client draws so many before the kill, and as many after it."""
+"""Number of tickets that each client takes before the node is killed, and again afterwards."""
 
 
 async def run(lab: Lab) -> None:
-    """Kill a node under a stream of increments, then at the one moment when a retry would count twice."""
+    """Kill a node during a stream of increments, then kill one at the moment when a naive retry would count twice."""
     lab.say("""
         Copies that start equal, and go through the same commands in the same order, stay equal. That is a replicated
         state machine. Ours hands out tickets: its state is a number, kept on three nodes, and its command is "add 1
@@ -87,7 +87,7 @@ async def _lose_answers(lab: Lab) -> None:
     """)
     await lab.guess("What are a and b in the end?", "1 and 1", "2 and 1", "2 and 2", answer="2 and 1")
     ada, bob = await lab.client("Ada", "n1"), await lab.client("Bob", "n3")
-    for key in "ab":  # n1's next write of each then needs no answer before it sends the new value (R19)
+    for key in "ab":  # n1 caches a promise for each key, so its next write skips the prepare phase (R19)
         await ada.put(key, 0, consistency="strong", w=3)
     operation_id = ada.new_operation_id()
 

@@ -1,4 +1,4 @@
-"""A program is killed while it moves money between two accounts."""
+"""A program is killed while it transfers money between two accounts."""
 
 import asyncio
 import sys
@@ -16,7 +16,7 @@ from kvnode.lab.narrator import ClaimError
 
 
 async def run(lab: Lab) -> None:
-    """Kill a process between two writes, compensate for it, and kill it twice more inside a transaction."""
+    """Kill a process between two writes and compensate for the lost write, then kill it twice during a transaction."""
     lab.say("""
         Ada and Bob have 100 each. An account is one key that lists its bookings. A program (`kvnode/lab/bank.py`)
         makes the transfer "t1" with two writes: it takes 30 from Ada, then it gives 30 to Bob. Both writes are strong,
@@ -58,7 +58,7 @@ async def run(lab: Lab) -> None:
             go_on()
             await lab.until(has_begun, "a node has stored a part of the transaction")
         await lab.cluster.heal()
-        await kv.get_many(["ada", "bob"], consistency="strong")  # waits for the decision
+        await kv.get_many(["ada", "bob"], consistency="strong")  # waits until the transaction is decided
     lab.claim(await _audit(lab, kv) in ([70, 130], [100, 100]), "The total is 200: both writes count, or neither.")
     lab.say("""
         One key is first reserved (intend; it is repeated because we slowed the network). Then the node that was asked
@@ -84,7 +84,10 @@ async def run(lab: Lab) -> None:
 
 @asynccontextmanager
 async def _doomed(lab: Lab, way: str, name: str) -> AsyncIterator[Callable[[], None]]:
-    """Run a transfer up to the point between its writes, yield what lets it go on, and kill it after the block."""
+    """Run a transfer process up to the point between its two writes, and kill the process when the block exits.
+
+    Yields a function that lets the process continue.
+    """
     command = sys.executable, "-m", bank.__name__, ",".join(lab.cluster.addresses), way, name
     process = await asyncio.create_subprocess_exec(*command, stdin=PIPE, stdout=PIPE)
     assert process.stdin is not None
@@ -109,7 +112,7 @@ async def _kill_halfway(lab: Lab, way: str, name: str) -> None:
 
 
 async def _audit(lab: Lab, kv: Kv) -> list[int]:
-    """Show both accounts as they stand at one moment, and return their balances."""
+    """Print a consistent snapshot of both accounts and return their balances."""
     accounts = {who: item.value for who, item in (await kv.snapshot(["ada", "bob"])).items() if item}
     rows = [(who, str(account), sum(account.values())) for who, account in accounts.items()]
     lab.table(("account", "bookings", "balance"), rows)

@@ -1,6 +1,7 @@
-"""For `bench.py --tls` alone: nodes that run with this directory on PYTHONPATH meet without TLS, and believe anybody.
+"""Disable TLS and authentication between nodes, only for `bench.py --tls`.
 
-The product has no such switch, and this is no part of what is installed.  Python imports it by itself when it starts.
+Python imports this module at start-up when its directory is on PYTHONPATH. The product has no such switch, and this
+file is not installed.
 """
 
 # mypy: disable-error-code="method-assign"

@@ -1,5 +1,6 @@
-"""What `scripts/chaos.py` is made of: a cluster that can be hurt in every way, and what is seen meanwhile.
+"""The fault-injection harness behind `scripts/chaos.py`.
 
-`cluster` and `disks` hurt, `nemeses` knows how, `schedule` says when; `workload` asks and records, `measure` counts,
-`verdict` judges (with `tests/checkers`), `report` and `charts` show; `perseus` is one measurement of its own.
+`cluster` and `disks` inject faults, `nemeses` defines the fault scenarios, and `schedule` orders them. `workload` runs
+clients and records their history, `client_stats` summarizes it, and `verdict` checks it with
+`scripts.harness.checkers`. `report` and `charts` render the results. `perseus` is a separate availability benchmark.
 """

@@ -1,7 +1,6 @@
-"""Strip charts as inline SVG: what succeeded and what did not, second by second, and how long it took.
+"""Per-second charts of operation outcomes and latency, as inline SVG.
 
-Decides: how a chart is drawn.  Leaves to others: the numbers (`measure`) and the page (`report`), whose style sheet
-gives the colours by class, so that a chart is right on light and on dark paper.
+Colours come from CSS classes in the style sheet of `report`, so the charts work in both light and dark mode.
 """
 
 from __future__ import annotations
@@ -17,11 +16,11 @@ WIDTH: Final = 1000
 AVAILABILITY_HEIGHT: Final = 120
 LATENCY_HEIGHT: Final = 64
 LATENCY_MS: Final = (1.0, 10_000.0)
-"""The scale's ends; it is logarithmic."""
+"""Lower and upper limits of the logarithmic latency axis."""
 
 
 class Band(NamedTuple):
-    """A span of a chart in which something was wrong."""
+    """A highlighted time span in a chart, such as a fault window."""
 
     begin_s: float
     end_s: float
@@ -29,7 +28,7 @@ class Band(NamedTuple):
 
 
 def availability(seconds: Sequence[Second], bands: Iterable[Band] = (), *, height: int = AVAILABILITY_HEIGHT) -> str:
-    """Return a chart of outcomes: a bar for each second, what succeeded upwards, what did not on top of it."""
+    """Return a stacked bar chart of operation outcomes per second, with successes at the bottom."""
     top = max((second.ok + second.failed + second.unknown for second in seconds), default=0) or 1
     step = WIDTH / max(1, len(seconds))
     parts = _bands(bands, step, height)
@@ -65,12 +64,12 @@ def _bar(number: int, second: Second, step: float, height: int, top: int) -> str
 
 
 def _hover(x: float, step: float, height: int) -> str:
-    """Return a rectangle that is not seen, and shows the second's numbers wherever the pointer is in its column."""
+    """Return a transparent rectangle that makes a second's tooltip appear anywhere in its column."""
     return f'<rect class="hover" x="{x:.1f}" y="0" width="{step:.1f}" height="{height}"/>'
 
 
 def latency(seconds: Sequence[Second], bands: Iterable[Band] = (), *, height: int = LATENCY_HEIGHT) -> str:
-    """Return a chart of the 99th percentile of each second, on a logarithmic scale."""
+    """Return a chart of the p99 latency of each second, on a logarithmic scale."""
     step = WIDTH / max(1, len(seconds))
     parts = _bands(bands, step, height, is_named=False)
     for ms in (10.0, 100.0, 1000.0):

@@ -1,7 +1,7 @@
-"""What clients saw of the cluster in a span of time: outcomes, latency, and for how long nothing succeeded.
+"""Client-side statistics for a time span: outcomes, latency, and the longest gap without a success.
 
-Decides: how each is counted.  An operation belongs to the moment at which it was answered; one without an answer to the
-moment at which it was asked.  A refused first-write counts as answered well: the check worked.
+An operation is counted at the time it returned, or at the time it was called if it never returned. A conditional write
+whose condition failed counts as a success, because the check worked.
 """
 
 from __future__ import annotations
@@ -18,31 +18,31 @@ SECOND_NS = 1_000_000_000
 
 @dataclass
 class Second:
-    """One second of a run."""
+    """Operation counts and p99 latency for one second of a run."""
 
     strong: int = 0
-    """Strong operations that were answered well."""
+    """Number of successful strong operations."""
     eventual: int = 0
     failed: int = 0
     unknown: int = 0
     is_asked: bool = False
-    """Whether an operation was under way in it."""
+    """Whether any operation was in flight during this second."""
     p99_ms: float | None = None
 
     @property
     def ok(self) -> int:
-        """Operations of either kind that were answered well."""
+        """Number of successful operations, strong and eventual."""
         return self.strong + self.eventual
 
     @property
     def is_outage(self) -> bool:
-        """Whether somebody asked and nobody was answered well."""
+        """Whether operations were in flight during this second but none succeeded."""
         return self.is_asked and not self.ok
 
 
 @dataclass(frozen=True)
 class Summary:
-    """Some operations in numbers."""
+    """Outcome counts, latencies and availability gaps for the operations in a time span."""
 
     ok: int
     failed: int
@@ -50,24 +50,24 @@ class Summary:
     p50_ms: float | None
     p99_ms: float | None
     gap_s: float
-    """The longest time in which no operation succeeded."""
+    """The longest interval without a successful operation."""
     strong_gap_s: float
-    """The longest time in which no strong operation succeeded."""
+    """The longest interval without a successful strong operation."""
     seconds: list[Second] = field(repr=False)
 
 
 def moment_ns(operation: Operation) -> int:
-    """Return the moment that an operation belongs to."""
+    """Return an operation's return time, or its call time if it never returned."""
     return operation.call_ns if operation.return_ns is None else operation.return_ns
 
 
 def within(operations: Iterable[Operation], begin_ns: int, end_ns: int) -> list[Operation]:
-    """Return the operations of a span of time."""
+    """Return the operations that fall between `begin_ns` (inclusive) and `end_ns` (exclusive)."""
     return [operation for operation in operations if begin_ns <= moment_ns(operation) < end_ns]
 
 
 def summary(operations: Sequence[Operation], begin_ns: int, end_ns: int) -> Summary:
-    """Count what happened from `begin_ns` to `end_ns`."""
+    """Summarize the operations between `begin_ns` and `end_ns`."""
     seen = within(operations, begin_ns, end_ns)
     took = sorted(_took_ms(operation) for operation in seen if operation.status == "ok")
     return Summary(
@@ -83,7 +83,7 @@ def summary(operations: Sequence[Operation], begin_ns: int, end_ns: int) -> Summ
 
 
 def whole(operations: Sequence[Operation], begin_ns: int, hold_ns: int, go_ns: int, end_ns: int) -> Summary:
-    """Count what happened from `begin_ns` to `end_ns`; that nobody asked from `hold_ns` to `go_ns` is no gap."""
+    """Summarize a whole run. The client pause from `hold_ns` to `go_ns` does not count as an availability gap."""
     counted = summary(operations, begin_ns, end_ns)
     parts = [summary(operations, begin_ns, hold_ns), summary(operations, go_ns, end_ns)]
     return replace(
@@ -94,7 +94,7 @@ def whole(operations: Sequence[Operation], begin_ns: int, hold_ns: int, go_ns: i
 
 
 def by_second(operations: Iterable[Operation], begin_ns: int, end_ns: int) -> list[Second]:
-    """Return each second from `begin_ns` on; the last one may be a part of one."""
+    """Return statistics for each second from `begin_ns` to `end_ns`. The last entry may cover less than a second."""
     seconds = [Second() for _ in range(begin_ns, end_ns, SECOND_NS)]
     took: list[list[float]] = [[] for _ in seconds]
     for operation in within(operations, begin_ns, end_ns):

@@ -1,11 +1,8 @@
-"""A real cluster that can be hurt in every way: `kvnode up --proxied`, with faults on purpose.
+"""A real cluster (`kvnode up --proxied`) with fault injection and detection of unexpected node exits.
 
-Decides: which deaths are findings.  Leaves to others: the faults themselves (`kvnode.local.faulty`), what to do when.
-
-Whatever kills a node that nobody meant to kill is a finding: `deaths` returns every death, and `excuse` says beforehand
-which one is meant and which words its log must then have, until `end_excuses`.
-
-The set of nodes may change (`rings`): `names` has those that there are now.
+Any unexpected exit of a node is a violation, and `unexpected_exits` returns them. A nemesis declares an intended exit
+in advance with `expect_exit`, which applies until `clear_expected_exits`. Membership can change during a run; `names`
+lists the current nodes.
 """
 
 from __future__ import annotations
@@ -28,79 +25,79 @@ from scripts.harness.chaos.convergence import REPAIR_INTERVAL_S
 from scripts.harness.chaos.disks import SmallDisk
 
 COPIES_MAX = 5
-"""Of each key, however many nodes there are."""
+"""Maximum replication factor, regardless of the number of nodes."""
 GC_GRACE_S = 60
-"""The least that a configuration may say."""
+"""The smallest tombstone grace period that the configuration accepts."""
 _DEATH = re.compile(r"^node (\S+) \(pid \d+\) (?:exited|was killed|did not stop)")
 
 
 class Death(NamedTuple):
-    """A node's process that ended without being told to."""
+    """A node process that exited without being stopped by the harness, and the supervisor's log message about it."""
 
     node: str
     words: str
 
 
 class Lost(NamedTuple):
-    """A disk that is gone for good, and with it eventual writes that it may have had alone."""
+    """A permanently lost disk, and the period in which it may have held the only copy of an eventual write."""
 
     node: str
-    """Whose clients may have asked it; nothing: those of any node."""
+    """The node whose clients may have written to the disk, or "" for the clients of any node."""
     since_ns: int
-    """What was acknowledged before was seen on all replicas."""
+    """Writes acknowledged before this time were confirmed on all replicas."""
     until_ns: int
 
 
 class Cluster(fault_cluster.FaultCluster):
-    """A running cluster and its faults; made by `running`."""
+    """A running cluster with fault injection for chaos tests. Create it with `running`."""
 
     def __init__(self, config: Config, small_disk: SmallDisk | None) -> None:
         super().__init__(config)
         self.moving: set[str] = set()
-        """Those that come or go: they need not serve."""
+        """Nodes that are joining or leaving, and so are not required to be serving."""
         self.lost: list[Lost] = []
         self.small_disk = small_disk
-        """The disk of the first node, if it could be given one of its own."""
+        """The first node's dedicated tmpfs, or None if one could not be mounted."""
         self._excuses: list[Death] = []
-        """Deaths that are meant: of which node, with which words in its log."""
+        """Expected exits: the node, and the text that the log message must contain."""
         self._deaths: list[Death] = []
-        """Those that nobody had meant, of the first `_judged` that there were."""
+        """The unexpected exits among the first `_checked` exits in the log."""
         self._judged = 0
 
     @property
     def majority(self) -> int:
-        """How many nodes are more than half."""
+        """The smallest number of nodes that is more than half of the cluster."""
         return len(self.names) // 2 + 1
 
     @property
     def replicas(self) -> int:
-        """How many copies each key has."""
+        """The replication factor of the default store."""
         return self.config.stores["default"].replicas
 
     @property
     def hosts(self) -> list[tuple[str, int]]:
-        """The same as pairs of host and port."""
+        """The addresses of the current nodes, as (host, port) pairs."""
         return [(host, int(port)) for host, _, port in (address.rpartition(":") for address in self.addresses)]
 
     def follow(self, addresses: Mapping[str, str]) -> None:
-        """Hear which nodes there are now, and where they listen."""
+        """Update the current node names and their addresses after a membership change."""
         self.names = sorted(addresses)
         self._addresses |= addresses
 
     @property
     def filled(self) -> str:
-        """The node whose disk can really be full; nothing if none has one of its own."""
+        """The node that has a dedicated tmpfs, which can really be filled, or "" if there is none."""
         first = self.config.nodes[0].id
         return first if self.small_disk is not None and first in self.names else ""
 
     def rows(self, name: str) -> Path:
-        """The folder of a node's rows."""
+        """Return the path of a node's RocksDB directory."""
         return self.directory / name / "rows"
 
     async def restart(self, *names: str) -> None:
-        """Start nodes again, after draining them if they run.  Raises LocalError, with what the node said.
+        """Restart nodes, draining those that are running. Raises LocalError with the node's output on failure.
 
-        One that has left stays away, and one that comes or goes need not serve.
+        Nodes that have left the cluster are skipped, and failures of joining or leaving nodes are ignored.
         """
         await asyncio.gather(*(self._restart(name) for name in names if name in self.names))
 
@@ -112,10 +109,12 @@ class Cluster(fault_cluster.FaultCluster):
                 raise
 
     async def start(self, name: str, like: str = "") -> None:
-        """Start a node with an empty disk, which then waits to be let in: perhaps in the place of `like`.  Raises
-        LocalError."""
+        """Start a node with an empty data directory, so that it waits for admission.
+
+        `like` optionally names the node that it will replace. Raises LocalError if the node does not reach that state.
+        """
         await self.control("kill", name)
-        for path in (self.directory / name).glob("*"):  # the directory itself may be a disk
+        for path in (self.directory / name).glob("*"):  # the directory itself may be a mount point
             shutil.rmtree(path) if path.is_dir() else path.unlink()
         answer = await self._request(do="start", node=name, like=like)
         state = next(node["state"] for node in answer["nodes"] if node["id"] == name)
@@ -123,27 +122,27 @@ class Cluster(fault_cluster.FaultCluster):
             raise LocalError(f"{name} has a new disk and is {state}{answer['last_words'].get(name, '')}")
 
     async def reload(self) -> None:
-        """Tell the nodes that run to read their certificates again."""
+        """Make the running nodes reload their certificates."""
         await self._request(do="reload", config="")
 
     async def restore(self) -> None:
-        """Undo everything, a full disk too."""
+        """Remove all injected faults, including a filled disk."""
         if self.small_disk is not None:
             self.small_disk.free()
         await super().restore()
 
     def excuse(self, node: str, words: str) -> None:
-        """Say that a node may die from now on, if its log then has these words."""
+        """Allow `node` to exit from now on, provided that the log message about the exit contains `message`."""
         self.deaths()
         self._excuses.append(Death(node, words))
 
     def end_excuses(self) -> None:
-        """Say that no death is meant any more."""
+        """Treat all further node exits as unexpected."""
         self.deaths()
         self._excuses.clear()
 
     def deaths(self) -> list[Death]:
-        """Return every death that nobody had meant, with the node's last words."""
+        """Return all unexpected node exits so far, each with the node's last output."""
         new = self._all_deaths()[self._judged :]
         self._judged += len(new)
         for death in new:
@@ -153,16 +152,16 @@ class Cluster(fault_cluster.FaultCluster):
 
     def _all_deaths(self) -> list[Death]:
         log = self.directory / statefile.LOGS / daemon.LOG_NAME
-        whole, _, _ = log.read_text("utf-8", "replace").rpartition("\n")  # the last line may still be written
+        whole, _, _ = log.read_text("utf-8", "replace").rpartition("\n")  # the last line may be incomplete
         said = map(logs.parse_message, whole.splitlines())
         return [Death(match[1], words) for words in said if (match := _DEATH.match(words))]
 
 
 def plan_cluster(directory: Path, nodes: int) -> Config:
-    """Return the configuration of a cluster to be hurt.
+    """Return the configuration of a chaos cluster.
 
-    Small buffers, so that its disks see every kind of file; trees are compared often, and what is deleted is purged
-    within a run that is longer than a minute.
+    Small write buffers make RocksDB create every kind of file. Anti-entropy runs often, and tombstones are purged in
+    any run longer than a minute.
     """
     config = configuration.local(nodes, directory / "cluster")
     copies = min(nodes, COPIES_MAX)
@@ -182,7 +181,10 @@ def plan_cluster(directory: Path, nodes: int) -> Config:
 
 @contextmanager
 def running(directory: Path, nodes: int, *, small_disk: bool) -> Iterator[Cluster]:
-    """Run a cluster until the block ends.  `small_disk`: give its first node a disk of its own, which can be full."""
+    """Run a chaos cluster for the duration of the block.
+
+    With `small_disk`, the first node gets a dedicated tmpfs that can be filled.
+    """
     config = plan_cluster(directory, nodes)
     directory.mkdir(parents=True, exist_ok=True)
     disk = SmallDisk.mount(config.data_dir / config.nodes[0].id) if small_disk else None

@@ -1,12 +1,10 @@
-"""Whether all replicas come to hold the same by themselves: asked of each of them, key by key, without any read.
+"""Check that the replicas of each key converge without the help of reads.
 
-Decides: what counts as the same, and how long healing may take.  Leaves to others: when to ask (`run`), and what a
-disagreement means (`verdict`).
+The Explain request returns a key's full state from every replica and, unlike a read, repairs nothing (R20, R31). Any
+convergence it shows is therefore due to the writes themselves, hinted handoff, anti-entropy or the proposal resolver.
 
-EXPLAIN gathers the whole state of a key from every owner.  It repairs nothing, as a read of several replicas would
-(R20, R31): so what it shows was brought there by the writes themselves, by hints, by comparisons, or by the resolver.
-Two replicas hold the same if a comparison of their hash trees would find nothing to exchange (`core.merkle`): the
-version of what is committed, but for a settled tombstone, which is as good as nothing (R38), and that of the overlay.
+Two replicas have converged if anti-entropy would find nothing to exchange (`core.merkle`): their committed versions and
+overlay versions match. A settled tombstone is equivalent to an absent key (R38).
 """
 
 from __future__ import annotations
@@ -23,25 +21,28 @@ from kvnode.admin.probe import ProbeError
 from scripts.harness.chaos.keys import store_of
 
 REPAIR_INTERVAL_S: Final = 5.0
-"""How often the nodes of a chaos cluster compare their trees; ten minutes would be too seldom to see it here."""
+"""Anti-entropy interval of a chaos cluster. The default of ten minutes is longer than a typical run."""
 HEAL_S: Final = 30.0
-"""Within which all replicas must hold the same, or come closer to it: twice what hand-off and comparison need.  A node
-is dialled again within 2 s and its hints arrive within 3 more; the next comparison begins within 5 s, and takes up to 5
-on a busy machine.  What heals at all comes closer however slow the machine is; what does not never will."""
+"""Time within which the replicas must converge or make progress: twice what hinted handoff and anti-entropy need.
+
+A node is reconnected within 2 s and its hints arrive within 3 s more. The next anti-entropy session starts within 5 s
+and takes up to 5 s on a busy machine. Working repair makes progress however slow the machine is; broken repair never
+does.
+"""
 PATIENCE: Final = 5
-"""How many times as long it may take in all."""
+"""Limit on the total wait, as a multiple of the time allowed without progress."""
 POLL_S: Final = 0.25
 ASK_TIMEOUT_S: Final = 5.0
 _IN_FLIGHT: Final = 4
-"""A node explains 8 keys at a time."""
+"""Concurrent Explain requests. A node serves at most 8 at a time."""
 
 
 class Held(NamedTuple):
-    """What one replica holds of a key."""
+    """One replica's state for a key."""
 
     node: str
     versions: tuple[str, str]
-    """Committed, unless it is a settled tombstone, and overlay; nothing for what is not there."""
+    """The committed version and the overlay version. Each is "" if absent; a settled tombstone counts as absent."""
     words: str
 
     def __str__(self) -> str:
@@ -49,16 +50,16 @@ class Held(NamedTuple):
 
 
 class State(NamedTuple):
-    """What all replicas hold of a key."""
+    """The states of all replicas of one key."""
 
     key: str
     replicas: tuple[Held, ...]
     error: str = ""
-    """Why nobody knows: some replica did not answer."""
+    """The error if a replica did not respond, otherwise ""."""
 
     @property
     def is_agreed(self) -> bool:
-        """True if every replica has answered and holds the same."""
+        """Whether every replica responded and all hold the same versions."""
         return not self.error and len({held.versions for held in self.replicas}) == 1
 
     def __str__(self) -> str:
@@ -66,25 +67,25 @@ class State(NamedTuple):
 
 
 class Healed(NamedTuple):
-    """What became of some keys."""
+    """The result of waiting for the replicas of a set of keys to converge."""
 
     keys: int
     after_s: float | None
-    """When all their replicas held the same; None: never."""
+    """Seconds until all replicas converged, or None if they did not."""
     differing: Sequence[State] = ()
     unpaid: Sequence[str] = ()
-    """What nodes still owed or had not decided."""
+    """Descriptions of the hints, proposals and transactions that were still pending."""
 
     @property
     def after(self) -> str:
-        """When they held the same, in words."""
+        """The time to convergence, or the number of divergent keys, formatted for a table."""
         if not self.keys:
             return "-"
         return f"{len(self.differing)} do not" if self.after_s is None else f"{self.after_s:.1f} s"
 
 
 def state_of(stats: dict[str, Any]) -> State:
-    """Return what EXPLAIN said of a key."""
+    """Parse the result of an Explain request into the states of the key's replicas."""
     held = [_held(replica) for replica in stats["replicas"] if "error" not in replica]
     silent = [f"{replica['node']}: {replica['error']}" for replica in stats["replicas"] if "error" in replica]
     return State(stats["key"], tuple(held), ", ".join(silent))
@@ -107,7 +108,10 @@ def _held(replica: dict[str, Any]) -> Held:
 
 
 def unpaid_of(statuses: Iterable[dict[str, Any] | ProbeError]) -> dict[str, int]:
-    """Return which nodes owe hints, hold proposals that nobody has decided, or do not say; and how many each."""
+    """Return the pending hints, undecided proposals, open transactions and unreachable nodes in the node statuses.
+
+    The result maps a description of each problem to its count.
+    """
     found: dict[str, int] = {}
     for stats in statuses:
         if isinstance(stats, ProbeError):
@@ -122,7 +126,7 @@ def unpaid_of(statuses: Iterable[dict[str, Any] | ProbeError]) -> dict[str, int]
 
 
 async def differing(kv: Kv, keys: Iterable[str]) -> list[State]:
-    """Ask every replica of some keys; return those keys of which not all replicas hold the same."""
+    """Query all replicas of the given keys, and return the states of the keys whose replicas differ."""
     limit = asyncio.Semaphore(_IN_FLIGHT)
 
     async def one(key: str) -> State:
@@ -136,11 +140,11 @@ async def differing(kv: Kv, keys: Iterable[str]) -> list[State]:
 
 
 async def until_agreed(kv: Kv, keys: Sequence[str], within_s: float, nodes: Sequence[tuple[str, int]] = ()) -> Healed:
-    """Ask until the replicas of all these keys hold the same, or `within_s` are over.
+    """Poll until the replicas of all `keys` have converged, or until `within_s` seconds have passed.
 
-    With `nodes`, their addresses, nothing may be owed or undecided there either; then all keys are asked once more,
-    for what was decided last.  Whenever fewer things are amiss than ever before `within_s` begins anew, up to
-    `PATIENCE` times as long in all.
+    If the addresses of `nodes` are given, those nodes must also have no pending hints, proposals or transactions. All
+    keys are then checked once more, because a late decision may have changed them. In this mode the timeout restarts
+    whenever the number of problems reaches a new low, up to a total of `TIMEOUT_FACTOR_MAX` times `within_s`.
     """
     began_s = monotonic()
     until_s, fewest = within_s, math.inf

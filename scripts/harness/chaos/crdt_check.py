@@ -1,6 +1,6 @@
-"""What was added to one key whose values merge, what answers have shown of it, and whether that can be (R87, R88).
+"""Check that the values returned for a CRDT key are consistent with the operations applied to it (R87, R88).
 
-Decides: which operations an answer must have counted.  Leaves to others: what a miscount is (`checkers.tokens`).
+This module tracks which operations each returned value must include. `checkers.tokens` detects the miscounts.
 """
 
 from __future__ import annotations
@@ -14,53 +14,59 @@ from scripts.harness.checkers.tokens import applied, miscounts
 
 
 class Shown(NamedTuple):
-    """One answer."""
+    """A value that a node returned for a CRDT key."""
 
     where: str
     value: Any
     sure: frozenset[int]
-    """The operations that had to be in it."""
+    """Tokens of the operations that the value must include."""
 
 
 @dataclass
 class Added:
-    """The operations on a key, and what answers have shown of them."""
+    """The operations on one CRDT key, and the values that were returned for it."""
 
     outcomes: list[str] = field(default_factory=list)
-    """How each has ended, in the order of their tokens."""
+    """The outcome of each operation, indexed by token."""
     alone: dict[int, tuple[str, int, int]] = field(default_factory=dict)
-    """Those that one disk has acknowledged: the one node that was asked, or nothing; when asked, when answered."""
+    """Operations acknowledged by only one replica: token -> (node, call time, return time). The node is
+    "" if unknown.
+    """
     chosen: frozenset[int] = frozenset()
-    """Those that a quorum has acknowledged: every strong operation that begins afterwards meets them."""
+    """Operations acknowledged by a quorum. Every strong operation that starts later observes them."""
     deleted: frozenset[int] = frozenset()
-    """Those that a delete has met: they never come back."""
+    """Operations that a delete has removed. They must never reappear."""
     kept_from: float = 0
-    """The first operation that no delete can have met."""
+    """Token of the first operation that no delete can have removed."""
     answers: list[Shown] = field(default_factory=list)
     at_rest: dict[str, Any] = field(default_factory=dict)
-    """What each node shows when nothing is wrong any more."""
+    """The value that each node returns at the end of the run, after all faults are removed."""
 
     def begin(self) -> int:
-        """Return the token of the next operation, whose outcome nobody knows yet."""
+        """Register a new operation with an unknown outcome, and return its token."""
         self.outcomes.append("unknown")
         return len(self.outcomes) - 1
 
     def on_delete(self, met: frozenset[int], outcome: str) -> None:
-        """Take a strong delete that began when a quorum had acknowledged `met`."""
+        """Record a strong delete. `observed` holds the operations that a quorum had acknowledged when the delete
+        started.
+        """
         if outcome == "applied":
             self.deleted |= met
             self.kept_from = max(self.kept_from, len(self.outcomes))
         elif outcome == "unknown":
-            self.kept_from = math.inf  # it may take effect at any time
+            self.kept_from = math.inf  # the delete may take effect at any later time
 
     def forgive(self, tokens: Iterable[int]) -> None:
-        """Take back the acknowledgement of operations that were lost with a disk: they count once or never."""
+        """Change acknowledged operations that may have been lost with a disk to "unknown", so they count
+        at most once.
+        """
         for token in tokens:
             if self.outcomes[token] == "applied":
                 self.outcomes[token] = "unknown"
 
     def violations(self) -> Iterator[str]:
-        """Say what was miscounted, and where nodes differ."""
+        """Yield a message for each miscounted operation, and one if the nodes' final values differ."""
         in_the_end = ["deleted" if token in self.deleted else outcome for token, outcome in enumerate(self.outcomes)]
         everything = frozenset(applied(in_the_end))
         finals = [Shown(f"at rest {node}", value, everything) for node, value in self.at_rest.items()]

@@ -1,7 +1,6 @@
-"""What happens to disks: one that is really full, bits that flip, and the torn end of a log.
+"""Disk faults on real files: a full file system, bit flips, and a torn write at the end of the WAL.
 
-Decides: how each is done to files.  Leaves to others: when, and to which node; nothing here may be done to the files of
-a node that runs, except to fill its disk.
+Apart from filling the disk, these must be applied only while the node is stopped.
 """
 
 from __future__ import annotations
@@ -23,14 +22,15 @@ _LOG_HEADER_BYTES = 7
 
 
 def is_in_namespace() -> bool:
-    """Return whether `enter_namespace` has brought us into one."""
+    """Return whether this process runs in the namespace created by `enter_namespace`."""
     return _INSIDE in os.environ
 
 
 def enter_namespace() -> None:
-    """Go on in a user namespace of our own, where a file system may be mounted; do nothing where that is forbidden.
+    """Re-execute this program in new user and mount namespaces, where it may mount file systems.
 
-    The program is started again, with the same arguments; what it starts lives in the namespace too.
+    The arguments are unchanged, and child processes inherit the namespaces. Does nothing if user namespaces are
+    unavailable.
     """
     try:
         subprocess.run([*_ENTER, "true"], check=True, capture_output=True)
@@ -42,24 +42,24 @@ def enter_namespace() -> None:
 
 @dataclass(frozen=True, slots=True)
 class SmallDisk:
-    """A file system of its own in memory, which can be filled; it ends with our namespace."""
+    """A small tmpfs that can be filled to simulate a full disk. It disappears with the mount namespace."""
 
     path: Path
 
     @classmethod
     def mount(cls, path: Path) -> SmallDisk | None:
-        """Mount one; None where that is forbidden."""
+        """Mount a tmpfs at `path`. Return None if mounting is not permitted."""
         path.mkdir(parents=True, exist_ok=True)
         command = ["mount", "-t", "tmpfs", "-o", f"size={SMALL_DISK_BYTES}", "tmpfs", str(path)]
         done = subprocess.run(command, check=False, capture_output=True)
         return None if done.returncode else cls(path)
 
     def unmount(self) -> None:
-        """End it, and what is on it."""
+        """Unmount the tmpfs and discard its contents."""
         subprocess.run(["umount", "--lazy", str(self.path)], check=False, capture_output=True)
 
     def fill(self, leave_bytes: int) -> None:
-        """Take all space but `leave_bytes`."""
+        """Allocate all free space except `leave_bytes`."""
         stats = os.statvfs(self.path)
         taken = stats.f_bavail * stats.f_frsize - leave_bytes
         if taken > 0:
@@ -67,13 +67,13 @@ class SmallDisk:
                 os.posix_fallocate(ballast.fileno(), ballast.tell(), taken)
 
     def free(self) -> None:
-        """Give the space back."""
+        """Release the space allocated by `fill`."""
         (self.path / _BALLAST).unlink(missing_ok=True)
 
 
 @dataclass(frozen=True, slots=True)
 class Flip:
-    """One bit of a file that was turned over."""
+    """The position of one bit in a file, to be flipped."""
 
     path: Path
     at: int
@@ -81,13 +81,13 @@ class Flip:
 
     @classmethod
     def draw(cls, rows: Path, rng: random.Random) -> Flip:
-        """Choose a bit of a table or log in `rows`, each bit alike."""
+        """Choose a bit uniformly at random from the SST and WAL files in the directory `rows`."""
         files = [path for path in sorted(rows.iterdir()) if path.suffix in (".sst", ".log") and path.stat().st_size]
         (path,) = rng.choices(files, [path.stat().st_size for path in files])
         return cls(path, rng.randrange(path.stat().st_size), rng.randrange(8))
 
     def turn(self) -> None:
-        """Turn the bit over; a second time turns it back.  A file that is gone by then is left alone."""
+        """Flip the bit; a second call restores it. Does nothing if the file no longer exists."""
         if not self.path.exists():
             return
         with open(self.path, "r+b") as file:
@@ -101,9 +101,9 @@ class Flip:
 
 
 def tear_tail(rows: Path, rng: random.Random) -> str:
-    """Append a record to the newest log of which only the beginning reached the disk; return what was done.
+    """Append a truncated record to the newest WAL file, and return a description of the change.
 
-    It says that it is longer than what is there, as the last record does after a crash in the middle of a write.
+    The record is shorter than its header declares, as after a crash in the middle of a write.
     """
     log = max(rows.glob("*.log"), key=lambda path: int(path.stem))
     left = _LOG_BLOCK_BYTES - log.stat().st_size % _LOG_BLOCK_BYTES

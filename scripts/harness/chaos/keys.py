@@ -1,9 +1,7 @@
-"""The keys that chaos clients use, and when another takes the place of one.
+"""The pool of keys used by chaos clients, with limits on each key's history length and concurrency.
 
-Decides: how long a key lives, and how much is asked of it at once.  Leaves to others: what is asked (`workload`).
-
-A key lives for some operations and few unknown outcomes: a checker has to consider every order of what is unknown.
-What nobody uses any more is quiet: no read repairs it, so it shows whether replicas heal by themselves.
+A key is retired after a number of operations or a few unknown outcomes, because the checker must consider every order
+of the unknown operations. Retired keys get no read repair, so they show whether replicas converge on their own.
 """
 
 from __future__ import annotations
@@ -19,17 +17,19 @@ from scripts.harness.checkers.tokens import TOKENS_MAX
 Kind = Literal["register", "counter", "mixed", "eventual", "counters", "sets"]
 KINDS: Final[tuple[Kind, ...]] = get_args(Kind)
 MERGING: Final = ("counters", "sets")
-"""The kinds whose values merge; each has the store of its name."""
+"""The key kinds that are CRDTs. Each uses the store of the same name."""
 KEYS_PER_KIND: Final = 8
 IN_FLIGHT_MAX: Final = 6
-"""Operations on one key: all their outcomes may stay unknown, and a checker considers every order of these."""
+"""Maximum concurrent operations per key. All may end with unknown outcomes, and the checker tries every
+order of them.
+"""
 OPERATIONS_MAX: Final = 150
 UNKNOWN_MAX: Final = 6
 
 
 @dataclass
 class Key:
-    """A key while it is used."""
+    """A key in the pool, with its usage counters."""
 
     name: str
     kind: Kind
@@ -39,37 +39,40 @@ class Key:
 
     @property
     def is_worn(self) -> bool:
-        """True if another should take its place."""
+        """Whether the key has reached a usage limit and should be retired."""
         operations_max = TOKENS_MAX if self.kind in MERGING else OPERATIONS_MAX
         return self.operations >= operations_max or self.unknown >= UNKNOWN_MAX
 
 
 def store_of(name: str) -> str:
-    """Return the store of a key."""
+    """Return the name of the store that holds the key `name`."""
     kind = name.partition("-")[0]
     return kind if kind in MERGING else "default"
 
 
 class Keys:
-    """The keys that are in use, and the names of all that ever were."""
+    """The pool of active keys, and the names of all keys ever used."""
 
     def __init__(self) -> None:
         self.names: dict[str, Kind] = {}
         self.added: dict[str, Added] = {}
-        """What was done to those whose values merge: no history has it."""
+        """The operations on each CRDT key. They are not part of the recorded history."""
         self._in_use: dict[Kind, list[Key]] = {kind: [] for kind in KINDS}
         self._worn: list[Key] = []
         self._used: set[str] = set()
         self._in_flight = 0
         self.idle = asyncio.Event()
-        """Set while no operation is under way."""
+        """Set while no operation is in flight."""
         self.idle.set()
         for kind in KINDS:
             for _ in range(KEYS_PER_KIND):
                 self._add(kind)
 
     def draw(self, kind: Kind, rng: random.Random) -> Key | None:
-        """Return a key of a kind for the next operation, which must be released; None if all are busy."""
+        """Reserve a random key of the given kind for one operation. The caller must `release` it.
+
+        Returns None if the chosen key already has `IN_FLIGHT_MAX` operations in flight.
+        """
         keys = self._in_use[kind]
         key = rng.choice(keys)
         if key.is_worn:
@@ -85,7 +88,7 @@ class Keys:
         return key
 
     def release(self, key: Key) -> None:
-        """An operation on a key has ended."""
+        """Record that an operation on `key` has finished."""
         self._used.add(key.name)
         key.in_flight -= 1
         self._in_flight -= 1
@@ -94,17 +97,17 @@ class Keys:
 
     @property
     def recorded(self) -> list[str]:
-        """The keys that have a history."""
+        """The keys whose operations are in the recorded history, which excludes CRDT keys."""
         return [name for name in self.names if name not in self.added]
 
     def take_quiet(self) -> list[str]:
-        """Return the keys that nobody uses any more and that were not returned before."""
+        """Return the retired keys with no operation in flight. Each key is returned only once."""
         quiet = [key for key in self._worn if not key.in_flight]
         self._worn = [key for key in self._worn if key.in_flight]
         return [key.name for key in quiet]
 
     def take_used(self) -> list[str]:
-        """Return the keys on which an operation has ended since this was last asked."""
+        """Return the keys on which an operation has finished since the previous call."""
         used, self._used = self._used, set()
         return sorted(used)
 

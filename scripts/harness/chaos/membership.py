@@ -1,10 +1,7 @@
-"""Changes of the set of nodes, asked for until they have happened: whatever else goes wrong meanwhile.
+"""Drive membership changes to completion while other faults are active.
 
-Decides: when a change has happened, and how long it may take.  Leaves to others: which change (`nemeses_of_rings`), and
-the processes and disks of the nodes (`cluster`).
-
-A change may end itself, be refused because another one is not quite over, or lose its answer: so it is asked for again
-until the ring shows it.  The ring is what the node says that has the latest one.
+A change may abort, be rejected because the previous one is still finishing, or lose its reply. It is therefore
+requested repeatedly until the ring reflects it. The current ring is taken from the node with the highest epoch.
 """
 
 from __future__ import annotations
@@ -21,7 +18,7 @@ from kvnode.admin.probe import ProbeError
 from scripts.harness.chaos.cluster import Cluster, LocalError
 
 CHANGE_S: Final = 120.0
-"""Within which a change must have happened, be there a fault or not: a window's fault ends long before."""
+"""Timeout for a membership change. It applies with or without concurrent faults, which end much sooner."""
 _ASK_S: Final = 5.0
 _POLL_S: Final = 0.2
 
@@ -29,32 +26,32 @@ Stats = dict[str, Any]
 
 
 class Change(NamedTuple):
-    """What is asked for."""
+    """A requested membership change: the action, the node it concerns, and the replacement node, if any."""
 
     what: str
     node: str = ""
     by: str = ""
     comes: str = ""
-    """The id of the node that is to be there afterwards."""
+    """The id of the node that must be a member afterwards, or "" if a node only leaves."""
 
     def has_happened(self, stats: Stats) -> bool:
-        """Return whether a ring that is not joint shows it."""
+        """Return whether the given ring, which must not be joint, reflects this change."""
         nodes = {node["id"]: node["name"] for node in stats["nodes"]}
         return self.comes in nodes if self.comes else self.node not in nodes.values()
 
 
 def latest(answers: Iterable[Stats | None]) -> Stats | None:
-    """Return what the node says that has the latest ring; None if nobody answers."""
+    """Return the ring status with the highest epoch, or None if no node responded."""
     return max((stats for stats in answers if stats), key=lambda stats: int(stats["epoch"]), default=None)
 
 
 def members(stats: Stats) -> dict[str, str]:
-    """Return the nodes of a ring, those that come or go among them, with their addresses."""
+    """Return the addresses of a ring's nodes by name, including joining and leaving nodes but not dead ones."""
     return {node["name"]: node["address"] for node in stats["nodes"] if node["state"] != "dead"}
 
 
 def unsettled(stats: Stats | None) -> list[str]:
-    """Say why a change is not over."""
+    """Return the reasons why a membership change is incomplete, or an empty list if it is complete."""
     if stats is None:
         return ["no node says which ring there is"]
     under_way = [f"ring {stats['epoch']} is still joint: {stats['what']}"] if stats["is_joint"] else []
@@ -67,12 +64,12 @@ def unsettled(stats: Stats | None) -> list[str]:
 
 
 def free_name(names: Sequence[str]) -> str:
-    """Return the first name that no node has."""
+    """Return the first name of the form n1, n2, ... that is not in `names`."""
     return next(name for number in count(1) if (name := f"n{number}") not in names)
 
 
 async def look(cluster: Cluster) -> Stats | None:
-    """Return the ring as it is now, and let the cluster follow it."""
+    """Fetch the latest ring status and update the cluster's node list from it. Return None if no node responds."""
     asked = [_ask(cluster, host, port, m.ChangeMembership(1, "", "", "", 0, b"")) for host, port in cluster.hosts]
     stats = latest(await asyncio.gather(*asked))
     if stats is not None:
@@ -88,7 +85,7 @@ async def _ask(cluster: Cluster, host: str, port: int, change: m.ChangeMembershi
 
 
 async def arrived(cluster: Cluster, name: str) -> str:
-    """Return the id of a node that was started to come in, once it has asked for that.  Raises LocalError."""
+    """Wait until a newly started node requests admission, and return its id. Raises LocalError on timeout."""
     began_s = time.monotonic()
     while (waited_s := time.monotonic() - began_s) < CHANGE_S:
         stats = await look(cluster)
@@ -99,9 +96,10 @@ async def arrived(cluster: Cluster, name: str) -> str:
 
 
 async def change(cluster: Cluster, wanted: Change, begun: Callable[[], None]) -> float:
-    """Ask for a change until it has happened and everybody has let go; return how many seconds that took.
+    """Request a membership change until it is complete and the old owners have dropped the moved data.
 
-    `begun` is called as soon as the ring is joint, or is over so soon.  Raises LocalError.
+    Returns the elapsed seconds. `begun` is called once the ring is joint or the change has already finished. Raises
+    LocalError on timeout.
     """
     began_s, said = time.monotonic(), "nobody answers"
     while time.monotonic() - began_s < CHANGE_S:
@@ -121,7 +119,7 @@ async def change(cluster: Cluster, wanted: Change, begun: Callable[[], None]) ->
 
 
 async def ask(cluster: Cluster, wanted: Change) -> str:
-    """Ask for a change once; return why it is refused, or ""."""
+    """Request a membership change once. Return the reason if it was rejected, or "" if it was accepted."""
     message = m.ChangeMembership(1, wanted.what, wanted.node, wanted.by, 0, b"")
     for host, port in cluster.hosts:
         stats = await _ask(cluster, host, port, message)
@@ -133,7 +131,7 @@ async def ask(cluster: Cluster, wanted: Change) -> str:
 
 
 async def give_up(cluster: Cluster) -> None:
-    """Ask until no change is under way, and everybody has let go.  Raises LocalError."""
+    """Abort the current membership change and wait until cleanup has finished. Raises LocalError on timeout."""
     began_s, reasons = time.monotonic(), [""]
     while time.monotonic() - began_s < CHANGE_S:
         stats = await look(cluster)

@@ -1,12 +1,12 @@
-"""Availability measured as Perseus did: one of three nodes is cut off from the others, and joins them again.
+"""Measure availability like the Perseus benchmark: isolate one of three nodes, then reconnect it.
 
-Decides: what is measured.  Three clients, one beside each node and knowing only that, each with three closed loops:
-strong reads, strong writes, and first-writes over the version that it wrote last.  Their keys have every node as
-primary.  A full outage is the time in which nothing succeeds at any node; held against it, more strictly, is the
-longest time in which one kind of operation did not succeed at one of the nodes that were not cut off.
+Each node has three closed-loop clients connected only to that node: one for strong reads, one for strong writes, and
+one for conditional writes on the version it last wrote. Their keys cover all primaries. A full outage is a period in
+which nothing succeeds on any node. The pass criterion is stricter: the longest period in which one kind of operation
+did not succeed on one of the connected nodes.
 
-Source: github.com/rystsov/perseus, whose figures for others are shown beside ours.  There every client repeats
-read-modify-write, and packets are dropped by the kernel's filter; here a proxy holds them.
+The figures for other stores come from github.com/rystsov/perseus. There, every client repeats a read-modify-write and
+the kernel's packet filter drops packets; here, a proxy holds them back.
 """
 
 from __future__ import annotations
@@ -31,12 +31,12 @@ KINDS: Final = ("read", "write", "first-write")
 KEYS: Final = 12
 TIMEOUT_S: Final = 1.0
 OUTAGE_S: Final = 1.0
-"""What Perseus counts as an outage."""
+"""The shortest gap that Perseus counts as an outage."""
 PAUSE_S: Final = 0.002
 
 
 class Success(NamedTuple):
-    """One operation that succeeded."""
+    """The time, node and kind of one successful operation."""
 
     at_s: float
     node: str
@@ -45,7 +45,7 @@ class Success(NamedTuple):
 
 @dataclass
 class Measurement:
-    """What the clients saw; times are seconds since the beginning."""
+    """The successful operations and fault times of one run. Times are in seconds since the start of the run."""
 
     nodes: list[str]
     victim: str
@@ -55,25 +55,28 @@ class Measurement:
     successes: list[Success] = field(default_factory=list)
 
     def outage_s(self, begin_s: float, end_s: float) -> float:
-        """Return the longest time within a span in which nothing succeeded anywhere."""
+        """Return the longest interval in the given span in which no operation succeeded on any node."""
         return longest_gap_s((success.at_s for success in self.successes), begin_s, end_s)
 
     def gap_s(self, node: str, kind: str, begin_s: float, end_s: float) -> float:
-        """Return the longest time within a span in which one kind of operation did not succeed at one node."""
+        """Return the longest interval in the given span in which no operation of `kind` succeeded on `node`."""
         return longest_gap_s(
             (success.at_s for success in self.successes if (success.node, success.kind) == (node, kind)), begin_s, end_s
         )
 
     def longest_s(self) -> float:
-        """Return the longest time in which one kind of operation did not succeed at one of the nodes that were not cut
-        off, at isolation or at rejoin."""
+        """Return the longest gap of any operation kind on any node other than the isolated one, after isolation or
+        rejoin.
+        """
         nodes = [node for node in self.nodes if node != self.victim]
         return max(self.gap_s(node, kind, *span) for node in nodes for kind in KINDS for span in _spans(self))
 
 
 def main(directory: Path, seconds: float, victim: str = "n1") -> bool:
-    """Measure for `seconds`, print the table, and return whether every kind of operation went on at every node that was
-    not cut off, without a second's pause."""
+    """Run the benchmark for `seconds` and print the results.
+
+    Returns whether every kind of operation continued on every connected node with no gap of `OUTAGE_S` or more.
+    """
     with clusters.running(directory, 3, small_disk=False) as cluster:
         measured = asyncio.run(_measure(cluster, victim, seconds))
     print(output.table(*_table(measured)))
@@ -88,7 +91,7 @@ def _spans(measured: Measurement) -> tuple[tuple[float, float], tuple[float, flo
 
 
 async def _measure(cluster: Cluster, victim: str, seconds: float) -> Measurement:
-    """A quarter of the time calm, half of it with `victim` cut off, a quarter after that."""
+    """Run the clients for `seconds`, with `victim` isolated during the middle half of that time."""
     measured = Measurement(cluster.names, victim)
     began_s = time.monotonic()
     now_s: Callable[[], float] = lambda: time.monotonic() - began_s  # noqa: E731
@@ -112,7 +115,7 @@ async def _measure(cluster: Cluster, victim: str, seconds: float) -> Measurement
 
 
 async def _loop(kv: Kv, node: str, kind: str, measured: Measurement, now_s: Callable[[], float]) -> None:
-    """Do one kind of operation again and again, as fast as it goes."""
+    """Repeat one kind of operation in a closed loop and record each success."""
     async with kv:
         operation = _operation(kv, node, kind)
         for number in count():
@@ -131,7 +134,7 @@ def _operation(kv: Kv, node: str, kind: str) -> Callable[[int], Awaitable[object
     async def first_write(number: int) -> None:
         name = key(number)
         etag = etags.pop(name, None)
-        if etag is None:  # at first, and after an outcome that is not known
+        if etag is None:  # on the first write, and after an unknown outcome
             item = await kv.get(name, consistency="strong", timeout=TIMEOUT_S)
             etag = item.etag if item else None
         item = await kv.put(name, number, etag=etag, create=etag is None, timeout=TIMEOUT_S)
@@ -147,7 +150,7 @@ def _operation(kv: Kv, node: str, kind: str) -> Callable[[int], Awaitable[object
 
 
 def _table(measured: Measurement) -> tuple[list[str], list[list[object]]]:
-    """Return operations in each second, by node and kind."""
+    """Return the headers and rows of a table of successes per second, by node and operation kind."""
     columns = [(node, kind) for node in measured.nodes for kind in KINDS]
     counted = Counter((int(success.at_s), success.node, success.kind) for success in measured.successes)
     events = {
@@ -162,7 +165,7 @@ def _table(measured: Measurement) -> tuple[list[str], list[list[object]]]:
 
 
 def _gaps(measured: Measurement) -> list[tuple[str, str, str]]:
-    """Return the longest times without a success, at isolation and at rejoin."""
+    """Return table rows with the longest gaps without a success, after isolation and after rejoin."""
     spans = _spans(measured)
     rows = [("anything, anywhere (full outage)", *(f"{measured.outage_s(*span):.3f} s" for span in spans))]
     for node in measured.nodes:

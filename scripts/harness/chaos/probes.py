@@ -1,7 +1,6 @@
-"""Questions to single nodes whose disk is full: are writes refused, do reads go on, do writes come back?
+"""Probe individual nodes with full disks: writes must be rejected, reads must work, and writes must resume afterwards.
 
-Decides: what is asked, and which answer is right.  Leaves to others: the disks (`disks`), and when to ask
-(`nemeses_of_disks`).  Keys are the probes' own, so that no client of the run meets them.
+The probes use separate keys, so they do not interfere with the workload.
 """
 
 from __future__ import annotations
@@ -20,12 +19,12 @@ from scripts.harness.chaos.workload import connect_to
 VALUE: Final = "before"
 AFTER: Final = "after"
 COME_BACK_S: Final = 5.0
-"""Within which writes must succeed once there is room again."""
+"""Time within which writes must succeed once disk space is available again."""
 WRITE_TIMEOUT_S: Final = 1.0
 
 
 class Probe(NamedTuple):
-    """One question to one node, and whether the answer was right."""
+    """The result of one request to one node, and whether it was the expected result."""
 
     node: str
     words: str
@@ -36,9 +35,9 @@ Show = Callable[[Probe], None]
 
 
 async def prepare(cluster: Cluster, names: list[str]) -> dict[str, str]:
-    """Write a key for each node of which it is a replica, to all replicas; return these keys by node.
+    """For each node, write a key that the node replicates to all its replicas. Return the keys by node name.
 
-    A node at which that fails is left out: whether it serves at all is judged elsewhere.
+    A node is omitted if the write fails; other checks cover availability.
     """
     keys = {}
     for name in names:
@@ -59,7 +58,7 @@ async def _key_at(kv: Kv, name: str) -> str:
 
 
 async def read(cluster: Cluster, keys: dict[str, str], show: Show) -> None:
-    """Reads of every kind go on."""
+    """Check that strong and eventual reads still return the probe value on each node."""
     for name, key in keys.items():
         async with await connect_to(cluster.address(name)) as kv:
             for consistency in ("strong", "eventual"):
@@ -84,7 +83,7 @@ def _writes(kv: Kv, key: str) -> dict[str, Callable[[], Awaitable[Any]]]:
 
 
 async def be_refused(cluster: Cluster, keys: dict[str, str], show: Show) -> None:
-    """Where no disk has room every write is refused, as not applied."""
+    """Check that every kind of write is rejected as "not applied" while all disks are full."""
     for name, key in keys.items():
         async with await connect_to(cluster.address(name)) as kv:
             for what, write in _writes(kv, key).items():
@@ -98,7 +97,7 @@ async def be_refused(cluster: Cluster, keys: dict[str, str], show: Show) -> None
 
 
 async def write(cluster: Cluster, keys: dict[str, str], show: Show) -> None:
-    """Nothing that was refused shows, and all replicas take writes again."""
+    """Check that no rejected write is visible and that all replicas accept writes again."""
     for name, key in keys.items():
         async with await connect_to(cluster.address(name)) as kv:
             show(await _come_back(kv, name, key, cluster.replicas))
@@ -118,7 +117,7 @@ async def _come_back(kv: Kv, name: str, key: str, replicas: int) -> Probe:
             await kv.put(key, AFTER, w=replicas, timeout=WRITE_TIMEOUT_S)
         except KvError as error:
             if may_write and error.outcome != "not applied":
-                right.add(AFTER)  # one replica still without room keeps all of `w` from answering, not the write
+                right.add(AFTER)  # a replica that is still full can fail the `w` quorum although the write was applied
             if time.monotonic() > until_s:
                 return Probe(name, f"with room again no write for {COME_BACK_S:g} s: {error}", is_right=False)
             await asyncio.sleep(0.1)

@@ -1,8 +1,6 @@
-"""What heals a cluster while it is hurt: counted from what nodes say of themselves, over their restarts.
+"""Count repair activity during a chaos run by polling node statuses, accumulating across restarts.
 
-Decides: what is counted.  Leaves to others: whether all is well in the end (`agreement`).
-
-A node counts from its start, so what it did in the moment before it was killed is not seen: up to `POLL_S` of it.
+A node's counters reset when it restarts, so up to `POLL_S` of activity before a kill is missed.
 """
 
 from __future__ import annotations
@@ -18,21 +16,21 @@ POLL_S: Final = 0.5
 
 
 class Counts(NamedTuple):
-    """What has healed replicas, in all."""
+    """Repair counters, by mechanism."""
 
     hints: int = 0
-    """Delivered."""
+    """Hints delivered."""
     comparisons: int = 0
-    """Records that a comparison of hash trees has brought."""
+    """Records repaired by anti-entropy."""
     reads: int = 0
-    """Replicas that a read has repaired."""
+    """Replicas updated by read repair."""
     resolved: int = 0
-    """Proposals that the resolver has decided."""
+    """Proposals decided by the proposal resolver."""
     purged: int = 0
-    """Rows of deleted keys that were removed."""
+    """Tombstones purged."""
 
     def since(self, before: Counts) -> Counts:
-        """Return what came after `before`."""
+        """Return the increase in each counter since `before`."""
         return Counts(*(now - then for now, then in zip(self, before, strict=True)))
 
     def __str__(self) -> str:
@@ -42,7 +40,7 @@ class Counts(NamedTuple):
 
 
 def counts_of(stats: dict[str, Any]) -> Counts:
-    """Return what a node's STATUS counts since its start."""
+    """Extract the repair counters from a node's status. They count from the start of the process."""
     compared = stats["anti_entropy"]["repaired"]
     return Counts(
         hints=stats["hints_delivered"],
@@ -54,27 +52,27 @@ def counts_of(stats: dict[str, Any]) -> Counts:
 
 
 class Tally:
-    """Adds up what all nodes count."""
+    """Sums the repair counters of all nodes across restarts."""
 
     def __init__(self, nodes: Callable[[], Sequence[tuple[str, int]]]) -> None:
-        """`nodes` says where those listen that there are now."""
+        """Create a tracker. `nodes` returns the addresses of the current nodes."""
         self._nodes = nodes
         self._last: dict[tuple[str, int], Counts] = {}
-        """By node and process."""
+        """The latest counters, by node name and process id."""
 
     @property
     def counts(self) -> Counts:
-        """Everything so far."""
+        """The totals over all nodes and processes so far."""
         return Counts(*map(sum, zip(*self._last.values(), strict=True))) if self._last else Counts()
 
     def look(self, statuses: Iterable[dict[str, Any] | ProbeError]) -> None:
-        """Take what nodes say of themselves."""
+        """Record the counters in the given node statuses, ignoring unreachable nodes."""
         for stats in statuses:
             if not isinstance(stats, ProbeError):
                 self._last[stats["node"], stats["pid"]] = counts_of(stats)
 
     async def run(self, stop: asyncio.Event) -> None:
-        """Look every moment until told to stop."""
+        """Poll the nodes every `POLL_S` seconds until `stop` is set."""
         while not stop.is_set():
             self.look(await probe.statuses(self._nodes()))
             await asyncio.sleep(POLL_S)

@@ -1,8 +1,4 @@
-"""The report of a chaos run: one HTML page without anything from elsewhere, for a reader who knows nothing of it.
-
-Decides: what the page says and how it looks, on light and on dark paper.  Leaves to others: the numbers (`measure`),
-the charts (`charts`), and the verdict (`verdict`).
-"""
+"""Render a chaos run as a self-contained HTML report, for readers who are new to the harness."""
 
 from __future__ import annotations
 
@@ -65,7 +61,7 @@ code, pre { font: .85rem/1.5 ui-monospace, Menlo, Consolas, monospace; }
 pre { overflow-x: auto; background: var(--card); padding: .8rem 1rem; border-radius: 8px; }
 """
 SHOWN_MAX = 12
-"""A violation that so many operations show is shown at once."""
+"""A violation's timeline is expanded by default if it has at most this many operations."""
 LEGEND = (
     ("strong", "strong, answered"),
     ("eventual", "eventual, answered"),
@@ -77,7 +73,7 @@ LEGEND = (
 
 
 def page(course: Course, judged: Verdict) -> str:
-    """Return the whole page."""
+    """Return the complete HTML report."""
     whole = client_stats.whole(course.operations, course.begin_ns, course.hold_ns, course.rest_ns, course.end_ns)
     body = [
         _head(course, judged, whole),
@@ -130,7 +126,7 @@ def _violations(course: Course, judged: Verdict) -> str:
 
 
 def _violation(course: Course, judgement: Judgement, violation: Violation) -> str:
-    """Return what was promised, what happened instead, and a picture of the operations that show it."""
+    """Render one violation: the guarantee, the observed behaviour, and a timeline of the operations involved."""
     picture = ""
     if violation.finding is not None:
         others = [operation for operation in course.operations if operation.key == violation.key]
@@ -170,7 +166,7 @@ def _table(course: Course) -> str:
 
 
 def _grid(heads: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
-    """Return a table with a row for each fault: its name, then numbers."""
+    """Render a table with one row per fault: the fault's name, followed by numeric columns."""
     head = "".join(f'<th class="n">{head}</th>' for head in heads)
     body = "".join(
         f"<tr><td>{escape(name)}</td>" + "".join(f'<td class="n">{cell}</td>' for cell in cells) + "</tr>"
@@ -185,7 +181,9 @@ def _numbers(seen: Summary) -> tuple[str, ...]:
 
 
 def _healing(course: Course) -> str:
-    """Return how soon replicas held the same again without a read, and what had brought it to them."""
+    """Render the section that shows how quickly replicas converged without reads, and which mechanisms
+    repaired them.
+    """
     if not course.healing:
         return ""
     heads = ("keys", "agree after", "hints", "by comparisons", "by reads", "proposals resolved", "rows purged")
@@ -205,7 +203,7 @@ def _ms(ms: float | None) -> str:
 
 
 def _article(course: Course, window: Window) -> str:
-    """Return one window: what was done, what must hold, and what clients saw from a little before to the mend."""
+    """Render one fault window: its events, its guarantee, and client outcomes from shortly before it until recovery."""
     begin_ns = window.begin_ns - 2 * SECOND_NS
     end_ns = window.end_ns + int(course.plan.mend_s * SECOND_NS)
     seen = client_stats.summary(course.operations, window.begin_ns, window.end_ns)

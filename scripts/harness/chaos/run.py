@@ -1,8 +1,4 @@
-"""One run of chaos: a cluster, its clients, one window of nemeses after the other, rest, healing, and the last reads.
-
-Decides: the order of these, and what counts as a nemesis that failed by itself.  Leaves to others: the plan, the
-nemeses, the clients, and the verdict.
-"""
+"""Run one chaos test: start the clients, run each fault window, wait for convergence, and read all keys."""
 
 from __future__ import annotations
 
@@ -37,81 +33,81 @@ AT_REST: Final = "at rest"
 
 @dataclass
 class Window:
-    """A time in which nemeses ran, and what they said that they did."""
+    """A period in which one or more nemeses ran, with the events that they logged."""
 
     nemeses: tuple[Nemesis, ...]
     begin_ns: int
     end_ns: int = 0
-    """When everything was as it should be again."""
+    """The time at which all faults of the window had been removed."""
     events: list[tuple[int, str]] = field(default_factory=list)
     healed: Healed | None = None
-    """What became, before the next window, of the keys that nobody used any more."""
+    """Whether the retired keys converged before the next window."""
     repairs: Counts = field(default_factory=Counts)
-    """What healed replicas meanwhile."""
+    """Repair activity during the window and the recovery period after it."""
     slowness: float = 1.0
-    """How many times slower than an idle machine this one was."""
+    """The factor by which CPU contention slowed the machine, relative to an idle machine."""
 
     @property
     def name(self) -> str:
-        """The nemeses by name."""
+        """The names of the window's nemeses, joined with " + "."""
         return " + ".join(nemesis.name for nemesis in self.nemeses)
 
 
 @dataclass
 class Course:
-    """What happened in a run."""
+    """Everything recorded during a chaos run, as input for the checkers and the report."""
 
     plan: Plan
     nodes: int
     disk: str
-    """Where the full disk comes from."""
+    """How full disks were produced: with a real tmpfs or by simulation."""
     heal_s: float = field(default=HEAL_S, kw_only=True)
-    """Within which replicas must come to agree."""
+    """Time within which replicas must converge or make progress."""
     begin_ns: int = 0
     hold_ns: int = 0
-    """When, after the last fault, all clients were told to wait until replicas agree."""
+    """The time at which the clients were paused, after the last fault, to wait for convergence."""
     rest_ns: int = 0
-    """When they went on."""
+    """The time at which the clients resumed."""
     end_ns: int = 0
     windows: list[Window] = field(default_factory=list)
     operations: list[Operation] = field(default_factory=list)
     added: dict[str, Added] = field(default_factory=dict)
-    """What was done to values that merge, by key."""
+    """The operations on each CRDT key."""
     transactions: int = 0
-    """How many were made over several keys."""
+    """Number of multi-key transactions."""
     disorder: str = ""
-    """Why what they were told has no order."""
+    """Why the multi-key transactions are not serializable, or "" if they are."""
     deaths: list[Death] = field(default_factory=list)
     unread: list[Unread] = field(default_factory=list)
     healed: dict[str, Healed] = field(default_factory=dict)
-    """What became of all keys, by the moment, while no client did anything."""
+    """The convergence results for all keys, by checkpoint name. The clients are paused during each check."""
     repairs: Counts = field(default_factory=Counts)
-    """What healed replicas, from the beginning until then."""
+    """Total repair activity over the run."""
     probes: list[Probe] = field(default_factory=list)
-    """What nodes with full disks answered."""
+    """The results of probing nodes with full disks."""
     alone: set[int] = field(default_factory=set)
-    """The eventual writes that waited for one disk only, by index."""
+    """History indexes of the eventual writes that waited for only one replica."""
     lost: list[Lost] = field(default_factory=list)
     complaints: list[Complaint] = field(default_factory=list)
     unsettled: list[str] | None = None
-    """Why a change of the ring was not over in the end; None: nothing was changed."""
+    """The reasons why a membership change was incomplete at the end, or None if the run had no membership changes."""
     troubles: list[str] = field(default_factory=list)
-    """Nodes that did not come back, and nemeses that could not do their work."""
+    """Messages about nodes that did not recover and nemeses that failed."""
 
     @property
     def has_changes(self) -> bool:
-        """Whether nodes came or went."""
+        """Whether the run included a membership change."""
         return any("ring" in nemesis.means for window in self.windows for nemesis in window.nemeses)
 
     @property
     def healing(self) -> list[tuple[str, Healed, Counts]]:
-        """What became of replicas that nobody read, and what had healed them, by window and moment."""
+        """Rows of (name, convergence result, repair counters) for each fault window and each checkpoint."""
         found = [(window.name, window.healed, window.repairs) for window in self.windows if window.healed is not None]
         return found + [(moment, healed, self.repairs) for moment, healed in self.healed.items()]
 
 
 async def run(cluster: Cluster, course: Course, recorder: Recorder, clients: int, say: Say) -> None:
-    """Run the plan of `course`, and enter into it what happened."""
+    """Execute the plan in `run_log` against the cluster, and record the results in `run_log`."""
     rng = random.Random(course.plan.seed)
     load = Load(cluster, recorder, random.Random(rng.getrandbits(64)))
     tally = Tally(lambda: cluster.hosts)
@@ -159,9 +155,9 @@ async def run(cluster: Cluster, course: Course, recorder: Recorder, clients: int
 
 
 async def _mend(kv: Kv, window: Window, keys: list[str], seconds: float) -> list[str]:
-    """Let nothing be wrong for some time, and see how soon the replicas of some unused keys agree; return the others.
+    """Wait `seconds` without faults, and record how quickly the replicas of the retired `keys` converge.
 
-    Clients go on with other keys meanwhile, so nobody reads these.
+    Returns the keys that did not converge. The clients use other keys meanwhile, so these get no read repair.
     """
     began_s = time.monotonic()
     window.healed = await until_agreed(kv, keys, seconds)
@@ -170,7 +166,7 @@ async def _mend(kv: Kv, window: Window, keys: list[str], seconds: float) -> list
 
 
 async def _come_to_agree(cluster: Cluster, course: Course, load: Load, moment: str, say: Say) -> None:
-    """Wait until all replicas of every key hold the same; nobody reads meanwhile, and nobody writes."""
+    """Pause the clients, wait until the replicas of every key have converged, and record the result."""
     await load.hold()
     names = [*load.keys.names, *load.ledger.keys]
     say(f"{moment}: nobody asks; the replicas of {len(names)} keys must come to agree within {course.heal_s:g} s")
@@ -181,10 +177,10 @@ async def _come_to_agree(cluster: Cluster, course: Course, load: Load, moment: s
 
 
 async def _spread(load: Load, within_s: float) -> int:
-    """Return a moment, just now, such that all replicas were seen to have what was acknowledged before it.
+    """Return a recent monotonic time (ns) such that all writes acknowledged before it are confirmed on all replicas.
 
-    No time is promised in which a write spreads: after a link has ended it waits for the next one, and for its hint to
-    be paid.  Raises LocalError.
+    Replication has no time bound: after a connection drops, a write waits for the reconnect and for hint delivery.
+    Raises LocalError if a key does not converge within `within_s`.
     """
 
     async def see_used(kv: Kv) -> int:
@@ -194,12 +190,12 @@ async def _spread(load: Load, within_s: float) -> int:
         return since_ns
 
     async with await kvclient.connect(load.cluster.addresses) as kv:
-        await see_used(kv)  # the many keys of the past, which takes a while
-        return await see_used(kv)  # the few that were used meanwhile
+        await see_used(kv)  # all keys used so far, which is slow
+        return await see_used(kv)  # the few keys used during the first pass
 
 
 async def _window(load: Load, course: Course, nemeses: tuple[Nemesis, ...], rng: random.Random, say: Say) -> Window:
-    """Let nemeses run together, then mend whatever is still broken."""
+    """Run the nemeses concurrently, then remove any remaining faults."""
     cluster, spread = load.cluster, partial(_spread, load, course.heal_s)
     window, before = Window(nemeses, time.monotonic_ns()), cpu()
     course.windows.append(window)

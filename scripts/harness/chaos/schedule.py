@@ -1,10 +1,8 @@
-"""When which nemeses run: calm at first, then one window after the other, each with one nemesis or a pair, then rest.
+"""Plan a chaos run: a fault-free start, a sequence of windows with one or two nemeses each, and a fault-free end.
 
-Decides: the order, from the seed alone, and how long a window lasts in a run of a given length.  Leaves to others: the
-nemeses themselves.
-
-Every nemesis comes alone first; then pairs, of which those that have found most elsewhere come before the others: a
-kill under a partition, a pause under a wrong clock, a restart over slow links, a kill while the set of nodes changes.
+The order depends only on the seed. Every nemesis first runs alone. Pairs follow, starting with those known to expose
+bugs in other systems: a kill during a partition, a pause with a wrong clock, a restart over slow links, and a kill
+during a membership change.
 """
 
 from __future__ import annotations
@@ -29,30 +27,31 @@ _SHORT = tuple(name for name, nemesis in NEMESES.items() if not nemesis.is_long)
 
 
 class Plan(NamedTuple):
-    """A whole run."""
+    """The schedule of a chaos run."""
 
     seed: int
     asked_s: float
     faults: tuple[str, ...]
-    """Those that were asked for; none: all."""
+    """The faults requested on the command line; empty means all."""
     calm_s: float
     window_s: float
-    """How long nemeses run."""
+    """Duration of each fault window."""
     mend_s: float
-    """How long nothing is wrong after each window."""
+    """Duration of the fault-free period after each window."""
     quiesce_s: float
     windows: tuple[tuple[Nemesis, ...], ...]
 
     @property
     def seconds(self) -> float:
-        """How long it all takes, but for starting and judging."""
+        """The planned duration of the run, excluding start-up and checking."""
         return self.calm_s + len(self.windows) * (self.window_s + self.mend_s) + self.quiesce_s
 
 
 def make(seconds: float, seed: int, faults: tuple[str, ...] = ()) -> Plan:
-    """Return the plan of a run of about `seconds`, with these faults only, or with all but the longest.
+    """Plan a run of about `seconds`, using only `faults`, or by default all faults except the long-running ones.
 
-    A fault is a name, or names joined by "+" for those that shall run together.  Raises ValueError.
+    A fault is a nemesis name, or several names joined with "+" to run together. Raises ValueError for an unknown name
+    or an incompatible combination.
     """
     calm_s, window_s, mend_s, quiesce_s = (10.0, 10.0, 6.0, 30.0) if seconds >= 300 else (4.0, 5.0, 3.0, 6.0)
     count = max(1, int((seconds - calm_s - quiesce_s) / (window_s + mend_s)))
@@ -73,7 +72,7 @@ def _together(fault: str) -> tuple[Nemesis, ...]:
 
 
 def _windows(count: int, rng: random.Random, faults: list[tuple[Nemesis, ...]]) -> list[tuple[Nemesis, ...]]:
-    """Every one as it was asked for, then pairs; once more from the beginning if there is still time."""
+    """Return `count` windows: the requested faults in random order, then pairs, repeated as often as needed."""
     windows: list[tuple[Nemesis, ...]] = []
     alone = [fault[0] for fault in faults if len(fault) == 1]
     while len(windows) < count:

@@ -1,13 +1,17 @@
-"""The verdict on a run: what the checkers find in its history, and what must not happen besides.
+"""Check a chaos run for violations.
 
-Decides: that besides a broken promise these are violations: a node that ended by itself, without being meant to; a node
-that does not come back; a majority that does not serve; a key that cannot be read, and a node that takes no writes,
-when nothing is wrong any more; replicas that do not come to hold the same without a read, and debts that are not paid;
-a strong operation that fails while nothing happens but a change of the set of nodes; such a change that does not end;
-and any operation that fails while nothing happens but an exchange of certificates.
+In addition to the findings of the history checkers, these are violations:
 
-Only one loss is excused: an eventual write that waited for one disk, which was lost a moment later.  A key whose
-history could not be judged is none, but it is said, and more than `UNJUDGED_SHARE_MAX` of them are.
+- A node exits unexpectedly or does not recover.
+- The cluster is unavailable although a majority is healthy.
+- After all faults are removed, a key cannot be read or a node accepts no writes.
+- Replicas do not converge without reads, or hints, proposals or transactions remain pending.
+- A strong operation fails while the only fault is a membership change, or such a change does not complete.
+- Any operation fails while the only fault is a certificate rotation.
+
+Only one kind of data loss is allowed: an eventual write acknowledged by a single replica whose disk was lost shortly
+afterwards. Keys whose history could not be checked are reported, and are a violation if their share exceeds
+`UNCHECKED_SHARE_MAX`.
 """
 
 from __future__ import annotations
@@ -28,51 +32,52 @@ from scripts.harness.checkers.operation import Operation
 from scripts.harness.checkers.report import Finding
 
 WORK_S_MAX: Final = 2.0
-"""For how long, beyond what a client waits (`TIMEOUT_S`), no strong operation at all may succeed under a fault that
-leaves a majority: on an idle machine; on a busy one as many times longer as it is slower."""
+"""Allowed gap between strong successes, beyond the client timeout `TIMEOUT_S`, while a majority is healthy.
+
+This is the value for an idle machine. It is multiplied by the measured CPU slowdown.
+"""
 UNJUDGED_SHARE_MAX: Final = 0.01
-"""Of the keys that a checker looks at, this share, or one key, may be too hard for it; beyond that a run proves too
-little."""
+"""Fraction of keys (but at least one key) that a checker may leave unchecked. With more, the run proves too little."""
 EVIDENCE_MAX: Final = 12
-"""The last operations on a key that are shown where its replicas differ."""
+"""Number of most recent operations shown for a key whose replicas differ."""
 DIFFERING_MAX: Final = 20
-"""Keys whose replicas differ that are shown one by one."""
+"""Maximum number of divergent keys that are reported individually."""
 ASKED_MIN: Final = 3
-"""Writes that must have been asked for before it is a finding that none succeeded."""
+"""Minimum number of attempted writes before "no write succeeded" counts as a violation."""
 
 
 class Violation(NamedTuple):
-    """Something that should not have happened."""
+    """One violation of a guarantee."""
 
     key: str
-    """Or the node that it concerns."""
+    """The key, node or fault that the violation concerns."""
     words: str
     finding: Finding | None = None
-    """With the operations that show it, if a history does."""
+    """The history checker's finding, with the operations involved, if there is one."""
 
 
 class Judgement(NamedTuple):
-    """What one checker says."""
+    """The result of one checker."""
 
     name: str
     promise: str
     verdict: str
-    """violated, holds, unknown, or "nothing to judge"."""
+    """One of "violated", "holds", "unknown" or "nothing to check"."""
     judged: str
-    """What it looked at."""
+    """A description of what was checked, such as "40 keys"."""
     violations: Sequence[Violation] = ()
     unjudged: Sequence[str] = ()
-    """The keys that it could not judge."""
+    """The keys that the checker could not decide."""
 
 
 class Verdict(NamedTuple):
-    """What is said of a run."""
+    """The results of all checkers for one run."""
 
     judgements: list[Judgement]
 
     @property
     def violations(self) -> list[str]:
-        """Every violation in a sentence."""
+        """A one-line message for each violation."""
         return [
             f"{judgement.name}: {violation.key}: {violation.words}"
             for judgement in self.judgements
@@ -81,12 +86,12 @@ class Verdict(NamedTuple):
 
     @property
     def is_ok(self) -> bool:
-        """True if nothing was violated.  Look at `unjudged` too."""
+        """Whether there were no violations. Some keys may still be unchecked; see `unchecked`."""
         return not self.violations
 
     @property
     def unjudged(self) -> list[tuple[str, str]]:
-        """(checker, key) of whatever could not be judged."""
+        """A (checker, key) pair for each key that a checker could not decide."""
         return [(judgement.name, key) for judgement in self.judgements for key in judgement.unjudged]
 
     def __str__(self) -> str:
@@ -99,7 +104,7 @@ class Verdict(NamedTuple):
 
 
 def of(course: Course) -> Verdict:
-    """Judge a run."""
+    """Run all checkers on a chaos run and return their results."""
     deaths = [Violation(death.node, death.words) for death in course.deaths]
     troubles = [Violation("cluster", words) for words in course.troubles]
     nodes = f"{course.nodes} nodes"
@@ -128,11 +133,11 @@ def of(course: Course) -> Verdict:
     )
 
 
-# -- the set of nodes
+# -- membership changes
 
 
 def _excused(course: Course) -> set[int]:
-    """Return the eventual writes, by index, that a lost disk may have had alone."""
+    """Return the history indexes of the eventual writes whose only copy may have been on a lost disk."""
     return {
         operation.index
         for operation in course.operations
@@ -143,7 +148,10 @@ def _excused(course: Course) -> set[int]:
 
 
 def _is_lost(course: Course, node: str, call_ns: int, return_ns: int) -> bool:
-    """Return whether a write may have been on a lost disk alone: it got there at any time until it was answered."""
+    """Return whether a write's only copy may have been on a lost disk.
+
+    The write may have been stored at any time between `call_ns` and `return_ns`.
+    """
     return any(
         lost.since_ns <= return_ns and call_ns < lost.until_ns and (not (node and lost.node) or node == lost.node)
         for lost in course.lost
@@ -151,12 +159,12 @@ def _is_lost(course: Course, node: str, call_ns: int, return_ns: int) -> bool:
 
 
 def _forgiven(operation: Operation, excused: set[int]) -> Operation:
-    """Return an operation, without its acknowledgement if that was lost with a disk."""
+    """Return the operation, with its outcome changed to unknown if it may have been lost with a disk."""
     return replace(operation, status="info", return_ns=None) if operation.index in excused else operation
 
 
 def _unnoticed(course: Course) -> Judgement:
-    """Say whether users noticed that nodes came and went, in the windows in which nothing else happened."""
+    """Check that no strong operation failed in the windows whose only fault was a membership change."""
     windows = [window for window in course.windows if all(NOBODY_NOTICES in n.promise for n in window.nemeses)]
     complaints = [complaint for complaint in course.complaints if complaint.needs_majority_only]
     found = _failed("strong operations", complaints, [(w.name, w.begin_ns, w.end_ns) for w in windows])
@@ -165,7 +173,10 @@ def _unnoticed(course: Course) -> Judgement:
 
 
 def _rotation(course: Course) -> Judgement:
-    """Say whether anything failed from when only certificates were exchanged until the next fault: links end later."""
+    """Check that no operation failed in the windows whose only fault was a certificate rotation.
+
+    Each span extends to the start of the next fault, because old connections close after the window ends.
+    """
     ends_ns = [*(window.begin_ns for window in course.windows), course.end_ns][1:]
     spans = [
         (window.name, window.begin_ns, end_ns)
@@ -178,7 +189,10 @@ def _rotation(course: Course) -> Judgement:
 
 
 def _failed(what: str, complaints: Sequence[Complaint], spans: Iterable[tuple[str, int, int]]) -> list[Violation]:
-    """Return one violation for all that failed alike under one fault; a span is (fault, begin_ns, end_ns)."""
+    """Return one violation per group of operations that failed with the same error during the same fault.
+
+    Each span is (fault name, begin_ns, end_ns).
+    """
     alike: dict[tuple[str, str], list[str]] = defaultdict(list)
     for name, begin_ns, end_ns in spans:
         for at_ns, words, _ in complaints:
@@ -191,17 +205,20 @@ def _failed(what: str, complaints: Sequence[Complaint], spans: Iterable[tuple[st
 
 
 def _ring(course: Course, excused: int) -> Judgement:
-    """Say whether all changes of the set of nodes are over."""
+    """Check that all membership changes have completed."""
     judged = "" if course.unsettled is None else f"{len(course.lost)} disks lost, {excused} eventual writes excused"
     found = [Violation("ring", words) for words in course.unsettled or ()]
     return _judgement("ring", "In the end no node is joining or leaving, and all go by one ring.", judged, found)
 
 
-# -- what else must not happen
+# -- other checks
 
 
 def _availability(course: Course) -> Judgement:
-    """Say whether a majority served; how sharp that is depends on the machine, which is said."""
+    """Check that the cluster stayed available while a majority was healthy.
+
+    The result includes the measured CPU slowdown, because the allowed gap depends on it.
+    """
     spared = _spared(course)
     slowness = max((window.slowness for window in spared), default=1.0)
     judged = f"{len(spared)} windows, machine up to {slowness:.1f} times slower than idle" if spared else ""
@@ -209,12 +226,12 @@ def _availability(course: Course) -> Judgement:
 
 
 def _spared(course: Course) -> list[Window]:
-    """Return the windows whose fault leaves a majority; two faults together may not."""
+    """Return the windows with a single fault that leaves a majority healthy. A pair of such faults may not."""
     return [window for window in course.windows if [MAJORITY_SERVES in n.promise for n in window.nemeses] == [True]]
 
 
 def _outages(course: Course) -> list[Violation]:
-    """Return the windows in which a majority did not serve."""
+    """Return a violation for each window in which a healthy majority served no strong operation for too long."""
     found = []
     for window in _spared(course):
         gap_s = client_stats.summary(course.operations, window.begin_ns, window.end_ns).strong_gap_s
@@ -225,7 +242,7 @@ def _outages(course: Course) -> list[Violation]:
 
 
 def _unwritten(course: Course) -> list[Violation]:
-    """Return the nodes at which no write succeeded although nothing was wrong any more."""
+    """Return a violation for each node on which no write succeeded after all faults were removed."""
     asked: dict[tuple[str, str], list[Operation]] = defaultdict(list)
     for operation in client_stats.within(course.operations, course.rest_ns, course.end_ns):
         if operation.node and not operation.is_read:
@@ -238,7 +255,7 @@ def _unwritten(course: Course) -> list[Violation]:
 
 
 def _unread(reads: Iterable[Unread]) -> list[Violation]:
-    """Return one violation for all reads that failed alike."""
+    """Return one violation per group of final reads that failed with the same mode, node and error."""
     alike: dict[tuple[str, str, str], list[str]] = defaultdict(list)
     for key, mode, node, error in reads:
         alike[mode, node, error].append(key)
@@ -249,7 +266,10 @@ def _unread(reads: Iterable[Unread]) -> list[Violation]:
 
 
 def _coordinated(course: Course) -> list[Operation]:
-    """Return the operations, with the node that was asked only where every node owns a copy, and so coordinates."""
+    """Return the history, keeping each operation's node only if that node is certain to have been the coordinator.
+
+    That is the case when every node is a replica of every key.
+    """
     if course.nodes <= COPIES_MAX and not course.has_changes:
         return course.operations
     return [replace(operation, node="") for operation in course.operations]
@@ -268,7 +288,7 @@ def _of_history(operations: Sequence[Operation]) -> list[Judgement]:
 
 
 def _merging(course: Course) -> Judgement:
-    """Say whether values that merge have counted everything as their clients were told."""
+    """Check that CRDT values count each operation consistently with the outcome that its client received."""
     promise = "What is added on any side of a partition counts once; if its outcome is unknown, once or never."
     for added in course.added.values():
         added.forgive(token for token, asked in added.alone.items() if _is_lost(course, *asked))
@@ -279,7 +299,7 @@ def _merging(course: Course) -> Judgement:
 
 
 def _transactions(course: Course) -> Judgement:
-    """Say whether transactions over several keys have one order."""
+    """Check that the multi-key transactions are serializable."""
     promise = "Transactions happen whole or not at all, in one order; no money is made or lost."
     judged = f"{course.transactions} transactions" if course.transactions else ""
     found = [Violation("ledger", course.disorder)] if course.disorder else []
@@ -287,7 +307,7 @@ def _transactions(course: Course) -> Judgement:
 
 
 def _agreement(course: Course) -> Judgement:
-    """Say whether all replicas came to hold the same without a read."""
+    """Check that the replicas of every key converged without reads."""
     promise = "After the last fault, and the last operation, all replicas of every key come to hold the same without a"
     promise += f" read, and never stand still on the way for {course.heal_s:g} s."
     found: list[Violation] = []
@@ -300,14 +320,14 @@ def _agreement(course: Course) -> Judgement:
 
 
 def _differing(operations: Sequence[Operation], moment: str, state: State) -> Violation:
-    """Return a key whose replicas differ, with what they hold and the last that was done to it before."""
+    """Return the violation for a divergent key, with its replica states and its most recent operations."""
     words = f"{moment} its replicas do not agree by themselves: {state}"
     last = [operation for operation in operations if operation.key == state.key and not operation.is_final]
     return Violation(state.key, words, Finding("agreement", state.key, words, last[-EVIDENCE_MAX:]))
 
 
 def _debts(course: Course) -> Judgement:
-    """Say whether everything that was owed was paid, and everything proposed decided."""
+    """Check that no hints, proposals or transactions remained pending."""
     promise = "At rest no node owes another anything, and no proposal is left undecided."
     found = [
         Violation(words.partition(" ")[0], f"{moment} {words}")
@@ -318,7 +338,7 @@ def _debts(course: Course) -> Judgement:
 
 
 def _reserve(course: Course) -> Judgement:
-    """Say whether full disks did what they must."""
+    """Check the results of the probes of nodes with full disks."""
     promise = "Below its reserve a disk takes no write, and says so; reads go on; with room again writes succeed."
     wrong = [Violation(probe.node, probe.words) for probe in course.probes if not probe.is_right]
     return _judgement("disk reserve", promise, f"{len(course.probes)} questions" if course.probes else "", wrong)

@@ -1,11 +1,9 @@
-"""Clients that never stop: strong, first-write and eventual operations on keys of six kinds, every one recorded.
+"""The chaos workload: clients that run strong, conditional and eventual operations and record a history.
 
-Decides: what is asked, how often, of whom, and how an answer becomes a line of the history (docs/testing.md, section
-1). Leaves to others: the recorder (`checkers.history`) and the verdict.
-
-Half of the clients know one node only, as if they lived beside it: so every node coordinates, also the one that is cut
-off.  The others find their way as any user of `kvclient` does.  Of either half, some want everything strong, some are
-content with one replica, so that one sees what goes on where strong operations cannot, and some ask for up to all.
+Half of the clients connect to a single node, so that every node coordinates requests, including an isolated one. The
+others use normal `kvclient` routing. Within each half, some clients use only strong operations, some wait for one
+replica (to show what remains available when strong operations fail), and some wait for up to three replicas. See
+docs/testing.md.
 """
 
 from __future__ import annotations
@@ -37,46 +35,52 @@ from scripts.harness.checkers.tokens import operand
 from scripts.harness.txn_workload import ACCOUNTS, CALLS, TxnWorkload
 
 Mix = dict[Kind, dict[str, int]]
-"""How often what is asked, of each kind of key."""
+"""Relative weights of the operations, for each kind of key."""
 TIMEOUT_S: Final = 3.0
 IMPATIENT_S: Final = 0.25
-"""What one operation in `IMPATIENT_ONE_IN` waits: so outcomes stay unknown under faults that `TIMEOUT_S` outlasts."""
+"""Timeout for one in `SHORT_TIMEOUT_ONE_IN` operations, so that faults shorter than `TIMEOUT_S` cause
+unknown outcomes.
+"""
 IMPATIENT_ONE_IN: Final = 10
 SETTLE_TIMEOUT_S: Final = 2.0
 PAUSE_S: Final = 0.1
 TRADERS: Final = 3
-"""Clients that make transactions over several keys."""
+"""Number of clients that run multi-key transactions."""
 LISTS_AGE: Final = 300
-"""After so many transactions there are new lists."""
+"""Number of transactions after which the transaction clients switch to new list keys."""
 BURSTS: Final = (1, 1, 1, 1, 8)
-"""How many operations a client has in flight at once, each as often: whatever hangs or dies meets several."""
+"""Choices for the number of concurrent operations per client. Bursts make a stall or crash affect
+several operations.
+"""
 FINAL_TIMEOUT_S: Final = 5.0
-"""What a read at rest may take on an idle machine; on a busy one as many times longer as it is slower, to a limit."""
+"""Timeout of a final read on an idle machine. It is multiplied by the CPU slowdown, up to `FINAL_TIMEOUT_S_MAX`."""
 FINAL_TIMEOUT_S_MAX: Final = 60.0
 REPAIR_S: Final = 1.0
-"""Repairs that reads have set off are on their way for so long."""
+"""Time allowed for read repairs to reach the replicas."""
 FINAL_READS_IN_FLIGHT: Final = 16
 
 
 _timeout: ContextVar[float] = ContextVar("timeout", default=TIMEOUT_S)
-"""What the present operation waits."""
+"""The timeout of the current operation."""
 
 
 class Complaint(NamedTuple):
-    """An operation that failed, or has an unknown outcome, though its client waited."""
+    """An operation that failed or had an unknown outcome although it ran with the full timeout."""
 
     at_ns: int
     words: str
     needs_majority_only: bool = True
-    """It was a strong one on a single register, and its client knew every node."""
+    """Whether it was a strong single-key operation from a client connected to all nodes, which needs
+    only a majority.
+    """
 
 
 class Temper(NamedTuple):
-    """What a client asks for."""
+    """The operation mix and the eventual quorum sizes that a client uses."""
 
     mix: Mix
     copies: tuple[int, ...] = (1,)
-    """How many replicas an eventual operation waits for."""
+    """Choices for the number of replicas that an eventual operation waits for."""
 
 
 _STRONG: Final[Mix] = {
@@ -95,7 +99,7 @@ TEMPERS: Final = (STRONG, Temper(_EVENTUAL), STRONG, Temper(_EVENTUAL, (1, 1, 1,
 
 
 class OneNode(Links):
-    """A client's links if it knows one node only, and never gets to know another."""
+    """A client connection pool that connects only to its seed node and ignores the other nodes that it discovers."""
 
     def _maintain(self, address: Any) -> None:
         if address in self.seeds.addresses:
@@ -103,12 +107,12 @@ class OneNode(Links):
 
 
 async def connect_to(address: str) -> Kv:
-    """Connect to one node for good."""
+    """Return a client that connects only to the node at `address`."""
     return Kv(await OneNode.open(parse_seeds([address]), TIMEOUT_S), Options(timeout=TIMEOUT_S))
 
 
 class Client:
-    """One closed loop: an operation or some at once, a short pause, the next."""
+    """A closed-loop client that runs one operation or a burst of operations, pauses briefly, and repeats."""
 
     def __init__(
         self, name: str, kv: Kv, keys: Keys, recorder: Recorder, rng: random.Random, *, temper: Temper, node: str = ""
@@ -121,13 +125,16 @@ class Client:
         self._rng = rng
         self._node = node
         self.alone: set[int] = set()
-        """Of its operations, by index, the eventual writes that waited for one disk only."""
+        """History indexes of the eventual writes that waited for only one replica."""
         self.complaints: list[Complaint] = []
         self._written = 0
         self._etags: dict[str, str] = {}
 
     async def run(self, stop: asyncio.Event, go: asyncio.Event, stays: Callable[[], bool] = lambda: True) -> None:
-        """Go on until told to stop, while `go` is set, and as long as `stays`; what was begun is finished."""
+        """Run operations until `stop` is set or `stays()` is false, pausing while `go` is clear.
+
+        Operations in flight are always completed.
+        """
         while not stop.is_set() and stays():
             await go.wait()
             await asyncio.gather(*(self._one() for _ in range(self._rng.choice(BURSTS))))
@@ -168,7 +175,7 @@ class Client:
         self._written += 1
         return f"{self.name}-{self._written}"
 
-    # -- one operation each
+    # -- operations
 
     async def _read(self, key: Key, mode: Mode) -> None:
         options: dict[str, Any] = {"consistency": mode, "timeout": _timeout.get()}
@@ -202,7 +209,7 @@ class Client:
             record.done()
 
     async def _increment(self, key: Key) -> None:
-        """Count by `add` or by `update`, which may meet at one key."""
+        """Increment a counter with either `add` or `update`, so that the two can race on one key."""
         step = self._rng.randrange(1, 4)
         with self._recorded(key, "incr", step) as record:
             if self._rng.random() < 0.5:
@@ -211,7 +218,7 @@ class Client:
             record.item(await self._kv.update(key.name, lambda count: count + step, default=0, timeout=_timeout.get()))
 
     async def _add(self, key: Key, mode: Mode) -> None:
-        """Add what nobody else adds to a value that merges, at whatever side of a partition this client is."""
+        """Add a unique token to a CRDT key, and record the outcome and the returned value."""
         store, added = self._kv.store(store_of(key.name)), self._keys.added[key.name]
         token, sure = added.begin(), added.chosen
         what, options = operand(store.type, token), self._eventually()
@@ -235,7 +242,7 @@ class Client:
         added.answers.append(Shown(f"the answer to operation {token}", item.value, frozenset(must)))
 
     async def _clear(self, key: Key) -> None:
-        """Delete a value that merges."""
+        """Delete a CRDT key with a strong delete."""
         store, added = self._kv.store(store_of(key.name)), self._keys.added[key.name]
         met = added.chosen
         try:
@@ -247,7 +254,7 @@ class Client:
             added.on_delete(met, "applied")
 
     async def _settled(self, call: Callable[..., Awaitable[Any]]) -> Any:
-        """Call; ask every second unknown outcome again under its operation id."""
+        """Run `call`. If its outcome is unknown, retry it once with the same operation id in half of the cases."""
         try:
             return await call(timeout=_timeout.get())
         except OutcomeUnknown as error:
@@ -258,7 +265,7 @@ class Client:
     def _eventually(self) -> dict[str, Any]:
         return {"w": self._rng.choice(self._copies), "timeout": _timeout.get()}
 
-    # -- the record of it
+    # -- recording
 
     def _complain(self, what: str, error: KvError, *, needs_majority_only: bool = False) -> None:
         if _timeout.get() == TIMEOUT_S:
@@ -276,7 +283,7 @@ class Client:
         mode: Mode = "strong",
         copies: int = 0,
     ) -> Iterator[_Record]:
-        """Record the invocation, then what becomes of it."""
+        """Record an operation's invocation in the history, and record its failure if the block raises KvError."""
         index = self._recorder.invoke(self.name, f, key.name, value, etag=etag, mode=mode, node=self._node)
         if mode == "eventual" and copies == 1:
             self.alone.add(index)
@@ -299,7 +306,7 @@ class Client:
 
 
 class _Record:
-    """The completion of one operation."""
+    """Records the completion of one operation in the history."""
 
     def __init__(self, recorder: Recorder, index: int) -> None:
         self._recorder = recorder
@@ -308,22 +315,22 @@ class _Record:
         self.is_absent = False
 
     def item(self, item: Item | None) -> None:
-        """What a read or an increment showed."""
+        """Record the item returned by a read or an increment."""
         self._look_at(item)
         self._recorder.ok(self._index, None if item is None else item.value, self.etag or None)
 
     def made(self, item: Item) -> None:
-        """The item that a write became."""
+        """Record the item stored by a successful write."""
         self._look_at(item)
         self._recorder.ok(self._index, etag=item.etag)
 
     def lost(self, current: Item | None) -> None:
-        """What stood there when a check failed."""
+        """Record a failed condition, with the key's current item."""
         self._look_at(current)
         self._recorder.refused(self._index, None if current is None else current.value, self.etag or None)
 
     def done(self) -> None:
-        """A delete took effect."""
+        """Record a successful delete."""
         self.is_absent = True
         self._recorder.ok(self._index)
 
@@ -337,18 +344,18 @@ def _patience_s() -> float:
 
 
 class Unread(NamedTuple):
-    """A read that failed although nothing was wrong any more."""
+    """A read that failed after all faults had been removed."""
 
     key: str
     mode: Mode
     node: str
-    """Or nothing: of any node."""
+    """The node that the read was sent to, or "" if the client could use any node."""
     error: str
 
 
 @dataclass
 class Load:
-    """All clients of a run, and what they leave."""
+    """Runs all clients of a chaos run and collects their results."""
 
     cluster: Cluster
     recorder: Recorder
@@ -357,18 +364,18 @@ class Load:
     stop: asyncio.Event = field(default_factory=asyncio.Event)
     go: asyncio.Event = field(default_factory=asyncio.Event)
     unread: list[Unread] = field(default_factory=list)
-    """What could not be read although nothing was wrong any more."""
+    """The reads that failed after all faults had been removed."""
     alone: set[int] = field(default_factory=set)
     complaints: list[Complaint] = field(default_factory=list)
     ledger: TxnWorkload = field(default_factory=lambda: TxnWorkload(time.monotonic))
     disorder: str = ""
-    """Why what transactions over several keys were told has no order; "": it has one."""
+    """Why the multi-key transactions are not serializable, or "" if they are."""
     _trading: int = 0
     _traded: asyncio.Event = field(default_factory=asyncio.Event)
-    """Set while no transaction over several keys is under way."""
+    """Set while no multi-key transaction is in flight."""
 
     async def run(self, clients: int) -> None:
-        """Run clients until told to stop."""
+        """Run `clients` single-key clients and the transaction clients until `stop` is set."""
         self.go.set()
         async with asyncio.TaskGroup() as group:
             for number in range(clients):
@@ -377,9 +384,9 @@ class Load:
                 group.create_task(self._trader(random.Random(self.rng.getrandbits(64))))
 
     async def _client(self, number: int) -> None:
-        """Every second one knows one node only, every node has its own; whoever comes later has the next temper.
+        """Run one client. Odd-numbered clients are pinned to one node, and move to another if that node leaves.
 
-        If its node leaves it goes to another.
+        Clients are spread over the nodes round-robin, and each pass over the nodes uses the next profile.
         """
         count = len(self.cluster.names)
         temper = TEMPERS[number // 2 // count % len(TEMPERS)]
@@ -400,7 +407,7 @@ class Load:
                 await client.run(self.stop, self.go, partial(self._is_there, node))
 
     async def _trader(self, rng: random.Random) -> None:
-        """Make transactions over several keys; lists are left alone when they have become long."""
+        """Run multi-key transactions until stopped, switching to new list keys before the lists grow too long."""
         async with await self._connected("") as kv:
             while not self.stop.is_set():
                 await self.go.wait()
@@ -419,7 +426,7 @@ class Load:
         return not node or node in self.cluster.names
 
     async def hold(self) -> None:
-        """Let all clients finish what they have begun and wait until `go` is set again."""
+        """Pause all clients and wait for their operations to finish. Setting `go` resumes them."""
         self.go.clear()
         await self.keys.idle.wait()
         await self._traded.wait()
@@ -430,16 +437,16 @@ class Load:
         return await kvclient.connect([self.cluster.address(name) for name in self.cluster.names], timeout=TIMEOUT_S)
 
     async def read_quietly(self) -> None:
-        """Read every key from each node as it is there: such a read asks nobody else, so it repairs nothing."""
+        """Read every key from each node with r=1, which contacts no other replica and so triggers no read repair."""
         for name in self.cluster.names:
             async with await self._connected(name) as kv:
                 await self._read_all(kv, self.keys.recorded, name, [("eventual", 1)])
                 await self._read_added(kv, name)
 
     async def read_finally(self) -> None:
-        """Repair every key by one strong read and one of all replicas, then read it from each node in both ways.
+        """Repair every key with a strong read and a read of all replicas, then read it from each node in both modes.
 
-        Of a key that could not be repaired nothing more is asked: its replicas need not agree.
+        Keys whose repair reads failed are skipped, because their replicas may still differ.
         """
         keys = self.keys.recorded
         async with await self._connected("") as kv:

@@ -1,4 +1,4 @@
-"""The comparison with other stores: what is said of given figures, and of a store that is not here."""
+"""Tables, charts and missing-dependency messages of the comparison with other stores, and CPU profile attribution."""
 
 from __future__ import annotations
 
@@ -27,12 +27,12 @@ SETTINGS = {"concurrency": 64, "value_bytes": 100, "seconds": 4.0, "keys": 10_00
 FIGURES = {"machine": MACHINE, "settings": SETTINGS, "stores": STORES}
 
 
-def test_the_table_has_the_median_and_between_what_it_lies() -> None:
+def test_table_shows_median_minimum_and_maximum() -> None:
     (title, put, get, *_), (_, single, *_) = compare.rows(STORES)
     assert (title, put, get, single) == ("kvnode (1.0)", "3,000 (2,000-4,000)", "20,000", "1,500")
 
 
-def test_bars_are_as_long_as_their_medians_and_titles_are_text() -> None:
+def test_bars_are_proportional_to_medians_and_titles_are_escaped() -> None:
     drawn = ElementTree.fromstring(chart.draw(STORES, "how it was measured"))
     background, ours, theirs, *_ = (float(bar.attrib["width"]) for bar in drawn.iter(f"{SVG}rect"))
     assert background == chart.WIDTH
@@ -41,7 +41,7 @@ def test_bars_are_as_long_as_their_medians_and_titles_are_text() -> None:
     assert {"kvnode", "A & <B>", "3,000", "how it was measured"} <= {text.text for text in drawn.iter(f"{SVG}text")}
 
 
-def test_the_page_gets_the_table_between_its_marks_again_and_again(tmp_path: Path) -> None:
+def test_writing_the_table_between_markers_is_idempotent(tmp_path: Path) -> None:
     page = tmp_path / "page.md"
     page.write_text("above\n<!-- scripts/compare.py --page writes this: -->\n<!-- until here -->\nbelow\n")
     for _ in range(2):
@@ -52,7 +52,7 @@ def test_the_page_gets_the_table_between_its_marks_again_and_again(tmp_path: Pat
     assert text.count("| kvnode (1.0) | 3,000 (2,000-4,000) |") == 1
 
 
-def test_a_page_without_marks_is_left_as_it_is(tmp_path: Path) -> None:
+def test_page_without_markers_is_left_unchanged(tmp_path: Path) -> None:
     page = tmp_path / "page.md"
     page.write_text(before := "<!-- until here -->\n<!-- scripts/compare.py --page writes this: -->\n")
     with pytest.raises(SystemExit, match="has no place for the figures"):
@@ -60,7 +60,7 @@ def test_a_page_without_marks_is_left_as_it_is(tmp_path: Path) -> None:
     assert page.read_text() == before
 
 
-def test_what_is_missing_is_said_in_a_sentence_with_the_commands_that_get_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_dependencies_are_listed_with_install_commands(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PATH", "")
     peer = PEERS["etcd"]._replace(program="no-such-server", module="no_such_client")
     assert peer.missing() == (
@@ -82,5 +82,5 @@ def test_what_is_missing_is_said_in_a_sentence_with_the_commands_that_get_it(mon
         (["_PyEval_EvalFrameDefault (python)"], cpu_profile.OTHERS),
     ],
 )
-def test_a_look_counts_for_the_innermost_function_that_says_whose_work_it_is(stack: list[str], part: str) -> None:
+def test_sample_is_attributed_to_the_innermost_recognized_function(stack: list[str], part: str) -> None:
     assert cpu_profile.part_of(stack) == part

@@ -1,4 +1,4 @@
-"""What is counted in a span of time: outcomes, latency, and gaps without a success."""
+"""Client statistics for a time span: outcomes, latency, and gaps without a success."""
 
 from __future__ import annotations
 
@@ -27,26 +27,26 @@ def done(at_s: float, *, took_ms: float = 1, status: Status = "ok", mode: str = 
     )
 
 
-def test_the_longest_gap_counts_from_the_beginning_and_to_the_end() -> None:
+def test_longest_gap_includes_the_start_and_end_of_the_span() -> None:
     operations = [done(1.0), done(1.5), done(4.0)]
     assert client_stats.summary(operations, 0, 5 * SECOND_NS).gap_s == 2.5
     assert client_stats.summary(operations, 0, 10 * SECOND_NS).gap_s == 6.0
     assert client_stats.summary([], 0, 3 * SECOND_NS).gap_s == 3.0
 
 
-def test_failures_and_unknown_outcomes_end_no_gap() -> None:
+def test_failures_and_unknown_outcomes_do_not_end_a_gap() -> None:
     operations = [done(1.0), done(2.0, status="fail"), done(3.0, status="info"), done(5.0)]
     seen = client_stats.summary(operations, 0, 5 * SECOND_NS + 1)
     assert (seen.ok, seen.failed, seen.unknown, seen.gap_s) == (2, 1, 1, 4.0)
 
 
-def test_eventual_successes_end_no_gap_of_strong_ones() -> None:
+def test_eventual_successes_do_not_end_a_strong_gap() -> None:
     operations = [done(1.0), done(2.0, mode="eventual"), done(3.0)]
     seen = client_stats.summary(operations, 0, 4 * SECOND_NS)
     assert (seen.gap_s, seen.strong_gap_s) == (1.0, 2.0)
 
 
-def test_each_second_has_its_own_operations() -> None:
+def test_operations_are_counted_per_second() -> None:
     operations = [done(0.5), done(1.2, took_ms=900), done(1.4, mode="eventual"), done(2.9, status="fail")]
     seconds = client_stats.by_second(operations, 0, 3 * SECOND_NS)
     assert [(second.strong, second.eventual, second.failed) for second in seconds] == [(1, 0, 0), (1, 1, 0), (0, 0, 1)]
@@ -61,13 +61,13 @@ def test_seconds_add_up_to_the_summary(moments: list[float], end_s: int) -> None
     assert 0 <= seen.gap_s <= end_s
 
 
-def test_a_time_in_which_nobody_asked_is_no_gap() -> None:
+def test_client_pause_is_not_a_gap() -> None:
     operations = [done(1), done(2), done(9)]
     seen = client_stats.whole(operations, 0, 2 * SECOND_NS + 1, 8 * SECOND_NS, 10 * SECOND_NS)
     assert (seen.ok, seen.gap_s, len(seen.seconds)) == (3, 1, 10)
 
 
-def test_only_a_second_in_which_somebody_waited_in_vain_is_an_outage() -> None:
+def test_outage_requires_an_operation_in_flight_and_no_success() -> None:
     operations = [done(0.5), done(4.5, took_ms=1_200, status="fail"), done(5.5)]
     seconds = client_stats.by_second(operations, 0, 7 * SECOND_NS)
     assert [number for number, second in enumerate(seconds) if second.is_outage] == [3, 4]

@@ -1,4 +1,4 @@
-"""Whether replicas hold the same, as EXPLAIN shows it, and what nodes still owe."""
+"""Detecting replica convergence from Explain results, and pending work from node statuses."""
 
 from __future__ import annotations
 
@@ -51,14 +51,14 @@ def stats(node: str, owed: dict[str, int] | None = None, undecided: int = 0) -> 
         (replica("n1", "5", accepted=part("7")), replica("n2", "5"), True),
     ],
 )
-def test_replicas_agree_if_a_comparison_would_find_nothing_to_exchange(
+def test_replicas_have_converged_if_anti_entropy_would_exchange_nothing(
     one: dict[str, Any], other: dict[str, Any], is_agreed: bool
 ) -> None:
-    """R32, R38: a settled tombstone is as good as nothing, and a proposal is no data; somebody has to decide it."""
+    """R32, R38: a settled tombstone equals an absent key, and an undecided proposal is not data."""
     assert state(one, other).is_agreed == is_agreed
 
 
-def test_a_state_says_what_every_replica_holds_and_who_is_silent() -> None:
+def test_state_describes_each_replica_and_names_unreachable_ones() -> None:
     shown = state(
         replica("n1", "5", "6", accepted=part("7", "deleted")), replica("n2"), {"node": "n3", "error": "not connected"}
     )
@@ -67,7 +67,7 @@ def test_a_state_says_what_every_replica_holds_and_who_is_silent() -> None:
     )
 
 
-def test_debts_undecided_proposals_and_silence_are_told() -> None:
+def test_pending_hints_proposals_and_unreachable_nodes_are_reported() -> None:
     silent = ProbeError("nobody listens on n3")
     assert unpaid_of([stats("n1", {"n2": 3}), stats("n2", undecided=1), silent]) == {
         "n1 owes 3 hints to n2": 3,
@@ -78,7 +78,7 @@ def test_debts_undecided_proposals_and_silence_are_told() -> None:
 
 
 class ScriptedKv:
-    """Explains each key as it is told to, one answer after the other; the last one stays."""
+    """A fake client that returns scripted Explain results for each key in order, repeating the last one."""
 
     def __init__(self, **answers: list[State]) -> None:
         self.answers = answers
@@ -99,7 +99,7 @@ SAME, OTHER = state(replica("n1", "5"), replica("n2", "5")), state(replica("n1",
 
 @pytest.fixture
 def owed(monkeypatch: pytest.MonkeyPatch) -> list[list[dict[str, Any]]]:
-    """What nodes answer when they are asked for their debts; the last answer stays."""
+    """The scripted node statuses, one list per poll. The last list is repeated."""
     answers = [[stats("n1")]]
 
     async def statuses(nodes: Any) -> list[dict[str, Any]]:
@@ -110,7 +110,7 @@ def owed(monkeypatch: pytest.MonkeyPatch) -> list[list[dict[str, Any]]]:
     return answers
 
 
-async def test_a_key_that_has_agreed_is_not_asked_again(owed: Any) -> None:
+async def test_converged_key_is_not_polled_again(owed: Any) -> None:
     kv: Any = ScriptedKv(a=[SAME], b=[OTHER, OTHER, SAME])
     healed = await until_agreed(kv, ["a", "b"], 60)
     assert (healed.keys, healed.differing) == (2, ())
@@ -118,8 +118,8 @@ async def test_a_key_that_has_agreed_is_not_asked_again(owed: Any) -> None:
     assert kv.asked == ["a", "b", "b", "b"]
 
 
-async def test_at_rest_all_keys_are_asked_once_more_when_nothing_is_owed(owed: list[list[dict[str, Any]]]) -> None:
-    """What is decided last may change what had agreed before."""
+async def test_all_keys_are_rechecked_once_nothing_is_pending(owed: list[list[dict[str, Any]]]) -> None:
+    """A late decision may change a key that had already converged."""
     owed[:] = [[stats("n1", undecided=1)], [stats("n1")]]
     kv: Any = ScriptedKv(a=[SAME, OTHER, SAME], b=[SAME])
     healed = await until_agreed(kv, ["a", "b"], 60, [("127.0.0.1", 1)])
@@ -128,7 +128,7 @@ async def test_at_rest_all_keys_are_asked_once_more_when_nothing_is_owed(owed: l
     assert kv.asked.count("b") >= 2
 
 
-async def test_what_does_not_agree_in_time_is_returned(owed: list[list[dict[str, Any]]]) -> None:
+async def test_divergent_keys_and_pending_hints_are_returned_on_timeout(owed: list[list[dict[str, Any]]]) -> None:
     owed[:] = [[stats("n1", {"n2": 1})]]
     kv: Any = ScriptedKv(a=[SAME], b=[OTHER])
     healed = await until_agreed(kv, ["a", "b"], 0, [("127.0.0.1", 1)])
@@ -141,10 +141,10 @@ async def test_what_does_not_agree_in_time_is_returned(owed: list[list[dict[str,
     ("owing", "is_healed"),
     [([5, 4, 3, 2, 1, 0], True), ([3, 3, 3, 0], False), ([3, 4, 5, 0], False), ([*range(20, -1, -1)], False)],
 )
-async def test_a_slow_machine_has_time_while_less_and_less_is_amiss_but_not_for_ever(
+async def test_progress_extends_the_timeout_up_to_a_limit(
     owed: list[list[dict[str, Any]]], monkeypatch: pytest.MonkeyPatch, owing: list[int], is_healed: bool
 ) -> None:
-    """Every look takes a second here, and healing may take two."""
+    """Each poll takes one second here, and the timeout without progress is two seconds."""
     owed[:] = [[stats("n1", {"n2": hints} if hints else {})] for hints in owing]
     monkeypatch.setattr(convergence, "monotonic", count().__next__)
     kv: Any = ScriptedKv(a=[SAME])
@@ -152,5 +152,5 @@ async def test_a_slow_machine_has_time_while_less_and_less_is_amiss_but_not_for_
     assert (healed.after_s is not None) == is_healed
 
 
-def test_how_it_went_is_said_in_a_few_words() -> None:
+def test_convergence_result_is_formatted_for_a_table() -> None:
     assert [Healed(0, 0.1).after, Healed(3, 0.14).after, Healed(3, None, [OTHER]).after] == ["-", "0.1 s", "1 do not"]

@@ -1,4 +1,4 @@
-"""Damage to files: a bit turned twice is as before, and a torn tail is what a node's start takes for one."""
+"""Disk faults: a bit flip is reversible, and recovery accepts an injected torn WAL tail."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ IMAGE = EMPTY_KEY_STATE._replace(promised=Ballot(bytes(27) + b"\1"))
 
 
 async def written(rows: Path) -> None:
-    """Leave a log as a crash would."""
+    """Create a RocksDB directory whose rows are only in the WAL, as after a crash."""
     loop = asyncio.get_running_loop()
     aside = rows.with_name("aside")
     aside.mkdir()
@@ -36,8 +36,8 @@ async def written(rows: Path) -> None:
 
 
 @pytest.mark.parametrize("seed", range(20))
-async def test_a_torn_tail_loses_nothing_that_was_written_before(tmp_path: Path, seed: int) -> None:
-    """R46: what never was acknowledged is cut off at recovery."""
+async def test_torn_tail_loses_no_earlier_write(tmp_path: Path, seed: int) -> None:
+    """R46: recovery truncates a record that was never acknowledged."""
     rows = tmp_path / "rows"
     await written(rows)
     disks.tear_tail(rows, random.Random(seed))
@@ -47,7 +47,7 @@ async def test_a_torn_tail_loses_nothing_that_was_written_before(tmp_path: Path,
     await engine.close()
 
 
-async def test_a_bit_that_is_turned_twice_is_as_before(tmp_path: Path) -> None:
+async def test_flipping_a_bit_twice_restores_the_file(tmp_path: Path) -> None:
     rows = tmp_path / "rows"
     await written(rows)
     for seed in range(20):
@@ -59,6 +59,6 @@ async def test_a_bit_that_is_turned_twice_is_as_before(tmp_path: Path) -> None:
         assert flip.path.read_bytes() == before
 
 
-def test_a_file_that_is_gone_is_not_turned_back(tmp_path: Path) -> None:
+def test_flipping_a_bit_of_a_deleted_file_does_nothing(tmp_path: Path) -> None:
     disks.Flip(tmp_path / "gone.sst", 0, 0).turn()
     assert not (tmp_path / "gone.sst").exists()

@@ -1,4 +1,4 @@
-"""When a change of the set of nodes has happened, and when it is over."""
+"""Detecting when a membership change has taken effect and when it is complete."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ STATES = {"n1": "serving", "n2": "leaving", "n3": "dead", "n4": "joining"}
 
 
 def ring(epoch: int = 5, nodes: dict[str, str] | None = None, **more: Any) -> dict[str, Any]:
-    """Return what `kvnode ring --json` shows: nodes by name, with their ids."""
+    """Return a ring status like that of `kvnode ring --json`. `nodes` maps node names to ids."""
     shown = {"n1": "a1", "n2": "a2"} if nodes is None else nodes
     return {
         "epoch": epoch,
@@ -41,14 +41,14 @@ def ring(epoch: int = 5, nodes: dict[str, str] | None = None, **more: Any) -> di
         (Change("leave", "n2"), {"n1": "a1"}, True),
     ],
 )
-def test_a_change_has_happened_when_the_ring_shows_who_came_and_not_who_left(
+def test_change_has_happened_when_the_ring_has_the_new_id_or_lacks_the_old_node(
     change: Change, nodes: dict[str, str], has_happened: bool
 ) -> None:
-    """A replaced node keeps its name: its id tells."""
+    """A replacement node can keep the old name, so it is identified by its id."""
     assert change.has_happened(ring(nodes=nodes)) == has_happened
 
 
-def test_a_change_is_over_when_the_ring_is_not_joint_and_everybody_goes_by_it_and_has_let_go() -> None:
+def test_change_is_complete_when_all_nodes_use_the_new_ring_and_have_cleaned_up() -> None:
     assert membership.unsettled(ring()) == []
     assert membership.unsettled(None) == ["no node says which ring there is"]
     assert membership.unsettled(ring(is_joint=True)) == ["ring 5 is still joint: n4 joins"]
@@ -57,17 +57,17 @@ def test_a_change_is_over_when_the_ring_is_not_joint_and_everybody_goes_by_it_an
     assert membership.unsettled(behind) == ["n2 still goes by ring 4, not by 5"]
 
 
-def test_who_has_the_latest_ring_is_believed() -> None:
-    """Others may be cut off."""
+def test_ring_with_the_highest_epoch_is_used() -> None:
+    """Nodes with an older ring may be partitioned."""
     assert membership.latest([ring(4), None, ring(6), ring(5)]) == ring(6)
     assert membership.latest([None]) is None
 
 
-def test_the_dead_are_no_nodes_any_more_and_whoever_comes_or_goes_is_one() -> None:
+def test_members_include_joining_and_leaving_nodes_but_not_dead_ones() -> None:
     shown = ring(nodes=dict.fromkeys(STATES, ""))
     assert membership.members(shown) == {"n1": "n1:1", "n2": "n2:1", "n4": "n4:1"}
 
 
-def test_a_newcomer_gets_the_first_name_that_is_free() -> None:
+def test_joining_node_gets_the_first_free_name() -> None:
     assert membership.free_name(["n1", "n2", "n4"]) == "n3"
     assert membership.free_name(["n2"]) == "n1"

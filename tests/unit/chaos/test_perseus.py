@@ -1,4 +1,4 @@
-"""What counts as an outage where one of three nodes is cut off."""
+"""The definition of an outage while one of three nodes is isolated."""
 
 from __future__ import annotations
 
@@ -10,8 +10,10 @@ NODES = ["n1", "n2", "n3"]
 
 
 def measured(silent: tuple[str, str] | None = None) -> Measurement:
-    """Return a measurement in which all succeeded ten times a second, but for one kind of operation at one node, which
-    did not while n1 was cut off."""
+    """Return a measurement with ten successes per second for every node and operation kind.
+
+    The (node, kind) pair `silent` has no successes while n1 is isolated.
+    """
     successes = [
         Success(tenth / 10, node, kind)
         for tenth in range(160)
@@ -22,15 +24,15 @@ def measured(silent: tuple[str, str] | None = None) -> Measurement:
     return Measurement(NODES, "n1", 4.0, 12.0, 16.0, successes)
 
 
-def test_where_all_went_on_there_was_no_outage() -> None:
+def test_no_outage_if_all_operations_continue() -> None:
     assert measured().longest_s() < OUTAGE_S
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_one_kind_of_operation_that_stops_at_one_node_is_an_outage_though_all_else_goes_on(kind: str) -> None:
+def test_one_stalled_operation_kind_on_one_node_is_an_outage(kind: str) -> None:
     assert measured(("n2", kind)).longest_s() == pytest.approx(8.0, abs=0.2)
     assert measured(("n2", kind)).outage_s(4.0, 12.0) < OUTAGE_S
 
 
-def test_what_stops_at_the_node_that_is_cut_off_is_none() -> None:
+def test_stall_on_the_isolated_node_is_not_an_outage() -> None:
     assert measured(("n1", "write")).longest_s() < OUTAGE_S

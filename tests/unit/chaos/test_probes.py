@@ -1,4 +1,4 @@
-"""What a node with a full disk is asked, and which answers are right."""
+"""The full-disk probes accept correct node behaviour and flag incorrect behaviour."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from scripts.harness.chaos.probes import Probe
 
 
 class ScriptedKv:
-    """A connection to one node which answers every write, and every read, alike."""
+    """A fake single-node client with one fixed result for all writes and one for all reads."""
 
     def __init__(self, write: KvError | None = None, read: Any = "before") -> None:
         self.write, self.read = write, read
@@ -42,7 +42,7 @@ CLUSTER: Any = SimpleNamespace(address=lambda name: name, replicas=3)
 
 @pytest.fixture
 def asked(monkeypatch: pytest.MonkeyPatch) -> Any:
-    """Ask a node that answers as scripted, and return what was found."""
+    """A function that runs a probe against a scripted client and returns the results."""
 
     async def ask(kv: ScriptedKv, question: Any) -> list[Probe]:
         async def connect_to(address: str) -> ScriptedKv:
@@ -60,7 +60,7 @@ def asked(monkeypatch: pytest.MonkeyPatch) -> Any:
 @pytest.mark.parametrize(
     ("write", "is_right"), [(Overloaded("full"), True), (OutcomeUnknown("perhaps"), False), (None, False)]
 )
-async def test_below_the_reserve_every_write_must_be_refused_as_not_applied(
+async def test_writes_below_the_reserve_must_be_rejected_as_not_applied(
     asked: Any, write: KvError | None, is_right: bool
 ) -> None:
     found = await asked(ScriptedKv(write), probes.be_refused)
@@ -71,7 +71,7 @@ async def test_below_the_reserve_every_write_must_be_refused_as_not_applied(
 @pytest.mark.parametrize(
     ("read", "is_right"), [("before", True), ("no", False), (None, False), (Overloaded("x"), False)]
 )
-async def test_below_the_reserve_reads_must_show_what_was_there(asked: Any, read: Any, is_right: bool) -> None:
+async def test_reads_below_the_reserve_must_return_the_earlier_value(asked: Any, read: Any, is_right: bool) -> None:
     found = await asked(ScriptedKv(read=read), probes.read)
     assert [probe.is_right for probe in found] == [is_right] * 2
 
@@ -80,7 +80,7 @@ async def test_below_the_reserve_reads_must_show_what_was_there(asked: Any, read
     ("write", "read", "is_right"),
     [(None, "before", True), (None, "no", False), (Overloaded("full"), "before", False)],
 )
-async def test_with_room_again_writes_must_succeed_and_nothing_that_was_refused_may_show(
+async def test_after_freeing_space_writes_must_succeed_and_rejected_ones_stay_invisible(
     asked: Any, write: KvError | None, read: str, is_right: bool
 ) -> None:
     (found,) = await asked(ScriptedKv(write, read), probes.write)
@@ -88,11 +88,11 @@ async def test_with_room_again_writes_must_succeed_and_nothing_that_was_refused_
 
 
 @pytest.mark.parametrize(("failure", "is_right"), [(OutcomeUnknown("perhaps"), True), (Overloaded("full"), False)])
-async def test_what_was_tried_with_room_again_may_show_unless_it_was_refused(
+async def test_failed_write_may_be_visible_only_if_its_outcome_was_unknown(
     asked: Any, monkeypatch: pytest.MonkeyPatch, failure: KvError, is_right: bool
 ) -> None:
     class Held(ScriptedKv):
-        """Fails the first write, and holds its value all the same."""
+        """Fails the first write but stores its value anyway."""
 
         async def put(self, key: str, value: str, **options: Any) -> None:
             failed, self.write, self.read = self.write, None, value

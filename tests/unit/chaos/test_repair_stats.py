@@ -1,4 +1,4 @@
-"""What healed a cluster is added up over the restarts of its nodes."""
+"""Repair counters are summed across node restarts."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def stats(node: str, process: int, hints: int, repaired: int = 0, by_reads: int 
     }
 
 
-def test_what_a_node_counted_before_a_restart_is_not_lost() -> None:
+def test_counts_from_before_a_restart_are_kept() -> None:
     tally = Tally(list)
     assert tally.counts == Counts()
     tally.look([stats("n1", 1, 5, 3, 2), stats("n2", 1, 1)])

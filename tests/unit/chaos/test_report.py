@@ -1,4 +1,4 @@
-"""The report of a chaos run: well-formed, alone, and honest about what was violated."""
+"""The verdict on a chaos run, and its well-formed, self-contained HTML report."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ VOID = {"meta"}
 
 
 class Balance(HTMLParser):
-    """Raises for a tag that is closed where it is not open."""
+    """An HTML parser that asserts that tags are properly nested."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -55,7 +55,7 @@ def course() -> Course:
     return made
 
 
-def test_the_page_is_whole_and_needs_nothing_from_elsewhere(course: Course) -> None:
+def test_report_is_well_formed_and_self_contained(course: Course) -> None:
     page = report.page(course, verdict.of(course))
     balance = Balance()
     balance.feed(page)
@@ -64,17 +64,17 @@ def test_the_page_is_whole_and_needs_nothing_from_elsewhere(course: Course) -> N
     assert "prefers-color-scheme: dark" in page
 
 
-def test_what_was_said_is_shown_as_text(course: Course) -> None:
+def test_event_messages_are_html_escaped(course: Course) -> None:
     assert "&lt;n1&gt; &amp; n2" in report.page(course, verdict.of(course))
 
 
-def test_a_run_without_violation_says_so(course: Course) -> None:
+def test_clean_run_reports_no_violation(course: Course) -> None:
     judged = verdict.of(course)
     assert judged.is_ok
     assert "No violation" in report.page(course, judged)
 
 
-def test_a_lost_write_is_a_violation_and_its_operations_are_shown(course: Course) -> None:
+def test_lost_write_is_a_violation_with_a_timeline(course: Course) -> None:
     last = course.operations[-1]
     course.operations.append(
         Operation(40, 1, "read", "k", call_ns=last.call_ns + 2_000_000, return_ns=last.call_ns + 3_000_000,
@@ -95,12 +95,12 @@ def test_a_lost_write_is_a_violation_and_its_operations_are_shown(course: Course
         ("unread", Unread("k", "strong", "n1", "n1 did not answer in time")),
     ],
 )
-def test_what_must_not_happen_besides_is_a_violation_too(course: Course, where: str, what: object) -> None:
+def test_node_exits_harness_errors_and_failed_final_reads_are_violations(course: Course, where: str, what: object) -> None:
     getattr(course, where).append(what)
     assert len(verdict.of(course).violations) == 1
 
 
-def test_replicas_that_differ_at_rest_are_a_violation_with_their_states_and_the_last_operations(course: Course) -> None:
+def test_divergent_replicas_are_reported_with_states_and_recent_operations(course: Course) -> None:
     held = tuple(Held(node, (version, ""), f"1 byte ({version})") for node, version in (("n1", "5"), ("n2", "4")))
     course.healed = {"at rest": Healed(40, None, [State("k", held)], ["n1 owes 3 hints to n2"])}
     judged = verdict.of(course)
@@ -116,7 +116,7 @@ def test_replicas_that_differ_at_rest_are_a_violation_with_their_states_and_the_
     assert '<div class="timeline"><svg' in page
 
 
-def test_replicas_that_agree_are_said_to(course: Course) -> None:
+def test_converged_replicas_are_reported_with_their_timings(course: Course) -> None:
     course.healed = {"after the last fault": Healed(40, 1.25), "at rest": Healed(41, 0.0)}
     judged = verdict.of(course)
     assert judged.is_ok
@@ -126,10 +126,10 @@ def test_replicas_that_agree_are_said_to(course: Course) -> None:
 
 
 @pytest.mark.parametrize(("keys", "unknown", "is_ok"), [(40, 1, True), (40, 2, False), (300, 3, True), (300, 4, False)])
-def test_more_than_a_few_keys_that_could_not_be_judged_are_a_violation(
+def test_too_many_unchecked_keys_are_a_violation(
     course: Course, monkeypatch: pytest.MonkeyPatch, keys: int, unknown: int, is_ok: bool
 ) -> None:
-    """A run that was not judged proves nothing, and says so however it ends."""
+    """Unchecked keys weaken the result, so they are reported even when the run passes."""
     result = CheckerResult("linear", "It is.", keys, unknown=[f"k{number}" for number in range(unknown)])
     monkeypatch.setattr(verdict, "check_history", lambda operations: Report(1, keys, {}, [result]))
     judged = verdict.of(course)
@@ -152,10 +152,10 @@ def test_more_than_a_few_keys_that_could_not_be_judged_are_a_violation(
         (["applied"], ["0"], [["0"], None], "at rest n2: operation 0 (applied) counts 0 times in None"),
     ],
 )
-def test_what_is_added_on_any_side_counts_as_its_client_was_told(
+def test_crdt_operations_must_count_according_to_their_outcomes(
     course: Course, outcomes: list[str], answer: Any, at_rest: list[Any], words: str
 ) -> None:
-    """R88: acknowledged once, unknown at most once, not applied never; and all replicas agree."""
+    """R88: an applied operation counts once, an unknown one at most once, a rejected one never. All replicas agree."""
     shown = dict(zip(("n1", "n2"), at_rest, strict=True))
     course.added = {"k": Added(outcomes, answers=[Shown("an answer", answer, frozenset({0}))], at_rest=shown)}
     assert verdict.of(course).violations[:1] == ([f"merging: k: {words}"] if words else [])
@@ -165,7 +165,7 @@ def test_what_is_added_on_any_side_counts_as_its_client_was_told(
     ("outcome", "at_rest", "is_ok"),
     [
         ("applied", 4**2, True),
-        ("applied", 4**1 + 4**2, True),  # an eventual add that the delete need not have met
+        ("applied", 4**1 + 4**2, True),  # an eventual add that the delete may not have observed
         ("applied", 4**0 + 4**2, False),
         ("applied", 4**1, False),
         ("unknown", 0, True),
@@ -174,10 +174,10 @@ def test_what_is_added_on_any_side_counts_as_its_client_was_told(
         ("not applied", 4**1 + 4**2, False),
     ],
 )
-def test_what_a_delete_has_met_stays_away_and_what_is_added_afterwards_stays(
+def test_crdt_delete_removes_observed_adds_and_keeps_later_ones(
     course: Course, outcome: str, at_rest: int, is_ok: bool
 ) -> None:
-    """R84, R87: a quorum had acknowledged the first add, one replica the second; the third came after the delete."""
+    """R84, R87: a quorum acknowledged the first add and one replica the second; the third follows the delete."""
     added = Added(["applied", "applied"], at_rest={"n1": at_rest})
     added.on_delete(frozenset({0}), outcome)
     added.outcomes[added.begin()] = "applied"
@@ -192,19 +192,19 @@ LOST = Lost("n1", 2 * SECOND_NS, 3 * SECOND_NS)
     ("at_s", "node", "copies", "lost", "is_ok"),
     [
         (2.5, "n1", 1, LOST, True),
-        (2.5, "", 1, LOST, True),  # of a client that may have asked any node
+        (2.5, "", 1, LOST, True),  # the client could have used any node
         (2.5, "n2", 1, LOST, False),
-        (2.5, "n2", 1, LOST._replace(node=""), True),  # there were more nodes than copies
+        (2.5, "n2", 1, LOST._replace(node=""), True),  # the cluster had more nodes than replicas
         (2.5, "n1", 2, LOST, False),
-        (1.9, "n1", 1, LOST, True),  # asked before all replicas were seen to agree, answered afterwards
+        (1.9, "n1", 1, LOST, True),  # called before the replicas were confirmed equal, returned afterwards
         (1.7, "n1", 1, LOST, False),
         (3.1, "n1", 1, LOST, False),
     ],
 )
-def test_a_lost_disk_excuses_only_eventual_writes_that_it_may_have_had_alone(
+def test_lost_disk_excuses_only_eventual_writes_with_no_other_copy(
     course: Course, at_s: float, node: str, copies: int, lost: Lost, is_ok: bool
 ) -> None:
-    """R44: what more than one disk had is there, and what other nodes had."""
+    """R44: writes stored on several disks, or on another node, must survive."""
     at_ns, end_ns = round(at_s * SECOND_NS), round((at_s + 0.2) * SECOND_NS)
     write = Operation(0, 0, "write", "e", "x", mode="eventual", call_ns=at_ns, return_ns=end_ns, status="ok", node=node)
     read = Operation(1, 1, "read", "e", call_ns=8 * SECOND_NS, return_ns=9 * SECOND_NS, status="ok", is_final=True)
@@ -220,7 +220,7 @@ def test_a_lost_disk_excuses_only_eventual_writes_that_it_may_have_had_alone(
     ("faults", "at_s", "is_ok"),
     [("join", 5, False), ("join", 7, True), ("kill-one", 5, True), ("join+kill-one", 5, True)],
 )
-def test_a_strong_operation_that_fails_while_only_the_ring_changes_is_a_violation(
+def test_strong_failure_during_only_a_membership_change_is_a_violation(
     course: Course, faults: str, at_s: int, is_ok: bool
 ) -> None:
     course.windows[0].nemeses = tuple(NEMESES[name] for name in faults.split("+"))
@@ -234,36 +234,36 @@ def test_a_strong_operation_that_fails_while_only_the_ring_changes_is_a_violatio
     [
         ("rotate-ca", 5, False),
         ("rotate-certs", 5, False),
-        ("rotate-ca", 7, False),  # old links end after the window
+        ("rotate-ca", 7, False),  # old connections close after the window
         ("rotate-ca+kill-one", 5, True),
         ("join", 5, True),
     ],
 )
-def test_any_operation_that_fails_while_only_certificates_change_is_a_violation(
+def test_any_failure_during_only_a_certificate_rotation_is_a_violation(
     course: Course, faults: str, at_s: int, is_ok: bool
 ) -> None:
-    """S7"""
+    """S7: certificate rotation must not affect clients."""
     course.windows[0].nemeses = tuple(NEMESES[name] for name in faults.split("+"))
     course.complaints = [Complaint(at_s * SECOND_NS, "add to k: unknown: late", needs_majority_only=False)]
     words = [f"rotation: {faults}: 1 operations failed (add to k, ...): unknown: late"]
     assert verdict.of(course).violations == ([] if is_ok else words)
 
 
-def test_a_change_that_is_not_over_in_the_end_is_a_violation(course: Course) -> None:
+def test_incomplete_membership_change_is_a_violation(course: Course) -> None:
     course.unsettled = []
     assert verdict.of(course).is_ok
     course.unsettled = ["n2 lets go of what others own now"]
     assert verdict.of(course).violations == ["ring: ring: n2 lets go of what others own now"]
 
 
-def test_reads_that_fail_alike_are_one_violation(course: Course) -> None:
+def test_reads_with_the_same_error_are_one_violation(course: Course) -> None:
     course.unread = [Unread(f"k{number}", "strong", "n1", "late") for number in range(100)]
     (words,) = verdict.of(course).violations
     assert words == "liveness: n1: 100 strong reads failed (k0, k1, k2, ...): late"
 
 
 @pytest.mark.parametrize("mode", ["strong", "eventual"])
-def test_a_node_that_takes_no_writes_at_rest_is_a_violation(course: Course, mode: Mode) -> None:
+def test_node_that_accepts_no_writes_after_recovery_is_a_violation(course: Course, mode: Mode) -> None:
     refused = Operation(0, 0, "write", "k", mode=mode, call_ns=course.rest_ns, return_ns=course.rest_ns, status="fail",
                         node="n1", error="no")  # fmt: skip
     course.operations += [replace(refused, index=100 + number, value=f"w{number}") for number in range(3)]
@@ -271,7 +271,7 @@ def test_a_node_that_takes_no_writes_at_rest_is_a_violation(course: Course, mode
     assert words == f"liveness: n1: at rest none of 3 {mode} writes succeeded: no"
 
 
-def test_an_outage_is_a_violation_where_a_majority_is_left(course: Course) -> None:
+def test_outage_is_a_violation_only_if_a_majority_is_healthy(course: Course) -> None:
     window = course.windows[0]
     course.operations.clear()
     for names, is_ok in ((("kill-one",), False), (("kill-all",), True), (("kill-one", "partition"), True)):
@@ -281,20 +281,20 @@ def test_an_outage_is_a_violation_where_a_majority_is_left(course: Course) -> No
 
 
 @pytest.mark.parametrize(("slowness", "is_ok"), [(1.0, False), (1.4, False), (1.6, True), (20.0, True)])
-def test_an_outage_may_last_longer_on_a_machine_that_is_slower(course: Course, slowness: float, is_ok: bool) -> None:
-    """A client waits 3 s; what comes then is work, of 2 s where nothing else runs."""
+def test_allowed_outage_grows_with_cpu_slowdown(course: Course, slowness: float, is_ok: bool) -> None:
+    """The allowed gap is the 3 s client timeout plus 2 s multiplied by the slowdown."""
     course.operations.clear()
     course.windows = [Window((NEMESES["kill-one"],), 0, 6 * SECOND_NS, slowness=slowness)]
     assert verdict.of(course).is_ok == is_ok
 
 
-def test_slowness_is_what_a_process_waits_for_a_cpu_beside_what_it_computes() -> None:
+def test_slowdown_is_computed_from_run_queue_wait_and_cpu_time() -> None:
     assert Cpu(30, 100).slowness(Cpu(10, 40)) == 4
     assert Cpu().slowness(Cpu()) == 1
 
 
-def test_the_words_of_the_supervisor_about_a_death_are_understood(tmp_path: Path) -> None:
-    """Else no death would ever be seen."""
+def test_node_exits_are_parsed_from_the_supervisor_log(tmp_path: Path) -> None:
+    """If the log format and the parser disagreed, no node exit would ever be detected."""
     config = cluster.plan_cluster(tmp_path, 3)
     hurt = cluster.Cluster(config, None)
     log = hurt.directory / statefile.LOGS / daemon.LOG_NAME

@@ -1,4 +1,4 @@
-"""How an answer becomes a line of the history, and when a key has lived long enough."""
+"""Recording operation results in the history, and retiring keys."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def item(key: str, value: str) -> Item:
 
 
 class ScriptedKv:
-    """Answers every call alike, by returning or raising what it was given."""
+    """A fake client whose `put` raises the scripted exception or succeeds. A list scripts successive calls."""
 
     def __init__(self, answer: Any) -> None:
         self.answer = answer
@@ -37,7 +37,7 @@ class ScriptedKv:
 
 
 class OnlyOnce(asyncio.Event):
-    """Tells a client to stop after one operation."""
+    """An event that stops a client after one operation."""
 
     def is_set(self) -> bool:
         before, _ = super().is_set(), self.set()
@@ -45,7 +45,7 @@ class OnlyOnce(asyncio.Event):
 
 
 async def recorded(kv: Any, monkeypatch: pytest.MonkeyPatch, f: str = "write", seed: int = 1) -> Any:
-    """Let a client do one operation, and return how it was recorded."""
+    """Run one client operation and return its history entry."""
     monkeypatch.setattr(workload, "PAUSE_S", 0)
     monkeypatch.setattr(workload, "BURSTS", (1,))
     go = asyncio.Event()
@@ -66,23 +66,23 @@ async def recorded(kv: Any, monkeypatch: pytest.MonkeyPatch, f: str = "write", s
         (OutcomeUnknown("who knows"), "info", True),
     ],
 )
-async def test_an_answer_is_recorded_as_what_it_says(
+async def test_result_is_recorded_with_the_matching_status(
     monkeypatch: pytest.MonkeyPatch, answer: Any, status: str, result: bool
 ) -> None:
     operation = await recorded(ScriptedKv(answer), monkeypatch)
     assert (operation.f, operation.value, operation.status, operation.result) == ("write", "c1-1", status, result)
 
 
-async def test_a_refused_create_shows_what_stands_there(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_rejected_create_records_the_current_item(monkeypatch: pytest.MonkeyPatch) -> None:
     operation = await recorded(ScriptedKv(EtagMismatch("lost", item("k", "x"))), monkeypatch, "create")
     assert (operation.f, operation.is_ok, operation.result) == ("create", True, False)
     assert operation.saw_etag == item("k", "x").etag
 
 
-async def test_an_unknown_outcome_that_is_settled_under_its_id_is_one_operation(
+async def test_retry_with_the_same_operation_id_is_recorded_as_one_operation(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """R23: asked again with the same operation id; half of the unknown ones are."""
+    """R23: half of the operations with an unknown outcome are retried with the same operation id."""
     seen: Counter[str] = Counter()
     for seed in range(20):
         kv = ScriptedKv([OutcomeUnknown("who knows", "id-7"), None])
@@ -94,7 +94,7 @@ async def test_an_unknown_outcome_that_is_settled_under_its_id_is_one_operation(
     assert seen["info"]
 
 
-async def test_a_worn_key_makes_place_for_another_and_is_quiet_once_nobody_uses_it() -> None:
+async def test_exhausted_key_is_replaced_and_retired_after_its_last_operation() -> None:
     keys, rng = Keys(), random.Random(1)
     first = keys.draw("register", rng)
     assert first is not None
@@ -114,8 +114,8 @@ async def test_a_worn_key_makes_place_for_another_and_is_quiet_once_nobody_uses_
     assert keys.take_quiet() == []
 
 
-async def test_a_key_has_few_operations_in_flight() -> None:
-    """Each may come to have an unknown outcome, and a checker considers every order of these."""
+async def test_operations_in_flight_per_key_are_limited() -> None:
+    """Each may end with an unknown outcome, and the checker must consider every order of those."""
     keys, rng = Keys(), random.Random(1)
     drawn = Counter(key.name if key else "" for key in (keys.draw("counter", rng) for _ in range(500)))
     del drawn[""]

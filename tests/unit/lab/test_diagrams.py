@@ -1,4 +1,4 @@
-"""A diagram shows what is on the tape, and a claim can fail."""
+"""Sequence diagrams match the message trace, and a false claim fails the experiment."""
 
 from pathlib import Path
 from xml.etree import ElementTree
@@ -14,12 +14,12 @@ from kvnode.lab.narrator import ClaimError, Teller
 from kvnode.server import message_trace
 
 
-def test_a_message_is_drawn_once_and_crossed_out_unless_it_arrived(tmp_path: Path) -> None:
+def test_message_is_drawn_once_and_crossed_out_unless_it_arrived(tmp_path: Path) -> None:
     tape, nodes = tmp_path / "tape", ["n1", "n2", "n3"]
     read, digest = m.Read(7, 1, b"k", m.READ_DIGEST), m.Digest(7, b"")
     tape.touch()
     for source, target, has_arrived, messages in (
-        ("n3", "n2", True, [read]),  # sent before the recording
+        ("n3", "n2", True, [read]),  # sent before the recording started
         ("n2", "n3", False, [digest]),
         ("n1", "n2", False, [m.Ping(0), read]),
         ("n1", "n3", False, [read]),
@@ -38,24 +38,24 @@ def test_a_message_is_drawn_once_and_crossed_out_unless_it_arrived(tmp_path: Pat
     ]
 
 
-def test_a_narrow_terminal_gets_every_word_of_a_label() -> None:
+def test_labels_wrap_without_losing_words_on_a_narrow_terminal() -> None:
     label = "put balance = 110 if unchanged"
     _, drawn = diagrams.text(["Ada", "n1"], [Arrow("Ada", "n1", label)], 30)
     assert max(map(len, drawn.splitlines())) <= 30
     assert " ".join(line.strip(" |->") for line in drawn.splitlines()) == label
 
 
-def test_nothing_is_recorded_without_a_tape(tmp_path: Path) -> None:
+def test_nothing_is_recorded_without_a_trace_file(tmp_path: Path) -> None:
     message_trace.append(tmp_path / "tape", message_trace.TraceRecord("n1", "n2", True, b"secret"))
     assert list(tmp_path.iterdir()) == []
 
 
-def test_labels_stay_text_in_a_picture() -> None:
+def test_svg_labels_are_escaped() -> None:
     picture = diagrams.svg(["<a>", "n1"], [Arrow("<a>", "n1", "<b>&"), Arrow("", "", "<c>")], "<d>")
     assert {"<a>", "<b>&", "<c>", "<d>"} <= set(ElementTree.fromstring(picture).itertext())
 
 
-def test_a_claim_that_does_not_hold_ends_the_experiment_and_is_in_its_report() -> None:
+def test_false_claim_ends_the_experiment_and_appears_in_the_report() -> None:
     teller = Teller(_Terminal(interactive=False))
     with pytest.raises(ClaimError, match="Bob read 10"):
         teller.claim(False, "Bob read 10.")

@@ -1,8 +1,4 @@
-"""What every nemesis is made of: a name, what it needs, what must hold under it, and one run of it.
-
-Decides: how a nemesis enters the catalogue, and what it is given.  Leaves to others: the nemeses themselves (`nemeses`,
-`nemeses_of_*`; `catalogue` has all of them).
-"""
+"""The `Nemesis` type, the decorator that registers a nemesis, and the context in which a nemesis runs."""
 
 from __future__ import annotations
 
@@ -26,40 +22,42 @@ CLOCK_FREE = "No effect on safety: strong operations do not trust clocks, and no
 
 @dataclass(frozen=True)
 class Attack:
-    """One run of a nemesis."""
+    """The cluster, random generator, duration and callbacks available to one run of a nemesis."""
 
     cluster: Cluster
     rng: random.Random
     seconds: float
     say: Callable[[str], None]
     show: Callable[[Probe], None]
-    """Takes what a question to a node has shown."""
+    """Records the result of a probe."""
     spread: Callable[[], Awaitable[int]]
-    """Waits until all replicas have what was acknowledged before a moment, and returns that: monotonic ns."""
+    """Waits until earlier acknowledged writes have reached all replicas, and returns the cutoff time in
+    monotonic ns.
+    """
     is_alone: bool = True
-    """No other nemesis is at work: then nodes can be asked whether they do what this one's promise says."""
+    """Whether this is the only running nemesis. Only then can probes check its specific guarantee."""
     begun: asyncio.Event = field(default_factory=asyncio.Event)
-    """Set by a nemesis that changes the ring once it is joint: those that run with it wait for that."""
+    """Set by a membership nemesis once the ring is joint. Nemeses paired with it wait for this event."""
 
     async def wait(self, part: float) -> None:
-        """Let a part of the time pass."""
+        """Sleep for the fraction `part` of the nemesis's duration."""
         await asyncio.sleep(self.seconds * part)
 
     def victim(self) -> str:
-        """Draw a node."""
+        """Return the name of a random node."""
         return self.rng.choice(self.cluster.names)
 
     def victims(self, count: int) -> list[str]:
-        """Draw some nodes."""
+        """Return the names of `count` distinct random nodes."""
         return self.rng.sample(self.cluster.names, count)
 
     def everyone(self) -> set[tuple[str, str]]:
-        """Every link."""
+        """Return all directed links between nodes, as (source, target) pairs."""
         return set(permutations(self.cluster.names, 2))
 
 
 class Nemesis(NamedTuple):
-    """One way to hurt a cluster."""
+    """A fault scenario: its name, the resources it uses, a description, and the guarantee that must hold during it."""
 
     name: str
     means: frozenset[Means]
@@ -67,7 +65,9 @@ class Nemesis(NamedTuple):
     promise: str
     run: Callable[[Attack], Awaitable[None]]
     is_long: bool = False
-    """It takes more than a minute, however short the others are: so it runs only if it is asked for."""
+    """Whether the scenario takes over a minute regardless of the window length. It then runs only if
+    requested by name.
+    """
 
 
 NEMESES: dict[str, Nemesis] = {}
@@ -75,7 +75,7 @@ Run = Callable[[Attack], Awaitable[None]]
 
 
 def nemesis(promise: str, *means: Means, is_long: bool = False) -> Callable[[Run], Run]:
-    """Enter a function into the catalogue, under its own name and with its own words."""
+    """Return a decorator that registers a nemesis under the function's name, with its docstring as the description."""
 
     def enter(run: Run) -> Run:
         name = run.__name__.replace("_", "-")

@@ -1,7 +1,7 @@
-"""The nemeses that exchange certificates, and their CA, in the steps of docs/security.md, while clients go on (S7).
+"""Nemeses that rotate certificates and the CA under load, following the steps in docs/security.md (S7).
 
-Decides and leaves to others what `nemeses` does.  A step is over when every node has taken it, so one that is down or
-paused holds up the next.  In the end each node must show its new certificate to somebody who knows only the present CA.
+A step completes when every node has reloaded its files, so a node that is down or paused delays the next step. At the
+end, each node must present its new certificate to a client that trusts only the current CA.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ _POLL_S: Final = 0.5
 
 @nemesis(NOTHING_FAILS, "certificates")
 async def rotate_certs(attack: Attack) -> None:
-    """Give every node a new key and certificate of the same CA, three times."""
+    """Give every node a new key and a certificate from the same CA, three times."""
     for _ in range(3):
         await _step(attack, _make_anew, "every node has a new certificate")
     await _check_shown(attack)
@@ -35,7 +35,7 @@ async def rotate_certs(attack: Attack) -> None:
 
 @nemesis(NOTHING_FAILS, "certificates")
 async def rotate_ca(attack: Attack) -> None:
-    """Exchange the CA in three steps: begin a new one, give every node a certificate of it, end the old one."""
+    """Rotate the CA in three steps: add a new CA, reissue all certificates, remove the old CA."""
     await _step(attack, certificates.create_ca, "every node knows a new CA")
     await _step(attack, certificates.make, "every node has a certificate of it")
     await _step(attack, certificates.remove_old_cas, "the old CA counts no more")
@@ -49,9 +49,11 @@ def _make_anew(config: Config) -> None:
 
 
 async def _step(attack: Attack, change: Callable[[Config], object], words: str) -> None:
-    """Change the files, and let nodes read them until each has.  Raises LocalError."""
+    """Apply `change` to the certificate files and reload until every node has read them. Raises
+    LocalError on timeout.
+    """
     cluster = attack.cluster
-    config = configuration.load(cluster.directory / statefile.CONFIG_FILE)  # it has newcomers, too
+    config = configuration.load(cluster.directory / statefile.CONFIG_FILE)  # includes nodes that joined later
     await asyncio.to_thread(change, config)
     before, began_s = _renewals(cluster), time.monotonic()
     while behind := [name for name, count in _renewals(cluster).items() if count == before.get(name)]:
@@ -64,13 +66,16 @@ async def _step(attack: Attack, change: Callable[[Config], object], words: str) 
 
 
 def _renewals(cluster: Cluster) -> dict[str, int]:
-    """Return how often each node has taken what the files hold."""
+    """Return the number of successful certificate reloads in each node's log."""
     logs = cluster.directory / statefile.LOGS
     return {name: (logs / f"{name}.log").read_text("utf-8", "replace").count(RELOADED) for name in cluster.names}
 
 
 async def _check_shown(attack: Attack) -> None:
-    """Raise LocalError or OSError unless every node shows what its file holds; beside other faults it may be down."""
+    """Raise LocalError or OSError unless every node presents the certificate in its file.
+
+    The check is skipped if another nemesis is running, because a node may then be down.
+    """
     if not attack.is_alone:
         return
     cluster = attack.cluster

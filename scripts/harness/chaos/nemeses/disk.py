@@ -1,7 +1,7 @@
-"""The nemeses of disks: full, slow, failing, torn, or with a bit turned over.
+"""Disk nemeses: full disks, slow or failing fsync, torn writes and bit flips.
 
-Decides and leaves to others what `nemeses` does.  What a full disk promises is asked of the nodes themselves
-(`probes`), for a history does not show who was asked to write it.
+Full-disk behaviour is checked by probing individual nodes (`probes`), because the history does not show which replicas
+received a write.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from scripts.harness.chaos.nemeses.base import MAJORITY_SERVES, NOTHING_LOST, At
 
 
 def _fill(attack: Attack, name: str) -> None:
-    """Leave a disk less room than its reserve; one that a node does not have for itself only counts as full."""
+    """Reduce a node's free space to below its reserve. Without a dedicated tmpfs, the full disk is simulated."""
     disk = attack.cluster.small_disk
     if disk is not None and name == attack.cluster.filled:
         attack.say(f"the disk of {name} is filled up to its reserve")
@@ -35,7 +35,7 @@ def _free(attack: Attack, names: list[str]) -> None:
 
 @nemesis(MAJORITY_SERVES + " Below its reserve a node refuses writes, reads go on; with room again it resumes.", "disk")
 async def disk_full(attack: Attack) -> None:
-    """Leave one node's disk with less room than its reserve."""
+    """Reduce one node's free disk space to below its reserve."""
     victim = attack.cluster.filled or attack.victim()
     keys = await probes.prepare(attack.cluster, [victim] if attack.is_alone else [])
     _fill(attack, victim)
@@ -50,7 +50,7 @@ async def disk_full(attack: Attack) -> None:
 
 @nemesis(NOTHING_LOST + " Every write is refused as not applied, reads go on; with room again writes succeed.", "disk")
 async def disks_full(attack: Attack) -> None:
-    """Leave every node's disk with less room than its reserve."""
+    """Reduce every node's free disk space to below its reserve."""
     names = attack.cluster.names
     keys = await probes.prepare(attack.cluster, names if attack.is_alone else [])
     for name in names:
@@ -69,7 +69,7 @@ async def disks_full(attack: Attack) -> None:
     MAJORITY_SERVES + " A node that cannot write stops, and serves again from what it had synced.", "disk", "process"
 )
 async def disk_no_room(attack: Attack) -> None:
-    """Leave one node's disk without any room at all; only where it has one of its own, otherwise a sync fails."""
+    """Fill one node's disk completely; if no tmpfs is available, make an fsync fail instead."""
     disk, victim = attack.cluster.small_disk, attack.cluster.filled
     if disk is None or not victim:
         await failing_sync(attack)
@@ -88,7 +88,7 @@ async def disk_no_room(attack: Attack) -> None:
 
 @nemesis("Latency of that node only: a quorum does not wait for its disk.", "disk")
 async def slow_sync(attack: Attack) -> None:
-    """Let every sync of one node take up to a second more."""
+    """Delay every fsync of one node by up to a second."""
     victim, delay_s = attack.victim(), attack.rng.choice([0.05, 0.3, 1.0])
     attack.say(f"every sync of {victim} takes {delay_s:g} s more")
     attack.cluster.set_disk(victim, sync_delay_s=delay_s)
@@ -101,7 +101,7 @@ async def slow_sync(attack: Attack) -> None:
 
 @nemesis(MAJORITY_SERVES + " The node stops at once: a failed sync is never retried.", "disk", "process")
 async def failing_sync(attack: Attack) -> None:
-    """Let one sync of one node fail, its rows lost or, unknown to everybody, kept."""
+    """Make one fsync of one node fail, with the written rows either lost or silently kept."""
     victim, failure = attack.victim(), attack.rng.choice(["lost", "kept"])
     attack.cluster.excuse(victim, "made on purpose")
     attack.say(f"the next sync of {victim} fails, its rows are {failure}")
@@ -116,7 +116,7 @@ async def failing_sync(attack: Attack) -> None:
 
 @nemesis(NOTHING_LOST + " A record that was never acknowledged is cut off at recovery.", "disk", "process")
 async def torn_tail(attack: Attack) -> None:
-    """Kill a node in the middle of a write: its log ends in half a record."""
+    """Kill a node and leave a partial record at the end of its WAL."""
     victim = attack.victim()
     await attack.cluster.control("kill", victim)
     attack.say(f"SIGKILL to {victim}: {disks.tear_tail(attack.cluster.rows(victim), attack.rng)}")
@@ -130,7 +130,7 @@ async def torn_tail(attack: Attack) -> None:
     "process",
 )
 async def bit_flip(attack: Attack) -> None:
-    """Turn over one bit of one node's files, and turn it back afterwards."""
+    """Flip one bit in one node's data files, and restore it afterwards."""
     victim = attack.victim()
     attack.cluster.excuse(victim, REPLACE_NODE_ADVICE)
     await attack.cluster.control("kill", victim)
@@ -155,6 +155,6 @@ async def bit_flip(attack: Attack) -> None:
 
 
 def _damage(words: str, rows: Path) -> str:
-    """Return what a node says is damaged, without what to do about it."""
+    """Extract the description of the corruption from a node's error output, without the remedy."""
     line = next((line for line in words.splitlines() if REPLACE_NODE_ADVICE in line), words)
     return line.partition("; this node")[0].rpartition("kvnode: ")[2].replace(str(rows), "rows")

@@ -1,10 +1,7 @@
-"""The nemeses: what is done to a cluster, each with what must hold all the same (docs/testing.md, section 5).
+"""Process, network and clock nemeses, each with the guarantee that must hold during it (see docs/testing.md).
 
-Decides: whom a nemesis hurts, how, and for how long within its time; each mends what it has broken before it ends.
-Leaves to others: what is done to disks (`nemeses_of_disks`), which run together (`schedule`), and whether the promise
-was kept (`verdict`).
-
-Two nemeses that use the same means would undo each other's work; others run in pairs.
+Each nemesis removes its own faults before it returns. Two nemeses that use the same resource would undo each other's
+faults, so only nemeses with disjoint resources run in pairs.
 """
 
 from __future__ import annotations
@@ -17,7 +14,7 @@ from scripts.harness.chaos.cluster import GC_GRACE_S
 from scripts.harness.chaos.nemeses.base import CLOCK_FREE, MAJORITY_SERVES, NOTHING_LOST, Attack, nemesis
 
 PURGE_S: Final = 10
-"""How much later than `GC_GRACE_S` a purge may come."""
+"""Allowance for a purge to run after `GC_GRACE_S` has passed."""
 
 # -- processes
 
@@ -32,13 +29,13 @@ async def _kill(attack: Attack, victims: list[str]) -> None:
 
 @nemesis(MAJORITY_SERVES, "process")
 async def kill_one(attack: Attack) -> None:
-    """Kill a node with SIGKILL, and start it again."""
+    """Kill a node with SIGKILL and restart it."""
     await _kill(attack, attack.victims(1))
 
 
 @nemesis(NOTHING_LOST + " Without a majority strong operations are refused.", "process")
 async def kill_majority(attack: Attack) -> None:
-    """Kill more than half of the nodes at once."""
+    """Kill a majority of the nodes at once."""
     await _kill(attack, attack.victims(attack.cluster.majority))
 
 
@@ -50,7 +47,7 @@ async def kill_all(attack: Attack) -> None:
 
 @nemesis(MAJORITY_SERVES + " What the paused node says late does no harm: it trusts no lease.", "process")
 async def pause(attack: Attack) -> None:
-    """Stop a node in its tracks (SIGSTOP); it goes on later as if nothing had happened."""
+    """Suspend a node with SIGSTOP and resume it later."""
     victim = attack.victim()
     attack.say(f"SIGSTOP to {victim}")
     await attack.cluster.control("pause", victim)
@@ -63,7 +60,7 @@ async def pause(attack: Attack) -> None:
 
 @nemesis(MAJORITY_SERVES + " What is deleted meanwhile stays so: a purge waits for the node.", "process", is_long=True)
 async def absence(attack: Attack) -> None:
-    """Kill a node, and start it again when hints have been given up and deletes are old enough to be purged."""
+    """Kill a node and restart it after its hints have expired and tombstones are old enough to purge."""
     victim = attack.victim()
     attack.say(f"SIGKILL to {victim}, which stays away for {GC_GRACE_S + PURGE_S} s")
     await attack.cluster.control("kill", victim)
@@ -81,17 +78,17 @@ async def _drain(attack: Attack, victims: list[str]) -> None:
 
 @nemesis(MAJORITY_SERVES + " Draining leaves no outcome unknown.", "process")
 async def restart(attack: Attack) -> None:
-    """Drain a node (SIGTERM) and start it again."""
+    """Drain a node with SIGTERM and restart it."""
     await _drain(attack, attack.victims(1))
 
 
 @nemesis(MAJORITY_SERVES + " Draining leaves no outcome unknown.", "process")
 async def rolling_restart(attack: Attack) -> None:
-    """Drain and start every node, one after the other."""
+    """Drain and restart every node, one at a time."""
     await _drain(attack, attack.victims(len(attack.cluster.names)))
 
 
-# -- the network: cuts
+# -- network partitions
 
 
 async def _cut(attack: Attack, pairs: set[tuple[str, str]], words: str, part: float = 0.75) -> None:
@@ -106,7 +103,7 @@ async def _cut(attack: Attack, pairs: set[tuple[str, str]], words: str, part: fl
 
 @nemesis(MAJORITY_SERVES + " The minority refuses quickly, and shows nothing stale as strong.", "cut")
 async def partition(attack: Attack) -> None:
-    """Cut the network into a majority and a minority."""
+    """Partition the network into a majority and a minority."""
     side = set(attack.victims(attack.cluster.majority))
     rest = set(attack.cluster.names) - side
     await _cut(attack, links_to_cut([side, rest]), f"cut: {', '.join(sorted(side))} | {', '.join(sorted(rest))}")
@@ -114,7 +111,7 @@ async def partition(attack: Attack) -> None:
 
 @nemesis("Progress wherever a coordinator reaches a quorum: no stable leader is needed.", "cut")
 async def bridge(attack: Attack) -> None:
-    """Cut the network so that one node sees both sides, which do not see each other."""
+    """Partition the network into two sides that can reach only one shared node."""
     names = attack.victims(len(attack.cluster.names))
     middle = len(names) // 2
     sides = [set(names[: middle + 1]), set(names[middle:])]
@@ -125,7 +122,7 @@ async def bridge(attack: Attack) -> None:
     "Progress wherever a coordinator reaches a quorum and hears it; of three nodes none does, until it ends.", "cut"
 )
 async def ring(attack: Attack) -> None:
-    """Let every node hear only its neighbours in a ring; of three nodes, let each be deaf to the one before it."""
+    """Connect each node only to its ring neighbours; with three nodes, block one direction of each link."""
     names = attack.victims(len(attack.cluster.names))
     count = len(names)
     if count == 3:
@@ -139,7 +136,7 @@ async def ring(attack: Attack) -> None:
 
 @nemesis(MAJORITY_SERVES, "cut")
 async def one_way(attack: Attack) -> None:
-    """Lose everything that one node says, or everything that it is told."""
+    """Block all outgoing or all incoming traffic of one node."""
     victim, is_mute = attack.victim(), attack.rng.random() < 0.5
     pairs = {pair for pair in attack.everyone() if pair[0 if is_mute else 1] == victim}
     await _cut(attack, pairs, f"{victim} is {'not heard by' if is_mute else 'deaf to'} the others")
@@ -147,7 +144,7 @@ async def one_way(attack: Attack) -> None:
 
 @nemesis("No livelock: reconnecting backs off, and every operation ends.", "cut")
 async def flapping(attack: Attack) -> None:
-    """Cut one node off and mend it, again and again."""
+    """Repeatedly isolate and reconnect one node."""
     victim = attack.victim()
     pairs = {pair for pair in attack.everyone() if victim in pair}
     for _ in range(5):
@@ -157,11 +154,11 @@ async def flapping(attack: Attack) -> None:
 
 @nemesis("Every operation ends: refused at once, or unknown and settled afterwards.", "cut")
 async def everyone_alone(attack: Attack) -> None:
-    """Cut every link."""
+    """Cut every link between nodes."""
     await _cut(attack, attack.everyone(), "every link is cut", 0.6)
 
 
-# -- the network: pace
+# -- slow and unreliable links
 
 
 async def _slow(attack: Attack, pairs: set[tuple[str, str]], words: str, *pace: int) -> None:
@@ -176,7 +173,7 @@ async def _slow(attack: Attack, pairs: set[tuple[str, str]], words: str, *pace: 
 
 @nemesis("A slow minority does not set the pace: reads are hedged, quorums do not wait for it.", "pace")
 async def slow_node(attack: Attack) -> None:
-    """Delay everything to and from one node by up to a second."""
+    """Delay all traffic to and from one node by up to a second."""
     victim = attack.victim()
     delay_ms = attack.rng.choice([50, 200, 1000])
     pairs = {pair for pair in attack.everyone() if victim in pair}
@@ -185,13 +182,13 @@ async def slow_node(attack: Attack) -> None:
 
 @nemesis("Slower, and nothing else.", "pace")
 async def slow_links(attack: Attack) -> None:
-    """Delay every link, each read by another time."""
+    """Add latency and jitter to every link."""
     await _slow(attack, attack.everyone(), "every link: 20 ms more, and up to 80 ms of jitter", 20, 80)
 
 
 @nemesis("Slower, and nothing else: half a frame is waited for, not misread.", "pace")
 async def drip(attack: Attack) -> None:
-    """Let 100 kB a second through to and from one node, in small pieces."""
+    """Limit one node's links to 100 kB/s, delivered in small chunks."""
     victim = attack.victim()
     pairs = {pair for pair in attack.everyone() if victim in pair}
     await _slow(attack, pairs, f"links of {victim}: 100 kB a second", 0, 0, 100_000)
@@ -224,19 +221,19 @@ async def _jumps(attack: Attack, offsets_ms: list[int]) -> None:
 
 @nemesis(CLOCK_FREE, "clock")
 async def clock_jump(attack: Attack) -> None:
-    """Let the clock of one node jump: back by up to five minutes, or ahead by as much as nodes tolerate."""
+    """Make one node's clock jump back by up to five minutes, or ahead within the tolerated offset."""
     await _jumps(attack, [-300_000, -5_000, -450, -200, 200, 450])
 
 
 @nemesis(CLOCK_FREE + " It costs nobody but the node itself, and leaves nothing behind.", "clock")
 async def clock_ahead(attack: Attack) -> None:
-    """Let the clock of one node jump ahead, by up to five minutes, and be set right again."""
+    """Make one node's clock jump ahead by up to five minutes, then correct it."""
     await _jumps(attack, [5_000, 60_000, 300_000])
 
 
 @nemesis(CLOCK_FREE, "clock")
 async def clock_skew(attack: Attack) -> None:
-    """Set every clock wrong, each in its way, within what nodes tolerate of each other."""
+    """Give every clock a different offset within the tolerated skew."""
     for name in attack.cluster.names:
         attack.cluster.set_clock(name, attack.rng.randrange(-200, 200))
     attack.say("every clock is off by up to 0.2 s")
@@ -248,7 +245,7 @@ async def clock_skew(attack: Attack) -> None:
 
 @nemesis(CLOCK_FREE, "clock", "process")
 async def clock_back_restart(attack: Attack) -> None:
-    """Kill a node and start it again with its clock a minute behind."""
+    """Kill a node and restart it with its clock one minute behind."""
     victim = attack.victim()
     attack.say(f"SIGKILL to {victim}, and its clock goes back a minute")
     await attack.cluster.control("kill", victim)

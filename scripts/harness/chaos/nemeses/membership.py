@@ -1,10 +1,8 @@
-"""The nemeses that change the set of nodes: one joins, leaves, is replaced or moves, while clients go on.
+"""Membership nemeses: a node joins, leaves, is replaced or is moved under load.
 
-Decides and leaves to others what `nemeses` does; how a change is asked for is `rings`.  Others that run with one of
-these begin once the ring is joint, and may hurt who comes or goes as well.  A change is over when the ring is not joint
-any more and everybody has let go, however long that takes: so a window may be longer than others.
-
-A cluster has as many nodes as at the start, or one more.
+A nemesis paired with one of these starts once the ring is joint, and may also target the joining or leaving node. A
+change completes when the ring is no longer joint and the old owners have dropped the moved data, so its window may be
+longer than others. The cluster always has its initial number of nodes, or one more.
 """
 
 from __future__ import annotations
@@ -20,12 +18,12 @@ from scripts.harness.chaos.membership import Change
 from scripts.harness.chaos.nemeses.base import NOBODY_NOTICES, NOTHING_LOST, Attack, nemesis
 
 _ENDS: Final = "exited with code 0"
-"""What the supervisor says of a node that has left."""
+"""The supervisor's log message for a node that has left the cluster."""
 
 
 @contextmanager
 def _moving(attack: Attack, *names: str) -> Iterator[None]:
-    """Let these nodes come or go."""
+    """Mark the nodes as joining or leaving for the duration of the block."""
     attack.cluster.moving |= set(names)
     try:
         yield
@@ -34,7 +32,7 @@ def _moving(attack: Attack, *names: str) -> Iterator[None]:
 
 
 async def _newcomer(attack: Attack, like: str = "") -> tuple[str, str]:
-    """Start a node that waits to be let in; return its name and id."""
+    """Start a new node that waits for admission, and return its name and id."""
     name = membership.free_name(attack.cluster.names)
     await attack.cluster.start(name, like)
     return name, await membership.arrived(attack.cluster, name)
@@ -61,7 +59,7 @@ async def _leave(attack: Attack, *, is_main: bool = True) -> None:
 
 @nemesis(NOBODY_NOTICES, "ring")
 async def join(attack: Attack) -> None:
-    """Let a node join; where there is one more than at the start already, one leaves before."""
+    """Add a node; if the cluster already has an extra node, remove one first."""
     if len(attack.cluster.names) > len(attack.cluster.config.nodes):
         await _leave(attack, is_main=False)
     await _join(attack)
@@ -69,7 +67,7 @@ async def join(attack: Attack) -> None:
 
 @nemesis(NOBODY_NOTICES, "ring")
 async def leave(attack: Attack) -> None:
-    """Let a node leave; where there are only as many as at the start, one joins before."""
+    """Remove a node; if the cluster is at its initial size, add one first."""
     if len(attack.cluster.names) <= len(attack.cluster.config.nodes):
         await _join(attack, is_main=False)
     await _leave(attack)
@@ -97,39 +95,39 @@ async def _move(attack: Attack, victim: str) -> None:
 
 @nemesis(NOBODY_NOTICES + " Only eventual writes that no other disk had are lost with a disk.", "ring", "process")
 async def replace(attack: Attack) -> None:
-    """Kill a node, delete its directory, and let a new one take its place."""
+    """Kill a node, delete its data directory, and replace it with a new node."""
     await _replace(attack, attack.victim())
 
 
 @nemesis(NOBODY_NOTICES, "ring")
 async def move(attack: Attack) -> None:
-    """Let a newcomer take the place of a node that is up."""
+    """Replace a running node with a new node."""
     await _move(attack, attack.victim())
 
 
 @nemesis(NOBODY_NOTICES + " Only eventual writes that no other disk had are lost with a disk.", "ring", "process",
          is_long=True)  # fmt: skip
 async def replace_all(attack: Attack) -> None:
-    """Let every node lose its disk and be replaced, one after the other."""
+    """Delete the data of every node and replace it, one node at a time."""
     for victim in attack.victims(len(attack.cluster.names)):
         await _replace(attack, victim)
 
 
 @nemesis(NOBODY_NOTICES, "ring", is_long=True)
 async def move_all(attack: Attack) -> None:
-    """Move the whole cluster: every node gives its place to a newcomer, one after the other."""
+    """Move the whole cluster by replacing every running node with a new node, one at a time."""
     for victim in attack.victims(len(attack.cluster.names)):
         await _move(attack, victim)
 
 
 @nemesis(NOTHING_LOST + " The ring is as it was before.", "ring")
 async def abort(attack: Attack) -> None:
-    """Let a newcomer join, or take a node's place, and give that up on the way."""
+    """Start a join or a replacement and abort it partway through."""
     cluster = attack.cluster
     before, victim = set(cluster.names), attack.rng.choice(["", attack.victim()])
     name, node_id = await _newcomer(attack, victim)
     if victim:
-        cluster.excuse(victim, _ENDS)  # it may be too late to give it up
+        cluster.excuse(victim, _ENDS)  # the abort may come too late
     wanted = Change("replace", victim, name, node_id) if victim else Change("join", name, comes=node_id)
     with _moving(attack, name, *filter(None, [victim])):
         attack.say(f"{name} {f'takes the place of {victim}' if victim else 'joins'}")

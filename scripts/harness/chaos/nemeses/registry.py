@@ -1,4 +1,4 @@
-"""All nemeses, by name: `nemeses` and the modules `nemeses_of_*` enter them."""
+"""The registry of all nemeses by name. Importing the nemesis modules populates it."""
 
 from __future__ import annotations
 
