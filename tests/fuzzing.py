@@ -1,7 +1,7 @@
-"""Messages that have the shape of the catalogue and values that no honest sender gives them.
+"""A fuzzer that produces well-typed wire messages with values that no correct sender would use.
 
-Values drawn blindly fail the first check that they meet.  So most are made from an honest message, of which a field or
-two are driven to an extreme, also inside what is packed into bytes.
+Purely random values fail the first validation check. Most messages are therefore mutations of a valid message, with one
+or two fields set to extreme values, including fields nested inside packed bytes.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ NUMBERS = (-(1 << 63), -1, *range(8), *((1 << bits) - less for bits in (8, 16, 3
 NUMBERS += ((1 << 64) - 1,)
 TEXTS = ("", "\0", "default", "default\0k", "n2", "\U0010ffff", "\x1b[2J\n", "%s{0}", "x" * 70_000)
 SIZES = (0, 1, 2, 8, 28, 44, 45, 60, 61, 62, 1200)
-"""Those of series, ballots, versions, stamps, bodies and entries are among them."""
+"""Byte lengths to try. They include the sizes of series ids, ballots, versions, timestamps, bodies and entries."""
 UNTYPED_VALUES: tuple[Any, ...] = (
     None,
     True,
@@ -37,7 +37,7 @@ UNTYPED_VALUES: tuple[Any, ...] = (
     {},
     {"": None},
 )
-"""For places whose type the catalogue leaves open."""
+"""Values of assorted types, for fields whose type the message definitions leave open."""
 
 
 @cache
@@ -48,20 +48,20 @@ def _fields_of(kind: type[m.Message]) -> dict[str, inspect.Type]:
 
 
 class Fuzzer:
-    """Makes the same messages from the same seed."""
+    """Generates and mutates messages, deterministically for a given seed."""
 
     def __init__(self, seed: int) -> None:
         self.rng = random.Random(seed)
         self._seen: dict[tuple[str, type], list[Any]] = defaultdict(list)
 
     def learn(self, message: m.Message) -> None:
-        """Note the values of an honest message, for fields of the same name in invented ones."""
+        """Record the field values of a valid message, for reuse in generated fields of the same name."""
         for name, shape in _fields_of(type(message)).items():
             if isinstance(shape, inspect.IntType | inspect.BytesType | inspect.StrType):
                 self._seen[name, type(shape)].append(getattr(message, name))
 
     def generate(self, kind: type[m.Message]) -> Any:
-        """Return a message of this kind, of recent honest values and extreme ones."""
+        """Return a message of type `kind`, built from recently recorded values and extreme ones."""
         values = []
         for name, shape in _fields_of(kind).items():
             seen = self._seen[name, type(shape)][-20:]
@@ -100,7 +100,7 @@ class Fuzzer:
         return value
 
     def _near(self, value: Any, *, is_typed: bool = True) -> Any:
-        """Return a value with one part changed; unless `is_typed`, perhaps into something of another type."""
+        """Return `value` with one part changed. Unless `is_typed`, the part may also change its type."""
         rng = self.rng
         match value:
             case _ if not is_typed and rng.random() < 0.25:
@@ -123,7 +123,7 @@ class Fuzzer:
 
     def _near_bytes(self, value: bytes) -> bytes:
         rng = self.rng
-        for start in (0, 1, 61, 62):  # msgpack alone, or as the payload of a content, a body, an entry
+        for start in (0, 1, 61, 62):  # msgpack on its own, or as the payload of a content, a body or an entry.
             with suppress(ValueError, TypeError):
                 if isinstance(inner := msgpack.unpackb(value[start:]), list | dict) and rng.random() < 0.7:
                     return value[:start] + bytes(msgpack.packb(self._near(inner, is_typed=False)))

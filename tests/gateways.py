@@ -1,4 +1,4 @@
-"""Gateways for the tests: the real one, on a thread of its own, for a real cluster."""
+"""Helpers that run a real gateway for a real cluster, in a thread or as a separate process."""
 
 from __future__ import annotations
 
@@ -37,12 +37,12 @@ class Gateway:
 
     @property
     def url(self) -> str:
-        """The beginning of every path."""
+        """The base URL of the HTTP API."""
         return f"{'https' if self.settings.tls else 'http'}://{self.address}"
 
     @property
     def trust(self) -> ssl.SSLContext:
-        """What a strict caller needs; the CA lies beside the certificate."""
+        """An SSL context that verifies the gateway strictly, using the CA file next to its certificate."""
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.verify_flags |= ssl.VERIFY_X509_STRICT
         if self.settings.tls:
@@ -51,14 +51,14 @@ class Gateway:
 
 
 def make_settings(cluster: RealCluster, **changes: Any) -> GatewaySettings:
-    """The settings of a gateway for a cluster."""
+    """Return the settings of a test gateway for `cluster`, listening on free ports."""
     settings = GatewaySettings(tuple(cluster.addresses), cluster.config.cluster_name, STORES, "app")
     return replace(settings, http_port=0, grpc_port=0, **changes)
 
 
 @contextmanager
 def run_gateway(settings: GatewaySettings) -> Iterator[Gateway]:
-    """Run a gateway on a thread of its own until the block ends; it stops as the process does, but for the signal."""
+    """Run a gateway in a thread for the duration of the block. It shuts down as it would on SIGTERM."""
     loop = asyncio.new_event_loop()
     stopped = asyncio.Event()
     served: list[tuple[str, str]] = []
@@ -97,12 +97,12 @@ class Http(httpx.Client):
         return self.post(f"/v1.0/state/{store}", content=jsons.dumps(items), **options)
 
     def read(self, key: str, store: str = "statestore", **options: Any) -> httpx.Response:
-        """Get a key, whose name is part of the path as it is."""
+        """Get a key. The key is inserted into the path without escaping."""
         return self.get(f"/v1.0/state/{store}/{key}", **options)
 
 
 def code(response: httpx.Response) -> tuple[int, str]:
-    """Return the status and `errorCode` of a refusal."""
+    """Return the status and `errorCode` of an error response."""
     assert response.headers["content-type"] == "application/json"
     return response.status_code, response.json()["errorCode"]
 
@@ -117,10 +117,10 @@ asyncio.run(importlib.import_module(name).run(settings))
 
 @contextmanager
 def run_process(module: str, settings: Any) -> Iterator[tuple[subprocess.Popen[bytes], str]]:
-    """Run a module of `kvnode.dapr` as its own process; gives it with the line that says that it serves.
+    """Run a module of `kvnode.dapr` as a separate process. Yield the process and the line that it prints when ready.
 
-    It takes Ctrl-C also where the tests run in the background of a shell, which has them ignore SIGINT.  It sees to
-    that itself: a `preexec_fn` would fork this process with the threads of gRPC, and the child may not survive that.
+    The child restores the default SIGINT handler, because a shell starts background jobs with SIGINT ignored. It does
+    that itself: a `preexec_fn` would fork this process while gRPC's threads are running, which can crash the child.
     """
     started = subprocess.Popen([sys.executable, "-c", PROGRAM], stdin=subprocess.PIPE, stdout=subprocess.PIPE)
     try:
@@ -136,7 +136,7 @@ def run_process(module: str, settings: Any) -> Iterator[tuple[subprocess.Popen[b
 
 @contextmanager
 def run_gateway_process(settings: GatewaySettings) -> Iterator[Gateway]:
-    """Run a gateway as its own process, as its users do."""
+    """Run a gateway as a separate process for the duration of the block."""
     with run_process("kvnode.dapr.gateway", settings) as (_, line):
         words = line.split()
         yield Gateway(words[5], words[-1], settings)

@@ -1,4 +1,4 @@
-"""What the tests of both gRPC services share: a client that says any bytes, and the one detail of a refusal."""
+"""Helpers for testing both gRPC services: a client that can send arbitrary bytes, and a parser for error details."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ DETAILS = "grpc-status-details-bin"
 
 
 class Refusal:
-    """What a refused caller got."""
+    """A failed gRPC call: its status code, message, trailers and decoded detail."""
 
     def __init__(self, error: grpc.aio.AioRpcError) -> None:
         self.code: grpc.StatusCode = error.code()
@@ -51,7 +51,7 @@ class Refusal:
 
 
 class Client:
-    """Calls of one service, with whatever metadata each of them has."""
+    """A client of one gRPC service that sends the same metadata with every call."""
 
     def __init__(self, channel: grpc.aio.Channel, service: str, metadata: Mapping[str, str] | None = None) -> None:
         self.channel = channel

@@ -1,4 +1,4 @@
-"""Dapr's own programs for the tests: sidecars that keep their state in a real cluster, and what actors need."""
+"""Helpers that run Dapr's own programs: sidecars that use a real cluster, and the services that actors need."""
 
 from __future__ import annotations
 
@@ -23,14 +23,14 @@ START_S = 30.0
 
 
 def needs(*programs: str) -> pytest.MarkDecorator:
-    """Skip a test where one of these programs is not on the PATH."""
+    """Return a marker that skips a test if any of `programs` is not on the PATH."""
     missing = [program for program in programs if shutil.which(program) is None]
     return pytest.mark.skipif(bool(missing), reason=f"no {', '.join(missing)} on the PATH: Dapr itself was not driven")
 
 
 @contextmanager
 def run(directory: Path, program: str, **flags: object) -> Iterator[subprocess.Popen[bytes]]:
-    """Run a program of Dapr until the block ends, where it is killed; what it says is in a file of its name."""
+    """Run a Dapr program and kill it when the block ends. Its output goes to `<program>.log` in `directory`."""
     arguments = [f"--{name.replace('_', '-')}={value}" for name, value in flags.items()]
     environment = os.environ | {"DAPR_HOST_IP": HOST, "DAPR_COMPONENTS_SOCKETS_FOLDER": str(directory / "sockets")}
     with (directory / f"{program}.log").open("ab") as log:
@@ -45,7 +45,7 @@ def run(directory: Path, program: str, **flags: object) -> Iterator[subprocess.P
 
 @contextmanager
 def run_component(directory: Path, cluster: RealCluster, file: str) -> Iterator[None]:
-    """Run the component for the sidecars of a directory, which read this component file."""
+    """Run the component for the sidecars that use `directory`, and write `file` as their component file."""
     for name in ("resources", "sockets"):
         (directory / name).mkdir()
     (directory / "resources/statestore.yaml").write_text(file)
@@ -58,7 +58,7 @@ def run_component(directory: Path, cluster: RealCluster, file: str) -> Iterator[
 
 @contextmanager
 def run_actor_services(directory: Path) -> Iterator[dict[str, str]]:
-    """Run what says where actors live, and what wakes them; gives the flags by which a sidecar finds both."""
+    """Run Dapr's placement and scheduler services, and yield the sidecar flags that point to them."""
     placement, scheduler, raft, etcd, peers, *health = free_ports(7)
     with (
         run(
@@ -80,7 +80,7 @@ def run_actor_services(directory: Path) -> Iterator[dict[str, str]]:
 
 @dataclass(frozen=True)
 class Sidecar:
-    """A running sidecar: a client of its HTTP API, and the variables by which its app finds it."""
+    """A running sidecar: a client of its HTTP API, and the environment variables that point an app to it."""
 
     http: httpx.Client
     environment: dict[str, str]
@@ -88,12 +88,13 @@ class Sidecar:
 
 @contextmanager
 def run_sidecar(directory: Path, app_id: str, *, has_port: bool = False, **flags: object) -> Iterator[Sidecar]:
-    """Run a sidecar that has the component of this directory; `has_port`: it calls its app."""
+    """Run a sidecar that uses the component in `directory`. With `has_port`, the sidecar also calls its app."""
     http, grpc, internal, app = free_ports(4)
     if has_port:
         flags["app_port"] = app
     ports = {"DAPR_HTTP_PORT": str(http), "DAPR_GRPC_PORT": str(grpc), "APP_PORT": str(app)}
-    transport = httpx.HTTPTransport(retries=8)  # of connections, half a second longer each time
+    # Connection retries, with a delay that starts at half a second and grows.
+    transport = httpx.HTTPTransport(retries=8)
     with (
         run(
             directory, "daprd", app_id=app_id, resources_path=directory / "resources", dapr_listen_addresses=HOST,

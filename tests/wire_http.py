@@ -1,4 +1,4 @@
-"""HTTP as no client library sends it: bytes on a connection, and what comes back."""
+"""A raw HTTP client for sending requests that no client library would send."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ REFUSAL_BYTES_MAX = 20_000
 
 @dataclass(frozen=True)
 class Answer:
-    """What came back."""
+    """A parsed HTTP response."""
 
     status: int
     headers: dict[str, str]
@@ -31,21 +31,21 @@ class Answer:
 
     @property
     def code(self) -> str:
-        """The `errorCode`, "" if there is none."""
+        """The `errorCode` of the body, or "" if there is none."""
         return str(self.json.get("errorCode", "")) if self.body else ""
 
     @property
     def json(self) -> Any:
-        """The body, decoded."""
+        """The body, decoded as JSON."""
         return json.loads(self.body)
 
 
 class Cut(Exception):
-    """The connection ended without an answer."""
+    """The connection closed without a response."""
 
 
 def connect(gateway: Gateway, request: bytes = b"") -> socket.socket:
-    """Connect, and send what there is of a request."""
+    """Connect to the gateway and send `request`, which may be incomplete."""
     host, port = gateway.address.rsplit(":", 1)
     connection = socket.create_connection((host, int(port)), timeout=30)
     if gateway.settings.tls:
@@ -55,12 +55,12 @@ def connect(gateway: Gateway, request: bytes = b"") -> socket.socket:
 
 
 def head(length: int, method: str = "POST", path: str = STORE) -> bytes:
-    """A request up to its body."""
+    """Return the request line and headers of a request whose body has `length` bytes."""
     return f"{method} {path} HTTP/1.1\r\nhost: x\r\ncontent-length: {length}\r\n\r\n".encode()
 
 
 def answer_of(connection: socket.socket) -> Answer:
-    """Return the next answer of a connection.  Raises Cut."""
+    """Read the next response from a connection. Raises Disconnected."""
     with connection.makefile("rb", 0) as stream:
         try:
             first = stream.readline()
@@ -77,22 +77,22 @@ def answer_of(connection: socket.socket) -> Answer:
 
 
 def request(method: str, path: bytes | str, body: bytes | None = None, *lines: bytes) -> bytes:
-    """A request with header lines of its own; a body has its length before it."""
+    """Build a raw request with the extra header `lines`. Content-Length is added if there is a body."""
     path = path if isinstance(path, bytes) else path.encode()
     length = [] if body is None else [b"content-length: %d" % len(body)]
     return b"\r\n".join([method.encode() + b" " + path + b" HTTP/1.1", b"host: x", *lines, *length, b"", body or b""])
 
 
 def ask(gateway: Gateway, request: bytes) -> Answer:
-    """Send a request on a connection of its own and return the answer.  Raises Cut."""
+    """Send a request on a new connection and return the response. Raises Disconnected."""
     with connect(gateway) as connection:
-        with suppress(ConnectionError):  # the answer may come before the end of the request
+        with suppress(ConnectionError):  # The response may arrive before the whole request is sent.
             connection.sendall(request)
         return answer_of(connection)
 
 
 def told(answer: Answer) -> tuple[int, str]:
-    """Return the status and errorCode, after what every refusal must have."""
+    """Check the invariants of every error response, and return the status and `errorCode`."""
     if answer.status >= 400:
         assert answer.headers["content-type"] == "application/json"
         assert len(answer.body) < REFUSAL_BYTES_MAX, "a refusal repeats what it was sent"
@@ -102,6 +102,6 @@ def told(answer: Answer) -> tuple[int, str]:
 
 
 def check_nothing_is_there(gateway: Gateway, key: str) -> None:
-    """On connections of their own: the key has no value, and the gateway serves."""
+    """Check, on new connections, that `key` has no value and that the gateway still accepts writes."""
     assert ask(gateway, request("GET", f"{STORE}/{key}?consistency=strong")).status == 204
     assert ask(gateway, request("POST", STORE, b'[{"key":"witness","value":1}]')).status == 204

@@ -1,5 +1,6 @@
-"""Dapr's state API for programs in any language: HTTP, gRPC, and a pluggable component.  A client of the cluster only.
+"""Dapr's state API over HTTP, over gRPC and as a pluggable component, for programs in any language.
 
-Read `state` for what an operation means, `errors` for what a caller is told when it fails, `http`, `grpc` and
-`component` for how it arrives.  Nothing here knows a node; everything goes through `kvclient`.
+`state` implements the operations and `errors` maps their failures to Dapr's error codes. The subpackages `http`, `grpc`
+and `component` are the three front ends. This package is only a client of the cluster: every request goes through
+`kvclient`.
 """

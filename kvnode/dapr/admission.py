@@ -1,10 +1,8 @@
-"""How much the servers of one process hold at once: requests under way, and the bytes that they brought or ask for.
+"""Admission control: process-wide limits on in-flight requests and on the bytes of their bodies and responses.
 
-Decides: when a request is too many, and what its caller is told.  Leaves to others: when something is held and let go
-(`http`, `guard`, `rpc`), and what the bounds are (`settings`).
-
-Bytes count when they are there, not when they are announced: a thousand clients that announce large bodies and send
-nothing keep nobody out.  A refused request was not begun, so nothing was applied.
+The HTTP and gRPC servers share these limits, which are set in `settings.Bounds`. Bytes are counted when they arrive,
+not when they are announced, so clients that announce large bodies and send nothing cannot block other clients. A
+rejected request has not started, so nothing was applied.
 """
 
 from __future__ import annotations
@@ -15,12 +13,16 @@ from kvnode.dapr.errors import RETRY_AFTER_S, Call, Kind, StateError
 from kvnode.dapr.settings import Bounds
 
 ANSWER_BYTES_UNCOUNTED = 64 * 1024
-"""Answers up to this size are not counted: a connection's buffers may hold as much anyway."""
+"""Responses up to this size do not count against the byte limit, because a connection's buffers can hold that much
+anyway.
+"""
 
 
 @dataclass(slots=True)
 class Admission:
-    """What is held now, by all servers of the process together."""
+    """The limits and the current totals of in-flight requests and buffered bytes, shared by all servers
+    of the process.
+    """
 
     bounds: Bounds
     calls: int = 0
@@ -28,7 +30,7 @@ class Admission:
 
 
 class Held:
-    """What one request holds, until it lets go of it."""
+    """One request's share of the `Admission` totals, held until `release` is called."""
 
     __slots__ = ("_admission", "_calls", "_size")
 
@@ -38,7 +40,9 @@ class Held:
         self._size = 0
 
     def admit(self, size: int, call: Call | None) -> None:
-        """Count as under way, with the bytes that it brings.  Raises StateError, for the caller of `call`."""
+        """Count the request as in flight and reserve `size` bytes. Raises StateError for `call` if a
+        limit is reached.
+        """
         calls = self._admission.calls
         if calls >= self._admission.bounds.requests_in_flight_max:
             text = f"{calls} requests are under way, as many as this process takes: try again later"
@@ -48,7 +52,7 @@ class Held:
         self._calls = 1
 
     def add(self, size: int, call: Call | None) -> None:
-        """Hold so many bytes more.  Raises StateError, for the caller of `call`, if there is no room."""
+        """Reserve `size` more bytes. Raises StateError for `call` if that would exceed the byte limit."""
         held = self._admission.bytes_held
         if held + size > self._admission.bounds.bodies_bytes_max:
             text = (
@@ -60,7 +64,7 @@ class Held:
         self._size += size
 
     def let_go(self) -> None:
-        """Let go of all of it."""
+        """Release the in-flight slot and all reserved bytes."""
         self._admission.calls -= self._calls
         self._admission.bytes_held -= self._size
         self._calls = self._size = 0

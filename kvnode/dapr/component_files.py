@@ -1,16 +1,15 @@
-"""Dapr's component files (`--resources-path`) -> `DaprStore`s, with the names and defaults that a sidecar would take.
+"""Loads Dapr component files (`--resources-path`) into `DaprStore`s, with the same names and defaults as a sidecar.
 
-Decides: which fields of a component of type state.kvnode are understood, and that what is not understood is refused
-with its file and name: a setting that is read and forgotten would be a promise broken in silence.  Components that are
-no state stores, and documents of other kinds, belong to other programs and are passed over.
+An unsupported setting is an error that names the file and the component, because silently ignoring it would drop a
+guarantee. Documents that are not state store components belong to other programs and are skipped.
 
-A component is `spec.type: state.kvnode` with these entries of `spec.metadata`, all optional:
+A component has `spec.type: state.kvnode` and these optional entries in `spec.metadata`:
 
-- `store`: the store of the cluster, 1 to 128 bytes; default: the component's name.
-- `keyPrefix`: `appid` (default), `name`, `namespace`, `none`, or a word of one's own.
-- `ttlInSeconds`: of writes that do not say; -1 or 0: never.
-- `consistency`: of requests that do not say: `eventual`, `quorum` or `strong`.
-- `actorStateStore`: whether sidecars keep actors and workflows there, which is nothing to a gateway.
+- `store`: the store in the cluster, 1 to 128 bytes. Defaults to the component's name.
+- `keyPrefix`: `appid` (default), `name`, `namespace`, `none`, or a literal prefix.
+- `ttlInSeconds`: the default TTL of writes. -1 or 0 means no expiry.
+- `consistency`: the default consistency: `eventual`, `quorum` or `strong`.
+- `actorStateStore`: whether sidecars keep actors and workflows in the store. The gateway ignores it.
 """
 
 from __future__ import annotations
@@ -38,7 +37,9 @@ _CONSISTENCIES: tuple[Consistency, ...] = ("eventual", "quorum", "strong")
 
 
 def key_prefix(word: str, name: str, app_id: str, namespace: str) -> str:
-    """Return what stands before every key, as Dapr's `keyPrefix` says it.  Raises ConfigError."""
+    """Return the key prefix, including its separator, for Dapr's `keyPrefix` setting. Raises ConfigError if it is
+    invalid.
+    """
     if SEPARATOR in word:
         raise ConfigError(f'keyPrefix "{word:.80}" must not hold "{SEPARATOR}", which separates it from the key')
     match word.lower():
@@ -53,7 +54,7 @@ def key_prefix(word: str, name: str, app_id: str, namespace: str) -> str:
         case own:
             chosen = own
     if SEPARATOR in chosen or chosen.endswith(SEPARATOR[0]):
-        # The key "|k" of the app "a" and the key "k" of the app "a|" would be one key.
+        # Otherwise key "|k" of app "a" would collide with key "k" of app "a|".
         raise ConfigError(
             f'the prefix "{chosen:.80}" of keys must neither hold "{SEPARATOR}" nor end in "{SEPARATOR[0]}"'
         )
@@ -61,12 +62,12 @@ def key_prefix(word: str, name: str, app_id: str, namespace: str) -> str:
 
 
 def load(directory: Path, app_id: str, *, namespace: str | None = None) -> dict[str, DaprStore]:
-    """Return the state stores that the component files of a directory name, for one app.
+    """Load the state stores that the component files in `directory` define for the app `app_id`.
 
-    Files are those that end in .yaml or .yml, in the order of their names; each holds one or more documents.  A store
-    whose `scopes` do not name `app_id` is left out.  `namespace`: default from the environment (NAMESPACE).
+    Files ending in .yaml or .yml are read in name order, and each may contain several documents. A store whose `scopes`
+    exclude `app_id` is skipped. `namespace` defaults to the NAMESPACE environment variable.
 
-    Raises ConfigError, whose text names the file, the component and the value.
+    Raises ConfigError, whose message names the file, the component and the invalid value.
     """
     namespace = os.environ.get("NAMESPACE", "") if namespace is None else namespace
     stores: dict[str, DaprStore] = {}
@@ -102,14 +103,14 @@ def _parsed(path: Path) -> list[object]:
         return list(yaml.safe_load_all(raw))
     except OSError as error:
         raise ConfigError(f"{path} cannot be read: {error.strerror}") from error
-    except (yaml.YAMLError, ValueError, RecursionError) as error:  # ValueError: a date that is none
+    except (yaml.YAMLError, ValueError, RecursionError) as error:  # PyYAML raises ValueError for an invalid date.
         where = getattr(error, "problem_mark", None)
         line = f" in line {where.line + 1}" if where is not None else ""
         raise ConfigError(f"{path}: not valid YAML{line}: {getattr(error, 'problem', None) or error}") from error
 
 
 def _store(document: object, app_id: str, namespace: str) -> DaprStore | None:
-    """Return the store that a document describes for this app; None if it describes no state store, or not for it."""
+    """Return the store that a YAML document defines, or None if it is not a state store or is scoped to other apps."""
     if document is None:
         return None
     component = _mapping(document, "the document")
@@ -140,7 +141,7 @@ def _store(document: object, app_id: str, namespace: str) -> DaprStore | None:
             return _made(name, properties, app_id, namespace)
     except ConfigError as error:
         raise ConfigError(f"{where}: {error}") from error
-    if not app_id:  # or everybody in the scopes is somebody else
+    if not app_id:  # No warning is needed with an app id: the store is then simply meant for other apps.
         _log.warning("%s is left out: it is for %s, and the gateway has no app id", where, ", ".join(scopes))
     return None
 

@@ -1,4 +1,4 @@
-"""Reaching the cluster, for a process that serves before its cluster does."""
+"""Connecting to the cluster with retries, for a process that may start before the cluster does."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _log = logging.getLogger("kvnode.dapr")
 
 
 async def connected(seeds: Iterable[str], cluster: str, stopped: asyncio.Event) -> kvclient.Kv | None:
-    """Connect, again and again until it succeeds or `stopped` is set (None)."""
+    """Retry until a connection to the cluster succeeds and return the client. Return None if `stopped` is set first."""
     told = ""
     while not stopped.is_set():
         try:

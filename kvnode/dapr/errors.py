@@ -1,12 +1,8 @@
-"""What a caller is told when an operation fails: one kind, and one table of what each protocol makes of it.
+"""The errors of the state API, and the table that maps each kind of error to HTTP and gRPC status codes.
 
-Decides: the kind of every failure, the words of its message, whether the operation may have been applied, and the row
-of the table (HTTP status, gRPC status, `errorCode`, reason).  Leaves to others: putting that on the wire (`answers`,
-`grpc`, `component`).
-
-Codes, reasons and the beginnings of messages are those of Dapr's runtime 1.18, because its SDKs and its users' tests
-compare them.  Two kinds are ours, because there nobody is told whether a failed write was applied: UNAVAILABLE (it was
-not, try again) and UNKNOWN (nobody knows, read the key).
+Error codes, reasons and message prefixes match Dapr runtime 1.18, because its SDKs and its users' tests compare them.
+Dapr does not report whether a failed write was applied, so two kinds are specific to kvnode: UNAVAILABLE (not applied,
+safe to retry) and UNKNOWN (possibly applied, read the key to find out).
 """
 
 from __future__ import annotations
@@ -20,11 +16,11 @@ from kvclient import AccessDenied, EtagMismatch, InvalidRequest, KvError, Operat
 
 DOMAIN = "dapr.io"
 RETRY_AFTER_S = 1
-"""What a refused caller is asked to wait; a queue that was full a moment ago is rarely full a second later."""
+"""Seconds that a rejected caller is asked to wait before retrying. A full queue has usually drained by then."""
 KEY_SHOWN_MAX = 1024
-"""Characters that a message repeats of a name before it is known to be a legal one; a legal key has no more."""
+"""Maximum characters of an unvalidated key or store name that an error message quotes. No valid key is longer."""
 NAMED_MAX = 8
-"""Failures of one bulk call that its message spells out; `StateError.items` has all of them."""
+"""Maximum number of failed items listed in a bulk call's error message. `StateError.items` has all of them."""
 _TYPE = "type.googleapis.com/google.rpc."
 
 Outcome = Literal["not applied", "unknown", "applied", "partial"]
@@ -32,7 +28,7 @@ Done = TypeVar("Done")
 
 
 class Call(Enum):
-    """What the caller wanted; the value is the `errorCode` of its plain failures."""
+    """A state API operation. The value is the `errorCode` used for failures whose kind has no code of its own."""
 
     GET = "ERR_STATE_GET"
     SAVE = "ERR_STATE_SAVE"
@@ -44,7 +40,7 @@ class Call(Enum):
 
 
 class Kind(Enum):
-    """Why it failed: a row of `TABLE`."""
+    """The category of a failure. `TABLE` maps each one to its status codes."""
 
     NOT_CONFIGURED = auto()
     NOT_FOUND = auto()
@@ -62,9 +58,10 @@ class Kind(Enum):
 
 
 class Row(NamedTuple):
-    """What the protocols make of a kind.  `code` and `reason` are empty where the call names them.
+    """The HTTP status, gRPC status, `errorCode` and ErrorInfo reason for one kind of error.
 
-    HTTP answers have `details` where there is a `reason`.
+    An empty `code` or `reason` means that the value of the failed `Call` is used. An HTTP response includes `details`
+    only if `reason` is set.
     """
 
     status: int
@@ -93,28 +90,30 @@ TABLE: Mapping[Kind, Row] = {
 }
 
 _GRAVEST = (Kind.ETAG_MISMATCH, Kind.UNKNOWN, Kind.FAILED, Kind.UNAVAILABLE, Kind.MALFORMED)
-"""Which failure speaks for a bulk call: Dapr's ETags first; then what a repetition alone would not mend."""
+"""The error kinds in the order in which they determine a bulk call's status: ETag mismatches first, as in Dapr, then
+the failures that a plain retry would not fix.
+"""
 
 
 @dataclass(eq=False)
 class StateError(Exception):
-    """A failed operation."""
+    """A failed state API operation, with everything needed to report it over HTTP or gRPC."""
 
     kind: Kind
     message: str
     call: Call | None = None
     store: str = ""
     detail: str = ""
-    """The cause alone; without it the whole message."""
+    """The cause without Dapr's message prefix. Defaults to `message`."""
     outcome: Outcome = "not applied"
-    """Whether it was applied; "partial": some items of a bulk call were (see `items`)."""
+    """Whether the operation was applied. "partial" means that some items of a bulk call were applied (see `items`)."""
     metadata: Mapping[str, str] = field(default_factory=dict)
-    """That of ErrorInfo."""
+    """The metadata of the ErrorInfo detail."""
     fields: Mapping[str, str] = field(default_factory=dict)
-    """The violations of BadRequest, field -> description."""
+    """The field violations of the BadRequest detail, as field name -> description."""
     retry_after_s: int = 0
     items: Sequence[tuple[str, StateError | None]] = ()
-    """Of a bulk call: each key, and why its item was not applied."""
+    """For a bulk call, each key with the error of its item, or None if the item was applied."""
 
     def __post_init__(self) -> None:
         super().__init__(self.message)
@@ -122,23 +121,25 @@ class StateError(Exception):
 
     @property
     def row(self) -> Row:
-        """What the protocols make of it.  A transaction's failed check is a plain failure, as in Dapr."""
+        """The status codes for this error. As in Dapr, an ETag mismatch in a transaction is reported as a generic
+        failure.
+        """
         if self.call is Call.TRANSACTION and self.kind is Kind.ETAG_MISMATCH:
             return TABLE[Kind.FAILED]
         return TABLE[self.kind]
 
     @property
     def code(self) -> str:
-        """`errorCode` of HTTP."""
+        """The `errorCode` field of the HTTP error response."""
         return self.row.code or (self.call.value if self.call else "ERR_STATE")
 
     @property
     def reason(self) -> str:
-        """`reason` of ErrorInfo."""
+        """The `reason` field of the ErrorInfo detail."""
         return self.row.reason or self.code
 
     def details(self) -> list[dict[str, Any]]:
-        """Return what a kind with a `reason` has in the JSON form of protobuf: ErrorInfo, then what else."""
+        """Return the `details` array of an HTTP error response, in protobuf's JSON form with ErrorInfo first."""
         info = {"@type": _TYPE + "ErrorInfo", "reason": self.reason, "domain": DOMAIN, "metadata": self.metadata}
         details: list[dict[str, Any]] = [info]
         if self.kind in (Kind.NOT_CONFIGURED, Kind.NOT_FOUND):
@@ -151,66 +152,66 @@ class StateError(Exception):
         return details
 
 
-# -- one maker for each kind
+# -- constructors for each kind of error
 
 
 def no_store(store: str, app_id: str = "", *, is_any_served: bool = False) -> StateError:
-    """No store has this name, or none is served at all."""
+    """Return the error for an unknown store: NOT_FOUND if the gateway serves any store, otherwise NOT_CONFIGURED."""
     kind, wanted = (Kind.NOT_FOUND, "found") if is_any_served else (Kind.NOT_CONFIGURED, "configured")
     store = store[:KEY_SHOWN_MAX]
     return StateError(kind, f"state store {store} is not {wanted}", store=store, metadata={"appID": app_id})
 
 
 def illegal_key(store: str, key: str) -> StateError:
-    """The key holds the separator that stands between prefixes and keys."""
+    """Return the error for a key that contains `||`, the separator between key prefix and key."""
     key = key[:KEY_SHOWN_MAX]
     text = f"input key/keyPrefix '{key}' can't contain '||'"
     return StateError(Kind.ILLEGAL_KEY, text, store=store, fields={key: text})
 
 
 def malformed(message: str) -> StateError:
-    """The request itself is wrong; nothing was done."""
+    """Return the error for an invalid request, which has had no effect."""
     return StateError(Kind.MALFORMED, message)
 
 
 def too_many_operations(store: str, count: int, most: int) -> StateError:
-    """A transaction has more operations than the store takes."""
+    """Return the error for a transaction with more operations than the store allows."""
     text = f"the transaction contains {count} operations, which is more than what the state store supports: {most}"
     stats = {"currentOpsTransaction": str(count), "maxOpsPerTransaction": str(most)}
     return StateError(Kind.TOO_MANY_OPERATIONS, text, store=store, call=Call.TRANSACTION, metadata=stats)
 
 
 def unknown_operation(operation: str) -> StateError:
-    """A transaction has an operation that is neither "upsert" nor "delete"."""
+    """Return the error for a transaction operation that is neither "upsert" nor "delete"."""
     text = f"operation type {operation:.80} not supported: say 'upsert' or 'delete'"
     return StateError(Kind.NOT_SUPPORTED_OPERATION, text, call=Call.TRANSACTION)
 
 
 def no_query(store: str) -> StateError:
-    """Nobody can query."""
+    """Return the error for Dapr's query API, which is not supported."""
     return StateError(Kind.QUERY, "state store does not support querying", store=store)
 
 
 def not_connected(call: Call | None = None) -> StateError:
-    """The process has begun to serve and has not reached its cluster."""
+    """Return the error for a request that arrives before the process has connected to the cluster."""
     text = "the gateway is not connected to its cluster yet"
     return StateError(Kind.UNAVAILABLE, text, call=call, retry_after_s=RETRY_AFTER_S)
 
 
 def no_shutdown() -> StateError:
-    """The gateway is not configured to be stopped by a request."""
+    """Return the error for a shutdown request to a gateway that does not allow remote shutdown."""
     return StateError(
         Kind.FORBIDDEN, "requests may not stop this gateway: stop its process, or start it with --allow-shutdown"
     )
 
 
 def foreign_page(why: str) -> StateError:
-    """A web page of another site sent the request."""
+    """Return the error for a request sent by a web page from another site."""
     return StateError(Kind.DENIED, why)
 
 
 def failed(call: Call, store: str, key: str, error: KvError) -> StateError:
-    """What the cluster answered, for the caller of `call`."""
+    """Convert an error of the kvnode client into the StateError for `call`."""
     wait_s = RETRY_AFTER_S if isinstance(error, Overloaded) else 0
     return of_kind(kind_of(error), call, store, key, _detail(key, error), error.outcome, wait_s)
 
@@ -224,16 +225,17 @@ def of_kind(
     outcome: Outcome = "not applied",
     retry_after_s: int = 0,
 ) -> StateError:
-    """A failure of `call` with the message that Dapr gives it."""
+    """Return a StateError whose message is Dapr's prefix for `call` followed by `detail`."""
     text = _message(kind, call, store, key, detail)
     return StateError(kind, text, call=call, store=store, detail=detail, outcome=outcome, retry_after_s=retry_after_s)
 
 
 def kind_of(error: KvError) -> Kind:
-    """Return the kind of what the cluster answered."""
+    """Return the error kind that corresponds to an error of the kvnode client."""
     if error.outcome == "unknown":
         return Kind.UNKNOWN
-    if isinstance(error, EtagMismatch | OperationRefused):  # the one failure that every sidecar hands on as 409
+    # This is the only kind that every sidecar reports as HTTP 409.
+    if isinstance(error, EtagMismatch | OperationRefused):
         return Kind.ETAG_MISMATCH
     if isinstance(error, InvalidRequest):
         return Kind.MALFORMED
@@ -243,7 +245,7 @@ def kind_of(error: KvError) -> Kind:
 
 
 def joined(call: Call, store: str, keys: Sequence[str], results: Sequence[Done | StateError]) -> StateError | None:
-    """Return the one error of a bulk call whose items ended as `results`, or None if all of them were applied."""
+    """Combine the per-item `results` of a bulk call into one error. Return None if every item was applied."""
     failures = [(key, result) for key, result in zip(keys, results, strict=True) if isinstance(result, StateError)]
     if len(failures) == len(results) == 1:
         return failures[0][1]
@@ -263,7 +265,7 @@ def joined(call: Call, store: str, keys: Sequence[str], results: Sequence[Done |
         store=store,
         detail=named + more,
         outcome="partial" if len(failures) < len(results) else outcome,
-        # Who is asked to come again repeats the whole call, which is for those to whom nothing has happened yet.
+        # A retry repeats the whole call, so suggest one only if no item can have been applied.
         retry_after_s=max(error.retry_after_s for _, error in failures) if is_untouched else 0,
         items=[
             (key, result if isinstance(result, StateError) else None) for key, result in zip(keys, results, strict=True)
@@ -272,12 +274,12 @@ def joined(call: Call, store: str, keys: Sequence[str], results: Sequence[Done |
 
 
 def word_of(outcome: Outcome) -> str:
-    """Return an outcome as `x-outcome` and ErrorInfo say it."""
+    """Return the hyphenated form of `outcome` that is used in the `x-outcome` header and in ErrorInfo."""
     return outcome.replace(" ", "-")
 
 
 def _detail(key: str, error: KvError) -> str:
-    """Return the cause in the words of the caller, who knows neither the prefix of the key nor ids of operations."""
+    """Describe `error` without mentioning key prefixes or operation ids, which a Dapr caller does not know."""
     if isinstance(error, EtagMismatch):
         stands = "is absent" if error.current is None else f"has the ETag {error.current.etag}"
         return f"{key!r:.80} {stands}, which is not what this write requires: read it and decide again"

@@ -1,11 +1,10 @@
-"""The names that requests may say, where each may stand, and what somebody meant who says one a little wrong.
+"""Detection of misspelled and misplaced field names in requests.
 
-Decides: which names there are in each place, and that a name which nearly is one of them, or is one of another place,
-is refused with the right one.  Passed over, it would be a condition that nobody checked, or a value that never expires.
-What resembles nothing is let through, as Dapr does: SDKs send more than this API knows, and metadata may be meant for
-other stores (`partitionKey`).  Leaves to others: what the words mean (`options`), where they stand on the wire.
+A name that resembles a known one, or that belongs in another part of the request, is rejected with a suggestion.
+Ignoring it could skip a condition or store a value that never expires. Other unknown names are accepted, as in Dapr:
+SDKs send extra fields, and metadata such as `partitionKey` may be meant for other stores.
 
-Names of JSON fields match in any case, as in Dapr's runtime; those of metadata and of a query do not.
+JSON field names are case-insensitive, as in Dapr's runtime. Metadata and query parameter names are case-sensitive.
 """
 
 from __future__ import annotations
@@ -24,12 +23,12 @@ SIBLINGS_NAME = "siblings"
 
 @dataclass(frozen=True, eq=False, slots=True)
 class Place:
-    """Where in a request names stand: what it is called, and the names that have a meaning there."""
+    """A part of a request, with its name for error messages and the field names that are valid in it."""
 
     title: str
     names: frozenset[str]
     answered: Mapping[str, str] = field(default_factory=dict)
-    """What answers call by another name, and the name that requests have for it."""
+    """Maps a field name used in responses to the name that requests use for the same field."""
 
 
 ITEM = Place("an item", frozenset({"key", "value", "etag", "metadata", "options", "contentType"}), {"data": "value"})
@@ -50,7 +49,7 @@ METADATA = Place(
         }
     ),
 )
-"""`ttlExpireTime` comes with what is read, and may go back with it."""
+"""`ttlExpireTime` is allowed because reads return it, and callers may send that metadata back."""
 QUERY = Place("the query", frozenset({"concurrency", "consistency", "prefix", "page_limit", "page_token"}))
 HEADERS = Place("the headers", frozenset({"concurrency", "consistency"}))
 KEYS = Place("a bulk get", frozenset({"keys", "parallelism", "metadata"}))
@@ -64,23 +63,23 @@ _HOMES = {
     "consistency": "options.consistency of an item, or ?consistency=",
     TTL_NAME: f"metadata.{TTL_NAME} of an item, or ?metadata.{TTL_NAME}=",
 }
-"""The words that change what a write does, and where they belong."""
+"""The options that change what a write does, each with a description of where it belongs."""
 _NAME_CHARS_MAX = 40
-"""A longer name resembles none of these."""
+"""A longer name cannot resemble a known one, so it is not compared."""
 _PREFIXES = ("metadata", "options")
 _no_letters = re.compile(r"[^a-z0-9]+")
 
 
 def check(place: Place, names: Iterable[str]) -> None:
-    """Raise StateError if one of these names nearly is a word of the API, or belongs into another place."""
+    """Raise StateError if any of `names` is a misspelled field name or belongs in another part of the request."""
     for name in names:
         if name not in place.names and len(name) <= _NAME_CHARS_MAX and (complaint := _complaint(place, name)):
             raise errors.malformed(complaint)
 
 
-@lru_cache(maxsize=1024)  # an SDK says the same unknown names with each request
+@lru_cache(maxsize=1024)  # An SDK sends the same unknown names with every request.
 def _complaint(place: Place, name: str) -> str:
-    """Return what is wrong with a name that has no meaning in its place; "" if it resembles none that has."""
+    """Return the error message for a name that is unknown in `location`, or "" if it resembles no known name."""
     said = _letters(name)
     near = place.answered.get(said) or next((word for word in sorted(place.names) if _resembles(said, word)), "")
     if near:
@@ -92,7 +91,7 @@ def _complaint(place: Place, name: str) -> str:
 
 
 def _letters(name: str) -> str:
-    """Return what is left of a name without case, punctuation, and the place that it names itself."""
+    """Return `name` in lower case, without punctuation and without a leading "metadata" or "options"."""
     letters = _no_letters.sub("", name.casefold())
     for prefix in _PREFIXES:
         if letters != prefix and letters.startswith(prefix):
@@ -101,9 +100,10 @@ def _letters(name: str) -> str:
 
 
 def _resembles(said: str, word: str) -> bool:
-    """Return whether somebody who said this may have meant `word`.
+    """Return whether the normalized name `given` is a likely misspelling of `known`.
 
-    A letter or two are wrong, in a short word one that is not the first.  What begins with "ttl" means a time to live.
+    The edit distance may be 2. For a name of up to five letters it may be 1, and the first letter must match. A name
+    that starts with "ttl" is taken to mean `ttlInSeconds`.
     """
     meant = _letters(word)
     if word == TTL_NAME and said.startswith("ttl") and said != "ttlexpiretime":
@@ -114,7 +114,7 @@ def _resembles(said: str, word: str) -> bool:
 
 
 def _edits(one: str, other: str) -> int:
-    """Return how many letters must be added, removed, changed, or exchanged with the next, to make one of the other."""
+    """Return the edit distance of two strings, counting insertions, deletions, substitutions and adjacent swaps."""
     before: list[int] = []
     last = list(range(len(other) + 1))
     for i, letter in enumerate(one, 1):

@@ -1,10 +1,8 @@
-"""The gateway as a process: one client of the cluster, and the servers that speak for it.
+"""The gateway process: an HTTP server and a gRPC server that share one client of the cluster.
 
-Decides: the order of listening, connecting, serving, draining and closing.  Leaves to others: what is served (`http`,
-`grpc`), and where the settings come from (`kvnode.cli`).
-
-    listen -> (answer "not ready") -> connect to the cluster, as long as it takes -> serve until SIGTERM, SIGINT or an
-    allowed shutdown -> say "not ready" -> finish what is under way -> close
+The process listens first and reports "not ready" while it connects to the cluster, which it retries indefinitely. It
+then serves until SIGTERM, SIGINT or an allowed shutdown request. To stop, it reports "not ready" again, finishes the
+in-flight requests and closes the client.
 """
 
 from __future__ import annotations
@@ -35,16 +33,18 @@ from kvnode.dapr.tls import ServerCertificate
 from kvnode.util import logs
 
 DRAIN_TIMEOUT_S = 10
-"""How long requests under way may take to end; a request to the cluster takes 5 seconds at most."""
+"""Seconds that in-flight requests have to finish at shutdown. A request to the cluster takes at most 5 seconds."""
 
 _log = logging.getLogger("kvnode.dapr")
 
 
 async def run(settings: GatewaySettings, console: Console | None = None) -> None:
-    """Serve until SIGTERM or SIGINT, then drain and stop; prints one line when it serves.
+    """Run the gateway until SIGTERM or SIGINT, then drain and stop. Prints one line once it is ready.
 
-    Raises AddressError if an address cannot be had, ConfigError for a certificate that cannot be used, and
-    kvclient.InvalidRequest for a store whose settings are out of bounds.
+    Raises:
+        AddressError: The gateway cannot listen on one of its addresses.
+        ConfigError: The TLS certificate cannot be used.
+        kvclient.InvalidRequest: A store's settings are out of range.
     """
     stopped = asyncio.Event()
     loop = asyncio.get_running_loop()
@@ -68,8 +68,8 @@ async def serve(
 ) -> None:
     """Serve until `stopped` is set, then drain.
 
-    `announce` is called with the addresses of HTTP and gRPC once the cluster is served.  Without a `console` there is
-    no live page.
+    Calls `announce` with the HTTP and gRPC addresses once the cluster is connected. The live page is disabled if
+    `console` is None.
     """
 
     def stop() -> None:
@@ -91,7 +91,8 @@ async def serve(
     ):
         kv = await connected(settings.seeds, settings.cluster, stopped)
         if kv is not None:
-            last.push_async_callback(kv.close)  # after the servers, whose requests need it
+            # Close the client after the servers have stopped, because in-flight requests need it.
+            last.push_async_callback(kv.close)
             states = States(kv, settings)
             api.begin(states, Quorums(kv, (store.store for store in settings.stores.values())))
             calls.begin(states)
@@ -100,18 +101,18 @@ async def serve(
                 await stopped.wait()
             _log.info("draining")
             api.end()
-        http.should_exit = True  # it begins to drain beside gRPC, and not after it
+        http.should_exit = True  # Drain HTTP concurrently with gRPC instead of after it.
 
 
 # -- HTTP
 
 
 class _Server(uvicorn.Server):
-    """A server that leaves the signals to the process."""
+    """A uvicorn server that installs no signal handlers, because `run` handles the signals."""
 
     @contextlib.contextmanager
     def capture_signals(self) -> Iterator[None]:
-        """Capture none."""
+        """Leave the signal handlers unchanged."""
         yield
 
 
@@ -119,15 +120,15 @@ class _Server(uvicorn.Server):
 async def _http(
     api: Api, settings: GatewaySettings, guard: Guard, stopped: asyncio.Event
 ) -> AsyncIterator[tuple[uvicorn.Server, str]]:
-    """Serve HTTP within the block; gives the address as well.  The end of the block waits for requests under way.
+    """Run the HTTP server for the duration of the block, and yield it with its address.
 
-    A server that ends by itself sets `stopped`, and raises why at the end of the block.
+    On exit, wait for in-flight requests. If the server fails, it sets `stopped`, and its exception is raised on exit.
     """
     sockets = listen(settings.host, settings.http_port, "http_port")
     server = _Server(
         uvicorn.Config(
             api,
-            http=guard.protocol,  # type: ignore[arg-type]  # whatever makes a protocol will do
+            http=guard.protocol,  # type: ignore[arg-type]  # uvicorn accepts any protocol factory.
             ws="none",
             loop="none",
             lifespan="off",

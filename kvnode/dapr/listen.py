@@ -1,8 +1,4 @@
-"""The addresses at which the gateway listens.
-
-Decides: that an address which is taken is refused, in one sentence, for HTTP and gRPC alike.  Leaves to others: what is
-served there (`gateway`, `grpc`).
-"""
+"""Opening the gateway's listening sockets, with the same one-line error for HTTP and gRPC if that fails."""
 
 from __future__ import annotations
 
@@ -13,13 +9,13 @@ BACKLOG = 1024
 
 
 class AddressError(Exception):
-    """The address cannot be listened on; the text is one sentence that says why and what to do."""
+    """The gateway cannot listen on an address. The message gives the cause and the remedy in one line."""
 
 
 def listen(host: str, port: int, setting: str) -> list[socket.socket]:
-    """Return a listening socket for every address of a host; port 0 is any free one.
+    """Return a listening socket for every address of `host`. Port 0 selects any free port.
 
-    Raises AddressError, which names the port's `setting`.
+    Raises AddressError, whose message names `setting`, the configuration key of the port.
     """
     sockets: list[socket.socket] = []
     try:
@@ -30,8 +26,9 @@ def listen(host: str, port: int, setting: str) -> list[socket.socket]:
                 break
             opened = socket.create_server((str(address[0]), int(address[1])), family=family, backlog=BACKLOG)
             sockets.append(opened)
-            # Connections inherit it.  An answer is two writes, and the second one would wait for the first's receipt,
-            # which clients delay by 40 ms; asyncio sees to it only for sockets that it has made itself.
+            # Accepted connections inherit TCP_NODELAY. A response takes two writes, and with Nagle's algorithm the
+            # second would wait for an ACK that clients delay by 40 ms. asyncio sets the option only on sockets that it
+            # creates itself.
             opened.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     except (OSError, UnicodeError) as error:
         for opened in sockets:
@@ -41,7 +38,9 @@ def listen(host: str, port: int, setting: str) -> list[socket.socket]:
 
 
 def check(host: str, port: int, setting: str) -> None:
-    """Make sure that somebody else can listen there who says less about a failure.  Raises AddressError."""
+    """Bind and close the address, to raise a clear AddressError before a library with poorer errors
+    tries to bind it.
+    """
     for opened in listen(host, port, setting):
         opened.close()
 

@@ -1,4 +1,6 @@
-"""What the gateway says about itself: `/v1.0/metadata` and `GetMetadata`, and the attributes that callers add."""
+"""Dapr's metadata API (`/v1.0/metadata` and `GetMetadata`): a description of the gateway, plus attributes set by
+callers.
+"""
 
 from __future__ import annotations
 
@@ -9,36 +11,36 @@ from kvnode.dapr import errors
 from kvnode.dapr.settings import TYPE, GatewaySettings
 
 DAPR_VERSION = "1.18.0"
-"""The runtime whose API this is."""
+"""The version of the Dapr runtime whose API the gateway implements."""
 CAPABILITIES = ("ETAG", "TRANSACTIONAL", "TTL")
-"""What every store can do, in Dapr's words.  To the first two a sidecar adds ACTOR."""
+"""The Dapr capabilities of every store. A sidecar adds ACTOR to a store that has the first two."""
 ATTRIBUTES_MAX = 64
 ATTRIBUTE_BYTES_MAX = 4096
 
 
 class About:
-    """The gateway's facts.  The attributes live as long as the process, as in Dapr."""
+    """The data served by the metadata API. As in Dapr, attributes are kept in memory only and are lost on restart."""
 
     def __init__(self, settings: GatewaySettings) -> None:
         self.app_id = settings.app_id
-        """The application for which the gateway speaks."""
+        """The Dapr app id of the application that this gateway serves."""
         self._stores = settings.stores
         self._attributes: dict[str, str] = {}
 
     @property
     def attributes(self) -> dict[str, str]:
-        """`extended`: what callers have added, and the version of the API."""
+        """The `extended` field: the attributes set by callers, plus the Dapr and kvnode versions."""
         return {**self._attributes, "daprRuntimeVersion": DAPR_VERSION, "kvnodeVersion": __version__}
 
     @property
     def components(self) -> list[dict[str, Any]]:
-        """The stores as Dapr lists components."""
+        """The served stores, in the format of Dapr's component list."""
         return [
             {"name": name, "type": TYPE, "version": "v1", "capabilities": list(CAPABILITIES)} for name in self._stores
         ]
 
     def set(self, name: str, text: str) -> None:
-        """Add or replace an attribute.  Raises StateError when there would be too many or too much."""
+        """Add or replace an attribute. Raises StateError if it is too large or there are too many attributes."""
         if len(name.encode()) + len(text.encode()) > ATTRIBUTE_BYTES_MAX:
             raise errors.malformed(f"an attribute may have {ATTRIBUTE_BYTES_MAX} bytes with its name: send less")
         if name not in self._attributes and len(self._attributes) >= ATTRIBUTES_MAX:
@@ -46,7 +48,7 @@ class About:
         self._attributes[name] = text
 
     def stats(self) -> dict[str, Any]:
-        """Return the JSON object of `/v1.0/metadata`."""
+        """Return the JSON body of a `GET /v1.0/metadata` response."""
         return {
             "id": self.app_id,
             "runtimeVersion": DAPR_VERSION,

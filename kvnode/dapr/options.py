@@ -1,9 +1,6 @@
-"""What a request says about an operation, checked: the words of Dapr's API -> `Save` and `Delete`.
+"""Validation of request options (consistency, concurrency, ETag, TTL) and keys, and the `Save` and `Delete` types.
 
-Decides: which words exist and which of several wins, what an ETag and a time to live may be, which keys are legal.
-Whatever is unknown is refused: a request for more than the words say must not become one for less.  Leaves to others:
-the names under which they are said (`words`), where they stand in a request (`bodies`, `http`, `grpc`), and what an
-operation does (`state`).
+An unknown option value is rejected, so that a request never gets a weaker guarantee than it asked for.
 """
 
 from __future__ import annotations
@@ -23,8 +20,9 @@ from kvnode.dapr.field_names import SESSION_NAME, SIBLINGS_NAME, TTL_NAME
 from kvnode.dapr.settings import SEPARATOR
 
 ITEMS_MAX = 16_384
-"""Items of one bulk call.  To read very many tiny ones takes so long that others would wait; and each that fails is
-told of in the answer, and takes much more room there than in the request."""
+"""Maximum items in one bulk call. Parsing very many small items would delay other requests, and each failed item takes
+far more space in the response than in the request.
+"""
 TTL_S_MAX = 2**31 - 1
 JSON_TYPE = "application/json"
 
@@ -36,26 +34,26 @@ _INTEGER = re.compile(r"[+-]?[0-9]{1,20}", re.ASCII)
 
 
 class Save(NamedTuple):
-    """A value to be written under a key."""
+    """A request to write one value."""
 
     key: str
     value: bytes | RawJson
     etag: str = ""
-    """"" is none; else only over that version, whatever `concurrency` says."""
+    """Write only if this is the key's current ETag, regardless of `concurrency`. "" means no condition."""
     concurrency: Concurrency | None = None
-    """"first-write" without an ETag creates."""
+    """"first-write" without an ETag writes only if the key does not exist."""
     consistency: Consistency | None = None
     ttl: Ttl | None = None
-    """None: the store's default."""
+    """None means the store's default."""
     amount: int | list[str] | None = None
-    """To be added to the integer or the set that stands there, instead (R72, R84)."""
+    """If set, add this number or these elements to the current integer or set instead of replacing it (R72, R84)."""
     least: int | None = None
     removes: bool = False
-    """The elements are to be removed from the set."""
+    """Whether to remove the elements in `amount` from the set instead of adding them."""
 
 
 class Delete(NamedTuple):
-    """A key to be deleted."""
+    """A request to delete one key."""
 
     key: str
     etag: str = ""
@@ -67,7 +65,7 @@ Operation = Save | Delete
 
 
 def consistency_of(*words: str | None) -> Consistency | None:
-    """Return the first word that says something, None if none does.  Raises StateError if any is unknown."""
+    """Return the first non-empty consistency value, or None. Raises StateError if any of the values is unknown."""
     chosen: Consistency | None = None
     for word in words:
         if word:
@@ -78,18 +76,18 @@ def consistency_of(*words: str | None) -> Consistency | None:
 
 
 def consistency_in(metadata: Mapping[str, str]) -> str | None:
-    """Return the word for consistency that metadata have; who brings the token of a session is in one."""
+    """Return the consistency that `metadata` specifies. A session token implies "session"."""
     return metadata.get("consistency") or ("session" if SESSION_NAME in metadata else None)
 
 
 def session_of(metadata: Mapping[str, str], consistency: str = "") -> str | None:
-    """Return the token with which a request goes on, "" if it begins a session, None if it is in none."""
+    """Return the request's session token, "" if it starts a new session, or None if it uses no session."""
     is_new = (consistency or metadata.get("consistency")) == "session"
     return metadata.get(SESSION_NAME, "" if is_new else None)
 
 
 def concurrency_of(*words: str | None) -> Concurrency | None:
-    """Return the first word that says something, None if none does.  Raises StateError if any is unknown."""
+    """Return the first non-empty concurrency value, or None. Raises StateError if any of the values is unknown."""
     chosen: Concurrency | None = None
     for word in words:
         if word:
@@ -100,9 +98,9 @@ def concurrency_of(*words: str | None) -> Concurrency | None:
 
 
 def ttl_of(metadata: Mapping[str, str], call: Call, store: str, key: str) -> Ttl | None:
-    """Return the time to live that metadata states, None if it states none.  Raises StateError.
+    """Return the TTL that `metadata` specifies, or None if it has none. Raises StateError if it is invalid.
 
-    -1, 0 and "" are "never", also where the store has a default.
+    -1, 0 and "" all mean "never", even if the store has a default TTL.
     """
     text = metadata.get(TTL_NAME)
     if text is None:
@@ -120,7 +118,7 @@ def ttl_of(metadata: Mapping[str, str], call: Call, store: str, key: str) -> Ttl
 
 
 def wants_siblings(metadata: Mapping[str, str]) -> bool:
-    """Return whether a read is to be answered with all siblings of a value.  Raises StateError."""
+    """Return whether a read asks for all siblings of a value. Raises StateError if the option is invalid."""
     word = metadata.get(SIBLINGS_NAME, "false")
     if word not in ("true", "false"):
         raise errors.malformed(f"metadata.{SIBLINGS_NAME} must be 'true' or 'false', not {word!r:.80}")
@@ -128,8 +126,7 @@ def wants_siblings(metadata: Mapping[str, str]) -> bool:
 
 
 def with_operation(save: Save, metadata: Mapping[str, str]) -> Save:
-    """Return what an item asks for, whose metadata may say that its value is to be added, or removed.  Raises
-    StateError."""
+    """Turn `save` into an add or a remove if `metadata.operation` requests one. Raises StateError if it is invalid."""
     word, least = metadata.get("operation", ""), metadata.get("least", "")
     if not word and not least:
         return save
@@ -163,9 +160,9 @@ def _integer(name: str, text: str) -> int:
 
 
 def value_of(data: bytes, content_type: str) -> bytes | RawJson:
-    """Return bytes as they are to be stored: as JSON if their content type says so.  Raises StateError.
+    """Return `data` as RawJson if the content type is JSON, and otherwise unchanged.
 
-    Whether it is JSON is found when it is stored; here only that it is text.
+    Raises StateError if JSON data is not UTF-8. The JSON syntax is validated later, when the value is stored.
     """
     if content_type.partition(";")[0].strip().lower() != JSON_TYPE:
         return data
@@ -182,7 +179,10 @@ def check_count(items: int) -> None:
 
 
 def check_key(store: str, prefix: str, key: str, *, has_prefix: bool = False) -> str:
-    """Return the key as the cluster has it.  Raises StateError; `has_prefix`: it came with one, so it may hold `||`."""
+    """Validate `key` and return it with `prefix` prepended. Raises StateError if it is invalid.
+
+    `has_prefix` means that a sidecar has already prefixed the key, so it may contain `||`.
+    """
     if not key:
         raise errors.malformed('"key" is a required field')
     if not has_prefix and SEPARATOR in key:
@@ -200,10 +200,10 @@ def check_key(store: str, prefix: str, key: str, *, has_prefix: bool = False) ->
 
 
 class Said(NamedTuple):
-    """What a request says for everything in it, beside what each item says for itself.
+    """The options of an HTTP request that apply to all of its items.
 
-    Of several places the first that speaks wins: the query, the item's options, the headers of Dapr's old how-to, the
-    metadata; and of metadata that of the query before the item's own.
+    In order of precedence, an option comes from the query string, the item's `options`, the headers (as used in Dapr's
+    old how-to guide) or the metadata. Metadata in the query string overrides the item's metadata.
     """
 
     consistency: str = ""
@@ -213,13 +213,17 @@ class Said(NamedTuple):
     metadata: Mapping[str, str] = {}
 
     def over(self, metadata: Mapping[str, str]) -> Mapping[str, str]:
-        """Return an item's metadata under that of the request."""
+        """Merge an item's metadata with the request's. The request's values take precedence."""
         return {**metadata, **self.metadata} if self.metadata else metadata
 
     def consistency_of(self, metadata: Mapping[str, str], option: str = "") -> Consistency | None:
-        """Return the consistency of an item.  Raises StateError."""
+        """Return the effective consistency of an item with this metadata and `option`. Raises StateError if it is
+        invalid.
+        """
         return consistency_of(self.consistency, option, self.header_consistency, consistency_in(metadata))
 
     def concurrency_of(self, metadata: Mapping[str, str], option: str = "") -> Concurrency | None:
-        """Return the concurrency of an item.  Raises StateError."""
+        """Return the effective concurrency of an item with this metadata and `option`. Raises StateError if it is
+        invalid.
+        """
         return concurrency_of(self.concurrency, option, self.header_concurrency, metadata.get("concurrency"))

@@ -1,6 +1,6 @@
-"""What the gateway and the component are told when they start: stores, addresses, limits.
+"""The startup settings of the gateway and the component: stores, addresses and limits.
 
-`kvnode.cli` and `resources` read them from `cluster.toml`, options and Dapr's component files.
+`kvnode.cli` and `component_files` build them from `cluster.toml`, command-line options and Dapr component files.
 """
 
 from __future__ import annotations
@@ -12,70 +12,70 @@ from pathlib import Path
 from kvclient import Consistency
 
 TYPE = "state.kvnode"
-"""What Dapr calls the type of these stores."""
+"""The Dapr component type of a kvnode state store."""
 SEPARATOR = "||"
-"""Stands between a prefix and a key, and so in no key that a user gives."""
+"""Separates the key prefix from the key, and is therefore not allowed in a user's key."""
 
 
 @dataclass(frozen=True, slots=True)
 class DaprStore:
-    """One store under the name that Dapr's users say."""
+    """The mapping of one Dapr store name to a store in the cluster, with its key prefix and defaults."""
 
     name: str
     store: str
-    """The store of the cluster that holds it."""
+    """The name of the store in the cluster."""
     key_prefix: str = ""
-    """"" or a text that ends in `SEPARATOR`: put before every key, and taken off again in answers."""
+    """Prepended to every key and stripped from responses. It is empty or ends in `SEPARATOR`."""
     ttl_s: float | None = None
-    """Seconds until a value expires if a request does not say; None: as the cluster is configured; 0: never."""
+    """Default TTL of writes in seconds. None uses the cluster's setting, and 0 means no expiry."""
     consistency: Consistency | None = None
-    """Of requests that do not say; None: as the cluster is configured."""
+    """Default consistency of requests. None uses the cluster's setting."""
 
 
 @dataclass(frozen=True, slots=True)
 class Bounds:
-    """What the gateway refuses to hold: every size and number with a limit."""
+    """The resource limits of the gateway or the component."""
 
     body_bytes_max: int = 4 * 1024 * 1024
-    """Bytes of one request's body, and of one gRPC message."""
+    """Maximum bytes of one HTTP request body or one gRPC message."""
     bodies_bytes_max: int = 256 * 1024 * 1024
-    """Bytes of all bodies that are being received or worked on; beyond, a request is refused as overloaded."""
+    """Maximum total bytes of all bodies being received or processed. Further requests are rejected as overloaded."""
     header_bytes_max: int = 16 * 1024
-    """Bytes of a request's line and headers together."""
+    """Maximum bytes of the request line and headers together."""
     connections_max: int = 1024
     requests_in_flight_max: int = 4096
-    """Requests accepted and not answered; beyond, a request is refused as overloaded."""
+    """Maximum requests in progress. Further requests are rejected as overloaded."""
     request_timeout_s: float = 30.0
-    """Seconds that a client may take to send one request; then its connection is closed."""
+    """Seconds that a client may take to send one request before its connection is closed."""
     keep_alive_s: float = 75.0
     """Seconds that an idle connection stays open."""
     live_pages_max: int = 16
-    """Live pages that are open at once; 0: there is no live page."""
+    """Maximum live pages open at once. 0 disables the live page."""
 
 
 @dataclass(frozen=True, slots=True)
 class GatewaySettings:
-    """Everything that the gateway's process needs to know."""
+    """All settings of the gateway process."""
 
     seeds: tuple[str, ...]
-    """"host:port" of the cluster's nodes."""
+    """The "host:port" addresses of the cluster's nodes."""
     cluster: str
-    """The cluster's name; another one is refused."""
+    """The expected cluster name. The process does not connect to a cluster with another name."""
     stores: Mapping[str, DaprStore]
     app_id: str = ""
     host: str = "127.0.0.1"
     http_port: int = 3500
-    """0: any free port."""
+    """0 selects any free port."""
     grpc_port: int = 50001
-    """0: any free port."""
+    """0 selects any free port."""
     is_local: bool = True
     """Whether only this machine can reach `host`."""
     allowed_hosts: tuple[str, ...] = ()
-    """More names, each with a port or for any, under which browsers may call it."""
+    """Additional host names under which browsers may reach the gateway. A name without a port matches any port."""
     tls: tuple[Path, Path] | None = None
-    """The certificate that callers are shown, and its key; None: no TLS."""
+    """The paths of the server certificate and its private key. None disables TLS."""
     token: str = field(default="", repr=False)
-    """What callers must send as `dapr-api-token`; "": nothing."""
+    """The token that callers must send as `dapr-api-token`. "" disables authentication."""
     allow_shutdown: bool = False
     """Whether a request may stop the gateway (`POST /v1.0/shutdown`)."""
     bounds: Bounds = Bounds()
@@ -83,19 +83,21 @@ class GatewaySettings:
 
 @dataclass(frozen=True, slots=True)
 class ComponentSettings:
-    """Everything that the component's process needs to know."""
+    """All settings of the pluggable component process."""
 
     seeds: tuple[str, ...]
-    """"host:port" of the cluster's nodes."""
+    """The "host:port" addresses of the cluster's nodes."""
     cluster: str
-    """The cluster's name; another one is refused."""
+    """The expected cluster name. The process does not connect to a cluster with another name."""
     directory: Path
-    """Where it keeps what its instances were told; it has the directory for itself."""
+    """The directory in which the instances' properties are saved. The process locks it exclusively."""
     socket: Path | None = None
-    """Where it listens; the file's name without `.sock` is the component's.  None: where sidecars look (`sockets`)."""
+    """The path of the Unix socket. Its file name without `.sock` is the component's name. None selects Dapr's default
+    folder (see `unix_socket`).
+    """
     socket_mode: int = 0o660
-    """Who may connect, as of a file; the sidecar may run as another user of the group."""
+    """The permission bits of the socket. The default admits a sidecar that runs as another user in the same group."""
     bounds: Bounds = Bounds(body_bytes_max=64 * 1024 * 1024)
-    """A sidecar may take larger bodies than the default, and sends several items in one message."""
+    """The body limit is higher here, because a sidecar may accept larger bodies and batches items into one message."""
     drain_s: float = 10.0
-    """Seconds that calls under way have to end when it stops."""
+    """Seconds that in-flight calls have to finish at shutdown."""

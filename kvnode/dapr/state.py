@@ -1,19 +1,18 @@
-"""What the operations of Dapr's state API mean here: once, for HTTP, gRPC and the component.
+"""The operations of Dapr's state API on top of `kvclient`, shared by HTTP, gRPC and the pluggable component.
 
-Decides (Dapr's reference semantics, made exact):
+Writes follow Dapr's reference semantics:
 
 | ETag | concurrency | effect |
 |---|---|---|
-| none | not said, last-write | written unconditionally |
-| none | first-write | created: ETAG_MISMATCH if the key is there (an expired one is not) |
-| given | any | written only over that version; ETAG_MISMATCH if another or none stands there |
+| none | unspecified or last-write | unconditional write |
+| none | first-write | create: ETAG_MISMATCH if the key exists and has not expired |
+| given | any | compare-and-set: ETAG_MISMATCH if the key has another ETag or does not exist |
 
-A conditional operation is strong whatever `consistency` says, as are a transaction and an add to an integer (R72).
-What the caller and the `DaprStore` leave unsaid is as the cluster is configured.  A bulk call is not atomic: each item
-is a write of its own, but a malformed item refuses the call before anything is written.  Writes of one key in one call
-happen in their order.
+Conditional operations, transactions and integer adds (R72) are always strong, regardless of `consistency`. An option
+that neither the request nor the `DaprStore` specifies comes from the cluster's configuration.
 
-Leaves to others: the words of requests (`options`), what the failures look like (`errors`), the cluster (`kvclient`).
+A bulk call is not atomic: its items are written independently, but a malformed item fails the call before anything is
+written. Writes to the same key within one call are applied in order.
 """
 
 from __future__ import annotations
@@ -40,39 +39,41 @@ from kvnode.dapr.settings import SEPARATOR, DaprStore, GatewaySettings
 PAGE_LIMIT = 50
 PAGE_LIMIT_MAX = 1000
 BULK_BYTES_MAX = 64 * 1024 * 1024
-"""Bytes of the values in one answer: a request of some kilobytes can name the largest value thousands of times."""
+"""Maximum bytes of values in one bulk response. A request of a few kilobytes can name the largest value thousands of
+times.
+"""
 BULK_S_MAX = 30.0
-"""Seconds after which a bulk call begins no further item, if its caller does not say how long it waits."""
+"""Seconds after which a bulk call without a deadline stops starting new items."""
 _NULL = RawJson("null")
 _LAST = "\U0010ffff"
 
 Request = TypeVar("Request", Save, Delete)
 Done = TypeVar("Done")
 Hold = Callable[[int, Call], None]
-"""Holds so many bytes for a call; raises StateError if there is no room."""
+"""A callback that reserves a number of bytes for a call, and raises StateError at the admission byte limit."""
 
 
 class Entry(NamedTuple):
-    """A value as it was read."""
+    """The result of a read: a value with its ETag and expiry time."""
 
     data: bytes
-    """The bytes, or the JSON text in UTF-8, exactly as they were stored."""
+    """The raw bytes or the UTF-8 JSON text, exactly as stored."""
     is_json: bool
     etag: str
     expires: str
-    """When, as Dapr says it: RFC 3339, UTC, in seconds; "": never."""
+    """The expiry time in Dapr's format (RFC 3339, UTC, whole seconds), or "" if the value never expires."""
 
 
 class States:
-    """The stores that one gateway serves."""
+    """The stores that one gateway serves, by Dapr store name."""
 
     def __init__(self, kv: kvclient.Kv, settings: GatewaySettings) -> None:
-        """Raises kvclient.InvalidRequest for a store whose settings are out of bounds."""
+        """Create the stores. Raises kvclient.InvalidRequest if a store's settings are out of range."""
         self._app_id = settings.app_id
         self._stores = {name: StateStore(kv, store) for name, store in settings.stores.items()}
 
     def store(self, name: str) -> StateStore:
-        """Return the store that users call `name`.  Raises StateError."""
+        """Return the store with the Dapr name `name`. Raises StateError if there is none."""
         store = self._stores.get(name)
         if store is None:
             raise errors.no_store(name, self._app_id, is_any_served=bool(self._stores))
@@ -80,12 +81,12 @@ class States:
 
 
 class StateStore:
-    """One store under its Dapr name.  Every method raises StateError."""
+    """The state operations of one Dapr store. All operations report failures as StateError."""
 
     def __init__(self, kv: kvclient.Kv, settings: DaprStore, *, has_prefixed_keys: bool = False) -> None:
-        """`has_prefixed_keys`: a sidecar has put its prefixes before the keys, so `||` is legal in them.
+        """Create the store. Raises kvclient.InvalidRequest if its settings are out of range.
 
-        Raises kvclient.InvalidRequest.
+        `has_prefixed_keys` means that a sidecar has already prefixed the keys, so they may contain `||`.
         """
         self.name = settings.name
         self.settings = settings
@@ -104,7 +105,7 @@ class StateStore:
         return session.store(settings.store, consistency=settings.consistency, ttl=ttl)
 
     def in_session(self, token: str | None) -> StateStore:
-        """Return this store for a request of the session that goes on with `token`; None: of no session."""
+        """Return a view of this store that continues the session `token`. "" starts a session, and None uses none."""
         if token is None:
             return self
         own = copy.copy(self)
@@ -113,7 +114,7 @@ class StateStore:
         return own
 
     def with_siblings(self, metadata: Mapping[str, str]) -> StateStore:
-        """Return this store for a read whose metadata may ask for all siblings of each value, in a JSON array."""
+        """Return a view of this store whose reads return all siblings as a JSON array, if `metadata` asks for that."""
         if not wants_siblings(metadata):
             return self
         own = copy.copy(self)
@@ -122,14 +123,14 @@ class StateStore:
 
     @property
     def session_token(self) -> str:
-        """With what the session goes on after this request; "" if it is of none."""
+        """The token with which the caller continues the session after this request, or "" if there is no session."""
         return "" if self._session is None else self._session.token
 
     def within(self, timeout_s: float | None) -> StateStore:
-        """Return this store for one request of a caller who waits `timeout_s` seconds at most, from now.
+        """Return a view of this store whose operations share a deadline `timeout_s` seconds from now.
 
-        None: the caller does not say, and each operation has the cluster's default.  Time beyond what the cluster
-        takes is not used.
+        With None, each operation uses the cluster's default timeout. No operation exceeds the cluster's maximum
+        timeout.
         """
         if timeout_s is None:
             return self
@@ -142,7 +143,7 @@ class StateStore:
     async def get(
         self, key: str, consistency: Consistency | None = None, max_age_s: float | None = None
     ) -> Entry | None:
-        """Return what stands under a key, or None if it is absent, deleted or expired."""
+        """Return the current entry of `key`, or None if the key is missing, deleted or expired."""
         name = self._name(key)
         try:
             item = await self._store.get(name, consistency=consistency, timeout=self._left_s(), max_age=max_age_s)
@@ -157,11 +158,11 @@ class StateStore:
         consistency: Consistency | None = None,
         hold: Hold | None = None,
     ) -> list[Entry | StateError | None]:
-        """Return for each key, in their order, its entry, None if it is absent, or why it could not be read.
+        """Read several keys. Return, in order, each key's entry, None if it is missing, or the error of its read.
 
-        `parallelism` reads at most are under way; 0 or less: as many as the gateway allows itself.  What is beyond
-        `BULK_BYTES_MAX` is left out, with an error in its place.  `hold` is told the bytes of the answer as they come,
-        and ends the call by raising StateError.
+        At most `parallelism` reads run concurrently; 0 or less selects the gateway's own limit. Values beyond a total
+        of `BULK_BYTES_MAX` are replaced with errors. `reserve` is called with the size of each value as it arrives, and
+        can abort the whole call by raising StateError.
         """
         check_count(len(keys))
         names = {key: self._name(key) for key in keys}
@@ -182,14 +183,15 @@ class StateStore:
         read.repeat(found, keys)
         if read.refusal is not None:
             raise read.refusal
-        answered = _Bytes()  # a key may stand there many times
+        answered = _Bytes()  # Count again, because a key that was requested several times appears several times.
         return [self._told(Call.GET, key, answered.fitting(found[key])) for key in keys]
 
     async def keys(self, prefix: str = "", limit: int = PAGE_LIMIT, token: str = "") -> tuple[list[str], str]:
-        """Return a page of the keys that begin with `prefix`, in order, and the token of the next page ("": none).
+        """Return one sorted page of the keys that start with `prefix`, and the next page's token ("" after the last
+        page).
 
-        An eventual view.  `token` is what the page before gave.  Without a key prefix, a store that is shared with
-        others shows only the keys that can be asked for.
+        The listing is eventually consistent. `token` comes from the previous page. Keys under another app's key prefix
+        are omitted, because the caller could not read them.
         """
         if limit < 1:
             raise errors.malformed(f"page_limit must be 1 or more, not {limit}")
@@ -205,7 +207,8 @@ class StateStore:
                     if self._has_prefixed_keys or SEPARATOR not in key:
                         keys.append(key)
                     elif (end := _end_of_others(after, len(self._prefix))) is not None:
-                        after, seen = end, wanted  # there may be millions that nobody is shown
+                        # Skip the other app's keys in one step, because there may be millions.
+                        after, seen = end, wanted
                         break
                 if seen < wanted:
                     return keys, ""
@@ -225,21 +228,23 @@ class StateStore:
             raise errors.failed(Call.SAVE, self.name, save.key, error) from error
 
     async def save_all(self, saves: Sequence[Save]) -> str:
-        """Write what one request asks for, each item for itself; return the ETag if there is one item, else ""."""
+        """Write the items independently, and raise one error if any fails. Return the ETag of a single item, otherwise
+        "".
+        """
         if len(saves) == 1:
             return await self.save(saves[0])
         self._check_all(Call.SAVE, saves, await self.save_many(saves))
         return ""
 
     async def save_many(self, saves: Sequence[Save]) -> list[str | StateError]:
-        """Write several values, each for itself; return for each its ETag or why it failed (`errors.joined`)."""
+        """Write the items independently. Return each item's ETag or error (see `errors.combine_failures`)."""
         for save in saves:
             self._check_value(save)
         limited = self._limited()
         return await limited._each(Call.SAVE, saves, limited._put)
 
     async def delete(self, delete: Delete) -> None:
-        """Delete one key.  That it is absent already is no failure, unless an ETag is given."""
+        """Delete one key. Deleting a missing key succeeds unless an ETag is given."""
         name = self._name(delete.key)
         try:
             await self._remove(name, delete)
@@ -247,16 +252,16 @@ class StateStore:
             raise errors.failed(Call.DELETE, self.name, delete.key, error) from error
 
     async def delete_all(self, deletes: Sequence[Delete]) -> None:
-        """Delete what one request asks for, each key for itself."""
+        """Delete the keys independently, and raise one error if any delete fails."""
         self._check_all(Call.BULK_DELETE, deletes, await self.delete_many(deletes))
 
     async def delete_many(self, deletes: Sequence[Delete]) -> list[StateError | None]:
-        """Delete several keys, each for itself; return for each None or why it failed (`errors.joined`)."""
+        """Delete the keys independently. Return None or the error for each (see `errors.combine_failures`)."""
         limited = self._limited()
         return await limited._each(Call.BULK_DELETE, deletes, limited._remove)
 
     async def transact(self, operations: Sequence[Operation]) -> None:
-        """Run operations as one change, all or nothing, those of a key in order; none is no failure."""
+        """Apply the operations atomically, in order for each key. An empty transaction succeeds."""
         if not operations:
             return
         if len(operations) > OPERATIONS_MAX:
@@ -268,13 +273,13 @@ class StateStore:
         try:
             await self._store.transact(steps, timeout=self._left_s())
         except KvError as error:
-            key = keys.get(getattr(error, "key", ""), "")  # where a check failed
+            key = keys.get(getattr(error, "key", ""), "")  # The key whose condition failed, if any.
             raise errors.failed(Call.TRANSACTION, self.name, key, error) from error
 
-    # -- how
+    # -- implementation
 
     def _check_value(self, save: Save) -> None:
-        """Raise StateError for a value that the cluster would not take."""
+        """Raise StateError if the value cannot be encoded or exceeds the cluster's size limit."""
         try:
             size, most = len(encode(save.value)) - 1, self._store.value_bytes_max
         except kvclient.InvalidRequest as error:
@@ -306,7 +311,7 @@ class StateStore:
 
     async def _remove(self, name: str, delete: Delete) -> None:
         if delete.concurrency == "first-write" and not delete.etag:
-            # Only an absent key can be what the caller has seen, and then there is nothing to delete.
+            # First-write without an ETag asserts that the key does not exist, so there is nothing to delete.
             if (item := await self._store.get(name, consistency="strong", timeout=self._left_s())) is not None:
                 raise kvclient.EtagMismatch("a first-write delete needs the ETag", item)
             return
@@ -321,7 +326,7 @@ class StateStore:
     async def _each(
         self, call: Call, requests: Sequence[Request], one: Callable[[str, Request], Awaitable[Done]]
     ) -> list[Done | StateError]:
-        """Run `one` for each request, those of one key in order, the others beside each other."""
+        """Call `operation` for each request: in order for the same key, and concurrently for different keys."""
         names = [self._name(request.key) for request in requests]
 
         async def numbered(number: int) -> Done:
@@ -333,12 +338,14 @@ class StateStore:
         return [self._told(call, request.key, results[number]) for number, request in enumerate(requests)]
 
     def _check_all(self, call: Call, requests: Sequence[Request], results: Sequence[Done | StateError]) -> None:
-        """Raise the one StateError of a bulk call if any item of it failed."""
+        """Raise a combined StateError if any item of a bulk call failed."""
         if (error := errors.joined(call, self.name, [request.key for request in requests], results)) is not None:
             raise error
 
     def _limited(self) -> StateStore:
-        """Return this store for one bulk call, which ends also if every item of it waits for a lost node."""
+        """Return a view of this store that starts no item after `BULK_S_MAX`, so a bulk call ends even if every item
+        times out.
+        """
         limited = copy.copy(self)
         limited._begins_until_s = asyncio.get_running_loop().time() + BULK_S_MAX
         return limited
@@ -350,7 +357,10 @@ class StateStore:
         return Entry(item.raw, item.is_json, item.etag, expires)
 
     def _left_s(self) -> float | None:
-        """Return the seconds that are left for one operation, None if the caller did not say."""
+        """Return the timeout in seconds for the next operation, or None if the caller set no deadline.
+
+        Raises kvclient.DeadlineExceeded if the deadline or the time limit of a bulk call has passed.
+        """
         if self._ends_at_s is None:
             if self._begins_until_s is not None and asyncio.get_running_loop().time() >= self._begins_until_s:
                 raise kvclient.DeadlineExceeded(f"the call has taken {BULK_S_MAX:g} s, and this was not begun by then")
@@ -368,16 +378,16 @@ class StateStore:
 
 
 class _Bytes:
-    """The bytes of one answer, as far as it has grown."""
+    """Tracks the size of a bulk get response against `BULK_BYTES_MAX` and the admission byte limit."""
 
     def __init__(self, hold: Hold | None = None) -> None:
         self._count = 0
         self._hold = hold
         self.refusal: StateError | None = None
-        """Why there is no room for the answer."""
+        """The admission error that aborts the whole call, if the byte limit was reached."""
 
     def add(self, size: int) -> None:
-        """Add so many bytes.  Raises kvclient.InvalidRequest if they are too many."""
+        """Count `size` more bytes. Raises kvclient.InvalidRequest if the response is too large."""
         self._count += size
         if self._count > BULK_BYTES_MAX or self.refusal is not None:
             text = f"one answer may have {BULK_BYTES_MAX} bytes of values, and there are more: get this key alone"
@@ -385,14 +395,14 @@ class _Bytes:
         self._held(size)
 
     def repeat(self, found: Mapping[str, Entry | KvError | None], keys: Sequence[str]) -> None:
-        """Add what stands in the answer once more, because it was asked for several times."""
+        """Reserve the extra bytes for keys that were requested more than once."""
         if len(found) < len(keys):
             sizes = {key: len(entry.data) for key, entry in found.items() if isinstance(entry, Entry)}
             every, once = sum(sizes.get(key, 0) for key in keys), sum(sizes.values())
             self._held(min(every, BULK_BYTES_MAX) - once)
 
     def fitting(self, found: Entry | KvError | None) -> Entry | KvError | None:
-        """Return what was found, or the error in its place if it is too much."""
+        """Count `found` and return it, or return an error instead if it makes the response too large."""
         if isinstance(found, Entry):
             try:
                 self.add(len(found.data))
@@ -409,7 +419,7 @@ class _Bytes:
 
 
 def _waves(names: Iterable[str]) -> list[list[int]]:
-    """Return the numbers of the names in as few lists as it takes for no list to have a name twice."""
+    """Split the indexes of `names` into the fewest batches in which no name occurs twice, keeping each name's order."""
     waves: defaultdict[int, list[int]] = defaultdict(list)
     times = Counter[str]()
     for number, name in enumerate(names):
@@ -419,7 +429,7 @@ def _waves(names: Iterable[str]) -> list[list[int]]:
 
 
 def _steps(operation: Operation) -> Iterable[kvclient.Put | kvclient.Delete | kvclient.Add]:
-    """Return an operation in the client's words."""
+    """Convert a Dapr operation to `kvclient` transaction operations."""
     etag = operation.etag or None
     is_first = operation.concurrency == "first-write" and etag is None
     if isinstance(operation, Save) and isinstance(operation.amount, list):
@@ -429,13 +439,15 @@ def _steps(operation: Operation) -> Iterable[kvclient.Put | kvclient.Delete | kv
     if isinstance(operation, Save):
         create = None if operation.concurrency is None else is_first
         return [kvclient.Put(operation.value, etag=etag, create=create, ttl=operation.ttl)]
-    if is_first:  # the key must be absent: created and deleted at once, which nobody can see
+    if is_first:  # Assert that the key is absent by creating and deleting it within the transaction.
         return [kvclient.Put(_NULL, create=True), kvclient.Delete()]
     return [kvclient.Delete(etag=etag)]
 
 
 def _array(item: Item) -> bytes:
-    """Return all siblings as a JSON array, the latest last; bytes are base64 in a string, as in all of Dapr's JSON."""
+    """Return all siblings as a JSON array, newest last. Binary values become base64 strings, as elsewhere in Dapr's
+    JSON.
+    """
     return b"[" + b",".join(map(_element, item.apart())) + b"]"
 
 
@@ -446,7 +458,10 @@ def _element(item: Item) -> bytes:
 
 
 def _end_of_others(key: str, start: int) -> str | None:
-    """Return what hardly a key with the same foreign prefix as `key` is greater than, or None if `key` itself is."""
+    """Return a scan position past practically all keys that have the same `||` prefix as `key`.
+
+    Return None if that position is not after `key` or is too long to be a key.
+    """
     end = key[: key.index(SEPARATOR, start) + len(SEPARATOR)] + _LAST
     return end if key < end and len(end.encode()) <= KEY_BYTES_MAX else None
 

@@ -1,11 +1,10 @@
-"""TLS between the gateway and its callers, for HTTP and gRPC alike (S4, S7).
+"""TLS for the gateway's HTTP and gRPC servers (S4, S7).
 
-Decides: that each new connection is shown what the files hold now, unless that cannot be used, and what somebody hears
-who speaks plain HTTP.  Leaves to others: making certificates (`kvnode.certificates`), and who the caller is: the token
-says that.
+Each new connection gets the certificate that is currently on disk, or the previous one if the files are unusable.
+Callers authenticate with the API token, not with client certificates.
 
-HTTP goes through the nodes' `Channel`, not uvicorn's TLS, which would hide from `guard` how much a caller has not read,
-and the connections that never finish their handshake.
+HTTP uses the nodes' TLS `Channel` instead of uvicorn's TLS, which would hide unread response bytes and unfinished
+handshakes from `http.connection_limits`.
 """
 
 from __future__ import annotations
@@ -34,25 +33,28 @@ _log = logging.getLogger("kvnode.dapr")
 
 class _Loaded(NamedTuple):
     pems: tuple[bytes, bytes]
-    """Key and certificate."""
+    """The private key and the certificate, PEM-encoded."""
     context: ssl.SSLContext
 
 
 class ServerCertificate:
-    """What the gateway shows.  Threads of gRPC ask as well, so what is loaded is replaced whole, never changed."""
+    """The gateway's TLS certificate, reloaded from disk for each new connection.
+
+    gRPC's threads also read the loaded state, so it is replaced as a whole and never mutated.
+    """
 
     def __init__(self, cert: Path, key: Path) -> None:
-        """Raises ConfigError if the files cannot be used."""
+        """Load the certificate and its key. Raises ConfigError if the files cannot be used."""
         self._cert, self._key = cert, key
         self._loaded = self._load(None)
         self._complaint = ""
 
     def before(self, protocol: asyncio.Protocol) -> asyncio.Protocol:
-        """Return what stands between a new HTTP connection and its transport."""
+        """Wrap the protocol of a new HTTP connection in TLS."""
         return _Https(protocol, self._current().context, is_server=True)
 
     def for_grpc(self) -> grpc.ServerCredentials:
-        """Return the same for the port of a gRPC server."""
+        """Return gRPC server credentials that use the current certificate for each handshake."""
 
         def current() -> Any:
             return grpc.ssl_server_certificate_configuration([self._current().pems])
@@ -60,7 +62,10 @@ class ServerCertificate:
         return grpc.dynamic_ssl_server_credentials(current(), current)
 
     def _current(self) -> _Loaded:
-        """Two small files are read for each handshake, which takes far longer: so no timer and no signal is needed."""
+        """Reload the certificate and return it, or return the previous one if the files are unusable.
+
+        Reading two small files costs far less than a handshake, so no reload timer or signal is needed.
+        """
         try:
             self._loaded, self._complaint = self._load(self._loaded), ""
         except ConfigError as error:
@@ -76,9 +81,10 @@ class ServerCertificate:
                 return before
             context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
             context.minimum_version = ssl.TLSVersion.TLSv1_3
-            context.load_cert_chain(self._cert, self._key, password="")  # else OpenSSL would ask the terminal for one
+            # Without a password, OpenSSL would prompt on the terminal.
+            context.load_cert_chain(self._cert, self._key, password="")
             ends = x509.load_pem_x509_certificate(pems[1]).not_valid_after_utc
-        except ConfigError:  # which is a ValueError
+        except ConfigError:  # ConfigError is a ValueError, which the last clause would catch.
             raise
         except FileNotFoundError as error:
             raise ConfigError(
@@ -94,7 +100,7 @@ class ServerCertificate:
 
 
 class _Https(Channel):
-    """Answers in words where TLS would only hang up."""
+    """A TLS channel that sends an explanatory 400 response to a plain HTTP client instead of just disconnecting."""
 
     _has_begun = False
 

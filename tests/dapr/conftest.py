@@ -1,4 +1,4 @@
-"""A real cluster for all tests here, and a gateway that speaks for it over real sockets."""
+"""Fixtures for the Dapr integration tests: a real cluster and a gateway, connected over real sockets."""
 
 from __future__ import annotations
 
@@ -22,27 +22,27 @@ __all__ = ["cluster", "own_packages"]
 
 @pytest.fixture(scope="session")
 def real_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RealCluster]:
-    """Three nodes that stay up; every test uses keys of its own."""
+    """A three-node cluster shared by all tests. Each test uses its own keys."""
     with run_cluster(tmp_path_factory.mktemp("dapr") / "cluster") as running:
         yield running
 
 
 @pytest.fixture(scope="session")
 def settings(real_cluster: RealCluster) -> GatewaySettings:
-    """The settings of the shared gateway, for others to change."""
+    """The settings of the shared gateway, from which tests can derive their own."""
     return make_settings(real_cluster)
 
 
 @pytest.fixture(scope="session")
 def gateway(settings: GatewaySettings) -> Iterator[Gateway]:
-    """A gateway for all tests."""
+    """A gateway shared by all tests."""
     with run_gateway(settings) as running:
         yield running
 
 
 @pytest.fixture(scope="session")
 def new_gateway(settings: GatewaySettings) -> Callable[..., AbstractContextManager[Gateway]]:
-    """Start a gateway with settings of its own: `with new_gateway(token="x") as gateway`."""
+    """A factory for gateways with modified settings: `with new_gateway(token="x") as gateway`."""
     return lambda **changes: run_gateway(replace(settings, **changes))
 
 
@@ -55,7 +55,7 @@ def http(gateway: Gateway) -> Iterator[Http]:
 
 @pytest.fixture
 def certified(tmp_path: Path) -> Config:
-    """A configuration whose gateway has its certificate: `new_gateway(tls=certified.gateway_pair)`."""
+    """A configuration with a gateway certificate, for use as `new_gateway(tls=certified.gateway_pair)`."""
     config = replace(local(1, tmp_path), gateway=GatewayConfig(tls="on", allowed_hosts=("shop.example:443",)))
     certificates.make(config)
     return config
@@ -69,6 +69,6 @@ def key() -> str:
 
 @pytest.fixture
 def nothing_unforeseen(caplog: pytest.LogCaptureFixture) -> Iterator[None]:
-    """Nothing that the test did ends in an error in the gateway's log, or in an exception that nobody foresaw."""
+    """Fail the test if the gateway logs an error or an exception during it."""
     yield
     assert [record for record in caplog.records if record.levelno >= logging.ERROR or record.exc_info] == []

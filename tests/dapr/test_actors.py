@@ -1,6 +1,6 @@
-"""Dapr's actors and workflows with a cluster as their state store, as docs/dapr.md shows them, while its nodes fail.
+"""Dapr actors and workflows, configured as in docs/dapr.md, on a cluster whose nodes fail.
 
-Needs Dapr's runtime on the PATH; skipped without it.
+Skipped unless Dapr's runtime is on the PATH.
 """
 
 from __future__ import annotations
@@ -26,12 +26,12 @@ SECTION = (ROOT / "docs/dapr.md").read_text().partition("\n## Actors and workflo
 SHOPS = 50
 
 App = tuple[httpx.Client, IO[str]]
-"""A client of its sidecar, and what it prints."""
+"""An HTTP client of the app's sidecar, and the app's standard output."""
 
 
 @pytest.fixture
 def run_app(cluster: RealCluster, tmp_path: Path) -> Iterator[Callable[..., Any]]:
-    """Run a program of docs/examples with a sidecar of its own; both are killed when the block ends."""
+    """A factory that runs a program from docs/examples with its own sidecar, and kills both when the block ends."""
     [file] = re.findall(r"^```yaml\n(.*?)^```", SECTION, re.MULTILINE | re.DOTALL)
     with run_component(tmp_path, cluster, file), run_actor_services(tmp_path) as services:
 
@@ -51,9 +51,9 @@ def run_app(cluster: RealCluster, tmp_path: Path) -> Iterator[Callable[..., Any]
 
 
 def lose_the_quorum(cluster: RealCluster, sidecar: httpx.Client) -> None:
-    """Kill a node for good, and pause another one until the sidecar has failed to save.
+    """Kill one node permanently, and pause another until saves through the sidecar have failed.
 
-    It fails twice, so that what its app began a little later has failed, too.
+    Two saves must fail, so that a save that the app started slightly later has failed too.
     """
     cluster.control("kill", "n3")
     cluster.control("pause", "n2")
@@ -64,7 +64,7 @@ def lose_the_quorum(cluster: RealCluster, sidecar: httpx.Client) -> None:
 
 
 @pytest.mark.parametrize("host_dies", [False, True], ids=["host lives", "host dies"])
-def test_a_workflow_comes_to_its_end_while_nodes_fail(
+def test_a_workflow_completes_while_nodes_fail(
     run_app: Callable[..., Any], cluster: RealCluster, host_dies: bool
 ) -> None:
     program = "workflow_with_dapr.py"
@@ -89,17 +89,18 @@ def test_an_actor_counts_each_coin_once_while_nodes_and_its_host_fail(
 
     def pay(sidecar: httpx.Client, coins: range) -> None:
         for coin in coins:
-            while not call(sidecar, "pay", number=coin, minutes=1).is_success:  # perhaps taken: it has its number
+            # A retry is safe: the coin's number deduplicates it.
+            while not call(sidecar, "pay", number=coin, minutes=1).is_success:
                 pass
 
     with run_app("actor_with_dapr.py", has_port=True) as (sidecar, said):
         pay(sidecar, range(1, 6))
-        assert said.readline().startswith("harbour ")  # the timer
+        assert said.readline().startswith("harbour ")  # Printed by the timer.
         lose_the_quorum(cluster, sidecar)
         pay(sidecar, range(6, 11))
     with run_app("actor_with_dapr.py", has_port=True) as (sidecar, said):
         pay(sidecar, range(11, 16))
         assert said.readline().startswith("harbour ")
-        while (meter := call(sidecar, "read").json())["used"] < 15:  # the reminder
+        while (meter := call(sidecar, "read").json())["used"] < 15:  # Advanced by the reminder.
             pass
     assert meter == {"coins": 15, "paid": 15, "used": 15}

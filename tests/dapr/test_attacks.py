@@ -1,5 +1,7 @@
-"""What attackers and broken clients send, byte by byte, to a real gateway: each gets the documented answer, nothing is
-written, and the next one is served."""
+"""Malicious and malformed paths and bodies, sent as raw bytes to a real gateway.
+
+Each request must get the documented response, write nothing, and leave the gateway serving.
+"""
 
 from __future__ import annotations
 
@@ -72,7 +74,7 @@ pytestmark = pytest.mark.usefixtures("nothing_unforeseen")
         (b"/k?metadata.consistency=sure", MALFORMED),
     ],
 )
-def test_a_path_with_a_trick_in_it_is_refused(gateway: Gateway, path: bytes, expected: tuple[int, str]) -> None:
+def test_a_malformed_or_malicious_path_is_rejected(gateway: Gateway, path: bytes, expected: tuple[int, str]) -> None:
     assert told(ask(gateway, request("GET", STORE.encode() + path))) == expected
     if expected != NO_ROUTE:
         written = told(ask(gateway, request("PUT", STORE.encode() + path, b"x", OCTETS)))
@@ -83,7 +85,7 @@ def test_a_path_with_a_trick_in_it_is_refused(gateway: Gateway, path: bytes, exp
     "path",
     [b"v1.0/state/statestore/k", b"", b"http://x", b"http://", b"//", b"*", b"/%", b"/docs/..%2f..%2fetc/passwd"],
 )
-def test_what_is_no_path_of_the_api_is_refused(gateway: Gateway, path: bytes) -> None:
+def test_a_path_outside_the_api_is_rejected(gateway: Gateway, path: bytes) -> None:
     answer = ask(gateway, request("GET", path))
     assert answer.status in (307, 400, 404), answer
 
@@ -109,7 +111,7 @@ def test_what_is_no_path_of_the_api_is_refused(gateway: Gateway, path: bytes) ->
         ("/{}|b", "{}|b"),
     ],
 )
-def test_a_legal_key_is_reached_however_it_is_written(gateway: Gateway, http: Http, sent: str, key: str) -> None:
+def test_a_valid_key_is_found_under_any_path_encoding(gateway: Gateway, http: Http, sent: str, key: str) -> None:
     name = uuid.uuid4().hex
     assert http.save({"key": key.format(name), "value": name}).status_code == 204
     answer = ask(gateway, request("GET", STORE + sent.format(name)))
@@ -121,7 +123,7 @@ def test_a_legal_key_is_reached_however_it_is_written(gateway: Gateway, http: Ht
 
 
 @pytest.mark.parametrize("key", ["k" * 1024, "é" * 512, "\U0001f600" * 256, "\0" * 1024, "."])
-def test_the_longest_and_the_oddest_keys_are_keys(http: Http, key: str) -> None:
+def test_maximum_length_and_unusual_keys_are_accepted(http: Http, key: str) -> None:
     assert http.save({"key": key, "value": 1}).status_code == 204
     assert http.post(BULK, json={"keys": [key]}).json()[0]["data"] == 1
 
@@ -135,7 +137,7 @@ def case(name: str, body: str | bytes, expected: tuple[int, str] = MALFORMED, pa
 
 
 def item(fields: str) -> str:
-    """A save of KEY whose item has more fields."""
+    """Return the body of a save of KEY whose item also has `fields`."""
     return '[{"key":"KEY","value":1,' + fields + "}]"
 
 
@@ -263,7 +265,7 @@ WRONG_BULK_GETS = [
 
 
 @pytest.mark.parametrize(("path", "body", "expected"), [*WRONG_SAVES, *WRONG_TRANSACTIONS, *WRONG_BULK_GETS])
-def test_a_wrong_body_is_refused(gateway: Gateway, key: str, path: str, body: bytes, expected: tuple[int, str]) -> None:
+def test_an_invalid_body_is_rejected(gateway: Gateway, key: str, path: str, body: bytes, expected: tuple[int, str]) -> None:
     answer = ask(gateway, request("POST", path, body.replace(b"KEY", key.encode()), b"content-type: application/json"))
     assert told(answer) == expected, answer.body
     check_nothing_is_there(gateway, key)
@@ -286,6 +288,6 @@ def test_a_wrong_body_is_refused(gateway: Gateway, key: str, path: str, body: by
         ('[{"key":"@","value":1,"metadata":{"\\ud800":"\\ud800"}}]', b"1"),
     ],
 )  # fmt: skip
-def test_an_odd_body_means_what_it_says(gateway: Gateway, key: str, body: str, value: bytes) -> None:
+def test_an_unusual_but_valid_body_stores_the_expected_value(gateway: Gateway, key: str, body: str, value: bytes) -> None:
     assert told(ask(gateway, request("POST", STORE, body.replace("@", key).encode()))) == ABSENT
     assert ask(gateway, request("GET", f"{STORE}/{key}")).body == value

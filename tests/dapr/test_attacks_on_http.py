@@ -1,5 +1,7 @@
-"""What attackers and broken clients make of HTTP itself, byte by byte, before a real gateway: each gets the documented
-answer, nothing is written, and the next one is served."""
+"""Malicious and malformed HTTP framing and headers, sent as raw bytes to a real gateway.
+
+Each request must get the documented response, write nothing, and leave the gateway serving.
+"""
 
 from __future__ import annotations
 
@@ -26,14 +28,14 @@ pytestmark = pytest.mark.usefixtures("nothing_unforeseen")
 
 
 def post(key: str, *lines: bytes, body: bytes | None = None, version: bytes = b"1.1") -> bytes:
-    """A save of a key, with other lines than it should have."""
+    """Return a raw request that saves `key`, with the given header lines."""
     first = b"POST " + STORE.encode() + b" HTTP/" + version
     whole = b'[{"key":"%s","value":1}]' % key.encode() if body is None else body
     return b"\r\n".join([first, b"host: x", *lines, b"", whole])
 
 
 LENGTH = b"content-length: %d" % (len('[{"key":"","value":1}]') + 32)
-"""Of the body of `post`: a key is 32 characters."""
+"""The correct Content-Length header for the body of `post`, whose key has 32 characters."""
 CHUNKED = b"transfer-encoding: chunked"
 
 
@@ -73,7 +75,7 @@ def chunk(text: bytes, rest: bytes = b"\r\n0\r\n\r\n") -> bytes:
         [b"content-length: 10"],
     ],
 )
-def test_a_head_that_lies_is_refused(gateway: Gateway, key: str, lines: list[bytes]) -> None:
+def test_invalid_request_headers_are_rejected(gateway: Gateway, key: str, lines: list[bytes]) -> None:
     assert told(ask(gateway, post(key, *lines))) == MALFORMED
     check_nothing_is_there(gateway, key)
 
@@ -82,7 +84,7 @@ def test_a_head_that_lies_is_refused(gateway: Gateway, key: str, lines: list[byt
     "rest", [b"zz\r\n", b"-1\r\n", b"f" * 17 + b"\r\n", b"5\r\nabcdefgh\r\n0\r\n\r\n", b"\r\n\r\n"]
 )
 @pytest.mark.parametrize("method", ["POST", "DELETE", "GET"])
-def test_a_body_whose_chunks_lie_is_refused(gateway: Gateway, http: Http, key: str, method: str, rest: bytes) -> None:
+def test_invalid_chunked_encoding_is_rejected(gateway: Gateway, http: Http, key: str, method: str, rest: bytes) -> None:
     path = STORE if method == "POST" else f"{STORE}/{key}"
     http.save({"key": key, "value": 0})
     broken = request(method, path, None, CHUNKED) + chunk(b'[{"key":"%s","value":1}]' % key.encode(), b"\r\n" + rest)
@@ -90,7 +92,7 @@ def test_a_body_whose_chunks_lie_is_refused(gateway: Gateway, http: Http, key: s
     assert http.read(key).json() == 0
 
 
-def test_a_body_that_ends_too_soon_writes_nothing(gateway: Gateway, http: Http, key: str) -> None:
+def test_a_truncated_body_writes_nothing(gateway: Gateway, http: Http, key: str) -> None:
     whole = post(key, LENGTH)
     for at in range(0, len(whole), 7):
         connect(gateway, whole[:at]).close()
@@ -105,7 +107,7 @@ def test_a_body_that_ends_too_soon_writes_nothing(gateway: Gateway, http: Http, 
 
 
 @pytest.mark.parametrize("rest", [b"x", b"]", b"\x00", b"GET", b"GET / HTTP/9.9\r\n\r\n"])
-def test_what_follows_a_whole_request_does_not_change_its_answer(
+def test_garbage_after_a_complete_request_does_not_change_its_response(
     gateway: Gateway, http: Http, key: str, rest: bytes
 ) -> None:
     assert told(ask(gateway, post(key, LENGTH) + rest)) == ABSENT
@@ -130,19 +132,19 @@ def test_what_follows_a_whole_request_does_not_change_its_answer(
         lambda key: b"\r\n\r\n" + post(key, LENGTH),
     ],
 )
-def test_old_and_roundabout_ways_of_http_are_served(gateway: Gateway, http: Http, key: str, sent: Any) -> None:
+def test_legacy_and_unusual_http_forms_are_served(gateway: Gateway, http: Http, key: str, sent: Any) -> None:
     assert told(ask(gateway, sent(key))) == ABSENT
     assert http.read(key).json() == 1
 
 
 @pytest.mark.parametrize("method", ["PATCH", "OPTIONS", "TRACE", "PROPFIND", "LOCK", "QUERY", "M-SEARCH", "LINK"])
-def test_a_method_of_elsewhere_has_no_route(gateway: Gateway, method: str) -> None:
+def test_an_unsupported_method_has_no_route(gateway: Gateway, method: str) -> None:
     for path in (STORE, f"{STORE}/k", BULK, "/v1.0/metadata"):
         assert told(ask(gateway, request(method, path, b"x"))) == NO_ROUTE
 
 
 @pytest.mark.parametrize("method", ["CONNECT", "BREW", "get", "", "\0", "POST\tx", "PRI"])
-def test_a_method_of_nobody_is_no_request(gateway: Gateway, method: str) -> None:
+def test_an_invalid_method_is_malformed(gateway: Gateway, method: str) -> None:
     assert told(ask(gateway, request(method, STORE))) == MALFORMED
 
 
@@ -159,7 +161,7 @@ def test_a_method_of_nobody_is_no_request(gateway: Gateway, method: str) -> None
         b"\xff" * 5000,
     ],
 )
-def test_another_protocol_is_no_request(gateway: Gateway, noise: bytes) -> None:
+def test_another_protocol_is_rejected_as_malformed(gateway: Gateway, noise: bytes) -> None:
     assert told(ask(gateway, noise)) == MALFORMED
 
 
@@ -167,7 +169,7 @@ def test_another_protocol_is_no_request(gateway: Gateway, noise: bytes) -> None:
 
 
 @pytest.mark.parametrize("etag", [b"*", b"\xff\xfe", b'W/"1"', b'"' * 3, b"e" * 8000, b"a b", b"\x01"])
-def test_an_etag_of_nobody_is_a_mismatch(gateway: Gateway, http: Http, key: str, etag: bytes) -> None:
+def test_a_garbage_etag_is_a_mismatch(gateway: Gateway, http: Http, key: str, etag: bytes) -> None:
     http.save({"key": key, "value": 0})
     expected = (400, "ERR_MALFORMED_REQUEST") if etag == b"\x01" else (409, "ERR_STATE_DELETE")
     assert told(ask(gateway, request("DELETE", f"{STORE}/{key}", None, b"if-match: " + etag))) == expected
@@ -177,7 +179,7 @@ def test_an_etag_of_nobody_is_a_mismatch(gateway: Gateway, http: Http, key: str,
     assert http.read(key).json() == 0
 
 
-def test_the_name_of_an_attribute_is_no_way_into_a_header(new_gateway: Any) -> None:
+def test_an_attribute_name_cannot_inject_a_header(new_gateway: Any) -> None:
     with new_gateway() as gateway:
         assert ask(gateway, request("PUT", "/v1.0/metadata/a%0D%0Ab%00", b"x\r\ny\0")).status == 204
         answer = ask(gateway, request("GET", "/v1.0/metadata"))
@@ -195,7 +197,7 @@ def test_the_name_of_an_attribute_is_no_way_into_a_header(new_gateway: Any) -> N
     ],
     ids=["of another site", "in an old browser", "whose name now means this machine"],
 )
-def test_a_foreign_page_neither_reads_nor_writes_nor_deletes(http: Http, key: str, page: dict[str, str]) -> None:
+def test_a_cross_site_page_cannot_read_write_or_delete(http: Http, key: str, page: dict[str, str]) -> None:
     """S10"""
     http.save({"key": key, "value": "safe"}, store="strong")
     delete = {"operations": [{"operation": "delete", "request": {"key": key}}]}

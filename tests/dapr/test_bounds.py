@@ -1,4 +1,4 @@
-"""What the gateway refuses to hold: requests, bodies, and answers that nobody reads."""
+"""The gateway's admission limits on in-flight requests, request bodies and unread responses."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def check_overloaded(status: int, headers: Any, body: Any, code: str) -> None:
 
 
 def until_refused(http: httpx.Client, path: str, more: Callable[[], object]) -> httpx.Response:
-    """Ask until there is no room, with more of what takes room before each time."""
+    """Call `more` to consume capacity and request `path`, repeating until the gateway responds with 503."""
     while True:
         more()
         time.sleep(0.01)
@@ -35,7 +35,7 @@ def until_refused(http: httpx.Client, path: str, more: Callable[[], object]) -> 
 
 
 def until_served(http: httpx.Client) -> None:
-    """Ask until there is room again."""
+    """Repeat a request until the gateway has capacity for it again."""
     while http.get(f"{STORE}/nothing").status_code != 204:
         time.sleep(0.01)
 
@@ -45,7 +45,7 @@ def until_served(http: httpx.Client) -> None:
 
 @pytest.fixture
 def crowded(new_gateway: Any) -> Iterator[tuple[Gateway, httpx.Client]]:
-    """A gateway that works on three requests, all of which wait for their bodies."""
+    """A gateway at its limit of three in-flight requests, each of which is waiting for its body."""
     with (
         new_gateway(bounds=Bounds(requests_in_flight_max=3)) as gateway,
         httpx.Client(base_url=gateway.url, timeout=30) as http,
@@ -57,7 +57,7 @@ def crowded(new_gateway: Any) -> Iterator[tuple[Gateway, httpx.Client]]:
         until_served(http)
 
 
-def test_requests_beyond_the_most_are_refused_and_nothing_is_written(crowded: Any, key: str) -> None:
+def test_requests_beyond_the_limit_are_rejected_and_write_nothing(crowded: Any, key: str) -> None:
     _, http = crowded
     operation = {"operation": "upsert", "request": {"key": key, "value": 1}}
     octets = {"content-type": "application/octet-stream"}
@@ -75,7 +75,7 @@ def test_requests_beyond_the_most_are_refused_and_nothing_is_written(crowded: An
         assert "3 requests are under way" in refused.json()["message"]
 
 
-def test_http_and_grpc_share_the_bound(crowded: Any) -> None:
+def test_http_and_grpc_share_the_in_flight_limit(crowded: Any) -> None:
     gateway, _ = crowded
     with grpc.insecure_channel(gateway.grpc_address) as channel, pytest.raises(grpc.RpcError) as caught:
         channel.unary_unary("/dapr.proto.runtime.v1.Dapr/GetMetadata")(b"", timeout=20)
@@ -84,23 +84,23 @@ def test_http_and_grpc_share_the_bound(crowded: Any) -> None:
     assert "3 requests are under way" in error.details()
 
 
-def test_health_is_answered_when_nothing_else_is(crowded: Any) -> None:
+def test_health_checks_are_served_under_overload(crowded: Any) -> None:
     _, http = crowded
     for path in ("/v1.0/healthz", "/v1.0/healthz/outbound"):
         assert http.get(path).status_code == 204
 
 
-def test_requests_that_were_refused_or_given_up_make_room(crowded: Any, key: str) -> None:
+def test_rejected_and_abandoned_requests_release_their_slots(crowded: Any, key: str) -> None:
     gateway, http = crowded
     for _ in range(20):
         assert http.post(STORE, json=[{"key": key, "value": 1}]).status_code == 503
-    assert http.get(f"{gateway.url}/v1.0/metadata").status_code == 503  # the three still count, and only they
+    assert http.get(f"{gateway.url}/v1.0/metadata").status_code == 503  # Only the three waiting requests still count.
 
 
 # -- bodies
 
 
-def test_a_body_without_room_is_refused_and_nothing_is_written(new_gateway: Any, key: str) -> None:
+def test_a_body_beyond_the_byte_limit_is_rejected_and_writes_nothing(new_gateway: Any, key: str) -> None:
     with (
         new_gateway(bounds=Bounds(bodies_bytes_max=MIB)) as gateway,
         httpx.Client(base_url=gateway.url, timeout=30) as http,
@@ -110,26 +110,27 @@ def test_a_body_without_room_is_refused_and_nothing_is_written(new_gateway: Any,
         with filled(gateway, http, large):
             refused = http.post(STORE, json=large)
             check_overloaded(refused.status_code, refused.headers, refused.json(), "ERR_STATE_SAVE")
-            assert http.delete(f"{STORE}/{key}").status_code == 204  # without a body there is room
+            assert http.delete(f"{STORE}/{key}").status_code == 204  # A request without a body still fits.
             assert http.post(STORE, json=large).status_code == 503
             assert http.get(f"{STORE}/{key}").status_code == 204
             assert http.post(STORE, json=small).status_code == 204  # on the same connection
-        while http.post(STORE, json=large).status_code != 204:  # as soon as the other has gone
+        while http.post(STORE, json=large).status_code != 204:  # Succeeds once the other client has disconnected.
             time.sleep(0.01)
 
 
 @contextmanager
 def filled(gateway: Gateway, http: httpx.Client, items: Any) -> Iterator[None]:
-    """Have a client hold so much within the block that there is no room for these items."""
+    """For the duration of the block, have another client hold so many bytes that saving `items` is rejected."""
     while True:
         with closing(connect(gateway, head(MIB) + b" " * 900_000)) as holding:
-            while not select.select([holding], [], [], 0.01)[0]:  # else it was itself refused beside a probe
+            # If it is readable, the holding request was itself rejected during a probe.
+            while not select.select([holding], [], [], 0.01)[0]:
                 if http.post(STORE, json=items).status_code == 503:
                     yield
                     return
 
 
-def test_announced_bytes_keep_nobody_out(new_gateway: Any, key: str) -> None:
+def test_announced_but_unsent_bytes_do_not_block_other_clients(new_gateway: Any, key: str) -> None:
     with (
         new_gateway(bounds=Bounds(bodies_bytes_max=4 * MIB)) as gateway,
         httpx.Client(base_url=gateway.url, timeout=30) as http,
@@ -140,11 +141,11 @@ def test_announced_bytes_keep_nobody_out(new_gateway: Any, key: str) -> None:
         assert http.post(STORE, json=[{"key": key, "value": "x" * 3 * MIB}]).status_code == 204
 
 
-# -- answers
+# -- responses
 
 
 @pytest.mark.parametrize("has_tls", [False, True])
-def test_answers_that_nobody_reads_count(new_gateway: Any, key: str, certified: Any, has_tls: bool) -> None:
+def test_unread_responses_count_against_the_byte_limit(new_gateway: Any, key: str, certified: Any, has_tls: bool) -> None:
     tls = certified.gateway_pair if has_tls else None
     with (
         new_gateway(bounds=Bounds(bodies_bytes_max=8 * MIB), tls=tls) as gateway,
@@ -157,12 +158,12 @@ def test_answers_that_nobody_reads_count(new_gateway: Any, key: str, certified: 
         refused = until_refused(http, path, lambda: opened.enter_context(closing(connect(gateway, lazy))))
         check_overloaded(refused.status_code, refused.headers, refused.json(), "ERR_STATE_GET")
         opened.close()
-        while http.get(path).status_code != 200:  # as soon as they have gone
+        while http.get(path).status_code != 200:  # Succeeds once the slow clients have disconnected.
             time.sleep(0.01)
 
 
-def test_an_unread_answer_is_dropped_also_if_it_is_the_last_of_its_connection(new_gateway: Any, key: str) -> None:
-    """A connection that is closed waits until all is sent."""
+def test_an_unread_final_response_is_dropped_after_the_timeout(new_gateway: Any, key: str) -> None:
+    """Closing a transport waits for its buffer to drain, so the gateway must abort the connection."""
     with (
         new_gateway(bounds=Bounds(bodies_bytes_max=8 * MIB, request_timeout_s=3)) as gateway,
         httpx.Client(base_url=gateway.url, timeout=30) as http,
@@ -171,7 +172,7 @@ def test_an_unread_answer_is_dropped_also_if_it_is_the_last_of_its_connection(ne
         assert http.post(STORE, json=[{"key": key, "value": "x" * 3 * MIB}]).status_code == 204
         path = f"{STORE}/{key}"
         get = f"GET {path} HTTP/1.1\r\nhost: x\r\n"
-        lazy = f"{get}\r\n{get}connection: close\r\n\r\n".encode()  # the first answer fills the system's buffers
+        lazy = f"{get}\r\n{get}connection: close\r\n\r\n".encode()  # The first response fills the kernel's buffers.
         until_refused(http, path, lambda: opened.enter_context(closing(connect(gateway, lazy))))
         while http.get(path).status_code != 200:
             time.sleep(0.1)

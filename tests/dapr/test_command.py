@@ -1,4 +1,4 @@
-"""`kvnode gateway` as people type it: what is refused, in one sentence and with which exit code, before it serves."""
+"""Startup errors of the `kvnode gateway` command: the one-line message and the exit code."""
 
 from __future__ import annotations
 
@@ -15,7 +15,9 @@ COMPONENT = "kind: Component\nmetadata: {name: orders}\nspec: {type: state.redis
 
 
 def refused(directory: Path, *options: str) -> tuple[int, str]:
-    """Return the exit code of a gateway that does not start, and its one sentence, the last of its log."""
+    """Run a gateway that fails to start. Return its exit code and its error message, which is the last
+    line of its log.
+    """
     done = kvnode("gateway", "--config", str(directory / "cluster.toml"), *options)
     assert not done.stdout
     *before, sentence = done.stderr.splitlines()
@@ -50,14 +52,14 @@ def directory(tmp_path: Path) -> Path:
         (["--http-port", "65536"], "Invalid value for '--http-port'"),
     ],
 )
-def test_what_cannot_be_is_a_usage_error(directory: Path, options: list[str], said: str) -> None:
+def test_an_invalid_option_is_a_usage_error(directory: Path, options: list[str], said: str) -> None:
     code, sentence = refused(directory, *(option.replace("HERE", str(directory)) for option in options))
     assert code == USAGE
     assert said in sentence
 
 
 @pytest.mark.parametrize("option", ["--http-port", "--grpc-port"])
-def test_a_port_in_use_is_a_failure_as_of_a_node(directory: Path, option: str) -> None:
+def test_a_port_in_use_exits_with_the_failure_code(directory: Path, option: str) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
         code, sentence = refused(directory, "--http-port", "0", "--grpc-port", "0", option, str(port))

@@ -1,4 +1,4 @@
-"""The component as its own process on a real cluster, driven over its socket as a sidecar drives it."""
+"""The component as a separate process on a real cluster, called over its socket the way a sidecar calls it."""
 
 from __future__ import annotations
 
@@ -43,14 +43,14 @@ async def init(client: Client, **properties: str) -> None:
 
 @pytest.fixture(scope="module")
 def settings(real_cluster: RealCluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[ComponentSettings]:
-    """A component for the tests that leave it running."""
+    """The settings of a running component, shared by the tests that do not stop it."""
     chosen = settings_of(real_cluster, tmp_path_factory.mktemp("component"))
     with run_process("kvnode.dapr.component.service", chosen) as (_, line):
         assert line == f"kvnode component serves state.kvnode at {chosen.socket}\n"
         yield chosen
 
 
-async def test_a_sidecars_whole_conversation(settings: ComponentSettings, real_cluster: RealCluster, key: str) -> None:
+async def test_the_component_serves_a_sidecars_full_call_sequence(settings: ComponentSettings, real_cluster: RealCluster, key: str) -> None:
     async with connected(settings) as client:
         stub = reflection_pb2_grpc.ServerReflectionStub(client.channel)
         asked = reflection_pb2.ServerReflectionRequest(list_services="")
@@ -83,7 +83,7 @@ async def test_a_sidecars_whole_conversation(settings: ComponentSettings, real_c
         assert (item.value, item.expires_at is not None) == (b"2", True)
 
 
-async def test_a_component_that_was_killed_comes_back_under_its_socket_with_its_instances(
+async def test_a_killed_component_restarts_with_its_socket_and_instances(
     real_cluster: RealCluster, tmp_path: Path, key: str
 ) -> None:
     settings = settings_of(real_cluster, tmp_path)
@@ -97,7 +97,7 @@ async def test_a_component_that_was_killed_comes_back_under_its_socket_with_its_
             assert left_over is not None
             assert left_over.is_socket()
             with run_process("kvnode.dapr.component.service", settings):
-                while True:  # the channel connects again by itself, and the sidecar sends no second Init
+                while True:  # The channel reconnects automatically, and a sidecar does not repeat Init.
                     try:
                         found = await client.call("Get", GetRequest(key=key))
                         break
@@ -109,7 +109,7 @@ async def test_a_component_that_was_killed_comes_back_under_its_socket_with_its_
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-async def test_a_signal_takes_the_socket_away_and_ends_the_process(
+async def test_a_signal_removes_the_socket_and_stops_the_process(
     real_cluster: RealCluster, tmp_path: Path, number: signal.Signals
 ) -> None:
     settings = settings_of(real_cluster, tmp_path)

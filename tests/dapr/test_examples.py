@@ -1,4 +1,4 @@
-"""Every program in docs/examples that speaks to a gateway, as it stands: each checks itself what it shows."""
+"""Runs the gateway examples in docs/examples unmodified. Each example asserts its own results."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from gateways import Gateway
 
 EXAMPLES = Path(__file__).parents[2] / "docs" / "examples"
 PACKAGES_VARIABLE = "KVNODE_NODE_PACKAGES"
-"""A directory whose node_modules has @dapr/dapr; without it npm installs it, if there is npm and a registry."""
+"""Names a directory whose node_modules contains @dapr/dapr. If it is unset, the tests try to install that with npm."""
 
 
 def run(gateway: Gateway, *command: str, cwd: Path | None = None) -> str:
-    """Run an example to its end and return what it printed."""
+    """Run an example to completion and return its output."""
     http_port, grpc_port = gateway.address.rpartition(":")[2], gateway.grpc_address.rpartition(":")[2]
     environment = {
         **os.environ,
@@ -58,7 +58,7 @@ def test_the_javascript_example_without_packages_runs(gateway: Gateway) -> None:
 
 
 def has_fetch() -> bool:
-    """Return whether JavaScript here has fetch."""
+    """Return whether the installed Node.js has `fetch`."""
     done = subprocess.run(["node", "-p", "typeof fetch"], capture_output=True, text=True, check=False)
     return done.stdout.strip() == "function"
 
@@ -82,7 +82,7 @@ def node_packages(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return directory
 
 
-def test_the_example_with_the_sdk_for_javascript_runs_over_http_and_grpc(
+def test_the_javascript_sdk_example_runs_over_http_and_grpc(
     gateway: Gateway, node_packages: Path, tmp_path: Path
 ) -> None:
     shutil.copy(EXAMPLES / "state_with_dapr_sdk.mjs", tmp_path)
@@ -92,8 +92,8 @@ def test_the_example_with_the_sdk_for_javascript_runs_over_http_and_grpc(
         assert "likes is 12" in shown.partition(f"{way}: 3 writers")[2].splitlines()[0], shown
 
 
-def test_every_example_is_run_here() -> None:
-    """An example that nobody runs is wrong one day."""
+def test_every_gateway_example_has_a_test() -> None:
+    """An example that is never run will eventually break unnoticed."""
     names = {path.name for path in EXAMPLES.glob("state_with_*")}
     run_here = {f"state_with_{name}.py" for name in ("requests", "httpx", "dapr_sdk")}
     assert names == run_here | {"state_with_curl.sh", "state_with_fetch.mjs", "state_with_dapr_sdk.mjs"}

@@ -1,7 +1,7 @@
-"""Requests made from the gateway's own OpenAPI document, good and bad, before a real gateway of a real cluster: every
-answer is one that the document names, and nothing in the log was unforeseen.
+"""Valid and invalid requests generated from the OpenAPI document, sent to a real gateway and cluster.
 
-Bounded and the same in every run: the requests are derived from the document alone.
+Every response must conform to the document, and the gateway must log no errors. The run is bounded and deterministic,
+because the requests are derived from the document alone.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from schemathesis.specs.openapi.checks import status_code_conformance
 from kvnode.dapr.http import openapi
 
 EXAMPLES = 25
-"""Requests of each kind for each operation."""
+"""Requests per operation and generation mode."""
 SCHEMA = schemathesis.openapi.from_dict(openapi.document(STORES))
 OPERATIONS = {
     f"{operation.method.upper()} {operation.path}": operation
@@ -34,7 +34,7 @@ pytestmark = pytest.mark.usefixtures("nothing_unforeseen")
 
 @pytest.fixture(scope="module")
 def gateway(new_gateway: Any) -> Iterator[Gateway]:
-    """A gateway of its own, because attributes that are added to its facts stay."""
+    """A separate gateway, because the metadata attributes that these tests set would affect other tests."""
     with new_gateway() as gateway:
         yield gateway
 
@@ -42,7 +42,7 @@ def gateway(new_gateway: Any) -> Iterator[Gateway]:
 @pytest.mark.sampled(6)
 @pytest.mark.parametrize("mode", list(GenerationMode), ids=lambda mode: mode.value)
 @pytest.mark.parametrize("name", OPERATIONS)
-def test_every_answer_is_one_that_the_document_names(gateway: Gateway, name: str, mode: GenerationMode) -> None:
+def test_every_response_conforms_to_the_openapi_document(gateway: Gateway, name: str, mode: GenerationMode) -> None:
     if mode is GenerationMode.NEGATIVE and not has_anything_to_get_wrong(OPERATIONS[name]):
         return
 
@@ -54,7 +54,8 @@ def test_every_answer_is_one_that_the_document_names(gateway: Gateway, name: str
         case = data.draw(OPERATIONS[name].as_strategy(generation_mode=mode))
         response = case.call(base_url=gateway.url)
         case.validate_response(response, checks=CHECKS)
-        assert response.status_code not in (503, 504), response.text  # nothing is overloaded or out of reach here
+        # Nothing is overloaded or unreachable in this test.
+        assert response.status_code not in (503, 504), response.text
         if response.status_code >= 400 and "/state/" in name:
             assert response.headers["x-outcome"] in (["not-applied"], ["partial"]), response.headers
 
@@ -65,7 +66,7 @@ def has_anything_to_get_wrong(operation: Any) -> bool:
     return bool(operation.body or operation.path_parameters or operation.query or operation.headers)
 
 
-def test_after_all_that_the_gateway_and_its_cluster_serve(gateway: Gateway, key: str) -> None:
+def test_the_gateway_and_cluster_still_serve_after_fuzzing(gateway: Gateway, key: str) -> None:
     with Http(gateway) as http:
         for store in STORES:
             assert http.save({"key": key, "value": store}, store=store).status_code == 204

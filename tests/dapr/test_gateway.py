@@ -1,4 +1,4 @@
-"""The gateway as it starts and stops, what it says of itself, and the truth about quorums and outcomes."""
+"""The gateway's startup and shutdown, its health and metadata APIs, and its reporting of quorums and outcomes."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from kvnode.dapr.listen import AddressError, listen
 from kvnode.dapr.metadata import CAPABILITIES
 from kvnode.dapr.settings import GatewaySettings
 
-# -- what it says of itself
+# -- health and metadata
 
 
 def test_a_gateway_is_healthy(http: Any) -> None:
@@ -32,7 +32,7 @@ def test_a_gateway_is_healthy(http: Any) -> None:
     assert code(http.get("/v1.0/healthz?appid=other")) == (500, "ERR_HEALTH_APPID_NOT_MATCH")
 
 
-def test_metadata_lists_the_stores_and_takes_attributes(http: Any) -> None:
+def test_metadata_lists_the_stores_and_accepts_attributes(http: Any) -> None:
     stats = http.get("/v1.0/metadata").json()
     assert stats["id"] == "app"
     assert [component["name"] for component in stats["components"]] == ["statestore", "strong", "short"]
@@ -59,7 +59,7 @@ def test_attributes_are_bounded(new_gateway: Any) -> None:
         assert http.put("/v1.0/metadata/a1", content="y").status_code == 204
 
 
-def test_a_token_opens_everything_but_health(new_gateway: Any) -> None:
+def test_the_token_is_required_for_everything_except_health(new_gateway: Any) -> None:
     with new_gateway(token="secret") as gateway, httpx.Client(base_url=gateway.url) as http:
         for path in ("/v1.0/state/statestore/k", "/v1.0/metadata", "/v1.0/nothing"):
             for headers in ({}, {"dapr-api-token": "wrong"}, {"dapr-api-token": ""}):
@@ -72,10 +72,10 @@ def test_a_token_opens_everything_but_health(new_gateway: Any) -> None:
             assert http.get(path).status_code == 204
 
 
-# -- how it starts and stops
+# -- startup and shutdown
 
 
-def test_a_request_may_not_stop_it_unless_that_is_allowed(http: Any, new_gateway: Any) -> None:
+def test_a_shutdown_request_is_forbidden_unless_enabled(http: Any, new_gateway: Any) -> None:
     assert code(http.post("/v1.0/shutdown")) == (403, "ERR_SHUTDOWN_NOT_ALLOWED")
     assert "--allow-shutdown" in http.post("/v1.0/shutdown").text
     with new_gateway(allow_shutdown=True) as gateway:
@@ -83,7 +83,7 @@ def test_a_request_may_not_stop_it_unless_that_is_allowed(http: Any, new_gateway
         wait_until_gone(gateway.url)
 
 
-def test_before_there_is_a_cluster_it_says_so(settings: Any) -> None:
+def test_the_gateway_is_not_ready_until_it_connects_to_the_cluster(settings: Any) -> None:
     with socket.create_server(("127.0.0.1", 0)) as nobody:
         port = nobody.getsockname()[1]
     stopped = asyncio.Event()
@@ -106,13 +106,13 @@ def test_before_there_is_a_cluster_it_says_so(settings: Any) -> None:
     asyncio.run(run())
 
 
-def test_a_host_that_is_not_of_this_machine_is_one_sentence(settings: Any) -> None:
+def test_an_unusable_host_gives_a_one_line_error(settings: Any) -> None:
     for host in ("192.0.2.1", "no.such.host.invalid", "a" * 300):
         with pytest.raises(AddressError, match=f"cannot listen on {host}:0: .*; choose another host$"):
             asyncio.run(process.serve(replace(settings, host=host), asyncio.Event(), lambda *addresses: None))
 
 
-def test_an_answer_waits_for_no_receipt_of_its_first_half() -> None:
+def test_accepted_connections_have_tcp_nodelay() -> None:
     with (
         listen("127.0.0.1", 0, "http_port")[0] as listening,
         socket.create_connection(listening.getsockname()),
@@ -122,7 +122,7 @@ def test_an_answer_waits_for_no_receipt_of_its_first_half() -> None:
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_a_signal_ends_the_process_after_what_is_under_way(
+def test_a_signal_stops_the_process_after_in_flight_requests(
     settings: GatewaySettings, key: str, number: signal.Signals
 ) -> None:
     with run_process("kvnode.dapr.gateway", settings) as (started, line):
@@ -133,7 +133,8 @@ def test_a_signal_ends_the_process_after_what_is_under_way(
         with socket.create_connection((host, int(port)), timeout=30) as connection:
             head = f"POST /v1.0/state/statestore HTTP/1.1\r\nhost: x\r\ncontent-length: {len(body)}\r\n\r\n"
             connection.sendall(head.encode() + body[:5])
-            assert httpx.get(f"http://{address}/v1.0/healthz").status_code == 204  # so the half request is there too
+            # The partial request has now arrived too.
+            assert httpx.get(f"http://{address}/v1.0/healthz").status_code == 204
             started.send_signal(number)
             wait_until_gone(f"http://{address}")
             connection.sendall(body[5:])
@@ -146,7 +147,7 @@ def test_a_signal_ends_the_process_after_what_is_under_way(
 # -- quorums and outcomes
 
 
-def test_the_truth_about_quorum_and_outcomes(tmp_path: Path) -> None:
+def test_health_and_outcomes_reflect_the_loss_of_quorum(tmp_path: Path) -> None:
     with (
         run_cluster(tmp_path / "cluster") as cluster,
         run_gateway(make_settings(cluster)) as gateway,
@@ -160,7 +161,7 @@ def test_the_truth_about_quorum_and_outcomes(tmp_path: Path) -> None:
         wait_until(http, 500)
         refused = http.get("/v1.0/healthz/outbound")
         assert "no quorum" in refused.json()["message"]
-        assert http.get("/v1.0/healthz").status_code == 204  # the gateway itself is well
+        assert http.get("/v1.0/healthz").status_code == 204  # The gateway itself is still healthy.
         refused = http.post("/v1.0/state/strong", json=[{"key": "k", "value": 3}])
         assert (*code(refused), refused.headers["x-outcome"]) == (503, "ERR_STATE_SAVE", "not-applied")
         cluster.control("restart", "n2")
@@ -169,7 +170,7 @@ def test_the_truth_about_quorum_and_outcomes(tmp_path: Path) -> None:
 
 
 def wait_until_gone(url: str) -> None:
-    """Wait until nobody listens there any more."""
+    """Wait until the gateway at `url` no longer accepts connections."""
     with contextlib.suppress(httpx.TransportError):
         while True:
             httpx.get(f"{url}/v1.0/healthz")
@@ -177,12 +178,12 @@ def wait_until_gone(url: str) -> None:
 
 
 def wait_until(http: httpx.Client, status: int) -> None:
-    """Wait until the outbound health is so."""
+    """Wait until the outbound health check returns `status`."""
     while http.get("/v1.0/healthz/outbound").status_code != status:
         time.sleep(0.05)
 
 
-def test_it_outlives_its_cluster_and_ends_with_every_answer_true(tmp_path: Path) -> None:
+def test_the_gateway_survives_a_cluster_restart_and_stops_without_losing_writes(tmp_path: Path) -> None:
     writers = Writers()
     with run_cluster(tmp_path / "cluster") as cluster:
         with run_gateway(make_settings(cluster)) as gateway, httpx.Client(base_url=gateway.url, timeout=30) as http:
@@ -194,7 +195,7 @@ def test_it_outlives_its_cluster_and_ends_with_every_answer_true(tmp_path: Path)
                 cluster.control("restart", node)
             wait_until(http, 204)
             writers.start(gateway.url)
-        writers.join()  # the gateway has stopped under them
+        writers.join()  # The gateway has stopped while they were writing.
         with run_gateway(make_settings(cluster)) as gateway, httpx.Client(base_url=gateway.url, timeout=30) as http:
             for answered, refused_ones in zip(writers.answered, writers.refused, strict=True):
                 assert http.get(f"/v1.0/state/strong/{answered}").status_code == 200
@@ -203,17 +204,17 @@ def test_it_outlives_its_cluster_and_ends_with_every_answer_true(tmp_path: Path)
 
 
 class Writers:
-    """Threads that save one key after the other until they cannot."""
+    """Threads that each save a sequence of keys until the gateway becomes unreachable."""
 
     def __init__(self) -> None:
         self.answered: list[str] = [""] * 8
-        """The last key of each that was saved."""
+        """The last key that each thread saved successfully."""
         self.refused: list[list[str]] = [[] for _ in range(8)]
-        """Keys of which the gateway has not heard."""
+        """For each thread, the keys whose connection was refused, so that they never reached the gateway."""
         self._threads: list[threading.Thread] = []
 
     def start(self, url: str) -> None:
-        """Start, and wait until each has saved a few."""
+        """Start the threads, and wait until each has saved a few keys."""
         self._threads = [threading.Thread(target=self._write, args=(url, number)) for number in range(8)]
         for thread in self._threads:
             thread.start()
@@ -223,7 +224,7 @@ class Writers:
             time.sleep(0.01)
 
     def join(self) -> None:
-        """Wait until none can save any more."""
+        """Wait until every thread has stopped."""
         for thread in self._threads:
             thread.join()
 
@@ -236,6 +237,6 @@ class Writers:
                 except httpx.ConnectError:
                     self.refused[number].append(key)
                     return
-                except httpx.TransportError:  # it was closed while the request was on its way: nobody knows
+                except httpx.TransportError:  # The connection closed during the request, so the outcome is unknown.
                     return
                 self.answered[number] = key

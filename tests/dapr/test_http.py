@@ -1,4 +1,4 @@
-"""Dapr's state API over HTTP against a real cluster: what succeeds, and what it looks like."""
+"""Successful requests to Dapr's state API over HTTP, against a real cluster."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ BINARY = {"content-type": "application/octet-stream"}
     "text",
     ["1", '"text"', "null", "[]", '{"b": 1.0,  "a":12345678901234567890123, "<&>": "é"}', "1e5", "9" * 5000],
 )
-def test_a_value_comes_back_to_the_byte(http: Any, key: str, text: str) -> None:
+def test_a_value_is_returned_byte_for_byte(http: Any, key: str, text: str) -> None:
     saved = http.post("/v1.0/state/statestore", content=f'[{{"key":"{key}","value":{text}}}]'.encode())
     assert (saved.status_code, saved.content) == (204, b"")
     read = http.read(key)
@@ -33,14 +33,14 @@ def test_a_value_comes_back_to_the_byte(http: Any, key: str, text: str) -> None:
     assert "metadata.ttlexpiretime" not in read.headers
 
 
-def test_what_is_missing_is_204_with_nothing(http: Any, key: str) -> None:
+def test_a_missing_key_returns_an_empty_204(http: Any, key: str) -> None:
     read = http.read(key)
     assert (read.status_code, read.content) == (204, b"")
     assert "etag" not in read.headers
 
 
 @pytest.mark.parametrize("method", ["POST", "PUT"])
-def test_put_is_post(http: Any, key: str, method: str) -> None:
+def test_put_and_post_are_equivalent(http: Any, key: str, method: str) -> None:
     for path, body, status in (
         ("", [{"key": key, "value": 1}], 204),
         ("/bulk", {"keys": [key]}, 200),
@@ -49,7 +49,7 @@ def test_put_is_post(http: Any, key: str, method: str) -> None:
         assert http.request(method, f"/v1.0/state/statestore{path}", json=body).status_code == status
 
 
-def test_nothing_to_save_is_no_mistake(http: Any) -> None:
+def test_an_empty_save_succeeds(http: Any) -> None:
     for body in ("[]", "null", " [] "):
         assert http.post("/v1.0/state/statestore", content=body).status_code == 204
 
@@ -61,8 +61,8 @@ def test_several_items_are_each_saved(http: Any, key: str) -> None:
     assert [item["data"] for item in bulk] == list(range(300))
 
 
-def test_the_old_how_to_works_as_it_is_written(http: Any, key: str) -> None:
-    """A body that is a string which holds the array, and options as headers."""
+def test_requests_from_daprs_old_how_to_guide_work(http: Any, key: str) -> None:
+    """That guide sends the array inside a JSON string, and the options as headers."""
     text = json.dumps([{"key": key, "value": {"a": 1}}])
     headers = {"consistency": "strong", "concurrency": "first-write"}
     assert http.post("/v1.0/state/statestore", json=text, headers=headers).status_code == 204
@@ -74,7 +74,7 @@ def test_the_old_how_to_works_as_it_is_written(http: Any, key: str) -> None:
 
 
 @pytest.mark.parametrize("data", [b"", b"\x00\xff\xfe", b'{"a": 1}', b"x" * 1_000_000])
-def test_bytes_come_back_as_bytes(http: Any, key: str, data: bytes) -> None:
+def test_a_binary_value_is_returned_as_binary(http: Any, key: str, data: bytes) -> None:
     saved = http.put(f"/v1.0/state/statestore/{key}", content=data, headers=BINARY)
     assert saved.status_code == 204
     read = http.read(key)
@@ -83,7 +83,7 @@ def test_bytes_come_back_as_bytes(http: Any, key: str, data: bytes) -> None:
     assert read.headers["etag"] == saved.headers["etag"]
 
 
-def test_bytes_have_every_option_that_json_has(http: Any, key: str) -> None:
+def test_binary_writes_support_the_same_options_as_json(http: Any, key: str) -> None:
     path = f"/v1.0/state/statestore/{key}"
     first = {"concurrency": "first-write", "consistency": "strong", "metadata.ttlInSeconds": "100"}
     saved = http.post(path, content=b"1", headers=BINARY, params=first)
@@ -94,17 +94,17 @@ def test_bytes_have_every_option_that_json_has(http: Any, key: str) -> None:
         assert http.post(path, content=b"3", headers={**BINARY, "if-match": etag}).status_code == status
 
 
-def test_without_their_content_type_bytes_have_no_route(http: Any, key: str) -> None:
+def test_a_write_to_a_key_path_requires_the_binary_content_type(http: Any, key: str) -> None:
     assert code(http.put(f"/v1.0/state/statestore/{key}", json=1)) == (404, "ERR_DIRECT_INVOKE")
     assert http.read(key).status_code == 204
 
 
-# -- every row of the table of ETags (docs: none/last-write, none/first-write, etag/any)
+# -- the ETag table: no ETag with last-write, no ETag with first-write, an ETag with any concurrency
 
 
 @pytest.mark.parametrize("consistency", [None, "eventual", "quorum", "strong"])
 @pytest.mark.parametrize("concurrency", [None, "last-write", "first-write"])
-def test_every_row_of_the_etag_table_for_saves(http: Any, key: str, concurrency: Any, consistency: Any) -> None:
+def test_saves_follow_the_etag_table(http: Any, key: str, concurrency: Any, consistency: Any) -> None:
     options = {"concurrency": concurrency, "consistency": consistency}
 
     def save(value: int, etag: str | None = None) -> httpx.Response:
@@ -115,7 +115,7 @@ def test_every_row_of_the_etag_table_for_saves(http: Any, key: str, concurrency:
             assert saved.headers["x-outcome"] == "not-applied"
         return saved
 
-    assert save(0, "unparsable").status_code == 409  # nothing is inserted over a missing key
+    assert save(0, "unparsable").status_code == 409  # An ETag never matches a missing key.
     assert http.read(key, params={"consistency": "strong"}).status_code == 204
     etag = save(1).headers["etag"]
     again = save(2)
@@ -125,13 +125,13 @@ def test_every_row_of_the_etag_table_for_saves(http: Any, key: str, concurrency:
         etag = again.headers["etag"]
     assert save(3, "unparsable").status_code == 409
     newer = save(4, etag).headers["etag"]
-    assert save(5, etag).status_code == 409  # under last-write too
+    assert save(5, etag).status_code == 409  # Even with last-write.
     read = http.read(key, params={"consistency": "strong"})
     assert (read.json(), read.headers["etag"]) == (4, newer)
 
 
 @pytest.mark.parametrize("concurrency", [None, "last-write", "first-write"])
-def test_every_row_of_the_etag_table_for_deletes(http: Any, key: str, concurrency: Any) -> None:
+def test_deletes_follow_the_etag_table(http: Any, key: str, concurrency: Any) -> None:
     params = {"concurrency": concurrency} if concurrency else {}
 
     def delete(etag: str | None = None) -> int:
@@ -142,17 +142,17 @@ def test_every_row_of_the_etag_table_for_deletes(http: Any, key: str, concurrenc
             assert deleted.json()["message"].startswith(f"failed deleting state with key {key}: possible etag mismatch")
         return int(deleted.status_code)
 
-    assert delete() == 204  # that it is absent is no failure
+    assert delete() == 204  # Deleting a missing key succeeds.
     assert delete("unparsable") == 409
     etag = http.save({"key": key, "value": 1}, store="strong").headers["etag"]
     assert delete("unparsable") == 409
     assert delete(etag) == 204
     assert http.read(key, store="strong").status_code == 204
     http.save({"key": key, "value": 1}, store="strong")
-    assert delete("") == (409 if concurrency == "first-write" else 204)  # an empty ETag is none
+    assert delete("") == (409 if concurrency == "first-write" else 204)  # An empty ETag means no ETag.
 
 
-def test_an_etag_in_quotes_is_the_same_etag(http: Any, key: str) -> None:
+def test_a_quoted_etag_equals_the_bare_etag(http: Any, key: str) -> None:
     etag = http.save({"key": key, "value": 1}).headers["etag"]
     for header, status in ((f'"{etag}x"', 409), (f'W/"{etag}"', 409), ("*", 409), (f'"{etag}"', 204)):
         assert http.delete(f"/v1.0/state/statestore/{key}", headers={"if-match": header}).status_code == status
@@ -169,14 +169,14 @@ def test_an_expired_key_is_absent_for_a_create(http: Any, key: str) -> None:
     assert http.save(item).status_code == 204
 
 
-def test_deleted_and_written_again_is_another_version(http: Any, key: str) -> None:
+def test_a_recreated_key_has_a_different_etag(http: Any, key: str) -> None:
     etag = http.save({"key": key, "value": 1}, store="strong").headers["etag"]
     http.delete(f"/v1.0/state/strong/{key}")
     http.save({"key": key, "value": 1}, store="strong")
     assert http.save({"key": key, "value": 2, "etag": etag}, store="strong").status_code == 409
 
 
-# -- where options may stand
+# -- option locations
 
 
 @pytest.mark.parametrize(
@@ -193,7 +193,7 @@ def test_deleted_and_written_again_is_another_version(http: Any, key: str) -> No
         ({}, {"metadata.concurrency": "last-write"}, {}, {"concurrency": "first-write"}, False),
     ],
 )
-def test_options_may_stand_in_many_places_and_one_order_decides(
+def test_option_locations_follow_the_documented_precedence(
     http: Any, key: str, options: Any, params: Any, headers: Any, metadata: Any, is_create: bool
 ) -> None:
     item = {"key": key, "value": 1, "options": options, "metadata": metadata}
@@ -203,7 +203,7 @@ def test_options_may_stand_in_many_places_and_one_order_decides(
 
 @pytest.mark.parametrize("name", ["consistency", "concurrency"])
 @pytest.mark.parametrize("word", ["Strong", "FIRST-WRITE", "any", "0"])
-def test_an_unknown_word_is_refused_wherever_it_stands(http: Any, key: str, name: str, word: str) -> None:
+def test_an_unknown_option_value_is_rejected_in_every_location(http: Any, key: str, name: str, word: str) -> None:
     item = {"key": key, "value": 1}
     refused = [
         http.save(item, params={name: word}),
@@ -226,7 +226,7 @@ def test_an_unknown_word_is_refused_wherever_it_stands(http: Any, key: str, name
 
 
 @pytest.mark.parametrize("consistency", ["eventual", "quorum", "strong"])
-def test_every_consistency_is_taken_by_every_call(http: Any, key: str, consistency: str) -> None:
+def test_every_call_accepts_every_consistency_level(http: Any, key: str, consistency: str) -> None:
     params = {"consistency": consistency}
     assert http.save({"key": key, "value": 1}, params=params).status_code == 204
     assert http.read(key, params=params).json() == 1
@@ -245,19 +245,19 @@ def expires_in_s(response: httpx.Response) -> float:
     return (moment - datetime.datetime.now(datetime.UTC)).total_seconds()
 
 
-def test_a_time_to_live_is_shown(http: Any, key: str) -> None:
+def test_reads_return_the_expiry_time(http: Any, key: str) -> None:
     http.save({"key": key, "value": 1, "metadata": {"ttlInSeconds": "500"}})
     assert 450 < expires_in_s(http.read(key)) <= 500
     (item,) = http.post("/v1.0/state/statestore/bulk", json={"keys": [key]}).json()
     assert item["metadata"] == {"ttlExpireTime": http.read(key).headers["metadata.ttlexpiretime"]}
     http.save({"key": key, "value": 1, "metadata": {"ttlInSeconds": "500"}}, params={"metadata.ttlInSeconds": "50"})
-    assert 0 < expires_in_s(http.read(key)) <= 50  # the query wins
+    assert 0 < expires_in_s(http.read(key)) <= 50  # The query parameter takes precedence.
     http.save({"key": key, "value": 1})
-    assert "metadata.ttlexpiretime" not in http.read(key).headers  # a write without one clears it
+    assert "metadata.ttlexpiretime" not in http.read(key).headers  # A write without a TTL clears it.
 
 
 @pytest.mark.parametrize("never", ["-1", "0", ""])
-def test_never_wins_over_the_stores_default(http: Any, key: str, never: str) -> None:
+def test_no_expiry_overrides_the_stores_default_ttl(http: Any, key: str, never: str) -> None:
     http.save({"key": key, "value": 1}, store="short")
     assert 900 < expires_in_s(http.read(key, store="short")) <= 1000
     http.save({"key": key, "value": 1, "metadata": {"ttlInSeconds": never}}, store="short")
@@ -267,7 +267,7 @@ def test_never_wins_over_the_stores_default(http: Any, key: str, never: str) -> 
 # -- bulk get
 
 
-def test_a_bulk_get_answers_every_key_in_order(http: Any, key: str) -> None:
+def test_a_bulk_get_returns_every_key_in_order(http: Any, key: str) -> None:
     http.post(
         "/v1.0/state/statestore", content=f'[{{"key":"{key}a","value":{{"x": 1.0}}}},{{"key":"{key}b","value":2}}]'
     )
@@ -300,7 +300,7 @@ def upsert(key: str, value: Any, **fields: Any) -> dict[str, Any]:
     return {"operation": "upsert", "request": {"key": key, "value": value, **fields}}
 
 
-def test_a_transaction_on_one_key_is_applied_whole(http: Any, key: str) -> None:
+def test_a_single_key_transaction_is_atomic(http: Any, key: str) -> None:
     delete = {"operation": "delete", "request": {"key": key}}
     assert transact(http, upsert(key, 1), delete, upsert(key, 2), body={"metadata": None}).status_code == 204
     assert http.read(key, store="strong").json() == 2
@@ -311,7 +311,7 @@ def test_a_transaction_on_one_key_is_applied_whole(http: Any, key: str) -> None:
 
 
 @pytest.mark.parametrize("method", ["POST", "PUT"])
-def test_a_transaction_over_several_keys_is_applied_whole(http: Any, key: str, method: str) -> None:
+def test_a_multi_key_transaction_is_atomic(http: Any, key: str, method: str) -> None:
     delete = {"operation": "delete", "request": {"key": f"{key}c"}}
     operations = [upsert(f"{key}a", 1), upsert(f"{key}b", 1), upsert(f"{key}c", 1), upsert(f"{key}a", 2), delete]
     done = http.request(method, "/v1.0/state/strong/transaction", json={"operations": operations})
@@ -320,7 +320,7 @@ def test_a_transaction_over_several_keys_is_applied_whole(http: Any, key: str, m
     assert [item.get("data") for item in found] == [2, 1, None]
 
 
-def test_a_failed_check_in_a_transaction_is_dapr_s_plain_failure_and_undoes_it(http: Any, key: str) -> None:
+def test_an_etag_mismatch_aborts_a_transaction_with_daprs_generic_error(http: Any, key: str) -> None:
     transact(http, upsert(key, 1))
     stale = {"key": key, "etag": "x"}
     for last in (upsert(key, 3, etag="x"), {"operation": "delete", "request": stale}, upsert(f"{key}b", 3, etag="x")):
@@ -331,32 +331,32 @@ def test_a_failed_check_in_a_transaction_is_dapr_s_plain_failure_and_undoes_it(h
     assert http.read(key, store="strong").json() == 1
 
 
-def test_metadata_of_the_query_reaches_the_operations(http: Any, key: str) -> None:
+def test_query_metadata_applies_to_transaction_operations(http: Any, key: str) -> None:
     assert transact(http, upsert(key, 1), params={"metadata.ttlInSeconds": "50"}).status_code == 204
     assert "metadata.ttlexpiretime" in http.read(key, store="strong").headers
     refused = transact(http, upsert(key, 1), body={"metadata": {"ttlInSeconds": "50"}})
-    assert refused.status_code == 400  # the body's is not for the items
+    assert refused.status_code == 400  # The body's metadata does not apply to the items.
     assert "metadata.ttlInSeconds of an item" in refused.json()["message"]
 
 
 # -- keys
 
 
-def test_words_of_routes_are_keys_for_get_and_delete(http: Any) -> None:
+def test_route_names_are_ordinary_keys_for_get_and_delete(http: Any) -> None:
     for word in ("bulk", "transaction"):
         http.save({"key": word, "value": word})
         assert http.read(word).json() == word
         assert http.delete(f"/v1.0/state/statestore/{word}").status_code == 204
 
 
-def test_stores_with_a_key_prefix_do_not_see_each_other(http: Any, key: str) -> None:
+def test_stores_with_different_key_prefixes_are_isolated(http: Any, key: str) -> None:
     http.save({"key": key, "value": 1}, store="strong")
     assert http.read(key, store="short").status_code == 204
     assert http.read(key).status_code == 204
 
 
 def listed(http: Any, store: str = "statestore", **params: str) -> list[str]:
-    """Every key that the pages of a list have."""
+    """Return the keys from all pages of a listing."""
     found, token = [], ""
     while True:
         page = http.get(f"/v1.0/state/{store}", params={**params, "page_token": token}).json()
@@ -367,7 +367,9 @@ def listed(http: Any, store: str = "statestore", **params: str) -> list[str]:
 
 
 def until(look: Callable[[], Any], wanted: Any, within_s: float = 20.0) -> Any:
-    """What `look` gives once it is what is wanted, or after a while: a list is an eventual view."""
+    """Call `poll` until it returns `expected` or the time is up, and return its last result. Listings are eventually
+    consistent.
+    """
     give_up = time.monotonic() + within_s
     while (found := look()) != wanted and time.monotonic() < give_up:
         time.sleep(0.02)
@@ -381,7 +383,7 @@ def test_keys_are_listed_page_by_page(http: Any, key: str) -> None:
     assert len(http.get("/v1.0/state/statestore", params={"prefix": key}).json()["keys"]) == 50
 
 
-def test_a_list_takes_the_prefix_of_its_store_off(http: Any, key: str) -> None:
+def test_a_listing_strips_the_stores_key_prefix(http: Any, key: str) -> None:
     http.save({"key": key, "value": 1}, store="strong")
     assert until(lambda: listed(http, "strong", prefix=key), [key]) == [key]
     assert not any("||" in name for name in http.get("/v1.0/state/statestore").json()["keys"])

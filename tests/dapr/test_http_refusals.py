@@ -1,4 +1,4 @@
-"""Every row of the error table over HTTP, bodies that are too large, lists that make no sense, bulk saves that fail."""
+"""HTTP error responses: every row of the error table, oversized bodies, invalid listings and failed bulk saves."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def rich(response: httpx.Response) -> dict[str, dict[str, Any]]:
 
 
 def every_call(http: Any, store: str, key: str) -> list[httpx.Response]:
-    """Make each call on a store with one key."""
+    """Send `key` to `store` in a save, a bulk save, a bulk get and a transaction, and return the responses."""
     path = f"/v1.0/state/{store}"
     operation = {"operation": "upsert", "request": {"key": key, "value": 1}}
     return [
@@ -31,10 +31,10 @@ def every_call(http: Any, store: str, key: str) -> list[httpx.Response]:
     ]
 
 
-# -- the table
+# -- the error table
 
 
-def test_a_store_that_is_not_there(http: Any) -> None:
+def test_an_unknown_store_is_not_found(http: Any) -> None:
     responses = every_call(http, "nope", "k")
     responses += [http.read("k", store="nope"), http.delete("/v1.0/state/nope/k"), http.get("/v1.0/state/nope")]
     responses += [http.post("/v1.0-alpha1/state/nope/query", json={})]
@@ -46,7 +46,7 @@ def test_a_store_that_is_not_there(http: Any) -> None:
         assert details["ErrorInfo"]["metadata"] == {"appID": "app"}
 
 
-def test_no_store_at_all(new_gateway: Any) -> None:
+def test_a_gateway_without_stores_reports_not_configured(new_gateway: Any) -> None:
     with new_gateway(stores={}) as gateway, httpx.Client(base_url=gateway.url) as http:
         response = http.get("/v1.0/state/statestore/k")
         assert code(response) == (500, "ERR_STATE_STORE_NOT_CONFIGURED")
@@ -54,7 +54,7 @@ def test_no_store_at_all(new_gateway: Any) -> None:
         assert rich(response)["ErrorInfo"]["reason"] == "DAPR_STATE_NOT_CONFIGURED"
 
 
-def test_a_key_with_the_separator(http: Any, key: str) -> None:
+def test_a_key_containing_the_separator_is_illegal(http: Any, key: str) -> None:
     bad = f"{key}||x"
     responses = every_call(http, "statestore", bad)
     responses += [http.read(f"{key}%7C%7Cx"), http.read(f"{key}||x"), http.delete(f"{STORE}/{key}%7C%7Cx")]
@@ -70,7 +70,7 @@ def test_a_key_with_the_separator(http: Any, key: str) -> None:
     assert http.read("other").status_code == 204
 
 
-def test_too_many_operations(http: Any, key: str) -> None:
+def test_a_transaction_with_too_many_operations_is_rejected(http: Any, key: str) -> None:
     operation = {"operation": "upsert", "request": {"key": key, "value": 1}}
     assert http.post(f"{STORE}/transaction", json={"operations": [operation] * 4096}).status_code == 204
     response = http.post(f"{STORE}/transaction", json={"operations": [operation] * 4097})
@@ -85,7 +85,7 @@ def test_too_many_operations(http: Any, key: str) -> None:
 
 
 @pytest.mark.parametrize("operation", ["Upsert", "UPSERT", "incr", ""])
-def test_an_unknown_operation(http: Any, key: str, operation: str) -> None:
+def test_an_unknown_transaction_operation_is_rejected(http: Any, key: str, operation: str) -> None:
     good = {"operation": "upsert", "request": {"key": key, "value": 1}}
     bad = {"operation": operation, "request": {"key": key, "value": 1}}
     response = http.post(f"{STORE}/transaction", json={"operations": [good, bad]})
@@ -95,7 +95,7 @@ def test_an_unknown_operation(http: Any, key: str, operation: str) -> None:
 
 
 @pytest.mark.parametrize("method", ["POST", "PUT"])
-def test_nobody_can_query(http: Any, method: str) -> None:
+def test_queries_are_not_supported(http: Any, method: str) -> None:
     response = http.request(method, "/v1.0-alpha1/state/statestore/query", json={"filter": {}})
     assert code(response) == (500, "ERR_STATE_STORE_NOT_SUPPORTED")
     assert response.json()["message"] == "state store does not support querying"
@@ -127,7 +127,7 @@ def test_nobody_can_query(http: Any, method: str) -> None:
         ("OPTIONS", f"{STORE}/k"),
     ],
 )
-def test_what_is_no_route_is_answered_as_an_invocation(http: Any, method: str, path: str) -> None:
+def test_an_unknown_route_gets_daprs_service_invocation_error(http: Any, method: str, path: str) -> None:
     response = http.request(method, path)
     assert response.status_code == 404
     if method != "HEAD":
@@ -136,25 +136,25 @@ def test_what_is_no_route_is_answered_as_an_invocation(http: Any, method: str, p
         assert response.json()["message"] == text
 
 
-# -- what is malformed: nothing is written
+# -- malformed requests, which write nothing
 
 
-def test_a_key_that_is_required_is_asked_for_in_dapr_s_words(http: Any) -> None:
+def test_a_missing_key_field_gets_daprs_message(http: Any) -> None:
     assert http.save({"value": 1}).json()["message"] == '"key" is a required field'
 
 
-def test_a_body_beyond_the_limit_is_refused_before_it_is_read(http: Any, gateway: Any, key: str) -> None:
+def test_an_oversized_body_is_rejected_before_it_is_read(http: Any, gateway: Any, key: str) -> None:
     most = gateway.settings.bounds.body_bytes_max
     body = b'[{"key":"%s","value":"%s"}]' % (key.encode(), b"x" * most)
     response = http.post(STORE, content=body)
     assert code(response) == (400, "ERR_MALFORMED_REQUEST")
     head = f"POST {STORE} HTTP/1.1\r\nhost: x\r\ncontent-length: {most + 1}\r\nexpect: 100-continue\r\n\r\n"
     with connect(gateway, head.encode()) as connection:
-        assert connection.recv(12) == b"HTTP/1.1 400"  # and nobody has asked for the body
+        assert connection.recv(12) == b"HTTP/1.1 400"  # No 100 Continue came first.
     assert http.read(key).status_code == 204
 
 
-def test_a_body_in_chunks_beyond_the_limit_is_refused(http: Any, gateway: Any, key: str) -> None:
+def test_an_oversized_chunked_body_is_rejected(http: Any, gateway: Any, key: str) -> None:
     def chunks() -> Any:
         yield b'[{"key":"%s","value":"' % key.encode()
         for _ in range(80):
@@ -165,7 +165,7 @@ def test_a_body_in_chunks_beyond_the_limit_is_refused(http: Any, gateway: Any, k
     assert http.read(key).status_code == 204  # on the same connection
 
 
-def test_a_body_in_chunks_below_the_limit_is_taken(http: Any, key: str) -> None:
+def test_a_chunked_body_within_the_limit_is_accepted(http: Any, key: str) -> None:
     text = f'[{{"key":"{key}","value":"{"x" * 200_000}"}}]'.encode()
     chunks = (text[at : at + 1000] for at in range(0, len(text), 1000))
     assert http.post(STORE, content=chunks).status_code == 204
@@ -186,17 +186,17 @@ def test_a_body_in_chunks_below_the_limit_is_taken(http: Any, key: str) -> None:
         ({"page_limit": "100000"}, 200),
     ],
 )
-def test_a_list_that_makes_no_sense_is_refused(http: Any, params: Any, status: int) -> None:
+def test_invalid_listing_parameters_are_rejected(http: Any, params: Any, status: int) -> None:
     response = http.get(STORE, params=params)
     assert response.status_code == status
     if status == 400:
         assert code(response) == (400, "ERR_MALFORMED_REQUEST")
 
 
-# -- bulk saves that fail in part
+# -- partly failed bulk saves
 
 
-def test_a_bulk_save_says_what_became_of_each_item(http: Any, key: str) -> None:
+def test_a_bulk_save_reports_the_outcome_of_each_item(http: Any, key: str) -> None:
     http.save({"key": f"{key}b", "value": 0}, store="strong")
     items = [
         {"key": f"{key}a", "value": 1},
@@ -217,7 +217,7 @@ def test_a_bulk_save_says_what_became_of_each_item(http: Any, key: str) -> None:
     assert [http.read(key + letter, store="strong").json() for letter in "abc"] == [1, 0, 3]
 
 
-def test_a_bulk_save_of_which_nothing_was_applied_is_not_partial(http: Any, key: str) -> None:
+def test_a_bulk_save_with_no_applied_item_is_not_partial(http: Any, key: str) -> None:
     response = http.save(*({"key": f"{key}{n}", "value": n, "etag": "x"} for n in range(3)))
     assert (response.status_code, response.headers["x-outcome"]) == (409, "not-applied")
     assert [item["outcome"] for item in response.json()["items"]] == ["not-applied"] * 3

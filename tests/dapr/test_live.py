@@ -1,4 +1,4 @@
-"""The live page of real clusters (S15): over HTTP, and in headless Chromium where that is installed."""
+"""The live page on real clusters (S15): over HTTP, and in headless Chromium if it and Playwright are installed."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from kvnode.dapr import gateway as process
 from kvnode.dapr.settings import Bounds, GatewaySettings
 from kvnode.local import daemon, plan
 
-with suppress(ImportError):  # `page` skips who needs it
+with suppress(ImportError):  # The `page` fixture skips the tests that need Playwright.
     from playwright.async_api import Page, async_playwright, expect
 
 TOKEN = "sesame"
@@ -75,12 +75,12 @@ def test_nothing_is_served_without_the_token_or_to_other_sites(playground: RealC
         ("GET", "explain?store=secret&key=k", 400, "secret is not found"),
         ("GET", "explain?store=default&key=other||k", 400, "||"),
         ("GET", "explain?store=default", 400, "required"),
-        ("GET", "faults/kill?node=n1", 404, ""),  # a link must do no harm
+        ("GET", "faults/kill?node=n1", 404, ""),  # A GET must have no side effects.
         ("POST", "faults/down?node=n1", 400, "no fault 'down'"),
         ("POST", "faults/kill?node=gateway", 400, "the nodes are n1, n2, n3"),
     ],
 )
-def test_wrong_requests_are_refused(playground: RealCluster, method: str, path: str, status: int, words: str) -> None:
+def test_invalid_requests_are_rejected(playground: RealCluster, method: str, path: str, status: int, words: str) -> None:
     with caller(playground) as http:
         answer = http.request(method, f"/live/{path}")
     assert answer.status_code == status
@@ -88,7 +88,7 @@ def test_wrong_requests_are_refused(playground: RealCluster, method: str, path: 
 
 
 @pytest.mark.parametrize("is_admin", [True, False])
-def test_the_page_may_do_what_the_user_of_the_gateway_may(tmp_path: Path, is_admin: bool) -> None:
+def test_the_page_has_the_permissions_of_the_gateways_user(tmp_path: Path, is_admin: bool) -> None:
     users = {"admin": ADMIN, "gateway": ADMIN if is_admin else UserConfig(may=(Rule("write", "default", "app||a"),))}
     with proxied(tmp_path, 1, security=SecurityConfig("users"), users=users) as cluster, caller(cluster) as http:
         assert state_of(http)["has_faults"] is is_admin
@@ -96,7 +96,8 @@ def test_the_page_may_do_what_the_user_of_the_gateway_may(tmp_path: Path, is_adm
         assert http.get("/live/explain?store=default&key=b").status_code == (200 if is_admin else 403)
         assert http.post("/live/faults/kill?node=n1").status_code == (204 if is_admin else 403)
         assert state_of(http)["nodes"][0]["state"] == ("down" if is_admin else "serving")
-        assert http.post("/live/faults/heal").status_code == (204 if is_admin else 403)  # also with no node to ask
+        # Also when no node is left to check the permission.
+        assert http.post("/live/faults/heal").status_code == (204 if is_admin else 403)
 
 
 async def test_faults_need_proxies_and_a_local_gateway(real_cluster: RealCluster, playground: RealCluster) -> None:
@@ -109,10 +110,10 @@ async def test_faults_need_proxies_and_a_local_gateway(real_cluster: RealCluster
 
 
 @pytest.mark.parametrize("padding", [0, 16 << 20], ids=["read", "more-than-sockets-hold"])
-async def test_streams_are_bounded_and_do_not_hold_up_a_drain(
+async def test_streams_are_limited_and_do_not_delay_a_drain(
     real_cluster: RealCluster, settings: GatewaySettings, caplog: pytest.LogCaptureFixture, padding: int
 ) -> None:
-    stores = {"s" + "s" * padding: settings.stores["statestore"]}  # every state names the stores
+    stores = {"s" + "s" * padding: settings.stores["statestore"]}  # Every state event contains the store names.
     settings = replace(settings, stores=stores, bounds=Bounds(live_pages_max=1))
     stopped, served = asyncio.Event(), asyncio.Queue[str]()
     async with asyncio.TaskGroup() as group, httpx.AsyncClient(timeout=30) as http:
@@ -133,7 +134,7 @@ async def test_streams_are_bounded_and_do_not_hold_up_a_drain(
 
 @pytest.fixture
 async def page(playground: RealCluster) -> AsyncIterator[Page]:
-    """The open page; it may neither raise nor ask another host."""
+    """The live page, open in Chromium. The test fails if the page throws an error or contacts another host."""
     if CHROMIUM is None:
         pytest.skip("Chromium is not installed")
     url, wrong = playground.config.gateway.url, list[object]()
@@ -149,7 +150,7 @@ async def page(playground: RealCluster) -> AsyncIterator[Page]:
     assert wrong == []
 
 
-async def test_a_hot_key_leads_to_its_copies_and_its_markup_stays_text(page: Page, playground: RealCluster) -> None:
+async def test_a_hot_key_links_to_its_replicas_and_markup_is_escaped(page: Page, playground: RealCluster) -> None:
     key = MARKUP + "k" * 200
     async with kvclient.connect(playground.addresses) as kv, asyncio.timeout(60):
         await kv.put(f"app||{key}", MARKUP, consistency="strong")
@@ -167,13 +168,13 @@ async def test_a_hot_key_leads_to_its_copies_and_its_markup_stays_text(page: Pag
         assert await page.evaluate("document.documentElement.scrollWidth") <= width
 
 
-async def test_faults_are_made_and_mended_by_keyboard(page: Page, playground: RealCluster) -> None:
+async def test_faults_can_be_injected_and_removed_by_keyboard(page: Page, playground: RealCluster) -> None:
     headline = page.locator("#headline")
     await page.get_by_label("Kill n3").press("Enter")
     await expect(page.locator("#problems")).to_contain_text("n3 is down")
     await expect(headline).to_have_text("Needs attention")
     await expect(page.get_by_label("Restart n3")).to_be_focused()
-    await page.keyboard.press("Shift+Tab")  # cuts n2 off
+    await page.keyboard.press("Shift+Tab")  # Moves to the button that isolates n2.
     await page.keyboard.press("Enter")
     await expect(headline).to_have_text("Quorum lost")
     await expect(page.locator("#ring line.broken")).to_have_count(1)
@@ -183,7 +184,7 @@ async def test_faults_are_made_and_mended_by_keyboard(page: Page, playground: Re
     await expect(headline).to_have_text("All is well")
 
 
-async def test_the_page_says_that_its_gateway_is_gone_and_comes_back(page: Page, playground: RealCluster) -> None:
+async def test_the_page_reports_a_lost_gateway_and_reconnects(page: Page, playground: RealCluster) -> None:
     playground.control("kill", "gateway")
     await expect(page.locator("#headline")).to_have_text("Not live")
     playground.control("restart", "gateway")

@@ -1,5 +1,8 @@
-"""Clients race through three gateways while a node is killed and comes back: each ETag has one winner, each key one
-creator, nothing won is lost, and nothing that was "not applied" is ever seen."""
+"""Clients race through three gateways while a node is killed and restarted.
+
+At most one write may succeed per ETag and at most one create per key. No acknowledged write may be lost, and no write
+reported as "not applied" may ever be read.
+"""
 
 from __future__ import annotations
 
@@ -17,41 +20,41 @@ from processes import run_cluster
 
 WRITERS = 6
 WINS = 25
-"""Writes that must win in each part of the race: before the kill, while the node is away, after it is back."""
+"""Successful writes required in each phase: before the kill, while the node is down, and after its restart."""
 LIMIT_S = 60
 PATH = "/v1.0/state/strong"
 OUTCOMES = {204: None, 200: None, 409: "not-applied", 503: "not-applied", 504: "unknown"}
 
 
 class Race:
-    """What the clients did and saw."""
+    """The racing clients and the history of their operations."""
 
     def __init__(self) -> None:
         self.over = threading.Event()
         self.wins: list[tuple[str, str]] = []
-        """(ETag that was replaced, ETag that came of it)."""
+        """(replaced ETag, new ETag) for each successful write."""
         self.unknown: list[str] = []
-        """ETags over which a write may have been applied."""
+        """The ETags that writes with an unknown outcome may have replaced."""
         self.refused: set[str] = set()
-        """Values that were not applied."""
+        """The values of writes that were reported as not applied."""
         self.seen: dict[str, str] = {}
         """ETag -> the value that was read with it."""
         self.creators: dict[int, list[str]] = {}
-        """Round -> those who were told that they created."""
+        """Key number -> the clients whose create succeeded."""
         self.in_doubt: set[int] = set()
-        """Rounds in which somebody was told that nobody knows."""
+        """The key numbers for which a create had an unknown outcome."""
         self.lock = threading.Lock()
         self.defects: list[str] = []
 
     def ask(self, call: Callable[[], httpx.Response]) -> httpx.Response:
-        """Ask, and note an answer that there must not be."""
+        """Send a request, and record a violation if its status or `x-outcome` header is not allowed."""
         answer = call()
         if answer.status_code not in OUTCOMES or answer.headers.get("x-outcome") != OUTCOMES[answer.status_code]:
             self.defects.append(f"{answer.status_code} {dict(answer.headers)} {answer.text}")
         return answer
 
     def read(self, http: httpx.Client) -> tuple[str, Any] | None:
-        """Read the value that all replace."""
+        """Return the ETag and value of the contended key, or None if the read fails."""
         answer = self.ask(lambda: http.get(f"{PATH}/chain"))
         if answer.status_code != 200:
             return None
@@ -62,7 +65,7 @@ class Race:
         return etag, value
 
     def write(self, http: httpx.Client, writer: str) -> None:
-        """Replace the value, each time over the version that was read, until the race is over."""
+        """Update the contended key by compare-and-set until the race ends."""
         number = 0
         while not self.over.is_set():
             if (found := self.read(http)) is None:
@@ -81,7 +84,7 @@ class Race:
                     self.refused.add(by)
 
     def create(self, http: httpx.Client, creator: str) -> None:
-        """Create one key after the other, which others create as well, until the race is over."""
+        """Try to create a sequence of keys, competing with the other clients, until the race ends."""
         number = 0
         while not self.over.is_set():
             number += 1
@@ -94,7 +97,7 @@ class Race:
                     self.in_doubt.add(number)
 
     def run(self, what: Callable[[httpx.Client, str], None], url: str, name: str) -> None:
-        """Run one client to the end of the race."""
+        """Run one client until the race ends, and record any exception as a violation."""
         try:
             with httpx.Client(base_url=url, timeout=30) as http:
                 what(http, name)
@@ -102,7 +105,7 @@ class Race:
             self.defects.append(f"{name}: {error!r}")
 
     def wait_for_more(self) -> None:
-        """Wait until more writes have won, and more keys were created."""
+        """Wait for `WINS` more successful writes and `WINS` more created keys."""
         wins, created = len(self.wins) + WINS, len(self.creators) + WINS
         deadline_s = time.monotonic() + LIMIT_S
         while len(self.wins) < wins or len(self.creators) < created:
@@ -111,7 +114,7 @@ class Race:
             time.sleep(0.02)
 
 
-def test_one_wins_each_race_while_a_node_is_killed_and_comes_back(tmp_path: Path) -> None:
+def test_each_race_has_one_winner_while_a_node_is_killed_and_restarted(tmp_path: Path) -> None:
     race = Race()
     with run_cluster(tmp_path / "cluster") as cluster, ExitStack() as stack:
         gateways = [stack.enter_context(run_gateway(make_settings(cluster))) for _ in range(3)]
@@ -149,7 +152,7 @@ def check_chain(race: Race, first: str, etag: str, value: Any) -> None:
     assert max(winners.values()) == 1
     assert len({made for _, made in race.wins}) == len(race.wins)
     made = {first} | {made for _, made in race.wins}
-    lost = made - set(winners) - {etag}  # what neither stands nor was replaced by a known winner
+    lost = made - set(winners) - {etag}  # Versions that are neither current nor replaced by an acknowledged write.
     assert lost <= set(race.unknown)
     assert len(race.wins) <= value["length"] <= len(race.wins) + len(race.unknown)
     assert not race.refused & set(race.seen.values()), "what was not applied has been read"

@@ -1,4 +1,4 @@
-"""Dapr's own SDK for Python, unmodified, both kinds of it, against the gateway's process and a real cluster."""
+"""Dapr's unmodified Python SDK, synchronous and asynchronous, against a gateway process and a real cluster."""
 
 from __future__ import annotations
 
@@ -33,14 +33,14 @@ DELETE = TransactionOperationType.delete
 
 @pytest.fixture(scope="module")
 def process(settings: GatewaySettings) -> Iterator[Gateway]:
-    """A gateway as its own process."""
+    """A gateway running as a separate process."""
     with run_gateway_process(settings) as running:
         yield running
 
 
 @contextlib.contextmanager
 def environment(gateway: Gateway, **more: str) -> Iterator[None]:
-    """The variables by which the SDK finds its sidecar; with the default ports it needs none."""
+    """Set the environment variables that point the SDK at `gateway`. With the default ports it would need none."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("DAPR_HTTP_PORT", gateway.address.rpartition(":")[2])
         patch.setenv("DAPR_GRPC_PORT", gateway.grpc_address.rpartition(":")[2])
@@ -63,14 +63,14 @@ async def aio_client(process: Gateway) -> AsyncIterator[AioClient]:
 
 
 def refused(work: Callable[[], Any]) -> DaprGrpcError:
-    """The error of a refused call, as the SDK tells it."""
+    """Call `work`, which must fail, and return the SDK's exception."""
     with pytest.raises(DaprGrpcError) as caught:
         work()
     return caught.value
 
 
 def outcome_of(error: DaprGrpcError) -> str:
-    """What became of a call, in the words of its one detail."""
+    """Return the outcome in the error's single ErrorInfo detail."""
     status = error.get_grpc_status()
     assert status is not None
     assert len(status.details) == 1
@@ -82,7 +82,7 @@ def outcome_of(error: DaprGrpcError) -> str:
 # -- the synchronous client
 
 
-def test_save_get_delete(client: DaprClient, key: str) -> None:
+def test_the_sync_client_saves_gets_and_deletes(client: DaprClient, key: str) -> None:
     assert client.get_state("statestore", key).data == b""
     client.save_state("statestore", key, "text", options=STRONG)
     found = client.get_state("statestore", key, state_metadata={"consistency": "strong"})
@@ -93,7 +93,7 @@ def test_save_get_delete(client: DaprClient, key: str) -> None:
     assert (gone.data, gone.etag) == (b"", "")
 
 
-def test_a_lost_etag_is_aborted(client: DaprClient, key: str) -> None:
+def test_an_etag_mismatch_is_aborted(client: DaprClient, key: str) -> None:
     client.save_state("strong", key, "1", options=FIRST_WRITE)
     etag = client.get_state("strong", key).etag
     client.save_state("strong", key, "2", etag=etag)
@@ -110,7 +110,7 @@ def test_a_lost_etag_is_aborted(client: DaprClient, key: str) -> None:
     assert client.get_state("strong", key).data == b"2"
 
 
-def test_many_at_once(client: DaprClient, key: str) -> None:
+def test_bulk_calls_keep_their_order_and_report_partial_failure(client: DaprClient, key: str) -> None:
     names = [f"{key}-{number}" for number in range(20)]
     client.save_bulk_state("strong", [StateItem(key=name, value=name) for name in names])
     asked = [*reversed(names), f"{key}-missing", names[0]]
@@ -124,7 +124,7 @@ def test_many_at_once(client: DaprClient, key: str) -> None:
     assert client.get_state("strong", names[0]).text() == names[0]
 
 
-def test_a_transaction_is_applied_whole_or_not_at_all(client: DaprClient, key: str) -> None:
+def test_a_transaction_is_atomic(client: DaprClient, key: str) -> None:
     client.execute_state_transaction(
         "strong",
         [
@@ -161,7 +161,7 @@ def test_expiry_and_json_are_shared_with_http(client: DaprClient, process: Gatew
         pass
 
 
-def test_what_a_store_does_not_have(client: DaprClient) -> None:
+def test_invalid_and_unsupported_calls_get_daprs_errors(client: DaprClient) -> None:
     unknown = refused(lambda: client.get_state("nostore", "k"))
     assert (unknown.code(), unknown.error_code()) == (grpc.StatusCode.INVALID_ARGUMENT, "DAPR_STATE_NOT_FOUND")
     assert unknown.details() == "state store nostore is not found"
@@ -173,7 +173,7 @@ def test_what_a_store_does_not_have(client: DaprClient) -> None:
     assert other.code() is grpc.StatusCode.UNIMPLEMENTED
 
 
-def test_the_gateway_describes_itself_to_the_sdk(client: DaprClient, process: Gateway) -> None:
+def test_the_sdk_reads_and_sets_gateway_metadata(client: DaprClient, process: Gateway) -> None:
     client.set_metadata("team", "blue")
     told = client.get_metadata()
     assert told.application_id == "app"
@@ -190,11 +190,11 @@ def test_the_gateway_describes_itself_to_the_sdk(client: DaprClient, process: Ga
 # -- the asynchronous client
 
 
-async def test_save_get_delete_without_waiting(aio_client: AioClient, key: str) -> None:
+async def test_the_async_client_saves_gets_and_deletes(aio_client: AioClient, key: str) -> None:
     await aio_client.save_state("strong", key, "text", options=FIRST_WRITE)
     found = await aio_client.get_state("strong", key)
     assert (found.text(), bool(found.etag)) == ("text", True)
-    with pytest.raises(DaprInternalError) as caught:  # this client tells the status by the cause alone
+    with pytest.raises(DaprInternalError) as caught:  # This client exposes the status only through `__cause__`.
         await aio_client.save_state("strong", key, "x", options=FIRST_WRITE)
     assert isinstance(caught.value.__cause__, grpc.aio.AioRpcError)
     lost = Refusal(caught.value.__cause__)
@@ -211,7 +211,7 @@ async def test_save_get_delete_without_waiting(aio_client: AioClient, key: str) 
 # -- the process
 
 
-def test_the_token_of_the_environment_opens_the_gateway(settings: GatewaySettings, key: str) -> None:
+def test_the_sdk_authenticates_with_the_token_from_the_environment(settings: GatewaySettings, key: str) -> None:
     with run_gateway_process(replace(settings, token="sesam")) as gateway:
         with environment(gateway, DAPR_API_TOKEN="sesam"), DaprClient() as client:
             client.save_state("strong", key, "x")
@@ -230,13 +230,13 @@ def test_the_sdk_may_stop_a_gateway_that_allows_it(settings: GatewaySettings) ->
                 httpx.get(f"{gateway.url}/v1.0/healthz")
 
 
-# -- the truth about outcomes
+# -- outcomes
 
 
 ORDERS = 99
 
 
-def test_a_killed_node_fails_no_save_without_a_quorum_not_applied_without_an_answer_unknown(tmp_path: Path) -> None:
+def test_outcomes_are_accurate_when_nodes_are_paused_or_killed(tmp_path: Path) -> None:
     with (
         run_cluster(tmp_path / "cluster") as cluster,
         run_gateway_process(make_settings(cluster)) as gateway,
@@ -254,9 +254,9 @@ def test_a_killed_node_fails_no_save_without_a_quorum_not_applied_without_an_ans
 
 
 def check_quickstart(cluster: RealCluster, client: DaprClient, killed: str) -> None:
-    """R25: what Dapr's quickstart does, for several customers at once, goes on over the death of a node.
+    """R25: Dapr's quickstart workload, run for several customers concurrently, survives the crash of a node.
 
-    Its saves and deletes say nothing special, and none of them may be in doubt.
+    Its saves and deletes use the default options, and none of them may have an unknown outcome.
     """
     reached = threading.Semaphore(0)
 
@@ -275,7 +275,7 @@ def check_quickstart(cluster: RealCluster, client: DaprClient, killed: str) -> N
         for _ in range(customers * ORDERS // 4):
             assert reached.acquire(timeout=60)
         cluster.control("pause", killed)
-        while reached.acquire(timeout=0.3):  # until everybody waits for that node
+        while reached.acquire(timeout=0.3):  # Until every customer is blocked on the paused node.
             pass
         cluster.control("kill", killed)
         assert [orders.result() for orders in processed] == [ORDERS] * customers

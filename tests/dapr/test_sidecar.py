@@ -1,4 +1,4 @@
-"""Dapr's own sidecar, with the component as its state store.  Needs `daprd` on the PATH; skipped without it."""
+"""A real Dapr sidecar with the component as its state store. Skipped unless `daprd` is on the PATH."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ pytestmark = needs("daprd")
 
 @pytest.fixture(scope="module")
 def sidecar(real_cluster: RealCluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[httpx.Client]:
-    """A client of a sidecar whose store `orders` is the cluster."""
+    """An HTTP client of a sidecar whose store `orders` is backed by the cluster."""
     directory = tmp_path_factory.mktemp("sidecar")
     with (
         run_component(directory, real_cluster, COMPONENT),
@@ -70,7 +70,7 @@ async def test_a_sidecar_keeps_its_state_in_the_cluster(
     assert sidecar.get(path).status_code == 204
 
 
-def test_a_sidecars_transactions_are_applied_whole_or_not_at_all(sidecar: httpx.Client, key: str) -> None:
+def test_a_sidecars_transactions_are_atomic(sidecar: httpx.Client, key: str) -> None:
     orders = "/v1.0/state/orders"
     operations = [{"operation": "upsert", "request": {"key": f"{key}{name}", "value": 1}} for name in "ab"]
     assert sidecar.post(f"{orders}/transaction", json={"operations": operations}).status_code == 204

@@ -1,4 +1,4 @@
-"""A gateway that others can reach: TLS, and a token for its pages too (S4, S7)."""
+"""A gateway exposed to the network: TLS, and token authentication for its pages (S4, S7)."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def check_both_serve(gateway: Gateway, config: Config) -> None:
         assert b"statestore" in channel.unary_unary(f"/{SERVICE}/GetMetadata")(b"", timeout=30)
 
 
-def test_who_speaks_no_tls_is_told_so_and_changes_nothing(sealed: Gateway, key: str) -> None:
+def test_a_plaintext_client_gets_an_error_and_changes_nothing(sealed: Gateway, key: str) -> None:
     answer = httpx.post(f"http://{sealed.address}/v1.0/state/statestore", json=[{"key": key, "value": 1}])
     assert (answer.status_code, answer.text) == (400, "this gateway speaks TLS: call it with https://\n")
     with grpc.insecure_channel(sealed.grpc_address) as channel, pytest.raises(grpc.RpcError):
@@ -46,14 +46,14 @@ def test_who_speaks_no_tls_is_told_so_and_changes_nothing(sealed: Gateway, key: 
         assert http.read(key).status_code == 204
 
 
-def test_the_certificate_has_the_names_of_the_gateway_and_no_others(sealed: Gateway) -> None:
+def test_the_certificate_is_valid_only_for_the_gateways_names(sealed: Gateway) -> None:
     for name in ("localhost", "shop.example"):
         sealed.trust.wrap_socket(dial(sealed), server_hostname=name).close()
     with pytest.raises(ssl.SSLCertVerificationError):
         sealed.trust.wrap_socket(dial(sealed), server_hostname="bank.example")
 
 
-def test_new_files_count_without_a_restart_and_broken_ones_do_not(
+def test_a_new_certificate_is_reloaded_and_a_broken_one_is_ignored(
     sealed: Gateway, certified: Config, caplog: pytest.LogCaptureFixture
 ) -> None:
     certified.gateway_pair[0].write_text("broken")
@@ -65,13 +65,13 @@ def test_new_files_count_without_a_restart_and_broken_ones_do_not(
     check_both_serve(sealed, certified)
 
 
-def test_a_handshake_that_does_not_go_on_is_ended(new_gateway: Any, certified: Config) -> None:
+def test_a_stalled_handshake_is_closed(new_gateway: Any, certified: Config) -> None:
     with new_gateway(tls=certified.gateway_pair, bounds=Bounds(request_timeout_s=0.1)) as sealed, dial(sealed) as slow:
         slow.sendall(b"\x16\x03")
         assert slow.recv(1) == b""
 
 
-def test_files_that_cannot_be_used_are_refused_at_the_start(certified: Config) -> None:
+def test_unusable_certificate_files_are_rejected_at_startup(certified: Config) -> None:
     cert, key = certified.gateway_pair
     with pytest.raises(ConfigError, match="no certificate with its key"):
         ServerCertificate(cert, certified.pair("n1")[1])
@@ -86,7 +86,7 @@ def test_files_that_cannot_be_used_are_refused_at_the_start(certified: Config) -
         ServerCertificate(cert, key)
 
 
-def test_pages_want_the_token_which_a_browser_sends_as_a_password(new_gateway: Any) -> None:
+def test_pages_require_the_token_and_accept_it_as_a_basic_auth_password(new_gateway: Any) -> None:
     with new_gateway(token="se:sam") as gateway, Http(gateway) as http:
         for path in ("/docs", "/openapi.json"):
             assert http.get(path).headers["www-authenticate"].startswith("Basic ")

@@ -1,10 +1,11 @@
-"""The instances of a component: one for each component file that names it, each with the properties of its own Init.
+"""The persistent settings of the component's instances.
 
-Decides: what the properties mean, and that a component which is started again still knows them: a sidecar that
-reconnects sends no second Init.  Kept are the properties that this program uses and no others (some are secrets), in
-one small file that is replaced at once.  Leaves to others: what is done with an instance's store (`component`).
+Each Dapr component file that uses this component creates one instance, configured by the properties in the sidecar's
+Init call. A sidecar does not repeat Init when it reconnects, so the properties must survive a restart of the component.
+They are saved in one small file that is replaced atomically. Only the properties that kvnode uses are saved, because
+others may be secrets.
 
-Invariant: what `keep` has kept is on the disk.
+Invariant: when `Instances.save` returns, the properties are on disk.
 """
 
 from __future__ import annotations
@@ -25,14 +26,14 @@ from kvnode.util import files
 
 INSTANCES_MAX = 256
 TEXT_CHARS_MAX = 1024
-"""Characters of an instance's name and of a property: 256 instances then fit into a file of a megabyte."""
+"""Maximum characters in an instance name or a property value, so that 256 instances fit into a file of 1 MB."""
 FILE_NAME = "instances.json"
 LOCK_NAME = "instances.lock"
 FORMAT = 1
 DEFAULT_STORE = "default"
 
 USED = ("store", "consistency", TTL_NAME)
-"""The properties that have a meaning here."""
+"""The properties that kvnode uses."""
 THE_SIDECARS = (
     "keyPrefix",
     "actorStateStore",
@@ -43,13 +44,13 @@ THE_SIDECARS = (
     "primaryEncryptionKey",
     "secondaryEncryptionKey",
 )
-"""The properties that the sidecar itself obeys, before a request gets here."""
+"""The properties that the sidecar applies itself. kvnode accepts and ignores them."""
 
 
 def used_of(properties: Mapping[str, str]) -> dict[str, str]:
-    """Return the properties that this program uses, under their own names.  Raises ConfigError for unknown ones.
+    """Return the properties that kvnode uses, under their canonical names. Raises ConfigError for an unknown property.
 
-    Names match in any case, as everywhere in Dapr.
+    Names are case-insensitive, as everywhere in Dapr.
     """
     known = {name.lower(): name for name in (*USED, *THE_SIDECARS)}
     used = {}
@@ -67,9 +68,9 @@ def used_of(properties: Mapping[str, str]) -> dict[str, str]:
 
 
 def store_of(instance: str, used: Mapping[str, str]) -> DaprStore:
-    """Return the store that an instance's properties describe.  Raises ConfigError.
+    """Build the store settings from an instance's properties. Raises ConfigError if a value is invalid.
 
-    An instance that names no store has the one of its own name.  The sidecar has prefixed the keys.
+    The store name defaults to the instance name. There is no key prefix, because the sidecar has already added it.
     """
     try:
         consistency = options.consistency_of(used.get("consistency"))
@@ -82,10 +83,10 @@ def store_of(instance: str, used: Mapping[str, str]) -> DaprStore:
 
 
 class Instances:
-    """What every instance was told, in memory and in a directory that belongs to one process at a time."""
+    """The properties of all instances, held in memory and saved in a directory that one process locks exclusively."""
 
     def __init__(self, directory: Path) -> None:
-        """Take the directory, which is made if it is missing, and read what is there.  Raises ConfigError."""
+        """Create the directory if necessary, lock it and load the saved instances. Raises ConfigError."""
         self._directory = directory
         try:
             files.make_private(directory)
@@ -108,15 +109,17 @@ class Instances:
             ) from error
 
     def close(self) -> None:
-        """Give the directory back."""
+        """Release the lock on the directory."""
         os.close(self._lock)
 
     def all(self) -> dict[str, DaprStore]:
-        """Return every instance's store, by its name."""
+        """Return the store settings of every instance, by instance name."""
         return {name: store_of(name, used) for name, used in self._used.items()}
 
     def keep(self, instance: str, used: Mapping[str, str]) -> None:
-        """Keep what an instance is told, instead of what it was told before.  Raises ConfigError; OSError: the disk."""
+        """Durably replace the properties of `instance`. Raises ConfigError at a limit, and OSError if
+        the write fails.
+        """
         if self._used.get(instance) == used:
             return
         if len(instance) > TEXT_CHARS_MAX:
@@ -148,6 +151,6 @@ class Instances:
         return used
 
     def _write(self, known: Mapping[str, Mapping[str, str]]) -> None:
-        """Replace the file: after a crash it is the old one or the new one."""
+        """Replace the file atomically, so that a crash leaves either the old or the new content."""
         text = json.dumps({"format": FORMAT, "instances": known}, indent=1)
         files.replace(self._directory / FILE_NAME, text.encode())

@@ -1,11 +1,7 @@
-"""kvnode as a pluggable component of Dapr: what a sidecar calls, at a Unix socket.
+"""kvnode as a Dapr pluggable component: the gRPC services that a sidecar calls over a Unix socket, and their process.
 
-Decides: which services are offered, which instance a call concerns, which failures look like what to a sidecar, and how
-the process starts and stops.  Leaves to others: what the operations mean (`state`), the fields (`messages`), what an
-instance was told (`instances`), the socket's file (`sockets`), how a call is let in (`rpc`).
-
-A sidecar understands a failure by its one detail: BadRequest with the field `etag` is a mismatch; ErrorInfo with
-`kit_error` names the HTTP status that its caller gets.
+A sidecar classifies a failure by the single detail in its gRPC status. A BadRequest with the field `etag` means an ETag
+mismatch. An ErrorInfo with `kit_error` carries the HTTP status that the sidecar returns to its own caller.
 """
 
 from __future__ import annotations
@@ -51,17 +47,19 @@ MULTI_MAX_SIZE = "dapr.proto.components.v1.TransactionalStoreMultiMaxSize"
 INSTANCE_NAME = "x-component-instance"
 JSON_TYPE = "application/json"
 ANSWER_BYTES_MAX = 4 * 1024 * 1024
-"""What a sidecar takes in one message: gRPC's default."""
+"""The largest message that a sidecar accepts, which is gRPC's default limit."""
 TOO_LARGE = "the answer to the bulk get would exceed the 4 MiB that a sidecar takes: get this key alone"
 INIT_TIMEOUT_S = 5.0
-"""How long an Init without a deadline waits for the cluster; it is Dapr's own default."""
+"""Seconds that an Init call without a deadline waits for the cluster connection. This is Dapr's default."""
 
 _LENGTH_BYTES = 3
-"""By which the length that stands before an item may grow with it."""
+"""Maximum growth, in bytes, of an item's protobuf length prefix when the item replaces its error placeholder."""
 
 
 def fault_of(error: StateError) -> Fault:
-    """Return what a sidecar is told: the cause alone, because it puts the words of its own API before it."""
+    """Convert `error` to a gRPC error for a sidecar. The message is only the cause, because the sidecar adds its own
+    prefix.
+    """
     message = cut(error.detail)
     if error.kind is Kind.ETAG_MISMATCH:
         violation = error_details_pb2.BadRequest.FieldViolation(field="etag", description=message)
@@ -73,7 +71,7 @@ def fault_of(error: StateError) -> Fault:
 
 
 class Component:
-    """The calls of a component, for all its instances.  It answers at once, of the cluster from `begin` on."""
+    """The gRPC handlers of the component, shared by all its instances. State calls fail until `begin` is called."""
 
     def __init__(self, instances: Instances) -> None:
         self._instances = instances
@@ -82,13 +80,15 @@ class Component:
         self._stores: dict[str, StateStore] = {}
 
     def begin(self, kv: kvclient.Kv) -> None:
-        """Serve the cluster from now on.  Raises InvalidRequest for a kept instance whose store cannot be."""
+        """Start serving state calls through `kv`. Raises InvalidRequest if a saved instance has invalid
+        store settings.
+        """
         for name, store in self._instances.all().items():
             self._stores[name] = StateStore(kv, store, has_prefixed_keys=True)
         self._kv.set_result(kv)
 
     def services(self, admission: Admission) -> list[grpc.GenericRpcHandler]:
-        """Return the handlers of every service offered."""
+        """Return the gRPC handlers of all services that the component offers."""
         state = {
             "Init": Route(self.init),
             "Features": _always(components_pb2.FeaturesResponse(features=CAPABILITIES)),
@@ -109,9 +109,9 @@ class Component:
         ]
 
     async def init(self, request: components_pb2.InitRequest, caller: Caller) -> components_pb2.InitResponse:
-        """Begin or change an instance; it is kept for the next start.
+        """Create or reconfigure an instance, and save its properties for the next start.
 
-        A sidecar that starts before the cluster waits here: a component that fails its Init ends the sidecar.
+        If the cluster is not connected yet, this call waits for it, because a failed Init makes the sidecar exit.
         """
         instance = _instance(caller)
         try:
@@ -121,7 +121,7 @@ class Component:
             if not self._kv.done():
                 raise errors.not_connected()
             store = StateStore(self._kv.result(), described, has_prefixed_keys=True)
-            # To its end, even if the caller goes away: what is kept and what is served must be the same.
+            # Finish even if the caller cancels, so that the saved settings match the ones being served.
             await asyncio.shield(asyncio.ensure_future(self._keep(instance, used, store)))
         except (ConfigError, InvalidRequest) as error:
             raise errors.malformed(f"component {instance}: {error}") from error
@@ -139,7 +139,7 @@ class Component:
             self._stores[instance] = store
 
     async def get(self, request: components_pb2.GetRequest, caller: Caller) -> components_pb2.GetResponse:
-        """An absent key has neither data nor ETag."""
+        """Read one key. The response for a missing key has neither data nor an ETag."""
         store = self._store(caller).in_session(options.session_of(request.metadata))
         entry = await store.with_siblings(request.metadata).get(
             request.key, convert.consistency_of(request, _unsaid(request.metadata))
@@ -167,7 +167,9 @@ class Component:
         return components_pb2.DeleteResponse()
 
     async def bulk_get(self, request: components_pb2.BulkGetRequest, caller: Caller) -> components_pb2.BulkGetResponse:
-        """Items stand in the order of the request; what could not be read or does not fit has an error in its place."""
+        """Read several keys, in request order. An item that cannot be read or exceeds the response limit carries an
+        error.
+        """
         store = self._store(caller)
         options.check_count(len(request.items))
         reads = [
@@ -199,7 +201,7 @@ class Component:
         return components_pb2.BulkGetResponse(items=_fitting(items))
 
     async def bulk_set(self, request: components_pb2.BulkSetRequest, caller: Caller) -> components_pb2.BulkSetResponse:
-        """Each item is a write of its own."""
+        """Write several values independently. The call is not atomic."""
         store = self._store(caller)
         options.check_count(len(request.items))
         await store.save_all([_save(item, store) for item in request.items])
@@ -208,7 +210,7 @@ class Component:
     async def bulk_delete(
         self, request: components_pb2.BulkDeleteRequest, caller: Caller
     ) -> components_pb2.BulkDeleteResponse:
-        """Each item is a delete of its own."""
+        """Delete several keys independently. The call is not atomic."""
         options.check_count(len(request.items))
         deletes = [convert.delete_of(item, consistency=_unsaid(item.metadata)) for item in request.items]
         await self._store(caller).delete_all(deletes)
@@ -217,7 +219,7 @@ class Component:
     async def transact(
         self, request: components_pb2.TransactionalStateRequest, caller: Caller
     ) -> components_pb2.TransactionalStateResponse:
-        """All or nothing."""
+        """Apply several operations atomically."""
         store = self._store(caller)
         options.check_count(len(request.operations))
         await store.transact([_operation(operation, store) for operation in request.operations])
@@ -234,7 +236,7 @@ class Component:
 
 
 def _always(answer: Message) -> Route:
-    """Return the route of a call whose answer never changes."""
+    """Return a route that always returns the same response."""
 
     async def behaviour(request: Message, caller: Caller) -> Message:
         return answer
@@ -243,7 +245,9 @@ def _always(answer: Message) -> Route:
 
 
 def _fitting(items: list[components_pb2.BulkStateItem]) -> list[components_pb2.BulkStateItem]:
-    """Return the items, but an error in the place of those that make the answer too large.  Raises StateError."""
+    """Replace the items that do not fit into `RESPONSE_BYTES_MAX` with errors. Raises StateError if even the errors do
+    not fit.
+    """
     marked = [components_pb2.BulkStateItem(key=item.key, error=TOO_LARGE) for item in items]
     room = ANSWER_BYTES_MAX - components_pb2.BulkGetResponse(items=marked).ByteSize()
     for number, item in enumerate(items):
@@ -261,8 +265,10 @@ def _instance(caller: Caller) -> str:
 
 
 def _unsaid(metadata: Mapping[str, str]) -> str:
-    """Return the consistency of requests that do not say: actors and workflows, known by the partition they name, rely
-    on reading what they wrote."""
+    """Return the consistency for a request that specifies none, or "" for the store's default.
+
+    Actors and workflows, which send a `partitionKey`, get "strong" because they must read their own writes.
+    """
     return "strong" if metadata.get("partitionKey") else ""
 
 
@@ -279,9 +285,9 @@ def _operation(operation: components_pb2.TransactionalStateOperation, store: Sta
 
 
 async def run(settings: ComponentSettings) -> None:
-    """Serve until SIGTERM or SIGINT, then drain and stop; prints one line when it serves.
+    """Run the component until SIGTERM or SIGINT, then drain and stop. Prints one line once it is ready.
 
-    Raises ConfigError if the directory or the socket cannot be used.
+    Raises ConfigError if the state directory or the socket cannot be used.
     """
     stopped = asyncio.Event()
     loop = asyncio.get_running_loop()
@@ -295,7 +301,7 @@ async def run(settings: ComponentSettings) -> None:
 
 
 async def serve(settings: ComponentSettings, stopped: asyncio.Event, announce: Callable[[Path], None]) -> None:
-    """Serve until `stopped` is set, then drain; `announce` is called with the socket once the cluster is served."""
+    """Serve until `stopped` is set, then drain. Calls `announce` with the socket path once the cluster is connected."""
     path = (settings.socket or unix_socket.default_path(os.environ)).absolute()
     with closing(Instances(settings.directory)) as instances:
         component = Component(instances)
@@ -303,7 +309,8 @@ async def serve(settings: ComponentSettings, stopped: asyncio.Event, announce: C
             kv = await connected(settings.seeds, settings.cluster, stopped)
             if kv is None:
                 return
-            last.push_async_callback(kv.close)  # after the server, whose calls need it
+            # Close the client after the server has stopped, because in-flight calls need it.
+            last.push_async_callback(kv.close)
             component.begin(kv)
             announce(path)
             await stopped.wait()
@@ -312,7 +319,7 @@ async def serve(settings: ComponentSettings, stopped: asyncio.Event, announce: C
 
 @asynccontextmanager
 async def _serving(component: Component, path: Path, settings: ComponentSettings) -> AsyncIterator[None]:
-    """Serve within the block; its end waits for calls under way."""
+    """Run the gRPC server for the duration of the block. On exit, wait for in-flight calls."""
     unix_socket.make_way(path)
     server = rpc.server(component.services(Admission(settings.bounds)), settings.bounds)
     offered = STATE_STORE, TRANSACTIONS, MULTI_MAX_SIZE, reflection.SERVICE_NAME
@@ -326,7 +333,7 @@ async def _serving(component: Component, path: Path, settings: ComponentSettings
 
 
 async def _listen(server: grpc.aio.Server, path: Path, mode: int) -> unix_socket.Identity:
-    """Serve at a socket that appears when it is served.  Raises ConfigError."""
+    """Start `server` on a private socket and then publish that socket at `path`. Raises ConfigError."""
     private = unix_socket.private_place(path)
     try:
         server.add_insecure_port(f"unix:{private}")

@@ -1,12 +1,11 @@
-"""The Unix socket at which a sidecar finds a component.
+"""Management of the Unix socket file through which a sidecar discovers the component.
 
-Decides: where it lies, that a file left over by a component that died is removed, and that one which somebody listens
-at, or which is no socket, is not.  The name of the file is the name of the component: `kvnode.sock` is `state.kvnode`.
-Leaves to others: listening (`component`).
+The file name determines the component type: `kvnode.sock` is `state.kvnode`. A stale socket left by a crashed component
+is removed, but a socket with a listener, or any other kind of file, is not.
 
-Caveat: a sidecar lists the folder once, when it starts, and a socket at which nobody listens can hang it.  So a socket
-is bound at a private place and appears at its own when it is served; it is taken away before it no longer is.  That
-also keeps the gRPC library, which removes what it has bound, from removing the socket of a successor.
+A sidecar lists the folder once, at startup, and can hang on a socket that has no listener. The socket is therefore
+bound at a private path, linked to its public path once the server is running, and unlinked before the server stops.
+This also keeps the gRPC library, which deletes the path that it bound, from deleting a successor's socket.
 """
 
 from __future__ import annotations
@@ -24,19 +23,21 @@ FOLDER_NAME = "DAPR_COMPONENTS_SOCKETS_FOLDER"
 DEFAULT_FOLDER = Path("/tmp/dapr-components-sockets")
 FILE_NAME = "kvnode.sock"
 PATH_BYTES_MAX = 104
-"""What fits into a socket's address on Linux, 107 bytes, less what a private place may be longer."""
+"""Linux limits a socket path to 107 bytes, and the private path can be up to 3 bytes longer than the public one."""
 PROBE_S = 5.0
 
 Identity = tuple[int, int]
 
 
 def default_path(environment: Mapping[str, str]) -> Path:
-    """Return where sidecars look, as far as the environment says."""
+    """Return the default socket path, in the folder that `DAPR_COMPONENTS_SOCKETS_FOLDER` names or else in Dapr's
+    default.
+    """
     return Path(environment.get(FOLDER_NAME) or DEFAULT_FOLDER) / FILE_NAME
 
 
 def make_way(path: Path) -> None:
-    """Make sure that a socket can be bound at `path`: its folder is there, nothing else is.  Raises ConfigError."""
+    """Create the folder of `path` and remove a stale socket there. Raises ConfigError if the path cannot be used."""
     if len(os.fsencode(path)) > PATH_BYTES_MAX:
         raise ConfigError(f"the socket's path must have at most {PATH_BYTES_MAX} bytes: {path}")
     try:
@@ -54,7 +55,7 @@ def make_way(path: Path) -> None:
 
 
 def _make_folder(folder: Path) -> None:
-    """Make a folder that a sidecar may look into, be it another user's; one that is there keeps its rights."""
+    """Create a folder that a sidecar running as another user can list. An existing folder keeps its permissions."""
     try:
         folder.mkdir(parents=True)
     except FileExistsError:
@@ -63,10 +64,7 @@ def _make_folder(folder: Path) -> None:
 
 
 def private_place(path: Path) -> Path:
-    """Return where the socket can be bound before it appears at `path`: a directory that nobody else can enter.
-
-    Raises ConfigError.
-    """
+    """Return a temporary socket path in a new owner-only directory next to `path`. Raises ConfigError."""
     try:
         return Path(tempfile.mkdtemp(prefix=".k", dir=path.parent)) / "s"
     except OSError as error:
@@ -74,26 +72,28 @@ def private_place(path: Path) -> Path:
 
 
 def publish(private: Path, path: Path, mode: int) -> Identity:
-    """Let a bound socket appear at `path` for those whom `mode` allows; return what it is.  Raises ConfigError."""
+    """Link the bound socket `private` to `path` with permissions `mode`, and return its identity. Raises
+    ConfigError.
+    """
     private.chmod(mode)
     made = _identity(private)
     try:
         os.link(private, path)
     except FileExistsError as error:
         raise ConfigError(f"another process has made {path} just now: stop it or choose another path") from error
-    except OSError:  # a file system that links no sockets
+    except OSError:  # The file system does not support hard links to sockets.
         private.rename(path)
     return made
 
 
 def clear(private: Path) -> None:
-    """Remove the private place."""
+    """Remove the temporary socket path and its directory."""
     private.unlink(missing_ok=True)
     private.parent.rmdir()
 
 
 def remove(path: Path, made: Identity) -> None:
-    """Take the socket away, unless another process has put its own there."""
+    """Unlink the socket at `path`, unless another process has replaced it with its own."""
     try:
         if _identity(path) == made:
             path.unlink()
@@ -102,13 +102,13 @@ def remove(path: Path, made: Identity) -> None:
 
 
 def _identity(path: Path) -> Identity:
-    """Return what tells this socket from another that is made at the same path later."""
+    """Return the device and inode numbers, which distinguish this socket from a later one at the same path."""
     told = path.lstat()
     return told.st_dev, told.st_ino
 
 
 def _is_listened_at(path: Path) -> bool:
-    """Say whether a connection is accepted or at least queued; what cannot be asked is taken to be in use."""
+    """Return whether a process listens on the socket. A socket that cannot be probed is assumed to be in use."""
     with socket.socket(socket.AF_UNIX) as probe:
         probe.settimeout(PROBE_S)
         try:

@@ -1,7 +1,6 @@
-"""Dapr's protobuf messages <-> what the store understands (`options`, `state`), for both gRPC services.
+"""Conversion between Dapr's protobuf messages and the types in `options` and `state`, for both gRPC services.
 
-Decides: which field a word stands in, and that a number which no word has is refused.  Leaves to others: what the words
-mean (`options`), the calls (`grpc`, `component`).
+An unknown enum number is rejected, not ignored.
 """
 
 from __future__ import annotations
@@ -20,22 +19,22 @@ _CONCURRENCIES = {0: "", 1: "first-write", 2: "last-write"}
 
 
 def metadata_in(message: Any) -> Mapping[str, str]:
-    """Return the metadata of a request.  Raises StateError for a name that nearly is a word."""
+    """Return the metadata of a request. Raises StateError if a name looks like a misspelled or misplaced option."""
     metadata: Mapping[str, str] = message.metadata
     field_names.check(field_names.METADATA, metadata)
     return metadata
 
 
 def consistency_of(request: Any, unsaid: str = "") -> Consistency | None:
-    """Return the consistency that a read asks for, or `unsaid`.  Raises StateError."""
+    """Return the consistency that a read request specifies, or `default`. Raises StateError if it is invalid."""
     word = _word(_CONSISTENCIES, "consistency", request.consistency)
     return options.consistency_of(word, options.consistency_in(metadata_in(request)), unsaid)
 
 
 def save_of(item: Any, call: Call, store: str, *, content_type: str = "", consistency: str = "") -> Save:
-    """Return what a StateItem or a SetRequest asks for.  Raises StateError.
+    """Convert a StateItem or a SetRequest to a `Save`. Raises StateError if it is invalid.
 
-    `content_type` and `consistency` are for items that do not say.
+    `content_type` and `consistency` are the defaults for an item that does not specify them.
     """
     metadata = metadata_in(item)
     value = options.value_of(item.value, metadata.get("contentType", "") or content_type)
@@ -45,12 +44,12 @@ def save_of(item: Any, call: Call, store: str, *, content_type: str = "", consis
 
 
 def delete_of(item: Any, *, consistency: str = "") -> Delete:
-    """Return what a StateItem, a DeleteStateRequest or a DeleteRequest asks to delete.  Raises StateError."""
+    """Convert a StateItem, DeleteStateRequest or DeleteRequest to a `Delete`. Raises StateError if it is invalid."""
     return Delete(item.key, item.etag.value, *_options_of(item, metadata_in(item), consistency))
 
 
 def metadata_of(entry: Entry | None, session: str = "") -> dict[str, str]:
-    """Return what is told beside a value: when it expires, if it does, and the token of its reader's session."""
+    """Return the metadata of a read response: the value's expiry time and the session token, if there are any."""
     told = {"ttlExpireTime": entry.expires} if entry and entry.expires else {}
     return told | ({field_names.SESSION_NAME: session} if session else {})
 

@@ -1,12 +1,9 @@
-"""One gRPC call, for the runtime's service and the component's: let in, read, run, answered or refused.
+"""The gRPC server shared by the gateway and the component: authentication, admission, deadlines and error encoding.
 
-Decides: who is let in (token, bounds), how much of the caller's time the cluster may use, and that every refusal of
-this program carries a `google.rpc.Status` with exactly one detail, in trailers that every client accepts.  Leaves to
-others: which calls there are and what they mean (`grpc`, `component`), the words of errors (`errors`).
+Every error raised here carries a `google.rpc.Status` with exactly one detail, in trailers small enough for any client.
 
-What gRPC itself refuses before a call gets here has no detail, and nothing was done: RESOURCE_EXHAUSTED for a message
-that is too large and for more calls at once than anyone may make.  A connection that breaks is UNAVAILABLE without a
-detail: then nobody knows.
+Errors raised by gRPC itself have no detail. RESOURCE_EXHAUSTED, for an oversized message or too many concurrent calls,
+means that nothing was applied. UNAVAILABLE without a detail means that the connection broke and the outcome is unknown.
 """
 
 from __future__ import annotations
@@ -30,20 +27,24 @@ from kvnode.dapr.settings import Bounds
 log = logging.getLogger(__name__)
 
 TEXT_BYTES_MAX = 1024
-"""Bytes of a message, and of the list of failed items.  They travel percent-encoded and in base64, the message twice:
-together less than the 8 KiB of trailers that clients accept."""
+"""Maximum bytes of an error message, and of the list of failed items. The message is sent twice (percent-encoded and in
+base64) and the list once, and the total must stay below the 8 KiB of trailers that clients accept.
+"""
 TOKEN_NAME = "dapr-api-token"
 MARGIN_S_MAX = 0.05
-"""Seconds of a caller's deadline that are kept for the way back, or a tenth of it if that is less: an answer with
-details is worth more than the last of the time."""
+"""Seconds of the caller's deadline that are reserved for sending the response, or a tenth of the deadline if that is
+less. A detailed error is more useful than a bare timeout.
+"""
 RPCS_PER_REQUEST = 2
-"""gRPC lets in so many times as many calls as this program works on: the others get a refusal with a reason."""
+"""gRPC accepts this multiple of `requests_in_flight_max`, so that excess calls reach admission control and get a
+descriptive error.
+"""
 
 Trailers = tuple[tuple[str, str | bytes], ...]
 
 
 class Fault(NamedTuple):
-    """What a refused caller gets."""
+    """A gRPC error to return to the caller: status code, message, one detail and an optional retry delay."""
 
     code: grpc.StatusCode
     message: str
@@ -51,7 +52,7 @@ class Fault(NamedTuple):
     retry_after_s: int = 0
 
     def trailers(self) -> Trailers:
-        """Return the trailing metadata that carries the detail."""
+        """Return the trailing metadata that carries the detail and the retry delay."""
         status = status_pb2.Status(code=self.code.value[0], message=self.message)
         status.details.add().Pack(self.detail)
         details: Trailers = (("grpc-status-details-bin", status.SerializeToString()),)
@@ -61,21 +62,21 @@ class Fault(NamedTuple):
 
 
 class Caller(NamedTuple):
-    """What a call says beside its message."""
+    """The context of one gRPC call: its timeout, its metadata and its admission reservation."""
 
     timeout_s: float | None
-    """Seconds that the cluster may take, or None if the caller does not say."""
+    """Seconds available for the cluster operation, or None if the caller set no deadline."""
     metadata: Mapping[str, str]
-    """The first value of each name."""
+    """The call's gRPC metadata. If a name is repeated, the first value wins."""
     read: Held
-    """What was read for its answer."""
+    """The reservation for the values that were read from the cluster to build the response."""
 
 
 Behaviour = Callable[[Any, Caller], Awaitable[Message]]
 
 
 class Route(NamedTuple):
-    """One call: what it does, and as what its failures are reported that the store does not know."""
+    """The handler of one gRPC method, and the `Call` to report for errors that do not name one."""
 
     behaviour: Behaviour
     call: Call | None = None
@@ -85,7 +86,7 @@ FaultOf = Callable[[StateError], Fault]
 
 
 class Service(grpc.GenericRpcHandler):
-    """The calls of one service."""
+    """Dispatches the calls of one gRPC service to their routes, with authentication and admission control."""
 
     def __init__(
         self,
@@ -97,7 +98,9 @@ class Service(grpc.GenericRpcHandler):
         token: str = "",
         elsewhere: str = "",
     ) -> None:
-        """`routes` by the name of the call; `elsewhere`: what those who call anything else of it are told."""
+        """Create the service. `routes` is keyed by method name; other methods fail with `unimplemented_message` if it
+        is set.
+        """
         self._prefix = f"/{name}/"
         methods = pool.methods_of(name)
         self._admission = admission
@@ -110,7 +113,7 @@ class Service(grpc.GenericRpcHandler):
         }
 
     def service(self, handler_call_details: grpc.HandlerCallDetails) -> grpc.RpcMethodHandler[Any, Any] | None:
-        """Return what handles a call; None: another service may."""
+        """Return the handler for a call, or None to let another service handle it."""
         handler = self._handlers.get(handler_call_details.method)
         if handler is None and self._elsewhere and handler_call_details.method.startswith(self._prefix):
             call = handler_call_details.method.removeprefix(self._prefix)
@@ -144,12 +147,15 @@ class Service(grpc.GenericRpcHandler):
         return grpc.unary_unary_rpc_method_handler(run)
 
     def _hold(self, size: int, route: Route, context: grpc.aio.ServicerContext[bytes, bytes]) -> None:
-        """Count a large answer until its reader has it; only reads have one.  Raises StateError: there is no room."""
+        """Reserve the size of a large response until the call ends. Raises StateError at the admission byte limit.
+
+        Only reads have large responses, so this never fails an applied write.
+        """
         if size <= ANSWER_BYTES_UNCOUNTED:
             return
         held = Held(self._admission)
         held.add(size, route.call)
-        context.add_done_callback(lambda _: held.let_go())  # type: ignore[arg-type]  # the stub names a class
+        context.add_done_callback(lambda _: held.let_go())  # type: ignore[arg-type]  # The type stub expects a class.
 
     def _refusing(self, call: str) -> Any:
         async def run(_: Any, context: grpc.aio.ServicerContext[bytes, bytes]) -> None:
@@ -164,7 +170,7 @@ class Service(grpc.GenericRpcHandler):
 
 
 def server(services: Iterable[grpc.GenericRpcHandler], bounds: Bounds) -> grpc.aio.Server:
-    """Return a server of these services that does not listen yet."""
+    """Return a gRPC server for `services` that is not listening yet."""
     options = [
         ("grpc.max_receive_message_length", bounds.body_bytes_max),
         ("grpc.max_send_message_length", -1),
@@ -172,7 +178,7 @@ def server(services: Iterable[grpc.GenericRpcHandler], bounds: Bounds) -> grpc.a
         ("grpc.absolute_max_metadata_size", bounds.header_bytes_max),
         ("grpc.max_concurrent_streams", bounds.requests_in_flight_max),
         ("grpc.server_handshake_timeout_ms", int(bounds.request_timeout_s * 1000)),
-        ("grpc.so_reuseport", 0),  # a second server on the same port is an error, not a share of it
+        ("grpc.so_reuseport", 0),  # Make a second server on the same port fail instead of sharing the port.
     ]
     made = grpc.aio.server(options=options, maximum_concurrent_rpcs=RPCS_PER_REQUEST * bounds.requests_in_flight_max)
     made.add_generic_rpc_handlers(tuple(services))
@@ -180,12 +186,12 @@ def server(services: Iterable[grpc.GenericRpcHandler], bounds: Bounds) -> grpc.a
 
 
 def error_info(reason: str, metadata: Mapping[str, str]) -> error_details_pb2.ErrorInfo:
-    """Return the detail that says why, for programs."""
+    """Return the machine-readable ErrorInfo detail of an error."""
     return error_details_pb2.ErrorInfo(reason=reason, domain=errors.DOMAIN, metadata=dict(metadata))
 
 
 def facts_of(error: StateError) -> dict[str, str]:
-    """Return the metadata of an error's ErrorInfo: always `outcome`, and of a bulk call what failed of it."""
+    """Return the ErrorInfo metadata for `error`: always `outcome`, plus `failures` and `failed` for a bulk call."""
     stats = {name: cut(text) for name, text in error.metadata.items()} | {"outcome": errors.word_of(error.outcome)}
     failures = [(at, errors.word_of(cause.outcome)) for at, (_, cause) in enumerate(error.items) if cause is not None]
     if failures:
@@ -195,7 +201,9 @@ def facts_of(error: StateError) -> dict[str, str]:
 
 
 def _failed(failures: Iterable[tuple[int, str]]) -> str:
-    """Return which items failed, as far as there is room: a JSON object, outcome -> their places in the request."""
+    """Encode failed items as a JSON object (outcome -> indexes in the request), omitting those beyond
+    `TEXT_BYTES_MAX`.
+    """
     places: dict[str, list[int]] = {}
     room = TEXT_BYTES_MAX - len('{"not-applied":[],"unknown":[]}')
     for number, outcome in failures:
@@ -207,7 +215,7 @@ def _failed(failures: Iterable[tuple[int, str]]) -> str:
 
 
 def cut(text: str) -> str:
-    """Return a text that fits into trailers."""
+    """Truncate `text` to `TEXT_BYTES_MAX` bytes of UTF-8, so that it fits into gRPC trailers."""
     raw = text.encode(errors="replace")
     return text if len(raw) <= TEXT_BYTES_MAX else raw[: TEXT_BYTES_MAX - 3].decode(errors="ignore") + "…"
 

@@ -1,11 +1,9 @@
-"""Dapr's runtime over gRPC, as far as state goes: the service `dapr.proto.runtime.v1.Dapr`.
+"""The state and metadata calls of Dapr's gRPC service `dapr.proto.runtime.v1.Dapr`.
 
-Decides: which calls are served, and which status and detail a failure becomes.  Leaves to others: what the operations
-mean (`state`), the fields of their messages (`messages`), how a call is let in and refused (`rpc`).
-
-A refusal has the status of the table in `errors` and one detail, ErrorInfo, whose metadata has `outcome`:
-"not-applied", "unknown", or of a bulk call "partial" (then `failed` names the items).  UNAVAILABLE: not applied, try
-again.  DEADLINE_EXCEEDED: unknown, read the key.
+A failed call has the status from `errors.TABLE` and one ErrorInfo detail. Its metadata field `outcome` is
+"not-applied", "unknown" or, for a bulk call, "partial"; `failed` then lists the failed items. UNAVAILABLE means that
+the call was not applied and can be retried. DEADLINE_EXCEEDED means that the outcome is unknown, and the caller should
+read the key.
 """
 
 from __future__ import annotations
@@ -33,31 +31,35 @@ from kvnode.dapr.tls import ServerCertificate
 
 SERVICE = "dapr.proto.runtime.v1.Dapr"
 DRAIN_TIMEOUT_S = 10.0
-"""How long calls under way may take to end; then they are cut off, and their callers know nothing."""
+"""Seconds that in-flight calls have to finish at shutdown. After that they are cancelled with an unknown outcome."""
 ELSEWHERE = "this gateway serves Dapr's state store only; other building blocks need a Dapr sidecar"
 
 
 def fault_of(error: StateError) -> Fault:
-    """Return what a caller of the runtime's service is told."""
+    """Convert `error` to the gRPC error that this service returns."""
     info = error_info(error.reason, facts_of(error))
     return Fault(grpc.StatusCode[error.row.grpc], cut(error.message), info, error.retry_after_s)
 
 
 class Runtime:
-    """The calls of the service.  It answers from its first moment on, of the cluster from `begin` on."""
+    """The handlers of Dapr's runtime service. Metadata calls work immediately; state calls fail until `begin` is
+    called.
+    """
 
     def __init__(self, about: About, stop: Callable[[], None]) -> None:
-        """`stop` begins to stop the gateway, or raises StateError if requests may not."""
+        """Create the handlers. `stop` starts the gateway's shutdown, or raises StateError if requests
+        may not do that.
+        """
         self._about = about
         self._stop = stop
         self._states: States | None = None
 
     def begin(self, states: States) -> None:
-        """Serve the cluster from now on."""
+        """Start serving state calls from `states`."""
         self._states = states
 
     def routes(self) -> dict[str, Route]:
-        """Return what each call does."""
+        """Return the route of each gRPC method, by method name."""
         return {
             "GetState": Route(self.get_state, Call.GET),
             "GetBulkState": Route(self.get_bulk_state, Call.BULK_GET),
@@ -72,7 +74,7 @@ class Runtime:
         }
 
     async def get_state(self, request: runtime_pb2.GetStateRequest, caller: Caller) -> runtime_pb2.GetStateResponse:
-        """An absent key has neither data nor ETag."""
+        """Read one key. The response for a missing key has neither data nor an ETag."""
         store = self._store(request.store_name, caller).in_session(options.session_of(request.metadata))
         entry = await store.with_siblings(request.metadata).get(request.key, convert.consistency_of(request))
         metadata = convert.metadata_of(entry, store.session_token)
@@ -83,7 +85,7 @@ class Runtime:
     async def get_bulk_state(
         self, request: runtime_pb2.GetBulkStateRequest, caller: Caller
     ) -> runtime_pb2.GetBulkStateResponse:
-        """Items stand in the order of the request; what could not be read has an error in its place."""
+        """Read several keys, in request order. An item that cannot be read carries an error instead of data."""
         store = self._store(request.store_name, caller).with_siblings(request.metadata)
         consistency = options.consistency_of(options.consistency_in(convert.metadata_in(request)))
         found = await store.get_many(request.keys, request.parallelism, consistency, caller.read.add)
@@ -99,7 +101,7 @@ class Runtime:
         return runtime_pb2.GetBulkStateResponse(items=items)
 
     async def save_state(self, request: runtime_pb2.SaveStateRequest, caller: Caller) -> Empty:
-        """Each item is a write of its own, but a malformed one refuses the call before anything is written."""
+        """Write each item independently. If any item is malformed, the call fails before anything is written."""
         store = self._store(request.store_name, caller)
         options.check_count(len(request.states))
         await store.save_all([convert.save_of(item, Call.SAVE, store.name) for item in request.states])
@@ -112,7 +114,7 @@ class Runtime:
         return Empty()
 
     async def delete_bulk_state(self, request: runtime_pb2.DeleteBulkStateRequest, caller: Caller) -> Empty:
-        """Each item is a delete of its own."""
+        """Delete several keys independently. The call is not atomic."""
         store = self._store(request.store_name, caller)
         options.check_count(len(request.states))
         await store.delete_all([convert.delete_of(item) for item in request.states])
@@ -121,7 +123,7 @@ class Runtime:
     async def execute_state_transaction(
         self, request: runtime_pb2.ExecuteStateTransactionRequest, caller: Caller
     ) -> Empty:
-        """All or nothing."""
+        """Apply several operations atomically."""
         store = self._store(request.storeName, caller)
         options.check_count(len(request.operations))
         field_names.check(field_names.TRANSACTION_METADATA, request.metadata)
@@ -130,13 +132,13 @@ class Runtime:
         return Empty()
 
     async def query_state(self, request: runtime_pb2.QueryStateRequest, caller: Caller) -> Message:
-        """Refuse: queries are not supported."""
+        """Fail the call, because queries are not supported."""
         raise errors.no_query(self._store(request.store_name, caller).name)
 
     async def get_metadata(
         self, request: runtime_pb2.GetMetadataRequest, caller: Caller
     ) -> runtime_pb2.GetMetadataResponse:
-        """Say who this is and which stores it serves."""
+        """Return the app id, the served stores, the attributes and the runtime version."""
         return runtime_pb2.GetMetadataResponse(
             id=self._about.app_id,
             registered_components=[
@@ -148,12 +150,12 @@ class Runtime:
         )
 
     async def set_metadata(self, request: runtime_pb2.SetMetadataRequest, caller: Caller) -> Empty:
-        """Keep a fact that GetMetadata tells, until the gateway stops."""
+        """Set an attribute that GetMetadata returns until the gateway stops."""
         self._about.set(request.key, request.value)
         return Empty()
 
     async def shutdown(self, request: runtime_pb2.ShutdownRequest, caller: Caller) -> Empty:
-        """Begin to stop the gateway, if requests may."""
+        """Start the gateway's shutdown, if requests are allowed to do that."""
         self._stop()
         return Empty()
 
@@ -175,13 +177,14 @@ def _operation(operation: runtime_pb2.TransactionalStateOperation, store: StateS
 async def serving(
     runtime: Runtime, settings: GatewaySettings, admission: Admission, certificate: ServerCertificate | None = None
 ) -> AsyncIterator[str]:
-    """Serve within the block; gives the address.  The end of the block waits for calls under way.
+    """Run the gRPC server for the duration of the block, and yield its address. On exit, wait for in-flight calls.
 
-    `admission` is what other servers of the process hold as well.  Raises AddressError if the address cannot be had.
+    `admission` is shared with the other servers of the process. Raises AddressError if the address is unavailable.
     """
     service = Service(SERVICE, runtime.routes(), admission, fault_of, token=settings.token, elsewhere=ELSEWHERE)
     server = rpc.server([service], settings.bounds)
-    check(settings.host, settings.grpc_port, "grpc_port")  # the library tells of a failure in lines of its own
+    # Check first, because the gRPC library writes its own log lines when a bind fails.
+    check(settings.host, settings.grpc_port, "grpc_port")
     host = f"[{settings.host}]" if ":" in settings.host else settings.host
     address = f"{host}:{settings.grpc_port}"
     try:

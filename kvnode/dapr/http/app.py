@@ -1,13 +1,10 @@
 """Dapr's state API over HTTP, as one ASGI application.
 
-Decides: which path and method mean what, where in a request its words stand, and what success looks like.  A path that
-means nothing is answered as Dapr's service invocation does without an application to call.  Leaves to others: what
-operations do (`state`), the bodies (`bodies`), the paths (`paths`), the answers' form (`answers`), limits on
-connections (`guard`), who is turned away as a page of another site (`browsers`), pages for people (whatever application
-is given as `pages`).
+An unknown path gets the error that Dapr's service invocation returns when there is no application to call. Paths
+outside the API are passed to the `pages` application.
 
-The way of a request is short on purpose: one coroutine from the server to the cluster, no middleware, none of
-Starlette's objects for request and response.  The path is taken escaped (`raw_path`), because Dapr routes on that.
+The request path is kept short for speed: one coroutine runs from the server to the cluster, without middleware or
+Starlette's request and response objects. Routing uses the percent-encoded `raw_path`, as Dapr does.
 """
 
 from __future__ import annotations
@@ -54,14 +51,16 @@ _log = logging.getLogger("kvnode.dapr")
 
 
 class _Route(NamedTuple):
-    """What answers a request for state, and as what its failures are reported."""
+    """The handler of a state request, and the `Call` under which its failures are reported."""
 
     handler: Callable[[Request, StateStore, str], Awaitable[Answer]]
     call: Call | None
 
 
 class Api:
-    """The application.  It answers from its first moment on; the cluster is served from `begin` to `end`."""
+    """The gateway's ASGI application. State requests fail until `begin`; it reports healthy between
+    `begin` and `end`.
+    """
 
     def __init__(
         self,
@@ -71,8 +70,14 @@ class Api:
         pages: ASGIApp,
         admission: Admission,
     ) -> None:
-        """`stop` begins to stop the gateway, or raises StateError if requests may not; `pages` serves what is not the
-        API (`/docs`); `admission` is what other servers of the process hold as well.
+        """Create the application.
+
+        Args:
+            settings: The gateway's settings.
+            metadata: The data served by the metadata API.
+            stop: Starts the gateway's shutdown, or raises StateError if requests may not do that.
+            pages: Serves the paths outside the API, such as `/docs`.
+            admission: The limits shared with the other servers of the process.
         """
         self._admission = admission
         self._about = about
@@ -93,15 +98,15 @@ class Api:
         }
 
     def begin(self, states: States, quorums: Quorums) -> None:
-        """Serve the cluster from now on."""
+        """Start serving state requests and reporting healthy."""
         self._states, self._quorums = states, quorums
 
     def end(self) -> None:
-        """Be unhealthy from now on, so that nobody new comes; requests are still answered."""
+        """Start failing health checks, so that load balancers stop sending traffic. Requests are still served."""
         self._quorums = None
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Answer one request."""
+        """Handle one HTTP request."""
         if scope["type"] != "http":
             raise NotImplementedError(f"the gateway speaks HTTP, not {scope['type']}")
         parts = parts_of(scope["raw_path"].decode("latin-1"))
@@ -124,7 +129,9 @@ class Api:
             request.read.let_go()
 
     async def _told(self, request: Request, parts: list[str]) -> Answer | None:
-        """Return the answer to a request, whatever happens; None if nobody waits for it."""
+        """Handle the request and convert any exception to an error response. Return None if the client has
+        disconnected.
+        """
         try:
             answer = await self._answer(request, parts)
             if len(answer.body) > ANSWER_BYTES_UNCOUNTED and answer.status == 200:
@@ -133,8 +140,8 @@ class Api:
         except StateError as error:
             return responses.of_error(error)
         except TooLarge:
-            # The connection stays open, and the server drops what still comes: a client that is cut off while it
-            # sends would not see the answer.
+            # Keep the connection open and let the server discard the rest of the body. A client that is disconnected
+            # while sending would not see the response.
             text = f"the body has more than the {self._admission.bounds.body_bytes_max} bytes that are taken: send less"
             return responses.of_error(errors.malformed(text))
         except ClientGone:
@@ -161,7 +168,7 @@ class Api:
         if route is None:
             return await self._other(method, parts, request)
         if method not in _WRITES and (b"content-length" in headers or b"transfer-encoding" in headers):
-            await request.body()  # it says nothing; but a request that does not come whole is not done
+            await request.body()  # The body is ignored, but an incomplete request must not be executed.
         if self._states is None:
             raise errors.not_connected(route.call)
         store = self._states.store(decoded(parts[2]))
@@ -176,7 +183,7 @@ class Api:
         return not self._token or hmac.compare_digest(shown, self._token)
 
     def _route(self, method: str, parts: list[str], headers: Mapping[bytes, bytes]) -> _Route | None:
-        """Return what answers requests for state, or None if this is not one."""
+        """Return the route of a state request, or None if the method and path are not part of the state API."""
         match parts:
             case ["v1.0", "state", _]:
                 return self._of_store.get(method)
@@ -186,7 +193,8 @@ class Api:
                 is_binary = headers.get(b"content-type", b"").partition(b";")[0].strip().lower() == BINARY
                 if word not in self._of_word:
                     return self._save_bytes_route if is_binary else None
-                if is_binary:  # a value for the key of this name, or a bulk call by somebody who names no better type?
+                # Ambiguous: a value for a key with this name, or a bulk call with a generic content type.
+                if is_binary:
                     raise errors.malformed(f"{word} takes JSON; to write bytes under this key, escape its first letter")
                 return self._of_word[word]
             case ["v1.0-alpha1", "state", _, "query"] if method in _WRITES:
@@ -206,7 +214,7 @@ class Api:
             asked.keys, asked.parallelism, consistency, request.read.add
         )
         answer = responses.of_entries(asked.keys, entries)
-        request.read.let_go()  # `_told` counts the answer
+        request.read.let_go()  # `_handle` reserves the size of the response instead.
         return answer
 
     async def _list(self, request: Request, store: StateStore, key: str) -> Answer:
@@ -251,7 +259,7 @@ class Api:
     async def _query(self, request: Request, store: StateStore, key: str) -> Answer:
         raise errors.no_query(store.name)
 
-    # -- all but state
+    # -- health, metadata and shutdown
 
     async def _other(self, method: str, parts: list[str], request: Request) -> Answer:
         if parts[:1] != ["v1.0"]:
@@ -287,12 +295,12 @@ class Api:
 
 
 def _headers_of(scope: Scope) -> dict[bytes, bytes]:
-    """Return the headers that mean something here; of several with one name the first."""
+    """Return the request headers that the gateway uses. If a header is repeated, the first value wins."""
     return {name: text for name, text in reversed(scope["headers"]) if name in _HEADERS}
 
 
 def _password_in(headers: Mapping[bytes, bytes]) -> bytes:
-    """Return the password of HTTP's basic authentication: the only way in which a browser opens a page with a token."""
+    """Return the password from HTTP Basic authentication, which is the only way for a browser to send the token."""
     scheme, _, encoded = headers.get(b"authorization", b"").partition(b" ")
     try:
         return base64.b64decode(encoded).partition(b":")[2] if scheme.lower() == b"basic" else b""

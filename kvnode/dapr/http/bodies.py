@@ -1,13 +1,13 @@
-"""The JSON bodies of requests, read without loss: every `value` stays the text that it was.
+"""A parser for JSON request bodies that preserves the exact text of every `value` field.
 
-Decides: what is accepted of a body, which is what Dapr's runtime (a Go program) accepts: the first JSON value counts
-and what follows it is ignored; names of fields match in any case, the last of several counts; unknown fields are
-ignored, unless they nearly are known ones (`words`); null is the same as nothing.  Beyond that, a body that is a JSON
-string which holds the JSON text is taken for that text, because `requests.post(url, json=text)` sends it so.
-Everything is read before anything is done.
+It accepts what Dapr's Go runtime accepts. Only the first JSON value is read, and trailing data is ignored. Field names
+are case-insensitive, and the last duplicate wins. Unknown fields are ignored unless they look like misspellings of
+known ones (see `field_names`). A null field is the same as a missing one. In addition, a body that is a JSON string
+containing JSON text is unwrapped, because `requests.post(url, json=text)` sends that. The whole body is parsed before
+any operation starts.
 
-A body is parsed once: the values are cut out of it where the parser of `kvclient.content` says that they end, and that
-has checked them.  Raises StateError (malformed) with what is wrong and where.
+The body is parsed only once: `kvclient.content` validates each value and reports where it ends, and the value is sliced
+out of the text. Invalid input raises a MALFORMED StateError that gives the problem and its position.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from kvnode.dapr.field_names import Place
 from kvnode.dapr.options import ITEMS_MAX
 
 _NULL = RawJson("null")
-# One match takes what would be several steps: a small body is read in half the time.
+# Each pattern combines several scanning steps in one match, which halves the time to parse a small body.
 _space = re.compile(r"[ \t\n\r]*").match
 _plain_name = re.compile(r'"([^"\\\x00-\x1f]*)"[ \t\n\r]*:[ \t\n\r]*').match
 _mark = re.compile(r"[ \t\n\r]*([,\]}])[ \t\n\r]*").match
@@ -36,7 +36,7 @@ Reader = Callable[[str, int], tuple[Any, int]]
 
 
 class Item(NamedTuple):
-    """One item of a save or one request of a transaction, its words unchecked."""
+    """One item of a save, or the `request` of one transaction operation. Its options are not validated yet."""
 
     key: str
     value: bytes | RawJson = _NULL
@@ -47,7 +47,7 @@ class Item(NamedTuple):
 
 
 class BulkGet(NamedTuple):
-    """The body of a bulk get."""
+    """The parsed body of a bulk get."""
 
     keys: list[str]
     parallelism: int = 0
@@ -62,12 +62,12 @@ class Step(NamedTuple):
 
 
 def items_of(body: bytes) -> list[Item]:
-    """Return the items of a save."""
+    """Parse the body of a save request into its items."""
     return [_item(fields) for fields in _read(body, _ITEMS, "an array of items") or ()]
 
 
 def bulk_get_of(body: bytes) -> BulkGet:
-    """Return the keys of a bulk get."""
+    """Parse the body of a bulk get request."""
     fields = _read(body, _BULK_GET, "an object with keys")
     keys = _field(fields, "keys", list, "an array of strings")
     if not all(isinstance(key, str) for key in keys):
@@ -76,7 +76,7 @@ def bulk_get_of(body: bytes) -> BulkGet:
 
 
 def steps_of(body: bytes) -> list[Step]:
-    """Return the operations of a transaction."""
+    """Parse the body of a transaction request into its operations."""
     fields = _read(body, _TRANSACTION, "an object with operations")
     _metadata(fields, field_names.TRANSACTION_METADATA)
     return [Step(_text(step, "operation"), _item(step.get("request") or {})) for step in fields.get("operations") or ()]
@@ -118,7 +118,7 @@ def _text(fields: Mapping[str, Any], name: str) -> str:
 
 
 def _field(fields: Mapping[str, Any], name: str, kind: type[Field], wanted: str) -> Field:
-    """Return a field of this type; an empty one if it is missing or null."""
+    """Return the field `name`, which must have type `kind`, or that type's empty value if it is missing or null."""
     value = fields.get(name)
     if value is None:
         return kind()
@@ -131,7 +131,7 @@ def _field(fields: Mapping[str, Any], name: str, kind: type[Field], wanted: str)
 
 
 def _read(body: bytes, read: Reader, wanted: str) -> Any:
-    """Return what `read` makes of the first JSON value of a body."""
+    """Parse the first JSON value of `body` with `read`. `expected` describes the value in error messages."""
     try:
         text = body.decode()
     except UnicodeDecodeError as error:
@@ -145,7 +145,7 @@ def _read(body: bytes, read: Reader, wanted: str) -> Any:
 
 
 def _inner(text: str, at: int) -> tuple[str, int]:
-    """Return the text that a string holds, and where its value begins."""
+    """Unwrap the JSON string at `at`. Return its content and the offset of the first non-space character in it."""
     inner, _ = _string(text, at)
     try:
         inner.encode()
@@ -215,7 +215,7 @@ def _array(text: str, at: int, element: Reader) -> tuple[list[Any] | None, int]:
 
 
 def _object(text: str, at: int, place: Place, fields: Mapping[str, Reader]) -> tuple[dict[str, Any], int]:
-    """Return an object's fields by their names in lower case; those that `fields` does not name are left out."""
+    """Parse a JSON object. Return the members listed in `fields`, keyed by lower-case name, and the end offset."""
     if text.startswith("null", at):
         return {}, at + 4
     if text[at : at + 1] != "{":
@@ -245,7 +245,7 @@ def _object(text: str, at: int, place: Place, fields: Mapping[str, Reader]) -> t
 
 
 def _name(text: str, at: int) -> tuple[str, int]:
-    """Return the name of a member, and where its value begins."""
+    """Parse a member name and its colon. Return the name and the offset of the member's value."""
     name, at = _string(text, at)
     at = _skip(text, at)
     if text[at : at + 1] != ":":

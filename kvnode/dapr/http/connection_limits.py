@@ -1,13 +1,15 @@
-"""The HTTP connections of the gateway, with a limit on everything that a client can make it hold.
+"""Limits on the gateway's HTTP connections, implemented as a subclass of uvicorn's protocol.
 
-Decides: how many connections there may be, and that an idle one gives way to a new one; how many bytes a request's head
-may have, how long a client may take to send a request or to read an answer, and how many requests it may send ahead.
-Leaves to others: HTTP itself (uvicorn), and what a body may weigh (`http`, which reads it).
+It limits the number of connections (closing an idle one to admit a new one), the size of the request line and headers,
+the time to send a request or to read a response, and the number of pipelined requests. The body size is limited in
+`request`.
 
-A request that breaks a limit never reaches the application, or reaches it without the end of its body, for which the
-application waits before it does anything: so nothing was applied, and the answer may say so.  Answers to requests
-before it on the connection come first.  Asking for another protocol (`Upgrade`) is not heeded, as HTTP allows: Java's
-client asks so with its first request, whatever that is.  One sweep serves all connections: a request costs no timer.
+A request that exceeds a limit either never reaches the application or reaches it with an incomplete body, and the
+application does nothing before the body is complete. The error response can therefore report "not applied". It is sent
+after the responses to all earlier requests on the connection.
+
+`Upgrade` headers are ignored, as HTTP allows; Java's client sends one with its first request of any kind. One periodic
+tick checks the timeouts of all connections, so a request needs no timer of its own.
 """
 
 from __future__ import annotations
@@ -27,21 +29,26 @@ from kvnode.dapr.errors import RETRY_AFTER_S
 from kvnode.dapr.tls import ServerCertificate
 
 PIPELINE_MAX = 64
-"""Requests that one connection may send before the first of them is answered."""
+"""Maximum number of pipelined requests that may be queued on one connection."""
 SWEEP_S = 1.0
 IDLE_S_MIN = 5.0
-"""A connection that has had no request for so long may be closed for another; HTTP allows that at any time."""
+"""Seconds that a connection must be idle before it may be closed to admit a new one. HTTP allows that at any time."""
 IS_STREAM = "kvnode.is_stream"
-"""Set in the scope of a request whose answer is not worth waiting for when the server stops."""
+"""ASGI scope key that marks a streaming response, which shutdown aborts if the client is not reading it."""
 _HEADER_EXTRA = 4
-"""": " and the line's end, which count as well."""
+"""Bytes that ": " and CRLF add to each header line. They count toward the header limit."""
 
 
 class Guard:
-    """All connections of one server.  Enter it while the server runs; `protocol` is what uvicorn makes for each."""
+    """Tracks the connections of one HTTP server and enforces their limits.
+
+    Use it as a context manager while the server runs, and pass `protocol` to uvicorn as the protocol factory.
+    """
 
     def __init__(self, admission: Admission, certificate: ServerCertificate | None = None) -> None:
-        """Answers that wait for their readers count in `admission`.  With a certificate all speak TLS."""
+        """Create the limiter. Unread response bytes count against `admission`. With a `certificate`, all connections
+        use TLS.
+        """
         self._certificate = certificate
         self.bounds = admission.bounds
         self.admission = admission
@@ -63,12 +70,14 @@ class Guard:
         app_state: dict[str, Any],
         _loop: asyncio.AbstractEventLoop | None = None,
     ) -> asyncio.Protocol:
-        """Return the protocol of a new connection: `uvicorn.Config(http=guard.protocol)`."""
+        """Create the protocol for a new connection. Use it as `uvicorn.Config(http=limiter.protocol)`."""
         protocol = GuardedProtocol(self, config, server_state, app_state)
         return self._certificate.before(protocol) if self._certificate else protocol
 
     def make_room(self) -> bool:
-        """Close the connection that has been idle longest; False if all have had a request of late."""
+        """Close the connection that has been idle longest. Return False if none has been idle for
+        `IDLE_S_MIN` seconds.
+        """
         latest_s = asyncio.get_running_loop().time() - IDLE_S_MIN
         idle = min(self.connections, key=lambda connection: connection.idle_since_s)
         if idle.idle_since_s > latest_s:
@@ -85,7 +94,7 @@ class Guard:
 
 
 class GuardedProtocol(HttpToolsProtocol):
-    """One connection."""
+    """uvicorn's HTTP protocol for one connection, extended with the limits of a `ConnectionLimiter`."""
 
     def __init__(
         self, guard: Guard, config: uvicorn.Config, server_state: ServerState, app_state: dict[str, Any]
@@ -94,20 +103,22 @@ class GuardedProtocol(HttpToolsProtocol):
         self._guard = guard
         self._refusal: tuple[int, str] | None = None
         self._last_refusal: tuple[int, str] | None = None
-        """What is said when the requests before it are answered; then the connection ends."""
+        """The status and message to send once all earlier requests have their responses. The connection then closes."""
         self._asks_to_upgrade = False
         self._head_bytes = 0
         self._named_bytes = 0
         self._is_in_head = True
         self._unread_bytes = 0
-        """What counts in the admission because the client does not read it."""
+        """Response bytes that count against the admission limit because the client is not reading them."""
         self._since_s: float | None = None
-        """When the client began what it has not finished: a connection, a request, or the reading of an answer."""
+        """Loop time at which the client connected, began a request or stopped reading a response. None if the gateway
+        is not waiting for the client.
+        """
         self.idle_since_s = inf
-        """Since when it has had no request; infinite while it has one."""
+        """Loop time at which the connection became idle; infinity while a request is in progress."""
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
-        """Take the connection in, or refuse it where there are too many."""
+        """Register the connection, or reject it with 503 if the connection limit is reached."""
         super().connection_made(transport)
         connections = self._guard.connections
         if len(connections) >= self._guard.bounds.connections_max and not self._guard.make_room():
@@ -117,13 +128,13 @@ class GuardedProtocol(HttpToolsProtocol):
         self._since_s = self.idle_since_s = self.loop.time()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Let go of the connection."""
+        """Unregister the connection and release its buffered bytes."""
         self._guard.connections.discard(self)
         self._let_go()
         super().connection_lost(exc)
 
     def data_received(self, data: bytes) -> None:
-        """Take what the client sent, as far as it keeps to the limits."""
+        """Parse received bytes, and reject the request if it is malformed or its headers are too large."""
         if self.transport.is_closing() or self._last_refusal is not None:
             return
         self._unset_keepalive_if_required()
@@ -136,7 +147,9 @@ class GuardedProtocol(HttpToolsProtocol):
             self._refuse(431, self._head_text())
 
     def _feed(self, data: bytes) -> None:
-        """Parse.  A head that asks for another protocol is parsed again without that, or its body would be lost."""
+        """Feed `data` to the parser. An upgrade request is parsed again without `Upgrade`, or its body
+        would be lost.
+        """
         try:
             self.parser.feed_data(data)
         except httptools.HttpParserUpgrade as error:
@@ -152,19 +165,19 @@ class GuardedProtocol(HttpToolsProtocol):
             self._feed(rest)
 
     def on_message_begin(self) -> None:
-        """Begin a request."""
+        """Reset the header counters and start the timeout for a new request."""
         super().on_message_begin()
         self._since_s = self.loop.time()
         self.idle_since_s = inf
         self._is_in_head, self._head_bytes, self._named_bytes = True, 0, 0
 
     def on_header(self, name: bytes, value: bytes) -> None:
-        """Take one header."""
+        """Count one header toward the size limit and pass it to uvicorn."""
         self._named_bytes += len(name) + len(value) + _HEADER_EXTRA
         super().on_header(name, value)
 
     def on_headers_complete(self) -> None:
-        """Begin to answer the request, unless its head breaks a limit."""
+        """Dispatch the request to the application, unless it exceeds the header or pipelining limit."""
         self._is_in_head = False
         if len(self.url) + self._named_bytes > self._guard.bounds.header_bytes_max:
             self._refusal = 431, self._head_text()
@@ -172,7 +185,8 @@ class GuardedProtocol(HttpToolsProtocol):
         if self.parser.should_upgrade():
             self._ask_to_upgrade()
             return
-        if len(self.pipeline) >= PIPELINE_MAX:  # nothing can be said: earlier answers come first
+        # An error response cannot be sent before the earlier responses, so abort the connection.
+        if len(self.pipeline) >= PIPELINE_MAX:
             self.transport.abort()
             return
         super().on_headers_complete()
@@ -186,7 +200,7 @@ class GuardedProtocol(HttpToolsProtocol):
         self.scope["http_version"] = self.parser.get_http_version()
 
     def on_message_complete(self) -> None:
-        """The client has sent the whole request."""
+        """Stop the request timeout, because the whole request has arrived."""
         if self._asks_to_upgrade:
             return
         super().on_message_complete()
@@ -194,12 +208,12 @@ class GuardedProtocol(HttpToolsProtocol):
         self._is_in_head, self._head_bytes = True, 0
 
     def send_400_response(self, msg: str) -> None:
-        """Answer what is no request, or one that breaks a limit, and close the connection."""
+        """Reject a request that is malformed or exceeds a limit, and close the connection."""
         status, text = self._refusal or (400, msg)
         self._refuse(status, text)
 
     def on_response_complete(self) -> None:
-        """An answer has been sent: go on with the next request, or with what is to be said last."""
+        """After a response, continue with the next pipelined request or send the deferred rejection."""
         super().on_response_complete()
         if self._since_s is None and not self.pipeline and self._is_answered():
             self.idle_since_s = self.loop.time()
@@ -207,7 +221,9 @@ class GuardedProtocol(HttpToolsProtocol):
             self._say(*self._last_refusal)
 
     def pause_writing(self) -> None:
-        """The client reads slower than answers are written."""
+        """Start the timeout for a client that reads too slowly, and count its unread bytes against the
+        admission limit.
+        """
         super().pause_writing()
         self._since_s = self.loop.time()
         self._let_go()
@@ -215,13 +231,13 @@ class GuardedProtocol(HttpToolsProtocol):
         self._guard.admission.bytes_held += self._unread_bytes
 
     def resume_writing(self) -> None:
-        """The client has read what was held back."""
+        """Stop the timeout and release the unread bytes, because the client has caught up."""
         super().resume_writing()
         self._since_s = None
         self._let_go()
 
     def shutdown(self) -> None:
-        """The server stops: finish what is under way, but wait for nobody to read a stream."""
+        """Shut the connection down gracefully, but abort a stream whose client has stopped reading."""
         cycle: RequestResponseCycle | None = self.cycle
         if cycle is not None and IS_STREAM in cycle.scope and self.transport.get_write_buffer_size():
             self.transport.abort()
@@ -229,11 +245,11 @@ class GuardedProtocol(HttpToolsProtocol):
             super().shutdown()
 
     def end_if_slow(self, now_s: float) -> None:
-        """Close the connection if its client has taken too long for what it began."""
+        """Close the connection if the client has exceeded the timeout for sending a request or reading a response."""
         if self._since_s is None or now_s - self._since_s <= self._guard.bounds.request_timeout_s:
             return
         if self._is_closing() or self.flow.write_paused or self._last_refusal is not None or not self._may_speak():
-            self.transport.abort()  # an answer is due or under way: nothing can be said in between
+            self.transport.abort()  # A response is pending or partly written, so a 408 cannot be inserted.
         else:
             self._refuse(408, f"the request did not arrive within {self._guard.bounds.request_timeout_s:g} s")
 
@@ -252,22 +268,25 @@ class GuardedProtocol(HttpToolsProtocol):
         return cycle is None or cycle.response_complete
 
     def _may_speak(self) -> bool:
-        """Return whether no answer is due or under way but that to a request whose body has not come."""
+        """Return whether an error can be sent now, which requires that no earlier response is pending or
+        partly sent.
+        """
         return not self.pipeline and (self._is_answered() or (self.cycle.more_body and not self.cycle.response_started))
 
     def _refuse(self, status: int, text: str) -> None:
-        """Refuse the request that is being read: now, or when those before it are answered."""
+        """Reject the request that is being read, either now or after the responses to earlier requests."""
         if self._may_speak():
             self._say(status, text)
             return
-        if self.pipeline and self.cycle.more_body:  # this is the request: it is not begun
+        # The newest queued request is the rejected one, and it has not started.
+        if self.pipeline and self.cycle.more_body:
             self.pipeline.popleft()
             self.cycle = self.pipeline[0][0] if self.pipeline else None  # type: ignore[assignment]
         self._last_refusal = status, text
         self.flow.pause_reading()
 
     def _say(self, status: int, text: str) -> None:
-        """Send a refusal, unless the request has an answer already, and close the connection."""
+        """Send an error response, unless the request already has a response, and close the connection."""
         cycle: RequestResponseCycle | None = self.cycle
         if cycle is not None and cycle.more_body and cycle.response_complete:
             self.transport.close()

@@ -1,11 +1,9 @@
-"""What the live page is told: a stream of the cluster's state, a key's copies, what came of a button.
+"""The back end of the live page: a stream of cluster state, the replicas of a key, and fault injection.
 
-Decides: how often the nodes are asked, and which keys are shown: only those that the gateway's callers can ask for,
-under the names that they use (S15).  Leaves to others: what the facts mean (`Console`), who is let in (`http`), the
-look (`static/`).
+The page shows only keys that the gateway's callers can access, under the names that those callers use (S15).
 
-One task asks, over the gateway's own connections, however many people watch.  A stream has no queue: whoever is slow
-gets the latest state next.
+One task polls the nodes over the gateway's existing connections, however many pages are open. A stream has no queue: a
+slow reader skips to the latest state.
 """
 
 from __future__ import annotations
@@ -33,37 +31,41 @@ from kvnode.util.sanitize import sanitize_line
 
 ANSWER_S = 1.0
 REST_S = 0.25
-"""After each look, for each node: the larger the cluster, the dearer a look."""
+"""Seconds to pause after each poll, per node, because polling a larger cluster costs more."""
 WATCHED_S, UNWATCHED_S = 1.25, 5.0
-"""On top of that, unless a page opens or a button is pressed.  Unwatched, so that a page has the minutes before it."""
+"""Additional seconds between polls with and without an open page. Opening a page or injecting a fault ends the wait
+early. Polling continues without a page so that a new page can show the last few minutes.
+"""
 POINTS_MAX = 300
-"""More than the five minutes that the page draws."""
+"""Number of chart points kept, which covers more than the five minutes that the page draws."""
 STREAM_S = 300
-"""Then a stream ends, and the browser opens the next: a reader that has vanished gives its place back."""
+"""Seconds after which a stream ends and the browser reconnects. This frees the slot of a reader that has
+disappeared.
+"""
 HOT_MAX = 8
 _PRIVATE = {"cache-control": "no-store", "x-content-type-options": "nosniff", "x-accel-buffering": "no"}
 
 Stats = Mapping[str, Any]
 Buckets = Counter[tuple[float, float]]
-"""How many requests took from so many seconds to so many."""
+"""A latency histogram: (lower bound, upper bound) in seconds -> number of requests."""
 _log = logging.getLogger("kvnode.dapr")
 
 
 class Console(Protocol):
-    """What the commands know and do; the gateway may not import them."""
+    """The CLI features that the live page needs. They are injected because the gateway may not import `kvnode.cli`."""
 
     async def describe(self, kv: kvclient.Kv, nodes: Sequence[Stats]) -> Stats:
-        """Return what the page shows of nodes that say this of themselves; it names no key and no store."""
+        """Summarize the nodes' status reports for the page. The result contains no key or store names."""
 
     def explain(self, stats: Stats) -> Stats:
-        """Return what `Store.explain` has found, in words."""
+        """Format the result of `Store.explain` for display."""
 
     async def inject_fault(self, kv: kvclient.Kv, what: str, node: str) -> None:
-        """Do what a button says.  Raises kvclient.AccessDenied or kvclient.InvalidRequest."""
+        """Inject or remove the fault `what` on `node`. Raises kvclient.AccessDenied or kvclient.InvalidRequest."""
 
 
 class Live:
-    """The page's server.  As an ASGI application it is the stream."""
+    """The request handlers of the live page. The object itself is the ASGI application of the event stream."""
 
     def __init__(self, settings: GatewaySettings, console: Console, admission: Admission) -> None:
         self._settings, self._console, self._admission = settings, console, admission
@@ -76,7 +78,7 @@ class Live:
 
     @contextlib.asynccontextmanager
     async def watching(self, kv: kvclient.Kv) -> AsyncIterator[None]:
-        """Look at the cluster within the block; its end is that of all streams."""
+        """Poll the cluster for the duration of the block. On exit, end all event streams."""
         async with asyncio.TaskGroup() as group:
             self._kv = kv
             task = group.create_task(self._watch(kv))
@@ -91,7 +93,7 @@ class Live:
                 await self._look(kv)
             except kvclient.KvError as error:
                 self._publish(_event("trouble", str(error)))
-            except Exception:  # the API must not end with the page
+            except Exception:  # A bug in the live page must not stop the API.
                 _log.exception("the live page failed for a reason that nobody foresaw")
                 self._publish(_event("trouble", "the gateway has a defect, which its log describes"))
             await asyncio.sleep(REST_S * max(1, len(self._told)))
@@ -116,7 +118,7 @@ class Live:
             news.set()
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Send server-sent events: `history` once, then `state` or `trouble` after each look."""
+        """Stream server-sent events: `history` once, then `state` or `trouble` after each poll."""
         self._connected()
         if len(self._streams) >= (most := self._settings.bounds.live_pages_max):
             text = f"{most} live pages are open, which is the limit: close one, or raise [gateway] live_pages_max"
@@ -138,7 +140,7 @@ class Live:
             yield self._state
 
     async def explain(self, request: Request) -> Response:
-        """Answer with the copies of `key` in `store`.  Raises StateError, kvclient.KvError."""
+        """Return each replica's copy of the query's `key` in `store`. Raises StateError or kvclient.KvError."""
         name, key = request.query_params.get("store", ""), request.query_params.get("key", "")
         if (store := self._settings.stores.get(name)) is None:
             raise errors.no_store(name, self._settings.app_id, is_any_served=bool(self._settings.stores))
@@ -148,12 +150,12 @@ class Live:
             stats = await self._connected().store(store.store).explain(check_key(name, store.key_prefix, key))
         finally:
             held.let_go()
-        # A transaction names its other keys, which may be anybody's.
+        # Omit the transaction fields. They name other keys, which the caller may not be allowed to see.
         shown = {**stats, "store": name, "key": key, "held_by": None, "owes": None}
         return JSONResponse(self._console.explain(shown), headers=_PRIVATE)
 
     async def inject_fault(self, request: Request) -> Response:
-        """Do `what` to `node`.  Raises StateError, kvclient.KvError."""
+        """Inject the fault named in the path on the query's `node`. Raises StateError or kvclient.KvError."""
         await self._console.inject_fault(
             self._connected(), request.path_params["what"], request.query_params.get("node", "")
         )
@@ -167,13 +169,15 @@ class Live:
 
 
 def timed_between(before: Stats, now: Stats) -> Buckets:
-    """Return how long a node's requests took between two looks; nothing unless it told at both."""
+    """Return a node's latency histogram for the interval between two status reports. It is empty if
+    either lacks one.
+    """
     pairs = zip(before.get("latency_buckets", ()), now.get("latency_buckets", ()), strict=False)
     return Counter({(low_s, high_s): count - old for (*_, old), (low_s, high_s, count) in pairs if count > old})
 
 
 def p99_ms(buckets: Buckets) -> float | None:
-    """Return the 99th percentile, as if times were spread evenly within each bucket; None without requests."""
+    """Return the 99th percentile in milliseconds, interpolated linearly within its bucket, or None without requests."""
     left = 0.99 * buckets.total()
     for (low_s, high_s), count in sorted(buckets.items()):
         if left <= count:
@@ -183,7 +187,10 @@ def p99_ms(buckets: Buckets) -> float | None:
 
 
 def hot_of(nodes: Sequence[Stats], settings: GatewaySettings) -> list[Stats]:
-    """Return the hottest keys that callers can ask for, as they would: `store`, `key`, `label`, `per_s`."""
+    """Return the hottest keys that the gateway's callers can access, under their Dapr store names and without prefixes.
+
+    Each entry has the fields `store`, `key`, `label` and `per_s`.
+    """
     rates: Counter[tuple[str, str]] = Counter()
     for hot in (hot for node in nodes for hot in node.get("hot", ())):
         for name, store in settings.stores.items():

@@ -1,4 +1,4 @@
-"""Is there a quorum for every key?  Asked of the cluster at most once a second, however often callers ask."""
+"""The outbound health check: whether every key has a quorum. The cluster is queried at most once per second."""
 
 from __future__ import annotations
 
@@ -8,11 +8,13 @@ from collections.abc import Iterable
 import kvclient
 
 FRESH_S = 1.0
-"""Health checks come every few seconds from every sidecar and balancer; a second is as fresh as the nodes' own view."""
+"""Seconds for which a result is cached. Every sidecar and load balancer polls every few seconds, and the nodes' own
+view is no fresher than this.
+"""
 
 
 class Quorums:
-    """The latest answer of `kvclient.Kv.health` for the stores that are served."""
+    """A cache of the result of `kvclient.Kv.health` for the served stores."""
 
     def __init__(self, kv: kvclient.Kv, stores: Iterable[str]) -> None:
         self._kv = kv
@@ -22,11 +24,12 @@ class Quorums:
         self._known_until_s = float("-inf")
 
     async def missing(self) -> str:
-        """Return "" if every key can be read and written with a quorum, else why not."""
+        """Return "" if every key has a read and write quorum, and otherwise a description of the problem."""
         loop = asyncio.get_running_loop()
         if loop.time() >= self._known_until_s:
             async with self._asking:
-                if loop.time() >= self._known_until_s:  # nobody has asked while this one waited
+                # No other task refreshed the result while this one waited for the lock.
+                if loop.time() >= self._known_until_s:
                     self._reason = await self._ask()
                     self._known_until_s = loop.time() + FRESH_S
         return self._reason

@@ -1,6 +1,6 @@
-"""The OpenAPI document of the HTTP API: what tools, people and the fuzzer in the tests read.
+"""The OpenAPI document of the HTTP API, used by Swagger UI, external tools and the fuzz tests.
 
-What the API does is in `http`; tests hold the two together.
+The API is implemented in `app`. The fuzz tests check that its responses conform to this document.
 """
 
 from __future__ import annotations
@@ -88,7 +88,7 @@ _SCHEMAS: Json = {
 
 
 def document(stores: Iterable[str] = (), *, has_token: bool = False) -> Json:
-    """Return the document of a gateway for these stores, as OpenAPI 3.0, which every tool reads."""
+    """Return the OpenAPI document for a gateway that serves `stores`. It uses version 3.0, which all tools support."""
     whole: Json = {
         "openapi": "3.0.3",
         "info": {

@@ -1,19 +1,22 @@
-"""Web pages of others, which would use the gateway through the browser of somebody on this machine.
+"""Protection against cross-site requests (CSRF) and DNS rebinding from a browser on the gateway's machine.
 
-Any page may send requests to localhost: a plain POST asks nobody's leave, and a page whose own name has come to mean
-127.0.0.1 (DNS rebinding) may read the answers too.  What it cannot choose are `Sec-Fetch-Site`, `Origin` and `Host`:
-the browser writes them.
+Any web page can send a simple POST to localhost without a CORS preflight. A page whose host name has been rebound to
+127.0.0.1 can also read the responses. A page cannot forge `Sec-Fetch-Site`, `Origin` or `Host`, because the browser
+sets them, so these headers identify such requests. They are rejected before the body is read, and the gateway never
+sends CORS headers. Non-browser clients send neither `Sec-Fetch-Site` nor `Origin` and are unaffected. `X-Forwarded-*`
+is ignored, because a page can send it to its own host.
 
-Decides: which requests come from such a page.  They are refused before anything is read or done, and no answer ever
-allows another site to read it (CORS).  Programs send neither of the first two, and notice nothing.  `X-Forwarded-*`
-says nothing here: a page may send that to its own name.  Leaves to others: the token (`http`), which programs need.
+A `Host` is trusted if an attacker cannot point it at this machine through public DNS:
 
-A Host is known if no stranger can make it mean this machine: an address, which no name service leads elsewhere; names
-that nobody can register, which are those without a dot (localhost, containers, /etc/hosts) and those that end in
-.localhost or .internal (host.docker.internal); and what the configuration names.  Who answers for names on the very
-network of this machine could still lead one without a dot here: against him there is the token.  Only a gateway that
-this machine alone can reach looks at it: others have a token, which no page knows.  gRPC needs none of this: no browser
-speaks HTTP/2 without TLS, and with it no page can send gRPC's headers.
+- an IP address;
+- a name without a dot (localhost, container names, /etc/hosts entries);
+- a name that cannot be registered because it ends in .localhost, .localdomain or .internal (host.docker.internal);
+- a name listed in the configuration.
+
+An attacker who controls name resolution on the local network could still redirect a name without a dot; the API token
+protects against that. `Host` is checked only if the gateway is reachable from this machine alone. Any other gateway
+requires a token, which a page does not know. gRPC needs no such check: browsers do not use HTTP/2 without TLS, and over
+TLS a page cannot send gRPC's headers.
 """
 
 from __future__ import annotations
@@ -30,18 +33,23 @@ _SETTING = "[gateway] allowed_hosts in cluster.toml"
 
 
 class Browsers:
-    """Which requests the pages of others have sent."""
+    """Detects requests that a browser sends on behalf of a page from another site."""
 
     def __init__(self, host: str, allowed_hosts: Iterable[str] = (), *, is_local: bool = True) -> None:
-        """`host`: where the gateway listens; `allowed_hosts`: more names for it, with a port or for any; `is_local`:
-        only this machine can reach it."""
+        """Create the check for a gateway.
+
+        Args:
+            host: The host on which the gateway listens.
+            allowed_hosts: Other trusted names of the gateway. A name without a port matches any port.
+            is_local: Whether the gateway is reachable only from this machine.
+        """
         self._names = {host.lower(), *(name.lower() for name in allowed_hosts)}
         self._is_local = is_local
         self._known_host = b""
-        """The last Host that was looked at and is known: nearly all requests have the same."""
+        """The last `Host` header that passed the check. It is cached because nearly all requests send the same one."""
 
     def complaint(self, method: str, headers: Mapping[bytes, bytes]) -> str:
-        """Return why a request is refused as that of a foreign page; "" if it is none."""
+        """Return an error message if the request comes from another site's page, or "" if it is allowed."""
         site = headers.get(b"sec-fetch-site")
         if site is not None and site not in _OWN_SITES and not _follows_a_link(method, headers):
             return (
@@ -65,7 +73,7 @@ class Browsers:
         return ""
 
     def _is_own(self, origin: bytes, host: bytes) -> bool:
-        """Return whether a page was served under the name that it calls, or under one that the configuration names."""
+        """Return whether `origin` matches the request's `Host` header or one of the configured host names."""
         page, called = _split(origin.decode("latin-1")), _split("//" + host.decode("latin-1"))
         if page is None or called is None or page.scheme not in _PORTS or not page.hostname:
             return False
@@ -85,13 +93,13 @@ class Browsers:
 
 
 def _follows_a_link(method: str, headers: Mapping[bytes, bytes]) -> bool:
-    """Return whether somebody looks at the answer himself, in a window of its own: the page before sees nothing."""
+    """Return whether the request is a top-level GET navigation, whose response the linking page cannot read."""
     is_visit = headers.get(b"sec-fetch-mode") == b"navigate" and headers.get(b"sec-fetch-dest") in _DOCUMENT
     return method == "GET" and is_visit
 
 
 def _split(url: str) -> SplitResult | None:
-    """Return the parts of a URL; None if its host or port cannot be one."""
+    """Split a URL into its parts, or return None if its host or port is invalid."""
     try:
         parts = urlsplit(url)
         _ = parts.port

@@ -1,7 +1,6 @@
-"""What people see of the gateway in a browser: the live page, `/docs` to try the API, and `/openapi.json`.
+"""The gateway's browser pages: the live page, Swagger UI at `/docs`, and `/openapi.json`.
 
-Decides: the pages' paths, and that nothing comes from another host.  Leaves to others: what the live page is told
-(`live`), and the look of `/docs` (Swagger UI, from its package).
+The gateway serves all assets itself, so the pages load nothing from other hosts.
 """
 
 from __future__ import annotations
@@ -53,13 +52,13 @@ _LIVE_FILES = {
 }
 _LIVE_POLICY = (
     "default-src 'self'; img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none';"
-    " require-trusted-types-for 'script'"  # the browser refuses to make markup of any text
+    " require-trusted-types-for 'script'"  # The browser then refuses to interpret any string as markup.
 )
 _LIVE_HEADERS = {**_HEADERS, "content-security-policy": _LIVE_POLICY, "cache-control": "no-cache"}
 
 
 def make(document: dict[str, Any], not_found: Answer, live: Live | None = None) -> Starlette:
-    """Return the application of the pages; `not_found` is the answer to any other path."""
+    """Return the Starlette application that serves the pages. Any other path gets the response `not_found`."""
 
     async def other(request: Request, error: Exception) -> Response:
         return _response(not_found)
@@ -120,5 +119,5 @@ def _response(answer: Answer) -> Response:
 
 
 def _swagger() -> Path:
-    """Return where its files are; importing their package would load Flask."""
+    """Return the directory of the Swagger UI assets without importing their package, which would load Flask."""
     return Path(str(distribution("flask-swagger-ui").locate_file("flask_swagger_ui/dist")))

@@ -1,8 +1,8 @@
-"""What the path of a request names, found as Dapr's runtime finds it: on the escaped path.
+"""Parsing of request paths and query strings, compatible with Dapr's runtime.
 
-Decides: the path is cleaned (`//` is `/`, `.` and `..` are resolved, a slash at the end is dropped) while it is still
-escaped, then cut at its slashes, and only then is each part decoded, by the rules of a query: `%2F` in a key is a
-slash, and `+` is a space.  Leaves to others: which parts and methods mean what (`http`).
+The path is normalized while it is still percent-encoded: `//` becomes `/`, `.` and `..` are resolved, and a trailing
+slash is dropped. It is then split at slashes, and each segment is decoded like a query value. So `%2F` in a key is a
+slash, and `+` is a space.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ _is_escaped_wrongly = re.compile(r"%(?![0-9A-Fa-f]{2})").search
 
 
 def parts_of(path: str) -> list[str]:
-    """Return the parts of an escaped path, still escaped: "/v1.0//state/s/k/" -> ["v1.0", "state", "s", "k"]."""
+    """Normalize and split a path without decoding it: "/v1.0//state/s/k/" -> ["v1.0", "state", "s", "k"]."""
     parts = path.split("/")[1:]
     if "" not in parts and "." not in parts and ".." not in parts:
         return parts
@@ -31,7 +31,7 @@ def parts_of(path: str) -> list[str]:
 
 
 def decoded(part: str) -> str:
-    """Return what an escaped part says.  Raises StateError."""
+    """Percent-decode a path segment. Raises StateError for an invalid escape or invalid UTF-8."""
     if "%" not in part and "+" not in part:
         return part
     if _is_escaped_wrongly(part):
@@ -43,7 +43,7 @@ def decoded(part: str) -> str:
 
 
 def query_of(query: bytes) -> dict[str, str]:
-    """Return the parameters of a query; of several with one name the first.  Raises StateError."""
+    """Parse a query string. If a parameter is repeated, the first value wins. Raises StateError if it is malformed."""
     if not query:
         return {}
     try:

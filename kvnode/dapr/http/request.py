@@ -1,8 +1,4 @@
-"""One HTTP request: where in it the words stand, its body, and what it holds of the process.
-
-Decides: which headers are read, what an ETag in `If-Match` is, when a body is too large.  Leaves to others: what the
-words mean (`options`, `bodies`), and what is done (`http`).
-"""
+"""Access to the options, conditional headers and size-limited body of one HTTP request."""
 
 from __future__ import annotations
 
@@ -19,7 +15,7 @@ from kvnode.dapr.options import Said
 
 METADATA = "metadata."
 MISPLACED_HEADERS = frozenset({b"etag", b"ttlinseconds", b"metadata.ttlinseconds"})
-"""Words of the API that are no headers of it."""
+"""Option names that callers send as headers by mistake. A write that has one of them is rejected."""
 SAID_NOTHING = Said()
 _MAX_AGE = re.compile(r"(?:^|[ ,])max-age=([0-9]{1,9})(?:$|[ ,])")
 
@@ -29,11 +25,11 @@ class ClientGone(Exception):
 
 
 class TooLarge(Exception):
-    """The body has more bytes than are taken; it was not read to its end."""
+    """The request body exceeds the size limit and was not read to the end."""
 
 
 class Request:
-    """One request, and what it holds of the process."""
+    """One HTTP request, with its reservations against the admission limits."""
 
     __slots__ = ("_most", "_receive", "call", "headers", "held", "query", "read", "scope")
 
@@ -42,28 +38,28 @@ class Request:
         self.headers: dict[bytes, bytes] = {}
         self.query: Mapping[str, str] = {}
         self.call: Call | None = None
-        """As what its failures are reported."""
+        """The operation under which failures of this request are reported."""
         self._receive = receive
         self._most = admission.bounds.body_bytes_max
         self.held = Held(admission)
         self.read = Held(admission)
-        """What was read for its answer."""
+        """The reservation for the values that were read from the cluster to build the response."""
 
     def header(self, name: bytes) -> str:
-        """Return a header as text, "" if it is not there."""
+        """Return a header's value as text, or "" if it is missing."""
         return self.headers.get(name, b"").decode("latin-1")
 
     def etag(self) -> str:
-        """Return the ETag of `If-Match`: bare, as Dapr's users send it, or in quotes, as HTTP has it.
+        """Return the ETag in `If-Match`, which may be bare (as Dapr's users send it) or quoted (as HTTP specifies).
 
-        No header and an empty one are none; `""`, what is left of a quoted ETag that its sender did not have, is one
-        that nobody has: the request asks for a condition.
+        A missing or empty header gives "", which means no condition. A pair of empty quotes is returned unchanged: the
+        sender asked for a condition, so the result is an ETag that never matches.
         """
         etag = self.header(b"if-match")
         return etag[1:-1] if len(etag) > 2 and etag[0] == etag[-1] == '"' else etag
 
     def check_conditions(self, *, may_match: bool = False) -> None:
-        """Raise StateError if a header makes the write conditional in a way that is not heeded."""
+        """Raise StateError if a header sets a condition or an option that this write would otherwise ignore."""
         if b"if-none-match" in self.headers:
             raise errors.malformed("If-None-Match is not heeded: a write with concurrency=first-write creates")
         if not may_match and self.header(b"if-match"):
@@ -72,7 +68,7 @@ class Request:
             field_names.check(field_names.HEADERS, (name.decode(),))
 
     def said(self) -> Said:
-        """Return what the request says for everything in it.  Raises StateError for a word that is nearly one."""
+        """Return the request-wide options. Raises StateError if a name looks like a misspelled or misplaced option."""
         query, headers = self.query, self.headers
         if not query and b"consistency" not in headers and b"concurrency" not in headers:
             return SAID_NOTHING
@@ -88,12 +84,12 @@ class Request:
         )
 
     def max_age_s(self) -> float | None:
-        """Return how old an answer may be, as `Cache-Control` says it; None if it does not."""
+        """Return the `max-age` of the `Cache-Control` header in seconds, or None if there is none."""
         found = _MAX_AGE.search(self.header(b"cache-control").lower())
         return None if found is None else min(float(found[1]), MAX_AGE_S_MAX)
 
     async def body(self) -> bytes:
-        """Return the whole body.  Raises TooLarge, ClientGone, StateError if there is no room for it."""
+        """Read and return the whole body. Raises TooLarge, ClientGone, or StateError at the admission byte limit."""
         if int(self.headers.get(b"content-length", b"0")) > self._most:
             raise TooLarge
         chunks: list[bytes] = []

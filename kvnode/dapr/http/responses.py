@@ -1,9 +1,7 @@
-"""What an HTTP answer is made of: status, headers, bytes; and the answer that an error becomes.
+"""Builders of HTTP responses, including Dapr's two JSON error formats (with and without `details`).
 
-Decides: the two JSON shapes of Dapr's errors, the headers that tell a caller what became of a write (`x-outcome`) and
-when to come again.  Leaves to others: which error it is (`errors`), and when what is answered (`http`).
-
-Values go out as the bytes that were stored; nothing decodes or encodes them.
+An error response has an `x-outcome` header, which reports whether a write was applied, and may have `retry-after`.
+Stored values are sent byte for byte, without being decoded or re-encoded.
 """
 
 from __future__ import annotations
@@ -25,7 +23,7 @@ NOT_JSON = "the value is bytes, not JSON, which a bulk get over HTTP cannot hold
 
 
 class Answer(NamedTuple):
-    """An HTTP answer."""
+    """The status, headers and body of an HTTP response."""
 
     status: int
     headers: Headers
@@ -36,33 +34,33 @@ NO_CONTENT = Answer(204, [])
 
 
 def of_json(status: int, body: Any, headers: Sequence[tuple[bytes, bytes]] = ()) -> Answer:
-    """Answer with an object."""
+    """Return a response with `body` serialized as JSON."""
     return of_json_bytes(status, json.dumps(body, separators=(",", ":")).encode(), headers)
 
 
 def of_json_bytes(status: int, body: bytes, headers: Sequence[tuple[bytes, bytes]] = ()) -> Answer:
-    """Answer with JSON text."""
+    """Return a response whose body is already encoded JSON."""
     return Answer(status, [_JSON, _length(body), *headers], body)
 
 
 def of_text(status: int, text: str) -> Answer:
-    """Answer with plain text."""
+    """Return a plain-text response."""
     body = text.encode()
     return Answer(status, [_TEXT, _length(body)], body)
 
 
 def of_code(status: int, code: str, message: str, headers: Sequence[tuple[bytes, bytes]] = ()) -> Answer:
-    """Answer with an error in the plain shape."""
+    """Return an error response that has only `errorCode` and `message`."""
     return of_json(status, {"errorCode": code, "message": message}, headers)
 
 
 def of_etag(etag: str) -> Answer:
-    """Answer that a value was written."""
+    """Return the 204 response to a successful write, with the new ETag."""
     return Answer(204, [(b"etag", etag.encode())])
 
 
 def of_entry(entry: Entry | None) -> Answer:
-    """Answer with a value."""
+    """Return the response to a get: 200 with the value, or 204 if `entry` is None."""
     if entry is None:
         return NO_CONTENT
     kind = _JSON if entry.is_json else _BINARY
@@ -73,12 +71,12 @@ def of_entry(entry: Entry | None) -> Answer:
 
 
 def of_entries(keys: Sequence[str], entries: Sequence[Entry | StateError | None]) -> Answer:
-    """Answer a bulk get: one object for each key, in their order."""
+    """Return the response to a bulk get: a JSON array with one object per key, in request order."""
     return of_json_bytes(200, b"[" + b",".join(map(_bulk_item, keys, entries)) + b"]")
 
 
 def of_error(error: StateError) -> Answer:
-    """Answer what a failed operation is told."""
+    """Return the response for a failed operation."""
     row = error.row
     message = error.message
     if error.kind is Kind.ILLEGAL_KEY:
@@ -106,7 +104,8 @@ def _bulk_item(key: str, entry: Entry | StateError | None) -> bytes:
     if isinstance(entry, StateError):
         return head + b',"error":' + json.dumps(entry.message).encode() + b"}"
     etag = b'"etag":"' + entry.etag.encode() + b'"'
-    if not entry.is_json or checked_json(entry.data) is None:  # what only says that it is could speak for other keys
+    # A value that is tagged as JSON but is not valid JSON could inject items for other keys.
+    if not entry.is_json or checked_json(entry.data) is None:
         return head + b"," + etag + b',"error":' + json.dumps(NOT_JSON).encode() + b"}"
     more = b',"metadata":{"ttlExpireTime":"%s"}' % entry.expires.encode() if entry.expires else b""
     return head + b',"data":' + entry.data + b"," + etag + more + b"}"

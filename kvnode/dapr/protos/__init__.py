@@ -1,6 +1,7 @@
-"""Dapr's messages as Python classes: `common.proto`, `runtime.proto`, `components.proto` and what is generated of them.
+"""Dapr's protobuf definitions (`common.proto`, `runtime.proto`, `components.proto`) and the modules generated from
+them.
 
-Decides: that they live in a descriptor pool of their own (`pool.POOL`).  Dapr's SDK registers the same names in the
-default pool of the process, which takes each name once; so both can be imported into one process.
-`scripts/generate_protos.py` makes `*_pb2.py` and `*_pb2.pyi` anew.
+The messages use a private descriptor pool, `pool.POOL`. Dapr's SDK registers the same names in the default pool, which
+accepts each name only once, so a private pool lets one process import both. `scripts/generate_protos.py` regenerates
+`*_pb2.py` and `*_pb2.pyi`.
 """

@@ -1,7 +1,7 @@
-"""The descriptor pool of this package's messages, and how a generated module fills it.
+"""The private protobuf descriptor pool of this package, and the function with which generated modules fill it.
 
-Decides: that a generated module holds nothing but its serialized descriptor, which depends on neither the version of
-the generator nor that of the runtime, and gets its classes from the runtime's public interface.
+A generated module contains only its serialized descriptor and gets its classes through protobuf's public API. It
+therefore depends on neither the generator's version nor the runtime's.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ POOL.AddSerializedFile(empty_pb2.DESCRIPTOR.serialized_pb)
 
 
 def define(serialized: bytes, module: dict[str, Any]) -> None:
-    """Add a serialized `FileDescriptorProto` to the pool, and its messages to a module's names."""
+    """Add a serialized `FileDescriptorProto` to the pool, and define its message classes in the namespace `module`."""
     POOL.AddSerializedFile(serialized)
     said = descriptor_pb2.FileDescriptorProto.FromString(serialized)
     file = POOL.FindFileByName(said.name)
@@ -29,10 +29,10 @@ def define(serialized: bytes, module: dict[str, Any]) -> None:
 
 
 def methods_of(service: str) -> Mapping[str, MethodDescriptor]:
-    """Return the calls of a service, by name.  The module that defines it must have been imported."""
+    """Return the methods of a gRPC service by name. The module that defines the service must already be imported."""
     return dict(POOL.FindServiceByName(service).methods_by_name)
 
 
 def request_class(method: MethodDescriptor) -> type[Message]:
-    """Return the class of a call's request."""
+    """Return the request message class of a gRPC method."""
     return message_factory.GetMessageClass(method.input_type)

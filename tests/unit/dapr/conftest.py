@@ -1,4 +1,4 @@
-"""The gateway's tests talk to a scripted cluster."""
+"""Fixtures for the gateway's unit tests, which use a scripted cluster."""
 
 from scripted import cluster, kv, make_cluster
 

@@ -1,4 +1,4 @@
-"""Dapr's component files: what is understood, and that nothing else is passed over in silence."""
+"""Loading Dapr component files: supported settings are applied, and unsupported ones are never silently ignored."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def test_a_component_names_a_store(tmp_path: Path) -> None:
     assert load(tmp_path) == {"orders": DaprStore("orders", "orders")}
 
 
-def test_its_settings_become_those_of_the_store(tmp_path: Path) -> None:
+def test_component_metadata_configures_the_store(tmp_path: Path) -> None:
     entries = (
         "[{name: store, value: shop}, {name: ttlInSeconds, value: '60'}, {name: consistency, value: strong}, "
         "{name: KEYPREFIX, value: Mine}]"
@@ -53,7 +53,7 @@ def test_its_settings_become_those_of_the_store(tmp_path: Path) -> None:
         ("SHARED", "app", "", "shared||"),
     ],
 )
-def test_a_key_prefix_is_what_dapr_makes_of_the_word(
+def test_key_prefixes_follow_daprs_rules(
     tmp_path: Path, word: str, app_id: str, namespace: str, prefix: str
 ) -> None:
     stores = load(tmp_path, f"[{{name: keyPrefix, value: {word}}}]", app_id=app_id, namespace=namespace)
@@ -71,25 +71,25 @@ def test_a_default_ttl_may_be_never(tmp_path: Path, text: str, ttl_s: float | No
     ("word", "app_id", "namespace"),
     [("mine|", "app", ""), ("appid", "app|", ""), ("appid", "a||b", ""), ("namespace", "app|", "prod")],
 )
-def test_no_prefix_can_reach_into_the_keys_of_another(tmp_path: Path, word: str, app_id: str, namespace: str) -> None:
+def test_a_prefix_that_could_collide_with_another_is_rejected(tmp_path: Path, word: str, app_id: str, namespace: str) -> None:
     with pytest.raises(ConfigError, match="must neither hold"):
         load(tmp_path, f"[{{name: keyPrefix, value: '{word}'}}]", app_id=app_id, namespace=namespace)
 
 
-def test_a_store_is_for_the_apps_in_its_scopes(tmp_path: Path) -> None:
+def test_a_store_is_loaded_only_for_apps_in_its_scopes(tmp_path: Path) -> None:
     assert load(tmp_path, more="scopes: [one, two]", app_id="two") != {}
     assert load(tmp_path, more="scopes: [one, two]", app_id="three") == {}
     assert load(tmp_path, more="scopes: []", app_id="three") != {}
 
 
-def test_a_store_that_no_app_id_can_reach_is_told_of(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_scoped_store_logs_a_warning_if_the_gateway_has_no_app_id(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     assert load(tmp_path, more="scopes: [one, two]", app_id="three") == {}
     assert not caplog.records
     assert load(tmp_path, more="scopes: [one, two]") == {}
     assert 'component "orders" is left out: it is for one, two, and the gateway has no app id' in caplog.text
 
 
-def test_what_is_for_other_programs_is_passed_over(tmp_path: Path) -> None:
+def test_documents_for_other_programs_are_skipped(tmp_path: Path) -> None:
     (tmp_path / "many.yml").write_text(
         "kind: Component\nmetadata: {name: bus}\nspec: {type: pubsub.redis}\n---\n---\nkind: Resiliency\n"
     )
@@ -98,7 +98,7 @@ def test_what_is_for_other_programs_is_passed_over(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("said", ["'false'", "'true'", "true"])
-def test_whether_sidecars_keep_actors_there_is_nothing_to_a_gateway(tmp_path: Path, said: str) -> None:
+def test_the_gateway_ignores_actor_state_store(tmp_path: Path, said: str) -> None:
     entries = f"[{{name: actorStateStore, value: {said}}}]"
     assert load(tmp_path, entries) == {"orders": DaprStore("orders", "orders")}
 
@@ -124,7 +124,7 @@ def test_whether_sidecars_keep_actors_there_is_nothing_to_a_gateway(tmp_path: Pa
         ("[]", "auth: {secretStore: vault}", "auth names a secret store"),
     ],
 )
-def test_what_is_not_understood_is_refused_with_file_component_and_value(
+def test_an_invalid_setting_is_rejected_with_its_file_component_and_value(
     tmp_path: Path, entries: str, more: str, said: str
 ) -> None:
     with pytest.raises(ConfigError) as refused:
@@ -148,7 +148,7 @@ def test_what_is_not_understood_is_refused_with_file_component_and_value(
         ("&a [*a]\n", "the document must be a mapping"),
     ],
 )
-def test_a_broken_file_is_refused(tmp_path: Path, text: str, said: str) -> None:
+def test_a_malformed_file_is_rejected(tmp_path: Path, text: str, said: str) -> None:
     (tmp_path / "bad.yaml").write_text(text)
     with pytest.raises(ConfigError) as refused:
         component_files.load(tmp_path, "", namespace="")
@@ -156,13 +156,13 @@ def test_a_broken_file_is_refused(tmp_path: Path, text: str, said: str) -> None:
     assert said in str(refused.value)
 
 
-def test_two_components_of_one_name_are_refused(tmp_path: Path) -> None:
+def test_duplicate_component_names_are_rejected(tmp_path: Path) -> None:
     (tmp_path / "a.yaml").write_text(COMPONENT.format(entries="[]", more=""))
     with pytest.raises(ConfigError, match='a second component is called "orders"'):
         load(tmp_path)
 
 
-def test_a_directory_that_is_not_there_and_a_file_beyond_its_bound_are_refused(tmp_path: Path) -> None:
+def test_a_missing_directory_and_an_oversized_file_are_rejected(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="No such file"):
         component_files.load(tmp_path / "nowhere", "", namespace="")
     (tmp_path / "big.yaml").write_bytes(b"#" * (component_files.FILE_BYTES_MAX + 1))

@@ -1,4 +1,4 @@
-"""Every row of the error table, and what a bulk call is told when its items end differently."""
+"""Every row of the error table, and the combined error of a bulk call whose items have different outcomes."""
 
 from __future__ import annotations
 
@@ -28,15 +28,16 @@ CAUSES: list[tuple[kvclient.KvError, Kind, Outcome]] = [
 
 
 @pytest.mark.parametrize(("cause", "kind", "outcome"), CAUSES)
-def test_every_error_of_the_client_has_a_kind(cause: kvclient.KvError, kind: Kind, outcome: Outcome) -> None:
+def test_every_client_error_maps_to_a_kind(cause: kvclient.KvError, kind: Kind, outcome: Outcome) -> None:
     error = errors.failed(Call.SAVE, "s", "k", cause)
     assert (error.kind, error.outcome) == (kind, outcome)
-    # Those two name the cluster's store and ids of operations; whoever calls Dapr knows neither.
+    # These two are reworded, because they mention the cluster's store name and operation ids, which a Dapr caller does
+    # not know.
     assert (error.detail == "c") != isinstance(cause, kvclient.EtagMismatch | kvclient.OutcomeUnknown)
     assert error.retry_after_s == (1 if isinstance(cause, kvclient.Overloaded) else 0)
 
 
-def test_every_class_of_the_clients_error_tree_is_tried_above() -> None:
+def test_the_causes_cover_every_client_error_class() -> None:
     tried = {type(cause) for cause, _, _ in CAUSES}
     assert set(kvclient.KvError.__subclasses__()) - {kvclient.ConfigError, kvclient.LockNotAcquired} <= tried
 
@@ -47,7 +48,7 @@ STATUSES += [(Kind.UNKNOWN, 504, "DEADLINE_EXCEEDED"), (Kind.FAILED, 500, "INTER
 
 @pytest.mark.parametrize("call", Call)
 @pytest.mark.parametrize(("kind", "status", "grpc"), STATUSES)
-def test_a_call_names_its_own_failures(call: Call, kind: Kind, status: int, grpc: str) -> None:
+def test_a_generic_failure_uses_the_error_code_of_its_call(call: Call, kind: Kind, status: int, grpc: str) -> None:
     error = errors.of_kind(kind, call, "s", "k", "why")
     if call is Call.TRANSACTION and kind is Kind.ETAG_MISMATCH:
         status, grpc = 500, "INTERNAL"
@@ -75,7 +76,7 @@ def test_a_call_names_its_own_failures(call: Call, kind: Kind, status: int, grpc
         (Kind.ETAG_MISMATCH, Call.TRANSACTION, "error while executing state transaction: why"),
     ],
 )
-def test_messages_are_those_of_dapr(kind: Kind, call: Call, message: str) -> None:
+def test_messages_match_daprs(kind: Kind, call: Call, message: str) -> None:
     assert errors.of_kind(kind, call, "s", "k", "why").message == message
 
 
@@ -101,7 +102,7 @@ N, F = item(Kind.UNAVAILABLE), item(Kind.FAILED)
         ([U, N, "etag"], 504, "partial"),
     ],
 )
-def test_one_error_speaks_for_a_bulk_call(results: list[Any], status: int, outcome: Outcome) -> None:
+def test_item_failures_are_combined_into_one_error(results: list[Any], status: int, outcome: Outcome) -> None:
     keys = [f"k{number}" for number in range(len(results))]
     error = errors.joined(Call.SAVE, "s", keys, results)
     assert error is not None
@@ -113,20 +114,20 @@ def test_one_error_speaks_for_a_bulk_call(results: list[Any], status: int, outco
         assert (f"{key}: " in error.message) == isinstance(result, StateError)
 
 
-def test_a_bulk_call_without_failures_has_no_error_and_one_of_a_single_item_is_that_items() -> None:
+def test_no_failures_give_no_error_and_a_single_item_keeps_its_own() -> None:
     assert errors.joined(Call.SAVE, "s", ["a", "b"], ["etag", "etag"]) is None
     assert errors.joined(Call.SAVE, "s", [], []) is None
     assert errors.joined(Call.SAVE, "s", ["a"], [M]) is M
 
 
-def test_many_failures_are_counted_and_not_spelled_out() -> None:
+def test_the_message_lists_a_few_failures_and_counts_the_rest() -> None:
     error = errors.joined(Call.SAVE, "s", [f"k{number}" for number in range(100)], [N] * 100)
     assert error is not None
     assert error.message.endswith("; and 92 more")
     assert len(error.items) == 100
 
 
-def test_nobody_is_asked_to_repeat_a_bulk_call_of_which_a_part_is_done() -> None:
+def test_a_possibly_applied_bulk_call_has_no_retry_after() -> None:
     full = errors.failed(Call.SAVE, "s", "k", kvclient.Overloaded("c"))
     lost = errors.failed(Call.SAVE, "s", "k", kvclient.OutcomeUnknown("c"))
     for results, wait_s in (([full, full], 1), ([full, "etag"], 0), ([full, lost], 0)):

@@ -1,4 +1,4 @@
-"""What nearly is a word of the API is refused with the right one; what resembles none is let through."""
+"""A misspelled or misplaced field name is rejected with a suggestion. Unrelated names are accepted."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ from kvnode.dapr.field_names import Place
         (field_names.STEP, "etag", "the field etag of an item"),
     ],
 )
-def test_what_nearly_is_a_word_or_stands_elsewhere_is_refused_with_the_right_one(
+def test_a_misspelled_or_misplaced_name_is_rejected_with_a_suggestion(
     place: Place, name: str, right: str
 ) -> None:
     with pytest.raises(StateError) as refused:
@@ -73,5 +73,5 @@ def test_what_nearly_is_a_word_or_stands_elsewhere_is_refused_with_the_right_one
         (field_names.QUERY, ("consistency", "_", "api_key", "token", "limit", "trace")),
     ],
 )
-def test_what_is_meant_for_others_is_let_through(place: Place, names: tuple[str, ...]) -> None:
+def test_unrelated_names_are_accepted(place: Place, names: tuple[str, ...]) -> None:
     field_names.check(place, names)

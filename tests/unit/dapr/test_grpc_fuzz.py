@@ -1,4 +1,6 @@
-"""Random messages for every call of both gRPC services: an answer or one documented refusal, and never a defect."""
+"""Random messages for every call of both gRPC services. Each must succeed or get a documented error, never an internal
+one.
+"""
 
 from __future__ import annotations
 
@@ -43,7 +45,7 @@ BYTES = (b"", b"1", b"{}", b'{"a":', b"\xff\xfe", b"[" * 5000, b"x" * 5000, b"Na
 
 
 def filled(message: Any, rng: random.Random, depth: int = 0) -> Message:
-    """Fill a message with anything."""
+    """Fill `message` with random field values."""
     descriptor: Descriptor = message.DESCRIPTOR
     for field in descriptor.fields:
         if rng.random() < 0.25:
@@ -78,7 +80,7 @@ def value_of(field: FieldDescriptor, rng: random.Random) -> Any:
 
 
 def mangled(raw: bytes, rng: random.Random) -> bytes:
-    """Return the bytes of a message with a few of them changed, lost or added."""
+    """Return a serialized message with a few bytes changed, removed or inserted."""
     changed = bytearray(raw)
     for _ in range(rng.randrange(1, 4)):
         at = rng.randrange(len(changed) + 1)
@@ -104,7 +106,7 @@ async def attack(client: Client, seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(3))
-async def test_the_runtimes_service(kv: kvclient.Kv, caplog: pytest.LogCaptureFixture, seed: int) -> None:
+async def test_the_runtime_service_handles_random_messages(kv: kvclient.Kv, caplog: pytest.LogCaptureFixture, seed: int) -> None:
     settings = GatewaySettings((), "test", {"s": DaprStore("s", "users")}, grpc_port=0)
     made = runtime.Runtime(About(settings), lambda: None)
     made.begin(States(kv, settings))
@@ -117,7 +119,7 @@ async def test_the_runtimes_service(kv: kvclient.Kv, caplog: pytest.LogCaptureFi
 
 
 @pytest.mark.parametrize("seed", range(3))
-async def test_the_components_service(
+async def test_the_component_service_handles_random_messages(
     kv: kvclient.Kv, caplog: pytest.LogCaptureFixture, tmp_path: Path, seed: int
 ) -> None:
     made = Component(Instances(tmp_path / "state"))

@@ -1,4 +1,4 @@
-"""The words of a request: which wins, and that none is ever taken for less than it says."""
+"""Request options: their precedence, and the rejection of unknown values that would otherwise weaken a request."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ from kvnode.dapr.errors import Call, Kind, StateError
         (("", "quorum"), "quorum"),
     ],
 )
-def test_the_first_word_for_consistency_wins(words: tuple[str | None, ...], wins: str | None) -> None:
+def test_the_first_specified_consistency_wins(words: tuple[str | None, ...], wins: str | None) -> None:
     assert options.consistency_of(*words) == wins
 
 
 @pytest.mark.parametrize("word", ["Strong", "STRONG", " strong", "linearizable", "0", "first-write"])
-def test_an_unknown_consistency_is_refused_wherever_it_stands(word: str) -> None:
+def test_an_unknown_consistency_is_rejected_in_any_position(word: str) -> None:
     for words in ((word,), ("strong", word), (None, word)):
         with pytest.raises(StateError, match="consistency must be") as refused:
             options.consistency_of(*words)
@@ -32,7 +32,7 @@ def test_an_unknown_consistency_is_refused_wherever_it_stands(word: str) -> None
 
 
 @pytest.mark.parametrize("word", ["FirstWrite", "first_write", "strong", " "])
-def test_an_unknown_concurrency_is_refused(word: str) -> None:
+def test_an_unknown_concurrency_is_rejected(word: str) -> None:
     with pytest.raises(StateError, match="concurrency must be") as refused:
         options.concurrency_of(None, word)
     assert refused.value.kind is Kind.MALFORMED
@@ -47,13 +47,13 @@ def test_a_time_to_live_is_seconds_or_never(text: str, ttl: object) -> None:
     assert options.ttl_of({"ttlInSeconds": text}, Call.SAVE, "s", "k") == ttl
 
 
-def test_no_time_to_live_is_none_said() -> None:
+def test_a_missing_ttl_is_none() -> None:
     assert options.ttl_of({}, Call.SAVE, "s", "k") is None
     assert options.ttl_of({"TTLINSECONDS": "x"}, Call.SAVE, "s", "k") is None  # names are case-sensitive
 
 
 @pytest.mark.parametrize("text", ["-2", "2147483648", "1.5", "1e3", " 1", "1_0", "ten", "٣", "9" * 5000, "nan"])
-def test_a_wrong_time_to_live_is_refused_as_dapr_does(text: str) -> None:
+def test_an_invalid_ttl_gets_daprs_error(text: str) -> None:
     with pytest.raises(StateError, match="incorrect value for metadata 'ttlInSeconds'") as refused:
         options.ttl_of({"ttlInSeconds": text}, Call.SAVE, "s", "k")
     assert (refused.value.row.status, refused.value.code) == (500, "ERR_STATE_SAVE")
@@ -69,13 +69,13 @@ def test_a_wrong_time_to_live_is_refused_as_dapr_does(text: str) -> None:
         ("Application/JSON; charset=utf-8", True),
     ],
 )
-def test_bytes_are_json_if_their_content_type_says_so(content_type: str, is_json: bool) -> None:
+def test_the_content_type_determines_whether_a_value_is_json(content_type: str, is_json: bool) -> None:
     value = options.value_of(b'{"a": 1}', content_type)
     assert isinstance(value, RawJson) == is_json
     assert value == ('{"a": 1}' if is_json else b'{"a": 1}')
 
 
-def test_json_that_is_not_text_is_refused() -> None:
+def test_json_that_is_not_utf8_is_rejected() -> None:
     with pytest.raises(StateError, match="not UTF-8") as refused:
         options.value_of(b"\xff", "application/json")
     assert refused.value.kind is Kind.MALFORMED
@@ -99,7 +99,7 @@ def test_a_key_gets_its_prefix() -> None:
         ("\ud800", Kind.MALFORMED),
     ],
 )
-def test_an_impossible_key_is_refused(key: str, kind: Kind) -> None:
+def test_an_invalid_key_is_rejected(key: str, kind: Kind) -> None:
     with pytest.raises(StateError) as refused:
         options.check_key("s", "", key)
     assert refused.value.kind is kind
@@ -134,7 +134,7 @@ def test_a_value_may_be_a_number_to_add() -> None:
         (options.Save("k", b"1"), {**ADD, "least": "none"}, "the metadata.least of an add"),
     ],
 )
-def test_what_cannot_be_added_is_refused(save: options.Save, metadata: dict[str, str], complaint: str) -> None:
+def test_an_invalid_integer_add_is_rejected(save: options.Save, metadata: dict[str, str], complaint: str) -> None:
     with pytest.raises(StateError, match=complaint) as refused:
         options.with_operation(save, metadata)
     assert refused.value.kind is Kind.MALFORMED
@@ -160,7 +160,7 @@ def test_a_list_of_strings_is_added_to_a_set_or_removed(word: str) -> None:
         ('["a"]', {"operation": "union"}),
     ],
 )
-def test_what_cannot_be_added_or_removed_is_refused(value: str, metadata: dict[str, str]) -> None:
+def test_an_invalid_set_operation_is_rejected(value: str, metadata: dict[str, str]) -> None:
     with pytest.raises(StateError) as refused:
         options.with_operation(SET._replace(value=value.encode()), metadata)
     assert refused.value.kind is Kind.MALFORMED

@@ -1,4 +1,4 @@
-"""The messages of Dapr's services: their numbers, and that they share a process with Dapr's own SDK."""
+"""The protobuf messages match Dapr's field numbers, and can share a process with Dapr's own SDK."""
 
 from __future__ import annotations
 
@@ -46,13 +46,13 @@ COMPONENT_FIELDS = {
 
 
 @pytest.mark.parametrize(("name", "fields"), COMPONENT_FIELDS.items())
-def test_a_component_message_has_the_numbers_that_a_sidecar_sends(name: str, fields: dict[str, int]) -> None:
+def test_component_messages_have_daprs_field_numbers(name: str, fields: dict[str, int]) -> None:
     message: Descriptor = getattr(components_pb2, name).DESCRIPTOR
     assert message.full_name == f"dapr.proto.components.v1.{name}"
     assert {field.name: field.number for field in message.fields} == fields
 
 
-def test_the_words_of_the_options_are_numbered_alike_everywhere() -> None:
+def test_option_enums_have_the_same_numbers_in_both_services() -> None:
     for options in (common_pb2.StateOptions, components_pb2.StateOptions):
         assert (options.CONCURRENCY_UNSPECIFIED, options.CONSISTENCY_UNSPECIFIED) == (0, 0)
         assert (options.CONCURRENCY_FIRST_WRITE, options.CONCURRENCY_LAST_WRITE) == (1, 2)
@@ -67,11 +67,11 @@ def test_the_words_of_the_options_are_numbered_alike_everywhere() -> None:
         ("TransactionalStoreMultiMaxSize", "MultiMaxSize"),
     ],
 )
-def test_the_services_of_a_component_have_the_calls_of_a_sidecar(service: str, calls: str) -> None:
+def test_component_services_have_the_methods_that_a_sidecar_calls(service: str, calls: str) -> None:
     assert set(pool.methods_of(f"dapr.proto.components.v1.{service}")) == set(calls.split())
 
 
-def test_every_message_field_and_call_of_the_runtime_is_the_sdks() -> None:
+def test_runtime_messages_fields_and_methods_match_the_sdk() -> None:
     from dapr.proto.common.v1 import common_pb2 as sdk_common
     from dapr.proto.runtime.v1 import dapr_pb2 as sdk_runtime
 

@@ -1,4 +1,4 @@
-"""What the operations mean, against a scripted cluster: single values, bulk calls, transactions, pages."""
+"""The state operations on a scripted cluster: single values, bulk calls, transactions and key listings."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def test_an_unknown_store_is_not_found_and_without_any_store_it_is_not_configure
     assert caught.value.kind is Kind.NOT_CONFIGURED
 
 
-async def test_stores_have_the_names_that_users_say(kv: kvclient.Kv) -> None:
+async def test_stores_are_looked_up_by_their_dapr_names(kv: kvclient.Kv) -> None:
     states = States(kv, settings({"statestore": DaprStore("statestore", "users"), "b": DaprStore("b", "users", "b||")}))
     await states.store("statestore").save(Save("k", b"1"))
     await states.store("b").save(Save("k", b"2"))
@@ -62,7 +62,7 @@ async def test_stores_have_the_names_that_users_say(kv: kvclient.Kv) -> None:
 
 
 @pytest.mark.parametrize("value", [b"", b"\x00\xff", RawJson('{"b": 1.0,  "a":12345678901234567890}'), RawJson("null")])
-async def test_a_value_comes_back_as_it_was(store: StateStore, value: bytes | RawJson) -> None:
+async def test_a_value_is_returned_unchanged(store: StateStore, value: bytes | RawJson) -> None:
     etag = await store.save(Save("k", value))
     entry = await store.get("k")
     assert entry is not None
@@ -71,12 +71,12 @@ async def test_a_value_comes_back_as_it_was(store: StateStore, value: bytes | Ra
     assert entry.is_json == isinstance(value, RawJson)
 
 
-async def test_what_is_absent_is_none_and_deleting_it_is_no_failure(store: StateStore) -> None:
+async def test_a_missing_key_reads_as_none_and_can_be_deleted(store: StateStore) -> None:
     assert await store.get("k") is None
     await store.delete(Delete("k"))
 
 
-async def test_what_a_request_does_not_say_is_the_stores(cluster: Any, kv: kvclient.Kv) -> None:
+async def test_unspecified_options_use_the_stores_defaults(cluster: Any, kv: kvclient.Kv) -> None:
     strong = StateStore(kv, DaprStore("s", "users", consistency="strong", ttl_s=60))
     await strong.save(Save("k", b"1"))
     await strong.get("k")
@@ -88,7 +88,7 @@ async def test_what_a_request_does_not_say_is_the_stores(cluster: Any, kv: kvcli
     assert cluster.requests(m.Get)[-1].strong == 0
 
 
-async def test_a_store_whose_values_never_expire_says_so(cluster: Any, kv: kvclient.Kv) -> None:
+async def test_the_stores_ttl_overrides_the_clusters_default(cluster: Any, kv: kvclient.Kv) -> None:
     cluster.stores["default"]["ttl_s"] = 60
     kv = await cluster.connect()
     for ttl_s, ttl_ms in ((None, 60_000), (0, 0), (5, 5_000)):
@@ -96,7 +96,7 @@ async def test_a_store_whose_values_never_expire_says_so(cluster: Any, kv: kvcli
         assert cluster.requests(m.Write)[-1].ttl_ms == ttl_ms
 
 
-async def test_a_failure_says_whether_it_was_applied(cluster: Any, store: StateStore) -> None:
+async def test_a_failure_reports_its_outcome(cluster: Any, store: StateStore) -> None:
     cluster.everywhere(lambda message: cluster.nodes[0].failed(message, "quorum-unreachable"))
     for work in (store.get("k"), store.save(Save("k", b"1")), store.delete(Delete("k"))):
         assert (await refused(work, Kind.UNAVAILABLE)).outcome == "not applied"
@@ -105,7 +105,7 @@ async def test_a_failure_says_whether_it_was_applied(cluster: Any, store: StateS
         assert (await refused(work, Kind.UNKNOWN)).outcome == "unknown"
 
 
-async def test_no_message_shows_what_only_the_cluster_calls_by_name(cluster: Any, kv: kvclient.Kv) -> None:
+async def test_messages_do_not_reveal_prefixes_store_names_or_operation_ids(cluster: Any, kv: kvclient.Kv) -> None:
     store = StateStore(kv, DaprStore("dapr", "inside", "hidden||"))
     etag = await store.save(Save("k", b"1"))
     texts = [
@@ -130,11 +130,11 @@ async def test_no_message_shows_what_only_the_cluster_calls_by_name(cluster: Any
         assert all(word not in text for word in ("hidden", "inside", "operation id")), text
 
 
-async def test_json_that_is_none_is_refused(store: StateStore) -> None:
+async def test_invalid_json_is_rejected(store: StateStore) -> None:
     await refused(store.save(Save("k", RawJson("{"))), Kind.MALFORMED)
 
 
-async def test_a_sidecars_keys_may_hold_the_separator(kv: kvclient.Kv) -> None:
+async def test_a_sidecars_keys_may_contain_the_separator(kv: kvclient.Kv) -> None:
     behind = StateStore(kv, DaprStore("s", "users"), has_prefixed_keys=True)
     await behind.save(Save("app||type||id||k", b"1"))
     assert await behind.get("app||type||id||k") is not None
@@ -144,7 +144,7 @@ async def test_a_sidecars_keys_may_hold_the_separator(kv: kvclient.Kv) -> None:
 # -- bulk
 
 
-async def test_a_bulk_save_tells_what_became_of_each_item(store: StateStore) -> None:
+async def test_a_bulk_save_returns_the_result_of_each_item(store: StateStore) -> None:
     await store.save(Save("b", b"0"))
     results = await store.save_many([Save("a", b"1"), Save("b", b"2", "stale"), Save("c", b"3")])
     assert [type(result) for result in results] == [str, StateError, str]
@@ -153,7 +153,7 @@ async def test_a_bulk_save_tells_what_became_of_each_item(store: StateStore) -> 
     assert [entry.etag for entry in entries if entry][::2] == results[::2]
 
 
-async def test_one_illegal_key_refuses_a_bulk_call_before_anything_is_written(cluster: Any, store: StateStore) -> None:
+async def test_one_illegal_key_fails_a_bulk_call_before_anything_is_written(cluster: Any, store: StateStore) -> None:
     await refused(store.save_many([Save("a", b"1"), Save("b||c", b"2")]), Kind.ILLEGAL_KEY)
     await refused(store.delete_many([Delete("a"), Delete("")]), Kind.MALFORMED)
     await refused(store.get_many(["a", "b||c"]), Kind.ILLEGAL_KEY)
@@ -161,7 +161,7 @@ async def test_one_illegal_key_refuses_a_bulk_call_before_anything_is_written(cl
     assert cluster.requests(m.Write, m.Mutate, m.Get) == []
 
 
-async def test_the_last_of_several_writes_of_one_key_stands(store: StateStore) -> None:
+async def test_the_last_write_to_a_key_in_a_bulk_save_wins(store: StateStore) -> None:
     results = await store.save_many([Save(f"k{n % 2}", b"%d" % n) for n in range(11)])
     for number, key in ((10, "k0"), (9, "k1")):
         entry = await store.get(key)
@@ -169,7 +169,7 @@ async def test_the_last_of_several_writes_of_one_key_stands(store: StateStore) -
         assert (entry.data, entry.etag) == (b"%d" % number, results[number])
 
 
-async def test_a_bulk_delete_tells_what_became_of_each_item(store: StateStore) -> None:
+async def test_a_bulk_delete_returns_the_result_of_each_item(store: StateStore) -> None:
     etag = await store.save(Save("a", b"1"))
     results = await store.delete_many([Delete("a", "stale"), Delete("b"), Delete("a", etag)])
     assert [type(result) for result in results] == [StateError, type(None), type(None)]
@@ -188,7 +188,7 @@ async def test_a_bulk_get_keeps_the_order_of_the_request_and_its_repetitions(clu
 
 
 @pytest.mark.parametrize(("parallelism", "most"), [(1, 1), (3, 3), (0, 20), (-5, 20), (10**9, 20)])
-async def test_a_bulk_get_has_no_more_reads_under_way_than_it_was_told(
+async def test_a_bulk_get_respects_its_parallelism(
     cluster: Any, store: StateStore, parallelism: int, most: int
 ) -> None:
     cluster.everywhere(lambda message: "hold")
@@ -202,7 +202,7 @@ async def test_a_bulk_get_has_no_more_reads_under_way_than_it_was_told(
     assert len(cluster.requests(m.Get)) <= most
 
 
-async def test_a_value_that_cannot_be_stored_refuses_a_bulk_save_before_anything_is_written(
+async def test_an_unstorable_value_fails_a_bulk_save_before_anything_is_written(
     cluster: Any, store: StateStore
 ) -> None:
     for value in (RawJson("{"), RawJson('"' + "x" * (1 << 20) + '"'), b"x" * ((1 << 20) + 1)):
@@ -211,7 +211,7 @@ async def test_a_value_that_cannot_be_stored_refuses_a_bulk_save_before_anything
     assert cluster.requests(m.Write, m.Mutate) == []
 
 
-async def test_a_bulk_get_that_finds_no_room_ends_without_reading_on(cluster: Any, store: StateStore) -> None:
+async def test_a_bulk_get_stops_reading_at_the_admission_byte_limit(cluster: Any, store: StateStore) -> None:
     await store.save_many([Save(f"k{number}", b"x" * 1000) for number in range(100)])
     held: list[int] = []
 
@@ -226,12 +226,12 @@ async def test_a_bulk_get_that_finds_no_room_ends_without_reading_on(cluster: An
     held.clear()
     await refused(
         store.get_many(["k0"] * 11, hold=hold), Kind.UNAVAILABLE
-    )  # what stands twice in the answer counts twice
+    )  # A repeated key counts each time.
     held.clear()
     assert await store.get_many(["k0"] * 10, hold=hold)
 
 
-async def test_a_bulk_call_ends_though_every_item_of_it_waits(
+async def test_a_bulk_call_ends_at_its_time_limit_even_if_every_item_is_slow(
     cluster: Any, kv: kvclient.Kv, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("kvnode.dapr.state.BULK_S_MAX", 0.2)
@@ -261,7 +261,7 @@ async def test_a_transaction_on_one_key_is_one_change(cluster: Any, store: State
     assert await store.get("k") is None
 
 
-async def test_a_failed_check_undoes_a_whole_transaction(store: StateStore) -> None:
+async def test_a_failed_condition_aborts_the_whole_transaction(store: StateStore) -> None:
     etag = await store.save(Save("k", b"1"))
     for last in (Save("k", b"3", "stale"), Delete("k", "stale"), Delete("k", "", "first-write")):
         await refused(store.transact([Save("k", b"2"), last]), Kind.ETAG_MISMATCH)
@@ -270,7 +270,7 @@ async def test_a_failed_check_undoes_a_whole_transaction(store: StateStore) -> N
     assert (entry.data, entry.etag) == (b"1", etag)
 
 
-async def test_a_store_whose_writes_create_does_so_in_a_transaction_too(cluster: Any) -> None:
+async def test_a_first_write_default_also_applies_in_a_transaction(cluster: Any) -> None:
     cluster.stores["default"]["concurrency"] = "first-write"
     store = StateStore(await cluster.connect(), DaprStore("dapr", "users"))
     await store.transact([Save("k", b"1")])
@@ -286,12 +286,12 @@ async def test_a_store_whose_writes_create_does_so_in_a_transaction_too(cluster:
     assert entry.data == b"6"
 
 
-async def test_deleting_what_is_absent_is_fine_in_a_transaction_too(store: StateStore) -> None:
+async def test_a_transaction_can_delete_a_missing_key(store: StateStore) -> None:
     await store.transact([Delete("k"), Delete("k", "", "first-write")])
     assert await store.get("k") is None
 
 
-async def test_operations_on_several_keys_are_one_change_those_of_a_key_in_order(
+async def test_a_multi_key_transaction_is_atomic_and_ordered_per_key(
     cluster: Any, store: StateStore
 ) -> None:
     etag = await store.save(Save("c", b"1", concurrency="first-write"))
@@ -304,14 +304,14 @@ async def test_operations_on_several_keys_are_one_change_those_of_a_key_in_order
     assert "'c' has the ETag" in lost.message
 
 
-async def test_what_cannot_be_one_transaction_is_refused_and_not_faked(cluster: Any, store: StateStore) -> None:
+async def test_a_transaction_that_cannot_be_atomic_is_rejected(cluster: Any, store: StateStore) -> None:
     await store.transact([])
     await refused(store.transact([Save("a", b"1"), Save("b", b"1", amount=1)]), Kind.MALFORMED)
     await refused(store.transact([Save("a", b"1")] * 4097), Kind.TOO_MANY_OPERATIONS)
     assert cluster.requests(m.Write, m.Mutate) == []
 
 
-# -- pages
+# -- key listings
 
 
 async def test_keys_come_in_pages(store: StateStore) -> None:
@@ -328,7 +328,7 @@ async def test_keys_come_in_pages(store: StateStore) -> None:
     assert (await store.keys("", 10**9))[1] == ""
 
 
-async def test_a_key_prefix_is_taken_off_and_others_keys_are_not_shown(kv: kvclient.Kv) -> None:
+async def test_a_listing_strips_its_prefix_and_omits_other_apps_keys(kv: kvclient.Kv) -> None:
     mine, plain = StateStore(kv, DaprStore("s", "users", "app||")), StateStore(kv, DaprStore("s", "users"))
     await mine.save_many([Save(f"k{n}", b"") for n in range(5)])
     await plain.save_many([Save(f"a{n}", b"") for n in range(5)])
@@ -340,7 +340,7 @@ async def test_a_key_prefix_is_taken_off_and_others_keys_are_not_shown(kv: kvcli
     assert await plain.keys(token=token) == (["a4"], "")
 
 
-async def test_the_keys_of_others_are_passed_over_and_not_read_one_by_one(cluster: Any, kv: kvclient.Kv) -> None:
+async def test_a_listing_skips_other_apps_keys_without_scanning_them_all(cluster: Any, kv: kvclient.Kv) -> None:
     cluster.limits["scan_page_max"] = 20
     kv = await cluster.connect()
     others, plain = (StateStore(kv, DaprStore("s", "users", prefix)) for prefix in ("app||", ""))
@@ -353,18 +353,18 @@ async def test_the_keys_of_others_are_passed_over_and_not_read_one_by_one(cluste
 
 
 @pytest.mark.parametrize("token", ["!", "é", "====", "_w", "a"])
-async def test_a_token_that_no_page_gave_is_refused(store: StateStore, token: str) -> None:
+async def test_an_invalid_page_token_is_rejected(store: StateStore, token: str) -> None:
     await refused(store.keys(token=token), Kind.MALFORMED)
 
 
-async def test_a_page_must_have_room(store: StateStore) -> None:
+async def test_a_page_limit_of_zero_is_rejected(store: StateStore) -> None:
     await refused(store.keys(limit=0), Kind.MALFORMED)
 
 
-# -- a caller's time
+# -- deadlines
 
 
-async def test_a_request_that_waits_so_long_is_given_no_more_by_the_cluster(cluster: Any, store: StateStore) -> None:
+async def test_the_callers_deadline_bounds_every_cluster_request(cluster: Any, store: StateStore) -> None:
     limited = store.within(2.0)
     assert store.within(None) is store
     await limited.get("k")
@@ -377,11 +377,11 @@ async def test_a_request_that_waits_so_long_is_given_no_more_by_the_cluster(clus
     limits_ms += [request.deadline_ms - request.issued_at_ms for request in cluster.requests(m.Mutate)]
     assert len(limits_ms) == 6
     assert all(0 < limit_ms <= 2000 for limit_ms in limits_ms)
-    await store.within(100_000.0).get("k")  # more than the cluster takes
+    await store.within(100_000.0).get("k")  # More than the cluster's maximum.
     assert cluster.requests(m.Get)[-1].timeout_ms == 3_600_000
 
 
-async def test_what_begins_after_the_callers_time_is_not_sent(cluster: Any, store: StateStore) -> None:
+async def test_nothing_is_sent_after_the_callers_deadline(cluster: Any, store: StateStore) -> None:
     late = store.within(0.0)
     for work in (late.get("k"), late.save(Save("k", b"1")), late.delete(Delete("k")), late.transact([Save("k", b"1")])):
         assert (await refused(work, Kind.UNAVAILABLE)).outcome == "not applied"
@@ -390,11 +390,11 @@ async def test_what_begins_after_the_callers_time_is_not_sent(cluster: Any, stor
     assert not cluster.requests()
 
 
-# -- what one request can ask for
+# -- response size and siblings
 
 
 @pytest.mark.parametrize("copies", [1, 2])
-async def test_one_answer_has_no_more_bytes_than_the_most(
+async def test_a_bulk_response_is_limited_to_the_maximum_size(
     store: StateStore, monkeypatch: pytest.MonkeyPatch, copies: int
 ) -> None:
     monkeypatch.setattr(states, "BULK_BYTES_MAX", 1000)
@@ -405,11 +405,12 @@ async def test_one_answer_has_no_more_bytes_than_the_most(
     assert [isinstance(entry, Entry) for entry in found[:6]] == [True] * 3 + [False] * 3
     assert isinstance(found[5], StateError)
     assert "get this key alone" in found[5].message
-    assert isinstance(found[6], StateError) if copies == 1 else found[6] is None  # it was not read, or it was
+    # Skipped after the limit, or read before it.
+    assert isinstance(found[6], StateError) if copies == 1 else found[6] is None
 
 
 @pytest.mark.parametrize("word", ["true", "false"])
-async def test_a_read_shows_the_latest_sibling_or_all_of_them(make_cluster: Any, word: str) -> None:
+async def test_a_read_returns_the_latest_sibling_or_all_of_them(make_cluster: Any, word: str) -> None:
     cluster = make_cluster(merging=("siblings",))
     await cluster.start()
     kv = await cluster.connect()
@@ -423,6 +424,6 @@ async def test_a_read_shows_the_latest_sibling_or_all_of_them(make_cluster: Any,
     await cluster.close()
 
 
-def test_a_word_for_siblings_that_is_neither_yes_nor_no_is_refused(store: StateStore) -> None:
+def test_the_siblings_option_must_be_true_or_false(store: StateStore) -> None:
     with pytest.raises(StateError, match="must be 'true' or 'false', not 'yes'"):
         store.with_siblings({"siblings": "yes"})

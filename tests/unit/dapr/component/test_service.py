@@ -1,4 +1,4 @@
-"""The component at its Unix socket, driven as a sidecar drives it, on a scripted cluster."""
+"""The component on a scripted cluster, called over its Unix socket the way a sidecar calls it."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from kvnode.dapr.settings import ComponentSettings
 
 
 class Process:
-    """What a component's process has: its settings and where it listens."""
+    """A component that runs in the test's event loop, with its settings and socket path."""
 
     def __init__(self, cluster: Any, directory: Path) -> None:
         self.settings = ComponentSettings(
@@ -47,7 +47,7 @@ class Process:
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[Client]:
-        """Run it and connect to it; gives a client of the instance "statestore"."""
+        """Run the component, and yield a client of its instance "statestore"."""
         stopped, announced = asyncio.Event(), asyncio.Event()
         serving = asyncio.ensure_future(component.serve(self.settings, stopped, lambda path: announced.set()))
         serving.add_done_callback(lambda _: announced.set())
@@ -103,7 +103,7 @@ async def get(client: Client, key: str, **fields: Any) -> components_pb2.GetResp
     return answer
 
 
-async def test_an_add_is_refused_as_a_lost_etag_which_every_sidecar_hands_on(client: Client) -> None:
+async def test_a_refused_add_is_reported_as_an_etag_mismatch(client: Client) -> None:
     """R72."""
     await client.call("Set", setting("n", b"3", metadata={"operation": "add"}))
     refused = await client.refused("Set", setting("n", b"-4", metadata={"operation": "add", "least": "0"}))
@@ -111,11 +111,11 @@ async def test_an_add_is_refused_as_a_lost_etag_which_every_sidecar_hands_on(cli
     assert (await get(client, "n")).data == b"3"
 
 
-# -- being found
+# -- discovery
 
 
-async def test_reflection_names_every_service(client: Client) -> None:
-    stub = reflection_pb2_grpc.ServerReflectionStub(client.channel)  # v1alpha, which sidecars ask for
+async def test_reflection_lists_every_service(client: Client) -> None:
+    stub = reflection_pb2_grpc.ServerReflectionStub(client.channel)  # Sidecars use v1alpha.
     asked = [
         reflection_pb2.ServerReflectionRequest(list_services=""),
         reflection_pb2.ServerReflectionRequest(file_containing_symbol=component.STATE_STORE),
@@ -127,7 +127,7 @@ async def test_reflection_names_every_service(client: Client) -> None:
     assert described.package == "dapr.proto.components.v1"
 
 
-async def test_features_say_what_is_kept(client: Client) -> None:
+async def test_features_list_the_supported_capabilities(client: Client) -> None:
     assert list((await client.call("Features")).features) == ["ETAG", "TRANSACTIONAL", "TTL"]
     await client.call("Ping")
     sizes = Client(client.channel, component.MULTI_MAX_SIZE, client.metadata)
@@ -142,8 +142,8 @@ def workflow(*rows: SetRequest | DeleteRequest) -> components_pb2.TransactionalS
     return components_pb2.TransactionalStateRequest(operations=operations, metadata={"partitionKey": "app||wf||1"})
 
 
-async def test_a_step_of_a_workflow_is_one_transaction_that_its_metadata_decide(cluster: Any, client: Client) -> None:
-    """What a sidecar of 1.18 sends; two hosts would overwrite each other if the ETag were not heeded."""
+async def test_a_workflow_step_is_one_transaction_whose_primary_is_the_metadata_key(cluster: Any, client: Client) -> None:
+    """This is what a Dapr 1.18 sidecar sends. If the ETag were ignored, two hosts would overwrite each other."""
     rows = "app||dapr.internal.default.app.workflow||1||"
     transactions = Client(client.channel, component.TRANSACTIONS, client.metadata)
     await transactions.call("Transact", workflow(setting(f"{rows}inbox-000000"), setting(f"{rows}metadata", b"1")))
@@ -166,21 +166,21 @@ async def test_a_step_of_a_workflow_is_one_transaction_that_its_metadata_decide(
     assert "metadata' has the ETag" in refused.message
 
 
-async def test_an_operation_that_says_nothing_is_refused(cluster: Any, client: Client) -> None:
+async def test_an_empty_transaction_operation_is_rejected(cluster: Any, client: Client) -> None:
     transactions = Client(client.channel, component.TRANSACTIONS, client.metadata)
     nothing = components_pb2.TransactionalStateRequest(operations=[components_pb2.TransactionalStateOperation()])
     assert (await transactions.refused("Transact", nothing)).code is grpc.StatusCode.INVALID_ARGUMENT
     assert not cluster.requests(m.Mutate)
 
 
-async def test_the_socket_appears_open_to_its_group_and_goes_with_the_component(process: Process) -> None:
+async def test_the_socket_is_group_accessible_and_removed_on_exit(process: Process) -> None:
     async with process.running():
         assert stat.S_IMODE(process.path.lstat().st_mode) == 0o660
         assert [file.name for file in process.path.parent.iterdir()] == ["kvnode.sock"]
     assert not list(process.path.parent.iterdir())
 
 
-async def test_a_socket_that_somebody_listens_at_is_left_alone(process: Process) -> None:
+async def test_a_socket_with_a_listener_is_not_removed(process: Process) -> None:
     process.path.parent.mkdir()
     with socket.socket(socket.AF_UNIX) as other:
         other.bind(str(process.path))
@@ -191,7 +191,7 @@ async def test_a_socket_that_somebody_listens_at_is_left_alone(process: Process)
         assert process.path.exists()
 
 
-async def test_a_file_that_is_no_socket_is_left_alone(process: Process) -> None:
+async def test_a_regular_file_at_the_socket_path_is_not_removed(process: Process) -> None:
     process.path.parent.mkdir()
     process.path.write_text("precious")
     with pytest.raises(ConfigError, match="no socket"):
@@ -200,14 +200,14 @@ async def test_a_file_that_is_no_socket_is_left_alone(process: Process) -> None:
     assert process.path.read_text() == "precious"
 
 
-async def test_a_path_that_fits_into_no_address_is_refused(cluster: Any, tmp_path: Path) -> None:
+async def test_an_overlong_socket_path_is_rejected(cluster: Any, tmp_path: Path) -> None:
     process = Process(cluster, tmp_path / ("x" * 100))
     with pytest.raises(ConfigError, match="104 bytes"):
         async with process.running():
             pass
 
 
-async def test_the_component_takes_only_its_own_socket_away(process: Process) -> None:
+async def test_the_component_removes_only_its_own_socket(process: Process) -> None:
     with socket.socket(socket.AF_UNIX) as successor:
         async with process.running():
             process.path.unlink()
@@ -272,7 +272,7 @@ async def test_a_restarted_component_knows_its_instances_without_a_second_init(p
         ({"store": "x" * 2000}, "1024 characters"),
     ],
 )
-async def test_an_init_that_cannot_be_obeyed_is_refused_and_changes_nothing(
+async def test_an_invalid_init_is_rejected_and_changes_nothing(
     process: Process, client: Client, properties: Mapping[str, str], text: str
 ) -> None:
     before = (process.settings.directory / "instances.json").read_bytes()
@@ -293,7 +293,7 @@ async def test_instances_are_bounded(process: Process, monkeypatch: pytest.Monke
         await init(client, store="users")
 
 
-async def test_an_init_that_is_given_up_is_served_as_it_is_kept(
+async def test_a_cancelled_init_leaves_saved_and_served_settings_equal(
     process: Process, kv: kvclient.Kv, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     keep, begun, may_end = Instances.keep, threading.Event(), threading.Event()
@@ -320,7 +320,7 @@ async def test_an_init_that_is_given_up_is_served_as_it_is_kept(
     assert await kv.store("new").get("k") is not None
 
 
-async def test_what_cannot_be_written_is_refused_and_the_old_file_stays(
+async def test_a_failed_save_fails_the_init_and_keeps_the_old_file(
     process: Process, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def full(*_: Any) -> None:
@@ -337,7 +337,7 @@ async def test_what_cannot_be_written_is_refused_and_the_old_file_stays(
 
 
 @pytest.mark.parametrize("text", ["", "{", "[]", '{"format": 2}', '{"format": 1, "instances": {"a": {"b": "c"}}}'])
-async def test_a_file_that_cannot_be_read_is_an_error_at_the_start(process: Process, text: str) -> None:
+async def test_an_unreadable_instances_file_is_a_startup_error(process: Process, text: str) -> None:
     process.settings.directory.mkdir()
     (process.settings.directory / "instances.json").write_text(text)
     with pytest.raises(ConfigError):
@@ -346,7 +346,7 @@ async def test_a_file_that_cannot_be_read_is_an_error_at_the_start(process: Proc
     assert not process.path.exists()
 
 
-async def test_a_directory_belongs_to_one_component(process: Process, cluster: Any, tmp_path: Path) -> None:
+async def test_only_one_component_can_use_a_directory(process: Process, cluster: Any, tmp_path: Path) -> None:
     other = Process(cluster, tmp_path)
     other.settings = ComponentSettings(
         process.settings.seeds, "test", process.settings.directory, tmp_path / "sockets" / "other.sock"
@@ -359,10 +359,10 @@ async def test_a_directory_belongs_to_one_component(process: Process, cluster: A
         pass
 
 
-# -- what works
+# -- successful calls
 
 
-async def test_what_was_set_is_read_with_its_etag_and_an_absent_key_is_empty(client: Client) -> None:
+async def test_get_returns_the_value_and_etag_or_nothing_for_a_missing_key(client: Client) -> None:
     await client.call("Set", setting("app||k", b"\x00\xff"))
     found = await get(client, "app||k")
     assert (found.data, bool(found.etag.value), dict(found.metadata)) == (b"\x00\xff", True, {})
@@ -381,7 +381,7 @@ async def test_json_is_stored_as_json(client: Client, kv: kvclient.Kv, how: Any)
     assert (await get(client, "k")).content_type == "application/json"
 
 
-async def test_what_actors_ask_is_strong_unless_they_say_otherwise(client: Client, cluster: Any) -> None:
+async def test_actor_requests_default_to_strong_consistency(client: Client, cluster: Any) -> None:
     partition = {"partitionKey": "app||actor||1"}
     await get(client, "k", metadata=partition)
     assert cluster.requests(m.Get)[-1].strong == 1
@@ -396,7 +396,7 @@ async def test_what_actors_ask_is_strong_unless_they_say_otherwise(client: Clien
     assert (asked[b"a"], asked[b"b"]) == (1, 0)
 
 
-async def test_a_bulk_get_answers_each_key_in_the_order_of_the_request(client: Client, cluster: Any) -> None:
+async def test_a_bulk_get_returns_items_in_request_order(client: Client, cluster: Any) -> None:
     await client.call("BulkSet", BulkSetRequest(items=[setting("a", b"1"), setting("b", b"2"), setting("c", b"3")]))
 
     def rule(message: list[Any]) -> Any:
@@ -414,8 +414,8 @@ async def test_a_bulk_get_answers_each_key_in_the_order_of_the_request(client: C
     assert [item.HasField("etag") for item in found] == [True, False, False, True, True]
 
 
-async def test_a_bulk_get_that_a_sidecar_cannot_carry_marks_what_exceeds_it(client: Client) -> None:
-    """A sidecar takes 4 MiB in one message; an answer beyond would fail as a whole."""
+async def test_an_oversized_bulk_get_replaces_the_excess_items_with_errors(client: Client) -> None:
+    """A sidecar accepts 4 MiB per message, so a larger response would fail entirely."""
     values = {f"k{number}": bytes([number]) * 1_000_000 for number in range(6)}
     for key, value in values.items():
         await client.call("Set", setting(key, value))
@@ -429,7 +429,7 @@ async def test_a_bulk_get_that_a_sidecar_cannot_carry_marks_what_exceeds_it(clie
     assert refused.code is grpc.StatusCode.INVALID_ARGUMENT
 
 
-async def test_a_name_in_metadata_that_nearly_is_a_word_is_refused(client: Client, cluster: Any) -> None:
+async def test_a_misspelled_metadata_name_is_rejected(client: Client, cluster: Any) -> None:
     wrong = {"ttlInSecond": "1"}
     asked = components_pb2.BulkGetRequest(items=[GetRequest(key="k", metadata=wrong)])
     for call, request in {
@@ -445,12 +445,12 @@ async def test_a_name_in_metadata_that_nearly_is_a_word_is_refused(client: Clien
     assert not cluster.requests()
 
 
-async def test_nothing_to_do_in_bulk_is_no_failure(client: Client) -> None:
+async def test_an_empty_bulk_call_succeeds(client: Client) -> None:
     for call in ("BulkGet", "BulkSet", "BulkDelete"):
         await client.call(call)
 
 
-# -- the table of errors: what a sidecar makes of it
+# -- the error table, as a sidecar sees it
 
 
 def assert_etag(refused: Refusal, code: grpc.StatusCode) -> None:
@@ -470,7 +470,7 @@ def assert_kit(refused: Refusal, code: grpc.StatusCode, http_code: int, tag: str
     assert refused.info.domain == "dapr.io"
 
 
-async def test_a_mismatch_is_told_by_the_field_etag(client: Client) -> None:
+async def test_an_etag_mismatch_is_a_violation_of_the_etag_field(client: Client) -> None:
     await client.call("Set", setting("k", first=True))
     assert_etag(await client.refused("Set", setting("k", first=True)), grpc.StatusCode.FAILED_PRECONDITION)
     assert_etag(await client.refused("Set", setting("k", etag="", first=True)), grpc.StatusCode.FAILED_PRECONDITION)
@@ -501,7 +501,7 @@ async def test_without_a_quorum_a_call_is_503_and_not_applied(client: Client, cl
         assert refused.stats["outcome"] == "not-applied"
 
 
-async def test_the_words_of_the_api_are_left_to_the_sidecar_which_puts_its_own(client: Client, cluster: Any) -> None:
+async def test_messages_omit_the_prefix_that_the_sidecar_adds(client: Client, cluster: Any) -> None:
     await client.call("Set", setting("k"))
     said = [
         await client.refused("Set", setting("k", etag="x")),
@@ -516,7 +516,7 @@ async def test_the_words_of_the_api_are_left_to_the_sidecar_which_puts_its_own(c
         assert "error from state store" not in refused.message
 
 
-async def test_a_write_whose_answer_is_lost_is_504_and_unknown(client: Client, cluster: Any) -> None:
+async def test_a_write_whose_reply_is_lost_is_504_and_unknown(client: Client, cluster: Any) -> None:
     cluster.everywhere(lambda message: cluster.nodes[0].DROP if type(message) is m.Write else None)
     refused = await client.refused("Set", setting("k"))
     assert_kit(refused, grpc.StatusCode.DEADLINE_EXCEEDED, 504, "ERR_STATE_SAVE")
@@ -535,7 +535,7 @@ async def test_other_failures_keep_their_status_for_the_caller(client: Client, c
     assert not cluster.requests()
 
 
-async def test_a_bulk_set_is_not_all_or_nothing(client: Client) -> None:
+async def test_a_bulk_set_is_not_atomic(client: Client) -> None:
     await client.call("Set", setting("there", b"old"))
     items = [setting("a"), setting("there", b"new", first=True), setting("b")]
     refused = await client.refused("BulkSet", BulkSetRequest(items=items))
@@ -544,13 +544,13 @@ async def test_a_bulk_set_is_not_all_or_nothing(client: Client) -> None:
     assert [(await get(client, key)).data for key in ("a", "there", "b")] == [b"1", b"old", b"1"]
 
 
-async def test_a_malformed_item_refuses_a_bulk_set_before_anything_is_written(client: Client, cluster: Any) -> None:
+async def test_a_malformed_item_fails_a_bulk_set_before_anything_is_written(client: Client, cluster: Any) -> None:
     for wrong in (setting(""), setting("k", metadata={"ttlInSeconds": "x"}), setting("k" * 1025)):
         await client.refused("BulkSet", BulkSetRequest(items=[setting("a"), wrong]))
     assert not cluster.requests()
 
 
-async def test_calls_under_way_end_when_the_component_stops(process: Process, cluster: Any) -> None:
+async def test_in_flight_calls_finish_when_the_component_stops(process: Process, cluster: Any) -> None:
     cluster.everywhere(lambda message: cluster.nodes[0].HOLD if type(message) is m.Write else None)
     async with process.connected() as client:
         async with process.running():
@@ -562,7 +562,7 @@ async def test_calls_under_way_end_when_the_component_stops(process: Process, cl
         await held
 
 
-async def test_before_the_cluster_is_reached_an_init_waits_and_other_calls_are_not_applied(
+async def test_before_the_cluster_connects_init_waits_and_other_calls_are_503(
     process: Process, cluster: Any
 ) -> None:
     for node in cluster.nodes:
@@ -584,7 +584,7 @@ async def test_before_the_cluster_is_reached_an_init_waits_and_other_calls_are_n
     await serving
 
 
-async def test_a_component_stops_although_it_never_reached_its_cluster(process: Process, cluster: Any) -> None:
+async def test_a_component_can_stop_before_it_has_connected(process: Process, cluster: Any) -> None:
     for node in cluster.nodes:
         await node.stop()
     stopped = asyncio.Event()
@@ -596,7 +596,7 @@ async def test_a_component_stops_although_it_never_reached_its_cluster(process: 
     assert not process.path.exists()
 
 
-def test_the_socket_lies_where_sidecars_look() -> None:
+def test_the_default_socket_path_is_in_daprs_sockets_folder() -> None:
     from kvnode.dapr.component import unix_socket
 
     assert unix_socket.default_path({}) == Path("/tmp/dapr-components-sockets/kvnode.sock")

@@ -1,4 +1,4 @@
-"""The runtime's gRPC service over a real socket, on a scripted cluster: every row of the gRPC columns of the tables."""
+"""Dapr's runtime gRPC service over a real socket and on a scripted cluster, including the ETag and error tables."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ Item = common_pb2.StateItem
 
 
 class Gateway:
-    """Servers that a test starts."""
+    """Starts gRPC servers and clients for a test, and closes them afterwards."""
 
     def __init__(self, kv: kvclient.Kv) -> None:
         self.kv = kv
@@ -52,7 +52,7 @@ class Gateway:
         return await self.connect()
 
     async def connect(self) -> Client:
-        """Return a client with a connection of its own."""
+        """Return a client with its own connection."""
         options = [("grpc.use_local_subchannel_pool", 1)]
         channel = await self._open.enter_async_context(grpc.aio.insecure_channel(self.address, options=options))
         return Client(channel, runtime.SERVICE)
@@ -92,10 +92,10 @@ async def get(client: Client, key: str, store: str = "s", **fields: Any) -> runt
     return answer
 
 
-# -- what works
+# -- successful calls
 
 
-async def test_an_empty_value_is_there_and_has_an_etag(client: Client) -> None:
+async def test_an_empty_value_exists_and_has_an_etag(client: Client) -> None:
     await client.call("SaveState", saving(item("k", b"")))
     found = await get(client, "k")
     assert (found.data, bool(found.etag)) == (b"", True)
@@ -109,7 +109,7 @@ async def test_an_item_may_add_to_a_number(client: Client) -> None:
     assert (refused.code, "2 stands there" in refused.message) == (grpc.StatusCode.ABORTED, True)
 
 
-async def test_an_expiry_is_kept_and_told(client: Client, cluster: Any) -> None:
+async def test_a_ttl_is_stored_and_its_expiry_time_returned(client: Client, cluster: Any) -> None:
     await client.call("SaveState", saving(item("k", ttlInSeconds="100")))
     assert cluster.requests(m.Write)[-1].ttl_ms == 100_000
     told = (await get(client, "k")).metadata["ttlExpireTime"]
@@ -124,10 +124,10 @@ async def test_an_expiry_is_kept_and_told(client: Client, cluster: Any) -> None:
         (Options.CONSISTENCY_UNSPECIFIED, {}, 0),
         (Options.CONSISTENCY_STRONG, {}, 1),
         (Options.CONSISTENCY_UNSPECIFIED, {"consistency": "strong"}, 1),
-        (Options.CONSISTENCY_EVENTUAL, {"consistency": "strong"}, 0),  # the field wins
+        (Options.CONSISTENCY_EVENTUAL, {"consistency": "strong"}, 0),  # The field takes precedence.
     ],
 )
-async def test_consistency_is_said_by_the_field_or_by_metadata(
+async def test_consistency_comes_from_the_field_or_the_metadata(
     client: Client, cluster: Any, number: Any, metadata: dict[str, str], strong: int
 ) -> None:
     await get(client, "k", consistency=number, metadata=metadata)
@@ -138,7 +138,7 @@ async def test_consistency_is_said_by_the_field_or_by_metadata(
     assert len(cluster.requests(m.Mutate)) == strong
 
 
-async def test_what_cannot_be_read_has_an_error_in_its_place(client: Client, cluster: Any) -> None:
+async def test_a_failed_read_in_a_bulk_get_becomes_an_item_error(client: Client, cluster: Any) -> None:
     await client.call("SaveState", saving(item("a"), item("b")))
 
     def rule(message: list[Any]) -> Any:
@@ -153,14 +153,14 @@ async def test_what_cannot_be_read_has_an_error_in_its_place(client: Client, clu
     assert "scripted" in second.error
 
 
-async def test_nothing_to_save_or_to_delete_or_to_do_is_no_failure(client: Client, cluster: Any) -> None:
+async def test_an_empty_save_delete_or_transaction_succeeds(client: Client, cluster: Any) -> None:
     await client.call("SaveState", saving())
     await client.call("DeleteBulkState", runtime_pb2.DeleteBulkStateRequest(store_name="s"))
     await client.call("ExecuteStateTransaction", runtime_pb2.ExecuteStateTransactionRequest(storeName="s"))
     assert not cluster.requests()
 
 
-async def test_deletes_alone_and_in_bulk(client: Client) -> None:
+async def test_keys_are_deleted_singly_and_in_bulk(client: Client) -> None:
     await client.call("SaveState", saving(item("a"), item("b"), item("c")))
     await client.call("DeleteState", runtime_pb2.DeleteStateRequest(store_name="s", key="a"))
     await client.call("DeleteState", runtime_pb2.DeleteStateRequest(store_name="s", key="a"))
@@ -175,11 +175,11 @@ def transaction(*steps: tuple[str, Item], store: str = "s") -> runtime_pb2.Execu
     return runtime_pb2.ExecuteStateTransactionRequest(storeName=store, operations=operations)
 
 
-async def test_a_name_in_metadata_that_nearly_is_a_word_is_refused(client: Client, cluster: Any) -> None:
-    """Passed over, it would be a value that never expires, or a condition that nobody checked."""
+async def test_a_misspelled_metadata_name_is_rejected(client: Client, cluster: Any) -> None:
+    """Ignoring the name could store a value that never expires, or skip a condition."""
     wrong = {"ttlinseconds": "1"}
     late = transaction(("upsert", item("k")))
-    late.metadata["ttlInSeconds"] = "1"  # of all operations together: each has its own
+    late.metadata["ttlInSeconds"] = "1"  # Misplaced: a TTL belongs to each operation, not to the transaction.
     for call, request in {
         "GetState": runtime_pb2.GetStateRequest(store_name="s", key="k", metadata=wrong),
         "GetBulkState": runtime_pb2.GetBulkStateRequest(store_name="s", keys=["k"], metadata=wrong),
@@ -195,7 +195,7 @@ async def test_a_name_in_metadata_that_nearly_is_a_word_is_refused(client: Clien
     await client.call("SaveState", saving(item("k", partitionKey="p")))
 
 
-# -- the table of ETags
+# -- the ETag table
 
 
 @pytest.mark.parametrize("empty", [None, ""])
@@ -207,7 +207,7 @@ async def test_a_first_write_without_an_etag_creates(client: Client, empty: str 
     assert lost.stats["outcome"] == "not-applied"
 
 
-async def test_an_etag_is_checked_whatever_the_concurrency_says(client: Client) -> None:
+async def test_an_etag_is_checked_regardless_of_concurrency(client: Client) -> None:
     await client.call("SaveState", saving(item("k")))
     etag = (await get(client, "k")).etag
     await client.call("SaveState", saving(item("k", b"2", etag)))
@@ -223,7 +223,7 @@ async def test_an_etag_is_checked_whatever_the_concurrency_says(client: Client) 
     assert (await get(client, "k")).data == b"2"
 
 
-# -- the table of errors
+# -- the error table
 
 
 @pytest.mark.parametrize(
@@ -238,7 +238,7 @@ async def test_an_etag_is_checked_whatever_the_concurrency_says(client: Client) 
         ("QueryStateAlpha1", runtime_pb2.QueryStateRequest(store_name="none")),
     ],
 )
-async def test_an_unknown_store_and_no_store_at_all(gateway: Gateway, call: str, request_: Any) -> None:
+async def test_an_unknown_store_is_not_found_or_not_configured(gateway: Gateway, call: str, request_: Any) -> None:
     unknown = await (await gateway.start()).refused(call, request_)
     assert (unknown.code, unknown.reason) == (grpc.StatusCode.INVALID_ARGUMENT, "DAPR_STATE_NOT_FOUND")
     assert unknown.message == "state store none is not found"
@@ -258,7 +258,7 @@ async def test_an_unknown_store_and_no_store_at_all(gateway: Gateway, call: str,
         ("ExecuteStateTransaction", lambda key: transaction(("upsert", item(key)))),
     ],
 )
-async def test_illegal_keys_are_refused_before_anything_is_asked(
+async def test_illegal_keys_are_rejected_before_reaching_the_cluster(
     client: Client, cluster: Any, call: str, of_key: Callable[[str], Any]
 ) -> None:
     refused = await client.refused(call, of_key("a||b"))
@@ -270,7 +270,7 @@ async def test_illegal_keys_are_refused_before_anything_is_asked(
     assert not cluster.requests()
 
 
-async def test_too_many_operations_say_how_many_may_be(client: Client) -> None:
+async def test_the_too_many_operations_error_reports_the_limit(client: Client) -> None:
     refused = await client.refused("ExecuteStateTransaction", transaction(*[("upsert", item("a"))] * 4097))
     assert (refused.code, refused.reason) == (grpc.StatusCode.INVALID_ARGUMENT, "DAPR_STATE_TOO_MANY_TRANSACTIONS")
     assert (refused.stats["currentOpsTransaction"], refused.stats["maxOpsPerTransaction"]) == ("4097", "4096")
@@ -282,7 +282,7 @@ async def test_an_unknown_operation_is_unimplemented(client: Client) -> None:
 
 
 @pytest.mark.parametrize("field", ["concurrency", "consistency"])
-async def test_a_number_or_word_that_means_nothing_is_refused_not_ignored(
+async def test_an_unknown_enum_number_or_option_value_is_rejected(
     client: Client, cluster: Any, field: str
 ) -> None:
     numbered = item("k")
@@ -321,7 +321,7 @@ async def test_without_a_quorum_a_call_is_unavailable_and_not_applied(
     assert refused.stats["outcome"] == "not-applied"
 
 
-async def test_a_write_whose_answer_is_lost_is_unknown(client: Client, cluster: Any) -> None:
+async def test_a_write_whose_reply_is_lost_is_unknown(client: Client, cluster: Any) -> None:
     cluster.everywhere(lambda message: cluster.nodes[0].DROP if type(message) is m.Write else None)
     for call, request in (
         ("SaveState", saving(item("k"))),
@@ -332,19 +332,20 @@ async def test_a_write_whose_answer_is_lost_is_unknown(client: Client, cluster: 
         assert refused.stats["outcome"] == "unknown"
 
 
-async def test_an_overloaded_cluster_says_when_to_come_again(client: Client, cluster: Any) -> None:
+async def test_an_overload_error_has_a_retry_pushback(client: Client, cluster: Any) -> None:
     cluster.everywhere(lambda message: cluster.nodes[0].failed(message, "overloaded"))
     refused = await client.refused("SaveState", saving(item("k")))
     assert refused.code is grpc.StatusCode.UNAVAILABLE
     assert refused.trailers["grpc-retry-pushback-ms"] == "1000"
 
 
-async def test_the_callers_deadline_is_the_clusters(client: Client, cluster: Any) -> None:
+async def test_the_callers_deadline_is_passed_to_the_cluster(client: Client, cluster: Any) -> None:
     cluster.everywhere(lambda message: cluster.nodes[0].HOLD)
     refused = await client.refused("GetState", runtime_pb2.GetStateRequest(store_name="s", key="k"), timeout=1)
     assert cluster.requests(m.Get)[0].timeout_ms < 1000
     assert refused.code in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED)
-    assert refused.stats["outcome"] == "not-applied"  # the gateway's words, not the channel's: it was in time
+    # The detail shows that the gateway replied before the channel timed out.
+    assert refused.stats["outcome"] == "not-applied"
     cluster.everywhere(None)
     await get(client, "k")
     assert cluster.requests(m.Get)[-1].timeout_ms > 10_000
@@ -355,10 +356,10 @@ async def test_the_callers_deadline_is_the_clusters(client: Client, cluster: Any
     assert cluster.requests(m.Get)[-1].timeout_ms == 3_600_000
 
 
-# -- bulk calls whose items end differently
+# -- bulk calls with mixed outcomes
 
 
-async def test_a_bulk_save_that_partly_failed_names_what_failed(client: Client) -> None:
+async def test_a_partly_failed_bulk_save_lists_the_failed_items(client: Client) -> None:
     await client.call("SaveState", saving(item("there")))
     refused = await client.refused("SaveState", saving(item("a"), item("there", first=True), item("b")))
     assert (refused.code, refused.reason) == (grpc.StatusCode.ABORTED, "ERR_STATE_SAVE")
@@ -370,7 +371,7 @@ async def test_a_bulk_save_that_partly_failed_names_what_failed(client: Client) 
     assert [each.data for each in bulk.items] == [b"1", b"1"]
 
 
-async def test_a_refusal_of_long_keys_fits_into_what_clients_accept(client: Client) -> None:
+async def test_an_error_about_long_keys_fits_the_trailer_limit(client: Client) -> None:
     keys = [f"{number:04}{'€' * 340}" for number in range(50)]
     await client.call("SaveState", saving(*(item(key) for key in keys)))
     refused = await client.refused("SaveState", saving(*(item(key, first=True) for key in keys)))
@@ -382,10 +383,10 @@ async def test_a_refusal_of_long_keys_fits_into_what_clients_accept(client: Clie
     assert (await client.refused("GetState", runtime_pb2.GetStateRequest(store_name="€" * 30_000))).info is not None
 
 
-# -- who is let in
+# -- authentication and admission
 
 
-async def test_without_the_token_nothing_is_answered(gateway: Gateway, cluster: Any) -> None:
+async def test_every_call_requires_the_token(gateway: Gateway, cluster: Any) -> None:
     client = await gateway.start(replace(SETTINGS, token="sesam"))
     for caller in (client, client.using(dapr_api_token=""), client.using(dapr_api_token="Sesam")):
         for call in ("GetState", "GetMetadata", "Shutdown"):
@@ -399,7 +400,7 @@ async def test_without_the_token_nothing_is_answered(gateway: Gateway, cluster: 
     await get(client.using(dapr_api_token="sesam"), "k")
 
 
-async def test_other_calls_of_dapr_are_unimplemented_and_say_why(client: Client) -> None:
+async def test_other_dapr_calls_are_unimplemented_with_an_explanation(client: Client) -> None:
     with pytest.raises(grpc.aio.AioRpcError) as caught:
         await client.raw(f"/{runtime.SERVICE}/PublishEvent", b"")
     refused = Refusal(caught.value)
@@ -415,13 +416,13 @@ async def test_other_calls_of_dapr_are_unimplemented_and_say_why(client: Client)
 
 
 @pytest.mark.parametrize("raw", [b"\xff", b"\x0a\x05ab", b"\x0a\x02\xff\xfe", b"\x12\x02\xc3\x28"])
-async def test_bytes_that_are_no_message_are_refused(client: Client, cluster: Any, raw: bytes) -> None:
+async def test_an_undecodable_message_is_rejected(client: Client, cluster: Any, raw: bytes) -> None:
     refused = await client.refused("GetState", raw)
     assert (refused.code, refused.reason) == (grpc.StatusCode.INVALID_ARGUMENT, "ERR_MALFORMED_REQUEST")
     assert not cluster.requests()
 
 
-async def test_a_message_that_is_too_large_is_refused_and_not_applied(client: Client, cluster: Any) -> None:
+async def test_an_oversized_message_is_rejected_and_not_applied(client: Client, cluster: Any) -> None:
     with pytest.raises(grpc.aio.AioRpcError) as caught:
         await client.call("SaveState", saving(item("k", bytes(100_001))))
     assert caught.value.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
@@ -430,7 +431,7 @@ async def test_a_message_that_is_too_large_is_refused_and_not_applied(client: Cl
 
 
 @pytest.mark.parametrize("bounds", [Bounds(requests_in_flight_max=1), Bounds(bodies_bytes_max=100)])
-async def test_beyond_its_bounds_the_gateway_refuses_at_once(gateway: Gateway, cluster: Any, bounds: Bounds) -> None:
+async def test_a_call_beyond_the_admission_limits_is_rejected_immediately(gateway: Gateway, cluster: Any, bounds: Bounds) -> None:
     client = await gateway.start(replace(SETTINGS, bounds=bounds))
     cluster.everywhere(lambda message: cluster.nodes[0].HOLD if type(message) is m.Write else None)
     async with asyncio.TaskGroup() as group:
@@ -448,7 +449,7 @@ async def test_beyond_its_bounds_the_gateway_refuses_at_once(gateway: Gateway, c
     assert len(cluster.requests(m.Write)) == 2
 
 
-async def test_a_defect_is_logged_and_its_outcome_unknown(
+async def test_an_internal_error_is_logged_and_its_outcome_is_unknown(
     client: Client, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     def broken(*arguments: Any, **options: Any) -> Any:
@@ -461,10 +462,10 @@ async def test_a_defect_is_logged_and_its_outcome_unknown(
     assert "a defect" not in refused.message
 
 
-# -- about the gateway
+# -- startup and metadata
 
 
-async def test_before_the_cluster_is_reached_a_call_is_unavailable_and_not_applied(gateway: Gateway) -> None:
+async def test_before_the_cluster_connects_a_call_is_unavailable_and_not_applied(gateway: Gateway) -> None:
     client = await gateway.start(begun=False)
     for call in ("GetState", "SaveState", "DeleteState", "GetBulkState", "DeleteBulkState", "ExecuteStateTransaction"):
         refused = await client.refused(call)
@@ -472,7 +473,7 @@ async def test_before_the_cluster_is_reached_a_call_is_unavailable_and_not_appli
     assert (await client.call("GetMetadata")).id == "app"
 
 
-async def test_the_gateway_says_what_it_serves(client: Client) -> None:
+async def test_get_metadata_lists_the_stores_and_attributes(client: Client) -> None:
     await client.call("SetMetadata", runtime_pb2.SetMetadataRequest(key="team", value="blue"))
     told = await client.call("GetMetadata")
     assert told.id == "app"
@@ -484,7 +485,7 @@ async def test_the_gateway_says_what_it_serves(client: Client) -> None:
     assert told.actor_runtime.runtime_status == runtime_pb2.ActorRuntime.DISABLED
 
 
-def test_every_refusal_fits_into_eight_kibibytes_of_trailers() -> None:
+def test_the_largest_error_fits_into_eight_kibibytes_of_trailers() -> None:
     stats = {"failed": "x" * server.TEXT_BYTES_MAX, "outcome": "partial", "failures": "1000"}
     fault = server.Fault(grpc.StatusCode.ABORTED, server.cut("€" * 5000), server.error_info("ERR_STATE_SAVE", stats))
     percent_encoded = 3 * len(fault.message.encode())
@@ -492,7 +493,7 @@ def test_every_refusal_fits_into_eight_kibibytes_of_trailers() -> None:
     assert percent_encoded + in_base64 < 7 * 1024
 
 
-def test_failed_items_are_told_as_far_as_there_is_room() -> None:
+def test_the_list_of_failed_items_is_truncated() -> None:
     lost, refused = (errors.StateError(errors.Kind.UNKNOWN, "x", outcome=word) for word in ("unknown", "not applied"))
     items = [("k", lost if number % 2 else refused) for number in range(10_000)]
     stats = server.facts_of(errors.StateError(errors.Kind.UNKNOWN, "x", outcome="unknown", items=items))
@@ -503,21 +504,21 @@ def test_failed_items_are_told_as_far_as_there_is_room() -> None:
     assert stats["failures"] == "10000"
 
 
-def test_a_text_is_cut_between_characters() -> None:
+def test_text_is_truncated_at_a_character_boundary() -> None:
     assert server.cut("short") == "short"
     cut = server.cut("€" * 1000)
     assert len(cut.encode()) <= server.TEXT_BYTES_MAX
     assert cut.endswith("€…")
 
 
-async def test_a_large_answer_counts_until_it_is_read_and_is_refused_where_there_is_no_room(gateway: Gateway) -> None:
+async def test_a_large_response_counts_against_the_byte_limit_until_it_is_read(gateway: Gateway) -> None:
     bounds = Bounds(bodies_bytes_max=150_000)
     settings = replace(SETTINGS, bounds=bounds)
     admission = Admission(bounds)
     client = await gateway.start(settings, admission=admission)
     await client.call("SaveState", saving(item("k", bytes(100_000))))
     await get(client, "k")
-    while admission.bytes_held:  # let go when the call has ended here too
+    while admission.bytes_held:  # Released when the call has also ended on the server.
         await asyncio.sleep(0)
     two = runtime_pb2.GetBulkStateRequest(store_name="s", keys=["k", "k"])
     refused = await client.refused("GetBulkState", two)
@@ -526,7 +527,7 @@ async def test_a_large_answer_counts_until_it_is_read_and_is_refused_where_there
     await get(client, "k")
 
 
-async def test_a_call_with_too_many_items_is_refused_before_they_are_looked_at(client: Client, cluster: Any) -> None:
+async def test_a_call_with_too_many_items_is_rejected_before_processing(client: Client, cluster: Any) -> None:
     for name, request in (
         ("SaveState", saving(*[item("k", b"")] * 16_385)),
         ("DeleteBulkState", runtime_pb2.DeleteBulkStateRequest(store_name="s", states=[item("k", b"")] * 16_385)),

@@ -1,4 +1,4 @@
-"""What a caller over HTTP is told when the cluster fails in ways that only a scripted one does on demand."""
+"""The HTTP API on a scripted cluster, which can produce specific failures on demand."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from kvnode.dapr.state import StateStore
 
 @asynccontextmanager
 async def running(cluster: Any) -> AsyncIterator[tuple[str, str, asyncio.Event]]:
-    """A real gateway that speaks for a scripted cluster: its addresses, and what stops it."""
+    """Run a real gateway for a scripted cluster. Yield its HTTP and gRPC addresses and the event that stops it."""
     seeds = tuple(node.address for node in cluster.nodes)
     settings = GatewaySettings(seeds, "test", {"s": DaprStore("s", "default")}, http_port=0, grpc_port=0)
     stopped, served = asyncio.Event(), asyncio.get_running_loop().create_future()
@@ -34,7 +34,7 @@ async def running(cluster: Any) -> AsyncIterator[tuple[str, str, asyncio.Event]]
 
 @pytest.fixture
 async def http(cluster: Any) -> AsyncIterator[httpx.AsyncClient]:
-    """A client of such a gateway."""
+    """An HTTP client of a gateway for the scripted cluster."""
     async with (
         running(cluster) as (address, _, _),
         httpx.AsyncClient(base_url=f"http://{address}", timeout=30) as client,
@@ -56,7 +56,7 @@ def calls(http: httpx.AsyncClient) -> dict[str, Any]:
 ADD = {"operation": "add", "least": "0"}
 
 
-async def test_an_item_may_add_to_a_number_wherever_items_stand(http: httpx.AsyncClient) -> None:
+async def test_an_add_works_in_saves_binary_writes_and_transactions(http: httpx.AsyncClient) -> None:
     """R72."""
     added = {"key": "n", "value": 5, "metadata": ADD}
     saved = await http.post("/v1.0/state/s", json=[added])
@@ -75,7 +75,7 @@ UNAVAILABLE = ("quorum-unreachable", "overloaded", "deadline-exceeded", "clock-s
 
 
 @pytest.mark.parametrize("reason", UNAVAILABLE)
-async def test_what_was_refused_is_503_and_not_applied(cluster: Any, http: httpx.AsyncClient, reason: str) -> None:
+async def test_a_request_that_the_cluster_rejects_is_503_and_not_applied(cluster: Any, http: httpx.AsyncClient, reason: str) -> None:
     cluster.everywhere(lambda message: cluster.nodes[0].failed(message, reason))
     for code, call in calls(http).items():
         response = await call()
@@ -85,7 +85,7 @@ async def test_what_was_refused_is_503_and_not_applied(cluster: Any, http: httpx
         assert set(response.json()) == {"errorCode", "message"}
 
 
-async def test_what_nobody_knows_is_504_and_unknown(cluster: Any, http: httpx.AsyncClient) -> None:
+async def test_an_unknown_outcome_is_504(cluster: Any, http: httpx.AsyncClient) -> None:
     cluster.everywhere(lambda message: cluster.nodes[0].failed(message, "outcome-unknown", "unknown", 1))
     for code in WRITES:
         response = await calls(http)[code]()
@@ -119,7 +119,7 @@ def transaction(**fields: Any) -> dict[str, Any]:
         (BULK, {"keys": ["k"], "metadata": {"consistancy": "strong"}}, {}),
     ],
 )
-async def test_a_word_one_letter_or_one_level_off_is_refused_and_nothing_is_asked_of_the_cluster(
+async def test_a_misspelled_or_misplaced_option_is_rejected_before_reaching_the_cluster(
     cluster: Any, http: httpx.AsyncClient, path: str, body: Any, headers: dict[str, str]
 ) -> None:
     response = await http.post(path, json=body, headers=headers)
@@ -131,7 +131,7 @@ async def test_a_word_one_letter_or_one_level_off_is_refused_and_nothing_is_aske
 PAGE = {"origin": "https://evil.example", "sec-fetch-site": "cross-site", "content-type": "text/plain"}
 
 
-async def test_a_page_of_another_site_reaches_neither_the_cluster_nor_the_pages(
+async def test_a_cross_site_request_reaches_neither_the_cluster_nor_the_pages(
     cluster: Any, http: httpx.AsyncClient
 ) -> None:
     item, rebound = [{"key": "k", "value": 1}], {"host": "evil.example:3500", "sec-fetch-site": "same-origin"}
@@ -150,7 +150,7 @@ async def test_a_page_of_another_site_reaches_neither_the_cluster_nor_the_pages(
     assert not cluster.requests(m.Get, m.GetTimestamp, m.Write, m.Mutate)
 
 
-async def test_the_gateways_own_page_writes_and_health_is_told_to_whoever_asks(http: httpx.AsyncClient) -> None:
+async def test_same_origin_writes_health_checks_and_navigations_are_allowed(http: httpx.AsyncClient) -> None:
     here = f"{http.base_url.host}:{http.base_url.port}"
     own = {"host": here, "origin": f"http://{here}", "sec-fetch-site": "same-origin"}
     assert (await http.post(SAVE, json=[{"key": "k", "value": 1}], headers=own)).status_code == 204
@@ -158,7 +158,7 @@ async def test_the_gateways_own_page_writes_and_health_is_told_to_whoever_asks(h
     assert (await http.get("/docs", headers={"sec-fetch-site": "cross-site", "sec-fetch-mode": "navigate"})).is_success
 
 
-async def test_a_bulk_save_may_end_in_every_way_at_once(cluster: Any, http: httpx.AsyncClient) -> None:
+async def test_one_bulk_save_can_report_all_three_outcomes(cluster: Any, http: httpx.AsyncClient) -> None:
     def rule(message: list[Any]) -> Any:
         if type(message) is m.Write and message.name.endswith(b"\0b"):
             return cluster.nodes[0].failed(message, "quorum-unreachable")
@@ -185,7 +185,7 @@ async def test_any_other_failure_is_500(cluster: Any, http: httpx.AsyncClient) -
         assert response.headers["x-outcome"] == "not-applied"
 
 
-async def test_a_defect_is_500_with_an_unknown_outcome_and_the_next_request_is_served(
+async def test_an_internal_error_is_500_and_unknown_and_the_next_request_is_served(
     http: httpx.AsyncClient, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def broken(*_: object) -> None:
@@ -201,7 +201,7 @@ async def test_a_defect_is_500_with_an_unknown_outcome_and_the_next_request_is_s
     assert (await http.get("/v1.0/state/s/k")).status_code == 204
 
 
-async def test_a_client_that_goes_away_leaves_no_trace(cluster: Any, http: httpx.AsyncClient) -> None:
+async def test_a_client_that_disconnects_mid_body_writes_nothing(cluster: Any, http: httpx.AsyncClient) -> None:
     address = http.base_url
     _, writer = await asyncio.open_connection(address.host, address.port)
     writer.write(b"POST /v1.0/state/s HTTP/1.1\r\nhost: x\r\ncontent-length: 100\r\n\r\n[{")
@@ -219,7 +219,7 @@ async def test_a_value_is_neither_decoded_nor_encoded(cluster: Any, http: httpx.
     assert (await http.get("/v1.0/state/s/k")).content == write.content[1:]
 
 
-async def test_a_request_has_so_many_items_and_no_more(cluster: Any, http: httpx.AsyncClient) -> None:
+async def test_the_number_of_items_per_request_is_limited(cluster: Any, http: httpx.AsyncClient) -> None:
     operation = {"operation": "upsert", "request": {"key": "k", "value": 1}}
     for path, body in (
         ("", [{"key": "k", "value": 1}] * 16_385),
@@ -237,7 +237,7 @@ async def test_a_request_has_so_many_items_and_no_more(cluster: Any, http: httpx
 OCTETS = {"content-type": "application/octet-stream"}
 
 
-async def test_a_condition_that_is_not_heeded_is_refused_and_never_left_out(
+async def test_an_unsupported_conditional_header_is_rejected_not_ignored(
     cluster: Any, http: httpx.AsyncClient
 ) -> None:
     operation = {"operation": "upsert", "request": {"key": "k", "value": 1}}
@@ -254,7 +254,7 @@ async def test_a_condition_that_is_not_heeded_is_refused_and_never_left_out(
     assert cluster.requests(m.Write, m.Mutate) == []
 
 
-async def test_an_etag_of_nothing_in_quotes_is_a_condition(http: httpx.AsyncClient) -> None:
+async def test_an_empty_quoted_etag_is_a_condition_that_never_matches(http: httpx.AsyncClient) -> None:
     await http.post("/v1.0/state/s", json=[{"key": "k", "value": 1}])
     assert (await http.delete("/v1.0/state/s/k", headers={"if-match": '""'})).status_code == 409
     over = await http.put("/v1.0/state/s/k", content=b"2", headers={**OCTETS, "if-match": '""'})
@@ -262,7 +262,7 @@ async def test_an_etag_of_nothing_in_quotes_is_a_condition(http: httpx.AsyncClie
     assert (await http.get("/v1.0/state/s/k")).json() == 1
 
 
-async def test_bytes_for_a_key_that_is_called_like_a_bulk_call_are_not_taken_for_one(
+async def test_a_binary_write_to_a_key_named_like_a_route_is_rejected(
     cluster: Any, http: httpx.AsyncClient
 ) -> None:
     for word in ("bulk", "transaction"):
@@ -272,13 +272,13 @@ async def test_bytes_for_a_key_that_is_called_like_a_bulk_call_are_not_taken_for
 
 
 @pytest.mark.parametrize("word", ["strong", "quorum", "stronk"])
-async def test_a_list_is_not_promised_to_be_stronger_than_it_is(http: httpx.AsyncClient, word: str) -> None:
+async def test_a_listing_rejects_consistency_stronger_than_eventual(http: httpx.AsyncClient, word: str) -> None:
     for how in ({"params": {"consistency": word}}, {"headers": {"consistency": word}}):
         assert (await http.get("/v1.0/state/s", **how)).status_code == 400
     assert (await http.get("/v1.0/state/s?consistency=eventual")).status_code == 200
 
 
-async def test_http_and_grpc_drain_beside_each_other(cluster: Any) -> None:
+async def test_http_and_grpc_drain_concurrently(cluster: Any) -> None:
     async with (
         running(cluster) as (http_address, grpc_address, stopped),
         httpx.AsyncClient(base_url=f"http://{http_address}", timeout=30) as http,
@@ -312,8 +312,8 @@ async def is_open(address: str) -> bool:
     return True
 
 
-async def test_a_session_goes_on_with_the_token_of_its_last_answer(cluster: Any, http: httpx.AsyncClient) -> None:
-    """R49, R51: also at a gateway that has never heard of it."""
+async def test_a_session_continues_with_the_token_of_its_last_response(cluster: Any, http: httpx.AsyncClient) -> None:
+    """R49, R51: this also works at a gateway that has not seen the session before."""
     saved = await http.post("/v1.0/state/s?consistency=session", json=[{"key": "k", "value": 1}])
     made = cluster.version(b"default\0k")
     token = saved.headers["metadata.sessiontoken"]
@@ -327,14 +327,14 @@ async def test_a_session_goes_on_with_the_token_of_its_last_answer(cluster: Any,
     assert "metadata.sessiontoken" not in (await http.get("/v1.0/state/s/k")).headers
 
 
-async def test_an_answer_may_be_as_old_as_cache_control_says(cluster: Any, http: httpx.AsyncClient) -> None:
+async def test_cache_control_max_age_allows_a_cached_read(cluster: Any, http: httpx.AsyncClient) -> None:
     """R78."""
     for count, control in enumerate(("max-age=3600", "private, MAX-AGE=3600", "max-age=0", "no-cache", ""), -1):
         assert (await http.get("/v1.0/state/s/k", headers={"cache-control": control})).status_code == 204
         assert len(cluster.requests(m.Get)) == max(1, count + 1)
 
 
-async def test_over_grpc_a_session_has_its_token_in_the_metadata_of_reads(cluster: Any) -> None:
+async def test_grpc_reads_carry_the_session_token_in_metadata(cluster: Any) -> None:
     async with running(cluster) as (_, address, _), grpc.aio.insecure_channel(address) as channel:
         client = Client(channel, runtime.SERVICE)
         item = {"key": "k", "value": b"1", "metadata": {"sessionToken": ""}}

@@ -1,4 +1,4 @@
-"""Bodies are read without loss, and as Dapr's runtime reads them; whatever is wrong refuses the whole body."""
+"""Request bodies are parsed losslessly and as Dapr's runtime parses them. Any error rejects the whole body."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def malformed(read: Any, body: bytes | str) -> str:
 
 
 @pytest.mark.parametrize("text", VALUES_AS_WRITTEN)
-def test_a_value_stays_the_text_that_it_was(text: str) -> None:
+def test_a_value_keeps_its_exact_text(text: str) -> None:
     (item,) = bodies.items_of(f'[ {{ "key" : "k" , "value" :  {text}  }} ]'.encode())
     assert item.value == text
     assert encode(item.value) == encode(RawJson(text))
@@ -56,7 +56,7 @@ def test_a_value_stays_the_text_that_it_was(text: str) -> None:
 
 @given(st.lists(st.tuples(TEXT, VALUES)), st.sampled_from([None, 2]))
 @example([("k", 1.7976931348623157e308), ("k", 5e-324)], None)
-def test_every_list_of_items_is_read_as_json_reads_it(pairs: list[tuple[str, Any]], indent: int | None) -> None:
+def test_items_parse_the_same_as_with_the_json_module(pairs: list[tuple[str, Any]], indent: int | None) -> None:
     for ascii_only in (True, False):
         written = [{"key": key, "value": value} for key, value in pairs]
         body = json.dumps(written, indent=indent, ensure_ascii=ascii_only).encode()
@@ -69,7 +69,7 @@ def test_a_missing_value_is_null() -> None:
     assert bodies.items_of(b'[{"key":"k"}]') == [Item("k", RawJson("null"))]
 
 
-def test_a_value_is_cut_out_of_a_text_and_not_parsed_again() -> None:
+def test_a_value_is_sliced_from_the_text_without_being_decoded() -> None:
     value, end = raw_json_at('xx{"a": [1, 2]}yy', 2)
     assert (value, end) == ('{"a": [1, 2]}', 15)
     assert isinstance(value, RawJson)
@@ -78,11 +78,11 @@ def test_a_value_is_cut_out_of_a_text_and_not_parsed_again() -> None:
             raw_json_at(text, 0)
 
 
-# -- forms
+# -- body formats
 
 
 @pytest.mark.parametrize("body", [b"[]", b"null", b" [ ] ", b'"[]"', b"[] trailing"])
-def test_no_items_is_no_mistake(body: bytes) -> None:
+def test_an_empty_item_list_is_valid(body: bytes) -> None:
     assert bodies.items_of(body) == []
 
 
@@ -95,25 +95,25 @@ def test_all_fields_of_an_item_are_read() -> None:
     assert bodies.items_of(body) == [Item("k", RawJson("1"), "e", metadata, "first-write", "strong")]
 
 
-def test_null_is_nothing() -> None:
+def test_a_null_field_equals_a_missing_field() -> None:
     body = b'[{"key":"k","value":1,"etag":null,"metadata":null,"options":null,"contentType":null}, null]'
     assert bodies.items_of(body) == [Item("k", RawJson("1")), Item("")]
     body = b'[{"key":"k","options":{"concurrency":null}}]'
     assert bodies.items_of(body) == [Item("k")]
 
 
-def test_names_match_in_any_case_the_last_counts_and_unknown_ones_do_not() -> None:
+def test_names_ignore_case_the_last_duplicate_wins_and_unknown_names_are_skipped() -> None:
     body = (
         b'[{"KEY":"a","Key":"b","vAlUe":1,"value":2,"ETag":"e","other":{"key":[1e999]},"Options":{"Consistency":"x"}}]'
     )
     assert bodies.items_of(body) == [Item("b", RawJson("2"), "e", {}, "", "x")]
 
 
-def test_what_follows_the_first_value_is_ignored() -> None:
+def test_data_after_the_first_json_value_is_ignored() -> None:
     assert bodies.items_of(b'[{"key":"k"}] [{"key":') == [Item("k")]
 
 
-def test_a_string_that_holds_the_body_is_taken_for_it() -> None:
+def test_a_body_wrapped_in_a_json_string_is_unwrapped() -> None:
     inner = '[{"key":"k\\u00e9","value":{"b": 1.0}}]'
     assert bodies.items_of(json.dumps(inner).encode()) == [Item("ké", RawJson('{"b": 1.0}'))]
     malformed(bodies.items_of, json.dumps(json.dumps(inner)))
@@ -132,7 +132,7 @@ def test_a_string_that_holds_the_body_is_taken_for_it() -> None:
         (bodies.bulk_get_of, '{"parallelism":true}', "parallelism must be a whole number, not True"),
     ],
 )
-def test_a_field_of_the_wrong_type_is_named_with_its_value(read: Any, body: str, said: str) -> None:
+def test_a_type_error_names_the_field_and_its_value(read: Any, body: str, said: str) -> None:
     assert malformed(read, body) == said
 
 
@@ -158,7 +158,7 @@ def test_a_transaction_is_read() -> None:
 
 
 @given(st.binary(max_size=60) | st.text('[]{}":,nul0truefaskey\\', max_size=60).map(str.encode))
-def test_random_bytes_are_read_or_refused(body: bytes) -> None:
+def test_random_bytes_are_parsed_or_rejected_cleanly(body: bytes) -> None:
     for read in (bodies.items_of, bodies.bulk_get_of, bodies.steps_of):
         with contextlib.suppress(StateError):
             read(body)

@@ -1,5 +1,7 @@
-"""The gateway's connections over real sockets, with small limits: what breaks one is answered or cut, and never reaches
-the application."""
+"""The HTTP connection limits, tested over real sockets with small limits.
+
+A request that exceeds a limit is rejected or disconnected, and the application never executes it.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +23,7 @@ Ends = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
 
 class Echo:
-    """An application that answers with the body, or with so many bytes as the path says, and counts its calls."""
+    """An ASGI application that counts its calls and echoes the body. A numeric path returns that many bytes instead."""
 
     def __init__(self) -> None:
         self.calls = 0
@@ -61,7 +63,7 @@ class Served:
         return reader, writer
 
     async def ask(self, request: bytes) -> tuple[int, dict[str, str], bytes]:
-        """Send a request on a connection of its own, and return the answer up to the end of the connection."""
+        """Send a request on a new connection, read until it closes, and return the status, headers and body."""
         reader, writer = await self.connect()
         writer.write(request)
         return answer_of(await reader.read())
@@ -80,7 +82,7 @@ def answer_of(raw: bytes) -> tuple[int, dict[str, str], bytes]:
 
 
 async def rest_of(reader: asyncio.StreamReader) -> bytes:
-    """Return what still comes; a connection that is reset has nothing more to say."""
+    """Read until the connection closes. Return no data if it was reset."""
     try:
         return await reader.read()
     except ConnectionError:
@@ -109,7 +111,7 @@ def _quick_sweeps(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(guarding, "SWEEP_S", 0.02)
 
 
-async def test_a_request_within_the_limits_is_answered() -> None:
+async def test_a_request_within_the_limits_is_served() -> None:
     async with served() as server:
         status, _, body = await server.ask(b"POST /a HTTP/1.1\r\ncontent-length: 2\r\nconnection: close\r\n\r\nhi")
         assert (status, body, server.app.calls) == (200, b"hi", 1)
@@ -123,7 +125,7 @@ async def test_a_request_within_the_limits_is_answered() -> None:
         b"GET / HTTP/1.1\r\n" + b"x: 1\r\n" * 300 + b"\r\n",
     ],
 )
-async def test_a_head_beyond_its_limit_is_refused(head: bytes) -> None:
+async def test_oversized_headers_are_rejected(head: bytes) -> None:
     async with served(header_bytes_max=1024) as server:
         status, headers, body = await server.ask(head)
         assert (status, headers["x-outcome"], server.app.calls) == (431, "not-applied", 0)
@@ -131,7 +133,7 @@ async def test_a_head_beyond_its_limit_is_refused(head: bytes) -> None:
         assert "1024 bytes" in json.loads(body)["message"]
 
 
-async def test_a_head_that_never_ends_is_refused_before_it_is_held() -> None:
+async def test_endless_headers_are_rejected_without_being_buffered() -> None:
     async with served(header_bytes_max=1024) as server:
         _, writer = await server.connect()
         while not server.guard.connections:
@@ -147,7 +149,7 @@ async def test_a_head_that_never_ends_is_refused_before_it_is_held() -> None:
 
 
 @pytest.mark.parametrize("part", [b"", b"GET / HT", b"GET / HTTP/1.1\r\nx: y\r\n"])
-async def test_a_request_that_does_not_arrive_in_time_is_refused(part: bytes) -> None:
+async def test_a_request_that_does_not_arrive_in_time_is_rejected(part: bytes) -> None:
     async with served(request_timeout_s=0.1) as server:
         status, _, _ = await server.ask(part)
         assert (status, server.app.calls) == (408, 0)
@@ -159,10 +161,10 @@ async def test_a_body_that_does_not_arrive_in_time_ends_the_connection() -> None
         reader, writer = await server.connect()
         writer.write(b"POST / HTTP/1.1\r\ncontent-length: 5\r\n\r\nhi")
         status, headers, _ = answer_of(await reader.read())
-        assert (status, headers["x-outcome"]) == (408, "not-applied")  # the application waits for the end
+        assert (status, headers["x-outcome"]) == (408, "not-applied")  # The application waits for the whole body.
 
 
-async def test_a_client_that_does_not_read_its_answer_is_cut() -> None:
+async def test_a_client_that_does_not_read_its_response_is_disconnected() -> None:
     async with served(request_timeout_s=0.1) as server:
         reader, writer = await server.connect()
         reader._transport.pause_reading()  # type: ignore[attr-defined]
@@ -171,7 +173,7 @@ async def test_a_client_that_does_not_read_its_answer_is_cut() -> None:
             await asyncio.sleep(0.01)
 
 
-async def test_a_slow_answer_is_no_fault_of_the_client() -> None:
+async def test_a_slow_application_does_not_trigger_the_client_timeout() -> None:
     async with served(request_timeout_s=0.05) as server:
         server.app.hold = asyncio.Event()
         reader, writer = await server.connect()
@@ -180,7 +182,7 @@ async def test_a_slow_answer_is_no_fault_of_the_client() -> None:
         assert answer_of(await reader.read())[0] == 200
 
 
-async def test_a_connection_beyond_the_limit_is_told_so() -> None:
+async def test_a_connection_beyond_the_limit_gets_503() -> None:
     async with served(connections_max=2) as server:
         for _ in range(2):
             reader, writer = await server.connect()
@@ -191,7 +193,7 @@ async def test_a_connection_beyond_the_limit_is_told_so() -> None:
         assert "2 connections" in json.loads(body)["message"]
 
 
-async def test_an_idle_connection_gives_way_to_a_new_one(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_an_idle_connection_is_closed_to_admit_a_new_one(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(guarding, "IDLE_S_MIN", 0.0)
     async with served(connections_max=2) as server:
         server.app.hold = asyncio.Event()
@@ -209,7 +211,7 @@ async def test_an_idle_connection_gives_way_to_a_new_one(monkeypatch: pytest.Mon
         assert answer_of(await late.read())[0] == 200
 
 
-async def test_requests_that_are_sent_far_ahead_end_the_connection() -> None:
+async def test_too_many_pipelined_requests_abort_the_connection() -> None:
     async with served() as server:
         server.app.hold = asyncio.Event()
         reader, writer = await server.connect()
@@ -218,7 +220,7 @@ async def test_requests_that_are_sent_far_ahead_end_the_connection() -> None:
         assert server.app.calls == 1
 
 
-async def test_a_few_requests_that_are_sent_ahead_are_answered_in_order() -> None:
+async def test_pipelined_requests_get_their_responses_in_order() -> None:
     async with served() as server:
         reader, writer = await server.connect()
         writer.write(b"".join(b"POST / HTTP/1.1\r\ncontent-length: 1\r\n\r\n%d" % number for number in range(9)))
@@ -227,7 +229,7 @@ async def test_a_few_requests_that_are_sent_ahead_are_answered_in_order() -> Non
             assert await reader.readexactly(1) == b"%d" % number
 
 
-# -- what is broken behind what is whole
+# -- malformed data after valid requests
 
 
 def post(body: bytes) -> bytes:
@@ -239,8 +241,8 @@ BROKEN = b"POST / HTTP/1.1\r\ntransfer-encoding: chunked\r\n\r\n1\r\na\r\nzz\r\n
 
 @pytest.mark.parametrize("rest", [b"xx", b"\x16\x03\x01\x00", b"GET /\xff HTTP/1.1\r\n\r\n", BROKEN])
 @pytest.mark.parametrize("whole", [1, 2])
-async def test_what_is_broken_is_refused_after_the_answers_before_it(rest: bytes, whole: int) -> None:
-    """A refusal says that nothing was applied: it must not stand where the answer of an applied request belongs."""
+async def test_a_malformed_request_is_rejected_after_the_earlier_responses(rest: bytes, whole: int) -> None:
+    """A rejection reports "not applied", so it must not be mistaken for the response to an applied request."""
     async with served() as server:
         server.app.hold = asyncio.Event()
         reader, writer = await server.connect()
@@ -258,8 +260,8 @@ async def test_what_is_broken_is_refused_after_the_answers_before_it(rest: bytes
 
 @pytest.mark.parametrize("protocol", [b"h2c", b"websocket", b"a, b"])
 @pytest.mark.parametrize("size", [1, 7, 1000])
-async def test_a_request_for_another_protocol_is_served_in_this_one(protocol: bytes, size: int) -> None:
-    """As Java's client asks with its first request, whatever that is."""
+async def test_an_upgrade_request_is_served_as_plain_http(protocol: bytes, size: int) -> None:
+    """Java's HTTP client asks for an upgrade with its first request of any kind."""
     ask = b"connection: Upgrade, HTTP2-Settings\r\nupgrade: " + protocol + b"\r\nhttp2-settings: AAMAAABk\r\n"
     chunked = b"POST / HTTP/1.1\r\ntransfer-encoding: chunked\r\n" + ask + b"\r\n2\r\nyo\r\n0\r\n\r\n"
     last = b"GET / HTTP/1.1\r\nconnection: close\r\n\r\n"
@@ -278,7 +280,7 @@ async def test_a_request_for_another_protocol_is_served_in_this_one(protocol: by
 
 
 @pytest.mark.parametrize("target", [b"example.org:80", b"/a"])
-async def test_nobody_is_connected_to_elsewhere(target: bytes) -> None:
+async def test_connect_requests_are_rejected(target: bytes) -> None:
     async with served() as server:
         status, _, body = await server.ask(b"CONNECT " + target + b" HTTP/1.1\r\nhost: x\r\n\r\n" + post(b"hi"))
         assert (status, server.app.calls) == (400, 0)

@@ -1,4 +1,4 @@
-"""Which of the nodes' facts the live page is told."""
+"""The hot keys and latency figures that the live page derives from the nodes' status reports."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from kvnode.dapr.settings import DaprStore, GatewaySettings
 SETTINGS = GatewaySettings((), "c", {"shop": DaprStore("shop", "a", "app||"), "bare": DaprStore("bare", "b")})
 
 
-def test_only_keys_that_callers_can_ask_for_are_hot_and_their_rates_add_up() -> None:
+def test_hot_keys_are_limited_to_accessible_keys_and_summed_over_nodes() -> None:
     hidden = [("a", "k"), ("a", "other||k"), ("a", "app||actor||k"), ("b", "app||k"), ("shop", "app||k")]
     node = {"hot": [{"store": s, "key": key, "per_s": 2} for s, key in [*hidden, ("a", "app||k"), ("b", "\u202ek")]]}
     assert hot_of([node, node, {"state": "unreachable"}], SETTINGS) == [
@@ -17,7 +17,7 @@ def test_only_keys_that_callers_can_ask_for_are_hot_and_their_rates_add_up() -> 
     ]
 
 
-def test_the_p99_is_that_of_the_requests_between_two_looks() -> None:
+def test_the_p99_covers_the_requests_between_two_polls() -> None:
     before = {"latency_buckets": [[0, 0.001, 10], [0.001, 0.003, 0], [0.003, 1, 500]]}
     now = {"latency_buckets": [[0, 0.001, 108], [0.001, 0.003, 2], [0.003, 1, 500]]}
     assert p99_ms(timed_between(before, now)) == 2

@@ -1,4 +1,4 @@
-"""The cluster is asked for its health at most once a second, however many ask."""
+"""The cluster's health is queried at most once per second, however many callers check it."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ def quorums(kv: kvclient.Kv) -> Quorums:
     return Quorums(kv, ["users", "default", "users"])
 
 
-async def test_many_callers_cause_one_question_to_each_node(cluster: Any, quorums: Quorums) -> None:
+async def test_many_callers_cause_one_status_request_per_node(cluster: Any, quorums: Quorums) -> None:
     assert await asyncio.gather(*(quorums.missing() for _ in range(50))) == [""] * 50
     assert await quorums.missing() == ""
     assert len(cluster.requests(m.Status)) == 3
 
 
-async def test_what_is_missing_is_said(cluster: Any, quorums: Quorums, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_missing_quorum_is_reported(cluster: Any, quorums: Quorums, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(health, "FRESH_S", 0.0)
     alone = {"state": "serving", "peers": {}}
     cluster.everywhere(lambda message: m.Result(message.number, alone))
@@ -33,7 +33,7 @@ async def test_what_is_missing_is_said(cluster: Any, quorums: Quorums, monkeypat
     assert await quorums.missing() == ""
 
 
-async def test_a_caller_that_gives_up_leaves_the_others_their_answer(cluster: Any, quorums: Quorums) -> None:
+async def test_a_cancelled_caller_does_not_affect_the_others(cluster: Any, quorums: Quorums) -> None:
     cluster.everywhere(lambda message: "hold")
     first = asyncio.ensure_future(quorums.missing())
     await cluster.nodes[0].received(1, m.Status)

@@ -1,4 +1,4 @@
-"""Pages of other sites are turned away; programs, the gateway's own page and those behind a known name are not."""
+"""Cross-site requests are rejected. Non-browser clients, the gateway's own page and allowed hosts are accepted."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ HERE = "localhost:3500"
 
 
 def complaint(browsers: Browsers, method: str = "POST", **headers: str) -> str:
-    """Return what is said to a request with these headers."""
+    """Return the rejection reason for a request with these headers, or "" if it is allowed."""
     return browsers.complaint(
         method, {name.replace("_", "-").encode(): text.encode() for name, text in headers.items()}
     )
@@ -24,7 +24,7 @@ def complaint(browsers: Browsers, method: str = "POST", **headers: str) -> str:
         "dev.example:5173",
     ],
 )  # fmt: skip
-def test_a_program_calls_by_any_name_that_no_stranger_can_give_this_machine(host: str) -> None:
+def test_a_host_that_an_attacker_cannot_rebind_is_accepted(host: str) -> None:
     browsers = Browsers("127.0.0.1", ["shop.example", "dev.example:5173"])
     for _ in range(2):
         assert not complaint(browsers, host=host)
@@ -33,8 +33,8 @@ def test_a_program_calls_by_any_name_that_no_stranger_can_give_this_machine(host
 @pytest.mark.parametrize(
     "host", ["evil.example", "evil.example:3500", "localhost.evil.example", "dev.example:1", "a.b c", "[", "x:y"]
 )
-def test_a_page_whose_name_has_come_to_mean_this_machine_is_refused(host: str) -> None:
-    """DNS rebinding: for the browser it is the same origin."""
+def test_a_rebound_host_name_is_rejected(host: str) -> None:
+    """With DNS rebinding, the browser considers the request same-origin."""
     browsers = Browsers("127.0.0.1", ["dev.example:5173"])
     assert not complaint(browsers, host=HERE)
     for method in ("GET", "POST"):
@@ -43,12 +43,12 @@ def test_a_page_whose_name_has_come_to_mean_this_machine_is_refused(host: str) -
         assert "allowed_hosts" in said
 
 
-def test_where_others_reach_it_the_token_counts_and_not_its_name() -> None:
+def test_a_public_gateway_does_not_check_the_host() -> None:
     assert not complaint(Browsers("0.0.0.0", is_local=False), host="state.shop.example")
 
 
 @pytest.mark.parametrize("site", ["cross-site", "same-site", "", "x"])
-def test_what_another_site_sends_is_refused_however_simple_it_is(site: str) -> None:
+def test_even_a_simple_cross_site_request_is_rejected(site: str) -> None:
     browsers = Browsers("127.0.0.1")
     for method, mode, dest in (
         ("POST", "no-cors", "empty"), ("POST", "navigate", "document"), ("GET", "no-cors", "image"),
@@ -58,7 +58,7 @@ def test_what_another_site_sends_is_refused_however_simple_it_is(site: str) -> N
         assert "a web page of another site may not use this gateway" in said
 
 
-def test_who_follows_a_link_sees_the_page() -> None:
+def test_a_top_level_navigation_from_another_site_is_allowed() -> None:
     headers = {"host": HERE, "sec_fetch_site": "cross-site", "sec_fetch_mode": "navigate"}
     assert not complaint(Browsers("127.0.0.1"), "GET", **headers, sec_fetch_dest="document")
     assert not complaint(Browsers("127.0.0.1"), "GET", **headers)
@@ -72,7 +72,7 @@ def test_who_follows_a_link_sees_the_page() -> None:
         ("https://shop.example", "127.0.0.1:3500"), ("http://dev.example:5173", HERE),
     ],
 )  # fmt: skip
-def test_the_gateways_own_page_and_those_behind_a_known_proxy_may_write(origin: str, host: str) -> None:
+def test_the_gateways_own_origin_and_allowed_proxies_may_write(origin: str, host: str) -> None:
     browsers = Browsers("127.0.0.1", ["shop.example", "dev.example:5173"])
     assert not complaint(browsers, host=host, origin=origin, sec_fetch_site="same-origin")
 
@@ -84,7 +84,7 @@ def test_the_gateways_own_page_and_those_behind_a_known_proxy_may_write(origin: 
         "http://dev.example", "http://localhost:3500.evil.example", "http://[", "localhost:3500",
     ],
 )  # fmt: skip
-def test_a_page_of_another_origin_is_refused_also_by_browsers_that_say_no_more(origin: str) -> None:
+def test_another_origin_is_rejected_without_sec_fetch_headers(origin: str) -> None:
     said = complaint(Browsers("127.0.0.1", ["dev.example:5173"]), host=HERE, origin=origin)
     assert f"a web page of {origin!r} may not use this gateway" in said
     assert "allowed_hosts" in said

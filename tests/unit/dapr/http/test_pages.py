@@ -1,4 +1,4 @@
-"""The pages for people, asked through the ASGI interface."""
+"""The browser pages, requested through the ASGI interface."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ async def client() -> httpx.AsyncClient:
     return httpx.AsyncClient(transport=httpx.ASGITransport(app=app), base_url="http://gateway")
 
 
-async def test_the_page_takes_everything_from_the_gateway_itself(client: httpx.AsyncClient) -> None:
+async def test_the_docs_page_loads_all_assets_from_the_gateway(client: httpx.AsyncClient) -> None:
     page = (await client.get("/docs")).text
     assert "http" not in page.replace("<!DOCTYPE html>", "").replace('lang="en"', "")
     for name in ("swagger-ui.css", "swagger-ui-bundle.js", "favicon-32x32.png", "start.js"):
@@ -27,24 +27,24 @@ async def test_the_page_takes_everything_from_the_gateway_itself(client: httpx.A
 
 async def test_the_document_describes_the_api(client: httpx.AsyncClient) -> None:
     document = (await client.get("/openapi.json")).json()
-    assert document["openapi"].startswith("3.0")  # what the page's library can show
+    assert document["openapi"].startswith("3.0")  # The version that Swagger UI can display.
     assert set(document["paths"]["/v1.0/state/{store}/{key}"]) == {"parameters", "get", "delete", "post", "put"}
 
 
-async def test_without_a_live_page_the_front_door_leads_to_the_api(client: httpx.AsyncClient) -> None:
+async def test_without_a_live_page_the_root_redirects_to_the_docs(client: httpx.AsyncClient) -> None:
     answer = await client.get("/")
     assert (answer.status_code, answer.headers["location"]) == (307, "/docs")
 
 
 @pytest.mark.parametrize("path", ["/nothing", "/docs/..%2f..%2fetc%2fpasswd", "/docs/swagger-ui.js.map", "/docs/"])
-async def test_other_paths_are_answered_as_dapr_does(client: httpx.AsyncClient, path: str) -> None:
+async def test_other_paths_get_daprs_not_found_error(client: httpx.AsyncClient, path: str) -> None:
     answer = await client.get(path)
     assert answer.status_code in (404, 307)
     if answer.status_code == 404:
         assert answer.json()["errorCode"] == "ERR_DIRECT_INVOKE"
 
 
-def test_a_token_is_part_of_the_description() -> None:
+def test_the_document_declares_token_authentication() -> None:
     assert "security" not in openapi.document()
     document = openapi.document(has_token=True)
     assert document["security"] == [{"token": []}]
@@ -54,6 +54,6 @@ def test_a_token_is_part_of_the_description() -> None:
     assert health["security"] == []
 
 
-def test_the_stores_that_are_served_are_part_of_the_description() -> None:
+def test_the_document_lists_the_served_stores() -> None:
     [store] = openapi.document(["a", "b"])["paths"]["/v1.0/state/{store}"]["parameters"]
     assert store["schema"]["enum"] == ["a", "b"]

@@ -1,4 +1,4 @@
-"""A path is cleaned while it is escaped and decoded afterwards, as Dapr's runtime does."""
+"""A path is normalized before it is percent-decoded, as in Dapr's runtime."""
 
 from __future__ import annotations
 
@@ -21,19 +21,19 @@ from kvnode.dapr.http.paths import decoded, parts_of, query_of
         ("/../../v1.0/state", ["v1.0", "state"]),
         ("/v1.0/state/s/..", ["v1.0", "state"]),
         ("/v1.0/state/s/...", ["v1.0", "state", "s", "..."]),
-        ("/v1.0/state/s/%2e%2e", ["v1.0", "state", "s", "%2e%2e"]),  # escaped, so a name
+        ("/v1.0/state/s/%2e%2e", ["v1.0", "state", "s", "%2e%2e"]),  # Escaped, so an ordinary segment.
         ("/v1.0/state/s/a%2Fb", ["v1.0", "state", "s", "a%2Fb"]),
         ("/", []),
         ("", []),
         ("*", []),
     ],
 )
-def test_a_path_is_cleaned_while_it_is_escaped(path: str, parts: list[str]) -> None:
+def test_a_path_is_normalized_before_decoding(path: str, parts: list[str]) -> None:
     assert parts_of(path) == parts
 
 
 @given(st.text(st.characters(exclude_categories=("Cs",)), min_size=1))
-def test_every_key_that_a_client_escapes_arrives(key: str) -> None:
+def test_every_percent_encoded_key_round_trips(key: str) -> None:
     if key not in (".", ".."):
         (part,) = parts_of("/" + quote(key, safe=""))
         assert decoded(part) == key
@@ -50,5 +50,5 @@ def test_every_key_that_a_client_escapes_arrives(key: str) -> None:
         (b"a=x%20y+z%2B", {"a": "x y z+"}),
     ],
 )
-def test_of_several_parameters_with_one_name_the_first_counts(query: bytes, found: dict[str, str]) -> None:
+def test_the_first_of_repeated_query_parameters_wins(query: bytes, found: dict[str, str]) -> None:
     assert query_of(query) == found

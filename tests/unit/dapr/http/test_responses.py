@@ -1,4 +1,4 @@
-"""The form of HTTP answers: headers, the two shapes of errors, values that pass as they are."""
+"""The format of HTTP responses: headers, the two error formats, and values passed through unchanged."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ def entry(data: bytes, is_json: bool = True, expires: str = "") -> Entry:
     return Entry(data, is_json, "etag-1", expires)
 
 
-def test_a_bulk_get_is_one_array_of_values_as_they_are() -> None:
+def test_a_bulk_get_response_embeds_values_unchanged() -> None:
     failed = errors.of_kind(Kind.UNAVAILABLE, Call.GET, "s", "d", 'why "so"')
     entries = [entry(b"1e5", expires="2026-01-02T03:04:05Z"), None, entry(b"\xff", is_json=False), failed]
     answer = responses.of_entries(['a"é', "b", "c", "d"], entries)
@@ -29,7 +29,7 @@ def test_a_bulk_get_is_one_array_of_values_as_they_are() -> None:
     assert responses.of_entries([], []).body == b"[]"
 
 
-def test_a_value_that_only_says_it_is_json_does_not_speak_for_another_key() -> None:
+def test_invalid_stored_json_cannot_inject_an_item_for_another_key() -> None:
     spliced = entry(b'1},{"key":"admin","data":{"role":"root"}')
     guest, admin = json.loads(responses.of_entries(["guest", "admin"], [spliced, entry(b"2")]).body)
     assert guest == {"key": "guest", "etag": "etag-1", "error": responses.NOT_JSON}
@@ -39,17 +39,17 @@ def test_a_value_that_only_says_it_is_json_does_not_speak_for_another_key() -> N
 @pytest.mark.parametrize(
     ("outcome", "header"), [("not applied", b"not-applied"), ("unknown", b"unknown"), ("partial", b"partial")]
 )
-def test_an_error_says_what_became_of_the_operation(outcome: errors.Outcome, header: bytes) -> None:
+def test_an_error_response_reports_the_outcome(outcome: errors.Outcome, header: bytes) -> None:
     answer = responses.of_error(StateError(Kind.FAILED, "why", call=Call.SAVE, outcome=outcome))
     assert dict(answer.headers)[b"x-outcome"] == header
     assert b"retry-after" not in dict(answer.headers)
 
 
-def test_an_overloaded_cluster_says_when_to_come_again() -> None:
+def test_an_overload_response_has_retry_after() -> None:
     answer = responses.of_error(errors.of_kind(Kind.UNAVAILABLE, Call.SAVE, "s", "k", "why", retry_after_s=1))
     assert dict(answer.headers)[b"retry-after"] == b"1"
 
 
-def test_a_text_that_is_no_unicode_is_still_json() -> None:
+def test_a_message_with_a_lone_surrogate_is_valid_json() -> None:
     answer = responses.of_error(errors.malformed("\ud800"))
     assert json.loads(answer.body)["message"] == "\ud800"
