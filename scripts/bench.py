@@ -247,7 +247,7 @@ def unsealed_cluster_of(nodes: int) -> Iterator[State]:
         host, _, port = state.nodes[0].address.rpartition(":")
         with suppress(ssl.SSLError):
             ssl.get_server_certificate((host, int(port)), timeout=30)
-            raise SystemExit(f"nodes speak TLS in spite of {UNSEALED}: make it fit kvnode/credentials.py again")
+            raise SystemExit(f"nodes still use TLS; update the patches in {UNSEALED} to match kvnode/security/")
         yield state
 
 
@@ -342,7 +342,7 @@ def say(sentence: str) -> None:
         print(sentence, file=sys.stderr)
 
 
-HEADERS = ("workload", "ops/s", "p50 ms", "p99 ms", "p99.9", "syncs/s", "CPU µs/op client", "nodes", "each", "of floor")
+HEADERS = ("workload", "ops/s", "p50 ms", "p99 ms", "p99.9", "syncs/s", "CPU µs/op client", "nodes", "each", "vs floor")
 
 
 def rows(ours: dict[str, Result], floor: dict[str, Result]) -> list[tuple[object, ...]]:
@@ -368,8 +368,8 @@ def rows(ours: dict[str, Result], floor: dict[str, Result]) -> list[tuple[object
 def print_notes(ours: Mapping[str, Result]) -> None:
     """Print the notes below the result table."""
     for name, cost in tls_costs(ours).items():
-        print(f"{name}: with TLS the nodes take {cost:.2f} times the CPU that they take without")
-    print("ratios are ops/s to the nearest operation of the floor; for latency, p50 to p50 (less is better)")
+        print(f"{name}: with TLS the nodes take {cost:.2f} times as much CPU as without")
+    print("ratios compare ops/s with the closest floor operation; for latency they compare p50 (lower is better)")
     print(f"kvnode runs {'compiled' if is_compiled() else 'as pure Python'}; the floor is always pure Python")
 
 
@@ -388,25 +388,27 @@ def facts_of(arguments: argparse.Namespace, ours: dict[str, Result], floor: dict
 def parse() -> argparse.Namespace:
     """Parse and validate the command line."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--nodes", type=int, default=3, help="number of nodes (3); the floor always has three")
-    parser.add_argument("--concurrency", type=int, default=64, help="requests in flight (64)")
-    parser.add_argument("--value-bytes", type=int, default=100, help="bytes of each value (100)")
-    parser.add_argument("--seconds", type=float, default=4.0, help="time measured per workload and repetition (4)")
-    parser.add_argument("--keys", type=int, default=10_000, help="number of keys (10,000)")
+    parser.add_argument("--nodes", type=int, default=3, help="number of nodes (default: 3); the floor always has three")
+    parser.add_argument("--concurrency", type=int, default=64, help="requests in flight (default: 64)")
+    parser.add_argument("--value-bytes", type=int, default=100, help="value size in bytes (default: 100)")
+    parser.add_argument("--seconds", type=float, default=4.0, help="seconds per workload and repetition (default: 4)")
+    parser.add_argument("--keys", type=int, default=10_000, help="number of keys (default: 10,000)")
     parser.add_argument("--workloads", nargs="+", choices=WORKLOADS, default=list(WORKLOADS), metavar="NAME")
-    parser.add_argument("--repeat", type=int, default=3, help="repetitions, of which the medians count (3)")
-    parser.add_argument("--floor", action=argparse.BooleanOptionalAction, default=True, help="measure the floor too")
-    parser.add_argument("--tls", action="store_true", help="measure each workload without TLS between nodes, too")
+    parser.add_argument("--repeat", type=int, default=3, help="repetitions; medians are reported (default: 3)")
+    parser.add_argument("--floor", action=argparse.BooleanOptionalAction, default=True, help="also measure the floor")
+    parser.add_argument("--tls", action="store_true", help="also measure each workload without TLS between nodes")
     parser.add_argument("--memory", action="store_true", help="measure memory and speed of a full store instead")
-    parser.add_argument("--memory-keys", type=int, default=1_000_000, help="keys of the full store (1,000,000)")
+    parser.add_argument(
+        "--memory-keys", type=int, default=1_000_000, help="number of keys for --memory (default: 1,000,000)"
+    )
     repair.add_options(parser)
     membership.add_options(parser)
-    parser.add_argument("--gateway", action="store_true", help="measure HTTP and gRPC beside kvclient and bare echoes")
-    parser.add_argument("--overload", action="store_true", help="measure what is done when ten times too much is asked")
-    parser.add_argument("--transactions", action="store_true", help="measure transactions over several keys")
-    parser.add_argument("--parts", action="store_true", help="measure what each part of a put and a get takes (perf)")
+    parser.add_argument("--gateway", action="store_true", help="compare HTTP and gRPC with kvclient and echo servers")
+    parser.add_argument("--overload", action="store_true", help="measure behaviour at ten times the sustainable load")
+    parser.add_argument("--transactions", action="store_true", help="measure multi-key transactions")
+    parser.add_argument("--parts", action="store_true", help="profile the CPU time of puts and gets with perf")
     parser.add_argument(
-        "--before", type=printed, metavar="FILE", default={}, help="with --parts: show also what --json printed then"
+        "--before", type=printed, metavar="FILE", default={}, help="with --parts: compare with earlier --json output"
     )
     parser.add_argument("--page", type=Path, metavar="FILE", help="with --parts: write the table into a Markdown page")
     parser.add_argument("--json", action="store_true", help="print JSON")
@@ -415,7 +417,7 @@ def parse() -> argparse.Namespace:
         min(arguments.nodes, arguments.concurrency, arguments.keys, arguments.repeat, arguments.memory_keys) < 1
         or arguments.seconds < 0.5
     ):
-        parser.error("nodes, concurrency, keys, repeat and memory-keys must be at least 1, seconds at least 0.5")
+        parser.error("nodes, concurrency, keys, repeat and memory-keys must be at least 1, and seconds at least 0.5")
     if arguments.parts and not (is_compiled() and shutil.which("perf")):
         parser.error(
             "--parts needs perf (apt install linux-perf) and compiled modules (`KVNODE_COMPILE=1 scripts/test`)"

@@ -35,9 +35,9 @@ from scripts.harness.chaos.nemeses.registry import NEMESES
 from scripts.harness.checkers.history import Recorder
 from scripts.harness.checkers.operation import describe
 
-HEADERS = ("fault", "ok", "failed", "unknown", "p50 ms", "p99 ms", "longest gap s", "without strong s")
+HEADERS = ("fault", "ok", "failed", "unknown", "p50 ms", "p99 ms", "longest gap s", "longest strong gap s")
 HEALING_HEADERS = (
-    "replicas that nobody reads", "keys", "agree after", "hints", "comparisons", "reads", "resolved", "purged",
+    "convergence", "keys", "converged after", "hints", "anti-entropy", "read repair", "resolved", "purged",
 )  # fmt: skip
 
 EVIDENCE_MAX = 10
@@ -45,23 +45,23 @@ EVIDENCE_MAX = 10
 
 
 @click.command(help=__doc__)
-@click.option("--faults", default="", help="Faults, separated by commas; a+b: both together.  Default: all.")
-@click.option("--seconds", type=click.FloatRange(15), default=60.0, show_default=True, help="How long, in all.")
-@click.option("--seed", type=int, default=None, help="Which faults, victims and operations.  Default: a new one.")
-@click.option("--nodes", type=click.IntRange(3, 7), default=3, show_default=True, help="Nodes of the cluster.")
-@click.option("--clients", type=click.IntRange(2, 64), default=24, show_default=True, help="Clients that never stop.")
+@click.option("--faults", default="", help="Comma-separated faults; a+b runs two together. Default: all.")
+@click.option("--seconds", type=click.FloatRange(15), default=60.0, show_default=True, help="Total duration.")
+@click.option("--seed", type=int, default=None, help="Seed for faults, targets and operations. Default: random.")
+@click.option("--nodes", type=click.IntRange(3, 7), default=3, show_default=True, help="Number of nodes.")
+@click.option("--clients", type=click.IntRange(2, 64), default=24, show_default=True, help="Number of clients.")
 @click.option(
     "--heal-within",
     type=click.FloatRange(1),
     default=convergence.HEAL_S,
     show_default=True,
-    help="Seconds in which replicas must come to agree by themselves, or closer to it.",
+    help="Seconds within which replicas must converge, or make progress, without reads.",
 )
 @click.option("--history", type=click.Path(path_type=Path), help="Write every operation to this file (JSON Lines).")
 @click.option("--report", "page", type=click.Path(path_type=Path), help="Write a report to this HTML file.")
 @click.option("--keep", type=click.Path(path_type=Path), help="Keep data and logs in this directory.")
-@click.option("--perseus", "is_perseus", is_flag=True, help="Measure availability as Perseus did, and nothing else.")
-@click.option("--list", "is_list", is_flag=True, help="List the faults and what must hold under each.")
+@click.option("--perseus", "is_perseus", is_flag=True, help="Run only the Perseus availability benchmark.")
+@click.option("--list", "is_list", is_flag=True, help="List the faults and the guarantee for each.")
 def main(
     faults: str,
     seconds: float,
@@ -77,7 +77,9 @@ def main(
 ) -> None:
     """Run the chaos test selected on the command line."""
     if is_list:
-        print(output.table(("fault", "what", "promise"), [(n.name, n.what, n.promise) for n in NEMESES.values()]))
+        print(
+            output.table(("fault", "description", "guarantee"), [(n.name, n.what, n.promise) for n in NEMESES.values()])
+        )
         return
     names = tuple(fault.strip() for fault in faults.split(",") if fault.strip())
     try:
@@ -105,9 +107,9 @@ def _run(
     say = _timed()
     out: TextIO | None = history.open("w", encoding="utf-8") if history else None
     with cluster.running(directory, nodes, small_disk=disks.is_in_namespace()) as hurt:
-        disk = "tmpfs in a user namespace" if hurt.small_disk else "injected"
+        disk = "a tmpfs in a user namespace" if hurt.small_disk else "simulated"
         course = run.Course(plan, nodes, disk, heal_s=heal_s)
-        say(f"seed {plan.seed}: {nodes} nodes, {len(plan.windows)} windows, about {plan.seconds:.0f} s")
+        say(f"seed {plan.seed}: {nodes} nodes, {len(plan.windows)} fault windows, about {plan.seconds:.0f} s")
         asyncio.run(run.run(hurt, course, Recorder(time.monotonic_ns, out), clients, say))
     if out is not None:
         out.close()
@@ -123,11 +125,11 @@ def _tell(course: run.Course, judged: verdict.Verdict, page: Path | None) -> Non
     """Print the client statistics, the repair statistics and the checker results."""
     rows = [_row(w.name, client_stats.summary(course.operations, w.begin_ns, w.end_ns)) for w in course.windows]
     moments_ns = course.begin_ns, course.hold_ns, course.rest_ns, course.end_ns
-    rows.append(_row("all of it", client_stats.whole(course.operations, *moments_ns)))
+    rows.append(_row("whole run", client_stats.whole(course.operations, *moments_ns)))
     print(output.table(HEADERS, rows))
     healing = [(name, healed.keys, healed.after, *counts) for name, healed, counts in course.healing]
     print(output.table(HEALING_HEADERS, healing))
-    print(output.table(("checker", "verdict", "judged"), [(j.name, j.verdict, j.judged) for j in judged.judgements]))
+    print(output.table(("checker", "verdict", "checked"), [(j.name, j.verdict, j.judged) for j in judged.judgements]))
     for judgement in judged.judgements:
         for violation in judgement.violations:
             print(f"VIOLATION {judgement.name}: {violation.key}: {violation.words}")
@@ -136,7 +138,7 @@ def _tell(course: run.Course, judged: verdict.Verdict, page: Path | None) -> Non
                 print(f"  at {asked_s:.3f} s  process {operation.process} {operation.node}: {describe(operation)}")
     print(f"the full disk was {course.disk}")
     if page is not None:
-        print(f"the report is in {page}")
+        print(f"report written to {page}")
     print(f"seed {course.plan.seed}: {judged}")
 
 

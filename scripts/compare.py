@@ -39,7 +39,7 @@ MEASURES = {
     "put_per_s": "put/s",
     "get_per_s": "get/s",
     "put_ms": "one put at a time, p50 ms",
-    "client_us": "client's CPU, µs a put",
+    "client_us": "client CPU, µs/put",
 }
 
 
@@ -106,7 +106,7 @@ def rows(stores: Mapping[str, Mapping[str, Any]]) -> list[tuple[str, ...]]:
     ]
 
 
-HEADERS = ("store (server, client)", *MEASURES.values(), "an answered put is", "a get returns")
+HEADERS = ("store (server, client)", *MEASURES.values(), "an acknowledged put is", "a get returns")
 
 
 def spread(figures: Sequence[float]) -> str:
@@ -121,7 +121,7 @@ def conditions(figures: Mapping[str, Any]) -> str:
     place, settings = figures["machine"], figures["settings"]
     return (
         f"{settings['concurrency']} in flight, values of {settings['value_bytes']} bytes, {settings['rounds']} rounds; "
-        f"all on one machine with {place['cpus']} cores, where a sync takes {place['sync_ms']:.2f} ms; "
+        f"all on one machine with {place['cpus']} cores, where an fsync takes {place['sync_ms']:.2f} ms; "
         f"kvnode {'compiled' if place['compiled'] else 'as pure Python'}, Python {place['python']}"
     )
 
@@ -134,21 +134,23 @@ def as_markdown(figures: Mapping[str, Any]) -> str:
 def parse() -> argparse.Namespace:
     """Parse and validate the command line."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--only", nargs="+", choices=PEERS, default=[], metavar="NAME", help=f"of {', '.join(PEERS)}")
-    parser.add_argument("--rounds", type=int, default=3, help="of which median, lowest and highest are shown (3)")
-    parser.add_argument("--seconds", type=float, default=4.0, help="time measured for each figure (4)")
-    parser.add_argument("--concurrency", type=int, default=64, help="requests in flight (64)")
-    parser.add_argument("--value-bytes", type=int, default=100, help="bytes of each value (100)")
-    parser.add_argument("--keys", type=int, default=10_000, help="number of keys (10,000)")
-    parser.add_argument("--json", action="store_true", help="print JSON, with the figures of every round")
-    parser.add_argument("--figures", type=printed, metavar="FILE", help="measure nothing, take what --json has printed")
-    parser.add_argument("--svg", type=Path, metavar="FILE", help="draw the figures")
     parser.add_argument(
-        "--page", type=Path, metavar="FILE", help="write the table into a Markdown page, between its marks"
+        "--only", nargs="+", choices=PEERS, default=[], metavar="NAME", help=f"any of {', '.join(PEERS)}"
+    )
+    parser.add_argument("--rounds", type=int, default=3, help="number of rounds (default: 3)")
+    parser.add_argument("--seconds", type=float, default=4.0, help="seconds per measurement (default: 4)")
+    parser.add_argument("--concurrency", type=int, default=64, help="requests in flight (default: 64)")
+    parser.add_argument("--value-bytes", type=int, default=100, help="value size in bytes (default: 100)")
+    parser.add_argument("--keys", type=int, default=10_000, help="number of keys (default: 10,000)")
+    parser.add_argument("--json", action="store_true", help="print JSON, with the figures of every round")
+    parser.add_argument("--figures", type=printed, metavar="FILE", help="load saved --json output instead of measuring")
+    parser.add_argument("--svg", type=Path, metavar="FILE", help="write a bar chart as SVG")
+    parser.add_argument(
+        "--page", type=Path, metavar="FILE", help="write the table into a Markdown page, between its markers"
     )
     arguments = parser.parse_args()
     if min(arguments.rounds, arguments.concurrency, arguments.keys) < 1 or arguments.seconds < 0.5:
-        parser.error("rounds, concurrency and keys must be at least 1, seconds at least 0.5")
+        parser.error("rounds, concurrency and keys must be at least 1, and seconds at least 0.5")
     return arguments
 
 
@@ -167,7 +169,7 @@ def main() -> None:
         try:
             figures = uvloop.run(compare(names, arguments))
         except (asyncio.CancelledError, TimeoutError) as error:
-            raise SystemExit(str(error) or "stopped, and the stores with it") from None
+            raise SystemExit(str(error) or "interrupted; all stores were stopped") from None
     if arguments.svg:
         arguments.svg.write_text(chart.draw(figures["stores"], conditions(figures)), encoding="utf-8")
     if arguments.page:

@@ -32,7 +32,7 @@ def generate() -> dict[Path, str]:
         include = str(resources.files("grpc_tools") / "_proto")
         arguments = [f"-I{ROOT}", f"-I{include}", f"--descriptor_set_out={described}", f"--pyi_out={scratch}"]
         if protoc.main(["protoc", *arguments, *(str(ROOT / source) for source in sources)]):
-            raise SystemExit("a .proto file is wrong; the compiler said where")
+            raise SystemExit("a .proto file does not compile; see the protoc output above")
         files = FileDescriptorSet.FromString(described.read_bytes()).file
         made = {Path(f"{_stem(file)}_pb2.py"): _module(file) for file in files}
         stubs = {Path(f"{_stem(file)}_pb2.pyi") for file in files}

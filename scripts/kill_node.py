@@ -35,5 +35,5 @@ with tempfile.TemporaryDirectory() as directory:
     config = plan.on_free_ports(configuration.local(3, directory))
     with daemon.cluster(config):
         lost = asyncio.run(main([node.address for node in config.nodes], directory))
-print(f"1000 writes were acknowledged, {lost} are lost")
+print(f"1000 writes were acknowledged, {lost} were lost")
 sys.exit(lost > 0)

@@ -8,7 +8,7 @@ from textwrap import wrap
 from kvnode.lab.message_flow import Arrow
 
 LEGEND = (
-    "Time runs down. Solid arrows are requests, dashed ones are answers, and x marks a message that did not arrive."
+    "Time runs down. Solid arrows are requests, dashed arrows are replies, and x marks a message that did not arrive."
 )
 _CHARACTER_PX, _ROW_PX = 8, 28
 _LABEL_MIN, _LABEL_MAX = 8, 80

@@ -97,7 +97,7 @@ class Lab(Teller):
                     raise group.exceptions[0] from group
 
         with tempfile.TemporaryDirectory(prefix="kvnode-lab-") as directory:
-            self._tape = Path(directory, "tape")
+            self._tape = Path(directory, "trace")
             config = configuration.local(setup.nodes, Path(directory, "cluster"))
             stores = {**config.stores, **{store.name: store for store in setup.stores}}
             limits: dict[str, Any] = {
@@ -166,7 +166,9 @@ class Lab(Teller):
         deadline_s = time.monotonic() + PATIENCE_S
         while isinstance(found := await self.attempt(condition(), (KvError,)), KvError) or not found:
             if time.monotonic() > deadline_s:
-                raise ClaimError(f"waited {PATIENCE_S:g} s in vain until {what}; the last answer was {found!r}")
+                raise ClaimError(
+                    f"timed out after {PATIENCE_S:g} s waiting until {what}; the last result was {found!r}"
+                )
             await asyncio.sleep(POLL_S)
         return found
 
@@ -180,7 +182,7 @@ class Lab(Teller):
                 for node in alive
             )
 
-        await self.until(are_linked, "the nodes hear each other")
+        await self.until(are_linked, "the nodes are connected to each other")
 
     async def agreed(self, key: str, store: str = "default") -> None:
         """Wait until all replicas of a key hold the same state."""
@@ -188,7 +190,7 @@ class Lab(Teller):
         async def agree() -> object:
             return (await self._observer.store(store).explain(key))["agree"]
 
-        await self.until(agree, f"all copies of {key} are the same")
+        await self.until(agree, f"all replicas of {key} have converged")
 
     # -- faults; each one adds a note to the diagram being recorded
 
@@ -199,15 +201,15 @@ class Lab(Teller):
         """
         apart = parse_sides(sides, self.cluster.names)
         await self.cluster.cut(links_to_cut(apart))
-        self._cut = "the network is cut: " + " / ".join(sorted(", ".join(sorted(side)) for side in apart))
+        self._cut = "network partition: " + " / ".join(sorted(", ".join(sorted(side)) for side in apart))
         if sum(map(len, apart)) > len(self.cluster.names):  # a node is on more than one side
-            self._cut = "cut only between " + describe(links_to_cut(apart)).replace("|", "and")
+            self._cut = "link cut between " + describe(links_to_cut(apart)).replace("|", "and")
         self.note(self._cut)
 
     async def heal(self) -> None:
         """Remove all network faults and wait until the nodes have reconnected."""
         self._cut = ""
-        self.note("the network is whole again")
+        self.note("the partition is healed")
         await self.cluster.heal()
         await self.ready()
 
@@ -219,7 +221,7 @@ class Lab(Teller):
 
     async def restart(self, *nodes: str) -> None:
         """Restart nodes. Unless the network is partitioned, wait until the other nodes have reconnected to them."""
-        self.note(f"started again: {', '.join(nodes)}")
+        self.note(f"restarted: {', '.join(nodes)}")
         await self.cluster.restart(*nodes)
         self._dead.difference_update(nodes)
         if not self._cut:
@@ -262,7 +264,7 @@ class Lab(Teller):
             self._tape.unlink()
         shown, half = arrows, rows_max // 2
         if len(arrows) > rows_max:
-            shown = [*arrows[:half], Arrow("", "", f"{len(arrows) - 2 * half:,} rows left out"), *arrows[-half:]]
+            shown = [*arrows[:half], Arrow("", "", f"{len(arrows) - 2 * half:,} rows omitted"), *arrows[-half:]]
         self.draw(title, self._lanes(shown), shown)
 
     def _lanes(self, arrows: list[Arrow]) -> list[str]:

@@ -34,7 +34,7 @@ _ANSWERS: m.Kinds = (
     m.PurgeReply, m.HintsReply, m.TreeDiff, m.TreeKeysReply, m.RecordsReply, m.CheckCommitsReply, m.ProgressReply,
 )  # fmt: skip
 _CHECKS = {m.CHECK_NONE: "(strong)", m.CHECK_ETAG: "if unchanged", m.CHECK_ABSENT: "if absent"}
-_WORDS: dict[type, str] = {m.Applied: "ok", m.Promise: "its state"}  # Promise is also the reply to a Read
+_WORDS: dict[type, str] = {m.Applied: "ok", m.Promise: "key state"}  # Promise is also the reply to a Read
 _read = m.reader(m.HANDSHAKES, m.HEARTBEATS, m.CLIENT_REQUESTS, m.CLIENT_REPLIES, m.BETWEEN_NODES)
 
 
@@ -102,11 +102,11 @@ def label_of(message: m.Message) -> str:
         case m.ItemReply():
             return _value(message.body)
         case m.Conflict() | m.ConflictAt():
-            return f"refused: it is {_value(message.body)}"
+            return f"conflict: value is {_value(message.body)}"
         case m.Failed() | m.Refused():
             return f"error: {message.code}"
         case m.Entry():
-            return f"copy {_value(message.entry[1:])}"
+            return f"replicate {_value(message.entry[1:])}"
         case m.Accept():
             return f"accept {_value(message.body)}"
     return _WORDS.get(type(message)) or re.sub(r"\B(?=[A-Z])", " ", type(message).__name__).lower()
@@ -127,7 +127,7 @@ def _key(name: bytes) -> str:
 
 def _value(body: bytes) -> str:
     item = item_from_body("", body)
-    return "nothing" if item is None else _short(item.value)
+    return "not found" if item is None else _short(item.value)
 
 
 def _short(value: Any) -> str:

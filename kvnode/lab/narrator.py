@@ -74,9 +74,9 @@ class Teller:
     def claim(self, holds: object, text: str) -> None:
         """Report an observation. Raises ClaimError if `holds` is false."""
         if not holds:
-            self._tell(f"NOT seen: {text}", "failed")
-            raise ClaimError(f"the experiment did not show what it claims: {text}")
-        self._tell(f"Seen: {text}", "seen")
+            self._tell(f"NOT observed: {text}", "failed")
+            raise ClaimError(f"the experiment's claim does not hold: {text}")
+        self._tell(f"Observed: {text}", "seen")
         if self._solution:
             self._tell(self._solution, "guess")
             self._solution = ""
@@ -91,7 +91,7 @@ class Teller:
 
     def copy(self, *lines: str) -> None:
         """Print the closing section, with example code that the user can copy."""
-        self.heading("To copy")
+        self.heading("Example code")
         code = "\n".join(lines)
         self.html.append(f"<pre>{escape(code)}</pre>")
         if max(map(len, lines)) + 4 > _width():

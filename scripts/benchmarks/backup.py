@@ -49,7 +49,7 @@ async def run(config: Config, *arguments: str) -> None:
     process = await asyncio.create_subprocess_exec(*command, stdout=subprocess.DEVNULL)
     try:
         if await process.wait():
-            raise SystemExit(f"kvnode {arguments[0]} has failed")
+            raise SystemExit(f"kvnode {arguments[0]} failed")
     finally:
         if process.returncode is None:
             process.kill()
@@ -112,25 +112,29 @@ async def measure(folder: Path, options: argparse.Namespace) -> dict[str, Any]:
 def main() -> None:
     """Run the benchmark and print a table or JSON."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.ArgumentDefaultsHelpFormatter)
-    parser.add_argument("--keys", type=int, default=100_000, help=f"of {VALUE_BYTES} random bytes each")
-    parser.add_argument("--clients", type=int, default=8, help="operations in flight while latencies are taken")
-    parser.add_argument("--rounds", type=int, default=3, help="of latencies without a backup and with one")
-    parser.add_argument("--seconds", type=float, default=4.0, help="of each half of a round")
-    parser.add_argument("--pace", type=lambda text: ["--pace", text], default=[], help="in place of the default one")
+    parser.add_argument(
+        "--keys", type=int, default=100_000, help=f"number of keys, each with {VALUE_BYTES} random bytes"
+    )
+    parser.add_argument("--clients", type=int, default=8, help="operations in flight while measuring latency")
+    parser.add_argument("--rounds", type=int, default=3, help="rounds of latency measurement")
+    parser.add_argument(
+        "--seconds", type=float, default=4.0, help="seconds per half round: without, then with a backup"
+    )
+    parser.add_argument("--pace", type=lambda text: ["--pace", text], default=[], help="--pace for the backup")
     parser.add_argument("--json", action="store_true", help="print JSON")
     options = parser.parse_args()
     if min(options.keys, options.clients, options.rounds, options.seconds) <= 0:
-        parser.error("every number must be above 0")
+        parser.error("keys, clients, rounds and seconds must be greater than 0")
     with tempfile.TemporaryDirectory() as folder:
         stats = asyncio.run(measure(Path(folder), options))
     if options.json:
         print(json.dumps(stats))
         return
     rows = [[f"`{name}`", *(f"{figure:,.0f}" for figure in row.values())] for name, row in stats["commands"].items()]
-    print(markdown(["command", "keys/s", "its CPU, µs a key", "all nodes' CPU, µs a key"], rows))
+    print(markdown(["command", "keys/s", "command CPU, µs/key", "total node CPU, µs/key"], rows))
     ratio = statistics.median(during / without for without, during in stats["p99_ms"])
     rounds = ", ".join(f"{without:.1f} -> {during:.1f}" for without, during in stats["p99_ms"])
-    print(f"\np99 during the paced backup: {ratio:.2f} times that without (ms: {rounds})")
+    print(f"\np99 during the paced backup: {ratio:.2f} times the p99 without a backup (ms: {rounds})")
 
 
 if __name__ == "__main__":

@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from html import escape
 from typing import Any, Final
 
-PANELS: Final = (("put_per_s", "puts a second"), ("get_per_s", "gets a second"), ("put_ms", "ms for a put, alone"))
+PANELS: Final = (("put_per_s", "puts per second"), ("get_per_s", "gets per second"), ("put_ms", "put latency, ms"))
 WIDTH: Final = 860
 TOP: Final = 62
 ROW: Final = 42
@@ -35,7 +35,7 @@ def draw(stores: Mapping[str, Mapping[str, Any]], footnote: str) -> str:
         (
             f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {height}"'
             ' font-family="ui-sans-serif, system-ui, sans-serif" font-size="13" role="img" aria-labelledby="t d">',
-            '<title id="t">kvnode beside other replicated stores</title>',
+            '<title id="t">kvnode compared with other replicated stores</title>',
             f'<desc id="d">{escape(label)}</desc>',
             f'<rect width="{WIDTH}" height="{height}" rx="10" fill="#fbfaf7"/>',
             *_names(stores),

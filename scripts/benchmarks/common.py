@@ -72,7 +72,7 @@ async def closed_loop(
         nonlocal errors
         rng = random.Random(seed)
         while (begin := time.perf_counter()) < stop:
-            key = "key%08d" % rng.randrange(keys)  # noqa: UP031 as the floor does
+            key = "key%08d" % rng.randrange(keys)  # noqa: UP031 (same formatting cost as floor.py)
             try:
                 await operation(rng, key)
             except tolerated:
@@ -113,7 +113,7 @@ def printed(file: str) -> Any:
     try:
         return json.loads(Path(file).read_text(encoding="utf-8"))
     except (OSError, ValueError) as error:
-        raise argparse.ArgumentTypeError(f"{file} is not what --json prints: {error}") from None
+        raise argparse.ArgumentTypeError(f"{file} is not valid --json output: {error}") from None
 
 
 def markdown(headers: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
@@ -127,5 +127,5 @@ def write_into(page: Path, script: str, text: str) -> None:
     above, begun, rest = page.read_text(encoding="utf-8").partition(begin)
     _, ended, below = rest.partition(end)
     if not begun or not ended:
-        raise SystemExit(f"{page} has no place for the figures: a line '{begin}', and below it a line '{end}'")
+        raise SystemExit(f"{page} has no markers for the table; add the line '{begin}' followed by the line '{end}'")
     page.write_text(f"{above}{begin}\n\n{text}\n\n{end}{below}", encoding="utf-8")

@@ -29,7 +29,7 @@ from kvnode.local.statefile import State
 from scripts.benchmarks.common import WARM_UP_S, closed_loop, cpu_s, fill
 
 EVERY_NS: Final = 1_999_000
-OTHERS: Final = "Python, and what is not compiled"
+OTHERS: Final = "Python interpreter and uncompiled code"
 LIBRARIES: Final = (
     (re.compile(r"\b(tcp|sock|inet|ip|ep|epoll|eventfd)_"), "kernel: sockets, waiting"),
     (re.compile(r"\b(ext4|xfs|btrfs|jbd2|blk|submit_bio|vfs_fsync)"), "kernel: files, syncing"),
@@ -86,7 +86,7 @@ async def _look(nodes: Iterable[psutil.Process], seconds: float) -> Counter[str]
         whom = ("--output", file.name, "--pid", ",".join(str(node.pid) for node in nodes), "--", "sleep", str(seconds))
         recorder = await asyncio.create_subprocess_exec("perf", *record, *whom)
         if await recorder.wait():
-            raise SystemExit("perf could not look at the nodes: see above")
+            raise SystemExit("perf could not profile the nodes; see its output above")
         script = ("perf", "script", "--force", "--no-inline", "--fields", "pid,ip,sym,dso", "--input", file.name)
         told = await asyncio.to_thread(subprocess.run, script, capture_output=True, text=True, check=True)
     return Counter(part_of(stack.splitlines()[1:]) for stack in told.stdout.split("\n\n") if stack.strip())

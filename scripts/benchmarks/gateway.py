@@ -40,8 +40,8 @@ STORE = "statestore"
 ECHO = Path(echo_server.__file__)
 START_TIMEOUT_S = 30.0
 HEADERS = (
-    *("workload", "way", "ops/s", "p50 ms", "p99 ms", "failed"),
-    *("server CPU µs", "ops/s of echo", "by server CPU", "ops/s of kvclient"),
+    *("workload", "interface", "ops/s", "p50 ms", "p99 ms", "failed"),
+    *("server CPU µs", "ops/s vs echo", "echo CPU / API CPU", "ops/s vs kvclient"),
 )
 SERVICE = "/dapr.proto.runtime.v1.Dapr/"
 METHODS = {"get": "GetState", "save": "SaveState"}
@@ -278,7 +278,7 @@ def echoes() -> Iterator[dict[str, Server]]:
         for port in ports.values():
             while not _is_taken(port):
                 if time.monotonic() > give_up:
-                    raise TimeoutError(f"the echo on port {port} did not start within {START_TIMEOUT_S:g} s")
+                    raise TimeoutError(f"the echo server on port {port} did not start within {START_TIMEOUT_S:g} s")
                 time.sleep(0.05)
         processes = map(psutil.Process, (process.pid for process in started))
         yield dict(zip(ports, map(Server, ports.values(), processes), strict=True))

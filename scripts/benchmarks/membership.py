@@ -101,7 +101,7 @@ class Change:
         wish = m.ChangeMembership(1, what, self._node if what else "", "", 0, b"")
         stats = await probe.change(self._cluster.addresses, "", wish)
         if "refused" in stats:
-            raise SystemExit(f"the change was refused: {stats['refused']}")
+            raise SystemExit(f"the membership change was rejected: {stats['refused']}")
         return stats
 
 
@@ -178,8 +178,10 @@ def _pace(change: Change, keys: int) -> Stats:
 
 def add_options(parser: argparse.ArgumentParser) -> None:
     """Add this benchmark's command-line options to `parser`."""
-    parser.add_argument("--membership", action="store_true", help="measure what users notice of nodes that come and go")
-    parser.add_argument("--member-keys", type=int, default=20_000, help="keys of --membership (20,000)")
+    parser.add_argument("--membership", action="store_true", help="measure the effect of membership changes on clients")
+    parser.add_argument(
+        "--member-keys", type=int, default=20_000, help="number of keys for --membership (default: 20,000)"
+    )
     parser.add_argument("--changes", nargs="+", choices=("join", "replace"), default=["join", "replace"])
 
 

@@ -85,7 +85,7 @@ class Cluster:
             if is_ready and len({tree["roots"]["3"] for tree in trees}) == 1:
                 return time.perf_counter() - began
             await asyncio.sleep(0.1)
-        raise SystemExit(f"the replicas were not equal within {EQUAL_TIMEOUT_S:g} s")
+        raise SystemExit(f"the replicas did not converge within {EQUAL_TIMEOUT_S:g} s")
 
     async def counted(self) -> dict[str, int]:
         """Return the anti-entropy counters, summed over all nodes."""
@@ -352,8 +352,13 @@ async def _spent(stats: list[Stats], seconds: float) -> dict[str, float]:
 
 def add_options(parser: argparse.ArgumentParser) -> None:
     """Add this benchmark's command-line options to `parser`."""
-    parser.add_argument("--healing", action="store_true", help="measure healing instead: how fast, at what cost")
-    parser.add_argument("--scale", type=float, default=1.0, help="part of the keys and times of --healing (1)")
+    parser.add_argument("--healing", action="store_true", help="measure the speed and cost of replica repair instead")
+    parser.add_argument(
+        "--scale",
+        type=float,
+        default=1.0,
+        help="scale factor for the key counts and durations of --healing (default: 1)",
+    )
     parser.add_argument("--measures", nargs="+", choices=MEASURES, default=list(MEASURES))
 
 

@@ -91,19 +91,21 @@ def cluster(nodes: int) -> Iterator[object]:
 def main() -> None:
     """Print both tables."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("nodes", type=int, nargs="*", default=[3, 9, 16], help="sizes of real clusters (3 9 16)")
+    parser.add_argument(
+        "nodes", type=int, nargs="*", default=[3, 9, 16], help="sizes of real clusters (default: 3 9 16)"
+    )
     sizes = parser.parse_args().nodes
     headers = (
         "hosts x nodes",
         "partitions",
-        "most copies / mean",
-        "most first / mean",
+        "max replicas / mean",
+        "max primaries / mean",
         "start ms",
         "KB sent",
         "client ms",
     )
     print(output.table(headers, [ring(*each) for each in RINGS]), flush=True)
-    headers = ("nodes", "ms CPU/s at rest", "syncs/s", "ms CPU/s written to", "syncs/s", "files", "memory")
+    headers = ("nodes", "ms CPU/s idle", "syncs/s", "ms CPU/s with writes", "syncs/s", "files", "memory")
     print(output.table(headers, [tuple(cluster(size)) for size in sizes]))
 
 

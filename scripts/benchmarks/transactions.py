@@ -139,16 +139,19 @@ async def _etcd(arguments: argparse.Namespace) -> Stats:
 def rows(stats: Stats) -> list[tuple[str, str]]:
     """Return the rows of the result table."""
     found = [
-        ("strong put, alone", f"{stats['put_ms']:.2f} ms"),
-        ("transaction over two keys, alone", f"{stats['transact_ms']:.2f} ms ({stats['latency_ratio']:.2f} times)"),
+        ("strong put latency", f"{stats['put_ms']:.2f} ms"),
+        ("two-key transaction latency", f"{stats['transact_ms']:.2f} ms ({stats['latency_ratio']:.2f} times)"),
     ]
-    for name, title in (("moves", f"moves between {ACCOUNTS:,} accounts"), ("hot", "all from one account")):
+    for name, title in (
+        ("moves", f"transfers between {ACCOUNTS:,} accounts"),
+        ("hot", "transfers from one hot account"),
+    ):
         one = stats[name]
-        found.append((title, f"{one['per_s']:,.0f} a second, p50 {one['p50_ms']:.1f} ms, p99 {one['p99_ms']:.1f} ms"))
-    found.append(("the slowest client's share there", f"{stats['hot']['slowest_to_mean']:.2f} of the mean"))
+        found.append((title, f"{one['per_s']:,.0f}/s, p50 {one['p50_ms']:.1f} ms, p99 {one['p99_ms']:.1f} ms"))
+    found.append(("slowest client on the hot account", f"{stats['hot']['slowest_to_mean']:.2f} of the mean"))
     if "etcd" in stats:
         ratio = stats["moves"]["per_s"] / stats["etcd"]["per_s"]
-        found.append(("the same moves in etcd", f"{stats['etcd']['per_s']:,.0f} a second (kvnode: {ratio:.2f} times)"))
+        found.append(("the same transfers in etcd", f"{stats['etcd']['per_s']:,.0f}/s (kvnode: {ratio:.2f} times)"))
     else:
         found.append(("etcd", stats["left_out"]))
     return found

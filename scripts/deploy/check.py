@@ -147,7 +147,7 @@ def expect(claim: str, holds: Callable[[], bool]) -> None:
     deadline_s = time.monotonic() + PATIENCE_S
     while not holds():
         if time.monotonic() > deadline_s:
-            raise click.ClickException(f"not so after {PATIENCE_S} s: {claim}")
+            raise click.ClickException(f"check did not pass within {PATIENCE_S} s: {claim}")
         time.sleep(0.5)
     click.echo(f"  {click.style('ok', fg='green')}  {claim}")
 
@@ -170,40 +170,44 @@ def exercise(deployment: Deployment, addresses: list[str], folder: Path) -> None
     deployment.certify()
     publish([])
     processes = [start(first)]
-    expect("the first node lives while no name resolves", lambda: passes(first, *deployment.live))
-    expect("alone it is not ready", lambda: not passes(first, *deployment.ready))
+    expect("the first node is live while no host name resolves", lambda: passes(first, *deployment.live))
+    expect("it is not ready on its own", lambda: not passes(first, *deployment.ready))
     expect("it does not have the CA's key", lambda: passes(first, "sh", "-c", "cd certs && test ! -e ca.key"))
     expect("its root is read-only", lambda: not passes(first, "touch", "/tmp/file"))
     processes += [start(second), start(third)]
     publish(deployment.names)
-    expect("all are ready once names resolve", lambda: all(passes(node, *deployment.ready) for node in nodes))
+    expect(
+        "all nodes are ready once host names resolve", lambda: all(passes(node, *deployment.ready) for node in nodes)
+    )
     processes[2].kill()
     processes.pop().wait()
     strong = "--consistency=strong"
-    expect("a write succeeds with one node dead", lambda: passes(first, "kvnode", "put", "ada", "1815", strong))
+    expect("a write succeeds with one node down", lambda: passes(first, "kvnode", "put", "ada", "1815", strong))
     third.host = NODES
     processes.append(start(third))
     publish(deployment.names)
-    expect("all is well when it is back at another address", lambda: passes(third, "kvnode", "status"))
-    expect("the write is read there", lambda: "1815" in run(*third.inside("kvnode", "get", "ada", strong)))
+    expect("the cluster is healthy after the node returns at a new address", lambda: passes(third, "kvnode", "status"))
+    expect("the restarted node returns the write", lambda: "1815" in run(*third.inside("kvnode", "get", "ada", strong)))
     run("rm", *folder.glob("authority/kvnode-0.*"))
     deployment.certify()
     processes[0].send_signal(signal.SIGHUP)
-    expect("a running node takes a new key", lambda: f"{RELOADED}: certificates" in (folder / "0.log").read_text())
+    expect("a running node reloads a new key", lambda: f"{RELOADED}: certificates" in (folder / "0.log").read_text())
     for process in processes:
         process.terminate()
-    expect("SIGTERM ends all with code 0", lambda: all(process.poll() == 0 for process in processes))
+    expect("all nodes exit with code 0 on SIGTERM", lambda: all(process.poll() == 0 for process in processes))
 
 
 @click.command(help=__doc__)
-@click.option("--base", type=click.Path(path_type=Path), help="Where the bare root is kept for the next run.")
+@click.option("--base", type=click.Path(path_type=Path), help="Directory in which to cache the Debian root.")
 @click.option("--scratch", type=click.Path(path_type=Path), hidden=True)
 def main(base: Path | None, scratch: Path | None) -> None:
     """Re-execute in new mount and PID namespaces, so that no mounts or processes are left behind, and
     run the checks.
     """
     if os.geteuid() != 0 or not all(map(shutil.which, ("debootstrap", "ip", "unshare"))):
-        raise click.ClickException("this needs root, and on Debian: apt install debootstrap iproute2")
+        raise click.ClickException(
+            "root, debootstrap and iproute2 are required; on Debian: apt install debootstrap iproute2"
+        )
     if scratch is None:
         with tempfile.TemporaryDirectory(prefix="kvnode-deploy.") as made:
             apart = ["unshare", "--pid", "--kill-child", "--mount-proc"]
@@ -212,11 +216,11 @@ def main(base: Path | None, scratch: Path | None) -> None:
     base = (base or scratch / "base").absolute()
     compiler = ",gcc,python3-dev" if os.environ.setdefault("KVNODE_COMPILE", "0") == "1" else ""
     if not base.exists():
-        click.secho("a bare root", bold=True)
+        click.secho("building a minimal Debian root", bold=True)
         run("debootstrap", "--variant=minbase", f"--include=python3-venv,python-is-python3{compiler}", "bookworm", base)
     click.secho("Dockerfile", bold=True)
     image = build(HERE / "Dockerfile", HERE.parents[1], base, scratch)
-    expect("it does not run as root", lambda: int(run(*image.inside("id", "-u"))) != 0)
+    expect("the image does not run as root", lambda: int(run(*image.inside("id", "-u"))) != 0)
     addresses = make_hosts(NODES + 1)
     for describe in (compose, kubernetes, systemd):
         click.secho(describe.__name__, bold=True)

@@ -16,7 +16,7 @@ x-node: &node
   stop_grace_period: 30s
 
 services:
-  # Makes the certificates that are missing or near their end, as the nodes' user, and hands on all but the CA's key.
+  # Creates missing or expiring certificates as the nodes' user, and shares all files except the CA's private key.
   certs:
     <<: *container
     entrypoint: [sh, -c, "kvnode certs && find certs -type f ! -name ca.key -exec cp -pu -t /var/lib/kvnode {} +"]

@@ -74,7 +74,7 @@ def build(dockerfile: Path, context: Path, base: Path, scratch: Path) -> Image:
             case ["ENTRYPOINT" | "CMD" | "HEALTHCHECK" as name, *_]:
                 image.commands[name] = json.loads(line[line.index("[") :])
             case [name, *_] if name != "EXPOSE":
-                raise ValueError(f"{dockerfile} has a step that this script cannot take: {line}")
+                raise ValueError(f"{dockerfile} has an unsupported instruction: {line}")
     return image
 
 

@@ -1,11 +1,11 @@
-# Three nodes.  They need your image, the ConfigMap "kvnode" and the Secret "kvnode-certs": docs/install.md.
+# A three-node cluster. Requires your image, the ConfigMap "kvnode" and the Secret "kvnode-certs"; see docs/install.md.
 apiVersion: v1
 kind: Service
 metadata:
   name: kvnode
 spec:
   clusterIP: None
-  publishNotReadyAddresses: true  # a node is ready only after it has found the others
+  publishNotReadyAddresses: true  # a node becomes ready only after connecting to its peers
   selector: { app.kubernetes.io/name: kvnode }
   ports:
     - { name: kvnode, port: 7401 }
@@ -27,8 +27,8 @@ metadata:
 spec:
   serviceName: kvnode
   replicas: 3
-  podManagementPolicy: Parallel  # the first is never ready alone; updates still go one by one
-  minReadySeconds: 10  # for clients to come back to a node before the next one goes
+  podManagementPolicy: Parallel  # one node alone never becomes ready; updates still roll one pod at a time
+  minReadySeconds: 10  # lets clients reconnect to a node before the next one restarts
   selector:
     matchLabels: { app.kubernetes.io/name: kvnode }
   template:
@@ -46,7 +46,7 @@ spec:
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile: { type: RuntimeDefault }
       topologySpreadConstraints:
-        # Strict, because a volume stays in the zone of its first start.  Remove this one if machines have no zones.
+        # Strict, because a volume stays in the zone of its first pod. Remove this constraint if there are no zones.
         - topologyKey: topology.kubernetes.io/zone
           maxSkew: 1
           whenUnsatisfiable: DoNotSchedule
@@ -60,7 +60,7 @@ spec:
             matchLabels: { app.kubernetes.io/name: kvnode }
       containers:
         - name: kvnode
-          image: localhost/kvnode  # where you have pushed it
+          image: localhost/kvnode  # replace with the image in your registry
           imagePullPolicy: IfNotPresent
           args: [node, $(POD_NAME), --log-json]
           env:
@@ -79,7 +79,7 @@ spec:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
             capabilities: { drop: [ALL] }
-          volumeMounts:  # no subPath: such a mount never shows renewed certificates
+          volumeMounts:  # no subPath: subPath mounts do not receive renewed certificates
             - { name: config, mountPath: /etc/kvnode, readOnly: true }
             - { name: certs, mountPath: /etc/kvnode/certs, readOnly: true }
             - { name: data, mountPath: /var/lib/kvnode }

@@ -89,8 +89,8 @@ class Demo:
     def prove(self, title: str, proves: str, measured: str) -> None:
         """Record and print the result of a step that passed."""
         self.proofs.append(Proof(title, proves, measured))
-        self.console.print(f"     [green]holds[/green]  {measured}")
-        self.console.print(f"     proves {proves}")
+        self.console.print(f"     [green]passed[/green]  {measured}")
+        self.console.print(f"     shows   {proves}")
 
     def command(self, *arguments: str) -> list[str]:
         """Return a kvnode command line for this cluster."""
@@ -105,7 +105,7 @@ class Demo:
         said, _ = await process.communicate()
         if process.returncode:
             raise Failed(
-                f"`kvnode {' '.join(arguments)}` ended with code {process.returncode}: {said.decode().strip()}"
+                f"`kvnode {' '.join(arguments)}` exited with code {process.returncode}: {said.decode().strip()}"
             )
 
 
@@ -126,8 +126,8 @@ async def import_with_a_death(demo: Demo) -> None:
     """Import all records, and kill a node partway through."""
     victim = demo.config.nodes[1].id
     demo.begin(
-        f"kvnode import: {len(demo.records):,} records, written strong",
-        f"once a quarter is written, {victim} is killed with SIGKILL; {CLIENTS} clients race on one counter meanwhile",
+        f"kvnode import: {len(demo.records):,} records with strong writes",
+        f"{victim} is killed with SIGKILL after a quarter of them, while {CLIENTS} clients increment one counter",
     )
     source = demo.scratch / "iso.jsonl"
     lines = (json.dumps({"key": key, "value": value}, ensure_ascii=False) for key, value in demo.records.items())
@@ -137,7 +137,7 @@ async def import_with_a_death(demo: Demo) -> None:
     importer = await asyncio.create_subprocess_exec(*command)
     try:
         await written(demo, KILL_AFTER * len(demo.records))
-        expect(importer.returncode is None, "the import was over before the node could be killed")
+        expect(importer.returncode is None, "the import finished before the node could be killed")
         await demo.kvnode("kill", victim)
         in_the_middle = importer.returncode is None
         code = await asyncio.wait_for(importer.wait(), 300)
@@ -145,14 +145,14 @@ async def import_with_a_death(demo: Demo) -> None:
         if importer.returncode is None:
             importer.kill()
             await importer.wait()
-    expect(in_the_middle, "the import was over before the node was dead")
-    expect(code == 0, f"kvnode import ended with code {code}")
+    expect(in_the_middle, "the import finished before the node had exited")
+    expect(code == 0, f"kvnode import exited with code {code}")
     took = time.monotonic() - started
     await read_back(demo, "eventual")
     demo.prove(
         "import with a node killed",
-        "a strong write needs two of three nodes, and a dead one stops nobody; default reads show it all, too",
-        f"{len(demo.records):,} records in {took:.1f} s, {victim} killed on the way",
+        "a strong write needs two of three nodes, so one failure blocks no client; default reads also see every record",
+        f"{len(demo.records):,} records in {took:.1f} s, {victim} killed during the import",
     )
 
 
@@ -171,7 +171,7 @@ async def written(demo: Demo, count: float) -> None:
 async def restart(demo: Demo) -> None:
     """Restart the killed node while the clients keep running."""
     victim = demo.config.nodes[1].id
-    demo.begin(f"kvnode restart {victim}", "it recovers from its own disk and serves again")
+    demo.begin(f"kvnode restart {victim}", "the node recovers from its own disk and resumes serving")
     before, started = demo.counter.applied, time.monotonic()
     await demo.kvnode("restart", victim)
     took = time.monotonic() - started
@@ -179,10 +179,10 @@ async def restart(demo: Demo) -> None:
     await asyncio.sleep(1)
     expect(demo.counter.applied > before, "no increment was applied while the node restarted")
     demo.prove(
-        "the node comes back",
-        "a restart needs nothing but the node's own directory, and clients do not wait for it; its first answers to"
-        " default reads are right",
-        f"served again after {took:.1f} s; {demo.counter.applied - before} increments meanwhile",
+        "the node restarts",
+        "a restart needs only the node's own data directory, clients do not wait for it, and its first default"
+        " reads are correct",
+        f"serving after {took:.1f} s; {demo.counter.applied - before} increments in the meantime",
     )
 
 
@@ -199,44 +199,51 @@ async def read_back(demo: Demo, consistency: Consistency) -> int:
 
 async def compare(demo: Demo, _kv: Kv) -> None:
     """Verify every record with a strong read."""
-    demo.begin("read every record back", "consistency strong, compared with the ISO tables field by field")
+    demo.begin("read every record back", "strong reads, compared with the ISO tables field by field")
     started = time.monotonic()
     count = await read_back(demo, "strong")
     demo.prove(
-        "every record is there",
+        "every record is present",
         "no acknowledged write is lost when a node is killed",
-        f"{count:,} of {len(demo.records):,} equal, in {time.monotonic() - started:.1f} s",
+        f"{count:,} of {len(demo.records):,} match, in {time.monotonic() - started:.1f} s",
     )
 
 
 async def count(demo: Demo, kv: Kv) -> None:
     """Check that the counter equals the number of acknowledged increments."""
     counter = demo.counter
-    demo.begin("the counter", f"{CLIENTS} clients raced first-writes on it, through the kill and the restart")
+    demo.begin(
+        "the counter", f"{CLIENTS} clients incremented it with conditional writes during the kill and the restart"
+    )
     item = await kv.get("counter", consistency="strong")
     value = item.value if item else None
-    told = f"{counter.applied} increments reported as applied, {counter.settled} of them after an unknown outcome"
-    expect(value == counter.applied, f"the counter is {value}, but {told}")
+    told = f"{counter.applied} acknowledged increments, {counter.settled} of them after an unknown outcome"
+    expect(value == counter.applied, f"the counter is {value}, but there were {told}")
     demo.prove(
         "the counter is exact",
-        "a first-write has one winner, and asking again with the same id applies nothing twice",
+        "only one of several conditional writes wins, and a retry with the same id never applies twice",
         f"counter {value} = {told}",
     )
 
 
 async def second_create(demo: Demo, kv: Kv) -> None:
     """Check that creating an existing key fails."""
-    demo.begin("a second create", "put country/DE with create=True, though it exists")
-    lost = await mismatch(kv.put("country/DE", {"name": "somebody else's"}, create=True))
-    expect(lost.current is not None and lost.current.value == demo.records["country/DE"], "the error lacks the item")
+    demo.begin("create an existing key", "put country/DE with create=True although it already exists")
+    lost = await mismatch(kv.put("country/DE", {"name": "another country"}, create=True))
+    expect(
+        lost.current is not None and lost.current.value == demo.records["country/DE"],
+        "the error lacks the current item",
+    )
     item = await kv.get("country/DE", consistency="strong")
-    expect(item is not None and item.value == demo.records["country/DE"], "the losing create changed the value")
-    demo.prove("a second create loses", "a key is created once", "refused as EtagMismatch, value untouched")
+    expect(item is not None and item.value == demo.records["country/DE"], "the rejected create changed the value")
+    demo.prove("a second create fails", "a key can be created only once", "rejected with EtagMismatch, value unchanged")
 
 
 async def stale_etag(demo: Demo, kv: Kv) -> None:
     """Check that a write with a stale ETag fails."""
-    demo.begin("a stale ETag", "two writers read the same version; the slower one writes over what it never saw")
+    demo.begin(
+        "a stale ETag", "two writers read the same version; the slower one tries to overwrite the faster one's write"
+    )
     first = await kv.put("note", "first", consistency="strong")
     second = await kv.put("note", "second", etag=first.etag)
     lost = await mismatch(kv.put("note", "third", etag=first.etag))
@@ -244,9 +251,9 @@ async def stale_etag(demo: Demo, kv: Kv) -> None:
     current = lost.current.value if lost.current else None
     expect(current == "second", f"the error's item holds {current!r}")
     demo.prove(
-        "a stale ETag loses",
-        "nobody overwrites what they have not seen, and the loser learns what stands there",
-        f'refused; the error carries the current item, "{current}"',
+        "a stale ETag is rejected",
+        "a conditional write cannot overwrite a newer version, and the error returns the current value",
+        f'rejected; the error carries the current item, "{current}"',
     )
 
 
@@ -255,16 +262,16 @@ async def other_languages(demo: Demo, kv: Kv) -> None:
     demo.begin("the gateway", "Dapr's state API for programs in any language; `kvnode up` starts it")
     gateway = demo.config.gateway
     measured = await save_and_lose(f"http://{gateway.host}:{gateway.http_port}", kv)
-    demo.prove("another language", "HTTP and kvclient see the same values and the same winner", measured)
+    demo.prove("access over HTTP", "HTTP and kvclient see the same values, and ETags work over HTTP", measured)
 
 
 async def heal(demo: Demo, kv: Kv) -> None:
     """Kill a node, write some keys, restart the node, and wait until it catches up without any reads."""
     victim = demo.config.nodes[2].id
     demo.begin(
-        f"{victim} is away for {HEALED_KEYS} writes",
-        "killed, and started again; nobody reads: it is sent what is owed to it, and hash trees show what else differs,"
-        "\n     for example that it knew only in memory of writes before that they were decided",
+        f"{victim} is down for {HEALED_KEYS} writes",
+        "the node is killed and restarted, and no client reads; hinted handoff delivers the missed writes, and"
+        "\n     anti-entropy repairs the rest, such as commit notifications that the node held only in memory",
     )
     before, _ = await equal(demo)
     await demo.kvnode("kill", victim)
@@ -274,10 +281,10 @@ async def heal(demo: Demo, kv: Kv) -> None:
     started = time.monotonic()
     owed, found = await equal(demo)
     demo.prove(
-        "a node heals without reads",
-        "what a replica missed reaches it by itself, whoever reads or does not",
-        f"all hash trees equal {time.monotonic() - started:.1f} s after {victim} served:"
-        f" {owed - before} keys were owed to it, {found:,} found by trees",
+        "a node catches up without reads",
+        "missed writes reach a replica automatically, even if no client reads them",
+        f"all Merkle roots equal {time.monotonic() - started:.1f} s after {victim} restarted:"
+        f" {owed - before} hints delivered, {found:,} keys repaired by anti-entropy",
     )
 
 
@@ -296,7 +303,7 @@ async def equal(demo: Demo) -> tuple[int, int]:
         if is_built and all(tree["roots"] == trees[0]["roots"] for tree in trees):
             return sum(answer["hints_delivered"] for answer in answers[:2]), int(trees[2]["repaired"])
         await asyncio.sleep(0.1)
-    raise Failed(f"the replicas were not equal within {HEALED_WITHIN_S:g} s")
+    raise Failed(f"the replicas did not converge within {HEALED_WITHIN_S:g} s")
 
 
 async def lost_disk(demo: Demo, _kv: Kv) -> None:
@@ -304,7 +311,7 @@ async def lost_disk(demo: Demo, _kv: Kv) -> None:
     victim = demo.config.nodes[1].id
     demo.begin(
         f"the disk of {victim} is lost",
-        "killed, and its directory deleted; `kvnode replace` starts a new node in its place, which the others fill",
+        "the node is killed and its data deleted; `kvnode replace` starts a new node and streams the data to it",
     )
     await demo.kvnode("kill", victim)
     shutil.rmtree(demo.directory / victim)
@@ -315,8 +322,8 @@ async def lost_disk(demo: Demo, _kv: Kv) -> None:
     count = await read_back(demo, "eventual")
     demo.prove(
         "a lost disk is replaced",
-        "a new node gets everything from the others while they serve; a third of these reads asked it alone",
-        f"{count:,} of {len(demo.records):,} records are there, {took:.1f} s after the command",
+        "a new node receives all data while the cluster keeps serving; it alone served a third of these reads",
+        f"{count:,} of {len(demo.records):,} records present, {took:.1f} s after the command",
     )
 
 
@@ -324,20 +331,20 @@ async def two_dead(demo: Demo) -> None:
     """Kill two of three nodes, and check that eventual requests succeed while strong writes are rejected."""
     alive, *dead = (node.id for node in demo.config.nodes)
     demo.begin(
-        f"two of three nodes dead: {' and '.join(dead)}", "eventual requests go on; strong ones cannot, and say so"
+        f"two of three nodes down: {' and '.join(dead)}", "eventual requests succeed; strong requests are rejected"
     )
     await asyncio.gather(*(demo.kvnode("kill", name) for name in dead))
     await unlinked(demo)
     async with kvclient.connect(demo.addresses) as kv:
         await kv.put("eventual", "written with one node", consistency="eventual")
         item = await kv.get("eventual", consistency="eventual")
-        expect(item is not None and item.value == "written with one node", f"the eventual read gave {item!r}")
+        expect(item is not None and item.value == "written with one node", f"the eventual read returned {item!r}")
         demo.prove(
-            "eventual with one node of three",
-            "an eventual write and read need one replica",
+            "eventual requests with one node",
+            "eventual writes and reads need only one replica",
             f"written to and read from {alive} alone",
         )
-        demo.begin("a strong write with one node of three", "two nodes would have to agree")
+        demo.begin("a strong write with one node of three", "a strong write needs a quorum of two nodes")
         started = time.monotonic()
         try:
             await kv.put("strong", 1, consistency="strong")
@@ -346,10 +353,10 @@ async def two_dead(demo: Demo) -> None:
         else:
             raise Failed("a strong write was applied by one node of three")
     expect(refusal.outcome == "not applied", f"the outcome is {refusal.outcome}, not 'not applied': {refusal}")
-    expect(took < REFUSED_WITHIN_S, f"the refusal took {took:.2f} s")
+    expect(took < REFUSED_WITHIN_S, f"the rejection took {took:.2f} s")
     demo.prove(
-        "a strong write is refused at once",
-        "without a majority nothing is promised, and nobody is kept waiting",
+        "a strong write is rejected immediately",
+        "without a majority, a strong write fails fast and is not applied",
         f"{type(refusal).__name__}, not applied, after {took * 1000:.0f} ms",
     )
 
@@ -362,7 +369,7 @@ async def unlinked(demo: Demo) -> None:
         if set(stats["peers"].values()) == {"down"}:
             return
         await asyncio.sleep(0.02)
-    raise Failed(f"{node.id} still counts on dead peers")
+    raise Failed(f"{node.id} still reports a killed peer as up")
 
 
 async def walk(demo: Demo) -> None:
@@ -381,12 +388,12 @@ def run(demo: Demo) -> bool:
     names = [node.id for node in demo.config.nodes]
     try:
         demo.begin(
-            "a real cluster", f"{len(names)} node processes on this machine, every acknowledgement after an fsync"
+            "a real cluster", f"{len(names)} node processes on this machine, with an fsync before every acknowledgement"
         )
         with daemon.cluster(demo.config, with_gateway=True) as state:
             for node in state.nodes:
                 demo.console.print(f"     {node.id} on {node.address}, pid {node.pid}", highlight=False)
-            demo.prove("a cluster serves", "`kvnode up` is all it takes", f"{', '.join(names)} serve")
+            demo.prove("the cluster starts", "`kvnode up` is the only setup needed", f"{', '.join(names)} are serving")
             asyncio.run(walk(demo))
     except (Failed, KvError, LocalError, probe.ProbeError, TimeoutError, ExceptionGroup) as error:
         demo.console.print(f"\n[bold red]FAILED[/bold red] in step {len(demo.proofs) + 1} of {STEPS}: {reason(error)}")
@@ -412,10 +419,10 @@ def main() -> None:
     started = time.monotonic()
     held = run(demo)
     rows = [(number, proof.title, proof.measured, proof.proves) for number, proof in enumerate(demo.proofs, 1)]
-    print("\n" + output.table(("", "step", "measured", "proves"), rows))
+    print("\n" + output.table(("", "step", "result", "shows"), rows))
     if held:
         took = f"in {time.monotonic() - started:.0f} s; nothing is left running"
-        console.print(f"[bold green]all {STEPS} steps held[/bold green], {took}")
+        console.print(f"[bold green]all {STEPS} steps passed[/bold green], {took}")
     sys.exit(0 if held else 1)
 
 

@@ -24,9 +24,11 @@ async def mismatch(write: Awaitable[object]) -> EtagMismatch:
     try:
         await write
     except EtagMismatch as lost:
-        expect(lost.outcome == "not applied", f"a lost check has the outcome {lost.outcome}")
+        expect(
+            lost.outcome == "not applied", f"a failed condition has the outcome {lost.outcome}, expected 'not applied'"
+        )
         return lost
-    raise Failed("the write was applied, but it must lose")
+    raise Failed("the write was applied, but its condition should have failed")
 
 
 def reason(error: BaseException) -> str:

@@ -52,7 +52,7 @@ async def race(addresses: list[str], counter: Counter) -> None:
                 await settle(kv, error.operation_id)
                 counter.settled += 1
             except KvError as error:
-                expect(error.outcome == "not applied", f"an increment ended with {error!r}")
+                expect(error.outcome == "not applied", f"an increment failed with {error!r}")
                 continue
             counter.applied += 1
 
@@ -74,4 +74,4 @@ async def settle(kv: Kv, operation_id: str) -> None:
             await asyncio.sleep(0.1)  # this call applied nothing, so the original outcome is still unknown
         else:
             return
-    raise Failed(f"the outcome of the increment {operation_id} could not be settled in {SETTLE_WITHIN_S:g} s")
+    raise Failed(f"the outcome of increment {operation_id} is still unknown after {SETTLE_WITHIN_S:g} s")

@@ -21,17 +21,17 @@ async def save_and_lose(url: str, kv: Kv) -> str:
         strong = {"consistency": "strong"}
         body = f'[{{"key": "http", "value": {{"n": {NUMBER}}}, "options": {{"consistency": "strong"}}}}]'
         saved = await http.post("", content=body)
-        expect(saved.status_code == 204, f"the save was answered with {saved.status_code}: {saved.text}")
+        expect(saved.status_code == 204, f"the save returned status {saved.status_code}: {saved.text}")
         item = await kv.store(STORE).get("http", consistency="strong")
-        expect(item is not None and item.value == {"n": int(NUMBER)}, f"kvclient reads {item!r}")
+        expect(item is not None and item.value == {"n": int(NUMBER)}, f"kvclient returned {item!r}")
         read = await http.get("/http", params=strong)
-        expect(read.text == f'{{"n": {NUMBER}}}', f"HTTP reads {read.text}")
+        expect(read.text == f'{{"n": {NUMBER}}}', f"the HTTP get returned {read.text}")
         etag = saved.headers["etag"]
-        expect(read.headers["etag"] == etag, "the read has another ETag than the save")
+        expect(read.headers["etag"] == etag, "the get and the save returned different ETags")
         again = [{"key": "http", "value": "second", "etag": etag}]
         first, second = [await http.post("", json=again) for _ in range(2)]
         statuses = (first.status_code, second.status_code)
-        expect(statuses == (204, 409), f"two saves with one ETag were answered with {statuses}")
+        expect(statuses == (204, 409), f"two saves with the same ETag returned {statuses}, expected (204, 409)")
         outcome = second.headers["x-outcome"]
-        expect(outcome == "not-applied", f"the lost save says {outcome}")
-    return f"saved and read over HTTP, to the last of {len(NUMBER)} digits; of two saves with one ETag: 204, then 409"
+        expect(outcome == "not-applied", f"the rejected save has the outcome {outcome}, expected not-applied")
+    return f"a {len(NUMBER)}-digit number survives an HTTP round trip; two saves with one ETag return 204, then 409"

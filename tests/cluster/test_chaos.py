@@ -29,7 +29,7 @@ def test_replicas_that_do_not_converge_without_reads_are_a_violation() -> None:
     done = chaos("--seed", "3", "--faults", "kill-one", "--heal-within", "3", planted=HERE / "no_repair")
     assert done.returncode == 1, done.stdout + done.stderr
     held = r"n\d holds .+; n\d holds .+; n\d holds .+"
-    violation = rf"VIOLATION agreement: \S+: after the last fault its replicas do not agree by themselves: {held}\n"
+    violation = rf"VIOLATION convergence: \S+: after the last fault, its replicas did not converge: {held}\n"
     assert re.search(violation + r"  at \d+\.\d+ s  process", done.stdout), done.stdout
 
 
@@ -39,4 +39,4 @@ def test_chaos_lists_its_faults_and_rejects_unknown_ones() -> None:
     assert "kill-one" in listed.stdout
     refused = chaos("--faults", "kill-one,plague")
     assert refused.returncode == 2
-    assert 'there is no fault "plague"; there are kill-one,' in refused.stderr
+    assert 'unknown fault "plague"; choose from: kill-one,' in refused.stderr

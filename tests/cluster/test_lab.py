@@ -27,7 +27,7 @@ def test_experiment_claims_hold(name: str, tmp_path: Path) -> None:
     done = lab(name, "--no-input", "--report", str(tmp_path / "report.html"))
     assert done.returncode == 0, done.stdout + done.stderr
     page = (tmp_path / "report.html").read_text("utf-8")
-    for part in ("Guess: ", "Seen: ", "The answer is ", "To copy"):
+    for part in ("Guess: ", "Observed: ", "The answer is ", "Example code"):
         assert part in done.stdout
         assert part in page
     assert "<svg" in page

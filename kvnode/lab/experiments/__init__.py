@@ -11,19 +11,19 @@ from types import ModuleType
 FIRST = ("stale_read", "lost_update", "read_after_write", "split_brain", "primary_backup", "quorums")
 """Experiments that are listed first. They build on each other and introduce the terms that the others use."""
 PATTERNS = (
-    ("multi-master", "either of two writes will do", "split-brain"),
-    ("CRDTs", "every write must count, even in a cut", "split-brain"),
+    ("multi-master", "either of two concurrent writes may win", "split-brain"),
+    ("CRDTs", "every write must count, even in a partition", "split-brain"),
     ("vector clocks", "your program can merge two versions", "split-brain"),
-    ("primary-backup", "reads must be cheap, writes can wait", "primary-backup"),
-    ("quorums", "a finished write must outlive a node", "quorums"),
+    ("primary-backup", "reads must be cheap and writes can wait", "primary-backup"),
+    ("quorums", "a write must survive a node failure", "quorums"),
     ("sessions", "users must see their own changes", "read-after-write"),
-    ("state machine", "a decision rests on the value", "state-machine"),
+    ("state machine", "a decision depends on the value", "state-machine"),
     ("transaction", "keys must change together", "transfer"),
     ("compensation", "the steps are in different systems", "transfer"),
-    ("read replicas", "there are more reads than one node takes", "hot-shard"),
-    ("cache", "a popular value may be a little old", "hot-shard"),
-    ("sharding", "there are more keys than one node takes", "hot-shard"),
-    ("Merkle trees", "large copies differ in a few keys", "merkle"),
+    ("read replicas", "reads exceed one node's capacity", "hot-shard"),
+    ("cache", "a popular value may be slightly stale", "hot-shard"),
+    ("sharding", "keys exceed one node's capacity", "hot-shard"),
+    ("Merkle trees", "large replicas differ in a few keys", "merkle"),
 )
 """Rows of (pattern, when to use it, experiment that demonstrates it)."""
 

@@ -12,78 +12,83 @@ CALLS, PARTS, BAR = 300, 30, 40
 async def run(lab: Lab) -> None:
     """Send the same number of calls in several ways, and count the requests that each node receives."""
     lab.say(f"""
-        Sharding spreads keys over nodes: a hash of its name gives each key a primary, the node that clients ask
-        first. Here there are three nodes, and each has a copy of every key. An app reads {CALLS} different profiles.
+        Sharding spreads keys over nodes: the hash of a key determines its primary, the node that clients try first.
+        Here there are three nodes, and each is a replica of every key. An app reads {CALLS} different profiles.
     """)
     app = await lab.client("App")
     requests, _ = await load(lab, app, (app.get(f"user-{number}") for number in range(CALLS)))
-    lab.claim(min(requests) > CALLS / 6, "Every node got a share.")
+    lab.claim(min(requests) > CALLS / 6, "Every node served a share of the reads.")
     await app.put("star", "on tour", consistency="strong", w=3)
     await lab.agreed("star")
     await lab.guess(
-        f"Now {CALLS} fans read one profile. Who answers?", "all three nodes", "one node", answer="one node"
+        f"Now {CALLS} fans read one profile. Which nodes serve them?", "all three nodes", "one node", answer="one node"
     )
     requests, _ = await load(lab, app, (app.get("star") for _ in range(CALLS)))
-    lab.claim(max(requests) >= CALLS * 0.9, f"One node answered {max(requests)} of {CALLS} reads.")
+    lab.claim(max(requests) >= CALLS * 0.9, f"One node served {max(requests)} of {CALLS} reads.")
     lab.say("""
-        This is a hot shard. One name has one hash, so more nodes would not help. On your own cluster, `kvnode hot`
-        names such keys.
+        This is a hot shard. A key has only one hash, so adding nodes would not help. On your own cluster, `kvnode hot`
+        lists such keys.
     """)
 
-    lab.heading("Hot reads: use every copy, or a cache")
-    lab.say("A read in a session goes to whichever copy this client keeps least busy: all serve as read replicas.")
+    lab.heading("Hot reads: use every replica, or a cache")
+    lab.say("A session read goes to the replica with the least load from this client, so all act as read replicas.")
     requests, _ = await load(lab, app, (app.session().get("star") for _ in range(CALLS)))
-    lab.claim(min(requests) > CALLS / 6, "All three copies shared the reads of one key.")
-    lab.say("With `max_age=60` the client may reuse an answer for 60 seconds, even one that is still on its way.")
+    lab.claim(min(requests) > CALLS / 6, "All three replicas shared the reads of one key.")
+    lab.say("With `max_age=60` the client may reuse a reply for 60 seconds, or share a request that is in flight.")
     requests, _ = await load(lab, app, (app.get("star", max_age=60) for _ in range(CALLS)))
     lab.claim(1 <= sum(requests) <= 3, f"Of {CALLS} reads, {sum(requests)} reached the cluster.")
-    lab.say("It is a write-through cache: the app's own writes go into it. Those of other programs show up late.")
+    lab.say("The cache is write-through: it includes the app's own writes. Other programs' writes appear late.")
     await app.put("star", "at home", consistency="strong")
     await (await lab.client("Agent")).put("star", "retired", consistency="strong")
     cached = await lab.value(app, "star", max_age=60)
-    lab.claim(cached == "at home", f'The app wrote "at home", another program then "retired". The app read "{cached}".')
+    lab.claim(
+        cached == "at home", f'The app wrote "at home" and another program wrote "retired". The app read "{cached}".'
+    )
 
-    lab.heading("Hot writes: share the work")
+    lab.heading("Hot writes: batching")
     lab.say("""
-        A cache does not help writers. Each fan now adds a like. An `add` is exact: the primary lets a majority of the
-        copies accept the new sum. That is called a round, and a key has one round at a time.
+        A cache does not help writers. Each fan now adds a like. An `add` is exact: the primary has a majority of the
+        replicas accept the new sum. This is called a round, and each key runs one round at a time.
     """)
-    await lab.guess(f"How many rounds do {CALLS} likes at once take?", "one each", "far fewer", answer="far fewer")
+    await lab.guess(f"How many rounds do {CALLS} concurrent likes take?", "one each", "far fewer", answer="far fewer")
     _, rounds = await load(lab, app, (app.add("likes", 1) for _ in range(CALLS)))
     likes = await lab.value(app, "likes", consistency="strong")
     lab.claim(likes == CALLS and 0 < rounds < CALLS / 2, f"All {likes} likes were counted. Rounds: {rounds}.")
-    async with lab.diagram("Four more likes. Those that wait together share a round"):
+    async with lab.diagram("Four more likes. Requests that are queued together share a round"):
         await asyncio.gather(*(app.add("likes", 1) for _ in range(4)))
 
-    lab.heading("Hot writes: a counter, and a counter in parts")
-    lab.say("In a store of type `counter` a node adds without asking the others, and the copies merge later.")
+    lab.heading("Hot writes: counters and sharded counters")
+    lab.say("In a store of type `counter` a node adds locally, and the replicas merge their counts later.")
     counters = app.store("counters")
     requests, rounds = await load(lab, app, (counters.add("likes", 1) for _ in range(CALLS)))
-    lab.claim(not rounds and max(requests) >= CALLS * 0.9, "No round was needed, but one node still got the requests.")
-    lab.say(f"To spread them, each like goes to one of {PARTS} keys at random, and a reader sums these up.")
+    lab.claim(
+        not rounds and max(requests) >= CALLS * 0.9, "No round was needed, but one node still served the requests."
+    )
+    lab.say(f"To spread the load, each like goes to one of {PARTS} keys at random, and readers sum those keys.")
     parts = [f"likes/{number}" for number in range(PARTS)]
     requests, _ = await load(lab, app, (counters.add(lab.random.choice(parts), 1) for _ in range(CALLS)))
     likes = sum([await lab.value(counters, part, r=3) or 0 for part in parts])
-    lab.claim(likes == CALLS and all(requests), f"Every node took likes, and the parts add up to {likes}.")
+    lab.claim(likes == CALLS and all(requests), f"Every node served likes, and the shards add up to {likes}.")
     lab.say("""
-        Every copy still stores every like, so parts pay most where there are more nodes than copies. It is sometimes
-        advised to choose the part by the current minute. Then all writers choose the same, and the hot spot only moves.
+        Every replica still stores every like, so sharding a counter helps most when there are more nodes than replicas.
+        A common suggestion is to choose the shard by the current minute. All writers then choose the same shard, so the
+        hot spot only moves.
     """)
 
     lab.heading("When to use which")
     lab.table(
-        ("take", "for", "the price"),
+        ("technique", "use it for", "drawback"),
         [
-            ("max_age", "a popular page", "a value may be older by that much"),
-            ("a session", "readers who must see their own writes", "no more nodes help than there are copies"),
+            ("max_age", "a popular page", "the value may be that much older"),
+            ("a session", "readers who must see their own writes", "limited by the number of replicas"),
             ("add", "exact numbers: tickets, stock", "one primary, and it needs a majority"),
-            ("a counter", "likes, views", "the sum may lag, and takes no lower limit"),
-            ("parts", "more writes than one node takes", "a read needs every part"),
+            ("a counter", "likes, views", "the sum may lag, and has no lower bound"),
+            ("a sharded counter", "more writes than one node can serve", "a read needs every shard"),
         ],
     )
     lab.copy(
         'await kv.get("star", max_age=1)  # about one request a second from each client',
-        'await kv.add("tickets", -1, least=0)  # exact; simultaneous calls share a round',
+        'await kv.add("tickets", -1, least=0)  # exact; concurrent calls share a round',
         f'await kv.store("counters").add(f"likes/{{random.randrange({PARTS})}}", 1)  # spread over the nodes',
     )
 

@@ -15,13 +15,14 @@ MILLION, KEYS, MISSED = 1_000_000, 5_000, 5
 async def run(lab: Lab) -> None:
     """Compare Merkle trees over a million keys in this process, then repair two real nodes that hold fewer keys."""
     lab.say(f"""
-        Two copies of a million keys differ in a thousand, and nobody knows in which. A list of all keys and their
-        versions would take {MILLION * merkle_cost.KEY_BYTES / 1e6:.0f} MB. So each copy keeps hash trees (Merkle trees), one
-        for each of {merkle_cost.RANGES} ranges of keys. A leaf is a hash of a few keys and their versions, a branch combines
-        the hashes below it, and the root stands for the whole range. Below two equal hashes nobody needs to look.
+        Two replicas of a million keys differ in a thousand unknown keys. A list of all keys and their versions would
+        take {MILLION * merkle_cost.KEY_BYTES / 1e6:.0f} MB. Instead, each replica keeps one Merkle tree (hash tree) for
+        each of {merkle_cost.RANGES} key ranges. A leaf is a hash of a few keys and their versions, an inner node
+        combines the hashes below it, and the root covers the whole range. If two hashes are equal, their subtrees need
+        no comparison.
 
-        Writing a million keys to real nodes takes too long for a lesson. This first part therefore runs without nodes:
-        it builds kvnode's own trees in this process, and counts the bytes of hashes and keys as nodes would pack them.
+        Writing a million keys to real nodes would take too long, so this first part runs without nodes. It builds
+        kvnode's own trees in this process, and counts the bytes that nodes would send for the hashes and keys.
     """)
     await lab.guess("How many keys must be listed?", "about 2,000", "about 50,000", "half", answer="about 2,000")
     costs = await asyncio.to_thread(merkle_cost.measure, MILLION, lab.random)
@@ -31,33 +32,33 @@ async def run(lab: Lab) -> None:
         found == 1000 and listed < 3000,
         f"All {found:,} differences were among {listed:,} listed keys. Finding them took {size / 1000:.0f} kB.",
     )
-    lab.claim(costs[0]["messages"] == 1, "Where nothing differs, sending the roots is all that it takes.")
+    lab.claim(costs[0]["messages"] == 1, "If nothing differs, only the roots are sent.")
     await repair(lab)
 
     lab.heading("When to use which")
     lab.table(
-        ("way to heal", "what it finds", "when it runs"),
+        ("repair mechanism", "what it finds", "when it runs"),
         [
-            ("hints", "writes that a node is known to have missed", "by itself, when that node is back"),
-            ("read repair", "an old copy of a key that is read", "with a read of two or more copies"),
-            ("hash trees", "any difference, also in unread keys", "every ten minutes, and when a node is back"),
-            ("kvnode repair", "the same, at once", "run it before you take a disk away"),
+            ("hints", "writes that a node is known to have missed", "automatically, when that node returns"),
+            ("read repair", "a stale replica of a key that is read", "on a read of two or more replicas"),
+            ("anti-entropy", "any difference, even in unread keys", "every ten minutes, and when a node returns"),
+            ("kvnode repair", "the same as anti-entropy", "on demand, such as before removing a disk"),
         ],
     )
     lab.copy(
-        "kvnode explain item-7  # what each copy holds of one key",
-        "kvnode repair  # compare all copies now, and send what differs",
-        "kvnode status  # what is still owed, and what was repaired",
+        "kvnode explain item-7  # show each replica's state for one key",
+        "kvnode repair  # compare all replicas now and repair the differences",
+        "kvnode status  # show pending hints and repair counts",
     )
 
 
 async def repair(lab: Lab) -> None:
     """Make a real node miss some writes, then run `kvnode repair`."""
-    lab.heading(f"The same on two real nodes, with {KEYS:,} keys")
+    lab.heading(f"The same comparison on two real nodes, with {KEYS:,} keys")
     lab.say(f"""
-        n1 and n2 hold the same keys. Then n2's disk is full for a moment, and it misses {MISSED} writes: again one key
-        in a thousand. Normally n1 would keep a note of each, called a hint, and send it later. We have turned hints
-        off, as if they had expired.
+        n1 and n2 hold the same keys. Then n2's disk is briefly full, and it misses {MISSED} writes: again one key in a
+        thousand. Normally n1 would store a hint for each missed write and deliver it later. We have disabled hints, as
+        if they had expired.
     """)
     n1, n2 = await lab.client("Ada", "n1"), await lab.client("Bob", "n2")
 
@@ -69,7 +70,7 @@ async def repair(lab: Lab) -> None:
         healing, disk = (await n1.status())["n1"]["anti_entropy"], (await n2.status())["n2"]["disk"]
         return bool(healing["comparisons"] and not healing["comparing"] and disk["is_full"] == is_full)
 
-    await lab.until(lambda: is_calm(is_full=False), "the nodes have met")
+    await lab.until(lambda: is_calm(is_full=False), "the initial anti-entropy session has finished")
     keys = [f"item-{number}" for number in range(KEYS)]
     for at in range(0, KEYS, 250):
         await asyncio.gather(*(n1.put(key, "old", w=2) for key in keys[at : at + 250]))
@@ -85,18 +86,18 @@ async def repair(lab: Lab) -> None:
     # Connections preserve order, so once n2 replies to this read, it has already rejected the writes.
     await n1.get("another", r=2)
     lab.cluster.set_disk("n2")
-    await lab.until(lambda: is_calm(is_full=False), "the disk has room")
+    await lab.until(lambda: is_calm(is_full=False), "the disk has free space")
     values = [await lab.value(n2, key) for key in missed]
-    lab.claim(values == ["old"] * MISSED, f"n2 has room again, and still holds {MISSED} old values.")
+    lab.claim(values == ["old"] * MISSED, f"n2 has free space again but still holds {MISSED} stale values.")
 
     async with lab.diagram("`kvnode repair`", (m.TreeRoots, m.TreeNodes, m.TreeKeys, m.Records), rows_max=20):
         words = "-m", "kvnode", "repair", "--json", "--address", lab.cluster.address("n1")
         command = await asyncio.create_subprocess_exec(sys.executable, *words, stdout=asyncio.subprocess.PIPE)
         told = json.loads((await command.communicate())[0])["nodes"][0]
     lab.say("""
-        n1 begins with its roots, twice, because a write may just be on its way. For each range that differs it sends
-        the hashes below the root (tree nodes), then the keys below those that differ (tree list), then the records
-        that n2 lacks. At the end it checks the roots again.
+        n1 first sends its roots, twice, because a write may still be in flight. For each range that differs, it sends
+        the hashes below the root (tree nodes), then the keys under the differing hashes (tree keys), then the records
+        that n2 lacks. Finally it compares the roots again.
     """)
     values = [await lab.value(n2, key) for key in missed]
     lab.claim(

@@ -17,10 +17,10 @@ async def run(lab: Lab) -> None:
     majority.
     """
     lab.say("""
-        In primary-backup replication one node, the primary, takes each write, and says ok only when all its backups
-        have it. Here Ada talks to n1, so n1 acts as the primary, and n2 and n3 are the backups. Her store is set to
-        write all three copies (`q2 = 3`). In return, a single copy is enough to learn the latest value (`q1 = 1`).
-        For strong calls `q2` is what is elsewhere called W, and `q1` is R.
+        In primary-backup replication, one node, the primary, receives each write and acknowledges it only when all its
+        backups have it. Here Ada connects to n1, so n1 acts as the primary, and n2 and n3 are the backups. Her store is
+        configured to write all three replicas (`q2 = 3`). In return, one replica is enough to read the latest value
+        (`q1 = 1`). For strong calls, `q2` and `q1` correspond to the usual W and R.
     """)
     ada = await lab.client("Ada", "n1")
     every_copy, majority = ada.store("every-copy"), ada.store("majority")
@@ -30,61 +30,61 @@ async def run(lab: Lab) -> None:
         await every_copy.put("stock", 9)
     before_ok = arrows[: [arrow.label for arrow in arrows].index("ok")]
     backups = {arrow.source for arrow in before_ok if arrow.label == "accepted"}
-    lab.claim(backups == {"n2", "n3"}, "n1 said ok only after n2 and n3 had accepted the write.")
+    lab.claim(backups == {"n2", "n3"}, "n1 acknowledged the write only after n2 and n3 had accepted it.")
 
-    lab.heading("A backup dies")
+    lab.heading("A backup fails")
     await lab.guess("We kill n3. What can Ada still do?", "read and write", "only read", "nothing", answer="only read")
-    async with lab.diagram("Every copy, with one node dead"):
+    async with lab.diagram("Writing all replicas with one node down"):
         await _kill(lab, ada, "n3")
         refused = await lab.attempt(every_copy.put("stock", 8))
         stock = await lab.value(every_copy, "stock")
     lab.claim(
-        isinstance(refused, QuorumUnreachable) and stock == 9, f"Each try to write was refused. Ada read {stock}."
+        isinstance(refused, QuorumUnreachable) and stock == 9, f"Every write attempt was rejected. Ada read {stock}."
     )
     lab.say("""
-        n1 cannot tell whether n3 is dead or only cut off. If it wrote without n3, then n3 might go on giving readers
-        the old value. So each backup makes the data safer, and is one more machine that can stop all writes. To go on,
-        somebody must remove the dead node from the group: an operator, or a service that itself uses a majority.
+        n1 cannot tell whether n3 has crashed or is only partitioned. If n1 wrote without n3, then n3 could keep serving
+        the old value. Each backup therefore makes the data safer, but is also one more machine that can block all
+        writes. To continue, an operator or a majority-based service must remove the failed node from the group.
     """)
 
     lab.heading("A majority instead")
     lab.say("""
-        A second store on the same nodes writes two copies of the three, and reads two (`q1 = 2`, `q2 = 2`, the
-        default). Any two pairs have a node in common, so a read still meets the latest write. n3 stays dead.
+        A second store on the same nodes writes two of the three replicas and reads two (`q1 = 2`, `q2 = 2`, the
+        default). Any two pairs have a node in common, so a read still sees the latest write. n3 stays down.
     """)
-    async with lab.diagram("A majority, with one node dead"):
+    async with lab.diagram("Writing a majority with one node down"):
         await majority.put("stock", 8)
         stock = await lab.value(majority, "stock")
     lab.claim(stock == 8, f"The write succeeded without n3, and Ada read {stock}.")
 
-    lab.heading("The other backup dies too")
+    lab.heading("The other backup fails too")
     await lab.guess("Only n1 is left. Which store can be read?", "the first", "the second", "none", answer="the first")
     await _kill(lab, ada, "n2")
     stock, refused_read = await lab.value(every_copy, "stock"), await lab.attempt(majority.get("stock"))
     lab.claim(
         stock == 9 and isinstance(refused_read, QuorumUnreachable),
-        f"The store that writes every copy answered {stock}. The majority store refused the read.",
+        f"The store that writes all replicas returned {stock}. The majority store rejected the read.",
     )
     lab.say("""
-        In the first store no write can succeed without n1, so n1 knows that it has missed none. In the second, n2 and
-        n3 could have written without it. The more copies a write waits for, the fewer a read needs.
+        In the first store, no write can succeed without n1, so n1 knows that it has missed none. In the second, n2 and
+        n3 could have written without n1. The more replicas a write waits for, the fewer a read needs.
 
-        We killed the nodes between writes. If one dies in the middle of a write to every copy, that write stays
-        undecided, and reads of its key can fail too until the node is back. And if the primary dies? Here any copy can
-        play that part. Where the primary is fixed, all must wait until a backup is promoted: see `failover`.
+        We killed the nodes between writes. If a node fails during a write to all replicas, that write stays undecided,
+        and reads of its key can also fail until the node returns. If the primary fails, any replica here can take its
+        role. In a system with a fixed primary, all clients must wait until a backup is promoted; see `failover`.
     """)
 
     lab.heading("When to use which")
     lab.table(
-        ("a write needs", "one node dead", "two dead", "use it for"),
+        ("a write needs", "one node down", "two nodes down", "use it for"),
         [
-            ("every copy", "only reads", "only reads", "settings: read all the time, and a change can wait"),
-            ("a majority", "reads and writes", "nothing", "orders, accounts: whatever must stay writable"),
+            ("all replicas", "only reads", "only reads", "settings: read often, and changes can wait"),
+            ("a majority", "reads and writes", "nothing", "orders, accounts: data that must stay writable"),
         ],
     )
     lab.copy(
         "[stores.settings]  # in cluster.toml, before the first start; the default is a majority",
-        'q1 = 1  # with consistency="strong", a read needs one copy',
+        'q1 = 1  # with consistency="strong", a read needs one replica',
         "q2 = 3  # and a strong write needs all three",
     )
 

@@ -19,13 +19,13 @@ KEYS, TURNS = 20, 12
 async def run(lab: Lab) -> None:
     """Measure each quorum setting, make a quorum read go back in time, and then kill the nodes one by one."""
     lab.say(f"""
-        There are five nodes, and a key has N copies, here on the first N nodes. A write goes to all copies and waits
-        for W of them. A read waits for R and takes the newest. R and W are called quorums.
+        There are five nodes, and each key has N replicas, here on the first N nodes. A write goes to all replicas and
+        waits for W of them. A read waits for R replicas and returns the newest value. R and W are called quorums.
 
-        For each setting Ada writes {KEYS * TURNS} times at n1, and after each write Bob reads at the last copy's node.
-        His read is stale if it lacks that write. Messages from n1 to n3 and n5 are delayed by 40 ms.
+        For each setting, Ada writes {KEYS * TURNS} times through n1, and after each write Bob reads through the last
+        replica. A read is stale if it misses that write. Messages from n1 to n3 and n5 are delayed by 40 ms.
     """)
-    await lab.guess("With N=3, which cannot be stale?", "R=1, W=2", "R=2, W=1", "R=2, W=2", answer="R=2, W=2")
+    await lab.guess("With N=3, which setting is never stale?", "R=1, W=2", "R=2, W=1", "R=2, W=2", answer="R=2, W=2")
     ada, bobs = await lab.client("Ada", "n1"), {n: await lab.client("Bob", f"n{n}") for n in (1, 3, 5)}
     await lab.cluster.slow([("n1", "n3"), ("n1", "n5")], 40)
     rows, used = [], []
@@ -39,14 +39,14 @@ async def run(lab: Lab) -> None:
     lab.table(("N", "R", "W", "consistency", "median write ms", "median read ms", "stale reads"), rows)
     lab.claim(not any(row[-1] for row in rows if row[1] + row[2] > row[0]), "With R + W > N no read was stale.")
     lab.say("""
-        If R + W > N, one of the R copies must be among the W. In any other row a 0 is luck: the write won a race.
-        A call takes 40 ms or more whenever it has waited for one of the delayed messages.
+        If R + W > N, at least one of the R replicas is among the W. In the other rows, a 0 only means that the write
+        won a race. A call takes 40 ms or more whenever it waits for one of the delayed messages.
     """)
     await lab.heal()
     await back_in_time(lab)
 
-    lab.heading("How many copies may be dead?")
-    lab.say("We kill n5, n4, n3 and n2 in turn. With how many dead copies does each setting still work?")
+    lab.heading("How many replicas can fail?")
+    lab.say("We kill n5, n4, n3 and n2 one at a time. How many failed replicas does each setting tolerate?")
     survived = [[0, 0] for _ in SETTINGS]
     for alive in (4, 3, 2, 1):
         await lab.kill(f"n{alive + 1}")
@@ -56,13 +56,13 @@ async def run(lab: Lab) -> None:
                 survived[at // 2][at % 2] = max(0, used[at // 2][0] - alive)
     found = [(*setting, *dead) for setting, dead in zip(SETTINGS, survived, strict=True)]
     lab.table(("N", "R", "W", "consistency", "reads survive", "writes survive"), found)
-    lab.claim(survived == [[n - r, n - w] for n, r, w, _ in SETTINGS], "Reads survive N - R dead copies, writes N - W.")
+    lab.claim(survived == [[n - r, n - w] for n, r, w, _ in SETTINGS], "Reads survive N - R failures, writes N - W.")
 
     lab.heading("When to use which")
     lab.say("""
-        Take R = W = 1 where any answer is better than none, as in a feed. Take majorities where a finished write must
-        be seen and must survive a lost disk. Take `strong` where a decision rests on the value, as with stock or
-        money: it needs no more nodes than majorities do. Take N = 5 if two nodes may be down at once.
+        Use R = W = 1 when any result is better than none, as in a feed. Use majorities when a completed write must be
+        visible and must survive a lost disk. Use `strong` when a decision depends on the value, as with stock or money;
+        it needs no more nodes than majorities do. Use N = 5 if two nodes may be down at once.
     """)
     lab.copy(
         'await kv.put("price", 12, w=2)  # on two disks when it returns',
@@ -84,10 +84,11 @@ async def back_in_time(lab: Lab) -> None:
     """Show that the second of two quorum reads can return an older value while a slow quorum write is in progress."""
     lab.heading("R + W > N is not enough")
     lab.say("""
-        It is often said that R + W > N gives strong consistency: the copies behave like a single one (they are
-        linearizable). Take N=5, R=3, W=3. Ada changes a price from 10 to 12, and her messages are held up.
+        A common claim is that R + W > N gives strong consistency, meaning that the replicas behave like a single copy
+        (linearizability). Consider N=5, R=3, W=3. Ada changes a price from 10 to 12, and her write is delayed on its
+        way to the other replicas.
     """)
-    await lab.guess("Meanwhile Bob reads 12. Can his next read give 10?", "yes", "no", answer="yes")
+    await lab.guess("Meanwhile Bob reads 12. Can Bob's next read return 10?", "yes", "no", answer="yes")
     places = ("Ada", "n1"), ("Bob", "n2"), ("Bob", "n5"), ("lab", "n1"), ("lab", "n2")
     clients = [await lab.client(*place, r=3, w=3, timeout=PATIENCE_S) for place in places]
     ada, bob, bob_again, n1, n2 = (kv.store("copies-5") for kv in clients)
@@ -97,7 +98,7 @@ async def back_in_time(lab: Lab) -> None:
         return bool(await lab.value(n1, "price", r=1) == 12)
 
     async with asyncio.TaskGroup() as calls:
-        async with lab.diagram("The calls and their answers", OF_CLIENTS):
+        async with lab.diagram("Client requests and replies", OF_CLIENTS):
             await lab.partition("n1/n2,n3/n4,n5")
             calls.create_task(ada.put("price", 12))
             await lab.until(has_reached_n1, "n1 has the new price")
@@ -105,15 +106,18 @@ async def back_in_time(lab: Lab) -> None:
             await asyncio.sleep(0)
             await clients[1].status()  # connections preserve order, so n2 now has Bob's read
             await n2.get("price", r=2)  # n2 now also has n3's reply to that read
-            lab.note("n2 waits for a third copy: we let it reach n1 instead of n3")
+            lab.note("n2 needs a third replica: we connect it to n1 instead of n3")
             await lab.partition("n1,n2/n3,n4,n5")
             first, second = await reading, await lab.value(bob_again, "price")
             strong = await lab.attempt(bob.get("price", consistency="strong", timeout=0.5))
-            lab.note("Bob gives up after half a second; Ada still waits")
+            lab.note("Bob times out after half a second; Ada is still waiting")
         await lab.heal()
-    lab.claim((first, second) == (12, 10), f"Bob read {first} and then {second}, each time from three of five copies.")
+    lab.claim(
+        (first, second) == (12, 10), f"Bob read {first} and then {second}, each time from three of five replicas."
+    )
     lab.say("""
-        His first read heard n2, n3 and then n1, which had the 12. His second heard n3, n4 and n5. R + W > N says
-        nothing about an unfinished write. A strong read answers only once a majority holds what it will show.
+        The first read got replies from n2, n3 and then n1, which had 12. The second got replies from n3, n4 and n5. R +
+        W > N guarantees nothing about an unfinished write. A strong read returns a value only once a majority has
+        stored it.
     """)
-    lab.claim(isinstance(strong, KvError), "A strong read at n2 failed rather than show the 12 of a minority.")
+    lab.claim(isinstance(strong, KvError), "A strong read at n2 failed instead of returning a minority's value.")

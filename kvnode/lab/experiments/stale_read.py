@@ -7,9 +7,9 @@ from kvnode.lab.harness import Lab
 async def run(lab: Lab) -> None:
     """Isolate one node, change a price on the other two, and read it at three consistency levels."""
     lab.say("""
-        Three nodes, n1, n2 and n3, each keep a copy of a price: 10. Ada's program talks to n1, and Bob's to n3.
-        We cut n3 off from the other two nodes, which is called a partition. Then Ada raises the price to 12, and
-        waits until two of the three copies have it. Only after that, Bob reads.
+        Three nodes, n1, n2 and n3, each hold a replica of a price, which is 10. Ada's program connects to n1, and Bob's
+        to n3. We isolate n3 from the other two nodes, which is called a network partition. Ada then raises the price to
+        12 and waits until two of the three replicas have it. Only then does Bob read.
     """)
     ada, bob = await lab.client("Ada", "n1"), await lab.client("Bob", "n3")
     await ada.put("price", 10, w=3)
@@ -23,58 +23,62 @@ async def run(lab: Lab) -> None:
         price = await lab.value(bob, "price")
     lab.claim(price == 10, f"Bob read {price} after Ada's write of 12 had succeeded.")
     lab.say("""
-        This is a stale read. By default a node answers from its own copy and asks nobody. That is fast, and works as
-        long as one copy can be reached. But n3 cannot know what it has missed. It will catch up once the network is
-        whole, which is called eventual consistency.
+        This is a stale read. By default, a node responds from its own replica without contacting the others. That is
+        fast, and it works as long as one replica is reachable, but n3 cannot know which writes it has missed. It will
+        catch up after the partition heals, which is called eventual consistency.
     """)
 
     lab.heading("A strong read")
     lab.say("""
-        With `consistency="strong"` a node must hear from a majority: two of the three copies. Any two majorities have
-        a node in common, so the read meets every write that a majority has. (A default write waits for only one copy,
-        so even a strong read may miss it. That is why Ada waited for two.)
+        With `consistency="strong"`, a node needs replies from a majority: two of the three replicas. Any two majorities
+        have a node in common, so the read sees every write that a majority has stored. (A default write waits for only
+        one replica, so even a strong read may miss it. That is why Ada waited for two.)
     """)
-    await lab.guess("The network is still cut. What does Bob get now?", "12", "10", "an error", answer="an error")
-    async with lab.diagram("Strong reads, on both sides of the cut"):
+    await lab.guess(
+        "The network is still partitioned. What does Bob get now?", "12", "10", "an error", answer="an error"
+    )
+    async with lab.diagram("Strong reads on both sides of the partition"):
         price = await lab.value(ada, "price", consistency="strong")
         refused = await lab.attempt(bob.get("price", consistency="strong", timeout=1))
     lab.claim(price == 12 and isinstance(refused, KvError), f"Ada read {price}. Bob got {type(refused).__name__}.")
     lab.say("""
-        Ada's node compared fingerprints (digests) with n2. Then it had a majority agree on the new price for good, in
-        two steps, prepare and accept, so that no later strong read can go back to 10. Bob's node heard from nobody.
-        (After five seconds of a cut, nodes stop sending across it and refuse at once. A client then asks once more.)
+        Ada's node compared digests (short summaries of the key's state) with n2. It then had a majority commit the new
+        price in two steps, prepare and accept, so that no later strong read can return 10. Bob's node received no
+        replies. (Five seconds into a partition, nodes stop sending across it and reject requests immediately. The
+        client then retries once.)
 
-        A node that is cut off can give an answer that may be old, or no answer. No store has a third choice: this is
-        the CAP theorem. (Bob is tied to n3 here. A client that can reach the other nodes goes to them.)
+        An isolated node can either return a value that may be stale or return an error. No store has a third option;
+        this is the CAP theorem. (Bob is pinned to n3 here. A normal client would fail over to the other nodes.)
     """)
 
     lab.heading("A session")
     lab.say("""
-        A session lies between the two. It remembers which versions it has seen, and takes any copy that is at least
-        as new. Ada sends Bob the token of her session, a short text, so that he never sees less than she has seen.
+        A session is between these two levels. It tracks the versions that it has seen, and accepts any replica that is
+        at least as recent. Ada sends Bob her session token, a short string, so that Bob never reads anything older than
+        she did.
     """)
     hers = ada.session()
     await hers.get("price")
     his = bob.session(hers.token)
     refused = await lab.attempt(his.get("price", timeout=1))
-    lab.claim(isinstance(refused, KvError), "With the token, n3 does not give Bob the old price. He gets an error.")
+    lab.claim(isinstance(refused, KvError), "With the token, Bob gets an error from n3 instead of the old price.")
     await lab.heal()
     await lab.agreed("price")
-    async with lab.diagram("The same read, once the network is whole and n3 has caught up") as arrows:
+    async with lab.diagram("The same read, after the partition has healed and n3 has caught up") as arrows:
         price = await lab.value(his, "price")
     lab.claim(price == 12 and not any(arrow.label == "read" for arrow in arrows), f"Bob read {price} from n3 alone.")
 
     lab.heading("When to use which")
     lab.table(
-        ("read", "asks", "on a node that is cut off", "use it for"),
+        ("read", "queries", "on an isolated node", "use it for"),
         [
-            ("default", "one copy", "answers, perhaps an old value", "catalogues, feeds, metrics"),
-            ("session", "one; more if it lags", "fails rather than go back", "a user's own cart or profile"),
+            ("default", "one replica", "succeeds, but may be stale", "catalogues, feeds, metrics"),
+            ("session", "one; more if it lags", "fails if it is behind", "a user's own cart or profile"),
             ("strong", "a majority", "fails", "payments, stock, permissions"),
         ],
     )
     lab.copy(
-        'await kv.get("price")  # fast, but it may be old',
+        'await kv.get("price")  # fast, but may be stale',
         'await kv.session(token).get("price")  # never older than what this session has seen',
-        'await kv.get("price", consistency="strong")  # the latest that a majority has, or an error',
+        'await kv.get("price", consistency="strong")  # the latest value on a majority, or an error',
     )

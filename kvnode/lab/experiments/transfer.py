@@ -18,67 +18,71 @@ from kvnode.lab.narrator import ClaimError
 async def run(lab: Lab) -> None:
     """Kill a process between two writes and compensate for the lost write, then kill it twice during a transaction."""
     lab.say("""
-        Ada and Bob have 100 each. An account is one key that lists its bookings. A program (`kvnode/lab/bank.py`)
-        makes the transfer "t1" with two writes: it takes 30 from Ada, then it gives 30 to Bob. Both writes are strong,
-        the safest kind. The program is a real process, and we kill it between the two.
+        Ada and Bob each have 100. An account is one key that lists its entries. A program (`kvnode/lab/bank.py`) makes
+        the transfer "t1" with two writes: it debits 30 from Ada and then credits 30 to Bob. Both writes are strong. The
+        program is a real process, and we kill it between the two writes.
     """)
     kv = await lab.client("auditor")
     for who in ("ada", "bob"):
         await kv.put(who, {"old": 100}, consistency="strong")
-    await lab.guess("How much do the two have together afterwards?", "200", "170", "230", answer="170")
-    async with lab.diagram("Half a transfer, without the messages between nodes", OF_CLIENTS):
+    await lab.guess("What is their combined balance afterwards?", "200", "170", "230", answer="170")
+    async with lab.diagram("Half a transfer (messages between nodes are omitted)", OF_CLIENTS):
         await _kill_halfway(lab, "two-writes", "t1")
-    lab.claim(await _audit(lab, kv) == [70, 100], "30 have left Ada and never reached Bob.")
-    lab.say("No node failed, and no write was lost. Only the dead program knew that a second write was to follow.")
+    lab.claim(await _audit(lab, kv) == [70, 100], "Ada was debited 30, but Bob was never credited.")
+    lab.say("No node failed, and no write was lost. Only the killed program knew that a second write was due.")
 
     lab.heading("Repair it afterwards: compensation")
     lab.say("""
-        An auditor finds "t1" in Ada's account and not in Bob's. It books "t1" as 0 for Bob, so that the money cannot
-        arrive late, and then pays Ada back. Steps that each have such an undo are called a saga. The auditor may crash
-        and start again too, so an account takes each booking only once. To test that, we run the repair twice.
+        An auditor finds "t1" in Ada's account but not in Bob's. It records "t1" as 0 for Bob, so that the money cannot
+        arrive late, and then refunds Ada. A sequence of steps that each have such a compensating action is called a
+        saga. The auditor may also crash and restart, so an account accepts each entry only once. To test that, we run
+        the repair twice.
     """)
     for _ in range(2):
         await bank.compensate(kv, "t1")
-    lab.claim(await _audit(lab, kv) == [100, 100], "Ada got her 30 back, once. Until then, anybody could see 170.")
+    lab.claim(await _audit(lab, kv) == [100, 100], "Ada was refunded once. Until then, readers saw a total of 170.")
 
     lab.heading("Prevent it: a transaction")
     lab.say("Now the program makes both writes inside `kv.atomically`. We kill it at the same place.")
     await lab.guess("How much does Ada have afterwards?", "100", "70", answer="100")
     await _kill_halfway(lab, "transaction", "t2")
-    lab.claim(await _audit(lab, kv) == [100, 100], "Nothing has changed: the writes are only sent together.")
-    lab.say("So we try a worse moment. We slow the network, and kill the program once a node has stored a first part.")
+    lab.claim(await _audit(lab, kv) == [100, 100], "Nothing changed, because the writes are sent only at commit.")
+    lab.say("Next we slow down the network, and kill the program after a node has stored part of the transaction.")
 
     async def has_begun() -> bool:
         told = await asyncio.gather(kv.explain("ada"), kv.explain("bob"))
         return any("held_by" in stats for stats in told) or "t3" in await lab.value(kv, "ada")
 
-    async with lab.diagram("The transaction, without the copying of each step", (Mutate, Prewrite, ResolveIntent)):
+    async with lab.diagram("The transaction (replication messages are omitted)", (Mutate, Prewrite, ResolveIntent)):
         async with _doomed(lab, "transaction", "t3") as go_on:
             await lab.cluster.slow(permutations(lab.cluster.names, 2), 200)
             go_on()
             await lab.until(has_begun, "a node has stored a part of the transaction")
         await lab.cluster.heal()
         await kv.get_many(["ada", "bob"], consistency="strong")  # waits until the transaction is decided
-    lab.claim(await _audit(lab, kv) in ([70, 130], [100, 100]), "The total is 200: both writes count, or neither.")
+    lab.claim(
+        await _audit(lab, kv) in ([70, 130], [100, 100]), "The total is 200: either both writes applied or neither did."
+    )
     lab.say("""
-        One key is first reserved (intend; it is repeated because we slowed the network). Then the node that was asked
-        writes the other key, which decides for both and is not drawn. That decision is stored on a majority, so any
-        node that finds a reserved key can look it up and finish without the program.
+        This is two-phase commit. One key is first locked (prewrite; the message is repeated because we slowed the
+        network). The coordinator then writes the other key, which commits the transaction and is not drawn. That
+        decision is stored on a majority, so any node that finds a locked key can look it up and finish the transaction
+        without the program.
     """)
 
     lab.heading("When to use which")
     lab.table(
-        ("way", "after a crash", "use it for"),
+        ("technique", "after a crash", "use it for"),
         [
-            ("separate writes", "half done, for ever", "keys that do not depend on each other"),
+            ("separate writes", "permanently half done", "keys that do not depend on each other"),
             ("compensation", "half done, until your code repairs it", "steps in different systems"),
             ("transaction", "all or nothing", "keys in one cluster"),
         ],
     )
     lab.copy(
-        'ada, bob = (await kv.snapshot(["ada", "bob"])).values()  # two numbers, read at one moment',
+        'ada, bob = (await kv.snapshot(["ada", "bob"])).values()  # two numbers, from one snapshot',
         "less, more = kvclient.Put(ada.value - 30, ada.etag), kvclient.Put(bob.value + 30, bob.etag)",
-        'await kv.transact({"ada": less, "bob": more})  # both; or neither, if one has changed since',
+        'await kv.transact({"ada": less, "bob": more})  # applies both, or neither if one has changed',
     )
 
 
@@ -97,7 +101,7 @@ async def _doomed(lab: Lab, way: str, name: str) -> AsyncIterator[Callable[[], N
         with suppress(TimeoutError):
             said = await asyncio.wait_for(process.stdout.readline(), PATIENCE_S)
         if not said:
-            raise ClaimError(f"the transfer {name} ended, or took {PATIENCE_S:g} s, before it was halfway")
+            raise ClaimError(f"the transfer {name} exited or timed out after {PATIENCE_S:g} s before its halfway point")
         yield process.stdin.close
     finally:
         with suppress(ProcessLookupError):
@@ -115,5 +119,5 @@ async def _audit(lab: Lab, kv: Kv) -> list[int]:
     """Print a consistent snapshot of both accounts and return their balances."""
     accounts = {who: item.value for who, item in (await kv.snapshot(["ada", "bob"])).items() if item}
     rows = [(who, str(account), sum(account.values())) for who, account in accounts.items()]
-    lab.table(("account", "bookings", "balance"), rows)
+    lab.table(("account", "entries", "balance"), rows)
     return [balance for _, _, balance in rows]

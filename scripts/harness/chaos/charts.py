@@ -35,7 +35,7 @@ def availability(seconds: Sequence[Second], bands: Iterable[Band] = (), *, heigh
     for number, second in enumerate(seconds):
         parts.append(_bar(number, second, step, height, top))
     parts.append(_axis(len(seconds), step, height))
-    parts.append(f'<text class="tick" x="2" y="10">{top} a second</text>')
+    parts.append(f'<text class="tick" x="2" y="10">{top} ops/s</text>')
     return _svg("availability: operations by outcome, second by second", height + 14, parts)
 
 
@@ -79,7 +79,7 @@ def latency(seconds: Sequence[Second], bands: Iterable[Band] = (), *, height: in
     for number, second in enumerate(seconds):
         if second.p99_ms is not None:
             x, y = number * step, _height_of(second.p99_ms, height)
-            title = f"<title>second {number}: 99 % within {second.p99_ms:.1f} ms</title>"
+            title = f"<title>second {number}: p99 {second.p99_ms:.1f} ms</title>"
             dot = f'<line class="p99" x1="{x:.1f}" x2="{x + step:.1f}" y1="{y:.1f}" y2="{y:.1f}"/>'
             parts.append(f"<g>{title}{_hover(x, step, height)}{dot}</g>")
     return _svg("latency: 99th percentile, second by second", height, parts)

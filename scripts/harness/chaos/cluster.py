@@ -119,7 +119,10 @@ class Cluster(fault_cluster.FaultCluster):
         answer = await self._request(do="start", node=name, like=like)
         state = next(node["state"] for node in answer["nodes"] if node["id"] == name)
         if state != "waiting":
-            raise LocalError(f"{name} has a new disk and is {state}{answer['last_words'].get(name, '')}")
+            raise LocalError(
+                f"{name} was started with an empty disk and is {state} instead of "
+                f"waiting{answer['last_words'].get(name, '')}"
+            )
 
     async def reload(self) -> None:
         """Make the running nodes reload their certificates."""

@@ -81,7 +81,7 @@ class Healed(NamedTuple):
         """The time to convergence, or the number of divergent keys, formatted for a table."""
         if not self.keys:
             return "-"
-        return f"{len(self.differing)} do not" if self.after_s is None else f"{self.after_s:.1f} s"
+        return f"{len(self.differing)} differ" if self.after_s is None else f"{self.after_s:.1f} s"
 
 
 def state_of(stats: dict[str, Any]) -> State:
@@ -97,7 +97,7 @@ def _held(replica: dict[str, Any]) -> Held:
     if committed:
         words.append(f"{committed['value']} ({'settled, ' if replica['settled'] else ''}{committed['version']})")
     if overlay:
-        words.append(f"in its overlay {overlay['value']} ({overlay['version']})")
+        words.append(f"overlay {overlay['value']} ({overlay['version']})")
     if accepted:
         words.append(f"undecided {accepted['value']} ({accepted['version']})")
     versions = (
@@ -117,11 +117,13 @@ def unpaid_of(statuses: Iterable[dict[str, Any] | ProbeError]) -> dict[str, int]
         if isinstance(stats, ProbeError):
             found[str(stats)] = 1
             continue
-        found |= {f"{stats['node']} owes {count} hints to {to}": count for to, count in stats["hints_owed"].items()}
+        found |= {
+            f"{stats['node']} has {count} pending hints for {to}": count for to, count in stats["hints_owed"].items()
+        }
         if undecided := stats["proposals"]["undecided"]:
             found[f"{stats['node']} has {undecided} undecided proposals"] = undecided
         if held := stats["transactions"]["open"]:
-            found[f"{stats['node']} has {held} keys with something of a transaction"] = held
+            found[f"{stats['node']} has {held} keys with unresolved transactions"] = held
     return found
 
 

@@ -69,10 +69,10 @@ class Added:
         """Yield a message for each miscounted operation, and one if the nodes' final values differ."""
         in_the_end = ["deleted" if token in self.deleted else outcome for token, outcome in enumerate(self.outcomes)]
         everything = frozenset(applied(in_the_end))
-        finals = [Shown(f"at rest {node}", value, everything) for node, value in self.at_rest.items()]
+        finals = [Shown(f"final value on {node}", value, everything) for node, value in self.at_rest.items()]
         for shown, outcomes in [(self.answers, self.outcomes), (finals, in_the_end)]:
             for where, value, sure in shown:
                 for words in miscounts(value, outcomes, {token for token in sure if token >= self.kept_from}):
                     yield f"{where}: {words}"
         if any(final.value != finals[0].value for final in finals):
-            yield f"at rest nodes show different values: {self.at_rest}"
+            yield f"the nodes have different final values: {self.at_rest}"

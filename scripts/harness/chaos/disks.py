@@ -108,10 +108,10 @@ def tear_tail(rows: Path, rng: random.Random) -> str:
     log = max(rows.glob("*.log"), key=lambda path: int(path.stem))
     left = _LOG_BLOCK_BYTES - log.stat().st_size % _LOG_BLOCK_BYTES
     if left <= _LOG_HEADER_BYTES + 1:
-        return f"{log.name} ends at a block's end: nothing to tear"
+        return f"{log.name} ends at a block boundary, so no torn record was added"
     length = rng.randrange(1, left - _LOG_HEADER_BYTES + 1)
     written = rng.randrange(length)
     record = struct.pack("<IHB", rng.getrandbits(32), length, 1) + rng.randbytes(length)
     with open(log, "ab") as file:
         file.write(record[: rng.choice([rng.randrange(1, _LOG_HEADER_BYTES), _LOG_HEADER_BYTES + written])])
-    return f"{log.name} ends in the middle of a record"
+    return f"{log.name} now ends in a partial record"

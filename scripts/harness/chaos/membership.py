@@ -53,10 +53,10 @@ def members(stats: Stats) -> dict[str, str]:
 def unsettled(stats: Stats | None) -> list[str]:
     """Return the reasons why a membership change is incomplete, or an empty list if it is complete."""
     if stats is None:
-        return ["no node says which ring there is"]
+        return ["no node reported its ring"]
     under_way = [f"ring {stats['epoch']} is still joint: {stats['what']}"] if stats["is_joint"] else []
     behind = [
-        f"{name} still goes by ring {report['epoch']}, not by {stats['epoch']}"
+        f"{name} still uses ring {report['epoch']} instead of {stats['epoch']}"
         for name, report in stats["progress"].items()
         if report["epoch"] != stats["epoch"]
     ]
@@ -92,7 +92,7 @@ async def arrived(cluster: Cluster, name: str) -> str:
         if stats is not None and probe.has_requested_join(stats, name, waited_s):
             return str(stats["candidates"][name]["id"])
         await asyncio.sleep(_POLL_S)
-    raise LocalError(f"{name} was started and has not asked to be let in for {CHANGE_S:g} s")
+    raise LocalError(f"{name} was started and did not request admission within {CHANGE_S:g} s")
 
 
 async def change(cluster: Cluster, wanted: Change, begun: Callable[[], None]) -> float:
@@ -101,7 +101,7 @@ async def change(cluster: Cluster, wanted: Change, begun: Callable[[], None]) ->
     Returns the elapsed seconds. `begun` is called once the ring is joint or the change has already finished. Raises
     LocalError on timeout.
     """
-    began_s, said = time.monotonic(), "nobody answers"
+    began_s, said = time.monotonic(), "no node responded"
     while time.monotonic() - began_s < CHANGE_S:
         stats = await look(cluster)
         if stats is not None and not stats["is_joint"] and wanted.has_happened(stats):
@@ -115,7 +115,7 @@ async def change(cluster: Cluster, wanted: Change, begun: Callable[[], None]) ->
         elif stats is not None:
             said = await ask(cluster, wanted) or said
         await asyncio.sleep(_POLL_S)
-    raise LocalError(f"{wanted.what} {wanted.node} {wanted.by} has not happened in {CHANGE_S:g} s: {said}")
+    raise LocalError(f"{wanted.what} {wanted.node} {wanted.by} did not complete within {CHANGE_S:g} s: {said}")
 
 
 async def ask(cluster: Cluster, wanted: Change) -> str:
@@ -127,7 +127,7 @@ async def ask(cluster: Cluster, wanted: Change) -> str:
             if "refused" not in stats:
                 cluster.follow(members(stats))
             return str(stats.get("refused", ""))
-    return "nobody answers"
+    return "no node responded"
 
 
 async def give_up(cluster: Cluster) -> None:
@@ -140,4 +140,4 @@ async def give_up(cluster: Cluster) -> None:
         if stats is not None and stats["is_joint"]:
             await ask(cluster, Change("abort"))
         await asyncio.sleep(_POLL_S)
-    raise LocalError(f"a change that is given up does not end in {CHANGE_S:g} s: {'; '.join(reasons)}")
+    raise LocalError(f"the aborted membership change did not finish within {CHANGE_S:g} s: {'; '.join(reasons)}")

@@ -154,8 +154,8 @@ def _table(measured: Measurement) -> tuple[list[str], list[list[object]]]:
     columns = [(node, kind) for node in measured.nodes for kind in KINDS]
     counted = Counter((int(success.at_s), success.node, success.kind) for success in measured.successes)
     events = {
-        int(measured.isolated_s): f"{measured.victim} is cut off",
-        int(measured.rejoined_s): f"{measured.victim} is back",
+        int(measured.isolated_s): f"{measured.victim} is isolated",
+        int(measured.rejoined_s): f"{measured.victim} is reconnected",
     }
     rows: list[list[object]] = [
         [second, *(counted[second, *column] for column in columns), events.get(second, "")]
@@ -167,10 +167,10 @@ def _table(measured: Measurement) -> tuple[list[str], list[list[object]]]:
 def _gaps(measured: Measurement) -> list[tuple[str, str, str]]:
     """Return table rows with the longest gaps without a success, after isolation and after rejoin."""
     spans = _spans(measured)
-    rows = [("anything, anywhere (full outage)", *(f"{measured.outage_s(*span):.3f} s" for span in spans))]
+    rows = [("any operation on any node (full outage)", *(f"{measured.outage_s(*span):.3f} s" for span in spans))]
     for node in measured.nodes:
         for kind in KINDS:
             gaps = (f"{measured.gap_s(node, kind, *span):.3f} s" for span in spans)
-            note = " (cut off)" if node == measured.victim else ""
+            note = " (isolated)" if node == measured.victim else ""
             rows.append((f"{kind} at {node}{note}", *gaps))
     return [(name, isolated, rejoined) for name, isolated, rejoined in rows]

@@ -62,14 +62,14 @@ async def read(cluster: Cluster, keys: dict[str, str], show: Show) -> None:
     for name, key in keys.items():
         async with await connect_to(cluster.address(name)) as kv:
             for consistency in ("strong", "eventual"):
-                what = f"{consistency} read below the reserve"
+                what = f"{consistency} read on a full disk"
                 try:
                     item = await kv.get(key, consistency=consistency)
                 except KvError as error:
                     show(Probe(name, f"{what} fails: {error}", is_right=False))
                 else:
                     shown = None if item is None else item.value
-                    show(Probe(name, f"{what} shows {shown!r}", shown == VALUE))
+                    show(Probe(name, f"{what} returns {shown!r}", shown == VALUE))
 
 
 def _writes(kv: Kv, key: str) -> dict[str, Callable[[], Awaitable[Any]]]:
@@ -90,10 +90,10 @@ async def be_refused(cluster: Cluster, keys: dict[str, str], show: Show) -> None
                 try:
                     await write()
                 except KvError as error:
-                    words = f"{what} below the reserve: {error.outcome}: {error}"
+                    words = f"{what} on a full disk: {error.outcome}: {error}"
                     show(Probe(name, words, error.outcome == "not applied"))
                 else:
-                    show(Probe(name, f"{what} below the reserve is acknowledged", is_right=False))
+                    show(Probe(name, f"{what} on a full disk is acknowledged", is_right=False))
 
 
 async def write(cluster: Cluster, keys: dict[str, str], show: Show) -> None:
@@ -112,14 +112,18 @@ async def _come_back(kv: Kv, name: str, key: str, replicas: int) -> Probe:
             item = await kv.get(key, consistency="strong", timeout=WRITE_TIMEOUT_S)
             shown = None if item is None else item.value
             if shown not in right:
-                return Probe(name, f"with room again {shown!r} is shown", is_right=False)
+                return Probe(
+                    name, f"after freeing space, a read returns the unexpected value {shown!r}", is_right=False
+                )
             may_write = True
             await kv.put(key, AFTER, w=replicas, timeout=WRITE_TIMEOUT_S)
         except KvError as error:
             if may_write and error.outcome != "not applied":
                 right.add(AFTER)  # a replica that is still full can fail the `w` quorum although the write was applied
             if time.monotonic() > until_s:
-                return Probe(name, f"with room again no write for {COME_BACK_S:g} s: {error}", is_right=False)
+                return Probe(
+                    name, f"after freeing space, no write succeeded for {COME_BACK_S:g} s: {error}", is_right=False
+                )
             await asyncio.sleep(0.1)
         else:
-            return Probe(name, f"with room again {shown!r} is shown, and a write succeeds", is_right=True)
+            return Probe(name, f"after freeing space, a read returns {shown!r} and a write succeeds", is_right=True)

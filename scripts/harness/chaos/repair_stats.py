@@ -34,8 +34,8 @@ class Counts(NamedTuple):
         return Counts(*(now - then for now, then in zip(self, before, strict=True)))
 
     def __str__(self) -> str:
-        told = ((self.hints, "hints"), (self.comparisons, "records by comparisons"), (self.reads, "by reads"),
-                (self.resolved, "proposals resolved"), (self.purged, "rows purged"))  # fmt: skip
+        told = ((self.hints, "hints"), (self.comparisons, "records by anti-entropy"), (self.reads, "read repairs"),
+                (self.resolved, "proposals resolved"), (self.purged, "tombstones purged"))  # fmt: skip
         return ", ".join(f"{count} {what}" for count, what in told)
 
 

@@ -63,12 +63,12 @@ pre { overflow-x: auto; background: var(--card); padding: .8rem 1rem; border-rad
 SHOWN_MAX = 12
 """A violation's timeline is expanded by default if it has at most this many operations."""
 LEGEND = (
-    ("strong", "strong, answered"),
-    ("eventual", "eventual, answered"),
-    ("failed", "not applied, and said so"),
+    ("strong", "strong, succeeded"),
+    ("eventual", "eventual, succeeded"),
+    ("failed", "rejected, not applied"),
     ("unknown", "outcome unknown"),
-    ("bad", "a second in which somebody asked and nobody succeeded"),
-    ("band", "a fault is at work"),
+    ("bad", "outage: requests in flight, none succeeded"),
+    ("band", "fault active"),
 )
 
 
@@ -100,19 +100,19 @@ def _head(course: Course, judged: Verdict, whole: Summary) -> str:
     word = "No violation" if judged.is_ok else f"{count} violation{'s' if count > 1 else ''}"
     unjudged = len(judged.unjudged)
     stats = (
-        (word, "of any promise"),
-        (f"{len(course.windows)}", "times something was done to it"),
-        (f"{len(course.operations):,}", f"operations, {f'{unjudged} keys not judged' if unjudged else 'all judged'}"),
-        (f"{whole.unknown:,}", "outcomes left unknown"),
+        (word, "of any guarantee"),
+        (f"{len(course.windows)}", "fault windows"),
+        (f"{len(course.operations):,}", f"operations, {f'{unjudged} keys not checked' if unjudged else 'all checked'}"),
+        (f"{whole.unknown:,}", "unknown outcomes"),
         (f"{whole.gap_s:.1f} s", "longest time without a success"),
     )
     cells = "".join(f"<div><b>{fact}</b><span>{what}</span></div>" for fact, what in stats)
     minutes = (course.end_ns - course.begin_ns) / 60 / SECOND_NS
     return (
         "<h1>kvnode under chaos</h1>"
-        f'<p class="faint">{course.nodes} real node processes, killed, cut off, slowed and lied to for {minutes:.1f} '
-        "minutes while clients went on. Below is what they were told, second by second, and whether every promise was "
-        "kept.</p>"
+        f'<p class="faint">{course.nodes} real node processes ran under client load and injected faults for '
+        f"{minutes:.1f} minutes. This report shows the results that clients received in each second, and whether every "
+        "guarantee held.</p>"
         f'<div class="banner{"" if judged.is_ok else " bad"}">{cells}</div>'
     )
 
@@ -132,22 +132,22 @@ def _violation(course: Course, judgement: Judgement, violation: Violation) -> st
         others = [operation for operation in course.operations if operation.key == violation.key]
         is_open = " open" if len(violation.finding.evidence) <= SHOWN_MAX else ""
         drawn = timeline.figures(violation.finding, others)
-        picture = f"<details{is_open}><summary>the operations that show it</summary>{drawn}</details>"
+        picture = f"<details{is_open}><summary>operations involved</summary>{drawn}</details>"
     return (
         f'<article><h3 class="violated">{escape(judgement.name)}: {escape(violation.key)}</h3>'
-        f'<p>{escape(violation.words)}</p><p class="faint">Promised: {escape(judgement.promise)}</p>{picture}</article>'
+        f'<p>{escape(violation.words)}</p><p class="faint">Guarantee: {escape(judgement.promise)}</p>{picture}</article>'
     )
 
 
 def _run_chart(course: Course, whole: Summary) -> str:
     bands = [_band(window, course.begin_ns) for window in course.windows]
     hold_s, go_s = ((moment_ns - course.begin_ns) / SECOND_NS for moment_ns in (course.hold_ns, course.rest_ns))
-    bands.append(charts.Band(hold_s, go_s, "nobody asks: replicas must come to agree"))
+    bands.append(charts.Band(hold_s, go_s, "clients paused while replicas converge"))
     colours = "".join(f'<span><i style="background:var(--{name})"></i>{words}</span>' for name, words in LEGEND)
     return (
         f'<h2>The whole run</h2><div class="legend">{colours}</div>'
         f"<figure>{charts.availability(whole.seconds, bands)}</figure>"
-        f"<figure>{charts.latency(whole.seconds, bands)}<figcaption>99th percentile of each second; logarithmic."
+        f"<figure>{charts.latency(whole.seconds, bands)}<figcaption>99th percentile of each second (log scale)."
         "</figcaption></figure>"
     )
 
@@ -159,10 +159,10 @@ def _band(window: Window, begin_ns: int) -> charts.Band:
 def _table(course: Course) -> str:
     spans = [(window.name, window.begin_ns, window.end_ns) for window in course.windows]
     if course.windows:
-        spans.insert(0, ("(calm, before the first fault)", course.begin_ns, course.windows[0].begin_ns))
-    heads = ("ok", "not applied", "unknown", "p50 ms", "p99 ms", "longest gap", "without strong")
+        spans.insert(0, ("(before the first fault)", course.begin_ns, course.windows[0].begin_ns))
+    heads = ("ok", "not applied", "unknown", "p50 ms", "p99 ms", "longest gap", "longest strong gap")
     rows = [(name, *_numbers(client_stats.summary(course.operations, begin, end))) for name, begin, end in spans]
-    return "<h2>In numbers</h2>" + _grid(heads, rows)
+    return "<h2>Summary by fault</h2>" + _grid(heads, rows)
 
 
 def _grid(heads: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
@@ -186,15 +186,16 @@ def _healing(course: Course) -> str:
     """
     if not course.healing:
         return ""
-    heads = ("keys", "agree after", "hints", "by comparisons", "by reads", "proposals resolved", "rows purged")
+    heads = ("keys", "converged after", "hints", "anti-entropy", "read repair", "proposals resolved", "purged")
     rows = [
         (name, f"{healed.keys:,}", healed.after, *(f"{count:,}" for count in counts))
         for name, healed, counts in course.healing
     ]
     return (
-        "<h2>How it heals</h2><p>What each replica holds is asked of it in a way that repairs nothing: after each "
-        "fault of keys that no client uses any more, until the next one begins; after the last one, and again at rest, "
-        "of all keys, while no client does anything. Beside it: what healed replicas meanwhile, of all keys.</p>"
+        "<h2>Replica convergence</h2><p>Replicas are inspected without triggering read repair. After each fault, the "
+        "keys that clients no longer use are checked until the next fault starts. After the last fault, and again at "
+        "the end of the run, all keys are checked while the clients are paused. The remaining columns count the "
+        "repairs on all keys during that time.</p>"
     ) + _grid(heads, rows)
 
 
@@ -223,7 +224,7 @@ def _article(course: Course, window: Window) -> str:
     chart = charts.availability(seconds, [_band(window, begin_ns)], height=64)
     return (
         f'<article><header><h3>{escape(window.name)}</h3><span class="numbers">{numbers}</span></header>{words}'
-        f"<figure>{chart}</figure><details><summary>what was done, and when</summary>"
+        f"<figure>{chart}</figure><details><summary>event log</summary>"
         f'<ul class="events">{events}</ul></details></article>'
     )
 
@@ -236,9 +237,9 @@ def _verdicts(judgements: Sequence[Judgement]) -> str:
         for judgement in judgements
     )
     return (
-        "<h2>What was checked</h2><p>That a history breaks no promise is no proof that none can be broken: the same "
-        "checkers are shown planted mistakes in the test suite, and must find each.</p>"
-        '<div class="scroll"><table><thead><tr><th>checker</th><th>promise</th><th>verdict</th><th>judged</th></tr>'
+        "<h2>What was checked</h2><p>A run without violations does not prove that none are possible. The test suite "
+        "runs the same checkers against deliberately injected bugs and requires them to detect each one.</p>"
+        '<div class="scroll"><table><thead><tr><th>checker</th><th>guarantee</th><th>verdict</th><th>checked</th></tr>'
         f"</thead><tbody>{rows}</tbody></table></div>"
     )
 
@@ -254,11 +255,12 @@ def _how(course: Course) -> str:
         command += f" --faults {','.join(course.plan.faults)}"
     return (
         "<h2>How it was run</h2>"
-        "<p>Every node is a process of its own, with RocksDB and a sync before each acknowledgement. Between every two "
-        "nodes is a TCP proxy that holds, delays, drips or resets bytes, each direction by itself. Half of the clients "
-        "know one node only, so that one which is cut off is asked too. A key lives for a few hundred operations. The "
-        f"full disk is {escape(course.disk)}; failing and slow syncs, and clocks, are injected where the process is "
-        "put together. SIGKILL keeps the page cache: what a power cut does is the simulator's to show.</p>"
+        "<p>Each node is a separate process that uses RocksDB and calls fsync before each acknowledgement. A TCP proxy "
+        "between every pair of nodes blocks, delays, throttles or resets each direction independently. Half of the "
+        "clients connect to a single node, so isolated nodes also receive requests. Each key is retired after at most "
+        f"a few hundred operations. The full disk is {escape(course.disk)}; fsync failures, fsync delays and clock "
+        "offsets are injected inside the node process. SIGKILL preserves the page cache, so power loss is tested in "
+        "the simulator instead.</p>"
         f"<pre>{escape(command)}</pre>"
         f'<p class="faint">kvnode {kvnode.__version__}, Python {platform.python_version()}, {platform.system()}'
         f" {platform.machine()}; {when}.</p>"

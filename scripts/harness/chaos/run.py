@@ -28,7 +28,7 @@ from scripts.harness.checkers.operation import Operation
 
 Say = Callable[[str], None]
 AFTER_FAULTS: Final = "after the last fault"
-AT_REST: Final = "at rest"
+AT_REST: Final = "at the end"
 
 
 @dataclass
@@ -129,7 +129,7 @@ async def run(cluster: Cluster, course: Course, recorder: Recorder, clients: int
             window.repairs = tally.counts.since(before)
             cluster.end_excuses()
         course.rest_ns = time.monotonic_ns()
-        say("everything is mended; the cluster comes to rest")
+        say("all faults removed; running without faults")
         load.go.set()
         await asyncio.sleep(course.plan.quiesce_s)
         load.stop.set()
@@ -169,11 +169,11 @@ async def _come_to_agree(cluster: Cluster, course: Course, load: Load, moment: s
     """Pause the clients, wait until the replicas of every key have converged, and record the result."""
     await load.hold()
     names = [*load.keys.names, *load.ledger.keys]
-    say(f"{moment}: nobody asks; the replicas of {len(names)} keys must come to agree within {course.heal_s:g} s")
+    say(f"{moment}: clients paused; the replicas of {len(names)} keys must converge within {course.heal_s:g} s")
     async with await kvclient.connect(cluster.addresses) as kv:
         healed = await until_agreed(kv, names, course.heal_s, cluster.hosts)
     course.healed[moment] = healed
-    say("  they do not" if healed.after_s is None else f"  they do after {healed.after_s:.1f} s")
+    say("  did not converge" if healed.after_s is None else f"  converged after {healed.after_s:.1f} s")
 
 
 async def _spread(load: Load, within_s: float) -> int:
@@ -186,7 +186,7 @@ async def _spread(load: Load, within_s: float) -> int:
     async def see_used(kv: Kv) -> int:
         since_ns = time.monotonic_ns()
         if states := (await until_agreed(kv, load.keys.take_used(), within_s)).differing:
-            raise LocalError(f"the replicas of {states[0].key} did not agree once in {within_s:g} s: {states[0]}")
+            raise LocalError(f"the replicas of {states[0].key} did not converge within {within_s:g} s: {states[0]}")
         return since_ns
 
     async with await kvclient.connect(load.cluster.addresses) as kv:
@@ -223,12 +223,12 @@ async def _window(load: Load, course: Course, nemeses: tuple[Nemesis, ...], rng:
     attacks = [run_one(nemesis, random.Random(rng.getrandbits(64))) for nemesis in nemeses]
     for nemesis, outcome in zip(nemeses, await asyncio.gather(*attacks, return_exceptions=True), strict=True):
         if isinstance(outcome, BaseException):
-            note(f"{nemesis.name} could not go on: {outcome}")
-            course.troubles.append(f"{window.name}: {nemesis.name} could not go on: {outcome!r}")
+            note(f"{nemesis.name} failed: {outcome}")
+            course.troubles.append(f"{window.name}: {nemesis.name} failed: {outcome!r}")
     try:
         await cluster.restore()
     except Exception as error:
-        note(f"not everything could be mended: {error}")
-        course.troubles.append(f"{window.name}: not everything could be mended: {error}")
+        note(f"could not remove all faults: {error}")
+        course.troubles.append(f"{window.name}: could not remove all faults: {error}")
     window.end_ns, window.slowness = time.monotonic_ns(), cpu().slowness(before)
     return window

@@ -63,11 +63,11 @@ def _together(fault: str) -> tuple[Nemesis, ...]:
     names = fault.split("+")
     for name in names:
         if name not in NEMESES:
-            raise ValueError(f'there is no fault "{name}"; there are {", ".join(NEMESES)}')
+            raise ValueError(f'unknown fault "{name}"; choose from: {", ".join(NEMESES)}')
     nemeses = tuple(NEMESES[name] for name in names)
     for one, other in combinations(nemeses, 2):
         if both := one.means & other.means:
-            raise ValueError(f"{one.name} and {other.name} cannot run together: both need the {min(both)}")
+            raise ValueError(f"{one.name} and {other.name} cannot run together: both inject {min(both)} faults")
     return nemeses
 
 

@@ -99,7 +99,7 @@ class Verdict(NamedTuple):
         words = "no violation" if self.is_ok else f"{count} violation{'s' if count > 1 else ''}"
         if unjudged:
             some = ", ".join(f"{key} by {checker}" for checker, key in unjudged[:3])
-            words += f"; NOT JUDGED: {len(unjudged)} keys ({some}{', ...' if len(unjudged) > 3 else ''})"
+            words += f"; NOT CHECKED: {len(unjudged)} keys ({some}{', ...' if len(unjudged) > 3 else ''})"
         return words
 
 
@@ -116,11 +116,11 @@ def of(course: Course) -> Verdict:
             _transactions(course),
             _agreement(course),
             _debts(course),
-            _judgement("no death", "No node ends by itself, unless its own disk fails it.", nodes, deaths),
-            _judgement("recovery", "Every node serves again when its fault has ended.", nodes, troubles),
+            _judgement("no crash", "No node exits unexpectedly, unless its own disk fails.", nodes, deaths),
+            _judgement("recovery", "Every node resumes serving after its fault has ended.", nodes, troubles),
             _judgement(
                 "liveness",
-                "At rest every node takes writes, and every key can be read from it, in every way.",
+                "After all faults are removed, every node accepts writes and serves every key in both read modes.",
                 nodes,
                 [*_unread(course.unread), *_unwritten(course)],
             ),
@@ -168,7 +168,7 @@ def _unnoticed(course: Course) -> Judgement:
     windows = [window for window in course.windows if all(NOBODY_NOTICES in n.promise for n in window.nemeses)]
     complaints = [complaint for complaint in course.complaints if complaint.needs_majority_only]
     found = _failed("strong operations", complaints, [(w.name, w.begin_ns, w.end_ns) for w in windows])
-    promise = f"While nodes come and go no strong operation fails that may take {TIMEOUT_S:g} s."
+    promise = f"During a membership change, no strong operation with a {TIMEOUT_S:g} s timeout fails."
     return _judgement("changes", promise, f"{len(windows)} windows" if windows else "", found)
 
 
@@ -184,7 +184,7 @@ def _rotation(course: Course) -> Judgement:
         if all(NOTHING_FAILS in nemesis.promise for nemesis in window.nemeses)
     ]
     found = _failed("operations", course.complaints, spans)
-    promise = f"While certificates or their CA are exchanged no operation fails that may take {TIMEOUT_S:g} s."
+    promise = f"During certificate or CA rotation, no operation with a {TIMEOUT_S:g} s timeout fails."
     return _judgement("rotation", promise, f"{len(spans)} windows" if spans else "", found)
 
 
@@ -208,7 +208,7 @@ def _ring(course: Course, excused: int) -> Judgement:
     """Check that all membership changes have completed."""
     judged = "" if course.unsettled is None else f"{len(course.lost)} disks lost, {excused} eventual writes excused"
     found = [Violation("ring", words) for words in course.unsettled or ()]
-    return _judgement("ring", "In the end no node is joining or leaving, and all go by one ring.", judged, found)
+    return _judgement("ring", "At the end, no node is joining or leaving, and all use the same ring.", judged, found)
 
 
 # -- other checks
@@ -222,7 +222,7 @@ def _availability(course: Course) -> Judgement:
     spared = _spared(course)
     slowness = max((window.slowness for window in spared), default=1.0)
     judged = f"{len(spared)} windows, machine up to {slowness:.1f} times slower than idle" if spared else ""
-    return _judgement("availability", "A majority serves.", judged, _outages(course))
+    return _judgement("availability", "A healthy majority stays available.", judged, _outages(course))
 
 
 def _spared(course: Course) -> list[Window]:
@@ -236,7 +236,7 @@ def _outages(course: Course) -> list[Violation]:
     for window in _spared(course):
         gap_s = client_stats.summary(course.operations, window.begin_ns, window.end_ns).strong_gap_s
         if gap_s > (allowed_s := TIMEOUT_S + WORK_S_MAX * window.slowness):
-            words = f"no strong operation succeeded for {gap_s:.1f} s; {allowed_s:.1f} s may be, on a machine "
+            words = f"no strong operation succeeded for {gap_s:.1f} s; the limit is {allowed_s:.1f} s on a machine "
             found.append(Violation(window.name, f"{words}{window.slowness:.1f} times slower than idle"))
     return found
 
@@ -248,7 +248,7 @@ def _unwritten(course: Course) -> list[Violation]:
         if operation.node and not operation.is_read:
             asked["strong" if operation.is_strong else "eventual", operation.node].append(operation)
     return [
-        Violation(node, f"at rest none of {len(writes)} {mode} writes succeeded: {writes[-1].error}")
+        Violation(node, f"after recovery, none of {len(writes)} {mode} writes succeeded: {writes[-1].error}")
         for (mode, node), writes in asked.items()
         if len(writes) >= ASKED_MIN and not any(write.is_ok for write in writes)
     ]
@@ -279,9 +279,11 @@ def _of_history(operations: Sequence[Operation]) -> list[Judgement]:
     judgements = []
     for result in check_history(operations).checkers:
         found = [Violation(finding.key, finding.message, finding) for finding in result.findings]
-        judged = f"{result.keys} keys" + (f", {len(result.unknown)} NOT JUDGED" if result.unknown else "")
+        judged = f"{result.keys} keys" + (f", {len(result.unknown)} NOT CHECKED" if result.unknown else "")
         if len(result.unknown) > max(1, UNJUDGED_SHARE_MAX * result.keys):
-            words = f"{len(result.unknown)} of {result.keys} keys could not be judged; {UNJUDGED_SHARE_MAX:.0%} may be"
+            words = (
+                f"{len(result.unknown)} of {result.keys} keys were not checked; the limit is {UNJUDGED_SHARE_MAX:.0%}"
+            )
             found.append(Violation(", ".join(result.unknown[:3]), words))
         judgements.append(Judgement(result.name, result.promise, result.verdict, judged, found, result.unknown))
     return judgements
@@ -289,18 +291,18 @@ def _of_history(operations: Sequence[Operation]) -> list[Judgement]:
 
 def _merging(course: Course) -> Judgement:
     """Check that CRDT values count each operation consistently with the outcome that its client received."""
-    promise = "What is added on any side of a partition counts once; if its outcome is unknown, once or never."
+    promise = "A CRDT add on any side of a partition counts once, or at most once if its outcome is unknown."
     for added in course.added.values():
         added.forgive(token for token, asked in added.alone.items() if _is_lost(course, *asked))
     found = [Violation(key, words) for key, added in course.added.items() for words in added.violations()]
     count = sum(len(added.outcomes) for added in course.added.values())
     judged = f"{count} operations on {len(course.added)} keys" if count else ""
-    return _judgement("merging", promise, judged, found)
+    return _judgement("CRDTs", promise, judged, found)
 
 
 def _transactions(course: Course) -> Judgement:
     """Check that the multi-key transactions are serializable."""
-    promise = "Transactions happen whole or not at all, in one order; no money is made or lost."
+    promise = "Transactions are atomic and serializable; the total balance is preserved."
     judged = f"{course.transactions} transactions" if course.transactions else ""
     found = [Violation("ledger", course.disorder)] if course.disorder else []
     return _judgement("transactions", promise, judged, found)
@@ -308,42 +310,42 @@ def _transactions(course: Course) -> Judgement:
 
 def _agreement(course: Course) -> Judgement:
     """Check that the replicas of every key converged without reads."""
-    promise = "After the last fault, and the last operation, all replicas of every key come to hold the same without a"
-    promise += f" read, and never stand still on the way for {course.heal_s:g} s."
+    promise = "After the last fault, and again at the end, the replicas of every key converge without reads,"
+    promise += f" and never stop making progress for {course.heal_s:g} s."
     found: list[Violation] = []
     for moment, healed in course.healed.items():
         found += [_differing(course.operations, moment, state) for state in healed.differing[:DIFFERING_MAX]]
         if more := healed.differing[DIFFERING_MAX:]:
-            found.append(Violation(f"{more[0].key}, ...", f"{moment} the replicas of {len(more)} more keys differ"))
+            found.append(Violation(f"{more[0].key}, ...", f"{moment}, the replicas of {len(more)} more keys differ"))
     judged = ", ".join(f"{healed.keys} keys {moment}: {healed.after}" for moment, healed in course.healed.items())
-    return _judgement("agreement", promise, judged, found)
+    return _judgement("convergence", promise, judged, found)
 
 
 def _differing(operations: Sequence[Operation], moment: str, state: State) -> Violation:
     """Return the violation for a divergent key, with its replica states and its most recent operations."""
-    words = f"{moment} its replicas do not agree by themselves: {state}"
+    words = f"{moment}, its replicas did not converge: {state}"
     last = [operation for operation in operations if operation.key == state.key and not operation.is_final]
-    return Violation(state.key, words, Finding("agreement", state.key, words, last[-EVIDENCE_MAX:]))
+    return Violation(state.key, words, Finding("convergence", state.key, words, last[-EVIDENCE_MAX:]))
 
 
 def _debts(course: Course) -> Judgement:
     """Check that no hints, proposals or transactions remained pending."""
-    promise = "At rest no node owes another anything, and no proposal is left undecided."
+    promise = "After recovery, no hints, proposals or transactions remain pending."
     found = [
-        Violation(words.partition(" ")[0], f"{moment} {words}")
+        Violation(words.partition(" ")[0], f"{moment}, {words}")
         for moment, healed in course.healed.items()
         for words in healed.unpaid
     ]
-    return _judgement("debts", promise, f"{course.nodes} nodes" if course.healed else "", found)
+    return _judgement("pending work", promise, f"{course.nodes} nodes" if course.healed else "", found)
 
 
 def _reserve(course: Course) -> Judgement:
     """Check the results of the probes of nodes with full disks."""
-    promise = "Below its reserve a disk takes no write, and says so; reads go on; with room again writes succeed."
+    promise = "A node with a full disk rejects writes but serves reads, and accepts writes once space is freed."
     wrong = [Violation(probe.node, probe.words) for probe in course.probes if not probe.is_right]
-    return _judgement("disk reserve", promise, f"{len(course.probes)} questions" if course.probes else "", wrong)
+    return _judgement("disk reserve", promise, f"{len(course.probes)} probes" if course.probes else "", wrong)
 
 
 def _judgement(name: str, promise: str, judged: str, violations: list[Violation]) -> Judgement:
-    verdict = "violated" if violations else "holds" if judged else "nothing to judge"
+    verdict = "violated" if violations else "holds" if judged else "nothing to check"
     return Judgement(name, promise, verdict, judged, violations)

@@ -239,7 +239,7 @@ class Client:
         if mode == "strong":
             must |= sure
             added.chosen |= {token}
-        added.answers.append(Shown(f"the answer to operation {token}", item.value, frozenset(must)))
+        added.answers.append(Shown(f"the reply to operation {token}", item.value, frozenset(must)))
 
     async def _clear(self, key: Key) -> None:
         """Delete a CRDT key with a strong delete."""

@@ -55,7 +55,7 @@ def test_writing_the_table_between_markers_is_idempotent(tmp_path: Path) -> None
 def test_page_without_markers_is_left_unchanged(tmp_path: Path) -> None:
     page = tmp_path / "page.md"
     page.write_text(before := "<!-- until here -->\n<!-- scripts/compare.py --page writes this: -->\n")
-    with pytest.raises(SystemExit, match="has no place for the figures"):
+    with pytest.raises(SystemExit, match="has no markers for the table"):
         write_into(page, "compare.py", "a table")
     assert page.read_text() == before
 
@@ -64,8 +64,9 @@ def test_missing_dependencies_are_listed_with_install_commands(monkeypatch: pyte
     monkeypatch.setenv("PATH", "")
     peer = PEERS["etcd"]._replace(program="no-such-server", module="no_such_client")
     assert peer.missing() == (
-        "etcd is left out: there is no no-such-server on PATH (apt install etcd-server, or"
-        " github.com/etcd-io/etcd/releases), and this Python has no no_such_client (pip install 'aetcd')."
+        "Skipping etcd: no-such-server is not on PATH (apt install etcd-server, or"
+        " github.com/etcd-io/etcd/releases), and the Python module no_such_client is not installed"
+        " (pip install 'aetcd')."
     )
     assert not PEERS["kvnode"].missing()
 
@@ -74,10 +75,10 @@ def test_missing_dependencies_are_listed_with_install_commands(monkeypatch: pyte
     ("stack", "part"),
     [
         (
-            ["tcp_sendmsg ([kernel.kallsyms])", "CPyDef_coordinator___hints___Hints___owe (x.so)"],
+            ["tcp_sendmsg ([kernel.kallsyms])", "CPyDef_coordinator___hints___Hints___add (x.so)"],
             "kernel: sockets, waiting",
         ),
-        (["PyDict_GetItem (python)", "CPyDef_coordinator___hints___Hints___owe (x.so)"], "kvnode: coordinator"),
+        (["PyDict_GetItem (python)", "CPyDef_coordinator___hints___Hints___add (x.so)"], "kvnode: coordinator"),
         (["CPyPy_net___connection___Link___flush (x.so)", "uv_run (uvloop/loop.so)"], "kvnode: net"),
         (["_PyEval_EvalFrameDefault (python)"], cpu_profile.OTHERS),
     ],

@@ -63,16 +63,16 @@ def test_state_describes_each_replica_and_names_unreachable_ones() -> None:
         replica("n1", "5", "6", accepted=part("7", "deleted")), replica("n2"), {"node": "n3", "error": "not connected"}
     )
     assert str(shown) == (
-        "n1 holds 3 bytes (5), in its overlay 3 bytes (6), undecided deleted (7); n2 holds nothing; n3: not connected"
+        "n1 holds 3 bytes (5), overlay 3 bytes (6), undecided deleted (7); n2 holds nothing; n3: not connected"
     )
 
 
 def test_pending_hints_proposals_and_unreachable_nodes_are_reported() -> None:
-    silent = ProbeError("nobody listens on n3")
+    silent = ProbeError("cannot connect to n3")
     assert unpaid_of([stats("n1", {"n2": 3}), stats("n2", undecided=1), silent]) == {
-        "n1 owes 3 hints to n2": 3,
+        "n1 has 3 pending hints for n2": 3,
         "n2 has 1 undecided proposals": 1,
-        "nobody listens on n3": 1,
+        "cannot connect to n3": 1,
     }
     assert unpaid_of([stats("n1")]) == {}
 
@@ -134,7 +134,7 @@ async def test_divergent_keys_and_pending_hints_are_returned_on_timeout(owed: li
     healed = await until_agreed(kv, ["a", "b"], 0, [("127.0.0.1", 1)])
     assert healed.after_s is None
     assert [state.key for state in healed.differing] == ["b"]
-    assert healed.unpaid == ["n1 owes 1 hints to n2"]
+    assert healed.unpaid == ["n1 has 1 pending hints for n2"]
 
 
 @pytest.mark.parametrize(
@@ -153,4 +153,4 @@ async def test_progress_extends_the_timeout_up_to_a_limit(
 
 
 def test_convergence_result_is_formatted_for_a_table() -> None:
-    assert [Healed(0, 0.1).after, Healed(3, 0.14).after, Healed(3, None, [OTHER]).after] == ["-", "0.1 s", "1 do not"]
+    assert [Healed(0, 0.1).after, Healed(3, 0.14).after, Healed(3, None, [OTHER]).after] == ["-", "0.1 s", "1 differ"]

@@ -50,11 +50,11 @@ def test_change_has_happened_when_the_ring_has_the_new_id_or_lacks_the_old_node(
 
 def test_change_is_complete_when_all_nodes_use_the_new_ring_and_have_cleaned_up() -> None:
     assert membership.unsettled(ring()) == []
-    assert membership.unsettled(None) == ["no node says which ring there is"]
+    assert membership.unsettled(None) == ["no node reported its ring"]
     assert membership.unsettled(ring(is_joint=True)) == ["ring 5 is still joint: n4 joins"]
-    assert membership.unsettled(ring(waits_for=["n2 lets go"])) == ["n2 lets go"]
+    assert membership.unsettled(ring(waits_for=["n2 is dropping moved data"])) == ["n2 is dropping moved data"]
     behind = ring(progress={"n1": {"epoch": 5}, "n2": {"epoch": 4}})
-    assert membership.unsettled(behind) == ["n2 still goes by ring 4, not by 5"]
+    assert membership.unsettled(behind) == ["n2 still uses ring 4 instead of 5"]
 
 
 def test_ring_with_the_highest_epoch_is_used() -> None:

@@ -26,6 +26,6 @@ def test_counts_from_before_a_restart_are_kept() -> None:
     tally.look([stats("n1", 1, 5, 3, 2), stats("n2", 1, 1)])
     before = tally.counts
     assert before == Counts(hints=6, comparisons=3, reads=2)
-    tally.look([ProbeError("nobody listens"), stats("n2", 1, 4)])
+    tally.look([ProbeError("connection refused"), stats("n2", 1, 4)])
     tally.look([stats("n1", 2, 1)])
     assert tally.counts.since(before) == Counts(hints=4)

@@ -45,7 +45,7 @@ class Balance(HTMLParser):
 @pytest.fixture
 def course() -> Course:
     plan = schedule.make(28, 1)
-    made = Course(plan, 3, "injected", 0, 9 * SECOND_NS, 9 * SECOND_NS, 10 * SECOND_NS)
+    made = Course(plan, 3, "simulated", 0, 9 * SECOND_NS, 9 * SECOND_NS, 10 * SECOND_NS)
     made.windows = [Window(plan.windows[0], 4 * SECOND_NS, 6 * SECOND_NS, [(4 * SECOND_NS, "<n1> & n2")])]
     made.operations = [
         Operation(number, 0, "write", "k", f"v{number}", call_ns=number * SECOND_NS // 4,
@@ -95,34 +95,36 @@ def test_lost_write_is_a_violation_with_a_timeline(course: Course) -> None:
         ("unread", Unread("k", "strong", "n1", "n1 did not answer in time")),
     ],
 )
-def test_node_exits_harness_errors_and_failed_final_reads_are_violations(course: Course, where: str, what: object) -> None:
+def test_node_exits_harness_errors_and_failed_final_reads_are_violations(
+    course: Course, where: str, what: object
+) -> None:
     getattr(course, where).append(what)
     assert len(verdict.of(course).violations) == 1
 
 
 def test_divergent_replicas_are_reported_with_states_and_recent_operations(course: Course) -> None:
     held = tuple(Held(node, (version, ""), f"1 byte ({version})") for node, version in (("n1", "5"), ("n2", "4")))
-    course.healed = {"at rest": Healed(40, None, [State("k", held)], ["n1 owes 3 hints to n2"])}
+    course.healed = {"at the end": Healed(40, None, [State("k", held)], ["n1 has 3 pending hints for n2"])}
     judged = verdict.of(course)
     assert judged.violations == [
-        "agreement: k: at rest its replicas do not agree by themselves: n1 holds 1 byte (5); n2 holds 1 byte (4)",
-        "debts: n1: at rest n1 owes 3 hints to n2",
+        "convergence: k: at the end, its replicas did not converge: n1 holds 1 byte (5); n2 holds 1 byte (4)",
+        "pending work: n1: at the end, n1 has 3 pending hints for n2",
     ]
-    finding = next(j for j in judged.judgements if j.name == "agreement").violations[0].finding
+    finding = next(j for j in judged.judgements if j.name == "convergence").violations[0].finding
     assert finding is not None
     assert [operation.index for operation in finding.evidence] == list(range(28, 40))
     page = report.page(course, judged)
-    assert "1 do not" in page
+    assert "1 differ" in page
     assert '<div class="timeline"><svg' in page
 
 
 def test_converged_replicas_are_reported_with_their_timings(course: Course) -> None:
-    course.healed = {"after the last fault": Healed(40, 1.25), "at rest": Healed(41, 0.0)}
+    course.healed = {"after the last fault": Healed(40, 1.25), "at the end": Healed(41, 0.0)}
     judged = verdict.of(course)
     assert judged.is_ok
     told = {judgement.name: (judgement.verdict, judgement.judged) for judgement in judged.judgements}
-    assert told["agreement"] == ("holds", "40 keys after the last fault: 1.2 s, 41 keys at rest: 0.0 s")
-    assert told["debts"] == ("holds", "3 nodes")
+    assert told["convergence"] == ("holds", "40 keys after the last fault: 1.2 s, 41 keys at the end: 0.0 s")
+    assert told["pending work"] == ("holds", "3 nodes")
 
 
 @pytest.mark.parametrize(("keys", "unknown", "is_ok"), [(40, 1, True), (40, 2, False), (300, 3, True), (300, 4, False)])
@@ -134,8 +136,8 @@ def test_too_many_unchecked_keys_are_a_violation(
     monkeypatch.setattr(verdict, "check_history", lambda operations: Report(1, keys, {}, [result]))
     judged = verdict.of(course)
     assert judged.is_ok == is_ok
-    assert f"NOT JUDGED: {unknown} keys (k0 by linear" in str(judged)
-    assert f"{unknown} keys not judged" in report.page(course, judged)
+    assert f"NOT CHECKED: {unknown} keys (k0 by linear" in str(judged)
+    assert f"{unknown} keys not checked" in report.page(course, judged)
 
 
 @pytest.mark.parametrize(
@@ -143,13 +145,13 @@ def test_too_many_unchecked_keys_are_a_violation(
     [
         (["applied", "unknown", "not applied"], 1, [5, 5], ""),
         (["applied", "unknown", "not applied"], 1, [1, 1], ""),
-        (["applied", "applied"], 1, [5, 4], "at rest n2: operation 0 (applied) counts 0 times in 4"),
-        (["applied"], 1, [2, 2], "at rest n1: operation 0 (applied) counts 2 times in 2"),
-        (["applied", "unknown"], 1, [9, 9], "at rest n1: operation 1 (unknown) counts 2 times in 9"),
-        (["applied", "not applied"], 5, [1, 1], "an answer: operation 1 (not applied) counts 1 times in 5"),
-        (["applied"], None, [1, 1], "an answer: operation 0 (applied) counts 0 times in None"),
-        (["applied", "unknown"], 1, [5, 1], "at rest nodes show different values: {'n1': 5, 'n2': 1}"),
-        (["applied"], ["0"], [["0"], None], "at rest n2: operation 0 (applied) counts 0 times in None"),
+        (["applied", "applied"], 1, [5, 4], "final value on n2: operation 0 (applied) counts 0 times in 4"),
+        (["applied"], 1, [2, 2], "final value on n1: operation 0 (applied) counts 2 times in 2"),
+        (["applied", "unknown"], 1, [9, 9], "final value on n1: operation 1 (unknown) counts 2 times in 9"),
+        (["applied", "not applied"], 5, [1, 1], "a reply: operation 1 (not applied) counts 1 times in 5"),
+        (["applied"], None, [1, 1], "a reply: operation 0 (applied) counts 0 times in None"),
+        (["applied", "unknown"], 1, [5, 1], "the nodes have different final values: {'n1': 5, 'n2': 1}"),
+        (["applied"], ["0"], [["0"], None], "final value on n2: operation 0 (applied) counts 0 times in None"),
     ],
 )
 def test_crdt_operations_must_count_according_to_their_outcomes(
@@ -157,8 +159,8 @@ def test_crdt_operations_must_count_according_to_their_outcomes(
 ) -> None:
     """R88: an applied operation counts once, an unknown one at most once, a rejected one never. All replicas agree."""
     shown = dict(zip(("n1", "n2"), at_rest, strict=True))
-    course.added = {"k": Added(outcomes, answers=[Shown("an answer", answer, frozenset({0}))], at_rest=shown)}
-    assert verdict.of(course).violations[:1] == ([f"merging: k: {words}"] if words else [])
+    course.added = {"k": Added(outcomes, answers=[Shown("a reply", answer, frozenset({0}))], at_rest=shown)}
+    assert verdict.of(course).violations[:1] == ([f"CRDTs: k: {words}"] if words else [])
 
 
 @pytest.mark.parametrize(
@@ -252,8 +254,8 @@ def test_any_failure_during_only_a_certificate_rotation_is_a_violation(
 def test_incomplete_membership_change_is_a_violation(course: Course) -> None:
     course.unsettled = []
     assert verdict.of(course).is_ok
-    course.unsettled = ["n2 lets go of what others own now"]
-    assert verdict.of(course).violations == ["ring: ring: n2 lets go of what others own now"]
+    course.unsettled = ["n2 is dropping moved data"]
+    assert verdict.of(course).violations == ["ring: ring: n2 is dropping moved data"]
 
 
 def test_reads_with_the_same_error_are_one_violation(course: Course) -> None:
@@ -268,7 +270,7 @@ def test_node_that_accepts_no_writes_after_recovery_is_a_violation(course: Cours
                         node="n1", error="no")  # fmt: skip
     course.operations += [replace(refused, index=100 + number, value=f"w{number}") for number in range(3)]
     (words,) = verdict.of(course).violations
-    assert words == f"liveness: n1: at rest none of 3 {mode} writes succeeded: no"
+    assert words == f"liveness: n1: after recovery, none of 3 {mode} writes succeeded: no"
 
 
 def test_outage_is_a_violation_only_if_a_majority_is_healthy(course: Course) -> None:
@@ -303,7 +305,7 @@ def test_node_exits_are_parsed_from_the_supervisor_log(tmp_path: Path) -> None:
     log.write_text("".join(f"{node.exit_message(7, code)}\n" for node, code in zip(nodes, (1, -9, 0), strict=True)))
     assert [death.node for death in hurt.deaths()] == ["n1", "n2", "n3"]
     hurt.excuse("n2", "SIGKILL")
-    assert len(hurt.deaths()) == 3, "an excuse comes before the death"
+    assert len(hurt.deaths()) == 3, "expect_exit must not apply to earlier exits"
     with log.open("a") as again:
         again.write(f"{nodes[1].exit_message(8, -9)}\n{nodes[0].exit_message(8, -9)}\n")
     assert [death.node for death in hurt.deaths()] == ["n1", "n2", "n3", "n1"]
@@ -311,4 +313,6 @@ def test_node_exits_are_parsed_from_the_supervisor_log(tmp_path: Path) -> None:
     hurt.end_excuses()
     with log.open("a") as again:
         again.write(f"{nodes[1].exit_message(9, -9)}\n")
-    assert [death.node for death in hurt.deaths()] == ["n1", "n2", "n3", "n1", "n2"], "an excuse has an end"
+    assert [death.node for death in hurt.deaths()] == ["n1", "n2", "n3", "n1", "n2"], (
+        "a cleared expectation must not apply"
+    )

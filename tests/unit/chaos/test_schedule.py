@@ -54,7 +54,8 @@ def test_faults_joined_with_plus_run_together() -> None:
 
 
 @pytest.mark.parametrize(
-    ("fault", "said"), [("plague", 'no fault "plague"; there are kill-one'), ("pause+restart", "both need the process")]
+    ("fault", "said"),
+    [("plague", 'unknown fault "plague"; choose from: kill-one'), ("pause+restart", "both inject process faults")],
 )
 def test_unknown_and_conflicting_faults_are_rejected(fault: str, said: str) -> None:
     with pytest.raises(ValueError, match=said):

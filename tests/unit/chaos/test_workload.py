@@ -63,7 +63,7 @@ async def recorded(kv: Any, monkeypatch: pytest.MonkeyPatch, f: str = "write", s
         (None, "ok", True),
         (EtagMismatch("lost", None), "ok", False),
         (DeadlineExceeded("late"), "fail", True),
-        (OutcomeUnknown("who knows"), "info", True),
+        (OutcomeUnknown("no reply"), "info", True),
     ],
 )
 async def test_result_is_recorded_with_the_matching_status(
@@ -85,7 +85,7 @@ async def test_retry_with_the_same_operation_id_is_recorded_as_one_operation(
     """R23: half of the operations with an unknown outcome are retried with the same operation id."""
     seen: Counter[str] = Counter()
     for seed in range(20):
-        kv = ScriptedKv([OutcomeUnknown("who knows", "id-7"), None])
+        kv = ScriptedKv([OutcomeUnknown("no reply", "id-7"), None])
         operation = await recorded(kv, monkeypatch, seed=seed)
         seen[operation.status] += 1
         assert len(kv.calls) == (2 if operation.status == "ok" else 1)

@@ -15,7 +15,7 @@ from kvnode.server import message_trace
 
 
 def test_message_is_drawn_once_and_crossed_out_unless_it_arrived(tmp_path: Path) -> None:
-    tape, nodes = tmp_path / "tape", ["n1", "n2", "n3"]
+    tape, nodes = tmp_path / "trace", ["n1", "n2", "n3"]
     read, digest = m.Read(7, 1, b"k", m.READ_DIGEST), m.Digest(7, b"")
     tape.touch()
     for source, target, has_arrived, messages in (
@@ -46,7 +46,7 @@ def test_labels_wrap_without_losing_words_on_a_narrow_terminal() -> None:
 
 
 def test_nothing_is_recorded_without_a_trace_file(tmp_path: Path) -> None:
-    message_trace.append(tmp_path / "tape", message_trace.TraceRecord("n1", "n2", True, b"secret"))
+    message_trace.append(tmp_path / "trace", message_trace.TraceRecord("n1", "n2", True, b"secret"))
     assert list(tmp_path.iterdir()) == []
 
 
@@ -59,4 +59,4 @@ def test_false_claim_ends_the_experiment_and_appears_in_the_report() -> None:
     teller = Teller(_Terminal(interactive=False))
     with pytest.raises(ClaimError, match="Bob read 10"):
         teller.claim(False, "Bob read 10.")
-    assert "NOT seen: Bob read 10." in teller.html[-1]
+    assert "NOT observed: Bob read 10." in teller.html[-1]

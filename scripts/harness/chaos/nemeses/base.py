@@ -13,11 +13,11 @@ from scripts.harness.chaos.cluster import Cluster
 from scripts.harness.chaos.probes import Probe
 
 Means = Literal["process", "cut", "pace", "clock", "disk", "ring", "certificates"]
-MAJORITY_SERVES = "A majority serves: no acknowledged write is lost, no strong read is stale, nothing happens twice."
-NOBODY_NOTICES = MAJORITY_SERVES + " No strong operation fails, for nothing of a change reaches a user."
-NOTHING_FAILS = MAJORITY_SERVES + " No operation fails, of whatever kind, at whatever node."
-NOTHING_LOST = "Nothing that was acknowledged is lost; what was unknown is settled one way for ever."
-CLOCK_FREE = "No effect on safety: strong operations do not trust clocks, and no stamp is used twice."
+MAJORITY_SERVES = "A majority stays available: no lost acknowledged write, stale strong read or duplicate operation."
+NOBODY_NOTICES = MAJORITY_SERVES + " No strong operation fails: membership changes are invisible to clients."
+NOTHING_FAILS = MAJORITY_SERVES + " No operation of any kind fails on any node."
+NOTHING_LOST = "No acknowledged write is lost, and every unknown outcome is resolved permanently."
+CLOCK_FREE = "Safety is unaffected: strong operations do not rely on clocks, and no timestamp is reused."
 
 
 @dataclass(frozen=True)

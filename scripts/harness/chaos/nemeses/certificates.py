@@ -36,9 +36,9 @@ async def rotate_certs(attack: Attack) -> None:
 @nemesis(NOTHING_FAILS, "certificates")
 async def rotate_ca(attack: Attack) -> None:
     """Rotate the CA in three steps: add a new CA, reissue all certificates, remove the old CA."""
-    await _step(attack, certificates.create_ca, "every node knows a new CA")
-    await _step(attack, certificates.make, "every node has a certificate of it")
-    await _step(attack, certificates.remove_old_cas, "the old CA counts no more")
+    await _step(attack, certificates.create_ca, "every node trusts the new CA")
+    await _step(attack, certificates.make, "every node has a certificate from the new CA")
+    await _step(attack, certificates.remove_old_cas, "the old CA is no longer trusted")
     await _check_shown(attack)
 
 
@@ -58,7 +58,7 @@ async def _step(attack: Attack, change: Callable[[Config], object], words: str) 
     before, began_s = _renewals(cluster), time.monotonic()
     while behind := [name for name, count in _renewals(cluster).items() if count == before.get(name)]:
         if time.monotonic() - began_s > REQUEST_TIMEOUT_S:
-            raise LocalError(f"{', '.join(behind)} did not take the new files within {REQUEST_TIMEOUT_S:g} s")
+            raise LocalError(f"{', '.join(behind)} did not reload the certificates within {REQUEST_TIMEOUT_S:g} s")
         await cluster.reload()
         await asyncio.sleep(_POLL_S)
     attack.say(words)
@@ -85,4 +85,4 @@ async def _check_shown(attack: Attack) -> None:
         shown = writer.get_extra_info("ssl_object").getpeercert(binary_form=True)
         writer.transport.abort()
         if shown != ssl.PEM_cert_to_DER_cert(cluster.config.pair(name)[0].read_text()):
-            raise LocalError(f"{name} still shows the certificate that it had before")
+            raise LocalError(f"{name} still presents its old certificate")

@@ -18,10 +18,10 @@ def _fill(attack: Attack, name: str) -> None:
     """Reduce a node's free space to below its reserve. Without a dedicated tmpfs, the full disk is simulated."""
     disk = attack.cluster.small_disk
     if disk is not None and name == attack.cluster.filled:
-        attack.say(f"the disk of {name} is filled up to its reserve")
+        attack.say(f"the disk of {name} is filled beyond its reserve")
         disk.fill(attack.cluster.config.limits.disk_reserve_bytes // 2)
     else:
-        attack.say(f"the disk of {name} counts as full (injected)")
+        attack.say(f"the disk of {name} is full (simulated)")
         attack.cluster.set_disk(name, is_full=True)
 
 
@@ -30,10 +30,10 @@ def _free(attack: Attack, names: list[str]) -> None:
         attack.cluster.small_disk.free()
     for name in names:
         attack.cluster.set_disk(name)
-    attack.say(f"{', '.join(names)} {'have' if len(names) > 1 else 'has'} room again")
+    attack.say(f"{', '.join(names)} {'have' if len(names) > 1 else 'has'} free space again")
 
 
-@nemesis(MAJORITY_SERVES + " Below its reserve a node refuses writes, reads go on; with room again it resumes.", "disk")
+@nemesis(MAJORITY_SERVES + " A full node rejects writes but serves reads, and resumes once space is freed.", "disk")
 async def disk_full(attack: Attack) -> None:
     """Reduce one node's free disk space to below its reserve."""
     victim = attack.cluster.filled or attack.victim()
@@ -48,7 +48,7 @@ async def disk_full(attack: Attack) -> None:
     await probes.write(attack.cluster, keys, attack.show)
 
 
-@nemesis(NOTHING_LOST + " Every write is refused as not applied, reads go on; with room again writes succeed.", "disk")
+@nemesis(NOTHING_LOST + " Writes are rejected as not applied until space is freed; reads still work.", "disk")
 async def disks_full(attack: Attack) -> None:
     """Reduce every node's free disk space to below its reserve."""
     names = attack.cluster.names
@@ -66,7 +66,7 @@ async def disks_full(attack: Attack) -> None:
 
 
 @nemesis(
-    MAJORITY_SERVES + " A node that cannot write stops, and serves again from what it had synced.", "disk", "process"
+    MAJORITY_SERVES + " A node that cannot write stops, and later recovers from its synced data.", "disk", "process"
 )
 async def disk_no_room(attack: Attack) -> None:
     """Fill one node's disk completely; if no tmpfs is available, make an fsync fail instead."""
@@ -75,46 +75,46 @@ async def disk_no_room(attack: Attack) -> None:
         await failing_sync(attack)
         return
     attack.cluster.excuse(victim, "No space left on device")
-    attack.say(f"the disk of {victim} is filled to the last byte")
+    attack.say(f"the disk of {victim} is completely full")
     disk.fill(0)
     try:
         await attack.wait(0.5)
     finally:
         disk.free()
-        attack.say(f"{victim} has room again")
+        attack.say(f"{victim} has free space again")
         if await attack.cluster.status(victim) != "serving":
             await attack.cluster.restart(victim)
 
 
-@nemesis("Latency of that node only: a quorum does not wait for its disk.", "disk")
+@nemesis("Only that node's latency is affected: a quorum does not wait for its disk.", "disk")
 async def slow_sync(attack: Attack) -> None:
     """Delay every fsync of one node by up to a second."""
     victim, delay_s = attack.victim(), attack.rng.choice([0.05, 0.3, 1.0])
-    attack.say(f"every sync of {victim} takes {delay_s:g} s more")
+    attack.say(f"every fsync on {victim} is delayed by {delay_s:g} s")
     attack.cluster.set_disk(victim, sync_delay_s=delay_s)
     try:
         await attack.wait(0.8)
     finally:
         attack.cluster.set_disk(victim)
-        attack.say(f"{victim} syncs as before")
+        attack.say(f"fsync on {victim} is back to normal")
 
 
-@nemesis(MAJORITY_SERVES + " The node stops at once: a failed sync is never retried.", "disk", "process")
+@nemesis(MAJORITY_SERVES + " The node stops immediately: a failed fsync is never retried.", "disk", "process")
 async def failing_sync(attack: Attack) -> None:
     """Make one fsync of one node fail, with the written rows either lost or silently kept."""
     victim, failure = attack.victim(), attack.rng.choice(["lost", "kept"])
     attack.cluster.excuse(victim, "made on purpose")
-    attack.say(f"the next sync of {victim} fails, its rows are {failure}")
+    attack.say(f"the next fsync on {victim} fails, and its rows are {failure}")
     attack.cluster.set_disk(victim, sync_failure=failure)
     try:
         await attack.wait(0.5)
     finally:
         attack.cluster.set_disk(victim)
-        attack.say(f"{victim} is started again")
+        attack.say(f"{victim} is restarted")
         await attack.cluster.restart(victim)
 
 
-@nemesis(NOTHING_LOST + " A record that was never acknowledged is cut off at recovery.", "disk", "process")
+@nemesis(NOTHING_LOST + " Recovery truncates the unacknowledged record.", "disk", "process")
 async def torn_tail(attack: Attack) -> None:
     """Kill a node and leave a partial record at the end of its WAL."""
     victim = attack.victim()
@@ -125,7 +125,7 @@ async def torn_tail(attack: Attack) -> None:
 
 
 @nemesis(
-    "Never served, never passed on: the node stops or refuses to start, and says which file is damaged.",
+    "Corrupt data is never served or replicated: the node stops or refuses to start, and names the file.",
     "disk",
     "process",
 )
@@ -136,12 +136,12 @@ async def bit_flip(attack: Attack) -> None:
     await attack.cluster.control("kill", victim)
     flip = disks.Flip.draw(attack.cluster.rows(victim), attack.rng)
     flip.turn()
-    attack.say(f"{victim}: {flip} is turned over")
+    attack.say(f"{victim}: {flip} is flipped")
     try:
         await attack.cluster.restart(victim)
         await attack.wait(0.4)
         noticed = await attack.cluster.status(victim) != "serving"
-        attack.say(f"{victim} {'stopped when it read it' if noticed else 'has not read it, or need not'}")
+        attack.say(f"{victim} {'stopped on reading the corrupt data' if noticed else 'is still serving'}")
     except LocalError as refusal:
         if REPLACE_NODE_ADVICE not in str(refusal):
             raise
@@ -151,7 +151,7 @@ async def bit_flip(attack: Attack) -> None:
         await attack.cluster.control("kill", victim)
         flip.turn()
         await attack.cluster.restart(victim)
-        attack.say(f"{victim}: the bit is turned back")
+        attack.say(f"{victim}: the bit is restored")
 
 
 def _damage(words: str, rows: Path) -> str:

@@ -23,7 +23,7 @@ async def _kill(attack: Attack, victims: list[str]) -> None:
     attack.say(f"SIGKILL to {', '.join(victims)}")
     await attack.cluster.control("kill", *victims)
     await attack.wait(0.5)
-    attack.say(f"{', '.join(victims)} started again")
+    attack.say(f"{', '.join(victims)} restarted")
     await attack.cluster.restart(*victims)
 
 
@@ -33,7 +33,7 @@ async def kill_one(attack: Attack) -> None:
     await _kill(attack, attack.victims(1))
 
 
-@nemesis(NOTHING_LOST + " Without a majority strong operations are refused.", "process")
+@nemesis(NOTHING_LOST + " Without a majority, strong operations are rejected.", "process")
 async def kill_majority(attack: Attack) -> None:
     """Kill a majority of the nodes at once."""
     await _kill(attack, attack.victims(attack.cluster.majority))
@@ -45,7 +45,7 @@ async def kill_all(attack: Attack) -> None:
     await _kill(attack, attack.victims(len(attack.cluster.names)))
 
 
-@nemesis(MAJORITY_SERVES + " What the paused node says late does no harm: it trusts no lease.", "process")
+@nemesis(MAJORITY_SERVES + " Late messages from the paused node are harmless, because there are no leases.", "process")
 async def pause(attack: Attack) -> None:
     """Suspend a node with SIGSTOP and resume it later."""
     victim = attack.victim()
@@ -55,14 +55,14 @@ async def pause(attack: Attack) -> None:
         await attack.wait(0.6)
     finally:
         await attack.cluster.control("resume", victim)
-        attack.say(f"{victim} goes on")
+        attack.say(f"{victim} resumed")
 
 
-@nemesis(MAJORITY_SERVES + " What is deleted meanwhile stays so: a purge waits for the node.", "process", is_long=True)
+@nemesis(MAJORITY_SERVES + " Deleted keys stay deleted, because purging waits for the node.", "process", is_long=True)
 async def absence(attack: Attack) -> None:
     """Kill a node and restart it after its hints have expired and tombstones are old enough to purge."""
     victim = attack.victim()
-    attack.say(f"SIGKILL to {victim}, which stays away for {GC_GRACE_S + PURGE_S} s")
+    attack.say(f"SIGKILL to {victim}, which stays down for {GC_GRACE_S + PURGE_S} s")
     await attack.cluster.control("kill", victim)
     await asyncio.sleep(GC_GRACE_S + PURGE_S)
     await attack.cluster.restart(victim)
@@ -71,7 +71,7 @@ async def absence(attack: Attack) -> None:
 
 async def _drain(attack: Attack, victims: list[str]) -> None:
     for name in victims:
-        attack.say(f"{name} is drained and started again")
+        attack.say(f"{name} is drained and restarted")
         await attack.cluster.restart(name)
         await attack.wait(0.1)
 
@@ -98,36 +98,34 @@ async def _cut(attack: Attack, pairs: set[tuple[str, str]], words: str, part: fl
         await attack.wait(part)
     finally:
         await attack.cluster.cut(())
-        attack.say("the network is whole")
+        attack.say("the partition is healed")
 
 
-@nemesis(MAJORITY_SERVES + " The minority refuses quickly, and shows nothing stale as strong.", "cut")
+@nemesis(MAJORITY_SERVES + " The minority fails fast and serves no stale strong read.", "cut")
 async def partition(attack: Attack) -> None:
     """Partition the network into a majority and a minority."""
     side = set(attack.victims(attack.cluster.majority))
     rest = set(attack.cluster.names) - side
-    await _cut(attack, links_to_cut([side, rest]), f"cut: {', '.join(sorted(side))} | {', '.join(sorted(rest))}")
+    await _cut(attack, links_to_cut([side, rest]), f"partition: {', '.join(sorted(side))} | {', '.join(sorted(rest))}")
 
 
-@nemesis("Progress wherever a coordinator reaches a quorum: no stable leader is needed.", "cut")
+@nemesis("Any coordinator that reaches a quorum makes progress; no stable leader is needed.", "cut")
 async def bridge(attack: Attack) -> None:
     """Partition the network into two sides that can reach only one shared node."""
     names = attack.victims(len(attack.cluster.names))
     middle = len(names) // 2
     sides = [set(names[: middle + 1]), set(names[middle:])]
-    await _cut(attack, links_to_cut(sides), f"cut: {names[middle]} bridges the others")
+    await _cut(attack, links_to_cut(sides), f"partition: {names[middle]} bridges the others")
 
 
-@nemesis(
-    "Progress wherever a coordinator reaches a quorum and hears it; of three nodes none does, until it ends.", "cut"
-)
+@nemesis("Any coordinator with two-way links to a quorum makes progress; with three nodes there is none.", "cut")
 async def ring(attack: Attack) -> None:
     """Connect each node only to its ring neighbours; with three nodes, block one direction of each link."""
     names = attack.victims(len(attack.cluster.names))
     count = len(names)
     if count == 3:
         pairs = {(names[i], names[(i + 1) % 3]) for i in range(3)}
-        words = "nothing passes " + ", ".join(f"{one} > {other}" for one, other in sorted(pairs))
+        words = "blocked: " + ", ".join(f"{one} > {other}" for one, other in sorted(pairs))
     else:
         pairs = links_to_cut([{names[i], names[(i + 1) % count]} for i in range(count)])
         words = "ring: " + " - ".join(names)
@@ -139,20 +137,20 @@ async def one_way(attack: Attack) -> None:
     """Block all outgoing or all incoming traffic of one node."""
     victim, is_mute = attack.victim(), attack.rng.random() < 0.5
     pairs = {pair for pair in attack.everyone() if pair[0 if is_mute else 1] == victim}
-    await _cut(attack, pairs, f"{victim} is {'not heard by' if is_mute else 'deaf to'} the others")
+    await _cut(attack, pairs, f"all traffic {'from' if is_mute else 'to'} {victim} is blocked")
 
 
-@nemesis("No livelock: reconnecting backs off, and every operation ends.", "cut")
+@nemesis("No livelock: reconnects back off, and every operation terminates.", "cut")
 async def flapping(attack: Attack) -> None:
     """Repeatedly isolate and reconnect one node."""
     victim = attack.victim()
     pairs = {pair for pair in attack.everyone() if victim in pair}
     for _ in range(5):
-        await _cut(attack, pairs, f"{victim} is cut off", 0.08)
+        await _cut(attack, pairs, f"{victim} is isolated", 0.08)
         await attack.wait(0.08)
 
 
-@nemesis("Every operation ends: refused at once, or unknown and settled afterwards.", "cut")
+@nemesis("Every operation terminates: it is rejected, or its unknown outcome is resolved later.", "cut")
 async def everyone_alone(attack: Attack) -> None:
     """Cut every link between nodes."""
     await _cut(attack, attack.everyone(), "every link is cut", 0.6)
@@ -168,36 +166,36 @@ async def _slow(attack: Attack, pairs: set[tuple[str, str]], words: str, *pace: 
         await attack.wait(0.8)
     finally:
         await attack.cluster.slow((), 0)
-        attack.say("the network is fast again")
+        attack.say("network delays removed")
 
 
-@nemesis("A slow minority does not set the pace: reads are hedged, quorums do not wait for it.", "pace")
+@nemesis("A slow minority does not slow the cluster: reads are hedged, and quorums do not wait for it.", "pace")
 async def slow_node(attack: Attack) -> None:
     """Delay all traffic to and from one node by up to a second."""
     victim = attack.victim()
     delay_ms = attack.rng.choice([50, 200, 1000])
     pairs = {pair for pair in attack.everyone() if victim in pair}
-    await _slow(attack, pairs, f"links of {victim}: {delay_ms} ms more, each way", delay_ms, delay_ms // 2)
+    await _slow(attack, pairs, f"links of {victim}: {delay_ms} ms added in each direction", delay_ms, delay_ms // 2)
 
 
-@nemesis("Slower, and nothing else.", "pace")
+@nemesis("Only latency is affected.", "pace")
 async def slow_links(attack: Attack) -> None:
     """Add latency and jitter to every link."""
-    await _slow(attack, attack.everyone(), "every link: 20 ms more, and up to 80 ms of jitter", 20, 80)
+    await _slow(attack, attack.everyone(), "every link: 20 ms added, plus up to 80 ms of jitter", 20, 80)
 
 
-@nemesis("Slower, and nothing else: half a frame is waited for, not misread.", "pace")
+@nemesis("Only latency is affected: partial frames are buffered, not misparsed.", "pace")
 async def drip(attack: Attack) -> None:
     """Limit one node's links to 100 kB/s, delivered in small chunks."""
     victim = attack.victim()
     pairs = {pair for pair in attack.everyone() if victim in pair}
-    await _slow(attack, pairs, f"links of {victim}: 100 kB a second", 0, 0, 100_000)
+    await _slow(attack, pairs, f"links of {victim}: limited to 100 kB/s", 0, 0, 100_000)
 
 
-@nemesis("No double effect: whoever asks again asks with the same operation id or stamp.", "pace")
+@nemesis("No write applies twice: a retry uses the same operation id or timestamp.", "pace")
 async def resets(attack: Attack) -> None:
     """Reset connections between nodes, a few at a time."""
-    attack.say("connections between nodes are reset, some every moment")
+    attack.say("resetting connections between nodes repeatedly")
     for _ in range(12):
         await attack.cluster.reset(attack.rng.sample(sorted(attack.everyone()), 2))
         await attack.wait(0.06)
@@ -216,7 +214,7 @@ async def _jumps(attack: Attack, offsets_ms: list[int]) -> None:
             await attack.wait(0.2)
     finally:
         attack.cluster.set_clock(victim)
-        attack.say(f"the clock of {victim} is right")
+        attack.say(f"the clock of {victim} is correct again")
 
 
 @nemesis(CLOCK_FREE, "clock")
@@ -225,7 +223,7 @@ async def clock_jump(attack: Attack) -> None:
     await _jumps(attack, [-300_000, -5_000, -450, -200, 200, 450])
 
 
-@nemesis(CLOCK_FREE + " It costs nobody but the node itself, and leaves nothing behind.", "clock")
+@nemesis(CLOCK_FREE + " Only that node is affected, and only temporarily.", "clock")
 async def clock_ahead(attack: Attack) -> None:
     """Make one node's clock jump ahead by up to five minutes, then correct it."""
     await _jumps(attack, [5_000, 60_000, 300_000])
@@ -240,7 +238,7 @@ async def clock_skew(attack: Attack) -> None:
     await attack.wait(0.8)
     for name in attack.cluster.names:
         attack.cluster.set_clock(name)
-    attack.say("every clock is right")
+    attack.say("every clock is correct again")
 
 
 @nemesis(CLOCK_FREE, "clock", "process")
@@ -255,4 +253,4 @@ async def clock_back_restart(attack: Attack) -> None:
         await attack.wait(0.5)
     finally:
         attack.cluster.set_clock(victim)
-        attack.say(f"the clock of {victim} is right")
+        attack.say(f"the clock of {victim} is correct again")

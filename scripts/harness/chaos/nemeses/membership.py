@@ -83,17 +83,19 @@ async def _replace(attack: Attack, victim: str) -> None:
         cluster.lost.append(Lost(victim if is_everywhere else "", since_ns, time.monotonic_ns()))
         await cluster.start(victim)
         node_id = await membership.arrived(cluster, victim)
-        await _change(attack, Change("replace", victim, comes=node_id), f"{victim} is replaced by one with a new disk")
+        await _change(
+            attack, Change("replace", victim, comes=node_id), f"{victim} is replaced by a node with an empty disk"
+        )
 
 
 async def _move(attack: Attack, victim: str) -> None:
     name, node_id = await _newcomer(attack, victim)
     attack.cluster.excuse(victim, _ENDS)
     with _moving(attack, name, victim):
-        await _change(attack, Change("replace", victim, name, node_id), f"{name} takes the place of {victim}")
+        await _change(attack, Change("replace", victim, name, node_id), f"{name} replaces {victim}")
 
 
-@nemesis(NOBODY_NOTICES + " Only eventual writes that no other disk had are lost with a disk.", "ring", "process")
+@nemesis(NOBODY_NOTICES + " Only eventual writes with no other copy are lost with the disk.", "ring", "process")
 async def replace(attack: Attack) -> None:
     """Kill a node, delete its data directory, and replace it with a new node."""
     await _replace(attack, attack.victim())
@@ -105,7 +107,7 @@ async def move(attack: Attack) -> None:
     await _move(attack, attack.victim())
 
 
-@nemesis(NOBODY_NOTICES + " Only eventual writes that no other disk had are lost with a disk.", "ring", "process",
+@nemesis(NOBODY_NOTICES + " Only eventual writes with no other copy are lost with the disk.", "ring", "process",
          is_long=True)  # fmt: skip
 async def replace_all(attack: Attack) -> None:
     """Delete the data of every node and replace it, one node at a time."""
@@ -120,7 +122,7 @@ async def move_all(attack: Attack) -> None:
         await _move(attack, victim)
 
 
-@nemesis(NOTHING_LOST + " The ring is as it was before.", "ring")
+@nemesis(NOTHING_LOST + " The ring returns to its previous state.", "ring")
 async def abort(attack: Attack) -> None:
     """Start a join or a replacement and abort it partway through."""
     cluster = attack.cluster
@@ -130,15 +132,15 @@ async def abort(attack: Attack) -> None:
         cluster.excuse(victim, _ENDS)  # the abort may come too late
     wanted = Change("replace", victim, name, node_id) if victim else Change("join", name, comes=node_id)
     with _moving(attack, name, *filter(None, [victim])):
-        attack.say(f"{name} {f'takes the place of {victim}' if victim else 'joins'}")
+        attack.say(f"{name} {f'replaces {victim}' if victim else 'joins'}")
         while refusal := await membership.ask(cluster, wanted):
-            attack.say(f"refused: {refusal}")
+            attack.say(f"rejected: {refusal}")
             await attack.wait(0.1)
         attack.begun.set()
         await attack.wait(0.1 * attack.rng.random())
         await membership.give_up(cluster)
         if set(cluster.names) == before:
-            attack.say("that is given up")
+            attack.say("the change is aborted")
             await cluster.control("kill", name)
         else:
-            attack.say(f"it was over before: the ring has {', '.join(cluster.names)}")
+            attack.say(f"the change completed before the abort: the ring has {', '.join(cluster.names)}")
