@@ -78,7 +78,7 @@ def run_gateway(settings: GatewaySettings) -> Iterator[Gateway]:
     thread.start()
     try:
         assert is_served.wait(30)
-        assert served, "the gateway ended before it served"
+        assert served, "the gateway exited before it was ready"
         yield Gateway(*served[0], settings)
     finally:
         loop.call_soon_threadsafe(stopped.set)

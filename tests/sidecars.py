@@ -25,7 +25,7 @@ START_S = 30.0
 def needs(*programs: str) -> pytest.MarkDecorator:
     """Return a marker that skips a test if any of `programs` is not on the PATH."""
     missing = [program for program in programs if shutil.which(program) is None]
-    return pytest.mark.skipif(bool(missing), reason=f"no {', '.join(missing)} on the PATH: Dapr itself was not driven")
+    return pytest.mark.skipif(bool(missing), reason=f"needs Dapr's {', '.join(missing)} on the PATH")
 
 
 @contextmanager

@@ -95,7 +95,7 @@ def told(answer: Answer) -> tuple[int, str]:
     """Check the invariants of every error response, and return the status and `errorCode`."""
     if answer.status >= 400:
         assert answer.headers["content-type"] == "application/json"
-        assert len(answer.body) < REFUSAL_BYTES_MAX, "a refusal repeats what it was sent"
+        assert len(answer.body) < REFUSAL_BYTES_MAX, "an error response echoes too much of the request"
         if answer.status != 404:
             assert answer.headers["x-outcome"] == "not-applied"
     return answer.status, answer.code

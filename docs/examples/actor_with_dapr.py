@@ -1,12 +1,11 @@
 #!/usr/bin/env python3
-"""An actor of Dapr whose state is in the cluster: a parking meter.  Coins buy minutes, a reminder uses them up, a timer
-shows what is left.
+"""A Dapr actor that keeps its state in the cluster: a parking meter.
 
-What one call changes is saved at one moment or not at all.  So whoever does not know whether his coin was taken puts
-it in once more, under its number, and it counts once.  A reminder goes on wherever the actor lives next; a timer
-belongs to the actor in memory, which starts it anew.
+Coins buy minutes, a reminder uses them up, and a timer prints the balance. Each call's changes are saved atomically,
+and each coin has a sequence number, so a caller can safely retry a payment whose outcome is unknown. A reminder
+survives when the actor moves to another host. A timer does not, so the actor registers it on each activation.
 
-Behind a sidecar, see "Actors and workflows" in docs/dapr.md.  Needs `pip install 'dapr[fastapi]'`, 1.19 or later.
+Run it with a sidecar; see "Actors and workflows" in docs/dapr.md.  Needs `pip install 'dapr[fastapi]'`, 1.19 or later.
 """
 
 import os
@@ -20,7 +19,7 @@ from dapr.actor import Actor, ActorInterface, Remindable, actormethod
 from dapr.ext.fastapi import DaprActor
 from fastapi import FastAPI
 
-MINUTE = timedelta(seconds=1)  # so that there is something to see
+MINUTE = timedelta(seconds=1)  # shortened, so that the example runs quickly
 
 
 class Meter(ActorInterface):

@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
-"""A cache for what is slow to make, such as a page: made once for all web servers, however many ask.
+"""A shared page cache with stampede protection: each page is rendered once, however many web servers request it.
 
-After a change of what it is made of, `delete` it.  Others may show the old one for half a second more; for a
-minute, if it was being made at that moment.
+To invalidate a page, `delete` its key. Other servers may serve the old page for another half second, or for up to a
+minute if it was being rendered at that moment.
 
 Start a cluster with `kvnode up`, then run this.
 """
@@ -14,36 +14,36 @@ from contextlib import suppress
 import kvclient
 
 
-async def cached(pages: kvclient.Store, name: str, make: Callable[[], Awaitable[str]]) -> str:
-    """Return the page `name`: from this process's memory, from the cluster, or made anew."""
+async def cached(pages: kvclient.Store, name: str, render: Callable[[], Awaitable[str]]) -> str:
+    """Return the page `name` from the local read cache or the cluster, rendering it if it is missing."""
     try:
         while True:
-            if page := await pages.get(name, max_age=0.5):  # asks twice a second, whatever the users do
+            if page := await pages.get(name, max_age=0.5):  # at most two reads per second, whatever the load
                 return page.value
-            with suppress(kvclient.LockNotAcquired):  # one makes it, the others look again
-                async with pages.lock(f"maker of {name}", ttl=5, wait=0):
+            with suppress(kvclient.LockNotAcquired):  # one caller renders while the others poll
+                async with pages.lock(f"render/{name}", ttl=5, wait=0):
                     if page := await pages.get(name):
                         return page.value
-                    return (await pages.put(name, await make(), ttl=60)).value
+                    return (await pages.put(name, await render(), ttl=60)).value
             await asyncio.sleep(0.1)
     except kvclient.InvalidRequest:
-        raise  # a mistake in the lines above
+        raise  # a bug in the calls above, not an outage
     except kvclient.KvError:
-        return await make()  # without the cluster it is slow, and right
+        return await render()  # the cluster is unavailable: slower, but still correct
 
 
 async def main() -> None:
-    made = []
+    renders = []
 
     async def front_page() -> str:
-        made.append(1)
+        renders.append(1)
         return "<h1>Tea</h1>"
 
     async with kvclient.connect("127.0.0.1:7401") as kv:
         pages = kv.store("pages", consistency="strong")
         await pages.delete("/")
-        shown = await asyncio.gather(*(cached(pages, "/", front_page) for _ in range(100)))
-        print(len(shown), "asked, and the page was made", len(made), "time(s)")
+        responses = await asyncio.gather(*(cached(pages, "/", front_page) for _ in range(100)))
+        print(len(responses), "requests, and the page was rendered", len(renders), "time(s)")
 
 
 asyncio.run(main())

@@ -1,10 +1,10 @@
 #!/usr/bin/env python3
-"""Jobs that survive their worker: what it had begun when it died is begun again by another.
+"""A job queue with at-least-once delivery: if a worker dies, another worker restarts its job.
 
-So a job may be done twice, if its worker dies, or is cut off, between its end and the `delete`: make that harmless.
-For thousands of waiting jobs, not millions: each worker reads the list.
+Jobs must be idempotent. A job runs twice if its worker dies or is partitioned after finishing it but before deleting
+it. Every worker scans the whole queue, so this suits thousands of waiting jobs, not millions.
 
-Start a cluster with `kvnode up`, run `job_queue.py` in some terminals, and `job_queue.py NAME SECONDS` for each job.
+Start a cluster with `kvnode up`. Run `job_queue.py` for each worker, and `job_queue.py NAME SECONDS` to submit a job.
 """
 
 import asyncio
@@ -16,57 +16,57 @@ from typing import Any
 import kvclient
 
 TRIES_MAX = 5
-"""After so many a job is left where it is: `kvnode scan --store jobs --values job/` shows it."""
+"""A job is abandoned after this many attempts. `kvnode scan --store jobs --values job/` still lists it."""
 
 
 class Done(Exception):
-    """Somebody else has done the job meanwhile."""
+    """Another worker has already finished the job."""
 
 
 async def submit(jobs: kvclient.Store, name: str, work: Any) -> None:
-    """Keep a job until it is done.  If this fails call it again: a name that waits already is the same job."""
+    """Enqueue a job. It is safe to retry, because a name that is already queued counts as the same job."""
     with suppress(kvclient.EtagMismatch):
         await jobs.put(f"job/{name}", {"work": work, "tries": 0}, create=True)
-    await jobs.add("bell", 1)
+    await jobs.add("submitted", 1)
 
 
-def begun(job: Any) -> Any:
+def count_attempt(job: Any) -> Any:
     if job is None:
         raise Done
     return {**job, "tries": job["tries"] + 1}
 
 
-async def do_waiting(jobs: kvclient.Store, do: Callable[[Any], Awaitable[None]]) -> None:
-    """Do every job that nobody else is at."""
+async def run_waiting(jobs: kvclient.Store, handler: Callable[[Any], Awaitable[None]]) -> None:
+    """Run every waiting job that no other worker has locked."""
     async for waiting in jobs.scan("job/", complete=True):
         if waiting.value["tries"] < TRIES_MAX:
-            with suppress(kvclient.LockNotAcquired, kvclient.EtagMismatch, Done):  # another worker is at it, or was
+            with suppress(kvclient.LockNotAcquired, kvclient.EtagMismatch, Done):  # another worker has or had the job
                 async with jobs.lock(f"worker/{waiting.key}", ttl=3, wait=0):
-                    job = await jobs.update(waiting.key, begun)
-                    await do(job.value["work"])
-                    await jobs.delete(job.key, etag=job.etag)  # unless another has begun it since
+                    job = await jobs.update(waiting.key, count_attempt)
+                    await handler(job.value["work"])
+                    await jobs.delete(job.key, etag=job.etag)  # unless another worker has restarted it
 
 
-async def work(jobs: kvclient.Store, do: Callable[[Any], Awaitable[None]]) -> None:
-    """Do jobs as soon as they come, for ever."""
+async def work(jobs: kvclient.Store, handler: Callable[[Any], Awaitable[None]]) -> None:
+    """Run jobs as they are submitted, until cancelled."""
     while True:
         try:
-            bell = await jobs.get("bell")  # before the look at the jobs, so none is missed
-            await do_waiting(jobs, do)
+            submitted = await jobs.get("submitted")  # read before the scan, so that no job is missed
+            await run_waiting(jobs, handler)
             with suppress(TimeoutError):
-                async with asyncio.timeout(2):  # for the jobs of dead workers, which ring no bell
-                    async for now in jobs.watch("bell"):
-                        if now != bell:
+                async with asyncio.timeout(2):  # rescan for the jobs of dead workers, which trigger no event
+                    async for now in jobs.watch("submitted"):
+                        if now != submitted:
                             break
-        except Exception as error:  # the job's own, or no majority: the job stays, and its turn comes again
-            print("again soon:", repr(error), file=sys.stderr)
+        except Exception as error:  # the job failed or there is no quorum; the job stays queued
+            print("will retry:", repr(error), file=sys.stderr)
             await asyncio.sleep(1)
 
 
 async def wait(seconds: float) -> None:
-    print("begins to wait", seconds, "s", flush=True)
+    print("started waiting", seconds, "s", flush=True)
     await asyncio.sleep(seconds)
-    print("has waited", seconds, "s", flush=True)
+    print("finished waiting", seconds, "s", flush=True)
 
 
 async def main() -> None:

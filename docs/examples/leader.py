@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
-"""Of several processes one works, the others stand by, and one of them goes on when it dies.
+"""Leader election with a lock and a fencing token: one process leads, and a standby takes over if it dies.
 
 Start a cluster with `kvnode up`.  Run `leader.py ada` and `leader.py bob` in two terminals, and `leader.py` in a third,
-which says who leads.  Then end the leader with `kill -9`.
+which prints the current leader. Then stop the leader with `kill -9`.
 """
 
 import asyncio
@@ -13,25 +13,25 @@ import kvclient
 
 
 async def lead(kv: kvclient.Kv, me: str) -> None:
-    """Wait until nobody else leads, then work for as long as nobody else can."""
+    """Acquire the leader lock, then work until the lease is lost."""
     async with kv.lock("leader", ttl=3, value=me) as lease:
         print(me, "leads", flush=True)
         while not lease.lost:
-            await kv.update("report", lambda report: signed(report, lease.token, me), default={"token": 0, "steps": 0})
+            await kv.update("report", lambda old: next_report(old, lease.token, me), default={"token": 0, "steps": 0})
             await asyncio.sleep(0.2)
 
 
 async def follow(kv: kvclient.Kv) -> None:
-    told = None
+    previous = None
     async for lock in kv.watch("leader"):
-        leader = lock.value["holder"] if lock else "nobody"
-        if leader != told:  # who leads writes every second that he still does
+        leader = lock.value["holder"] if lock else "none"
+        if leader != previous:  # the leader's lease renewal every second also triggers the watch
             print("leader:", leader, flush=True)
-        told = leader
+        previous = leader
 
 
-def signed(report: Any, token: int, me: str) -> Any:
-    """Return the next report.  A process that stood still in mid-step, and was replaced, is refused here."""
+def next_report(report: Any, token: int, me: str) -> Any:
+    """Return the next report.  The fencing token rejects a leader that stalled and has since been replaced."""
     if report["token"] > token:
         raise PermissionError(f"{me} was replaced")
     return {"token": token, "steps": report["steps"] + 1, "by": me}
@@ -42,7 +42,7 @@ async def main() -> None:
         while True:
             try:
                 await (lead(kv, sys.argv[1]) if len(sys.argv) > 1 else follow(kv))
-            except (kvclient.KvError, PermissionError) as error:  # without a majority nobody leads
+            except (kvclient.KvError, PermissionError) as error:  # without a quorum there is no leader
                 print(error, file=sys.stderr)
                 await asyncio.sleep(1)
 

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
-"""At most so many requests a minute for each user, counted over all web servers.
+"""A fixed-window rate limiter: each user gets a limited number of requests per minute across all web servers.
 
-The minute begins with a user's first request.  So around its end he may have twice as many within sixty seconds.
+A window starts with the user's first request, so up to twice the limit can pass in 60 seconds that span two windows.
 
 Start a cluster with `kvnode up`, then run this.
 """
@@ -11,23 +11,23 @@ import asyncio
 import kvclient
 
 
-async def is_allowed(requests: kvclient.Store, user: str, most: int = 100, within_s: float = 60) -> bool:
-    """Count a request, and return whether it may pass.  While nobody can count, all may: a limit is no lock."""
+async def is_allowed(requests: kvclient.Store, user: str, limit: int = 100, window_s: float = 60) -> bool:
+    """Count a request and return whether it is allowed. Fails open if the cluster is unavailable."""
     try:
-        count = await requests.add(user, 1, ttl=within_s)  # the first one starts the clock
+        count = await requests.add(user, 1, ttl=window_s)  # the first request sets the TTL, starting the window
     except kvclient.InvalidRequest:
-        raise  # a mistake in the line above
+        raise  # a bug in the call above, not an outage
     except kvclient.KvError:
         return True
-    return count.value <= most
+    return count.value <= limit
 
 
 async def main() -> None:
     async with kvclient.connect("127.0.0.1:7401") as kv:
         requests = kv.store("requests")
-        await requests.delete("ada", consistency="strong")  # what an earlier run has counted
-        answers = await asyncio.gather(*(is_allowed(requests, "ada", most=5) for _ in range(8)))
-        print(answers.count(True), "of", len(answers), "requests may pass")
+        await requests.delete("ada", consistency="strong")  # reset the count of an earlier run
+        results = await asyncio.gather(*(is_allowed(requests, "ada", limit=5) for _ in range(8)))
+        print(results.count(True), "of", len(results), "requests may pass")
 
 
 asyncio.run(main())

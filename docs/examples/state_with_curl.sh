@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Dapr's state API with curl: save, get, delete; several writers and one value; who creates it.
+# Dapr's state API with curl: save, get, delete, compare-and-set and create-if-absent.
 # Start a cluster with `kvnode up`, then run this.
 set -euo pipefail
 state="${DAPR_HTTP_ENDPOINT:-http://127.0.0.1:3500}/v1.0/state/statestore"
@@ -11,22 +11,22 @@ status() { curl --silent --output /dev/null --write-out '%{http_code}' "$@"; }
 curl --silent --fail "$state" --json '[{"key": "order-4", "value": {"item": "tea"}, "options": {"consistency": "strong"}}]'
 echo "order-4 is $(curl --silent --fail "$state/order-4?consistency=strong")"
 curl --silent --fail --request DELETE "$state/order-4?consistency=strong"
-echo "after the delete the answer is $(status "$state/order-4?consistency=strong")" # 204: there is no such key
+echo "after the delete the status is $(status "$state/order-4?consistency=strong")" # 204: the key does not exist
 
-# Add one to a counter that others change too: write only over what was read, and read again if that is gone
+# Increment a shared counter with compare-and-set: write with the ETag that was read, and retry on a mismatch
 add_one() {
-    local answer count etag code
+    local response count etag code
     while true; do
-        answer="$(curl --silent --include "$state/tally?consistency=strong" | tr -d '\r')"
-        etag="$(sed -n 's/^etag: //p' <<<"$answer")"
-        count="$(tail -n 1 <<<"$answer")" # the body; of a key that is not there, nothing
+        response="$(curl --silent --include "$state/tally?consistency=strong" | tr -d '\r')"
+        etag="$(sed -n 's/^etag: //p' <<<"$response")"
+        count="$(tail -n 1 <<<"$response")" # the body, which is empty for a missing key
         [ -n "$etag" ] || count=0
         code="$(status "$state" --json "[{\"key\": \"tally\", \"value\": $((count + 1)), \"etag\": \"$etag\",
-            \"options\": {\"concurrency\": \"first-write\"}}]")" # an empty etag is none: first-write then creates
+            \"options\": {\"concurrency\": \"first-write\"}}]")" # with an empty etag, first-write creates the key
         case "$code" in
         204) return 0 ;;
-        409) sleep "0.0$((RANDOM % 9))" ;; # somebody was faster
-        *) echo "unexpected answer $code" >&2 && return 1 ;;
+        409) sleep "0.0$((RANDOM % 9))" ;; # another writer got there first
+        *) echo "unexpected status $code" >&2 && return 1 ;;
         esac
     done
 }
@@ -41,9 +41,9 @@ tally="$(curl --silent --fail "$state/tally?consistency=strong")"
 echo "$writers writers added $rounds each: tally is $tally"
 [ "$tally" -eq $((writers * rounds)) ]
 
-# Who creates it
+# Create a key only if it does not exist
 curl --silent --fail --request DELETE "$state/keeper?consistency=strong"
 create='[{"key": "keeper", "value": "ada", "options": {"concurrency": "first-write"}}]'
 first="$(status "$state" --json "$create")" second="$(status "$state" --json "$create")"
-echo "the first to create the key got $first and the second $second"
+echo "the first create returned $first and the second $second"
 [ "$first $second" = "204 409" ]

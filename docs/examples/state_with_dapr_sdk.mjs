@@ -1,5 +1,5 @@
-// The state API of Dapr's SDK for JavaScript (`npm install @dapr/dapr`), without a sidecar, over HTTP and over gRPC:
-// save, get, delete; several writers and one value; who creates it.
+// Dapr's JavaScript SDK (`npm install @dapr/dapr`) without a sidecar, over HTTP and over gRPC:
+// save, get, delete, compare-and-set and create-if-absent.
 // Start a cluster with `kvnode up`, then run `node state_with_dapr_sdk.mjs`.
 import assert from "node:assert/strict";
 import dapr from "@dapr/dapr";
@@ -10,8 +10,8 @@ const [writers, rounds] = [3, 4];
 const lastWrite = { consistency: StateConsistencyEnum.CONSISTENCY_STRONG };
 const firstWrite = { ...lastWrite, concurrency: StateConcurrencyEnum.CONCURRENCY_FIRST_WRITE };
 
-// Over HTTP `save` does not throw: what went wrong is in what it returns, and the SDK logs it as an error, also a race
-// that was lost.  Over gRPC it throws.
+// Over HTTP, `save` returns its error instead of throwing, and the SDK logs it, even for an ordinary ETag mismatch.
+// Over gRPC, it throws.
 async function save(client, item) {
   try {
     const { error } = (await client.state.save(store, [item])) ?? {};
@@ -21,7 +21,7 @@ async function save(client, item) {
   }
 }
 
-// `get` drops the ETag; `getBulk` has it.
+// `get` does not return the ETag, but `getBulk` does.
 async function read(client, key) {
   const [item] = await client.state.getBulk(store, [key], { parallelism: 1, metadata: { consistency: "strong" } });
   return item;
@@ -37,7 +37,7 @@ async function saveGetDelete(client, name) {
   assert.ok(!gone);
 }
 
-// Add one to a counter that others change too: write only over what was read, and read again if that is gone.
+// Increment a shared counter with compare-and-set: write with the ETag that was read, and retry on a mismatch.
 async function addOne(client, key) {
   for (;;) {
     const { data, etag } = await read(client, key);
@@ -48,7 +48,7 @@ async function addOne(client, key) {
   }
 }
 
-async function severalWriters(client, name) {
+async function concurrentWriters(client, name) {
   const key = `likes-${name}`;
   await client.state.delete(store, key, { ...lastWrite });
   const writer = async () => {
@@ -60,23 +60,23 @@ async function severalWriters(client, name) {
   assert.equal(likes, writers * rounds);
 }
 
-async function whoCreatesIt(client, name) {
+async function createIfAbsent(client, name) {
   const key = `winner-${name}`;
   await client.state.delete(store, key, { ...lastWrite });
   assert.equal(await save(client, { key, value: "ada", options: firstWrite }), undefined);
   const error = await save(client, { key, value: "bob", options: firstWrite });
-  console.log(`${name}: the second to create the key was told:`, String(error));
+  console.log(`${name}: the second create failed with:`, String(error));
   assert.match(String(error), /etag mismatch/);
 }
 
-const ways = [
+const protocols = [
   ["HTTP", CommunicationProtocolEnum.HTTP, process.env.DAPR_HTTP_PORT ?? "3500"],
   ["gRPC", CommunicationProtocolEnum.GRPC, process.env.DAPR_GRPC_PORT ?? "50001"],
 ];
-for (const [name, communicationProtocol, daprPort] of ways) {
+for (const [name, communicationProtocol, daprPort] of protocols) {
   const client = new DaprClient({ daprHost: "127.0.0.1", daprPort, communicationProtocol });
   await saveGetDelete(client, name);
-  await severalWriters(client, name);
-  await whoCreatesIt(client, name);
+  await concurrentWriters(client, name);
+  await createIfAbsent(client, name);
   await client.stop();
 }

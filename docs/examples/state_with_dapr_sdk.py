@@ -1,6 +1,5 @@
 #!/usr/bin/env python3
-"""The state API of Dapr's SDK for Python (`pip install dapr`), without a sidecar: save, get, delete; several writers
-and one value; who creates it.
+"""Dapr's Python SDK (`pip install dapr`) without a sidecar: save, get, delete, compare-and-set and create-if-absent.
 
 Start a cluster with `kvnode up`, then run this.
 """
@@ -14,7 +13,7 @@ from dapr.clients import DaprClient
 from dapr.clients.grpc._state import Concurrency, Consistency, StateOptions
 
 STORE = "statestore"
-STRONG = {"consistency": "strong"}  # get_state has no option for it, so it travels as metadata
+STRONG = {"consistency": "strong"}  # get_state has no option for it, so it is sent as metadata
 FIRST_WRITE = StateOptions(consistency=Consistency.strong, concurrency=Concurrency.first_write)
 LAST_WRITE = StateOptions(consistency=Consistency.strong, concurrency=Concurrency.last_write)
 WRITERS, ROUNDS = 4, 5
@@ -26,26 +25,26 @@ def save_get_delete(dapr: DaprClient) -> None:
     print("order-3 is", found.json(), "with the ETag", found.etag)
     dapr.delete_state(STORE, "order-3", options=LAST_WRITE)
     gone = dapr.get_state(STORE, "order-3", state_metadata=STRONG)
-    print("after the delete the data are", gone.data)  # empty, and without an ETag: there is no such key
+    print("after the delete the data is", gone.data)  # empty, and without an ETag: the key does not exist
     assert (gone.data, gone.etag) == (b"", "")
 
 
 def add_one(dapr: DaprClient, key: str) -> None:
-    """Add one to a counter that others change too: write only over what was read, and read again if that is gone."""
+    """Increment a shared counter with compare-and-set: write with the ETag that was read, and retry on a mismatch."""
     while True:
         read = dapr.get_state(STORE, key, state_metadata=STRONG)
         count = int(read.data or b"0")
         try:
             dapr.save_state(STORE, key, str(count + 1), etag=read.etag or None, options=FIRST_WRITE)
         except grpc.RpcError as error:
-            if error.code() != grpc.StatusCode.ABORTED:  # ABORTED: somebody was faster
+            if error.code() != grpc.StatusCode.ABORTED:  # ABORTED: another writer got there first
                 raise
             time.sleep(random.random() * 0.02)
         else:
             return
 
 
-def several_writers(dapr: DaprClient) -> None:
+def concurrent_writers(dapr: DaprClient) -> None:
     dapr.delete_state(STORE, "guests", options=LAST_WRITE)
     writers = [
         threading.Thread(target=lambda: [add_one(dapr, "guests") for _ in range(ROUNDS)]) for _ in range(WRITERS)
@@ -59,7 +58,7 @@ def several_writers(dapr: DaprClient) -> None:
     assert guests == WRITERS * ROUNDS
 
 
-def who_creates_it(dapr: DaprClient) -> None:
+def create_if_absent(dapr: DaprClient) -> None:
     dapr.delete_state(STORE, "host", options=LAST_WRITE)
     dapr.save_state(STORE, "host", "ada", options=FIRST_WRITE)
     code = None
@@ -67,11 +66,11 @@ def who_creates_it(dapr: DaprClient) -> None:
         dapr.save_state(STORE, "host", "bob", options=FIRST_WRITE)
     except grpc.RpcError as error:
         code = error.code()
-    print("the second to create the key got", code)
+    print("the second create returned", code)
     assert code is grpc.StatusCode.ABORTED
 
 
 with DaprClient() as client:
     save_get_delete(client)
-    several_writers(client)
-    who_creates_it(client)
+    concurrent_writers(client)
+    create_if_absent(client)

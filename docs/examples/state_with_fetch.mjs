@@ -1,5 +1,5 @@
-// Dapr's state API with JavaScript's own fetch (Node.js 18 or later, or a browser): save, get, delete; several writers
-// and one value; who creates it.  Start a cluster with `kvnode up`, then run `node state_with_fetch.mjs`.
+// Dapr's state API with the built-in fetch (Node.js 18 or later, or a browser): save, get, delete, compare-and-set and
+// create-if-absent. Start a cluster with `kvnode up`, then run `node state_with_fetch.mjs`.
 import assert from "node:assert/strict";
 
 const state = (process.env.DAPR_HTTP_ENDPOINT ?? "http://127.0.0.1:3500") + "/v1.0/state/statestore";
@@ -16,25 +16,25 @@ async function saveGetDelete() {
   console.log("order-5 is", await found.json(), "with the ETag", found.headers.get("etag"));
   await remove("order-5");
   const gone = await get("order-5");
-  console.log("after the delete the answer is", gone.status); // 204: there is no such key
+  console.log("after the delete the status is", gone.status); // 204: the key does not exist
   assert.equal(gone.status, 204);
 }
 
-// Add one to a counter that others change too: write only over what was read, and read again if that is gone.
+// Increment a shared counter with compare-and-set: write with the ETag that was read, and retry on a mismatch.
 async function addOne(key) {
   for (;;) {
     const read = await get(key);
-    const isThere = read.status === 200;
-    const count = isThere ? await read.json() : 0;
-    const etag = isThere ? { etag: read.headers.get("etag") } : {}; // without one, first-write creates
+    const exists = read.status === 200;
+    const count = exists ? await read.json() : 0;
+    const etag = exists ? { etag: read.headers.get("etag") } : {}; // with no ETag, first-write creates
     const written = await save({ key, value: count + 1, options: { concurrency: "first-write" }, ...etag });
     if (written.ok) return;
-    if (written.status !== 409) throw new Error(`${written.status}: ${await written.text()}`); // 409: too late
+    if (written.status !== 409) throw new Error(`${written.status}: ${await written.text()}`); // 409: ETag mismatch
     await new Promise((resolve) => setTimeout(resolve, Math.random() * 20));
   }
 }
 
-async function severalWriters() {
+async function concurrentWriters() {
   await remove("clicks");
   const writer = async () => {
     for (let round = 0; round < rounds; round++) await addOne("clicks");
@@ -45,15 +45,15 @@ async function severalWriters() {
   assert.equal(clicks, writers * rounds);
 }
 
-async function whoCreatesIt() {
+async function createIfAbsent() {
   await remove("chair");
   const create = (value) => save({ key: "chair", value, options: { concurrency: "first-write" } });
-  const answers = await Promise.all([create("ada"), create("bob")]);
-  const statuses = answers.map((answer) => answer.status).sort();
-  console.log("of two that created the key at once, one got", statuses[0], "and the other", statuses[1]);
+  const responses = await Promise.all([create("ada"), create("bob")]);
+  const statuses = responses.map((response) => response.status).sort();
+  console.log("of two concurrent creates, one returned", statuses[0], "and the other", statuses[1]);
   assert.deepEqual(statuses, [204, 409]);
 }
 
 await saveGetDelete();
-await severalWriters();
-await whoCreatesIt();
+await concurrentWriters();
+await createIfAbsent();

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Dapr's state API with `httpx` and asyncio: save, get, delete; several writers and one value; who creates it.
+"""Dapr's state API with `httpx` and asyncio: save, get, delete, compare-and-set and create-if-absent.
 
 Start a cluster with `kvnode up`, then run this.
 """
@@ -22,26 +22,26 @@ async def save_get_delete(http: httpx.AsyncClient) -> None:
     print("order-2 is", found.json(), "with the ETag", found.headers["etag"])
     (await http.delete(f"{STATE}/order-2", params=STRONG)).raise_for_status()
     gone = await http.get(f"{STATE}/order-2", params=STRONG)
-    print("after the delete the answer is", gone.status_code)  # 204: there is no such key
+    print("after the delete the status is", gone.status_code)  # 204: the key does not exist
     assert gone.status_code == 204
 
 
 async def add_one(http: httpx.AsyncClient, key: str) -> None:
-    """Add one to a counter that others change too: write only over what was read, and read again if that is gone."""
+    """Increment a shared counter with compare-and-set: write with the ETag that was read, and retry on a mismatch."""
     while True:
         read = await http.get(f"{STATE}/{key}", params=STRONG)
         count = read.json() if read.status_code == 200 else 0
-        etag = {"etag": read.headers["etag"]} if read.status_code == 200 else {}  # without one, first-write creates
+        etag = {"etag": read.headers["etag"]} if read.status_code == 200 else {}  # with no ETag, first-write creates
         item = {"key": key, "value": count + 1, "options": {"concurrency": "first-write"}, **etag}
         written = await http.post(STATE, json=[item])
         if written.is_success:
             return
-        if written.status_code != 409:  # 409: somebody was faster
+        if written.status_code != 409:  # 409: another writer got there first
             raise RuntimeError(f"{written.status_code} {written.headers.get('x-outcome')}: {written.text}")
         await asyncio.sleep(random.random() * 0.02)
 
 
-async def several_writers(http: httpx.AsyncClient) -> None:
+async def concurrent_writers(http: httpx.AsyncClient) -> None:
     (await http.delete(f"{STATE}/visitors", params=STRONG)).raise_for_status()
 
     async def writer() -> None:
@@ -54,20 +54,20 @@ async def several_writers(http: httpx.AsyncClient) -> None:
     assert visitors == WRITERS * ROUNDS
 
 
-async def who_creates_it(http: httpx.AsyncClient) -> None:
+async def create_if_absent(http: httpx.AsyncClient) -> None:
     (await http.delete(f"{STATE}/captain", params=STRONG)).raise_for_status()
     items = [{"key": "captain", "value": name, "options": {"concurrency": "first-write"}} for name in ("ada", "bob")]
-    answers = await asyncio.gather(*(http.post(STATE, json=[item]) for item in items))
-    statuses = sorted(answer.status_code for answer in answers)
-    print("of two that created the key at once, one got", statuses[0], "and the other", statuses[1])
+    responses = await asyncio.gather(*(http.post(STATE, json=[item]) for item in items))
+    statuses = sorted(response.status_code for response in responses)
+    print("of two concurrent creates, one returned", statuses[0], "and the other", statuses[1])
     assert statuses == [204, 409]
 
 
 async def main() -> None:
     async with httpx.AsyncClient(timeout=10) as http:
         await save_get_delete(http)
-        await several_writers(http)
-        await who_creates_it(http)
+        await concurrent_writers(http)
+        await create_if_absent(http)
 
 
 asyncio.run(main())

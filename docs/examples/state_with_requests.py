@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Dapr's state API with `requests`: save, get, delete; several writers and one value; who creates it.
+"""Dapr's state API with `requests`: save, get, delete, compare-and-set and create-if-absent.
 
 Start a cluster with `kvnode up`, then run this.
 """
@@ -23,27 +23,27 @@ def save_get_delete() -> None:
     print("order-1 is", found.json(), "with the ETag", found.headers["ETag"])
     requests.delete(f"{STATE}/order-1", params={"consistency": "strong"}).raise_for_status()
     gone = requests.get(f"{STATE}/order-1", params={"consistency": "strong"})
-    print("after the delete the answer is", gone.status_code)  # 204: there is no such key
+    print("after the delete the status is", gone.status_code)  # 204: the key does not exist
     assert gone.status_code == 204
 
 
 def add_one(key: str) -> None:
-    """Add one to a counter that others change too: write only over what was read, and read again if that is gone."""
+    """Increment a shared counter with compare-and-set: write with the ETag that was read, and retry on a mismatch."""
     while True:
         read = requests.get(f"{STATE}/{key}", params={"consistency": "strong"})
         count = read.json() if read.status_code == 200 else 0
         item = {"key": key, "value": count + 1, "options": {"concurrency": "first-write"}}
         if read.status_code == 200:
-            item["etag"] = read.headers["ETag"]  # without one, first-write creates
+            item["etag"] = read.headers["ETag"]  # with no ETag, first-write creates
         written = requests.post(STATE, json=[item])
         if written.ok:
             return
-        if written.status_code != 409:  # 409: somebody was faster
+        if written.status_code != 409:  # 409: another writer got there first
             raise RuntimeError(f"{written.status_code} {written.headers.get('x-outcome')}: {written.text}")
         time.sleep(random.random() * 0.02)
 
 
-def several_writers() -> None:
+def concurrent_writers() -> None:
     requests.delete(f"{STATE}/visits", params={"consistency": "strong"}).raise_for_status()
     writers = [threading.Thread(target=lambda: [add_one("visits") for _ in range(ROUNDS)]) for _ in range(WRITERS)]
     for writer in writers:
@@ -55,17 +55,17 @@ def several_writers() -> None:
     assert visits == WRITERS * ROUNDS
 
 
-def who_creates_it() -> None:
+def create_if_absent() -> None:
     requests.delete(f"{STATE}/leader", params={"consistency": "strong"}).raise_for_status()
-    answers = []
+    statuses = []
     for name in ("ada", "bob"):
         item = {"key": "leader", "value": name, "options": {"concurrency": "first-write"}}
-        # A body that is a JSON string with the array in it, and options as headers, work as well.
-        answers.append(requests.post(STATE, json=json.dumps([item]), headers={"consistency": "strong"}).status_code)
-    print("the first to create the key got", answers[0], "and the second", answers[1])
-    assert answers == [204, 409]
+        # The gateway also accepts the array wrapped in a JSON string, and options as headers.
+        statuses.append(requests.post(STATE, json=json.dumps([item]), headers={"consistency": "strong"}).status_code)
+    print("the first create returned", statuses[0], "and the second", statuses[1])
+    assert statuses == [204, 409]
 
 
 save_get_delete()
-several_writers()
-who_creates_it()
+concurrent_writers()
+create_if_absent()

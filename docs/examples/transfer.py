@@ -1,11 +1,11 @@
 #!/usr/bin/env python3
-"""Money from one account to another: both change at one moment, or neither does.
+"""An atomic, idempotent money transfer between two accounts.
 
-Each transfer leaves a key with its name, written in the same transaction.  So whoever does not know whether it was
-done, for want of an answer or because his process had died, asks for it once more within a day, and it is done once.
+The transaction also writes the transfer's name as an idempotency key, which is kept for a day. A caller that lost the
+reply or crashed can repeat the transfer within that time, and it is applied only once.
 
-What is to follow elsewhere, such as a letter, cannot be a part of it: write a job for it in the same transaction, as in
-job_queue.py, and do that until it is done.
+External side effects, such as sending an email, cannot be part of the transaction. Use the outbox pattern: write a job
+in the same transaction, as in job_queue.py, and retry that job until it succeeds.
 
 Start a cluster with `kvnode up`, then run this.
 """
@@ -18,21 +18,21 @@ import kvclient
 
 
 async def transfer(kv: kvclient.Kv, name: str, sender: str, to: str, cents: int) -> None:
-    """Move money once, however often this is called with the same name.  ValueError: there is not enough."""
+    """Move `cents` exactly once per `name`, however often it is called. Raises ValueError for insufficient funds."""
 
-    async def move(tx: kvclient.Transaction) -> None:  # may run several times, so it does nothing else
+    async def move(tx: kvclient.Transaction) -> None:  # may run several times, so it must have no side effects
         accounts, transfers = tx.store("accounts"), tx.store("transfers")
         if await transfers.get(name) is not None:
             return
-        balances = {who: item.value if item else 0 for who, item in (await accounts.get_many([sender, to])).items()}
+        balances = {key: item.value if item else 0 for key, item in (await accounts.get_many([sender, to])).items()}
         if not 0 < cents <= balances[sender]:
-            raise ValueError(f"{cents} cents cannot be taken from {balances[sender]}")
+            raise ValueError(f"cannot transfer {cents} cents from a balance of {balances[sender]}")
         accounts.put(sender, balances[sender] - cents)
         accounts.put(to, balances[to] + cents)
         transfers.put(name, {"from": sender, "to": to, "cents": cents}, ttl=86_400)
 
     while True:
-        with suppress(kvclient.OutcomeUnknown):  # its key tells
+        with suppress(kvclient.OutcomeUnknown):  # safe to retry because of the idempotency key
             return await kv.atomically(move)
 
 
@@ -43,8 +43,8 @@ async def main() -> None:
         name = str(uuid.uuid4())
         for _ in range(2):
             await transfer(kv, name, "ada", "bob", 30)
-        for who, item in (await accounts.snapshot(["ada", "bob"])).items():  # all as they stood at one moment
-            print(who, "has", item.value)
+        for account, item in (await accounts.snapshot(["ada", "bob"])).items():  # a consistent snapshot
+            print(account, "has", item.value)
 
 
 if __name__ == "__main__":

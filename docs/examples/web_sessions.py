@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Who is logged in, on however many web servers, until an hour after the last change.
+"""Login sessions shared by any number of web servers. A session expires one hour after its last change.
 
 Start a cluster with `kvnode up`, then run this.
 """
@@ -15,35 +15,35 @@ HOUR = 3600
 
 
 class LoggedOut(Exception):
-    """There is no such session any more: answer with the page to log in."""
+    """The session has ended or expired. Respond with the login page."""
 
 
 async def log_in(logins: kvclient.Store, user: str) -> str:
-    """Return what goes into the cookie.  If this fails, whatever the reason, the user tries again: no harm is done."""
+    """Create a session and return its cookie value. After any failure, the user can safely log in again."""
     cookie = secrets.token_urlsafe()
     await logins.put(cookie, {"user": user, "cart": {}}, create=True, ttl=HOUR)
     return cookie
 
 
 async def change(logins: kvclient.Store, cookie: str, function: Callable[[Any], Any]) -> Any:
-    """Change a session, and keep it for another hour.  Two requests of one browser at once: both changes count."""
+    """Update a session and extend it by an hour. Concurrent updates of one session are all applied."""
 
-    def changed(session: Any) -> Any:
+    def apply(session: Any) -> Any:
         if session is None:
-            raise LoggedOut  # meanwhile; a plain put would bring it back
+            raise LoggedOut  # a plain put would recreate the deleted session
         return function(session)
 
-    return (await logins.update(cookie, changed, ttl=HOUR)).value
+    return (await logins.update(cookie, apply, ttl=HOUR)).value
 
 
 def order(product: str, amount: int) -> Callable[[Any], Any]:
-    """Say how many there are to be, not how many more: so a click that is repeated counts once."""
+    """Return an update that sets the quantity instead of incrementing it, so that a repeated click counts once."""
     return lambda session: {**session, "cart": {**session["cart"], product: amount}}
 
 
 async def main() -> None:
     async with kvclient.connect("127.0.0.1:7401") as kv:
-        logins = kv.store("logins", consistency="strong")  # who has logged out is out at once, on every server
+        logins = kv.store("logins", consistency="strong")  # a logout takes effect on every server at once
         cookie = await log_in(logins, "ada")
         await asyncio.gather(change(logins, cookie, order("tea", 2)), change(logins, cookie, order("milk", 1)))
         session = await logins.get(cookie)

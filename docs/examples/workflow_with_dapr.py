@@ -1,10 +1,10 @@
 #!/usr/bin/env python3
-"""A workflow of Dapr whose history is in the cluster: fifty shops are asked for a price at once.
+"""A Dapr workflow that keeps its history in the cluster. It requests a price from fifty shops in parallel.
 
-It comes to its end whatever dies meanwhile.  If that was this program, start it again with the same name: only who has
-not answered yet is asked once more.
+The workflow completes despite crashes. If this program crashes, restart it with the same workflow name: only the shops
+that have not responded yet are queried again.
 
-Behind a sidecar, see "Actors and workflows" in docs/dapr.md.  Needs `pip install dapr`, 1.19 or later.
+Run it with a sidecar; see "Actors and workflows" in docs/dapr.md.  Needs `pip install dapr`, 1.19 or later.
 """
 
 import sys
@@ -27,7 +27,7 @@ def survey(context: workflow.DaprWorkflowContext, shops: int) -> Generator[Any, 
 @runtime.activity
 def price(_: workflow.WorkflowActivityContext, shop: int) -> int:
     time.sleep(0.1)
-    print("shop", shop, "has answered", flush=True)
+    print("shop", shop, "responded", flush=True)
     return shop * shop
 
 

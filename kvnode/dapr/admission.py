@@ -45,7 +45,7 @@ class Held:
         """
         calls = self._admission.calls
         if calls >= self._admission.bounds.requests_in_flight_max:
-            text = f"{calls} requests are under way, as many as this process takes: try again later"
+            text = f"overloaded: {calls} requests are in flight, which is the limit; retry later"
             raise StateError(Kind.UNAVAILABLE, text, call=call, retry_after_s=RETRY_AFTER_S)
         self.add(size, call)
         self._admission.calls += 1
@@ -56,8 +56,8 @@ class Held:
         held = self._admission.bytes_held
         if held + size > self._admission.bounds.bodies_bytes_max:
             text = (
-                f"the requests under way hold {held} bytes, as many as this process takes: try again later, or ask for"
-                " less at once"
+                f"overloaded: in-flight requests hold {held} bytes, and {size} more would exceed the limit; retry"
+                " later, or use smaller requests"
             )
             raise StateError(Kind.UNAVAILABLE, text, call=call, retry_after_s=RETRY_AFTER_S)
         self._admission.bytes_held += size

@@ -41,7 +41,7 @@ def key_prefix(word: str, name: str, app_id: str, namespace: str) -> str:
     invalid.
     """
     if SEPARATOR in word:
-        raise ConfigError(f'keyPrefix "{word:.80}" must not hold "{SEPARATOR}", which separates it from the key')
+        raise ConfigError(f'keyPrefix "{word:.80}" must not contain "{SEPARATOR}", which separates it from the key')
     match word.lower():
         case "" | "appid":
             chosen = app_id
@@ -56,7 +56,7 @@ def key_prefix(word: str, name: str, app_id: str, namespace: str) -> str:
     if SEPARATOR in chosen or chosen.endswith(SEPARATOR[0]):
         # Otherwise key "|k" of app "a" would collide with key "k" of app "a|".
         raise ConfigError(
-            f'the prefix "{chosen:.80}" of keys must neither hold "{SEPARATOR}" nor end in "{SEPARATOR[0]}"'
+            f'the key prefix "{chosen:.80}" must not contain "{SEPARATOR}" or end in "{SEPARATOR[0]}"'
         )
     return f"{chosen}{SEPARATOR}" if chosen else ""
 
@@ -75,7 +75,7 @@ def load(directory: Path, app_id: str, *, namespace: str | None = None) -> dict[
         try:
             store = _store(document, app_id, namespace)
             if store is not None and store.name in stores:
-                raise ConfigError(f'a second component is called "{store.name}"; each needs a name of its own')
+                raise ConfigError(f'duplicate component name "{store.name}"; rename one of the components')
         except ConfigError as error:
             raise ConfigError(f"{path}: {error}") from error
         if store is not None:
@@ -89,7 +89,7 @@ def _documents(directory: Path) -> Iterator[tuple[Path, object]]:
     except OSError as error:
         raise ConfigError(f"the component files in {directory} cannot be read: {error.strerror}") from error
     if len(paths) > FILES_MAX:
-        raise ConfigError(f"{directory} holds {len(paths)} component files; at most {FILES_MAX} are read")
+        raise ConfigError(f"{directory} contains {len(paths)} component files; the limit is {FILES_MAX}")
     for path in paths:
         yield from ((path, document) for document in _parsed(path))
 
@@ -99,7 +99,7 @@ def _parsed(path: Path) -> list[object]:
         with path.open("rb") as file:
             raw = file.read(FILE_BYTES_MAX + 1)
         if len(raw) > FILE_BYTES_MAX:
-            raise ConfigError(f"{path} has more than {FILE_BYTES_MAX} bytes; a component file is smaller")
+            raise ConfigError(f"{path} has more than {FILE_BYTES_MAX} bytes, the limit for a component file")
         return list(yaml.safe_load_all(raw))
     except OSError as error:
         raise ConfigError(f"{path} cannot be read: {error.strerror}") from error
@@ -117,7 +117,7 @@ def _store(document: object, app_id: str, namespace: str) -> DaprStore | None:
     spec = component.get("spec")
     if (named := component.get("kind")) != "Component":
         if isinstance(spec, Mapping) and spec.get("type") == TYPE:
-            raise ConfigError(f"the kind of a document with spec.type {TYPE} is {named!r:.80}: write Component")
+            raise ConfigError(f"the kind of a document with spec.type {TYPE} is {named!r:.80}: set it to Component")
         return None
     spec = _mapping(spec, "spec")
     kind = _text(spec.get("type"), "spec.type").lower()
@@ -127,10 +127,10 @@ def _store(document: object, app_id: str, namespace: str) -> DaprStore | None:
     where = f'component "{name:.80}"'
     try:
         if kind != TYPE:
-            raise ConfigError(f'spec.type is "{kind:.80}", which this gateway cannot serve: write {TYPE}')
+            raise ConfigError(f'spec.type is "{kind:.80}", which this gateway cannot serve: set it to {TYPE}')
         version = spec.get("version", "v1")
         if version not in VERSIONS:
-            raise ConfigError(f'spec.version is "{version!s:.80}"; "v1" is the only one')
+            raise ConfigError(f'spec.version is "{version!s:.80}"; only "v1" is supported')
         if component.get("auth") is not None:
             raise ConfigError(f"auth names a secret store, but no setting of {TYPE} is a secret: remove it")
         properties = _properties(spec.get("metadata"))
@@ -142,7 +142,7 @@ def _store(document: object, app_id: str, namespace: str) -> DaprStore | None:
     except ConfigError as error:
         raise ConfigError(f"{where}: {error}") from error
     if not app_id:  # No warning is needed with an app id: the store is then simply meant for other apps.
-        _log.warning("%s is left out: it is for %s, and the gateway has no app id", where, ", ".join(scopes))
+        _log.warning("%s is skipped: it is scoped to %s, and the gateway has no app id", where, ", ".join(scopes))
     return None
 
 
@@ -157,17 +157,17 @@ def _properties(raw: object) -> dict[str, str]:
         said = _text(entry.get("name"), f"the name of entry {number} of spec.metadata")
         name = known.get(said.lower())
         if name is None:
-            raise ConfigError(f'"{said:.80}" is not supported; known are {", ".join(_PROPERTIES)}')
+            raise ConfigError(f'"{said:.80}" is not supported; supported names are {", ".join(_PROPERTIES)}')
         for reference in ("secretKeyRef", "envRef"):
             if reference in entry:
-                raise ConfigError(f"{name} is a {reference}, which is not supported: write its value")
+                raise ConfigError(f"{name} uses {reference}, which is not supported: give a literal value")
         if name in found:
-            raise ConfigError(f"{name} is given twice; one of them must go")
+            raise ConfigError(f"{name} is given twice; remove one entry")
         value = entry.get("value")
         if name == _ACTORS:
             continue
         if isinstance(value, bool) or not isinstance(value, str | int):
-            raise ConfigError(f"{name} must be text or a whole number, not {value!r:.80}")
+            raise ConfigError(f"{name} must be a string or an integer, not {value!r:.80}")
         found[name] = str(value)
     return found
 
@@ -175,11 +175,11 @@ def _properties(raw: object) -> dict[str, str]:
 def _made(name: str, properties: Mapping[str, str], app_id: str, namespace: str) -> DaprStore:
     store = properties.get("store", name)
     if not 1 <= len(store.encode()) <= STORE_BYTES_MAX or "\0" in store:
-        raise ConfigError(f"store has 1 to {STORE_BYTES_MAX} bytes of UTF-8 and no NUL, not {store!r:.80}")
+        raise ConfigError(f"store must be 1 to {STORE_BYTES_MAX} bytes of UTF-8 without NUL, not {store!r:.80}")
     consistency = properties.get("consistency")
     chosen = next((word for word in _CONSISTENCIES if word == consistency), None)
     if consistency is not None and chosen is None:
-        raise ConfigError(f'consistency = "{consistency:.80}"; {", ".join(_CONSISTENCIES)} are the choices')
+        raise ConfigError(f'consistency must be one of {", ".join(_CONSISTENCIES)}, not "{consistency:.80}"')
     prefix = key_prefix(properties.get("keyPrefix", ""), name, app_id, namespace)
     return DaprStore(name, store, prefix, _ttl_s(properties.get("ttlInSeconds")), chosen)
 
@@ -192,7 +192,7 @@ def _ttl_s(text: str | None) -> float | None:
     except ValueError:
         seconds = TTL_S_MAX + 1
     if not -1 <= seconds <= TTL_S_MAX:
-        raise ConfigError(f'ttlInSeconds = "{text:.80}"; a whole number from -1 (never) to {TTL_S_MAX}')
+        raise ConfigError(f'ttlInSeconds must be an integer from -1 (never) to {TTL_S_MAX}, not "{text:.80}"')
     return float(max(seconds, 0))
 
 
@@ -204,5 +204,5 @@ def _mapping(raw: object, what: str) -> Mapping[str, Any]:
 
 def _text(raw: object, what: str) -> str:
     if not isinstance(raw, str) or not raw:
-        raise ConfigError(f"{what} must be text, not {raw!r:.80}")
+        raise ConfigError(f"{what} must be a non-empty string, not {raw!r:.80}")
     return raw

@@ -24,7 +24,7 @@ async def connected(seeds: Iterable[str], cluster: str, stopped: asyncio.Event) 
         except kvclient.NotConnected as error:
             if str(error) != told:
                 told = str(error)
-                _log.warning("the cluster cannot be reached yet: %s", told)
+                _log.warning("cannot reach the cluster yet, retrying: %s", told)
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(stopped.wait(), RECONNECT_S)
     return None

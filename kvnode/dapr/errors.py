@@ -183,7 +183,7 @@ def too_many_operations(store: str, count: int, most: int) -> StateError:
 
 def unknown_operation(operation: str) -> StateError:
     """Return the error for a transaction operation that is neither "upsert" nor "delete"."""
-    text = f"operation type {operation:.80} not supported: say 'upsert' or 'delete'"
+    text = f"operation type {operation:.80} not supported: use 'upsert' or 'delete'"
     return StateError(Kind.NOT_SUPPORTED_OPERATION, text, call=Call.TRANSACTION)
 
 
@@ -201,7 +201,7 @@ def not_connected(call: Call | None = None) -> StateError:
 def no_shutdown() -> StateError:
     """Return the error for a shutdown request to a gateway that does not allow remote shutdown."""
     return StateError(
-        Kind.FORBIDDEN, "requests may not stop this gateway: stop its process, or start it with --allow-shutdown"
+        Kind.FORBIDDEN, "remote shutdown is disabled: stop the gateway's process, or start it with --allow-shutdown"
     )
 
 
@@ -281,11 +281,11 @@ def word_of(outcome: Outcome) -> str:
 def _detail(key: str, error: KvError) -> str:
     """Describe `error` without mentioning key prefixes or operation ids, which a Dapr caller does not know."""
     if isinstance(error, EtagMismatch):
-        stands = "is absent" if error.current is None else f"has the ETag {error.current.etag}"
-        return f"{key!r:.80} {stands}, which is not what this write requires: read it and decide again"
+        stands = "does not exist" if error.current is None else f"has the ETag {error.current.etag}"
+        return f"{key!r:.80} {stands}, so the write's condition failed: read the key again before retrying"
     if isinstance(error, OutcomeUnknown):
         why = f" ({error.__cause__})" if isinstance(error.__cause__, KvError) else ""
-        return f"the write may or may not take effect{why}: read the key to see what stands there"
+        return f"the outcome of the write is unknown{why}: read the key to check its current value"
     return str(error)
 
 

@@ -58,7 +58,7 @@ TRANSACTION_METADATA = Place("the metadata of a transaction", frozenset({"conten
 STEP = Place("an operation", frozenset({"operation", "request"}))
 
 _HOMES = {
-    "etag": "the field etag of an item, or the header If-Match where the path names the key",
+    "etag": "the etag field of an item, or the If-Match header if the key is in the path",
     "concurrency": "options.concurrency of an item, or ?concurrency=",
     "consistency": "options.consistency of an item, or ?consistency=",
     TTL_NAME: f"metadata.{TTL_NAME} of an item, or ?metadata.{TTL_NAME}=",
@@ -83,10 +83,10 @@ def _complaint(place: Place, name: str) -> str:
     said = _letters(name)
     near = place.answered.get(said) or next((word for word in sorted(place.names) if _resembles(said, word)), "")
     if near:
-        return f'"{name}" in {place.title} is no word of this API: did you mean {near}?'
+        return f'unknown name "{name}" in {place.title}: did you mean {near}?'
     for word, home in _HOMES.items():
         if _resembles(said, word):
-            return f'"{name}" is not heeded in {place.title}: say it as {home}'
+            return f'"{name}" is not supported in {place.title}: use {home}'
     return ""
 
 

@@ -50,7 +50,7 @@ async def run(settings: GatewaySettings, console: Console | None = None) -> None
     loop = asyncio.get_running_loop()
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, stopped.set)
-    loop.add_signal_handler(signal.SIGHUP, _log.info, "nothing to reload: certificates are read for each connection")
+    loop.add_signal_handler(signal.SIGHUP, _log.info, "SIGHUP ignored: certificates are reloaded for each connection")
 
     def announce(http: str, grpc: str) -> None:
         gc.collect()

@@ -47,7 +47,7 @@ def check(host: str, port: int, setting: str) -> None:
 
 def _trouble(error: OSError | UnicodeError, setting: str) -> str:
     if isinstance(error, OSError) and error.errno == errno.EADDRINUSE:
-        return f"another process does; stop that or choose another {setting}"
+        return f"address already in use; stop the other process or choose another {setting}"
     reason = (error.strerror if isinstance(error, OSError) else None) or str(error)
     if isinstance(error, socket.gaierror | UnicodeError) or error.errno == errno.EADDRNOTAVAIL:
         return f"{reason}; choose another host"

@@ -42,9 +42,9 @@ class About:
     def set(self, name: str, text: str) -> None:
         """Add or replace an attribute. Raises StateError if it is too large or there are too many attributes."""
         if len(name.encode()) + len(text.encode()) > ATTRIBUTE_BYTES_MAX:
-            raise errors.malformed(f"an attribute may have {ATTRIBUTE_BYTES_MAX} bytes with its name: send less")
+            raise errors.malformed(f"attribute too large: name and value are limited to {ATTRIBUTE_BYTES_MAX} bytes")
         if name not in self._attributes and len(self._attributes) >= ATTRIBUTES_MAX:
-            raise errors.malformed(f"there are {ATTRIBUTES_MAX} attributes, which is the most: replace one of them")
+            raise errors.malformed(f"the limit of {ATTRIBUTES_MAX} attributes is reached: overwrite an existing one")
         self._attributes[name] = text
 
     def stats(self) -> dict[str, Any]:

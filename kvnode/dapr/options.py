@@ -110,7 +110,7 @@ def ttl_of(metadata: Mapping[str, str], call: Call, store: str, key: str) -> Ttl
     seconds = int(text) if _INTEGER.fullmatch(text) else -2
     if not -1 <= seconds <= TTL_S_MAX:
         detail = (
-            f"incorrect value for metadata '{TTL_NAME}': it must be a whole number of seconds from -1 (never) to"
+            f"incorrect value for metadata '{TTL_NAME}': it must be an integer number of seconds from -1 (never) to"
             f" {TTL_S_MAX}, not {text!r:.80}"
         )
         raise errors.of_kind(Kind.FAILED, call, store, key, detail)
@@ -132,10 +132,10 @@ def with_operation(save: Save, metadata: Mapping[str, str]) -> Save:
         return save
     if word not in ("add", "remove") or (least and word == "remove"):
         raise errors.malformed(
-            f"metadata.operation must be 'add', with which metadata.least goes, or 'remove', not {word!r:.80}"
+            f"metadata.operation must be 'add' or 'remove', and 'add' if metadata.least is set; got {word!r:.80}"
         )
     if save.etag or save.concurrency == "first-write":
-        raise errors.malformed("an add has no ETag and is no first-write: metadata.least is its condition")
+        raise errors.malformed("an add or remove cannot use an ETag or first-write: use metadata.least to bound a sum")
     amount = save.value if isinstance(save.value, str) else save.value.decode(errors="replace")
     if word == "remove" or amount.lstrip().startswith("["):
         return save._replace(amount=_elements(amount), removes=word == "remove")
@@ -148,14 +148,14 @@ def _elements(text: str) -> list[str]:
     except ValueError:
         elements = None
     if not isinstance(elements, list) or not all(isinstance(element, str) for element in elements):
-        raise errors.malformed(f"a JSON list of strings can be added to a set or removed, not {text!r:.80}")
+        raise errors.malformed(f"the value of a set add or remove must be a JSON array of strings, not {text!r:.80}")
     return elements
 
 
 def _integer(name: str, text: str) -> int:
     number = int(text) if _INTEGER.fullmatch(text) else INTEGER_MAX + 1
     if not INTEGER_MIN <= number <= INTEGER_MAX:
-        raise errors.malformed(f"the {name} of an add must be an integer of 64 bits, not {text!r:.80}")
+        raise errors.malformed(f"the {name} of an add must be a 64-bit integer, not {text!r:.80}")
     return number
 
 
@@ -175,7 +175,7 @@ def value_of(data: bytes, content_type: str) -> bytes | RawJson:
 def check_count(items: int) -> None:
     """Raise StateError if a call has too many items."""
     if items > ITEMS_MAX:
-        raise errors.malformed(f"a request may have {ITEMS_MAX} items, not {items}: send several requests")
+        raise errors.malformed(f"the request has {items} items, but the limit is {ITEMS_MAX} items: send several requests")
 
 
 def check_key(store: str, prefix: str, key: str, *, has_prefix: bool = False) -> str:
@@ -195,7 +195,7 @@ def check_key(store: str, prefix: str, key: str, *, has_prefix: bool = False) ->
             raise errors.malformed(str(error)) from error
         if len(whole.encode()) > KEY_BYTES_MAX:
             room = KEY_BYTES_MAX - len(prefix.encode())
-            raise errors.malformed(f"a key of this store must have at most {room} bytes of UTF-8: {key!r:.80}")
+            raise errors.malformed(f"key too long: this store allows at most {room} bytes of UTF-8: {key!r:.80}")
     return whole
 
 

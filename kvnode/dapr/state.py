@@ -194,7 +194,7 @@ class StateStore:
         are omitted, because the caller could not read them.
         """
         if limit < 1:
-            raise errors.malformed(f"page_limit must be 1 or more, not {limit}")
+            raise errors.malformed(f"page_limit must be a positive integer, not {limit}")
         limit = min(limit, PAGE_LIMIT_MAX)
         after = self._prefix + _after_of(token) if token else ""
         keys: list[str] = []
@@ -285,7 +285,7 @@ class StateStore:
         except kvclient.InvalidRequest as error:
             raise errors.malformed(f"the value of {save.key!r:.80} cannot be stored: {error}") from error
         if size > most:
-            raise errors.malformed(f"the value of {save.key!r:.80} has {size} bytes: the cluster takes {most} at most")
+            raise errors.malformed(f"the value of {save.key!r:.80} has {size} bytes, but the limit is {most}")
 
     async def _put(self, name: str, save: Save) -> str:
         if save.amount is not None:
@@ -363,11 +363,11 @@ class StateStore:
         """
         if self._ends_at_s is None:
             if self._begins_until_s is not None and asyncio.get_running_loop().time() >= self._begins_until_s:
-                raise kvclient.DeadlineExceeded(f"the call has taken {BULK_S_MAX:g} s, and this was not begun by then")
+                raise kvclient.DeadlineExceeded(f"the bulk call exceeded {BULK_S_MAX:g} s before this item was started")
             return None
         left_s = self._ends_at_s - asyncio.get_running_loop().time()
         if left_s <= 0:
-            raise kvclient.DeadlineExceeded("the caller's time was up before the operation began: nothing was sent")
+            raise kvclient.DeadlineExceeded("the deadline passed before the operation started; nothing was sent")
         return min(left_s, self._store.timeout_max)
 
     def _told(self, call: Call, key: str, result: Done | KvError) -> Done | StateError:
@@ -390,7 +390,7 @@ class _Bytes:
         """Count `size` more bytes. Raises kvclient.InvalidRequest if the response is too large."""
         self._count += size
         if self._count > BULK_BYTES_MAX or self.refusal is not None:
-            text = f"one answer may have {BULK_BYTES_MAX} bytes of values, and there are more: get this key alone"
+            text = f"the values exceed the bulk response limit of {BULK_BYTES_MAX} bytes: get this key separately"
             raise kvclient.InvalidRequest(text)
         self._held(size)
 
@@ -433,7 +433,7 @@ def _steps(operation: Operation) -> Iterable[kvclient.Put | kvclient.Delete | kv
     etag = operation.etag or None
     is_first = operation.concurrency == "first-write" and etag is None
     if isinstance(operation, Save) and isinstance(operation.amount, list):
-        raise errors.malformed("a transaction changes no sets: their values merge, one operation at a time")
+        raise errors.malformed("a transaction cannot change a set, which is a CRDT: send the operation as a separate save")
     if isinstance(operation, Save) and isinstance(operation.amount, int):
         return [kvclient.Add(operation.amount, operation.least, operation.ttl)]
     if isinstance(operation, Save):
@@ -475,4 +475,4 @@ def _after_of(token: str) -> str:
         raw = base64.b64decode(token + "=" * (-len(token) % 4), altchars=b"-_", validate=True)
         return raw.decode()
     except (binascii.Error, ValueError) as error:
-        raise errors.malformed(f"page_token {token!r:.80} is not one that a page gave: begin without one") from error
+        raise errors.malformed(f"invalid page_token {token!r:.80}: omit it to start from the first page") from error

@@ -25,7 +25,7 @@ from kvnode.util import files
 
 _NOT_PLAIN = (
     b"HTTP/1.1 400 Bad Request\r\ncontent-type: text/plain\r\nx-outcome: not-applied\r\nconnection: close\r\n\r\n"
-    b"this gateway speaks TLS: call it with https://\n"
+    b"this gateway requires TLS: use https://\n"
 )
 
 _log = logging.getLogger("kvnode.dapr")
@@ -71,7 +71,7 @@ class ServerCertificate:
         except ConfigError as error:
             if str(error) != self._complaint:
                 self._complaint = str(error)
-                _log.error("the certificate of before is still shown: %s", error)
+                _log.error("certificate reload failed, keeping the previous certificate: %s", error)
         return self._loaded
 
     def _load(self, before: _Loaded | None) -> _Loaded:
@@ -88,14 +88,14 @@ class ServerCertificate:
             raise
         except FileNotFoundError as error:
             raise ConfigError(
-                f"{error.filename} is missing, and the gateway speaks TLS: with its [gateway] host in the cluster file,"
-                f" run `kvnode certs` where ca.key is and copy {self._cert.name} and {self._key.name} here; or set"
-                ' tls = "off" if a proxy before it does that'
+                f"{error.filename} is missing, but the gateway uses TLS: set [gateway] host in the cluster file, run"
+                f" `kvnode certs` on the machine that has ca.key, and copy {self._cert.name} and {self._key.name} here;"
+                ' or set tls = "off" if a proxy terminates TLS'
             ) from error
         except (OSError, ValueError) as error:
-            raise ConfigError(f"{self._cert} and {self._key.name} are no certificate with its key: {error}") from error
+            raise ConfigError(f"{self._cert} and {self._key.name} are not a matching certificate and key: {error}") from error
         if ends <= datetime.now(UTC):
-            raise ConfigError(f"{self._cert} has expired on {ends:%Y-%m-%d}: renew it (`kvnode certs`)")
+            raise ConfigError(f"{self._cert} expired on {ends:%Y-%m-%d}: renew it with `kvnode certs`")
         return _Loaded(pems, context)
 
 

@@ -63,13 +63,13 @@ def lose_the_quorum(cluster: RealCluster, sidecar: httpx.Client) -> None:
     cluster.control("resume", "n2")
 
 
-@pytest.mark.parametrize("host_dies", [False, True], ids=["host lives", "host dies"])
+@pytest.mark.parametrize("host_dies", [False, True], ids=["host survives", "host dies"])
 def test_a_workflow_completes_while_nodes_fail(
     run_app: Callable[..., Any], cluster: RealCluster, host_dies: bool
 ) -> None:
     program = "workflow_with_dapr.py"
     with run_app(program, "monday") as (sidecar, said):
-        assert all(said.readline().endswith("has answered\n") for _ in range(10))
+        assert all(said.readline().endswith("responded\n") for _ in range(10))
         lose_the_quorum(cluster, sidecar)
         if not host_dies:
             *_, result = said

@@ -219,7 +219,7 @@ WRONG_SAVES = [
         case(f"ttl {wrong}", item('"metadata":{"ttlInSeconds":"' + wrong + '"}'), WRONG_TTL)
         for wrong in ("x", "1.5", " 5", "-2", "2147483648", "9" * 5000, "1e3", "\\ud800", "٣", "0x10")
     ),
-    case("etag of nobody", item('"etag":"\\r\\nx: y"'), MISMATCH),
+    case("etag with a line break", item('"etag":"\\r\\nx: y"'), MISMATCH),
     case("etag of a surrogate", item('"etag":"\\ud800"'), MISMATCH),
     case("etag of a megabyte", item('"etag":"' + "e" * 1_000_000 + '"'), MISMATCH),
 ]

@@ -195,7 +195,7 @@ def test_an_attribute_name_cannot_inject_a_header(new_gateway: Any) -> None:
         {"Origin": "https://evil.example"},
         {"Host": "evil.example", "Sec-Fetch-Site": "same-origin"},
     ],
-    ids=["of another site", "in an old browser", "whose name now means this machine"],
+    ids=["cross-site", "origin header only", "dns rebinding"],
 )
 def test_a_cross_site_page_cannot_read_write_or_delete(http: Http, key: str, page: dict[str, str]) -> None:
     """S10"""

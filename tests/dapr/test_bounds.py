@@ -72,7 +72,7 @@ def test_requests_beyond_the_limit_are_rejected_and_write_nothing(crowded: Any, 
         ("ERR_STATE", http.put("/v1.0/metadata/a", content="b")),
     ):
         check_overloaded(refused.status_code, refused.headers, refused.json(), code)
-        assert "3 requests are under way" in refused.json()["message"]
+        assert "3 requests are in flight" in refused.json()["message"]
 
 
 def test_http_and_grpc_share_the_in_flight_limit(crowded: Any) -> None:
@@ -81,7 +81,7 @@ def test_http_and_grpc_share_the_in_flight_limit(crowded: Any) -> None:
         channel.unary_unary("/dapr.proto.runtime.v1.Dapr/GetMetadata")(b"", timeout=20)
     error: Any = caught.value
     assert error.code() is grpc.StatusCode.UNAVAILABLE
-    assert "3 requests are under way" in error.details()
+    assert "3 requests are in flight" in error.details()
 
 
 def test_health_checks_are_served_under_overload(crowded: Any) -> None:

@@ -39,7 +39,7 @@ def directory(tmp_path: Path) -> Path:
 @pytest.mark.parametrize(
     ("options", "said"),
     [
-        (["--app-id", "a||b"], 'the prefix "a||b" of keys must neither hold "||"'),
+        (["--app-id", "a||b"], 'the key prefix "a||b" must not contain "||"'),
         (["--app-id", "a" * 65], "the option app_id = "),
         (["--host", ""], 'the option host = "" (a string) is out of bounds'),
         (
@@ -64,4 +64,4 @@ def test_a_port_in_use_exits_with_the_failure_code(directory: Path, option: str)
         port = taken.getsockname()[1]
         code, sentence = refused(directory, "--http-port", "0", "--grpc-port", "0", option, str(port))
     assert code == FAILED
-    assert f"cannot listen on 127.0.0.1:{port}: another process does; " in sentence
+    assert f"cannot listen on 127.0.0.1:{port}: address already in use; " in sentence

@@ -51,11 +51,11 @@ def test_attributes_are_bounded(new_gateway: Any) -> None:
         for text in ("x" * 5000, "é" * 2048):
             refused = http.put("/v1.0/metadata/big", content=text)
             assert code(refused) == (400, "ERR_MALFORMED_REQUEST")
-            assert "4096 bytes with its name" in refused.json()["message"]
+            assert "name and value are limited to 4096 bytes" in refused.json()["message"]
         assert code(http.put("/v1.0/metadata/bad", content=b"\xff")) == (400, "ERR_MALFORMED_REQUEST")
         statuses = [http.put(f"/v1.0/metadata/a{n}", content="x").status_code for n in range(65)]
         assert statuses == [204] * 64 + [400]
-        assert "64 attributes, which is the most" in http.put("/v1.0/metadata/more", content="x").json()["message"]
+        assert "the limit of 64 attributes is reached" in http.put("/v1.0/metadata/more", content="x").json()["message"]
         assert http.put("/v1.0/metadata/a1", content="y").status_code == 204
 
 

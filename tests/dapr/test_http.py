@@ -281,7 +281,7 @@ def test_a_bulk_get_returns_every_key_in_order(http: Any, key: str) -> None:
     assert missing == {"key": "missing"}
     assert b == b_again
     assert "data" not in c
-    assert "get this key alone" in c["error"]
+    assert "get this key separately" in c["error"]
     for nothing in ({"keys": []}, {}):
         assert http.post("/v1.0/state/statestore/bulk", json=nothing).json() == []
 

@@ -145,7 +145,7 @@ async def page(playground: RealCluster) -> AsyncIterator[Page]:
         page.on("pageerror", lambda error: wrong.append(error))
         page.on("request", lambda request: None if request.url.startswith(url) else wrong.append(request))
         await page.goto(url)
-        await expect(page.locator("#headline")).to_have_text("All is well")
+        await expect(page.locator("#headline")).to_have_text("Healthy")
         yield page
     assert wrong == []
 
@@ -181,11 +181,11 @@ async def test_faults_can_be_injected_and_removed_by_keyboard(page: Page, playgr
     for name in ("Heal the network", "Restart n3", "Pause n1", "Resume n1"):
         await page.get_by_role("button", name=name).press("Enter")
         await expect(page.locator("#outcome")).to_contain_text(f"{name}: done")
-    await expect(headline).to_have_text("All is well")
+    await expect(headline).to_have_text("Healthy")
 
 
 async def test_the_page_reports_a_lost_gateway_and_reconnects(page: Page, playground: RealCluster) -> None:
     playground.control("kill", "gateway")
-    await expect(page.locator("#headline")).to_have_text("Not live")
+    await expect(page.locator("#headline")).to_have_text("Disconnected")
     playground.control("restart", "gateway")
-    await expect(page.locator("#headline")).to_have_text("All is well")
+    await expect(page.locator("#headline")).to_have_text("Healthy")

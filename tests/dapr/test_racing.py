@@ -61,7 +61,7 @@ class Race:
         etag, value = answer.headers["etag"], answer.json()
         with self.lock:
             if self.seen.setdefault(etag, value["by"]) != value["by"]:
-                self.defects.append(f"{etag} stands for {value['by']} and for {self.seen[etag]}")
+                self.defects.append(f"{etag} was read with both {value['by']} and {self.seen[etag]}")
         return etag, value
 
     def write(self, http: httpx.Client, writer: str) -> None:
@@ -119,7 +119,7 @@ def test_each_race_has_one_winner_while_a_node_is_killed_and_restarted(tmp_path:
     with run_cluster(tmp_path / "cluster") as cluster, ExitStack() as stack:
         gateways = [stack.enter_context(run_gateway(make_settings(cluster))) for _ in range(3)]
         with httpx.Client(base_url=gateways[0].url, timeout=30) as http:
-            start = {"key": "chain", "value": {"length": 0, "over": "", "by": "nobody"}}
+            start = {"key": "chain", "value": {"length": 0, "over": "", "by": "setup"}}
             first = http.post(PATH, json=[start]).headers["etag"]
             clients = [
                 threading.Thread(target=race.run, args=(what, gateways[number % 3].url, f"{number}"))
@@ -155,7 +155,7 @@ def check_chain(race: Race, first: str, etag: str, value: Any) -> None:
     lost = made - set(winners) - {etag}  # Versions that are neither current nor replaced by an acknowledged write.
     assert lost <= set(race.unknown)
     assert len(race.wins) <= value["length"] <= len(race.wins) + len(race.unknown)
-    assert not race.refused & set(race.seen.values()), "what was not applied has been read"
+    assert not race.refused & set(race.seen.values()), "a write reported as not applied was read"
 
 
 def check_creators(race: Race, stands: dict[str, Any]) -> None:
@@ -166,4 +166,4 @@ def check_creators(race: Race, stands: dict[str, Any]) -> None:
         if creators:
             assert value == creators[0]
         elif number not in race.in_doubt:
-            assert value is None, f"{key} was created, and everybody was told that it is another's"
+            assert value is None, f"{key} exists, but every create was reported as failed"

@@ -39,7 +39,7 @@ def check_both_serve(gateway: Gateway, config: Config) -> None:
 
 def test_a_plaintext_client_gets_an_error_and_changes_nothing(sealed: Gateway, key: str) -> None:
     answer = httpx.post(f"http://{sealed.address}/v1.0/state/statestore", json=[{"key": key, "value": 1}])
-    assert (answer.status_code, answer.text) == (400, "this gateway speaks TLS: call it with https://\n")
+    assert (answer.status_code, answer.text) == (400, "this gateway requires TLS: use https://\n")
     with grpc.insecure_channel(sealed.grpc_address) as channel, pytest.raises(grpc.RpcError):
         channel.unary_unary(f"/{SERVICE}/GetMetadata")(b"", timeout=30)
     with Http(sealed) as http:
@@ -58,7 +58,7 @@ def test_a_new_certificate_is_reloaded_and_a_broken_one_is_ignored(
 ) -> None:
     certified.gateway_pair[0].write_text("broken")
     check_both_serve(sealed, certified)
-    assert caplog.text.count("the certificate of before is still shown") == 1
+    assert caplog.text.count("keeping the previous certificate") == 1
     certificates.create_ca(certified)
     certificates.make(certified)
     certificates.remove_old_cas(certified)
@@ -73,13 +73,13 @@ def test_a_stalled_handshake_is_closed(new_gateway: Any, certified: Config) -> N
 
 def test_unusable_certificate_files_are_rejected_at_startup(certified: Config) -> None:
     cert, key = certified.gateway_pair
-    with pytest.raises(ConfigError, match="no certificate with its key"):
+    with pytest.raises(ConfigError, match="not a matching certificate and key"):
         ServerCertificate(cert, certified.pair("n1")[1])
     cert.unlink()
     with pytest.raises(ConfigError, match=r"gateway-tls\.pem is missing.*kvnode certs"):
         ServerCertificate(cert, key)
     certificates.make(certified, days=0)
-    with pytest.raises(ConfigError, match="has expired"):
+    with pytest.raises(ConfigError, match="expired on"):
         ServerCertificate(cert, key)
     key.chmod(0o644)
     with pytest.raises(ConfigError, match="chmod 600"):

@@ -58,7 +58,7 @@ def used_of(properties: Mapping[str, str]) -> dict[str, str]:
         name = known.get(given.lower())
         if name is None:
             near = difflib.get_close_matches(given.lower(), known, n=1)
-            hint = f"; did you mean {known[near[0]]}?" if near else f"; there are {', '.join(USED)}"
+            hint = f"; did you mean {known[near[0]]}?" if near else f"; supported names are {', '.join(USED)}"
             raise ConfigError(f"the component's metadata has an unknown name {given!r:.80}{hint}")
         if name in USED:
             if len(text) > TEXT_CHARS_MAX:
@@ -92,7 +92,7 @@ class Instances:
             files.make_private(directory)
             self._lock = os.open(directory / LOCK_NAME, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         except OSError as error:
-            raise ConfigError(f"{directory} cannot keep the component's instances: {error.strerror}") from error
+            raise ConfigError(f"cannot use {directory} to save the component's instances: {error.strerror}") from error
         try:
             self._take()
             self._used = self._read()
@@ -105,7 +105,7 @@ class Instances:
             fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError as error:
             raise ConfigError(
-                f"{self._directory} is in use by another component: stop that, or give this one its own with --memory"
+                f"{self._directory} is in use by another component: stop it, or choose another directory with --memory"
             ) from error
 
     def close(self) -> None:
@@ -126,8 +126,8 @@ class Instances:
             raise ConfigError(f"an instance's name must have at most {TEXT_CHARS_MAX} characters, not {len(instance)}")
         if instance not in self._used and len(self._used) >= INSTANCES_MAX:
             raise ConfigError(
-                f"the component has {INSTANCES_MAX} instances, as many as it takes: stop it, remove"
-                f" {self._directory / FILE_NAME}, and start the sidecars that are still in use again"
+                f"the component has {INSTANCES_MAX} instances, which is the limit: stop it, remove"
+                f" {self._directory / FILE_NAME}, and restart the sidecars that are still in use"
             )
         known = self._used | {instance: dict(used)}
         self._write(known)
@@ -138,7 +138,7 @@ class Instances:
         try:
             kept = json.loads(path.read_bytes())
             if kept["format"] != FORMAT:
-                raise ConfigError(f"{path} has format {kept['format']}, this program reads {FORMAT}")
+                raise ConfigError(f"{path} has format {kept['format']}, but this version supports only {FORMAT}")
             used = {str(name): used_of(properties) for name, properties in kept["instances"].items()}
             for name, properties in used.items():
                 store_of(name, properties)
@@ -147,7 +147,7 @@ class Instances:
         except ConfigError:
             raise
         except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
-            raise ConfigError(f"{path} cannot be read ({error}): remove it and start the sidecars again") from error
+            raise ConfigError(f"cannot read {path} ({error}): remove it and restart the sidecars") from error
         return used
 
     def _write(self, known: Mapping[str, Mapping[str, str]]) -> None:

@@ -48,7 +48,7 @@ INSTANCE_NAME = "x-component-instance"
 JSON_TYPE = "application/json"
 ANSWER_BYTES_MAX = 4 * 1024 * 1024
 """The largest message that a sidecar accepts, which is gRPC's default limit."""
-TOO_LARGE = "the answer to the bulk get would exceed the 4 MiB that a sidecar takes: get this key alone"
+TOO_LARGE = "the bulk get response would exceed the sidecar's limit of 4 MiB: get this key separately"
 INIT_TIMEOUT_S = 5.0
 """Seconds that an Init call without a deadline waits for the cluster connection. This is Dapr's default."""
 
@@ -126,16 +126,16 @@ class Component:
         except (ConfigError, InvalidRequest) as error:
             raise errors.malformed(f"component {instance}: {error}") from error
         except OSError as error:
-            text = f"component {instance}: what it is told cannot be kept: {error.strerror}"
+            text = f"component {instance}: cannot save its properties: {error.strerror}"
             raise StateError(Kind.FAILED, text) from error
-        log.info("instance %r is the store %r", instance, store.settings.store)
+        log.info("instance %r uses store %r", instance, store.settings.store)
         return components_pb2.InitResponse()
 
     async def _keep(self, instance: str, used: Mapping[str, str], store: StateStore) -> None:
         async with self._initializing:
             await asyncio.to_thread(self._instances.keep, instance, used)
             if (before := self._stores.get(instance)) is not None and before.settings != store.settings:
-                log.warning("instance %r is now %r: sidecars that knew it otherwise follow", instance, used)
+                log.warning("instance %r was reconfigured to %r; this affects every sidecar that uses it", instance, used)
             self._stores[instance] = store
 
     async def get(self, request: components_pb2.GetRequest, caller: Caller) -> components_pb2.GetResponse:
@@ -256,7 +256,7 @@ def _fitting(items: list[components_pb2.BulkStateItem]) -> list[components_pb2.B
             marked[number] = item
             room -= more + _LENGTH_BYTES
     if room < 0:
-        raise errors.malformed(f"the names of {len(items)} keys fill the answer that a sidecar takes: ask for fewer")
+        raise errors.malformed(f"the {len(items)} keys alone exceed the sidecar's response limit: request fewer keys")
     return marked
 
 
@@ -342,7 +342,7 @@ async def _listen(server: grpc.aio.Server, path: Path, mode: int) -> unix_socket
     except BaseException as error:
         await server.stop(None)
         if isinstance(error, RuntimeError | OSError):
-            raise ConfigError(f"nothing can listen at {path}: {error}") from error
+            raise ConfigError(f"cannot listen on {path}: {error}") from error
         raise
     finally:
         unix_socket.clear(private)

@@ -46,11 +46,11 @@ def make_way(path: Path) -> None:
     except FileNotFoundError:
         return
     except OSError as error:
-        raise ConfigError(f"the socket {path} cannot be made: {error.strerror}") from error
+        raise ConfigError(f"cannot create the socket {path}: {error.strerror}") from error
     if not stat.S_ISSOCK(kind):
-        raise ConfigError(f"{path} is there and no socket: remove it or choose another path")
+        raise ConfigError(f"{path} exists and is not a socket: remove it or choose another path")
     if _is_listened_at(path):
-        raise ConfigError(f"another process listens at {path}: stop it or choose another path")
+        raise ConfigError(f"another process is listening on {path}: stop it or choose another path")
     path.unlink(missing_ok=True)
 
 
@@ -68,7 +68,7 @@ def private_place(path: Path) -> Path:
     try:
         return Path(tempfile.mkdtemp(prefix=".k", dir=path.parent)) / "s"
     except OSError as error:
-        raise ConfigError(f"the socket {path} cannot be made: {error.strerror}") from error
+        raise ConfigError(f"cannot create the socket {path}: {error.strerror}") from error
 
 
 def publish(private: Path, path: Path, mode: int) -> Identity:
@@ -80,7 +80,7 @@ def publish(private: Path, path: Path, mode: int) -> Identity:
     try:
         os.link(private, path)
     except FileExistsError as error:
-        raise ConfigError(f"another process has made {path} just now: stop it or choose another path") from error
+        raise ConfigError(f"another process has just created {path}: stop it or choose another path") from error
     except OSError:  # The file system does not support hard links to sockets.
         private.rename(path)
     return made

@@ -66,5 +66,5 @@ def _options_of(
 def _word(words: Mapping[int, str], what: str, number: int) -> str:
     word = words.get(number)
     if word is None:
-        raise errors.malformed(f"{what} {number} is none of {', '.join(f'{n} {w}' for n, w in words.items() if w)}")
+        raise errors.malformed(f"invalid {what} {number}: use one of {', '.join(f'{n} {w}' for n, w in words.items() if w)}")
     return word

@@ -140,7 +140,7 @@ class Service(grpc.GenericRpcHandler):
                 error.call = error.call or route.call
                 fault = self._fault_of(error)
             except Exception:
-                log.exception("a gRPC call failed for a reason that was not foreseen")
+                log.exception("internal error while handling a gRPC call")
                 fault = self._fault_of(_unforeseen(route.call))
             return await _refuse(context, fault)
 
@@ -229,7 +229,7 @@ def _no_token() -> Fault:
 
 
 def _unforeseen(call: Call | None) -> StateError:
-    text = "the gateway failed for a reason that it logged; read the key to learn whether the operation was applied"
+    text = "internal error (see the server's log); read the key to check whether the operation was applied"
     return StateError(Kind.FAILED, text, call=call, outcome="unknown")
 
 
@@ -237,7 +237,7 @@ def _parsed(request_class: type[Message], raw: bytes) -> Message:
     try:
         return request_class.FromString(raw)
     except DecodeError as error:
-        raise errors.malformed(f"the message is not a {request_class.DESCRIPTOR.name}: {error}") from error
+        raise errors.malformed(f"the message is not a valid {request_class.DESCRIPTOR.name}: {error}") from error
 
 
 def _caller(context: grpc.aio.ServicerContext[Any, Any], admission: Admission) -> Caller:

@@ -108,7 +108,7 @@ class Api:
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Handle one HTTP request."""
         if scope["type"] != "http":
-            raise NotImplementedError(f"the gateway speaks HTTP, not {scope['type']}")
+            raise NotImplementedError(f"the gateway supports only HTTP, not {scope['type']}")
         parts = parts_of(scope["raw_path"].decode("latin-1"))
         if not (parts and parts[0].startswith("v1.0")):
             headers = _headers_of(scope)
@@ -142,13 +142,13 @@ class Api:
         except TooLarge:
             # Keep the connection open and let the server discard the rest of the body. A client that is disconnected
             # while sending would not see the response.
-            text = f"the body has more than the {self._admission.bounds.body_bytes_max} bytes that are taken: send less"
+            text = f"the request body exceeds the limit of {self._admission.bounds.body_bytes_max} bytes: send less data"
             return responses.of_error(errors.malformed(text))
         except ClientGone:
             return None
         except Exception:
             method, path = request.scope["method"], request.scope["raw_path"]
-            _log.exception("a request failed for a reason that nobody foresaw: %s %.200r", method, path)
+            _log.exception("internal error while handling a request: %s %.200r", method, path)
             return _defect()
 
     async def _answer(self, request: Request, parts: list[str]) -> Answer:
@@ -195,7 +195,7 @@ class Api:
                     return self._save_bytes_route if is_binary else None
                 # Ambiguous: a value for a key with this name, or a bulk call with a generic content type.
                 if is_binary:
-                    raise errors.malformed(f"{word} takes JSON; to write bytes under this key, escape its first letter")
+                    raise errors.malformed(f"/{word} expects JSON; to write bytes to this key, percent-encode its first letter")
                 return self._of_word[word]
             case ["v1.0-alpha1", "state", _, "query"] if method in _WRITES:
                 return self._query_route
@@ -220,10 +220,10 @@ class Api:
     async def _list(self, request: Request, store: StateStore, key: str) -> Answer:
         query, said = request.query, request.said()
         if said.consistency_of(said.metadata) not in (None, "eventual"):
-            raise errors.malformed("a list of keys is an eventual view, and cannot be had stronger")
+            raise errors.malformed("key listings support only eventual consistency: omit the consistency option")
         limit = query.get("page_limit", "")
         if limit and not (limit.isascii() and limit.isdecimal() and len(limit) < 10):
-            raise errors.malformed(f"page_limit must be a number of keys, 1 or more, not {limit!r:.80}")
+            raise errors.malformed(f"page_limit must be a positive integer, not {limit!r:.80}")
         number = int(limit) if limit else PAGE_LIMIT
         keys, token = await store.keys(query.get("prefix", ""), number, query.get("page_token", ""))
         return responses.of_json(200, {"keys": keys, "next_page_token": token})
@@ -287,7 +287,7 @@ class Api:
         return NO_CONTENT
 
     async def _outbound(self) -> Answer:
-        missing = "the gateway is not serving its cluster" if self._quorums is None else await self._quorums.missing()
+        missing = "the gateway is starting or shutting down" if self._quorums is None else await self._quorums.missing()
         if missing:
             text = f"dapr outbound is not ready: {missing}"
             return responses.of_code(500, "ERR_OUTBOUND_HEALTH_NOT_READY", text)
@@ -309,7 +309,7 @@ def _password_in(headers: Mapping[bytes, bytes]) -> bytes:
 
 
 def _log_in() -> Answer:
-    answer = responses.of_text(401, "invalid api token: send it as dapr-api-token, or as the password of any user name")
+    answer = responses.of_text(401, "invalid api token: send it in the dapr-api-token header, or as the Basic auth password with any user name")
     return answer._replace(headers=[*answer.headers, (b"www-authenticate", b'Basic realm="kvnode", charset="UTF-8"')])
 
 
@@ -351,5 +351,5 @@ def _utf8(body: bytes) -> str:
 
 
 def _defect() -> Answer:
-    text = "the gateway has a defect, which its log describes; whether a write was applied is not known"
+    text = "internal error (see the gateway's log); a write may or may not have been applied"
     return responses.of_code(500, "ERR_INTERNAL", text, [(b"x-outcome", b"unknown")])

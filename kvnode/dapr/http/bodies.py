@@ -72,7 +72,7 @@ def bulk_get_of(body: bytes) -> BulkGet:
     keys = _field(fields, "keys", list, "an array of strings")
     if not all(isinstance(key, str) for key in keys):
         raise errors.malformed(f"keys must be an array of strings, not {keys!r:.80}")
-    return BulkGet(keys, _field(fields, "parallelism", int, "a whole number"), _metadata(fields))
+    return BulkGet(keys, _field(fields, "parallelism", int, "an integer"), _metadata(fields))
 
 
 def steps_of(body: bytes) -> list[Step]:
@@ -108,7 +108,7 @@ def _metadata(fields: Mapping[str, Any], place: Place = field_names.METADATA) ->
     metadata = _field(fields, "metadata", dict, "an object of strings")
     for name, text in metadata.items():
         if not isinstance(text, str | None):
-            raise errors.malformed(f"metadata must be strings, but {name!r:.80} is {text!r:.80}")
+            raise errors.malformed(f"metadata values must be strings, but {name!r:.80} is {text!r:.80}")
     field_names.check(place, metadata)
     return {name: text or "" for name, text in metadata.items()}
 
@@ -161,7 +161,7 @@ def _skip(text: str, at: int) -> int:
 
 def _wrong(text: str, at: int, wanted: str) -> StateError:
     found = repr(text[at : at + 20]) if at < len(text) else "the end of the body"
-    return errors.malformed(f"the body must have {wanted} at character {at}, not {found}")
+    return errors.malformed(f"invalid JSON body: expected {wanted} at character {at}, found {found}")
 
 
 def _string(text: str, at: int) -> tuple[str, int]:
@@ -182,7 +182,7 @@ def _any(text: str, at: int, decoder: json.JSONDecoder = _reading) -> tuple[Any,
     try:
         return decoder.raw_decode(text, at)
     except (ValueError, RecursionError) as error:
-        raise errors.malformed(f"the body is not JSON that can be read: {error}") from error
+        raise errors.malformed(f"invalid JSON body: {error}") from error
 
 
 def _value(text: str, at: int) -> tuple[RawJson, int]:

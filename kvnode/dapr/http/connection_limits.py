@@ -122,7 +122,7 @@ class GuardedProtocol(HttpToolsProtocol):
         super().connection_made(transport)
         connections = self._guard.connections
         if len(connections) >= self._guard.bounds.connections_max and not self._guard.make_room():
-            self._refuse(503, f"the gateway has {len(connections)} connections, which is its limit: try again later")
+            self._refuse(503, f"the gateway has {len(connections)} connections, which is the limit: retry later")
             return
         connections.add(self)
         self._since_s = self.idle_since_s = self.loop.time()
@@ -142,7 +142,7 @@ class GuardedProtocol(HttpToolsProtocol):
         try:
             self._feed(data)
         except httptools.HttpParserError:
-            self.send_400_response("this is not HTTP as it is served here: send HTTP/1.1")
+            self.send_400_response("malformed HTTP request: send valid HTTP/1.1")
         if self._is_in_head and self._head_bytes > self._guard.bounds.header_bytes_max and not self._is_closing():
             self._refuse(431, self._head_text())
 
@@ -193,7 +193,7 @@ class GuardedProtocol(HttpToolsProtocol):
 
     def _ask_to_upgrade(self) -> None:
         if self.parser.get_method() == b"CONNECT":
-            self._refusal = 400, "CONNECT is not served: this is no proxy"
+            self._refusal = 400, "CONNECT is not supported: the gateway is not a proxy"
             raise ValueError(self._refusal[1])
         self._asks_to_upgrade = True
         self.scope["method"] = self.parser.get_method().decode("ascii")
@@ -261,7 +261,7 @@ class GuardedProtocol(HttpToolsProtocol):
         return self.transport.is_closing()
 
     def _head_text(self) -> str:
-        return f"the request's line and headers have more than {self._guard.bounds.header_bytes_max} bytes"
+        return f"the request line and headers exceed the limit of {self._guard.bounds.header_bytes_max} bytes"
 
     def _is_answered(self) -> bool:
         cycle: RequestResponseCycle | None = self.cycle

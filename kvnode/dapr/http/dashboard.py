@@ -94,8 +94,8 @@ class Live:
             except kvclient.KvError as error:
                 self._publish(_event("trouble", str(error)))
             except Exception:  # A bug in the live page must not stop the API.
-                _log.exception("the live page failed for a reason that nobody foresaw")
-                self._publish(_event("trouble", "the gateway has a defect, which its log describes"))
+                _log.exception("internal error while updating the live page")
+                self._publish(_event("trouble", "internal error (see the gateway's log)"))
             await asyncio.sleep(REST_S * max(1, len(self._told)))
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(WATCHED_S if self._streams else UNWATCHED_S):

@@ -32,7 +32,7 @@ _SCHEMAS: Json = {
         },
     },
     "ItemOutcome": {
-        "description": "What became of one item of a bulk call.",
+        "description": "The outcome of one item of a bulk call.",
         "type": "object",
         "required": ["key", "outcome"],
         "properties": {
@@ -54,12 +54,12 @@ _SCHEMAS: Json = {
         "required": ["key"],
         "properties": {
             "key": _KEY,
-            "value": {"description": "Any JSON; it is stored as it is written."},
-            "etag": {"type": "string", "nullable": True, "description": "Only over this version."},
+            "value": {"description": "Any JSON value. Its text is stored unchanged."},
+            "etag": {"type": "string", "nullable": True, "description": "Write only if this is the current ETag."},
             "metadata": {
                 **_METADATA,
-                "description": "With `operation`: `add` the value is added to the integer that stands there; `least` "
-                "bounds the sum",
+                "description": "Options for this item. `ttlInSeconds` sets the time to live. With `operation` set to "
+                "`add`, the value is added to the current integer, and `least` sets the minimum allowed sum.",
                 "example": {"ttlInSeconds": "60"},
             },
             "options": {"$ref": "#/components/schemas/Options"},
@@ -95,11 +95,11 @@ def document(stores: Iterable[str] = (), *, has_token: bool = False) -> Json:
             "title": "kvnode: Dapr's state API",
             "version": __version__,
             "description": (
-                "State of Dapr's runtime, HTTP, from a kvnode cluster. `consistency` and `concurrency` are kept exactly"
-                " or refused. A failed write says in the header `x-outcome` whether it was applied: `not-applied`,"
-                " `unknown` (read the key), `partial` (see `items`). Beside what is listed, what is not HTTP gets 400,"
-                " a request whose line and headers are too large 431, one that comes too slowly 408, and one too many"
-                " 503: none of them is begun. What a web page of another site sends gets 403."
+                "Dapr's HTTP state API, served from a kvnode cluster. The `consistency` and `concurrency` options are"
+                " either honoured or rejected, never ignored. The `x-outcome` header of a failed write reports whether"
+                " it was applied: `not-applied`, `unknown` (read the key to find out) or `partial` (see `items`). Any"
+                " request can also fail with 400 (malformed HTTP), 403 (cross-site request from a browser), 408 (sent"
+                " too slowly), 431 (headers too large) or 503 (overloaded). Such a request has no effect."
             ),
         },
         "paths": _state_paths(list(stores)) | _other_paths(),
@@ -128,36 +128,36 @@ def _state_paths(stores: list[str]) -> Json:
     session = _in("query", "metadata.sessionToken", {"type": "string", "maxLength": 2500})
     siblings = _in("query", "metadata.siblings", {"type": "string", "enum": ["true", "false"]})
     if_match = _in("header", "If-Match", {"type": "string", "pattern": "^[!-~]*$"})
-    save = _operation("Save one or more values", [session, ttl], {204: "Written"}, 400, 409, 500, 503, 504)
+    save = _operation("Save one or more values", [session, ttl], {204: "The values were saved"}, 400, 409, 500, 503, 504)
     save["requestBody"] = _body({"type": "array", "items": _ref("SaveItem")})
-    save["responses"]["204"]["headers"] = _headers("ETag", "The version written, if it was one item")
+    save["responses"]["204"]["headers"] = _headers("ETag", "The new ETag, if the request had one item")
     page = [
         _in("query", "prefix", {"type": "string"}),
         _in("query", "page_limit", {"type": "integer", "minimum": 1, "maximum": PAGE_LIMIT_MAX, "default": PAGE_LIMIT}),
-        _in("query", "page_token", {"type": "string", "description": "`next_page_token` of the page before"}),
+        _in("query", "page_token", {"type": "string", "description": "The previous page's `next_page_token`"}),
     ]
-    listing = _operation("List keys, eventually", page, {}, 400, 500, 503)
+    listing = _operation("List keys (eventually consistent)", page, {}, 400, 500, 503)
     listing["responses"]["200"] = _json_answer("A page of keys", _PAGE)
-    get = _operation("Get a value", [consistency, session, siblings], {204: "There is no such key"}, 400, 500, 503)
+    get = _operation("Get a value", [consistency, session, siblings], {204: "The key does not exist"}, 400, 500, 503)
     get["responses"]["200"] = {
         "description": "The value",
         "content": {"application/json": {}, "application/octet-stream": {}},
-        "headers": _headers("ETag", "Its version") | _headers("metadata.ttlExpireTime", "When it expires, if it does"),
+        "headers": _headers("ETag", "The value's ETag") | _headers("metadata.ttlExpireTime", "The expiry time, if any"),
     }
     delete = _operation(
-        "Delete a key", [consistency, session, concurrency, if_match], {204: "It is gone"}, 400, 409, 500, 503, 504
+        "Delete a key", [consistency, session, concurrency, if_match], {204: "The key was deleted or did not exist"}, 400, 409, 500, 503, 504
     )
     parameters = [consistency, session, concurrency, ttl, if_match]
-    save_bytes = _operation("Save bytes, as they are", parameters, {204: "Written"}, 400, 404, 409, 500, 503, 504)
+    save_bytes = _operation("Save a binary value", parameters, {204: "The value was saved"}, 400, 404, 409, 500, 503, 504)
     save_bytes["requestBody"] = {"required": True, "content": {"application/octet-stream": {}}}
-    save_bytes["responses"]["204"]["headers"] = _headers("ETag", "The version written")
+    save_bytes["responses"]["204"]["headers"] = _headers("ETag", "The new ETag")
     bulk = _operation("Get several values", [], {}, 400, 500, 503)
     asked = {"keys": {"type": "array", "items": _KEY}, "parallelism": {"type": "integer"}, "metadata": _METADATA}
     bulk["requestBody"] = _body({"type": "object", "properties": asked})
     bulk["responses"]["200"] = _json_answer(
-        "One item for each key, in their order", {"type": "array", "items": _ref("BulkItem")}
+        "One item per key, in request order", {"type": "array", "items": _ref("BulkItem")}
     )
-    transact = _operation("Several operations, all or nothing", [ttl], {204: "Done"}, 400, 500, 503, 504)
+    transact = _operation("Apply several operations atomically", [ttl], {204: "All operations were applied"}, 400, 500, 503, 504)
     operations = {"type": "array", "nullable": True, "items": _ref("Operation")}
     transact["requestBody"] = _body(
         {"type": "object", "properties": {"operations": operations, "metadata": {"type": "object", "nullable": True}}}
@@ -176,19 +176,19 @@ def _state_paths(stores: list[str]) -> Json:
 
 
 def _other_paths() -> Json:
-    metadata = _operation("What this gateway is and serves", [], {}, 503)
-    metadata["responses"]["200"] = _json_answer("Its facts", {"type": "object"})
-    attribute = _operation("Add an attribute to the facts", [], {204: "Added"}, 400, 503)
+    metadata = _operation("Get the gateway's metadata", [], {}, 503)
+    metadata["responses"]["200"] = _json_answer("The app id, versions, stores and attributes", {"type": "object"})
+    attribute = _operation("Set a metadata attribute", [], {204: "The attribute was set"}, 400, 503)
     attribute["requestBody"] = {"required": True, "content": {"text/plain": {"schema": {"type": "string"}}}}
     name = _in("path", "name", {"type": "string", "minLength": 1})
     return {
         "/v1.0/metadata": {"get": metadata},
         "/v1.0/metadata/{name}": {"parameters": [name], "put": attribute},
-        "/v1.0/healthz": {"get": _operation("Is the gateway ready?", [], {204: "It is"}, 500)},
+        "/v1.0/healthz": {"get": _operation("Check that the gateway is ready", [], {204: "The gateway is ready"}, 500)},
         "/v1.0/healthz/outbound": {
-            "get": _operation("Has every partition of the cluster its quorum?", [], {204: "They have"}, 500)
+            "get": _operation("Check that every partition has a quorum", [], {204: "Every partition has a quorum"}, 500)
         },
-        "/v1.0/shutdown": {"post": _operation("Stop the gateway", [], {204: "It stops"}, 403, 503)},
+        "/v1.0/shutdown": {"post": _operation("Stop the gateway", [], {204: "Shutdown has started"}, 403, 503)},
     }
 
 
@@ -203,20 +203,20 @@ def _operation(summary: str, parameters: list[Json], answers: dict[int, str], *f
 
 
 _FAILURES = {
-    400: "The request is malformed, or the store unknown; nothing was done",
-    403: "Requests may not do this",
+    400: "The request is malformed or the store is unknown; nothing was applied",
+    403: "The operation is not allowed",
     404: "No such route",
-    409: "Another version stands there, or the key exists already; not applied",
-    431: "The request's line and headers are too large; nothing was done",
-    500: "Dapr's code for what this store cannot do, or a failure; see `x-outcome`",
-    503: "Too few replicas, or too much to do; not applied, so try again",
-    504: "It may have been applied: read the key",
+    409: "The ETag does not match, or the key already exists; not applied",
+    431: "The request line and headers are too large; nothing was applied",
+    500: "The operation failed or is not supported; see `errorCode` and `x-outcome`",
+    503: "No quorum, or overloaded; not applied and safe to retry",
+    504: "The outcome is unknown; read the key to find out whether the write was applied",
 }
 
 
 def _error_answer(status: int) -> Json:
     answer = _json_answer(_FAILURES[status], _ref("Error"))
-    answer["headers"] = _headers("x-outcome", "not-applied, unknown or partial")
+    answer["headers"] = _headers("x-outcome", "Whether the write was applied: not-applied, unknown or partial")
     return answer
 
 

@@ -53,21 +53,21 @@ class Browsers:
         site = headers.get(b"sec-fetch-site")
         if site is not None and site not in _OWN_SITES and not _follows_a_link(method, headers):
             return (
-                f"a web page of another site may not use this gateway (Sec-Fetch-Site: {_shown(site)}): let its server"
-                " call the gateway, or serve the page and the gateway under one name"
+                f"cross-site request rejected (Sec-Fetch-Site: {_shown(site)}): call the gateway from the site's"
+                " server, or serve the page and the gateway from the same origin"
             )
         host = headers.get(b"host", b"")
         origin = headers.get(b"origin")
         if origin is not None and not self._is_own(origin, host):
             return (
-                f"a web page of {_shown(origin)} may not use this gateway, which it calls {_shown(host)}: if a proxy of"
-                f" yours stands between them, put the page's host into {_SETTING}"
+                f"cross-origin request rejected: Origin {_shown(origin)} does not match Host {_shown(host)}; if the"
+                f" gateway is behind your own proxy, add the page's host to {_SETTING}"
             )
         if self._is_local and host != self._known_host:
             if host and not self._is_known(host):
                 return (
-                    f"{_shown(host)} is no name of this gateway: call it localhost, or put the name into {_SETTING} if"
-                    " it is yours"
+                    f"host {_shown(host)} is not allowed (DNS rebinding protection): use localhost or, if you own the"
+                    f" name, add it to {_SETTING}"
                 )
             self._known_host = host
         return ""

@@ -35,7 +35,7 @@ def decoded(part: str) -> str:
     if "%" not in part and "+" not in part:
         return part
     if _is_escaped_wrongly(part):
-        raise errors.malformed(f"{part!r:.80} in the path has a '%' without two hexadecimal digits: send '%25'")
+        raise errors.malformed(f"{part!r:.80} in the path has a '%' without two hex digits: encode '%' as '%25'")
     try:
         return unquote_to_bytes(part.replace("+", " ")).decode()
     except UnicodeDecodeError as error:
@@ -49,7 +49,7 @@ def query_of(query: bytes) -> dict[str, str]:
     try:
         pairs = parse_qsl(query.decode("ascii"), keep_blank_values=True, errors="strict")
     except ValueError as error:
-        raise errors.malformed(f"the query {query!r:.80} cannot be read: {error}") from error
+        raise errors.malformed(f"invalid query string {query!r:.80}: {error}") from error
     found: dict[str, str] = {}
     for name, text in pairs:
         found.setdefault(name, text)

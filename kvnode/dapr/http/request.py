@@ -61,9 +61,9 @@ class Request:
     def check_conditions(self, *, may_match: bool = False) -> None:
         """Raise StateError if a header sets a condition or an option that this write would otherwise ignore."""
         if b"if-none-match" in self.headers:
-            raise errors.malformed("If-None-Match is not heeded: a write with concurrency=first-write creates")
+            raise errors.malformed("If-None-Match is not supported: use concurrency=first-write to create a key")
         if not may_match and self.header(b"if-match"):
-            raise errors.malformed("If-Match is not heeded here: each item has its own, as the field etag")
+            raise errors.malformed("If-Match is not supported on this path: set the etag field of each item")
         for name in MISPLACED_HEADERS & self.headers.keys():
             field_names.check(field_names.HEADERS, (name.decode(),))
 

@@ -19,7 +19,7 @@ Headers = list[tuple[bytes, bytes]]
 _JSON = (b"content-type", b"application/json")
 _BINARY = (b"content-type", b"application/octet-stream")
 _TEXT = (b"content-type", b"text/plain; charset=utf-8")
-NOT_JSON = "the value is bytes, not JSON, which a bulk get over HTTP cannot hold: get this key alone, or use gRPC"
+NOT_JSON = "an HTTP bulk get cannot return a value that is not JSON: get this key separately, or use gRPC"
 
 
 class Answer(NamedTuple):

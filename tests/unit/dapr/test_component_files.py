@@ -72,7 +72,7 @@ def test_a_default_ttl_may_be_never(tmp_path: Path, text: str, ttl_s: float | No
     [("mine|", "app", ""), ("appid", "app|", ""), ("appid", "a||b", ""), ("namespace", "app|", "prod")],
 )
 def test_a_prefix_that_could_collide_with_another_is_rejected(tmp_path: Path, word: str, app_id: str, namespace: str) -> None:
-    with pytest.raises(ConfigError, match="must neither hold"):
+    with pytest.raises(ConfigError, match="the key prefix .* must not contain"):
         load(tmp_path, f"[{{name: keyPrefix, value: '{word}'}}]", app_id=app_id, namespace=namespace)
 
 
@@ -86,7 +86,7 @@ def test_a_scoped_store_logs_a_warning_if_the_gateway_has_no_app_id(tmp_path: Pa
     assert load(tmp_path, more="scopes: [one, two]", app_id="three") == {}
     assert not caplog.records
     assert load(tmp_path, more="scopes: [one, two]") == {}
-    assert 'component "orders" is left out: it is for one, two, and the gateway has no app id' in caplog.text
+    assert 'component "orders" is skipped: it is scoped to one, two, and the gateway has no app id' in caplog.text
 
 
 def test_documents_for_other_programs_are_skipped(tmp_path: Path) -> None:
@@ -106,18 +106,18 @@ def test_the_gateway_ignores_actor_state_store(tmp_path: Path, said: str) -> Non
 @pytest.mark.parametrize(
     ("entries", "more", "said"),
     [
-        ("[{name: redisHost, value: x}]", "", '"redisHost" is not supported; known are store, keyPrefix'),
+        ("[{name: redisHost, value: x}]", "", '"redisHost" is not supported; supported names are store, keyPrefix'),
         ("[{name: store, secretKeyRef: {name: a, key: b}}]", "", "secretKeyRef, which is not supported"),
         ("[{name: store, envRef: A}]", "", "envRef, which is not supported"),
-        ("[{name: store, value: [1]}]", "", "store must be text or a whole number, not [1]"),
-        ("[{name: store, value: true}]", "", "store must be text or a whole number, not True"),
+        ("[{name: store, value: [1]}]", "", "store must be a string or an integer, not [1]"),
+        ("[{name: store, value: true}]", "", "store must be a string or an integer, not True"),
         ("[{name: store, value: a}, {name: Store, value: b}]", "", "store is given twice"),
-        ("[{name: store, value: ''}]", "", "store has 1 to 128 bytes"),
-        ("[{name: ttlInSeconds, value: soon}]", "", 'ttlInSeconds = "soon"; a whole number from -1'),
-        ("[{name: ttlInSeconds, value: -2}]", "", 'ttlInSeconds = "-2"'),
+        ("[{name: store, value: ''}]", "", "store must be 1 to 128 bytes"),
+        ("[{name: ttlInSeconds, value: soon}]", "", 'must be an integer from -1 (never) to 2147483647, not "soon"'),
+        ("[{name: ttlInSeconds, value: -2}]", "", 'ttlInSeconds must be an integer from -1 (never) to 2147483647, not "-2"'),
         ("[{name: ttlInSeconds, value: 2147483648}]", "", "to 2147483647"),
-        ("[{name: consistency, value: weak}]", "", 'consistency = "weak"; eventual, quorum, strong'),
-        ("[{name: keyPrefix, value: 'a||b'}]", "", 'keyPrefix "a||b" must not hold "||"'),
+        ("[{name: consistency, value: weak}]", "", 'consistency must be one of eventual, quorum, strong, not "weak"'),
+        ("[{name: keyPrefix, value: 'a||b'}]", "", 'keyPrefix "a||b" must not contain "||"'),
         ("{store: x}", "", "spec.metadata must be a list"),
         ("[x]", "", "entry 1 of spec.metadata must be a mapping, not 'x'"),
         ("[]", "scopes: one", "scopes must be a list of app ids, not 'one'"),
@@ -139,11 +139,11 @@ def test_an_invalid_setting_is_rejected_with_its_file_component_and_value(
         ("kind: [", "not valid YAML"),
         ("- a\n", "the document must be a mapping, not ['a']"),
         ("kind: Component\n", "spec must be a mapping, not None"),
-        ("kind: Componet\nspec: {type: state.kvnode}\n", "is 'Componet': write Component"),
-        ("kind: Component\nspec: {type: 5}\n", "spec.type must be text, not 5"),
-        ("kind: Component\nmetadata: {}\nspec: {type: state.kvnode}\n", "metadata.name must be text, not None"),
-        ("kind: Component\nmetadata: {name: a}\nspec: {type: state.redis}\n", "write state.kvnode"),
-        ("kind: Component\nmetadata: {name: a}\nspec: {type: state.kvnode, version: v2}\n", '"v1" is the only one'),
+        ("kind: Componet\nspec: {type: state.kvnode}\n", "is 'Componet': set it to Component"),
+        ("kind: Component\nspec: {type: 5}\n", "spec.type must be a non-empty string, not 5"),
+        ("kind: Component\nmetadata: {}\nspec: {type: state.kvnode}\n", "metadata.name must be a non-empty string, not None"),
+        ("kind: Component\nmetadata: {name: a}\nspec: {type: state.redis}\n", "set it to state.kvnode"),
+        ("kind: Component\nmetadata: {name: a}\nspec: {type: state.kvnode, version: v2}\n", 'only "v1" is supported'),
         ("a: !!python/object:os.system {}\n", "not valid YAML"),
         ("&a [*a]\n", "the document must be a mapping"),
     ],
@@ -158,7 +158,7 @@ def test_a_malformed_file_is_rejected(tmp_path: Path, text: str, said: str) -> N
 
 def test_duplicate_component_names_are_rejected(tmp_path: Path) -> None:
     (tmp_path / "a.yaml").write_text(COMPONENT.format(entries="[]", more=""))
-    with pytest.raises(ConfigError, match='a second component is called "orders"'):
+    with pytest.raises(ConfigError, match='duplicate component name "orders"'):
         load(tmp_path)
 
 

@@ -125,12 +125,12 @@ def test_a_value_may_be_a_number_to_add() -> None:
 @pytest.mark.parametrize(
     ("save", "metadata", "complaint"),
     [
-        (options.Save("k", b"1"), {"operation": "incr"}, "metadata.operation must be 'add', .* not 'incr'"),
+        (options.Save("k", b"1"), {"operation": "incr"}, "metadata.operation must be 'add' or .* got 'incr'"),
         (options.Save("k", b"1"), {"least": "0"}, "must be 'add'"),
-        (options.Save("k", b"1", "etag"), ADD, "has no ETag"),
-        (options.Save("k", b"1", concurrency="first-write"), ADD, "is no first-write"),
+        (options.Save("k", b"1", "etag"), ADD, "cannot use an ETag"),
+        (options.Save("k", b"1", concurrency="first-write"), ADD, "cannot use .* first-write"),
         *((options.Save("k", value), ADD, "the value of an add") for value in (b"", b"\xff", b"1.0", RawJson('"1"'))),
-        (options.Save("k", str(1 << 63).encode()), ADD, "an integer of 64 bits"),
+        (options.Save("k", str(1 << 63).encode()), ADD, "a 64-bit integer"),
         (options.Save("k", b"1"), {**ADD, "least": "none"}, "the metadata.least of an add"),
     ],
 )

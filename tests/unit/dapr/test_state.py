@@ -119,7 +119,7 @@ async def test_messages_do_not_reveal_prefixes_store_names_or_operation_ids(clus
     ]
     assert all(f"'k' has the ETag {etag}" in text for text in texts)
     texts.append((await refused(store.save(Save("none", b"2", "stale")), Kind.ETAG_MISMATCH)).message)
-    assert "'none' is absent" in texts[-1]
+    assert "'none' does not exist" in texts[-1]
     texts.append((await refused(store.save(Save("k" * 1020, b"2")), Kind.MALFORMED)).message)
     assert f"at most {1024 - len('hidden||')} bytes" in texts[-1]
     texts.append((await refused(store.save(Save("\ud800", b"2")), Kind.MALFORMED)).message)
@@ -217,7 +217,7 @@ async def test_a_bulk_get_stops_reading_at_the_admission_byte_limit(cluster: Any
 
     def hold(size: int, call: Call) -> None:
         if sum(held) + size > 10_000:
-            raise errors.of_kind(Kind.UNAVAILABLE, call, "dapr", "", "no room")
+            raise errors.of_kind(Kind.UNAVAILABLE, call, "dapr", "", "overloaded")
         held.append(size)
 
     error = await refused(store.get_many([f"k{number}" for number in range(100)], 2, None, hold), Kind.UNAVAILABLE)
@@ -404,7 +404,7 @@ async def test_a_bulk_response_is_limited_to_the_maximum_size(
     found = await store.get_many([*keys, "absent"], 1)
     assert [isinstance(entry, Entry) for entry in found[:6]] == [True] * 3 + [False] * 3
     assert isinstance(found[5], StateError)
-    assert "get this key alone" in found[5].message
+    assert "get this key separately" in found[5].message
     # Skipped after the limit, or read before it.
     assert isinstance(found[6], StateError) if copies == 1 else found[6] is None
 

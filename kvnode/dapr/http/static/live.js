@@ -1,24 +1,24 @@
-// Draws what kvnode/dapr/live.py sends. Keys and values are strangers' text: they become text nodes, never markup.
-// Buttons are changed in place, so that the keyboard's focus outlasts an update.
+// Renders the events from dashboard.py. Keys and values are untrusted, so they become text nodes, never markup.
+// Buttons are updated in place, so that keyboard focus survives an update.
 
 const HISTORY_MIN = 5;
 const RETRY_MS = 3000;
-const SILENCE_MS = 10000;
-const MESH_NODES_MAX = 12; // of more nodes, only broken links are drawn
-const LABELS = { kill: "Kill", restart: "Restart", pause: "Pause", resume: "Resume", cut: "Cut off", heal: "Heal" };
+const EVENT_TIMEOUT_MS = 10000;
+const MESH_NODES_MAX = 12; // with more nodes, only broken links are drawn
+const LABELS = { kill: "Kill", restart: "Restart", pause: "Pause", resume: "Resume", cut: "Isolate", heal: "Heal" };
 
-let points = []; // [Unix seconds, requests a second, p99 in milliseconds or null]
+let points = []; // [Unix seconds, requests per second, p99 in milliseconds or null]
 let source, timer;
 
-// -- elements and words
+// -- DOM and formatting helpers
 
 const $ = (id) => document.getElementById(id);
-const html = (tag, ...rest) => filled(document.createElement(tag), ...rest);
-const svg = (tag, ...rest) => filled(document.createElementNS($("ring").namespaceURI, tag), ...rest);
-// Without the password that the page's address may hold: fetch() refuses such an address.
+const html = (tag, ...rest) => fill(document.createElement(tag), ...rest);
+const svg = (tag, ...rest) => fill(document.createElementNS($("ring").namespaceURI, tag), ...rest);
+// Built from the origin, because fetch() rejects a URL with credentials, which the page's own URL may contain.
 const url = (path, query) => new URL(`live/${path}?${new URLSearchParams(query)}`, location.origin + location.pathname);
 
-function filled(element, attributes, ...children) {
+function fill(element, attributes, ...children) {
   for (const [name, value] of Object.entries(attributes)) {
     if (name.startsWith("--")) element.style.setProperty(name, value);
     else element.setAttribute(name, value);
@@ -27,13 +27,13 @@ function filled(element, attributes, ...children) {
   return element;
 }
 
-/** Replace the children only if they differ: a selection stays, and a screen reader does not repeat itself. */
+/** Replace the children only if they changed, which preserves a selection and avoids screen reader repeats. */
 function show(element, ...children) {
-  const next = filled(element.cloneNode(), {}, ...children);
+  const next = fill(element.cloneNode(), {}, ...children);
   if (!next.isEqualNode(element)) element.replaceChildren(...next.childNodes);
 }
 
-/** Give a list one child for each item, keeping those that it has. */
+/** Give `list` one child per item, reusing its existing children. */
 function showEach(list, items, make, update) {
   while (list.children.length > items.length) list.lastElementChild.remove();
   while (list.children.length < items.length) list.append(make());
@@ -42,9 +42,9 @@ function showEach(list, items, make, update) {
 
 const number = (value) => value?.toLocaleString("en", { maximumFractionDigits: value < 1 ? 2 : value < 100 ? 1 : 0 }) ?? "–";
 const short = (value) => value.toLocaleString("en", { notation: "compact" });
-const sentence = (text) => html("li", {}, ...text.split("`").map((part, at) => (at % 2 ? html("code", {}, part) : part)));
+const listItem = (text) => html("li", {}, ...text.split("`").map((part, at) => (at % 2 ? html("code", {}, part) : part)));
 const figures = (named) => Object.entries(named).map(([name, value]) => html("div", {}, html("dt", {}, name), html("dd", {}, value)));
-// From teal to violet: red, amber and green say how a node is.
+// Node colours range from teal to violet, because red, amber and green indicate health.
 const colour = (at, count) => `oklch(var(--lightness) 0.13 ${190 + (135 * at) / Math.max(1, count - 1)})`;
 const tone = ({ state }) => (state === "serving" ? "good" : ["down", "unreachable"].includes(state) ? "bad" : "warn");
 
@@ -56,10 +56,10 @@ function size(bytes) {
 
 // -- the cards
 
-function drawVerdict(kind, headline, lines) {
-  $("verdict").className = kind;
+function drawStatus(kind, headline, lines) {
+  $("status").className = kind;
   show($("headline"), headline);
-  show($("problems"), ...lines.map(sentence));
+  show($("problems"), ...lines.map(listItem));
   document.title = `${headline} · kvnode`;
 }
 
@@ -78,8 +78,8 @@ function* arcs(ring, nodes) {
       const gap = Math.min(0.002, (to - from) / 8);
       const at = nodes.findIndex(({ node }) => node === owners[copy]);
       const d = `M${polar(radius, from + gap)}A${radius},${radius} 0 ${+(to - from - 2 * gap > 0.5)} 1 ${polar(radius, to - gap)}`;
-      const title = svg("title", {}, `${owners[copy]}: ${copy ? `copy ${copy + 1}` : "primary"} of ${end - begin} partitions`);
-      yield svg("path", { d, "stroke-width": width, class: nodes[at]?.peers ? "" : "away", "--node": colour(at, nodes.length) }, title);
+      const title = svg("title", {}, `${owners[copy]}: ${copy ? `replica ${copy + 1}` : "primary"} of ${end - begin} partitions`);
+      yield svg("path", { d, "stroke-width": width, class: nodes[at]?.peers ? "" : "offline", "--node": colour(at, nodes.length) }, title);
       begin = end;
     }
   }
@@ -89,7 +89,7 @@ function* links(nodes, places) {
   for (const [i, one] of nodes.entries()) {
     for (const [j, other] of nodes.slice(0, i).entries()) {
       const isUp = one.peers?.[other.node] === "up" && other.peers?.[one.node] === "up";
-      const kind = isUp ? "up" : one.peers && other.peers ? "broken" : "away";
+      const kind = isUp ? "up" : one.peers && other.peers ? "broken" : "offline";
       const [x1, y1, x2, y2] = [...places[i], ...places[j]];
       if (kind === "broken" || nodes.length <= MESH_NODES_MAX) yield svg("line", { x1, y1, x2, y2, class: kind });
     }
@@ -102,11 +102,11 @@ function drawRing({ ring, nodes }) {
   const label = (text, y, most) => svg("text", { y, "font-size": Math.min(most, 100 / text.length) }, text);
   const discs = nodes.map((node, at) => {
     const transform = `translate(${places[at]}) scale(${scale})`;
-    const look = { transform, class: `${tone(node)} ${node.peers ? "" : "away"}`, "--node": colour(at, nodes.length) };
-    return svg("g", look, svg("circle", { r: 35 }), label(node.node, -1, 17), label(node.state, 15, 12));
+    const attributes = { transform, class: `${tone(node)} ${node.peers ? "" : "offline"}`, "--node": colour(at, nodes.length) };
+    return svg("g", attributes, svg("circle", { r: 35 }), label(node.node, -1, 17), label(node.state, 15, 12));
   });
   show($("ring"), ...(ring ? arcs(ring, nodes) : []), ...links(nodes, places), ...discs);
-  show($("ring-facts"), ring ? `${number(ring.partitions)} partitions, epoch ${ring.epoch}` : "");
+  show($("ring-summary"), ring ? `${number(ring.partitions)} partitions, epoch ${ring.epoch}` : "");
 }
 
 function drawChart(id, column) {
@@ -147,7 +147,7 @@ function drawCharts() {
 function drawNodes({ nodes, has_faults }) {
   $("heal").hidden = !has_faults;
   showEach($("nodes"), nodes, () => $("node").content.firstElementChild.cloneNode(true), (row, node, at) => {
-    filled(row, { class: tone(node), "--node": colour(at, nodes.length) });
+    fill(row, { class: tone(node), "--node": colour(at, nodes.length) });
     show(row.querySelector("b"), node.node);
     show(row.querySelector(".state"), node.state);
     show(row.querySelector(".address"), node.address);
@@ -157,25 +157,25 @@ function drawNodes({ nodes, has_faults }) {
     const faults = [node.state === "down" ? "restart" : "kill", node.state === "paused" ? "resume" : "pause", "cut"];
     row.querySelectorAll("button").forEach((button, index) => {
       const what = faults[index];
-      show(filled(button, { "aria-label": `${LABELS[what]} ${node.node}` }), LABELS[what]);
+      show(fill(button, { "aria-label": `${LABELS[what]} ${node.node}` }), LABELS[what]);
       button.disabled = node.state === "down" && what !== "restart";
-      button.onclick = () => hurt(what, node.node);
+      button.onclick = () => injectFault(what, node.node);
     });
   });
 }
 
-function drawHealing({ nodes, healing, tombstones }) {
+function drawRepair({ nodes, healing, tombstones }) {
   const total = (name) => short(nodes.reduce((sum, node) => sum + node[name], 0));
-  show($("debts"), ...figures({ "hints owed": total("hints"), "keys repaired": total("repairs"), tombstones: short(tombstones) }));
-  show($("healing"), ...(healing.length ? healing.map(sentence) : [html("li", { class: "quiet" }, "No node reports anything to heal.")]));
+  show($("repair-totals"), ...figures({ "pending hints": total("hints"), "keys repaired": total("repairs"), tombstones: short(tombstones) }));
+  show($("repair-notes"), ...(healing.length ? healing.map(listItem) : [html("li", { class: "quiet" }, "No repairs are pending.")]));
 }
 
 function drawHot({ hot, stores }) {
-  showEach($("store"), stores, () => html("option", {}), (option, name) => show(filled(option, { value: name }), name));
-  if ($("hot").querySelector(":focus-visible")) return; // Enter must choose the key that Tab has reached
+  showEach($("store"), stores, () => html("option", {}), (option, name) => show(fill(option, { value: name }), name));
+  if ($("hot").querySelector(":focus-visible")) return; // do not reorder the list while a key has keyboard focus
   $("no-hot").hidden = hot.length > 0;
   showEach($("hot"), hot, () => html("li", {}, html("button", {})), ({ firstChild: button }, { store, key, label, per_s }) => {
-    filled(button, { title: label, "--share": `${(100 * per_s) / hot[0].per_s}%` });
+    fill(button, { title: label, "--share": `${(100 * per_s) / hot[0].per_s}%` });
     show(button, html("bdi", {}, label), html("span", { class: "quiet" }, store), html("b", {}, number(per_s)));
     button.onclick = () => {
       [$("store").value, $("key").value] = [store, key];
@@ -188,35 +188,35 @@ function draw(state) {
   points = [...points, state.point].filter(([at]) => at <= state.point[0] && at > state.point[0] - 60 * HISTORY_MIN);
   Object.assign(document.querySelector("main"), { hidden: false, className: "" });
   show($("cluster"), state.cluster);
-  show($("seen"), `as of ${new Date().toLocaleTimeString()}`);
-  if (state.well) drawVerdict("good", "All is well", [state.well.replace("all is well: ", "")]);
-  else if (state.has_quorum) drawVerdict("warn", "Needs attention", state.problems);
-  else drawVerdict("bad", state.ring ? "Quorum lost" : "No node describes the ring", state.problems);
-  for (const card of [drawRing, drawCharts, drawNodes, drawHealing, drawHot]) card(state);
-  expect(SILENCE_MS + 250 * state.nodes.length); // a large cluster is asked less often
+  show($("updated"), `as of ${new Date().toLocaleTimeString()}`);
+  if (state.well) drawStatus("good", "Healthy", [state.well]);
+  else if (state.has_quorum) drawStatus("warn", "Needs attention", state.problems);
+  else drawStatus("bad", state.ring ? "Quorum lost" : "Ring unavailable", state.problems);
+  for (const card of [drawRing, drawCharts, drawNodes, drawRepair, drawHot]) card(state);
+  reconnectAfter(EVENT_TIMEOUT_MS + 250 * state.nodes.length); // a large cluster is polled less often
 }
 
-function drawTrouble(why) {
+function drawError(reason) {
   document.querySelector("main").className = "stale";
-  drawVerdict("bad", "Not live", [why]);
+  drawStatus("bad", "Disconnected", [reason]);
 }
 
 // -- the gateway
 
-/** Return the gateway's answer, or throw its reason. */
-async function ask(path, query, options) {
-  const answer = await fetch(url(path, query), options).catch(() => null);
-  if (!answer) throw new Error("the gateway does not answer");
-  if (answer.ok) return answer;
-  throw new Error((await answer.json().catch(() => ({}))).message ?? `the gateway answers ${answer.status} ${answer.statusText}`);
+/** Send a request to the gateway and return the response. On failure, throw an Error with the gateway's message. */
+async function request(path, query, options) {
+  const response = await fetch(url(path, query), options).catch(() => null);
+  if (!response) throw new Error("the gateway is not responding");
+  if (response.ok) return response;
+  throw new Error((await response.json().catch(() => ({}))).message ?? `the gateway returned ${response.status} ${response.statusText}`);
 }
 
 async function explain(store, key) {
-  const waiting = html("p", { class: "quiet" }, "Asking the replicas…");
+  const waiting = html("p", { class: "quiet" }, "Querying the replicas…");
   const row = (tag, cells) => html("tr", {}, ...cells.map((cell) => html(tag, {}, cell)));
-  $("copies").replaceChildren(waiting); // which a later question removes: a late answer then replaces nothing
+  $("copies").replaceChildren(waiting); // a later query removes this placeholder, so a late response is discarded
   try {
-    const { title, headers, rows, notes } = await (await ask("explain", { store, key })).json();
+    const { title, headers, rows, notes } = await (await request("explain", { store, key })).json();
     const table = html("table", {}, row("th", headers), ...rows.map((cells) => row("td", cells)));
     waiting.replaceWith(html("p", {}, title), table, html("ul", { class: "quiet" }, ...notes.map((note) => html("li", {}, note))));
   } catch (error) {
@@ -224,24 +224,24 @@ async function explain(store, key) {
   }
 }
 
-async function hurt(what, node = "") {
-  const say = (kind, text) => show(filled($("outcome"), { class: kind }), `${LABELS[what]} ${node || "the network"}: ${text}`);
-  say("quiet", "under way…");
-  await ask(`faults/${what}`, { node }, { method: "POST" }).then(() => say("quiet", "done"), (error) => say("bad", error.message));
+async function injectFault(what, node = "") {
+  const report = (kind, text) => show(fill($("outcome"), { class: kind }), `${LABELS[what]} ${node || "the network"}: ${text}`);
+  report("quiet", "in progress…");
+  await request(`faults/${what}`, { node }, { method: "POST" }).then(() => report("quiet", "done"), (error) => report("bad", error.message));
 }
 
-/** Begin again unless news comes in time. An EventSource does not tell why it was refused; a request does. */
-function expect(ms) {
+/** Reconnect unless an event arrives within `ms`. EventSource hides the reason for a failure, so probe with fetch(). */
+function reconnectAfter(ms) {
   clearTimeout(timer);
   timer = setTimeout(async () => {
     source.close();
-    const asked = ask("events", {}, { signal: AbortSignal.timeout(RETRY_MS) });
-    drawTrouble(await asked.then((answer) => answer.body.cancel()).then(() => "connecting again", (error) => error.message));
+    const probe = request("events", {}, { signal: AbortSignal.timeout(RETRY_MS) });
+    drawError(await probe.then((response) => response.body.cancel()).then(() => "reconnecting", (error) => error.message));
     listen();
   }, ms);
 }
 
-/** A hidden tab lets go of its stream: a browser has only six connections for one host. */
+/** Open the event stream. A hidden tab closes its stream, because a browser allows only six connections per host. */
 function listen() {
   source?.close();
   clearTimeout(timer);
@@ -252,18 +252,18 @@ function listen() {
   source = new EventSource(url("events"));
   const on = (name, handle) => source.addEventListener(name, ({ data }) => handle(JSON.parse(data)));
   on("state", draw);
-  on("trouble", drawTrouble);
+  on("trouble", drawError);
   on("history", (earlier) => {
     points = earlier;
-    expect(3 * SILENCE_MS);
+    reconnectAfter(3 * EVENT_TIMEOUT_MS);
   });
-  // A stream that has ended is opened again by the browser; only if that fails is anything wrong.
-  source.onopen = () => source.addEventListener("error", () => expect(RETRY_MS), { once: true });
-  expect(RETRY_MS);
+  // The browser reopens a stream that has ended. Report an error only if that fails.
+  source.onopen = () => source.addEventListener("error", () => reconnectAfter(RETRY_MS), { once: true });
+  reconnectAfter(RETRY_MS);
 }
 
-$("heal").onclick = () => hurt("heal");
-$("ask").onsubmit = (event) => {
+$("heal").onclick = () => injectFault("heal");
+$("explain").onsubmit = (event) => {
   event.preventDefault();
   explain($("store").value, $("key").value);
 };

@@ -185,7 +185,7 @@ async def test_a_socket_with_a_listener_is_not_removed(process: Process) -> None
     with socket.socket(socket.AF_UNIX) as other:
         other.bind(str(process.path))
         other.listen()
-        with pytest.raises(ConfigError, match="another process listens"):
+        with pytest.raises(ConfigError, match="another process is listening"):
             async with process.running():
                 pass
         assert process.path.exists()
@@ -194,7 +194,7 @@ async def test_a_socket_with_a_listener_is_not_removed(process: Process) -> None
 async def test_a_regular_file_at_the_socket_path_is_not_removed(process: Process) -> None:
     process.path.parent.mkdir()
     process.path.write_text("precious")
-    with pytest.raises(ConfigError, match="no socket"):
+    with pytest.raises(ConfigError, match="not a socket"):
         async with process.running():
             pass
     assert process.path.read_text() == "precious"

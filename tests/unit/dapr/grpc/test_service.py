@@ -453,13 +453,13 @@ async def test_an_internal_error_is_logged_and_its_outcome_is_unknown(
     client: Client, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     def broken(*arguments: Any, **options: Any) -> Any:
-        raise ZeroDivisionError("a defect")
+        raise ZeroDivisionError("a simulated bug")
 
     monkeypatch.setattr(runtime.messages, "save_of", broken)
     refused = await client.refused("SaveState", saving(item("k")))
     assert (refused.code, refused.stats["outcome"]) == (grpc.StatusCode.INTERNAL, "unknown")
-    assert "a defect" in caplog.text
-    assert "a defect" not in refused.message
+    assert "a simulated bug" in caplog.text
+    assert "a simulated bug" not in refused.message
 
 
 # -- startup and metadata

@@ -126,10 +126,10 @@ def test_a_body_wrapped_in_a_json_string_is_unwrapped() -> None:
         (bodies.items_of, '[{"key":"good"},{"key":1}]', "key must be a string, not 1"),
         (bodies.items_of, '[{"options":[]}]', "options must be an object, not []"),
         (bodies.items_of, '[{"metadata":"x"}]', "metadata must be an object of strings, not 'x'"),
-        (bodies.items_of, '[{"metadata":{"ttlInSeconds":5}}]', "metadata must be strings, but 'ttlInSeconds' is 5"),
+        (bodies.items_of, '[{"metadata":{"ttlInSeconds":5}}]', "metadata values must be strings, but 'ttlInSeconds' is 5"),
         (bodies.bulk_get_of, '{"keys":"k"}', "keys must be an array of strings, not 'k'"),
         (bodies.bulk_get_of, '{"keys":["k",1]}', "keys must be an array of strings, not ['k', 1]"),
-        (bodies.bulk_get_of, '{"parallelism":true}', "parallelism must be a whole number, not True"),
+        (bodies.bulk_get_of, '{"parallelism":true}', "parallelism must be an integer, not True"),
     ],
 )
 def test_a_type_error_names_the_field_and_its_value(read: Any, body: str, said: str) -> None:

@@ -39,7 +39,7 @@ def test_a_rebound_host_name_is_rejected(host: str) -> None:
     assert not complaint(browsers, host=HERE)
     for method in ("GET", "POST"):
         said = complaint(browsers, method, host=host, sec_fetch_site="same-origin")
-        assert "is no name of this gateway" in said
+        assert "is not allowed (DNS rebinding protection)" in said
         assert "allowed_hosts" in said
 
 
@@ -55,7 +55,7 @@ def test_even_a_simple_cross_site_request_is_rejected(site: str) -> None:
         ("GET", "no-cors", "script"), ("GET", "navigate", "iframe"), ("OPTIONS", "cors", "empty"),
     ):  # fmt: skip
         said = complaint(browsers, method, host=HERE, sec_fetch_site=site, sec_fetch_mode=mode, sec_fetch_dest=dest)
-        assert "a web page of another site may not use this gateway" in said
+        assert "cross-site request rejected" in said
 
 
 def test_a_top_level_navigation_from_another_site_is_allowed() -> None:
@@ -86,5 +86,5 @@ def test_the_gateways_own_origin_and_allowed_proxies_may_write(origin: str, host
 )  # fmt: skip
 def test_another_origin_is_rejected_without_sec_fetch_headers(origin: str) -> None:
     said = complaint(Browsers("127.0.0.1", ["dev.example:5173"]), host=HERE, origin=origin)
-    assert f"a web page of {origin!r} may not use this gateway" in said
+    assert f"cross-origin request rejected: Origin {origin!r}" in said
     assert "allowed_hosts" in said
