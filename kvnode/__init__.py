@@ -1,7 +1,6 @@
-"""kvnode: one node of a replicated key-value store, and the tools that run a cluster of them.
+"""A node of a replicated key-value store, and the tools that run a cluster of such nodes.
 
-Decides nothing itself; see ARCHITECTURE.md for the rooms and docs/protocol.md for the rules that the code cites
-(R1-R89).
+ARCHITECTURE.md describes the packages. docs/protocol.md defines the numbered rules that the code cites, such as R12.
 """
 
 import sys
@@ -13,14 +12,14 @@ _COMPILED_SAMPLE = "kvnode.core.paxos.register"
 
 
 def is_compiled() -> bool:
-    """Return whether the busiest modules run compiled (`hatch_build.py`), not as Python."""
+    """Return whether the hot-path modules are compiled extensions (see `hatch_build.py`) instead of plain Python."""
     spec = find_spec(_COMPILED_SAMPLE)
     return spec is not None and not str(spec.origin).endswith(".py")
 
 
 def _import_client() -> str:
-    """Import the client that this package was built with, and return the version of both (docs/decisions/0009)."""
-    own = Path(__file__).with_name("_client")  # only a wheel has it
+    """Import the `kvclient` that this package was built with, and return their common version (docs/decisions/0009)."""
+    own = Path(__file__).with_name("_client")  # exists only in a wheel
     if own.is_dir():
         sys.path.insert(0, str(own))
     import kvclient

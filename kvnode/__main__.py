@@ -1,4 +1,4 @@
-"""`python -m kvnode` is the command `kvnode`."""
+"""Entry point for `python -m kvnode`, which is equivalent to the `kvnode` command."""
 
 from kvnode.cli import main
 

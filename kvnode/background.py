@@ -1,7 +1,7 @@
-"""Repair, put together: what finds and mends that replicas differ, and removes what was deleted.
+"""Create and drive a node's background tasks: anti-entropy, purging, recovery and rebalancing.
 
-Other things that heal are elsewhere, for requests take part in them: what is remembered is owed (`coordinator.hints`),
-what reads meet is sent (`coordinator.commits`).
+Repair mechanisms in which client requests take part are in the coordinator: hinted handoff in
+`kvnode.coordinator.hints`, and read repair in `kvnode.coordinator.strong.commits`.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ from kvnode.storage.engine import Engine
 
 
 class BackgroundTasks:
-    """What one node does for nobody."""
+    """The background tasks of one node."""
 
     def __init__(
         self,
@@ -72,7 +72,7 @@ class BackgroundTasks:
         self.rows = RowWalk(registers, runtime.rng, limits.scan_pause_s, listeners, clock.monotonic_s())
 
     def handlers(self) -> dict[type[m.Message], Any]:
-        """Return the handler of each message kind that this room takes."""
+        """Return the handlers of all background tasks, by message type."""
         return {
             **self.responder.handlers(),
             **self.streaming.handlers(),
@@ -81,24 +81,24 @@ class BackgroundTasks:
         }
 
     def on_epoch(self) -> None:
-        """Go by another ring."""
+        """Adapt anti-entropy and streaming to a new ring."""
         self.anti_entropy.on_epoch()
         self.streaming.on_epoch()
 
     def repair(self, store: str) -> None:
-        """Compare with every partner now, unless that is under way."""
+        """Start a manual repair of `store` ("" for all stores), unless one is running."""
         self.anti_entropy.repair(store)
 
     def repair_progress(self) -> dict[str, Any]:
-        """Return how far that is."""
+        """Return the progress of the current or latest manual repair."""
         return self.anti_entropy.repair_progress()
 
     def change(self, request: Request, change: m.ChangeMembership) -> None:
-        """Change the set of nodes, and answer."""
+        """Handle a request for a membership change, and reply to it."""
         self.reconfiguration.change(request, change)
 
     def tick(self, now_s: float, *, is_serving: bool) -> None:
-        """Do a little of everything; before the node serves only what asks for no vote."""
+        """Advance each background task a little. Tasks that need votes run only while the node is serving."""
         if self._registers.has_missed and not self._acceptor.disk.is_write_stalled:
             self._registers.has_missed = False
             self.anti_entropy.catch_up()
@@ -112,7 +112,7 @@ class BackgroundTasks:
             self.reconfiguration.tick(now_s)
 
     def stats(self) -> dict[str, Any]:
-        """Return what STATUS shows."""
+        """Return the background tasks' fields of STATUS."""
         return {
             "keys": self.trees.values(),
             "repair_budget": self._budget.stats(),

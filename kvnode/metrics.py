@@ -1,10 +1,8 @@
-"""What a node counts and times of its clients' requests: for `status`, for metrics, and for the repair budget.
+"""Request counters and latency statistics of a node, used by STATUS, the metrics endpoint and the repair budget.
 
-Decides: which requests are timed.  Leaves to others: everything that follows from the numbers.
-
-Every request is counted.  Histograms and hot keys look at all requests of a quiet node, and at a sample of those of a
-busy one, each of which stands for all since the last.  The gaps are irregular: of a client that reads and writes in
-turn, a fixed stride could see the reads alone.
+Every request is counted. Histograms and hot-key detection see every request under light load, and a sample under heavy
+load; each sample is weighted by the number of requests since the previous one. The sampling interval is irregular,
+because a fixed stride could see only the reads of a client that alternates reads and writes.
 """
 
 from __future__ import annotations
@@ -23,12 +21,13 @@ from kvnode.runtime import Clock
 _SAMPLES: Final = 1024
 _SAMPLE_EVERY: Final = 8
 STATUS: Final = "status"
-"""The kind of request that is no operation: who watches a node must not see the watching, nor count a write twice that
-asks for its stamp first."""
+"""The kind of request that is excluded from operation counts, so that monitoring does not count itself and a write that
+first requests its timestamp is not counted twice.
+"""
 NO_STORE: Final = "none"
-"""The class of a request that is about no single key, or that ended before its store was looked up."""
+"""Store class of a request that has no single key, or that ended before its store was looked up."""
 TURNED_AWAY: Final = "turned away"
-"""The outcome of a request that was not even admitted."""
+"""Outcome label of a request that admission control rejected."""
 _OUTCOMES: Final = ("ok", "conflict", "not applied", "unknown", TURNED_AWAY)
 _REASONS: Final = (
     "overloaded", "quorum-unreachable", "deadline-exceeded", "not-connected", "clock-skew", "invalid-request", DENIED,
@@ -55,33 +54,33 @@ BOUNDS_S: Final = [
 _SAMPLES_PER_S: Final = 100
 _QUIET_S: Final = 1.0
 _STEP: Final = 0.02
-"""By how much of themselves the gaps grow from one sample to the next, at most."""
+"""Maximum relative growth of the sampling interval from one sample to the next."""
 _GAP_MAX: Final = 512
 _GOLDEN: Final = 0.6180339887498949
-"""Its multiples fall evenly between whole numbers, without a period."""
+"""Fractional part of the golden ratio. Its multiples modulo 1 are evenly spread and never repeat."""
 
 
 class Histogram:
-    """How many times were at most each of `BOUNDS_S` and above the bound before it; last, those above all."""
+    """A histogram of durations with the inclusive upper bounds `BOUNDS_S`, plus one overflow bucket."""
 
     def __init__(self) -> None:
         self.counts = [0] * (len(BOUNDS_S) + 1)
         self.sum_s = 0.0
 
     def add(self, took_s: float, weight: int) -> None:
-        """Count a time that stands for `weight`."""
+        """Record a duration `weight` times."""
         self.counts[bisect_left(BOUNDS_S, took_s)] += weight
         self.sum_s += took_s * weight
 
 
 class Statistics:
-    """Counters since start and a sample of recent latencies; reading them changes nothing."""
+    """Request counters since the node started, and a sample of recent latencies."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
         self.in_flight = 0
         self.value_bytes_in_flight = 0
-        """Bytes of the large values among them: each goes to every owner, so they must fit into the outboxes."""
+        """Bytes of large values in flight. Each is sent to every replica, so together they must fit in the outboxes."""
         self._answers: dict[str, dict[str, dict[str, int]]] = {
             outcome: {store_class: {} for store_class in (NO_STORE, "value", *TYPES)} for outcome in _OUTCOMES
         }
@@ -90,23 +89,25 @@ class Statistics:
         self.queued, self.lateness = Histogram(), Histogram()
         self.hot = HotKeys(clock.monotonic_s())
         self.until_sample = 1
-        """Whoever begins a request counts this down, and calls `sample` at 0."""
+        """Requests until the next sample. The caller decrements it for each request and calls `sample` at 0."""
         self._gap, self._phase, self._spread, self._sampled_s = 1, 0.0, 0.0, 0.0
         self.repairs = 0
         self.on_idle: Callable[[], object] | None = None
-        """Called whenever no request is left in flight."""
+        """Called whenever the number of requests in flight drops to zero."""
         self.joined = 0
-        """Reads that showed more than any replica had (R87)."""
+        """Number of CRDT reads whose merged result contained more than any single replica had (R87)."""
         self._latencies_s: deque[float] = deque(maxlen=_SAMPLES)
         self.answered = 0
-        """Operations since start."""
+        """Number of operations completed since the node started."""
         self._observed = 0
         self._rates: tuple[float, dict[str, int], dict[str, float]] = (clock.monotonic_s(), {}, {})
 
     def sample(self, kind: str, name: bytes, started_s: float) -> int:
-        """Note the key of a request that begins now, and how long it has waited; return for how many it stands."""
+        """Record the key and queueing time of a starting request, and return how many requests this
+        sample represents.
+        """
         now_s, weight = self._clock.monotonic_s(), self._gap
-        due = (now_s - self._sampled_s) * _SAMPLES_PER_S  # above 1: samples are too rare, and the gaps shrink
+        due = (now_s - self._sampled_s) * _SAMPLES_PER_S  # above 1, samples are too rare and the interval shrinks
         self._spread = min(float(_GAP_MAX), (self._spread + _STEP * (self._spread + 1)) / (1 + _STEP * due))
         self._sampled_s, self._phase = now_s, (self._phase + _GOLDEN) % 1.0
         self.until_sample = self._gap = 1 + int(self._phase * self._spread)
@@ -117,30 +118,30 @@ class Statistics:
         return weight
 
     def time(self, kind: str, started_s: float, weight: int) -> None:
-        """Note how long a sampled request has taken."""
+        """Record the duration of a sampled request."""
         if kind not in self.durations:
             self.durations[kind] = Histogram()
         self.durations[kind].add(self._clock.monotonic_s() - started_s, weight)
 
     def on_tick(self, now_s: float, late_s: float) -> None:
-        """Note how late the event loop is.  A node that has become quiet looks at every request again."""
+        """Record the event-loop lag, and go back to sampling every request if the node has been idle."""
         self.lateness.add(late_s, 1)
         if now_s - self._sampled_s > _QUIET_S:
             self.until_sample, self._gap, self._spread = 1, 1, 0.0
 
     def on_refusal(self, code: str) -> None:
-        """Count why a request was not applied."""
+        """Count a request that was not applied, by error code."""
         self.refusals[code if code in self.refusals else "other"] += 1
 
     def on_rejected(self, kind: str, code: str) -> None:
-        """Count a request that is not admitted."""
+        """Count a request that admission control rejected."""
         self.on_refusal(code)
         if kind != STATUS:
             counts = self._answers[TURNED_AWAY][NO_STORE]
             counts[kind] = counts.get(kind, 0) + 1
 
     def on_reply(self, kind: str, started_s: float, store_class: str = NO_STORE, outcome: str = "ok") -> None:
-        """Count an operation's answer; every few of them, time it."""
+        """Count a completed request, and record the latency of every `_SAMPLE_EVERY`-th operation."""
         self.in_flight -= 1
         if self.on_idle is not None and not self.in_flight:
             self.on_idle()
@@ -153,7 +154,7 @@ class Statistics:
             self._latencies_s.append(self._clock.monotonic_s() - started_s)
 
     def requests(self) -> dict[tuple[str, str, str], int]:
-        """Return how many were answered since start, by kind, class of store and outcome."""
+        """Return the number of completed requests since startup, by kind, store class and outcome."""
         return {
             (kind, store_class, outcome): count
             for outcome, classes in self._answers.items()
@@ -163,7 +164,7 @@ class Statistics:
 
     @property
     def done(self) -> dict[str, int]:
-        """Operations that were admitted and answered since start, by kind."""
+        """Number of operations admitted and completed since startup, by kind."""
         done: dict[str, int] = {}
         for (kind, _, outcome), count in self.requests().items():
             if outcome != TURNED_AWAY:
@@ -172,11 +173,11 @@ class Statistics:
 
     @property
     def samples(self) -> int:
-        """Samples since the last call of `recent_p99_ms`."""
+        """Number of latency samples since the last call of `recent_p99_ms`."""
         return self.answered // _SAMPLE_EVERY - self._observed
 
     def recent_p99_ms(self) -> tuple[float, int]:
-        """Return p99 of the samples since the last call, and how many those are."""
+        """Return the p99 latency of the samples taken since the last call, and the number of those samples."""
         count = min(self.samples, len(self._latencies_s))
         self._observed = self.answered // _SAMPLE_EVERY
         if not count:
@@ -185,7 +186,7 @@ class Statistics:
         return recent[int(count * 0.99)] * 1e3, count
 
     def rates(self) -> dict[str, float]:
-        """Return operations a second of each kind since the last call, or that call's answer if it was just now."""
+        """Return operations per second by kind since the last call. Calls within 0.5 s return the previous result."""
         now_s = self._clock.monotonic_s()
         then_s, before, rates = self._rates
         if now_s - then_s >= 0.5:
@@ -194,7 +195,10 @@ class Statistics:
         return rates
 
     def latency_buckets(self) -> list[list[float]]:
-        """Return the durations of all kinds since start: from seconds, to seconds, how many.  The last has no width."""
+        """Return the latency histogram of all request kinds as rows of [lower bound, upper bound, count].
+
+        Bounds are in seconds. The last row is the overflow bucket, whose two bounds are equal.
+        """
         edges_s = [0.0, *BOUNDS_S, BOUNDS_S[-1]]
         return [
             [edges_s[at], edges_s[at + 1], float(sum(took.counts[at] for took in self.durations.values()))]
@@ -202,7 +206,7 @@ class Statistics:
         ]
 
     def latency_ms(self) -> dict[str, float]:
-        """Return p50 and p99 of the sampled latencies in milliseconds; zeros before the first."""
+        """Return the p50 and p99 of the sampled latencies in milliseconds, or zeros if there are no samples."""
         ordered = sorted(self._latencies_s) or [0.0]
         return {
             "p50": round(ordered[len(ordered) // 2] * 1e3, 3),

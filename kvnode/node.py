@@ -1,11 +1,13 @@
-"""The composition root: one node, built from its rooms, started, drained and stopped.
+"""The composition root, which builds a node from its components, routes messages to them, and starts and stops them.
 
-Decides: which concrete class stands behind each protocol, who hears what the network says, and the order of start and
-stop.  Leaves to others: everything that a node does, and the process that it lives in (`process`).
+To start, the node listens and dials its peers. With a new data directory it waits until enough peers have recorded its
+identity; with a known one, until no reachable peer rejects it (R1). Once all connected peers have also reported their
+time (R4), it votes and serves.
 
-    start   listen and dial -> wait until enough of the others know a new directory, or none that can be reached refuses
-            a known one (R1), and all that are linked have told the time (R4) -> vote and serve
-    stop    refuse new requests -> finish those in flight -> send and write what is owed -> close links -> sync
+To stop, the node rejects new requests, finishes those in flight, flushes pending commits and writes, closes its links,
+and syncs.
+
+`kvnode.server.process` runs a node as an operating-system process.
 """
 
 from __future__ import annotations
@@ -72,17 +74,17 @@ _TIME: Final = "time"
 _VOTES: Final[m.Kinds] = (
     m.Prepare, m.Accept, m.Read, m.ReadMany, m.Anchor, m.Settle, m.Remove, m.Prewrite, m.CheckTxnStatus, m.ResolveIntent,
 )  # fmt: skip
-"""What a node must not answer from a directory that has forgotten something."""
+"""Message types that count as votes. A node must not handle them if its data directory may have lost state."""
 
 _NEWS_S: Final = 1.0
 _PRIVATE: Final = ("incarnation", "process", "found", "age", "ring", "placing")
-"""What R1 compares of nodes.  Clients are told 0: earlier ones expect to be told."""
+"""Identity fields that only nodes may see (R1). Clients get 0 for each, because older clients require the fields."""
 
 _log: Final = logging.getLogger("kvnode")
 
 
 class Node:
-    """One node: its rooms, and the two handlers that the network calls."""
+    """One node of the cluster. It owns all components, and implements the network's `Handler` and `PeerHandler`."""
 
     def __init__(
         self,
@@ -97,9 +99,13 @@ class Node:
         dialled: Callable[[], Mapping[str, tuple[str, int]]] = dict,
         first: Epoch | None = None,
     ) -> None:
-        """`since`: the first incarnation of which nothing was forgotten (R85); 0: this one.  `dialled` says where
-        some of the other nodes are reached now, if not at their addresses.  `first` is the ring to go by until this
-        node has heard of a change; None: the configuration's."""
+        """Build the node's components. Nothing runs until `start` is called.
+
+        `is_new` is true if no peer has recorded this data directory yet. `since` is the first incarnation from which
+        the node has lost no state (R85); 0 means the current one. `dialled` returns addresses that override those of
+        some peers. `first` is the epoch to use until the node learns of a membership change; None means the ring of the
+        configuration.
+        """
         self.view = View(config, config.node_index(identity.name), load_epoch(engine) or first)
         self.config = config = replace(config, partitions=self.view.partitions)
         limits = config.limits
@@ -119,29 +125,29 @@ class Node:
         self._build_rooms(identity, since)
         self._table.update(self._handlers())
         self._untold: set[peers.Link] = set()
-        """Clients that were not sent the present ring yet."""
+        """Clients that have not been sent the current ring yet."""
         self._table_for_clients = table_for_clients(config, self.view)
         self.state = "joining"
         self.on_serving: Callable[[], None] = lambda: None
         self.on_refusal: Callable[[str], None] = _log.error
         self.process_facts: Callable[[], dict[str, Any]] = dict
         self.on_ring: Callable[[], None] = lambda: None
-        """Called when the node goes by another ring."""
+        """Called when the node adopts a new ring."""
         self.on_left: Callable[[str], None] = _log.info
-        """Called, with a sentence, when this node is no member any more and has nothing that others lack."""
+        """Called with a log message once this node has left the cluster and transferred all its data."""
         self.on_waiting: Callable[[str], None] = _log.warning
-        """Called when this node is turned away until somebody lets it in, with the sentence that says so."""
+        """Called with the peer's explanation when this node is rejected until an operator admits it."""
         self._said = ""
-        """What was said last of why this node is not let in."""
+        """The latest reason that a peer gave for not admitting this node."""
         self.epochs.on_nodes = self.on_nodes
         self.epochs.enter = self.repair.streaming.enter
         self.epochs.on_epoch = self.on_epoch
         self._started_s = clock.monotonic_s()
         self._votes: dict[type[Message], Callable[[Any, Any], None]] = {}
-        """The handlers that vote, while this node may still be refused (R1)."""
+        """The handlers for `_VOTES`, withheld while peers may still reject this node (R1)."""
 
     def _build_network(self, dialled: Callable[[], Mapping[str, tuple[str, int]]]) -> None:
-        """Make what connects this node to clients, to the others, and to itself."""
+        """Create the listener, the dialer, the loopback link and the RPC layer."""
         nodes, view, limits, runtime = self.config.nodes, self.view, self.config.limits, self.runtime
         home, credentials = nodes[view.local], self._credentials
         self.listener = Listener(home.listens_on, home.port, self, limits, runtime, credentials.accepted)
@@ -159,17 +165,19 @@ class Node:
         self.absences = UnreachableLog(view, self._absence)
 
     def _go(self) -> None:
-        """This node is no member any more: it ends once others have all that it had; or never was one, and asks
-        again."""
+        """Handle a ring that does not contain this node.
+
+        A former member starts leaving, and exits once its data is transferred. Any other node asks to join again.
+        """
         was_member = self.identities.own.node_id in self.view.membership.former
         self.state = "leaving" if was_member else "joining"
         if not was_member:
             self.admission.is_serving = False
             self.identities.reset()
-            self.dialer.follow({})  # who is asked anew says whether this node may come in
+            self.dialer.follow({})  # reconnect, so that the peers decide again whether to admit this node
 
     def _addresses(self) -> dict[int, tuple[str, int]]:
-        """Return where the other nodes are dialled, by their indexes."""
+        """Return the address to dial for each peer, by node index."""
         view, dialled, found = self.view, self._dialled(), {}
         for index in view.others:
             name = view.names[index]
@@ -177,7 +185,7 @@ class Node:
         return found
 
     def _hear_address(self, name: str, address: Any) -> None:
-        """A node may have moved: it is dialled, and shown to clients, where it says that it is (R44)."""
+        """Adopt the address that a peer reports for itself, both for dialling it and for routing clients (R44)."""
         epoch = self.view.membership
         match address:
             case (str(), int()) if epoch.addresses.get(name, address) != address:
@@ -188,7 +196,7 @@ class Node:
                 self._tell_clients()
 
     def _build_rooms(self, identity: ProcessIdentity, since: int) -> None:
-        """Make what holds this node's copies, what runs clients' requests, and what repairs."""
+        """Create the replica, the coordinator and the background tasks."""
         config, view, engine, runtime, clock = self.config, self.view, self.engine, self.runtime, self.clock
         limits, peers, rpcs, statistics = config.limits, self.peers, self.rpcs, self.statistics
         issuer = BallotIssuer(identity.node_id, identity.incarnation)
@@ -258,14 +266,14 @@ class Node:
     # -- start and stop
 
     async def start(self) -> None:
-        """Listen, dial, and begin to serve as soon as the node may.  Raises AddressError if the address is taken."""
+        """Listen and dial, and start serving as soon as that is safe. Raises AddressError if the address is in use."""
         self._hold_votes()
         if self.view.membership.member(self.identities.own.name) is None:
             self._go()
             self.dialer.follow(self._addresses())
         self.repair.streaming.enter(
             self.repair.streaming.start
-        )  # what is given, and what is owed, comes on top of that
+        )  # clears stale rows before streamed data and hints arrive
         self.age.on_raised = self._tell_age
         await self.listener.start()
         await self.dialer.start()
@@ -275,7 +283,7 @@ class Node:
         self._serve_if_allowed()
 
     def on_nodes(self) -> None:
-        """Know who there is by another ring."""
+        """Update the peers, hints, identities and outbound links for the nodes of a new ring."""
         self.peers.on_epoch()
         self.hints.on_epoch()
         self.identities.on_epoch()
@@ -284,7 +292,7 @@ class Node:
         self.dialer.follow(self._addresses())
 
     def on_epoch(self) -> None:
-        """Take part in another ring, from this turn of the loop on."""
+        """Start participating in a new ring, effective from this loop iteration."""
         self.registers.promise_all(self.view.membership.base)
         self.strong.on_epoch()
         self._table_for_clients = table_for_clients(self.config, self.view)
@@ -297,16 +305,16 @@ class Node:
             self.eventual.watches.leave(lambda key: self.view.of_key(key).is_local)
         self.repair.on_epoch()
         self.on_ring()
-        self._serve_if_allowed()  # the others may have bound its name before it heard that it is a member
+        self._serve_if_allowed()  # peers may have recorded its identity before it learned that it is a member
 
     def _tell_clients(self) -> None:
-        """Let clients know which nodes there are now, spread over a moment; earlier versions are served as before."""
+        """Send the current ring to each client after a short random delay. Older clients are not notified."""
         for link in self.listener.clients:
             if link in self._untold:
                 self.runtime.timers.call_later(_NEWS_S * self.runtime.rng.random(), partial(self._tell_client, link))
 
     def _tell_client(self, link: peers.Link) -> bool:
-        """Send a client the present ring, if it lacks that; return whether it has it now."""
+        """Send a client the current ring if it lacks it, and return whether the client is now up to date."""
         if link in self._untold:
             assert isinstance(link, Link)
             if link.send(m.Welcome(self._welcome(to_client=True, user=link.user))):
@@ -321,7 +329,10 @@ class Node:
             self.on_serving()
 
     def _hold_votes(self) -> None:
-        """Refuse what asks for a vote until this node serves: its directory may be a backup, and the others know."""
+        """Reject vote requests until this node serves.
+
+        Its data directory may have been restored from a backup, which only its peers can detect.
+        """
         self._votes = {kind: self._table[kind] for kind in _VOTES}
 
         def refuse(link: Any, message: Any) -> None:
@@ -331,12 +342,14 @@ class Node:
         self._table.update(dict.fromkeys(_VOTES, refuse))
 
     def _wait_no_longer(self) -> None:
-        """Who could not be asked about this node by now may not be there."""
+        """Stop waiting for peers that have not confirmed this node's identity yet, because they may be down."""
         self.identities.stop_waiting()
         self._serve_if_allowed()
 
     async def stop(self) -> None:
-        """Drain and stop: what was acknowledged is on disk, what is owed is sent, and every link has its GOODBYE."""
+        """Drain and stop the node: finish requests, flush pending commits and writes, and send GOODBYE
+        on every link.
+        """
         self.state = "draining"
         self.admission.is_serving = False
         self.listener.stop_accepting()
@@ -349,7 +362,7 @@ class Node:
         await self.listener.close()
         await self.dialer.close()
         self.identities.tick(math.inf)
-        self.state = "stopped"  # before the rows are closed: no sweep looks for any
+        self.state = "stopped"  # set first, so that no tick reads from the closing engine
         await self.engine.close()
 
     async def _until_idle(self, timeout_s: float) -> None:
@@ -365,7 +378,7 @@ class Node:
         timer.cancel()
 
     def _sweep(self) -> None:
-        """Deadlines are swept together, not timed one by one."""
+        """Run the periodic work of all components. One shared timer checks all deadlines."""
         if self.state == "stopped":
             return
         now_s = self.runtime.clock.monotonic_s()
@@ -389,13 +402,15 @@ class Node:
         self.runtime.timers.call_later(TICK_S, self._sweep)
 
     def _keep_time(self) -> None:
-        """Keep the time with every age, so that it is as late as what was written then (R24)."""
+        """Persist the cluster time with each new generation, so that it is no older than the data
+        written so far (R24).
+        """
         self.engine.put_meta(_TIME, self.clock.majority_time_ms().to_bytes(8, "big"), sync=True, callback=None)
 
     # -- called by the listener
 
     def admit(self, link: Link, hello: dict[str, Any], then: Callable[[dict[str, Any] | Refusal], None]) -> None:
-        """Judge a HELLO; a node's identity is bound durably before it gets its WELCOME (R1)."""
+        """Authenticate and validate a HELLO. A node's identity is recorded durably before it gets its WELCOME (R1)."""
         if why_not := self.gate.refusal(link, hello):
             then(Refusal(m.DENIED, why_not))
             return
@@ -419,12 +434,12 @@ class Node:
         self.identities.bind(hello, lambda: then(self._welcome(to_client=False)))
 
     def judge_again(self) -> None:
-        """End the links of all whom the gate would not let in any more (S7)."""
+        """Close all links that would no longer pass authentication (S7)."""
         links = (*self.listener.links, *self.dialer.connections)
         self.gate.judge_again(links, self.clock.machine_ms() / 1000)
 
     def _welcome(self, *, to_client: bool, user: User | None = None) -> dict[str, Any]:
-        """Return what another node is told, or a client, who sees the stores that he has a rule for."""
+        """Return the WELCOME fields for a node or a client. A user sees only the stores for which it has a rule."""
         welcome = {
             "protocol": m.PROTOCOL_VERSION,
             "version": m.VERSION,
@@ -446,7 +461,7 @@ class Node:
         return welcome
 
     def on_batch(self, link: peers.Link, batch: list[Any]) -> None:
-        """Take the messages of one frame, in order; operations of one frame on one key share a round (R14)."""
+        """Dispatch the messages of one frame in order. Its operations on the same key share a Paxos round (R14)."""
         table, strong = self._table, self.strong
         try:
             for message in batch:
@@ -456,7 +471,7 @@ class Node:
                 strong.start_ready()
 
     def on_requests(self, link: Link, batch: list[Any]) -> int:
-        """Take a client's requests like `on_batch`, until their answers fill its link; return how many were taken."""
+        """Dispatch a client's requests until their replies fill its link, and return how many were handled."""
         table, strong, rest = self._table, self.strong, iter(batch)
         try:
             for message in rest:
@@ -467,22 +482,22 @@ class Node:
             if strong.ready:
                 strong.start_ready()
         if self.admission.is_refusing:
-            link.flush()  # who is refused does not wait for the work of this turn
+            link.flush()  # send rejections without waiting for the rest of this iteration
         return len(batch) - length_hint(rest)
 
     def on_lost(self, link: Link) -> None:
-        """A client or a peer that had dialled has gone; its requests run to their end and find nobody."""
+        """Handle the end of an inbound link. Its requests run to completion, and their replies are dropped."""
         if link.kind == "node" and link.was_dismissed and link.code == "identity":
             self.on_refused(link.index, link.code, link.reason)
 
     # -- called by the dialer
 
     def hello(self) -> dict[str, Any]:
-        """Return our HELLO."""
+        """Return the fields of this node's HELLO."""
         return {"protocol": m.PROTOCOL_VERSION, "role": "node", **self.identities.stats()}
 
     def accept_welcome(self, index: int, welcome: dict[str, Any]) -> Refusal | None:
-        """Judge the WELCOME of node `index`: it must be who the configuration says, and not a clone (R1)."""
+        """Validate the WELCOME of node `index`, which must be the expected node and not a clone of it (R1)."""
         refusal = self.identities.check_handshake(welcome, self.view.names[index])
         if refusal is not None:
             if refusal[0] != CANDIDATE:
@@ -491,8 +506,10 @@ class Node:
         return None
 
     def on_peer_up(self, index: int, link: Link) -> None:
-        """A peer can be reached; its WELCOME says that it has bound us.  Before it is asked anything its clock counts
-        (R4)."""
+        """Start using a peer, whose WELCOME confirms that it has recorded this node's identity.
+
+        The peer's clock is included in the cluster time before any request is sent to it (R4).
+        """
         self.clock.on_offsets(self.peers.offsets_ms(), 1 + len(self.view.others))
         name = self.view.names[index]
         self.identities.bind(link.stats, lambda: None)
@@ -513,25 +530,28 @@ class Node:
         return self.dialer.absence(index) if self.peers.nodes[index].link is None else None
 
     def on_unreachable(self, index: int) -> None:
-        """A peer cannot say whether it refuses this node."""
+        """Stop waiting for an unreachable peer to accept or reject this node's identity."""
         self.identities.on_unreachable(self.view.names[index])
         self._serve_if_allowed()
 
     def on_peer_lost(self, index: int, link: Link) -> None:
-        """A peer cannot be reached any more; what waits for it is told."""
+        """Mark a peer as down, and notify the RPCs that are waiting for it."""
         _log.warning("node %s is down: %s", self.view.names[index], link.reason)
         self.peers.on_lost(index)
         self.rpcs.on_lost(index)
 
     def on_peer_relinked(self, index: int) -> Callable[[], None]:
-        """A peer gets a new link (S7).  Its heartbeats vouch for nothing that went over the old one, as after a loss
-        (R32); but who waits for an answer there goes on waiting until that link has ended."""
+        """Handle the replacement of a peer's link after a certificate change (S7).
+
+        As after a lost link, later heartbeats do not acknowledge messages sent on the old link (R32). RPCs, however,
+        keep waiting for replies on the old link until it ends.
+        """
         _log.warning("node %s gets a new link, because certificates have changed", self.view.names[index])
         self.peers.on_lost(index)
         return partial(self.rpcs.on_lost, index, self.rpcs.last_number)
 
     def on_heartbeat(self, index: int, pulse: m.HeartbeatReply) -> None:
-        """A peer has answered a heartbeat, and told its epoch, its load, and the time."""
+        """Record a peer's heartbeat reply, which carries its epoch, its load and the cluster time."""
         self.peers.detector.record_heartbeat(index, self.runtime.clock.monotonic_s())
         self.hints.on_heartbeat(index, pulse.sent_ns / 1e9)
         self.peers.on_heartbeat_reply(index, pulse.epoch, Load(pulse.in_flight, pulse.loop_us, pulse.commit_us))
@@ -541,13 +561,13 @@ class Node:
         self._serve_if_allowed()
 
     def pulse(self) -> tuple[int, int, int, int, int]:
-        """Return what our answers to heartbeats tell: our epoch, our load, and the time that a majority has shown."""
+        """Return the fields of a heartbeat reply: this node's epoch, its load and the majority-confirmed time."""
         return (self.view.membership.number, *self.peers.load(), self.clock.majority_time_ms())
 
     def on_refused(self, index: int, code: str, text: str) -> None:
-        """A peer turned us away.  If it is about who we are, this node must not go on (R1)."""
+        """Handle a peer rejecting this node. A rejection of its identity is fatal (R1)."""
         if code == CANDIDATE:
-            self.identities.is_new = True  # whatever its own ring says: most must let it in before it serves
+            self.identities.is_new = True  # whatever its own ring says, a majority must admit it before it serves
             if text != self._said:
                 self._said = text
                 self.on_waiting(text)
@@ -556,21 +576,21 @@ class Node:
         if code == "identity":
             self.on_refusal(text)
 
-    # -- facts
+    # -- status
 
     @property
     def _state_shown(self) -> str:
         return "waiting" if self.state == "joining" and self._said else self.state
 
     def why_not_ready(self) -> str:
-        """Return why this node cannot carry out strong operations on all keys that it owns, or ""."""
+        """Return why this node cannot serve strong operations on all its keys, or "" if it can."""
         if self.state != "serving":
             return f"this node is {self._state_shown}"
         short = self.peers.without_quorum()
         return f"{short} of this node's partitions have no quorum" if short else ""
 
     def stats(self) -> dict[str, Any]:
-        """Return what STATUS shows."""
+        """Return the fields of the STATUS reply."""
         clock, statistics, config = self.runtime.clock, self.statistics, self.config
         node, own_ms = config.nodes[self.view.local], self.clock.machine_ms() - clock.wall_ms()
         rates, without_quorum = statistics.rates(), self.peers.without_quorum()

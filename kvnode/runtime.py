@@ -1,9 +1,8 @@
-"""The only user of time, randomness and loop timers: what a node must be given so that it can run on virtual time.
+"""The clock, random number and timer interfaces through which a node can run on real or virtual time.
 
-Decides: how a node reads clocks, draws random numbers and asks to be called later.  Leaves to others: what they do with
-it.  Every room receives a `Runtime`; none imports `time` or `random`.
+Every component receives a `Runtime` instead of importing `time` or `random`.
 
-Invariant: `monotonic_s` never goes back; `wall_ms` may, and nothing that must be safe may depend on it (R2-R5).
+`monotonic_s` never goes backwards. `wall_ms` may, so no safety property may depend on it (R2-R5).
 """
 
 from __future__ import annotations
@@ -19,48 +18,48 @@ _time_ns: Final = time.time_ns
 
 
 class Clock(Protocol):
-    """The two clocks of one node."""
+    """The wall clock and the monotonic clock of one node."""
 
     def wall_ms(self) -> int:
-        """Return milliseconds since 1970 as this node believes them."""
+        """Return the node's current time in milliseconds since the Unix epoch."""
 
     def machine_ms(self) -> int:
-        """Return the machine's wall clock even where `wall_ms` does not believe it: for comparing machines (R4)."""
+        """Return the machine's uncorrected wall clock in milliseconds, for measuring offsets between machines (R4)."""
 
     def monotonic_s(self) -> float:
-        """Return seconds since some fixed moment; never goes back."""
+        """Return seconds since an arbitrary fixed point. The value never decreases."""
 
 
 class Rng(Protocol):
-    """A source of random numbers; `random.Random` is one."""
+    """A source of random numbers, such as `random.Random`."""
 
     def random(self) -> float:
-        """Return a number in [0, 1)."""
+        """Return a random number in [0, 1)."""
 
     def getrandbits(self, k: int, /) -> int:
-        """Return an integer of `k` random bits."""
+        """Return an integer with `k` random bits."""
 
 
 class TimerHandle(Protocol):
-    """A call that is due later."""
+    """A handle to a scheduled callback."""
 
     def cancel(self) -> None:
-        """Forget the call; harmless after it ran."""
+        """Cancel the callback. Does nothing if it has already run."""
 
 
 class Timers(Protocol):
-    """How to be called by the event loop, which is one itself; its exception handler hears what a call raises."""
+    """Schedules callbacks, as an asyncio event loop does. Their exceptions go to the loop's exception handler."""
 
     def call_soon(self, fn: Callable[[], object]) -> object:
-        """Call `fn` in the next turn of the loop, after what was asked for before it."""
+        """Call `fn` in the next loop iteration, after the callbacks that were scheduled earlier."""
 
     def call_later(self, delay_s: float, fn: Callable[[], object]) -> TimerHandle:
-        """Call `fn` once, not before `delay_s` seconds from now."""
+        """Call `fn` once, at least `delay_s` seconds from now."""
 
 
 @dataclass(frozen=True, slots=True)
 class Runtime:
-    """Time, randomness and timers of one node."""
+    """The clock, random number source and timers of one node."""
 
     clock: Clock
     rng: Rng
@@ -68,23 +67,23 @@ class Runtime:
 
 
 class RealClock:
-    """The machine's clocks; `offset_ms` is added to the wall clock and may be set at any time, by tests only."""
+    """The machine's clocks. `offset_ms` is added to the wall clock; tests may change it at any time."""
 
     __slots__ = ("monotonic_s", "offset_ms")
 
     def __init__(self, offset_ms: int = 0) -> None:
         self.offset_ms = offset_ms
-        self.monotonic_s = time.monotonic  # the same for all processes of one host
+        self.monotonic_s = time.monotonic  # shared by all processes on a host
 
     def wall_ms(self) -> int:
         """Return the machine's wall clock plus `offset_ms`."""
         return _time_ns() // 1_000_000 + self.offset_ms
 
     def machine_ms(self) -> int:
-        """Return the same."""
+        """Return the same value as `wall_ms`, because this clock applies no correction."""
         return self.wall_ms()
 
 
 def real_runtime(offset_ms: int = 0) -> Runtime:
-    """Return the runtime of a real node.  Must be called inside a running loop; `offset_ms` is for tests of skew."""
+    """Return a runtime that uses real time and the running event loop. `offset_ms` is for clock skew tests."""
     return Runtime(RealClock(offset_ms), random.Random(), asyncio.get_running_loop())

@@ -1,4 +1,4 @@
-"""Real clusters for the tests: three node processes under a supervisor, on free ports, in a temporary directory."""
+"""Fixtures for real clusters: supervised node processes on free ports, in a temporary directory."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ main()
 
 
 class RealCluster:
-    """A running cluster, and the command line that talks to it."""
+    """A running cluster, with helpers to run CLI commands against it."""
 
     def __init__(self, config: Config) -> None:
         self.config = config
@@ -40,7 +40,7 @@ class RealCluster:
         return [node.address for node in self.config.nodes]
 
     def node(self, name: str) -> statefile.NodeState:
-        """What the supervisor says of a node."""
+        """Return the supervisor's state of a node."""
         return next(node for node in statefile.running(self.directory).nodes if node.id == name)
 
     def kvnode(self, *arguments: str, stdin: bytes = b"", cwd: Path | None = None) -> subprocess.CompletedProcess[str]:
@@ -48,21 +48,21 @@ class RealCluster:
         return kvnode(*arguments, "--data-dir", str(self.directory), stdin=stdin, cwd=cwd)
 
     def start(self, *arguments: str) -> subprocess.Popen[str]:
-        """Start a command against this cluster and leave it running.
+        """Start a command against this cluster without waiting for it.
 
-        It takes Ctrl-C also where the tests run in the background of a shell, which has them ignore SIGINT.  It sees to
-        that itself: a `preexec_fn` would fork this process with the threads that other tests left running.
+        The child installs its own SIGINT handler, so that Ctrl-C works even if a shell runs the tests in the background
+        with SIGINT ignored. A `preexec_fn` would fork this process while threads of other tests are running.
         """
         command = [sys.executable, "-c", PROGRAM, *arguments, "--data-dir", str(self.directory)]
         return subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
 
     def control(self, what: str, node: str) -> None:
-        """Ask the supervisor to kill, pause, resume or restart a node; returns when it is done."""
+        """Have the supervisor kill, pause, resume or restart a node, and wait until it is done."""
         statefile.send_request(self.directory, 60, do=what, node=node)
 
 
 def kvnode(*arguments: str, stdin: bytes = b"", cwd: Path | None = None) -> subprocess.CompletedProcess[str]:
-    """Run a kvnode command to its end; stdout and stderr as text (bytes that are not UTF-8 as surrogates)."""
+    """Run a kvnode command to completion. Its output is decoded as UTF-8, with invalid bytes as surrogates."""
     done = subprocess.run(
         [sys.executable, "-m", "kvnode", *arguments],
         input=stdin,
@@ -77,8 +77,7 @@ def kvnode(*arguments: str, stdin: bytes = b"", cwd: Path | None = None) -> subp
 
 @pytest.fixture(scope="session", autouse=True)
 def own_packages() -> Iterator[None]:
-    """Let the processes that tests start find these packages, installed or not, and ports that no other worker of
-    pytest-xdist gives away."""
+    """Put this checkout on the PYTHONPATH of child processes, and give each pytest-xdist worker its own ports."""
     worker = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
     workers = int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1"))
     with pytest.MonkeyPatch.context() as patch:
@@ -97,8 +96,11 @@ def run_cluster(
     proxied: bool = False,
     **limits: Any,
 ) -> Iterator[RealCluster]:
-    """Run a cluster until the block ends; `store` and `limits` change settings of [stores.default] and [limits].  Only
-    `users` may use it, if there are any."""
+    """Run a cluster for the duration of the block.
+
+    `store` overrides settings of every store, and `limits` those of [limits]. If `users` is given, only they have
+    access.
+    """
     config = configuration.local(nodes, directory)
     stores = {name: replace(settings, **(store or {})) for name, settings in config.stores.items()}
     config = replace(config, stores=stores, limits=replace(config.limits, **limits))
@@ -111,21 +113,21 @@ def run_cluster(
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[RealCluster]:
-    """Three nodes of its own for one test: to be killed, paused and restarted at will."""
+    """A three-node cluster for one test, which may kill, pause and restart its nodes."""
     with run_cluster(tmp_path / "cluster") as running:
         yield running
 
 
 @pytest.fixture(scope="module")
 def shared_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RealCluster]:
-    """Three nodes for all tests of a module that leave every node running and use keys of their own."""
+    """A three-node cluster shared by a module's tests, which must leave all nodes running and use distinct keys."""
     with run_cluster(tmp_path_factory.mktemp("shared") / "cluster") as running:
         yield running
 
 
 @pytest.fixture
 def new_cluster(tmp_path: Path) -> Callable[..., AbstractContextManager[RealCluster]]:
-    """Start clusters with settings of their own: `with new_cluster("name", nodes=5) as cluster`."""
+    """A factory for clusters with custom settings: `with new_cluster("name", nodes=5) as cluster`."""
 
     def start(name: str, **settings: Any) -> AbstractContextManager[RealCluster]:
         return run_cluster(tmp_path / name, **settings)
@@ -135,5 +137,5 @@ def new_cluster(tmp_path: Path) -> Callable[..., AbstractContextManager[RealClus
 
 @pytest.fixture
 def command() -> Callable[..., subprocess.CompletedProcess[str]]:
-    """The function `kvnode`, for commands that name their cluster themselves."""
+    """The `kvnode` function, for commands that select their own cluster."""
     return kvnode

@@ -1,4 +1,4 @@
-"""Worlds in which deleted keys are purged, brought to an exact step of it."""
+"""Helpers that build in-process clusters with a deleted key, and advance them to a given purge step."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from kvnode.core.model.record import EMPTY_KEY_STATE
 
 GRACE_S = 100
 WINDOW_S = 62.0
-"""After so long a request window, of requests with a short timeout, is empty (R24)."""
+"""Time after which the deduplication entries of requests with a short timeout have expired (R24)."""
 
 
 def purge_world(*, deleted: bool = True, put_first: bool = True) -> tuple[World, int, int, int]:
-    """Return a world whose tombstones are purged after `GRACE_S`, and the owners of "k", which was put and deleted."""
+    """Return a world with a `gc_grace` of GRACE_S, and the replicas of "k", which by default was put and deleted."""
     store = StoreConfig("default", replicas=3, gc_grace_s=GRACE_S)
     world = World(3, store=store, limits=Limits(scan_pause_s=20.0))
     a, b, c = world.owners("k")
@@ -29,13 +29,13 @@ def purge_world(*, deleted: bool = True, put_first: bool = True) -> tuple[World,
 
 
 def delete_and_purge(world: World, at: int) -> None:
-    """Delete "k" strongly at a node, and let so much time pass that it is purged."""
+    """Strongly delete "k" through node `at`, and advance time until it is purged."""
     world.delete("k", at, timeout_ms=100)
     world.run(WINDOW_S + 2 * GRACE_S)
 
 
 def purge_world_at_step(kind: int) -> tuple[World, int, int, int, Caught]:
-    """Return a mourning world at the moment when the primary asks for a step, and what it has sent for it."""
+    """Advance a `purge_world` until the primary sends the step `kind`, and also return the intercepted messages."""
     world, a, b, c = purge_world()
     caught = catch(world, kind, source=a)
     for _ in range(3000):
@@ -46,25 +46,25 @@ def purge_world_at_step(kind: int) -> tuple[World, int, int, int, Caught]:
 
 
 def removed_at(world: World, index: int, key: str = "k") -> bool:
-    """Return whether nothing of a key is left at a replica, in memory or on disk."""
+    """Return whether a replica has no state for `key`, either in memory or on disk."""
     is_gone = world.register(index, key).latest == EMPTY_KEY_STATE
     return is_gone and world.hosts[index].engine.load(world.row_key(key)) is None
 
 
 def absent_everywhere(world: World, key: str = "k") -> bool:
-    """Return whether nothing of a key is left anywhere."""
+    """Return whether no replica has any state for `key`."""
     return all(removed_at(world, index, key) for index in world.owners(key))
 
 
 def start_anti_entropy(world: World) -> None:
-    """Let the nodes keep hash trees of their keys."""
+    """Start anti-entropy on all nodes, and let them build their hash trees."""
     for host in world.hosts:
         host.node.repair.anti_entropy.start()
     world.run(2.0)
 
 
 def trees_are_right(world: World) -> bool:
-    """Return whether every tree is what the registers and rows of its node say, and always was."""
+    """Return whether every hash tree matches its node's registers and rows, and has never drifted."""
     for host in world.hosts:
         trees = host.node.repair.trees
         fresh = {partition: MerkleTree(trees.bits) for partition in trees.partitions}

@@ -1,10 +1,10 @@
-"""Configuration: a cluster file becomes one frozen, validated `Config`, or one sentence that says why not.
+"""Parse and validate a cluster file into an immutable `Config`.
 
-Decides: every name, default, unit and bound of `cluster.toml`, and which combinations are unsafe (R26: q1 + q2 > N).
-Leaves to others: everything that is done with the values.  The dataclass defaults below are the only defaults.
+This module defines the name, default, unit and bounds of every key in `cluster.toml`, and rejects unsafe combinations,
+such as quorums that do not intersect (R26: q1 + q2 > N). The dataclass defaults below are the only defaults.
 
-Invariants: a `Config` that `load` or `local` returned is consistent; nothing changes it later; each room receives the
-part that it needs and none reads the file again.
+A `Config` returned by `load` or `local` is consistent and never changes. Each component receives the part that it needs
+and does not read the file again.
 """
 
 from __future__ import annotations
@@ -43,25 +43,26 @@ from kvnode.config.security import Rule, SecurityConfig, UserConfig, check_users
 KIB, MIB, GIB, TIB = 1 << 10, 1 << 20, 1 << 30, 1 << 40
 DEFAULT_STORE = "default"
 DAPR_STORE = "statestore"
-"""The store that Dapr's own examples use."""
+"""The store name that Dapr's own examples use."""
 MERGING_STORES = (("counters", "counter"), ("sets", "set"), ("siblings", "siblings"))
-"""So that a first try of these types needs no file."""
+"""Names and types of the CRDT stores that `local` predefines, so that they can be tried without a cluster file."""
 LOCAL_PORT = 7401
 NODES_MAX = 256
-"""Every node keeps a link to every other, and every client one to each: see docs/scaling.md for what that costs."""
+"""Maximum cluster size. Every node and every client keeps a link to every node; see docs/scaling.md for the cost."""
 _ANYWHERE = ("0.0.0.0", "::", "[::]", "*")
 _HOST = re.compile(r"(?:[A-Za-z0-9_.-]{1,253}|\[[0-9A-Fa-f:.]{2,45}\])(?::[0-9]{1,5})?")
 METRICS_VARIABLE = "KVNODE_METRICS_AT"
-"""Environment variable with one node's own metrics port, whatever the file says; `kvnode up` sets it.  Names that
-end in _PORT are those that Kubernetes sets for its services."""
+"""Environment variable that overrides one node's metrics port; `kvnode up` sets it. The name avoids the suffix _PORT
+because Kubernetes sets such variables for its services.
+"""
 TOKEN_VARIABLE = "DAPR_API_TOKEN"
-"""Environment variable with what callers of the gateway must send."""
+"""Environment variable with the API token that callers of the gateway must send."""
 GATEWAY_SERVER = "gateway-tls"
-"""The name of the certificate with which the gateway serves; that of its user may only dial (S2)."""
+"""Name of the gateway's server certificate. Its user certificate is valid only for client authentication (S2)."""
 
 
 def is_loopback(host: str) -> bool:
-    """Return whether only this machine can reach an address, or a name, on which a process listens."""
+    """Return whether `host`, an IP address or a name, is reachable only from this machine."""
     try:
         return ipaddress.ip_address(host).is_loopback
     except ValueError:
@@ -70,7 +71,10 @@ def is_loopback(host: str) -> bool:
 
 @dataclass(frozen=True)
 class Limits:
-    """Every queue, size and timeout of a node.  At a bound a request is refused at once, before anything was sent."""
+    """The [limits] table: the queue lengths, sizes and timeouts of a node.
+
+    A request that would exceed a limit is rejected immediately, before anything is sent to a replica.
+    """
 
     value_bytes_max: int = integer(8 * MIB, KIB, 64 * MIB, "bytes")
     merge_bytes_max: int = integer(64 * KIB, KIB, MIB, "bytes")
@@ -120,46 +124,53 @@ class Limits:
 
     @cached_property
     def frame_bytes_max(self) -> int:
-        """Bytes of one frame: a promise carries up to three bodies and a window, and there is a header."""
+        """Maximum frame size in bytes: room for a promise with three values and a deduplication table,
+        plus a header.
+        """
         return 4 * self.value_bytes_max + MIB
 
     @property
     def strangers_max(self) -> int:
-        """Connections, beyond those of clients, for the time of their handshake."""
+        """Maximum number of connections that are still in their handshake, in addition to `connections_max`."""
         return max(8, min(128, self.connections_max // 8))
 
     @property
     def places_max(self) -> int:
-        """Accepted connections: of clients, of strangers, and of some that are being closed."""
+        """Maximum number of accepted sockets: clients, pending handshakes and connections that are closing."""
         return self.connections_max + 2 * self.strangers_max
 
 
 @dataclass(frozen=True)
 class NodeConfig:
-    """One node of the cluster file."""
+    """A [[nodes]] table: the name, address and placement of one node."""
 
     id: str = text(1, 64)
     host: str = text(1, 255)
     port: int = port()
     listen: str = text(0, 255, "")
-    """The address to listen on where it is not `host`, which is what clients and other nodes dial."""
+    """The name or address to listen on. If empty, the node listens on `host`, which clients and other
+    nodes connect to.
+    """
     zone: str = text(0, 64, "")
     weight: float = number(1.0, 0.01, 100)
 
     @property
     def listens_on(self) -> str:
-        """The name or address on which it listens."""
+        """The name or address on which the node listens."""
         return self.listen or self.host
 
     @property
     def address(self) -> str:
-        """The node's address as people write it."""
+        """The node's address as `host:port`, with an IPv6 host in brackets."""
         return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
 
 
 @dataclass(frozen=True)
 class StoreConfig:
-    """One store's settings.  A quorum of 0 is made the majority of `replicas`."""
+    """A [stores.NAME] table: the replication and request defaults of one store.
+
+    `q1` and `q2` default to a majority of `replicas`.
+    """
 
     name: str = DEFAULT_STORE
     replicas: int = integer(3, 1, 7)
@@ -176,19 +187,19 @@ class StoreConfig:
     gc_grace_s: int = integer(86_400, 60, 365 * 86_400, "seconds", key="gc_grace")
 
     def __post_init__(self) -> None:
-        """Fill the quorums that were left to us."""
+        """Replace each quorum size of 0 (not set) with a majority of the replicas."""
         for quorum in ("q1", "q2"):
             if not getattr(self, quorum):
                 object.__setattr__(self, quorum, self.replicas // 2 + 1)
 
     def with_quorums(self, replicas: int, q1: int, q2: int) -> StoreConfig:
-        """Return the same for another number of copies: no request can ask for more answers than there are."""
+        """Return a copy with another replication factor and quorum sizes; `r` and `w` are capped at `replicas`."""
         return replace(self, replicas=replicas, q1=q1, q2=q2, r=min(self.r, replicas), w=min(self.w, replicas))
 
 
 @dataclass(frozen=True)
 class GatewayConfig:
-    """The [gateway] table: where the Dapr-compatible API listens, and what it refuses to hold."""
+    """The [gateway] table: the listen address and the limits of the Dapr-compatible API."""
 
     host: str = text(1, 255, "127.0.0.1")
     http_port: int = port(3500)
@@ -211,12 +222,12 @@ class GatewayConfig:
 
     @property
     def address(self) -> str:
-        """Where it listens, as people write it."""
+        """The gateway's HTTP URL and gRPC address, formatted for display."""
         return f"{self.url}, grpc {self._at(self.grpc_port)}"
 
     @property
     def url(self) -> str:
-        """Where it serves HTTP."""
+        """The base URL of the gateway's HTTP API."""
         return f"{'https' if self.has_tls else 'http'}://{self._at(self.http_port)}"
 
     def _at(self, number: int) -> str:
@@ -224,13 +235,14 @@ class GatewayConfig:
 
     @property
     def has_tls(self) -> bool:
-        """Whether its callers speak TLS."""
+        """Whether the gateway serves its callers over TLS."""
         return self.tls == "on" or (self.tls == "auto" and not is_loopback(self.host))
 
     def token(self) -> str:
-        """Return what callers must send, as the environment says; "": nothing.
+        """Return the API token that callers must send, read from the environment, or "" if none is required.
 
-        Raises ConfigError if other machines can reach it and nobody would have to show a token.
+        Raises:
+            ConfigError: The gateway is reachable from other machines and no token is set.
         """
         token = os.environ.get(TOKEN_VARIABLE) or token_in_file(f"{TOKEN_VARIABLE}_FILE")
         if not token and not is_loopback(self.host):
@@ -244,17 +256,19 @@ class GatewayConfig:
 
 @dataclass(frozen=True)
 class MetricsConfig:
-    """The [metrics] table: where nodes answer /metrics, /livez and /readyz."""
+    """The [metrics] table: where nodes serve /metrics, /livez and /readyz."""
 
     port: int = integer(-1, 0, 65535)
-    """Of the first node of each host; 0: off.  Where the file does not say, it is on under `kvnode up` only."""
+    """Metrics port of the first node on each host; further nodes on that host use the following ports. 0 disables the
+    endpoint. If not set, the endpoint is enabled only under `kvnode up`.
+    """
     host: str = text(0, 255, "")
-    """The address to listen on, if not that of the node."""
+    """The name or address on which to serve metrics. If empty, the node's own listen address is used."""
 
 
 @dataclass(frozen=True)
 class _ClusterTable:
-    """The [cluster] table as the file has it."""
+    """The [cluster] table: the cluster's name, partition count and data directory."""
 
     name: str = text(1, 64)
     partitions: int = integer(256, 1, 4096)
@@ -263,14 +277,14 @@ class _ClusterTable:
 
 @dataclass(frozen=True)
 class Config:
-    """A whole cluster file, validated."""
+    """A complete, validated cluster file."""
 
     cluster_name: str
     nodes: tuple[NodeConfig, ...]
     data_dir: Path
     partitions: int = _ClusterTable.partitions
     stores: Mapping[str, StoreConfig] = field(default_factory=lambda: {DEFAULT_STORE: StoreConfig()})
-    """Those that the file names; every other one has the settings of "default"."""
+    """The stores that the file defines, by name. Any other store uses the settings of "default"."""
     limits: Limits = Limits()
     gateway: GatewayConfig = GatewayConfig()
     security: SecurityConfig = field(default_factory=SecurityConfig)
@@ -278,7 +292,10 @@ class Config:
     metrics: MetricsConfig = MetricsConfig()
 
     def metrics_address(self, node_id: str) -> tuple[str, int]:
-        """Return where a node listens for scrapers and probes; port 0: nowhere.  Nodes of one host count up."""
+        """Return the host and port of a node's metrics endpoint; port 0 means disabled.
+
+        Nodes on the same host use consecutive ports.
+        """
         node = self.node(node_id)
         neighbours = [each for each in self.nodes if _address(each.host, 0) == _address(node.host, 0)]
         port = self.metrics.port + neighbours.index(node) if self.metrics.port > 0 else 0
@@ -286,7 +303,7 @@ class Config:
 
     @property
     def ca(self) -> Path:
-        """The certificates of the cluster's CAs."""
+        """Path of the file that holds the cluster's CA certificates."""
         return self._certs / self.security.ca
 
     @property
@@ -294,25 +311,27 @@ class Config:
         return Path(self.security.certs) if self.security.certs else self.data_dir / "certs"
 
     def pair(self, name: str) -> tuple[Path, Path]:
-        """Return the certificate and the key of a node or a user."""
+        """Return the paths of the certificate and the private key of a node or user."""
         cert, key = (self._certs / file.replace("{id}", name) for file in (self.security.cert, self.security.key))
         return cert, key
 
     @property
     def gateway_pair(self) -> tuple[Path, Path]:
-        """The certificate that the gateway shows its callers, and its key."""
+        """Paths of the gateway's server certificate and its private key."""
         cert, key = self.gateway.cert, self.gateway.key
         return (self._certs / cert, self._certs / key) if cert else self.pair(GATEWAY_SERVER)
 
     @property
     def gateway_hosts(self) -> list[str]:
-        """The names under which the gateway may be called; one that listens anywhere may run beside any node."""
+        """Host names for the gateway's certificate. If it listens on all interfaces, these include every
+        node's host.
+        """
         own = [node.host for node in self.nodes] if self.gateway.host in _ANYWHERE else [self.gateway.host]
         allowed = [re.sub(r":[0-9]+$", "", name).strip("[]") for name in self.gateway.allowed_hosts]
         return [*own, *allowed, "localhost", "127.0.0.1", "::1"]
 
     def check_reload(self, edited: Config) -> None:
-        """Raise ConfigError unless nodes that run with this may take the users of an edited file (S7)."""
+        """Raise ConfigError unless nodes running with this configuration can reload their users from `edited`."""
         if edited.cluster_name != self.cluster_name:
             raise ConfigError(f'the file is of cluster "{edited.cluster_name}", not of "{self.cluster_name}"')
         if edited.security.clients != self.security.clients:
@@ -322,7 +341,7 @@ class Config:
             )
 
     def check_gateway_user(self) -> None:
-        """Raise ConfigError if the nodes would not let the gateway in."""
+        """Raise ConfigError if the nodes require authentication and the gateway's user is not defined."""
         if self.security.clients == "users" and self.gateway.user not in self.users:
             raise ConfigError(
                 f'the gateway comes as user "{self.gateway.user}", whom the cluster file does not name: add'
@@ -331,15 +350,15 @@ class Config:
 
     @property
     def is_local(self) -> bool:
-        """Whether nobody but this machine can reach any node."""
+        """Whether every node listens only on a loopback address."""
         return all(is_loopback(node.listens_on) for node in self.nodes)
 
     def node(self, node_id: str) -> NodeConfig:
-        """Return the node with that id.  Raises ConfigError."""
+        """Return the node with the given id. Raises ConfigError if there is none."""
         return self.nodes[self.node_index(node_id)]
 
     def node_index(self, node_id: str) -> int:
-        """Return the position of a node in the file.  Raises ConfigError."""
+        """Return the position of a node in the cluster file. Raises ConfigError if there is no such node."""
         for index, node in enumerate(self.nodes):
             if node.id == node_id:
                 return index
@@ -350,14 +369,14 @@ class Config:
         )
 
     def to_toml(self) -> str:
-        """Return a cluster file that `load` reads back as this same configuration; `data_dir` becomes absolute."""
+        """Serialize this configuration as a cluster file that `load` can read back. `data_dir` becomes absolute."""
         cluster = {"name": self.cluster_name, "partitions": self.partitions, "data_dir": str(self.data_dir.absolute())}
         tables = [("[cluster]", cluster)]
         tables += [("[[nodes]]", _file_keys(node)) for node in self.nodes]
         tables += [(f"[stores.{_toml(name)}]", _file_keys(store)) for name, store in self.stores.items()]
         tables += [("[gateway]", _file_keys(self.gateway)), ("[security]", _file_keys(self.security))]
         if said := {key: value for key, value in vars(self.metrics).items() if value != getattr(MetricsConfig, key)}:
-            tables += [("[metrics]", said)]  # only then: the version before refuses this table
+            tables += [("[metrics]", said)]  # omitted by default: older versions reject this table
         tables += [("[limits]", _file_keys(self.limits))]
         tables += [(f"[users.{_toml(name)}]", vars(user)) for name, user in self.users.items()]
         lines = [line for head, keys in tables for line in ("", head, *(f"{k} = {_toml(v)}" for k, v in keys.items()))]
@@ -365,9 +384,11 @@ class Config:
 
 
 def load(path: str | Path) -> Config:
-    """Return the configuration that a cluster file holds; a relative `data_dir` is relative to the file's folder.
+    """Load and validate a cluster file. A relative `data_dir` is resolved against the file's directory.
 
-    Raises ConfigError, whose text names the file, the key, the value and what is expected.
+    Raises:
+        ConfigError: The file is unreadable or invalid. The message names the file, the key, its value and what is
+            expected.
     """
     path = Path(path)
     try:
@@ -377,7 +398,9 @@ def load(path: str | Path) -> Config:
 
 
 def parse(text: str, folder: Path) -> Config:
-    """Return the configuration that the text of a cluster file in `folder` holds.  Raises ConfigError."""
+    """Parse the text of a cluster file, resolving relative paths against `folder`. Raises ConfigError if
+    it is invalid.
+    """
     try:
         return _from_tables(tomllib.loads(text), folder)
     except tomllib.TOMLDecodeError as error:
@@ -385,9 +408,12 @@ def parse(text: str, folder: Path) -> Config:
 
 
 def local(nodes: int, data_dir: str | Path = ".kvnode", *, port: int = LOCAL_PORT, name: str = "local") -> Config:
-    """Return a configuration for `nodes` nodes on this machine, on consecutive ports, each in a zone of its own.
+    """Return a configuration for `nodes` nodes on this machine, on consecutive ports, each in its own zone.
 
-    Keys have three copies, or one for each node if there are fewer.  Raises ConfigError.
+    The replication factor is 3, or `nodes` if that is smaller.
+
+    Raises:
+        ConfigError: `nodes` is out of range, or the ports would exceed 65535.
     """
     limit = min(NODES_MAX, 65536 - port)
     if not 1 <= nodes <= limit:
@@ -400,7 +426,7 @@ def local(nodes: int, data_dir: str | Path = ".kvnode", *, port: int = LOCAL_POR
 
 
 def partitions_for(nodes: int) -> int:
-    """Return how many partitions a new cluster needs so that its nodes have nearly equal shares: some 64 for each."""
+    """Return a partition count that spreads keys evenly over a new cluster: about 64 partitions per node."""
     return max(_ClusterTable.partitions, min(4096, 1 << (64 * nodes - 1).bit_length()))
 
 
@@ -449,7 +475,10 @@ def _gateway(raw: object, folder: Path) -> GatewayConfig:
 
 
 def _stores(raw: Mapping[str, Any]) -> dict[str, StoreConfig]:
-    """Return the stores; each starts from what [stores.default] sets, not from what that resolves to (quorums)."""
+    """Parse the [stores.*] tables.
+
+    Each store inherits the keys that [stores.default] sets explicitly, but not derived values such as its quorum sizes.
+    """
     shared = read_table(StoreConfig, raw.get(DEFAULT_STORE, {}), f"[stores.{DEFAULT_STORE}]")
     stores = {DEFAULT_STORE: StoreConfig(**shared)}
     for name, table in raw.items():
@@ -459,7 +488,7 @@ def _stores(raw: Mapping[str, Any]) -> dict[str, StoreConfig]:
 
 
 def _checked(config: Config) -> Config:
-    """Return `config` if its parts fit together.  Raises ConfigError with the arithmetic."""
+    """Return `config` after checking the constraints between its settings. Raises ConfigError."""
     if config.security.clients == "local":
         _check_reach(config.nodes)
     _check_nodes(config.nodes)
@@ -474,7 +503,7 @@ def _checked(config: Config) -> Config:
 
 
 def _check_reach(nodes: tuple[NodeConfig, ...]) -> None:
-    """S4: nothing is open to others because nobody thought of it."""
+    """Reject non-loopback listen addresses, so that an unauthenticated cluster is never exposed by accident (S4)."""
     for node in nodes:
         if not is_loopback(node.listens_on):
             key = "listen" if node.listen else "host"
@@ -539,7 +568,10 @@ def _check_store(store: StoreConfig, nodes: int) -> None:
 
 
 def _check_grace(store: StoreConfig, limits: Limits) -> None:
-    """R37: what a link held back must not come out when the delete that it would undo is forgotten."""
+    """Require that a stalled link times out well before tombstones are purged.
+
+    Otherwise a delayed write could resurrect a deleted key (R37).
+    """
     if limits.link_silence_s > store.gc_grace_s / 2:
         raise ConfigError(
             f"[stores.{store.name}] gc_grace = {store.gc_grace_s} is less than twice [limits] link_silence_s ="
@@ -608,7 +640,7 @@ def _file_keys(table: object) -> dict[str, Any]:
 
 
 def _toml(value: object) -> str:
-    if isinstance(value, str):  # JSON's escapes are TOML's, but TOML wants DEL escaped too
+    if isinstance(value, str):  # JSON string escapes are valid TOML, but TOML also requires DEL to be escaped
         return json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007f")
     if isinstance(value, Rule):
         return f"{{ {', '.join(f'{key} = {_toml(each)}' for key, each in vars(value).items())} }}"

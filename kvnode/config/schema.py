@@ -1,10 +1,8 @@
-"""Checked tables: a dataclass whose fields carry their bounds, filled from a mapping of unknown quality.
+"""Validate TOML tables against dataclasses whose fields declare their types and bounds.
 
-Decides: how a value from a file is judged (known key, type, bound) and how the refusal reads.  Leaves to others: which
-keys there are (`config`) and how keys relate to each other.
-
-A field made by `integer`, `number`, `choice` or `text` keeps its default and its bound in one place; `read_table`
-walks the fields, so a new key is refused, documented and written back without another line of code.
+A field declared with `integer`, `number`, `choice` or `text` keeps its default and its bounds in one place.
+`read_table` iterates over the fields, so a new key is validated, documented and serialized without further code.
+`cluster` defines the keys and the constraints between them.
 """
 
 from __future__ import annotations
@@ -21,12 +19,12 @@ from kvclient.wire.values import STORE_BYTES_MAX
 
 _SPEC = "spec"
 NAME = re.compile(r"[A-Za-z0-9._-]+")
-"""Of a node or a user."""
+"""Pattern for node and user names."""
 
 
 @dataclass(frozen=True, slots=True)
 class Spec:
-    """What a field accepts: its type, its bounds or choices, and the words for them."""
+    """The type, the bounds or choices, and the unit of a configuration field."""
 
     kind: type
     low: float = 0
@@ -34,10 +32,10 @@ class Spec:
     choices: tuple[str, ...] = ()
     unit: str = ""
     key: str = ""
-    """The key in the file where it is not the field's name."""
+    """The key in the file, if it differs from the field's name."""
 
     def expected(self) -> str:
-        """Return what the field accepts, in words."""
+        """Describe the accepted values, for error messages."""
         if self.choices:
             return " or ".join(f'"{choice}"' for choice in self.choices)
         if self.kind is tuple:
@@ -49,13 +47,13 @@ class Spec:
         return f"{what} from {self.low:.16g} to {self.high:.16g}{unit}"
 
     def accepts_type(self, value: object) -> bool:
-        """Return whether `value` has the field's type; True is not 1, but 1 is 1.0."""
+        """Return whether `value` has the field's type. A boolean is not an integer, but an integer is a valid float."""
         if self.kind is tuple:
             return isinstance(value, list) and all(isinstance(one, str) for one in value)
         return type(value) is self.kind or (self.kind is float and type(value) is int)
 
     def accepts(self, value: Any) -> bool:
-        """Return whether a value of the right type is within the bounds; NaN never is."""
+        """Return whether a value of the right type is within the bounds or among the choices. NaN is rejected."""
         if self.choices:
             return value in self.choices
         return self.low <= (len(value) if self.kind in (str, tuple) else value) <= self.high
@@ -67,12 +65,12 @@ def integer(default: int, low: int, high: int, unit: str = "", key: str = "") ->
 
 
 def number(default: float, low: float, high: float, unit: str = "", key: str = "") -> Any:
-    """Declare a float field with inclusive bounds; the file may hold an integer."""
+    """Declare a float field with inclusive bounds. An integer in the file is also accepted."""
     return field(default=default, metadata={_SPEC: Spec(float, low, high, unit=unit, key=key)})
 
 
 def choice(default: str, *others: str) -> Any:
-    """Declare a string field with a fixed set of values, the default first."""
+    """Declare a string field with a fixed set of values, the first of which is the default."""
     return field(default=default, metadata={_SPEC: Spec(str, choices=(default, *others))})
 
 
@@ -82,7 +80,7 @@ def text(low: int, high: int, default: Any = MISSING) -> Any:
 
 
 def texts(most: int) -> Any:
-    """Declare a field of strings, at most so many; none by default."""
+    """Declare a field with at most `most` strings, which is empty by default."""
     return field(default=(), metadata={_SPEC: Spec(tuple, 0, most)})
 
 
@@ -92,7 +90,7 @@ def port(default: Any = MISSING) -> Any:
 
 
 def table_fields(table: type) -> dict[str, tuple[Field[Any], Spec]]:
-    """Return the fields of a checked dataclass that a file may set, by their key in the file."""
+    """Return the fields of a dataclass that a file may set, with their specs, by key in the file."""
     found = {}
     for item in fields(table):
         spec = item.metadata.get(_SPEC)
@@ -102,7 +100,7 @@ def table_fields(table: type) -> dict[str, tuple[Field[Any], Spec]]:
 
 
 def check_keys(raw: Mapping[str, Any], known: Iterable[str], where: str) -> None:
-    """Raise ConfigError for the first key of `raw` that is not known, naming the nearest known one."""
+    """Raise ConfigError for the first unknown key in `raw`, suggesting the closest known key."""
     known = list(known)
     for key in raw:
         if key not in known:
@@ -119,10 +117,10 @@ def check_mapping(raw: object, where: str) -> Mapping[str, Any]:
 
 
 def read_table(table: type, raw: object, where: str) -> dict[str, Any]:
-    """Return the fields that `raw` sets, each checked, by field name.
+    """Validate `raw` against the dataclass `table`, and return the values that it sets, by field name.
 
-    Raises ConfigError for what is no table, an unknown key, a wrong type, a value out of bounds, or a required key that
-    is missing.
+    Raises ConfigError if `raw` is not a table, lacks a required key, or has an unknown key, a wrong type or an
+    out-of-range value. `where` names the table in that message.
     """
     known, raw = table_fields(table), check_mapping(raw, where)
     check_keys(raw, known, where)
@@ -153,10 +151,10 @@ def _shown(value: object) -> str:
 
 
 def is_store(name: str) -> bool:
-    """Return whether this can be the name of a store."""
+    """Return whether `name` is a valid store name."""
     return 1 <= len(name.encode()) <= STORE_BYTES_MAX and "\0" not in name
 
 
 def first_twice(names: Iterable[str]) -> str | None:
-    """Return the first name that is there more than once."""
+    """Return the first name that occurs more than once, or None."""
     return next((name for name, times in Counter(names).items() if times > 1), None)

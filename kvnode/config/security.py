@@ -1,7 +1,6 @@
-"""What a cluster file says of who may use the cluster: the tables [security] and [users.*] (S4-S7).
+"""Parse and validate the [security] and [users.*] tables of a cluster file (S4-S7).
 
-Decides: their keys and bounds, and which combinations would let in the wrong ones.  Leaves to others: the rest of the
-file (`config`), and letting anybody in (`gate`).
+Combinations that would grant unintended access are rejected. `kvnode.security.authentication` enforces the settings.
 """
 
 from __future__ import annotations
@@ -17,12 +16,12 @@ from kvnode.config.schema import NAME, check_keys, check_mapping, choice, first_
 
 _DIGEST = re.compile(r"[0-9a-f]{64}")
 _NAME_MAX = 64
-"""Of a common name in X.509."""
+"""Maximum length of a user name, which is the limit for an X.509 common name."""
 
 
 @dataclass(frozen=True)
 class SecurityConfig:
-    """The [security] table: who may use the cluster, and where certificates are."""
+    """The [security] table: which clients may connect, where the certificates are, and what is audited."""
 
     clients: str = choice("local", "users", "open")
     certs: str = text(0, 4096, "")
@@ -34,7 +33,10 @@ class SecurityConfig:
 
 @dataclass(frozen=True)
 class Rule:
-    """What a user may do with the keys of a store that begin so; an admin may do everything, and names none."""
+    """An access rule that grants `do` on the keys of `store` that start with `prefix`.
+
+    An admin rule grants everything, and has no store or prefix.
+    """
 
     do: str = choice("read", "write", "admin")
     store: str = text(0, STORE_BYTES_MAX, "")
@@ -43,20 +45,20 @@ class Rule:
 
 @dataclass(frozen=True)
 class UserConfig:
-    """One [users.*]."""
+    """A [users.NAME] table: the SHA-256 hashes of a user's tokens, and the user's access rules."""
 
     token_sha256: tuple[str, ...] = texts(2)
     may: tuple[Rule, ...] = ()
 
 
 def read_security(raw: object, folder: Path) -> SecurityConfig:
-    """Return the table [security] of a file in `folder`.  Raises ConfigError."""
+    """Parse the [security] table, resolving `certs` against `folder`. Raises ConfigError."""
     security = SecurityConfig(**read_table(SecurityConfig, raw, "[security]"))
     return replace(security, certs=str((folder / security.certs).absolute())) if security.certs else security
 
 
 def read_user(name: str, raw: object) -> UserConfig:
-    """Return a table [users.*].  Raises ConfigError."""
+    """Parse the table [users.`name`]. Raises ConfigError."""
     where = f"[users.{name}]"
     table = dict(check_mapping(raw, where))
     check_keys(table, ("token_sha256", "may"), where)
@@ -68,7 +70,7 @@ def read_user(name: str, raw: object) -> UserConfig:
 
 
 def check_users(security: SecurityConfig, users: Mapping[str, UserConfig]) -> None:
-    """Raise ConfigError if they do not fit together."""
+    """Raise ConfigError if the users are invalid, or inconsistent with the [security] table."""
     if security.clients != "users":
         if users:
             raise ConfigError(
@@ -96,7 +98,7 @@ def check_users(security: SecurityConfig, users: Mapping[str, UserConfig]) -> No
 
 
 def check_user_name(name: str) -> None:
-    """Raise ConfigError unless a user can be called so: his name stands in those of files, and in a certificate."""
+    """Raise ConfigError unless `name` is a valid user name. It must be usable in file names and in a certificate."""
     if not NAME.fullmatch(name) or len(name) > _NAME_MAX:
         raise ConfigError(f'[users."{name}"] is not a name; use letters, digits, ".", "_" and "-", {_NAME_MAX} at most')
 

@@ -1,1 +1,1 @@
-"""What a node tells monitoring systems over HTTP: its metrics, and whether it is alive and ready."""
+"""A node's HTTP endpoints for monitoring: Prometheus metrics, and liveness and readiness probes."""

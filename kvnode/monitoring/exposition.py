@@ -1,8 +1,8 @@
-"""A node's numbers in the text format of Prometheus.
+"""Render a node's metrics in the Prometheus text format.
 
-Decides: names, units and labels.  Leaves to others: counting.  Each room keeps its own counters as plain integers, and
-both STATUS and this read them, so they cannot disagree.  No label has the name of a key or of a store: clients cannot
-make series, and no user learns what another one stores.
+Each component keeps its own counters as plain integers. STATUS and this module read the same counters, so they cannot
+disagree. No label contains a key or store name, so clients cannot create time series and users cannot learn what others
+store.
 """
 
 from __future__ import annotations
@@ -60,11 +60,13 @@ _FACTS: Final = (
     ("process_cpu_seconds_total", "cpu_s", "User and system CPU time."),
     ("process_resident_memory_bytes", "rss_bytes", "Resident memory."),
 )
-"""Name, with a label if the fact is a table; the path of the fact in STATUS; help."""
+"""For each metric: its name (followed by a label name if the value is a mapping), its path in STATUS, and its help
+text.
+"""
 
 
 def text_of(node: Node) -> str:
-    """Return the metrics of a node as they are now."""
+    """Return the node's current metrics in the Prometheus text format."""
     return generate_latest(_NodeCollector(node)).decode()
 
 

@@ -1,7 +1,6 @@
-"""What `/livez`, `/readyz` and `/metrics` answer, and to whom (S14).
+"""Handlers for `/livez`, `/readyz` and `/metrics` (S14).
 
-Decides: when a node is ready, and that its metrics are for those who may ask for its status.  Leaves to others: HTTP
-(`server`), who is who (`kvnode.gate`), and the metrics themselves (`exposition`).
+The probes are public. The metrics are available to the same callers that may request the node's status.
 """
 
 from __future__ import annotations
@@ -16,13 +15,13 @@ from kvnode.monitoring.server import Request, Response
 from kvnode.node import Node
 
 FRESH_S: Final = 0.5
-"""For so long all who ask get the same metrics: many scrapers cost what one does, and keep no probe waiting."""
+"""How long rendered metrics are cached, so that many scrapers cost no more than one and do not delay probes."""
 _ADDRESS: Final = re.compile(r"[0-9.]*|\[[0-9a-f:.]+\]")
 _TEXT_FORMAT: Final = "text/plain; version=0.0.4; charset=utf-8"
 
 
 class Routes:
-    """The answers of one node."""
+    """The monitoring routes of one node."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
@@ -30,7 +29,7 @@ class Routes:
         self._text, self._made_s = "", -math.inf
 
     def answer(self, request: Request) -> Response:
-        """Return the answer to a GET."""
+        """Return the response to a GET request."""
         match request.path:
             case "/livez":
                 return Response(HTTPStatus.OK, "ok\n")
@@ -49,7 +48,7 @@ class Routes:
                 return None
             text = "metrics are for users of the cluster: use https, with a user's Bearer token or certificate\n"
             return Response(HTTPStatus.UNAUTHORIZED, text)
-        # A web page can have its own name resolve to this machine (DNS rebinding), but it cannot hide that name.
+        # Check the Host header against DNS rebinding: a web page can point its name at this machine, but not hide it.
         host = re.sub(r":[0-9]{1,5}$", "", request.headers.get("host", "").lower())
         if host in ("localhost", self._host, self._node.config.metrics.host.lower()) or _ADDRESS.fullmatch(host):
             return None
@@ -57,9 +56,9 @@ class Routes:
         return Response(HTTPStatus.FORBIDDEN, text)
 
     def _metrics(self) -> Response:
-        from kvnode.monitoring import exposition  # and with it `prometheus_client`, for which no start has to wait
+        from kvnode.monitoring import exposition  # imported late to keep `prometheus_client` out of startup
 
-        if self._node.state == "stopped":  # its rows are being closed
+        if self._node.state == "stopped":  # the storage engine is closing
             return Response(HTTPStatus.SERVICE_UNAVAILABLE, "this node is stopped\n")
         if time.monotonic() - self._made_s > FRESH_S:
             self._text, self._made_s = exposition.text_of(self._node), time.monotonic()

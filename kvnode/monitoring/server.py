@@ -1,12 +1,11 @@
-"""As much HTTP as a scraper and a probe need, plain or over TLS on one port, within bounds (S14).
+"""A minimal HTTP server for scrapers and probes, with plaintext and TLS on one port and bounded resource use (S14).
 
-Decides: what a stranger can cost a node.  Leaves to others: what is answered (`routes`).
+Each connection carries one request without a body, which rules out request smuggling. The servers of
+`prometheus_client` and the standard library are not used because they start an unlimited number of threads.
 
-A connection carries one request without a body, so there is no framing to disagree about.  The servers of
-`prometheus_client` and of the standard library are not used: they start a thread for whoever connects, without a limit.
-
-Invariants: no exception reaches the event loop, where it would end the node; handshakes, parsing and answers take at
-most `SHARE` of the node's time.
+Invariants:
+- No exception reaches the event loop, where it would stop the node.
+- Handshakes, parsing and responses take at most the fraction `SHARE` of the node's time.
 """
 
 from __future__ import annotations
@@ -25,9 +24,9 @@ from kvclient.net.tls import FIRST_BYTE, Channel
 from kvnode.net.listener import AddressError
 
 CONNECTIONS_MAX: Final = 16
-"""With as many that wait to be accepted they fit into the descriptors that a node keeps for itself."""
+"""Maximum open connections. Together with an equal accept backlog, they fit in the node's reserved descriptors."""
 BYTES_MAX: Final = 32 * 1024
-"""Received on one connection: a handshake with a chain of certificates, and a browser's headers."""
+"""Maximum bytes received per connection: enough for a handshake with a certificate chain, and a browser's headers."""
 SHARE: Final = 0.1
 _LINE: Final = re.compile(r"([A-Z]+) (/[^ ?]*)(?:\?[^ ]*)? HTTP/1\.[01]")
 _HEADERS: Final = {
@@ -39,7 +38,7 @@ _log = logging.getLogger("kvnode")
 
 
 class Request(NamedTuple):
-    """What is asked, and by whom.  Names of headers are in lower case; `certificate` is verified, or empty."""
+    """An HTTP request and its sender. Header names are lower case; `certificate` is verified, or empty."""
 
     path: str
     headers: Mapping[str, str]
@@ -49,7 +48,7 @@ class Request(NamedTuple):
 
 
 class Response(NamedTuple):
-    """What is answered."""
+    """An HTTP response with a text body."""
 
     status: HTTPStatus
     text: str
@@ -57,12 +56,15 @@ class Response(NamedTuple):
 
 
 class Server:
-    """Listens, and gives its connections their turns."""
+    """An HTTP server that handles its connections one at a time, pausing between them to limit its CPU use."""
 
     def __init__(
         self, answer: Callable[[Request], Response], context: Callable[[], ssl.SSLContext], timeout_s: float
     ) -> None:
-        """`context` returns the TLS of now.  A connection is ended `timeout_s` after it began, whatever it does."""
+        """Create a server that responds with `handler`.
+
+        `context` returns the current TLS context. Every connection is closed at most `timeout_s` after it was accepted.
+        """
         self.answer, self.context, self._timeout_s = answer, context, timeout_s
         self._loop = asyncio.get_running_loop()
         self._open: dict[_Connection, asyncio.TimerHandle] = {}
@@ -70,28 +72,31 @@ class Server:
         self._is_resting = self._has_failed = False
 
     async def listen(self, host: str, port: int) -> asyncio.Server:
-        """Begin to listen; the caller closes what is returned.  Raises AddressError."""
+        """Start listening and return the server, which the caller must close. Raises AddressError."""
         try:
             return await self._loop.create_server(lambda: _Connection(self), host, port, backlog=CONNECTIONS_MAX)
         except (OSError, OverflowError, UnicodeError) as error:
             raise AddressError(f"cannot listen on {host}:{port}: {error}; change [metrics] port or host") from error
 
     def enter(self, connection: _Connection) -> None:
-        """Take a connection.  If there is no room, the address that has most loses its oldest: a probe gets in."""
+        """Register a new connection.
+
+        At the limit, the address with the most connections loses its oldest, so that probes can still connect.
+        """
         self._open[connection] = self._loop.call_later(self._timeout_s, self.end, connection)
         if len(self._open) > CONNECTIONS_MAX:
             held = Counter(each.address for each in self._open)
             self.end(max(self._open, key=lambda each: held[each.address]))
 
     def end(self, connection: _Connection) -> None:
-        """Close a connection at once, if it is still open, and forget it."""
+        """Abort a connection if it is still open, and unregister it."""
         self._waiting.pop(connection, None)
         if timer := self._open.pop(connection, None):
             timer.cancel()
             connection.transport.abort()
 
     def take(self, connection: _Connection, data: bytes) -> None:
-        """Keep what has come until it is this connection's turn."""
+        """Queue received data, and pause reading from the connection until that data is processed."""
         self._waiting[connection] = self._waiting.get(connection, b"") + data
         connection.transport.pause_reading()
         if not self._is_resting:
@@ -106,7 +111,7 @@ class Server:
             if not connection.transport.is_closing():
                 connection.feed(self._waiting[connection])
         except Exception:
-            if not self._has_failed:  # once: nobody can fill the log
+            if not self._has_failed:  # log only once, so that callers cannot flood the log
                 _log.exception("a request at the metrics port has failed; later failures are not logged")
             self._has_failed = True
             self.end(connection)
@@ -115,7 +120,7 @@ class Server:
 
 
 class _Connection(asyncio.Protocol):
-    """The bytes of one caller; the first says whether they are TLS."""
+    """One accepted connection. Its first byte determines whether it uses TLS."""
 
     def __init__(self, server: Server) -> None:
         self._server = server
@@ -150,7 +155,7 @@ class _Connection(asyncio.Protocol):
 
 
 class _Exchange(asyncio.Protocol):
-    """One request and its answer."""
+    """Parses one HTTP request and writes its response."""
 
     def __init__(self, answer: Callable[[Request], Response], address: str) -> None:
         self._answer, self._address = answer, address
@@ -160,7 +165,7 @@ class _Exchange(asyncio.Protocol):
         self._transport = cast(asyncio.Transport, transport)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        del self._transport  # with TLS a cycle, for which a node seldom looks
+        del self._transport  # breaks a reference cycle with TLS; a node rarely runs the garbage collector
 
     def data_received(self, data: bytes) -> None:
         self._received += data.decode("latin-1")

@@ -1,6 +1,6 @@
-"""Net: sockets on one side, checked messages on the other.
+"""The network layer, which turns sockets into streams of validated messages.
 
-It frames, batches, limits and closes links, and keeps one link to each peer.  It declares the handlers that it calls
-and knows nothing of storage, or what a message decides; a bad byte closes one link with a reason and never
-stops the node.
+It frames and batches messages, enforces limits, and keeps one outbound link to each peer. It defines the handler
+protocols that it calls, and knows nothing about storage or the meaning of messages. Malformed input closes one link
+with a reason and never stops the node.
 """

@@ -1,10 +1,10 @@
-"""What the links of all clients make a node hold: answers that are not read, and frames that are not finished.
+"""Limit the total memory that client links use for unsent replies and incomplete frames.
 
-Decides: who must go when that is more than `clients_bytes_max` together: who holds most.  Leaves to others: what a
-single link may hold (`connection`), and nodes, whose links have bounds of their own and are not counted here.
+When the total exceeds `clients_bytes_max`, the client that uses the most is disconnected. Links between nodes have
+their own limits and are not counted; `connection` limits each single link.
 
-A link is weighed when it holds much (a large answer, a long frame), and each second: so what many links hold in small
-parts, less than `BATCH_BYTES` each, may exceed the bound until then.
+A link is measured whenever it buffers a large reply or frame, and once per second. Many links that each buffer less
+than `BATCH_BYTES` can therefore exceed the limit until the next measurement.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from kvnode.net.connection import Link
 
 
 class Held:
-    """The bytes of every client's link."""
+    """Tracks the buffered bytes of all client links against a shared limit."""
 
     def __init__(self, bytes_max: int) -> None:
         self.total_bytes = 0
@@ -21,7 +21,7 @@ class Held:
         self._links: dict[Link, int] = {}
 
     def weigh(self, link: Link) -> None:
-        """Count what a link holds now; if that is too much for all together, disconnect who holds most."""
+        """Record a link's buffered bytes, then disconnect the largest consumers while the total exceeds the limit."""
         held_bytes = link.held_bytes if link.is_open else 0
         self.total_bytes += held_bytes - self._links.pop(link, 0)
         if held_bytes:

@@ -1,22 +1,20 @@
-"""One connection: bytes in, checked messages out; messages in, one write per loop turn out.
+"""A framed connection that decodes and validates incoming messages, and writes once per event-loop iteration.
 
-Decides: batching, back-pressure, what counts as a broken or dead link, and how a link ends.  Leaves to others: who may
-connect (`listener`), when to dial (`dialer`), and what a message means (the handlers, declared here).
+`listener` accepts links and `dialer` opens them. The handler protocols defined here receive the messages.
 
 Invariants:
-- A handler sees only messages of kinds that its link may carry, in the order sent.
-- A link ends once: `is_open` turns False at once, and its owner hears of it once, in a later turn.
-- Whatever a stranger sends ends at worst his link, with a reason.  An exception of a handler is a bug or a broken
-  invariant instead: it goes to the loop's exception handler, which stops the node.
-- A link holds at most: one incomplete frame, `outbox_bytes_max` (a client's a quarter of it) and one message of unsent
-  answers.  What all clients hold together is bounded by `held`.
+- A handler sees only the message types that its link may carry, in the order in which they were sent.
+- A link ends once: `is_open` becomes False immediately, and the owner is notified once, in a later iteration.
+- Untrusted input can at worst close its own link, with a reason. Any other exception from a handler is a bug or a
+  broken invariant, and goes to the loop's exception handler, which stops the node.
+- A link buffers at most one incomplete frame, plus unsent messages up to `outbox_bytes_max` (a quarter of that for a
+  client) and one message more. `buffer_budget` limits the total for all clients.
 
-Back-pressure.  A link that we accepted is not read while its answers stay unsent: a client asks no faster than it
-listens.  Nor is one whose requests wait for their turn (`turns`).  A link that we dialled is always read: were both
-sides to stop reading, neither could go on.
+Backpressure: an inbound link is not read while its replies are backed up, or while its requests wait in the fair queue.
+An outbound link is always read, because the connection would deadlock if both sides stopped reading.
 
-Time.  No link has a timer: its owner calls `tick` for all of them together.  A tick counts as its nominal length,
-however late it comes, so a process that was stopped for a minute does not find every link silent when it wakes.
+Timeouts: links have no timers. The owner calls `tick` on all its links together. A tick counts as its nominal length
+however late it fires, so a process that was suspended for a minute does not time out every link when it resumes.
 """
 
 from __future__ import annotations
@@ -42,19 +40,19 @@ from kvclient.wire.messages import Message, MessageError
 from kvnode.config import Limits
 
 WRITE_HIGH_WATER_BYTES: Final = 256 * 1024
-"""Above this much unsent in the transport a link counts as full: one frame of `BATCH_BYTES` is on its way."""
+"""A link is full when its transport buffers more than this, which is room for one frame of `BATCH_BYTES` in flight."""
 LINGER_S: Final = 1.0
-"""How long a closed connection may take to fetch our GOODBYE before it is reset."""
+"""How long the peer of a closed link has to read the GOODBYE before the connection is reset."""
 SHORT_BYTES: Final = 4096
-"""So much is always looked at: it takes no longer than a small request."""
+"""Reads of up to this size are always decoded immediately, because they cost no more than a small request."""
 PINGS_MAX: Final = 256
-"""Between two ticks.  Who is alive says so once in a while; an answer costs as much as a small request."""
+"""Maximum PINGs between two ticks. A healthy peer sends few, and each reply costs as much as a small request."""
 REASON_CHARACTERS_MAX: Final = 500
 
 _log = logging.getLogger(__name__)
 
 _OWN_KINDS: Final = (*m.HANDSHAKES, *m.HEARTBEATS)
-"""What is for the link itself."""
+"""Message types that the link handles itself."""
 _OWN: Final = frozenset[type[Message]](_OWN_KINDS)
 _read_stranger: Final = m.reader(_OWN_KINDS)
 _read_client: Final = m.reader((m.Goodbye,), m.HEARTBEATS, m.CLIENT_REQUESTS)
@@ -62,110 +60,122 @@ _read_node: Final = m.reader((m.Goodbye,), m.HEARTBEATS, m.BETWEEN_NODES)
 
 
 class Refusal(NamedTuple):
-    """Why a handshake fails: the code and text of the GOODBYE that ends it."""
+    """The reason for rejecting a handshake: the code and text of the GOODBYE to send."""
 
     code: str
     text: str
 
 
 class Handler(Protocol):
-    """What a listener calls; the node implements it."""
+    """Callbacks that the listener invokes for inbound links. The node implements them."""
 
     def admit(self, link: Link, hello: dict[str, Any], then: Callable[[dict[str, Any] | Refusal], None]) -> None:
-        """Judge a well-formed HELLO and call `then` once, now or later, with WELCOME's fields or a Refusal.
+        """Validate a well-formed HELLO, and invoke the callback once, now or later, with WELCOME fields or a Refusal.
 
-        `link.kind` is set; a handler that knows the node sets `link.index`.  `then` does nothing if the link has ended
-        meanwhile, and `on_lost` is not called for it either.  Raises MessageError for malformed content.
+        `link.kind` is already set; the handler sets `link.index` if it knows the node. If the link ends in the
+        meantime, the callback does nothing and `on_lost` is not called. Raises MessageError for malformed content.
         """
 
     def on_batch(self, link: Link, batch: list[Any]) -> None:
-        """Take the messages of one frame.  Raises MessageError for malformed content: the link is closed with it."""
+        """Handle the messages of one frame. Raises MessageError for malformed content, which closes the link."""
 
     def on_requests(self, link: Link, batch: list[Any]) -> int:
-        """Take requests of a client, in order, until `link.is_full`; return how many were taken, or raise
-        MessageError."""
+        """Handle a client's requests in order until `link.is_full`, and return how many were handled.
+
+        Raises MessageError for malformed content.
+        """
 
     def on_lost(self, link: Link) -> None:
-        """Hear that an admitted link has ended; `link.reason` says why.  Called once per admitted link."""
+        """Handle the end of an admitted link; `link.reason` gives the cause. Called once per admitted link."""
 
     def pulse(self) -> tuple[int, int, int, int, int]:
-        """Return our epoch, load and time, as in PULSE."""
+        """Return this node's epoch, load (three numbers) and cluster time, for a heartbeat reply."""
 
 
 class PeerHandler(Protocol):
-    """What the dialer calls for the links that this node dialled; the node implements it."""
+    """Callbacks that the dialer invokes for outbound links. The node implements them."""
 
     def hello(self) -> dict[str, Any]:
-        """Return the fields of our HELLO."""
+        """Return the fields of this node's HELLO."""
 
     def accept_welcome(self, index: int, welcome: dict[str, Any]) -> Refusal | None:
-        """Judge the well-formed WELCOME of node `index`; a Refusal closes the link and it is dialled again later."""
+        """Validate the well-formed WELCOME of node `index`. A Refusal closes the link, which is redialled later."""
 
     def on_peer_up(self, index: int, link: Link) -> None:
-        """Hear that requests may be sent to node `index`; its first heartbeat was answered just before."""
+        """Handle node `index` becoming available for requests, just after it replied to its first heartbeat."""
 
     def on_peer_lost(self, index: int, link: Link) -> None:
-        """Hear that a link that was up has ended; what was sent on it has an unknown fate."""
+        """Handle the end of a link that was up. Messages sent on it may or may not have arrived."""
 
     def on_peer_relinked(self, index: int) -> Callable[[], None]:
-        """Hear, in place of `on_peer_lost`, that a link gives way to another, for which `on_peer_up` follows at once.
+        """Handle the replacement of a link. Called instead of `on_peer_lost`; `on_peer_up` follows immediately.
 
-        Answers may still come over the old one: return what is to be called when it has ended.
+        Replies may still arrive on the old link. Returns a callback to invoke when that link has ended.
         """
 
     def on_batch(self, link: Link, batch: list[Any]) -> None:
-        """Take the messages of one frame.  Raises MessageError for malformed content: the link is closed with it."""
+        """Handle the messages of one frame. Raises MessageError for malformed content, which closes the link."""
 
     def on_heartbeat(self, index: int, pulse: m.HeartbeatReply) -> None:
-        """Hear that node `index` has answered a heartbeat, so everything that was sent to it before that was sent has
-        been received; and how the node is."""
+        """Handle a heartbeat reply from node `index`, which confirms that it received everything sent
+        before the PING.
+        """
 
     def on_unreachable(self, index: int) -> None:
-        """Hear that a link to node `index` could not be made, or has ended; it will be tried again."""
+        """Handle a failed or closed connection to node `index`. The dialer will retry."""
 
     def on_refused(self, index: int, code: str, text: str) -> None:
-        """Hear that node `index` answered our HELLO with GOODBYE; after the code "identity" it is not dialled again."""
+        """Handle node `index` rejecting our HELLO with a GOODBYE. After the code "identity" the dialer
+        does not retry.
+        """
 
 
 class Owner(Protocol):
-    """What a link tells whoever made it: the listener or the dialer."""
+    """Callbacks from a link to its owner, which is the listener or the dialer."""
 
     def on_connected(self, link: Link) -> None:
-        """The connection stands; nothing was exchanged."""
+        """Handle a newly established connection, before any message is exchanged."""
 
     def on_greeting(self, link: Link, fields: dict[str, Any]) -> None:
-        """The other side's HELLO or WELCOME, unchecked.  May raise MessageError."""
+        """Handle the peer's HELLO or WELCOME, whose fields are not validated yet. May raise MessageError."""
 
     def answer_ping(self, link: Link, sent_ns: int) -> Message:
-        """Return the answer to a PING."""
+        """Return the reply to a PING."""
 
     def on_heartbeat_reply(self, link: Link, pulse: m.HeartbeatReply) -> None:
-        """The answer to our PING, on a link that we dialled."""
+        """Handle the reply to a PING on an outbound link."""
 
     def may_read(self, link: Link, data: bytes) -> bool:
-        """Return whether much `data` of a link may be looked at now; else it is given to `receive` in a later turn."""
+        """Return whether a large read may be decoded now. If not, the owner passes `data` to `link.receive` later."""
 
     def on_growth(self, link: Link) -> None:
-        """The link holds much: answers that are not read, or a frame that is not finished."""
+        """Handle a link that has buffered many bytes, as unsent replies or as an incomplete frame."""
 
     def on_room(self, link: Link) -> None:
-        """The link is full no more."""
+        """Handle a full link becoming writable again."""
 
     def on_ended(self, link: Link) -> None:
-        """The link has ended (once per link, in a turn of its own); the connection may still linger."""
+        """Handle the end of a link. Called once, in a separate loop iteration; the socket may still be open."""
 
     def on_disconnected(self, link: Link) -> None:
-        """The connection is gone."""
+        """Handle the closing of the link's socket."""
 
 
 class Link(asyncio.Protocol):
-    """One connection of either side.
+    """One inbound or outbound connection.
 
-    `kind` is "client" or "node" (empty before the handshake); `index` is the node's index in the configuration, or -1;
-    `facts` are the fields of the other's HELLO or WELCOME; `code` and `reason` say why it ended, and `was_dismissed` is
-    True if they came with the other side's GOODBYE.  `user` is who a client is, as the handler says.  `requests` is the
-    handler's count of what is in flight for it; `idle_s` is for how long a client has had none, `quiet_s` for how long
-    nothing was heard, both in whole ticks.  `is_full`: its answers are not read as fast as they are given.
+    Attributes:
+        kind: "client" or "node"; empty before the handshake.
+        index: The peer node's index in the configuration, or -1.
+        greeting: The fields of the peer's HELLO or WELCOME.
+        code: The error code with which the link ended.
+        reason: The message with which the link ended.
+        closed_by_peer: Whether `code` and `reason` came from the peer's GOODBYE.
+        user: The authenticated user of a client, set by the handler.
+        requests: The number of requests in flight, maintained by the handler.
+        idle_s: How long a client has had no requests, in whole ticks.
+        quiet_s: How long nothing has been received, in whole ticks.
+        is_full: Whether the peer reads more slowly than this node writes.
     """
 
     __slots__ = (
@@ -236,10 +246,11 @@ class Link(asyncio.Protocol):
     # -- sending
 
     def send(self, message: Message) -> bool:
-        """Queue one message for the write at the end of this turn.
+        """Queue a message to be written at the end of this loop iteration.
 
-        Returns False if nothing was queued: the link has ended, its outbox is full, or the message exceeds the frame
-        limit.  True promises nothing about arrival.  The message may be changed afterwards: it is packed at once.
+        Returns False if it was not queued because the link has ended, the outbox is full or the message exceeds the
+        frame limit. True does not guarantee delivery. The message is serialized immediately, so the caller may modify
+        it afterwards.
         """
         if self._is_held and not (self.is_open and self.unsent_bytes < self._outbox_bytes_max):
             return False
@@ -252,7 +263,7 @@ class Link(asyncio.Protocol):
         return held_bytes < BATCH_BYTES or self._outbox_grew()
 
     def send_short(self, message: Message) -> bool:
-        """Queue a message of some hundred bytes although the outbox is full: in the place of one that it did not take.
+        """Queue a message of a few hundred bytes even if the outbox is full, in place of one that `send` rejected.
 
         Returns False if the link has ended.
         """
@@ -262,8 +273,11 @@ class Link(asyncio.Protocol):
         return is_queued
 
     def _outbox_grew(self) -> bool:
-        """The outbox is large: take the last message back if it alone is too large, and refuse more at the limit.  What
-        is there leaves now, so that it shows whether the other side reads."""
+        """Handle a large outbox, and return whether the last message was kept.
+
+        That message is dropped if it alone exceeds the frame limit. Otherwise the outbox is flushed immediately, which
+        reveals whether the peer is reading.
+        """
         packed_bytes = len(self._outbox[-1])
         try:
             check_fits(packed_bytes, self._limits.frame_bytes_max)
@@ -277,7 +291,7 @@ class Link(asyncio.Protocol):
         return True
 
     def close(self, code: str, reason: str) -> None:
-        """End the link: send what is queued and a GOODBYE, then disconnect.  Does nothing to a link that has ended."""
+        """End the link gracefully: send the queued messages and a GOODBYE, then disconnect. Idempotent."""
         if not self.is_open:
             return
         reason = reason[:REASON_CHARACTERS_MAX]
@@ -286,32 +300,32 @@ class Link(asyncio.Protocol):
         self._outbox.append(goodbye)
         self._outbox_bytes += len(goodbye)
         self._transport.write(self._take_outbox())
-        # What still comes in is read and dropped, and only our half is shut: closing a socket with unread bytes resets
-        # the connection, and the reset can overtake the GOODBYE.
+        # Shut down only the write side, and keep discarding input. Closing a socket with unread bytes resets the
+        # connection, and the reset could overtake the GOODBYE.
         self._read_or_not()
         try:
             self._transport.write_eof()
-        except (OSError, RuntimeError):  # the other side has reset the connection, and we were not told yet
+        except (OSError, RuntimeError):  # the peer has reset the connection, which asyncio has not reported yet
             self._transport.abort()
 
     def abort(self, code: str, reason: str) -> None:
-        """End the link and reset the connection; what is queued is dropped.  May follow `close`."""
+        """End the link and reset the connection, dropping queued messages. May be called after `close`."""
         if self.is_open:
             self._end(code, reason)
         self._transport.abort()
 
     @property
     def unsent_bytes(self) -> int:
-        """Bytes that were queued and that the operating system has not taken yet."""
+        """Number of queued bytes that the operating system has not accepted yet."""
         return self._outbox_bytes + self._transport.get_write_buffer_size()
 
     @property
     def held_bytes(self) -> int:
-        """Bytes that this node holds for the other side: what it has not read, and what it has not finished."""
+        """Number of bytes buffered for this link: unsent messages plus any incomplete incoming frame."""
         return self.unsent_bytes + self._decoder.held_bytes
 
     def wait(self, is_waiting: bool) -> None:
-        """Say whether requests of this link wait for their turn: meanwhile it is not read.  For owners."""
+        """Set whether this link has requests waiting in the fair queue, which pauses reading. Called by the owner."""
         self.is_waiting = is_waiting
         self._read_or_not()
 
@@ -319,7 +333,7 @@ class Link(asyncio.Protocol):
         return not self.is_open
 
     def flush(self) -> None:
-        """Send what is queued now, not at the end of this turn."""
+        """Write the queued messages now instead of at the end of this loop iteration."""
         if self.is_open and self._outbox:
             self._transport.write(self._take_outbox())
             self._is_held = self.is_full
@@ -335,7 +349,7 @@ class Link(asyncio.Protocol):
         self.code, self.reason = code, reason
         self._loop.call_soon(self._owner.on_ended, self)
 
-    # -- the handshake is through
+    # -- after the handshake
 
     def admit(
         self,
@@ -344,9 +358,9 @@ class Link(asyncio.Protocol):
         on_batch: Callable[[Link, list[Any]], None],
         silence_s_max: float,
     ) -> None:
-        """Let what a client or a node may say through to `on_batch`; for owners.
+        """Complete the handshake, and pass messages that are valid for `kind` to `on_batch`. Called by the owner.
 
-        `silence_s_max` is how long the other side may say nothing at all; 0 means for ever.
+        The link is closed if nothing arrives for `silence_s_max` seconds; 0 disables that timeout.
         """
         self.kind = kind
         self.is_admitted = True
@@ -359,27 +373,27 @@ class Link(asyncio.Protocol):
 
     @property
     def certificate(self) -> Mapping[str, Any]:
-        """What the other side has shown, verified, as `ssl.SSLSocket.getpeercert` returns it; empty: nothing."""
+        """The peer's verified certificate in the format of `ssl.SSLSocket.getpeercert`, or an empty mapping."""
         return self._transport.get_extra_info("peercert") or {}
 
     @property
     def address(self) -> str:
-        """From where the other side comes."""
+        """The peer's IP address."""
         return str((self._transport.get_extra_info("peername") or ("",))[0])
 
     @property
     def is_sealed(self) -> bool:
-        """Whether nobody can listen."""
+        """Whether the connection uses TLS."""
         return self._transport.get_extra_info("ssl_object") is not None
 
     # -- called by the transport
 
     def go_over(self, transport: asyncio.Transport) -> None:
-        """Send and listen through another transport from now on, before anything was said."""
+        """Switch to another transport, such as a TLS channel. Must be called before any message is exchanged."""
         self._transport = transport
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Begin; asyncio calls this."""
+        """Open the link and notify its owner. Called by asyncio."""
         self._transport = cast("asyncio.Transport", transport)
         self._transport.set_write_buffer_limits(high=WRITE_HIGH_WATER_BYTES)
         self.is_open = True
@@ -387,7 +401,7 @@ class Link(asyncio.Protocol):
         self._owner.on_connected(self)
 
     def data_received(self, data: bytes) -> None:
-        """Take bytes of the stream; asyncio calls this."""
+        """Decode received bytes, unless the owner defers them. Called by asyncio."""
         self._heard = True
         if not self.is_open or (len(data) > SHORT_BYTES and not self._owner.may_read(self, data)):
             return
@@ -397,13 +411,13 @@ class Link(asyncio.Protocol):
             self._fail(error)
 
     def receive(self, data: bytes) -> None:
-        """Decode what has come and hand it on; owners call it within `guard`."""
+        """Decode `data` and dispatch the complete frames. The owner must call this inside `guard`."""
         is_whole = False
         decoder = self._decoder
         decoder.take(data)
         while (batch := decoder.next()) is not None:
             is_whole = self._advanced = True
-            if _OWN.isdisjoint(map(type, batch)):  # nearly every frame
+            if _OWN.isdisjoint(map(type, batch)):  # true for nearly every frame
                 self._asked = True
                 self._on_batch(self, batch)
             else:
@@ -414,47 +428,47 @@ class Link(asyncio.Protocol):
             self._owner.on_growth(self)
 
     def begins_small(self, data: bytes) -> bool:
-        """Return whether what has come begins with a frame that is a small part of it: others as small may follow."""
+        """Return whether `data` starts with a frame under an eighth of its size, which suggests many small frames."""
         length = int.from_bytes(data[:HEADER_BYTES], "big")
         return length < len(data) // 8 and not self._decoder.is_mid_frame
 
     def guard(self, work: Callable[[], None]) -> None:
-        """Do what was put off, like what has just come."""
+        """Run deferred work with the same error handling as for newly received data."""
         try:
             work()
         except Exception as error:
             self._fail(error)
 
     def _fail(self, error: Exception) -> None:
-        """End the link for what was wrong with it; anything else that was raised is for the loop's handler."""
+        """Close the link after a protocol error. For any other exception, abort it and call the loop's handler."""
         if isinstance(error, FrameError | MessageError):
             hint = "" if self.is_admitted else f" (this port speaks the kvnode protocol {m.PROTOCOL_VERSION})"
             self.close("protocol", f"{str(error)[: REASON_CHARACTERS_MAX - len(hint)]}{hint}")
             return
         self.abort("internal", "the node failed while it handled a message")
-        # asyncio would lose it if it is an OSError
+        # Report the error explicitly, because asyncio would swallow an OSError.
         context = {"message": f"the handler of a {self.kind} link failed", "exception": error, "protocol": self}
         self._loop.call_exception_handler(context)
 
     def eof_received(self) -> bool:
-        """The other side will send no more; asyncio calls this and closes the connection."""
+        """End the link because the peer has stopped sending. Called by asyncio, which then closes the connection."""
         if self.is_open:
             self._end("lost", "the other side closed the connection")
         return False
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """The connection is gone; asyncio calls this."""
+        """End the link and notify its owner that the socket is closed. Called by asyncio."""
         if self.is_open:
             self._end("tls" if isinstance(exc, TlsError) else "lost", f"the connection was lost: {exc or 'closed'}")
         self._owner.on_disconnected(self)
 
     def pause_writing(self) -> None:
-        """The other side does not keep up with reading; asyncio calls this."""
+        """Mark the link as full because the peer reads too slowly. Called by asyncio."""
         self.is_full = self._is_held = True
         self._read_or_not()
 
     def resume_writing(self) -> None:
-        """The transport has room again; asyncio calls this."""
+        """Mark the link as writable again. Called by asyncio."""
         self.is_full = False
         self._full_s = 0.0
         if self.is_open:
@@ -463,7 +477,10 @@ class Link(asyncio.Protocol):
             self._read_or_not()
 
     def _read_or_not(self) -> None:
-        """Read unless this side has to catch up, or the other; once the link has ended, to find the end."""
+        """Pause or resume reading.
+
+        An inbound link is paused while it is full or has queued requests. An ended link is read in order to detect EOF.
+        """
         is_reading = not self.is_open or self.is_dialled or not (self.is_full or self.is_waiting)
         if is_reading != self._is_reading:
             self._is_reading = is_reading
@@ -475,7 +492,7 @@ class Link(asyncio.Protocol):
     # -- receiving
 
     def _take_mixed(self, batch: list[Any]) -> None:
-        """Split a batch that holds messages for the link itself, in order."""
+        """Dispatch, in order, a batch that contains greetings or heartbeats among its messages."""
         passed: list[Any] = []
         for message in batch:
             if type(message) not in _OWN:
@@ -509,10 +526,10 @@ class Link(asyncio.Protocol):
             when = f"on a link of a {self.kind}" if self.is_admitted else "before the handshake was through"
             raise MessageError(f"{type(message).__name__.upper()} came {when}")
 
-    # -- the passing of time
+    # -- timeouts
 
     def tick(self, elapsed_s: float) -> None:
-        """Count `elapsed_s` towards every timeout of this link and end it if one has run out; for owners."""
+        """Advance all timeouts of this link by `elapsed_s`, and close it if one expires. Called by the owner."""
         if not self.is_open:
             self._linger_s += elapsed_s
             if self._linger_s >= LINGER_S:

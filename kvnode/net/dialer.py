@@ -1,21 +1,23 @@
-"""One dialled link to every other node: kept up, measured, and given up when it falls silent.
+"""Maintain one outbound link to every other node, with heartbeats, clock offset measurement and reconnection.
 
-Decides: when to dial, when a link counts as up, how far the other's clock is off.  Leaves to others: whether the node
-at the other end is the right one (`PeerHandler.accept_welcome`, R1) and what to do about a clock (R4).
+The handler checks the peer's identity (`PeerHandler.accept_welcome`, R1) and acts on clock offsets (R4).
 
-Invariants: `links[i]` is set exactly between `on_peer_up(i)` and `on_peer_lost(i)`, and only once the node's clock was
-measured on this very link (R4); at most one connection per node takes requests at any moment.  A measured offset
-outlives its link, and the time that this node goes by: samples are held against the monotonic clock, so when our wall
-clock is set all of them tell of it at once, not one by one.
+Invariants:
+- `links[i]` is set exactly between `on_peer_up(i)` and `on_peer_lost(i)`, and only after the peer's clock was measured
+  on that link (R4).
+- At most one connection per peer takes requests at any time.
+- A measured offset outlives its link. Samples are stored relative to the monotonic clock, so a step of the local wall
+  clock shows in all offsets at once.
 
-A link rests on the certificates with which it began.  When either side has a new one, a successor is dialled beside it,
-and takes its place once it is up (S7).  The old link brings the answers that are due, until it ends of its silence.
+A link is authenticated by the certificates with which it was opened. When either side gets a new certificate, a
+successor link is opened and replaces the old one once it is up (S7). The old link delivers outstanding replies until it
+times out.
 
-Where most nodes are silent at once it is this one that is cut off.  It gives them up after two heartbeats, so that
-clients that ask it hear so while they can still ask another.
+If most peers are silent at once, this node is probably the one that is partitioned. It then closes their links after
+two heartbeats, so that its clients get an error early enough to try another node.
 
-Dialling again waits a random time whose upper end doubles from `reconnect_min_s` to `reconnect_max_s`, so that nodes
-that lost each other do not meet in storms; the first answer to a PING on a link sets it back.
+Reconnection uses exponential backoff with jitter, to avoid reconnect storms: the upper bound doubles from
+`reconnect_min_s` to `reconnect_max_s`, and the first heartbeat reply on a link resets it.
 """
 
 from __future__ import annotations
@@ -37,26 +39,26 @@ from kvnode.runtime import Runtime, TimerHandle
 
 _SAMPLES: Final = 5
 _CLOSE: Final = 0.25
-"""Of max_offset: a sample of a shorter round trip counts as exact."""
+"""A clock sample is treated as exact if its round trip took at most this fraction of `max_offset_ms`."""
 _RTT_S_MAX: Final = 60.0
-"""An answer later than this says nothing about a clock."""
+"""Heartbeat replies with a longer round trip are ignored."""
 _DOUBLINGS_MAX: Final = 20
 _MS_MAX: Final = 1 << 47
-"""Half of what a stamp has room for."""
+"""Largest clock reading accepted from a peer: half the range of an HLC timestamp."""
 
 
 class Absence(NamedTuple):
-    """Why a node is not linked."""
+    """Where, since when and why a peer is unreachable."""
 
     address: str
     since_s: float
-    """Monotonic time at which its link ended, or this node began."""
+    """Monotonic time at which the link was lost, or at which this node started."""
     complaint: str
-    """What the last attempt came to; "" before it has ended."""
+    """The error of the last connection attempt, or "" if no attempt has finished yet."""
 
 
 class _Peer:
-    """What is known of one other node."""
+    """Connection state and clock samples for one peer."""
 
     __slots__ = (
         "attempt", "complaint", "connection", "failures", "host", "index", "is_gone", "is_stale", "port", "rough_ms",
@@ -66,32 +68,33 @@ class _Peer:
     def __init__(self, index: int, host: str, port: int, since_s: float) -> None:
         self.index, self.host, self.port, self.since_s = index, host, port, since_s
         self.is_gone = False
-        """True: it is not dialled any more."""
+        """Whether the peer was removed and is no longer dialled."""
         self.failures = 0
         self.complaint = ""
         self.samples_ms: deque[float] = deque(maxlen=_SAMPLES)
-        """How far its wall clock was ahead of our monotonic one."""
+        """Recent samples of the peer's wall clock minus the local monotonic clock."""
         self.rough_ms: deque[tuple[float, float]] = deque(maxlen=_SAMPLES)
-        """The same from slow answers since the last quick one, and by how much each may be off."""
+        """Pairs of (sample, error bound) from the slow replies since the last fast one."""
         self.rtt_ms: float | None = None
         self.attempt: asyncio.Task[None] | None = None
         self.connection: Link | None = None
-        """The only one.  An attempt may succeed although it was given up, most easily after a pause of the process; of
-        two links the first would lose its place, fall silent, be closed by the other node, and be dialled again."""
+        """The only active connection. An abandoned attempt can still connect, typically after the process was paused.
+        If it displaced this link, this link would go silent, be closed by the peer, and trigger another reconnection.
+        """
         self.timer: TimerHandle | None = None
         self.shown: Mapping[str, Any] = {}
-        """The certificate with which it has last dialled us."""
+        """The certificate that the peer presented on its latest inbound connection."""
         self.is_stale = False
-        """True: certificates have changed since `connection` began."""
+        """Whether certificates have changed since `connection` was opened."""
         self.successor: Link | None = None
-        """What is dialled to take the place of `connection`."""
+        """The link being opened to replace `connection`."""
 
 
 class Dialer:
-    """Keeps a link to every node of `addresses` (host and port by node index).
+    """Keeps a link to every node in `addresses`, which maps a node index to its host and port.
 
-    `links[i]` is node i's link, or None while it is not up; it may be read at any time.  Just after a link has ended it
-    may still stand there: its `send` returns False.
+    `links[i]` is the link to node i, or None while it is down, and may be read at any time. A link that has just ended
+    may still be listed; its `send` returns False.
     """
 
     def __init__(
@@ -102,25 +105,25 @@ class Dialer:
         runtime: Runtime,
         behind: Callable[[Link], asyncio.Protocol],
     ) -> None:
-        """`behind` returns what stands between a link and its transport."""
+        """Create a dialer. `wrap` returns the protocol, such as TLS, to put between a link and its transport."""
         self._behind = behind
         self.links: list[Link | None] = [None] * (1 + max(addresses, default=0))
         self.elsewhere: Mapping[int, tuple[str, int]] = {}
-        """Where else nodes may be, which is tried in turn with their addresses."""
+        """Alternative addresses by node index. Connection attempts alternate between these and the usual ones."""
         self._handler, self._limits, self._runtime = handler, limits, runtime
         self._peers = {
             index: _Peer(index, host, port, runtime.clock.monotonic_s()) for index, (host, port) in addresses.items()
         }
         self._sweep = Sweep(runtime, limits.heartbeat_s, self._heartbeat)
         self._retired: dict[Link, Callable[[], None]] = {}
-        """Links that have given up their places, and what to call when each has ended."""
+        """Links that were replaced, each with the callback to invoke when it ends."""
         self._cut_off_s = 2 * limits.heartbeat_s
         self._stack = AsyncExitStack()
         self._tasks: asyncio.TaskGroup
         self._is_started = self._is_closing = False
 
     async def start(self) -> None:
-        """Begin to dial every node; returns at once.  The task that calls this must also call `close`."""
+        """Start dialling every peer and return immediately. The calling task must also call `close`."""
         self._tasks = await self._stack.enter_async_context(asyncio.TaskGroup())
         self._sweep.start()
         self._is_started = True
@@ -128,7 +131,7 @@ class Dialer:
             self._dial(peer)
 
     def follow(self, addresses: Mapping[int, tuple[str, int]]) -> None:
-        """Keep links to these nodes, by index, and to no others, from now on."""
+        """Set the peers, by index: dial new ones, update changed addresses, and disconnect from all others."""
         self.links += [None] * (1 + max(addresses, default=0) - len(self.links))
         for index, (host, port) in addresses.items():
             peer = self._peers.get(index)
@@ -145,7 +148,7 @@ class Dialer:
                     peer.connection.close("left", "the ring has changed, and this node is asked for nothing any more")
 
     def _move(self, peer: _Peer, host: str, port: int) -> None:
-        """Dial a node at another address from now on; or again, if it could not be reached."""
+        """Update a peer's address, and dial it immediately if it is not connected."""
         if (peer.host, peer.port) != (host, port):
             peer.host, peer.port = host, port
             peer.samples_ms.clear()
@@ -159,7 +162,7 @@ class Dialer:
             self._dial(peer)
 
     async def close(self) -> None:
-        """Say GOODBYE to every node and dial no more."""
+        """Send GOODBYE on every link and stop dialling."""
         self._is_closing = True
         for peer in self._peers.values():
             if peer.timer is not None:
@@ -170,11 +173,10 @@ class Dialer:
         await self._stack.aclose()
 
     def offset_ms(self, index: int) -> tuple[int, int] | None:
-        """Return how far node `index`'s wall clock is ahead of our time, and by how much that may be off; None: nothing
-        was measured.
+        """Return how far the clock of node `index` is ahead of the local time, and the error bound; None if unmeasured.
 
-        It is the median of the last quick answers, unless a slow one since then proves that it is so no more: that is
-        off by half its round trip at most.
+        The result is the median of the recent fast samples, unless a later slow sample contradicts it. The error of a
+        slow sample is at most half its round trip.
         """
         peer, clock = self._peers[index], self._runtime.clock
         ahead_ms, error_ms = (median(peer.samples_ms), 0.0) if peer.samples_ms else (0.0, math.inf)
@@ -187,18 +189,18 @@ class Dialer:
         return round(ahead_ms + clock.monotonic_s() * 1e3 - clock.wall_ms()), math.ceil(error_ms)
 
     def rtt_ms(self, index: int) -> float | None:
-        """Return the last measured round trip to node `index` in milliseconds; None: none yet."""
+        """Return the latest round-trip time to node `index` in milliseconds, or None if it is unmeasured."""
         return self._peers[index].rtt_ms
 
     def absence(self, index: int) -> Absence | None:
-        """Return why node `index` is not linked; None if it is."""
+        """Return why node `index` is unreachable, or None if its link is up."""
         if self.links[index] is not None:
             return None
         peer = self._peers[index]
         return Absence(f"{peer.host}:{peer.port}", peer.since_s, peer.complaint)
 
     def nudge(self, index: int) -> None:
-        """Dial node `index` at once if its next attempt was put off: it has just dialled us, so it is there."""
+        """Skip any backoff and dial node `index` now. Called when that node has connected to this one."""
         peer = self._peers.get(index)
         if peer is not None and peer.timer is not None:
             peer.timer.cancel()
@@ -207,25 +209,25 @@ class Dialer:
 
     @property
     def connections(self) -> list[Link]:
-        """All open links: also those that are not up yet, or have given up their places."""
+        """All open links, including those that are not up yet or were replaced."""
         return [link for link in self._sweep.links if link.is_open]
 
     def renew(self) -> None:
-        """Replace every link without a gap: this node has other certificates now."""
+        """Replace every link without interruption, because this node's certificates have changed."""
         for peer in self._peers.values():
             self._renew(peer)
 
     def on_shown(self, index: int, certificate: Mapping[str, Any]) -> None:
-        """Hear with which certificate node `index` has dialled us; if that is a new one, replace our link to it."""
+        """Record the certificate with which node `index` connected, and replace the outbound link if it is new."""
         if (peer := self._peers.get(index)) is not None:
             before, peer.shown = peer.shown, certificate
             if before and before != certificate:
                 self._renew(peer)
 
-    # -- what links tell their owner
+    # -- link callbacks
 
     def on_connected(self, link: Link) -> None:
-        """Introduce ourselves."""
+        """Send HELLO on a new connection, or close the connection if it is no longer needed."""
         self._sweep.links[link] = None
         peer = self._peers[link.index]
         if link is peer.successor and not self._is_closing:
@@ -237,7 +239,7 @@ class Dialer:
             link.send(Hello(self._handler.hello()))
 
     def on_greeting(self, link: Link, welcome: dict[str, Any]) -> None:
-        """Judge a WELCOME; if it is good, the peer is up as soon as it has told the time."""
+        """Validate a WELCOME and send the first PING. The peer is up once it replies with its time."""
         greeting_check("WELCOME", welcome, WELCOME_FIELDS)
         node_fields_check("WELCOME", welcome)
         link.kind, link.stats = "node", welcome
@@ -251,11 +253,14 @@ class Dialer:
         self._ping(link)
 
     def answer_ping(self, link: Link, sent_ns: int) -> Message:
-        """Answer, though the side that dialled asks."""
+        """Reply with PONG, although normally only the dialling side sends PINGs."""
         return Pong(sent_ns, self._runtime.clock.machine_ms())
 
     def on_heartbeat_reply(self, link: Link, pulse: HeartbeatReply) -> None:
-        """Take one sample, for the answerer read its clock about half a round trip ago, and how the node is."""
+        """Record a clock sample from a heartbeat reply, and mark the link as up after the first one.
+
+        The sample assumes that the peer read its clock half a round trip ago.
+        """
         latest_ms = max(pulse.time_ms, pulse.majority_time_ms)
         if latest_ms > _MS_MAX:
             raise MessageError(f"a clock that says {latest_ms} ms")
@@ -271,7 +276,7 @@ class Dialer:
         if peer.rtt_ms <= _CLOSE * self._limits.max_offset_ms:
             peer.samples_ms.append(ahead_ms)
             peer.rough_ms.clear()
-        else:  # one side was paused or busy, or the way is long: it is off by up to half its round trip
+        else:  # a slow reply (pause, load or distance) may be off by half its round trip
             peer.rough_ms.append((ahead_ms, peer.rtt_ms / 2))
         if not link.is_open:
             return
@@ -288,17 +293,17 @@ class Dialer:
             self._handler.on_peer_up(link.index, link)
 
     def may_read(self, link: Link, data: bytes) -> bool:
-        """Say yes: nodes do not wait."""
+        """Return True, because traffic between nodes is never deferred."""
         return True
 
     def on_growth(self, link: Link) -> None:
-        """Ignore: each node's link has bounds of its own."""
+        """Do nothing, because links between nodes have their own buffer limits."""
 
     def on_room(self, link: Link) -> None:
-        """Ignore: nothing waits for it."""
+        """Do nothing, because no work waits for an outbound link to become writable."""
 
     def on_ended(self, link: Link) -> None:
-        """Tell the handler, and dial again."""
+        """Notify the handler that the link has ended, and schedule a reconnection."""
         peer = self._peers[link.index]
         if link in self._retired:
             self._retired.pop(link)()
@@ -320,10 +325,10 @@ class Dialer:
         self._handler.on_unreachable(peer.index)
 
     def on_disconnected(self, link: Link) -> None:
-        """Forget the connection."""
+        """Stop tracking a link whose socket is closed."""
         self._sweep.links.pop(link, None)
 
-    # -- inside
+    # -- internals
 
     def _heartbeat(self) -> None:
         linked = [link for link in self.links if link is not None]
@@ -337,7 +342,7 @@ class Dialer:
             self._dial_successor(self._peers[link.index])
 
     def _renew(self, peer: _Peer) -> None:
-        """Give up what was begun with the certificates of before, unless it is in use, and dial anew."""
+        """Redial a peer with the new certificates. A link that is up stays in use until its successor is up."""
         peer.is_stale = True
         self._drop_successor(peer)
         if self.links[peer.index] is not None:
@@ -350,7 +355,11 @@ class Dialer:
             peer.successor = self._attempt(peer)
 
     def _drop_successor(self, peer: _Peer) -> None:
-        """One that has not connected yet stays if it is needed: it will go by the certificates of that moment."""
+        """Close the peer's successor link.
+
+        A successor that is still connecting is kept if there is a link to replace, because it will use the new
+        certificates.
+        """
         if peer.successor is not None and (peer.successor.is_open or peer.connection is None):
             peer.successor.close("shutdown", "another connection is made")
             peer.successor = None
@@ -377,11 +386,11 @@ class Dialer:
                 try:
                     await asyncio.get_running_loop().create_connection(lambda: self._behind(link), host, port)
                 except BaseException:
-                    if link in self._sweep.links:  # it had just connected: uvloop closes it without telling the link
+                    if link in self._sweep.links:  # it had just connected, and uvloop closes it without a callback
                         link.connection_lost(None)
                     raise
-        except (OSError, UnicodeError) as error:  # a timeout is an OSError
-            if link is peer.successor:  # the link that stands goes on, and its next heartbeat tries again
+        except (OSError, UnicodeError) as error:  # includes TimeoutError
+            if link is peer.successor:  # keep the current link; the next heartbeat retries
                 peer.successor = None
                 return
             self._retry(peer, str(error) or "no answer")

@@ -1,12 +1,12 @@
-"""Whose requests a node works on in this turn of its event loop, and whose wait.
+"""Fair queueing of client requests across event-loop iterations.
 
-Decides: that clients take `REQUESTS_A_TURN` of a turn at most, whatever came in; that who must wait gets his share of
-each later turn, and is not read meanwhile; that a client whose answers fill its link is served no further until it
-reads.  Leaves to others: what a request costs (`coordinator.questions` lets the costly ones take turns of their own),
-and what nodes send to each other, which never waits.
+At most `REQUESTS_PER_ITERATION` client requests are handled per iteration. Clients with excess requests wait, and get
+an equal share of each later iteration; their sockets are not read meanwhile. A client whose link is full of unread
+replies is not served until it reads them. Traffic between nodes never waits. Expensive requests have an additional
+queue, `kvnode.coordinator.slow_requests`.
 
-The usual frame passes at once: it costs a subtraction and three comparisons.  What is left of a turn is only counted
-anew when half of it is spent, be that in one turn or in a hundred.
+The common case, a frame that fits the budget, costs one subtraction and three comparisons. The budget is reset only
+after half of it is spent, whether that takes one iteration or a hundred.
 """
 
 from __future__ import annotations
@@ -18,24 +18,26 @@ from typing import Any, Final
 from kvnode.net.connection import Link
 
 REQUESTS_A_TURN: Final = 1024
-"""Some 10 ms of eventual reads, or 80 ms of strong writes: peers give a node up after seconds."""
+"""About 10 ms of eventual reads or 80 ms of strong writes, far below the seconds after which peers time out a node."""
 BYTES_A_REQUEST: Final = 4096
-"""What is read counts, too: to decode so many bytes takes about as long as a small request."""
+"""Decoding this many bytes takes about as long as a small request, and is charged as one."""
 SHARE_MIN: Final = 32
-"""Requests of one client that has waited: fewer would cost more than they are worth."""
+"""Minimum number of requests served at a time from a waiting client; smaller shares are not worth their overhead."""
 WAITING_MAX: Final = 1 << 18
-"""Requests that wait for a turn, `_REQUEST_BYTES` of memory each.  Beyond, who lets most of them wait is disconnected.
-A link that waits is not read, so each adds what one read of its socket brought."""
+"""Maximum number of queued requests, at about `_REQUEST_BYTES` of memory each.
+
+Beyond it, the client with the most is disconnected. A waiting link is not read, so each adds at most one socket read.
+"""
 _REQUEST_BYTES: Final = 300
 _PIECE_BYTES: Final = 16 * 1024
-"""Of what waits this much is decoded at a time: it may be 2,000 frames of one request."""
+"""Bytes of queued input that are decoded at a time. They can hold 2,000 single-request frames."""
 _HALF: Final = REQUESTS_A_TURN // 2
 
 Batch = list[Any]
 
 
 class _Wait:
-    """What a client waits with: requests, then bytes of its stream that were not decoded yet."""
+    """One client's queued work: decoded requests, followed by bytes that are not decoded yet."""
 
     __slots__ = ("batch", "data")
 
@@ -45,28 +47,28 @@ class _Wait:
 
     @property
     def count(self) -> int:
-        """How much that is, in requests."""
+        """The estimated number of queued requests."""
         return len(self.batch) + len(self.data) // _REQUEST_BYTES
 
 
 class Turns:
-    """The requests of all clients of one listener."""
+    """Schedules the requests of all clients of one listener round-robin."""
 
     def __init__(self, serve: Callable[[Link, Batch], int], call_soon: Callable[[Callable[[], None]], object]) -> None:
-        """`serve` works on requests of a link and returns how many it has taken before the link was full."""
+        """Create a queue. `serve` handles a link's requests until the link is full, and returns how many it handled."""
         self.count = 0
-        """Requests that wait."""
+        """Number of queued requests of all clients."""
         self._serve = serve
         self._call_soon = call_soon
         self._left = REQUESTS_A_TURN
         self._is_armed = False
         self._waiting: dict[Link, _Wait] = {}
-        """Whose turn is next, first."""
+        """Clients with queued work, in the order in which they will be served."""
         self._full: dict[Link, _Wait] = {}
-        """Those who do not read their answers."""
+        """Clients that are blocked until they read their replies."""
 
     def may_read(self, link: Link, data: bytes) -> bool:
-        """Return whether what has come over a link may be looked at now; else it is, in later turns."""
+        """Return whether `data` may be decoded now. If not, queue it for later iterations."""
         if (self._left <= 0 or link.begins_small(data)) and not link.is_waiting:
             self._put_off(link, [], data)
             return False
@@ -74,7 +76,7 @@ class Turns:
         return True
 
     def take(self, link: Link, batch: Batch) -> None:
-        """Work on a frame of requests, or on as much of it as there is time for."""
+        """Serve as much of a frame's requests as the budget allows, and queue the rest."""
         count = len(batch)
         left = self._left - count
         if left < 0 or link.is_waiting:
@@ -96,14 +98,14 @@ class Turns:
             self._put_off(link, batch)
 
     def on_room(self, link: Link) -> None:
-        """Let a client go on that reads its answers again."""
+        """Unblock a client whose link is writable again."""
         wait = self._full.pop(link, None)
         if wait is not None:
             self._waiting[link] = wait
             self._arm()
 
     def forget(self, link: Link) -> None:
-        """Drop what a link that has ended had asked and not got."""
+        """Drop the queued requests of a link that has ended."""
         for queue in (self._waiting, self._full):
             if (wait := queue.pop(link, None)) is not None:
                 self.count -= wait.count
@@ -114,7 +116,7 @@ class Turns:
             self._arm()
 
     def _put_off(self, link: Link, batch: Batch, data: bytes = b"") -> None:
-        """Let a link wait with requests, or with bytes, behind those that it waits with already."""
+        """Append requests or undecoded bytes to a link's queue."""
         if not link.is_open:
             return
         queue = self._full if link.is_full else self._waiting
@@ -122,7 +124,7 @@ class Turns:
         if wait is None:
             wait = queue[link] = _Wait()
         self.count -= wait.count
-        wait.batch += batch  # many small frames are as good as one
+        wait.batch += batch  # frame boundaries do not matter here
         wait.data += data
         self.count += wait.count
         if not link.is_waiting:
@@ -144,7 +146,7 @@ class Turns:
             self._call_soon(self._next)
 
     def _next(self) -> None:
-        """Begin a turn: those who wait come first, each with a share."""
+        """Reset the budget, and serve an equal share to each waiting client."""
         self._left = REQUESTS_A_TURN
         self._is_armed = False
         share = max(SHARE_MIN, REQUESTS_A_TURN // max(1, len(self._waiting)))
@@ -157,7 +159,7 @@ class Turns:
             self._arm()
 
     def _go_on(self, link: Link, share: int) -> None:
-        """Work on up to `share` requests of a link that has waited; what is left of them waits behind the others."""
+        """Serve up to `share` requests of a waiting link, and move any remainder to the back of the queue."""
         wait = self._waiting.pop(link)
         self.count -= wait.count
         link.wait(False)

@@ -1,13 +1,12 @@
-"""The node's front door: it accepts connections, judges their first words and closes in stages.
+"""Accept inbound connections, validate their HELLO, enforce connection limits, and shut down in stages.
 
-Decides: how many may connect, whether a HELLO is of this protocol, what each role may send, the order of a shutdown.
-Leaves to others: who is admitted (`Handler.admit`: cluster, identity, R1) and everything after the handshake.
+The handler decides which peers are admitted (`Handler.admit`, R1) and handles everything after the handshake.
 
-Connections: at most `connections_max` clients.  When they are all there, whoever has asked nothing for the longest time
-gives way to a new one, if that is `_IDLE_S_MIN` at least; else the new one is told why it must go.  So it is when one
-user has half of the places, with his own.  Nodes are not
-counted, since a node that cannot reach its peers serves nobody.  Strangers get `strangers_max` places beyond, for the
-time of their handshake; the first of them gives way to the next, so that nobody bars the door by saying nothing.
+At most `connections_max` clients are connected. At that limit, a new client evicts the one that has been idle longest,
+provided that is at least `_IDLE_S_MIN`; otherwise the new client is rejected with a reason. The same applies among a
+user's own connections once that user has half of the limit. Nodes are not counted, because a node that cannot reach its
+peers cannot serve. Up to `handshakes_max` further connections may be in their handshake. Beyond that the oldest is
+dropped, so that silent connections cannot lock others out.
 """
 
 from __future__ import annotations
@@ -50,14 +49,13 @@ _log = logging.getLogger(__name__)
 
 
 class AddressError(Exception):
-    """The address cannot be listened on; the text is one sentence that says why and what to do."""
+    """The node cannot listen on an address. The message gives the cause and the remedy."""
 
 
 class Listener:
     """Accepts links on one address.
 
-    Stages of a shutdown, in this order: `stop_accepting`, then the node finishes what is in flight, then `drain`,
-    then `close`.
+    To shut down, call `stop_accepting`, let the node finish its requests in flight, then call `drain` and `close`.
     """
 
     def __init__(
@@ -69,7 +67,7 @@ class Listener:
         runtime: Runtime,
         behind: Callable[[Link], asyncio.Protocol],
     ) -> None:
-        """`behind` returns what stands between a link and its transport."""
+        """Create a listener. `wrap` returns the protocol, such as TLS, to put between a link and its transport."""
         self.host, self.port = host, port
         self._behind = behind
         self._handler, self._limits, self._runtime = handler, limits, runtime
@@ -79,37 +77,38 @@ class Listener:
         self._held = Held(limits.clients_bytes_max)
         self._clients = 0
         self.connections = 0
-        """Admitted links, of clients and nodes."""
+        """Number of admitted links, from both clients and nodes."""
         self.turned_away = 0
-        """Connections that found no place, or had to give up theirs."""
+        """Number of connections that were rejected or evicted because of a connection limit."""
         self.on_tls_failure: Callable[[Link], None] = lambda link: None
-        """Called with a link that TLS has ended before the handler could judge it."""
+        """Called with a link that failed at the TLS level before the handler could authenticate it."""
         self._server: asyncio.Server | None = None
         self._logged_s = float("-inf")
         self._unlogged = 0
 
     @property
     def addresses(self) -> list[str]:
-        """Where it listens: addresses, not names."""
+        """The IP addresses on which the listener is bound."""
         sockets = self._server.sockets if self._server else ()
         return [one.getsockname()[0] for one in sockets]
 
     @property
     def links(self) -> list[Link]:
-        """The links of clients and nodes that were let in."""
+        """The open, admitted links of clients and nodes."""
         return [link for link in self._sweep.links if link.is_admitted and link.is_open]
 
     @property
     def clients(self) -> list[Link]:
-        """Those of clients."""
+        """The open, admitted links of clients."""
         return [link for link in self.links if link.kind == "client"]
 
     async def start(self) -> None:
-        """Listen; with port 0 the system chooses one, see `port`.  Raises AddressError."""
+        """Start listening. With port 0, the system chooses a port and `port` is updated. Raises AddressError."""
         loop = asyncio.get_running_loop()
         self._turns = Turns(self._handler.on_requests, loop.call_soon)
         try:
-            # All that wait are accepted in one turn, before any can be turned away: no more than there is room for.
+            # The loop accepts the whole backlog before any connection can be rejected, so it must fit the handshake
+            # limit.
             self._server = await loop.create_server(
                 lambda: self._behind(Link(self, self._limits)),
                 self.host,
@@ -123,30 +122,31 @@ class Listener:
         self._sweep.start()
 
     def stop_accepting(self) -> None:
-        """Accept no more connections; those that stand go on."""
+        """Stop accepting connections. Established connections stay open."""
         if self._server is not None:
             self._server.close()
             self._server = None
 
     async def drain(self) -> bool:
-        """Wait until every answer has been handed to the system, at most `drain_timeout_s`; return whether it was."""
+        """Wait up to `drain_timeout_s` until all replies are written to their sockets, and return whether they were."""
         links = self._sweep.links
         return await self._sweep.until(
             lambda: not any(link.is_open and link.unsent_bytes for link in links), self._limits.drain_timeout_s
         )
 
     async def close(self) -> None:
-        """Say GOODBYE on every link and disconnect."""
+        """Send GOODBYE on every link and disconnect."""
         self.stop_accepting()
         for link in self.clients:
-            if not link.requests:  # so what is on its way may go to another node, also what must never count twice
+            # DRAINED lets the client resend unanswered requests elsewhere, even non-idempotent ones
+            if not link.requests:
                 link.close(DRAINED, "the node is shutting down")
         await self._sweep.close("shutdown", "the node is shutting down")
 
-    # -- what links tell their owner
+    # -- link callbacks
 
     def on_connected(self, link: Link) -> None:
-        """Take a new connection in, or turn it away."""
+        """Track a new connection. If too many are in their handshake, drop the oldest."""
         links, limits = self._sweep.links, self._limits
         links[link] = None
         if len(links) > self.connections + limits.strangers_max:
@@ -155,7 +155,7 @@ class Listener:
             first.abort("overloaded", "others came while it had not said hello")
 
     def on_greeting(self, link: Link, hello: dict[str, Any]) -> None:
-        """Judge the form of a HELLO and pass it on."""
+        """Validate the format of a HELLO and pass it to the handler."""
         greeting_check("HELLO", hello, HELLO_FIELDS)
         role = hello["role"]
         if role not in ("client", "node"):
@@ -166,31 +166,34 @@ class Listener:
         self._handler.admit(link, hello, partial(self._answer, link))
 
     def answer_ping(self, link: Link, sent_ns: int) -> Message:
-        """Tell a node of this machine's clock, for comparing machines (R4), and how this node is; tell a client the
-        time that this node goes by (R24)."""
+        """Return the reply to a PING.
+
+        A node gets this machine's clock, for measuring offsets (R4), and this node's state. A client gets the cluster
+        time (R24).
+        """
         clock = self._runtime.clock
         if link.kind == "node":
             return HeartbeatReply(sent_ns, clock.machine_ms(), *self._handler.pulse())
         return Pong(sent_ns, clock.wall_ms())
 
     def on_heartbeat_reply(self, link: Link, pulse: HeartbeatReply) -> None:
-        """Ignore: the side that dialled asks."""
+        """Do nothing, because only the dialling side sends heartbeats."""
 
     def may_read(self, link: Link, data: bytes) -> bool:
-        """Let clients take turns."""
+        """Return whether `data` may be decoded now. Only client traffic goes through the fair queue."""
         return link.kind != "client" or self._turns.may_read(link, data)
 
     def on_growth(self, link: Link) -> None:
-        """Count what a client makes this node hold."""
+        """Count a client's buffered bytes against the shared limit."""
         if link.kind == "client":
             self._held.weigh(link)
 
     def on_room(self, link: Link) -> None:
-        """Go on with what a client has asked."""
+        """Resume the queued requests of a client whose link is writable again."""
         self._turns.on_room(link)
 
     def on_ended(self, link: Link) -> None:
-        """Tell the handler, or the log if the link was never admitted."""
+        """Release an admitted link's resources and notify the handler, or log why a link was never admitted."""
         if not link.is_admitted:
             if link.code == "tls" and not link.was_dismissed:
                 self.on_tls_failure(link)
@@ -207,17 +210,17 @@ class Listener:
         self._handler.on_lost(link)
 
     def on_disconnected(self, link: Link) -> None:
-        """Forget the connection."""
+        """Stop tracking a link whose socket is closed."""
         self._sweep.links.pop(link, None)
 
-    # -- inside
+    # -- internals
 
     def _weigh(self) -> None:
         for link in tuple(self._sweep.links):
             self.on_growth(link)
 
     def _make_room(self, links: Iterable[Link]) -> bool:
-        """Send away the client of these that has asked nothing for the longest time; False if all have of late."""
+        """Disconnect the client in `links` that has been idle longest. Returns False if all were active recently."""
         idle = max((link for link in links if link.is_open), key=lambda link: link.idle_s)
         if idle.idle_s < _IDLE_S_MIN:
             return False
@@ -238,7 +241,8 @@ class Listener:
             link.close("overloaded", f"this user has {len(own)} connections here, half of all that there may be")
             return
         is_full = link.kind == "client" and self._clients >= limits.connections_max
-        if is_full and not self._make_room(self._sweep.links):  # only now: nobody gives way to who is then refused
+        # checked last, so that no client is evicted for one that is then rejected
+        if is_full and not self._make_room(self._sweep.links):
             self.turned_away += 1
             link.close("overloaded", f"this node serves {self._clients} clients, its limit; try another node")
             return
@@ -247,7 +251,7 @@ class Listener:
             self._clients += 1
             link.admit("client", client_frame_bytes_max(limits.value_bytes_max), self._turns.take, 0.0)
         else:
-            # The side that dialled sends a PING every heartbeat_s.
+            # The dialling side sends a PING every heartbeat_s.
             silence_s_max = max(limits.link_silence_s, 3 * limits.heartbeat_s)
             link.admit("node", limits.frame_bytes_max, self._handler.on_batch, silence_s_max)
         link.send(Welcome(answer))
@@ -269,7 +273,7 @@ def _trouble(error: Exception) -> str:
 
 
 def greeting_check(kind: str, fields: dict[str, Any], expected: dict[str, type]) -> None:
-    """Raise MessageError unless a HELLO or WELCOME is of our protocol version and has the expected fields."""
+    """Raise MessageError unless a HELLO or WELCOME has this node's protocol version and the expected fields."""
     protocol = fields.get("protocol")
     if type(protocol) is int and protocol != PROTOCOL_VERSION:
         raise MessageError(
@@ -279,11 +283,11 @@ def greeting_check(kind: str, fields: dict[str, Any], expected: dict[str, type])
 
 
 def node_fields_check(kind: str, fields: dict[str, Any]) -> None:
-    """Raise MessageError unless the identity of a node is there, with numbers of 64 bits and a possible address."""
+    """Raise MessageError unless `fields` holds a node's identity, with unsigned 64-bit numbers and a valid address."""
     check_fields(kind, fields, NODE_FIELDS)
     for name, expected_type in NODE_FIELDS.items():
         if expected_type is int and not 0 <= fields[name] <= _UINT64_MAX:
             raise MessageError(f"{kind} has {name} = {short_repr(fields[name])}, expected a number of 0 to 2^64 - 1")
-    host, port = fields.get("host", ""), fields.get("port", 0)  # earlier versions tell neither
+    host, port = fields.get("host", ""), fields.get("port", 0)  # older versions send neither
     if not (type(host) is str and host.isprintable() and type(port) is int and 0 <= port <= _PORT_MAX):
         raise MessageError(f"{kind} has host = {short_repr(host)} and port = {short_repr(port)}, which nobody can dial")

@@ -1,8 +1,4 @@
-"""The links of one owner, and the one timer that all their timeouts share.
-
-Decides: when links are ticked, and how long to wait for them to go.  Leaves to others: what a timeout means
-(`connection`) and why links are closed (`listener`, `dialer`).
-"""
+"""A single periodic timer that drives the timeouts of all links of a listener or dialer."""
 
 from __future__ import annotations
 
@@ -17,7 +13,7 @@ _POLL_S: Final = 0.01
 
 
 class Sweep:
-    """Keeps links in the order in which they came, and calls each link's `tick`, then `on_tick`, every `period_s`."""
+    """Tracks links in connection order. Every `period_s`, it calls each link's `tick` and then `on_tick`."""
 
     def __init__(self, runtime: Runtime, period_s: float, on_tick: Callable[[], None]) -> None:
         self.links: dict[Link, None] = {}
@@ -25,7 +21,7 @@ class Sweep:
         self._timer: TimerHandle | None = None
 
     def start(self) -> None:
-        """Begin to tick."""
+        """Start the periodic timer."""
         self._timer = self._runtime.timers.call_later(self._period_s, self._tick)
 
     def _tick(self) -> None:
@@ -35,7 +31,9 @@ class Sweep:
         self._on_tick()
 
     async def close(self, code: str, reason: str) -> None:
-        """Close every link, wait a moment until all have fetched their GOODBYE, reset the rest, and stop."""
+        """Close every link, wait briefly for the peers to read the GOODBYE, reset the remaining links, and stop the
+        timer.
+        """
         for link in tuple(self.links):
             link.close(code, reason)
         await self.until(lambda: not self.links, LINGER_S)
@@ -46,7 +44,7 @@ class Sweep:
             self._timer.cancel()
 
     async def until(self, is_done: Callable[[], bool], timeout_s: float) -> bool:
-        """Wait until `is_done()`, looking every 10 ms, and return whether it came true within `timeout_s`."""
+        """Poll `is_done` every 10 ms, and return whether it became true within `timeout_s`."""
         clock, timers, loop = self._runtime.clock, self._runtime.timers, asyncio.get_running_loop()
         deadline_s = clock.monotonic_s() + timeout_s
         while not is_done():

@@ -1,7 +1,7 @@
-"""What a connection is until its first byte has come, which says whether it is TLS (S1).
+"""Detect TLS from a connection's first byte, so that one port serves both TLS and plaintext (S1).
 
-Decides: that one port takes both, and how many handshakes begin in one turn of the event loop: each takes a millisecond
-or two, which whoever is in would wait for.  Leaves to others: who may come in, and as what (`listener`, and the node).
+A handshake blocks established connections for 1-2 ms, so only a few start per event-loop iteration. Authentication is
+done by `listener` and the node.
 """
 
 from __future__ import annotations
@@ -20,13 +20,15 @@ HANDSHAKES_A_TURN: Final = 4
 
 
 class Porter:
-    """Lets those in who wait, a few in each turn.  They are strangers, of whom there is a greatest number."""
+    """Starts a few queued TLS handshakes per loop iteration. The listener's limit on pending connections bounds the
+    queue.
+    """
 
     def __init__(self) -> None:
         self._waiting: deque[Callable[[], None]] = deque()
 
     def ring(self, enter: Callable[[], None]) -> None:
-        """Call `enter` in one of the next turns."""
+        """Queue a callback that starts a handshake, to run in a later loop iteration."""
         self._waiting.append(enter)
         if len(self._waiting) == 1:
             asyncio.get_running_loop().call_soon(self._open)
@@ -39,19 +41,19 @@ class Porter:
 
 
 class Doorstep(asyncio.Protocol):
-    """Stands before an accepted link, and steps aside."""
+    """A temporary protocol that inspects a connection's first byte, then hands over to a TLS channel or to the link."""
 
     def __init__(self, link: Link, context: ssl.SSLContext, porter: Porter) -> None:
         self._link, self._context, self._porter = link, context, porter
         self._transport: asyncio.Transport
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Let the link count from now on; asyncio calls this."""
+        """Open the link, so that its limits and timeouts apply from now on. Called by asyncio."""
         self._transport = cast(asyncio.Transport, transport)
         self._link.connection_made(transport)
 
     def data_received(self, data: bytes) -> None:
-        """Step aside; asyncio calls this."""
+        """Switch to TLS or plaintext, depending on the first byte. Called by asyncio."""
         if data[0] == FIRST_BYTE and self._link.is_open:
             self._transport.pause_reading()
             self._porter.ring(partial(self._shake_hands, data))
@@ -70,9 +72,9 @@ class Doorstep(asyncio.Protocol):
         channel.data_received(data)
 
     def eof_received(self) -> bool | None:
-        """Pass it on; asyncio calls this."""
+        """Forward the EOF to the link. Called by asyncio."""
         return self._link.eof_received()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Pass it on; asyncio calls this."""
+        """Forward the disconnection to the link. Called by asyncio."""
         self._link.connection_lost(exc)

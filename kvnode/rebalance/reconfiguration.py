@@ -1,13 +1,13 @@
-"""Changing the set of nodes: what people ask for is checked, proposed, carried on and ended (R39, R43).
+"""Validate, propose, drive and complete membership changes (R39, R43).
 
-Decides: when a change may begin, who carries it on, when the next ring may stand, and when a change ends itself.
-Leaves to others: what each change makes of the ring (`core.membership`), the hand-over (`handover`), and what a node
-does when it learns of a ring (`cluster.epochs`).
+The ring that follows epoch e is decided once, by an ordinary strong create of a key that exists only in e. Concurrent
+proposers therefore agree on one ring, and later ones learn it.
 
-Which ring follows epoch e is decided once, by an ordinary strong create of a key that exists in e only.  So two that
-try the same get one ring, and whoever comes later learns which.  Nothing of a change is remembered by who drives it:
-each step follows from the ring and from what the nodes report.  It is the first node that is up, by name; another one
-takes over as soon as that is away, and two at a time do no harm.
+The driver of a change keeps no state: each step follows from the ring and the nodes' progress reports. The driver is
+the first live node in name order. Another node takes over as soon as it fails, and two concurrent drivers are harmless.
+
+See also `kvnode.core.membership`, which computes the new ring, `streaming`, which moves the data, and
+`kvnode.cluster.epochs`, which adopts rings.
 """
 
 from __future__ import annotations
@@ -38,13 +38,13 @@ _STEP_S: Final = 0.5
 _REPORT_S: Final = 2.0
 _PROPOSE_MS: Final = 5000
 _WITHOUT_QUORUM_S: Final = 30.0
-"""A change that takes service away for so long ends itself."""
+"""A change is aborted automatically after it has left some key without a quorum for this long."""
 
 Reports = dict[str, dict[str, Any]]
 
 
 class Reconfiguration:
-    """The changes that this node is asked for, and those that it carries on."""
+    """Handles requests for membership changes, and drives the change in progress if this node is its driver."""
 
     def __init__(
         self,
@@ -66,20 +66,20 @@ class Reconfiguration:
         self._next_s = 0.0
         self._is_driving = False
         self._served_s = 0.0
-        """When the new owners were last able to serve alone, or could not have served with the old ones either."""
+        """Monotonic time at which the change was last found not to cost any key its quorum."""
 
     def handlers(self) -> dict[type[m.Message], Any]:
-        """Return the handler of each message kind that this takes."""
+        """Return the handlers of this component, by message type."""
         return {m.Progress: self.on_progress, m.ProgressReply: self._rpcs.on_reply}
 
-    # -- what nodes say
+    # -- progress reports
 
     def on_progress(self, link: Link, progress: m.Progress) -> None:
-        """Say how far this node is."""
+        """Reply with this node's progress report."""
         link.send(m.ProgressReply(progress.number, self.report()))
 
     def report(self) -> dict[str, Any]:
-        """Return how far this node is."""
+        """Return this node's epoch, its streaming and cleanup progress, and the nodes that have asked it to join."""
         have, wanted = self._handover.progress()
         return {
             "epoch": self._view.epoch,
@@ -95,7 +95,7 @@ class Reconfiguration:
         }
 
     def _gather(self, rpc: Rpc) -> Generator[Any, Any, Reports]:
-        """Ask every node how far it is; return what those say that answer, this one among them."""
+        """Collect the progress reports of this node and of all peers that reply, by node name."""
         names = self._view.names
         reports = {names[self._view.local]: self.report()}
         others = tuple(index for index in self._view.others if names[index] not in self._outdated())
@@ -107,14 +107,16 @@ class Reconfiguration:
         return reports
 
     def _outdated(self) -> list[str]:
-        """Return the linked nodes of an earlier version, which would end a link over a question about rings."""
+        """Return the connected nodes whose version predates membership changes. They would close the
+        link on a query.
+        """
         nodes = [self._peers.nodes[index] for index in self._view.others]
         return [node.name for node in nodes if node.link is not None and node.version < m.MIN_VERSION_MEMBERSHIP]
 
-    # -- what people ask for
+    # -- operator requests
 
     def change(self, request: Request, change: m.ChangeMembership) -> None:
-        """Answer a CHANGE: with the ring that follows, how things are, or why not."""
+        """Handle a CHANGE request, and reply with the new ring, the current status, or the reason for rejecting it."""
         rpc = self._rpcs.begin(request)
         rpc.run(self._change(rpc, request, change))
 
@@ -135,7 +137,7 @@ class Reconfiguration:
         request.reply(m.Result(request.number, self._facts(after, reports)))
 
     def _next(self, epoch: Epoch, reports: Reports, change: m.ChangeMembership) -> Epoch:
-        """Return the ring that a change leads to.  Raises Refusal."""
+        """Return the epoch that results from `change`. Raises Refusal if the change is not allowed."""
         voters, up = self._view.of_key(ring_key(epoch.number)).voters, self._peers.up
         if not voters.can_complete_round(up):
             count, nodes = (up & voters.members).bit_count(), voters.members.bit_count()
@@ -148,7 +150,7 @@ class Reconfiguration:
         membership.check_idle(epoch)
         is_up = change.node in reports
         is_gone = change.what in ("leave", "replace") and not is_up
-        self._check_ready(epoch, reports, waits=not is_gone)  # others may wait for just that node
+        self._check_ready(epoch, reports, waits=not is_gone)  # the others may be waiting for that very node
         epoch = membership.bind_node_ids(epoch, self._ids(reports))
         waiting = {name: who for name, (who, _) in self._waiting(reports).items()}
         loses = bool(change.options & m.CHANGE_ACCEPT_LOSS)
@@ -185,7 +187,9 @@ class Reconfiguration:
         raise ChangeRejected(f"there is no change {change.what!r}")
 
     def _check_ready(self, epoch: Epoch, reports: Reports, *, waits: bool) -> None:
-        """Raise Refusal if some node could not follow another change now; `waits`: or is busy with the one before."""
+        """Raise Refusal if a node is too old for membership changes or, with `waits`, is still finishing the previous
+        one.
+        """
         if outdated := self._outdated():
             raise ChangeRejected(
                 f"upgrade {' and '.join(outdated)} first: an earlier version runs there, which cannot follow a change"
@@ -196,8 +200,11 @@ class Reconfiguration:
             raise ChangeRejected(f"what {names} owned before ring {epoch.number} is still being let go: wait a moment")
 
     def _ids(self, reports: Reports) -> dict[str, int]:
-        """Return the id of each node: what it says itself if it serves, else that which more than half of the others
-        have bound, for a single node may have met an emptied directory only (R44)."""
+        """Return the id of each node by name, or 0 if it is unknown.
+
+        A node's own report takes precedence. Otherwise a majority of the other nodes must agree, because a single node
+        may have seen only a wiped data directory (R44).
+        """
         names = [node.id for node in self._view.membership.ring.nodes]
         found = {}
         for name in names:
@@ -207,8 +214,11 @@ class Reconfiguration:
         return found
 
     def _waiting(self, reports: Reports) -> dict[str, tuple[Candidate, float]]:
-        """Return who asks any node to come in, by name, and for how many seconds it has not: it knows only nodes of its
-        cluster file, and perhaps not this one."""
+        """Return the nodes that are waiting to join, by name, each with the seconds since its last attempt.
+
+        All reports are merged, because a candidate contacts only the nodes in its own cluster file, which may omit this
+        one.
+        """
         epoch, found = self._view.membership, dict[str, tuple[Candidate, float]]()
         known = {*epoch.dead, *epoch.former, *(node.node_id for node in epoch.live_nodes)}
         for node, (host, port), silent_s in chain.from_iterable(report["waiting"] for report in reports.values()):
@@ -218,7 +228,7 @@ class Reconfiguration:
         return found
 
     def _facts(self, epoch: Epoch, reports: Reports) -> dict[str, Any]:
-        """Return what people are shown of a ring."""
+        """Return the description of a ring and its progress that the CLI displays."""
         ring = epoch.next or epoch.ring
         shares, there = membership.partition_counts(ring), {*reports, *self._outdated()}
         return {
@@ -258,7 +268,7 @@ class Reconfiguration:
         }
 
     def _waits_for(self, epoch: Epoch, reports: Reports) -> list[str]:
-        """Say what keeps a change from its end, with names."""
+        """Return one message for each condition that keeps the change from completing."""
         if epoch.number != self._view.membership.number:
             return []
         if not epoch.is_joint:
@@ -271,10 +281,12 @@ class Reconfiguration:
                 said.append(f"{name} has {report['have']} of {report['wanted']} partitions")
         return said
 
-    # -- which ring follows
+    # -- proposing the next ring
 
     def _propose(self, rpc: Rpc, epoch: Epoch) -> Generator[Any, Any, str]:
-        """Let it be decided that a ring follows the present one; return why it does not, or ""."""
+        """Propose `epoch` as the successor of the current ring. Returns "" if it was chosen, or else an
+        error message.
+        """
         key, now_ms = ring_key(self._view.membership.number), self._clock.wall_ms()
         edit = Edit(CHECK_ABSENT, NO_VERSION, b"\0" + epoch.pack(), 0)
         series = self._rng.getrandbits(64).to_bytes(8, "big")
@@ -292,10 +304,10 @@ class Reconfiguration:
             return "" if other == epoch else f"ring {other.number} was decided meanwhile: {membership.describe(other)}"
         return f"it is not known whether that was decided ({result.code}): `kvnode ring` says what became of it"
 
-    # -- carrying it on
+    # -- driving a change
 
     def tick(self, now_s: float) -> None:
-        """Carry on what is under way, if that is this node's turn."""
+        """Advance the change in progress, if this node is its driver."""
         if not self._view.membership.is_joint or not self._is_driver():
             self._served_s = now_s
             return
@@ -306,8 +318,10 @@ class Reconfiguration:
         rpc.run(self._carry_on(rpc))
 
     def _is_driver(self) -> bool:
-        """Return whether no other member of the present ring comes before this one that is up and goes by it: one whose
-        disk has failed may never do so."""
+        """Return whether this node is the first member, in name order, that is up and has adopted the current ring.
+
+        Members that have not adopted it are skipped, because one with a failed disk may never do so.
+        """
         names, epoch, peers = self._view.names, self._view.membership, self._peers
         for name in sorted(node.id for node in epoch.ring.nodes if node.node_id not in epoch.dead):
             index = names.index(name)
@@ -332,7 +346,7 @@ class Reconfiguration:
             self._is_driving = False
 
     def _may_follow(self, reports: Reports) -> bool:
-        """Return whether the new owners may go on alone, of every key."""
+        """Return whether the new replicas of every key have received enough data for the change to complete."""
         number, names = self._view.membership.number, self._view.names
         whole = sum(
             1 << names.index(name)
@@ -342,8 +356,11 @@ class Reconfiguration:
         return all(not voters.joining or voters.can_finish_change(whole) for voters in self._view.voters)
 
     def _blocks_quorum(self, reports: Reports) -> bool:
-        """Return whether some key has been without its quorum for long that would have one in the old ring.  Who is
-        linked and cannot follow, because its disk has failed, is none of a quorum."""
+        """Return whether some key has lacked a quorum for too long although it would have one in the old ring.
+
+        A connected node that cannot adopt the ring, for example because its disk failed, does not count towards a
+        quorum.
+        """
         view, now_s, up = self._view, self._clock.monotonic_s(), self._peers.up
         number, names = view.membership.number, view.names
         part = sum(1 << names.index(name) for name, report in reports.items() if report["epoch"] == number)
@@ -373,7 +390,7 @@ def _progress(number: int, epoch: int) -> m.Progress:
 
 
 def _checked(stats: dict[str, Any]) -> dict[str, Any]:
-    """Return what another node has reported.  Raises MessageError if it cannot be."""
+    """Validate and return a peer's progress report. Raises MessageError if it is malformed."""
     numbers = [stats.get(field) for field in ("epoch", "have", "wanted", "leaving")]
     if any(type(number) is not int for number in numbers) or type(stats.get("ids")) is not dict:
         raise m.MessageError("a report without its numbers")

@@ -1,16 +1,16 @@
-"""Hand-over: who is to own a key gets what its owners have, and who owns it no more lets go of it (R42, R43).
+"""Stream data to a key's new replicas during a membership change, and drop it from former replicas (R42, R43).
 
-Decides: what is handed to whom, when a new owner has everything, and when a row may go.  Leaves to others: how records
-are sent (`records`), rounds (`strong`), and when the next ring stands (`ring_change`).
+While the ring is joint, each old replica scans the partitions that move and brings every new replica up to its own
+state. It sends commit notifications first, then the missing records with their ballots, because equal values do not
+prove equal state. A proposal that is not known to be chosen is never copied; it is first decided in the joint ring.
+Writes from before the ring was adopted must be on disk when the scan starts (R6). After each partition, the new replica
+durably records that it has everything from this sender.
 
-While the ring is joint each old owner walks the partitions that change and brings every new owner up to its own state:
-marks first, then the records that are missing, with their ballots, for equal values are no proof.  A proposal that
-nobody knows to be chosen is decided in the joint ring before; it is never copied.  What was put before the ring was
-adopted must be on disk when the walk begins (R6).  At the end of a partition the new owner notes, durably, that it has
-everything from this one.
+A node removes the rows that it no longer replicates one by one. An eventual write may exist only here, so it is first
+sent to the current replicas. A node that gains a range starts by dropping any rows left from an earlier ring, because
+those keys may have been deleted since.
 
-What a node owns no more it removes, row by row; an eventual write that may be there alone is given to the owners
-before.  Whoever comes to own something begins without rows of it: those of an earlier time may have been deleted since.
+`reconfiguration` decides when the next ring takes effect.
 """
 
 from __future__ import annotations
@@ -40,25 +40,26 @@ from kvnode.storage.engine import Engine
 
 _HANDED: Final = "handed/"
 _LEFT: Final = "left"
-"""A meta value: the latest ring after which everything was let go that was not to be kept."""
+"""Meta key for the number of the latest ring whose cleanup of unowned rows has finished."""
 _ENTERED: Final = "entered"
 NOWHERE: Final = 0
-"""The epoch of a node that takes part in none."""
+"""Epoch number of a node that is not participating in any ring."""
 _ROWS: Final = 128
 _BYTES: Final = 1 << 20
-"""A turn of a walk ends after so many rows, or bytes of them."""
+"""A scan pauses after this many bytes, or after `_ROWS` rows."""
 _AT_ONCE: Final = 2
-"""Partitions that a node is handed at once by each other: one alone waits for answers most of the time; with 8 it was
-no faster, and clients waited longer."""
+"""Partitions streamed concurrently to each new replica. A single stream mostly waits for replies; 8 streams measured no
+faster and increased client latency.
+"""
 _PAUSE_S: Final = 0.002
 _RETRY_S: Final = 0.25
 _UNDECIDED_S: Final = 0.02
 _TURN_S: Final = 0.2
-"""How long each owner leaves a proposal to those before it."""
+"""How long each replica leaves an undecided proposal to those before it in the preference list."""
 
 
 class Streaming:
-    """What this node gives to others, gets from them, and lets go."""
+    """Sends, receives and drops this node's data when the ring changes."""
 
     def __init__(
         self,
@@ -80,24 +81,26 @@ class Streaming:
         self._strong = strong
         self._clock = clock
         self._wanted = 0
-        """Partitions of which this node is to have everything."""
+        """Number of partitions that this node must receive in the current ring."""
         self._lacking: dict[int, set[Voters]] = {}
-        """Those of which it had not when somebody asked last, with who decides about their keys."""
+        """The partitions that were incomplete at the last check, each with the voter sets of its keys."""
         self._noted: dict[int, dict[str, Ballot]] = {}
-        """By partition, who has handed it over, and what he had promised: as it is on disk."""
+        """For each partition, the nodes that finished streaming it and their highest promised ballots, as stored on
+        disk.
+        """
         self._heard: dict[int, dict[str, Ballot]] = {}
-        """The same as it is on its way there."""
+        """Like `_durable`, but including updates that are not yet on disk."""
         self._promised = NO_BALLOT
-        """No greater ballot was promised here in an earlier ring, but in rows."""
+        """Upper bound on the ballots that this node promised in earlier rings, excluding promises stored in rows."""
         self.leaving: list[int] = []
-        """Partitions of which rows are to be let go."""
+        """Partitions that still have rows to be dropped."""
 
     def handlers(self) -> dict[type[m.Message], Any]:
-        """Return the handler of each message kind that this takes."""
+        """Return the handlers of this component, by message type."""
         return {m.PartitionStreamed: self.on_handed}
 
     def start(self) -> None:
-        """Go on where an earlier process has ended."""
+        """Resume the streaming or cleanup that a previous process left unfinished."""
         for name, row in self._engine.scan_meta(_HANDED):
             epoch, noted = msgpack.unpackb(row)
             if epoch == self._view.epoch:
@@ -109,13 +112,13 @@ class Streaming:
         elif self._view.membership.number > EPOCH and self._engine.load_meta(_LEFT) != self._mark:
             self._start_cleanup()
 
-    # -- another ring
+    # -- ring changes
 
     def enter(self, then: Callable[[], None]) -> None:
-        """Call `then` once this node may take part in the present ring.
+        """Invoke the callback once this node may participate in the current ring.
 
-        What it is new to it must not know from an earlier time (R42).  Until that is removed, and that is on disk, it
-        answers nobody.
+        The node must not keep rows from an earlier ring for ranges that it gains (R42). It replies to no request until
+        they are durably removed.
         """
         view, number, mark = self._view, self._view.membership.number, self._mark
         is_new = any(self._is_new_to_some(partition) for partition in range(view.partitions))
@@ -138,7 +141,7 @@ class Streaming:
                 for key, image in rows:
                     self._registers.drop(key)
                     if image.overlay and not self._acceptor.is_old(key, image.overlay):
-                        kept = EMPTY_KEY_STATE._replace(overlay=image.overlay)  # it may be nowhere else
+                        kept = EMPTY_KEY_STATE._replace(overlay=image.overlay)  # an eventual write may exist only here
                         self._engine.put(key, kept, sync=False, callback=None)
                 yield _PAUSE_S
                 if self._view.membership.number != number:
@@ -146,7 +149,7 @@ class Streaming:
         then()
 
     def on_epoch(self) -> None:
-        """Begin what the present ring asks for."""
+        """Reset the progress for a new ring, then start streaming if it is joint, or cleanup if it is not."""
         for partition in self._heard:
             self._engine.remove_meta(f"{_HANDED}{partition}", sync=False, callback=None)
         self._noted.clear()
@@ -154,7 +157,7 @@ class Streaming:
         self._expect()
         with closing(self._engine.scan(RING_PREFIX, RING_PREFIX + b"\xff")) as scan:
             for key, _ in list(scan):
-                self._registers.drop(key)  # it is decided, and nobody asks for it any more
+                self._registers.drop(key)  # the ring is decided, so this key is no longer needed
         if self._view.membership.is_joint:
             self._registers.when_written(self._begin)
         else:
@@ -162,7 +165,7 @@ class Streaming:
 
     @property
     def _mark(self) -> bytes:
-        """The number of the present ring, for the disk."""
+        """The current ring number, encoded as a meta value."""
         return self._view.membership.number.to_bytes(8, "big")
 
     def _is_new_to_some(self, partition: int) -> bool:
@@ -171,10 +174,10 @@ class Streaming:
     def _is_new_to(self, placement: Placement) -> bool:
         return bool(placement.voters.joining_only & self._view.local_bit)
 
-    # -- giving
+    # -- sending
 
     def _begin(self) -> None:
-        """Hand over to every new owner what this node owns with the present ones."""
+        """Start streaming each partition that this node replicates to its new replicas."""
         self._promised = self._registers.promised()
         home = self._view.local
         wanted: dict[int, list[int]] = {}
@@ -194,9 +197,10 @@ class Streaming:
                 rpc.run(self._give(Delivery(rpc, index), left))
 
     def _give(self, delivery: Delivery, partitions: Iterator[int]) -> Steps:
-        """Hand partitions over, one after the other, until the ring is another.
+        """Stream partitions to one node in sequence, retrying each until it succeeds or the ring changes.
 
-        Each old owner begins elsewhere: of what one has sent the next need only send marks.
+        Each old replica starts at a different partition, so that later senders mostly need to send only commit
+        notifications.
         """
         for partition in partitions:
             while not (yield from self._give_partition(delivery, partition)):
@@ -205,7 +209,7 @@ class Streaming:
                 yield _RETRY_S
 
     def _give_partition(self, delivery: Delivery, partition: int) -> Sending:
-        """Bring another node up to what this one has; False if it does not answer."""
+        """Stream this node's state of one partition to a new replica. Returns False if that must be retried."""
         prefix, promised = partition.to_bytes(2, "big"), self._promised
         after, is_last = prefix, False
         while not is_last:
@@ -227,15 +231,15 @@ class Streaming:
         return isinstance(answer, m.RecordsReply)
 
     def _is_for(self, key: bytes, index: int) -> bool:
-        """Return whether this node hands a key to another."""
+        """Return whether this node must stream `key` to node `index`."""
         voters = self._view.of_key(key).voters
         return bool(voters.joining >> index & 1 and voters.members >> self._view.local & 1)
 
     def _decide(self, rpc: Rpc, undecided: dict[bytes, Ballot]) -> Generator[Any, Any, bool]:
-        """Wait until proposals are decided; False if the ring is another before.
+        """Wait until the given proposals are decided. Returns False if the ring changes first.
 
-        Mostly somebody is at it.  What nobody finishes takes a round in the joint ring, of one owner after the other:
-        all at once would outbid each other, and whoever writes the key.
+        Usually their coordinators finish them. Otherwise the replicas run a round in the joint ring, with staggered
+        starts: simultaneous rounds would preempt each other and any writer of the key.
         """
         left, since_s = dict(undecided), self._clock.monotonic_s()
         while rpc.epoch == self._view.epoch:
@@ -256,10 +260,10 @@ class Streaming:
             yield _UNDECIDED_S
         return False
 
-    # -- getting
+    # -- receiving
 
     def on_handed(self, link: Link, message: m.PartitionStreamed) -> None:
-        """An old owner has nothing more of a partition that this node lacks."""
+        """Durably record that an old replica has finished streaming a partition to this node, then acknowledge it."""
         number, partition = message.number, message.partition
         if not self._acceptor.takes(link, number, message.epoch):
             return
@@ -273,7 +277,7 @@ class Streaming:
         self._heard[partition] = heard
         row = msgpack.packb([message.epoch, {name: bytes(promised) for name, promised in heard.items()}])
 
-        def on_durable() -> None:  # and with it all that was put before
+        def on_durable() -> None:  # all earlier writes are now durable too
             if self._view.epoch == message.epoch:
                 self._noted[partition] = heard
             link.send(m.RecordsReply(number, 0))
@@ -281,7 +285,7 @@ class Streaming:
         self._engine.put_meta(f"{_HANDED}{partition}", row, sync=True, callback=on_durable)
 
     def progress(self) -> tuple[int, int]:
-        """Return of how many partitions this node has everything that it is to have, and of how many it is to."""
+        """Return the number of partitions received completely, and the total number to receive."""
         names, home = self._view.names, self._view.local_bit
         for partition, voters in list(self._lacking.items()):
             sources = sum(1 << names.index(name) for name in self._noted.get(partition, {})) | home
@@ -290,7 +294,7 @@ class Streaming:
         return self._wanted - len(self._lacking), self._wanted
 
     def _expect(self) -> None:
-        """Look up what this node is to have in the present ring."""
+        """Compute the partitions that this node must receive in the current ring."""
         home, lacking = self._view.local_bit, {}
         for partition in range(self._view.partitions):
             voters = {each.voters for each in self._view.placements(partition) if each.voters.joining & home}
@@ -300,18 +304,20 @@ class Streaming:
 
     @property
     def stored_bytes(self) -> int:
-        """What the rows take on this node's disk."""
+        """Size of this node's rows on disk."""
         return self._engine.stored_bytes()
 
     @property
     def promised(self) -> Ballot:
-        """The greatest ballot that anybody who has handed something over had promised."""
+        """The highest ballot promised by this node or by any node that has streamed a partition to it."""
         return max([self._promised, *[ballot for noted in self._noted.values() for ballot in noted.values()]])
 
-    # -- letting go
+    # -- cleanup
 
     def _start_cleanup(self) -> None:
-        """Remove what this node owns no more, once all of it is on disk: who looks through the rows must meet it."""
+        """Start dropping the rows that this node no longer replicates, once all are on disk, where the scan can find
+        them.
+        """
         is_gone = self._view.membership.member(self._view.names[self._view.local]) is None
         self.leaving = [
             partition
@@ -322,7 +328,10 @@ class Streaming:
         self._registers.when_written(partial(rpc.run, self._remove_unowned(rpc, self._view.membership.number)))
 
     def _remove_unowned(self, rpc: Rpc, number: int) -> Steps:
-        """Remove what this node does not own in a ring, until there is another: it may own that again."""
+        """Drop the rows that this node does not replicate in ring `number`.
+
+        Stops if the ring changes, because the node may then replicate them again.
+        """
         yield 0.0
         home = self._view.local_bit
         while self.leaving and self._view.membership.number == number:
@@ -346,7 +355,7 @@ class Streaming:
     def _foreign(
         self, partition: int, is_wanted: Callable[[Placement], bool]
     ) -> Generator[list[tuple[bytes, KeyState]], None, None]:
-        """Yield the rows of a partition whose placement is wanted, some at a time."""
+        """Yield, in batches, the rows of a partition whose placement satisfies the predicate."""
         prefix = partition.to_bytes(2, "big")
         after, is_last = prefix, False
         while not is_last:
@@ -356,7 +365,7 @@ class Streaming:
                 yield [(key, image) for key, image in rows if is_wanted(self._view.of_key(key))]
 
     def _by_owners(self, rows: list[tuple[bytes, KeyState]]) -> list[dict[bytes, Entry]]:
-        """Return the eventual writes among some rows, together those that go to the same nodes."""
+        """Return the overlay entries (eventual writes) in `rows`, grouped by replica set."""
         found: dict[Voters, dict[bytes, Entry]] = {}
         for key, image in rows:
             if image.overlay:
@@ -364,7 +373,7 @@ class Streaming:
         return list(found.values())
 
     def _return_entries(self, rpc: Rpc, entries: dict[bytes, Entry]) -> Generator[Any, Any, dict[bytes, Entry]]:
-        """Give the owners of some keys eventual writes that may be here alone; return those that too few have taken."""
+        """Send eventual writes that may exist only here to their replicas, and return those that no majority stored."""
         placement = rpc.place(next(iter(entries)))
         most = len(placement.owners) // 2 + 1
         fields = [field for key, entry in entries.items() for field in (key, NO_BALLOT, b"", b"", entry)]
@@ -381,6 +390,8 @@ class Streaming:
 
 
 def _whole(key: bytes, image: KeyState) -> list[bytes]:
-    """Return the record of a key, that of a tombstone too which is on its way out: its new owner makes marks of its own
-    (R35)."""
+    """Return the record to stream for a key, even if it is a settled tombstone.
+
+    The new replica anchors and settles the tombstone by itself (R35).
+    """
     return make_repair_record(key, image._replace(settled=False))

@@ -1,4 +1,4 @@
-"""Repair: what a node does by itself so that replicas become equal, and nothing stays that nobody wants.
+"""Background repair: anti-entropy, tombstone purging, and recovery of abandoned proposals and transactions.
 
-No request waits for anything here, and only `kvnode.node` knows it.
+No client request waits for this work. `kvnode.background` creates and drives it.
 """

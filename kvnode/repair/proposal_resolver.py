@@ -1,16 +1,12 @@
-"""The resolver: proposals of which this node hears no more are decided (R32, R65).
+"""Decide Paxos proposals that their coordinator abandoned (R32, R65).
 
-Decides: when a proposal counts as left behind, who of its owners decides it first, and how often it is tried again.
-Leaves to others: the question what became of it (`decisions`), the round (`strong`), and what that may cost (the repair
-budget).
+A failed coordinator leaves accepted proposals behind. Some were chosen and acknowledged without any replica being
+notified, and others were not chosen. After `_QUERY_AFTER_S`, a replica queries the other replicas, which usually
+reveals the outcome. A proposal that remains undecided blocks eventual writes and purges, so after `resolve_after_s` a
+replica runs an identity round. The replicas wait for staggered times so that they do not preempt each other.
 
-A coordinator that dies leaves proposals that are chosen and were acknowledged, and nobody has heard of it; or that are
-not.  After `_ASK_AFTER_S` an owner asks the others, which mostly tells.  What is left blocks eventual writes and
-purges: an owner that has had it for `resolve_after_s` runs an identity round; the others wait longer, each in its turn,
-so that they do not outbid one another.
-
-Bounds: `undecided_max` keys are noted and as many wait for their turn; what is beyond that, or was accepted in an
-earlier life, is found by the row walk.
+At most `undecided_max` keys are tracked, and as many again are scheduled for a round. The row scanner finds keys that
+exceed these limits or were accepted before a restart.
 """
 
 from __future__ import annotations
@@ -33,27 +29,29 @@ from kvnode.replica.register_cache import Registers
 from kvnode.runtime import Runtime
 
 _ASK_AFTER_S = 0.2
-"""Ten times what a mark usually takes."""
+"""Age at which a proposal is queried: ten times the usual delay of a commit notification."""
 _SLACK = 4.0
-"""How many times as long as a round nobody asks: where all are busy, marks are late, too."""
+"""A proposal is not queried until it is this many round durations old, because notifications are also
+late under load.
+"""
 _TURNS_S = 2.0
-"""How much longer each next owner waits than the one before it in the preference list."""
+"""Additional delay for each position in the key's preference list, so that its replicas do not act at once."""
 _RETRY_S, _RETRY_MAX_S = 2.0, 60.0
 _LOOKED_AT_MAX = 128
-"""Keys examined in one sweep."""
+"""Maximum number of keys checked per tick."""
 _ROUNDS_MAX = 32
-"""Rounds that run at the same time."""
+"""Maximum number of concurrent rounds."""
 _ROUND_BYTES = 1024
-"""What a round is reckoned to cost, beside the record."""
+"""Estimated cost of a round, excluding its record, charged to the repair budget."""
 _BELOW_MAX = 1024
-"""Records below a floor that wait for the repair budget."""
+"""Maximum number of keys that wait for the repair budget after a replica rejected their record as below its floor."""
 _BELOW_TOGETHER = 32
-"""Of these begun in one turn of the loop."""
+"""Maximum number of those keys that are processed per loop iteration."""
 _BELOW_S_MIN = 0.01
 
 
 class Resolver:
-    """Decides what was accepted here and is not known to be chosen."""
+    """Decides proposals that this node accepted but does not know to be chosen."""
 
     def __init__(
         self,
@@ -75,27 +73,27 @@ class Resolver:
         self._keys_max = limits.undecided_max
         self._due: list[tuple[float, bytes]] = []
         self._tries: dict[bytes, int] = {}
-        """Keys that wait for their turn or have a round, and how many rounds each has had."""
+        """Keys that are scheduled for a round or have one running, each with its number of attempts."""
         self._asked: set[bytes] = set()
-        """Keys of whose proposal the others are asked what became."""
+        """Keys whose outcome is being queried from the other replicas."""
         self._running = 0
         self.resolved = 0
         self._below: dict[bytes, None] = {}
-        """Keys whose record met a floor, and that wait for the repair budget; the oldest first."""
+        """Keys whose record was below a replica's floor and that wait for the repair budget, oldest first."""
         self._is_armed = False
 
     def on_row(self, key: bytes, image: KeyState) -> None:
-        """Take a row that the row walk has met."""
+        """Query the outcome of a scanned row's proposal, if it has one."""
         if image.accepted_ballot:
             self.ask(key)
 
     @property
     def has_room(self) -> bool:
-        """True while the row walk may bring more."""
+        """Whether more keys from the row scanner can be tracked."""
         return len(self._tries) < self._keys_max and self._decisions.has_room
 
     def tick(self, now_s: float) -> None:
-        """Give their turn to keys that have waited long enough."""
+        """Query the proposals that are old enough, and start the rounds that are due."""
         undecided = self._registers.undecided
         undecided.now_s = now_s
         if self._decisions.has_room:
@@ -117,7 +115,9 @@ class Resolver:
                 del self._tries[key]
 
     def ask(self, key: bytes) -> None:
-        """Find out what became of a key's proposal, unless that is under way or the proposal is young."""
+        """Query the other replicas for the outcome of a key's proposal, unless it is recent or already
+        being resolved.
+        """
         is_known = key in self._tries or key in self._registers.undecided
         if not is_known and self._decisions.has_room and self._view.of_key(key).is_local:
             self._asked.add(key)
@@ -140,13 +140,16 @@ class Resolver:
         heapq.heappush(self._due, (now_s + delay_s, key))
 
     def _decide(self, key: bytes, now_s: float) -> None:
-        """Run an identity round.  A quorum of the others may answer it without a word of the proposal: then that is
-        dead, and still here.  So the next round has what they know accepted again, by this node too."""
+        """Run an identity round to decide a key's proposal.
+
+        A quorum of other replicas may complete the round without seeing the proposal, which then can never be chosen
+        but remains here. Retries therefore have the current value accepted again, by this node too.
+        """
         self._running += 1
         kind = ACCEPT_AGAIN if self._tries[key] else RESOLVE
         if not self._strong.resolve(key, self._view.of_key(key), kind, partial(self._on_result, key)):
             self._running -= 1
-            self._wait(key, now_s, _RETRY_S)  # the key is busy: whoever works on it decides it on the way
+            self._wait(key, now_s, _RETRY_S)  # the key is busy, and the running operation will decide it
 
     def _on_result(self, key: bytes, result: Result) -> None:
         self._running -= 1
@@ -161,13 +164,15 @@ class Resolver:
     # -- records below a floor
 
     def on_below_floor(self, link: Link, below: m.BelowFloor) -> None:
-        """A commit met a floor: the record is accepted once more, above it (R12); unless it was purged meanwhile.
+        """Get a record accepted again at a higher ballot, because a replica rejected its commit as below its floor
+        (R12).
 
-        It waits its turn when the repair budget is spent: it often is, by the very record that met the floor, and
-        would be by the next one.  Beyond `_BELOW_MAX` it is left to the next read or comparison.
+        Nothing is done if the key was purged meanwhile. The key is queued if the repair budget is spent. That is
+        common, because sending the rejected record often spends it, and resending would do so again. Beyond
+        `_BELOW_MAX` queued keys, the repair is left to the next read or anti-entropy session.
         """
         key = below.key
-        self._registers.get(key)  # raises MessageError for what is no key
+        self._registers.get(key)  # raises MessageError for a malformed key
         if len(self._below) < _BELOW_MAX:
             self._below[key] = None
         self._accept_below()
@@ -190,7 +195,7 @@ class Resolver:
         self._accept_below()
 
     def stats(self) -> dict[str, Any]:
-        """Return what STATUS shows of it."""
+        """Return the proposal fields of STATUS."""
         undecided = self._registers.undecided
         return {
             "undecided": len(undecided) + len(self._asked) + len(self._tries),

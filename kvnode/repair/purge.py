@@ -1,21 +1,20 @@
-"""Purge, the coordinator's side: what was deleted, or has expired, goes from all replicas in the three steps of R35.
+"""The coordinator side of tombstone garbage collection, which removes deleted and expired keys from all replicas (R35).
 
-Decides: which keys are due, in which order the steps are asked for, and when a key is tried again.  Leaves to others:
-every rule (`core.register`), the replicas' part (`tombstones`), the identity rounds (`strong`), and what all of it may
-cost (the repair budget).
+The sequence for one key is:
 
-Only a key's primary begins.  It is a matter of load: two that do the same for one key outbid each other, and the steps
-of the one that has lost find another ballot.  Nothing is remembered from step to step but what the replicas hold
-themselves, so a restart, here or there, costs some messages and no safety:
+    round    All N replicas accept the tombstone at one ballot g, in an identity round.    (step 1)
+    ANCHOR   All N commit g, and each reports how long ago it did so.                      (step 1)
+    SETTLE   Once all have had it for gc_grace, all N mark the tombstone as settled.       (step 2)
+    REMOVE   The other replicas remove it, then this node, which must be able to retry.    (step 3)
 
-    round    an identity round of the tombstone, accepted by all N at one ballot g               (step 1)
-    ANCHOR   all N have committed g; each tells for how long                                      (step 1)
-    SETTLE   once the last of them has for gc_grace: all N mark it settled                        (step 2)
-    REMOVE   all others, then this node: it is the last that could still ask for what is left     (step 3)
+Only a key's primary starts a purge. This saves work but is not needed for safety: two coordinators would preempt each
+other, and the loser's steps would find a different ballot. The replicas hold all state between steps, so a restart of
+any node costs only messages. A tombstone whose deduplication table may still be needed by a retry (R23) waits until
+those entries expire.
 
-A tombstone that a retry may still ask about (R23) waits until a round may drop that.  Bounds: `purge_keys_max` keys
-are remembered, `_RUNNING_MAX` are worked on; what is beyond that is found by the row walk.  Whenever one of them is
-done the next begins, so the pace is what the repair budget allows and what the replicas' disks and links can do.
+At most `purge_keys_max` keys are tracked, and the row scanner finds the rest. At most `_RUNNING_MAX` are processed at
+once. A new key starts whenever one finishes, so the rate is limited only by the repair budget and the replicas' disks
+and links. `kvnode.replica.tombstones` implements the replica side.
 """
 
 from __future__ import annotations
@@ -40,24 +39,24 @@ from kvnode.replica.register_cache import Registers, is_expiring
 from kvnode.runtime import Runtime
 
 _QUIET_S: Final = 1.0
-"""How long a deleted key is left alone at first: some are written again at once."""
+"""Initial delay before a deleted key is checked, because some keys are rewritten immediately."""
 _RETRY_S: Final = 10.0
-"""Until a key is looked at again of which something stood in the way."""
+"""Average delay before a blocked key is retried."""
 _ANSWER_S: Final = 5.0
-"""How long the answers to one step are waited for."""
+"""Timeout for the replies to one purge step."""
 _RUNNING_MAX: Final = 64
-"""Rounds and walks that run at the same time: what one turn of the loop may have to do for a purge."""
+"""Maximum number of concurrent rounds and step sequences. It bounds the purge work in one loop iteration."""
 _NOTICED_MAX: Final = 512
-"""Keys taken up in one sweep: a millisecond."""
+"""Maximum number of newly noticed keys scheduled per tick, which takes about a millisecond."""
 _LOOKED_AT_MAX: Final = 256
-"""Keys looked at in one turn: of some a replica is missing, or there is nothing to do."""
+"""Maximum number of due keys checked at a time, including those that are blocked or need no work."""
 _FOR_EVER_MS: Final = 1 << 62
 _STEP_BYTES: Final = 600
-"""What the steps of one key are reckoned to cost."""
+"""Estimated cost of one key's purge steps, charged to the repair budget."""
 
 
 class Purge:
-    """The keys of this primary that are to go."""
+    """Schedules and coordinates the purge of deleted and expired keys for which this node is the primary."""
 
     def __init__(
         self,
@@ -79,25 +78,25 @@ class Purge:
         self._row_walk_ms = limits.scan_pause_s * 1000
         self._noticed: dict[bytes, None] = {}
         self._known: set[bytes] = set()
-        """Keys that wait for their time or are on their way."""
+        """Keys that are scheduled or being processed."""
         self._due: list[tuple[float, bytes]] = []
         self._running = 0
-        """Rounds and walks that are under way."""
+        """Number of rounds and step sequences in progress."""
         self._is_armed = False
         self._overtaken: set[bytes] = set()
-        """Keys of which a replica has something else, perhaps of the same version: hash trees do not show that."""
+        """Keys for which some replica has a different record. The version may be equal, so hash trees miss this."""
         self._blocked: dict[bytes, int] = {}
-        """Keys that wait for one replica, and for which, until they go on."""
+        """For each blocked key, the index of the replica that it is waiting for."""
         self.purged = 0
         self.overflowed = 0
 
-    # -- what becomes known
+    # -- finding keys
 
     def on_change(self, key: bytes, before: KeyState, after: KeyState) -> None:
-        """Note a key that was deleted, or that will expire; called for every change, so it does no more."""
+        """Track a key that was deleted or has a TTL. Called for every change, so it must be cheap."""
         committed, overlay = after.committed.body, after.overlay
         if after.settled and not overlay:
-            return  # on its way already
+            return  # already being purged
         if not ((committed and is_expiring(committed)) or (overlay and is_expiring(overlay, 1))):
             return
         if len(self._known) + len(self._noticed) < self._keys_max:
@@ -107,17 +106,17 @@ class Purge:
 
     @property
     def has_room(self) -> bool:
-        """True while the row walk may bring more."""
+        """Whether more keys from the row scanner can be tracked."""
         return len(self._known) + len(self._noticed) < self._keys_max
 
     def on_row(self, key: bytes, image: KeyState) -> None:
-        """Take a row that the row walk has met."""
+        """Track a scanned row if it is a tombstone or has a TTL."""
         body = visible_body(image)
         if key not in self._known and body and is_expiring(body):
             self._noticed[key] = None
 
     def tick(self, now_s: float) -> None:
-        """Take up what was noticed, and begin what is due."""
+        """Schedule newly noticed keys, and start the purges that are due."""
         for _ in range(min(len(self._noticed), _NOTICED_MAX)):
             key = self._noticed.popitem()[0]
             if key not in self._known and self._view.of_key(key).owners[0] == self._view.local:
@@ -126,8 +125,10 @@ class Purge:
         self._go_on(now_s)
 
     def _on_free(self) -> None:
-        """One of those that are worked on is done: begin the next, in a turn of its own, for another may be done in
-        this one."""
+        """Release a concurrency slot, and start the next keys in a later loop iteration.
+
+        Deferring lets several completions in this iteration share one pass.
+        """
         self._running -= 1
         if not self._is_armed and self._due:
             self._is_armed = True
@@ -138,10 +139,10 @@ class Purge:
         self._go_on(self._clock.monotonic_s())
 
     def _go_on(self, now_s: float) -> None:
-        """Begin what is due, as far as there is room and the repair budget allows."""
+        """Start the purges that are due, as far as the concurrency limit and the repair budget allow."""
         due = self._due
         if self._view.membership.is_joint or self._view.membership.dead:
-            return  # what a new owner is being handed may be of before the delete (R42), and all N take part (R35)
+            return  # streamed data may predate the delete (R42), and a purge needs all N replicas (R35)
         for _ in range(_LOOKED_AT_MAX):
             if not due or due[0][0] > now_s or self._running >= _RUNNING_MAX:
                 break
@@ -158,8 +159,11 @@ class Purge:
                 self._retry(key)
 
     def _missing(self, placement: Placement) -> int:
-        """Return an owner that cannot be reached or is under suspicion, or -1: without all N nothing of a purge can be
-        done (R35).  A round that waits for a silent one would hold the key, and whoever writes it, for nothing."""
+        """Return the index of a replica that is down or suspected, or -1 if there is none.
+
+        Every purge step needs all N replicas (R35). A round that waited for a silent one would only block writers of
+        the key.
+        """
         missing = placement.members & (~self._peers.up | self._peers.suspected)
         return (missing & -missing).bit_length() - 1
 
@@ -167,7 +171,7 @@ class Purge:
         heapq.heappush(self._due, (due_s, key))
 
     def _wait_ms(self, key: bytes, wait_ms: int) -> None:
-        """Come back to a key, or leave it to the next row walk if that is soon enough."""
+        """Check a key again after `wait_ms`, or leave it to the row scanner if the next scan comes sooner."""
         self._blocked.pop(key, None)
         if wait_ms > self._row_walk_ms:
             self._forget(key)
@@ -176,7 +180,7 @@ class Purge:
         self._wait(key, now_s + max(0.05, wait_ms / 1000) + 0.1 * self._rng.random())
 
     def _retry(self, key: bytes) -> None:
-        """Come back to a key some time later; when there are many such keys the next row walk will."""
+        """Retry a blocked key later, or leave it to the row scanner if many keys are tracked."""
         if len(self._known) > self._keys_max // 2:
             self._forget(key)
             return
@@ -187,10 +191,10 @@ class Purge:
         self._overtaken.discard(key)
         self._blocked.pop(key, None)
 
-    # -- what a key needs
+    # -- choosing the next action
 
     def _begin(self, key: bytes, placement: Placement) -> None:
-        """Look at a key whose time has come, and begin what it needs."""
+        """Inspect a key that is due, and start its next action."""
         image = self._registers.known(key)
         body = visible_body(image)
         now_ms = self._clock.wall_ms()
@@ -198,18 +202,18 @@ class Purge:
             self._forget(key)
         elif image.accepted_ballot:
             self._blocked.pop(key, None)
-            self._retry(key)  # the resolver, or whoever proposed it, decides it first
+            self._retry(key)  # the resolver or the proposer must decide the proposal first
         elif image.settled and not image.overlay and key not in self._overtaken:
             self._start(key, placement, image.committed_ballot, is_settled=True)
         elif not body_is_absent(body):
             self._await_expiry(key, placement, body_expires_ms(body), now_ms)
         elif image.overlay:
-            self._run_round(key, placement, RESOLVE)  # an eventual delete: it is folded first
+            self._run_round(key, placement, RESOLVE)  # fold the eventual delete into the register first
         else:
             self._await_grace(key, placement, image, now_ms)
 
     def _await_expiry(self, key: bytes, placement: Placement, expires_ms: int, now_ms: int) -> None:
-        """Let a round make a tombstone of what has expired (R63)."""
+        """Wait for a value to expire, then run a round that replaces it with a tombstone (R63)."""
         if not expires_ms:
             self._forget(key)
         elif expires_ms <= now_ms:
@@ -245,7 +249,7 @@ class Purge:
         else:
             self._wait_ms(key, 200)
 
-    # -- the steps
+    # -- the purge steps
 
     def _start(self, key: bytes, placement: Placement, ballot: Ballot, *, is_settled: bool) -> None:
         self._running += 1
@@ -258,7 +262,7 @@ class Purge:
         self._on_free()
 
     def _steps(self, rpc: Rpc, key: bytes, placement: Placement, ballot: Ballot, is_settled: bool) -> Steps:
-        """Take a tombstone that all N have accepted at `ballot` through the steps of R35, as far as it is time."""
+        """Run those steps of R35 that are due for a tombstone that all N replicas accepted at `ballot`."""
         if not is_settled:
             age_ms = yield from self._run_step(rpc, placement.owners, m.Anchor, key, ballot)
             missing_ms = self._view.settle_after_ms(key) - age_ms
@@ -270,7 +274,8 @@ class Purge:
             return
         if placement.others and (yield from self._run_step(rpc, placement.others, m.Remove, key, ballot)) < 0:
             return
-        is_here = self._registers.get(key).latest.committed_ballot == ballot  # the last that could still ask for it
+        # this node removes its copy last, so that it can retry
+        is_here = self._registers.get(key).latest.committed_ballot == ballot
         if is_here and (yield from self._run_step(rpc, (self._view.local,), m.Remove, key, ballot)) < 0:
             return
         self.purged += 1
@@ -279,8 +284,11 @@ class Purge:
     def _run_step(
         self, rpc: Rpc, asked: tuple[int, ...], kind: type[m.PurgeStep], key: bytes, ballot: Ballot
     ) -> Generator[Any, Any, int]:
-        """Ask for one step, which all must do; return for how long the last of them has had the tombstone anchored, or
-        -1 if one could not, or has not answered: then the key is looked at again later."""
+        """Send one purge step to the given replicas, all of which must perform it.
+
+        Returns the shortest time, in milliseconds, for which any of them has had the tombstone anchored. If one fails
+        or does not reply, returns -1 and schedules a retry.
+        """
         age_ms = _FOR_EVER_MS
         rpc.send(asked, self._clock.monotonic_s() + _ANSWER_S, kind, key, ballot)
         for _ in asked:
@@ -290,7 +298,7 @@ class Purge:
                 age_ms = min(age_ms, answer.age_ms)
             elif outcome != m.PURGE_GONE or kind is m.Anchor or not self._has_settled(key, ballot):
                 is_new = outcome == m.PURGE_SOON and kind is m.Settle and self._has_settled(key, ballot)
-                if outcome == m.PURGE_OTHER or is_new:  # a round of all N brings them together, and begins anew
+                if outcome == m.PURGE_OTHER or is_new:  # start over with a round that all N accept
                     self._overtaken.add(key)
                 self._blocked[key] = index
                 self._retry(key)
@@ -299,13 +307,16 @@ class Purge:
         return age_ms
 
     def _has_settled(self, key: bytes, ballot: Ballot) -> bool:
-        """Return whether a replica without the tombstone has removed it in step 3 of a walk before this one: then all
-        N had settled it, this node among them."""
+        """Return whether this node has settled the tombstone at `ballot`.
+
+        If so, a replica that lacks it removed it in step 3 of an earlier attempt, which requires that all N had settled
+        it.
+        """
         image = self._registers.get(key).latest
         return image.settled and image.committed_ballot == ballot
 
     def stats(self) -> dict[str, Any]:
-        """Return what STATUS shows of it."""
+        """Return the tombstone fields of STATUS."""
         waits_for: dict[str, int] = {}
         for index in self._blocked.values():
             name = self._view.names[index]

@@ -1,14 +1,12 @@
-"""A slow walk over all rows of this node, again and again: what finds the work that nobody remembers.
+"""A slow, repeating scan of all local rows that finds background work which is not tracked in memory.
 
-Decides: how fast it goes, when it begins again, and that a listener without room holds up nobody else.  Leaves to
-others: what is done with a row (`resolver`, `purge`, `tombstones`).
+The listeners are the proposal resolver, the purge coordinator, the replica's tombstone handling and transaction
+recovery. Each batch of rows is read from a fresh snapshot, so the scan does not pin old data on disk. If a key's state
+in memory is newer than its row, listeners get the state in memory.
 
-It reads a few rows at a time from a snapshot of that moment, so it keeps nothing of the past on the disk.  What is in
-memory is ahead of the rows on disk, and is what listeners get.
-
-Each listener has its own place in the rows.  Those at the same place share what is read; one that has no room stays
-where it is, and is given its rows from there in turns with the others once it has.  So whatever lags behind, every
-listener is shown every row, and the reading costs the same.  Who waits for its next walk begins with whoever is first.
+Each listener has its own cursor, and listeners at the same position share the reads. A listener without capacity keeps
+its position, and later alternates with the others. Every listener therefore sees every row, a slow one blocks no other,
+and the read rate stays constant. A listener that is between scans joins the first one that starts again.
 """
 
 from __future__ import annotations
@@ -21,41 +19,42 @@ from kvnode.replica.register_cache import Registers
 from kvnode.runtime import Rng
 
 ROWS = 256
-"""Rows of one sweep: a millisecond at an idle node, half of that at a busy one."""
+"""Maximum rows per batch. Reading them takes a millisecond on an idle node, and half that on a busy one."""
 REST_S = 0.2
-"""Between two sweeps: 1,280 rows a second, in half a hundredth of a core.  Fewer rows at a time would cost more: an
-idle processor has forgotten what a walk needs when it goes on."""
+"""Pause between batches, which gives 1,280 rows per second at 0.5% of a core. Smaller batches would cost more, because
+the CPU caches are cold after each pause.
+"""
 SWEEP_BYTES = 1 << 20
-"""A sweep ends after so many bytes of records and entries: each of 256 keys with full windows has 150 KiB."""
+"""Maximum bytes of records and entries per batch. 256 keys with full deduplication tables would take 150 KiB each."""
 _FIRST_S = 2.0
 _END = b"\xff\xff"
 
 
 class RowReader(Protocol):
-    """Whoever wants to see all rows."""
+    """A listener that receives every scanned row."""
 
     @property
     def has_room(self) -> bool:
-        """False: the walk waits."""
+        """Whether the listener can take more rows. If not, its scan is paused."""
 
     def on_row(self, key: bytes, image: KeyState) -> None:
-        """Take one row."""
+        """Handle one scanned row."""
 
 
 class _Place:
-    """Where a listener is on its walk."""
+    """One listener's position in its scan."""
 
     __slots__ = ("from_s", "listener", "next")
 
     def __init__(self, listener: RowReader, from_s: float) -> None:
         self.listener = listener
         self.next = b""
-        """The first row that it was not shown; empty: it waits until `from_s` for its next walk."""
+        """The key at which the scan resumes. If empty, the listener waits until `from_s` for its next scan."""
         self.from_s = from_s
 
 
 class RowWalk:
-    """The walk."""
+    """Scans all local rows in small batches and passes them to its listeners."""
 
     def __init__(
         self,
@@ -65,7 +64,7 @@ class RowWalk:
         listeners: Sequence[RowReader],
         now_s: float,
     ) -> None:
-        """`pause_s` passes between the end of one walk and the beginning of the next."""
+        """Create a scanner that waits about `pause_s` seconds between the end of one scan and the start of the next."""
         self._registers = registers
         self._rng = rng
         self._pause_s = pause_s
@@ -73,10 +72,10 @@ class RowWalk:
         self._places = [_Place(listener, from_s) for listener in listeners]
         self._rests_until_s = from_s
         self.walks = 0
-        """Ends reached by any of the listeners."""
+        """Number of times that any cursor has reached the end of the rows."""
 
     def tick(self, now_s: float) -> None:
-        """Go on a little, from the place whose turn it is.  Raises DamagedRow."""
+        """Read one batch for the next listener that is ready, and for all others at its position. Raises DamagedRow."""
         if now_s < self._rests_until_s:
             return
         for place in self._places:
@@ -87,11 +86,11 @@ class RowWalk:
             return
         self._rests_until_s = now_s + REST_S
         here = [place for place in self._places if place.next == start and place.listener.has_room]
-        self._places = [place for place in self._places if place not in here] + here  # the others are next
+        self._places = [place for place in self._places if place not in here] + here  # round-robin
         rows, is_end = self._registers.some_rows(start, _END, ROWS, SWEEP_BYTES)
         for key, image in rows:
             if not self._registers.is_row_key(key):
-                continue  # of another number of partitions
+                continue  # written with a different partition count
             for place in here:
                 place.listener.on_row(key, image)
         self.walks += is_end

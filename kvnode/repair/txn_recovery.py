@@ -1,10 +1,10 @@
-"""What dead coordinators leave of transactions over several keys: intents and debts that nobody waits for (R55).
+"""Background recovery of multi-key transactions whose coordinator failed during two-phase commit (R55).
 
-Decides: when a key counts as left behind, and which of its owners ends that first.  Leaves to others: how (`holds`,
-`transactions` in `kvnode.coordinator`).
+Such a transaction leaves intents or commit records that no request is waiting for. This module detects them and
+staggers the replicas that act on them; `kvnode.coordinator.txn` resolves them.
 
-A record that has either is noted when it is committed, and looked at a second later; what is beyond `_KEYS_MAX`, or of
-an earlier life, is found by the row walk.
+A key is tracked when a record with either is committed, and is checked a second later. The row scanner finds keys that
+exceed `_KEYS_MAX` or date from before a restart.
 """
 
 from __future__ import annotations
@@ -20,44 +20,45 @@ from kvnode.core.model.record import KeyState
 from kvnode.replica.register_cache import Registers
 
 _AFTER_S: Final = 1.0
-"""How long a transaction is left alone: mostly it ends in a few milliseconds."""
+"""Grace period before a transaction is checked. Most finish within a few milliseconds."""
 _TURN_S: Final = 2.0
-"""How much longer each next owner waits than the one before it in the preference list."""
+"""Additional delay for each position in the key's preference list, so that its replicas do not act at once."""
 _KEYS_MAX: Final = 65_536
 _LOOKED_AT_MAX: Final = 64
-"""Keys examined in one sweep."""
+"""Maximum number of keys checked per tick."""
 
 
 class Leftovers:
-    """The keys of this node whose record has an intent or a debt."""
+    """Tracks this node's keys that have an intent or a commit record, and resolves abandoned ones."""
 
     def __init__(self, view: View, registers: Registers, transactions: Transactions) -> None:
         self._view = view
         self._registers = registers
         self._transactions = transactions
         self._known: dict[bytes, tuple[float, float, frozenset[TxnId]]] = {}
-        """When each was looked at last, since when it has had something of the same transactions, and of which; who was
-        looked at longest ago is first."""
+        """For each key: when it was last checked, since when it has held state of the same transactions, and their
+        names. The least recently checked key comes first.
+        """
         self._now_s = 0.0
         self.ended = 0
 
     def on_change(self, key: bytes, before: KeyState, after: KeyState) -> None:
-        """Note a key; called for every change, so it does no more."""
+        """Track a key whose record has transaction state. Called for every change, so it must be cheap."""
         if len(after.committed.window) % ENTRY_BYTES:
             self.on_row(key, after)
 
     @property
     def has_room(self) -> bool:
-        """True while the row walk may bring more."""
+        """Whether more keys from the row scanner can be tracked."""
         return len(self._known) < _KEYS_MAX
 
     def on_row(self, key: bytes, image: KeyState) -> None:
-        """Take a row that the row walk has met."""
+        """Track a scanned row if its record has transaction state."""
         if len(image.committed.window) % ENTRY_BYTES and self.has_room:
             self._known.setdefault(key, (self._now_s, self._now_s, frozenset()))
 
     def tick(self, now_s: float) -> None:
-        """End what has been left for long enough."""
+        """Check the tracked keys, and resolve the transactions whose grace period has passed."""
         self._now_s = now_s
         for key, (looked_s, since_s, before) in list(islice(self._known.items(), _LOOKED_AT_MAX)):
             if now_s - looked_s < _AFTER_S:
@@ -81,6 +82,6 @@ class Leftovers:
                 self._transactions.resolve_secondaries(key, tail.commit_records[name])
 
     def stats(self) -> dict[str, Any]:
-        """Return what STATUS shows."""
+        """Return the transaction recovery fields of STATUS."""
         oldest_s = min((since_s for _, since_s, _ in self._known.values()), default=self._now_s)
         return {"open": len(self._known), "oldest_s": round(self._now_s - oldest_s, 1), "ended": self.ended}

@@ -1,10 +1,8 @@
-"""The audit log: who came in as whom, who was turned away, and what users were refused (S12).
+"""The audit log of accepted connections, rejected connections and denied requests (S12).
 
-Decides: what is worth a line, and that nobody can fill the log: of what one user, or nobody, at one address is
-refused, one line a second is written, with the number of those left out.  Leaves to others: how a line looks
-(`logs`), which adds time and node.
-
-Never a token, never a value.
+Denials are rate-limited so that a client cannot flood the log: each pair of address and user gets at most one line per
+second, which includes the number of suppressed lines. Tokens and values are never logged. `kvnode.util.logs` formats
+the lines and adds the time and the node name.
 """
 
 from __future__ import annotations
@@ -22,23 +20,25 @@ _log = logging.getLogger("kvnode.audit")
 
 
 class Stranger(NamedTuple):
-    """Somebody who has no link, and is no user."""
+    """An unauthenticated caller that has no link, identified only by its address."""
 
     address: str
     user: None = None
 
 
 class Audit:
-    """What one node notes; `level` is `[security] audit`."""
+    """The audit log of one node. `level` is the `[security] audit` setting."""
 
     def __init__(self, level: str, now_s: Callable[[], float]) -> None:
         self.logs_writes = level == "writes"
         self._is_on, self._now_s = level != "off", now_s
         self._refused: dict[tuple[str, str], tuple[float, int]] = {}
-        """When a line was written of an address and a user, and how many were not since: no stranger hides a user."""
+        """Maps (address, user) to the time of the last logged denial and the number suppressed since. The user is part
+        of the key so that unauthenticated traffic cannot hide the denials of a user at the same address.
+        """
 
     def note(self, event: str, client: ClientLink | Stranger | None = None, **stats: Any) -> None:
-        """Write a line."""
+        """Log an event with extra fields, and with the client's user and address if a client is given."""
         if not self._is_on:
             return
         if client is not None:
@@ -46,7 +46,7 @@ class Audit:
         _log.info("%s", event, extra={"audit": {"event": event, **stats}})
 
     def refuse(self, event: str, client: ClientLink | Stranger, why: str) -> None:
-        """Write a line of somebody who did not get what he wanted, unless there was one just now."""
+        """Log a denial, unless one was logged for the same address and user within the last second."""
         who = client.address, client.user.name if client.user else ""
         last_s, more = self._refused.pop(who, (-_PERIOD_S, 0))
         if self._now_s() - last_s < _PERIOD_S:

@@ -1,10 +1,10 @@
-"""Who may come in, and as whom (S1, S4, S5, S7).
+"""Authenticate nodes and users by their certificates and tokens (S1, S4, S5, S7).
 
-Decides: what proves that somebody is a node, or a user of the cluster file.  Leaves to others: what a user may do
-(`core.access`), TLS (`credentials`), and whether a node is the one that it was (R1: `cluster.identities`).
+Tokens are 256 random bits, so plain SHA-256 is as safe as a slow password hash, and the timing of a lookup reveals
+nothing about other tokens.
 
-Tokens are 256 random bits, so their plain SHA-256 is as good as a slow hash, and how long it takes to find one tells
-nothing of others.
+See also `kvnode.core.acl` for authorization, and `kvnode.cluster.identity`, which checks that a node still has the same
+data directory (R1).
 """
 
 from __future__ import annotations
@@ -25,14 +25,18 @@ _HOW = "give ca=... with cert=... and key=..., or token=... (docs/security.md)"
 
 
 class DeniedError(Exception):
-    """This one may not come in; the text is one sentence."""
+    """Authentication failed; the message gives the reason."""
 
 
 class Authenticator:
-    """Judges the HELLO of everybody, before anything else looks at it."""
+    """Authenticates every HELLO before any other component handles it."""
 
     def __init__(self, config: Config, audit: Audit, trusts: Callable[[Mapping[str, Any]], bool]) -> None:
-        """`trusts` says whether the CA of a certificate counts now: TLS went by those of when the link began."""
+        """Load the users of `config`.
+
+        `trusts` returns whether a certificate's CA is still trusted; TLS checked only the CAs at the time of the
+        connection.
+        """
         self._cluster, self._audit, self._trusts = config.cluster_name, audit, trusts
         self._is_asked = config.security.clients == "users"
         self._by_uri: dict[str, User] = {}
@@ -40,7 +44,7 @@ class Authenticator:
         self.go_by(config)
 
     def go_by(self, config: Config) -> None:
-        """Let the users of a cluster file in from now on, and no others."""
+        """Replace the set of accepted users with those of `config`."""
         users = [
             (settings, make_user(name, [(rule.do, rule.store, rule.prefix) for rule in settings.may]))
             for name, settings in config.users.items()
@@ -49,14 +53,17 @@ class Authenticator:
         self._by_digest = {digest: user for settings, user in users for digest in settings.token_sha256}
 
     def refusal(self, link: Link, hello: dict[str, Any]) -> str:
-        """Return why somebody may not come in as what he says, or ""; a client's link has its `user` then."""
+        """Authenticate a HELLO, and return the reason for rejecting it or "" on success.
+
+        On success, `link.user` is set for a client.
+        """
         try:
             self._check_issuer(link)
             if hello["role"] == "node":
                 self._check_node(link, hello["name"])
             else:
                 check_fields("HELLO", {"token": "", **hello}, {"token": str})
-                hello["token"] = hash_token(hello.get("token", ""))  # the token itself is nowhere from here on
+                hello["token"] = hash_token(hello.get("token", ""))  # keep only the hash of the token from here on
                 self._recognize(link)
         except DeniedError as denied:
             self._audit.refuse("refused", link, str(denied))
@@ -66,7 +73,7 @@ class Authenticator:
         return ""
 
     def lets_scrape(self, address: str, certificate: Mapping[str, Any], token: str, is_sealed: bool) -> bool:
-        """Return whether somebody at the metrics port is a user (S14); why not goes to the audit log."""
+        """Return whether a caller of the metrics port is a known user (S14). Failures are written to the audit log."""
         try:
             self._user(certificate_uri(certificate), hash_token(token), is_sealed)
         except DeniedError as denied:
@@ -75,9 +82,10 @@ class Authenticator:
         return True
 
     def judge_again(self, links: Iterable[Link], now_s: float) -> None:
-        """End the links of those who would not be let in any more; `now_s` is this machine's Unix time.
+        """Close the links that would no longer pass authentication. `now_s` is this machine's Unix time.
 
-        A node's link outlasts its certificate: those of all nodes end together, and a cluster would stop at a stroke.
+        Links between nodes stay open when a certificate expires: all node certificates expire together, which would
+        stop the whole cluster at once.
         """
         for link in links:
             try:
@@ -99,12 +107,14 @@ class Authenticator:
             raise DeniedError(f"who says that he is node {name!r:.80} has to prove it, and shows {uri or 'nothing'}")
 
     def _recognize(self, link: Link) -> None:
-        """Find out who a client is; None: nobody is asked, and everybody may do everything."""
+        """Authenticate a client and set `link.user`, which is None (unrestricted) if authentication is disabled."""
         uri, digest = certificate_uri(link.certificate), link.stats["token"]
         link.user = self._user(uri, digest, link.is_sealed) if self._is_asked else None
 
     def _user(self, uri: str, digest: str, is_sealed: bool) -> User:
-        """Return who shows a certificate with this URI, or a token with this digest ("": none)."""
+        """Return the user identified by a certificate URI, a token hash or both; "" means not given. Raises
+        DeniedError.
+        """
         if not is_sealed:
             raise DeniedError(f"this cluster is used over TLS only: {_HOW}")
         if not (uri or digest):
@@ -124,5 +134,5 @@ def _check_time(certificate: Mapping[str, Any], now_s: float) -> None:
 
 
 def hash_token(token: str) -> str:
-    """Return what the cluster file has of a token; "" of none."""
+    """Return the SHA-256 of a token in hex, as stored in the cluster file, or "" for an empty token."""
     return sha256(token.encode()).hexdigest() if token else ""

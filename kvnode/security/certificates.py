@@ -1,11 +1,12 @@
-"""The cluster's certificates: made, and made anew before they end (S2, S3).
+"""Issue the cluster's certificates, and renew them before they expire (S2, S3).
 
-Decides: what they say, how long they last, and which of them are due.  Leaves to others: using them (`credentials`),
-and bringing them to their hosts.  A node loads this, and `cryptography`, only when it first starts on a laptop.
+Anyone who holds `ca.key` can impersonate any node or user. A certificate identifies its holder by a URI
+(`kvclient.tls.uri_of`). Node certificates are valid for both server and client authentication, and user certificates
+only for client authentication, so a user cannot impersonate a node's server. Server certificates also list their host
+names, for curl, browsers and other clients that do not check the URI.
 
-Whoever holds `ca.key` can be everybody.  A certificate says who has it in a URI (`kvclient.tls.uri_of`); a node's may
-serve and dial, a user's only dial, so no user can pass for a node's address.  Those that serve name their hosts as
-well, for curl, browsers and whoever else knows nothing of our URIs.
+A node imports this module, and with it `cryptography`, only when it first starts in a single-machine cluster.
+`credentials` loads the certificates; the operator distributes them to the hosts.
 """
 
 from __future__ import annotations
@@ -34,13 +35,13 @@ from kvnode.util import files
 CA_DAYS: Final = 3650
 DAYS: Final = 365
 _SKEW: Final = timedelta(hours=1)
-"""So far another machine's clock may be behind."""
+"""Certificates are backdated by this much, to tolerate machines whose clocks are behind."""
 _DUE: Final = 1 / 3
-"""Of its life is left when a certificate is made anew."""
+"""A certificate is renewed when less than this fraction of its validity period remains."""
 _DIAL, _SERVE = ExtendedKeyUsageOID.CLIENT_AUTH, ExtendedKeyUsageOID.SERVER_AUTH
 _USES: Final = {"node": [_DIAL, _SERVE], "user": [_DIAL], "gateway": [_SERVE]}
 _SIGNS_CERTIFICATES: Final = x509.KeyUsage(False, False, False, False, False, True, False, False, False)
-"""Strict verifiers, as Python's is from 3.13 on, want this of a CA, and the identifiers of keys."""
+"""Key usage of a CA. Strict verifiers (the default from Python 3.13) require it, along with key identifiers."""
 
 Key = ec.EllipticCurvePrivateKey
 
@@ -52,14 +53,21 @@ class _Owner(NamedTuple):
 
 
 def make(config: Config, days: int = DAYS, users: Iterable[str] = ()) -> list[str]:
-    """Make the CA if there is none, and certificates for the nodes, users and gateway of the cluster file, and for more
-    `users`, who have none, or one that is near its end, of another CA or for other hosts; return for whom.
+    """Create the CA if it is missing, and issue every certificate that is due.
 
-    Raises ConfigError or OSError.
+    This covers the nodes, users and gateway of the cluster file, plus the extra `users`. A certificate is due if it is
+    missing, close to expiry, signed by another CA or issued for other hosts.
+
+    Returns:
+        The names for which certificates were issued.
+
+    Raises:
+        ConfigError: The CA is unusable, or a name or host is invalid.
+        OSError: A file cannot be read or written.
     """
     files.make_private(config.ca.parent)
     with files.open_own(config.ca.with_suffix(".lock")) as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)  # every node of a laptop may be the first
+        fcntl.flock(lock, fcntl.LOCK_EX)  # the nodes of a local cluster may all start at once
         key, ca = _authority(config)
         due = [owner for owner in _owners(config, users) if _is_due(*config.pair(owner.name), owner, ca)]
         for owner in due:
@@ -91,7 +99,7 @@ def _host_name(host: str) -> x509.GeneralName:
 
 
 def _authority(config: Config) -> tuple[Key, x509.Certificate]:
-    """Return the key of the CA and its certificate, the first in its file."""
+    """Return the CA's private key and its certificate, which is the first in the CA file."""
     path = config.ca.with_suffix(".key")
     if not path.exists() and config.ca.exists():
         raise ConfigError(f"{path} is missing: run this where the CA was made, for only that key makes certificates")
@@ -112,7 +120,7 @@ def _authority(config: Config) -> tuple[Key, x509.Certificate]:
 
 
 def create_ca(config: Config) -> None:
-    """Make a CA, under a name that no other has.  One that is there stays known, behind the new one."""
+    """Create a CA with a unique name. Existing CAs remain trusted, and follow the new one in the CA file."""
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, f"kvnode CA {secrets.token_hex(8)}")])
     made = (
@@ -129,7 +137,7 @@ def create_ca(config: Config) -> None:
 
 
 def remove_old_cas(config: Config) -> None:
-    """Let only the newest CA count.  Raises ConfigError if that would lock a node out."""
+    """Remove all but the newest CA from the CA file. Raises ConfigError if that would lock a node out."""
     _, ca = _authority(config)
     if old := [node.id for node in config.nodes if not _signed_by(ca, config.pair(node.id)[0])]:
         raise ConfigError(
@@ -140,7 +148,7 @@ def remove_old_cas(config: Config) -> None:
 
 
 def _signed_by(ca: x509.Certificate, path: Path) -> x509.Certificate | None:
-    """Return the certificate in a file; None if it is missing, broken, or of another CA."""
+    """Return the certificate at `path`, or None if it is missing, corrupt or not signed by `ca`."""
     try:
         found = x509.load_pem_x509_certificate(path.read_bytes())
         found.verify_directly_issued_by(ca)
@@ -152,12 +160,16 @@ def _signed_by(ca: x509.Certificate, path: Path) -> x509.Certificate | None:
 def _is_key_of(certificate: x509.Certificate, path: Path) -> bool:
     try:
         return serialization.load_pem_private_key(path.read_bytes(), None).public_key() == certificate.public_key()
-    except (TypeError, ValueError):  # it has a password, or is broken
+    except (TypeError, ValueError):  # encrypted or corrupt
         return False
 
 
 def _is_due(cert: Path, key: Path, owner: _Owner, ca: x509.Certificate) -> bool:
-    """A key that is missing was moved to its host; one that does not fit is what a crash in `_issue` leaves."""
+    """Return whether a certificate must be issued or reissued.
+
+    A missing key is no reason, because it may have been moved to its host. A mismatched key is one: a crash in `_issue`
+    can leave it behind.
+    """
     found = _signed_by(ca, cert)
     if found is None or (key.exists() and not _is_key_of(found, key)):
         return True

@@ -1,10 +1,10 @@
-"""What a node shows to others, and by what it knows them: its certificate, its key, and the cluster's CAs (S2, S7).
+"""A node's TLS credentials: its certificate, its private key and the cluster's CAs (S2, S7).
 
-Decides: that nodes meet over TLS only, which files are good enough to be used, and that new ones count for new links.
-Leaves to others: making them (`certificates`), the handshake (`kvclient.tls`), and who may come in as what (`gate`).
+Links between nodes always use TLS, and reloaded files apply to new links. Before new files are used, they are tested
+with an in-memory handshake, which verifies that the key matches, that a cluster CA signed the certificate and that it
+is currently valid.
 
-New files are tried before they count: one end shakes hands with the other, which shows at once whether the key fits, a
-CA of ours has signed, and the time is right.
+See also `certificates`, which issues the files, and `authentication`, which decides which peers are admitted.
 """
 
 from __future__ import annotations
@@ -24,15 +24,18 @@ from kvnode.net.tls_detection import Doorstep, Porter
 from kvnode.util import files
 
 _FLIGHTS: Final = 3
-"""In which two ends come to terms."""
+"""Number of rounds needed to complete an in-memory TLS handshake."""
 
 
 class Credentials:
-    """The TLS of one node's links."""
+    """The TLS contexts for one node's inbound and outbound links."""
 
     def __init__(self, config: Config, name: str) -> None:
-        """Raises ConfigError if the files cannot be used; but where only this machine can reach the cluster, those that
-        are missing, or over, are made (S3)."""
+        """Load the certificate files of node `name`.
+
+        In a loopback-only cluster, missing or expired certificates are issued automatically (S3). In any other cluster,
+        unusable files raise ConfigError.
+        """
         self._cluster, self._name = config.cluster_name, name
         self._paths = (config.ca, *config.pair(name))
         self._porter = Porter()
@@ -42,13 +45,16 @@ class Credentials:
         except ConfigError:
             if not config.is_local:
                 raise
-            from kvnode.security import certificates  # and with it `cryptography`, which a node has no other use for
+            from kvnode.security import certificates  # imported late because a node has no other use for `cryptography`
 
             certificates.make(config, certificates.CA_DAYS)
             self.renew()
 
     def renew(self) -> bool:
-        """Go by what the files hold now, and return whether that is new.  Raises ConfigError; then what was stays."""
+        """Reload the certificate files and return whether they changed.
+
+        Raises ConfigError if the files are unusable; the previous credentials then remain in use.
+        """
         ca, cert, key = self._paths
         for path in self._paths:
             if not path.exists():
@@ -62,8 +68,9 @@ class Credentials:
         try:
             accepting = make_context(ssl.PROTOCOL_TLS_SERVER, *map(str, self._paths))
             dialling = make_context(ssl.PROTOCOL_TLS_CLIENT, *map(str, self._paths))
-            accepting.verify_mode = ssl.CERT_OPTIONAL  # who has none is refused in words, or has a token
-            accepting.num_tickets = 0  # nobody resumes
+            # a peer without a certificate may send a token, or gets a readable error
+            accepting.verify_mode = ssl.CERT_OPTIONAL
+            accepting.num_tickets = 0  # sessions are never resumed
             shown = _shown(accepting, dialling)
         except ssl.SSLError as error:
             why = getattr(error, "verify_message", "") or error.reason or error
@@ -71,7 +78,7 @@ class Credentials:
         if (uri := certificate_uri(shown)) != self._uri_of(self._name):
             raise ConfigError(f"{cert} is the certificate of {uri or 'nobody'}, not of {self._uri_of(self._name)}")
         issuers: dict[Any, Any] = {each["subject"]: each for each in dialling.get_ca_certs()}
-        if shown["issuer"] not in issuers:  # `trusts` could not tell when it counts no more
+        if shown["issuer"] not in issuers:  # otherwise `trusts` could not detect the issuer's removal
             raise ConfigError(f"{cert} is signed by an intermediate CA that is not in {ca}: add it there")
         self.accepting, self._dialling, self._read, self._issuers = accepting, dialling, read, issuers
         self._begins_s = ssl.cert_time_to_seconds(shown["notBefore"])
@@ -79,11 +86,11 @@ class Credentials:
         return True
 
     def accepted(self, link: Link) -> asyncio.Protocol:
-        """Return what stands between an accepted link and its transport."""
+        """Wrap an accepted link in a protocol that detects and terminates TLS."""
         return Doorstep(link, self.accepting, self._porter)
 
     def dialled(self, link: Link, name: str) -> asyncio.Protocol:
-        """Return the same for a link to the node `name`: nobody else gets to hear anything."""
+        """Wrap an outbound link in TLS. No data is sent unless the peer's certificate identifies it as node `name`."""
         expected = self._uri_of(name)
 
         def judge(uri: str) -> str:
@@ -94,12 +101,14 @@ class Credentials:
         return Channel(link, self._dialling, judge)
 
     def trusts(self, certificate: Mapping[str, Any]) -> bool:
-        """Return whether a certificate that was good is so still: its CA may count no more."""
+        """Return whether the CA of a previously verified certificate is still trusted; True if there is
+        no certificate.
+        """
         return not certificate or certificate["issuer"] in self._issuers
 
     @property
     def is_ending(self) -> bool:
-        """Whether less than a third of the certificate's life is left."""
+        """Whether less than a third of the certificate's validity period remains."""
         return self.ends_s - time.time() < (self.ends_s - self._begins_s) / 3
 
     def _uri_of(self, name: str) -> str:
@@ -107,7 +116,7 @@ class Credentials:
 
 
 def _shown(accepting: ssl.SSLContext, dialling: ssl.SSLContext) -> dict[str, Any]:
-    """Return the certificate that both show each other.  Raises SSLError."""
+    """Run an in-memory handshake between the two contexts and return the client's certificate. Raises SSLError."""
     there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
     ends = dialling.wrap_bio(back, there), accepting.wrap_bio(there, back, server_side=True)
     for _ in range(_FLIGHTS):

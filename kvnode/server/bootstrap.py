@@ -1,15 +1,12 @@
-"""What a node goes by before it has heard of a change: the ring under which its directory has served (R39).
+"""Choose the ring that a node uses until it learns of a membership change (R39).
 
-Decides: which ring that is, what a directory notes of the present one, and how it is said that a cluster file is of
-another mind.  Leaves to others: how one ring follows another (`core.membership`), and the note's file itself
-(`storage.directory`).
+Key placement depends on the nodes (names, zones and weights) and the partition count, and replication on each store's
+N, Q1 and Q2 (R26, R27). The cluster file defines these only until a node first serves. The node then saves a snapshot
+of the ring in its data directory, and that snapshot takes precedence. Editing the file therefore cannot hide data: a
+node that is added to it waits until it is admitted.
 
-Where a key lives follows from the nodes (their names, zones, weights) and the number of partitions, and how many copies
-count from N, Q1 and Q2 of its store (R26, R27).  The cluster file says that only until a node serves.  From then on
-the ring counts, and an edited file hides nothing: who is new in it waits until he is let in.
-
-A node without a note, because its directory is new, believes its neighbours in the same `data_dir` more than the file:
-if all were renamed there at once, they would begin another, empty cluster beside what was acknowledged.
+A node with a new directory has no snapshot, and prefers those of other nodes in the same `data_dir` to the file.
+Otherwise renaming all nodes at once would start a second, empty cluster next to the acknowledged data.
 """
 
 from __future__ import annotations
@@ -31,13 +28,15 @@ from kvnode.storage.errors import StorageError
 
 _TYPES = "types"
 _NOWHERE = ("", 0)
-"""The address of a node that neither note nor file tells: it is heard once that node dials."""
+"""Placeholder address of a node that is in neither the snapshot nor the file. It is replaced when that
+node connects.
+"""
 
 Note = dict[str, Any]
 
 
 def make_snapshot(epoch: Epoch) -> Note:
-    """Return what a node notes of its ring, as JSON has it; while it changes, with the nodes of both."""
+    """Return a JSON-compatible snapshot of the ring. During a membership change it lists the nodes of both rings."""
     nodes = {node.id: node for ring in (epoch.ring, epoch.next or epoch.ring) for node in ring.nodes}
     return {
         "epoch": epoch.number,
@@ -51,9 +50,9 @@ def make_snapshot(epoch: Epoch) -> Note:
 
 
 def latest_snapshot(data_dir: Path, cluster: str, started_with: Config | None = None) -> Note | None:
-    """Return the latest ring that a node of a cluster has noted below `data_dir`; None if none has served there.
+    """Return the newest ring snapshot that any node of `cluster` saved under `data_dir`, or None if none has served.
 
-    `started_with`: what is known of directories without a note, because an earlier version served from them.
+    Older versions saved no snapshot. If `started_with` is given, their directories are assumed to use its ring.
     """
     paths = sorted(path.parent for path in data_dir.glob(f"*/{directory.IDENTITY_FILE}"))
     notes = [note for path in paths if (note := _noted(path, cluster, started_with)) is not None]
@@ -61,7 +60,7 @@ def latest_snapshot(data_dir: Path, cluster: str, started_with: Config | None = 
 
 
 def first_epoch(config: Config, name: str) -> Epoch:
-    """Return the ring of a node that has heard of no change."""
+    """Return the epoch that node `name` uses if it has learned of no membership change."""
     note = _noted(config.data_dir / name, config.cluster_name) or latest_snapshot(config.data_dir, config.cluster_name)
     if note is None:
         return initial_epoch(config)
@@ -71,14 +70,14 @@ def first_epoch(config: Config, name: str) -> Epoch:
 
 
 def parse_ring(note: Note) -> RingRecord:
-    """Return the ring that was noted."""
+    """Return the ring that a snapshot describes."""
     nodes = tuple(RingNode(node["name"], node["zone"], node["weight"]) for node in note["nodes"])
     stores = {name: Quorums(each["replicas"], each["q1"], each["q2"]) for name, each in note["stores"].items()}
     return RingRecord(note["partitions"], nodes, stores)
 
 
 def difference(config: Config, ring: RingRecord) -> str:
-    """Say in what a cluster file is of another mind than the ring, which counts; "" if in nothing."""
+    """Describe how the cluster file differs from the active ring, and the remedy. Returns "" if they agree."""
     found = ring.difference(ring_record(config))
     if found is None:
         return ""
@@ -87,18 +86,20 @@ def difference(config: Config, ring: RingRecord) -> str:
 
 
 def _noted(path: Path, cluster: str, started_with: Config | None = None) -> Note | None:
-    """Return what a node noted in the directory `path`; None if it did not serve this cluster."""
+    """Return the ring snapshot in the data directory `path`, or None if that directory has not served `cluster`."""
     try:
         if directory.cluster_served(path) != cluster:
             return None
         return directory.read_ring(path) or (make_snapshot(initial_epoch(started_with)) if started_with else None)
-    except StorageError:  # which that node says itself when it starts; it must not keep the others down
+    except StorageError:  # that node reports the error when it starts; it must not block the others
         return None
 
 
 def keep_types(config: Config, engine: Engine) -> None:
-    """Note of which type each store is.  Raises StorageError if one has rows of another: they cannot be read as what it
-    is to be now (R89)."""
+    """Record the type of each store in the storage engine.
+
+    Raises StorageError if a store's type changed while it has rows, because they cannot be read as the new type (R89).
+    """
     was = json.loads(engine.load_meta(_TYPES) or b"{}")
     now = {name: store.type for name, store in config.stores.items() if store.type != StoreConfig.type}
     for store in sorted({*was, *now}):

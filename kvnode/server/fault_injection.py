@@ -1,11 +1,8 @@
-"""Faults on purpose, for tests with real processes: a clock that jumps, a disk that is slow, full, or fails to sync.
+"""Fault injection for tests with real processes: clock jumps, and a disk that is slow, full or fails to sync.
 
-Decides: how a test says what is wrong with a node, and how it goes wrong.  Leaves to others: when to hurt whom
-(`scripts/chaos.py`), and everything that follows from it.
-
-`process` imports this only if the environment says where the faults are (KVNODE_FAULTS, a directory); then node n1
-follows its file there, `n1.json`, looked at every POLL_S.  What the file does not name is as it should be, and so is
-everything without a file.  Replace the file as a whole, never write into it.
+`process` imports this module only if KVNODE_FAULTS names a directory. Node n1 then polls the file `n1.json` in that
+directory every POLL_S seconds and applies the faults listed there. A missing file or field means no fault. Replace the
+file atomically; do not modify it in place. `scripts/chaos.py` schedules the faults.
 """
 
 from __future__ import annotations
@@ -32,16 +29,16 @@ SyncFailure = Literal["", "lost", "kept"]
 
 @dataclass(frozen=True, slots=True)
 class Faults:
-    """What is wrong with one node."""
+    """The faults that are injected into one node."""
 
     clock_offset_ms: int = 0
-    """Added to its wall clock."""
+    """Offset added to the node's wall clock."""
     sync_delay_s: float = 0.0
-    """Added to every sync."""
+    """Delay added to every sync."""
     sync_failure: SyncFailure = ""
-    """The next sync fails; what it should have synced is "lost", or is "kept" though nobody can know it."""
+    """If not empty, the next sync fails. The data being synced is "lost", or is "kept" without the node knowing."""
     is_full: bool = False
-    """The disk has less free than the reserve."""
+    """Whether the disk reports less free space than the reserve."""
 
 
 HEALTHY = Faults()
@@ -57,11 +54,11 @@ _EXPECTED: dict[str, tuple[str, Callable[[Any], bool]]] = {
     ),
     "is_full": ("true or false", lambda value: type(value) is bool),
 }
-"""What each fault may be, in words, and whether a value is that."""
+"""For each fault, a description of its valid values and a predicate that checks a value."""
 
 
 def load(path: Path) -> Faults:
-    """Return what the file says; nothing is wrong without one.  Raises ConfigError with one sentence."""
+    """Read the faults from a JSON file; a missing file means no faults. Raises ConfigError if the file is invalid."""
     try:
         stats = json.loads(path.read_text("utf-8"))
     except FileNotFoundError:
@@ -86,7 +83,7 @@ def _shown(value: object) -> str:
 
 
 class FaultyEngine(RocksEngine):
-    """The engine, over a disk that does what `faults` says."""
+    """A RocksDB engine that applies the disk faults in its `faults` attribute."""
 
     faults = HEALTHY
 
@@ -103,7 +100,7 @@ class FaultyEngine(RocksEngine):
 
 
 class FaultyDatabase:
-    """An open database whose syncs are slow or fail."""
+    """A database wrapper that delays or fails syncs of the write-ahead log."""
 
     def __init__(self, database: Rdict, engine: FaultyEngine) -> None:
         self._database = database
@@ -113,7 +110,7 @@ class FaultyDatabase:
         return getattr(self._database, name)
 
     def flush_wal(self, sync: bool) -> None:
-        """Sync what was written, if nothing is wrong."""
+        """Sync the write-ahead log, applying any injected failure or delay."""
         faults = self._engine.faults
         if faults.sync_failure:
             raise OSError(5, "Input/output error (made on purpose)")
@@ -123,7 +120,7 @@ class FaultyDatabase:
 
 
 class Follower:
-    """Keeps one node's clock and engine as wrong as its file says."""
+    """Polls a node's fault file and applies its faults to the node's clock and storage engine."""
 
     def __init__(self, path: Path, clock: RealClock, loop: asyncio.AbstractEventLoop) -> None:
         self._path = path
@@ -134,13 +131,13 @@ class Follower:
         self.follow()
 
     def open_engine(self, *where: Any, create: bool) -> FaultyEngine:
-        """Open an engine that this follower steers; see `RocksEngine.open`."""
+        """Open a storage engine that this injector controls. Takes the arguments of `RocksEngine.open`."""
         self.engine = FaultyEngine.open(*where, create=create)
         self.engine.faults = load(self._path)
         return self.engine
 
     def follow(self) -> None:
-        """Look into the file now, and again and again from now on."""
+        """Read the fault file, apply it, and schedule the next poll."""
         faults = load(self._path)
         self._clock.offset_ms = self._clock_offset_ms + faults.clock_offset_ms
         if self.engine is not None:

@@ -1,8 +1,8 @@
-"""How many files and connections a process may have open, and what they are kept for.
+"""Raise the limit on open file descriptors at startup, and divide it between the process and its clients.
 
-Decides: how far the limit is raised at start, and what of it is kept for the process itself, so that clients cannot
-take what the storage engine needs for its next log: a node that cannot open a file ends.  Leaves to others: turning
-clients away (`net.listener`, `dapr.guard`).
+Descriptors are reserved for the process itself, so that clients cannot take those that the storage engine needs for its
+next log: a node that cannot open a file exits. `kvnode.net.listener` and `kvnode.dapr.http.connection_limits` enforce
+the resulting connection limits.
 """
 
 from __future__ import annotations
@@ -15,18 +15,21 @@ from typing import Final
 from kvnode.config import Limits
 
 _OWN: Final = 64
-"""Logs, locks, the event loop, the storage engine's log and manifest, files that are being written or looked at."""
+"""Descriptors reserved for logs, locks, the event loop, the storage engine's log and manifest, and briefly opened
+files.
+"""
 _LINKS_OF_A_PEER: Final = 4
-"""One that we dialled and one that we accepted, and their successors before they are gone."""
+"""Descriptors per peer: one outbound link, one inbound link, and a replacement for each while they overlap."""
 _PLACES_MIN: Final = 8
 
 _log = logging.getLogger("kvnode")
 
 
 def raised(wanted: int) -> int:
-    """Raise the number of files that this process may have open to `wanted`, or as far as it is allowed to; return it.
+    """Raise the soft limit on open files to `wanted`, or as far as allowed, and return how many of those are available.
 
-    It is never lowered, and no higher than needed: programs that are started by this one may look at each of them.
+    The limit is never lowered. It is raised no higher than needed, because child processes may iterate over every
+    possible descriptor.
     """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft == resource.RLIM_INFINITY or soft >= wanted:
@@ -34,14 +37,16 @@ def raised(wanted: int) -> int:
     reachable = wanted if hard == resource.RLIM_INFINITY else min(wanted, hard)
     try:
         resource.setrlimit(resource.RLIMIT_NOFILE, (reachable, hard))
-    except (ValueError, OSError):  # some systems allow less than they say
+    except (ValueError, OSError):  # some systems allow less than the hard limit that they report
         return soft
     return reachable
 
 
 def fitted(limits: Limits, nodes: int) -> Limits:
-    """Return a node's `limits` with as many connections and storage files as it may have open, and say so if they are
-    fewer than were configured."""
+    """Return `limits` with the connection and storage file counts reduced to fit the descriptor limit.
+
+    Logs a warning if they had to be reduced.
+    """
     kept = _OWN + _LINKS_OF_A_PEER * (nodes - 1)
     wanted = kept + limits.files_open_max + limits.places_max
     available = raised(wanted)
@@ -49,15 +54,16 @@ def fitted(limits: Limits, nodes: int) -> Limits:
         return limits
     files = max(16, min(limits.files_open_max, (available - kept) // 3))
     places = available - kept - files
-    connections = max(_PLACES_MIN, min(limits.connections_max, places * 3 // 4))  # the others are only turned away
+    # the rest are for handshakes and rejections
+    connections = max(_PLACES_MIN, min(limits.connections_max, places * 3 // 4))
     _log.warning("%s", _text("this node", available, wanted, connections, limits.connections_max))
     return replace(limits, files_open_max=files, connections_max=connections)
 
 
 def gateway_connections(connections_max: int, nodes: int) -> int:
-    """Return how many HTTP connections a gateway can have, which is `connections_max` if the system allows that.
+    """Return how many HTTP connections a gateway can accept: `connections_max`, or fewer if descriptors are short.
 
-    As many descriptors again are for gRPC, whose library takes what it can get.
+    The same number of descriptors is left for gRPC, whose library does not limit its connections.
     """
     kept = _OWN + 2 * nodes
     wanted = kept + 2 * connections_max + connections_max // 4

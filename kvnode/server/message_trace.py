@@ -1,9 +1,7 @@
-"""A tap on a node's links, inside their TLS: the lab draws its diagrams from what it records.
+"""Record the decrypted frames on a node's links, from which `kvnode.lab` draws message diagrams.
 
-Decides: what is on the tape.  Leaves to others: when to record, and what the messages mean (`lab`).
-
-`process` imports this only if KVNODE_TAP names a file, the tape.  A node records while that file exists, and never
-creates it.  All nodes append to the same tape, a sender before it sends, so no effect stands before its cause.
+`process` imports this module only if KVNODE_TAP names a trace file. A node records while that file exists, and never
+creates it. All nodes append to the same file, and senders record before they send, so the trace is in causal order.
 """
 
 from __future__ import annotations
@@ -25,7 +23,7 @@ TAPE_BYTES_MAX = 64 << 20
 
 
 class TraceRecord(NamedTuple):
-    """The payload of one frame, as it left a node or arrived at one.  On the tape it is a msgpack array."""
+    """The payload of one frame, recorded when it was sent or received. It is stored as a msgpack array."""
 
     source: str
     target: str
@@ -34,14 +32,14 @@ class TraceRecord(NamedTuple):
 
 
 def append(tape: Path, record: TraceRecord) -> None:
-    """Add a record to the tape, if there is a tape and it has room."""
+    """Append a record to the trace file, unless the file is missing or has reached its size limit."""
     with suppress(FileNotFoundError), open(os.open(tape, os.O_WRONLY | os.O_APPEND), "ab", buffering=0) as file:
         if file.tell() < TAPE_BYTES_MAX:
             file.write(msgpack.encode(record))
 
 
 class Tapped(Credentials):
-    """Credentials that put a tap between each link and its TLS."""
+    """Credentials that insert a tracer between each link and its TLS layer."""
 
     def __init__(self, config: Config, name: str, tape: Path) -> None:
         super().__init__(config, name)
@@ -51,16 +49,16 @@ class Tapped(Credentials):
         return cast(Link, _Tap(link, self._name, self._tape, self._frame_bytes_max))
 
     def accepted(self, link: Link) -> asyncio.Protocol:
-        """Return what stands between an accepted link and its transport."""
+        """Wrap an accepted link in a tracer and in TLS detection."""
         return super().accepted(self._tap(link))
 
     def dialled(self, link: Link, name: str) -> asyncio.Protocol:
-        """Return the same for a link to the node `name`."""
+        """Wrap an outbound link to node `name` in a tracer and in TLS."""
         return super().dialled(self._tap(link), name)
 
 
 class _Tap:
-    """A link to the transport, and a transport to the link.  It wraps, since a compiled link cannot be patched."""
+    """A proxy between a link and its transport that records all frames. A compiled link cannot be patched instead."""
 
     def __init__(self, link: Link, name: str, tape: Path, frame_bytes_max: int) -> None:
         self._link, self._name, self._tape = link, name, tape
@@ -89,7 +87,7 @@ class _Tap:
     def _record(self, frames: Decoder, data: bytes) -> None:
         other, has_arrived = str(self._link.stats.get("name", "client")), frames is self._in
         source, target = (other, self._name) if has_arrived else (self._name, other)
-        with suppress(FrameError):  # the link finds that too, and ends
+        with suppress(FrameError):  # the link detects the same error and closes
             for (payload,) in frames.feed(data):
-                if self._link.is_admitted:  # a HELLO may hold a token
+                if self._link.is_admitted:  # skip the handshake, because a HELLO may contain a token
                     append(self._tape, TraceRecord(source, target, has_arrived, payload))

@@ -1,14 +1,11 @@
-"""One node as a process: its data directory, its signals, its end.
+"""Run a node as an operating-system process: open its data directory, handle signals, and shut down.
 
-Decides: the order of locking, opening, serving and closing, and what ends the process at once.  Leaves to others: the
-node (`node`), the data directory's rules (`storage.directory`), supervision (`local`).
+The process locks the directory and increments the incarnation (R1), opens the storage engine, serves until SIGTERM or
+SIGINT, drains, and marks the directory as cleanly closed.
 
-    lock the directory and count the incarnation (R1) -> open the engine -> serve until SIGTERM or SIGINT -> drain ->
-    mark clean
-
-A damaged row, a failed sync, a broken invariant or any other exception that reaches the event loop ends the process at
-once, with the reason in the log and without a clean mark: a node that is wrong about its state must not go on
-(R45-R47).
+A damaged row, a failed sync, a broken invariant or any other exception that reaches the event loop terminates the
+process immediately. The reason is logged and the directory is not marked clean, because a node whose state may be wrong
+must not continue (R45-R47).
 """
 
 from __future__ import annotations
@@ -46,21 +43,24 @@ from kvnode.storage.rocksdb import RocksEngine
 from kvnode.util import files, logs
 
 SWITCH_INTERVAL_S = 0.0005
-"""The storage thread needs the interpreter for a moment after each sync; with the default of 5 ms a busy loop would
-keep every acknowledgement waiting for that long."""
+"""The GIL switch interval. The storage thread needs the GIL briefly after each sync; with the default of 5 ms, a busy
+event loop would delay every acknowledgement by that long.
+"""
 RELOADED = "goes by what the files hold now"
 RENEW_S = 60.0
-"""Between two looks at the certificates."""
+"""Interval between checks for changed or expired certificates."""
 CLOCK_OFFSET_VARIABLE = "KVNODE_CLOCK_OFFSET_MS"
-"""Environment variable that shifts the node's wall clock, for tests of skew."""
+"""Environment variable that shifts the node's wall clock by some milliseconds, for clock skew tests."""
 PEERS_VARIABLE = "KVNODE_PEERS"
-"""Environment variable that names a file which says where each node dials others in place of their addresses, as JSON:
-`{"n1": {"n2": [host, port], ...}, ...}`.  It is read again when the ring changes, so that who joins is there, too.
-Clients are still told the addresses.  With it `kvnode up --proxied` leads links through its proxies."""
+"""Environment variable that names a JSON file of peer address overrides: `{"n1": {"n2": [host, port], ...}, ...}`.
+
+The file is reread when the ring changes, so that it covers joining nodes. Clients still get the real addresses. `kvnode
+up --proxied` uses it to route links through its proxies.
+"""
 FAULTS_VARIABLE = "KVNODE_FAULTS"
-"""Environment variable that names a directory of faults on purpose (`faults`), for tests."""
+"""Environment variable that names a directory of fault files, for tests; see `fault_injection`."""
 TRACE_VARIABLE = "KVNODE_TAP"
-"""Environment variable that names a file in which the node records its messages (`tap`), for the lab."""
+"""Environment variable that names a file in which the node records its messages for the lab; see `message_trace`."""
 
 _BESIDE_NODES = (
     "certs",
@@ -72,16 +72,21 @@ _BESIDE_NODES = (
     "component",
     "peers.json",
 )
-"""What a data directory holds beside those of its nodes."""
+"""The entries that a cluster's `data_dir` may contain besides the directories of its nodes."""
 
 _log = logging.getLogger("kvnode")
 
 
 async def run(config: Config, node_id: str, reread: Callable[[], Config], *, accept_data_loss: bool = False) -> None:
-    """Run one node until SIGTERM or SIGINT, then drain and stop it.  At SIGHUP it goes by the users of `reread()`.
+    """Run one node until SIGTERM or SIGINT, then drain and stop it.
 
-    `accept_data_loss` lets it start although acknowledged writes may be gone (R48).  Raises ConfigError (unknown node),
-    AddressError (address in use) and StorageError (the data directory cannot be used); nothing was served.
+    On SIGHUP the node reloads its certificates, and its users from `reread()`. With `accept_data_loss` it starts even
+    if acknowledged writes may have been lost (R48). The errors below are raised before any request is served.
+
+    Raises:
+        ConfigError: The node is not in the configuration.
+        AddressError: The address is in use.
+        StorageError: The data directory is unusable.
     """
     loop = asyncio.get_running_loop()
     _warn_of_faults()
@@ -136,7 +141,7 @@ async def run(config: Config, node_id: str, reread: Callable[[], Config], *, acc
 
 
 def _metrics_address(config: Config, node_id: str) -> tuple[str, int]:
-    """Return where scrapers and probes are answered; port 0: nowhere.  Raises ConfigError."""
+    """Return the host and port of the metrics endpoint; port 0 means disabled. Raises ConfigError."""
     host, port = config.metrics_address(node_id)
     said = os.environ.get(METRICS_VARIABLE) or str(port)
     if not said.isdecimal() or int(said) > 65535:
@@ -146,7 +151,7 @@ def _metrics_address(config: Config, node_id: str) -> tuple[str, int]:
 
 @asynccontextmanager
 async def _monitored(node: Node, credentials: Credentials, host: str, port: int) -> AsyncIterator[None]:
-    """Answer scrapers and probes from before the node serves until it has drained."""
+    """Serve metrics and probes during the block, which spans the node's startup and drain."""
     if not port:
         yield
         return
@@ -157,14 +162,14 @@ async def _monitored(node: Node, credentials: Credentials, host: str, port: int)
 
 
 def _warn_of_faults() -> None:
-    """Say so if this node is meant to go wrong: the variable may have been left over from a test."""
+    """Warn if fault injection is enabled, because the variable may be left over from a test."""
     for variable in (CLOCK_OFFSET_VARIABLE, FAULTS_VARIABLE):
         if value := os.environ.get(variable):
             _log.warning("%s=%s: this node goes wrong on purpose, for tests; unset it in production", variable, value)
 
 
 def _credentials(config: Config, node_id: str) -> Credentials:
-    """Return the TLS of the node's links: with a tap inside, where the lab asks for that."""
+    """Return the node's TLS credentials, with message tracing if KVNODE_TAP is set."""
     tape = os.environ.get(TRACE_VARIABLE)
     if not tape:
         return Credentials(config, node_id)
@@ -175,7 +180,7 @@ def _credentials(config: Config, node_id: str) -> Credentials:
 
 
 def _engine_opener(node_id: str, runtime: Runtime) -> Callable[..., Engine]:
-    """Return what opens the engine: one that fails on purpose, with a clock that does too, where tests ask for that."""
+    """Return the function that opens the storage engine. With KVNODE_FAULTS set, it injects disk and clock faults."""
     faults = os.environ.get(FAULTS_VARIABLE)
     if not faults:
         return RocksEngine.open
@@ -186,7 +191,7 @@ def _engine_opener(node_id: str, runtime: Runtime) -> Callable[..., Engine]:
 
 
 def _peers(file: str, name: str) -> dict[str, tuple[str, int]]:
-    """Return where a node dials others, as the file that PEERS_VARIABLE names says.  Raises ConfigError."""
+    """Read the peer address overrides for node `name` from `file` (see PEERS_VARIABLE). Raises ConfigError."""
     if not file:
         return {}
     try:
@@ -205,9 +210,9 @@ def _loss_text(directory: DataDirectory) -> str:
 
 
 def _renew(node: Node, credentials: Credentials, reread: Callable[[], Config] | None = None) -> None:
-    """Go by the certificates, and the users, that files hold now; by those before, where anything is wrong with them.
+    """Reload the certificates and, if `reread` is given, the users. On an error, keep the previous settings.
 
-    The two are taken apart: a broken certificate must not keep a user in.
+    The two are reloaded independently, so that a broken certificate cannot prevent the removal of a user.
     """
     taken = []
     with _or_as_before():
@@ -220,7 +225,7 @@ def _renew(node: Node, credentials: Credentials, reread: Callable[[], Config] | 
             node.config.check_reload(config)
             node.gate.go_by(config)
             taken.append("users")
-    node.judge_again()  # also if nothing is new: certificates expire
+    node.judge_again()  # even if nothing changed, because certificates expire
     if taken:
         node.audit.note("reloaded", what=taken)
         _log.info("%s: %s", RELOADED, " and ".join(taken))
@@ -250,13 +255,13 @@ async def _serve(
     systemd.notify(STATUS="waits for the other nodes")
     await node.start()
     loop.add_signal_handler(signal.SIGHUP, renew, reread)
-    signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGHUP])  # the command has held it back until now
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGHUP])  # the CLI has blocked it until now
     node.audit.note("started", clients=node.config.security.clients, listens_on=node.listener.addresses)
     _warn_of_reach(node)
     systemd.notify(READY=1)
     gc.collect()
     gc.freeze()
-    gc.set_threshold(20_000, 20, 100)  # nearly nothing here is cyclic; the default looks at it 30 times as often
+    gc.set_threshold(20_000, 20, 100)  # there are few cycles; the default collects 30 times as often
     while not stopped.is_set():
         try:
             await asyncio.wait_for(stopped.wait(), RENEW_S)
@@ -268,7 +273,10 @@ async def _serve(
 
 
 def _warn_of_reach(node: Node) -> None:
-    """Say so if other machines can reach this one, or cannot though they should: many have their name at 127.0.1.1."""
+    """Warn if the node is exposed without authentication, or listens only on loopback in a multi-host cluster.
+
+    The latter is common because many systems resolve their own host name to 127.0.1.1.
+    """
     own, listens_on = node.config.nodes[node.view.local], node.listener.addresses
     others_reach = [address for address in listens_on if not is_loopback(address)]
     if others_reach and node.config.security.clients != "users":
@@ -291,7 +299,7 @@ def _warn_of_reach(node: Node) -> None:
 def _announce(node: Node, directory: DataDirectory) -> None:
     directory.save_ring(
         bootstrap.make_snapshot(node.view.membership)
-    )  # first: a directory that has served is never without
+    )  # first, so that a directory that has served always has a ring snapshot
     directory.mark_bound()
     address = node.config.nodes[node.view.local]
     _tell(f"kvnode {address.id} serves on {address.address}")
@@ -303,26 +311,26 @@ def _tell(state: str) -> None:
 
 
 def process_facts() -> dict[str, Any]:
-    """Return version, pid, CPU seconds and resident bytes of this process."""
+    """Return the version, pid, CPU seconds and resident bytes of this process."""
     usage = resource.getrusage(resource.RUSAGE_SELF)
     try:
         with open("/proc/self/statm", encoding="ascii") as statm:
             rss_bytes = int(statm.read().split()[1]) * resource.getpagesize()
-    except OSError:  # not Linux: the peak is the best that is known
+    except OSError:  # not Linux: fall back to the peak resident size
         rss_bytes = usage.ru_maxrss * 1024
     cpu_s = round(usage.ru_utime + usage.ru_stime, 3)
     return {"version": __version__, "pid": os.getpid(), "cpu_s": cpu_s, "rss_bytes": rss_bytes}
 
 
 def _facts_of_security(config: Config, credentials: Credentials) -> dict[str, Any]:
-    """Return what somebody should know: who may come in, and how long the certificate lasts once that is not long."""
+    """Return the STATUS fields for the access mode and certificate expiry, with the days left if expiry is near."""
     days = round((credentials.ends_s - time.time()) / 86_400, 1)
     stats = {"clients": config.security.clients, "certificate_ends_s": credentials.ends_s}
     return stats | ({"certificate_days": days} if credentials.is_ending else {})
 
 
 def die(reason: str) -> NoReturn:
-    """End the process at once: nothing is flushed, nothing is marked clean (R45-R47)."""
+    """Log `reason` and exit immediately, without flushing data or marking the directory clean (R45-R47)."""
     _log.critical("this node stops: %s", reason)
     logging.shutdown()
     sys.stderr.flush()

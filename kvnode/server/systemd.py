@@ -1,7 +1,7 @@
-"""What a node tells systemd, by the protocol of sd_notify(3).
+"""Report a node's state to systemd with the sd_notify(3) protocol.
 
-A node is READY once it listens, and its STATUS says whether it serves.  To serve it needs the others, so
-`systemctl start` on the first host would otherwise wait for hosts that nobody has got to yet.
+A node reports READY as soon as it listens, and reports in STATUS whether it serves. Serving requires its peers, so
+reporting READY later would make `systemctl start` on the first host wait for hosts that are not started yet.
 """
 
 from __future__ import annotations
@@ -11,13 +11,15 @@ import os
 import socket
 
 _TIMEOUT_S = 1.0
-"""For a manager whose queue is full.  The loop waits meanwhile, but a lost READY would get the node killed."""
+"""Send timeout for when systemd's queue is full. It blocks the event loop, but a lost READY would get
+the node killed.
+"""
 
 _log = logging.getLogger("kvnode")
 
 
 def notify(**fields: object) -> None:
-    """Tell the service manager, if one has started this process: `notify(READY=1)`.  A failure is only logged."""
+    """Send fields to systemd if it started this process, as in `notify(READY=1)`. Failures are only logged."""
     address = os.environ.get("NOTIFY_SOCKET")
     if not address:
         return

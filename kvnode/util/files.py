@@ -1,9 +1,8 @@
-"""Files and directories that belong to one user: what a store holds is nobody else's to read, or to lead astray.
+"""Create and open private files, safe from other users of the machine.
 
-Decides: what counts as ours when it was there before us, and how a file is replaced.  Leaves to others: what is in it.
-
-Every process of ours begins with UMASK, so whatever it makes is its owner's alone.  That is not enough where others may
-write too (/tmp, a shared folder): they can put a link, or a file of their own, where ours is going to be.
+Every kvnode process sets UMASK at startup, so only the owner can access what it creates. That is not enough in
+directories that others can write to, such as /tmp: an attacker could put a symbolic link or a file of their own where
+kvnode is about to write. These functions therefore check the ownership of existing files and do not follow links.
 """
 
 from __future__ import annotations
@@ -27,20 +26,21 @@ _log = logging.getLogger("kvnode")
 
 
 def open_own(path: Path, *, append: bool = False) -> IO[bytes]:
-    """Open a file for reading and writing, or to add to it, and make it if it is missing; follow no link.
+    """Open or create a file for reading and writing, or for appending, without following symbolic links.
 
-    Raises OSError, whose `strerror` says what to do, if what stands there is a link or another user's.
+    Raises OSError if the path is a link or belongs to another user; its `strerror` gives the remedy.
     """
     flags = os.O_RDWR | os.O_CLOEXEC | (os.O_APPEND if append else 0)
     try:
         descriptor = os.open(path, flags | os.O_CREAT | os.O_EXCL, 0o666)
     except FileExistsError:
         return open_found(path, append=append)
-    return os.fdopen(descriptor, "ab" if append else "r+b")  # ours, whoever a network's file system says it is
+    # just created, so trusted even if a network file system reports another owner
+    return os.fdopen(descriptor, "ab" if append else "r+b")
 
 
 def open_found(path: Path, *, append: bool = False) -> IO[bytes]:
-    """Do the same with a file that must be there."""
+    """Open an existing file with the checks of `open_own`. Raises OSError if it is missing."""
     flags = os.O_RDWR | os.O_CLOEXEC | (os.O_APPEND if append else 0)
     try:
         descriptor = os.open(path, flags | os.O_NOFOLLOW)
@@ -60,7 +60,9 @@ def _strange(path: Path, what: str) -> OSError:
 
 
 def replace(path: Path, data: bytes) -> None:
-    """Replace a file: whoever reads sees the old one or the new one, whole, after a crash too.  Raises OSError."""
+    """Replace a file atomically and durably: readers see the old or the new content, even after a crash. Raises
+    OSError.
+    """
     draft = path.with_name(path.name + ".new")
     draft.unlink(missing_ok=True)
     try:
@@ -77,7 +79,7 @@ def replace(path: Path, data: bytes) -> None:
 
 
 def sync_folder(path: Path) -> None:
-    """Make renames and new names in a folder durable."""
+    """Fsync a directory, which makes renames and new entries in it durable."""
     descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
     try:
         os.fsync(descriptor)
@@ -86,13 +88,16 @@ def sync_folder(path: Path) -> None:
 
 
 def make_private(path: Path) -> None:
-    """Make a directory that only its owner can enter, or narrow it if it is there.  Raises OSError."""
+    """Create a directory that only its owner can access, or restrict an existing one. Raises OSError."""
     path.mkdir(mode=0o700, parents=True, exist_ok=True)
     _narrow(path)
 
 
 def narrow(path: Path, ours: Container[str]) -> None:
-    """Close a directory to others if it holds nothing but what is `ours`: it could be /tmp, or somebody's home."""
+    """Remove group and other permissions from a directory, but only if all its entries are in `ours`.
+
+    The condition protects directories that have other uses, such as /tmp or a home directory.
+    """
     if all(name.removesuffix(".new") in ours for name in os.listdir(path)):
         _narrow(path)
 
@@ -112,7 +117,10 @@ def _narrow(path: Path) -> None:
 
 
 def foreign_owner(path: Path) -> str:
-    """Return whose a file is that says what to do; "" if it is this user's, root's, or of who became root with sudo."""
+    """Return the name of a file's owner if that owner is untrusted, or "" otherwise.
+
+    The current user, root and the user who invoked sudo are trusted.
+    """
     if path.stat().st_uid in _trusted():
         return ""
     try:
@@ -127,9 +135,9 @@ def _trusted() -> set[int]:
 
 
 def read_key(path: Path) -> bytes:
-    """Return a private key.  Raises ConfigError if others can read it too (S8), or OSError.
+    """Read a private key file. Raises ConfigError if other users can access it (S8), or OSError if it is unreadable.
 
-    Root may lend a key to a service through its group, as with PostgreSQL.  Kubernetes mounts secrets in no other way.
+    As in PostgreSQL, a key owned by root may be group-readable, because Kubernetes can mount secrets in no other way.
     """
     found = path.stat()
     is_lent = found.st_uid == _ROOT != os.geteuid()

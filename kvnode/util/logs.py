@@ -1,9 +1,7 @@
-"""The log of a process, on stderr: one line for each thing that happened, with its time, its level and whose it is.
+"""Configure logging to stderr: one line per event, with its time, level and process name.
 
-Decides: how a line looks, as text or as JSON, which the audit log always is; and from which level on foreign libraries
-are heard.  Leaves to others: what is said; everything speaks through the standard `logging`.
-
-What a process starts logs the same way: it finds the choices in its environment.
+Lines are text or JSON; audit lines are always JSON. Third-party libraries log only warnings and errors unless the level
+is debug. Child processes inherit the settings through environment variables.
 """
 
 from __future__ import annotations
@@ -23,12 +21,12 @@ LEVELS = ("debug", "info", "warning", "error")
 LEVEL_VARIABLE = "KVNODE_LOG_LEVEL"
 JSON_VARIABLE = "KVNODE_LOG_JSON"
 _CHATTY = ("asyncio", "grpc", "uvicorn")
-"""What these say at info is what we say ourselves."""
+"""Libraries whose info messages duplicate those of kvnode."""
 _HEAD = re.compile(r"\S+Z [A-Z]+ +\S+ ")
 
 
 class _Text(logging.Formatter):
-    """`2026-12-17T17:11:01.123Z WARNING n1 node n2 is down: ...`; a traceback follows, indented."""
+    """Formats a record as `2026-12-17T17:11:01.123Z WARNING n1 node n2 is down: ...`, plus any traceback, indented."""
 
     def __init__(self, name: str, *, is_kept: bool) -> None:
         super().__init__()
@@ -43,7 +41,7 @@ class _Text(logging.Formatter):
 
 
 class _Json(_Text):
-    """One object a line."""
+    """Formats each record as one JSON object per line."""
 
     def format(self, record: logging.LogRecord) -> str:
         if hasattr(record, "audit"):
@@ -68,27 +66,30 @@ def _trace(formatter: logging.Formatter, record: logging.LogRecord) -> str:
 
 
 def configure(name: str, level: str, *, as_json: bool, is_kept: bool) -> None:
-    """Log from now on, as `name`: a node's, or what else the process is.  `is_kept`: somebody will read it later."""
+    """Configure logging for this process, labelling each line with `name`, such as the node's name.
+
+    `is_kept` is true if the log is saved for later reading, so that a fatal error must be logged too.
+    """
     handler = logging.StreamHandler(sys.stderr)
     handler.setFormatter((_Json if as_json else _Text)(name, is_kept=is_kept))
     root = logging.getLogger()
     root.handlers[:] = [handler]
     root.setLevel(level.upper())
-    logging.getLogger("kvnode.audit").setLevel(logging.INFO)  # [security] audit says what is noted, not the level
+    logging.getLogger("kvnode.audit").setLevel(logging.INFO)  # [security] audit controls this logger, not the level
     logging.captureWarnings(True)
-    # The C part of gRPC writes past `logging`, lines of its own; what fails a call is raised, and logged, all the same.
+    # gRPC's C core bypasses `logging`. Silencing it loses nothing, because failed calls are raised and logged anyway.
     os.environ.setdefault("GRPC_VERBOSITY", "INFO" if level == "debug" else "NONE")
     for library in _CHATTY:
         logging.getLogger(library).setLevel(logging.NOTSET if level == "debug" else logging.WARNING)
 
 
 def is_kept() -> bool:
-    """Return whether even the reason why this process ends belongs into its log."""
+    """Return whether the log is saved for later reading, in which case a fatal error must be logged too."""
     return any(isinstance(one.formatter, _Text) and one.formatter.is_kept for one in logging.getLogger().handlers)
 
 
 def parse_message(line: str) -> str:
-    """Return what a line of a log says, without time, level and name; a line of another kind is returned as it is."""
+    """Return the message of a log line without its time, level and name. Any other line is returned unchanged."""
     if line.startswith('{"time"'):
         with suppress(ValueError, KeyError, TypeError):
             return str(json.loads(line)["message"])
@@ -96,14 +97,16 @@ def parse_message(line: str) -> str:
 
 
 def log_version(what: str) -> None:
-    """Begin with what runs here, and on what."""
+    """Log the startup line: the kvnode version, followed by `what`, a description of this process."""
     version = f"{__version__}{' (compiled)' if is_compiled() else ''}"
     logging.getLogger("kvnode").info("kvnode %s: %s", version, what)
 
 
 def announce(sentence: str) -> None:
-    """Say that this process serves, or waits to be let in: on stdout, for whoever has started it and waits for this
-    line, and in the log."""
+    """Log that this process is serving or waiting to join, and print the same line to stdout.
+
+    A parent process waits for that line.
+    """
     logging.getLogger("kvnode").info("%s", sentence)
-    with suppress(OSError):  # whoever waited may have gone
+    with suppress(OSError):  # the parent process may have exited
         os.write(1, f"{sentence}\n".encode())

@@ -1,8 +1,7 @@
-"""Text of strangers, harmless: what is stored was written by somebody, and a terminal obeys what it is shown.
+"""Escape untrusted text so that it is safe to print to a terminal or a log.
 
-Decides: which characters give orders or hide what stands there: control characters (colours, titles, the clipboard,
-lines written over), and those that turn the direction of writing.  Leaves to others: where text goes (`cli.show`,
-`logs`).
+Control characters can change colors and titles, write to the clipboard or overwrite lines, and bidirectional controls
+can reorder text. Both are escaped.
 """
 
 from __future__ import annotations
@@ -13,13 +12,13 @@ _ORDERS = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f\u061c\u200e\u200f\u2028-\u202
 
 
 def sanitize(text: str) -> str:
-    r"""Return a text in which such characters are escaped as JSON does it (\u001b): JSON stays the same JSON.
+    r"""Escape control and bidirectional characters in JSON style (\u001b), keeping line feeds and tabs.
 
-    Line breaks and tabs stay.
+    JSON text still decodes to the same value.
     """
     return _ORDERS.sub(lambda found: f"\\u{ord(found[0]):04x}", text)
 
 
 def sanitize_line(text: str) -> str:
-    """Do the same with line breaks too, for where a line is an entry."""
+    """Like `sanitize`, but also escape line feeds, for output with one entry per line."""
     return sanitize(text).replace("\n", "\\n")

@@ -1,6 +1,6 @@
-"""What a stranger on this machine tries against real processes with the default settings (S1, S4, S8, S9, S11).
+"""Attacks by an untrusted local client on real processes with default settings (S1, S4, S8, S9, S11).
 
-Those who say that they are nodes: `test_security.py`.  Web pages: `tests/dapr/test_attacks_on_http.py`.
+`test_security.py` covers node impersonation, and `tests/dapr/test_attacks_on_http.py` covers attacks from web pages.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ HELLO = {"protocol": m.PROTOCOL_VERSION, "cluster": "", "role": "client", "versi
 
 
 class Stranger:
-    """A client that checks nothing of what it sends."""
+    """A raw socket client that sends messages without validating them."""
 
     def __init__(self, connection: socket.socket, hello: dict[str, Any]) -> None:
         self.socket = connection
@@ -58,7 +58,7 @@ Dial = Callable[..., Stranger]
 
 @pytest.fixture(scope="module")
 def attacked(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RealCluster]:
-    """Three nodes of somebody with the usual umask."""
+    """A three-node cluster started with the common umask 022."""
     before = os.umask(0o022)
     try:
         with run_cluster(tmp_path_factory.mktemp("attacked") / "cluster") as running:
@@ -69,7 +69,9 @@ def attacked(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RealCluster]:
 
 @pytest.fixture
 def dial(attacked: RealCluster) -> Iterator[Dial]:
-    """Connects to a node, the first unless told.  Afterwards all must serve, in their first life, without a defect."""
+    """A function that connects to a node (default: the first). Afterwards, no node may have restarted or
+    had an error.
+    """
     with ExitStack() as sockets:
 
         def connect(at: int = 0, **changes: Any) -> Stranger:
@@ -85,7 +87,7 @@ def dial(attacked: RealCluster) -> Iterator[Dial]:
             assert (stats["state"], stats["incarnation"], stats["defects"]) == ("serving", 1, 0)
 
 
-def test_a_client_is_not_told_what_nodes_compare_and_is_no_node_by_repeating_the_rest(dial: Dial) -> None:
+def test_client_cannot_impersonate_a_node_by_replaying_its_welcome(dial: Dial) -> None:
     """S1"""
     told = dial(1).greeting.fields
     assert not any(told.get(name) for name in ("incarnation", "process", "found", "age", "ring"))
@@ -93,7 +95,7 @@ def test_a_client_is_not_told_what_nodes_compare_and_is_no_node_by_repeating_the
 
 
 @pytest.mark.parametrize("command", [("node", "n1"), ("gateway",), ("up",)], ids=" ".join)
-def test_nothing_serves_other_machines_unasked(tmp_path: Path, command: tuple[str, ...]) -> None:
+def test_non_loopback_address_is_rejected_without_explicit_security(tmp_path: Path, command: tuple[str, ...]) -> None:
     """S4"""
     file = tmp_path / "cluster.toml"
     file.write_text(
@@ -105,13 +107,13 @@ def test_nothing_serves_other_machines_unasked(tmp_path: Path, command: tuple[st
     assert '[security] clients = "local"' in told.stderr
 
 
-def test_data_and_exports_are_their_owners_alone(attacked: RealCluster, tmp_path: Path) -> None:
+def test_data_and_exports_are_accessible_only_to_their_owner(attacked: RealCluster, tmp_path: Path) -> None:
     """S8"""
     attacked.kvnode("export", "--output", str(export := tmp_path / "out.jsonl"))
     assert [path.stat().st_mode & 0o777 for path in (attacked.directory, export)] == [0o700, 0o600]
 
 
-def test_json_that_is_none_harms_its_reader_alone(attacked: RealCluster, dial: Dial) -> None:
+def test_invalid_json_value_affects_only_reads_of_that_key(attacked: RealCluster, dial: Dial) -> None:
     """S9"""
     stranger = dial()
     stranger.put(b"default\0a", b"\x01\xff\xfe")
@@ -129,8 +131,8 @@ def test_json_that_is_none_harms_its_reader_alone(attacked: RealCluster, dial: D
     ]
 
 
-def test_another_client_is_served_in_the_midst_of_a_frame_of_scans(dial: Dial) -> None:
-    """S11 (a): the first scan does not see his write, and a later one does."""
+def test_other_client_is_served_during_a_frame_of_scans(dial: Dial) -> None:
+    """S11 (a): the first scan does not see the other client's write, but a later one does."""
     busy, other = dial(), dial()
     busy.say(*(m.Write(n, b"heavy\0k%d" % n, 1, 30_000, b"\0v", 0, b"", b"") for n in range(500)))
     for _ in range(500):
@@ -144,8 +146,8 @@ def test_another_client_is_served_in_the_midst_of_a_frame_of_scans(dial: Dial) -
 
 
 @pytest.mark.parametrize("what", ["unread answers", "unfinished frames"])
-def test_what_all_clients_make_a_node_hold_is_bounded(attacked: RealCluster, dial: Dial, what: str) -> None:
-    """S11 (b): they ask for four times the bound, and more."""
+def test_memory_buffered_for_all_clients_is_bounded(attacked: RealCluster, dial: Dial, what: str) -> None:
+    """S11 (b): the clients try to make the node buffer at least four times the limit."""
     size, process = 8 * MIB - 64, psutil.Process(attacked.node("n1").pid)
     dial().put(b"large\0k", bytes(size))
     before = process.memory_info().rss
@@ -161,14 +163,14 @@ def test_what_all_clients_make_a_node_hold_is_bounded(attacked: RealCluster, dia
 
 
 @pytest.mark.parametrize("name", HELLO)
-def test_a_hello_with_a_field_of_another_type_is_refused(dial: Dial, name: str) -> None:
+def test_hello_with_wrong_field_type_is_rejected(dial: Dial, name: str) -> None:
     for value in UNTYPED_VALUES:
         if type(value) is not type(HELLO[name]):
             assert dial(**{name: value}).greeting.code == "protocol"
 
 
-def test_requests_with_extreme_values_stop_no_process(dial: Dial) -> None:
-    """`tests/unit/cluster/test_fuzz.py` goes deeper; here are sockets, turns and RocksDB."""
+def test_requests_with_extreme_values_do_not_crash_a_node(dial: Dial) -> None:
+    """`tests/unit/cluster/test_fuzz.py` fuzzes more thoroughly; this test adds sockets, the fair queue and RocksDB."""
     fuzzer, stranger = Fuzzer(0), dial()
     now_ms, name = stranger.greeting.fields["time_ms"], b"fuzzed\0k"
     fuzzer.learn(m.Mutate(1, name, bytes(8), 1, 1, 0, now_ms, now_ms + 30_000, m.PUT, 0, "", b"\0v", 0, 0))

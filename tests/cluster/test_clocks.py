@@ -1,4 +1,4 @@
-"""Real nodes whose clocks jump while they run (KVNODE_FAULTS), and are set right again."""
+"""Real nodes whose clocks jump at run time (KVNODE_FAULTS) and are then corrected."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from kvnode.util import files
 
 
 class Clocks:
-    """A cluster whose clocks can be set, also before it starts."""
+    """A cluster whose clock offsets can be set before and after it starts."""
 
     def __init__(self, faults: Path) -> None:
         self.cluster: Any = None
@@ -28,7 +28,7 @@ class Clocks:
         files.replace(self._faults / f"{node}.json", stats.encode())
 
     async def restart(self, *nodes: str) -> None:
-        """Kill nodes, all before the first is started again."""
+        """Kill all the given nodes, then restart them."""
         for what in ("kill", "restart"):
             for node in nodes:
                 await asyncio.to_thread(self.cluster.control, what, node)
@@ -41,7 +41,7 @@ def clocks(
     new_cluster: Callable[..., Any],
     request: pytest.FixtureRequest,
 ) -> Iterator[Clocks]:
-    """A cluster whose clocks are right when it starts, or ahead by the fixture's parameter."""
+    """A cluster whose clocks start out correct, or ahead by the fixture's parameter in milliseconds."""
     faults = tmp_path / "faults"
     faults.mkdir()
     monkeypatch.setenv(FAULTS_VARIABLE, str(faults))
@@ -53,7 +53,7 @@ def clocks(
 
 
 async def put_for(kv: kvclient.Kv, seconds: float) -> tuple[int, int]:
-    """Put strongly for a while; return how often it succeeded and how often not."""
+    """Run strong puts for `seconds`, and return the numbers of successes and failures."""
     done = failed = 0
     loop = asyncio.get_running_loop()
     until = loop.time() + seconds
@@ -68,7 +68,7 @@ async def put_for(kv: kvclient.Kv, seconds: float) -> tuple[int, int]:
 
 
 async def put_both(kv: kvclient.Kv, value: str) -> None:
-    """Put strongly and eventually, each of which must succeed soon."""
+    """Run one strong and one eventual put, retrying until both succeed or 30 seconds pass."""
     async with asyncio.timeout(30):
         for consistency in ("strong", "eventual"):
             while True:
@@ -80,8 +80,8 @@ async def put_both(kv: kvclient.Kv, value: str) -> None:
 
 
 @pytest.mark.parametrize("clocks", [7_200_000], indirect=True)
-async def test_clocks_that_are_set_right_stop_no_write_nor_after_restarts(clocks: Clocks) -> None:
-    """R4: what was written while they were ahead is overwritten, too."""
+async def test_writes_succeed_after_clocks_are_corrected_and_after_restarts(clocks: Clocks) -> None:
+    """R4: values written while the clocks were ahead can also be overwritten."""
     async with kvclient.connect(clocks.cluster.addresses) as kv:
         await put_both(kv, "ahead")
         for node in ("n1", "n2", "n3"):
@@ -92,8 +92,8 @@ async def test_clocks_that_are_set_right_stop_no_write_nor_after_restarts(clocks
         assert [item.value for key in ("strong", "eventual") if (item := await kv.get(key))] == ["restarted"] * 2
 
 
-async def test_strong_writes_go_on_while_one_clock_is_minutes_ahead_and_after_its_node_restarts(clocks: Clocks) -> None:
-    """R4: strong operations continue; at most what meets the node itself is refused for a moment."""
+async def test_strong_writes_continue_with_one_clock_minutes_ahead_and_after_restart(clocks: Clocks) -> None:
+    """R4: at most the requests to the affected node are rejected, and only briefly."""
     async with kvclient.connect(clocks.cluster.addresses) as kv:
         clocks.set("n2", 300_000)
         assert (await put_for(kv, 2))[0] > 20
@@ -103,8 +103,8 @@ async def test_strong_writes_go_on_while_one_clock_is_minutes_ahead_and_after_it
         assert (await put_for(kv, 1))[0] > 10
 
 
-async def test_two_clocks_that_were_ahead_one_after_the_other_leave_strong_writes_possible(clocks: Clocks) -> None:
-    """Each goes on from the time before its clock leapt, so it neither promises nor stamps what outlasts the leap."""
+async def test_strong_writes_continue_after_two_clocks_jump_ahead_in_sequence(clocks: Clocks) -> None:
+    """Each node continues from its time before the jump, so it issues no promises or timestamps in the future."""
     async with kvclient.connect(clocks.cluster.addresses) as kv:
         for node, ahead_ms in (("n2", 300_000), ("n3", 240_000)):
             await put_for(kv, 1)

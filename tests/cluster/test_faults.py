@@ -1,8 +1,8 @@
-"""Real nodes killed, paused and restarted under load: what was acknowledged stays, and nothing happens twice.
+"""Kill, pause and restart real nodes under load: no acknowledged write is lost, and none is applied twice.
 
-The load never stops while nodes are hurt.  Every worker keeps a book of what it was told: acknowledged, refused, or
-unknown.  Afterwards, with all nodes back, strong reads are held against the books.  Nothing here depends on how fast
-the machine is: faults last for a number of operations, not for a time.
+The load runs throughout the faults. The workers record each outcome as acknowledged, rejected or unknown. Once all
+nodes are back, strong reads are checked against that history. Faults last for a number of operations instead of a
+duration, so the tests do not depend on the machine's speed.
 """
 
 from __future__ import annotations
@@ -26,16 +26,16 @@ OPERATIONS_PER_FAULT = 60
 
 @dataclass
 class Book:
-    """What the clients were told."""
+    """The outcomes that the clients observed."""
 
     acknowledged: dict[str, list[str]] = field(default_factory=dict)
-    """Key -> values whose write was acknowledged, in order; one writer per key."""
+    """For each key, the acknowledged values in order. Each key has one writer."""
     maybe: dict[str, set[str]] = field(default_factory=dict)
-    """Key -> values whose write has an unknown outcome."""
+    """For each key, the values whose write has an unknown outcome."""
     increments: dict[str, int] = field(default_factory=dict)
     unresolved: dict[str, int] = field(default_factory=dict)
     winners: dict[str, list[str]] = field(default_factory=dict)
-    """Key -> who was told to have created it."""
+    """For each key, the clients whose create succeeded."""
     refusals: list[KvError] = field(default_factory=list)
     operations: int = 0
 
@@ -49,7 +49,7 @@ async def _write(kv: kvclient.Kv, book: Book, key: str, value: str) -> None:
         book.refusals.append(error)
     else:
         book.acknowledged.setdefault(key, []).append(value)
-        book.maybe.pop(key, None)  # an acknowledged write settles what came before it
+        book.maybe.pop(key, None)  # an acknowledged write supersedes earlier unknown ones
 
 
 async def _increment(kv: kvclient.Kv, book: Book, key: str) -> None:
@@ -74,7 +74,7 @@ async def _create(kv: kvclient.Kv, book: Book, key: str, who: str) -> None:
 
 @asynccontextmanager
 async def load(kv: kvclient.Kv, seed: int) -> AsyncIterator[Book]:
-    """Run writers, incrementers and creators until the block ends; each finishes what it has begun."""
+    """Run writers, incrementers and creators during the block. Each finishes its current operation on exit."""
     book, rng = Book(), random.Random(seed)
     running = True
 
@@ -107,14 +107,14 @@ async def load(kv: kvclient.Kv, seed: int) -> AsyncIterator[Book]:
 
 
 async def _some_operations(book: Book) -> None:
-    """Wait until the load has got on by some operations."""
+    """Wait until the workload has completed OPERATIONS_PER_FAULT more operations."""
     until = book.operations + OPERATIONS_PER_FAULT
     while book.operations < until:
         await asyncio.sleep(0.02)
 
 
 async def _check(kv: kvclient.Kv, book: Book) -> None:
-    """Hold strong reads of everything against the book."""
+    """Check strong reads of all keys against the recorded outcomes."""
 
     async def value(key: str) -> Any:
         item: Item | None = await kv.get(key, consistency="strong", timeout=20)
@@ -132,8 +132,8 @@ async def _check(kv: kvclient.Kv, book: Book) -> None:
         assert await value(key) == winners[0]
 
 
-async def test_nothing_acknowledged_is_lost_while_nodes_are_killed_paused_and_restarted(cluster: Any) -> None:
-    """Section 3, R21-R24, R45: one node at a time is hurt, so a majority always serves."""
+async def test_no_acknowledged_write_is_lost_when_nodes_are_killed_paused_or_restarted(cluster: Any) -> None:
+    """Section 3, R21-R24, R45: only one node is faulty at a time, so a majority always serves."""
 
     async def control(what: str, node: str) -> None:
         await asyncio.to_thread(cluster.control, what, node)
@@ -153,8 +153,8 @@ async def test_nothing_acknowledged_is_lost_while_nodes_are_killed_paused_and_re
         await _check(kv, book)
 
 
-async def test_a_majority_killed_at_once_loses_nothing(cluster: Any) -> None:
-    """R45, R11: two of three nodes die in the middle of the load, then the third; all come back from their disks."""
+async def test_killing_a_majority_at_once_loses_no_write(cluster: Any) -> None:
+    """R45, R11: two of three nodes are killed under load, then the third. All recover from their disks."""
     async with kvclient.connect(cluster.addresses) as kv:
         async with load(kv, seed=2) as book:
             await _some_operations(book)
@@ -166,8 +166,8 @@ async def test_a_majority_killed_at_once_loses_nothing(cluster: Any) -> None:
         await _check(kv, book)
 
 
-async def test_an_eventual_write_is_read_back_after_its_nodes_restart(cluster: Any) -> None:
-    """R29, R45: what W replicas acknowledged is on W disks."""
+async def test_eventual_write_survives_restart_of_all_nodes(cluster: Any) -> None:
+    """R29, R45: a write that W replicas acknowledged is on W disks."""
     async with kvclient.connect(cluster.addresses) as kv:
         for number in range(100):
             await kv.put(f"e{number}", number, w=2)

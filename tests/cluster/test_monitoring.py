@@ -1,4 +1,4 @@
-"""Metrics, health, alerts and hot keys of real processes (S14)."""
+"""Metrics, health probes, alert rules and hot keys, tested on real processes (S14)."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ def until(holds: Callable[[], object]) -> None:
 
 @pytest.fixture(scope="module")
 def samples(shared_cluster: RealCluster) -> list[Sample]:
-    """What all nodes say after 20 strong puts, a conflict, and an addition to a counter."""
+    """The metrics of all nodes after 20 strong puts, one conflict and one counter increment."""
     with kvclient.sync.connect(shared_cluster.addresses) as kv:
         store = kv.store("default")
         etags = [store.put("ada", number, consistency="strong").etag for number in range(20)]
@@ -72,7 +72,7 @@ def samples(shared_cluster: RealCluster) -> list[Sample]:
     return scraped(*urls(shared_cluster))
 
 
-def test_a_scrape_counts_what_was_done_as_status_does(shared_cluster: RealCluster, samples: list[Sample]) -> None:
+def test_metrics_count_operations_and_agree_with_status(shared_cluster: RealCluster, samples: list[Sample]) -> None:
     assert total(samples, "requests_total", kind="strong put", store_class="value", outcome="ok") == 20
     assert total(samples, "requests_total", outcome="conflict") == 1
     assert total(samples, "requests_total", store_class="counter", outcome="ok") == 1
@@ -82,7 +82,7 @@ def test_a_scrape_counts_what_was_done_as_status_does(shared_cluster: RealCluste
     assert sum(sum(node["ops"].values()) for node in nodes) == total(samples, "requests_total")
 
 
-def test_alerts_use_the_names_and_labels_of_a_real_scrape(samples: list[Sample]) -> None:
+def test_alerts_use_only_exported_metrics_and_labels(samples: list[Sample]) -> None:
     labels = {each.name: set(each.labels) for each in samples}
     assert len(RULES) == 8
     for rule in RULES:
@@ -92,7 +92,7 @@ def test_alerts_use_the_names_and_labels_of_a_real_scrape(samples: list[Sample])
             assert set(re.findall(r"(\w+)[!=]", matchers)) <= labels[name]
 
 
-def test_the_page_has_every_metric_and_alert_and_no_other(samples: list[Sample]) -> None:
+def test_docs_list_exactly_the_exported_metrics_and_alerts(samples: list[Sample]) -> None:
     def families(text: str) -> set[str]:
         return set(re.findall(r"\b((?:kvnode|process)_\w+?)(?:_bucket|_count|_sum)?\b", text))
 
@@ -112,11 +112,11 @@ TROUBLES = [
     ("KvnodeClockSkew", "kvnode_clock_offset_seconds", "-1x70"),
     ("KvnodeCertificateExpiring", "kvnode_certificate_expiry", "86400x70"),
 ]
-"""The alert that is to fire, the series of a real scrape that are changed for it, and their values over 70 minutes."""
+"""For each case: the expected alert, a pattern for the series to override, and their values over 70 minutes."""
 
 
 @pytest.mark.skipif(not shutil.which("promtool"), reason="promtool, which comes with Prometheus, is not installed")
-def test_prometheus_fires_each_alert_for_its_trouble_alone(
+def test_prometheus_fires_exactly_the_expected_alert_for_each_problem(
     shared_cluster: RealCluster, samples: list[Sample], tmp_path: Path
 ) -> None:
     text = max((get(url).text for url in urls(shared_cluster)), key=len)
@@ -141,13 +141,11 @@ def test_prometheus_fires_each_alert_for_its_trouble_alone(
     ("host", "status"),
     [("evil.example:80", 403), ("127.0.0.1.evil.example", 403), ("localhost:1", 200), ("[::1]", 200)],
 )
-def test_a_page_whose_name_resolves_to_the_node_gets_nothing(
-    shared_cluster: RealCluster, host: str, status: int
-) -> None:
+def test_metrics_reject_dns_rebinding(shared_cluster: RealCluster, host: str, status: int) -> None:
     assert get(urls(shared_cluster)[0], host=host).status_code == status
 
 
-def test_a_node_is_ready_while_it_has_a_quorum_and_alive_without(cluster: RealCluster) -> None:
+def test_node_without_quorum_is_live_but_not_ready(cluster: RealCluster) -> None:
     before = urls(cluster)
     ready, live = (before[0].replace("metrics", path) for path in ("readyz", "livez"))
     cluster.control("kill", "n3")
@@ -172,7 +170,7 @@ def test_a_node_is_ready_while_it_has_a_quorum_and_alive_without(cluster: RealCl
     assert get(before[1]).status_code == 200
 
 
-def test_metrics_are_for_users_and_hot_keys_for_their_readers(tmp_path: Path) -> None:
+def test_metrics_require_a_user_and_hot_keys_require_read_access(tmp_path: Path) -> None:
     users = {
         "admin": UserConfig(may=(Rule("admin"),)),
         "shop": UserConfig((hash_token("secret"),), (Rule("read", "orders", "eu-"),)),

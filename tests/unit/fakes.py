@@ -1,7 +1,7 @@
-"""Time by hand: clocks that stand still until told, timers that fire only when time is moved.
+"""Fake clocks and timers that advance only when a test advances them.
 
-`manual_runtime()` gives a `Runtime` for any part of a node; `advance` moves both clocks and runs what became due, in
-order of due time, then of asking.
+`manual_runtime()` returns a `Runtime` for any component. `advance` moves both clocks and runs the due callbacks,
+ordered by due time and then by scheduling order.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from kvnode.runtime import Runtime
 
 @dataclass
 class ManualClock:
-    """Clocks that a test sets; `offset_ms` shifts the wall clock alone."""
+    """Clocks that the test sets. `offset_ms` shifts only the wall clock."""
 
     now_s: float = 1000.0
     epoch_ms: int = 1_700_000_000_000
@@ -33,7 +33,7 @@ class ManualClock:
 
 @dataclass(eq=False)
 class ManualTimer:
-    """One call that is due later."""
+    """One scheduled callback."""
 
     due_s: float
     number: int
@@ -46,7 +46,7 @@ class ManualTimer:
 
 @dataclass
 class ManualTimers:
-    """Timers that fire in `advance` only."""
+    """Timers that fire only in `advance`."""
 
     clock: ManualClock
     waiting: list[ManualTimer] = field(default_factory=list)
@@ -62,11 +62,11 @@ class ManualTimers:
         return timer
 
     def run_soon(self) -> None:
-        """Run what is due now, and what that asks to run now."""
+        """Run the callbacks that are due now, including any that they schedule without a delay."""
         self.advance(0.0)
 
     def advance(self, elapsed_s: float) -> None:
-        """Move time on and run everything that became due, each at its own time."""
+        """Advance time by `elapsed_s`, running each due callback at its own due time."""
         end_s = self.clock.now_s + elapsed_s
         while True:
             self.waiting = [timer for timer in self.waiting if not timer.is_cancelled]
@@ -81,7 +81,7 @@ class ManualTimers:
 
 
 def manual_runtime() -> tuple[Runtime, ManualClock, ManualTimers]:
-    """Return a runtime on manual time, and its clock and timers."""
+    """Return a runtime with manual time, together with its clock and timers."""
     clock = ManualClock()
     timers = ManualTimers(clock)
     return Runtime(clock, random.Random(0), timers), clock, timers

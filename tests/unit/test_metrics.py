@@ -1,4 +1,4 @@
-"""What is counted is exact; what is sampled is close, and bounded."""
+"""Counters are exact, and sampled statistics are accurate and bounded in size."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from kvnode.local import plan
 from kvnode.metrics import Histogram, Statistics
 
 
-def test_a_hot_key_is_found_among_many_within_the_stated_error() -> None:
+def test_hot_key_is_found_among_many_within_the_error_bound() -> None:
     hot, rng = HotKeys(0.0), random.Random(1)
     names = [b"hot"] * 1000 + [b"warm"] * 500 + [b"%d" % number for number in range(30_000)]
     rng.shuffle(names)
@@ -29,20 +29,20 @@ def test_a_hot_key_is_found_among_many_within_the_stated_error() -> None:
     assert not hot.rates(2 * PERIOD_S)
 
 
-def test_a_key_that_was_sampled_once_is_not_hot() -> None:
+def test_key_sampled_once_is_not_hot() -> None:
     hot = HotKeys(0.0)
     hot.add(b"any", 500, 0.0)
     assert not hot.rates(1.0)
 
 
-def test_under_even_load_no_key_is_hot() -> None:
+def test_no_key_is_hot_under_uniform_load() -> None:
     hot, rng = HotKeys(0.0), random.Random(1)
     for _ in range(800):
         hot.add(b"%d" % rng.randrange(2000), 100, 0.0)
     assert not hot.rates(1.0)
 
 
-def test_a_bucket_includes_its_bound() -> None:
+def test_bucket_includes_its_upper_bound() -> None:
     histogram = Histogram()
     for took_s, weight in ((0.0001, 2), (0.00011, 3), (99.0, 1)):
         histogram.add(took_s, weight)
@@ -50,7 +50,7 @@ def test_a_bucket_includes_its_bound() -> None:
 
 
 @pytest.mark.parametrize("period", [2, 3, 8])
-def test_a_busy_node_samples_few_requests_fairly_and_a_quiet_one_all(period: int) -> None:
+def test_sampling_is_sparse_and_unbiased_under_load_and_complete_when_idle(period: int) -> None:
     clock = SimpleNamespace(now_s=0.0, monotonic_s=lambda: clock.now_s)
     statistics = Statistics(clock)
 
@@ -76,7 +76,7 @@ def configured(table: str) -> configuration.Config:
 
 
 @pytest.mark.parametrize(("table", "ports"), [("", [0] * 3), ("port = 0", [0] * 3), ("port = 90", [90, 91, 92])])
-def test_the_nodes_of_a_host_count_up_from_the_port(table: str, ports: list[int]) -> None:
+def test_nodes_on_one_host_use_consecutive_metrics_ports(table: str, ports: list[int]) -> None:
     config = configured(table)
     assert [config.metrics_address(node.id)[1] for node in config.nodes] == ports
     assert plan.checked(config) == config
@@ -86,12 +86,12 @@ def test_the_nodes_of_a_host_count_up_from_the_port(table: str, ports: list[int]
     ("table", "why"),
     [("port = 7400", "node n1"), ("port = 3500", "gateway"), ("port = 65535", "above"), ('host = "::"', "machines")],
 )
-def test_an_address_that_is_taken_or_open_to_all_is_refused(table: str, why: str) -> None:
+def test_conflicting_or_exposed_metrics_address_is_rejected(table: str, why: str) -> None:
     with pytest.raises(ConfigError, match=why):
         configured(table)
 
 
-def test_two_supervisors_never_claim_one_port_though_nobody_listens_yet() -> None:
+def test_two_supervisors_never_claim_the_same_port_before_listening() -> None:
     config = configuration.local(3, port=plan.METRICS_PORT)
     with plan.claim_metrics_port(config, "127.0.0.1") as one, plan.claim_metrics_port(config, "127.0.0.1") as other:
         assert len({one.getsockname()[1], other.getsockname()[1], *(node.port for node in config.nodes)}) == 5

@@ -1,12 +1,12 @@
-"""The machine's clocks, as a node reads them."""
+"""The real clock that a node reads."""
 
 from __future__ import annotations
 
 from kvnode.runtime import RealClock, real_runtime
 
 
-async def test_the_offset_moves_the_wall_clock_and_not_the_monotonic_one() -> None:
-    """R4: tests of skew begin with one, and set it while the node runs."""
+async def test_offset_moves_the_wall_clock_but_not_the_monotonic_clock() -> None:
+    """R4: clock skew tests set an offset at startup and change it while the node runs."""
     clock, right = real_runtime(offset_ms=3_600_000).clock, RealClock()
     assert isinstance(clock, RealClock)
     before_ms, before_s = right.wall_ms(), clock.monotonic_s()

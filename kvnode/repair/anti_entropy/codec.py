@@ -1,16 +1,15 @@
-"""What two replicas tell each other of a range's keys when their trees differ, and who then sends what to whom.
+"""Binary encodings for the roots, tree nodes and key lists in anti-entropy messages.
 
-Decides: the packed form of roots, numbers and keys in anti-entropy's messages, and which of two states a key must get.
-Leaves to others: walks (`core.merkle`), the conversation (`comparison`), whether a record changes anything (R12,
-R29).
+Field sizes in bytes:
 
-    root     copies 1 | partition 2 | root 8
+    root     replication factor 1 | partition 2 | root hash 8
     number   2
-    node     4, shortened with the comparison's salt
-    key      position 8 | item 4, shortened | hybrid time of the visible version's sballot 8 | its stamp 8
+    node     hash 4, shortened with the session's salt
+    key      position 8 | item hash 4, shortened | HLC time of the visible version's base ballot 8 | its timestamp 8
 
-Who has the later visible version by those two times sends; with equal times both do.  That is a guess which saves
-bytes, no decision: the receiver's rules decide (R12, R29).  Where nothing came of it, the next try sends both ways.
+The replica whose visible version is later by those two times sends its record; on a tie both do. This is only a
+heuristic that saves bandwidth: the receiver's rules decide what is applied (R12, R29). If an exchange changes nothing,
+the next attempt sends in both directions.
 """
 
 from __future__ import annotations
@@ -29,19 +28,19 @@ _NUMBERS = 1 << 16
 
 
 class Listed(NamedTuple):
-    """What the other node has of a key."""
+    """The peer's summary of one key: its shortened item hash and the two times of its visible version."""
 
     item: int
     times: tuple[int, int]
 
 
 def pack_roots(roots: Iterable[tuple[int, int, int]]) -> bytes:
-    """Return (copies, partition, root) of many ranges as bytes."""
+    """Encode (replication factor, partition, root hash) for each of several ranges."""
     return b"".join([_ROOT.pack(*root) for root in roots])
 
 
 def unpack_roots(packed: bytes) -> list[tuple[int, int, int]]:
-    """Return what `pack_roots` packed.  Raises MessageError."""
+    """Decode the output of `pack_roots`. Raises MessageError if it is malformed."""
     _check(packed, _ROOT.size)
     if len(packed) > _NUMBERS * _ROOT.size:
         raise MessageError(f"{len(packed) // _ROOT.size} roots, where {_NUMBERS} can be told apart")
@@ -49,12 +48,12 @@ def unpack_roots(packed: bytes) -> list[tuple[int, int, int]]:
 
 
 def pack_numbers(numbers: list[int]) -> bytes:
-    """Return numbers below 65,536 as bytes."""
+    """Encode a list of unsigned 16-bit integers."""
     return struct.pack(f">{len(numbers)}H", *numbers)
 
 
 def unpack_numbers(packed: bytes, count: int = _NUMBERS) -> list[int]:
-    """Return what `pack_numbers` packed, numbers below `count`.  Raises MessageError."""
+    """Decode the output of `pack_numbers`. Raises MessageError if it is malformed or a number is not below `count`."""
     _check(packed, 2)
     numbers = list(struct.unpack(f">{len(packed) // 2}H", packed))
     if numbers and max(numbers) >= count:
@@ -63,34 +62,34 @@ def unpack_numbers(packed: bytes, count: int = _NUMBERS) -> list[int]:
 
 
 def pack_nodes(shortened: list[int]) -> bytes:
-    """Return shortened nodes as bytes."""
+    """Encode a list of tree node hashes that were shortened to 32 bits."""
     return struct.pack(f">{len(shortened)}I", *shortened)
 
 
 def unpack_nodes(packed: bytes) -> list[int]:
-    """Return what `pack_nodes` packed.  Raises MessageError."""
+    """Decode the output of `pack_nodes`. Raises MessageError if it is malformed."""
     _check(packed, 4)
     return list(struct.unpack(f">{len(packed) // 4}I", packed))
 
 
 def pack_positions(positions: Iterable[int]) -> bytes:
-    """Return positions as bytes."""
+    """Encode the 64-bit tree positions of keys."""
     return b"".join([position.to_bytes(8, "big") for position in positions])
 
 
 def unpack_positions(packed: bytes) -> list[int]:
-    """Return what `pack_positions` packed.  Raises MessageError."""
+    """Decode the output of `pack_positions`. Raises MessageError if it is malformed."""
     _check(packed, 8)
     return list(struct.unpack(f">{len(packed) // 8}Q", packed))
 
 
 def pack_key(position: int, shortened: int, image: KeyState) -> bytes:
-    """Return what is told of one key."""
+    """Encode the summary of one key: its position, its shortened item hash and the times of its visible version."""
     return _KEY.pack(position, shortened, *times_of(image))
 
 
 def unpack_keys(packed: bytes) -> dict[int, Listed]:
-    """Return what was told of many keys, by position.  Raises MessageError."""
+    """Decode concatenated `pack_key` summaries, by position. Raises MessageError if they are malformed."""
     _check(packed, _KEY.size)
     return {position: Listed(item, (base, stamp)) for position, item, base, stamp in _KEY.iter_unpack(packed)}
 
@@ -101,6 +100,6 @@ def _check(packed: bytes, size: int) -> None:
 
 
 def times_of(image: KeyState) -> tuple[int, int]:
-    """Return the times that order visible versions as far as they go: of the sballot, and the stamp."""
+    """Return the base ballot's time and the HLC timestamp of a key's visible version, which roughly order versions."""
     version = max(image.committed.body[:VERSION_BYTES], entry_version(image.overlay))
     return int.from_bytes(version[:8], "big"), int.from_bytes(version[BALLOT_BYTES : BALLOT_BYTES + 8], "big")

@@ -1,19 +1,17 @@
-"""Anti-entropy: replicas compare their hash trees, and what one lacks the other sends (R32).
+"""The initiating side of Merkle-tree anti-entropy, in which two replicas exchange the records that differ (R32).
 
-Decides: who compares with whom and when, and how a comparison goes.  Leaves to others: trees (`trees`), the answering
-side and the sending of records (`records`), which of two states is newer (R12, R29).
+Of each pair of nodes, the one whose name sorts first initiates: every `repair_interval_s`, soon after the peer
+reconnects, and on an operator's request. A node that had no disk space for writes that it coordinated itself gets no
+hints for them, so it initiates with all peers once it has space again. A node runs one session at a time:
 
-Of two nodes the one whose name sorts first asks: on a schedule (`repair_interval_s`), soon after the other
-can be reached again, and when a person wants it.  A node that had no room for what it coordinated itself, which nobody
-owes it, asks all others once it has.  A node asks one other at a time:
+1. Send the roots of all shared ranges in one message. If none differ, the session is complete.
+2. Repeat a moment later, to rule out updates in flight (commit notifications trail their writes by about 20 ms).
+3. For each range that still differs, descend both trees, then list the keys under the differing tree nodes. The peer
+   sends its newer records and reports the keys that it lacks, which this node then sends.
+4. Repeat for the ranges that differed, until none differ or no progress is made.
 
-    1. the roots of all ranges that both own, in one message: where nothing differs, that was all;
-    2. once more a moment later, for what was on its way (marks follow their writes by some 20 ms);
-    3. for each range that still differs a walk down the two trees, then the keys below the nodes that differ: the
-       other node sends what is newer there and says what it lacks, and gets that;
-    4. from 1. again, for the ranges that differed, until nothing does or nothing helps.
-
-A peer that has just come back may be owed hints; those are cheaper, so a comparison waits for them, but not for ever.
+Hinted handoff is cheaper, so a session with a reconnected peer waits a limited time for its hints to be delivered. See
+`responder` for the other side. The receiver's rules decide which of two states is newer (R12, R29).
 """
 
 from __future__ import annotations
@@ -33,28 +31,28 @@ from kvnode.repair.anti_entropy.trees import Trees
 from kvnode.runtime import Clock
 
 HINTS_S = 60.0
-"""How long a comparison waits for hints to be delivered first."""
+"""Maximum time for which a session is postponed while hints for the peer are pending."""
 _SETTLE_S = 0.5
 _ROUNDS_MAX = 6
 _KEYS_MAX = 16_384
-"""Keys told in one list: some 450 KiB, and a few MiB of memory while it is made."""
+"""Target number of keys per list: about 450 KiB on the wire, and a few MiB of memory while it is built."""
 _SALT = 0x9E3779B97F4A7C15
 
 RETURN_S = 1.0
-"""From a peer's return to the comparison with it: its links settle, and hints get a start."""
+"""Delay between a peer's reconnection and the session, so that its links settle and hint delivery starts first."""
 RETRY_S = 2.0
 NEVER_S = float("inf")
 _RETRY_S_MAX = 60.0
 _TRIES_MAX = 30
-"""Of one partner, on demand: a minute, in which another may repair it."""
+"""Maximum attempts per peer in a manual repair: about a minute, during which the peer may be busy with another node."""
 
 Range = tuple[int, int]
-"""Copies, partition."""
+"""A range, identified by (replication factor, partition)."""
 Differing = Generator[Any, Any, "list[Range] | None"]
 
 
 class AntiEntropy:
-    """The comparisons that this node begins."""
+    """Schedules and runs the anti-entropy sessions that this node initiates."""
 
     def __init__(
         self,
@@ -86,17 +84,17 @@ class AntiEntropy:
         self.demand = Demand()
         self.comparisons = 0
         self.differing = 0
-        """Ranges that differed."""
+        """Number of ranges found to differ."""
 
-    # -- when
+    # -- scheduling
 
     def start(self) -> None:
-        """Build the trees, and begin to compare."""
+        """Start building the hash trees. Sessions begin once they are ready."""
         self._keeping = self._rpcs.begin()
         self._keeping.run(self._keep_trees())
 
     def on_epoch(self) -> None:
-        """Build the trees that are missing now, and compare with those who own the same."""
+        """Adapt to a new ring: build the missing trees, and update the set of peers that share ranges."""
         self._trees.on_epoch()
         self._find_partners()
         self._keeping.end()
@@ -106,7 +104,7 @@ class AntiEntropy:
         names, before = self._names, self._partners
         sharing = [index for index in self._view.others if self._shared(index)]
         self._asked = [index for index in sharing if names[index] > names[self._view.local]]
-        for index in before.keys() - set(sharing):  # a comparison with it may be on its way to its end
+        for index in before.keys() - set(sharing):  # a session with this peer may still be finishing
             before[index].due_s = NEVER_S
         self._partners = before | {
             index: Partner(self._every_s if index in self._asked else NEVER_S)
@@ -115,7 +113,9 @@ class AntiEntropy:
         }
 
     def _keep_trees(self) -> Steps:
-        """Build the trees of all partitions, then those of one after the other anew, all within `tree_rebuild_s`."""
+        """Build all trees, then keep rebuilding them one partition at a time, with a full pass every
+        `tree_rebuild_s`.
+        """
         yield 0.0
         yield from self._trees.build_all()
         while partitions := self._trees.partitions:
@@ -124,19 +124,19 @@ class AntiEntropy:
                 yield from self._trees.build(partition)
 
     def on_peer_up(self, index: int) -> None:
-        """A node can be reached (again): compare soon."""
+        """Schedule an early session with a peer that has connected, if this node is the initiator of the pair."""
         if index in self._asked:
             self._partners[index].soon(self._clock.monotonic_s())
 
     def catch_up(self) -> None:
-        """This node lacks what nobody owes it: compare with all others soon."""
+        """Schedule early sessions with all peers, because this node missed writes for which no hints exist."""
         now_s = self._clock.monotonic_s()
         for partner in self._partners.values():
-            if partner.due_s > now_s + RETURN_S:  # a disk that fills up again and again must not put it off
+            if partner.due_s > now_s + RETURN_S:  # a disk that fills repeatedly must not keep postponing it
                 partner.soon(now_s)
 
     def tick(self, now_s: float) -> None:
-        """Begin what is due."""
+        """Start the next session that is due, unless one is running."""
         if not self._trees.is_ready or self._active >= 0:
             return
         if self.demand.is_running:
@@ -161,10 +161,10 @@ class AntiEntropy:
         finally:
             self._active = -1
 
-    # -- on demand
+    # -- manual repair
 
     def repair(self, store: str) -> None:
-        """Compare with every partner now, unless that is under way."""
+        """Start a manual repair of `store` ("" for all stores) with every partner, unless one is running."""
         if not self.demand.is_running:
             self.demand = Demand(store, self._asked, is_running=True)
             self.demand.ranges = sum(len(self._shared(index)) for index in self._asked)
@@ -176,7 +176,7 @@ class AntiEntropy:
             demand.is_running = False
 
     def repair_progress(self) -> dict[str, Any]:
-        """Return how far the comparison on demand is."""
+        """Return the progress of the current or latest manual repair."""
         demand = self.demand
         return {
             "running": demand.is_running,
@@ -190,10 +190,10 @@ class AntiEntropy:
             "failed": demand.failed,
         }
 
-    # -- one comparison
+    # -- one session
 
     def _shared(self, index: int) -> list[Range]:
-        """Return the ranges that this node and another both own."""
+        """Return the ranges that both this node and node `index` replicate."""
         return [
             (copies, partition)
             for partition, ranges in enumerate(self._view.ranges)
@@ -230,7 +230,7 @@ class AntiEntropy:
         demand.current = 0
 
     def _until_equal(self, delivery: Delivery, ranges: list[Range], store: str, demand: Demand) -> Sending:
-        """Compare until nothing differs or nothing helps; False if the other node does not answer or is not ready."""
+        """Repair `ranges` until they match or no progress is made. Returns False if the peer is silent or not ready."""
         for attempt in range(_ROUNDS_MAX):
             differing = yield from self._differing(delivery, ranges)
             if differing is None:
@@ -255,7 +255,7 @@ class AntiEntropy:
         return True
 
     def _differing(self, delivery: Delivery, ranges: list[Range]) -> Differing:
-        """Return those of some ranges whose roots differ; None if there is no answer."""
+        """Return those of `ranges` whose roots differ on the peer, or None if it does not reply or is not ready."""
         roots = []
         for copies, partition in ranges:
             tree = self._trees.get(copies, partition)
@@ -271,7 +271,7 @@ class AntiEntropy:
         return [ranges[number] for number in codec.unpack_numbers(answer.numbers, len(ranges))]
 
     def _repair_range(self, delivery: Delivery, of: Range, store: str, *, sends_all: bool) -> Sending:
-        """Walk one range's trees, and exchange what differs."""
+        """Descend both trees of one range and exchange the differing keys. Returns False if that fails."""
         tree = self._trees.get(*of)
         if tree is None:
             return False
@@ -296,7 +296,9 @@ class AntiEntropy:
     def _exchange(
         self, delivery: Delivery, of: Range, level: int, numbers: list[int], store: str, salt: int, *, sends_all: bool
     ) -> Sending:
-        """Tell the other node of the keys below some nodes; it sends what is newer there, and gets what it lacks."""
+        """List the keys under the given tree nodes for the peer, which sends its newer records, then send those it
+        lacks.
+        """
         keys: dict[int, bytes] = {}
         told: list[bytes] = []
         for rows in self._records.read(*of, level, frozenset(numbers), store):
@@ -318,15 +320,15 @@ class AntiEntropy:
         lacked = [keys[position] for position in codec.unpack_positions(answer.lacking) if position in keys]
         return (yield from self._records.send(delivery, self._records.records_of(lacked)))
 
-    # -- facts
+    # -- status
 
     def progress(self) -> float:
-        """Return which part of the trees is built."""
+        """Return the fraction of this node's partitions whose trees are built."""
         partitions = len(self._trees.partitions)
         return round(self._trees.built / partitions, 3) if partitions else 1.0
 
     def stats(self) -> dict[str, Any]:
-        """Return what STATUS shows."""
+        """Return the anti-entropy fields of STATUS."""
         now_s = self._clock.monotonic_s()
         return {
             "comparisons": self.comparisons,
@@ -345,58 +347,60 @@ class AntiEntropy:
 
 
 class Partner:
-    """Another node that this one compares itself with."""
+    """The anti-entropy schedule for one peer."""
 
     __slots__ = ("_every_s", "_failures", "bits", "compared_s", "due_s", "returned_s")
 
     def __init__(self, every_s: float) -> None:
-        """`every_s`: how long after a comparison the next is due; NEVER_S: it asks itself, and is asked for a reason
-        only."""
+        """Create a schedule with a session every `every_s` seconds.
+
+        NEVER_S means that the peer is the regular initiator, so this node starts a session only after `soon` is called.
+        """
         self._every_s = every_s
         self._failures = 0
         self.bits = 0
-        """Its trees have 2 ** bits leaves, by its last answer."""
+        """The peer's trees have 2 ** bits leaves, according to its latest reply."""
         self.due_s = 0.0 if every_s < NEVER_S else NEVER_S
         self.returned_s = 0.0
-        """When it could last be reached again, or there was another reason to ask it."""
+        """Monotonic time of the last call of `soon`, typically the peer's reconnection."""
         self.compared_s: float | None = None
 
     def soon(self, now_s: float) -> None:
-        """There is a reason to compare soon."""
+        """Schedule a session in RETURN_S seconds and reset the backoff."""
         self.returned_s = now_s
         self.due_s = now_s + RETURN_S
         self._failures = 0
 
     def on_compared(self, now_s: float) -> None:
-        """A comparison of everything has come to its end."""
+        """Record a completed session over all stores, and schedule the next."""
         self.compared_s = now_s
         self.due_s = now_s + self._every_s
         self._failures = 0
 
     def on_failure(self, now_s: float) -> None:
-        """It did not answer, or is not ready: try again, less and less often."""
+        """Schedule a retry with linear backoff, because the peer did not reply or was not ready."""
         self._failures += 1
         self.due_s = now_s + min(_RETRY_S_MAX, RETRY_S * self._failures)
 
     def since_s(self, now_s: float) -> float | None:
-        """Return how long ago the last comparison ended, None if there was none."""
+        """Return the seconds since the last completed session, or None if there was none."""
         return None if self.compared_s is None else round(now_s - self.compared_s, 1)
 
 
 class Demand:
-    """A comparison that a person asked for, and how far it is; if it does not run, one that nobody asked for."""
+    """The progress of a repair that an operator requested. Scheduled sessions use a throwaway instance."""
 
     def __init__(self, store: str = "", partners: Iterable[int] = (), *, is_running: bool = False) -> None:
         self.store = store
         self.waiting = list(partners)
         self.ranges = self.compared = self.differing = self.sent = self.repaired = 0
         self.current = 0
-        """Ranges compared with the partner whose turn it is."""
+        """Number of ranges compared so far with the current partner."""
         self.failed: list[str] = []
         self.is_running = is_running
         self._tries: dict[int, int] = {}
 
     def may_retry(self, index: int) -> bool:
-        """Return whether a partner that did not answer, or was being compared by another, is asked again."""
+        """Count a failed attempt with a silent or busy partner, and return whether to try again."""
         self._tries[index] = tries = self._tries.get(index, 0) + 1
         return tries < _TRIES_MAX

@@ -1,17 +1,17 @@
-"""Anti-entropy's answering side, and the sending of records: what a replica lacks reaches it in paced batches.
+"""The responding side of anti-entropy, and the rate-limited transfer of records between replicas.
 
-Decides: what is answered about this node's trees, when a record may be sent (the repair budget) and how it is taken.
-Leaves to others: who asks (`comparison`), trees (`trees`), and whether a record changes anything (R12, R29).
+Records are sent in batches. Each is acknowledged before the next is sent, so a transfer has at most one batch in
+flight. The receiver charges a batch to its own repair budget and delays the acknowledgement until that budget is no
+longer overdrawn, so it is never overrun.
 
-Records travel in batches, each answered before the next is sent, so at most one batch per conversation is on its way.
-The receiver counts a batch against its own budget and answers once that is out of debt: so it is never overrun.
+A batch is preceded by its commit notifications. A node that was killed has durably accepted most of the records that it
+appears to lack, and has lost only the in-memory knowledge that they were chosen (R12). It replies with the records that
+it does not hold, and only those are sent. If that is most of them, the next few batches skip the notifications.
 
-Before the records of a batch go their marks: a node that was killed has accepted most of what it lacks, durably, and
-has lost only the news that it is chosen, which was in memory (R12).  It says which records it does not hold, and is
-sent those.  Where that turns out to be most of them the next batches go without marks, for a while.
-
-Invariants: only committed records and overlay entries are sent (R13), only what is shown (R6), no settled tombstone
-(R38); a row that fails its checksum is not sent, for reading it stops the node (R46).
+Invariants:
+- Only committed records and overlay entries are sent (R13), and only once they are visible (R6).
+- Settled tombstones are not sent (R38).
+- A row that fails its checksum is not sent, because reading it stops the node (R46).
 """
 
 from __future__ import annotations
@@ -38,14 +38,14 @@ from kvnode.replica.register_cache import Registers
 from kvnode.runtime import Runtime
 
 ANSWER_S = 120.0
-"""How long an answer may take; the other node may have to read a partition and to wait for its repair budget."""
+"""Reply timeout. It is long because the peer may have to read a partition and wait for its repair budget."""
 _BATCH_BYTES = 64 * 1024
 _GUEST_S = 5.0
-"""How long a comparison may say nothing before another may begin."""
+"""How long the current initiator may be silent before another may start a session with this node."""
 _MARKS_PER_OPERATION = 4
-"""A mark changes what is in memory and writes nothing."""
+"""Commit notifications per operation of the repair budget. They are cheap because they change only memory."""
 _UNMARKED_MAX = 15
-"""Batches that go without marks before those are tried again."""
+"""Maximum number of consecutive batches that skip commit notifications."""
 
 Asking = Generator[Any, Any, "m.Message | NoReply"]
 Sending = Generator[Any, Any, bool]
@@ -53,7 +53,7 @@ Marking = Generator[Any, Any, "list[list[bytes]] | None"]
 
 
 class Delivery:
-    """A conversation in which another node gets what it lacks, and what came of it."""
+    """The state and counters of one transfer of records to node `index`."""
 
     __slots__ = ("changed", "index", "rpc", "sent", "unmarked", "unmarked_next")
 
@@ -61,16 +61,16 @@ class Delivery:
         self.rpc = rpc
         self.index = index
         self.sent = 0
-        """Records, and marks that were enough."""
+        """Number of records sent, plus commit notifications that made sending the record unnecessary."""
         self.changed = 0
         self.unmarked = 0
-        """Batches that go without marks from now on."""
+        """Number of upcoming batches that skip commit notifications."""
         self.unmarked_next = 1
-        """How many that will be when marks are in vain the next time."""
+        """Number of batches to skip the next time that commit notifications mostly fail to help."""
 
 
 class Responder:
-    """Answers about this node's trees, sends records, and takes them."""
+    """Replies to anti-entropy queries about this node's hash trees, and sends and receives records."""
 
     def __init__(
         self,
@@ -89,21 +89,21 @@ class Responder:
         self._budget = budget
         self._clock, self._timers = runtime.clock, runtime.timers
         self._listing: set[int] = set()
-        """The nodes for which this one reads a partition just now."""
+        """Indexes of the nodes whose key lists are being processed."""
         self._guest = -1
         self._guest_until_s = 0.0
-        """Who repairs this node: one at a time, or two would send the same."""
+        """Until this time only the current initiator may repair this node, because two would send the same records."""
         self.sent = 0
-        """Records sent to other replicas, and marks that were enough."""
+        """Number of records sent to other replicas, plus commit notifications that made sending unnecessary."""
         self.marked = 0
-        """Of these the marks."""
+        """The part of `sent` that consists of commit notifications."""
         self.repaired = 0
-        """Records from other replicas that changed something here."""
+        """Number of received records that changed this node's state."""
         self.sent_bytes = self.sent_messages = 0
-        """Of everything that comparisons cost here."""
+        """Traffic that this node has sent for anti-entropy."""
 
     def handlers(self) -> dict[type[m.Message], Any]:
-        """Return the handler of each message kind that this takes."""
+        """Return the handlers of this component, by message type."""
         return {
             m.TreeRoots: self.on_roots,
             m.TreeNodes: self.on_nodes,
@@ -112,10 +112,10 @@ class Responder:
             m.CheckCommits: self.on_check_commits,
         }
 
-    # -- answering
+    # -- responding
 
     def on_roots(self, link: Link, message: m.TreeRoots) -> None:
-        """Answer which ranges have other roots here."""
+        """Reply with the ranges whose local roots differ from the initiator's."""
         number = message.number
         roots = codec.unpack_roots(message.roots)
         if not self._acceptor.takes(link, number, message.epoch):
@@ -137,7 +137,7 @@ class Responder:
         self._answer(link, m.TreeDiff(number, bits, codec.pack_numbers(differing)))
 
     def on_nodes(self, link: Link, walk: m.TreeNodes) -> None:
-        """Answer which nodes below some of a tree differ here."""
+        """Reply with the descendants of the given tree nodes whose local hashes differ from the initiator's."""
         level, below = walk.level, walk.below
         parents, shortened = codec.unpack_numbers(walk.numbers), codec.unpack_nodes(walk.shortened)
         if not self._acceptor.takes(link, walk.number, walk.epoch):
@@ -155,7 +155,9 @@ class Responder:
         self._answer(link, m.TreeDiff(walk.number, self._trees.bits, codec.pack_numbers(numbers)))
 
     def on_list(self, link: Link, message: m.TreeKeys) -> None:
-        """Send what the other node lacks of some nodes' keys, then answer what this one lacks."""
+        """Compare the initiator's key list with the local keys, send the records it lacks, and reply with those missing
+        here.
+        """
         number, partition, level = message.number, message.partition, message.level
         codec.unpack_numbers(message.numbers), codec.unpack_keys(message.keys)
         if not self._acceptor.takes(link, number, message.epoch):
@@ -209,7 +211,10 @@ class Responder:
     def read(
         self, copies: int, partition: int, level: int, wanted: frozenset[int], store: str
     ) -> Generator[float | list[tuple[bytes, int, KeyState]], None, None]:
-        """Yield (key, position, image) of the keys below some nodes of a range, in slices, and pauses between them."""
+        """Yield lists of (key, position, state) for the keys under the given tree nodes of a range.
+
+        Between lists, yields a float: the number of seconds for which the caller should pause.
+        """
         trees = self._trees
         prefix = partition.to_bytes(2, "big")
         head = prefix + store.encode() + b"\0" if store else b""
@@ -226,10 +231,10 @@ class Responder:
                 after = rows[-1][0]
                 yield trees.pause_s()
 
-    # -- records
+    # -- record transfer
 
     def send(self, delivery: Delivery, records: Iterable[list[bytes]]) -> Sending:
-        """Send records in batches, each when the budget allows; False if the other node does not answer."""
+        """Send records in batches, paced by the repair budget. Returns False if the peer does not reply."""
         batch: list[list[bytes]] = []
         batch_bytes = 0
         for record in records:
@@ -242,7 +247,7 @@ class Responder:
         return not batch or (yield from self._send_batch(delivery, batch))
 
     def records_of(self, keys: list[bytes]) -> Iterator[list[bytes]]:
-        """Yield the records of some keys, each read when it is asked for."""
+        """Yield the current record of each key, reading it lazily."""
         for key in keys:
             yield make_repair_record(key, self._registers.durable(key))
 
@@ -263,8 +268,10 @@ class Responder:
         return True
 
     def _mark(self, delivery: Delivery, batch: list[list[bytes]]) -> Marking:
-        """Tell what is chosen of the keys without an overlay, and return the records that must be sent all the same;
-        None if the other node does not answer."""
+        """Send commit notifications for the records without an overlay, and return the records that must still be sent.
+
+        Returns None if the peer does not reply.
+        """
         marked = [record for record in batch if record[1] and not record[4]]
         if not marked:
             return batch
@@ -287,7 +294,7 @@ class Responder:
     def _ask_paced(
         self, delivery: Delivery, kind: Callable[[int, int, list[bytes]], m.Message], fields: list[bytes], cost: int
     ) -> Asking:
-        """Ask for something that costs so many operations, once the repair budget allows it."""
+        """Wait until the repair budget allows `cost` operations, then send a request and return its reply."""
         while not self._budget.take(_size_bytes(fields), cost):
             yield self._budget.wait_s()
         return (yield from self.ask(delivery, kind, fields))
@@ -298,7 +305,7 @@ class Responder:
         delivery.changed += changed
 
     def on_records(self, link: Link, message: m.Records) -> None:
-        """Take records by R12 and R29; answered when this node's repair budget is out of debt."""
+        """Apply received records (R12, R29), and acknowledge them once the repair budget is no longer overdrawn."""
         records = check_records(message.fields)
         if not self._acceptor.takes(link, message.number, message.epoch):
             return
@@ -310,14 +317,19 @@ class Responder:
         self._reply(link, m.RecordsReply(message.number, changed), _size_bytes(message.fields), len(records))
 
     def _lift_floors(self, records: list[list[bytes]]) -> None:
-        """What this node is handed of keys that are new to it was not purged since, whatever floor it has from an
-        earlier time: nobody purges while the ring is joint (R42)."""
+        """Clear the purge floor of streamed keys for which this node is a new replica.
+
+        A floor from an earlier ring does not apply to them, because nothing is purged while the ring is joint (R42).
+        """
         for key, ballot, *_ in records:
             if ballot and self._view.of_key(key).voters.joining_only & self._view.local_bit:
                 self._registers.get(key).floor = NO_BALLOT
 
     def on_check_commits(self, link: Link, message: m.CheckCommits) -> None:
-        """Mark by R12 what is chosen and held here, and say of what the record is not; answered like records."""
+        """Commit the listed ballots that this node has accepted (R12), and reply with the records that it lacks.
+
+        The reply is paced by the repair budget.
+        """
         fields = message.commits
         if len(fields) % 2:
             raise m.MessageError(f"{len(fields)} fields are not keys, each with a ballot")
@@ -340,7 +352,7 @@ class Responder:
         self._reply(link, reply, _size_bytes(fields), _operations(len(fields) // 2))
 
     def _is_owned(self, key: bytes) -> bool:
-        """Return whether this node is an owner of a key.  Raises MessageError for what is no key."""
+        """Return whether this node is a replica of `key`. Raises MessageError if the key is malformed."""
         try:
             placement = self._view.of_key(key)
         except BadName as error:
@@ -348,7 +360,7 @@ class Responder:
         return placement.prefix == key[:2] and bool(placement.members & self._view.local_bit)
 
     def _reply(self, link: Link, reply: m.Message, size_bytes: int, operations: int) -> None:
-        """Count what came against the repair budget, and answer when that is out of debt."""
+        """Charge a received batch to the repair budget, and send `reply` once the budget is no longer overdrawn."""
         self._budget.charge(size_bytes, operations)
         wait_s = self._budget.wait_s()
         if wait_s:
@@ -356,10 +368,10 @@ class Responder:
         else:
             self._answer(link, reply)
 
-    # -- shared
+    # -- helpers
 
     def ask(self, delivery: Delivery, kind: Callable[[int, int, *Fields], m.Message], *fields: *Fields) -> Asking:
-        """Ask the other node something that is counted, and return its answer."""
+        """Send a request to the transfer's peer, count it as anti-entropy traffic, and return the reply."""
         if delivery.rpc.send((delivery.index,), self._clock.monotonic_s() + ANSWER_S, kind, *fields):
             self._count(kind(0, 0, *fields))
         _, answer = yield
@@ -389,11 +401,12 @@ def _is_full(records: int, size_bytes: int) -> bool:
 def _sync_directions(
     item: int, image: KeyState, theirs: codec.Listed | None, salt: int, sends_all: int
 ) -> tuple[bool, bool]:
-    """Return whether the other node must get this key from here, and whether this node must get it from there."""
+    """Return whether to send a key's record to the peer, and whether to fetch it from the peer."""
     if theirs is None:
         return bool(item), False
-    times, sends_all = codec.times_of(image), sends_all or is_crdt(visible_body(image))  # each may lack something
-    if not item:  # R38: the tombstone that is settled here is not fetched again, but what was written since is
+    # with a CRDT, each side may lack updates
+    times, sends_all = codec.times_of(image), sends_all or is_crdt(visible_body(image))
+    if not item:  # R38: do not fetch a settled tombstone again, but fetch any later write
         return False, not image.settled or bool(sends_all) or times != theirs.times
     if shorten(item, salt) == theirs.item:
         return False, False

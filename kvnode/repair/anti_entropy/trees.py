@@ -1,20 +1,17 @@
-"""The hash trees of this node's ranges: kept by every change, built from the rows after a start, checked now and then.
+"""The Merkle trees of this node's ranges: built from the rows at startup, updated on each change, rebuilt periodically.
 
-Decides: which trees there are, and how a tree is built while its keys change.  Leaves to others: what a tree is
-(`core.merkle`), comparing trees (`comparison`).
+A range is one partition of all stores with the same replication factor, so a node replicates either all of it or none.
+A node keeps trees only for its own ranges. `kvnode.core.merkle` defines the tree itself.
 
-A *range* here is a partition of the stores with one number of copies: what two nodes both own, or one of them does not.
-A range has a tree only if this node owns it.
+A build reads a partition in slices, one per loop iteration, with pauses between them. A slice uses the cached register
+of a key if there is one, and otherwise its row. A change to a key behind the cursor is applied to the new tree too. A
+change ahead of the cursor is recorded separately, because its row may not be on disk when its slice is read; recorded
+keys that no slice found are added at the end. A build first waits for all earlier writes to reach the disk, because no
+further change would report them.
 
-Building reads a partition in slices of some hundred rows, a slice in one turn of the loop, with a pause between slices.
-A slice takes what the node knows at that moment: the register if it is in memory, else the row.  A key before the
-slices' end that changes is changed in the new tree as well.  One after it is noted, for its row may not be on disk when
-its slice comes; what no slice has met is added in the end.  Rows put before the building began may also be on their way
-to disk, without a further change: so building begins when those have arrived.
-
-Bounds: `tree_leaves_max` leaves of 8 bytes for all partitions together; `_NOTED_MAX` noted keys, at which a building is
-given up and begun again later.  The trees are not stored: building them anew is what finds rot (R46: each row's
-checksum is looked at), and trees that have drifted from their rows.
+All trees together have at most `tree_leaves_max` leaves of 8 bytes. A build that records more than `_CHANGES_MAX`
+changes is abandoned and retried later. Trees are not persisted. Rebuilding them verifies every row's checksum, which
+detects bit rot (R46), and detects trees that have drifted from their rows.
 """
 
 from __future__ import annotations
@@ -32,11 +29,11 @@ from kvnode.replica.register_cache import Registers
 from kvnode.storage.engine import Engine
 
 SLICE_ROWS: Final = 128
-"""Rows read in one turn of the loop: half a millisecond."""
+"""Maximum rows read per loop iteration, which takes about half a millisecond."""
 SLICE_BYTES: Final = 1 << 20
-"""A slice ends after so many bytes of records and entries: they are held while its records are sent."""
+"""Maximum bytes of records and entries per slice. A slice stays in memory while its records are sent."""
 PAUSE_S: Final = 0.002
-"""Between two slices; longer while clients would notice or hints arrive.  A million rows are read in twenty seconds."""
+"""Pause between slices, at which a million rows take 20 seconds. It grows while clients are slowed or hints arrive."""
 _BARRIER_S: Final = 0.005
 _NOTED_MAX: Final = 65_536
 _BARRIER_META: Final = "trees/barrier"
@@ -47,7 +44,7 @@ _log: Final = logging.getLogger(__name__)
 
 
 class _Building:
-    """The trees of one partition on their way."""
+    """The trees of one partition while they are being built."""
 
     __slots__ = ("cursor", "noted", "partition", "trees")
 
@@ -56,7 +53,7 @@ class _Building:
         self.trees = trees
         self.cursor = b""
         self.noted: dict[bytes, tuple[int, int, int]] = {}
-        """Row key -> copies, position, item: changed, and not met by a slice."""
+        """Maps each changed row key that no slice has read yet to (replication factor, position, item hash)."""
 
     def on_change(self, key: bytes, copies: int, position: int, old: int, new: int) -> None:
         if key <= self.cursor and key not in self.noted:
@@ -70,7 +67,7 @@ class _Building:
 
 
 class Trees:
-    """One tree per range that this node owns."""
+    """The Merkle trees of this node, one for each range that it replicates."""
 
     def __init__(
         self,
@@ -89,13 +86,13 @@ class Trees:
         self._trees: list[dict[int, MerkleTree] | None] = [None] * config.partitions
         self._building: _Building | None = None
         self.drifted = 0
-        """Trees that were not what the rows say, and were replaced: rot, or a bug."""
+        """Number of trees that a rebuild found to differ from their rows, which indicates corruption or a bug."""
         self._owned: list[list[int]] = [[] for _ in self._trees]
         self.partitions: list[int] = []
         self.on_epoch()
 
     def on_epoch(self) -> None:
-        """Forget the trees of partitions of which this node owns other ranges now."""
+        """Adapt to a new ring: discard the trees of each partition whose locally replicated ranges changed."""
         view = self._view
         self._copies = {name.encode(): store.replicas for name, store in view.stores.items()}
         self._copies_default = self._copies[b"default"]
@@ -111,32 +108,32 @@ class Trees:
 
     @property
     def built(self) -> int:
-        """Partitions that have trees."""
+        """Number of partitions whose trees are built."""
         return len(self.partitions) - len(self.missing)
 
     @property
     def missing(self) -> list[int]:
-        """Those that have none yet."""
+        """The partitions whose trees are not built yet."""
         return [partition for partition in self.partitions if self._trees[partition] is None]
 
     @property
     def is_ready(self) -> bool:
-        """True once every range has its tree."""
+        """Whether the trees of all ranges are built."""
         return not any(self._trees[partition] is None for partition in self.partitions)
 
     def get(self, copies: int, partition: int) -> MerkleTree | None:
-        """Return the tree of a range, or None if this node does not own it or has not built it."""
+        """Return the tree of a range, or None if this node does not replicate the range or has not built the tree."""
         trees = self._trees[partition] if 0 <= partition < len(self._trees) else None
         return trees.get(copies) if trees is not None else None
 
     def values(self) -> int | None:
-        """Return how many keys have a value here; None while some trees are not built."""
+        """Return the number of local keys that have a value, or None until all trees are built."""
         if not self.is_ready:
             return None
         return sum(tree.values for trees in self._trees for tree in (trees or {}).values())
 
     def roots(self) -> dict[str, str]:
-        """Return one number per number of copies: the same on two nodes that own the same ranges and hold the same."""
+        """Return a combined root hash per replication factor. Nodes with the same ranges and data have equal hashes."""
         roots = dict.fromkeys(self.all_copies, 0)
         for trees in self._trees:
             for copies, tree in (trees or {}).items():
@@ -144,18 +141,18 @@ class Trees:
         return {str(copies): f"{root:016x}" for copies, root in roots.items()}
 
     def copies_of(self, key: bytes) -> int:
-        """Return how many copies there are of a row key's store."""
+        """Return the replication factor of the store that a row key belongs to."""
         if not self._is_mixed:
             return self._copies_default
         return self._copies.get(key[2 : key.index(0, 2)], self._copies_default)
 
-    # -- kept by every change
+    # -- incremental updates
 
     def on_change(self, key: bytes, before: KeyState, after: KeyState) -> None:
-        """Take a change of what a key holds (R32); O(1), and nothing at all before the key's tree is built."""
+        """Apply a key's change to its tree in O(1) time (R32). Does nothing until the build of that tree starts."""
         partition = key[0] << 8 | key[1]
         if partition >= len(self._trees):
-            return  # where it is decided which ring follows
+            return  # a key that decides the next ring, which belongs to no partition
         trees, building = self._trees[partition], self._building
         is_building = building is not None and building.partition == partition
         if trees is None and not is_building:
@@ -170,16 +167,16 @@ class Trees:
         if building is not None and is_building:
             building.on_change(key, copies, position, old, new)
 
-    # -- built from the rows
+    # -- building from the rows
 
     def build_all(self) -> Pauses:
-        """Build the trees that are missing; yields how long to pause.  Raises DamagedRow."""
+        """Build all missing trees, yielding the seconds to pause between steps. Raises DamagedRow."""
         while missing := self.missing:
             if not (yield from self.build(missing[0])):
                 yield 1.0
 
     def build(self, partition: int) -> Generator[float, None, bool]:
-        """Build a partition's trees, in place of those that it has; False if too much changed meanwhile."""
+        """Build or rebuild a partition's trees. Returns False if the ring or too many keys changed meanwhile."""
         building = self._building = _Building(
             partition, {copies: MerkleTree(self.bits) for copies in self._owned[partition]}
         )
@@ -210,7 +207,7 @@ class Trees:
         return True
 
     def _until_written(self) -> Pauses:
-        """Wait until every row that has been put is on disk."""
+        """Wait until all rows written so far are on disk."""
         arrived: list[bool] = []
         engine = self._engine
         while engine.groups.backlog_bytes and not arrived:
@@ -233,10 +230,10 @@ class Trees:
     # -- reading a partition
 
     def slice(self, prefix: bytes, after: bytes, *, is_shown: bool) -> tuple[list[tuple[bytes, KeyState]], bool]:
-        """Return the next rows of a partition and whether they are the last, like `Registers.some_rows`."""
+        """Return the next slice of a partition's rows after the key `after`, and whether it is the last slice."""
         start = after + b"\0" if after != prefix else prefix
         return self._registers.some_rows(start, prefix + b"\xff", SLICE_ROWS, SLICE_BYTES, durable_only=is_shown)
 
     def pause_s(self) -> float:
-        """Return how long to pause between two slices."""
+        """Return the pause between two slices, which grows when the repair budget is throttled."""
         return PAUSE_S * self._budget.slowness

@@ -1,4 +1,6 @@
-"""A cluster file is read whole or refused with one sentence that names the key, the value and what is expected."""
+"""A cluster file is loaded completely, or rejected with a message that names the key, its value and what
+is expected.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +39,7 @@ def refusal(folder: Path, text: str) -> str:
     return message.removeprefix(f"{folder / 'cluster.toml'}: ")
 
 
-def test_the_sample_starts_as_it_is() -> None:
+def test_sample_file_is_valid() -> None:
     sample = config.load(ROOT / "cluster.toml")
     assert [(n.id, n.address, n.zone) for n in sample.nodes] == [
         ("n1", "127.0.0.1:7401", "a"),
@@ -49,7 +51,7 @@ def test_the_sample_starts_as_it_is() -> None:
     assert sample.partitions == 256
 
 
-def test_the_sample_names_every_key_and_its_comments_name_the_defaults(tmp_path: Path) -> None:
+def test_sample_file_lists_every_key_with_its_default(tmp_path: Path) -> None:
     text = (ROOT / "cluster.toml").read_text("utf-8")
     uncommented = re.sub(r"^# (\w+ = )", r"\1", text, flags=re.MULTILINE)
     loaded = load(tmp_path, uncommented)
@@ -65,7 +67,7 @@ def test_the_sample_names_every_key_and_its_comments_name_the_defaults(tmp_path:
     assert named == known | {"name", "partitions", "data_dir"}
 
 
-def test_the_samples_comments_name_the_bounds_of_limits_and_the_gateway() -> None:
+def test_sample_file_states_the_bounds_of_limits_and_gateway_keys() -> None:
     text = (ROOT / "cluster.toml").read_text("utf-8")
     units = {"KiB": 2**10, "MiB": 2**20, "GiB": 2**30, "TiB": 2**40}
     for key, (_, spec) in (table_fields(Limits) | table_fields(GatewayConfig)).items():
@@ -78,7 +80,7 @@ def test_the_samples_comments_name_the_bounds_of_limits_and_the_gateway() -> Non
         assert bounds == (spec.low, spec.high), key
 
 
-def test_names_for_browsers_are_read_written_and_checked(tmp_path: Path) -> None:
+def test_allowed_hosts_are_parsed_serialized_and_validated(tmp_path: Path) -> None:
     loaded = load(tmp_path, GOOD + '[gateway]\nallowed_hosts = ["shop.example", "localhost:5173", "[::1]:80"]\n')
     assert loaded.gateway.allowed_hosts == ("shop.example", "localhost:5173", "[::1]:80")
     assert load(tmp_path, loaded.to_toml()) == loaded
@@ -88,9 +90,7 @@ def test_names_for_browsers_are_read_written_and_checked(tmp_path: Path) -> None
 
 
 @pytest.mark.parametrize("host", ["0.0.0.0", "::", "192.0.2.1", "shop.example", "127.evil.example"])
-def test_a_gateway_that_others_can_reach_needs_a_token_and_speaks_tls(
-    host: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_non_loopback_gateway_requires_a_token_and_defaults_to_tls(host: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("DAPR_API_TOKEN", raising=False)
     with pytest.raises(ConfigError, match="set DAPR_API_TOKEN"):
         GatewayConfig(host=host).token()
@@ -102,7 +102,7 @@ def test_a_gateway_that_others_can_reach_needs_a_token_and_speaks_tls(
     assert not GatewayConfig(host=host, tls="off").has_tls
 
 
-def test_a_file_without_a_token_opens_no_gateway(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_or_empty_token_file_is_rejected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("DAPR_API_TOKEN", raising=False)
     monkeypatch.setenv("DAPR_API_TOKEN_FILE", str(file := tmp_path / "token"))
     with pytest.raises(ConfigError, match="cannot be read"):
@@ -124,40 +124,40 @@ def test_defaults_are_filled_in_and_data_dir_is_relative_to_the_file(tmp_path: P
     assert loaded.node_index("n3") == 2
 
 
-def test_every_limit_has_a_bound() -> None:
+def test_every_limit_has_bounds() -> None:
     assert set(table_fields(Limits)) == {item.name for item in fields(Limits)}
 
 
-def test_a_store_begins_with_what_is_set_for_all(tmp_path: Path) -> None:
+def test_store_inherits_from_the_default_store(tmp_path: Path) -> None:
     loaded = load(tmp_path, GOOD + "[stores.default]\nr = 2\n[stores.x]\nw = 3\n")
     assert loaded.stores["x"] == StoreConfig(name="x", r=2, w=3)
 
 
-def test_a_store_with_fewer_copies_gets_the_majority_of_its_own(tmp_path: Path) -> None:
+def test_store_quorums_default_to_a_majority_of_its_own_replicas(tmp_path: Path) -> None:
     loaded = load(tmp_path, GOOD + "[stores.x]\nreplicas = 1\n")
     assert (loaded.stores["x"].q1, loaded.stores["x"].q2) == (1, 1)
 
 
 @pytest.mark.parametrize("nodes", [1, 2, 3, 5, 7])
-def test_what_is_written_is_read_back_the_same(tmp_path: Path, nodes: int) -> None:
+def test_local_config_round_trips_through_toml(tmp_path: Path, nodes: int) -> None:
     made = config.local(nodes, tmp_path / 'a "b" \\ ü')
     assert load(tmp_path, made.to_toml()) == made
     assert made.stores["default"].replicas == min(3, nodes)
 
 
-def test_a_file_with_everything_is_read_back_the_same(tmp_path: Path) -> None:
+def test_custom_stores_and_limits_round_trip_through_toml(tmp_path: Path) -> None:
     loaded = load(tmp_path, GOOD + '[stores."a b"]\nttl = 5\nmix = "strong-only"\n[limits]\ntimeout_s = 2\n')
     assert load(tmp_path, loaded.to_toml()) == loaded
 
 
-def test_a_node_listens_where_it_is_told_to_and_others_dial_its_host(tmp_path: Path) -> None:
+def test_listen_address_overrides_host_only_for_listening(tmp_path: Path) -> None:
     first, second, *_ = load(tmp_path, OPEN + GOOD.replace("port = 7401", 'port = 7401\nlisten = "0.0.0.0"')).nodes
     assert (first.listens_on, first.address) == ("0.0.0.0", "127.0.0.1:7401")
     assert (second.listens_on, second.address) == ("127.0.0.1", "127.0.0.1:7402")
 
 
 @pytest.mark.parametrize("nodes", [0, -1, 257])
-def test_a_local_cluster_of_no_or_too_many_nodes_is_refused(nodes: int) -> None:
+def test_local_cluster_with_invalid_node_count_is_rejected(nodes: int) -> None:
     with pytest.raises(ConfigError, match=f"{nodes} nodes from port 7401 are not possible; 1 to 256 are"):
         config.local(nodes)
 
@@ -165,7 +165,7 @@ def test_a_local_cluster_of_no_or_too_many_nodes_is_refused(nodes: int) -> None:
 USERS = '[security]\nclients = "users"\n[users.admin]\nmay = [{ do = "admin" }]\n'
 
 
-def test_users_are_read_and_written(tmp_path: Path) -> None:
+def test_users_round_trip_through_toml(tmp_path: Path) -> None:
     """S4-S6"""
     rules = '[{ do = "write", store = "orders", prefix = "eu-" }, { do = "read", store = "a b" }]'
     loaded = load(tmp_path, GOOD + USERS + f'[users.shop]\ntoken_sha256 = ["{"0a" * 32}"]\nmay = {rules}\n')
@@ -194,12 +194,12 @@ def test_users_are_read_and_written(tmp_path: Path) -> None:
         (GOOD_LISTEN, '"n1" listen = "0.0.0.0" can be reached from other machines, and [security] clients = "local"'),
     ],
 )
-def test_what_would_let_in_the_wrong_ones_is_refused(tmp_path: Path, text: str, expected: str) -> None:
+def test_unsafe_or_invalid_security_settings_are_rejected(tmp_path: Path, text: str, expected: str) -> None:
     """S4-S6"""
     assert expected in refusal(tmp_path, text if text is GOOD_LISTEN else GOOD + text)
 
 
-def test_a_local_cluster_beyond_the_last_port_is_refused() -> None:
+def test_local_cluster_beyond_the_last_port_is_rejected() -> None:
     with pytest.raises(ConfigError, match="3 nodes from port 65534 are not possible; 1 to 2 are"):
         config.local(3, port=65534)
 
@@ -218,7 +218,7 @@ def test_a_local_cluster_beyond_the_last_port_is_refused() -> None:
         ),
     ],
 )
-def test_an_unknown_key_is_refused_with_the_nearest_known(tmp_path: Path, text: str, expected: str) -> None:
+def test_unknown_key_is_rejected_with_a_suggestion(tmp_path: Path, text: str, expected: str) -> None:
     assert refusal(tmp_path, text) == expected
 
 
@@ -252,7 +252,7 @@ def test_an_unknown_key_is_refused_with_the_nearest_known(tmp_path: Path, text: 
         ("nodes = [1]\n[cluster]\nname='c'\n", "[[nodes]] number 1 is 1 (an integer); a table is expected"),
     ],
 )
-def test_a_wrong_type_is_refused_with_value_and_expectation(tmp_path: Path, text: str, expected: str) -> None:
+def test_wrong_type_is_rejected_with_the_value_and_the_expected_type(tmp_path: Path, text: str, expected: str) -> None:
     assert refusal(tmp_path, text) == expected
 
 
@@ -295,7 +295,7 @@ def test_a_wrong_type_is_refused_with_value_and_expectation(tmp_path: Path, text
         (f"[cluster]\nname = '{'x' * 65}'\n", "is out of bounds; a string from 1 to 64 characters is expected"),
     ],
 )
-def test_a_value_out_of_bounds_is_refused_with_the_bound(tmp_path: Path, text: str, expected: str) -> None:
+def test_out_of_range_value_is_rejected_with_the_bounds(tmp_path: Path, text: str, expected: str) -> None:
     assert expected in refusal(tmp_path, text)
 
 
@@ -369,13 +369,13 @@ def test_a_value_out_of_bounds_is_refused_with_the_bound(tmp_path: Path, text: s
         ),
     ],
 )
-def test_an_unsafe_combination_is_refused_with_the_arithmetic(tmp_path: Path, text: str, expected: str) -> None:
-    """R26: q1 + q2 > N, and what else cannot work together."""
+def test_unsafe_combination_is_rejected_with_its_values(tmp_path: Path, text: str, expected: str) -> None:
+    """R26: q1 + q2 > N, and the other constraints between settings."""
     assert refusal(tmp_path, text) == expected
 
 
 @pytest.mark.parametrize(("replicas", "q1", "q2"), [(3, 1, 3), (3, 3, 1), (5, 2, 4), (4, 2, 3), (7, 4, 4)])
-def test_quorums_that_meet_are_accepted(tmp_path: Path, replicas: int, q1: int, q2: int) -> None:
+def test_intersecting_quorums_are_accepted(tmp_path: Path, replicas: int, q1: int, q2: int) -> None:
     """R26."""
     nodes = "".join(NODE.format(f"n{i}", i) for i in range(1, 8))
     head = "[cluster]\nname = 'c'\n" + nodes
@@ -383,34 +383,34 @@ def test_quorums_that_meet_are_accepted(tmp_path: Path, replicas: int, q1: int, 
     assert (loaded.stores["default"].q1, loaded.stores["default"].q2) == (q1, q2)
 
 
-def test_bad_syntax_is_refused_with_its_line(tmp_path: Path) -> None:
+def test_syntax_error_is_reported_with_its_line(tmp_path: Path) -> None:
     message = refusal(tmp_path, '[cluster]\nname = "c\n')
     assert message.startswith("not valid TOML: ")
     assert "at line 2" in message
 
 
-def test_an_absent_file_is_refused_with_its_name(tmp_path: Path) -> None:
+def test_missing_file_is_reported_with_its_name(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"nothing\.toml: there is no such file; name a cluster file with --config"):
         config.load(tmp_path / "nothing.toml")
 
 
-def test_a_folder_instead_of_a_file_is_refused(tmp_path: Path) -> None:
+def test_directory_instead_of_a_file_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="the file cannot be read: Is a directory"):
         config.load(tmp_path)
 
 
-def test_a_file_that_is_not_utf8_is_refused(tmp_path: Path) -> None:
+def test_non_utf8_file_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "cluster.toml").write_bytes(b'[cluster]\nname = "\xff"\n')
     with pytest.raises(ConfigError, match="the file is not UTF-8: invalid start byte at byte 18"):
         config.load(tmp_path / "cluster.toml")
 
 
-def test_a_node_that_the_file_does_not_name_is_refused_with_those_that_it_does(tmp_path: Path) -> None:
+def test_unknown_node_is_reported_with_the_known_nodes(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match='there is no node "n9" in the cluster "c"; its nodes are n1, n2, n3'):
         load(tmp_path, GOOD).node("n9")
 
 
-def test_a_grace_that_a_stalled_link_can_outlast_is_refused(tmp_path: Path) -> None:
+def test_gc_grace_below_twice_the_link_timeout_is_rejected(tmp_path: Path) -> None:
     """R37."""
     text = GOOD + "[stores.default]\ngc_grace = 60\n[limits]\nlink_silence_s = {}\n"
     assert load(tmp_path, text.format(30)).limits.link_silence_s == 30
@@ -428,5 +428,5 @@ def test_a_grace_that_a_stalled_link_can_outlast_is_refused(tmp_path: Path) -> N
         ),
     ],
 )
-def test_settings_of_the_gateway_that_contradict_each_other_are_refused(tmp_path: Path, text: str, said: str) -> None:
+def test_conflicting_gateway_settings_are_rejected(tmp_path: Path, text: str, said: str) -> None:
     assert said in refusal(tmp_path, text)

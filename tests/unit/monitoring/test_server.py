@@ -1,4 +1,4 @@
-"""No stranger at the metrics port hurts a node (S14), on the event loop that nodes use."""
+"""Untrusted input on the metrics port cannot harm a node (S14). The tests use uvloop, as nodes do."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def answer(request: Request) -> Response:
 
 
 def heard(caller: socket.socket) -> bytes:
-    """Return all that comes until the connection ends."""
+    """Read until the connection closes, and return the data."""
     with suppress(ConnectionError), caller.makefile("rb") as file:
         return file.read()
     return b""
@@ -40,7 +40,7 @@ def ask(address: Address, data: bytes) -> bytes:
 
 
 def visited(visit: Callable[[Address], object], timeout_s: float = 600) -> object:
-    """Return what a visitor found, of whom nothing has reached the event loop."""
+    """Run a client function against a server and return its result. No exception may reach the event loop."""
     escaped: list[object] = []
 
     async def serve() -> object:
@@ -68,22 +68,22 @@ def visited(visit: Callable[[Address], object], timeout_s: float = 600) -> objec
     ],
     ids=["get", "two", "head", "post", "noise", "endless"],
 )
-def test_a_connection_gets_one_answer_at_most(data: bytes, status: bytes, body: bytes) -> None:
+def test_connection_gets_at_most_one_response(data: bytes, status: bytes, body: bytes) -> None:
     found = visited(lambda address: ask(address, data))
     assert (found[9:12], found.partition(b"\r\n\r\n")[2]) == (status, body)
 
 
-def test_who_never_finishes_is_closed() -> None:
+def test_incomplete_request_times_out() -> None:
     assert visited(lambda address: ask(address, b"GET /"), timeout_s=0.05) == b""
 
 
-def test_a_defect_ends_its_connection_alone_and_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
+def test_handler_error_closes_only_its_connection_and_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
     broken = b"GET /defect HTTP/1.1\r\n\r\n"
     assert visited(lambda address: [ask(address, data)[-2:] for data in (broken, broken, GET)]) == [b"", b"", b"/a"]
     assert caplog.text.count("metrics port has failed") == 1
 
 
-def test_idlers_give_way_to_a_probe() -> None:
+def test_idle_connections_are_evicted_for_a_probe() -> None:
     def visit(address: Address) -> tuple[bytes, bytes]:
         with ExitStack() as stack:
             idlers = [stack.enter_context(socket.create_connection(address, 30)) for _ in range(CONNECTIONS_MAX)]
@@ -92,7 +92,7 @@ def test_idlers_give_way_to_a_probe() -> None:
     assert visited(visit) == (b"/a", b"")
 
 
-def test_noise_and_resets_leave_it_answering() -> None:
+def test_server_survives_garbage_and_resets() -> None:
     def visit(address: Address) -> None:
         rng = random.Random(1)
         for _ in range(30):

@@ -1,4 +1,4 @@
-"""Every test of this room runs on both loops, with real loopback sockets, without TLS and over it."""
+"""Run each test in this package on asyncio and uvloop, over real loopback sockets, with and without TLS."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from kvnode.util import files
 
 
 def pytest_asyncio_loop_factories() -> Mapping[str, Callable[[], asyncio.AbstractEventLoop]]:
-    """Tell the plugin the loops to run every test on."""
+    """Return the event loops on which pytest-asyncio runs every test."""
     return {"asyncio": asyncio.new_event_loop, "uvloop": uvloop.new_event_loop}
 
 

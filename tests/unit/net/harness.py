@@ -1,4 +1,4 @@
-"""A listener on a loopback port and on manual time, a handler that writes down what it hears, strangers who call."""
+"""Test harness for the network layer: a loopback listener on manual time, a recording handler, and raw peers."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ BIG = 1 << 26
 
 
 class Plain(PlaintextCredentials):
-    """How links and strangers meet: without TLS."""
+    """Connects links and raw peers without TLS."""
 
     def stranger(self, inner: asyncio.Protocol, *, is_server: bool) -> asyncio.Protocol:
         return inner
@@ -39,7 +39,7 @@ class Plain(PlaintextCredentials):
 
 
 class Sealed:
-    """Over TLS, where all have the certificate of one node."""
+    """Connects links and raw peers over TLS, all with the same node certificate."""
 
     def __init__(self, folder: Path) -> None:
         credentials = Credentials(local(1, folder), "n1")
@@ -57,19 +57,19 @@ class Sealed:
 
 
 class _Channel(Channel):
-    """With what asyncio's streams ask of a transport."""
+    """A TLS channel with the extra transport method that asyncio streams need."""
 
     def is_closing(self) -> bool:
         return self._transport.is_closing()
 
 
 way: Plain | Sealed = Plain()
-"""Each test of this room goes both (`conftest`)."""
+"""The connection mode of the current test. `conftest` runs each test in both modes."""
 READ = m.reader(m.HANDSHAKES, m.HEARTBEATS, m.CLIENT_REQUESTS, m.CLIENT_REPLIES, m.BETWEEN_NODES)
 
 
 async def settled(is_true: Callable[[], bool], each_turn: Callable[[], object] = lambda: None) -> None:
-    """Give the loop turns until `is_true()`; fail, rather than hang, if it never is."""
+    """Run the event loop until `is_true()`. Fails instead of hanging if that never happens."""
     for _ in range(200_000):
         if is_true():
             return
@@ -80,7 +80,7 @@ async def settled(is_true: Callable[[], bool], each_turn: Callable[[], object] =
 
 @contextlib.asynccontextmanager
 async def passing(timers: ManualTimers) -> AsyncIterator[None]:
-    """Let time pass meanwhile."""
+    """Advance manual time continuously during the block."""
 
     async def pass_on() -> None:
         while True:
@@ -95,7 +95,7 @@ async def passing(timers: ManualTimers) -> AsyncIterator[None]:
 
 
 class Hearing:
-    """Lets a test wait for what a handler records."""
+    """Base class that lets a test wait for events that a handler records."""
 
     def __init__(self) -> None:
         self._heard = asyncio.Event()
@@ -107,7 +107,7 @@ class Hearing:
 
 
 class Door(Hearing):
-    """A handler of a listener that records, and admits by default."""
+    """A listener handler that records its calls, and admits every link by default."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -151,12 +151,12 @@ class Door(Hearing):
         return [message for batch in self.batches for message in batch]
 
     def answer_with(self, size: int) -> None:
-        """Answer each request with so many bytes."""
+        """Reply to each request with a body of `size` bytes."""
         self.on_batch_do = lambda link, batch: [link.send(m.ItemReply(each.number, bytes(size), {})) for each in batch]
 
 
 class Stranger:
-    """The other end of a socket, byte by byte if need be."""
+    """The remote end of a connection, which can send messages or arbitrary bytes."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.reader, self.writer = reader, writer
@@ -172,7 +172,7 @@ class Stranger:
             await self.writer.drain()
 
     async def hear(self) -> Any:
-        """Return the next message, or None at the end of the stream."""
+        """Return the next message, or None at EOF."""
         while not self._inbox:
             data = await asyncio.wait_for(self.reader.read(1 << 16), 20)
             if not data:
@@ -194,7 +194,7 @@ class Stranger:
 
 
 def met_by(then: Callable[[Stranger], object], *, is_server: bool) -> asyncio.Protocol:
-    """Return the protocol of a connection whose other end is a stranger, who is given to `then`."""
+    """Return a protocol that passes its connection to the callback as a `RawPeer`."""
     reader = asyncio.StreamReader()
     protocol = asyncio.StreamReaderProtocol(reader, lambda reader, writer: then(Stranger(reader, writer)))
     return way.stranger(protocol, is_server=is_server)
@@ -202,7 +202,7 @@ def met_by(then: Callable[[Stranger], object], *, is_server: bool) -> asyncio.Pr
 
 @dataclass
 class House:
-    """A listener on a free port, on manual time, with everything that a test may turn."""
+    """A listener on a free port, with its handler, manual clock and timers."""
 
     listener: Listener
     door: Door
@@ -220,7 +220,7 @@ class House:
         return self.strangers[-1]
 
     async def guest(self, hello: dict[str, Any] = CLIENT_HELLO) -> Stranger:
-        """Return a stranger who was admitted."""
+        """Return a raw peer that has completed the handshake."""
         one = await self.stranger()
         await one.say(Hello(hello))
         assert isinstance(await one.hear(), Welcome)

@@ -1,4 +1,4 @@
-"""Dialled links: one per node, kept up, measured, given up when silent, dialled again with growing random pauses."""
+"""Outbound links: one per peer, with heartbeats, clock samples, silence timeouts and reconnection backoff."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from kvnode.net.dialer import Dialer
 
 
 class Caller(Hearing):
-    """A peer handler that writes down what it hears."""
+    """A peer handler that records its calls."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -79,7 +79,7 @@ class Caller(Hearing):
 
 @dataclass
 class Street:
-    """A node's peers on manual time, and one server per peer whose calls a test answers by hand."""
+    """A dialer on manual time, and a server on which the test plays the peer."""
 
     peers: Dialer
     caller: Caller
@@ -88,33 +88,33 @@ class Street:
     calls: asyncio.Queue[Stranger]
 
     async def call(self) -> Stranger:
-        """Return the next connection that arrived; its Hello has been read."""
+        """Return the next incoming connection, after reading its HELLO."""
         one = await asyncio.wait_for(self.calls.get(), 20)
         assert await one.hear() == Hello(NODE_HELLO)
         return one
 
     async def answered(self) -> Stranger:
-        """Return the next connection, welcomed and up; the second heartbeat is on its way."""
+        """Return the next connection once it is up and its second heartbeat is in flight."""
         one = await self.welcomed()
         await self.come_up(one)
         self.peers._heartbeat()
         return one
 
     async def welcomed(self) -> Stranger:
-        """Return the next connection, welcomed."""
+        """Return the next connection, after sending it a WELCOME."""
         one = await self.call()
         await one.say(Welcome(WELCOME_FIELDS))
         return one
 
     async def come_up(self, one: Stranger) -> None:
-        """Answer the first heartbeat of a connection, with our own time."""
+        """Reply to a connection's first heartbeat with the local time, and wait until the link is up."""
         before = self.caller.count("up", 0)
         ping = await one.hear()
         await one.say(HeartbeatReply(ping.sent_ns, self.clock.wall_ms(), 1, 0, 0, 0, 0))
         await self.caller.until(lambda: self.caller.count("up", 0) == before + 1)
 
     async def idle(self) -> None:
-        """Let the loop handle what has arrived, until a dial is due."""
+        """Run the event loop until a reconnection is scheduled."""
         await settled(lambda: bool(any(delay_s <= Limits().reconnect_max_s for delay_s in self._dials_s())))
 
     def _dials_s(self) -> list[float]:
@@ -149,7 +149,7 @@ async def street(*, listen: bool = True, **limits: Any) -> AsyncIterator[Street]
         server.close()
 
 
-async def test_a_peer_is_up_once_it_has_told_the_time() -> None:
+async def test_peer_is_up_after_its_first_heartbeat_reply() -> None:
     async with street() as one:
         stranger = await one.welcomed()
         await one.caller.until(lambda: one.caller.count("welcome", 0) == 1)
@@ -164,7 +164,7 @@ async def test_a_peer_is_up_once_it_has_told_the_time() -> None:
         await one.caller.until(lambda: ("batch", 0, [Accepted(1, b"")]) in one.caller.heard)
 
 
-async def test_a_link_is_replaced_without_a_gap_and_still_brings_its_answers() -> None:
+async def test_link_is_replaced_without_a_gap_and_still_delivers_replies() -> None:
     """S7"""
     async with street() as one:
         first = await one.answered()
@@ -183,7 +183,7 @@ async def test_a_link_is_replaced_without_a_gap_and_still_brings_its_answers() -
         assert (one.peers.links, one.caller.count("heartbeat"), one.caller.count("lost")) == ([new], heartbeats, 0)
 
 
-async def test_a_link_stays_while_its_successors_fail() -> None:
+async def test_link_stays_up_while_its_successors_fail() -> None:
     async with street() as one:
         await one.answered()
         old, peer = one.peers.links[0], one.peers._peers[0]
@@ -199,7 +199,7 @@ async def test_a_link_stays_while_its_successors_fail() -> None:
         assert one.caller.count("relinked") == 1
 
 
-async def test_a_link_that_ends_before_its_successor_is_up_is_lost_and_dialled_again() -> None:
+async def test_link_that_ends_before_its_successor_is_up_is_lost_and_redialled() -> None:
     async with street() as one:
         first = await one.answered()
         one.peers.renew()
@@ -211,9 +211,11 @@ async def test_a_link_that_ends_before_its_successor_is_up_is_lost_and_dialled_a
         assert (one.caller.count("lost"), one.caller.count("relinked")) == (1, 0)
 
 
-async def test_an_attempt_that_succeeds_though_it_was_given_up_takes_nobodys_place() -> None:
-    """Most easily after a pause of the process: its time was up, and the connection there.  Of two links one was never
-    asked for a sign of life, was closed as silent, and was dialled again, without end."""
+async def test_abandoned_attempt_that_connects_does_not_displace_the_link() -> None:
+    """This typically follows a process pause, when the attempt has both timed out and connected.
+
+    With two links, one would get no heartbeats, be closed as silent and be redialled, indefinitely.
+    """
     async with street() as one:
         await one.answered()
         link = one.peers.links[0]
@@ -228,9 +230,8 @@ async def test_an_attempt_that_succeeds_though_it_was_given_up_takes_nobodys_pla
         assert one.peers._peers[0].timer is None
 
 
-async def test_an_attempt_that_is_given_up_in_the_turn_in_which_it_connects_leaves_no_link() -> None:
-    """uvloop closes such a connection and tells nobody: whoever writes to it later gets an exception, and the node
-    stopped."""
+async def test_attempt_cancelled_as_it_connects_leaves_no_link() -> None:
+    """uvloop closes such a connection without a callback, so a later write would raise and stop the node."""
     async with street() as one:
         peer, say_hello = one.peers._peers[0], one.caller.hello
 
@@ -249,7 +250,7 @@ async def test_an_attempt_that_is_given_up_in_the_turn_in_which_it_connects_leav
         await one.answered()
 
 
-async def test_two_nodes_meet_through_listener_and_peers() -> None:
+async def test_dialer_and_listener_exchange_messages() -> None:
     async with opened() as house:
         caller = Caller()
         runtime, _, timers = manual_runtime()
@@ -267,8 +268,8 @@ async def test_two_nodes_meet_through_listener_and_peers() -> None:
         assert caller.count("lost", 0) == 1
 
 
-async def test_offsets_are_the_median_of_the_last_samples_and_outlive_the_link() -> None:
-    """R4: with unreachable peers the last measured offsets stand; never measured is None."""
+async def test_offset_is_the_median_of_recent_samples_and_outlives_the_link() -> None:
+    """R4: an unreachable peer keeps its last measured offset; an unmeasured offset is None."""
     async with street() as one:
         stranger = await one.welcomed()
         assert one.peers.offset_ms(0) is None
@@ -281,12 +282,12 @@ async def test_offsets_are_the_median_of_the_last_samples_and_outlive_the_link()
         await one.caller.until(lambda: one.caller.count("lost", 0) == 1)
         assert one.peers.offset_ms(0) == (120, 0)
         one.clock.now_s += 30
-        one.clock.offset_ms += 5_000  # our clock was set: that shows at once, also against whoever is out of reach
+        one.clock.offset_ms += 5_000  # a local clock step shows immediately, even for unreachable peers
         assert one.peers.offset_ms(0) == (120 - 5_000, 0)
 
 
-async def test_an_answered_heartbeat_is_reported_with_the_time_at_which_it_was_sent_and_what_it_tells() -> None:
-    """Everything that was sent before that time has been received."""
+async def test_heartbeat_reply_is_reported_with_its_send_time_and_fields() -> None:
+    """The reply confirms that everything sent before that time was received."""
     async with street() as one:
         stranger = await one.answered()
         ping = await stranger.hear()
@@ -306,7 +307,7 @@ async def test_an_answered_heartbeat_is_reported_with_the_time_at_which_it_was_s
 
 
 @pytest.mark.parametrize("sent_ns", [-1, 0, 1 << 62])
-async def test_an_answer_to_a_ping_that_was_never_sent_is_no_sample(sent_ns: int) -> None:
+async def test_reply_with_implausible_send_time_is_not_sampled(sent_ns: int) -> None:
     async with street() as one:
         stranger = await one.answered()
         await stranger.say(HeartbeatReply(sent_ns, 5, 1, 0, 0, 0, 0), Accepted(1, b""))
@@ -315,7 +316,7 @@ async def test_an_answer_to_a_ping_that_was_never_sent_is_no_sample(sent_ns: int
 
 
 async def answer_after(one: Street, stranger: Stranger, rtt_s: float, ahead_ms: int) -> None:
-    """Answer the next Ping so late, with a clock that is `ahead_ms` ahead and was read half way."""
+    """Reply to the next PING after `rtt_s`, with a clock that is `ahead_ms` ahead and was read halfway."""
     ping = await stranger.hear()
     one.clock.now_s = ping.sent_ns / 1e9 + rtt_s
     wall_ms = round(one.clock.wall_ms() - rtt_s * 500 + ahead_ms)
@@ -325,20 +326,20 @@ async def answer_after(one: Street, stranger: Stranger, rtt_s: float, ahead_ms: 
     one.timers.advance(Limits().heartbeat_s)
 
 
-async def test_a_slow_answer_to_a_ping_bounds_the_offset_by_half_its_round_trip() -> None:
-    """R4: a node that was paused must not be taken for one with a bad clock; but a long way is no excuse for ever."""
+async def test_slow_reply_bounds_the_offset_by_half_its_round_trip() -> None:
+    """R4: a paused node must not be mistaken for a skewed one, but high latency must not hide skew indefinitely."""
     async with street() as one:
         stranger = await one.welcomed()
         await answer_after(one, stranger, 0.5, 40_000)
         assert one.peers.offset_ms(0) == (40_000, 250)
         await answer_after(one, stranger, 0.3, 40_020)
         await answer_after(one, stranger, 0.9, 40_300)
-        assert one.peers.offset_ms(0) == (40_020, 150)  # the best of them
+        assert one.peers.offset_ms(0) == (40_020, 150)  # the sample with the smallest error
         await answer_after(one, stranger, 0.01, 40_060)
         assert one.peers.offset_ms(0) == (40_060, 0)
 
 
-async def test_a_slow_answer_changes_nothing_unless_it_proves_that_the_clock_has_changed() -> None:
+async def test_slow_reply_is_ignored_unless_it_proves_a_clock_change() -> None:
     async with street() as one:
         stranger = await one.welcomed()
         await answer_after(one, stranger, 0.01, 100)
@@ -348,8 +349,8 @@ async def test_a_slow_answer_changes_nothing_unless_it_proves_that_the_clock_has
         assert one.peers.offset_ms(0) == (60_000, 150)
 
 
-async def test_that_a_peer_cannot_be_asked_is_told_to_the_handler() -> None:
-    """R1: a restarted node need not wait for what that one thinks of it."""
+async def test_unreachable_peer_is_reported_to_the_handler() -> None:
+    """R1: a restarted node need not wait for an unreachable peer to accept its identity."""
     async with street(listen=False) as one:
         await one.caller.until(lambda: one.caller.unreachable == 1)
     async with street() as one:
@@ -359,8 +360,8 @@ async def test_that_a_peer_cannot_be_asked_is_told_to_the_handler() -> None:
         await one.caller.until(lambda: one.caller.unreachable == 1)
 
 
-async def test_a_peer_that_dials_us_is_dialled_at_once() -> None:
-    """A restarted node is reachable as soon as it is there, not when the longest backoff is over."""
+async def test_peer_that_connects_inbound_is_dialled_immediately() -> None:
+    """A restarted node becomes reachable at once, instead of after the longest backoff."""
     async with street() as one:
         stranger = await one.answered()
         stranger.hang_up()
@@ -371,7 +372,7 @@ async def test_a_peer_that_dials_us_is_dialled_at_once() -> None:
         assert one.peers._peers[0].attempt is not None
 
 
-async def test_a_silent_peer_is_lost_once_and_dialled_again() -> None:
+async def test_silent_peer_is_lost_once_and_redialled() -> None:
     async with street() as one:
         await one.answered()
         one.timers.advance(Limits().link_silence_s + 1)
@@ -384,8 +385,8 @@ async def test_a_silent_peer_is_lost_once_and_dialled_again() -> None:
         assert one.caller.count("up", 0) == 2
 
 
-async def test_who_hears_nobody_gives_up_sooner_than_who_hears_most() -> None:
-    """It is cut off, and its clients can still ask another node."""
+async def test_links_time_out_sooner_when_most_peers_are_silent() -> None:
+    """The node is probably partitioned, and its clients still have time to try another node."""
     limits = Limits()
     async with street() as one:
         await one.answered()
@@ -395,7 +396,7 @@ async def test_who_hears_nobody_gives_up_sooner_than_who_hears_most() -> None:
         assert "from most nodes" in one.caller.reasons[0]
 
 
-async def test_a_peer_that_answers_its_pings_stays_up() -> None:
+async def test_peer_that_replies_to_pings_stays_up() -> None:
     async with street() as one:
         stranger = await one.answered()
         for _ in range(30):
@@ -407,7 +408,7 @@ async def test_a_peer_that_answers_its_pings_stays_up() -> None:
         assert one.caller.count("lost") == 0
 
 
-async def test_a_lost_link_is_told_once_and_dialled_again() -> None:
+async def test_lost_link_is_reported_once_and_redialled() -> None:
     async with street() as one:
         for round_number in range(1, 4):
             stranger = await one.answered()
@@ -420,7 +421,7 @@ async def test_a_lost_link_is_told_once_and_dialled_again() -> None:
         await one.answered()
 
 
-async def test_pauses_between_dials_grow_are_random_and_bounded() -> None:
+async def test_reconnect_backoff_grows_with_jitter_up_to_its_limit() -> None:
     async with street(listen=False) as one:
         pauses = []
         for _ in range(12):
@@ -435,7 +436,7 @@ async def test_pauses_between_dials_grow_are_random_and_bounded() -> None:
         assert max(pauses) > 0.5
 
 
-async def test_a_healthy_link_resets_the_pause() -> None:
+async def test_healthy_link_resets_the_backoff() -> None:
     async with street() as one:
         one.peers._peers[0].failures = 12
         stranger = await one.answered()
@@ -447,7 +448,7 @@ async def test_a_healthy_link_resets_the_pause() -> None:
         assert one._dials_s()[0] <= 2 * Limits().reconnect_min_s
 
 
-async def test_a_refusal_by_the_peer_is_told_and_it_is_dialled_again() -> None:
+async def test_rejection_by_the_peer_is_reported_and_retried() -> None:
     async with street() as one:
         stranger = await one.call()
         await stranger.say(Goodbye("cluster", "this is cluster b"))
@@ -457,8 +458,8 @@ async def test_a_refusal_by_the_peer_is_told_and_it_is_dialled_again() -> None:
         await one.answered()
 
 
-async def test_a_node_whose_identity_was_refused_does_not_dial_again() -> None:
-    """R1: the refused node stops, saying why."""
+async def test_identity_rejection_is_not_retried() -> None:
+    """R1: the rejected node stops and logs the reason."""
     async with street() as one:
         stranger = await one.call()
         await stranger.say(Goodbye("identity", "n2 is known under another id"))
@@ -468,7 +469,7 @@ async def test_a_node_whose_identity_was_refused_does_not_dial_again() -> None:
         assert one.peers._peers[0].attempt is None
 
 
-async def test_a_goodbye_of_a_peer_that_was_up_is_a_loss_and_no_refusal() -> None:
+async def test_goodbye_on_an_established_link_is_a_loss_not_a_rejection() -> None:
     async with street() as one:
         stranger = await one.answered()
         await stranger.say(Goodbye("shutdown", "the node is shutting down"))
@@ -477,7 +478,7 @@ async def test_a_goodbye_of_a_peer_that_was_up_is_a_loss_and_no_refusal() -> Non
         await one.idle()
 
 
-async def test_a_welcome_that_the_handler_refuses_is_answered_with_its_reason() -> None:
+async def test_welcome_rejected_by_the_handler_gets_a_goodbye_with_the_reason() -> None:
     async with street() as one:
         one.caller.verdict = Refusal("cluster", "that is another cluster")
         stranger = await one.call()
@@ -498,7 +499,7 @@ async def test_a_welcome_that_the_handler_refuses_is_answered_with_its_reason() 
         ({name: value for name, value in WELCOME_FIELDS.items() if name not in NODE}, "WELCOME lacks the field"),
     ],
 )
-async def test_a_malformed_welcome_is_refused_with_what_is_wrong(welcome: dict[str, Any], text: str) -> None:
+async def test_malformed_welcome_is_rejected_with_the_cause(welcome: dict[str, Any], text: str) -> None:
     async with street() as one:
         stranger = await one.call()
         await stranger.say(Welcome(welcome))
@@ -509,7 +510,7 @@ async def test_a_malformed_welcome_is_refused_with_what_is_wrong(welcome: dict[s
 
 
 @pytest.mark.parametrize("answer", [b"HTTP/1.1 400 Bad Request\r\n\r\n", b"\x00\x00\x00\x01\xc1", b"SSH-2.0-x\r\n"])
-async def test_something_that_is_not_a_node_is_left_and_dialled_again(answer: bytes) -> None:
+async def test_server_with_another_protocol_is_disconnected_and_redialled(answer: bytes) -> None:
     async with street() as one:
         stranger = await one.call()
         await stranger.write(answer)
@@ -518,7 +519,7 @@ async def test_something_that_is_not_a_node_is_left_and_dialled_again(answer: by
         assert one.caller.heard == []
 
 
-async def test_a_peer_that_never_welcomes_is_left_after_the_handshake_timeout() -> None:
+async def test_peer_without_welcome_is_closed_after_the_handshake_timeout() -> None:
     async with street() as one:
         stranger = await one.call()
         one.timers.advance(Limits().handshake_timeout_s + 1)
@@ -528,15 +529,15 @@ async def test_a_peer_that_never_welcomes_is_left_after_the_handshake_timeout() 
 
 
 @pytest.mark.parametrize("message", [Status("x"), Hello(NODE_HELLO), (999,)])
-async def test_a_peer_that_sends_what_it_may_not_is_lost(message: Any) -> None:
+async def test_peer_that_sends_a_forbidden_message_is_disconnected(message: Any) -> None:
     async with street() as one:
         stranger = await one.answered()
         await stranger.say(message)
         await one.caller.until(lambda: one.caller.count("lost", 0, "protocol") == 1)
 
 
-async def test_a_peer_that_never_reads_is_still_read_and_its_outbox_is_bounded() -> None:
-    """Were both ends to stop reading while they cannot write, neither could go on."""
+async def test_peer_that_never_reads_is_still_read_and_its_outbox_is_bounded() -> None:
+    """If both ends stopped reading while they cannot write, they would deadlock."""
     async with street(outbox_bytes_max=1 << 21) as one:
         stranger = await one.answered()
         stranger.writer.transport.pause_reading()  # type: ignore[attr-defined]
@@ -550,7 +551,7 @@ async def test_a_peer_that_never_reads_is_still_read_and_its_outbox_is_bounded()
         await one.caller.until(lambda: one.caller.count("lost", 0, "silent") == 1)
 
 
-async def test_of_an_unreachable_peer_is_known_where_since_when_and_why() -> None:
+async def test_outage_reports_address_start_time_and_error() -> None:
     async with street() as one:
         await one.answered()
         assert one.peers.absence(0) is None
@@ -565,7 +566,7 @@ async def test_of_an_unreachable_peer_is_known_where_since_when_and_why() -> Non
         assert "refused" in absence.complaint or "Connect call failed" in absence.complaint
 
 
-async def test_close_says_goodbye_on_every_link_and_dials_no_more() -> None:
+async def test_close_sends_goodbye_on_every_link_and_stops_dialling() -> None:
     async with street() as one:
         stranger = await one.answered()
         async with passing(one.timers):

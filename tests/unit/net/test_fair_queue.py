@@ -1,4 +1,4 @@
-"""One client cannot keep a node from the others: requests take turns, and what clients hold together has a bound."""
+"""One client cannot starve the others: requests are queued fairly, and total client buffers are bounded."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ MIB = 1 << 20
 
 
 def answering(house: House, size: int = 0, served: list[tuple[Link, int]] | None = None) -> None:
-    """Let the handler answer each request with so many bytes, one by one, as a node does."""
+    """Make the handler reply to each request with `size` bytes until the link is full, as a node does."""
 
     def on_requests(link: Link, batch: list[Any]) -> int:
         for done, message in enumerate(batch, 1):
@@ -39,7 +39,7 @@ async def answered(guest: Stranger, count: int) -> list[int]:
     return [(await guest.hear()).number for _ in range(count)]
 
 
-async def test_a_frame_with_very_many_requests_leaves_turns_to_others(house: House) -> None:
+async def test_frame_with_many_requests_does_not_starve_other_clients(house: House) -> None:
     served: list[tuple[Link, int]] = []
     answering(house, served=served)
     greedy, modest = await house.guest(), await house.guest()
@@ -53,7 +53,7 @@ async def test_a_frame_with_very_many_requests_leaves_turns_to_others(house: Hou
     assert house.listener._turns.count == 0
 
 
-async def test_clients_that_wait_share_each_turn(house: House) -> None:
+async def test_waiting_clients_share_each_iteration(house: House) -> None:
     served: list[tuple[Link, int]] = []
     answering(house, served=served)
     guests = [await house.guest() for _ in range(4)]
@@ -64,8 +64,8 @@ async def test_clients_that_wait_share_each_turn(house: House) -> None:
     assert all(half.count(link) >= REQUESTS_A_TURN for link in house.door.links)
 
 
-async def test_who_does_not_read_is_served_no_further_until_it_does(house: House) -> None:
-    """Its answers wait as requests, which are small, and none is lost."""
+async def test_client_that_does_not_read_is_not_served_until_it_does(house: House) -> None:
+    """Its work is queued as small requests instead of large replies, and none is lost."""
     served: list[tuple[Link, int]] = []
     answering(house, MIB, served)
     one = await house.guest()
@@ -80,7 +80,7 @@ async def test_who_does_not_read_is_served_no_further_until_it_does(house: House
     assert await answered(one, 64) == list(range(64))
 
 
-async def test_a_bad_request_that_waited_ends_its_link_alone(house: House) -> None:
+async def test_bad_queued_request_closes_only_its_link(house: House) -> None:
     def on_requests(link: Link, batch: list[Any]) -> int:
         if any(message.number == 2 * REQUESTS_A_TURN for message in batch):
             raise MessageError("malformed content")
@@ -97,12 +97,12 @@ async def test_a_bad_request_that_waited_ends_its_link_alone(house: House) -> No
 
 
 async def begun(guest: Stranger, size: int) -> None:
-    """Send all of a frame but its end."""
+    """Send a frame of `size` bytes without its last byte."""
     await guest.write(size.to_bytes(HEADER_BYTES, "big") + bytes(size - 1))
 
 
 @pytest.mark.parametrize("kind", ["unfinished frames", "unread answers"])
-async def test_who_holds_most_must_go_when_clients_hold_too_much_together(kind: str) -> None:
+async def test_largest_consumers_are_disconnected_when_buffers_exceed_the_limit(kind: str) -> None:
     async with opened(clients_bytes_max=8 * MIB) as house:
         answering(house, 3 * MIB)
         guests = [await house.guest() for _ in range(6)]
@@ -121,7 +121,7 @@ async def test_who_holds_most_must_go_when_clients_hold_too_much_together(kind: 
         assert house.door.links[6].is_open
 
 
-async def test_more_than_a_node_can_remember_is_turned_away(house: House) -> None:
+async def test_client_that_overflows_the_queue_is_disconnected(house: House) -> None:
     answering(house)
     modest, one = await house.guest(), await house.guest()
     house.listener._turns.count = WAITING_MAX - REQUESTS_A_TURN
@@ -133,14 +133,14 @@ async def test_more_than_a_node_can_remember_is_turned_away(house: House) -> Non
     assert await modest.hear()
 
 
-async def test_a_flood_of_pings_ends_its_link(house: House) -> None:
+async def test_ping_flood_closes_the_link(house: House) -> None:
     one = await house.guest()
     await one.say(*(Ping(number) for number in range(2 * PINGS_MAX)))
     assert (await one.hear_all())[-1].code == "protocol"
 
 
-async def test_what_many_clients_send_at_once_is_decoded_a_little_at_a_time(house: House) -> None:
-    """Their frames wait as bytes, and all are served."""
+async def test_simultaneous_input_from_many_clients_is_decoded_incrementally(house: House) -> None:
+    """The frames are queued as bytes, and all are served eventually."""
     served: list[tuple[Link, int]] = []
     answering(house, served=served)
     guests = [await house.guest() for _ in range(8)]
@@ -157,13 +157,13 @@ async def test_what_many_clients_send_at_once_is_decoded_a_little_at_a_time(hous
     [b"\x90", b"\x91\xdd" + (400_000).to_bytes(4, "big") + b"\x01" * 400_000],
     ids=["nothing", "a message of very many numbers"],
 )
-async def test_what_costs_much_and_is_no_request_ends_its_link(house: House, payload: bytes) -> None:
+async def test_empty_or_expensive_invalid_frame_closes_the_link(house: House, payload: bytes) -> None:
     one = await house.guest()
     await one.write(len(payload).to_bytes(HEADER_BYTES, "big") + payload)
     assert (await one.hear_all())[-1].code == "protocol"
 
 
-async def test_an_answer_that_does_not_fit_leaves_room_for_one_that_says_so() -> None:
+async def test_short_error_can_be_sent_when_the_outbox_is_full() -> None:
     async with opened(outbox_bytes_max=32 * MIB + MIB) as house:
         one = await house.guest()
         one.writer.transport.pause_reading()  # type: ignore[attr-defined]

@@ -1,4 +1,4 @@
-"""The front door against strangers: whatever they send, they get a Goodbye with a reason and cost little."""
+"""The listener's handshake, limits and shutdown. Invalid input costs little, and gets a GOODBYE with a reason."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ from kvnode.simulation.plaintext import PlaintextCredentials
 
 
 async def goodbye(stranger: Stranger) -> tuple[str, str]:
-    """Read to the end of the stream and return the code and text of its last message."""
+    """Read until EOF, and return the code and reason of the final GOODBYE."""
     heard = await stranger.hear_all()
     assert heard, "closed without a GOODBYE"
     assert type(heard[-1]) is Goodbye
@@ -44,7 +44,7 @@ async def goodbye(stranger: Stranger) -> tuple[str, str]:
 # -- the handshake
 
 
-async def test_a_client_is_welcomed_and_its_requests_reach_the_handler(house: House) -> None:
+async def test_client_is_welcomed_and_its_requests_reach_the_handler(house: House) -> None:
     guest = await house.guest()
     await guest.say(Get(1, b"default\0k", 0, 1, 5000, 0), Status(2))
     await house.door.until(lambda: len(house.door.messages) == 2)
@@ -54,15 +54,15 @@ async def test_a_client_is_welcomed_and_its_requests_reach_the_handler(house: Ho
     assert house.listener.connections == 1
 
 
-async def test_a_node_is_admitted_as_a_node(house: House) -> None:
+async def test_node_is_admitted_as_a_node(house: House) -> None:
     guest = await house.guest(NODE_HELLO)
     await guest.say(Prepare(1, 1, b"key", b"b" * 28))
     await house.door.until(lambda: bool(house.door.messages))
     assert house.door.links[0].kind == "node"
 
 
-async def test_admission_may_come_later_and_nothing_is_sent_before(house: House) -> None:
-    """R1: the node may have to write to its disk before it binds an identity."""
+async def test_admission_can_be_deferred_and_nothing_is_sent_before_it(house: House) -> None:
+    """R1: the node may have to write a peer's identity to disk first."""
     house.door.answer = None
     stranger = await house.stranger()
     await stranger.say(Hello(NODE_HELLO))
@@ -73,7 +73,7 @@ async def test_admission_may_come_later_and_nothing_is_sent_before(house: House)
     assert await stranger.hear() == Welcome(WELCOME_FIELDS)
 
 
-async def test_a_refusal_is_told_with_code_and_text_and_is_no_loss(house: House) -> None:
+async def test_rejection_sends_code_and_reason_and_is_not_reported_as_a_loss(house: House) -> None:
     house.door.answer = Refusal("identity", "n2 is known under another id")
     stranger = await house.stranger()
     await stranger.say(Hello(NODE_HELLO))
@@ -81,7 +81,7 @@ async def test_a_refusal_is_told_with_code_and_text_and_is_no_loss(house: House)
     assert house.door.lost == []
 
 
-async def test_an_admission_that_comes_after_the_end_is_ignored(house: House) -> None:
+async def test_admission_after_the_link_ended_is_ignored(house: House) -> None:
     house.door.answer = None
     stranger = await house.stranger()
     await stranger.say(Hello(CLIENT_HELLO))
@@ -115,9 +115,7 @@ async def test_an_admission_that_comes_after_the_end_is_ignored(house: House) ->
         ({}, "HELLO lacks the field 'protocol'"),
     ],
 )
-async def test_a_hello_of_another_form_is_refused_with_what_is_wrong(
-    house: House, hello: dict[str, Any], text: str
-) -> None:
+async def test_malformed_hello_is_rejected_with_the_cause(house: House, hello: dict[str, Any], text: str) -> None:
     stranger = await house.stranger()
     await stranger.say(Hello(hello))
     code, reason = await goodbye(stranger)
@@ -138,7 +136,7 @@ async def test_a_hello_of_another_form_is_refused_with_what_is_wrong(
     ],
     ids=repr,
 )
-async def test_nothing_but_hello_or_goodbye_comes_first(house: House, message: Any) -> None:
+async def test_first_message_must_be_hello_or_goodbye(house: House, message: Any) -> None:
     stranger = await house.stranger()
     await stranger.say(message)
     code, _ = await goodbye(stranger)
@@ -146,7 +144,7 @@ async def test_nothing_but_hello_or_goodbye_comes_first(house: House, message: A
     assert house.door.links == []
 
 
-async def test_requests_before_the_welcome_are_refused(house: House) -> None:
+async def test_requests_before_the_welcome_are_rejected(house: House) -> None:
     house.door.answer = None
     stranger = await house.stranger()
     await stranger.say(Hello(CLIENT_HELLO), Status(1))
@@ -154,7 +152,7 @@ async def test_requests_before_the_welcome_are_refused(house: House) -> None:
     assert house.door.messages == []
 
 
-async def test_who_says_goodbye_first_is_let_go_without_a_word(house: House) -> None:
+async def test_goodbye_before_hello_closes_the_link_without_a_reply(house: House) -> None:
     stranger = await house.stranger()
     await stranger.say(Goodbye("done", "nothing to ask"))
     assert await stranger.hear_all() == []
@@ -173,7 +171,7 @@ NOT_OURS = {
 
 
 @pytest.mark.parametrize("name", NOT_OURS)
-async def test_what_is_not_of_this_protocol_is_closed_with_a_goodbye(house: House, name: str) -> None:
+async def test_foreign_protocol_is_closed_with_a_goodbye(house: House, name: str) -> None:
     stranger = await house.stranger()
     await stranger.write(NOT_OURS[name])
     code, reason = await goodbye(stranger)
@@ -181,7 +179,7 @@ async def test_what_is_not_of_this_protocol_is_closed_with_a_goodbye(house: Hous
     assert "this port speaks the kvnode protocol 1" in reason
 
 
-async def test_strangers_are_logged_once_per_second_at_most(house: House, caplog: pytest.LogCaptureFixture) -> None:
+async def test_rejections_are_logged_at_most_once_per_second(house: House, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO)
     for number in range(6):
         if number == 5:
@@ -214,7 +212,7 @@ async def test_strangers_are_logged_once_per_second_at_most(house: House, caplog
     ],
     ids=repr,
 )
-async def test_a_message_that_a_client_may_not_send_closes_the_link(house: House, message: Any, text: str) -> None:
+async def test_message_forbidden_for_clients_closes_the_link(house: House, message: Any, text: str) -> None:
     guest = await house.guest()
     await guest.say(message)
     code, reason = await goodbye(guest)
@@ -225,21 +223,21 @@ async def test_a_message_that_a_client_may_not_send_closes_the_link(house: House
     assert house.door.messages == []
 
 
-async def test_a_bad_message_spoils_its_whole_frame_but_not_the_frames_before(house: House) -> None:
+async def test_bad_message_discards_its_frame_but_not_earlier_frames(house: House) -> None:
     guest = await house.guest()
     await guest.write(encode([Status(1)], 1000) + encode([Status(2), Status("x")], 1000))
     assert (await goodbye(guest))[0] == "protocol"
     assert house.door.messages == [Status(1)]
 
 
-async def test_an_oversize_frame_is_refused_before_it_is_buffered() -> None:
+async def test_oversized_frame_is_rejected_before_it_is_buffered() -> None:
     async with opened(value_bytes_max=1024 * 1024) as house:
         guest = await house.guest()
         await guest.write((1024 * 1024 + 66 * 1024).to_bytes(4, "big"))
         assert "exceeds the limit of" in (await goodbye(guest))[1]
 
 
-async def test_the_largest_value_passes(house: House) -> None:
+async def test_largest_allowed_value_is_accepted(house: House) -> None:
     guest = await house.guest()
     message = Write(1, b"default\0" + b"k" * 1024, 1, 5000, b"v" * (8 * 1024 * 1024), 0, b"", b"")
     await guest.say(message)
@@ -247,7 +245,7 @@ async def test_the_largest_value_passes(house: House) -> None:
     assert house.door.messages == [message]
 
 
-async def test_a_slow_drip_still_works(house: House) -> None:
+async def test_frames_sent_byte_by_byte_are_decoded(house: House) -> None:
     stranger = await house.stranger()
     data = encode([Hello(CLIENT_HELLO)], 1 << 16) + b""
     for at in range(len(data)):
@@ -262,7 +260,7 @@ async def test_a_slow_drip_still_works(house: House) -> None:
     assert house.door.messages == [Status(1), Status(2)]
 
 
-async def test_a_reset_in_mid_frame_is_one_loss(house: House) -> None:
+async def test_reset_in_mid_frame_is_reported_as_one_loss(house: House) -> None:
     guest = await house.guest()
     await guest.write(encode([Status(1)], 1000) + b"\x00\x00\x01\x00half")
     await house.door.until(lambda: bool(house.door.messages))
@@ -274,7 +272,7 @@ async def test_a_reset_in_mid_frame_is_one_loss(house: House) -> None:
     assert link.code == "lost"
 
 
-async def test_a_goodbye_is_remembered_as_the_reason_and_what_came_before_it_is_handled(house: House) -> None:
+async def test_goodbye_sets_the_reason_and_earlier_messages_are_handled(house: House) -> None:
     guest = await house.guest()
     await guest.say(Status(1), Goodbye("done", "leaving"), Status(2))
     await house.door.until(lambda: bool(house.door.lost))
@@ -283,7 +281,7 @@ async def test_a_goodbye_is_remembered_as_the_reason_and_what_came_before_it_is_
     assert house.door.messages == [Status(1)]
 
 
-async def test_ping_of_a_node_is_answered_with_the_wall_clock_the_epoch_the_load_and_the_time(house: House) -> None:
+async def test_node_ping_gets_wall_clock_epoch_load_and_cluster_time(house: House) -> None:
     """R4"""
     guest = await house.guest(NODE_HELLO)
     house.clock.offset_ms = 4321
@@ -293,14 +291,14 @@ async def test_ping_of_a_node_is_answered_with_the_wall_clock_the_epoch_the_load
     assert house.door.messages == [Prepare(1, 1, b"k", b"b" * 28)]
 
 
-async def test_ping_of_a_client_is_answered_with_the_time_alone(house: House) -> None:
-    """R24: load and epoch are no business of a client's."""
+async def test_client_ping_gets_only_the_time(house: House) -> None:
+    """R24: clients are not sent the load or the epoch."""
     guest = await house.guest()
     await guest.say(Ping(17))
     assert await guest.hear() == Pong(17, house.clock.wall_ms())
 
 
-async def test_what_is_sent_in_one_turn_arrives_as_one_frame_and_may_be_answered_inside_on_batch(house: House) -> None:
+async def test_replies_sent_from_on_batch_in_one_iteration_form_one_frame(house: House) -> None:
     house.door.answer_with(4)
     guest = await house.guest()
     await guest.say(*[Status(number) for number in range(40)])
@@ -309,7 +307,7 @@ async def test_what_is_sent_in_one_turn_arrives_as_one_frame_and_may_be_answered
     assert not guest.reader._buffer  # type: ignore[attr-defined]
 
 
-async def test_a_message_error_of_the_handler_closes_the_link_with_its_text(house: House) -> None:
+async def test_message_error_in_the_handler_closes_the_link_with_its_text(house: House) -> None:
     def refuse(link: Link, batch: list[Any]) -> None:
         raise MessageError("a SCAN of partition 999")
 
@@ -320,7 +318,7 @@ async def test_a_message_error_of_the_handler_closes_the_link_with_its_text(hous
 
 
 @pytest.mark.parametrize("error", [AssertionError("invariant"), OSError("disk"), KeyError("bug")])
-async def test_a_bug_in_the_handler_reaches_the_loops_exception_handler(house: House, error: Exception) -> None:
+async def test_handler_bug_reaches_the_loop_exception_handler(house: House, error: Exception) -> None:
     caught: list[Any] = []
     asyncio.get_running_loop().set_exception_handler(lambda loop, context: caught.append(context["exception"]))
 
@@ -334,7 +332,7 @@ async def test_a_bug_in_the_handler_reaches_the_loops_exception_handler(house: H
     assert caught == [error]
 
 
-async def test_close_is_idempotent_and_the_loss_is_told_once(house: House) -> None:
+async def test_close_is_idempotent_and_the_loss_is_reported_once(house: House) -> None:
     guest = await house.guest()
     link = house.door.links[0]
     link.close("first", "reason one")
@@ -347,7 +345,7 @@ async def test_close_is_idempotent_and_the_loss_is_told_once(house: House) -> No
     assert (link.code, link.reason) == ("first", "reason one")
 
 
-async def test_what_was_sent_before_close_arrives_before_the_goodbye(house: House) -> None:
+async def test_messages_queued_before_close_arrive_before_the_goodbye(house: House) -> None:
     guest = await house.guest()
     link = house.door.links[0]
     assert link.send(ItemReply(1, b"x" * 3_000_000, {}))
@@ -355,17 +353,17 @@ async def test_what_was_sent_before_close_arrives_before_the_goodbye(house: Hous
     assert [type(message) for message in await guest.hear_all()] == [ItemReply, Goodbye]
 
 
-# -- time
+# -- timeouts
 
 
-async def test_who_says_no_hello_is_closed_after_the_handshake_timeout(house: House) -> None:
+async def test_link_without_hello_is_closed_after_the_handshake_timeout(house: House) -> None:
     stranger = await house.stranger()
     await settled(lambda: bool(house.listener._sweep.links))
     house.timers.advance(Limits().handshake_timeout_s + 1)
     assert await goodbye(stranger) == ("protocol", "no handshake within 5 s")
 
 
-async def test_half_a_frame_and_then_silence_is_closed_after_the_frame_timeout(house: House) -> None:
+async def test_incomplete_frame_is_closed_after_the_frame_timeout(house: House) -> None:
     guest = await house.guest()
     await guest.write(encode([Status(1)], 1000) + b"\x00\x00\x01\x00half")
     await house.door.until(lambda: bool(house.door.messages))
@@ -375,27 +373,27 @@ async def test_half_a_frame_and_then_silence_is_closed_after_the_frame_timeout(h
     assert await goodbye(guest) == ("protocol", "a frame was not completed within 30 s")
 
 
-async def test_an_idle_client_is_left_alone(house: House) -> None:
+async def test_idle_client_stays_connected(house: House) -> None:
     await house.guest()
     house.timers.advance(100_000)
     assert house.door.links[0].is_open
 
 
-async def test_a_silent_node_is_given_up(house: House) -> None:
+async def test_silent_node_is_disconnected(house: House) -> None:
     guest = await house.guest(NODE_HELLO)
     house.timers.advance(Limits().link_silence_s + 2)
     assert await goodbye(guest) == ("silent", "nothing was heard for 5 s")
 
 
-async def test_a_tick_counts_once_however_late_it_comes(house: House) -> None:
-    """A node that was stopped for a minute must not find every link silent when it wakes."""
+async def test_late_tick_counts_as_one_period(house: House) -> None:
+    """A node that was suspended for a minute must not time out every link when it resumes."""
     await house.guest(NODE_HELLO)
     house.clock.now_s += 60
     house.timers.run_soon()
     assert house.door.links[0].is_open
 
 
-async def test_who_does_not_hang_up_after_our_goodbye_is_reset(house: House) -> None:
+async def test_peer_that_stays_connected_after_goodbye_is_reset(house: House) -> None:
     guest = await house.guest()
     house.door.links[0].close("test", "bye")
     assert (await goodbye(guest))[0] == "test"
@@ -403,10 +401,10 @@ async def test_who_does_not_hang_up_after_our_goodbye_is_reset(house: House) -> 
     await settled(lambda: not house.listener._sweep.links)
 
 
-# -- bounds
+# -- limits
 
 
-async def test_more_clients_than_the_limit_are_told_so_and_nodes_still_get_in() -> None:
+async def test_clients_over_the_limit_are_rejected_but_nodes_are_admitted() -> None:
     async with opened(connections_max=8) as house:
         guests = [await house.guest() for _ in range(8)]
         late = await house.stranger()
@@ -420,7 +418,7 @@ async def test_more_clients_than_the_limit_are_told_so_and_nodes_still_get_in() 
         await house.guest()
 
 
-async def test_the_client_that_was_idle_longest_gives_way_to_a_new_one() -> None:
+async def test_longest_idle_client_is_evicted_for_a_new_one() -> None:
     async with opened(connections_max=8) as house:
         guests = [await house.guest() for _ in range(8)]
         busy = house.door.links[0]
@@ -435,8 +433,8 @@ async def test_the_client_that_was_idle_longest_gives_way_to_a_new_one() -> None
         assert house.listener.turned_away == 1
 
 
-async def test_one_user_gets_half_of_the_places() -> None:
-    """S11: then his own connections give way, if they are idle."""
+async def test_one_user_gets_at_most_half_of_the_connections() -> None:
+    """S11: beyond that, the user's own idle connections are evicted."""
     async with opened(connections_max=8) as house:
         house.door.user = "shop"
         for _ in range(4):
@@ -452,7 +450,7 @@ async def test_one_user_gets_half_of_the_places() -> None:
         assert [link.user for link in house.listener.clients] == ["shop"] * 3 + ["other", "shop"]
 
 
-async def test_each_new_client_takes_the_place_of_another_idle_one() -> None:
+async def test_each_new_client_evicts_a_different_idle_client() -> None:
     async with opened(connections_max=8) as house:
         for _ in range(8):
             await house.guest()
@@ -462,7 +460,7 @@ async def test_each_new_client_takes_the_place_of_another_idle_one() -> None:
         assert house.listener.turned_away == 5
 
 
-async def test_strangers_who_say_nothing_do_not_bar_the_door() -> None:
+async def test_silent_connections_do_not_lock_others_out() -> None:
     async with opened(connections_max=8) as house:
         silent = [await house.stranger() for _ in range(40)]
         await house.guest(NODE_HELLO)
@@ -471,8 +469,8 @@ async def test_strangers_who_say_nothing_do_not_bar_the_door() -> None:
         assert len(house.listener._sweep.links) <= house.listener._limits.places_max
 
 
-async def test_a_reader_that_never_reads_is_not_read_either_and_then_closed() -> None:
-    """Memory stays bounded: what it asks stays on its own side, and send says False at the outbox's limit."""
+async def test_client_that_never_reads_is_paused_and_then_closed() -> None:
+    """Memory stays bounded: its requests stay in its own buffers, and `send` returns False at the outbox limit."""
     async with opened(outbox_bytes_max=1 << 21) as house:
         answered: list[bool] = []
 
@@ -497,15 +495,15 @@ async def test_a_reader_that_never_reads_is_not_read_either_and_then_closed() ->
         assert (link.code, link.reason) == ("overloaded", "answers were not read for 30 s")
 
 
-async def test_a_flood_that_is_refused_still_hears_why(house: House) -> None:
-    """Closing a socket with unread bytes resets the connection, and the reset can overtake the Goodbye."""
+async def test_rejected_flood_still_receives_the_goodbye(house: House) -> None:
+    """Closing a socket with unread bytes resets the connection, and the reset could overtake the GOODBYE."""
     stranger = await house.stranger()
     stranger.writer.write(b"GET /" + bytes(20_000_000))
     code, _ = await goodbye(stranger)
     assert code == "protocol"
 
 
-async def test_a_slow_reader_gets_every_answer_and_is_read_again(house: House) -> None:
+async def test_slow_reader_gets_every_reply_and_is_read_again(house: House) -> None:
     house.door.answer_with(1_000_000)
     guest = await house.guest()
     await guest.say(*[Status(number) for number in range(15)])
@@ -515,7 +513,7 @@ async def test_a_slow_reader_gets_every_answer_and_is_read_again(house: House) -
         assert (await guest.hear()).number == number
 
 
-async def test_many_sends_in_one_turn_stop_at_the_outbox_limit() -> None:
+async def test_sends_in_one_iteration_stop_at_the_outbox_limit() -> None:
     async with opened(outbox_bytes_max=1 << 21) as house:
         await house.guest()
         link = house.door.links[0]
@@ -526,7 +524,7 @@ async def test_many_sends_in_one_turn_stop_at_the_outbox_limit() -> None:
         assert (1 << 18) < link.unsent_bytes <= (1 << 19) + 20_000, "a client gets a quarter"
 
 
-async def test_a_message_beyond_the_frame_limit_is_not_sent_and_harms_nothing(house: House) -> None:
+async def test_message_over_the_frame_limit_is_dropped_and_the_link_survives(house: House) -> None:
     guest = await house.guest()
     link = house.door.links[0]
     assert link.send(ItemReply(1, b"", {}))
@@ -535,7 +533,7 @@ async def test_a_message_beyond_the_frame_limit_is_not_sent_and_harms_nothing(ho
     assert [(await guest.hear()).number, (await guest.hear()).number] == [1, 3]
 
 
-async def test_what_cannot_be_packed_is_the_callers_error_and_harms_nothing(house: House) -> None:
+async def test_unserializable_message_raises_and_the_link_survives(house: House) -> None:
     guest = await house.guest()
     link = house.door.links[0]
     with pytest.raises(TypeError):
@@ -544,10 +542,10 @@ async def test_what_cannot_be_packed_is_the_callers_error_and_harms_nothing(hous
     assert (await guest.hear()).number == 2
 
 
-# -- the listener itself
+# -- start and shutdown
 
 
-async def test_a_port_in_use_is_a_config_error_that_names_the_address(house: House) -> None:
+async def test_port_in_use_raises_an_error_that_names_the_address(house: House) -> None:
     second = Listener(
         "127.0.0.1", house.listener.port, house.door, Limits(), manual_runtime()[0], PlaintextCredentials().accepted
     )
@@ -558,12 +556,12 @@ async def test_a_port_in_use_is_a_config_error_that_names_the_address(house: Hou
 
 
 @pytest.mark.parametrize("host", ["203.0.113.1", "no such host", "x" * 100 + ".invalid"])
-async def test_a_host_that_is_not_ours_is_a_config_error_that_names_it(house: House, host: str) -> None:
+async def test_non_local_host_raises_an_error_that_names_it(house: House, host: str) -> None:
     with pytest.raises(AddressError, match=f"cannot listen on {host}:7401"):
         await Listener(host, 7401, house.door, Limits(), manual_runtime()[0], PlaintextCredentials().accepted).start()
 
 
-async def test_shutdown_goes_in_stages(house: House) -> None:
+async def test_shutdown_stops_accepting_then_drains_then_closes(house: House) -> None:
     guest = await house.guest()
     house.listener.stop_accepting()
     with pytest.raises(OSError):
@@ -585,7 +583,7 @@ async def test_shutdown_goes_in_stages(house: House) -> None:
     assert house.listener.connections == 0
 
 
-async def test_drain_gives_up_after_its_timeout() -> None:
+async def test_drain_times_out() -> None:
     async with opened(drain_timeout_s=1.0) as house:
         guest = await house.guest()
         guest.writer.transport.pause_reading()  # type: ignore[attr-defined]
@@ -597,7 +595,7 @@ async def test_drain_gives_up_after_its_timeout() -> None:
             assert await house.listener.drain() is False
 
 
-async def test_at_a_stop_only_who_has_all_answers_hears_that_nothing_else_was_done(house: House) -> None:
+async def test_close_sends_drained_only_to_clients_without_requests_in_flight(house: House) -> None:
     """R21."""
     guests = [await house.guest(), await house.guest()]
     house.door.links[1].requests = 1

@@ -1,4 +1,4 @@
-"""What goes wrong below the messages: at worst it ends the connection (S1)."""
+"""Errors at the TLS level at worst close the connection (S1)."""
 
 from __future__ import annotations
 
@@ -20,33 +20,33 @@ from kvnode.net.tls_detection import Porter
 
 @pytest.fixture
 def way(sealed: Sealed, monkeypatch: pytest.MonkeyPatch) -> None:
-    """All of these are over TLS."""
+    """Run the tests of this module only over TLS."""
     monkeypatch.setattr(houses, "way", sealed)
 
 
 def sealed_by(stranger: Stranger, data: bytes) -> bytes:
-    """Return what a stranger's side would send."""
+    """Encrypt `data` with the peer's TLS session, and return the records without sending them."""
     channel: Any = stranger.writer.transport
     channel._tls.write(data)
     return bytes(channel._out.read())
 
 
 def send(stranger: Stranger, data: bytes) -> None:
-    """Send bytes as they are."""
+    """Write bytes directly to the socket, bypassing TLS."""
     channel: Any = stranger.writer.transport
     channel._transport.write(data)
 
 
 @pytest.mark.parametrize("damage", ["forged", "flipped", "cut", "garbage"])
-async def test_a_damaged_record_behind_a_request_ends_the_link_and_nothing_else(house: House, damage: str) -> None:
-    """The answer to the request is queued when TLS is over already."""
+async def test_corrupt_record_after_a_request_closes_only_its_link(house: House, damage: str) -> None:
+    """The reply to the request is queued after the TLS session has already failed."""
     raised: list[Any] = []
     asyncio.get_running_loop().set_exception_handler(lambda loop, context: raised.append(context))
     house.door.on_batch_do = lambda link, batch: link.send(ItemReply(1, b"x", {}))
     guest = await house.guest()
     link, transport = house.door.links[0], guest.writer.transport
     transport.pause_reading()  # type: ignore[attr-defined]
-    while not link.unsent_bytes:  # else the connection is gone before the answer is
+    while not link.unsent_bytes:  # otherwise the connection closes before the reply is queued
         link.send(ItemReply(0, bytes(100_000), {}))
         await asyncio.sleep(0)
     first, second = (sealed_by(guest, encode([Status(number)], 1000)) for number in (1, 2))
@@ -73,8 +73,8 @@ async def test_a_damaged_record_behind_a_request_ends_the_link_and_nothing_else(
     assert not raised
 
 
-async def test_bytes_behind_the_end_of_tls_end_the_link(house: House) -> None:
-    """OpenSSL takes none of them: who reads until all are taken never ends."""
+async def test_bytes_after_close_notify_end_the_link(house: House) -> None:
+    """OpenSSL consumes none of them, so a loop that reads until all are consumed would never end."""
     guest = await house.guest()
     channel: Any = guest.writer.transport
     with suppress(ssl.SSLWantReadError):
@@ -84,8 +84,8 @@ async def test_bytes_behind_the_end_of_tls_end_the_link(house: House) -> None:
     assert not house.door.messages
 
 
-async def test_a_few_handshakes_begin_in_one_turn() -> None:
-    """Each takes a millisecond or two: a hundred strangers would keep a node from everybody else."""
+async def test_only_a_few_handshakes_start_per_iteration() -> None:
+    """Each takes 1-2 ms, so a hundred at once would starve the established connections."""
     porter, done = Porter(), []
     for number in range(10):
         porter.ring(partial(done.append, number))
@@ -97,7 +97,7 @@ async def test_a_few_handshakes_begin_in_one_turn() -> None:
     assert done == list(range(10))
 
 
-async def test_a_value_of_many_records_comes_whole_byte_by_byte(house: House) -> None:
+async def test_records_are_reassembled_from_single_bytes_and_for_large_values(house: House) -> None:
     guest = await house.guest()
     data = sealed_by(guest, encode([Status(1)], 1000) + encode([Status(2)], 1000))
     for at in range(len(data)):

@@ -1,4 +1,4 @@
-"""What nobody finished is decided by itself (R32)."""
+"""Abandoned proposals are decided in the background (R32)."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def proposals(world: World, index: int) -> dict[str, Any]:
 
 
 def forget_rounds(world: World, index: int) -> None:
-    """Let a node know nothing any more of the rounds that it runs."""
+    """Make a node abandon the rounds that it is coordinating."""
     queues = world.hosts[index].node.strong._queues
     for queue in queues.values():
         queue.rpc.end()
@@ -30,7 +30,7 @@ def undecided(world: World, key: str = "k") -> list[int]:
     return [index for index in world.owners(key) if world.register(index, key).latest.accepted_ballot]
 
 
-def test_a_proposal_that_was_left_behind_is_settled_without_a_reader() -> None:
+def test_abandoned_proposal_is_decided_without_a_read() -> None:
     world, a, _b, c = trio(old=b"old")
     accepts = catch(world, m.Accept, source=c, target=a)
     world.put("k", b"half", c)
@@ -44,7 +44,7 @@ def test_a_proposal_that_was_left_behind_is_settled_without_a_reader() -> None:
     assert proposals(world, a)["undecided"] == 0
 
 
-def test_a_proposal_is_counted_as_undecided_while_the_others_are_asked_about_it() -> None:
+def test_proposal_counts_as_undecided_while_its_outcome_is_queried() -> None:
     world, a, b, c = trio(old=b"old")
     accepts = catch(world, m.Accept, source=c, target=a)
     world.put("k", b"half", c)
@@ -59,8 +59,8 @@ def test_a_proposal_is_counted_as_undecided_while_the_others_are_asked_about_it(
     assert questions.messages
 
 
-def test_the_owner_that_is_placed_best_begins_and_the_others_find_it_done() -> None:
-    """A crowd would outbid itself: of one orphan on two replicas one of them takes care."""
+def test_only_the_first_replica_in_the_preference_list_runs_a_round() -> None:
+    """Concurrent rounds would preempt each other, so only one of the two replicas with the proposal resolves it."""
     world = World(5, store=StoreConfig("default", replicas=5, q1=2, q2=4))
     a, b, c, d, e = world.owners("k")
     put(world, b"old", a)
@@ -78,8 +78,8 @@ def test_the_owner_that_is_placed_best_begins_and_the_others_find_it_done() -> N
     assert {source for source, _, _ in asked} == {a}
 
 
-def test_what_is_proved_is_marked_in_a_moment_and_without_a_round() -> None:
-    """R65: an acknowledged write whose coordinator died is shown as soon as the others have talked about it."""
+def test_chosen_proposal_is_committed_quickly_without_a_round() -> None:
+    """R65: an acknowledged write whose coordinator failed is visible once the replicas have queried each other."""
     world, a, b, c = trio(old=b"old")
     marks = catch(world, m.Commits, m.Commit, source=b)
     put(world, b"new", b)
@@ -93,7 +93,7 @@ def test_what_is_proved_is_marked_in_a_moment_and_without_a_round() -> None:
     assert [world.register(index, "k").latest.committed_ballot for index in (a, b, c)] == [ballot] * 3
 
 
-def test_an_orphan_of_an_earlier_life_is_found_by_the_scan() -> None:
+def test_row_scanner_finds_a_proposal_from_before_a_restart() -> None:
     world, _a, _b, c = trio(old=b"old")
     propose_and_die(world, c, lambda: world.put("k", b"orphan", c))
     assert len(world.hosts[c].node.registers.undecided) == 0
@@ -103,8 +103,8 @@ def test_an_orphan_of_an_earlier_life_is_found_by_the_scan() -> None:
 
 
 @pytest.mark.parametrize("old", [b"old", None])
-def test_a_proposal_of_which_the_others_know_nothing_does_not_stay_for_ever(old: bytes | None) -> None:
-    """They answer sooner than this node's own disk, each time, so no round sees it."""
+def test_proposal_unknown_to_other_replicas_is_eventually_cleared(old: bytes | None) -> None:
+    """The other replicas always reply before this node's disk does, so no round's quorum sees the proposal."""
     world, _a, _b, c = trio(old=old)
     propose_and_die(world, c, lambda: world.put("k", b"orphan", c))
     world.disk_delays_s[c] = 0.05
@@ -113,7 +113,7 @@ def test_a_proposal_of_which_the_others_know_nothing_does_not_stay_for_ever(old:
     assert world.read("k", c) == old
 
 
-def test_in_a_minority_it_waits_and_does_not_spin() -> None:
+def test_resolver_backs_off_in_a_minority_partition() -> None:
     world, a, b, c = trio(old=b"old")
     propose_and_die(world, c, lambda: world.put("k", b"orphan", c))
     for other in (a, b):
@@ -132,7 +132,7 @@ def test_in_a_minority_it_waits_and_does_not_spin() -> None:
 
 
 @pytest.mark.patches
-def test_without_budget_it_waits() -> None:
+def test_resolver_waits_without_repair_budget() -> None:
     world, _a, _b, c = trio(old=b"old")
     propose_and_die(world, c, lambda: world.put("k", b"orphan", c))
     world.hosts[c].node.budget.take = lambda cost: False
@@ -140,7 +140,7 @@ def test_without_budget_it_waits() -> None:
     assert undecided(world) == [c]
 
 
-def test_a_busy_cluster_leaves_it_nothing_to_do() -> None:
+def test_resolver_has_no_work_in_a_healthy_busy_cluster() -> None:
     world, a, b, _c = trio()
     for number in range(30):
         put(world, b"%d" % number, (a, b)[number % 2])
@@ -150,7 +150,7 @@ def test_a_busy_cluster_leaves_it_nothing_to_do() -> None:
     assert [len(host.node.registers.undecided) for host in world.hosts] == [0, 0, 0]
 
 
-def test_beyond_the_bound_nothing_is_noted_and_the_scan_finds_it() -> None:
+def test_undecided_set_counts_overflow_beyond_its_limit() -> None:
     noted = Undecided(2)
     for key in (b"a", b"b", b"c"):
         noted.note(key)
@@ -161,12 +161,12 @@ def test_beyond_the_bound_nothing_is_noted_and_the_scan_finds_it() -> None:
     assert noted.oldest(1.0, 10) == []
 
 
-def test_only_what_is_old_enough_is_taken_out() -> None:
+def test_undecided_set_returns_only_old_enough_keys() -> None:
     noted = Undecided(10)
     noted.note(b"a")
     noted.now_s = 5.0
     noted.note(b"b")
-    noted.note(b"a")  # accepted again: it is young once more
+    noted.note(b"a")  # accepted again, which resets its age
     assert noted.oldest(5.0, 10) == []
     noted.now_s = 7.0
     assert noted.oldest(6.0, 1) == [b"a"]
@@ -174,12 +174,12 @@ def test_only_what_is_old_enough_is_taken_out() -> None:
 
 
 @pytest.mark.parametrize("after_s", [1.0, 30.0])
-def test_its_patience_is_configured(after_s: float) -> None:
+def test_resolve_delay_is_configurable(after_s: float) -> None:
     world = World(3, limits=Limits(resolve_after_s=after_s, scan_pause_s=3600.0))
     a, b, c = world.owners("k")
     put(world, b"old", a)
     settle(world)
-    world.run(10.0)  # the first walk over all rows is done
+    world.run(10.0)  # let the first row scan finish
     accepts = catch(world, m.Accept, source=c)
     world.put("k", b"orphan", c, timeout_ms=10)
     world.run()

@@ -1,4 +1,4 @@
-"""Purge on the way: crashes between its steps, writes that come between them, expiry, bounds (R34-R38, R63)."""
+"""Tombstone purging with crashes and writes between its steps, expiry, and limits (R34-R38, R63)."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def tombstones(world: World, index: int) -> dict[str, Any]:
     return stats
 
 
-def test_a_deleted_key_leaves_no_row_and_a_floor_above_it() -> None:
+def test_purge_removes_the_row_and_raises_the_floor_above_it() -> None:
     """R35, R36"""
     world, a, b, c = purge_world()
     ballot = world.register(a, "k").latest.committed_ballot
@@ -50,7 +50,7 @@ def test_a_deleted_key_leaves_no_row_and_a_floor_above_it() -> None:
     world.invariants()
 
 
-def test_an_eventual_delete_is_folded_and_purged() -> None:
+def test_eventual_delete_is_folded_and_purged() -> None:
     """R34"""
     world, a, b, _c = purge_world(deleted=False, put_first=False)
     world.write("k", b"v", a)
@@ -61,7 +61,7 @@ def test_an_eventual_delete_is_folded_and_purged() -> None:
 
 
 @pytest.mark.parametrize("is_strong", [True, False])
-def test_what_has_expired_is_made_a_tombstone_and_purged(is_strong: bool) -> None:
+def test_expired_value_becomes_a_tombstone_and_is_purged(is_strong: bool) -> None:
     """R63"""
     world, a, b, _c = purge_world(deleted=False, put_first=False)
     if is_strong:
@@ -75,7 +75,7 @@ def test_what_has_expired_is_made_a_tombstone_and_purged(is_strong: bool) -> Non
     assert absent_everywhere(world)
 
 
-def test_a_live_key_is_left_alone() -> None:
+def test_live_key_is_not_purged() -> None:
     world, a, _b, c = purge_world()
     put(world, b"new", c)
     world.run(3 * GRACE_S)
@@ -87,10 +87,10 @@ def test_a_live_key_is_left_alone() -> None:
 @pytest.mark.parametrize("kind", STEPS)
 @pytest.mark.parametrize("reached", [0, 1, 2])
 @pytest.mark.parametrize("victim", [0, 1])
-def test_a_crash_in_any_step_costs_neither_safety_nor_the_purge(
+def test_purge_is_safe_and_completes_after_a_crash_in_any_step(
     kind: type[m.PurgeStep], reached: int, victim: int
 ) -> None:
-    """The primary has sent a step to none, one or both of the others when it, or one of them, loses power."""
+    """The primary or another replica loses power after a step has reached none, one or both of the other replicas."""
     world, a, b, c, caught = purge_world_at_step(kind)
     for target in (b, c)[:reached]:
         caught.release(target=target)
@@ -111,7 +111,7 @@ def test_a_crash_in_any_step_costs_neither_safety_nor_the_purge(
 @pytest.mark.parametrize("kind", STEPS)
 @pytest.mark.parametrize("reached", [0, 1, 2])
 @pytest.mark.parametrize("is_strong", [True, False])
-def test_a_write_between_the_steps_lives(kind: type[m.PurgeStep], reached: int, is_strong: bool) -> None:
+def test_write_between_purge_steps_survives(kind: type[m.PurgeStep], reached: int, is_strong: bool) -> None:
     world, a, b, c, caught = purge_world_at_step(kind)
     start_anti_entropy(world)
     for target in (b, c)[:reached]:
@@ -132,9 +132,11 @@ def test_a_write_between_the_steps_lives(kind: type[m.PurgeStep], reached: int, 
 
 
 @pytest.mark.parametrize("is_settled", [False, True])
-def test_a_primary_that_missed_a_round_of_the_same_version_finds_out(is_settled: bool) -> None:
-    """A refused retry is recorded with the tombstone, whose version stays (R23): no hash tree shows it.  The
-    primary has anchored the tombstone, or has settled it as the first."""
+def test_primary_detects_a_missed_round_with_the_same_version(is_settled: bool) -> None:
+    """A rejected retry is recorded in the tombstone without changing its version (R23), so hash trees miss it.
+
+    The primary has anchored the tombstone, or was the first to settle it.
+    """
     world, a, b, _, lost = purge_world_at_step(m.Settle)
     if not is_settled:
         world, a, b, _ = purge_world()
@@ -152,8 +154,8 @@ def test_a_primary_that_missed_a_round_of_the_same_version_finds_out(is_settled:
     assert absent_everywhere(world), "the tombstone was never purged"
 
 
-def test_two_primaries_hinder_each_other_and_break_nothing() -> None:
-    """A configuration that differs between two nodes makes both of them begin."""
+def test_competing_primaries_purge_safely() -> None:
+    """Two nodes with different configurations can both start a purge."""
     world, a, b, c = purge_world()
     for _ in range(40):
         for index in (b, c):
@@ -169,8 +171,8 @@ def test_two_primaries_hinder_each_other_and_break_nothing() -> None:
     put(world, b"again", a, create=True)
 
 
-def test_a_step_for_another_ballot_does_nothing() -> None:
-    """A walk that has lost its tombstone to another round stops."""
+def test_step_for_another_ballot_does_nothing() -> None:
+    """A purge stops if another round has superseded its tombstone."""
     world, a, b, _c, caught = purge_world_at_step(m.Settle)
     caught.stop()
     before = world.register(b, "k").latest
@@ -182,8 +184,8 @@ def test_a_step_for_another_ballot_does_nothing() -> None:
     assert [message.outcome for _, _, message in answers.messages] == [m.PURGE_OTHER] * 3
 
 
-def test_nothing_is_settled_before_this_replicas_own_time() -> None:
-    """R35: a coordinator whose clock was set forward asks too soon; each replica refuses by its own."""
+def test_replica_does_not_settle_before_its_own_grace_period_ends() -> None:
+    """R35: a coordinator whose clock jumped ahead sends the step too early, so each replica checks its own clock."""
     world, a, b, _c = purge_world()
     world.run(WINDOW_S + 20.0)
     assert world.register(b, "k").latest.anchored_ms
@@ -194,8 +196,8 @@ def test_nothing_is_settled_before_this_replicas_own_time() -> None:
     assert not world.register(b, "k").latest.settled
 
 
-def test_a_replica_that_was_away_has_its_own_full_grace() -> None:
-    """R35: step 2 comes gc_grace after the last of all N has the tombstone."""
+def test_replica_that_was_down_gets_a_full_grace_period() -> None:
+    """R35: step 2 starts gc_grace after the last of the N replicas got the tombstone."""
     world, a, b, c = purge_world()
     with isolated(world, c):
         world.run(3 * GRACE_S)
@@ -207,8 +209,8 @@ def test_a_replica_that_was_away_has_its_own_full_grace() -> None:
     assert tombstones(world, a)["waits_for"] == {}
 
 
-def test_no_round_begins_while_a_replica_is_silent() -> None:
-    """Its link is open, but its heartbeats have not been answered: nobody who writes the key waits for it."""
+def test_no_round_starts_while_a_replica_is_suspected() -> None:
+    """The link is open but heartbeats get no reply. A round would make writers of the key wait for that replica."""
     world, a, _b, c = purge_world()
     detector = world.hosts[a].node.peers.detector
     detector.record_heartbeat(c, world.scheduler.now_s)
@@ -216,14 +218,14 @@ def test_no_round_begins_while_a_replica_is_silent() -> None:
     world.run(WINDOW_S + 20.0)
     assert not rounds.messages
     assert tombstones(world, a)["waits_for"] == {world.config.nodes[c].id: 1}
-    detector.lost(c)  # nothing is expected of it any more
+    detector.lost(c)  # no longer suspected
     rounds.stop()
     world.run(2 * GRACE_S)
     assert absent_everywhere(world)
 
 
-def test_a_key_that_goes_on_waits_for_nobody() -> None:
-    """It was in the way of a replica that was away, and is written anew: it is not counted until it is forgotten."""
+def test_rewritten_key_is_no_longer_reported_as_blocked() -> None:
+    """The key was blocked by a partitioned replica and is then rewritten. It is still tracked, but not as blocked."""
     world, a, _b, c = purge_world()
     with isolated(world, c):
         world.run(WINDOW_S + 5.0)
@@ -235,7 +237,7 @@ def test_a_key_that_goes_on_waits_for_nobody() -> None:
     assert tombstones(world, a)["blocked"] == 0
 
 
-def test_a_proposal_of_unknown_fate_is_decided_first() -> None:
+def test_undecided_proposal_is_decided_before_the_purge() -> None:
     world, a, _b, c = purge_world()
     propose_and_die(world, c, lambda: world.put("k", b"maybe", c, timeout_ms=100))
     world.run(WINDOW_S + 3 * GRACE_S)
@@ -252,8 +254,8 @@ def fill(world: World, *indexes: int, has_reserve: bool = True) -> None:
 
 @pytest.mark.parametrize("full", [1, 3])
 @pytest.mark.parametrize("how", ["deleted", "eventual", "expired"])
-def test_a_full_disk_is_freed_of_what_is_gone(full: int, how: str) -> None:
-    """R35, R68: below the reserve writes are refused, and the rounds and steps of a purge go on."""
+def test_purge_frees_space_on_a_full_disk(full: int, how: str) -> None:
+    """R35, R68: below the disk reserve, writes are rejected but the rounds and steps of a purge continue."""
     world, a, b, c = purge_world(deleted=how == "deleted", put_first=how == "deleted")
     if how == "eventual":
         world.write("k", b"v", a)
@@ -271,7 +273,7 @@ def test_a_full_disk_is_freed_of_what_is_gone(full: int, how: str) -> None:
     world.invariants()
 
 
-def test_half_of_the_reserve_is_for_nobody() -> None:
+def test_purge_stops_below_half_of_the_disk_reserve() -> None:
     world, a, b, c = purge_world()
     world.run(WINDOW_S + 20.0)
     fill(world, b, has_reserve=False)
@@ -285,7 +287,7 @@ def test_half_of_the_reserve_is_for_nobody() -> None:
 
 
 @pytest.mark.patches
-def test_without_budget_nothing_is_purged() -> None:
+def test_nothing_is_purged_without_repair_budget() -> None:
     world, a, _b, _c = purge_world()
     world.hosts[a].node.budget.take = lambda cost: False
     world.run(4 * GRACE_S)
@@ -294,7 +296,7 @@ def test_without_budget_nothing_is_purged() -> None:
 
 
 @pytest.mark.parametrize("operations_per_s", [1 << 20, 300])
-def test_the_pace_is_what_the_repair_budget_allows(operations_per_s: int) -> None:
+def test_purge_rate_follows_the_repair_budget(operations_per_s: int) -> None:
     store = StoreConfig("default", replicas=3, gc_grace_s=GRACE_S)
     world = World(3, store=store, limits=Limits(repair_operations_per_s=operations_per_s, repair_bytes_per_s=1 << 30))
     for number in range(900):
@@ -315,8 +317,8 @@ def test_the_pace_is_what_the_repair_budget_allows(operations_per_s: int) -> Non
         assert purged() == 900
 
 
-def test_a_full_ledger_is_not_in_the_way_of_the_resolver() -> None:
-    """What was accepted in an earlier life is found by the row walk alone."""
+def test_full_purge_queue_does_not_block_the_resolver() -> None:
+    """Only the row scanner finds proposals that were accepted before a restart."""
     world, a, _b, _c = purge_world(deleted=False)
     propose_and_die(world, a, lambda: world.put("k", b"left", a, timeout_ms=100))
     world.hosts[a].node.repair.purge._keys_max = 0
@@ -324,7 +326,7 @@ def test_a_full_ledger_is_not_in_the_way_of_the_resolver() -> None:
     assert not world.register(a, "k").latest.accepted_ballot
 
 
-def test_what_the_ledger_has_no_room_for_is_found_by_the_scan() -> None:
+def test_row_scanner_finds_keys_that_overflow_the_purge_queue() -> None:
     store = StoreConfig("default", replicas=3, gc_grace_s=GRACE_S)
     world = World(3, store=store, limits=Limits(purge_keys_max=4, scan_pause_s=20.0))
     for number in range(40):
@@ -334,7 +336,7 @@ def test_what_the_ledger_has_no_room_for_is_found_by_the_scan() -> None:
     assert all(absent_everywhere(world, f"k{number}") for number in range(40))
 
 
-def test_a_restart_forgets_nothing_that_is_to_go() -> None:
+def test_purge_completes_across_restarts() -> None:
     world, _a, _b, _c = purge_world()
     for _ in range(3):
         restart_all(world)
@@ -343,9 +345,11 @@ def test_a_restart_forgets_nothing_that_is_to_go() -> None:
     assert absent_everywhere(world)
 
 
-def test_a_promise_alone_is_left_to_the_floor() -> None:
-    """R6: the row of a key of which nothing but a promise is known goes, and its promise is kept.  R68: not on a disk
-    without its reserve, for a floor and a removal are written before they free anything."""
+def test_row_with_only_a_promise_is_replaced_by_the_floor() -> None:
+    """R6: the row is removed, and the floor preserves its promise.
+
+    R68: this waits while the disk reserve is exhausted, because both must be written before they free any space.
+    """
     world, a, b, _c = purge_world(deleted=False, put_first=False)
     ballot = ballot_make((world.now_ms(a) + 480) << 16, 9, 1, 1)
     world.post(b, a, m.Prepare(5, 1, world.row_key("k"), ballot))
@@ -361,8 +365,8 @@ def test_a_promise_alone_is_left_to_the_floor() -> None:
     assert world.register(a, "k").promise >= ballot
 
 
-def test_a_floor_never_stands_far_ahead_of_the_clock() -> None:
-    """A promise from a clock that was ahead would, as a floor, stop all new keys of the partition."""
+def test_floor_is_never_raised_far_ahead_of_the_clock() -> None:
+    """A promise from a fast clock would, as a floor, block all new keys in the partition."""
     world, a, b, c, caught = purge_world_at_step(m.Remove)
     register = world.register(b, "k")
     register.promised = ballot_make((world.now_ms(b) + 60_000) << 16, 9, 1, 1)
@@ -377,7 +381,7 @@ def test_a_floor_never_stands_far_ahead_of_the_clock() -> None:
     assert a != b
 
 
-def test_a_late_stamp_is_refused_by_its_coordinator() -> None:
+def test_coordinator_rejects_a_timestamp_older_than_gc_grace() -> None:
     """R37, R25"""
     world, a, _b, _c = purge_world(deleted=False, put_first=False)
     stamped = world.request(a, m.GetTimestamp, name_of("k"), 1000, b"")
@@ -389,8 +393,8 @@ def test_a_late_stamp_is_refused_by_its_coordinator() -> None:
     assert (call.code, call.outcome) == ("invalid-request", "not applied")
 
 
-def test_a_repair_is_taken_however_old_it_is() -> None:
-    """R37: a replica that lacks an old eventual write gets it, or it would never converge."""
+def test_read_repair_is_accepted_regardless_of_age() -> None:
+    """R37: a replica that lacks an old eventual write must accept it, or it would never converge."""
     world, a, b, c = purge_world(deleted=False, put_first=False)
     with isolated(world, c):
         world.write("k", b"old", a)
@@ -400,8 +404,8 @@ def test_a_repair_is_taken_however_old_it_is() -> None:
     assert read_local(world, c) == b"old"
 
 
-def test_a_commit_below_the_floor_of_a_live_key_is_accepted_once_more() -> None:
-    """R12: a replica that missed the record, in a partition with a floor above it, gets it by a round."""
+def test_live_record_below_a_floor_is_accepted_again() -> None:
+    """R12: a replica that missed a record and has a higher floor gets the record through a new round."""
     world, a, _b, c = purge_world(deleted=False, put_first=False)
     with isolated(world, c):
         put(world, b"v", a)
@@ -420,7 +424,7 @@ def test_a_commit_below_the_floor_of_a_live_key_is_accepted_once_more() -> None:
 
 
 @pytest.mark.patches
-def test_a_round_above_a_floor_asks_the_repair_budget() -> None:
+def test_round_above_a_floor_is_charged_to_the_repair_budget() -> None:
     world, a, _b, c = purge_world(deleted=False)
     ballot = world.register(a, "k").latest.committed_ballot
     rounds = catch(world, m.Prepare, m.Accept, source=a)
@@ -436,9 +440,12 @@ def test_a_round_above_a_floor_asks_the_repair_budget() -> None:
 
 
 @pytest.mark.parametrize("value_bytes", [1000, 2_000_000])
-def test_a_record_that_is_late_for_a_floor_gets_there_whatever_it_costs(value_bytes: int) -> None:
-    """R12, R36: a replica missed a record and was killed; before it is handed over, a purge leaves there a floor that
-    is as high as the promise of every earlier life (R11).  Sending a large record spends the budget for its round."""
+def test_record_below_a_floor_is_repaired_regardless_of_size(value_bytes: int) -> None:
+    """R12, R36: a replica misses a record and is killed, and a purge raises its floor before the hint arrives.
+
+    The floor covers the promises of all earlier incarnations (R11). Sending a large record spends the budget that its
+    round needs.
+    """
     world, a, _b, c = purge_world()
     names = (f"n{number}" for number in range(1000))
     late = next(name for name in names if world.row_key(name)[:2] == world.row_key("k")[:2])
@@ -458,7 +465,7 @@ def test_a_record_that_is_late_for_a_floor_gets_there_whatever_it_costs(value_by
     assert read_local(world, c, late) == bytes(value_bytes)
 
 
-def test_records_below_a_floor_are_accepted_again_a_few_at_a_time_and_not_without_end(
+def test_records_below_a_floor_are_repaired_in_batches_from_a_bounded_queue(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(proposal_resolver, "_BELOW_MAX", 40)
@@ -481,7 +488,7 @@ def test_records_below_a_floor_are_accepted_again_a_few_at_a_time_and_not_withou
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize("kind", STEPS)
 @pytest.mark.parametrize(("key", "ballot"), [(b"\0\0d\0k", b"short"), (b"k", bytes(BALLOT_BYTES))])
-def test_a_malformed_step_is_refused(kind: type[m.PurgeStep], key: bytes, ballot: bytes) -> None:
+def test_malformed_step_is_rejected(kind: type[m.PurgeStep], key: bytes, ballot: bytes) -> None:
     world, a, b, _c = purge_world(deleted=False)
     world.post(a, b, kind(1, 1, key, ballot))
     with pytest.raises(m.MessageError):
@@ -490,7 +497,7 @@ def test_a_malformed_step_is_refused(kind: type[m.PurgeStep], key: bytes, ballot
 
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize("kind", STEPS)
-def test_a_step_of_another_epoch_is_refused(kind: type[m.PurgeStep]) -> None:
+def test_step_from_another_epoch_is_rejected(kind: type[m.PurgeStep]) -> None:
     """R40"""
     world, a, b, _c, caught = purge_world_at_step(m.Settle)
     caught.stop()
@@ -502,7 +509,7 @@ def test_a_step_of_another_epoch_is_refused(kind: type[m.PurgeStep]) -> None:
     assert answers.messages[0][2].code == "stale-epoch"
 
 
-def test_a_buried_key_is_absent_for_every_kind_of_read() -> None:
+def test_purged_key_is_absent_for_every_kind_of_read() -> None:
     world, a, b, c = purge_world(deleted=False)
     delete_and_purge(world, b)
     for at in (a, b, c):

@@ -1,4 +1,4 @@
-"""The walk over all rows: every row is shown, a few at a time, as it is in memory."""
+"""The row scanner passes every row to its listeners in small batches, preferring the state in memory."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def row(number: int) -> KeyState:
 
 
 @pytest.mark.parametrize("rows", [0, 1, ROWS - 1, ROWS, ROWS + 1, 5 * ROWS])
-def test_every_row_is_shown_once_a_walk(rows: int) -> None:
+def test_every_row_is_delivered_once_per_scan(rows: int) -> None:
     bench = Bench(rows)
     sweeps = 0
     while not bench.scan.walks:
@@ -58,7 +58,7 @@ def test_every_row_is_shown_once_a_walk(rows: int) -> None:
     assert sweeps == rows // ROWS + 1
 
 
-def test_it_begins_after_a_while_and_again_after_a_pause() -> None:
+def test_scan_starts_after_a_delay_and_repeats_after_a_pause() -> None:
     bench = Bench(3)
     bench.scan.tick(0.5)
     assert bench.listener.seen == []
@@ -69,7 +69,7 @@ def test_it_begins_after_a_while_and_again_after_a_pause() -> None:
     assert len(bench.listener.seen) == 6
 
 
-def test_it_waits_for_who_has_no_room() -> None:
+def test_scan_pauses_while_no_listener_has_capacity() -> None:
     bench = Bench(2 * ROWS)
     bench.scan.tick(10.0)
     bench.listener.has_room = bench.other.has_room = False
@@ -81,7 +81,7 @@ def test_it_waits_for_who_has_no_room() -> None:
 
 
 @pytest.mark.parametrize("stops_after", [0, 1, 3, 6])
-def test_who_has_no_room_holds_up_nobody_and_misses_nothing(stops_after: int) -> None:
+def test_full_listener_blocks_no_other_and_misses_no_row(stops_after: int) -> None:
     bench = Bench(5 * ROWS)
     for sweep in range(12):
         if sweep == stops_after:
@@ -95,7 +95,7 @@ def test_who_has_no_room_holds_up_nobody_and_misses_nothing(stops_after: int) ->
     assert [key for key, _ in bench.listener.seen] == sorted(bench.keys)
 
 
-def test_who_lags_behind_takes_turns_with_the_others_and_they_begin_again_together() -> None:
+def test_lagging_listener_alternates_with_the_others_and_rejoins_them() -> None:
     bench = Bench(5 * ROWS)
     bench.listener.has_room = False
     bench.scan.tick(10.0)
@@ -111,7 +111,7 @@ def test_who_lags_behind_takes_turns_with_the_others_and_they_begin_again_togeth
     assert len(bench.listener.seen) == len(bench.other.seen) == 6 * ROWS
 
 
-def test_what_is_in_memory_is_ahead_of_the_disk_and_nothing_is_loaded() -> None:
+def test_scan_prefers_cached_state_and_does_not_fill_the_cache() -> None:
     bench = Bench(3)
     bench.registers.get(bench.keys[1]).latest = row(9)
     bench.scan.tick(10.0)
@@ -119,7 +119,7 @@ def test_what_is_in_memory_is_ahead_of_the_disk_and_nothing_is_loaded() -> None:
     assert bench.registers.peek(bench.keys[0]) is None
 
 
-def test_a_sweep_reads_few_large_values_and_rests_before_the_next(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_batch_is_limited_by_bytes_and_followed_by_a_pause(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(row_scanner, "SWEEP_BYTES", 1000)
     bench = Bench(10)
     large = EMPTY_KEY_STATE._replace(committed=Record(b"v" * 200, b"w" * 200))

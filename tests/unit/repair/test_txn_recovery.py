@@ -1,4 +1,4 @@
-"""R55: what dead coordinators of transactions leave, though nobody asks for it."""
+"""Transactions of a failed coordinator are resolved in the background, without any client request (R55)."""
 
 from __future__ import annotations
 
@@ -15,20 +15,20 @@ DECIDER, FOLLOWER = 0, 1
 
 
 def keys_of(world: World) -> tuple[str, str]:
-    """Return a key of which the first node is the primary, and one of the second."""
+    """Return one key whose primary replica is the first node, and one whose primary replica is the second."""
     keys = [f"k{number}" for number in range(100)]
     return tuple(next(key for key in keys if world.owners(key)[0] == node) for node in (DECIDER, FOLLOWER))  # type: ignore[return-value]
 
 
 def is_open(world: World, key: str) -> bool:
-    """Return whether any living node has an intent or a debt there."""
+    """Return whether a surviving node has an intent or a commit record for `key`."""
     windows = [DedupTable.decode(world.register(at, key).latest.committed.window) for at in (1, 2)]
     return any(window.intent or window.commit_records for window in windows)
 
 
 @contextmanager
 def without(world: World, kind: type[m.Message]) -> Iterator[None]:
-    """Within the block no message of a kind arrives."""
+    """Drop all messages of type `kind` during the block."""
     world.on_post = lambda source, target, message: not isinstance(message, kind)
     yield
     world.on_post = lambda source, target, message: True
@@ -43,8 +43,8 @@ def begin(world: World, lost: type[m.Message]) -> tuple[Call, str, str]:
 
 
 @pytest.mark.parametrize(("lost", "stands"), [(m.ForwardReply, None), (m.ResolveIntent, b"1")])
-def test_what_a_dead_coordinator_leaves_is_ended_by_an_owner(lost: type[m.Message], stands: bytes | None) -> None:
-    """Before the decision nothing has happened, after it everything has."""
+def test_replica_resolves_the_transaction_of_a_failed_coordinator(lost: type[m.Message], stands: bytes | None) -> None:
+    """A failure before the commit point applies none of the writes, and a failure after it applies all."""
     world = World()
     _, decider, follower = begin(world, lost)
     world.crash(DECIDER)
@@ -55,7 +55,7 @@ def test_what_a_dead_coordinator_leaves_is_ended_by_an_owner(lost: type[m.Messag
     assert [world.read(key, 1) for key in (decider, follower)] == [stands, stands]
 
 
-def test_after_a_restart_of_all_nodes_the_row_walk_finds_it() -> None:
+def test_row_scanner_finds_the_transaction_after_all_nodes_restart() -> None:
     world = World()
     _, decider, follower = begin(world, m.ResolveIntent)
     world.run(0.1)
@@ -71,7 +71,7 @@ def test_after_a_restart_of_all_nodes_the_row_walk_finds_it() -> None:
     assert not is_open(world, decider)
 
 
-def test_a_transaction_that_is_worked_on_is_left_alone() -> None:
+def test_active_transaction_is_not_recovered() -> None:
     world = World()
     leftovers = world.hosts[FOLLOWER].node.repair.leftovers
     for number in range(20):

@@ -1,4 +1,4 @@
-"""What is noted of users, and that nobody fills the log (S12)."""
+"""The contents and the rate limit of the audit log (S12)."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ class Client:
 
 
 @pytest.mark.parametrize("form", [logs._Text, logs._Json])
-def test_refusals_of_an_address_are_counted_together(
+def test_repeated_denials_from_one_address_are_aggregated(
     caplog: pytest.LogCaptureFixture, form: type[logging.Formatter]
 ) -> None:
     caplog.set_level(logging.INFO)
@@ -35,13 +35,15 @@ def test_refusals_of_an_address_are_counted_together(
     assert lines == [first, first | {"more": 4}]
 
 
-def test_off_is_off(caplog: pytest.LogCaptureFixture) -> None:
+def test_level_off_logs_nothing(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO)
     Audit("off", lambda: 0.0).refuse("denied", Client(), "no")  # type: ignore[arg-type]
     assert not caplog.records
 
 
-def test_no_stranger_hides_what_a_user_at_his_address_is_refused(caplog: pytest.LogCaptureFixture) -> None:
+def test_anonymous_denials_do_not_suppress_those_of_a_user_at_the_same_address(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     caplog.set_level(logging.INFO)
     audit, stranger = Audit("access", lambda: 0.0), Client()
     stranger.user = None  # type: ignore[assignment]

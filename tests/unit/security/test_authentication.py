@@ -1,4 +1,4 @@
-"""Whose links end when a certificate does (S7)."""
+"""Which links are closed when a certificate expires (S7)."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ ENDS = "Jan  5 09:00:00 2030 GMT"
 
 
 @pytest.mark.parametrize(("kind", "late_s", "ends"), [("client", -1, False), ("client", 1, True), ("node", 1, False)])
-def test_the_link_of_a_client_ends_with_its_certificate(kind: str, late_s: int, ends: bool) -> None:
+def test_only_client_links_are_closed_when_their_certificate_expires(kind: str, late_s: int, ends: bool) -> None:
     closed: list[str] = []
     link: Any = SimpleNamespace(kind=kind, certificate={"notAfter": ENDS}, stats={"token": ""}, user=None, address="")
     link.close = lambda code, reason: closed.append(reason)

@@ -1,4 +1,4 @@
-"""Which certificates are made, and when anew (S3, S7)."""
+"""Issuing and renewing certificates, and rotating the CA (S3, S7)."""
 
 from __future__ import annotations
 
@@ -24,25 +24,25 @@ def config(tmp_path: Path) -> Iterator[Config]:
     os.umask(before)
 
 
-def test_what_is_there_and_good_for_a_while_stays(config: Config) -> None:
+def test_valid_certificates_are_not_reissued(config: Config) -> None:
     assert certificates.make(config, users=["shop"]) == ["n1", "n2", "shop"]
     assert certificates.make(config, users=["shop"]) == []
     config.pair("n2")[0].unlink()
     assert certificates.make(config) == ["n2"]
 
 
-def test_a_node_with_another_host_gets_another_certificate(config: Config) -> None:
+def test_certificate_is_reissued_when_the_host_changes(config: Config) -> None:
     certificates.make(config)
     assert certificates.make(replace(config, nodes=(config.nodes[0], NodeConfig("n2", "bücher", 1)))) == ["n2"]
 
 
 @pytest.mark.parametrize("name", ["n1", "ca"])
-def test_no_user_gets_the_files_of_another(config: Config, name: str) -> None:
+def test_user_name_cannot_collide_with_other_certificate_files(config: Config, name: str) -> None:
     with pytest.raises(ConfigError, match=name):
         certificates.make(config, users=[name])
 
 
-def test_one_near_its_end_is_made_anew(config: Config) -> None:
+def test_expiring_certificate_is_reissued(config: Config) -> None:
     certificates.make(config, days=365)
     credentials = Credentials(config, "n1")
     assert not credentials.is_ending
@@ -55,7 +55,7 @@ def test_one_near_its_end_is_made_anew(config: Config) -> None:
     assert credentials.renew()
 
 
-def test_a_ca_is_exchanged_in_three_steps_and_nobody_is_strange_between_them(config: Config) -> None:
+def test_ca_rotation_keeps_all_nodes_trusted_through_its_three_steps(config: Config) -> None:
     certificates.make(config)
     nodes = Credentials(config, "n1"), Credentials(config, "n2")
     first = nodes[0].accepting.get_ca_certs()
@@ -72,8 +72,8 @@ def test_a_ca_is_exchanged_in_three_steps_and_nobody_is_strange_between_them(con
     assert nodes[0].trusts({}), "who showed none is judged by other things"
 
 
-def test_on_one_machine_a_node_that_was_away_meanwhile_comes_back(config: Config) -> None:
-    """It was in no cluster file when the CA was exchanged."""
+def test_local_node_that_missed_a_ca_rotation_gets_a_new_certificate(config: Config) -> None:
+    """The node was not in the cluster file when the CA was rotated."""
     Credentials(config, "n2")
     certificates.create_ca(config)
     certificates.make(replace(config, nodes=config.nodes[:1]))
@@ -83,7 +83,7 @@ def test_on_one_machine_a_node_that_was_away_meanwhile_comes_back(config: Config
     Credentials(config, "n2")
 
 
-def test_without_the_key_of_the_ca_nothing_is_made(config: Config) -> None:
+def test_nothing_is_issued_without_the_ca_key(config: Config) -> None:
     certificates.make(config)
     config.ca.with_suffix(".key").unlink()
     config.pair("n1")[0].unlink()
@@ -91,33 +91,33 @@ def test_without_the_key_of_the_ca_nothing_is_made(config: Config) -> None:
         certificates.make(config)
 
 
-def test_where_others_reach_a_node_its_certificate_is_not_made_by_itself(config: Config) -> None:
+def test_certificate_is_not_issued_automatically_for_a_non_loopback_node(config: Config) -> None:
     config = replace(config, nodes=(NodeConfig("n1", "10.0.0.1", 7401),))
     with pytest.raises(ConfigError, match=r"where ca\.key is, and copy ca\.pem, n1\.pem and n1\.key"):
         Credentials(config, "n1")
 
 
-def test_the_old_ca_does_not_end_before_the_nodes_have_certificates_of_the_new_one(config: Config) -> None:
+def test_old_ca_cannot_be_removed_while_nodes_still_depend_on_it(config: Config) -> None:
     certificates.make(config)
     certificates.create_ca(config)
     with pytest.raises(ConfigError, match="n1, n2 would be locked out"):
         certificates.remove_old_cas(config)
 
 
-def test_a_crash_between_a_key_and_its_certificate_is_mended(config: Config) -> None:
+def test_key_and_certificate_mismatched_by_a_crash_are_reissued(config: Config) -> None:
     certificates.make(config)
     config.pair("n2")[1].replace(config.pair("n1")[1])
     assert certificates.make(config) == ["n1"], "a key that is not here may have been moved to its host"
 
 
-def test_a_broken_ca_is_named(config: Config) -> None:
+def test_corrupt_ca_is_reported_with_its_file_names(config: Config) -> None:
     certificates.create_ca(config)
     config.ca.write_text("broken")
     with pytest.raises(ConfigError, match=r"ca\.pem or ca\.key is broken"):
         certificates.make(config)
 
 
-def test_a_certificate_ends_with_its_ca(config: Config, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_certificate_expires_no_later_than_its_ca(config: Config, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(certificates, "CA_DAYS", 2)
     certificates.make(config, days=365)
     assert Credentials(config, "n1").ends_s <= time.time() + 2 * 86_400

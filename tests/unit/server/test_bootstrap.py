@@ -1,4 +1,4 @@
-"""An edited cluster file hides nothing that was acknowledged: a directory keeps the ring that it has served under."""
+"""Editing the cluster file cannot hide acknowledged data, because a data directory keeps the ring that it served."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ Change = Callable[[Config], Config]
 def start(
     config: Config, name: str = "n1", *, serves: bool = True, notes: bool = True, note: bootstrap.Note | None = None
 ) -> None:
-    """Start a node of `config` and stop it again; an earlier version `notes` nothing."""
+    """Simulate starting and stopping a node of `config`. Older versions, with `saves_ring` false, save no snapshot."""
     directory = DataDirectory.open(
         config.data_dir / name,
         cluster=config.cluster_name,
@@ -72,10 +72,10 @@ def names(epoch: Epoch) -> list[str]:
         ),
     ],
 )
-def test_the_ring_counts_where_an_edited_file_is_of_another_mind_and_that_is_said(
+def test_saved_ring_overrides_an_edited_file_and_the_difference_is_reported(
     config: Config, change: Change, said: str
 ) -> None:
-    """R26, R27: acknowledged writes are looked for where they are."""
+    """R26, R27: reads still go to the replicas that have the acknowledged writes."""
     start(config)
     edited = change(config)
     epoch = bootstrap.first_epoch(edited, "n1")
@@ -84,7 +84,7 @@ def test_the_ring_counts_where_an_edited_file_is_of_another_mind_and_that_is_sai
     assert said in bootstrap.difference(edited, epoch.ring)
 
 
-def test_a_node_is_reached_where_the_file_says_and_else_where_it_was(config: Config) -> None:
+def test_address_comes_from_the_file_or_else_from_the_snapshot(config: Config) -> None:
     start(config)
     moved = replace(config, nodes=(replace(config.nodes[0], host="db1", port=1), config.nodes[1]))
     assert bootstrap.first_epoch(moved, "n1").addresses == {
@@ -92,31 +92,31 @@ def test_a_node_is_reached_where_the_file_says_and_else_where_it_was(config: Con
     }  # fmt: skip
 
 
-def test_a_first_file_that_was_wrong_can_be_corrected_until_a_node_serves(config: Config) -> None:
+def test_cluster_file_can_be_corrected_until_a_node_serves(config: Config) -> None:
     start(replace(config, partitions=8), serves=False)
     assert bootstrap.first_epoch(config, "n1").ring.partitions == 256
     start(config)
     assert bootstrap.first_epoch(replace(config, partitions=8), "n1").ring.partitions == 256
 
 
-def test_a_new_directory_believes_its_neighbours_more_than_a_file_in_which_all_nodes_were_renamed(
+def test_new_directory_prefers_sibling_snapshots_to_a_file_with_renamed_nodes(
     config: Config,
 ) -> None:
-    """Else they would begin an empty cluster beside what was acknowledged."""
+    """Otherwise the renamed nodes would start an empty cluster next to the acknowledged data."""
     start(config)
     assert names(bootstrap.first_epoch(renamed(config), "an1")) == ["n1", "n2", "n3"]
     assert names(bootstrap.first_epoch(replace(renamed(config), cluster_name="other"), "an1")) == ["an1", "an2", "an3"]
 
 
-def test_a_directory_of_an_earlier_version_has_no_note_and_goes_by_what_was_started_or_the_file(config: Config) -> None:
+def test_directory_without_a_snapshot_uses_the_startup_config_or_the_file(config: Config) -> None:
     start(config, notes=False)
     assert bootstrap.first_epoch(config, "n1") == initial_epoch(config)
     assert bootstrap.latest_snapshot(config.data_dir, "local") is None
     assert bootstrap.latest_snapshot(config.data_dir, "local", config) == bootstrap.make_snapshot(initial_epoch(config))
 
 
-def test_a_note_without_addresses_is_read(config: Config) -> None:
-    """They are there since the set of nodes can change."""
+def test_snapshot_without_addresses_is_accepted(config: Config) -> None:
+    """Versions without membership changes saved no addresses."""
     note = bootstrap.make_snapshot(initial_epoch(config))
     for node in note["nodes"]:
         del node["address"]
@@ -125,7 +125,7 @@ def test_a_note_without_addresses_is_read(config: Config) -> None:
     assert bootstrap.first_epoch(config, "n1") == initial_epoch(config)
 
 
-def test_the_latest_note_counts_and_a_damaged_one_stops_nobody(config: Config) -> None:
+def test_latest_snapshot_wins_and_damaged_ones_are_ignored(config: Config) -> None:
     start(config)
     start(config, "n2", note={**bootstrap.make_snapshot(initial_epoch(config)), "epoch": 7})
     latest = bootstrap.latest_snapshot(config.data_dir, "local")
@@ -136,8 +136,8 @@ def test_the_latest_note_counts_and_a_damaged_one_stops_nobody(config: Config) -
     assert bootstrap.latest_snapshot(config.data_dir, "local") is None
 
 
-def test_a_store_keeps_its_type_while_it_has_rows() -> None:
-    """R89: what is a value cannot be read as a counter."""
+def test_store_type_cannot_change_while_it_has_rows() -> None:
+    """R89: a plain value cannot be read as a counter."""
     engine, plain = MemoryEngine(lambda then: then(), lambda error: None), Config("c", (), Path("x"))
     typed = with_store(plain, StoreConfig("likes", type="counter"))
     for config in (plain, typed, plain, typed):
@@ -150,8 +150,8 @@ def test_a_store_keeps_its_type_while_it_has_rows() -> None:
         bootstrap.keep_types(plain, engine)
 
 
-def test_a_write_that_is_kept_for_others_keeps_the_type_too() -> None:
-    """R89: its owners would get a plain value among their counters."""
+def test_store_type_cannot_change_while_hints_hold_its_writes() -> None:
+    """R89: the replicas would receive a plain value in a counter store."""
     engine, plain = MemoryEngine(lambda then: then(), lambda error: None), Config("c", (), Path("x"))
     HintStore(["n1"], engine).put(0, b"\0\7likes\0a/b", 1, Entry(b"\1" + bytes(61)))
     with pytest.raises(StorageError, match='"likes" holds data of type = "value"'):

@@ -1,4 +1,4 @@
-"""Faults on purpose: what a faults file may say, and that the engine and the clock do it."""
+"""Fault injection: validation of the fault file, and its effect on the storage engine and the clock."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ IMAGE = EMPTY_KEY_STATE._replace(promised=Ballot(bytes(27) + b"\1"))
 
 
 class Bench:
-    """A follower and its engine, over a folder."""
+    """A fault injector and its storage engine in a temporary directory."""
 
     def __init__(self, folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         self.path = folder / "n1.json"
@@ -65,7 +65,7 @@ async def bench(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterato
     await made.engine.close()
 
 
-async def test_a_clock_follows_its_file_and_comes_back(bench: Bench) -> None:
+async def test_clock_offset_follows_the_fault_file(bench: Bench) -> None:
     await bench.become(clock_offset_ms=-300_000)
     assert bench.clock.offset_ms == 7 - 300_000
     await bench.become()
@@ -73,15 +73,15 @@ async def test_a_clock_follows_its_file_and_comes_back(bench: Bench) -> None:
 
 
 @pytest.mark.parametrize(("failure", "stays"), [("lost", False), ("kept", True)])
-async def test_a_sync_fails_once_and_for_all(bench: Bench, failure: str, stays: bool) -> None:
-    """R45: the engine reports it, acknowledges nothing any more, and what became of the row nobody can know."""
+async def test_sync_failure_is_permanent(bench: Bench, failure: str, stays: bool) -> None:
+    """R45: the engine reports the failure and acknowledges nothing more. The row may or may not be on disk."""
     await bench.become(sync_failure=failure)
     await bench.put()
     assert "made on purpose" in str(bench.failures)
     assert (bench.engine.load(KEY) is not None) is stays
 
 
-async def test_a_full_disk_refuses_and_has_room_again(bench: Bench) -> None:
+async def test_full_disk_rejects_writes_until_the_fault_is_cleared(bench: Bench) -> None:
     await bench.become(is_full=True)
     await bench.put()
     assert not bench.engine.writable
@@ -89,13 +89,13 @@ async def test_a_full_disk_refuses_and_has_room_again(bench: Bench) -> None:
     assert bench.engine.writable
 
 
-async def test_a_slow_sync_is_acknowledged_all_the_same(bench: Bench) -> None:
+async def test_slow_sync_is_still_acknowledged(bench: Bench) -> None:
     await bench.become(sync_delay_s=0.001)
     await bench.put()
     assert bench.engine.load(KEY) == IMAGE
 
 
-def test_without_a_file_nothing_is_wrong(tmp_path: Path) -> None:
+def test_missing_file_means_no_faults(tmp_path: Path) -> None:
     assert fault_injection.load(tmp_path / "n1.json") == HEALTHY
 
 
@@ -118,7 +118,7 @@ def test_without_a_file_nothing_is_wrong(tmp_path: Path) -> None:
         ('{"is_full": 1}', "is_full = 1; true or false is expected"),
     ],
 )
-def test_a_file_that_says_something_else_is_refused_in_one_sentence(tmp_path: Path, text: str, said: str) -> None:
+def test_invalid_file_is_rejected_with_a_one_line_message(tmp_path: Path, text: str, said: str) -> None:
     path = tmp_path / "n1.json"
     path.write_bytes(text.encode("latin-1"))
     with pytest.raises(ConfigError, match=re.escape(said)) as refusal:
@@ -127,18 +127,18 @@ def test_a_file_that_says_something_else_is_refused_in_one_sentence(tmp_path: Pa
     assert "\n" not in str(refusal.value)
 
 
-def test_a_file_that_cannot_be_read_is_refused(tmp_path: Path) -> None:
+def test_unreadable_file_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="cannot be read: Is a directory"):
         fault_injection.load(tmp_path)
 
 
-def test_whole_seconds_are_seconds(tmp_path: Path) -> None:
+def test_integer_is_accepted_as_seconds(tmp_path: Path) -> None:
     path = tmp_path / "n1.json"
     path.write_text('{"sync_delay_s": 1}')
     assert fault_injection.load(path) == Faults(sync_delay_s=1)
 
 
-def test_a_node_that_goes_wrong_on_purpose_says_so(
+def test_node_warns_when_fault_injection_is_enabled(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """A variable left over from a test must not go unnoticed in production."""

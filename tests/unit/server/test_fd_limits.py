@@ -1,4 +1,4 @@
-"""A process keeps descriptors for itself: clients cannot take what the storage engine needs for its next log."""
+"""A process reserves file descriptors, so that clients cannot take those that the storage engine needs."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ from kvnode.server import fd_limits
 
 @pytest.fixture
 def system(monkeypatch: pytest.MonkeyPatch) -> dict[str, tuple[int, int]]:
-    """A system with the usual limit, which a test may set, and a process that has changed nothing."""
+    """A fake RLIMIT_NOFILE with a typical default, which a test may change."""
     limit = {"now": (1024, 1 << 20)}
     monkeypatch.setattr(fd_limits.resource, "getrlimit", lambda which: limit["now"])
     monkeypatch.setattr(fd_limits.resource, "setrlimit", lambda which, both: limit.update(now=both))
     return limit
 
 
-def test_the_usual_limit_is_raised_so_that_everything_fits(system: dict[str, tuple[int, int]]) -> None:
+def test_default_limit_is_raised_to_fit_the_configuration(system: dict[str, tuple[int, int]]) -> None:
     limits = Limits()
     assert fd_limits.fitted(limits, 3) == limits
     soft, hard = system["now"]
@@ -28,7 +28,7 @@ def test_the_usual_limit_is_raised_so_that_everything_fits(system: dict[str, tup
 
 
 @pytest.mark.parametrize("allowed", [128, 256, 1024])
-def test_where_that_is_forbidden_fewer_clients_are_taken_and_it_is_said(
+def test_low_hard_limit_reduces_connections_and_logs_a_warning(
     system: dict[str, tuple[int, int]], allowed: int, caplog: pytest.LogCaptureFixture
 ) -> None:
     system["now"] = (allowed // 2, allowed)
@@ -38,12 +38,12 @@ def test_where_that_is_forbidden_fewer_clients_are_taken_and_it_is_said(
     assert f"takes {fitting.connections_max} clients, not the 1024 of connections_max" in caplog.text
 
 
-def test_a_limit_that_suffices_is_left_alone(system: dict[str, tuple[int, int]]) -> None:
+def test_sufficient_limit_is_not_changed(system: dict[str, tuple[int, int]]) -> None:
     system["now"] = (50_000, 50_000)
     assert fd_limits.gateway_connections(1024, 3) == 1024
     assert system["now"] == (50_000, 50_000)
 
 
-def test_a_gateway_leaves_half_to_grpc(system: dict[str, tuple[int, int]]) -> None:
+def test_gateway_leaves_half_of_its_descriptors_to_grpc(system: dict[str, tuple[int, int]]) -> None:
     system["now"] = (256, 256)
     assert 8 <= fd_limits.gateway_connections(1024, 3) < (256 - 64) / 2

@@ -1,4 +1,4 @@
-"""What a node says about where it listens: whom that lets in, and whom it keeps out."""
+"""Warnings about a listen address that is exposed without authentication, or unreachable for peers."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from kvnode.server import process
         (["127.0.1.1"], "192.0.2.2", "other machines cannot reach this node"),
     ],
 )
-def test_a_node_warns_of_who_can_reach_it_and_of_who_cannot(
+def test_node_warns_if_it_is_exposed_or_unreachable(
     caplog: pytest.LogCaptureFixture, listens_on: list[str], others: str, said: str
 ) -> None:
     config = configuration.local(3)
@@ -34,7 +34,7 @@ def test_a_node_warns_of_who_can_reach_it_and_of_who_cannot(
     assert all(warning.startswith(said) for warning in warnings)
 
 
-def test_a_node_that_asks_who_its_clients_are_does_not_warn_of_them(caplog: pytest.LogCaptureFixture) -> None:
+def test_node_with_authentication_does_not_warn_of_exposure(caplog: pytest.LogCaptureFixture) -> None:
     """S4"""
     config = replace(configuration.local(1), security=SecurityConfig(clients="users"))
     view, listener = SimpleNamespace(home=0), SimpleNamespace(addresses=["192.0.2.1"])

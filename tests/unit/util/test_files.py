@@ -1,4 +1,4 @@
-"""Files are their owner's: nobody else reads them, and what others put in their way is not written to."""
+"""Files are private to their owner, and links or files that other users put in their place are not written to."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def mode(path: Path) -> int:
     return stat.S_IMODE(path.stat().st_mode)
 
 
-def test_a_link_where_a_draft_will_be_leads_nowhere(tmp_path: Path) -> None:
+def test_replace_does_not_follow_a_symlink_at_its_temporary_path(tmp_path: Path) -> None:
     precious, target = tmp_path / "precious", tmp_path / "target"
     precious.write_text("precious")
     (tmp_path / "target.new").symlink_to(precious)
@@ -37,7 +37,7 @@ def test_a_link_where_a_draft_will_be_leads_nowhere(tmp_path: Path) -> None:
     assert not target.is_symlink()
 
 
-def test_a_draft_that_cannot_take_its_place_is_removed(tmp_path: Path) -> None:
+def test_failed_replace_removes_its_temporary_file(tmp_path: Path) -> None:
     (tmp_path / "target" / "full").mkdir(parents=True)
     with pytest.raises(OSError):
         files.replace(tmp_path / "target", b"data")
@@ -46,7 +46,7 @@ def test_a_draft_that_cannot_take_its_place_is_removed(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("lay", ["symlink_to", "hardlink_to"])
 @pytest.mark.parametrize("append", [False, True])
-def test_a_file_with_another_name_is_not_opened(tmp_path: Path, lay: str, append: bool) -> None:
+def test_symlink_or_hard_link_is_not_opened(tmp_path: Path, lay: str, append: bool) -> None:
     precious, planted = tmp_path / "precious", tmp_path / "planted"
     precious.write_text("precious")
     getattr(planted, lay)(precious)
@@ -55,15 +55,15 @@ def test_a_file_with_another_name_is_not_opened(tmp_path: Path, lay: str, append
     assert precious.read_text() == "precious"
 
 
-def test_a_file_of_ours_is_opened_again_where_it_ended(tmp_path: Path) -> None:
+def test_own_file_is_reopened_for_appending(tmp_path: Path) -> None:
     for word in (b"one ", b"two"):
         with files.open_own(tmp_path / "log", append=True) as file:
             file.write(word)
     assert (tmp_path / "log").read_bytes() == b"one two"
 
 
-def test_a_new_file_is_ours_whoever_a_share_says_it_is(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """As on a network's file system that gives every file to one user."""
+def test_new_file_is_trusted_regardless_of_its_reported_owner(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Some network file systems report the same owner for every file."""
     monkeypatch.setattr(files, "_trusted", set)
     with files.open_own(tmp_path / "new") as file:
         file.write(b"data")
@@ -71,7 +71,7 @@ def test_a_new_file_is_ours_whoever_a_share_says_it_is(tmp_path: Path, monkeypat
         files.open_own(tmp_path / "new")
 
 
-def test_an_import_keeps_no_progress_in_a_link(tmp_path: Path) -> None:
+def test_import_checkpoint_is_not_written_through_a_symlink(tmp_path: Path) -> None:
     (tmp_path / "precious").write_text("precious")
     (tmp_path / "progress.new").symlink_to(tmp_path / "precious")
     kept = checkpoint.Checkpoint(tmp_path / "progress", checkpoint.Source("", 0, "default", "strong", {}))
@@ -80,7 +80,7 @@ def test_an_import_keeps_no_progress_in_a_link(tmp_path: Path) -> None:
     assert (tmp_path / "precious").read_text() == "precious"
 
 
-def test_a_directory_that_others_can_enter_is_closed(tmp_path: Path) -> None:
+def test_make_private_restricts_new_and_existing_directories(tmp_path: Path) -> None:
     wide = tmp_path / "wide"
     wide.mkdir(mode=0o755)
     for path in (wide, tmp_path / "new"):
@@ -88,7 +88,7 @@ def test_a_directory_that_others_can_enter_is_closed(tmp_path: Path) -> None:
         assert mode(path) == 0o700
 
 
-def test_a_data_directory_is_closed_only_if_it_holds_nothing_else(tmp_path: Path) -> None:
+def test_data_directory_is_restricted_only_if_it_has_no_foreign_entries(tmp_path: Path) -> None:
     (tmp_path / "n1").mkdir()
     tmp_path.chmod(0o755)
     files.narrow(tmp_path, {"logs"})
@@ -101,7 +101,7 @@ def test_a_data_directory_is_closed_only_if_it_holds_nothing_else(tmp_path: Path
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can give files away")
-def test_what_a_stranger_wrote_is_not_obeyed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_state_and_config_files_of_another_user_are_rejected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("SUDO_UID", raising=False)
     monkeypatch.chdir(tmp_path)
     state = statefile.State(1, "", "", "", ())
@@ -116,5 +116,5 @@ def test_what_a_stranger_wrote_is_not_obeyed(tmp_path: Path, monkeypatch: pytest
         plan.make()
     with pytest.raises(PermissionError, match="another user's"):
         files.open_own(tmp_path / statefile.STATE_FILE)
-    monkeypatch.setenv("SUDO_UID", str(STRANGER))  # who became root is no stranger
+    monkeypatch.setenv("SUDO_UID", str(STRANGER))  # the user who invoked sudo is trusted
     assert statefile.load_trusted(tmp_path) == state

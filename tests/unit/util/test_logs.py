@@ -1,4 +1,4 @@
-"""The log of a process: one line for each thing, with time, level and name."""
+"""Log formatting: one line per event, with its time, level and process name."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def as_before() -> Iterator[None]:
     logging.captureWarnings(False)
 
 
-def test_a_line_has_its_time_level_and_name(capsys: pytest.CaptureFixture[str]) -> None:
+def test_line_has_time_level_and_name(capsys: pytest.CaptureFixture[str]) -> None:
     logs.configure("n1", "info", as_json=False, is_kept=True)
     log.warning("node %s is down", "n2")
     log.debug("not told")
@@ -35,14 +35,14 @@ def test_a_line_has_its_time_level_and_name(capsys: pytest.CaptureFixture[str]) 
     assert logs.parse_message(line.rstrip()) == "node n2 is down"
 
 
-def test_what_others_say_stays_on_its_line(capsys: pytest.CaptureFixture[str]) -> None:
+def test_untrusted_text_cannot_forge_a_log_line(capsys: pytest.CaptureFixture[str]) -> None:
     logs.configure("n1", "info", as_json=False, is_kept=True)
     log.warning("turned away: %s", "x\n2026-01-01T00:00:00.000Z CRITICAL n1 this node stops\x1b[2J")
     assert len(capsys.readouterr().err.splitlines()) == 1
 
 
 @pytest.mark.parametrize("as_json", [False, True])
-def test_a_traceback_is_part_of_what_failed(capsys: pytest.CaptureFixture[str], as_json: bool) -> None:
+def test_traceback_is_part_of_its_record(capsys: pytest.CaptureFixture[str], as_json: bool) -> None:
     logs.configure("n1", "info", as_json=as_json, is_kept=True)
     try:
         raise ValueError("no such thing")
@@ -59,7 +59,7 @@ def test_a_traceback_is_part_of_what_failed(capsys: pytest.CaptureFixture[str], 
         assert all(line.startswith("  ") for line in rest)
 
 
-def test_libraries_are_heard_from_warnings_on_unless_everything_is_asked_for(
+def test_libraries_log_only_warnings_unless_the_level_is_debug(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     for level, heard in (("info", ["late"]), ("debug", ["late", "Started server process"])):
@@ -69,6 +69,6 @@ def test_libraries_are_heard_from_warnings_on_unless_everything_is_asked_for(
         assert [logs.parse_message(line) for line in capsys.readouterr().err.splitlines()] == heard
 
 
-def test_lines_of_another_kind_are_left_as_they_are() -> None:
+def test_parse_message_returns_other_lines_unchanged() -> None:
     for line in ("kvnode: no", '{"time": 1', '{"time": 1}', "", "Traceback (most recent call last):"):
         assert logs.parse_message(line) == line

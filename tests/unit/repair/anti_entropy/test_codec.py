@@ -1,4 +1,4 @@
-"""What replicas tell each other while they compare: packed and unpacked alike, and garbage is refused (R32)."""
+"""Anti-entropy encodings round-trip, and malformed messages are rejected (R32)."""
 
 from __future__ import annotations
 
@@ -21,14 +21,12 @@ _UINT64 = st.integers(0, (1 << 64) - 1)
 
 
 @given(st.lists(st.tuples(st.integers(1, 7), st.integers(0, 4095), _UINT64)))
-def test_roots_come_back_as_they_were(roots: list[tuple[int, int, int]]) -> None:
+def test_roots_round_trip(roots: list[tuple[int, int, int]]) -> None:
     assert codec.unpack_roots(codec.pack_roots(roots)) == roots
 
 
 @given(st.lists(st.integers(0, 65535)), st.lists(st.integers(0, (1 << 32) - 1)), st.lists(_UINT64))
-def test_numbers_nodes_and_positions_come_back_as_they_were(
-    numbers: list[int], nodes: list[int], positions: list[int]
-) -> None:
+def test_numbers_nodes_and_positions_round_trip(numbers: list[int], nodes: list[int], positions: list[int]) -> None:
     assert codec.unpack_numbers(codec.pack_numbers(numbers)) == numbers
     assert codec.unpack_nodes(codec.pack_nodes(nodes)) == nodes
     assert codec.unpack_positions(codec.pack_positions(positions)) == positions
@@ -46,7 +44,7 @@ def _image(committed_ms: int, overlay_ms: int, *, settled: bool = False) -> KeyS
     return image
 
 
-# what is here, what is there -> sent from here, fetched from there
+# Columns: description, local state, remote state, expected (send, fetch).
 _TABLE = [
     ("only here", _image(5, 0), None, (True, False)),
     ("only there", EMPTY_KEY_STATE, _image(5, 0), (False, True)),
@@ -62,7 +60,7 @@ _TABLE = [
 
 
 @pytest.mark.parametrize(("_", "here", "there", "expected"), _TABLE)
-def test_who_has_the_later_version_sends_it(
+def test_replica_with_the_later_version_sends_it(
     _: str, here: KeyState, there: KeyState | None, expected: tuple[bool, bool]
 ) -> None:
     key = b"\0\1store\0key"
@@ -73,13 +71,13 @@ def test_who_has_the_later_version_sends_it(
     assert responder._sync_directions(item_hash(key, here), here, told, 3, 0) == expected
 
 
-def test_what_did_not_help_is_tried_both_ways() -> None:
+def test_retry_sends_in_both_directions() -> None:
     key, here, there = b"\0\1store\0key", _image(7, 0), _image(5, 0)
     told = codec.Listed(shorten(item_hash(key, there), 3), codec.times_of(there))
     assert responder._sync_directions(item_hash(key, here), here, told, 3, 1) == (True, True)
 
 
-def test_a_record_holds_what_is_committed_and_the_overlay_only() -> None:
+def test_sent_record_contains_only_committed_state_and_overlay() -> None:
     """R13, R38."""
     key = b"\0\1store\0key"
     image = _image(5, 6)
@@ -111,7 +109,7 @@ _GARBAGE: list[tuple[Any, ...]] = [
 
 
 @pytest.mark.parametrize("message", _GARBAGE)
-def test_a_malformed_message_is_refused(message: m.Message) -> None:
+def test_malformed_message_is_rejected(message: m.Message) -> None:
     world = World(3)
     node = world.hosts[0].node
     list(node.repair.trees.build_all())
@@ -119,7 +117,7 @@ def test_a_malformed_message_is_refused(message: m.Message) -> None:
         node.on_batch(node.peers.nodes[1].link, [message])
 
 
-def test_a_message_of_another_epoch_is_refused_and_changes_nothing() -> None:
+def test_message_from_another_epoch_is_rejected() -> None:
     world = World(3)
     replies: list[Any] = []
     world.on_post = lambda source, target, message: replies.append(message) is None

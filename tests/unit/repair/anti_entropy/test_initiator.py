@@ -1,5 +1,7 @@
-"""Anti-entropy: replicas that differ become equal without a read, by records and entries only; equal ones stay quiet
-(R13, R32, R38)."""
+"""Anti-entropy makes replicas converge without reads, and is cheap when they are equal (R13, R32, R38).
+
+It transfers only committed records and overlay entries.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +26,7 @@ TREE_KINDS = {m.TreeRoots, m.TreeDiff, m.TreeNodes, m.TreeKeys, m.TreeKeysReply,
 
 
 def healing(limits: Limits = LIMITS, nodes: int = 3, seed: int = 0) -> World:
-    """Return a world whose nodes compare their trees."""
+    """Return a world whose nodes run anti-entropy."""
     world = World(nodes, seed, limits=limits)
     for host in world.hosts:
         host.node.repair.anti_entropy.start()
@@ -33,7 +35,7 @@ def healing(limits: Limits = LIMITS, nodes: int = 3, seed: int = 0) -> World:
 
 
 def behind(world: World, away: int, keys: int, *, strong: bool) -> None:
-    """Write keys while a node is away; it comes back and hears nothing of them."""
+    """Write keys while node `away` is partitioned, then reconnect it without those writes."""
     others = [index for index in range(len(world.hosts)) if index != away]
     with isolated(world, away):
         for number in range(keys):
@@ -54,7 +56,7 @@ def differing(world: World, keys: int) -> list[str]:
 
 @pytest.mark.parametrize("strong", [False, True])
 @pytest.mark.parametrize("away", [0, 1, 2])
-def test_a_node_that_was_away_gets_everything_without_a_read(away: int, strong: bool) -> None:
+def test_node_that_was_partitioned_catches_up_without_reads(away: int, strong: bool) -> None:
     world = healing()
     behind(world, away, 40, strong=strong)
     assert len(differing(world, 40)) == 40
@@ -64,7 +66,7 @@ def test_a_node_that_was_away_gets_everything_without_a_read(away: int, strong: 
     world.invariants()
 
 
-def test_two_sides_exchange_what_each_has_alone() -> None:
+def test_both_sides_of_a_partition_exchange_their_writes() -> None:
     world = healing()
     with isolated(world, 2):
         for number in range(20):
@@ -80,7 +82,7 @@ def test_two_sides_exchange_what_each_has_alone() -> None:
     assert trees_are_right(world)
 
 
-def test_equal_replicas_cost_one_message_and_its_answer_per_pair() -> None:
+def test_equal_replicas_cost_one_round_trip_per_pair() -> None:
     world = healing()
     behind(world, 2, 10, strong=True)
     world.run(20.0)
@@ -91,7 +93,7 @@ def test_equal_replicas_cost_one_message_and_its_answer_per_pair() -> None:
     assert len(seen) == 2 * len(pairs), seen
 
 
-def test_a_few_differences_among_many_keys_cost_a_few_messages() -> None:
+def test_few_differences_among_many_keys_cost_little_traffic() -> None:
     world = healing(replace(LIMITS, tree_leaves_max=1 << 16))
     for number in range(600):
         world.put(f"k{number}", b"old", number % 3)
@@ -108,13 +110,13 @@ def test_a_few_differences_among_many_keys_cost_a_few_messages() -> None:
 
 
 @pytest.mark.patches
-def test_a_proposal_is_never_carried_to_another_replica() -> None:
+def test_undecided_proposal_is_never_copied_to_another_replica() -> None:
     """R13, counterexample C9: copies of an unchosen proposal would count as votes for it."""
     world = healing()
     world.put("k0", b"old", 0)
     world.run(10.0)
     propose_and_die(world, 0, lambda: world.put("k0", b"dead", 0))
-    world.hosts[0].node.budget.take = lambda cost: False  # it would decide the proposal
+    world.hosts[0].node.budget.take = lambda cost: False  # otherwise the resolver would decide the proposal
     world.hosts[0].node.repair.anti_entropy.start()
     carried = catch(world, m.Records)
     world.run(30.0)
@@ -123,7 +125,7 @@ def test_a_proposal_is_never_carried_to_another_replica() -> None:
     assert carried.messages == []
 
 
-def test_messages_that_get_lost_delay_and_break_nothing() -> None:
+def test_lost_messages_only_delay_repair() -> None:
     world = healing()
     rng = random.Random(5)
     behind(world, 2, 40, strong=False)
@@ -137,7 +139,7 @@ def test_messages_that_get_lost_delay_and_break_nothing() -> None:
     assert trees_are_right(world)
 
 
-def test_a_small_budget_makes_repair_slow_on_both_sides() -> None:
+def test_small_budget_slows_repair_on_both_sides() -> None:
     world = healing(replace(LIMITS, repair_operations_per_s=10))
     behind(world, 2, 100, strong=False)
     world.run(4.0)
@@ -147,8 +149,8 @@ def test_a_small_budget_makes_repair_slow_on_both_sides() -> None:
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_any_loss_of_writes_heals(seed: int) -> None:
-    """Writes of both kinds, of which entries, marks and whole records get lost at random; deletes among them."""
+def test_replicas_converge_after_random_message_loss(seed: int) -> None:
+    """Runs strong and eventual writes and deletes while entries, commit notifications and records are dropped."""
     world = healing(seed=seed)
     rng = random.Random(seed)
     lossy = {m.Entry, m.Commit, m.Commits, m.Accept}
@@ -167,12 +169,12 @@ def test_any_loss_of_writes_heals(seed: int) -> None:
     open_keys = {
         key for key in differing(world, 25) if any(world.register(i, key).latest.accepted_ballot for i in range(3))
     }
-    assert set(differing(world, 25)) <= open_keys  # those the resolver must settle first (R32)
+    assert set(differing(world, 25)) <= open_keys  # the resolver must decide those first (R32)
     assert trees_are_right(world)
     world.invariants()
 
 
-def test_a_restarted_node_builds_its_trees_from_its_rows() -> None:
+def test_restarted_node_builds_its_trees_from_its_rows() -> None:
     world = healing()
     for number in range(30):
         (world.put if number % 2 else world.write)(f"k{number}", b"v", number % 3)
@@ -190,8 +192,8 @@ def test_a_restarted_node_builds_its_trees_from_its_rows() -> None:
     assert trees_are_right(world)
 
 
-def test_a_tree_that_is_built_while_keys_change_is_right() -> None:
-    """Building reads slices; before, between and after them keys change, appear, and are on their way to disk."""
+def test_tree_built_during_concurrent_writes_is_correct() -> None:
+    """Keys are created, changed and flushed before, between and after the slices of a build."""
     rng = random.Random(3)
     world = World(3, limits=LIMITS)
     for number in range(400):
@@ -212,8 +214,8 @@ def test_a_tree_that_is_built_while_keys_change_is_right() -> None:
 
 
 @pytest.mark.patches
-def test_a_slice_ends_after_so_many_bytes_wherever_in_a_row_they_are(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A node that was killed holds most values as accepted only; a window may be longer than its value."""
+def test_slice_byte_limit_counts_all_parts_of_a_row(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A killed node has most values only as accepted, and a deduplication table may be larger than its value."""
     monkeypatch.setattr(trees, "SLICE_BYTES", 1000)
     world = healing()
     engine, prefix, ballot = world.hosts[0].engine, b"\0\1", Ballot(bytes(28))
@@ -232,7 +234,7 @@ def test_a_slice_ends_after_so_many_bytes_wherever_in_a_row_they_are(monkeypatch
     assert slices == [3, 3, 3, 1]
 
 
-def test_building_anew_finds_a_tree_that_is_not_what_the_rows_say() -> None:
+def test_rebuild_detects_a_tree_that_drifted_from_its_rows() -> None:
     world = healing(replace(LIMITS, tree_rebuild_s=16.0))
     world.put("k0", b"v", 0)
     world.run(20.0)
@@ -247,8 +249,8 @@ def test_building_anew_finds_a_tree_that_is_not_what_the_rows_say() -> None:
     assert trees_are_right(world)
 
 
-def test_a_damaged_row_is_not_served_to_another_replica() -> None:
-    """R46: reading it stops the node, before anything of it leaves."""
+def test_damaged_row_is_not_sent_to_another_replica() -> None:
+    """R46: reading the row stops the node before any of it is sent."""
     world = healing()
     for number in range(10):
         world.put(f"k{number}", b"old", 0)
@@ -264,8 +266,8 @@ def test_a_damaged_row_is_not_served_to_another_replica() -> None:
         list(world.hosts[2].node.repair.trees.build_all())
 
 
-def test_a_settled_tombstone_is_not_sent_and_not_asked_for() -> None:
-    """R38: or a purge that has come further at one replica than at the other would never end."""
+def test_settled_tombstone_is_neither_sent_nor_fetched() -> None:
+    """R38: otherwise a purge that has progressed further on one replica than on another would never finish."""
     world = healing()
     world.put("k0", b"v", 0)
     world.run(1.0)
@@ -283,9 +285,11 @@ def test_a_settled_tombstone_is_not_sent_and_not_asked_for() -> None:
 
 
 @pytest.mark.parametrize("is_strong", [True, False])
-def test_what_was_written_over_a_settled_tombstone_is_fetched(is_strong: bool) -> None:
-    """R32, R38: the others have removed the tombstone, and the key is written again, while a node that still has it is
-    away.  Nothing is owed to that node any more."""
+def test_write_over_a_settled_tombstone_is_fetched(is_strong: bool) -> None:
+    """R32, R38: the key is purged elsewhere and rewritten while a node that still has the tombstone is partitioned.
+
+    There are no hints for that node.
+    """
     world, a, b, c, removals = purge_world_at_step(m.Remove)
     assert b == 2, "of two nodes the first asks: this must be the one that is asked"
     start_anti_entropy(world)
@@ -305,12 +309,12 @@ def test_what_was_written_over_a_settled_tombstone_is_fetched(is_strong: bool) -
     assert trees_are_right(world)
 
 
-def test_a_node_that_another_repairs_is_not_taken_for_one_that_cannot_take_writes() -> None:
-    """R32: it refuses a second comparison; what it is sent meanwhile is not owed to it, nor are hints held back."""
+def test_node_busy_with_another_session_is_not_marked_as_degraded() -> None:
+    """R32: it rejects a second session, which must neither create hints for it nor hold back their delivery."""
     world = healing(replace(LIMITS, hint_bytes_max=1 << 20))
     tree = world.hosts[2].node.repair.trees.get(3, 0)
     assert tree is not None
-    tree.replace(1, 0, 1)  # a difference that no record mends: both others meet it at the same time
+    tree.replace(1, 0, 1)  # a difference that no record repairs, so both peers find it at once
     refused = watch(world, m.Refused)
     for _ in range(200):
         world.run(0.05)
@@ -318,7 +322,7 @@ def test_a_node_that_another_repairs_is_not_taken_for_one_that_cannot_take_write
     assert refused
 
 
-def test_records_for_a_key_of_others_change_nothing() -> None:
+def test_records_for_an_unowned_key_are_ignored() -> None:
     world = healing(nodes=4)
     key = next(f"k{number}" for number in range(100) if 3 not in world.owners(f"k{number}"))
     world.put(key, b"v")
@@ -332,7 +336,7 @@ def test_records_for_a_key_of_others_change_nothing() -> None:
 
 
 def compare(world: World, store: str = "") -> None:
-    """Ask every node to compare now, as `kvnode repair` does."""
+    """Start a manual repair on every node, as `kvnode repair` does."""
     for index in range(len(world.hosts)):
         call = world.request(index, m.AntiEntropyRequest, 1, store)
         world.run()
@@ -346,7 +350,7 @@ def progress(world: World, index: int) -> dict[str, Any]:
     return stats
 
 
-def test_a_comparison_on_demand_does_not_wait_for_the_schedule() -> None:
+def test_manual_repair_does_not_wait_for_the_schedule() -> None:
     world = healing(replace(LIMITS, repair_interval_s=100_000.0))
     world.run(10.0)
     behind(world, 2, 10, strong=False)
@@ -363,7 +367,7 @@ def test_a_comparison_on_demand_does_not_wait_for_the_schedule() -> None:
     assert differing(world, 10) == []
 
 
-def test_a_comparison_on_demand_names_who_could_not_be_compared() -> None:
+def test_manual_repair_reports_unreachable_partners() -> None:
     world = healing()
     world.cut(0, 2)
     compare(world)
@@ -372,7 +376,7 @@ def test_a_comparison_on_demand_names_who_could_not_be_compared() -> None:
     assert progress(world, 1)["failed"] == []
 
 
-def test_a_comparison_of_one_store_repairs_that_store() -> None:
+def test_manual_repair_of_one_store_repairs_only_that_store() -> None:
     world = healing(replace(LIMITS, repair_interval_s=100_000.0))
     world.run(10.0)
     with isolated(world, 2):
@@ -391,7 +395,7 @@ def test_a_comparison_of_one_store_repairs_that_store() -> None:
     assert held == {"one": 10, "two": 0}
 
 
-def test_a_node_to_which_hints_are_owed_is_compared_after_them() -> None:
+def test_session_waits_for_pending_hints() -> None:
     world = healing(replace(LIMITS, repair_interval_s=100_000.0, hint_bytes_max=1 << 20))
     world.run(10.0)
     behind(world, 2, 10, strong=False)
@@ -401,11 +405,11 @@ def test_a_node_to_which_hints_are_owed_is_compared_after_them() -> None:
     world.run(30.0)
     assert len(differing(world, 10)) == 10
     world.run(initiator.HINTS_S)
-    assert differing(world, 10) == []  # hints that never arrive are not waited for for ever
+    assert differing(world, 10) == []  # the wait for undeliverable hints is bounded
 
 
 def killed(world: World, keys: int, value_bytes: int) -> list[int]:
-    """Write keys, kill a node when all of them are committed, let it come back, and return what the nodes had sent."""
+    """Commit keys, then crash and restart a node. Returns the anti-entropy bytes that each other node has sent."""
     for number in range(keys):
         world.put(f"k{number}", bytes(value_bytes), number % 3)
         world.run()
@@ -418,8 +422,8 @@ def killed(world: World, keys: int, value_bytes: int) -> list[int]:
     return [host.node.repair.responder.sent_bytes for host in world.hosts[:2]]
 
 
-def test_a_killed_node_gets_marks_for_what_it_had_accepted_and_no_records() -> None:
-    """R12: it has every record, durably, and lost the news that they are chosen."""
+def test_killed_node_gets_only_commit_notifications_for_accepted_records() -> None:
+    """R12: the node has every record on disk, and has lost only the knowledge that they were chosen."""
     world = healing()
     before = killed(world, 200, 1000)
     records = catch(world, m.Records)
@@ -436,7 +440,7 @@ def test_a_killed_node_gets_marks_for_what_it_had_accepted_and_no_records() -> N
     world.invariants()
 
 
-def test_records_follow_marks_where_a_node_does_not_hold_them_and_soon_go_alone() -> None:
+def test_missing_records_are_sent_and_later_batches_skip_notifications() -> None:
     world = healing()
     marks = watch(world, m.CheckCommits)
     behind(world, 2, 600, strong=True)
@@ -447,7 +451,7 @@ def test_records_follow_marks_where_a_node_does_not_hold_them_and_soon_go_alone(
     assert trees_are_right(world)
 
 
-def test_marks_ask_the_repair_budget() -> None:
+def test_commit_notifications_are_charged_to_the_repair_budget() -> None:
     world = healing(replace(LIMITS, repair_operations_per_s=10))
     killed(world, 200, 10)
     marks = watch(world, m.CheckCommits)
@@ -457,8 +461,8 @@ def test_marks_ask_the_repair_budget() -> None:
     assert differing(world, 200) == []
 
 
-def test_an_entry_over_a_record_goes_with_it() -> None:
-    """A mark alone would leave the entry behind: what has one is sent whole."""
+def test_overlay_entry_is_sent_together_with_its_record() -> None:
+    """A commit notification alone would omit the entry, so such a key is sent in full."""
     world = healing()
     killed(world, 10, 10)
     with isolated(world, 2):
@@ -471,8 +475,8 @@ def test_an_entry_over_a_record_goes_with_it() -> None:
 
 
 @pytest.mark.parametrize("numbers", [b"\xff\xff", bytes(20_000)])
-def test_a_malformed_answer_to_marks_ends_the_comparison(numbers: bytes) -> None:
-    """Also one that names a record again and again: it would be sent as often, all in one message."""
+def test_malformed_reply_to_commit_notifications_ends_the_session(numbers: bytes) -> None:
+    """This includes a reply that repeats a record's number, which would put many copies of it in one message."""
     world = healing()
     killed(world, 10, 10)
 
@@ -492,8 +496,8 @@ def test_a_malformed_answer_to_marks_ends_the_comparison(numbers: bytes) -> None
 
 
 @pytest.mark.parametrize("at", [0, 1, 2])
-def test_a_node_whose_disk_was_full_gets_what_it_coordinated_and_could_not_keep(at: int) -> None:
-    """Nobody owes it that, so it asks: also those who otherwise ask it."""
+def test_coordinator_with_a_full_disk_later_fetches_its_own_writes(at: int) -> None:
+    """No hints exist for those writes, so it starts sessions even with peers that normally initiate."""
     world = healing(replace(LIMITS, repair_interval_s=1e6))
     world.run(5.0)
     world.hosts[at].engine.writable = False
@@ -510,7 +514,7 @@ def test_a_node_whose_disk_was_full_gets_what_it_coordinated_and_could_not_keep(
 
 
 @pytest.mark.parametrize("at", [0, 1, 2])
-def test_a_record_for_which_there_was_no_room_is_asked_for_once_there_is(at: int) -> None:
+def test_record_dropped_on_a_full_disk_is_fetched_once_there_is_space(at: int) -> None:
     world = healing(replace(LIMITS, repair_interval_s=1e6))
     world.run(5.0)
     lost, records = catch(world, m.Accept, target=at), catch(world, m.Commit, target=at)
