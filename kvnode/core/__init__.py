@@ -1,6 +1,6 @@
-"""Core: every decision of the protocol, as pure functions and small state machines.
+"""The protocol logic, as pure functions and small state machines without I/O.
 
-A module here imports nothing that has a clock, randomness, a loop, a socket or a file: time and random numbers arrive
-as arguments, effects leave as return values.  That is what lets a simulation run whole clusters from one seed and a
-reader check a rule against docs/protocol.md without thinking about I/O.
+No module here uses a clock, randomness, an event loop, a socket or a file. Time and random numbers are passed as
+arguments, and effects are returned as values. This lets the simulator run a whole cluster deterministically from one
+seed, and lets a reader check the code against the protocol rules without thinking about I/O.
 """

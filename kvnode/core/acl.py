@@ -1,10 +1,7 @@
-"""What a user may do (S6).
+"""Prefix-based access control: which keys a user may read and write (S6).
 
-Decides: which names a rule covers.  Leaves to others: who the user is (`kvnode.gate`), what a request wants
-(`coordinator.permission`).
-
-A name on the wire is a store, a zero byte and a key.  So a rule for a store, or for those of its keys that begin alike,
-is the beginning of a name.  What no rule allows is refused.  More rules never take anything away.
+A key's wire name is the store, a zero byte and the key, so a rule for a store or for a key prefix is a prefix of the
+wire name. Rules only grant access; anything not granted is denied.
 """
 
 from __future__ import annotations
@@ -16,12 +13,14 @@ READ: Final = "read"
 WRITE: Final = "write"
 ADMIN: Final = "admin"
 COUNT: Final = "count"
-"""Add 1 to the counter from which a store's locks have their tokens: whoever writes a key of a store may lock it."""
+"""Permission to increment a store's lock-token counter. A user who may write any key of the store may also lock that
+key, which needs a token.
+"""
 LOCK_TOKENS: Final = b"\0lock-tokens"
 
 
 class User(NamedTuple):
-    """Somebody, with how the names begin that he may read, and those that he may write."""
+    """A user and the key prefixes that the user may read and write."""
 
     name: str
     readable: tuple[bytes, ...]
@@ -30,11 +29,13 @@ class User(NamedTuple):
     is_admin: bool
 
     def has_store_access(self, store: str) -> bool:
-        """Return whether some rule is about a store."""
+        """Return whether any of the user's rules covers keys in `store`."""
         return any(begin.startswith(f"{store}\0".encode()) or not begin for begin in self.readable)
 
     def is_allowed(self, wanted: str, name: bytes = b"") -> bool:
-        """Return whether the user may do something with a name, or with all that begin so."""
+        """Return whether the user may perform an action (READ, WRITE, COUNT or ADMIN) on the wire name or prefix
+        `name`.
+        """
         if wanted == READ:
             return name.startswith(self.readable)
         if wanted == ADMIN:
@@ -43,9 +44,9 @@ class User(NamedTuple):
 
 
 def make_user(name: str, rules: Iterable[tuple[str, str, str]]) -> User:
-    """Return what rules allow a user together; a rule is what to do, in which store, and how its keys begin.
+    """Build a user from rules of the form (action, store, key prefix).
 
-    Who writes may read: a lost ETag check shows what stands there.
+    Write access implies read access, because a failed ETag check returns the current value.
     """
     begins = [(do, b"" if do == ADMIN else f"{store}\0{prefix}".encode()) for do, store, prefix in rules]
     writable = tuple(begin for do, begin in begins if do != READ)

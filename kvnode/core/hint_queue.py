@@ -1,16 +1,15 @@
-"""What this node owes to others: one hint per key and target, oldest first, within bounds.
+"""In-memory queues for hinted handoff: one hint per key and target node, oldest first, with size limits.
 
-Decides: what is owed, what replaces what, and what is given up at the bounds.  Leaves to others: the rows that make it
-survive a restart, what is sent, and when (`kvnode.coordinator.hints`).
+A hint records that a target node may lack this node's state of a key. The state is looked up when the hint is sent, so
+a thousand writes of one key produce one hint. The exception is a node that is not a replica of the key: its hint names
+the version of one stored entry, and a newer entry replaces it. `kvnode.coordinator.hints` persists and delivers the
+hints.
 
-A hint says "node T may lack what is here under this key".  What that is, is looked up when it is sent, so a thousand
-writes of a key make one hint.  Only a node that is no replica of the key has nothing else to look up: its hint is for
-one entry, whose version it names, and a newer entry replaces it.
+A hint is either waiting or sent. If the key is written while its hint is in flight, the key is in both states, because
+the data that was sent may be out of date.
 
-A hint waits, or is sent.  If the key is written again meanwhile, it does both: what was sent may be older.
-
-Bounds: `bytes_max` for each target and `count_max` for all; a hint beyond them is not taken.  One that is older than
-its age is given up.  Both are counted: anti-entropy finds what they stood for.
+Limits: `bytes_max` per target and `count_max` in total. A hint beyond either limit is dropped, and a hint that is too
+old expires. Both cases are counted, and anti-entropy repairs the affected keys.
 """
 
 from __future__ import annotations
@@ -22,63 +21,66 @@ from typing import Final, NamedTuple
 from kvclient.wire.values import NO_VERSION, Version
 
 HINT_BYTES: Final = 64
-"""What a hint counts beside its key and its entry: the row's frame, and most of what it takes in memory."""
+"""Bytes charged per hint in addition to its key and entry: the row framing and most of the memory overhead."""
 
 
 class Hint(NamedTuple):
-    """One key that is owed to one node."""
+    """A key that is pending delivery to one node."""
 
     since_ms: int
-    """When it was first owed, by this node's wall clock."""
+    """When the hint was first queued, in Unix milliseconds by this node's clock."""
     size_bytes: int
     version: Version
-    """The entry that is owed; empty: whatever this node holds."""
+    """Version of the stored entry to deliver. If empty, this node's current state of the key is delivered."""
 
 
 class EnqueueResult(IntEnum):
-    """What became of a hint that was to be noted."""
+    """The result of adding a hint to a queue."""
 
     NEW = 0
-    """It is noted; its row must be written."""
+    """The hint was queued, and the caller must write its row."""
     DUPLICATE = 1
-    """It is there already, or something newer is."""
+    """The same hint or a newer one is already stored."""
     FULL = 2
-    """It is beyond a bound, and was counted as dropped."""
+    """A limit was reached, and the hint was counted as dropped."""
 
 
 class HintQueue:
-    """What is owed to one node."""
+    """The pending hints for one target node."""
 
     __slots__ = ("compared", "delivered", "dropped", "expired", "sent", "size_bytes", "stale", "waiting")
 
     def __init__(self) -> None:
         self.waiting: OrderedDict[bytes, Hint] = OrderedDict()
-        """By row key, the oldest first."""
+        """Hints that are not yet sent, by row key, oldest first."""
         self.sent: dict[bytes, Hint] = {}
         self.size_bytes = 0
         self.delivered = self.dropped = self.expired = self.stale = 0
         self.compared = 0
-        """Of the dropped and expired ones: how many a comparison has made up for."""
+        """Number of dropped and expired hints that anti-entropy has since covered."""
 
     def __len__(self) -> int:
         return len(self.waiting) + len(self.sent)
 
     @property
     def missing(self) -> int:
-        """How much the node may lack: what is owed, and what is owed no more and was not made up for."""
+        """Number of keys that the target may lack: pending hints, plus lost hints not yet covered by anti-entropy."""
         return len(self) + self.dropped + self.expired - self.compared
 
     def mark_repaired(self) -> None:
-        """Note that the node has everything that was there."""
+        """Record that anti-entropy has covered all hints that were dropped or expired so far."""
         self.compared = self.dropped + self.expired
 
     def contains(self, key: bytes) -> bool:
-        """Return whether anything is owed under a key: then its row must stay."""
+        """Return whether a hint for `key` is waiting or in flight. If so, its row must be kept."""
         return key in self.waiting or key in self.sent
 
     def take(self) -> tuple[bytes, Hint] | None:
-        """Return the oldest hint that waits, which counts as sent from now on; None if it must wait for itself: the
-        answer to what was sent earlier under its key would be taken for its own."""
+        """Mark the oldest waiting hint as sent and return it with its key.
+
+        Return None, and move the hint to the back, if another hint for the same key is in flight: the two
+        acknowledgements could not be distinguished.
+        """
         key = next(iter(self.waiting))
         if key in self.sent:
             self.waiting.move_to_end(key)
@@ -87,7 +89,7 @@ class HintQueue:
         return key, hint
 
     def take_expired(self, before_ms: int) -> bytes | None:
-        """Give up the oldest hint that waits if it was owed before that time, and return its key."""
+        """Discard the oldest waiting hint if it was queued before `before_ms`, and return its key; otherwise None."""
         for key, hint in self.waiting.items():
             if hint.since_ms >= before_ms:
                 return None
@@ -97,21 +99,21 @@ class HintQueue:
         return None
 
     def acknowledge(self, key: bytes) -> bool:
-        """Note that a hint that was sent is paid; True if nothing is owed under the key any more."""
+        """Remove the in-flight hint for `key` after delivery. Return True if no hint for the key remains."""
         hint = self.sent.pop(key, None)
         if hint is not None:
             self.size_bytes -= hint.size_bytes
         return not self.contains(key)
 
     def discard(self, key: bytes) -> None:
-        """Forget everything that is owed under a key."""
+        """Remove the waiting and in-flight hints for `key`."""
         for hints in (self.waiting, self.sent):
             hint = hints.pop(key, None)
             if hint is not None:
                 self.size_bytes -= hint.size_bytes
 
     def requeue(self, key: bytes, *, first: bool) -> None:
-        """Let a hint that was sent wait again, before all others or behind them."""
+        """Return an in-flight hint to the queue, at the front if `first` is true and otherwise at the back."""
         hint = self.sent.pop(key, None)
         if hint is None:
             return
@@ -124,7 +126,7 @@ class HintQueue:
 
 
 class HintQueues:
-    """What is owed to every other node, by node index."""
+    """The hint queues for all other nodes, by node index."""
 
     def __init__(self, targets: list[int], bytes_max: int, count_max: int) -> None:
         self.by_node = {target: HintQueue() for target in targets}
@@ -133,18 +135,18 @@ class HintQueues:
 
     @property
     def total(self) -> int:
-        """Hints to all nodes."""
+        """Number of pending hints for all nodes."""
         return sum(len(ledger) for ledger in self.by_node.values())
 
     @property
     def has_room(self) -> bool:
-        """True unless there are `count_max` hints."""
+        """True while there are fewer than `count_max` hints."""
         return self.total < self._count_max
 
     def enqueue(
         self, target: int, key: bytes, now_ms: int, version: Version = NO_VERSION, entry_bytes: int = 0
     ) -> EnqueueResult:
-        """Note that `target` may lack what is under `key`: the entry with this version, or what this node holds."""
+        """Queue a hint that `target` may lack `key`: the entry with `version` if given, else this node's state."""
         ledger = self.by_node[target]
         held, sent = ledger.waiting.get(key), ledger.sent.get(key)
         if held is not None and held.version >= version:
@@ -167,7 +169,7 @@ class HintQueues:
         return EnqueueResult.DUPLICATE if sent is not None and not version else EnqueueResult.NEW
 
     def restore(self, target: int, key: bytes, hint: Hint) -> None:
-        """Take up a hint from its row, in the order of a scan."""
+        """Add a hint loaded from disk to the back of its queue, without checking the limits."""
         ledger = self.by_node[target]
         ledger.waiting[key] = hint
         ledger.size_bytes += hint.size_bytes

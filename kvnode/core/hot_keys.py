@@ -1,10 +1,7 @@
-"""The keys that are asked for most, found in constant memory.
+"""Hot-key detection in constant memory, with the Misra-Gries frequent-items algorithm.
 
-Decides: which keys are worth a counter, and how long ago is "lately".  Leaves to others: which requests are looked at
-(`kvnode.metrics`).
-
-When the counters are used up, all are lowered by their median, which frees half of them.  So a count is too low by at
-most 2 / `COUNTERS_MAX` of all requests.
+When all counters are in use, each is reduced by their median, which frees half of them. A count is therefore too low by
+at most 2 / `COUNTERS_MAX` of all requests. `kvnode.metrics` samples the requests.
 
 Source: Misra and Gries, "Finding Repeated Elements" (1982).
 """
@@ -17,11 +14,13 @@ from typing import Final
 COUNTERS_MAX: Final = 256
 PERIOD_S: Final = 5.0
 SHARE_MIN: Final = 0.01
-"""Of all requests: below that, a sample of some hundred cannot tell a hot key from a lucky one."""
+"""Minimum fraction of all requests for a key to be reported. Below it, a few hundred samples cannot distinguish a hot
+key from chance.
+"""
 
 
 class HotKeys:
-    """Counts of names in the present period and in the one before it."""
+    """Approximate request counts per key, for the current period and the previous one."""
 
     def __init__(self, now_s: float) -> None:
         self._counts: dict[bytes, int] = {}
@@ -30,8 +29,10 @@ class HotKeys:
         self._began_s = self._turned_s = now_s
 
     def add(self, name: bytes, weight: int, now_s: float) -> None:
-        """Count a request that stands for `weight`.  The first of a name stands for itself alone: among very many keys,
-        whichever happened to be sampled would look hot."""
+        """Count one sampled request that represents `weight` requests.
+
+        The first sample of a key counts as 1. Otherwise, with very many keys, every sampled key would appear hot.
+        """
         self._turn(now_s)
         self._total += weight
         counts = self._counts
@@ -41,7 +42,7 @@ class HotKeys:
             self._counts = {kept: count - median for kept, count in counts.items() if count > median}
 
     def rates(self, now_s: float) -> list[tuple[bytes, float]]:
-        """Return the names that stand out lately, each with its requests a second, the hottest first."""
+        """Return the recently hot keys with their requests per second, hottest first."""
         self._turn(now_s)
         span_s = max(1.0, min(now_s - self._began_s, now_s - self._turned_s + PERIOD_S))
         counts = Counter(self._before) + Counter(self._counts)

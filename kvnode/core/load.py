@@ -1,11 +1,10 @@
-"""How busy the nodes are, as they tell each other: who is so much busier than the rest that it is better asked last.
+"""Detection of overloaded nodes from the load that they report in heartbeats.
 
-Decides: which nodes count as busy.  Leaves to others: measuring and telling (`kvnode.cluster.peers`), and what follows:
-the order in which replicas are asked for a read that others can answer as well.  Never whether a quorum is one.
+Busy nodes are queried last for reads that other replicas can serve. Load never affects what counts as a quorum.
+`kvnode.cluster.peers` measures and reports it.
 
-What a request waits for at a node before anything is done for it is the lateness of that node's event loop: what was
-due then waits for what runs before it.  A read needs nothing else, so the loop alone makes a node busy.  A node is
-compared with the median of all, this one included: where all are equally busy, no order helps.
+Only event-loop lag makes a node busy, because that is all that a read waits for at a node. Each node is compared with
+the median of all nodes, including this one: if all are equally busy, reordering does not help.
 """
 
 from __future__ import annotations
@@ -15,23 +14,23 @@ from statistics import median
 from typing import Final, NamedTuple
 
 BUSY_US_MIN: Final = 5_000
-"""A loop that is less late is not worth a detour: it is a few timer ticks, or one large frame."""
+"""Minimum event-loop lag for a node to count as busy. Less is only a few timer ticks or one large frame."""
 _TIMES_THE_MEDIAN: Final = 3
 
 
 class Load(NamedTuple):
-    """What one node tells of itself; the order is that of the wire."""
+    """The load that a node reports in heartbeats. The field order matches the wire format."""
 
     in_flight: int
-    """Requests that it works on."""
+    """Number of requests in progress."""
     loop_us: int
-    """By how much its event loop is late, smoothed over about a second."""
+    """Event-loop lag, smoothed over about a second."""
     commit_us: int
-    """How long its disk took to make the last age of its directory durable."""
+    """Duration of the latest disk sync of the data directory's generation."""
 
 
 def busy_nodes(loads: Sequence[Load | None]) -> int:
-    """Return the nodes that are busier than the rest by far, as bits; None: nothing is known of that node."""
+    """Return a bitmask of the nodes whose event-loop lag is far above the median. A load of None is unknown."""
     known = [load.loop_us for load in loads if load is not None]
     if len(known) < 2:
         return 0

@@ -1,13 +1,11 @@
-"""Epochs: which nodes there are, from one change of that to the next (R39-R43).
+"""Cluster membership epochs, and the changes between them by joint consensus (R39-R43).
 
-Decides: what an epoch is, which may follow which, and which changes are refused.  Leaves to others: choosing one
-(`kvnode.repair.ring_change`), and what a node makes of it (`kvnode.cluster.view`).
+Every change takes two steps, as in Raft. The first leads to a *joint* epoch, which contains the old ring and the next.
+The second leads to the next ring alone, or back to the old one. In a joint epoch every quorum must be met among both
+the old and the new replicas (`core.quorum.Voters`), while data is streamed to the new ones.
 
-Whatever is changed takes two steps: from a ring to a *joint* one, which has the old ring and the next, and from there
-to the next alone, or back to the old one.  In a joint ring whatever counts needs its number among the old owners and
-among the new ones (`core.quorum.Voters`), while the new ones are handed what the old ones have.
-
-Every function here is pure: it takes an epoch and returns the one that is to be proposed after it.
+The functions here are pure: each validates a change and returns the epoch to propose.
+`kvnode.rebalance.reconfiguration` reaches consensus on it, and `kvnode.cluster.view` applies it.
 """
 
 from __future__ import annotations
@@ -29,52 +27,53 @@ Address = tuple[str, int]
 
 
 class ChangeRejected(Exception):
-    """A change that must not begin; the text says why, and what to do."""
+    """A membership change is not allowed. The message gives the reason and the remedy."""
 
 
 class Candidate(NamedTuple):
-    """A node that runs and belongs to no ring yet."""
+    """A running node that is waiting to join the ring."""
 
     node: RingNode
     address: Address
 
 
 class Epoch(NamedTuple):
-    """What is true between two changes."""
+    """The cluster's membership between two changes."""
 
     number: int
-    """From 1, which is how the cluster was founded."""
+    """The epoch number. Epoch 1 is the initial membership from the cluster file."""
     ring: RingRecord
-    """Whose owners answer clients."""
+    """The current ring, whose replicas serve clients."""
     next: RingRecord | None
-    """In a joint ring, the one that it is to become."""
+    """The target ring during a membership change; otherwise None."""
     addresses: Mapping[str, Address]
-    """Where each node was reached when it came in."""
+    """Each node's address at the time it joined, by node name."""
     dead: tuple[int, ...] = ()
-    """Ids of nodes of `ring` that are gone for good: they never vote again."""
+    """Ids of the nodes in `ring` that were declared dead. They never vote again."""
     former: tuple[int, ...] = ()
-    """Ids of the latest that were members and are no more."""
+    """Ids of the most recently removed members."""
     base: Ballot = NO_BALLOT
-    """Every key counts as promised up to here (R42)."""
+    """Every key is treated as having promised this ballot (R42)."""
 
     @property
     def is_joint(self) -> bool:
-        """True while the ring changes."""
+        """True while a membership change is in progress."""
         return self.next is not None
 
     @property
     def live_nodes(self) -> list[RingNode]:
-        """The nodes that take part, each once."""
+        """The nodes of both rings that are not declared dead, each listed once."""
         old = [node for node in self.ring.nodes if not node.node_id or node.node_id not in self.dead]
         new = self.next.nodes if self.next else ()
-        return list({(node.id, node.node_id): node for node in (*old, *new)}.values())  # its weight may be another
+        # A node's weight may differ between the rings.
+        return list({(node.id, node.node_id): node for node in (*old, *new)}.values())
 
     def member(self, name: str) -> RingNode | None:
-        """Return the living node of that name, or None."""
+        """Return the member called `name`, or None if there is none or it was declared dead."""
         return next((node for node in self.live_nodes if node.id == name), None)
 
     def pack(self) -> bytes:
-        """Return the epoch as other nodes, and the disk, get it."""
+        """Serialize the epoch for the network and for disk."""
         rings = [_plain(ring) for ring in (self.ring, self.next) if ring is not None]
         addresses = {name: list(address) for name, address in self.addresses.items()}
         packed: bytes = msgpack.packb(
@@ -84,7 +83,7 @@ class Epoch(NamedTuple):
 
 
 def unpack(packed: bytes) -> Epoch:
-    """Return the epoch that `Epoch.pack` has packed.  Raises ValueError for anything else."""
+    """Decode the output of `Epoch.pack`. Raises ValueError if it is malformed."""
     try:
         form, number, rings, addresses, dead, former, base = msgpack.unpackb(packed)
         if form != _FORMAT or not 1 <= len(rings) <= 2 or number < 1 or len(base) not in (0, BALLOT_BYTES):
@@ -102,13 +101,13 @@ def unpack(packed: bytes) -> Epoch:
 
 
 def pack_ring(ring: RingRecord) -> bytes:
-    """Return what somebody wants a ring to be, for `unpack_ring`."""
+    """Serialize a requested ring for `unpack_ring`."""
     packed: bytes = msgpack.packb(_plain(ring))
     return packed
 
 
 def unpack_ring(packed: bytes) -> RingRecord:
-    """Return what somebody wants a ring to be.  Raises ValueError."""
+    """Decode the output of `pack_ring`. Raises ValueError if it is malformed."""
     try:
         return _record(msgpack.unpackb(packed))
     except (TypeError, ValueError, msgpack.exceptions.UnpackException) as error:
@@ -134,12 +133,15 @@ def _record(plain: list[Any]) -> RingRecord:
     return RingRecord(partitions, made, numbers)
 
 
-# -- what may follow
+# -- Epoch transitions
 
 
 def bind_node_ids(epoch: Epoch, ids: Mapping[str, int]) -> Epoch:
-    """Return an epoch that names the id of each node: the first one leaves that to what the nodes know (R1).  Raises
-    Refusal if nobody has met one of them."""
+    """Return `epoch` with missing node ids filled in from `ids`, which maps names to ids.
+
+    The first epoch contains only names (R1). Raises ChangeRejected if a node's id is unknown because it has never
+    connected.
+    """
     if unmet := [node.id for node in epoch.ring.nodes if not node.node_id and not ids.get(node.id)]:
         raise ChangeRejected(
             f"nobody has met {' and '.join(unmet)} of the cluster file yet: whoever is in it must have run once before"
@@ -150,7 +152,10 @@ def bind_node_ids(epoch: Epoch, ids: Mapping[str, int]) -> Epoch:
 
 
 def begin_change(epoch: Epoch, ring: RingRecord, addresses: Mapping[str, Address], dead: tuple[int, ...] = ()) -> Epoch:
-    """Return the joint ring that leads to `ring`.  Raises Refusal if that cannot hold what is there."""
+    """Return the joint epoch that starts a change to `ring`.
+
+    Raises ChangeRejected if another change is in progress or `ring` has too few nodes for the replication factor.
+    """
     check_idle(epoch)
     gone = tuple(dict.fromkeys([*epoch.dead, *dead]))
     _check_room(epoch, ring, gone)
@@ -158,7 +163,7 @@ def begin_change(epoch: Epoch, ring: RingRecord, addresses: Mapping[str, Address
 
 
 def finish_change(epoch: Epoch, base: Ballot) -> Epoch:
-    """Return what follows a joint ring whose new owners have everything."""
+    """Return the epoch that completes a change, once the new replicas have received all data."""
     assert epoch.next is not None
     stay = {node.node_id for node in epoch.next.nodes}
     gone = [node.node_id for node in epoch.ring.nodes if node.node_id not in stay]
@@ -170,8 +175,10 @@ def finish_change(epoch: Epoch, base: Ballot) -> Epoch:
 
 
 def abort_change(epoch: Epoch) -> Epoch:
-    """Return what follows a joint ring that is given up: the old one, whatever has happened since (R43).  Raises
-    Refusal if nothing is under way."""
+    """Return the epoch that aborts a change and restores the old ring, which is always safe (R43).
+
+    Raises ChangeRejected if no change is in progress.
+    """
     if epoch.next is None:
         raise ChangeRejected(f"nothing is under way; the ring is {epoch.number}")
     return _settled(epoch, epoch.ring)
@@ -183,7 +190,10 @@ def _settled(epoch: Epoch, ring: RingRecord) -> Epoch:
 
 
 def _check_room(epoch: Epoch, ring: RingRecord, dead: tuple[int, ...]) -> None:
-    """Raise Refusal if fewer nodes would be left than there are copies, but for a ring that makes that better."""
+    """Raise ChangeRejected if `ring` has fewer nodes than a store has replicas.
+
+    Dead nodes do not count, unless the change keeps or increases the number of live nodes.
+    """
     before, left = (
         sum(not node.node_id or node.node_id not in dead for node in each.nodes) for each in (epoch.ring, ring)
     )
@@ -195,17 +205,17 @@ def _check_room(epoch: Epoch, ring: RingRecord, dead: tuple[int, ...]) -> None:
             )
 
 
-# -- the changes
+# -- Membership changes
 
 
 def check_idle(epoch: Epoch) -> None:
-    """Raise Refusal if a change is under way."""
+    """Raise ChangeRejected if a membership change is in progress."""
     if epoch.next is not None:
         raise ChangeRejected(f"ring {epoch.number} is under way ({describe(epoch)}): wait for it, or `kvnode abort`")
 
 
 def check_new(epoch: Epoch, name: str) -> None:
-    """Raise Refusal if a ring has a node of that name."""
+    """Raise ChangeRejected if the ring already has a node called `name`."""
     if any(name == other.id for other in epoch.ring.nodes):
         raise ChangeRejected(
             f"{name} is a node of this ring already; a new one in its place is `kvnode replace {name}`"
@@ -213,7 +223,7 @@ def check_new(epoch: Epoch, name: str) -> None:
 
 
 def begin_join(epoch: Epoch, candidate: Candidate) -> Epoch:
-    """Return the joint ring in which a node comes in."""
+    """Return the joint epoch that adds `candidate` to the ring."""
     node = candidate.node
     check_new(epoch, node.id)
     ring = epoch.ring._replace(nodes=(*epoch.ring.nodes, _placed(epoch, node)))
@@ -221,13 +231,15 @@ def begin_join(epoch: Epoch, candidate: Candidate) -> Epoch:
 
 
 def _placed(epoch: Epoch, node: RingNode) -> RingNode:
-    """Return a newcomer with a place of its own: its name may be that of a place which another has taken over."""
+    """Return a joining node with a unique placement key. Its name may be in use as the placement key of a replacement
+    node.
+    """
     taken = {other.place or other.id for other in epoch.ring.nodes}
     return node._replace(place=f"{node.node_id:016x}" if node.id in taken else "")
 
 
 def begin_leave(epoch: Epoch, name: str, *, is_dead: bool, accepts_loss: bool = False) -> Epoch:
-    """Return the joint ring in which a node goes; `is_dead`: it is gone for good, with its disk."""
+    """Return the joint epoch that removes the node `name`. `is_dead` declares it and its disk permanently lost."""
     node = _named(epoch, name)
     dead = (node.node_id,) if is_dead else ()
     _check_copies(epoch, dead, accepts_loss=accepts_loss)
@@ -236,14 +248,17 @@ def begin_leave(epoch: Epoch, name: str, *, is_dead: bool, accepts_loss: bool = 
 
 
 def check_replaceable(epoch: Epoch, name: str, new: str) -> RingNode:
-    """Return the node whose place another is to take.  Raises Refusal if there is none, or the other is a node, too."""
+    """Return the node `name`, which the node `new` is to replace.
+
+    Raises ChangeRejected if `name` is not a member, or if `new` is a different existing member.
+    """
     if new != name:
         check_new(epoch, new)
     return _named(epoch, name)
 
 
 def begin_replace(epoch: Epoch, name: str, candidate: Candidate, *, is_dead: bool, accepts_loss: bool = False) -> Epoch:
-    """Return the joint ring in which a node takes over another's place, and so exactly its partitions."""
+    """Return the joint epoch in which `candidate` replaces the node `name` and takes over exactly its partitions."""
     old, new = check_replaceable(epoch, name, candidate.node.id), candidate.node
     dead = (old.node_id,) if is_dead or new.id == name else ()
     _check_copies(epoch, dead, accepts_loss=accepts_loss)
@@ -255,8 +270,10 @@ def begin_replace(epoch: Epoch, name: str, candidate: Candidate, *, is_dead: boo
 
 
 def begin_apply(epoch: Epoch, wanted: RingRecord, waiting: Mapping[str, Candidate]) -> Epoch:
-    """Return the joint ring that a cluster file leads to: zones, weights, copies and quorums as it says, and the nodes
-    that it adds.  One that it lacks stays: only `left` removes."""
+    """Return the joint epoch that applies a cluster file's zones, weights, replica counts, quorums and new nodes.
+
+    Members that the file omits are kept; only `begin_leave` removes a node.
+    """
     if wanted.partitions != epoch.ring.partitions:
         raise ChangeRejected(
             f"the cluster has {epoch.ring.partitions} partitions for ever, not {wanted.partitions}: `kvnode export"
@@ -291,7 +308,7 @@ def _named(epoch: Epoch, name: str) -> RingNode:
 
 
 def _check_copies(epoch: Epoch, dead: tuple[int, ...], *, accepts_loss: bool) -> None:
-    """Raise Refusal if acknowledged strong writes may have been on dead disks only."""
+    """Raise ChangeRejected if an acknowledged strong write may exist only on the disks of dead nodes."""
     gone = {*epoch.dead, *dead}
     if not dead or accepts_loss:
         return
@@ -307,11 +324,11 @@ def _check_copies(epoch: Epoch, dead: tuple[int, ...], *, accepts_loss: bool) ->
             )
 
 
-# -- for people
+# -- Status output
 
 
 def describe(epoch: Epoch) -> str:
-    """Say what a joint ring is for: "n4 joins"."""
+    """Describe the membership change in progress, for example "n4 joins"."""
     if epoch.next is None:
         return "nobody is joining or leaving"
     old, new = ({node.node_id: node for node in ring.nodes} for ring in (epoch.ring, epoch.next))
@@ -332,17 +349,17 @@ def describe(epoch: Epoch) -> str:
 
 
 class Role(NamedTuple):
-    """What a node is in a ring, perhaps a joint one."""
+    """A node's role in an epoch."""
 
     node: RingNode
     state: str
-    """"serving", "joining", "leaving" or "dead"."""
+    """One of "serving", "joining", "leaving" and "dead"."""
     stays: bool
-    """True if it is to be there when the change has ended."""
+    """True if the node is still a member after the change."""
 
 
 def roles(epoch: Epoch) -> list[Role]:
-    """Return every node of a ring, old and new."""
+    """Return the role of every node in the old and the new ring."""
     old, new = (
         {node.node_id or node.id: node for node in ring.nodes} for ring in (epoch.ring, epoch.next or epoch.ring)
     )
@@ -354,7 +371,7 @@ def roles(epoch: Epoch) -> list[Role]:
 
 
 def partition_counts(ring: RingRecord) -> dict[str, list[int]]:
-    """Return of how many partitions each node has a copy, and of how many the first."""
+    """Return [partitions replicated, partitions as primary] for each node name."""
     copies = max(sizes.n for sizes in ring.stores.values())
     found = {node.id: [0, 0] for node in ring.nodes}
     for order in get_ring(ring.nodes, ring.partitions).preference:
@@ -365,7 +382,7 @@ def partition_counts(ring: RingRecord) -> dict[str, list[int]]:
 
 
 def incoming_partitions(epoch: Epoch) -> Counter[str]:
-    """Return how many partitions each node of a joint ring gets that it does not have."""
+    """Return the number of partitions that each node gains in a joint epoch, by node name."""
     assert epoch.next is not None
     copies = max(sizes.n for sizes in epoch.ring.stores.values()), max(sizes.n for sizes in epoch.next.stores.values())
     old, new = (get_ring(ring.nodes, ring.partitions) for ring in (epoch.ring, epoch.next))

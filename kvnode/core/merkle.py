@@ -1,20 +1,16 @@
-"""Hash trees over the keys of one range: two replicas find where they differ by comparing a few numbers.
+"""Merkle trees for anti-entropy: two replicas find the keys that differ in a range by comparing a few hashes.
 
-Decides: what a key contributes (R32: committed version and overlay; nothing for a settled tombstone, R38), how
-contributions are combined, and how two trees are walked.  Leaves to others: which keys there are, and what is done
-about a difference (`kvnode.repair.comparison`).
+A key has a *position* (a hash of its name) and an *item* (a hash of its committed version and overlay entry, R32; 0 for
+an absent key or a settled tombstone, R38). A leaf is the XOR of the items whose positions start with the leaf's number,
+and an inner node is the XOR of its leaves. A write therefore costs two XORs regardless of tree size or write order, and
+inner nodes are computed on demand. A tree of 4,096 leaves takes 32 KiB, however many keys it covers.
 
-A key has a *position* (a hash of its name) and an *item* (a hash of its state; 0: nothing to compare).  A leaf holds
-the exclusive or of the items whose positions begin with its number, a node that of its leaves.  So a write costs two
-operations, whatever the tree's size, no order matters, and an inner node need not be stored: it is computed from its
-leaves when a walk asks for it.  A tree of 4,096 leaves takes 32 KiB, with no more for a million keys than for none.
+A comparison (`kvnode.repair.anti_entropy`) descends level by level, only below the nodes that differ. Each message
+carries 64 or 8 children per node (`LEVELS`). Nodes are sent as 4 bytes, derived from 8 with a per-session salt, so a
+collision does not repeat in the next session.
 
-A walk compares the nodes of one level after the other, below those that differ only: `LEVELS` in bits, so each message
-carries 64 or 8 children of each node.  Nodes travel as 4 bytes, made of 8 by a number of the comparison's own (the
-salt): two that differ and look alike will not do so the next time.
-
-Sources: Merkle (1987); DeCandia et al., "Dynamo" (2007), for its use; Bellare & Micciancio (1997) for combining hashes
-without order (their warning about forgers is none here: replicas trust each other).
+Sources: Merkle (1987); DeCandia et al., "Dynamo" (2007); Bellare & Micciancio (1997) for order-independent hashing.
+Their forgery attack does not apply, because replicas trust each other.
 """
 
 from __future__ import annotations
@@ -30,21 +26,21 @@ from kvnode.core.model.record import KeyState
 from kvnode.core.paxos.register import visible_body
 
 LEVELS: Final = (6, 9, 12)
-"""Bits of the levels that a walk looks at."""
+"""Depths, in bits, of the tree levels that a comparison visits."""
 BITS_MAX: Final = 12
 _MASK: Final = (1 << 64) - 1
 
 
 def key_position(key: bytes) -> int:
-    """Return where the row key `key` stands among all names, as 64 bits."""
+    """Return the 64-bit hash that determines the leaf of the row key `key`."""
     return xxh3_64_intdigest(key[2:])
 
 
 def item_hash(key: bytes, image: KeyState) -> int:
-    """Return what a key contributes; 0 if there is nothing that another replica should have.
+    """Return the hash that a key contributes to its tree, or 0 if it has nothing to replicate.
 
-    Promises and accepted entries are no data (R13).  A settled tombstone and an absent key are equal (R38).  An item is
-    odd iff the key has a value, so that a tree also knows how many have.
+    Promises and accepted proposals are excluded (R13), and a settled tombstone equals an absent key (R38). The hash is
+    odd if and only if the key has a value, which lets the tree count live keys.
     """
     body, overlay, settled = image.committed.body, image.overlay, image.settled
     if overlay:
@@ -57,17 +53,17 @@ def item_hash(key: bytes, image: KeyState) -> int:
         return 0
     else:
         item = xxh3_64_intdigest(key + body[:44])
-        has_value = len(body) > BODY_HEADER_BYTES and body[BODY_HEADER_BYTES] < EMPTY_CRDT  # `body_is_absent`
+        has_value = len(body) > BODY_HEADER_BYTES and body[BODY_HEADER_BYTES] < EMPTY_CRDT  # `body_is_absent`, inlined
     return item | 1 if has_value else item & ~1
 
 
 def shorten(node: int, salt: int) -> int:
-    """Return 4 bytes of a node; the salt is odd."""
+    """Reduce a 64-bit node hash to 32 bits. `salt` must be odd."""
     return (node * salt & _MASK) >> 32
 
 
 class MerkleTree:
-    """The tree of one range; 2 ** `bits` leaves."""
+    """The XOR-based Merkle tree of one key range, with 2 ** `bits` leaves."""
 
     __slots__ = ("bits", "count", "leaves", "root", "values")
 
@@ -76,12 +72,12 @@ class MerkleTree:
         self.leaves: array[int] = array("Q", bytes(8 << bits))
         self.root = 0
         self.count = 0
-        """Keys that contribute."""
+        """Number of keys in the tree, including tombstones."""
         self.values = 0
-        """Those of them that have a value: the others are deleted."""
+        """Number of keys in the tree that have a value."""
 
     def replace(self, position: int, old: int, new: int) -> None:
-        """Let a key contribute `new` where it contributed `old` (0: nothing)."""
+        """Replace the item hash `old` with `new` for the key at `position`. A hash of 0 means no item."""
         change = old ^ new
         self.root ^= change
         self.leaves[position >> (64 - self.bits)] ^= change
@@ -90,7 +86,7 @@ class MerkleTree:
         self.values += (new & 1) - (old & 1)
 
     def nodes(self, level: int, numbers: Iterable[int]) -> list[int]:
-        """Return nodes of a level, which is given in bits and not deeper than the leaves."""
+        """Return the hashes of the nodes `numbers` at depth `level`, which must not exceed `bits`."""
         shift = self.bits - level
         leaves = self.leaves
         if not shift:
@@ -104,21 +100,21 @@ class MerkleTree:
         return found
 
     def differing(self, level: int, numbers: list[int], shortened: list[int], salt: int) -> list[int]:
-        """Return those of `numbers` whose node here, shortened, is not what the other tree has."""
+        """Return the nodes among `numbers` whose shortened hash differs from the other tree's hash in `shortened`."""
         here = self.nodes(level, numbers)
         pairs = zip(numbers, here, shortened, strict=True)
         return [number for number, node, other in pairs if shorten(node, salt) != other]
 
     def invariants(self) -> None:
-        """Raise AssertionError if the root is not what the leaves say."""
+        """Raise AssertionError if the root does not match the leaves, or the counts are inconsistent."""
         assert self.nodes(0, (0,)) == [self.root]
         assert self.count >= self.values >= 0
 
 
 def comparison_levels(bits: int, keys: int) -> list[int]:
-    """Return the levels that a walk through two trees of `bits` (the smaller counts) and about `keys` keys looks at.
+    """Return the levels to visit when comparing trees of about `keys` keys. `bits` is the smaller tree's depth.
 
-    Once a node has two keys or fewer, listing them costs less than another level.
+    Once a node covers two keys or fewer, listing the keys is cheaper than descending another level.
     """
     levels: list[int] = []
     for level in LEVELS:
@@ -129,6 +125,6 @@ def comparison_levels(bits: int, keys: int) -> list[int]:
 
 
 def children(level: int, deeper: int, numbers: Iterable[int]) -> list[int]:
-    """Return the numbers, at level `deeper`, of what lies below `numbers` of `level`."""
+    """Return the numbers of all nodes at depth `deeper` that descend from the nodes `numbers` at depth `level`."""
     fan = 1 << (deeper - level)
     return [number * fan + child for number in numbers for child in range(fan)]

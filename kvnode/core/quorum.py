@@ -1,14 +1,14 @@
-"""Quorum sizes, voters and tallies: a vote is won, lost, or still pending.
+"""Quorum sizes and vote counting for Flexible Paxos, including joint quorums.
 
-Decides: how many replies are enough, and when they have become impossible.  Leaves to others: who is asked and what a
-reply says.  A voter is a node's index; only the key's owners are counted, each once: a duplicate or a stranger never
-counts (R28).
+A voter is a node index, and sets of nodes are bitmasks. A vote is won, lost or pending.
 
-While the ring changes a key has two sets of owners, those of now and those that it is to have.  Whatever counts needs
-its number in each of them, and who is in both counts twice (R41).
+Invariants:
+- Only the key's replicas count, each at most once (R28).
+- During a membership change a key has an old and a new replica set. Every quorum must be met in both, and a node in
+  both sets counts in each (R41).
 
-Sources: protocol R26-R28; Howard, Malkhi, Spiegelman, "Flexible Paxos" (2016); etcd-io/raft `quorum` for the third
-state.
+Sources: protocol R26-R28; Howard, Malkhi, Spiegelman, "Flexible Paxos" (2016); the `quorum` package of etcd-io/raft for
+the pending state.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 
 
 class Quorums(NamedTuple):
-    """The sizes for one store: N copies, Q1 to prepare, Q2 to accept, with Q1 + Q2 > N (R26)."""
+    """A store's quorum sizes: N replicas, a prepare quorum Q1 and an accept quorum Q2, with Q1 + Q2 > N (R26)."""
 
     n: int
     q1: int
@@ -25,17 +25,18 @@ class Quorums(NamedTuple):
 
     @property
     def read(self) -> int:
-        """Replies that a fast read needs: every accept quorum has a member among them (R20)."""
+        """Size of a read quorum, which intersects every accept quorum (R20)."""
         return self.n - self.q2 + 1
 
     @property
     def evidence(self) -> int:
-        """Replies that a negative answer needs beside one committed mark (R17)."""
+        """Number of promises needed to skip the accept phase when one of them reports the base as committed (R17)."""
         return max(self.q1, self.read)
 
     def without(self, dead: int) -> Quorums:
-        """Return the sizes where so many of the N will never vote again: one that is greater than what is left is all
-        of them (R41)."""
+        """Return the quorum sizes when `dead` replicas never vote again, each capped at the number that
+        remain (R41).
+        """
         left = self.n - dead
         read, q2 = min(self.read, left), min(self.q2, left)
         return Quorums(read + q2 - 1, min(self.q1, left), q2) if dead else self
@@ -45,8 +46,10 @@ NO_QUORUMS: Final = Quorums(0, 0, 0)
 
 
 class Tally:
-    """Yes and no of the voters in `members` (bits), and of those in `joining`, who must agree as well.  `won` and
-    `lost` exclude each other; neither means pending."""
+    """The vote count of one request. It needs `need` votes from `members` and `joining_need` from `joining` (bitmasks).
+
+    The vote is pending while neither `won` nor `lost` is true.
+    """
 
     __slots__ = ("joining", "joining_need", "members", "need", "no", "yes")
 
@@ -59,39 +62,42 @@ class Tally:
         self.no = 0
 
     def add_yes(self, voter: int) -> None:
-        """Count a yes; a stranger's vote, and a second one of the same voter, change nothing."""
+        """Count a yes vote. Votes from non-members and repeated votes are ignored."""
         self.yes |= 1 << voter & (self.members | self.joining) & ~self.no
 
     def add_no(self, voter: int) -> None:
-        """Count a no; a stranger's vote, and a second one of the same voter, change nothing."""
+        """Count a no vote. Votes from non-members and repeated votes are ignored."""
         self.no |= 1 << voter & (self.members | self.joining) & ~self.yes
 
     @property
     def won(self) -> bool:
-        """True once enough have said yes."""
+        """True once a quorum has voted yes."""
         return self.is_won_by(self.yes)
 
     def is_won_by(self, voters: int) -> bool:
-        """Return whether the yes of these (bits) would be enough."""
+        """Return whether the nodes in the bitmask `voters` form a quorum."""
         mine, joining = voters & self.members, voters & self.joining
         return mine.bit_count() >= self.need and joining.bit_count() >= self.joining_need
 
     @property
     def lost(self) -> bool:
-        """True once so many have said no that winning has become impossible."""
+        """True once the no votes make a quorum impossible."""
         left = ~self.no
         return (self.members & left).bit_count() < self.need or (self.joining & left).bit_count() < self.joining_need
 
     def invariants(self) -> None:
-        """Raise AssertionError if a voter is on both sides or a stranger was counted."""
+        """Raise AssertionError if a voter was counted on both sides or a non-member was counted."""
         assert not self.yes & self.no
         assert not (self.yes | self.no) & ~(self.members | self.joining)
         assert not (self.won and self.lost)
 
 
 class Voters:
-    """Who decides about a key: its owners (bits) and their numbers and, while the ring changes, those that it is to
-    have.  Where both are equal there is one set."""
+    """The replicas that vote on a key, as bitmasks, with their quorum sizes.
+
+    `members` is the current replica set. `joining` is the whole new replica set during a membership change, or 0 if the
+    sets are equal.
+    """
 
     __slots__ = ("_size", "joining", "joining_quorums", "members", "quorums")
 
@@ -104,68 +110,85 @@ class Voters:
 
     @property
     def old(self) -> Voters:
-        """The owners of now alone."""
+        """The current replica set alone, without the new one."""
         return Voters(self.members, self.quorums)
 
     @property
     def joining_only(self) -> int:
-        """Those that are to own the key, and do not yet (bits)."""
+        """Bitmask of the nodes that are in the new replica set but not in the current one."""
         return self.joining & ~self.members
 
     def to_prepare(self, asked: int) -> Tally:
-        """Return the count of promises; `asked` raises their number, to all of a set at most (R27)."""
+        """Return a tally for promises. It needs Q1 votes, or `min_replies` if greater, capped at the
+        set's size (R27).
+        """
         return self._tally(max(self.quorums.q1, asked), max(self.joining_quorums.q1, asked))
 
     def to_accept(self, asked: int) -> Tally:
-        """Return the count of acknowledgements; `asked` raises their number, like that of promises."""
+        """Return a tally for accepts. It needs Q2 votes, or `min_replies` if greater, capped at the
+        set's size (R27).
+        """
         return self._tally(max(self.quorums.q2, asked), max(self.joining_quorums.q2, asked))
 
     def _tally(self, need: int, joining_need: int) -> Tally:
         if need > self._size:
-            need = self._size  # the others are dead
+            need = self._size  # The other replicas are declared dead.
         if not self.joining:
             return Tally(self.members, need)
         return Tally(self.members, need, self.joining, min(joining_need, self.joining.bit_count()))
 
     def can_complete_round(self, nodes: int, asked: int = 0) -> bool:
-        """Return whether these nodes (bits) can carry a round to its end."""
+        """Return whether the nodes in the bitmask `nodes` form both a prepare quorum and an accept quorum."""
         mine, joining = self.quorums, self.joining_quorums
         return self._tally(max(mine.q1, mine.q2, asked), max(joining.q1, joining.q2, asked)).is_won_by(nodes)
 
     def lacks_only_joining(self, nodes: int, asked: int = 0) -> bool:
-        """Return whether these could carry a round to its end but for new owners, who are about to come: a change that
-        keeps them away for long ends itself (R43)."""
+        """Return whether a membership change is in progress and `nodes` could complete a round in the old replica set.
+
+        Waiting for the new replicas is then worthwhile: a change aborts itself if they stay unavailable (R43).
+        """
         return bool(self.joining) and self.old.can_complete_round(nodes, asked)
 
     def includes_at_least(self, nodes: int, count: int) -> bool:
-        """Return whether `count` of each set, or all of it, are among these nodes (bits): what R and W ask for."""
+        """Return whether the bitmask `nodes` includes `count` replicas of each set, or all of a smaller set (for R and
+        W).
+        """
         return self._tally(count, count).is_won_by(nodes)
 
     def proves_chosen(self, holders: int, heard: int, is_marked: bool) -> bool:
-        """Return whether a ballot that `holders` have, the greatest of all that `heard` have answered with, is chosen:
-        an accept quorum has it or, where one of them knows it to be chosen, so many were heard that none that is
-        greater can be (R17)."""
+        """Return whether the greatest ballot among a set of replies is provably chosen (R17).
+
+        `holders` and `responders` are bitmasks of the replicas that hold the ballot and of those that replied. The
+        ballot is chosen if an accept quorum holds it, or if one holder reports it as committed and enough replicas
+        replied to rule out a greater chosen ballot.
+        """
         if self._tally(self.quorums.q2, self.joining_quorums.q2).is_won_by(holders):
             return True
         return is_marked and self._tally(self.quorums.evidence, self.joining_quorums.evidence).is_won_by(heard)
 
     def has_enough_sources(self, sources: int) -> bool:
-        """Return whether a new owner has everything, which these (bits) have handed over, itself among them: the other
-        old owners are no quorum of anything, not even of a read, and never will be again (R42)."""
+        """Return whether a new replica has all data once the nodes in `sources`, including itself, have streamed to it.
+
+        That is so when the remaining old replicas cannot form any quorum, not even a read quorum (R42).
+        """
         quorums = self.quorums
         needed = min(quorums.n + 1 - min(quorums.q1, quorums.q2, quorums.read), self.members.bit_count())
         return (sources & self.members).bit_count() >= needed
 
     def can_finish_change(self, whole: int) -> bool:
-        """Return whether the new owners may go on alone, of whom these (bits) have everything: all that are new, and
-        enough that a read meets one (R42)."""
+        """Return whether the new replica set can take over, given the bitmask of the replicas that have all data.
+
+        Every joining node must have all data, and so must an accept quorum, which every read intersects (R42).
+        """
         return not self.joining_only & ~whole and (self.joining & whole).bit_count() >= self.joining_quorums.q2
 
     def can_read(self, heard: int) -> bool:
-        """Return whether every accept quorum has a member among these nodes (R20)."""
+        """Return whether the nodes in the bitmask `responders` intersect every accept quorum (R20)."""
         return self._tally(self.quorums.read, self.joining_quorums.read).is_won_by(heard)
 
     def can_scan(self, heard: int) -> bool:
-        """Return whether every accept quorum, and every majority, has a member among these nodes (R71)."""
+        """Return whether the nodes in the bitmask `responders` intersect every accept quorum and every
+        majority (R71).
+        """
         halves = self._tally((self.quorums.n + 1) // 2, (self.joining_quorums.n + 1) // 2)
         return self.can_read(heard) and halves.is_won_by(heard)

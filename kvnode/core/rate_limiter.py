@@ -1,19 +1,19 @@
-"""The repair budget: how fast a node may heal, so that nobody who uses it notices.
+"""Rate limiter for repair traffic: a token bucket with AIMD control of its rate.
 
-Decides: when a repair may be sent (a token bucket of bytes and of operations), and how much of the configured rate is
-allowed just now (the *share*).  Leaves to others: what is repaired, and clocks.
+One limiter per node covers read repair, hint delivery, anti-entropy, proposal resolution and tombstone purging. It
+limits both bytes and operations. Received repairs count too (`charge`), so a node that receives repairs from six peers
+has little capacity left for sending its own.
 
-One budget serves everything that heals: read repair, hints, anti-entropy, resolver, purge.  The receiving side counts
-what it gets as well (`charge`): a node that takes repairs from six others has little left for sending its own.
+The *share* is the fraction of the configured rate that is currently allowed. It follows client latency by additive
+increase, multiplicative decrease: it is halved when p99 exceeds 1.5 times the baseline, and raised a little otherwise.
+The baseline is the p99 measured while no repair runs. During repair the baseline follows a lower p99 immediately and a
+higher one slowly, so that a heavier client load does not throttle repair permanently.
 
-The share follows the latency of the node's clients by additive increase, multiplicative decrease: halved when p99 is
-half as high again as it was without repair, a little more otherwise.  What p99 is without repair is learnt while
-nothing is repaired; while something is, it falls at once with what is seen, and rises only slowly, so that a load that
-has become heavier by itself does not stop repair for ever.  The share never falls below `SHARE_MIN`: a cluster that
-never heals is worse than a slow one.
+Invariants:
+- The share never falls below `SHARE_MIN`, because a cluster that never repairs is worse than a slow one.
+- A cost larger than the whole bucket is allowed while the bucket is positive, and leaves the bucket negative.
 
-Sources: Chiu & Jain, "Analysis of the Increase and Decrease Algorithms for Congestion Avoidance" (1989).
-Invariant: a cost larger than the whole bucket is allowed when the bucket is not in debt, and leaves it in debt.
+Source: Chiu & Jain, "Analysis of the Increase and Decrease Algorithms for Congestion Avoidance" (1989).
 """
 
 from __future__ import annotations
@@ -23,23 +23,25 @@ from typing import Final
 SHARE_MIN: Final = 1 / 16
 _INCREASE: Final = 0.1
 _HURT: Final = 1.5
-"""p99 above so many times its level without repair halves the share: well before it has doubled."""
+"""The share is halved when p99 exceeds the baseline by this factor, well before latency has doubled."""
 _LEVEL_MS_MIN: Final = 7.0
-"""Below this p99 is noise of the machine (a garbage collection, a turn of the scheduler): 1.5 times it is little."""
+"""Lower bound for the baseline. A p99 below it is noise from garbage collection or scheduling."""
 SAMPLES_MIN: Final = 20
-"""With fewer in an observation nobody is there to be hurt."""
+"""Minimum number of requests in a latency observation. With fewer, the node counts as idle and the share rises."""
 _LEARN: Final = 0.3
 _DRIFT: Final = 1.01
 _DRIFT_AT_MIN: Final = 1.15
-"""With next to no repair a high p99 has another cause, and is soon taken as the level of now."""
+"""Baseline growth per observation at the minimum share. With almost no repair running, a high p99 has another cause and
+soon becomes the new baseline.
+"""
 DEFICIT_MAX_S: Final = 10.0
-"""So many seconds of the whole rates is what a node can owe for what others sent it, and how long they wait for it."""
+"""Maximum deficit that received repairs can cause, in seconds of the full rate. Senders wait at most this long."""
 _BUCKET_S: Final = 0.1
-"""A bucket holds what is allowed in so long: more in one burst would be felt."""
+"""Bucket capacity, in seconds of the full rate. A larger burst would affect client latency."""
 
 
 class RateLimiter:
-    """A token bucket of bytes and operations, and the share of the rates that is allowed."""
+    """A token bucket that limits the bytes and operations per second spent on repair."""
 
     __slots__ = (
         "_bytes",
@@ -63,24 +65,24 @@ class RateLimiter:
         self._was_used = False
         self.share = 1.0
         self.baseline_ms = 0.0
-        """p99 of the clients' requests without repair, as far as it is known; 0: not yet."""
+        """Estimated p99 client latency without repair traffic; 0 until the first observation."""
         self.used_bytes = 0
         self.used_operations = 0
 
     def take(self, now_s: float, size_bytes: int, operations: int = 1) -> bool:
-        """Take the cost of a repair out of the bucket, or return False: ask again a little later."""
+        """Consume the cost of one repair and return True, or return False if the caller must retry later."""
         self._fill(now_s)
         if self._bytes <= 0.0 or self._operations <= 0.0:
-            self._was_used = True  # there is repair, even if it has to wait
+            self._was_used = True  # A throttled repair still counts as repair activity.
             return False
         self._spend(size_bytes, operations)
         return True
 
     def charge(self, now_s: float, size_bytes: int, operations: int = 1) -> None:
-        """Count what another node has sent; the bucket may fall into debt, and `wait_s` says for how long.
+        """Charge the cost of a repair received from another node. The bucket may go negative; see `wait_s`.
 
-        At most into that of `DEBT_S`: others wait no longer than that before they send more, so their debts would pile
-        up, and what this node has to send would wait for all of them.
+        The deficit is capped at `DEFICIT_MAX_S`. Senders wait no longer than that before they send more, so without the
+        cap the deficit would keep growing and this node's own repairs would starve.
         """
         self._fill(now_s)
         floors = (
@@ -91,14 +93,14 @@ class RateLimiter:
         self._bytes, self._operations = max(self._bytes, floors[0]), max(self._operations, floors[1])
 
     def wait_s(self, now_s: float) -> float:
-        """Return after how long `take` is allowed again; 0: now."""
+        """Return the seconds until `take` can succeed, or 0 if it can succeed now."""
         self._fill(now_s)
         bytes_s = -self._bytes / (self._bytes_per_s * self.share) if self._bytes <= 0.0 else -1.0
         operations_s = -self._operations / (self._operations_per_s * self.share) if self._operations <= 0.0 else -1.0
         debt_s = max(bytes_s, operations_s)
         if debt_s < 0.0:
             return 0.0
-        self._was_used = True  # there is repair, even if it has to wait
+        self._was_used = True  # A throttled repair still counts as repair activity.
         return debt_s + 0.001
 
     def _fill(self, now_s: float) -> None:
@@ -117,8 +119,10 @@ class RateLimiter:
         self._was_used = True
 
     def on_latency(self, p99_ms: float, samples: int) -> None:
-        """Take p99 of the clients' requests since the last call, over `samples` of them; call it as often as there
-        are `SAMPLES_MIN`, but at most some times a second, and at least once."""
+        """Adjust the share to the p99 latency of the `samples` client requests since the last call.
+
+        Call this whenever `SAMPLES_MIN` requests have completed, at least once and at most a few times per second.
+        """
         was_used, self._was_used = self._was_used, False
         if samples < SAMPLES_MIN:
             self.share = min(1.0, self.share + _INCREASE)
@@ -134,7 +138,7 @@ class RateLimiter:
         self.share = max(SHARE_MIN, self.share / 2) if is_hurt else min(1.0, self.share + _INCREASE)
 
     def invariants(self) -> None:
-        """Raise AssertionError if the share or a bucket is out of its bounds."""
+        """Raise AssertionError if the share or a bucket is out of bounds."""
         assert SHARE_MIN <= self.share <= 1.0
         assert self._bytes <= self._bytes_per_s * _BUCKET_S
         assert self._operations <= self._operations_per_s * _BUCKET_S

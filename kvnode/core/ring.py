@@ -1,18 +1,15 @@
-"""The ring: which nodes own a partition, in which order.
+"""Data placement by weighted rendezvous hashing: the preference list of each partition.
 
-Decides: the partition of a key and the preference list of a partition.  Everyone computes the same table from the same
-node list; nothing is stored, and a join or a leave moves only what it must.
-
-A fixed number of partitions is spread over the nodes by weighted rendezvous hashing: each node's score for a partition
-is `weight / -ln(hash)`, the greatest first.  Zones: the list takes the best node of each zone in turn, so N copies lie
-in as many zones as there are.  The first N of a list are owners, the first of all is the primary, the rest are
+A fixed number of partitions is spread over the nodes. A node's score for a partition is `weight / -ln(hash)`, and the
+highest score comes first. The list takes the best node of each zone in rotation, so that N replicas span as many zones
+as possible. The first N nodes are the partition's replicas, the first of them is its primary, and the rest are
 fallbacks.
+
+Every node computes the same table from the same `RingRecord`, so the table is never stored. A join or leave moves only
+the partitions that it must. `core.membership` defines how one ring follows another.
 
 Sources: Thaler & Ravishankar, "A Name-Based Mapping Scheme for Rendezvous" (1996); Schindelhauer & Schomaker (2005) for
 weights.
-
-A `RingRecord` has all that these tables are computed from, and how many answers count (R26).  How one follows the
-other: `core.membership`.
 """
 
 from __future__ import annotations
@@ -28,34 +25,35 @@ from kvnode.core.quorum import Quorums
 
 
 class RingNode(NamedTuple):
-    """What the ring knows of a node; not its position in the list decides what it owns."""
+    """A node's entry in the ring. Its position in the node list does not affect which partitions it owns."""
 
     id: str
     zone: str
     weight: float
     node_id: int = 0
-    """Of its data directory (R1); 0: whoever the others have bound the name to."""
+    """The id of the node's data directory (R1). 0 means the id that the other nodes have bound to this name."""
     place: str = ""
-    """What is hashed in the place of its name: that of the node which it has replaced, if it has one."""
+    """Placement key, hashed instead of the name if set. A replacement node inherits it from the node
+    that it replaces.
+    """
 
 
 class RingRecord(NamedTuple):
-    """What decides where every key lives and how many of its copies count."""
+    """The configuration that determines every key's replicas and quorum sizes."""
 
     partitions: int
     nodes: tuple[RingNode, ...]
     stores: Mapping[str, Quorums]
-    """Of "default", by which every store goes that is not here, and of those that differ from it."""
+    """Quorum sizes by store name. Stores that are not listed use the entry "default"."""
 
     def quorums(self, store: str) -> Quorums:
-        """Return the numbers of a store."""
+        """Return the quorum sizes of `store`."""
         return self.stores.get(store) or self.stores["default"]
 
     def difference(self, other: RingRecord) -> Difference | None:
-        """Return the first field in which another record is of another mind about where keys live, or how many copies
-        count; None if there is none.
+        """Return the first setting in which `other` differs in placement or quorum sizes, or None.
 
-        So nodes may stand in another order, and a store may get or lose a table that changes no number.
+        The order of nodes is ignored, and so is a store entry that equals the default.
         """
         if self.partitions != other.partitions:
             return Difference("[cluster] partitions", str(self.partitions), str(other.partitions))
@@ -73,7 +71,7 @@ class RingRecord(NamedTuple):
 
 
 class Difference(NamedTuple):
-    """A field in which two records differ, as the cluster file calls it."""
+    """A setting in which two rings differ, named as in the cluster file, with both values."""
 
     field: str
     was: str
@@ -88,7 +86,7 @@ def _said(nodes: set[tuple[str, str, float]]) -> str:
 
 
 class Ring:
-    """The preference list of every partition, as indexes into the node list it was made from."""
+    """The preference list of every partition, as indexes into the node list."""
 
     __slots__ = ("names", "preference")
 
@@ -97,27 +95,29 @@ class Ring:
         self.preference: list[tuple[int, ...]] = [_preference(nodes, number) for number in range(partitions)]
 
     def digest(self, stores: Mapping[str, Quorums]) -> int:
-        """Return a number that is equal for two rings iff every key has the same nodes, in order, and numbers."""
+        """Return a hash that is equal for two rings if all keys have the same preference lists and quorum sizes."""
         lists = [[self.names[index] for index in order] for order in self.preference]
         numbers = [(store, *stores[store]) for store in sorted(stores)]
         found: int = xxhash.xxh3_64_intdigest(repr((lists, numbers)).encode())
         return found
 
     def invariants(self) -> None:
-        """Raise AssertionError unless every list names every node once."""
+        """Raise AssertionError unless every preference list contains every node exactly once."""
         for order in self.preference:
             assert sorted(order) == list(range(len(order)))
 
 
-@lru_cache(maxsize=4)  # of 64 nodes and 4096 partitions it takes a third of a second, and has 4 MB
+@lru_cache(maxsize=4)  # 64 nodes and 4096 partitions take 0.3 s to compute and 4 MB.
 def get_ring(nodes: tuple[RingNode, ...], partitions: int) -> Ring:
-    """Return the table of a ring; the latest are remembered, for a change asks for its two again and again."""
+    """Return the placement table for `nodes`. It is cached, because a membership change uses its two
+    rings repeatedly.
+    """
     return Ring(nodes, partitions)
 
 
 def _score(node: RingNode, partition: int) -> float:
     digest = xxhash.xxh3_64_intdigest(f"{partition}\0{node.place or node.id}".encode())
-    # 52 bits and a half: a float holds that exactly, so the greatest digest does not round to 1, whose logarithm is 0
+    # A float represents 52 bits plus 0.5 exactly, so the greatest hash does not round to 1, whose logarithm is 0.
     return node.weight / -math.log(((digest >> 12) + 0.5) / 2**52)
 
 

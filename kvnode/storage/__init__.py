@@ -1,7 +1,8 @@
-"""Storage: one node's durable rows and the directory that they live in (R1, R45-R48).
+"""A node's durable storage: its rows and its data directory (R1, R45-R48).
 
-`engine` is the contract that other rooms know; `rocks` keeps it with RocksDB, `memory` models it for tests and
-simulation; `rows` is the format of a row; `directory` says whose data it is.  This room knows core's values and
-nothing of messages, peers or decisions.  The only threads of a node are here (in `rocks`), and every callback runs on
-the event loop.
+`engine` defines the interface. `rocksdb` implements it on disk, and `memory` implements it for tests and simulation.
+`row_codec` defines the row format, and `data_dir` manages the directory's lock and identity.
+
+This package depends on the value types of `kvnode.core`, but not on messages, peers or protocol logic. A node's only
+threads are in `rocksdb`, and every callback runs on the event loop.
 """

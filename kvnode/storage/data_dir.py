@@ -1,16 +1,15 @@
-"""The data directory: whose rows these are, and whether this process may use them (R1, R44, R48).
+"""A node's data directory: its lock, its identity, and the checks that it is safe to use (R1, R44, R48).
 
-Decides: when a directory is refused, and the node's id and incarnation.  Leaves to others: the rows (`rocks`) and the
-binding of a name to an id at the other nodes (R1, `cluster.identities`).
-
-    lock            held with flock while the process lives; holds its pid
+    lock            locked with flock while the process runs; contains its pid
     identity.json   format, cluster, node, node_id, incarnation, since, boot_id, clean, volatile, has_rows,
                     is_bound, crc32c
-    ring.json       the ring that this node has served under (`kvnode.founding`), crc32c; not there before it serves
-    rows/           the engine's
+    ring.json       the last ring that the node served (`kvnode.server.bootstrap`), crc32c; absent until it serves
+    rows/           the storage engine's files
 
-Invariants: both files are replaced as a whole (written aside, synced, renamed, folder synced), so a crash leaves the
-old or the new one; the incarnation on disk is at least that of every process that ever served from here.
+Invariants:
+- Both JSON files are replaced atomically (write, sync, rename, sync the directory), so a crash leaves the old or the
+  new file.
+- The incarnation on disk is at least that of every process that has served from the directory.
 """
 
 from __future__ import annotations
@@ -31,49 +30,53 @@ from kvnode.util import files
 IDENTITY_FILE = "identity.json"
 RING_FILE = "ring.json"
 FORMAT = 2
-"""Raised with every change of the layout that an older version would misread, or not keep up.  1 had no `since`, and
-would leave it as it is after a crash."""
+"""Version of the directory layout. Increase it for any change that an older release would misread or fail to maintain.
+Format 1 had no `since`, and its releases would not update that field after a crash.
+"""
 CHANGED_FORMAT = 3
-"""Of a directory whose node has heard of another ring than the first: an earlier version would go by the cluster file
-(R39)."""
+"""Format of a directory whose node has seen a membership change. It locks out older releases, which would use the ring
+from the cluster file (R39).
+"""
 NODE_ID_BITS = 64
 _BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 
 
 @dataclass(frozen=True, slots=True)
 class DirectoryIdentity:
-    """What the directory knows about itself."""
+    """The contents of a data directory's `identity.json`."""
 
     format: int
     cluster: str
     node: str
     node_id: int
-    """Random, kept for the life of the directory (R1)."""
+    """A random id that never changes for this directory (R1)."""
     incarnation: int
-    """The number of the last start, from 1 (R1)."""
+    """The number of the latest start, counting from 1 (R1)."""
     since: int
-    """That of the first start after the last process that did not end cleanly: what a node has told others before, it
-    may have forgotten (R85)."""
+    """The first incarnation after the latest unclean shutdown. Earlier incarnations may have lost operations that they
+    had sent to other nodes (R85).
+    """
     boot_id: str
-    """The boot of the machine in which the last process ran; empty where that cannot be told."""
+    """The kernel boot id under which the last process ran; empty if it is unavailable."""
     clean: bool
-    """True if the last process finished everything before it ended."""
+    """True if the last process synced everything and shut down cleanly."""
     volatile: bool
-    """True if the last process acknowledged writes of some store before they were synced (`durability = "os"`)."""
+    """True if the last process acknowledged writes before syncing them, for any store (`durability = "os"`)."""
     has_rows: bool
-    """True once the engine has made its files: from then on an empty `rows` is a lost disk (R44)."""
+    """True once the engine has created its files. From then on, an empty `rows` directory means data loss (R44)."""
     is_bound: bool
-    """True once more than half of the other nodes have stored this name, id and incarnation: a new directory must not
-    serve before that (R1)."""
+    """True once more than half of the other nodes have stored this node's name, id and incarnation. A new directory
+    must not serve before that (R1).
+    """
 
 
 class DataDirectory:
-    """A locked data directory with its identity.  Close it last, after the engine."""
+    """A locked data directory with its identity. Close it after the engine."""
 
     def __init__(self, path: Path, identity: DirectoryIdentity, lock: IO[str], *, may_have_lost: bool) -> None:
         self.path = path
         self.may_have_lost = may_have_lost
-        """True if acknowledged writes may be missing and the start was allowed all the same (R48)."""
+        """True if the node was started with `accept_data_loss` although acknowledged writes may be missing (R48)."""
         self.identity = identity
         self._lock = lock
 
@@ -89,10 +92,10 @@ class DataDirectory:
         accept_data_loss: bool = False,
         boot_id: str | None = None,
     ) -> DataDirectory:
-        """Lock the directory, check whose it is, and store the next incarnation durably before anything is served.
+        """Lock the directory, verify its identity, and durably increment its incarnation.
 
-        `path` is made if absent.  `volatile` says whether any store has durability "os".  `boot_id` is read from the
-        system unless given.  Raises StorageError with one sentence: what is wrong and what to do.
+        `path` is created if necessary. `volatile` says whether any store has durability "os". `boot_id` defaults to the
+        kernel's. Raises StorageError, with the problem and the remedy, if the directory cannot be used.
         """
         _make(path)
         lock = _locked(path)
@@ -116,28 +119,30 @@ class DataDirectory:
 
     @property
     def rows_path(self) -> Path:
-        """The folder of the engine's files."""
+        """The directory that holds the storage engine's files."""
         return self.path / "rows"
 
     def mark_rows(self) -> None:
-        """Note durably that the engine's files exist.  Call it once the engine is open, before anything is stored."""
+        """Durably record that the engine's files exist. Call this after opening the engine and before
+        storing anything.
+        """
         if not self.identity.has_rows:
             self._replace(has_rows=True)
 
     def mark_bound(self) -> None:
-        """Note durably that the others have bound this node's name to its id."""
+        """Durably record that the other nodes have bound this node's name to its id."""
         if not self.identity.is_bound:
             self._replace(is_bound=True)
 
     def save_ring(self, stats: dict[str, Any]) -> None:
-        """Note durably under which ring this node serves, unless that is what stands there."""
+        """Durably save the ring that this node serves in `ring.json`, if it has changed."""
         if stats["epoch"] > 1 and self.identity.format != CHANGED_FORMAT:
             self._replace(format=CHANGED_FORMAT)
         if read_ring(self.path) != stats:
             _write(self.path, RING_FILE, stats)
 
     def mark_clean(self) -> None:
-        """Note durably that everything acknowledged is synced.  Call it once the engine was closed without an error."""
+        """Durably record a clean shutdown. Call this after the engine has closed without an error."""
         self._replace(clean=True)
 
     def close(self) -> None:
@@ -150,10 +155,10 @@ class DataDirectory:
 
 
 def read_ring(path: Path) -> dict[str, Any] | None:
-    """Return what `note_ring` noted in a node's directory, or None.
+    """Return the ring that `save_ring` stored in the data directory `path`, or None.
 
-    A damaged note counts as none, and is written anew when the node serves: it guards against an edited cluster file
-    only, and a node must not stay down for that.  Raises StorageError.
+    A corrupt file counts as missing, and is rewritten when the node serves. The file only guards against an edited
+    cluster file, which is no reason to keep a node down. Raises StorageError if it cannot be read.
     """
     try:
         stats = _read(path / RING_FILE)
@@ -163,7 +168,7 @@ def read_ring(path: Path) -> dict[str, Any] | None:
 
 
 def cluster_served(path: Path) -> str | None:
-    """Return the cluster that a node has served from the directory `path`, or None.  Raises StorageError."""
+    """Return the name of the cluster that the data directory `path` has served, or None. Raises StorageError."""
     identity = _read_identity(path)
     return identity.cluster if identity is not None and identity.is_bound else None
 
@@ -182,7 +187,7 @@ def _make(path: Path) -> None:
 
 
 def _locked(path: Path) -> IO[str]:
-    """Return the open, locked lock file; the lock ends with the process, however it ends."""
+    """Open and lock the directory's lock file. The kernel releases the lock when the process exits for any reason."""
     try:
         lock = open(path / "lock", "a+", encoding="ascii")  # noqa: SIM115
     except OSError as error:
@@ -208,7 +213,7 @@ def _new_identity(path: Path, cluster: str, node: str, random_bits: Callable[[in
             f"the data directory {path} holds rows but no identity.json, so it cannot be told whose they are; put"
             f" the whole directory back, as its node left it, or {REPLACE_NODE_ADVICE} (docs/protocol.md R44)"
         )
-    # Zero stands for "no node" on the wire.
+    # On the wire, 0 means "no node".
     node_id = random_bits(NODE_ID_BITS) or 1
     return DirectoryIdentity(
         FORMAT, cluster, node, node_id, 0, 1, "", clean=True, volatile=False, has_rows=False, is_bound=False
@@ -261,7 +266,10 @@ def _read_identity(path: Path) -> DirectoryIdentity | None:
 
 
 def _read(file: Path) -> dict[str, Any] | None:
-    """Return what a file holds, with its checksum; None if there is no such file.  Raises ValueError, StorageError."""
+    """Return a JSON file's object, including its checksum, or None if the file does not exist.
+
+    Raises ValueError if the file is malformed, and StorageError if it cannot be read.
+    """
     try:
         stats = json.loads(file.read_bytes())
     except FileNotFoundError:
@@ -274,7 +282,7 @@ def _read(file: Path) -> dict[str, Any] | None:
 
 
 def _verified(stats: dict[str, Any]) -> dict[str, Any]:
-    """Return facts without their checksum.  Raises ValueError if that is wrong."""
+    """Remove the checksum from `fields` and return them. Raises ValueError if the checksum does not match."""
     if stats.pop("crc32c", None) != _checksum(stats):
         raise ValueError("its checksum is wrong")
     return stats
@@ -294,5 +302,5 @@ def _checksum(stats: dict[str, Any]) -> int:
 def _boot_id() -> str:
     try:
         return _BOOT_ID.read_text("ascii").strip()
-    except OSError:  # not Linux: a restart cannot be told, which then counts as none
+    except OSError:  # Not Linux: reboots cannot be detected, so none is assumed.
         return ""

@@ -1,19 +1,18 @@
-"""The contract of every storage engine: what the replica may rely on, and what it must do.
+"""The storage engine interface and its guarantees (R45-R48).
 
-`rocks` keeps these promises (R45-R48), `memory` models them.
-
-An engine maps a row key (partition, store, key) to an `Image`, and a short name to a meta value.  Rows put since the
-last sync form a *group*: one atomic batch, one sync, then every callback of the group in the order of the puts.
-
-A row put and a row removed in one group are one batch: after a crash both happened or neither did.
+An engine maps a row key (partition, store, key) to a `KeyState`, and a short name to a metadata value. Writes use group
+commit: pending puts and removals form a *group*, which is written as one atomic batch and synced once. After a crash,
+either all or none of a group is present.
 
 Invariants:
-- `then` runs on the event loop, after the row is durable (`sync=True`) or written (`sync=False`), never before, never
-  twice; groups complete in the order in which they were formed.
-- A failed write or sync calls `fatal` and no callback ever again: a retried fsync lies (R45).
-- `load` and `scan` show rows of completed groups; a row still in a group may or may not be seen, and a power cut may
-  take it back, so the caller keeps in memory what it knows and what it may show of a key until its `then` has run.
-- Every row carries a CRC32C over key and content, checked whenever it is read; a bad one raises `DamagedRow` (R46).
+- A write's `callback` runs once, on the event loop, after the row is durable (`sync=True`) or written (`sync=False`).
+  Groups complete in order, and a group's callbacks run in the order of its writes.
+- A failed write or sync calls `fatal`, and no callback runs afterwards. A retried fsync can falsely report success
+  (R45).
+- `load` and `scan` return the rows of completed groups. A row in a pending group may or may not be returned, and a
+  power failure may undo it. The caller must therefore keep a key's state in memory until its callback has run.
+- Every row has a CRC32C over its key and content, which is verified on every read. A mismatch raises `DamagedRow`
+  (R46).
 """
 
 from __future__ import annotations
@@ -26,55 +25,55 @@ from kvnode.storage.group_commit import GroupCommitter
 
 
 class Engine(Protocol):
-    """One node's durable rows.  All methods are called from the event loop's thread."""
+    """A node's storage engine. All methods must be called from the event loop's thread."""
 
     groups: GroupCommitter
-    """What was put and is not complete.  The engine refuses nothing: refuse requests by its `backlog_bytes`."""
+    """The pending writes. The engine applies no backpressure, so callers must limit requests by `backlog_bytes`."""
 
     @property
     def writable(self) -> bool:
-        """False while free space is below the reserve: put nothing but what frees space; reads go on."""
+        """False while free disk space is below the reserve. Callers may then only read, or write to free space."""
 
     @property
     def has_reserve(self) -> bool:
-        """False while less than half of the reserve is free: put nothing at all, the rest is for log and files."""
+        """False while less than half of the disk reserve is free. Callers must not write; the engine needs the rest."""
 
     @property
     def syncs(self) -> int:
-        """Number of completed syncs since start."""
+        """The number of syncs completed since the engine was opened."""
 
     def load(self, key: bytes) -> KeyState | None:
-        """Return the row of `key`, or None.  Raises DamagedRow."""
+        """Return the state stored under `key`, or None. Raises DamagedRow if the row is corrupt."""
 
     def put(self, key: bytes, image: KeyState, *, sync: bool, callback: Callable[[], None] | None) -> None:
-        """Add a row to the open group; the group is synced if any row of it asks for that."""
+        """Queue a row for the next group commit. The group is synced if any of its writes sets `sync`."""
 
     def remove(self, key: bytes, *, sync: bool, callback: Callable[[], None] | None) -> None:
-        """Let the open group remove the row of `key`, if there is one; it is part of that batch like a row put."""
+        """Queue the removal of the row `key`, if it exists, for the next group commit."""
 
     def load_meta(self, name: str) -> bytes | None:
-        """Return a meta value, or None.  Raises DamagedRow."""
+        """Return the metadata value `name`, or None. Raises DamagedRow if it is corrupt."""
 
     def put_meta(self, name: str, value: bytes, *, sync: bool, callback: Callable[[], None] | None) -> None:
-        """Add a meta value to the open group, like `put`."""
+        """Queue a metadata value for the next group commit, like `put`."""
 
     def remove_meta(self, name: str, *, sync: bool, callback: Callable[[], None] | None) -> None:
-        """Let the open group remove a meta value, if there is one, like `remove`."""
+        """Queue the removal of the metadata value `name`, if it exists, like `remove`."""
 
     def scan_meta(self, prefix: str) -> Generator[tuple[str, bytes], None, None]:
-        """Yield the meta values whose names begin with `prefix`, in the order of their bytes, like `scan`."""
+        """Yield the metadata names that start with `prefix` and their values, in byte order, like `scan`."""
 
     def scan(self, start: bytes, end: bytes) -> Generator[tuple[bytes, KeyState], None, None]:
-        """Yield rows with start <= key < end in key order, from one snapshot, read as they are asked for.
+        """Lazily yield the rows with start <= key < end, in key order, from one snapshot.
 
-        Close it when done before its end.  Raises DamagedRow.
+        Close the generator if you do not exhaust it. Raises DamagedRow if a row is corrupt.
         """
 
     def free_bytes(self) -> int:
-        """Return how much more the disk takes; -1 if it does not say."""
+        """Return the free disk space in bytes, or -1 if it is unknown."""
 
     def stored_bytes(self) -> int:
-        """Return the bytes that the engine's files take (0 for memory)."""
+        """Return the total size of the engine's files in bytes; 0 for the in-memory engine."""
 
     async def close(self) -> None:
-        """Finish the open group, sync, and release everything."""
+        """Complete all pending writes, sync them, and release the engine's resources."""

@@ -3,17 +3,17 @@
 REPLACE_NODE_ADVICE = (
     "move its directory away, start it with an empty one, and let `kvnode replace` give it what the other replicas have"
 )
-"""What to do with a node that lost rows (R44)."""
+"""The remedy, for error messages, when a node has lost data (R44)."""
 
 
 class StorageError(Exception):
-    """The data directory or a row in it cannot be used; the text says which and what to do."""
+    """The data directory or one of its rows cannot be used. The message gives the problem and the remedy."""
 
 
 class DamagedRow(StorageError):
-    """Stored data fails its checksum: the node must stop and say so (R46, R47); never served, never mended in place.
+    """Stored data is corrupt. It is never served or repaired in place, and the node must stop (R46, R47).
 
-    It is made with what is damaged and how; what a person can do about it is the same for all.
+    The argument describes the corruption, and the constructor appends the remedy.
     """
 
     def __init__(self, damage: str) -> None:

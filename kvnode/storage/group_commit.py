@@ -1,18 +1,19 @@
-"""Group commit: rows that arrive while one group is written form the next (R45).
+"""Group commit: rows that arrive while one batch is being written form the next batch (R45).
 
-Decides: which rows go together, in which order groups are written and callbacks run, and that nothing runs after a
-failure.  Leaves to the engines: how a group is written and synced, and in which thread.  Sources: the measurements in
-`docs/decisions/0001-rocksdb.md`; PostgreSQL's fsyncgate for "crash, never retry".
+This module forms the groups and runs their callbacks. The engines write and sync them.
 
 Invariants:
-- At most one group is being written; groups are written in the order in which they were formed.
-- The callbacks of a group run in the order of its puts, after the group is complete, never twice.
-- After a failure `fatal` is called once and no callback ever again.
-- What is added after a failure, or after the end, is dropped, for the node is stopping.
+- At most one group is being written, and groups are written in the order in which they were formed.
+- A group's callbacks run once, after the group is complete, in the order of its writes.
+- After a failure, `fatal` is called once and no callback runs again.
+- Rows added after a failure or after `close` are dropped, because the node is stopping.
 
-A group holds at most `GROUP_ROWS_MAX` rows and about `GROUP_BYTES_MAX` bytes; further rows wait in groups behind it,
-so that a flood cannot make one sync last for seconds.  Nothing here refuses a row: `backlog_bytes` says how much
-waits, and whoever puts rows refuses requests by it.
+A group holds at most `GROUP_ROWS_MAX` rows and about `GROUP_BYTES_MAX` bytes, so that a burst cannot make one sync take
+seconds. Further rows wait in later groups. No row is rejected here; callers apply backpressure based on
+`backlog_bytes`.
+
+Sources: the measurements in the decision record `0001-rocksdb.md`; PostgreSQL's "fsyncgate" for crashing instead of
+retrying.
 """
 
 from __future__ import annotations
@@ -27,31 +28,31 @@ from kvnode.storage import row_codec
 
 GROUP_ROWS_MAX: Final = 4096
 GROUP_BYTES_MAX: Final = 8 << 20
-"""Half a write buffer by default, and some 10 ms of writing on a slow disk: more in one sync gains nothing."""
+"""Half of the default write buffer, or about 10 ms of writing on a slow disk. Larger groups gain nothing."""
 
 Then = Callable[[], None]
 
 
 class Group:
-    """Rows that are written, or removed, as one atomic batch.  The later of two with one key replaces the earlier."""
+    """Rows that are written or removed as one atomic batch. A later write to a key replaces an earlier one."""
 
     __slots__ = ("bytes", "rows", "sync", "thens")
 
     def __init__(self) -> None:
         self.rows: dict[bytes, bytes | None] = {}
-        """None: the row is removed."""
+        """Encoded rows by key. None removes the row."""
         self.thens: list[Then] = []
         self.bytes = 0
         self.sync = False
 
     @property
     def is_full(self) -> bool:
-        """True if later rows belong into another group."""
+        """True if the group has reached its size limit, so that further rows must go into a new group."""
         return self.bytes >= GROUP_BYTES_MAX or len(self.rows) >= GROUP_ROWS_MAX
 
 
 class GroupCommitter:
-    """Forms groups from rows and hands them on one at a time.  Belongs to the event loop's thread."""
+    """Batches rows into groups and passes them to the engine one at a time. Use it only on the event loop's thread."""
 
     def __init__(
         self,
@@ -59,7 +60,9 @@ class GroupCommitter:
         write: Callable[[Group], None],
         fatal: Callable[[BaseException], None],
     ) -> None:
-        """`write` starts writing a group; when it is done `completed` or `failed` must be called, on the loop."""
+        """Create the committer. `write` starts writing a group, and must later call `completed` or `failed` on the
+        loop.
+        """
         self._call_soon = call_soon
         self._write = write
         self._fatal = fatal
@@ -69,37 +72,37 @@ class GroupCommitter:
         self._scheduled = False
         self.failure: BaseException | None = None
         self.backlog_bytes = 0
-        """Bytes of rows that were added and are not complete."""
+        """Total size of the rows whose group has not completed."""
         self.has_space = True
-        """False while less of the disk is free than its reserve; whoever writes looks."""
+        """False while free disk space is below the reserve. The engine updates it."""
         self._idle: asyncio.Future[None] | None = None
-        """Done when nothing is left to write."""
+        """Resolved when no write is pending; `close` waits for it."""
         self._is_closed = False
 
     @property
     def is_idle(self) -> bool:
-        """True if nothing is being written and nothing waits, or nothing ever will be written again."""
+        """True if no write is pending or in progress, or if a write has failed."""
         return self.failure is not None or not (self._scheduled or self._written or self._full or self._open.rows)
 
     def put(self, key: bytes, image: KeyState, *, sync: bool, callback: Then | None) -> None:
-        """Add a row to the open group."""
+        """Encode a key's state and add it to the open group."""
         self.add(key, row_codec.encode(key, image), sync, callback)
 
     def remove(self, key: bytes, *, sync: bool, callback: Then | None) -> None:
-        """Let the open group remove a row."""
+        """Add the removal of a row to the open group."""
         self.add(key, None, sync, callback)
 
     def put_meta(self, name: str, value: bytes, *, sync: bool, callback: Then | None) -> None:
-        """Add a meta value to the open group."""
+        """Add a metadata value to the open group."""
         key = row_codec.meta_key(name)
         self.add(key, row_codec.encode_meta(key, value), sync, callback)
 
     def remove_meta(self, name: str, *, sync: bool, callback: Then | None) -> None:
-        """Let the open group remove a meta value."""
+        """Add the removal of a metadata value to the open group."""
         self.add(row_codec.meta_key(name), None, sync, callback)
 
     def add(self, key: bytes, row: bytes | None, sync: bool, callback: Then | None) -> None:
-        """Add a row to the open group (None removes it); `then` runs when its group is complete."""
+        """Add an encoded row, or None for a removal, to the open group. `callback` runs when the group is complete."""
         if self._is_closed:
             return
         group = self._open
@@ -115,15 +118,15 @@ class GroupCommitter:
         if callback is not None:
             group.thens.append(callback)
         if not self._scheduled and self._written is None:
-            # The rest of this turn's rows belong into the same group.
+            # Defer the write, so that all rows of this event-loop iteration join the group.
             self._scheduled = True
             self._call_soon(self._start)
 
     def completed(self) -> None:
-        """Note that the group that was handed on is complete: run its callbacks, and hand on the next in the next turn.
+        """Complete the current group: run its callbacks, and start the next group in the next event-loop iteration.
 
-        So what the callbacks put, and what has come in meanwhile, still joins the next group.  Larger groups mean fewer
-        syncs: with 64 writes in flight a quarter fewer, and a fifth less CPU time per write.
+        The delay lets rows from those callbacks and from newly arrived requests join the next group. With 64 writes in
+        flight, this saves a quarter of the syncs and a fifth of the CPU time per write.
         """
         group = self._written
         if group is None or self.failure is not None:
@@ -139,9 +142,9 @@ class GroupCommitter:
             self._end_wait(self._idle)
 
     async def close(self) -> None:
-        """Return when nothing is left to write, and take nothing any more.
+        """Wait until all pending rows are written, then drop any further ones.
 
-        It might be acknowledged after the last sync, or written to what is closed already.
+        A later row could otherwise be acknowledged after the last sync, or be written to a closed database.
         """
         while not self.is_idle:
             self._idle = asyncio.get_running_loop().create_future()
@@ -149,7 +152,7 @@ class GroupCommitter:
         self._is_closed = True
 
     def failed(self, error: BaseException) -> None:
-        """Note that the group could not be written or synced: nothing is retried, nothing is called back."""
+        """Handle a failed write or sync: drop all pending rows without retries or callbacks, and call `fatal` once."""
         if self.failure is not None:
             return
         self.failure = error

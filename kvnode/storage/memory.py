@@ -1,10 +1,12 @@
-"""The reference engine: encoded rows in a sorted structure, groups completed on the loop, crashes on request.
+"""An in-memory storage engine with simulated crashes, for tests and simulation.
 
-Decides: what an engine does when everything is simple; `rocks` must behave the same.  Leaves to others: when the loop
-turns (the injected `call_soon`).  Used by tests and by simulation, where a disk outlives the engine on it.
+It is the reference implementation, and the RocksDB engine must behave the same way. Groups complete through the
+injected `call_soon`. A `MemoryDisk` outlives its engine, so that a node can restart on it.
 
-Invariants: a group's rows can be read as soon as it is written, which is before they are durable and before anybody is
-called back; after a sync nothing before it can be lost; a crash keeps a prefix of the groups that were written since.
+Invariants:
+- A group's rows are readable as soon as it is written, before they are durable and before their callbacks run.
+- A sync makes all earlier groups durable.
+- A crash keeps a prefix of the groups written since the last sync.
 """
 
 from __future__ import annotations
@@ -18,16 +20,18 @@ from kvnode.storage.group_commit import Group, GroupCommitter, Then
 
 
 class MemoryDisk:
-    """What survives an engine: rows by key, in order, and the groups written since the last sync."""
+    """A simulated disk that outlives its engine: sorted rows, and an undo log for the groups that are
+    not yet synced.
+    """
 
     def __init__(self) -> None:
         self.rows: dict[bytes, bytes] = {}
         self.keys: list[bytes] = []
         self.unsynced: list[dict[bytes, bytes | None]] = []
-        """For each group written since the last sync: what its rows replaced (None: nothing)."""
+        """For each group written since the last sync, the previous rows by key. None means that there was no row."""
 
     def write(self, group: Group) -> None:
-        """Take a group's rows, and note how to undo them."""
+        """Apply a group's rows, and record how to undo them."""
         undo: dict[bytes, bytes | None] = {}
         for key, row in group.rows.items():
             undo[key] = self.rows.get(key)
@@ -35,11 +39,11 @@ class MemoryDisk:
         self.unsynced.append(undo)
 
     def sync(self) -> None:
-        """Make everything durable that is written: a log is synced as a whole."""
+        """Make all written groups durable, as syncing a write-ahead log does."""
         self.unsynced.clear()
 
     def lose(self, keep: int = 0) -> None:
-        """Lose power: undo the groups written since the last sync, but for the first `keep`."""
+        """Simulate a power failure: undo the groups written since the last sync, except the first `keep`."""
         for undo in reversed(self.unsynced[keep:]):
             for key, row in undo.items():
                 self._set(key, row)
@@ -56,7 +60,7 @@ class MemoryDisk:
 
 
 class MemoryEngine:
-    """An engine over a `MemoryDisk`; see `kvnode.storage.engine.Engine` for the contract."""
+    """A storage engine on a `MemoryDisk`. See `kvnode.storage.engine.Engine` for the interface."""
 
     def __init__(
         self,
@@ -68,7 +72,7 @@ class MemoryEngine:
         self.has_reserve = True
         self.syncs = 0
         self.sync_error: BaseException | None = None
-        """Set it to let the next group fail."""
+        """If set, the next group fails with this error."""
         self._call_soon = call_soon
         self.groups = groups = GroupCommitter(call_soon, self._write, fatal)
         self.put, self.remove = groups.put, groups.remove
@@ -77,7 +81,7 @@ class MemoryEngine:
 
     @property
     def writable(self) -> bool:
-        """False: the disk is full; set it."""
+        """Whether the disk has free space. Set it to False to simulate a full disk."""
         return self.groups.has_space
 
     @writable.setter
@@ -85,26 +89,26 @@ class MemoryEngine:
         self.groups.has_space = has_space
 
     def load(self, key: bytes) -> KeyState | None:
-        """Return the row of `key`, or None.  Raises DamagedRow."""
+        """Return the state stored under `key`, or None. Raises DamagedRow if the row is corrupt."""
         row = self.disk.rows.get(key)
         return None if row is None else row_codec.decode(key, row)
 
     def load_meta(self, name: str) -> bytes | None:
-        """Return a meta value, or None.  Raises DamagedRow."""
+        """Return the metadata value `name`, or None. Raises DamagedRow if it is corrupt."""
         key = row_codec.meta_key(name)
         row = self.disk.rows.get(key)
         return None if row is None else row_codec.decode_meta(key, row)
 
     def scan(self, start: bytes, end: bytes) -> Generator[tuple[bytes, KeyState], None, None]:
-        """Yield rows with start <= key < end in key order, as they were when the scan was asked for."""
+        """Yield the rows with start <= key < end, in key order, from a snapshot taken at the call."""
         return (
             (key, row_codec.decode(key, row)) for key, row in self._snapshot(start, min(end, row_codec.META_PREFIX))
         )
 
     def scan_meta(self, prefix: str) -> Generator[tuple[str, bytes], None, None]:
-        """Yield the meta values whose names begin with `prefix`, as they were when the scan was asked for."""
+        """Yield the metadata names that start with `prefix` and their values, from a snapshot taken at the call."""
         start = row_codec.meta_key(prefix)
-        found = self._snapshot(start, start + b"\xff")  # a name is UTF-8, which has no such byte
+        found = self._snapshot(start, start + b"\xff")  # Names are UTF-8, which never contains this byte.
         return ((row_codec.meta_name(key), row_codec.decode_meta(key, row)) for key, row in found)
 
     def _snapshot(self, start: bytes, end: bytes) -> list[tuple[bytes, bytes]]:
@@ -112,24 +116,24 @@ class MemoryEngine:
         return [(key, held[key]) for key in keys[bisect_left(keys, start) : bisect_left(keys, end)]]
 
     def free_bytes(self) -> int:
-        """Return -1: there is no disk."""
+        """Return -1 (unknown), because there is no disk."""
         return -1
 
     def stored_bytes(self) -> int:
-        """Return 0: there are no files."""
+        """Return 0, because there are no files."""
         return 0
 
     def crash(self, keep_unsynced: int = 0) -> MemoryDisk:
-        """Stop without finishing anything and return the disk as a power cut leaves it.
+        """Stop the engine abruptly, and return the disk in the state that a power failure would leave.
 
-        `keep_unsynced` says how many of the groups written since the last sync survive; the open group never does.
+        The first `keep_unsynced` groups written since the last sync survive. The open group is always lost.
         """
         self._crashed = True
         self.disk.lose(keep_unsynced)
         return self.disk
 
     async def close(self) -> None:
-        """Finish what was put.  The disk stays as it is."""
+        """Complete all pending writes. The disk keeps its contents."""
         if not self._crashed:
             await self.groups.close()
 

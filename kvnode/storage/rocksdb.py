@@ -1,22 +1,20 @@
-"""The engine on disk: RocksDB through `rocksdict`, one batch and one sync per group (R45-R48).
-
-Decides: RocksDB's options, what its errors mean, and when the disk counts as full.  Leaves to others: which rows form
-a group (`groups`), the layout of a row (`rows`), whose data it is (`directory`), and what a node does when the engine
-fails.
+"""The on-disk storage engine: RocksDB through `rocksdict`, with one write batch and one sync per group (R45-R48).
 
 Invariants:
-- The loop's thread reads and writes, which is memory and the page cache; a thread of its own syncs, for that takes as
-  long as the disk does.  rocksdict gives the interpreter away while it syncs the log, and not while it writes: a batch
-  written with `sync` would stop the whole node for that long, whichever thread did it.
-- A group's outcome comes back to the loop by `call_soon_threadsafe`, so every callback and `fatal` run there.
-- A failed write or sync is final: RocksDB is not asked again (a second fsync may report success for data that is gone).
-- Recovery replays the write-ahead log up to a torn tail and refuses any other damage; never "point in time", which
-  drops acknowledged rows behind a damaged one without a word.
+- Reads and writes run on the event loop's thread, because they normally touch only memory and the page cache. Syncs run
+  on a separate thread. rocksdict releases the GIL while it syncs the log but not while it writes, so a batch written
+  with `sync` would block the whole node from any thread.
+- Results return to the loop through `call_soon_threadsafe`, so all callbacks and `fatal` run there.
+- A failed write or sync is never retried, because a second fsync may report success for data that is lost.
+- Recovery replays the write-ahead log up to a torn tail, and rejects any other corruption. Point-in-time recovery would
+  silently drop acknowledged rows that follow a corrupt one.
 
-Caveats, each seen in a test: an iterator that meets a damaged block just ends, so its status is asked for at the end;
-RocksDB skips a zeroed part of the log, so `wal` looks first; it names a damaged log only in its own LOG file, so that
-is read for it; rocksdict opens an existing database with the options that it was made with, and without filters, unless
-the column family is given its own.
+Workarounds, each covered by a test:
+- An iterator stops silently at a corrupt block, so its status is checked at the end.
+- RocksDB skips zeroed parts of the log, so `wal_check` inspects the log first.
+- RocksDB names a corrupt log only in its LOG file, so the name is read from there.
+- rocksdict reopens a database with its original options and without filters, unless the column family is given options
+  explicitly.
 """
 
 from __future__ import annotations
@@ -52,19 +50,21 @@ from kvnode.storage.group_commit import Group, GroupCommitter
 from kvnode.storage.wal_check import check_logs
 
 _LOOK_S = 0.05
-"""Between two looks at how much of the disk is free: a part of the reserve at most is written meanwhile.  Each system
-call of the syncing thread gives the interpreter away, and getting it back costs both threads some 20 us."""
+"""Minimum interval between free-space checks. Only part of the reserve can be written in this time. Each system call in
+the sync thread releases the GIL, and reacquiring it costs both threads about 20 us.
+"""
 _LOOK_BYTES = 16 * 1024
-"""A group of so many bytes has the disk looked at though it is not synced.  Smaller ones do not fill it between two
-ages, which are."""
+"""An unsynced group of this size also triggers a free-space check. Smaller groups cannot fill the disk between two
+generation updates, which are synced.
+"""
 _WRITE_BUFFERS = 3
-"""One being filled, one being written out, one so that a slow disk does not stop the writer at once."""
+"""One buffer is being filled, one is being flushed, and a spare keeps a slow disk from stalling writes immediately."""
 _APART_BYTES_MIN = 32 * 1024
-"""Larger rows lie in files of their own, beside the sorted ones.  Else whoever looks for a place between keys reads the
-next row of each file, whatever its size: 256 looks among eight keys of 8 MiB, each written twelve times, took minutes,
-and take 0.3 s."""
+"""Rows of at least this size are stored in blob files. Otherwise every seek reads the next row of each table file,
+however large: 256 seeks among eight 8 MiB keys, each written twelve times, take minutes instead of 0.3 s.
+"""
 _BLOOM_BITS = 10
-"""About one false positive in a hundred; 1.25 bytes a key."""
+"""Bloom filter bits per key: about 1% false positives for 1.25 bytes per key."""
 _MEMTABLE_BLOOM_RATIO = 0.02
 _FILE_NAME = re.compile(r"[^\s:'\"]*(?:\d{6,}\.(?:sst|log|blob)|MANIFEST-\d+|CURRENT|OPTIONS-\d+)")
 _DROPPED = re.compile(r"(\S+\.log): dropping \d+ bytes")
@@ -72,11 +72,11 @@ _DROPPED = re.compile(r"(\S+\.log): dropping \d+ bytes")
 T = TypeVar("T")
 Scan = Generator[tuple[bytes, KeyState], None, None]
 Decode = Callable[[bytes, bytes], T]
-"""What a scan makes of a key and its row."""
+"""A function that converts a key and its encoded row into the item that a scan yields."""
 
 
 class RocksEngine:
-    """An engine over a RocksDB database; see `kvnode.storage.engine.Engine` for the contract."""
+    """A storage engine on a RocksDB database. See `kvnode.storage.engine.Engine` for the interface."""
 
     def __init__(
         self,
@@ -99,7 +99,7 @@ class RocksEngine:
         self._scans: WeakSet[Generator[Any, None, None]] = WeakSet()
         self._closed = False
         self._written: SimpleQueue[bool | None] = SimpleQueue()
-        """For groups that were written, whether a sync is wanted; None ends the thread."""
+        """Work for the sync thread: for each written group, whether to sync it. None stops the thread."""
         self._thread = threading.Thread(target=self._run, name="kvnode-sync", daemon=True)
         self._thread.start()
 
@@ -113,11 +113,12 @@ class RocksEngine:
         *,
         create: bool = True,
     ) -> Self:
-        """Open the database in the folder `path`, replaying its log; takes as long as that takes.
+        """Open the database in the directory `path`, blocking while its write-ahead log is replayed.
 
-        `fatal` is called at most once, on the loop, when a write or sync has failed: the process must end.  Without
-        `create` an absent database is an error: a disk that lost its rows must not pass for an empty one (R44).
-        Raises StorageError, or DamagedRow naming the file.
+        `fatal` is called at most once, on the loop, when a write or sync fails; the process must then exit. If `create`
+        is false, a missing database is an error, so that lost data is not mistaken for a new node (R44).
+
+        Raises DamagedRow, naming the file, if the data is corrupt, and StorageError for other failures.
         """
         if not create and not (path / "CURRENT").exists():
             raise StorageError(
@@ -130,14 +131,16 @@ class RocksEngine:
         try:
             options = _options(limits)
             database = Rdict(str(path), options, {"default": options})
-        except Exception as error:  # rocksdict raises plain exceptions
+        except Exception as error:  # rocksdict raises the base class `Exception`.
             _refuse(error, f"the rows in {path} cannot be opened", path)
         return cls(database, path, limits, fatal, loop)
 
     @property
     def writable(self) -> bool:
-        """False while free space is below the reserve.  Looked at now and then while rows are written, and whenever
-        this is asked while it is False."""
+        """False while free disk space is below the reserve.
+
+        Space is checked periodically during writes, and on every access while the value is False.
+        """
         groups = self.groups
         if not groups.has_space:
             groups.has_space = self._has_space()
@@ -145,36 +148,37 @@ class RocksEngine:
 
     @property
     def has_reserve(self) -> bool:
-        """False while less than half of the reserve is free."""
+        """False while less than half of the disk reserve is free."""
         return self.groups.has_space or self.free_bytes() * 2 >= self._reserve_bytes
 
     def load(self, key: bytes) -> KeyState | None:
-        """Return the row of `key`, or None.  Raises DamagedRow."""
+        """Return the state stored under `key`, or None. Raises DamagedRow if the row is corrupt."""
         row = self._load(key)
         return None if row is None else row_codec.decode(key, row)
 
     def load_meta(self, name: str) -> bytes | None:
-        """Return a meta value, or None.  Raises DamagedRow."""
+        """Return the metadata value `name`, or None. Raises DamagedRow if it is corrupt."""
         key = row_codec.meta_key(name)
         row = self._load(key)
         return None if row is None else row_codec.decode_meta(key, row)
 
     def scan(self, start: bytes, end: bytes) -> Scan:
-        """Return the rows with start <= key < end in key order, from one snapshot, read as they are asked for.
+        """Lazily yield the rows with start <= key < end, in key order, from one snapshot.
 
-        Close it when done before its end: it keeps old rows on disk.  Raises DamagedRow.
+        Close the generator if you do not exhaust it, because the snapshot keeps old rows on disk. Raises DamagedRow if
+        a row is corrupt.
         """
         return self._begin_scan(start, min(end, row_codec.META_PREFIX), _row)
 
     def scan_meta(self, prefix: str) -> Generator[tuple[str, bytes], None, None]:
-        """Return the meta values whose names begin with `prefix`, like `scan`."""
+        """Yield the metadata names that start with `prefix` and their values, like `scan`."""
         start = row_codec.meta_key(prefix)
-        return self._begin_scan(start, start + b"\xff", self._meta)  # a name is UTF-8, which has no such byte
+        return self._begin_scan(start, start + b"\xff", self._meta)  # Names are UTF-8, which never contains this byte.
 
     def _begin_scan(self, start: bytes, end: bytes, decode: Decode[T]) -> Generator[T, None, None]:
         options = ReadOptions()
         options.set_iterate_upper_bound(end)
-        # A scan must not push the working set out of the cache.  The stub forgets the argument.
+        # A scan must not evict the working set from the cache. The type stub omits this argument.
         options.fill_cache(False)  # type: ignore[call-arg]
         scan = self._rows(start, options, decode)
         self._scans.add(scan)
@@ -184,16 +188,16 @@ class RocksEngine:
         return row_codec.meta_name(key), row_codec.decode_meta(key, row)
 
     def stored_bytes(self) -> int:
-        """Return the bytes of all files of the database; one look at the folder."""
+        """Return the total size of the database's files in bytes, by listing its directory."""
         total = 0
         with os.scandir(self.path) as entries:
             for entry in entries:
-                with contextlib.suppress(FileNotFoundError):  # a compaction may remove it meanwhile
+                with contextlib.suppress(FileNotFoundError):  # A compaction may delete the file concurrently.
                     total += entry.stat().st_size
         return total
 
     async def close(self) -> None:
-        """Finish what was put, sync it, end every scan and release the database.  After a failure: only release."""
+        """Complete and sync pending writes, close all scans, and close the database. After a failure, only close it."""
         if self._closed:
             return
         self._closed = True
@@ -201,7 +205,7 @@ class RocksEngine:
         for scan in list(self._scans):
             scan.close()
         self._written.put(None)
-        while self._thread.is_alive():  # it syncs and closes the database, which may take a while
+        while self._thread.is_alive():  # The thread syncs and closes the database, which may take a while.
             await self._loop.run_in_executor(None, self._thread.join, 1.0)
 
     def _load(self, key: bytes) -> bytes | None:
@@ -238,7 +242,7 @@ class RocksEngine:
                 put(key, row)
         try:
             self._db.write(batch)
-        except BaseException as error:  # whatever it is: nobody waits for ever
+        except BaseException as error:  # Report any failure, so that no writer waits forever.
             self.groups.failed(error)
             return
         if group.sync or group.bytes >= _LOOK_BYTES:
@@ -250,7 +254,7 @@ class RocksEngine:
         return self.free_bytes() >= self._reserve_bytes
 
     def free_bytes(self) -> int:
-        """Return how much more the disk takes; -1 if it does not say."""
+        """Return the free disk space in bytes, or -1 if it is unknown."""
         try:
             stats = os.statvfs(self.path)
         except OSError:
@@ -262,25 +266,26 @@ class RocksEngine:
         failure.__cause__ = error
         self._fatal(failure)
 
-    # -- in the thread
+    # -- Sync thread
 
     def _run(self) -> None:
         look_s = 0.0
         while (is_synced := self._written.get()) is not None:
-            if self.groups.has_space and self._loop.time() >= look_s:  # here: the loop must not wait for the disk
+            # Check in this thread, because the event loop must not block on the disk.
+            if self.groups.has_space and self._loop.time() >= look_s:
                 self.groups.has_space = self._has_space()
                 look_s = self._loop.time() + _LOOK_S
             if is_synced and self._sync():
                 self._report(self._on_synced)
         if self.groups.failure is None:
-            self._sync()  # rows of durability "os" were acknowledged: else this were no clean end (R48)
+            self._sync()  # A clean shutdown must sync the rows acknowledged with durability "os" (R48).
         self._db.close()
 
     def _sync(self) -> bool:
-        """Sync what was written; False if that has failed, of which the loop hears."""
+        """Sync the write-ahead log. On failure, report the error to the event loop and return False."""
         try:
             self._db.flush_wal(True)
-        except BaseException as error:  # whatever it is
+        except BaseException as error:  # Any failure is fatal.
             self._report(self.groups.failed, error)
             return False
         return True
@@ -290,7 +295,7 @@ class RocksEngine:
         self.groups.completed()
 
     def _report(self, function: Callable[..., None], *arguments: object) -> None:
-        with contextlib.suppress(RuntimeError):  # the loop is closed: nobody is left to tell
+        with contextlib.suppress(RuntimeError):  # The loop is already closed.
             self._loop.call_soon_threadsafe(function, *arguments)
 
 
@@ -302,13 +307,13 @@ def _options(limits: Limits) -> Options:
     options.set_write_buffer_size(limits.write_buffer_bytes)
     options.set_max_write_buffer_number(_WRITE_BUFFERS)
     options.set_memtable_prefix_bloom_ratio(_MEMTABLE_BLOOM_RATIO)
-    options.set_memtable_whole_key_filtering(True)  # most rows that are read are not among those written last
+    options.set_memtable_whole_key_filtering(True)  # Most reads are for rows that are not in the memtable.
     options.set_max_total_wal_size(_WRITE_BUFFERS * limits.write_buffer_bytes)
     options.set_max_background_jobs(2)
-    env = Env()  # the process's own, whatever is made of it
-    env.lower_thread_pool_cpu_priority()  # compactions wait for a moment that no request needs; flushes do not
+    env = Env()  # Every `Env` refers to the same process-wide thread pools.
+    env.lower_thread_pool_cpu_priority()  # Compactions yield the CPU to requests; flushes do not.
     options.set_env(env)
-    options.set_bytes_per_sync(1 << 20)  # spread the writing of large files, so that no sync waits for all of one
+    options.set_bytes_per_sync(1 << 20)  # Write large files incrementally, so that no sync waits for a whole file.
     options.set_max_open_files(limits.files_open_max)
     options.set_enable_blob_files(True)
     options.set_min_blob_size(_APART_BYTES_MIN)
@@ -322,11 +327,11 @@ def _options(limits: Limits) -> Options:
 
 
 def _table_options(limits: Limits) -> BlockBasedOptions:
-    """Return options that keep all indexes and filters in memory, four bytes a key, and blocks in the page cache.
+    """Return table options that keep all indexes and filters in memory (4 bytes per key) and data in the page cache.
 
-    Measured over a million rows of 320 bytes: a random read takes 3.5 us of CPU time so, some 2 more with a block cache
-    of 32 MiB (what is read once pushes out what was read once: only the copying is left), and 2 more with indexes and
-    filters in that cache, too.  Hot rows are in the registers' cache, decoded.
+    With a million rows of 320 bytes, a random read then takes 3.5 us of CPU time. A 32 MiB block cache adds about 2 us,
+    because it only copies blocks that are read once, and keeping indexes and filters in it adds 2 us more. The register
+    cache already holds hot rows in decoded form.
     """
     table = BlockBasedOptions()
     if limits.block_cache_bytes:
@@ -343,7 +348,7 @@ def _row(key: bytes, row: bytes) -> tuple[bytes, KeyState]:
 
 
 def _refuse(error: Exception, what: str, path: Path) -> NoReturn:
-    """Raise what a foreign error means: DamagedRow, naming the file, or StorageError."""
+    """Translate a RocksDB error: raise DamagedRow, naming the file, for corruption, and StorageError otherwise."""
     reason = str(error)
     if "Corruption" not in reason:
         hint = "; another process has it open" if "lock" in reason.lower() else ""
@@ -352,7 +357,9 @@ def _refuse(error: Exception, what: str, path: Path) -> NoReturn:
 
 
 def _damaged_file(reason: str, path: Path) -> str:
-    """Return the file that RocksDB's text names, or the log that its LOG says it gave up on."""
+    """Return the corrupt file that RocksDB's error message names, or else the write-ahead log that its
+    LOG file names.
+    """
     named = _FILE_NAME.findall(reason)
     if not named:
         with contextlib.suppress(OSError):

@@ -1,20 +1,19 @@
-"""Rows: an `Image` as bytes on disk and back, each row with its own checksum (R46).
+"""The on-disk encoding of key states and metadata values, each with its own checksum (R46).
 
-Decides: the layout of a row and of a meta value, and what is refused as damaged.  Leaves to others: where rows lie
-(`rocks`, `memory`) and what they mean (`kvnode.core`).  All integers are big-endian:
+Sizes are in bytes, `?` marks optional fields, and all integers are big-endian:
 
     row      format 1 | flags 1 | lengths 5 * 4 | parts | crc 4
-    parts    promised? 28 | accepted ballot? 28 | committed ballot? 28 | anchored? 8
-             | accepted body | accepted window | committed body | committed window | overlay entry
-    flags    bit 0 promised, bit 1 accepted, bit 2 committed: the ballot is there; bit 3: settled; bit 4: the time
-             since which a tombstone is anchored is there
-    lengths  of the five parts of variable size, in their order
+    parts    promised? 28 | accepted ballot? 28 | committed ballot? 28 | anchored time? 8
+             | accepted body | accepted dedup table | committed body | committed dedup table | overlay entry
+    flags    bits 0-2: the promised, accepted and committed ballots are present; bit 3: the tombstone is settled;
+             bit 4: the anchored time is present
+    lengths  the sizes of the five variable-length parts, in order
     meta     format 1 | value | crc 4
 
-The CRC32C covers the row key, then everything before the crc: a row that was written, or is read, under another key is
-as damaged as one with a flipped bit.  Nothing may follow the crc.
+The CRC32C covers the row key and everything before the crc, so a row stored under the wrong key is detected like a
+flipped bit. Nothing may follow the crc.
 
-One row of 100 bytes is encoded in about 1 us and decoded in as much, so neither needs a cache of encoded rows.
+Encoding or decoding a 100-byte row takes about 1 us, so encoded rows are not cached.
 """
 
 from __future__ import annotations
@@ -31,7 +30,9 @@ from kvnode.storage.errors import DamagedRow
 ROW_FORMAT: Final = 1
 META_FORMAT: Final = 2
 META_PREFIX: Final = b"\xff\xff"
-"""Meta values share the key space of rows; a row key starts with its partition, which is always less than this."""
+"""Key prefix of metadata values, which share the key space with rows. A row key starts with its partition number, which
+is always smaller.
+"""
 
 _HEAD: Final = struct.Struct(">BBIIIII")
 _CRC: Final = struct.Struct(">I")
@@ -54,7 +55,7 @@ _unpack: Final = _HEAD.unpack_from
 
 
 def encode(key: bytes, image: KeyState) -> bytes:
-    """Return the row that holds `image` under the row key `key`."""
+    """Encode a key's state as a row, with a checksum that also covers the row key `key`."""
     promised, accepted_ballot, committed_ballot = image.promised, image.accepted_ballot, image.committed_ballot
     accepted, committed, overlay, anchored_ms = image.accepted, image.committed, image.overlay, image.anchored_ms
     accepted_body, accepted_window = accepted.body, accepted.window
@@ -86,7 +87,7 @@ def encode(key: bytes, image: KeyState) -> bytes:
 
 
 def decode(key: bytes, row: bytes) -> KeyState:
-    """Return the image that a row holds.  Raises DamagedRow for anything that `encode` did not return for this key."""
+    """Decode a row into a key's state. Raises DamagedRow unless `encode` produced the row for this key."""
     _check_crc(key, row, _ROW_BYTES_MIN)
     form, flags, accepted_bytes, accepted_window, committed_bytes, committed_window, overlay_bytes = _unpack(row)
     if form != ROW_FORMAT or flags & ~_FLAGS:
@@ -99,7 +100,7 @@ def decode(key: bytes, row: bytes) -> KeyState:
     if overlay_at + overlay_bytes + _CRC_BYTES != len(row):
         refuse(key, f"has {len(row)} bytes, which is not what its head says")
     found = ballots.unpack_from(row, _HEAD_BYTES)
-    if flags & _THREE == _QUIET:  # what most keys are, most of the time
+    if flags & _THREE == _QUIET:  # Fast path for the common case: no pending proposal.
         promised, committed_ballot = found
         accepted_ballot = NO_BALLOT
     else:
@@ -121,23 +122,23 @@ def _record(row: bytes, at: int, body_bytes: int, end: int) -> Record:
 
 
 def meta_key(name: str) -> bytes:
-    """Return the key under which the meta value `name` is stored."""
+    """Return the storage key of the metadata value `name`."""
     return META_PREFIX + name.encode()
 
 
 def meta_name(key: bytes) -> str:
-    """Return the name of the meta value that is stored under `key`."""
+    """Return the name of the metadata value with the storage key `key`."""
     return key[len(META_PREFIX) :].decode()
 
 
 def encode_meta(key: bytes, value: bytes) -> bytes:
-    """Return what is stored for a meta value under `key`, as `meta_key` returned it."""
+    """Encode a metadata value with its checksum. `key` is the result of `meta_key`."""
     content = META_FORMAT.to_bytes(1, "big") + value
     return content + _pack_crc(crc32c(content, crc32c(key)))
 
 
 def decode_meta(key: bytes, row: bytes) -> bytes:
-    """Return a meta value.  Raises DamagedRow for anything that `encode_meta` did not return for this key."""
+    """Decode a metadata value. Raises DamagedRow unless `encode_meta` produced the row for this key."""
     _check_crc(key, row, 1 + _CRC_BYTES)
     if row[0] != META_FORMAT:
         refuse(key, f"has format {row[0]}, which this version does not know")
@@ -152,12 +153,12 @@ def _check_crc(key: bytes, row: bytes, bytes_min: int) -> None:
 
 
 def refuse(key: bytes, what: str) -> NoReturn:
-    """Raise DamagedRow for the row of `key`."""
+    """Raise DamagedRow with a message that names the row `key` and the problem."""
     raise DamagedRow(f"the row of {describe(key)} {what}")
 
 
 def describe(key: bytes) -> str:
-    """Return a row key as people read it: store, key and partition, or the name of a meta value."""
+    """Format a storage key for error messages: its key, store and partition, or the name of a metadata value."""
     if key.startswith(META_PREFIX):
         return f"meta value {key[2:].decode('utf-8', 'replace')!r}"
     store, _, name = key[2:].partition(b"\0")

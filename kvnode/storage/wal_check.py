@@ -1,17 +1,20 @@
-"""A second look at RocksDB's write-ahead logs before it replays them (R46).
+"""Detect corruption in RocksDB's write-ahead logs that RocksDB's own recovery would ignore (R46).
 
-Decides: whether the logs are whole up to a torn tail.  RocksDB checks each record's CRC, but where a header reads as
-zeros (a page that never reached the disk, or was wiped) it takes the rest of the block for padding and goes on behind
-it, and it replays a newer log although an older one was cut short: acknowledged rows in between are gone without a
-word.  Both leave a gap in the sequence numbers, and that is what is looked for here.  And where a length in the last
-block is damaged so that the record seems to go on behind the end of the file, it takes everything from there on for a
-torn tail: so the CRC is asked whether the record is whole after all.  Leaves to others: the other records' CRCs and
-everything else, to RocksDB.
+RocksDB verifies each record's CRC, but silently drops acknowledged rows in three cases:
 
-Source: "Write Ahead Log File Format" in RocksDB's wiki.  A log is blocks of 32 KiB; a record is crc 4 | length 2 |
-type 1 | payload, little-endian, never starting in the last 6 bytes of a block; a batch is one FULL record or a FIRST,
-some MIDDLE and a LAST, and begins with sequence number 8 | count 4, which may themselves be split.  It counts once its
-LAST is there: a batch whose end was torn off is none, and the log of the next start begins with its number again.
+- A header reads as zeros, because a page was lost or wiped. RocksDB treats the rest of the block as padding.
+- An older log is truncated. RocksDB still replays the newer one.
+- A corrupt length in the last block points past the end of the file. RocksDB treats the rest as a torn tail.
+
+This module detects the first two as gaps in the sequence numbers, and the third by checking the record's CRC. A real
+torn tail is allowed.
+
+A log consists of 32 KiB blocks. A record is crc 4 | length 2 | type 1 | payload, little-endian, and never starts in the
+last 6 bytes of a block. A batch is one FULL record, or a FIRST, any number of MIDDLE and a LAST. It starts with
+sequence number 8 | count 4, which may be split across records. A batch without its LAST does not count, and the next
+log reuses its sequence number.
+
+Source: "Write Ahead Log File Format" in the RocksDB wiki.
 """
 
 from __future__ import annotations
@@ -27,19 +30,21 @@ _BLOCK_BYTES = 32 * 1024
 _HEADER = struct.Struct("<IHB")
 _BATCH = struct.Struct("<QI")
 _CRC_MASK_DELTA = 0xA282EAD8
-"""A stored CRC is rotated by 15 bits, plus this: RocksDB checks files that hold CRCs of their own."""
+"""RocksDB stores a CRC rotated by 15 bits plus this constant, because the checksummed data may itself contain CRCs."""
 _FULL, _FIRST, _LAST = 1, 2, 4
 
 
 def check_logs(folder: Path) -> None:
-    """Raise DamagedRow if the logs in `folder` have a hole; a torn end of the newest one is none."""
+    """Raise DamagedRow if the write-ahead logs in `folder` have a gap. A torn tail in the newest log is allowed."""
     following = 0
     for log in sorted(folder.glob("*.log"), key=lambda log: int(log.stem)):
         following = _check_log(log, log.read_bytes(), following)
 
 
 def _check_log(log: Path, data: bytes, following: int) -> int:
-    """Return the sequence number that must follow the log's last batch (0: not known yet)."""
+    """Check one log, and return the sequence number expected after it. `following` is the one expected first; 0 is
+    unknown.
+    """
     at, head = 0, b""
     while at + _HEADER.size <= len(data):
         left = _BLOCK_BYTES - at % _BLOCK_BYTES
@@ -51,17 +56,17 @@ def _check_log(log: Path, data: bytes, following: int) -> int:
             if data[at:].strip(b"\0"):
                 _refuse(log, at, "zeros stand where a record should, and records follow")
             return following
-        if kind > _LAST:  # RocksDB would take it for what a recycled log held before, or never come back from it
+        if kind > _LAST:  # RocksDB would treat this as stale data of a recycled log, or hang.
             _refuse(log, at, f"a record is of kind {kind}, which is never written here")
         end = at + _HEADER.size + length
-        if end > len(data):  # torn tail; if a newer log follows, its first batch will tell
+        if end > len(data):  # A torn tail. If a newer log follows, its first batch reveals any gap.
             if _is_whole(data, at):
                 _refuse(log, at, "the length of a record is wrong")
             return following
         start = at + _HEADER.size
         if kind in (_FULL, _FIRST):
             head = b""
-        head += data[start : min(end, start + _BATCH.size)]  # a batch's header may be spread over its fragments
+        head += data[start : min(end, start + _BATCH.size)]  # A batch's header may be split across its fragments.
         if kind in (_FULL, _LAST) and len(head) >= _BATCH.size:
             sequence, count = _BATCH.unpack_from(head)
             if following and sequence != following:
@@ -72,10 +77,10 @@ def _check_log(log: Path, data: bytes, following: int) -> int:
 
 
 def _is_whole(data: bytes, at: int) -> bool:
-    """Return whether the record at `at` is there with all of its payload, whatever its length says.
+    """Return whether the record at offset `at` is complete, regardless of its length field.
 
-    Of a torn record the end is missing, so its CRC, which covers kind and payload, fits nothing that is there (but for
-    one in 100,000 by chance, and then the node only refuses to start).
+    The CRC covers the type and payload, so the CRC of a torn record matches no prefix of the remaining data. A chance
+    match (about 1 in 100,000) only makes the node refuse to start.
     """
     stored, _, kind = _HEADER.unpack_from(data, at)
     crc = crc32c(bytes((kind,)))

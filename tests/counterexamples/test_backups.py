@@ -1,6 +1,6 @@
-"""A backup of one node's directory, put back: an acknowledged write would be lost, so the others refuse it (R1, R44).
+"""Restoring an old copy of one node's data directory would lose acknowledged writes, so peers reject it (R1, R44).
 
-Every scenario runs twice: as the product is, and with its rule switched off, where it must break.
+Each scenario runs twice: it must pass on the real code, and fail with the mutant that disables its rule.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ Between = Callable[[SimWorld], Awaitable[None]]
 
 
 def acknowledged_after_the_backup(between: Between) -> None:
-    """n1 and n2 acknowledge a write while n3 is away; n1 goes back to before it, and n2 leaves n1 and n3 alone."""
+    """n1 and n2 acknowledge a write while n3 is down. n1 is restored to an earlier state, and then n2 crashes."""
     world = start_world()
 
     async def main() -> None:
@@ -44,12 +44,12 @@ def acknowledged_after_the_backup(between: Between) -> None:
 
 
 async def nothing(world: SimWorld) -> None:
-    """The backup is taken a while after anything was written."""
+    """Take the backup a while after the last write."""
     await asyncio.sleep(3)
 
 
 async def writes(world: SimWorld) -> None:
-    """The backup is taken in the midst of writes, a moment after the last age."""
+    """Take the backup during writes, just after the latest generation update."""
     for number in range(5):
         await put(world, "k", number)
         await asyncio.sleep(0.3)

@@ -1,6 +1,6 @@
-"""Changes of the set of nodes: who owns something no more lets go of it, and loses nothing (R43).
+"""Membership changes: a node drops the partitions that it no longer owns without losing data (R43).
 
-Every scenario runs twice: as the product is, and with its rule switched off, where it must break.
+Each scenario runs twice: it must pass on the real code, and fail with the mutant that disables its rule.
 """
 
 from __future__ import annotations
@@ -14,12 +14,14 @@ from kvnode.config import StoreConfig
 from kvnode.core import membership
 from scripts.harness.simulator.mutants import membership as rings
 
-# -- rows
+# -- Rows
 
 
 def what_is_handed_over_again_is_not_let_go() -> None:
-    """A change is given up and repeated at once: the newcomer has still to give back an eventual write of the first
-    time, and gets everything anew meanwhile."""
+    """A change is aborted and immediately repeated.
+
+    The joining node receives all data again while it is still returning an eventual write from the first attempt.
+    """
     world, a, b, c, d = four()
     catch(world, *STREAMING, m.Hints, m.Commit, target=b)
     with isolated(world, b):
@@ -42,7 +44,7 @@ def what_is_handed_over_again_is_not_let_go() -> None:
 
 
 def who_has_let_go_takes_nothing_back() -> None:
-    """R43: it coordinates a write, whose acknowledgements come when it owns the key no more."""
+    """R43: a node coordinates a write, and the acknowledgements arrive after it has stopped being a replica."""
     world, a, b, c, d = four()
     world.exchange(c, d, a, b, c, d)
     late = catch(world, m.Accepted, target=c)
@@ -57,7 +59,9 @@ def who_has_let_go_takes_nothing_back() -> None:
 
 
 def who_has_let_go_lists_no_keys() -> None:
-    """R43: a client asks it that has not heard of the ring: an empty page would say that there are none."""
+    """R43: a client with an outdated ring scans a former replica. An empty page would wrongly mean that there are no
+    keys.
+    """
     world, a, b, c, d = four()
     world.exchange(c, d, a, b, c, d)
     world.finish_change(a, b, c, d)
@@ -67,11 +71,13 @@ def who_has_let_go_lists_no_keys() -> None:
     claim(type(call.reply) is m.Failed or call.reply.rows, f"keys are missing: {call.reply}")
 
 
-# -- eventual writes that nobody else has
+# -- Eventual writes that only the leaving node has
 
 
 def write_at_who_leaves() -> tuple[MembershipWorld, int, int, int]:
-    """Return a world whose last owner leaves, and has an eventual write that nobody else has; and the owners."""
+    """Return a world in which the leaving replica has the only copy of an eventual write, and the three
+    old replicas.
+    """
     world, a, b, c, d = four()
     world.exchange(c, d, a, b, c, d)
     catch(world, m.Entry)
@@ -81,7 +87,7 @@ def write_at_who_leaves() -> tuple[MembershipWorld, int, int, int]:
 
 
 def who_leaves_gives_back_what_it_has_alone() -> None:
-    """J6: an eventual write, acknowledged by the one owner that goes."""
+    """J6: an eventual write was acknowledged only by the replica that leaves."""
     world, a, b, c = write_at_who_leaves()
     world.adopt(world.membership, c)
     world.run(1.0)
@@ -89,7 +95,7 @@ def who_leaves_gives_back_what_it_has_alone() -> None:
 
 
 def who_leaves_gives_it_back_after_a_crash() -> None:
-    """J6: power is lost as soon as the ring is on disk."""
+    """J6: the leaving replica loses power as soon as the new ring is on disk."""
     world, a, b, c = write_at_who_leaves()
     hints = catch(world, m.Hints, source=c)
     world.hold_disk(c)
@@ -104,7 +110,7 @@ def who_leaves_gives_it_back_after_a_crash() -> None:
 
 
 def who_leaves_waits_for_its_disk() -> None:
-    """J6: the write is acknowledged when the ring is on disk, and not yet to be met there itself."""
+    """J6: the new ring reaches the disk before the write does, and the write is acknowledged afterwards."""
     world, a, b, c, d = four()
     world.exchange(c, d, a, b, c, d)
     catch(world, m.Entry)
@@ -122,12 +128,14 @@ def who_leaves_waits_for_its_disk() -> None:
     claim(b"v" in (read_local(world, a, "other"), read_local(world, b, "other")), "a write was lost")
 
 
-# -- what is kept for owners that are away
+# -- Hints for replicas that are unreachable
 
 
 def keep_for_who_leaves() -> tuple[MembershipWorld, int, int]:
-    """Return a world whose one owner of "k" leaves, for which another node keeps a write; and who has its place, and
-    that node."""
+    """Return a world in which the only replica of "k" leaves while another node holds a hint for it.
+
+    Also return the replacement node and the node with the hint.
+    """
     world = MembershipWorld(store=StoreConfig("default", replicas=1))
     (owner,) = world.owners("k")
     keeper = (owner + 1) % 3
@@ -138,7 +146,7 @@ def keep_for_who_leaves() -> tuple[MembershipWorld, int, int]:
 
 
 def what_is_kept_for_who_leaves_reaches_the_next_owner() -> None:
-    """J6: nobody but the keeper has it."""
+    """J6: the hint is the only copy of the write."""
     world, owner, _ = keep_for_who_leaves()
     world.finish_change(*range(4))
     world.run(2.0)
@@ -146,7 +154,7 @@ def what_is_kept_for_who_leaves_reaches_the_next_owner() -> None:
 
 
 def what_is_kept_for_who_has_left_outlives_a_crash() -> None:
-    """J6: the keeper starts again when the owner is no node any more."""
+    """J6: the node with the hint restarts after the hint's target has left the cluster."""
     world, owner, keeper = keep_for_who_leaves()
     with isolated(world, owner):
         world.finish_change(*range(4))
@@ -157,7 +165,7 @@ def what_is_kept_for_who_has_left_outlives_a_crash() -> None:
 
 
 def what_is_kept_stays_while_the_keeper_takes_no_part() -> None:
-    """R42: the owner is back just while the keeper forgets what it has from before of other keys."""
+    """R42: the target returns while the node with the hint is inactive, clearing its old rows of other keys."""
     world = MembershipWorld(store=StoreConfig("default", replicas=1))
     (owner,) = world.owners("k")
     keeper, leaver = (owner + 1) % 3, (owner + 2) % 3
@@ -188,8 +196,8 @@ CASES = [
 test_the_counterexample_is_excluded, test_it_comes_back_without_its_rule = both_ways(CASES)
 
 
-def test_a_new_owner_keeps_a_write_while_it_reaches_no_old_one() -> None:
-    """R41: until the ring has changed its own word is not enough, and it owes itself nothing."""
+def test_a_new_replica_keeps_a_hint_while_no_old_replica_is_reachable() -> None:
+    """R41: its own copy is not enough until the change completes, and it needs no hint for itself."""
     world = MembershipWorld(store=StoreConfig("default", replicas=1))
     (owner,) = world.owners("k")
     world.exchange(owner, 3, *range(4))

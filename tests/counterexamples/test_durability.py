@@ -1,7 +1,6 @@
-"""What a crash may take and what it may not: promises, ballots, acknowledgements, what readers have seen (R3-R6, R9,
-R11, R19, R45).
+"""Promises, ballots, acknowledged writes and values that were read all survive a crash (R3-R6, R9, R11, R19, R45).
 
-Every scenario runs twice: as the product is, and with its rule switched off, where it must break.
+Each scenario runs twice: it must pass on the real code, and fail with the mutant that disables its rule.
 """
 
 from __future__ import annotations
@@ -11,11 +10,11 @@ from schedule import Case, both_ways, catch, claim, put, restart_all, settle, tr
 from kvclient.wire import messages as m
 from scripts.harness.simulator.mutants import durability
 
-# -- R19: promises of an earlier life
+# -- R19: cached promises after a restart
 
 
 def a_restart_forgets_cached_promises() -> None:
-    """R19: a coordinator that remembers one over a restart proposes a second record with its ballot."""
+    """R19: a coordinator that kept a cached promise across a restart would propose a second record at that ballot."""
     world, a, b, c = trio(old=b"1")
     world.hold_disk(a)
     to_c = catch(world, m.Accept, source=a, target=c)
@@ -29,11 +28,11 @@ def a_restart_forgets_cached_promises() -> None:
     world.invariants()
 
 
-# -- R5, R3: no ballot twice
+# -- R5, R3: ballots are unique
 
 
 def a_ballot_is_never_issued_twice() -> None:
-    """C7, M5: the wall clock goes back with a restart; a ballot used again carries a second record."""
+    """C7, M5: the clock moves backwards during a restart. A reused ballot would carry a second record."""
     world, a, b, c = trio()
     put(world, b"0", b)
     settle(world)
@@ -41,7 +40,7 @@ def a_ballot_is_never_issued_twice() -> None:
     to_c = catch(world, source=a, target=c)
     world.put("k", b"1", a)
     world.run()
-    world.crash(a)  # b has accepted 1; a has lost it
+    world.crash(a)  # b has accepted 1, and a has lost it.
     to_c.stop()
     world.restart(a)
     to_b = catch(world, m.Prepare, source=a, target=b)
@@ -52,11 +51,11 @@ def a_ballot_is_never_issued_twice() -> None:
     claim(world.read("k", c) == world.read("k", b) == b"2", "the last write is not there")
 
 
-# -- R9, R11: promises outlive a crash
+# -- R9, R11: promises survive a crash
 
 
 def two_winners_for_one_etag(clock_a_ms: int, clock_c_ms: int) -> None:
-    """C7, M2: b promises to a's later round, forgets it in a crash, and accepts c's earlier one."""
+    """C7, M2: b promises a's higher ballot, loses the promise in a crash, and accepts c's lower ballot."""
     world, a, b, c = trio()
     etag = put(world, b"0", a).etag
     settle(world)
@@ -92,11 +91,11 @@ def promises_above_the_ceiling_are_synced() -> None:
     two_winners_for_one_etag(480, 400)
 
 
-# -- R45, R6: nothing leaves before it is durable
+# -- R45, R6: replies contain only durable state
 
 
 def acknowledged_is_synced() -> None:
-    """Ack before fsync: every node loses power at once after the acknowledgement."""
+    """Every node loses power right after the acknowledgement, which must not have been sent before the fsync."""
     world, a, b, c = trio(old=b"old")
     for index in (a, b, c):
         world.hold_disk(index)
@@ -108,7 +107,7 @@ def acknowledged_is_synced() -> None:
 
 
 def all_nodes_lose_power_after_an_acknowledgement() -> None:
-    """R45: what was acknowledged is on Q2 disks."""
+    """R45: an acknowledged write is on Q2 disks."""
     world, a, b, _c = trio()
     put(world, b"new", a)
     restart_all(world)
@@ -116,7 +115,7 @@ def all_nodes_lose_power_after_an_acknowledgement() -> None:
 
 
 def nothing_is_shown_before_it_is_durable() -> None:
-    """R6: a value shown before its sync, then lost by crashes."""
+    """R6: a value that is read before its sync could be lost in a crash."""
     world, a, b, c = trio(old=b"old")
     world.hold_disk(a)
     world.hold_disk(b)

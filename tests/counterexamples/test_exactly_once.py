@@ -1,7 +1,6 @@
-"""Operations that take effect twice, or are reported as something that they are not: retries, refusals, outcomes,
-deadlines (R14, R17, R18, R21-R25, R34, protocol 6).
+"""Retried operations take effect exactly once, and their outcomes are reported correctly (R14, R17, R18, R21-R25, R34).
 
-Every scenario runs twice: as the product is, and with its rule switched off, where it must break.
+Each scenario runs twice: it must pass on the real code, and fail with the mutant that disables its rule.
 """
 
 from __future__ import annotations
@@ -16,11 +15,13 @@ from scripts.harness.simulator.mutants import retries
 RIVAL = b"rival..."
 
 
-# -- R23: the request window
+# -- R23: the deduplication table
 
 
 def a_refusal_outlives_a_delayed_first_attempt() -> None:
-    """R23: the second attempt of a create is refused, the key is deleted, the first attempt arrives and creates."""
+    """R23: the second attempt of a create is rejected and the key is deleted. The delayed first attempt
+    must not run.
+    """
     world, a, b, c = trio(old=b"there")
     issued = world.now_ms()
     second = finished(world, world.put("k", b"mine", a, create=True, sequence=500, attempt=2))
@@ -44,7 +45,7 @@ def retried_after(between) -> None:  # type: ignore[no-untyped-def]
 
 
 def a_fold_keeps_the_window() -> None:
-    """R15, R24: an id window that an eventual write's fold discards."""
+    """R15, R24: folding an eventual write must keep the deduplication table."""
 
     def eventual_write(world: World, a: int, b: int, c: int) -> None:
         finished(world, world.write("k", b"eventual", a))
@@ -54,17 +55,17 @@ def a_fold_keeps_the_window() -> None:
 
 
 def an_overwrite_keeps_the_window() -> None:
-    """C14: a blind write that does not read its predecessor drops the window."""
+    """C14: an unconditional write must keep the deduplication table."""
     retried_after(lambda world, a, b, c: put(world, b"blind", b, series=RIVAL))
 
 
 def a_delete_keeps_the_window() -> None:
-    """R34: tombstones keep it."""
+    """R34: a tombstone must keep the deduplication table."""
     retried_after(lambda world, a, b, c: finished(world, world.delete("k", c, series=RIVAL)))
 
 
 def a_transaction_keeps_the_window() -> None:
-    """R24: so does a transaction."""
+    """R24: a transaction must keep the deduplication table."""
     steps = change_steps([[m.PUT, 0, "", b"\0t", 0], [m.DELETE, 0, "", b"", 0]])
     retried_after(lambda world, a, b, c: finished(world, world.mutate("k", m.TRANSACT, steps, a, series=RIVAL)))
 
@@ -73,11 +74,13 @@ def change_steps(steps: list[list[object]]) -> bytes:
     return bytes(msgpack.packb(steps))
 
 
-# -- R18: own request id in the base
+# -- R18: the base record already contains the operation
 
 
 def an_own_proposal_in_the_base_is_finished() -> None:
-    """C3: a CAS is accepted at one replica; its retry meets its own record and reports "failed" though it shows."""
+    """C3: one replica accepts a CAS. The retry finds its own record, and must not report the visible
+    write as failed.
+    """
     world, a, b, _c = trio()
     etag = put(world, b"0", a).etag
     settle(world)
@@ -89,7 +92,7 @@ def an_own_proposal_in_the_base_is_finished() -> None:
     claim(call.kind is m.Applied and world.read("k", b) == b"1", f"reported {call.reply}, reads {world.read('k', b)!r}")
 
 
-# -- C2, R25, R29: an eventual write has one version for ever
+# -- C2, R25, R29: an eventual write keeps its version in every retry
 
 
 def stamped(world: World, at: int) -> bytes:
@@ -100,7 +103,7 @@ def stamped(world: World, at: int) -> bytes:
 
 
 def a_stamped_write_happens_once() -> None:
-    """C2, M7f: a write sent again through another coordinator overwrites the CAS that was based on it."""
+    """C2, M7f: a write that is resent through another coordinator must not overwrite a CAS that was based on it."""
     world, a, b, c = trio(old=b"old")
     stamp = stamped(world, a)
     lost = catch(world, m.Written)
@@ -119,7 +122,7 @@ def a_stamped_write_happens_once() -> None:
     claim(world.read("k", a) == b"x", "an eventual write took effect twice and destroyed a CAS")
 
 
-# -- R17: negative answers have evidence
+# -- R17: a rejection needs proof that the base is chosen
 
 
 def refused_on(etag: str) -> None:
@@ -135,17 +138,19 @@ def refused_on(etag: str) -> None:
 
 
 def a_failed_check_is_anchored() -> None:
-    """C8, M3 (CASSANDRA-12126): a value at one replica is shown by a failing CAS and then vanishes."""
+    """C8, M3 (CASSANDRA-12126): a failing CAS must not return a value that is at one replica only and
+    later vanishes.
+    """
     refused_on("AAAA")
 
 
 def an_unparsable_etag_needs_evidence_too() -> None:
-    """R17: an unparsable ETag is a mismatch, with the same evidence."""
+    """R17: an unparsable ETag is a mismatch, and needs the same proof."""
     refused_on("no etag at all!")
 
 
 def deleting_nothing_changes_nothing() -> None:
-    """R34: a strong delete of an absent key makes no tombstone, on Q1 empty promises."""
+    """R34: a strong delete of an absent key writes no tombstone, given Q1 empty promises."""
     world, a, b, c = trio()
     call = finished(world, world.delete("k", a))
     claim(call.kind is m.Applied and call.reply is not None and call.reply.version == b"", str(call.reply))
@@ -157,11 +162,11 @@ def deleting_nothing_changes_nothing() -> None:
     claim(world.read("k", c) is None, "the deleted value is still there")
 
 
-# -- R14: nobody joins a read already sent
+# -- R14: a read never joins a quorum read that is already in flight
 
 
 def a_read_never_joins_one_already_sent() -> None:
-    """R14: a read that began after an acknowledged write is answered by digests from before it."""
+    """R14: a read that starts after an acknowledged write must not use digests from before that write."""
     world, a, b, _c = trio(old=b"old")
     digests = catch(world, m.Digest, target=a)
     first = world.get("k", a)
@@ -177,7 +182,7 @@ def a_read_never_joins_one_already_sent() -> None:
 
 
 def what_a_series_has_an_answer_for_is_not_run_again() -> None:
-    """R23: its window entry is gone, for the series has said so; then a copy of the request comes."""
+    """R23: a duplicate request arrives after its series has advanced and its outcome was dropped."""
     world, a, b, _c = trio()
     issued = world.now_ms()
     put(world, b"once", a, sequence=700)

@@ -1,6 +1,7 @@
-"""Hints are no votes, carry no proposals, bring nothing back, and stay until they have arrived (R13, R28, R32, R37).
+"""Hints do not count as votes, carry no proposals, revive no deleted keys, and last until delivered (R13, R28, R32,
+R37).
 
-Every scenario runs twice: as the product is, and with its rule switched off, where it must break.
+Each scenario runs twice: it must pass on the real code, and fail with the mutant that disables its rule.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from scripts.harness.simulator.mutants import hints, purge
 
 
 def a_hint_is_no_vote() -> None:
-    """R28, C10: one replica and a hint for another are not two replicas."""
+    """R28, C10: one replica plus a hint for another does not count as two replicas."""
     world, a, b, c = trio(old=b"old")
     world.cut(a, c)
     lost = catch(world, m.Accept, m.Commits, source=a, target=b)
@@ -28,7 +29,9 @@ def a_hint_is_no_vote() -> None:
 
 
 def a_hint_carries_no_proposal() -> None:
-    """R13, C9: what is copied as committed must be chosen; the replica had promised it to somebody else by then."""
+    """R13, C9: a hint may deliver only chosen records. Here the target has promised another proposer in
+    the meantime.
+    """
     world, a, b, c = trio()
     world.cut(a, c)
     propose_and_die(world, a, lambda: world.put("k", b"dead", a, create=True))
@@ -48,7 +51,7 @@ def a_hint_carries_no_proposal() -> None:
 
 
 def an_old_hint_brings_nothing_back() -> None:
-    """R37: the key was deleted, and its tombstone purged, while a fallback kept an entry for it."""
+    """R37: the key was deleted and its tombstone purged while a fallback node held a hint for it."""
     world = World(3, store=StoreConfig("default", replicas=3, gc_grace_s=60))
     a, b, _ = world.owners("k")
     version = version_eventual(b"", world.now_ms() << 16, 5)  # type: ignore[arg-type]
@@ -61,13 +64,13 @@ def an_old_hint_brings_nothing_back() -> None:
 
 
 def a_hint_is_kept_until_it_has_arrived() -> None:
-    """R32: it went down with the connection over which it was sent."""
+    """R32: the connection fails while the hint is in flight."""
     world, a, b, c = trio()
     with isolated(world, c):
         call = world.write("k", b"v", a)
         world.run()
         assert call.kind is m.Applied
-        for _ in range(4):  # until nothing but the hint remembers it
+        for _ in range(4):  # Wait until only the hint records the missed write.
             world.run(1.0)
             world.hosts[a].node.on_heartbeat(b, m.HeartbeatReply(int(world.scheduler.now_s * 1e9), 0, 1, 0, 0, 0, 0))
     lost = catch(world, m.Hints, target=c)

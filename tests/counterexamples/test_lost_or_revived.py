@@ -1,6 +1,6 @@
-"""Acknowledged writes that get lost, and dead ones that come back: the register's own rules (R9-R20, protocol 6).
+"""The Paxos register neither loses acknowledged writes nor revives abandoned proposals (R9-R20).
 
-Every scenario runs twice: as the product is, and with its rule switched off, where it must break.
+Each scenario runs twice: it must pass on the real code, and fail with the mutant that disables its rule.
 """
 
 from __future__ import annotations
@@ -12,11 +12,11 @@ from kvclient.wire import messages as m
 from kvnode.config import StoreConfig
 from scripts.harness.simulator.mutants import rounds
 
-# -- R12: the mark and the drop are one
+# -- R12: a commit atomically records the ballot and drops the accepted record
 
 
 def a_dead_proposal_below_an_acknowledged_write() -> tuple[World, int, int]:
-    """Return a world whose primary has died after a write, and the two nodes left; the second has the proposal."""
+    """Return a world whose primary crashed after a write, and the two other nodes. The second has an older proposal."""
     world, a, b, c = trio(old=b"old")
     propose_and_die(world, c, lambda: world.put("k", b"dead", c))
     with world.silenced(c):
@@ -27,12 +27,12 @@ def a_dead_proposal_below_an_acknowledged_write() -> tuple[World, int, int]:
 
 
 def a_commit_marks_and_drops_at_once() -> None:
-    """R12: commit mark lost, drop of `accepted` kept: the next round adopts a dead proposal."""
+    """R12: if a replica dropped `accepted` without recording the commit, the next round would adopt an old proposal."""
     world, b, _c = a_dead_proposal_below_an_acknowledged_write()
     claim(world.read("k", b) == b"acked", "an acknowledged write was lost")
 
 
-# -- R15: the base
+# -- R15: selecting the base record
 
 
 def accepted_below_committed_is_dead() -> None:
@@ -44,9 +44,9 @@ def accepted_below_committed_is_dead() -> None:
 
 
 def the_base_is_chosen_by_ballot() -> None:
-    """R15: candidate chosen by version instead of ballot: a proposal that a round has settled comes back.
+    """R15: selecting the base by version instead of ballot would revive a proposal that a round has ruled out.
 
-    The operation is reported as definitely not applied by an identity round, which keeps the old version.
+    An identity round, which keeps the old version, reports the operation as definitely not applied.
     """
     world, a, _b, c = trio(old=b"old")
     issued = world.now_ms(c)
@@ -63,11 +63,11 @@ def the_base_is_chosen_by_ballot() -> None:
     claim(check.kind is m.Conflict and check.value == b"old", "what was reported as not applied took effect")
 
 
-# -- R19: the cached promise
+# -- R19: cached promises
 
 
 def the_cached_ballot_is_exactly_the_promised_one() -> None:
-    """R19: `next` replaced by any greater ballot: an update is lost, and one ETag wins twice."""
+    """R19: using any ballot greater than `next` would lose an update, and two writers would win with one ETag."""
     world, a, b, _c = trio()
     etag = put(world, b"1", a).etag
     settle(world)
@@ -80,11 +80,11 @@ def the_cached_ballot_is_exactly_the_promised_one() -> None:
     claim(third.kind is m.Conflict, "two writers won with one ETag")
 
 
-# -- R26: an accept quorum meets every prepare quorum
+# -- R26: every accept quorum intersects every prepare quorum
 
 
 def q2_acknowledgements_choose() -> None:
-    """C7, M10c: fewer than Q2 acknowledgements, and a later round need not see the write."""
+    """C7, M10c: with fewer than Q2 acknowledgements, a later round could miss the write."""
     world, a, b, _c = trio(old=b"old")
     catch(world, m.Accept, source=a)
     call = world.put("k", b"new", a)
@@ -93,13 +93,14 @@ def q2_acknowledgements_choose() -> None:
     claim(call.kind is not m.Applied or world.read("k", b) == b"new", "an acknowledged write was lost")
 
 
-# -- R13, C9: copies are votes
+# -- R13, C9: a copied proposal would count as a vote
 
 
 def repair_carries_no_undecided_proposal() -> None:
-    """C9, M9a: an eventual read repairs a replica; the proposal that it met there must not travel along.
+    """C9, M9a: read repair must not copy an undecided proposal.
 
-    Its coordinator lives and is about to try again: had it been killed, its replica would decide before it shows (R65).
+    The proposal's coordinator stays up and is about to retry. After a crash, its replica would resolve the proposal
+    before serving reads (R65).
     """
     world, a, b, c = trio()
     with isolated(world, a):
@@ -116,11 +117,11 @@ def repair_carries_no_undecided_proposal() -> None:
         claim(read_local(world, a) == b"old", f"an undecided proposal was read: {read_local(world, a)!r}")
 
 
-# -- R20: the fast read
+# -- R20: quorum reads
 
 
 def a_primary_does_not_answer_alone() -> None:
-    """R20: a primary that answers a strong read by itself is stale after a partition."""
+    """R20: a primary that served a strong read alone would return a stale value after a partition."""
     world, a, b, _c = trio(old=b"old")
     with world.silenced(a):
         put(world, b"new", b)
@@ -131,7 +132,7 @@ def a_primary_does_not_answer_alone() -> None:
 
 
 def a_read_proves_what_it_returns() -> None:
-    """M4b: the greatest value seen is returned without proof, and is gone when its only holder is."""
+    """M4b: a value returned without proof that it is chosen disappears when its only holder crashes."""
     world, a, b, c = trio(old=b"old")
     propose_and_die(world, c, lambda: world.put("k", b"undecided", c))
     catch(world, source=c, target=b)
@@ -148,7 +149,7 @@ def a_read_proves_what_it_returns() -> None:
 
 
 def lagging_replicas_prove_nothing() -> None:
-    """R20, M10a: two of five replicas missed a write; a read that meets both first must go on asking, hedged or not."""
+    """R20, M10a: two of five replicas missed a write. A read that reaches those two first must query more replicas."""
     for seed in range(4):
         world = World(5, seed, store=StoreConfig("default", replicas=5))
         a, b, _c, d, e = world.owners("k")
@@ -163,16 +164,16 @@ def lagging_replicas_prove_nothing() -> None:
         claim(call.kind is m.ItemReply and call.value == b"new", f"a strong read was stale: {call.reply}")
 
 
-# -- R12: commit on an accept
+# -- R12: a commit piggybacked on an Accept
 
 
 def a_commit_on_a_refused_accept_stands() -> None:
-    """R12: the commit that rides along is done first, and stands if the accept is refused."""
+    """R12: the piggybacked commit is applied first, and remains even if the Accept is rejected."""
     world, a, b, c = trio(old=b"old")
-    put(world, b"chosen", a)  # its mark waits for the next accept
+    put(world, b"chosen", a)  # Its commit notification waits for the next Accept.
     catch(world, m.Accept, source=c)
     world.put("k", b"other", c)
-    world.run()  # b has promised to c
+    world.run()  # b has promised c's ballot.
     back = catch(world, m.Nack, source=b)
     world.put("k", b"next", a)
     world.run()

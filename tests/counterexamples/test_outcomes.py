@@ -1,7 +1,6 @@
-"""What a client is told, and when: the four outcomes, deadlines and expiry on any clock, refusals at once (R21, R24,
-R63, R67, protocol 6).
+"""Outcomes reported to clients, deadlines and expiry under clock skew, and immediate rejection (R21, R24, R63, R67).
 
-Every scenario runs twice: as the product is, and with its rule switched off, where it must break.
+Each scenario runs twice: it must pass on the real code, and fail with the mutant that disables its rule.
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ RIVAL = b"rival..."
 
 
 def a_lone_accept_is_unknown_when_links_go() -> None:
-    """C15: no quorum of acknowledgements never means "did not happen": another proposer adopts the lone accept."""
+    """C15: a write without a quorum of acknowledgements can still take effect if another proposer adopts it."""
     world, a, b, c = trio(old=b"old")
     catch(world, m.Accept, source=a)
     call = world.put("k", b"lone", a)
@@ -32,7 +31,7 @@ def a_lone_accept_is_unknown_when_links_go() -> None:
 
 
 def a_lone_accept_is_unknown_at_the_deadline() -> None:
-    """R21: no answer is no nack."""
+    """R21: a missing reply is not a rejection."""
     world, a, _b, _c = trio(old=b"old")
     catch(world, m.Accept, source=a)
     call = world.put("k", b"lone", a)
@@ -43,13 +42,13 @@ def a_lone_accept_is_unknown_at_the_deadline() -> None:
 
 
 def refused_by_all_is_not_applied() -> None:
-    """R21: every acceptor that it was sent to refused it."""
+    """R21: every acceptor that received the Accept rejected it."""
     world, a, b, c = trio()
-    put(world, b"old", a)  # a has a cached promise
+    put(world, b"old", a)  # a now has a cached promise.
     settle(world)
     own = catch(world, m.Accept, source=c)
     world.put("k", b"other", c)
-    world.run()  # all have promised to c
+    world.run()  # All replicas have promised c's ballot.
     assert own.messages
     call = world.put("k", b"refused", a)
     slow = catch(world, m.Prepare, source=a)
@@ -64,7 +63,7 @@ def refused_by_all_is_not_applied() -> None:
 
 
 def refused_by_all_is_not_applied_at_the_deadline() -> None:
-    """R21: the same when it is time that ends it."""
+    """R21: every acceptor rejected the Accept, and the request then times out."""
     world, a, _b, c = trio(old=b"old")
     own = catch(world, m.Accept, source=c)
     world.put("k", b"other", c)
@@ -80,7 +79,9 @@ def refused_by_all_is_not_applied_at_the_deadline() -> None:
 
 
 def a_deadline_is_kept_on_any_clock() -> None:
-    """R24: the window has dropped the operation; a late attempt through a slow clock must not run it again."""
+    """R24: the outcome has expired from the deduplication table. A late retry through a slow clock must
+    not run again.
+    """
     world, a, b, _c = trio()
     put(world, b"0", b)
     issued = world.now_ms()
@@ -98,7 +99,7 @@ def a_deadline_is_kept_on_any_clock() -> None:
 
 
 def what_is_forgotten_is_not_denied() -> None:
-    """R24: it was applied, and the window has dropped it; nobody may say now that it was not."""
+    """R24: an applied operation whose outcome has expired must not be reported as not applied."""
     world, a, b, _c = trio()
     issued = world.now_ms()
     put(world, b"once", a, sequence=700)
@@ -109,11 +110,11 @@ def what_is_forgotten_is_not_denied() -> None:
     claim(late.outcome == "unknown", f"of what took effect was said: {late.reply}")
 
 
-# -- R67: nothing is sent that cannot succeed
+# -- R67: requests that cannot succeed are rejected before anything is sent
 
 
 def too_few_links_are_refused_at_once() -> None:
-    """R67: fewer than Q2 open links: NOT_APPLIED at once, nothing sent."""
+    """R67: with fewer than Q2 replicas connected, the result is NOT_APPLIED immediately and nothing is sent."""
     world, a, b, c = trio()
     world.cut(a, b)
     world.cut(a, c)
@@ -124,7 +125,7 @@ def too_few_links_are_refused_at_once() -> None:
 
 
 def too_few_replicas_for_w_are_refused_at_once() -> None:
-    """R67: too few live replicas for an eventual W: NOT_APPLIED before sending."""
+    """R67: with fewer than W replicas connected, an eventual write is NOT_APPLIED before anything is sent."""
     world, a, b, c = trio()
     world.cut(a, c)
     call = world.write("k", b"v", a, w=3)
@@ -133,11 +134,11 @@ def too_few_replicas_for_w_are_refused_at_once() -> None:
     claim(world.get("k", b, strong=False).value is None, "something was sent")
 
 
-# -- R63
+# -- R63: expiry
 
 
 def what_has_expired_stays_expired() -> None:
-    """R63: a node 400 ms ahead finds a value expired; no later read, on any clock, may show it again."""
+    """R63: a node whose clock is 400 ms ahead finds a value expired. No later read on any node may return it."""
     world, a, b, c = trio()
     put(world, b"v", a, ttl_ms=5000)
     settle(world)

@@ -1,7 +1,6 @@
-"""Eventual writes beside strong ones: what they may never override, and what they must never lose to (R7, R8, R15,
-R29-R31, R63, protocol 6).
+"""Eventual writes mixed with strong ones: which supersedes which (R7, R8, R15, R29-R31, R63).
 
-Every scenario runs twice: as the product is, and with its rule switched off, where it must break.
+Each scenario runs twice: it must pass on the real code, and fail with the mutant that disables its rule.
 """
 
 from __future__ import annotations
@@ -18,7 +17,9 @@ from scripts.harness.simulator.mutants import overlay
 
 
 def an_older_eventual_write_never_beats_a_strong_one() -> None:
-    """C4: w, acknowledged by a fast clock, is met by a read after a later strong write."""
+    """C4: a node with a fast clock acknowledges the eventual write w, and a read finds it after a later
+    strong write.
+    """
     world, a, b, c = trio()
     put(world, b"old", b)
     settle(world)
@@ -35,11 +36,11 @@ def an_older_eventual_write_never_beats_a_strong_one() -> None:
 
 
 def a_cached_ballot_is_not_a_time() -> None:
-    """C6: b+ is promised at noon and used at 12:10; eventual writes in between must not beat the strong one."""
+    """C6: a ballot is promised at noon and used at 12:10. Eventual writes in between must not beat the strong write."""
     world, a, b, c = trio(old=b"noon")
     world.run(600.0)
     write(world, b"w", b, w=3)
-    put(world, b"", a, key="other")  # the ceiling has moved on; else the cached promise would be lost with the wait
+    put(world, b"", a, key="other")  # Advance the promise ceiling; otherwise the wait would discard the cached promise.
     put(world, b"12:10", a)
     settle(world)
     for index in (a, b, c):
@@ -47,7 +48,7 @@ def a_cached_ballot_is_not_a_time() -> None:
 
 
 def a_clock_behind_loses_nothing_its_client_saw() -> None:
-    """C5: the second write of one client, through a slow clock, with the token of its first."""
+    """C5: a client's second write goes through a node with a slow clock, and carries the token of its first write."""
     world, a, b, c = trio()
     put(world, b"old", b)
     settle(world)
@@ -63,7 +64,7 @@ def a_clock_behind_loses_nothing_its_client_saw() -> None:
 
 
 def a_write_on_a_strong_one_carries_its_ballot() -> None:
-    """C5: no clock behind can make a write lose to the strong one that its replica had seen."""
+    """C5: a slow clock cannot make an eventual write lose to a strong write that its replica has seen."""
     world, a, b, c = trio()
     world.set_clock(a, -10_000)
     put(world, b"strong", b)
@@ -76,8 +77,10 @@ def a_write_on_a_strong_one_carries_its_ballot() -> None:
 
 
 def what_was_acked_at_one_is_read_when_it_is_there() -> None:
-    """C1, M8d: with W=1 a strong read without that replica returns the old value, which is documented; with it, the
-    write is absorbed by an accept and stays, though its only holder goes."""
+    """C1, M8d: after a write with W=1, a strong read without that replica returns the old value, as documented.
+
+    A strong read that includes the replica folds the write in by an Accept, so it survives the loss of its only holder.
+    """
     world, a, b, c = trio(old=b"old")
     catch(world, m.Entry)
     write(world, b"w", a)
@@ -90,7 +93,7 @@ def what_was_acked_at_one_is_read_when_it_is_there() -> None:
 
 
 def a_superseded_write_is_acknowledged_and_not_kept() -> None:
-    """R29: an entry that is not visible over what is committed is acknowledged as superseded, and not stored."""
+    """R29: an entry that the committed record supersedes is acknowledged as superseded, and not stored."""
     world, a, b, c = trio(old=b"old")
     stamp = world.request(a, m.GetTimestamp, b"default\0k", 5000, b"")
     world.run()
@@ -105,12 +108,12 @@ def a_superseded_write_is_acknowledged_and_not_kept() -> None:
 
 
 def a_commit_hides_the_entries_that_missed_it() -> None:
-    """R30: E is dropped when a committed S arrives over which it is not visible; not when S is merely accepted."""
+    """R30: an overlay entry is dropped when a record that supersedes it is committed, not when it is only accepted."""
     world, a, b, c = trio(old=b"old")
     catch(world, m.Commits, source=a)
     with world.silenced(c):
         put(world, b"strong", a)
-    world.crash(a)  # b has accepted it, and nobody there knows that it is chosen
+    world.crash(a)  # b has accepted the write, but does not know that it is chosen.
     write(world, b"w", c)
     claim(read_local(world, b) in (b"w", b"old"), "an undecided proposal was shown")
     call = world.read("k", b)
@@ -125,7 +128,7 @@ def a_commit_hides_the_entries_that_missed_it() -> None:
 
 
 def the_base_of_an_entry_is_chosen() -> None:
-    """R7: an entry on a proposal that was never chosen would stand above a strong write that it had not seen."""
+    """R7: an entry based on a proposal that was never chosen would outrank a strong write that it had not seen."""
     world, a, b, c = trio()
     put(world, b"old", b)
     settle(world)
@@ -136,12 +139,12 @@ def the_base_of_an_entry_is_chosen() -> None:
 
     with world.silenced(a):
         propose_and_die(world, c, lambda: strong(attempt=1))
-    world.run(0.01)  # the next ballot is greater
+    world.run(0.01)  # Make the next ballot greater.
     with world.silenced(c):
         propose_and_die(world, a, lambda: world.put("k", b"branch", a))
     with isolated(world, a):
         write = world.write("k", b"w", a)
-        world.run(5.0)  # a has just started: it waits for the others, but not for ever (R65)
+        world.run(5.0)  # a has just started, so it waits a limited time for the other nodes (R65).
         assert write.kind is m.Applied, write.reply
         retry = strong(attempt=2)
         world.run(1.0)
@@ -151,9 +154,9 @@ def the_base_of_an_entry_is_chosen() -> None:
 
 
 def a_write_waits_for_the_commit_that_its_client_knows() -> None:
-    """R7: the strong write is done, its mark is on the way; the client's next write must not miss it."""
+    """R7: a strong write is acknowledged, but its commit is in flight. The client's next write must be based on it."""
     world, a, b, c = trio(old=b"old")
-    put(world, b"strong", a)  # the marks leave 20 ms later
+    put(world, b"strong", a)  # The commit notifications are sent 20 ms later.
     write(world, b"next", b)
     settle(world)
     for index in (a, b, c):
@@ -161,9 +164,9 @@ def a_write_waits_for_the_commit_that_its_client_knows() -> None:
 
 
 def a_write_waits_50_ms_at_most() -> None:
-    """R7: two of three nodes are dead, the proposal here stays undecided, and eventual writes go on."""
+    """R7: two of three nodes are down and the local proposal stays undecided, but eventual writes continue."""
     world, a, b, c = trio()
-    world.run(STARTUP_GRACE_S)  # nobody is expected to start any more (R65)
+    world.run(STARTUP_GRACE_S)  # Wait until the startup grace period is over (R65).
     put(world, b"old", a)
     settle(world)
     accepts = catch(world, m.Accept, source=a)
@@ -178,8 +181,10 @@ def a_write_waits_50_ms_at_most() -> None:
 
 
 def a_token_is_confirmed_before_it_is_a_base() -> None:
-    """R7: the client saw a strong write whose coordinator died before it told anybody; it writes where even the
-    proposal has not arrived, so nothing but the token speaks of it."""
+    """R7: the client saw a strong write whose coordinator crashed before sending any commit.
+
+    The client then writes at a replica that never received the proposal, so only its token refers to that write.
+    """
     world, a, b, c = trio(old=b"old")
     catch(world, m.Commits, m.Commit, source=a)
     catch(world, m.Accept, source=a, target=b)
@@ -194,7 +199,7 @@ def a_token_is_confirmed_before_it_is_a_base() -> None:
 
 
 def a_token_that_names_nothing_is_no_base() -> None:
-    """R7: a sballot known only from a token is confirmed; one that no chosen change has is never a base."""
+    """R7: a base ballot known only from a token is verified first, and is not used unless a chosen change has it."""
     world, a, b, c = trio(old=b"old")
     forged = b"\x02" + bytes(BALLOT_BYTES - 1) + bytes(16)
     write(world, b"w", a, token=forged)
@@ -207,13 +212,13 @@ def a_token_that_names_nothing_is_no_base() -> None:
         claim(read_local(world, index) == b"strong", "a forged token beats every strong write to come")
 
 
-# -- R10: a steady strong writer
+# -- R10: consecutive strong writes from one coordinator
 
 
 def a_cached_round_sees_the_overlay() -> None:
-    """R10, Unseen: a round that skips the prepare must not pass over an eventual write that all N hold.
+    """R10: a round that skips the prepare must not overwrite an unseen eventual write that all N replicas hold.
 
-    The coordinator's own replica holds it, too, but not on disk yet, so it could not join it to its base (R6).
+    The coordinator's own replica holds the write too, but not yet durably, so the round cannot fold it in (R6).
     """
     world, a, b, _c = trio()
     etag = put(world, b"old", a).etag
@@ -231,7 +236,7 @@ def a_cached_round_sees_the_overlay() -> None:
 
 
 def an_entry_above_the_base_sends_the_round_back() -> None:
-    """R15, R20: an entry names a chosen change that these replies have missed; it is never ignored."""
+    """R15, R20: an entry that is based on a chosen change that the replies missed is never ignored."""
     digests = [
         register.make_digest(EMPTY_KEY_STATE._replace(overlay=_entry(b"\x05")), register.NO_BALLOT),
         register.make_digest(EMPTY_KEY_STATE, register.NO_BALLOT),

@@ -1,6 +1,6 @@
-"""Deleted data that comes back, and what else a purge can break (R34-R38, C11, R23).
+"""Purging tombstones must not revive deleted data, lose writes or forget promises (R34-R38, C11, R23).
 
-Every scenario runs twice: as the product is, and with its rule switched off, where it must break.
+Each scenario runs twice: it must pass on the real code, and fail with the mutant that disables its rule.
 """
 
 from __future__ import annotations
@@ -14,8 +14,10 @@ from scripts.harness.simulator.mutants import purge, rounds
 
 
 def a_purge_keeps_the_promise() -> None:
-    """C11, R36: A promised b = 9 to P and purges the tombstone with a floor below that; P2 creates at 7, and then P's
-    accept at 9 comes: two creates succeed."""
+    """C11, R36: replica A promises ballot 9, then purges the tombstone.
+
+    If its floor were below 9, a create at ballot 7 and the delayed Accept at ballot 9 would both succeed.
+    """
     world, a, b, c, removals = purge_world_at_step(m.Remove)
     catch(world, m.Prepare, source=c, target=b)
     promises = catch(world, m.Promise, source=a, target=c)
@@ -40,7 +42,7 @@ def a_purge_keeps_the_promise() -> None:
 
 
 def all_replicas_take_part() -> None:
-    """R35: a purge while one replica is away with the old value: it comes back with it."""
+    """R35: a replica with the old value is unreachable during the purge, and would bring the value back."""
     world, a, b, c = purge_world(deleted=False)
     with isolated(world, c):
         world.delete("k", a)
@@ -56,7 +58,7 @@ def all_replicas_take_part() -> None:
 
 
 def all_settle_before_one_removes() -> None:
-    """R35: one has removed the tombstone, another still takes it for a delete that an eventual write had not seen."""
+    """R35: one replica has removed the tombstone, while another would still let it supersede a new eventual write."""
     world, a, b, c, removals = purge_world_at_step(m.Remove)
     removals.release(target=c)
     world.run()
@@ -69,13 +71,13 @@ def all_settle_before_one_removes() -> None:
 
 
 def stays_deleted(world: World, a: int, b: int) -> None:
-    """Claim that neither an eventual read shows the key, nor a strong one."""
+    """Check that neither an eventual read nor a strong read finds the key."""
     claim(read_local(world, a) is None, "a deleted value came back")
     claim(world.read("k", b) is None, "a deleted value came back")
 
 
 def late_write(*, is_purged: bool) -> tuple[World, int, int, int, Caught]:
-    """Return a world in which an eventual write is on its way to the primary, maybe until its key has been purged."""
+    """Return a world with an eventual write delayed on its way to the primary, optionally until after a purge."""
     world, a, b, c = purge_world(deleted=False)
     entries = catch(world, m.Entry, source=c, target=a)
     write(world, b"late", c)
@@ -86,7 +88,7 @@ def late_write(*, is_purged: bool) -> tuple[World, int, int, int, Caught]:
 
 
 def late_writes_are_refused() -> None:
-    """R37: an eventual write that was on its way for longer than gc_grace meets an absent key."""
+    """R37: an eventual write that was delayed for longer than gc_grace arrives at an absent key."""
     world, a, b, _c, entries = late_write(is_purged=True)
     entries.release()
     world.run()
@@ -95,7 +97,7 @@ def late_writes_are_refused() -> None:
 
 
 def tombstones_wait_for_late_writes() -> None:
-    """R35: the same write, younger than gc_grace: there must be a tombstone yet that it loses to."""
+    """R35: a write delayed for less than gc_grace must still find the tombstone that supersedes it."""
     world, a, b, _c, entries = late_write(is_purged=False)
     world.delete("k", a, timeout_ms=100)
     world.run(80.0)
@@ -105,8 +107,10 @@ def tombstones_wait_for_late_writes() -> None:
 
 
 def late_writes_meet_no_change() -> None:
-    """R37: the same late write, where something of the key is there that deletes nothing: the window of a refused retry
-    (R23), or a proposal of which nobody knows whether it is chosen."""
+    """R37: a write delayed past a purge finds a record that does not supersede it.
+
+    That record is either the deduplication table of a rejected retry (R23), or an undecided proposal.
+    """
     for is_proposal in (False, True):
         world, a, b, c, entries = late_write(is_purged=True)
         if is_proposal:
@@ -124,8 +128,10 @@ def late_writes_meet_no_change() -> None:
 
 
 def a_refusal_deletes_nothing() -> None:
-    """R17, R23, R38: one has removed the tombstone and taken an eventual write since; a retry, refused by the others,
-    would have its refusal recorded with the tombstone, which nobody could tell from a later delete."""
+    """R17, R23, R38: one replica has removed the tombstone and stored an eventual write since.
+
+    If the others recorded a rejected retry in their tombstone, it would be indistinguishable from a later delete.
+    """
     world, _a, b, c, removals = purge_world_at_step(m.Remove)
     removals.release(target=c)
     world.run()
@@ -145,13 +151,15 @@ def a_refusal_deletes_nothing() -> None:
 
 
 def a_purged_base_is_no_missed_change() -> None:
-    """R7, R15, R38: a replica that has the tombstone still, settled, takes an eventual write; the others have removed
-    it.  To them the write names a change that they have missed, and its fold, of a smaller version, would lie below."""
+    """R7, R15, R38: a replica that still has the settled tombstone takes an eventual write after the others removed it.
+
+    To them, the write's base appears to be a change that they missed, and folding it would produce a smaller version.
+    """
     for has_stamp in (False, True):
         world, a, b, c, settles = purge_world_at_step(m.Settle)
         stamped = world.request(
             c, m.GetTimestamp, name_of("k"), 5000, b""
-        )  # given before the tombstone is settled there
+        )  # The timestamp is issued before the tombstone is settled there.
         world.run()
         assert stamped.reply is not None
         removals = catch(world, m.Remove, source=a)
@@ -179,7 +187,9 @@ def a_purged_base_is_no_missed_change() -> None:
 
 
 def a_fold_of_a_new_life_missed_nothing() -> None:
-    """R15: the same, and the others have taken up an eventual write of the key's next life before they hear of it."""
+    """R15: a write is based on a purged tombstone, and the other replicas have already folded a write that recreated
+    the key.
+    """
     world, a, b, c, removals = purge_world_at_step(m.Remove)
     purged = catch(world, m.PurgeReply, target=a)
     removals.release()
@@ -198,7 +208,9 @@ def a_fold_of_a_new_life_missed_nothing() -> None:
 
 
 def late_writes_meet_a_new_life() -> None:
-    """R37: the same late write as above, where the key lives again: its new value names no change, and lies below."""
+    """R37: a write delayed past a purge arrives after the key was recreated. The new value has no base ballot, so its
+    version is smaller.
+    """
     world, a, b, _c, entries = late_write(is_purged=True)
     write(world, b"new", b)
     assert finished(world, world.get("k", b)).value == b"new"
@@ -210,7 +222,7 @@ def late_writes_meet_a_new_life() -> None:
 
 
 def a_tombstone_keeps_what_retries_ask_for() -> None:
-    """R23, R24: the reply to a create was lost; its retry comes after the key was deleted and gc_grace has passed."""
+    """R23, R24: the reply to a create is lost. Its retry arrives after the key was deleted and gc_grace has passed."""
     world, a, b, _c = purge_world(deleted=False, put_first=False)
     issued = world.now_ms(a)
     first = world.put("k", b"v", a, create=True, sequence=900, timeout_ms=900_000)
@@ -224,7 +236,7 @@ def a_tombstone_keeps_what_retries_ask_for() -> None:
 
 
 def a_floor_outlives_a_crash() -> None:
-    """R36: an old record, out of a hint, reaches a replica that has purged the key and was restarted since."""
+    """R36: a hint delivers an old record to a replica that has purged the key and restarted since."""
     world, a, b, _c = purge_world(deleted=False)
     old = world.register(b, "k").latest
     delete_and_purge(world, a)
@@ -235,7 +247,7 @@ def a_floor_outlives_a_crash() -> None:
 
 
 def nobody_repairs_what_is_being_purged() -> None:
-    """R38: one has removed the tombstone and another has it settled: they are equal, and no read mends that."""
+    """R38: a removed tombstone and a settled one are equivalent, so read repair does not copy the settled one."""
     world, a, b, c, removals = purge_world_at_step(m.Remove)
     removals.release(target=c)
     world.run()

@@ -1,7 +1,8 @@
-"""Changes of the set of nodes: which ring follows, and who answers whom (R39-R41).
+"""Membership changes: agreement on the next ring, epoch checks and joint quorums (R39-R41).
 
-Three nodes own every key, and a fourth waits: it is mostly to take the place of the last owner.
-Every scenario runs twice: as the product is, and with its rule switched off, where it must break.
+Three nodes replicate every key. In most scenarios a fourth node replaces the last replica.
+
+Each scenario runs twice: it must pass on the real code, and fail with the mutant that disables its rule.
 """
 
 from __future__ import annotations
@@ -17,11 +18,13 @@ from kvnode.core.load import Load
 from kvnode.core.quorum import Quorums
 from scripts.harness.simulator.mutants import membership as rings
 
-# -- R39: one ring follows another, whoever is away
+# -- R39: each ring has exactly one successor, even if nodes are down
 
 
 def two_rings_never_have_one_number() -> None:
-    """R39: a change is given up at a node that takes no part yet; it is killed, and the change comes to its end."""
+    """R39: a change is aborted at a node that is not yet active. That node crashes, and the others
+    finish the change.
+    """
     world = MembershipWorld(store=StoreConfig("default", replicas=1))
     (a,) = world.owners("k")
     b, c = (a + 1) % 3, (a + 2) % 3
@@ -41,7 +44,7 @@ def two_rings_never_have_one_number() -> None:
 
 
 def who_comes_has_no_say() -> None:
-    """J9: a node that was let in never starts, and the change is given up without it."""
+    """J9: an admitted node never starts, and the change is aborted without its vote."""
     world = MembershipWorld(1, store=StoreConfig("default", replicas=1))
     world.crash(1)
     world.adopt(membership.begin_join(world.membership, world.candidate(1)), 0)
@@ -50,7 +53,7 @@ def who_comes_has_no_say() -> None:
 
 
 def the_first_change_names_no_empty_disk() -> None:
-    """J17: one node met another for the first time when that had lost its disk, and is asked for the first change."""
+    """J17: the node that starts the first change has met one peer only after that peer lost its disk."""
     world = World(5)
     emptied, stranger, leaver = 2, 4, 3
     for host in world.hosts:
@@ -69,7 +72,9 @@ def the_first_change_names_no_empty_disk() -> None:
 
 
 def a_dead_owner_can_go_while_others_let_go() -> None:
-    """R43: of two copies both must take back what a former owner has alone, and one of those nodes is gone for good."""
+    """R43: both new replicas must acknowledge a former replica's eventual write, but one of them is
+    permanently down.
+    """
     world = MembershipWorld(store=StoreConfig("default", replicas=2))
     for index in range(3):
         world.hosts[index].node.identities.stop_waiting()
@@ -92,7 +97,7 @@ def a_dead_owner_can_go_while_others_let_go() -> None:
 
 
 def a_node_that_cannot_follow_keeps_no_change_from_its_end() -> None:
-    """R39: the one whose turn it would be to drive it has not got the joint ring on its disk."""
+    """R39: the node that would normally drive the change cannot write the joint ring to its disk."""
     world = MembershipWorld()
     world.hold_disk(0)
     old = next(index for index in world.owners("k") if index)
@@ -104,7 +109,7 @@ def a_node_that_cannot_follow_keeps_no_change_from_its_end() -> None:
 
 
 def a_change_that_takes_service_away_ends_itself() -> None:
-    """R39: the new owner of a key is linked, and its disk takes nothing."""
+    """R39: a key's new replica is connected, but its disk is stalled."""
     world = MembershipWorld(store=StoreConfig("default", replicas=1))
     (owner,) = world.owners("k")
     joint = membership.begin_replace(world.membership, world.config.nodes[owner].id, world.candidate(3), is_dead=False)
@@ -115,11 +120,11 @@ def a_change_that_takes_service_away_ends_itself() -> None:
     claim(finished(world, world.put("k", b"v", owner)).kind is m.Applied, "a key is without its owners for ever")
 
 
-# -- R40: who goes by one ring answers nobody who goes by another
+# -- R40: a replica rejects requests from another epoch
 
 
 def a_stale_coordinator_reads_nothing() -> None:
-    """J4: it has missed the whole change, and asks an owner that it still has in common with the new ring."""
+    """J4: a coordinator missed the whole change, and queries a replica that is in both the old and the new ring."""
     world, a, b, c, d = four()
     world.exchange(c, d, a, b, d)
     settle(world)
@@ -135,7 +140,7 @@ def _scan(world: World, at: int, store: str = "default") -> Call:
 
 
 def owners_that_missed_the_end_of_a_change_make_no_scan_complete() -> None:
-    """J18: they are a quorum of the old ring, and the others have gone on without them."""
+    """J18: two replicas form a quorum of the old ring, but the others have finished the change without them."""
     world, a, b, c, d = four()
     world.exchange(c, d, a, b, c, d)
     settle(world)
@@ -148,7 +153,7 @@ def owners_that_missed_the_end_of_a_change_make_no_scan_complete() -> None:
 
 
 def an_owner_that_missed_a_whole_change_makes_no_scan_complete() -> None:
-    """J18: a client that has missed it as well would count it, together with a new owner that lags."""
+    """J18: a client that also missed the change would count this replica together with a lagging new one."""
     world, a, b, c, d = four()
     catch(world, m.Ring, target=c)
     world.exchange(c, d, a, b, d)
@@ -159,7 +164,7 @@ def an_owner_that_missed_a_whole_change_makes_no_scan_complete() -> None:
         claim(finished(world, _scan(world, c)).kind is m.Failed, "a backup lacks an acknowledged write")
 
 
-def test_a_complete_scan_waits_for_owners_that_are_about_to_adopt_its_ring() -> None:
+def test_a_complete_scan_waits_for_replicas_that_are_about_to_adopt_its_ring() -> None:
     world, a, b, c, d = four()
     catch(world, m.Ring)
     world.exchange(c, d, a)
@@ -171,7 +176,7 @@ def test_a_complete_scan_waits_for_owners_that_are_about_to_adopt_its_ring() -> 
 
 
 def an_owner_that_has_handed_over_accepts_nothing_of_before() -> None:
-    """J4: accepted in two rings, by one owner each that the next one need not ask."""
+    """J4: a write is accepted by one replica in each of two epochs, and a quorum of the next ring includes neither."""
     world, a, b, c, d = four()
     world.exchange(c, d, a, b, d)
     settle(world)
@@ -184,7 +189,7 @@ def an_owner_that_has_handed_over_accepts_nothing_of_before() -> None:
 
 
 def a_ring_is_durable_before_it_is_used() -> None:
-    """J13: an owner hands over, forgets that it has, and goes on in the ring before."""
+    """J13: a replica streams its data, loses the joint ring in a crash, and continues in the previous ring."""
     world, a, b, c, d = four()
     world.hold_disk(a)
     world.exchange(c, d, a, b, d)
@@ -203,7 +208,9 @@ def a_ring_is_durable_before_it_is_used() -> None:
 
 
 def what_is_stored_is_not_refused() -> None:
-    """J15: all owners go by the next ring before the record is on their disks; then the coordinator is cut off."""
+    """J15: all replicas adopt the next ring before the record is on their disks, and then the
+    coordinator is isolated.
+    """
     world, a, b, c, d = four()
     put(world, b"older", c)
     settle(world)
@@ -228,7 +235,7 @@ def what_is_stored_is_not_refused() -> None:
 
 
 def one_owner_of_another_ring_stops_nobody() -> None:
-    """R40: a newcomer takes no part for long, and says so before the others, which are far away, can answer."""
+    """R40: a joining node stays inactive, and its rejection arrives before the replies of the slower replicas."""
     world, a, b, c, d = four()
     joint = membership.begin_replace(world.membership, world.config.nodes[c].id, world.candidate(d), is_dead=False)
     stall_before_activation(world, d, joint)
@@ -241,7 +248,7 @@ def one_owner_of_another_ring_stops_nobody() -> None:
 
 
 def what_is_refused_for_its_ring_is_owed() -> None:
-    """R40: an eventual write at the one owner that has not heard of a change, nor that it was given up."""
+    """R40: an eventual write goes to the only replica that missed both a change and its abort."""
     world, a, b, c, d = four()
     catch(world, m.TreeRoots)
     world.exchange(c, d, b, c, d)
@@ -252,8 +259,8 @@ def what_is_refused_for_its_ring_is_owed() -> None:
     claim(read_local(world, b) == b"new", "a replica is not told what it has refused")
 
 
-def test_a_node_that_takes_no_part_yet_coordinates_for_newcomers() -> None:
-    """It is new to some keys itself, and not linked with whoever is new to the ring."""
+def test_an_inactive_node_coordinates_writes_during_a_join() -> None:
+    """The coordinator is itself a new replica of some keys, and is not connected to the joining node."""
     world = MembershipWorld(store=StoreConfig("default", replicas=2))
     before = world.membership
     ring = before.ring._replace(
@@ -269,11 +276,11 @@ def test_a_node_that_takes_no_part_yet_coordinates_for_newcomers() -> None:
             write(world, b"v", 0, key)
 
 
-# -- R41: whatever counts needs its number among the old owners and among the new ones
+# -- R41: every quorum must be met among both the old and the new replicas
 
 
 def a_read_of_a_joint_ring_asks_both_sets() -> None:
-    """J10: two old owners have not heard that the new ones go on alone."""
+    """J10: two old replicas do not know that the change has finished."""
     world, a, b, c, d = four()
     world.exchange(c, d, a, b, c, d)
     settle(world)
@@ -283,7 +290,7 @@ def a_read_of_a_joint_ring_asks_both_sets() -> None:
 
 
 def a_write_of_a_joint_ring_is_held_by_both_sets() -> None:
-    """J11: the new owners have been handed everything, and then miss a write."""
+    """J11: the new replicas have received all streamed data, and then miss a write."""
     world, a, b, c, d = four()
     world.exchange(c, d, a, b, c, d)
     settle(world)
@@ -296,7 +303,7 @@ def a_write_of_a_joint_ring_is_held_by_both_sets() -> None:
 
 
 def nobody_waits_for_the_dead() -> None:
-    """J16: one of two disks is lost, and the change that is to replace it is given up."""
+    """J16: one of two disks is lost, and the change that would replace it is aborted."""
     world = MembershipWorld(2, store=StoreConfig("default", replicas=2, q1=2, q2=1))
     a, b = world.owners("k")
     world.crash(b)

@@ -1,6 +1,6 @@
-"""Changes of the set of nodes: the next ring stands once its owners have everything (R42).
+"""Membership changes: the next ring takes effect only after its replicas have received all data (R42).
 
-Every scenario runs twice: as the product is, and with its rule switched off, where it must break.
+Each scenario runs twice: it must pass on the real code, and fail with the mutant that disables its rule.
 """
 
 from __future__ import annotations
@@ -26,11 +26,11 @@ from kvnode.core import membership
 from kvnode.core.quorum import Quorums
 from scripts.harness.simulator.mutants import membership as rings
 
-# -- what the new owners must have
+# -- Data that the new replicas must have
 
 
 def promises_of_the_old_ring_hold_in_the_new_one() -> None:
-    """J1: a proposal that its coordinator left with one owner, promised by one that leaves; its clock was ahead."""
+    """J1: a coordinator whose clock is ahead leaves a proposal at one replica, promised by a replica that leaves."""
     world, a, b, c, d = four(limits=Limits(max_offset_ms=2000))
     world.set_clock(c, 1500)
     with isolated(world, b):
@@ -51,7 +51,7 @@ def promises_of_the_old_ring_hold_in_the_new_one() -> None:
 
 
 def a_new_owner_hears_enough_of_the_old_ones() -> None:
-    """J12: only one of them has told what it has, and it has missed the last write."""
+    """J12: only one old replica has streamed its data, and that replica missed the last write."""
     world, a, b, c, d = four()
     with isolated(world, b):
         put(world, b"new", a)
@@ -65,7 +65,7 @@ def a_new_owner_hears_enough_of_the_old_ones() -> None:
 
 
 def two_of_four_owners_are_not_left_behind() -> None:
-    """R42: they are no quorum of a round, but one of a read."""
+    """R42: two of four replicas are not a Paxos quorum, but they are a read quorum."""
     world = MembershipWorld(5, store=StoreConfig("default", replicas=4))
     a, b, c, d = world.owners("k")
     (e,) = set(range(5)) - {a, b, c, d}
@@ -80,7 +80,7 @@ def two_of_four_owners_are_not_left_behind() -> None:
 
 
 def not_only_newcomers_are_brought_up() -> None:
-    """J3: nobody comes or goes, but from now on one copy is enough for a read."""
+    """J3: no node joins or leaves, but the read quorum shrinks to one replica."""
     world, a, b, c, _ = four()
     with isolated(world, c):
         put(world, b"new", a)
@@ -94,7 +94,7 @@ def not_only_newcomers_are_brought_up() -> None:
 
 
 def what_is_undecided_is_decided_before_it_is_handed_over() -> None:
-    """J14: a chosen write, of which the one owner that hands it over does not know that it is chosen."""
+    """J14: the only replica that streams a chosen write does not know that it is chosen."""
     world, a, b, c, d = four()
     catch(world, m.Commits, source=c)
     with isolated(world, b):
@@ -108,7 +108,7 @@ def what_is_undecided_is_decided_before_it_is_handed_over() -> None:
 
 
 def an_absent_key_is_handed_over_with_its_ballot() -> None:
-    """J2: a proposal was settled as not applied; who has no value, and not that ballot either, lets it come back."""
+    """J2: a proposal was reported as not applied. A new replica without the ballot of that decision would revive it."""
     world = MembershipWorld()
     a, b, c = world.owners("k")
     d = 3
@@ -128,7 +128,7 @@ def an_absent_key_is_handed_over_with_its_ballot() -> None:
 
 
 def what_is_on_its_way_to_the_disk_is_handed_over() -> None:
-    """J8: accepted before the owner goes by the joint ring, and acknowledged when it does."""
+    """J8: a replica accepts a write before it adopts the joint ring, and acknowledges it afterwards."""
     world, a, b, c, d = four()
     world.exchange(c, d, b, d)
     put(world, b"older", c)
@@ -138,7 +138,7 @@ def what_is_on_its_way_to_the_disk_is_handed_over() -> None:
     step_disk(world, a)
     call = world.put("k", b"new", c)
     world.run()
-    step_disk(world, a)  # the ring is on disk, and the write is not
+    step_disk(world, a)  # The ring is on disk, but the write is not.
     world.run(0.1)
     world.release_disk(a)
     world.run()
@@ -151,7 +151,7 @@ def what_is_on_its_way_to_the_disk_is_handed_over() -> None:
 
 
 def what_is_handed_over_counts_once_it_is_durable() -> None:
-    """R42: the newcomer has been given everything, and loses power before the last of it is on disk."""
+    """R42: the joining node receives all data, and loses power before the last of it is on disk."""
     world, a, b, c, d = four()
     last = world.config.partitions - 1
     key = next(key for key in map(str, itertools.count()) if world.row_key(key)[:2] == last.to_bytes(2, "big"))
@@ -173,11 +173,11 @@ def what_is_handed_over_counts_once_it_is_durable() -> None:
         claim(shows(finished(world, world.get(key, b)), b"new"), "a write was lost")
 
 
-# -- who comes to own something knows nothing of it from before
+# -- A node that regains a partition discards its old state
 
 
 def an_old_row_does_not_come_back() -> None:
-    """J5: the key was deleted, and its tombstone purged, while the owner that returns owned nothing."""
+    """J5: the key was deleted and its tombstone purged while the returning node was not a replica."""
     world, a, b, c, d = four(store=StoreConfig("default", replicas=3, gc_grace_s=60))
     with isolated(world, c):
         world.exchange(c, d, a, b, d)
@@ -194,7 +194,7 @@ def an_old_row_does_not_come_back() -> None:
 
 
 def nothing_is_purged_while_a_ring_is_joint() -> None:
-    """J7: the newcomer has been handed the old value, and misses that it is deleted."""
+    """J7: the joining node has received the old value, and misses its deletion."""
     world, a, b, c, d = four(store=StoreConfig("default", replicas=3, gc_grace_s=60))
     world.exchange(c, d, a, b, c, d)
     settle(world)
@@ -208,8 +208,10 @@ def nothing_is_purged_while_a_ring_is_joint() -> None:
 
 
 def a_floor_of_before_turns_nothing_away() -> None:
-    """R42: an owner that returns has purged another key of the partition since the write; one of the others lacks it,
-    and nobody has got round to mending that."""
+    """R42: a returning replica has purged another key of the partition since the write, so its floor is higher.
+
+    One of the other replicas lacks the write and has not been repaired.
+    """
     world, a, b, c, d = four(store=StoreConfig("default", replicas=3, gc_grace_s=60))
     other = neighbour(world)
     catch(world, *STREAMING, m.Hints, m.Commit, target=b)

@@ -1,9 +1,9 @@
-"""Transactions over several keys that are half applied, applied twice, or never end (R53-R56).
+"""Multi-key transactions are atomic, are applied at most once, and terminate (R53-R56).
 
-Of three nodes that own every key, node 0 coordinates: it is the primary of the decider, node 1 that of its follower.
-What a coordinator does not hear of keeps it from going on, like a pause.
+Three nodes replicate every key. Node 0 coordinates the transaction and is the first replica of its primary key. Node 1
+is the first replica of its secondary key. Withholding replies from a coordinator simulates a pause.
 
-Every scenario runs twice: as the product is, and with its rule switched off, where it must break.
+Each scenario runs twice: it must pass on the real code, and fail with the mutant that disables its rule.
 """
 
 from __future__ import annotations
@@ -22,12 +22,12 @@ from scripts.harness.simulator.mutants import purge, transactions
 
 
 def key_at(world: World, primary: int, number: int = 0) -> str:
-    """Return a key whose primary is a node."""
+    """Return a key whose first replica is the node `primary`."""
     return [key for key in map("k{}".format, range(200)) if world.owners(key)[0] == primary][number]
 
 
 def pair(**options: Any) -> tuple[World, str, str]:
-    """Return a world of three nodes, a decider at node 0 and a follower at node 1, both with an old value."""
+    """Return a three-node world, a primary key at node 0 and a secondary key at node 1, both with the value "old"."""
     world = World(3, **options)
     keys = key_at(world, 0), key_at(world, 1)
     for key in keys:
@@ -37,7 +37,7 @@ def pair(**options: Any) -> tuple[World, str, str]:
 
 
 def paused(world: World, steps: dict[str, Any], at: int = 0, **options: Any) -> tuple[Call, Caught]:
-    """Let a coordinator ask its followers, and not hear that they are ready."""
+    """Start a transaction, and withhold the prewrite replies from its coordinator."""
     answers = catch(world, m.ForwardReply, target=at)
     call = world.transact(steps, at, **options)
     world.run()
@@ -47,26 +47,26 @@ def paused(world: World, steps: dict[str, Any], at: int = 0, **options: Any) -> 
 
 
 def named(world: World) -> dict[str, int]:
-    """Return what two attempts of one operation have in common."""
+    """Return the operation id fields that two attempts of one operation share."""
     return {"sequence": 500, "issued_at_ms": world.now_ms()}
 
 
 def older(world: World, follower: str, wanted: Any = b"older") -> Call:
-    """Let an older transaction want a follower at node 1: whoever holds it is ended at once."""
+    """Start an older transaction on a secondary key at node 1, which immediately aborts the current lock holder."""
     return world.transact({key_at(world, 1, 9): b"older", follower: wanted}, 1, since_ms=1)
 
 
 def claim_whole(world: World, *keys: str) -> None:
-    """Claim that "new" was written to all of these keys or to none."""
+    """Check that "new" was written to all of `keys` or to none."""
     shown = [world.read(key) for key in keys]
     claim(shown.count(b"new") in (0, len(keys)), f"half of a transaction is there: {shown}")
 
 
-# -- R55: what was refused is never decided, and only that is refused
+# -- R55: a fenced run never commits, and a fence affects no later run
 
 
 def who_was_refused_does_not_decide() -> None:
-    """R55: a coordinator pauses before the decision; somebody who waits for its follower is told "refused"."""
+    """R55: a coordinator pauses before the commit, and a request that waits for its secondary fences the run."""
     world, decider, follower = pair()
     call, answers = paused(world, {decider: b"new", follower: b"new"})
     assert finished(world, older(world, follower), 0.1).kind is m.Committed
@@ -76,7 +76,9 @@ def who_was_refused_does_not_decide() -> None:
 
 
 def who_finds_an_intent_takes_it_over() -> None:
-    """R54: a retry finds the intent of the first attempt, and is ready; then somebody has the intent refused."""
+    """R54: a retry's prewrite finds the first attempt's intent and succeeds. Then a waiting request
+    aborts the intent.
+    """
     world, decider, follower = pair()
     steps, name = {decider: b"new", follower: b"new"}, named(world)
     paused(world, steps, **name)
@@ -88,7 +90,7 @@ def who_finds_an_intent_takes_it_over() -> None:
 
 
 def a_late_refusal_spares_a_later_run() -> None:
-    """R55: the first attempt was refused; before its intent is removed, the retry has taken that over and decided."""
+    """R55: the first attempt is fenced. Before its intent is removed, the retry takes the intent over and commits."""
     world, decider, follower = pair()
     steps, name = {decider: b"new", follower: b"new"}, named(world)
     etag = finished(world, world.get(follower)).etag
@@ -107,7 +109,7 @@ def a_late_refusal_spares_a_later_run() -> None:
 
 
 def a_repeated_intent_changes_nothing_again() -> None:
-    """R55: a transaction is over, and its follower has changed since; then a copy of INTEND comes."""
+    """R55: a duplicate Prewrite arrives after the transaction has finished and its secondary has been overwritten."""
     world, decider, follower = pair()
     intends = watch(world, m.Prewrite)
     assert finished(world, world.transact({decider: b"new", follower: b"new"})).kind is m.Committed
@@ -120,7 +122,7 @@ def a_repeated_intent_changes_nothing_again() -> None:
 
 
 def one_name_is_one_transaction() -> None:
-    """R53: an operation id is used again, for something else."""
+    """R53: an operation id is reused for a different transaction."""
     world, decider, follower = pair()
     name = named(world)
     paused(world, {decider: b"new", follower: b"new"}, **name)
@@ -130,7 +132,7 @@ def one_name_is_one_transaction() -> None:
 
 
 def nobody_decides_before_all_are_ready() -> None:
-    """R55: one follower is ready, the check of another fails."""
+    """R55: one secondary's prewrite succeeds, and another's precondition fails."""
     world, decider, follower = pair()
     refusing = key_at(world, 2)
     world.hold(0, 2)
@@ -141,11 +143,13 @@ def nobody_decides_before_all_are_ready() -> None:
     claim_whole(world, decider, follower, refusing)
 
 
-# -- R55: what was decided is known for as long as somebody may ask
+# -- R55: a commit stays on record while any secondary is unresolved
 
 
 def strangers(**options: Any) -> tuple[World, str, str]:
-    """Return a world in which no node owns both the decider and its follower, and both have an old value."""
+    """Return a world in which the primary and the secondary have no replica in common, and both have the
+    value "old".
+    """
     world = World(6, **options)
     owners = {key: set(world.owners(key)) for key in map("k{}".format, range(100))}
     decider, follower = next(pair for pair in permutations(owners, 2) if not owners[pair[0]] & owners[pair[1]])
@@ -156,7 +160,7 @@ def strangers(**options: Any) -> tuple[World, str, str]:
 
 
 def a_debt_outlives_the_window() -> None:
-    """R55: two owners of the follower are away, until nobody remembers any request of that time."""
+    """R55: two replicas of the secondary are down until the outcome has expired from the deduplication table."""
     world, decider, follower = strangers()
     away = world.owners(follower)[:2]
     finishes = catch(world, m.ResolveIntent)
@@ -173,7 +177,9 @@ def a_debt_outlives_the_window() -> None:
 
 
 def a_debt_is_paid_when_that_is_chosen() -> None:
-    """R17, R55: one owner of the follower alone has taken FINISH; another meets that, and both lose power."""
+    """R17, R55: only one replica of the secondary accepts ResolveIntent. A second one reads that, and
+    both lose power.
+    """
     world, decider, follower = strangers()
     coordinator, (one, other, third) = world.owners(decider)[0], world.owners(follower)
     finishes = catch(world, m.ResolveIntent)
@@ -188,7 +194,7 @@ def a_debt_is_paid_when_that_is_chosen() -> None:
     world.hold(third, other)
     world.crash(one)
     world.restart(one)
-    world.run(0.4)  # until it promises again
+    world.run(0.4)  # Wait until the restarted replica grants promises again.
     world.release(coordinator, other)
     world.run(0.3)
     world.crash(one)
@@ -206,7 +212,7 @@ def a_debt_is_paid_when_that_is_chosen() -> None:
 
 
 def what_is_forgotten_was_not_refused() -> None:
-    """R24, R55: a client asks once more, after more than a minute."""
+    """R24, R55: a client retries after more than a minute."""
     world, decider, follower = pair()
     steps, name = {decider: b"new", follower: b"new"}, named(world)
     assert finished(world, world.transact(steps, **name)).kind is m.Committed
@@ -218,8 +224,11 @@ def what_is_forgotten_was_not_refused() -> None:
 
 
 def what_is_forgotten_is_not_decided_later() -> None:
-    """R17, R55: the decider's first owner alone has taken the decision when all lose power, and comes back last, after
-    more than a minute.  Meanwhile the follower's owners were told that it is too late to tell."""
+    """R17, R55: only the primary's first replica has accepted the commit when all nodes lose power.
+
+    It restarts last, after more than a minute. Meanwhile the secondary's replicas learn that the outcome is no longer
+    on record.
+    """
     world, decider, follower = pair()
     _, answers = paused(world, {decider: b"new", follower: b"new"}, timeout_ms=1000)
     accepts = catch(world, m.Accept, source=0)
@@ -239,7 +248,7 @@ def what_is_forgotten_is_not_decided_later() -> None:
 
 
 def a_fence_ends_with_its_transaction() -> None:
-    """R24, R35: somebody asks for a transaction, its decider is deleted, and no trace of either is kept for ever."""
+    """R24, R35: a transaction is fenced and its primary key is deleted. The fence must not prevent the purge."""
     store = StoreConfig("default", replicas=3, gc_grace_s=GRACE_S)
     world, decider, follower = pair(store=store, limits=Limits(scan_pause_s=20.0))
     paused(world, {decider: b"new", follower: b"new"}, timeout_ms=100)
@@ -251,7 +260,7 @@ def a_fence_ends_with_its_transaction() -> None:
 
 
 def a_refused_retry_ends_the_first_attempt() -> None:
-    """R55: the first attempt is slow; the second reaches too few owners of the follower, and says "not applied"."""
+    """R55: the first attempt is slow. The second cannot reach a quorum for the secondary, and reports "not applied"."""
     world, decider, follower = strangers()
     steps, name = {decider: b"new", follower: b"new"}, named(world)
     first, second, _ = world.owners(decider)
@@ -266,8 +275,10 @@ def a_refused_retry_ends_the_first_attempt() -> None:
 
 
 def what_waits_may_have_been_decided() -> None:
-    """R55: a decider's owner alone has taken the end of another transaction, and then a decision that was based on it.
-    While his disk is stuck the others say that the key is held, and nothing of that need be accepted."""
+    """R55: one replica of the primary alone accepts the resolution of another transaction, and a commit based on it.
+
+    While its disk is stalled, the other replicas report the key as locked, which needs no Accept.
+    """
     world, decider, stranger = strangers()
     home, other, _ = world.owners(decider)
     follower = next(
@@ -304,11 +315,11 @@ def what_waits_may_have_been_decided() -> None:
     claim(call.outcome != "not applied" or b"new" not in shown, "what was reported as not applied took effect")
 
 
-# -- R54: who holds a key, and who waits
+# -- R54: locks and waiting
 
 
 def a_write_passes_no_intent() -> None:
-    """R54: it comes through a node that has missed the intent; the transaction insists on what was there before."""
+    """R54: a write goes through a node that missed the intent, while the transaction depends on the previous value."""
     world, decider, follower = pair()
     etag = finished(world, world.get(follower)).etag
     missed = catch(world, m.Accept, source=1, target=2)
@@ -322,7 +333,7 @@ def a_write_passes_no_intent() -> None:
 
 
 def paused_check(ttl_ms: int = 0) -> tuple[World, str, Call, Caught]:
-    """Return a world in which a coordinator pauses that only checks a follower, which may expire."""
+    """Return a world with a paused transaction that only checks its secondary, whose value has the given TTL."""
     world, decider, follower = pair()
     etag = put(world, b"checked", 1, follower, ttl_ms=ttl_ms).etag
     settle(world, 0.01)
@@ -331,7 +342,7 @@ def paused_check(ttl_ms: int = 0) -> tuple[World, str, Call, Caught]:
 
 
 def claim_unseen(world: World, follower: str, call: Call, answers: Caught) -> None:
-    """Claim that no strong read shows another value before a transaction is decided that has checked this one."""
+    """Check that no strong read returns a different value before the transaction that checked the key commits."""
     reads = []
     for _ in range(3):
         reads.append(world.get(follower))
@@ -343,7 +354,7 @@ def claim_unseen(world: World, follower: str, call: Call, answers: Caught) -> No
 
 
 def what_is_held_takes_no_eventual_write() -> None:
-    """R54: a round of the key finds it, and leaves it for later."""
+    """R54: a round on a locked key finds an eventual write, and leaves it in the overlay."""
     world, follower, call, answers = paused_check()
     world.write(follower, b"eventual", 2)
     world.run()
@@ -358,7 +369,9 @@ def what_is_held_does_not_expire() -> None:
 
 
 def what_is_held_is_not_purged() -> None:
-    """R35, R54: the follower was deleted; the owners of the decider are away for so long that its tombstone is due."""
+    """R35, R54: the secondary was deleted, and the primary's replicas are down until the tombstone is
+    due for purging.
+    """
     store = StoreConfig("default", replicas=3, gc_grace_s=GRACE_S)
     world, decider, follower = strangers(store=store, limits=Limits(scan_pause_s=20.0))
     world.delete(follower, timeout_ms=100)
@@ -387,7 +400,7 @@ def two_do_not_write_what_the_other_checks() -> None:
 
 
 def the_older_one_goes_first() -> None:
-    """R54: each holds what the other needs to decide."""
+    """R54: each transaction locks the other's primary."""
     world, one, other = pair()
     calls = [world.transact({one: b"new", other: b"new"}), world.transact({other: b"later", one: b"later"})]
     world.run(0.1)
@@ -395,7 +408,7 @@ def the_older_one_goes_first() -> None:
 
 
 def who_holds_a_key_goes_before_those_who_wait_for_it() -> None:
-    """R54: a transaction was refused at one follower, and begins again; the queue of the other is full by then."""
+    """R54: a transaction is aborted at one secondary and restarts. By then the other secondary's queue is full."""
     world, decider, follower = pair(limits=Limits(key_queue_max=4))
     contested = key_at(world, 1, 1)
     call, answers = paused(world, {decider: b"new", follower: b"new", contested: b"new"})
@@ -410,7 +423,7 @@ def who_holds_a_key_goes_before_those_who_wait_for_it() -> None:
 
 
 def who_was_refused_does_not_hold_a_key_at_its_turn() -> None:
-    """R54: another transaction holds the key for which it waits, while one of its checks fails elsewhere."""
+    """R54: a transaction waits for a locked key while one of its preconditions fails on another key."""
     world, decider, follower = pair()
     holder, answers = paused(world, {decider: b"new", follower: b"new"})
     refused = world.transact({key_at(world, 2): b"x", follower: b"x", key_at(world, 1, 1): keep("AAAA")})
@@ -422,11 +435,11 @@ def who_was_refused_does_not_hold_a_key_at_its_turn() -> None:
     claim(write.kind is m.Applied, "a key is held for nobody")
 
 
-# -- R56: reads and eventual writes after the answer
+# -- R56: reads and eventual writes after the commit is acknowledged
 
 
 def answered_before_its_end() -> tuple[World, str]:
-    """Return a world in which a transaction is answered, and its follower does not know that it is decided."""
+    """Return a world in which a transaction is acknowledged, but the intent at its secondary is unresolved."""
     world, decider, follower = pair()
     catch(world, m.ResolveIntent)
     assert finished(world, world.transact({decider: b"new", follower: b"new"})).kind is m.Committed
@@ -434,13 +447,13 @@ def answered_before_its_end() -> tuple[World, str]:
 
 
 def a_strong_read_after_the_answer_shows_it() -> None:
-    """R56: all owners of the follower agree on what it was before."""
+    """R56: all replicas of the secondary still agree on the old value."""
     world, follower = answered_before_its_end()
     claim(world.read(follower) == b"new", "a strong read was stale")
 
 
 def an_eventual_write_after_the_answer_stands() -> None:
-    """R56: it would lose to the transaction if it were based on what the follower still shows."""
+    """R56: a write based on the secondary's old value would lose to the transaction."""
     world, follower = answered_before_its_end()
     assert finished(world, world.write(follower, b"later")).kind is m.Applied
     world.run(0.1)
@@ -448,7 +461,7 @@ def an_eventual_write_after_the_answer_stands() -> None:
 
 
 def an_eventual_read_after_the_answer_shows_it() -> None:
-    """R56: through the same node, as clients of Dapr expect it."""
+    """R56: Dapr clients expect to read their own writes through the same node."""
     world, follower = answered_before_its_end()
     claim(finished(world, world.get(follower, strong=False)).value == b"new", "a client does not see its own write")
 

@@ -1,8 +1,8 @@
-"""Random schedules of one key that merges, on real registers and real rounds, against the *definition* of its type.
+"""Randomized model check of one CRDT key, running the real acceptor and proposer code against a reference semantics.
 
-Three replicas; operations of theirs, and rounds that compete; messages that come late, twice or never; crashes that
-forget what was not synced; deletes, expiry and purges.  Whatever anybody shows is compared with what its operations
-mean, given what each of them had seen: no join is asked for that.
+Three replicas apply local operations and run competing rounds. Messages are delayed, duplicated or lost, crashes lose
+unsynced state, and the key is deleted, expired and purged. Every visible value is compared with the value that its
+operations and their causal histories define, which is computed without joins.
 """
 
 from __future__ import annotations
@@ -35,11 +35,11 @@ HORIZON = ballot(0, ms=1 << 40)
 
 
 class Wrong(Exception):
-    """Somebody shows, or has lost, what he must not."""
+    """A replica exposed a wrong value or lost an operation."""
 
 
 class Event(NamedTuple):
-    """One operation, and what it had seen."""
+    """One CRDT operation and the version vector that it had seen."""
 
     action: int
     what: Any
@@ -50,7 +50,7 @@ Events = dict[tuple[Any, int], Event]
 
 
 def meaning(tag: int, events: Events) -> Any:
-    """Return what a set of operations means: the latest put and what it had not seen; no joins, no states."""
+    """Return the value that a set of operations defines, without joins: the latest put plus what it had not seen."""
 
     def is_seen(dot: Any, by: Events) -> list[Event]:
         return [event for other, event in by.items() if other != dot and dot[1] <= event.seen.get(dot[0], 0)]
@@ -70,14 +70,14 @@ def meaning(tag: int, events: Events) -> Any:
 
 
 def parts(act: CrdtOp, seen: dict[Any, int]) -> list[Event]:
-    """Return the operations that an act is: one for each element that it adds."""
+    """Split a CRDT operation into events, one for each element that it adds to a set."""
     if act.tag != TAG_SET or act.action == REMOVE or len(act.operand) < 2:
         return [Event(act.action, act.operand, seen)]
     return [Event(ADD if at else act.action, (element,), seen) for at, element in enumerate(act.operand)]
 
 
 class Replica:
-    """A register with its disk."""
+    """An acceptor with a simulated disk."""
 
     def __init__(self, node: int) -> None:
         self.node = node
@@ -114,7 +114,7 @@ class Replica:
 
 
 class Schedule:
-    """One seed."""
+    """One random execution, determined by its seed."""
 
     def __init__(self, seed: int) -> None:
         self.rng = random.Random(seed)
@@ -130,7 +130,7 @@ class Schedule:
         self.purge: Iterator[None] | None = None
         self.excused: dict[Any, int] = {}
 
-    # -- what is right
+    # -- Correctness checks
 
     def check(self, body: bytes, where: str) -> None:
         content = body_content(body)
@@ -143,7 +143,7 @@ class Schedule:
         if (sorted(shown) if self.tag == TAG_SIBLINGS else shown) != right:
             raise Wrong(f"{where} shows {shown}, its operations mean {right}")
 
-    # -- operations
+    # -- Operations
 
     def draw(self, *, strong: bool) -> CrdtOp:
         rng, expires_ms = self.rng, self.rng.choice((0, 0, MS + self.now + 40))
@@ -158,7 +158,9 @@ class Schedule:
         return CrdtOp(TAG_SIBLINGS, PUT, rng.choice((b"", b"\x00%d" % self.now, b"\x00%d" % self.now)), expires_ms)
 
     def operate(self, replica: Replica) -> None:
-        """An eventual operation: from what is applied, not from what is durable; nothing is sent unless it is taken."""
+        """Apply an eventual operation to a replica's latest state, durable or not, and send the result
+        to the others.
+        """
         register, act = replica.register, self.draw(strong=False)
         body = visible_body(register.latest)
         stamp = max(MS + self.now << 16, version_timestamp(body[:44]) + 1)  # type: ignore[arg-type]
@@ -182,14 +184,14 @@ class Schedule:
         return [other for other in self.replicas if other is not replica]
 
     def take(self, replica: Replica, entry: Entry, born: int) -> None:
-        """R37: what comes late may be older than a purge."""
+        """Store an overlay entry, unless it is so late that it may predate a purge (R37)."""
         image = replica.register.latest
         is_known = bool(image.committed.body) and not image.settled and image.committed.version != ABSENT_VERSION
         if (self.now - born <= GRACE_MS or is_known) and replica.register.store(entry) is Verdict.DONE:
             replica.put()
 
     def round(self, home: Replica, identity: int = 0, act: CrdtOp | None = None) -> None:
-        """A round, whose messages come when they come."""
+        """Start a Paxos round, whose messages are delivered at random later times."""
         act = act or self.draw(strong=True)
         now_ms = MS + self.now
         if identity:
@@ -210,14 +212,14 @@ class Schedule:
         self.late += [lambda other=other: self.prepare(home, other, round_, act) for other in self.replicas]
 
     def known_to_two(self) -> dict[Any, int]:
-        """Return the operations that every quorum must meet."""
+        """Return the version vector of the operations that are durable on a majority, which every quorum must see."""
         seen = [
             decode(content).seen for r in self.replicas if (content := body_content(visible_body(r.register.durable)))
         ]
         return {actor: sorted(each.get(actor, 0) for each in seen)[-2] for actor in {*chain(*seen)} if len(seen) > 1}
 
     def tell(self, round_: Round, body: bytes, chosen: Ballot) -> None:
-        """What a round answers has whatever a majority had on disk when it began."""
+        """Check that a round's result includes every operation that was durable on a majority when the round began."""
         self.events |= self.lineage[chosen]
         self.check(body, "the register")
         seen = decode(body_content(body)).seen if body_content(body) else {}
@@ -242,7 +244,7 @@ class Schedule:
         self.late.append(promise)
 
     def propose(self, home: Replica, round_: Round, act: CrdtOp) -> None:
-        """Note what the register has done, should this record be chosen."""
+        """Record the operations that the register has applied if this record is chosen, and send the Accepts."""
         lineage = self.lineage[round_.ballot] = dict(self.lineage[round_.base_ballot])
         content = body_content(round_.record.body)
         seen = decode(content).seen if content else {}
@@ -255,7 +257,10 @@ class Schedule:
         self.late += [lambda other=other: self.accept(home, other, round_) for other in self.replicas]
 
     def note(self, lineage: Events, seen: dict[Any, int], actor: Any, new: list[int], act: CrdtOp) -> list[int]:
-        """Name them.  Of a record that a later one has overtaken, and that cannot be chosen, some may be known."""
+        """Assign the numbers `new` to the events of an operation, and return the numbers left over.
+
+        If the record was overtaken and cannot be chosen, some of its numbers may already be in use.
+        """
         whole = parts(act, {**seen, actor: new[0] - 1}) if new else []
         lineage.update({(actor, number): event for number, event in zip(new, whole, strict=False)})
         return new[len(whole) :]
@@ -287,10 +292,10 @@ class Schedule:
         if other.register.commit(round_.ballot, round_.record) is Verdict.DONE and self.rng.random() < 0.5:
             other.put()
 
-    # -- a purge (R35)
+    # -- Purge (R35)
 
     def bury(self, home: Replica) -> None:
-        """Delete the key while nothing else happens, and let all forget what it was asked."""
+        """Delete the key with no concurrent activity, let its deduplication table expire, and anchor the tombstone."""
         for act, identity in ((DELETES[self.tag], 0), (None, ANCHOR)):
             self.exchange()
             self.now += KEEP_AFTER_DEADLINE_MS + GRACE_MS
@@ -298,7 +303,7 @@ class Schedule:
             self.exchange()
 
     def exchange(self) -> None:
-        """Let everything reach everybody."""
+        """Deliver all pending messages, and copy every overlay entry to every replica."""
         while self.late:
             self.late.pop(0)()
         for one in self.replicas:
@@ -307,7 +312,7 @@ class Schedule:
                     self.take(other, one.register.latest.overlay, self.now)
 
     def walk(self, round_: Round) -> Iterator[None]:
-        """The three steps, with whatever comes between; any replica may end it."""
+        """Run the three purge steps, yielding so that other events can interleave. Any replica may abort the purge."""
         ballot, body = round_.anchor(), round_.record.body
         if not ballot:
             return
@@ -335,7 +340,7 @@ class Schedule:
                 replica.rows, replica.disk = [], EMPTY_KEY_STATE
             yield
 
-    # -- a run
+    # -- Execution
 
     def step(self) -> None:
         rng, dice = self.rng, self.rng.random() if self.purge is None or self.rng.random() < 0.2 else 1.0
@@ -368,18 +373,18 @@ class Schedule:
         self.rest()
 
     def rest(self) -> None:
-        """Faults end, everything reaches everybody, and nothing is missing."""
+        """Stop the faults, let the replicas converge, and check that no acknowledged operation is missing."""
         self.late.clear()
         self.now += 100
         for replica in self.replicas:
             replica.sync()
             replica.cached = None
-        for _ in range(3):  # the first may be outbid; a settled tombstone is not accepted again
+        for _ in range(3):  # The first round may be preempted. A settled tombstone is not accepted again.
             self.round(self.replicas[0], ACCEPT_AGAIN)
             self.exchange()
             self.now += 1
         bodies = [visible_body(replica.register.latest) for replica in self.replicas]
-        shown = {b"" if body_is_absent(body) else body for body in bodies}  # a purge may be under way
+        shown = {b"" if body_is_absent(body) else body for body in bodies}  # A purge may be in progress.
         if len(shown) > 1:
             raise Wrong(f"replicas differ in the end: {shown}")
         content = body_content(max(bodies))

@@ -1,4 +1,4 @@
-"""R84-R86: a value that merges is what its operations make of it, whoever has joined what, in which order."""
+"""R84-R86: a CRDT value depends only on its operations, not on the order in which replicas join them."""
 
 from __future__ import annotations
 
@@ -22,7 +22,9 @@ AT = st.integers(0, NODES - 1)
 
 @st.composite
 def histories(draw: st.DrawFn, tag: int = 0) -> list[bytes]:
-    """Every state that some replicas came through, by operations of their own and by what they heard of each other."""
+    """Generate all states that some replicas pass through by applying local operations and joining each
+    other's states.
+    """
     tag = tag or draw(st.sampled_from(sorted(ACTS)))
     shown, states = [b""] * NODES, [b""]
     for stamp in range(1, draw(st.integers(2, 12))):
@@ -48,8 +50,8 @@ def test_joins_are_commutative_associative_and_idempotent_byte_by_byte(
 
 
 @given(histories(), st.data())
-def test_whatever_adds_an_operation_raises_the_version(states: list[bytes], data: st.DataObject) -> None:
-    """R86: so hints, repairs, hash trees and ETags need know nothing of types."""
+def test_adding_an_operation_raises_the_version(states: list[bytes], data: st.DataObject) -> None:
+    """R86: hints, repair, Merkle trees and ETags therefore need no knowledge of CRDT types."""
     one, two = (data.draw(st.sampled_from(states)) for _ in range(2))
     both = join(one, two)
     assert body_version(both) >= max(body_version(one), body_version(two))
@@ -65,15 +67,15 @@ def test_one_state_has_one_encoding(states: list[bytes]) -> None:
         assert bool(state.value) != body_is_absent(body)
 
 
-def test_of_two_states_with_equally_many_operations_no_version_is_the_others() -> None:
-    """R86: else replicas that differ would look alike."""
+def test_different_states_with_equal_operation_counts_have_different_versions() -> None:
+    """R86: otherwise diverged replicas would appear equal."""
     act = CrdtOp(TAG_COUNTER, ADD, 1)
     one, other = (apply_op(b"", act, Origin(writer, 0, 1 << 16)) for writer in (1, 2))
     assert body_version(one) != body_version(other)
 
 
-def test_a_counter_as_large_as_it_may_be_is_deleted_all_the_same() -> None:
-    """R89: to make up for what others have added takes room; an expiry that was refused would end the node."""
+def test_a_counter_over_its_size_limit_can_be_deleted() -> None:
+    """R89: offsetting the other actors' subtotals takes space, and a rejected expiry would crash the node."""
     body = b""
     for writer in range(1, 2500):
         body = apply_op(body, CrdtOp(TAG_COUNTER, ADD, 1, bytes_max=1 << 20), Origin(writer, writer, writer << 16))
@@ -81,7 +83,9 @@ def test_a_counter_as_large_as_it_may_be_is_deleted_all_the_same() -> None:
     assert body_is_absent(apply_op(body, DELETES[TAG_COUNTER], Origin(0, 0, 1 << 40)))
 
 
-def test_replicas_that_know_two_operations_by_one_name_end_with_the_same() -> None:
-    """R1: a directory may have been put back to a moment before.  One operation is lost then, but for all."""
+def test_replicas_converge_when_two_operations_share_an_id() -> None:
+    """R1: this can happen after a directory is restored from a very recent copy. All replicas lose the
+    same operation.
+    """
     one, other = (apply_op(b"", CrdtOp(TAG_COUNTER, ADD, amount), Origin(1, 0, 1 << 16)) for amount in (1, 2))
     assert join(one, other) == join(other, one) in (one, other)

@@ -1,4 +1,4 @@
-"""Hash trees: what a walk finds is exactly what two sets of keys differ in, and every contribution can be undone."""
+"""Merkle trees: a comparison finds exactly the keys that differ, and every update is reversible."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def _tree(states: dict[bytes, KeyState], bits: int) -> MerkleTree:
 
 
 def _walk(one: MerkleTree, other: MerkleTree) -> tuple[int, list[int]]:
-    """Walk as two nodes do: `one` sends, `other` answers which nodes differ.  Return the last level, and its nodes."""
+    """Compare two trees level by level, as two nodes do. Return the last level and the nodes that differ in it."""
     level, numbers = 0, [0] if one.root != other.root else []
     for deeper in comparison_levels(min(one.bits, other.bits), max(one.count, other.count)):
         numbers = children(level, deeper, numbers)
@@ -59,7 +59,7 @@ def _differing_keys(one: dict[bytes, KeyState], other: dict[bytes, KeyState]) ->
 
 
 @given(_STATES, _STATES, st.sampled_from([0, 3, 6, 8, 9, 12]), st.sampled_from([6, 12]))
-def test_a_walk_finds_the_keys_that_differ_and_no_node_without_one(
+def test_a_comparison_finds_exactly_the_nodes_with_differing_keys(
     one: dict[bytes, KeyState], other: dict[bytes, KeyState], bits: int, other_bits: int
 ) -> None:
     level, numbers = _walk(_tree(one, bits), _tree(other, other_bits))
@@ -68,9 +68,7 @@ def test_a_walk_finds_the_keys_that_differ_and_no_node_without_one(
 
 
 @given(_STATES, _STATES)
-def test_a_tree_is_what_its_keys_are_whatever_they_were_before(
-    before: dict[bytes, KeyState], after: dict[bytes, KeyState]
-) -> None:
+def test_an_updated_tree_equals_a_rebuilt_tree(before: dict[bytes, KeyState], after: dict[bytes, KeyState]) -> None:
     tree = _tree(before, 6)
     for key in before.keys() | after.keys():
         old, new = (item_hash(key, states.get(key, EMPTY_KEY_STATE)) for states in (before, after))
@@ -81,7 +79,7 @@ def test_a_tree_is_what_its_keys_are_whatever_they_were_before(
     assert tree.values == sum(len(visible_body(image)) > BODY_HEADER_BYTES for image in after.values())
 
 
-def test_a_tree_knows_how_many_keys_have_a_value() -> None:
+def test_a_tree_counts_the_keys_that_have_a_value() -> None:
     deleted = _image(1, 0)._replace(committed=Record(body_pack(version_strong(_BALLOTS[0], 0), 0, 0, b""), b""))
     written_again = deleted._replace(overlay=_image(0, 2).overlay)
     tree = _tree({b"\0\1s\0a": _image(1, 0), b"\0\1s\0b": deleted, b"\0\1s\0c": _image(0, 1)}, 6)
@@ -92,7 +90,7 @@ def test_a_tree_knows_how_many_keys_have_a_value() -> None:
 
 
 def test_a_settled_tombstone_and_an_absent_key_are_equal() -> None:
-    """R38: nothing spreads a settled tombstone again."""
+    """R38: anti-entropy must not spread a settled tombstone."""
     key = b"\0\1store\0key"
     assert item_hash(key, _image(1, 0, settled=True)) == item_hash(key, EMPTY_KEY_STATE) == 0
     assert item_hash(key, _image(1, 2, settled=True)) == item_hash(key, _image(0, 2))
@@ -100,24 +98,26 @@ def test_a_settled_tombstone_and_an_absent_key_are_equal() -> None:
     assert item_hash(key, unsettled) != 0
 
 
-def test_promises_and_proposals_are_no_data() -> None:
-    """R13: a proposal whose fate is unknown is never carried from replica to replica, so it must not count."""
+def test_promises_and_proposals_do_not_affect_the_hash() -> None:
+    """R13: an undecided proposal is never copied between replicas, so it must not appear as a difference."""
     key = b"\0\1store\0key"
     assert item_hash(key, _image(0, 0, accepted=1)) == 0
     assert item_hash(key, _image(2, 1, accepted=1)) == item_hash(key, _image(2, 1))
     assert EMPTY_KEY_STATE.accepted is NO_RECORD
 
 
-def test_an_entry_and_the_record_that_it_was_folded_into_are_not_equal() -> None:
-    """A fold keeps the entry's version; the replica that has only the entry still lacks the record."""
+def test_an_overlay_entry_and_its_folded_record_hash_differently() -> None:
+    """A fold keeps the entry's version, but a replica that has only the entry still lacks the record."""
     key = b"\0\1store\0key"
     entry = _image(0, 2)
     folded = EMPTY_KEY_STATE._replace(committed_ballot=_BALLOTS[0], committed=Record(entry.overlay[1:], b""))
     assert item_hash(key, entry) != item_hash(key, folded)
 
 
-def test_one_difference_among_a_million_keys_costs_a_few_numbers() -> None:
-    """O(d log n): 64 nodes of the first level, 8 of each further one, for 4,000 keys (a partition of a million)."""
+def test_one_difference_among_a_million_keys_costs_a_few_hashes() -> None:
+    """O(d log n): 64 nodes at the first level and 8 at each further one, for 4,000 keys (one partition
+    of a million).
+    """
     states = {b"\0\1store\0key%d" % number: _image(1, 0) for number in range(4000)}
     one = _tree(states, 12)
     other = _tree({**states, b"\0\1store\0key7": _image(2, 0)}, 12)

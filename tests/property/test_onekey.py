@@ -1,4 +1,4 @@
-"""R84-R87: on any schedule, what is shown is what its operations mean; and each planted mistake is found."""
+"""R84-R87: in every schedule a CRDT's visible value matches its operations, and the check catches each mutant."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def run(seeds: range) -> None:
 
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize("first", range(0, 2000, 200))
-def test_whatever_is_shown_is_what_its_operations_mean(first: int) -> None:
+def test_every_visible_value_matches_its_operations(first: int) -> None:
     run(range(first, first + 200))
 
 
@@ -34,9 +34,7 @@ def test_whatever_is_shown_is_what_its_operations_mean(first: int) -> None:
         crdt.removal_does_not_advance_version_vector,
     ],
 )
-def test_a_planted_mistake_is_found(
-    plant: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_each_mutant_is_caught(plant: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch) -> None:
     plant(monkeypatch)
     with pytest.raises(Wrong):
         run(range(1000))

@@ -1,4 +1,4 @@
-"""R53-R55: on any schedule a transaction is whole or not there; and each planted mistake is found."""
+"""R53-R55: in every schedule a transaction is atomic, and the check catches each mutant."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ def run(seeds: range) -> None:
 
 @pytest.mark.sampled(3)
 @pytest.mark.parametrize("first", range(0, 4000, 400))
-def test_a_transaction_is_whole_or_not_there_and_its_client_knows_which(first: int) -> None:
+def test_transactions_are_atomic_and_their_outcomes_are_reported_correctly(first: int) -> None:
     run(range(first, first + 400))
 
 
 @pytest.mark.patches
-def test_so_it_is_where_windows_are_always_full(monkeypatch: pytest.MonkeyPatch) -> None:
-    """R24: what makes room for others was forgotten, and is not run again."""
+def test_transactions_are_atomic_when_dedup_tables_are_always_full(monkeypatch: pytest.MonkeyPatch) -> None:
+    """R24: an operation whose outcome was evicted is not run again."""
     monkeypatch.setattr(dedup, "ENTRIES_MAX", 3)
     run(range(500))
 
@@ -48,9 +48,7 @@ def test_so_it_is_where_windows_are_always_full(monkeypatch: pytest.MonkeyPatch)
         transactions.check_only_key_is_not_locked,
     ],
 )
-def test_a_planted_mistake_is_found(
-    plant: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_each_mutant_is_caught(plant: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch) -> None:
     plant(monkeypatch)
     with pytest.raises(Wrong):
         run(range(2000))

@@ -1,4 +1,4 @@
-"""R5-R8, R20, R23: bytes that compare as the protocol orders them, come back whole, and are refused when malformed."""
+"""R5-R8, R20, R23: encoded values sort in protocol order, round-trip, and are rejected when malformed."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ ENTRIES = st.builds(
 
 @st.composite
 def images(draw: st.DrawFn) -> KeyState:
-    """An image as rules can make it: accepted above committed, ballots with their records."""
+    """Generate a valid key state: the accepted ballot is above the committed one, and each ballot has its record."""
     image = EMPTY_KEY_STATE
     committed = draw(st.one_of(st.just(NO_BALLOT), CLOSE_BALLOTS))
     accepted = draw(st.one_of(st.just(NO_BALLOT), CLOSE_BALLOTS))
@@ -90,11 +90,11 @@ def images(draw: st.DrawFn) -> KeyState:
     )
 
 
-# -- ballots and versions
+# -- Ballots and versions
 
 
 @given(st.one_of(PARTS, CLOSE_PARTS), st.one_of(PARTS, CLOSE_PARTS))
-def test_ballots_compare_as_bytes_as_their_parts_do(one: tuple[int, ...], two: tuple[int, ...]) -> None:
+def test_ballots_sort_bytewise_in_the_order_of_their_fields(one: tuple[int, ...], two: tuple[int, ...]) -> None:
     """R5."""
     assert (ballot_make(*one) < ballot_make(*two)) == (one < two)  # type: ignore[arg-type]
     assert (ballot_make(*one) == ballot_make(*two)) == (one == two)  # type: ignore[arg-type]
@@ -102,7 +102,7 @@ def test_ballots_compare_as_bytes_as_their_parts_do(one: tuple[int, ...], two: t
 
 
 @given(BALLOTS, U64, U64, BALLOTS, U64, U64)
-def test_versions_compare_by_sballot_then_stamp_then_node(
+def test_versions_sort_by_base_ballot_then_timestamp_then_node(
     ballot: Ballot, stamp: int, node: int, other: Ballot, other_stamp: int, other_node: int
 ) -> None:
     """R7."""
@@ -112,8 +112,8 @@ def test_versions_compare_by_sballot_then_stamp_then_node(
 
 
 @given(versions(), versions())
-def test_a_fold_has_the_bases_sballot_and_lies_above_it_iff_its_stamp_does(base: Version, entry: Version) -> None:
-    """R7.  Only over a tombstone that was purged has an entry a greater sballot; the fold keeps it."""
+def test_a_fold_has_the_greater_base_ballot_and_the_entrys_timestamp(base: Version, entry: Version) -> None:
+    """R7: an entry's base ballot is greater only if it refers to a purged tombstone, and the fold then keeps it."""
     folded = version_fold(base, entry)
     assert version_base_ballot(folded) == max(version_base_ballot(base), version_base_ballot(entry))
     assert folded[BALLOT_BYTES:] == entry[BALLOT_BYTES:]
@@ -123,7 +123,7 @@ def test_a_fold_has_the_bases_sballot_and_lies_above_it_iff_its_stamp_does(base:
 
 
 @given(ENTRIES, CLOSE_VERSIONS)
-def test_an_entry_counts_or_is_superseded_or_is_above_and_never_two_of_them(entry: Entry, base: Version) -> None:
+def test_an_entry_is_exactly_one_of_applicable_superseded_or_ahead_of_the_base(entry: Entry, base: Version) -> None:
     """R15."""
     counts, is_above = entry_counts(entry, base, False), entry_is_above(entry, base)
     assert not (counts and is_above)
@@ -131,8 +131,8 @@ def test_an_entry_counts_or_is_superseded_or_is_above_and_never_two_of_them(entr
 
 
 @given(ENTRIES, CLOSE_VERSIONS)
-def test_an_entry_never_counts_over_its_own_fold(entry: Entry, base: Version) -> None:
-    """R7, R15: at most one effect."""
+def test_an_entry_never_applies_to_its_own_fold(entry: Entry, base: Version) -> None:
+    """R7, R15: an eventual write takes effect at most once."""
     assert not entry_counts(entry, version_fold(base, Version(entry[1:45])), False)
 
 
@@ -140,7 +140,7 @@ def test_an_entry_never_counts_over_its_own_fold(entry: Entry, base: Version) ->
 
 
 @given(versions())
-def test_an_etag_comes_back_as_its_version_and_needs_no_quoting(version: Version) -> None:
+def test_an_etag_round_trips_and_needs_no_quoting(version: Version) -> None:
     """R7."""
     etag = format_etag(version)
     assert parse_etag(etag) == version
@@ -148,8 +148,8 @@ def test_an_etag_comes_back_as_its_version_and_needs_no_quoting(version: Version
 
 
 @given(st.one_of(st.text(), st.binary(max_size=90).map(lambda raw: raw.decode("latin-1"))))
-def test_whatever_text_is_no_etag_is_a_mismatch_and_never_an_error(text: str) -> None:
-    """Section 2: an ETag that cannot be parsed is a mismatch."""
+def test_parsing_arbitrary_text_as_an_etag_never_raises(text: str) -> None:
+    """An ETag that cannot be parsed is a mismatch, not an error."""
     version = parse_etag(text)
     assert version is None or format_etag(version) == text
 
@@ -164,23 +164,23 @@ def test_a_damaged_etag_never_parses_to_the_same_version(version: Version, data:
 
 
 @given(versions(), st.sampled_from(["=", "==", "\n", " ", "A"]))
-def test_an_etag_with_something_more_is_none(version: Version, more: str) -> None:
+def test_an_etag_with_extra_characters_does_not_parse(version: Version, more: str) -> None:
     assert parse_etag(format_etag(version) + more) is None
     assert parse_etag(more + format_etag(version)) is None
 
 
 @given(versions(), U64, U64, st.binary(max_size=50))
-def test_a_body_gives_back_its_parts(version: Version, expires_ms: int, created_ms: int, content: bytes) -> None:
+def test_a_body_round_trips(version: Version, expires_ms: int, created_ms: int, content: bytes) -> None:
     """R6, R63."""
     body = body_pack(version, expires_ms, created_ms, content)
     assert (body_version(body), body_times(body), body_content(body)) == (version, (expires_ms, created_ms), content)
 
 
-# -- digests
+# -- Digests
 
 
 @given(images(), st.one_of(st.just(NO_BALLOT), CLOSE_BALLOTS))
-def test_a_digest_gives_back_what_it_was_made_of(image: KeyState, floor: Ballot) -> None:
+def test_a_digest_round_trips(image: KeyState, floor: Ballot) -> None:
     """R20."""
     digest = digest_parse(make_digest(image, floor))
     assert digest.accepted_ballot == image.accepted_ballot
@@ -195,7 +195,7 @@ def test_a_digest_gives_back_what_it_was_made_of(image: KeyState, floor: Ballot)
 
 
 @given(st.binary(max_size=260))
-def test_bytes_that_are_no_digest_raise_value_error_and_nothing_else(encoded: bytes) -> None:
+def test_a_malformed_digest_raises_only_value_error(encoded: bytes) -> None:
     try:
         digest = digest_parse(encoded)
     except ValueError:
@@ -205,7 +205,7 @@ def test_bytes_that_are_no_digest_raise_value_error_and_nothing_else(encoded: by
 
 
 @given(images(), st.data())
-def test_a_digest_with_a_byte_too_few_or_too_many_is_refused(image: KeyState, data: st.DataObject) -> None:
+def test_a_truncated_or_extended_digest_is_rejected(image: KeyState, data: st.DataObject) -> None:
     encoded = make_digest(image, NO_BALLOT)
     cut = data.draw(st.integers(0, len(encoded) - 1))
     for malformed in (encoded[:cut], encoded + b"\x00"):
@@ -214,8 +214,8 @@ def test_a_digest_with_a_byte_too_few_or_too_many_is_refused(image: KeyState, da
 
 
 @given(images(), images())
-def test_digests_that_agree_unparsed_settle_a_fast_read_at_the_same_ballot(home: KeyState, other: KeyState) -> None:
-    """R20: the short way is equal to the plain one."""
+def test_digests_agree_implies_that_a_fast_read_proves_the_same_ballot(home: KeyState, other: KeyState) -> None:
+    """R20: the optimized check is equivalent to the general one."""
     first, second = make_digest(home, NO_BALLOT), make_digest(other, NO_BALLOT)
     if digests_agree(first, second):
         read = FastRead(Quorums(3, 2, 2))
@@ -228,11 +228,11 @@ def test_digests_that_agree_unparsed_settle_a_fast_read_at_the_same_ballot(home:
 @given(
     st.lists(images(), min_size=3, max_size=3), st.permutations(range(3)), st.one_of(st.just(NO_BALLOT), CLOSE_BALLOTS)
 )
-def test_what_all_digests_together_prove_does_not_depend_on_their_order(
+def test_the_result_of_a_fast_read_does_not_depend_on_reply_order(
     states: list[KeyState], order: list[int], floor: Ballot
 ) -> None:
-    """R20: judged once all have answered."""
-    for image in states:  # one ballot, one record: the same replica state may differ, a ballot's record may not
+    """R20: the digests are evaluated after all replicas have replied."""
+    for image in states:  # Replica states may differ, but a ballot always has the same record.
         assume(not image.committed_ballot or image.committed.version == version_strong(image.committed_ballot, 0))
     readings = []
     for sequence in (range(3), order):
@@ -243,7 +243,7 @@ def test_what_all_digests_together_prove_does_not_depend_on_their_order(
     assert readings[0] == readings[1]
 
 
-# -- windows
+# -- Deduplication tables
 
 OPERATIONS = st.lists(
     st.tuples(
@@ -255,7 +255,7 @@ OPERATIONS = st.lists(
         CLOSE_VERSIONS,
     ),
     max_size=30,
-    unique_by=lambda drawn: (drawn[0], drawn[2]),  # an operation has one deadline (R24)
+    unique_by=lambda drawn: (drawn[0], drawn[2]),  # An operation has a single deadline (R24).
 )
 
 
@@ -269,7 +269,7 @@ def window_of(operations: list[tuple[bytes, int, int, int, int, Version]]) -> De
 
 
 @given(OPERATIONS)
-def test_a_window_comes_back_whole(operations: list[tuple[bytes, int, int, int, int, Version]]) -> None:
+def test_a_dedup_table_round_trips(operations: list[tuple[bytes, int, int, int, int, Version]]) -> None:
     """R23."""
     window = window_of(operations)
     again = DedupTable.decode(window.encode())
@@ -282,7 +282,7 @@ def test_a_window_comes_back_whole(operations: list[tuple[bytes, int, int, int, 
 
 
 @given(st.integers(INTEGER_MIN, INTEGER_MAX), st.integers(0, 65_535), st.integers(1, (1 << 48) - 1))
-def test_a_window_gives_back_the_sum_of_an_add_with_its_version(total: int, index: int, issued_ms: int) -> None:
+def test_a_dedup_entry_preserves_the_sum_and_version_of_an_add(total: int, index: int, issued_ms: int) -> None:
     """R72."""
     version = version_strong(ballot_make(issued_ms << 16, (1 << 64) - 1, (1 << 32) - 1, (1 << 48) - 1), index)
     outcome = completed(ADDED, issued_ms, issued_ms + 1, with_sum(version, total))
@@ -291,12 +291,12 @@ def test_a_window_gives_back_the_sum_of_an_add_with_its_version(total: int, inde
 
 
 @given(OPERATIONS, st.integers(0, 300_000))
-def test_no_operation_whose_time_may_come_is_forgotten(
+def test_no_outcome_is_dropped_while_a_retry_may_arrive(
     operations: list[tuple[bytes, int, int, int, int, Version]], ballot_ms: int
 ) -> None:
-    """R23, R24: found, or below its mark, until a ballot 60 s past its deadline.
+    """R23, R24: an operation is found or acknowledged until the ballot time is 60 s past its deadline.
 
-    What was below its mark when it came was answered before, and is not told to the window.
+    An operation that is already acknowledged when it arrives is not recorded.
     """
     window = DedupTable()
     told: dict[tuple[bytes, int], int] = {}
@@ -312,7 +312,7 @@ def test_no_operation_whose_time_may_come_is_forgotten(
 
 
 @given(st.binary(max_size=400))
-def test_bytes_that_are_no_window_are_refused(encoded: bytes) -> None:
+def test_a_malformed_dedup_table_is_rejected(encoded: bytes) -> None:
     is_whole = len(encoded) % struct.calcsize(">8sQQBQ44s") == 0
     with nullcontext() if is_whole else pytest.raises(ValueError, match="request window"):
         DedupTable.decode(encoded)
@@ -320,5 +320,5 @@ def test_bytes_that_are_no_window_are_refused(encoded: bytes) -> None:
 
 @settings(max_examples=20)
 @given(st.integers(0, VERSION_BYTES - 1))
-def test_a_short_version_has_no_etag_that_parses(size: int) -> None:
+def test_the_etag_of_a_truncated_version_does_not_parse(size: int) -> None:
     assert parse_etag(format_etag(Version(bytes(size)))) is None

@@ -1,10 +1,11 @@
-"""Random schedules of transactions over several keys, on the pure core: no nodes, no queues, no replicas.
+"""Randomized model check of multi-key transactions on the pure core, without nodes, queues or replicas.
 
-Each key is one record that rounds change, one after the other, at rising ballots.  Everything else is as bad as it can
-be: messages come late, twice or never; several coordinators work on one transaction; whoever meets an intent asks what
-became of it; others write; time passes, and windows forget.  `docs/tla/Intents.tla` has the same schedules.
+Each key is one record that rounds change in sequence, at increasing ballots. Everything else is adversarial: messages
+are delayed, duplicated or lost; several coordinators work on one transaction; status checks and other writes
+interleave; and deduplication tables expire. The TLA+ specification `Intents.tla` covers the same schedules.
 
-Every write adds its own digit to an integer.  So a key shows at any moment who has changed it, and how often.
+Every write adds 1 to its own two-bit digit of an integer, so a key's value shows which writes were applied and how
+often.
 """
 
 from __future__ import annotations
@@ -55,11 +56,11 @@ Then = Callable[[Result], None]
 
 
 class Wrong(Exception):
-    """A transaction is torn or done twice, a write is lost, or a client was told what is not so."""
+    """A transaction was applied partly or twice, a write was lost, or a client received a wrong outcome."""
 
 
 class Key:
-    """One key: its record, the latest eventual write, and a proposal that may or may not be chosen in the end."""
+    """One key: its record, its latest eventual write, and an undecided proposal that may still be chosen."""
 
     def __init__(self, name: bytes) -> None:
         self.name = name
@@ -74,7 +75,7 @@ class Key:
 
     @property
     def folds(self) -> Entry:
-        """The entry, if it had seen what stands here (R15)."""
+        """The overlay entry if the next round must fold it in (R15), and otherwise NO_ENTRY."""
         version = self.record.version
         return self.entry if self.entry and entry_counts(self.entry, version, version_is_absent(version)) else NO_ENTRY
 
@@ -84,7 +85,7 @@ def number_of(body: bytes) -> int:
 
 
 class Wanted:
-    """A transaction as its client wants it; position 0 is the decider."""
+    """A client's transaction request. The key at position 0 is the primary."""
 
     def __init__(self, walk: Walk, keys: list[Key]) -> None:
         rng = walk.rng
@@ -97,7 +98,7 @@ class Wanted:
         self.told = ""
         is_careful = rng.random() < 0.5
         self.seen = {key: number_of(key.record.body) for key in keys if is_careful and rng.random() < 0.7}
-        """What must still stand when it is decided."""
+        """The values that must be unchanged when the transaction commits."""
         self.only_checked = {key for key in keys[1:] if key in self.seen and rng.random() < 0.5}
         self.steps = {key: self._step(key) for key in keys}
 
@@ -116,7 +117,7 @@ class Wanted:
 
 
 class Coordinator:
-    """What a node does for an attempt, after `kvnode.coordinator.transactions`."""
+    """The coordinator of one attempt, modelled on `kvnode.coordinator.txn.two_phase_commit`."""
 
     def __init__(self, walk: Walk, wanted: Wanted) -> None:
         self.walk, self.wanted, self.attempt = walk, wanted, wanted.attempt
@@ -126,12 +127,12 @@ class Coordinator:
         self.obey(Next.PREWRITE)
 
     def tell(self, on_answer: Callable[[], Next]) -> None:
-        """Take an answer, unless it is dead or has done its work."""
+        """Handle a result, unless this coordinator has crashed or finished."""
         if not self.is_over:
             self.obey(on_answer())
 
     def obey(self, step: Next) -> None:
-        """Do what follows."""
+        """Perform the action that the state machine requests."""
         walk, wanted, core = self.walk, self.wanted, self.core
         if step is Next.PREWRITE:
             for at in range(1, len(wanted.keys)):
@@ -148,30 +149,30 @@ class Coordinator:
         elif step is not Next.WAIT:
             self.is_over = True
             if step is Next.UNKNOWN and core.failure is not None and core.failure[1].kind not in (UNKNOWN, NOT_APPLIED):
-                raise Wrong("a client is told what is not known")  # "not applied" speaks for one attempt there
+                raise Wrong("a client is told what is not known")  # Here NOT_APPLIED covers only one attempt.
             walk.answer(wanted, self.attempt, step)
             if step is not Next.UNKNOWN:
                 self.finish(step)
 
     def intend(self, at: int, run: int) -> None:
-        """INTEND arrives at a follower."""
+        """Deliver a Prewrite to the secondary at position `at`."""
         wanted = self.wanted
         part = Prewrite(run, wanted.issued_ms, b"digested", wanted.keys[0].name)
         then = self.answered(lambda result: self.core.on_prewrite_result(at, run, result))
         self.walk.round(wanted.keys[at], self.operation(part, (wanted.steps[wanted.keys[at]],), 1), then)
 
     def answered(self, on_result: Callable[[Result], Next]) -> Then:
-        """Return who takes an answer that is on its way back from another node."""
+        """Return a callback that sends a result back to this coordinator over the unreliable network."""
         return lambda result: self.walk.send(lambda: self.tell(partial(on_result, result)))
 
     def submit(self, part: TxnStep, on_result: Callable[[Result], Next], steps: tuple[Edit, ...] = ()) -> None:
-        """Let the decider do something: it is on this node, so that happens once, or in doubt."""
+        """Run a step at the primary. The primary is local, so the step runs once, though its result may be in doubt."""
         operation = self.operation(part, steps, self.attempt)
         then = lambda result: self.tell(partial(on_result, result))  # noqa: E731
         self.walk.send(partial(self.walk.round, self.wanted.keys[0], operation, then), is_message=False)
 
     def operation(self, part: TxnStep, steps: tuple[Edit, ...], attempt: int) -> Operation:
-        """Return what a part is to its key."""
+        """Wrap a transaction step in an operation."""
         wanted = self.wanted
         deadline_ms = wanted.deadline_ms if steps else FOR_EVER_MS
         return Operation(
@@ -179,14 +180,14 @@ class Coordinator:
         )
 
     def finish(self, step: Next) -> None:
-        """Tell the followers, and see to it that they know before the decider forgets."""
+        """Resolve the secondaries' intents. After a commit, drop the commit record once all have acknowledged."""
         fate = Result(APPLIED) if step is Next.APPLIED else Result(FENCED, run=self.core.refused_up_to)
         for key in self.wanted.keys[1:]:
             then = partial(self.on_finished, key) if step is Next.APPLIED else None
             self.walk.finish(key, self.wanted.name, fate, then)
 
     def on_finished(self, key: Key, result: Result) -> None:
-        """A follower has no intent any more."""
+        """Handle a secondary's acknowledgement that its intent is resolved."""
         if result.kind is APPLIED:
             self.unfinished.discard(key)
         if not self.unfinished:
@@ -194,7 +195,7 @@ class Coordinator:
 
 
 class Walk:
-    """One seed."""
+    """One random execution, determined by its seed."""
 
     def __init__(self, seed: int) -> None:
         self.rng = random.Random(seed)
@@ -207,16 +208,16 @@ class Walk:
         self.coordinators: list[Coordinator] = []
         self.is_faulty = True
 
-    # -- what is right
+    # -- Correctness checks
 
     def shown(self, key: Key) -> int:
-        """Return what a linearizable reader must see: of a decided transaction, what it has made."""
+        """Return the value that a linearizable read must see, including the intent of a committed transaction."""
         intent = key.intent
         is_over = intent is not None and intent.body and intent.name in self.decided
         return number_of(intent.body if intent is not None and is_over else key.record.body)
 
     def check(self) -> None:
-        """Whole or not at all, once, and no write is lost."""
+        """Check that every transaction is atomic and applied at most once, and that no write is lost."""
         for key in self.keys.values():
             shown = self.shown(key)
             for at in range(self.writers):
@@ -232,19 +233,19 @@ class Walk:
                 raise Wrong(f"the client of transaction {wanted.writer} was told {wanted.told!r}")
 
     def decide(self, wanted: Wanted) -> None:
-        """A decision is chosen: now its conditions must hold."""
+        """Record that a commit was chosen, and check that the transaction's preconditions hold at this moment."""
         if wanted.name not in self.decided and any(self.shown(key) != seen for key, seen in wanted.seen.items()):
             raise Wrong(f"transaction {wanted.writer} is decided although a condition does not hold")
         self.decided.add(wanted.name)
 
-    # -- messages and rounds
+    # -- Messages and rounds
 
     def send(self, message: Callable[[], None], *, is_message: bool = True) -> None:
-        """Let something happen later; a message perhaps twice, or never."""
+        """Schedule an event. If `is_message` is true, it may be duplicated or lost."""
         self.late.append((message, is_message))
 
     def deliver(self) -> None:
-        """Let one of the things happen that are to happen."""
+        """Run one randomly chosen pending event."""
         at = self.rng.randrange(len(self.late))
         message, is_message = self.late[at]
         dice = self.rng.random() if is_message and self.is_faulty else 1.0
@@ -255,7 +256,7 @@ class Walk:
             message()
 
     def round(self, key: Key, operation: Operation, then: Then | None = None) -> None:
-        """Run an operation in a round of a key.  Now and then nobody knows whether that is chosen, before the next."""
+        """Run an operation in a round on `key`. Sometimes the proposal stays undecided until the next round."""
         limbo, key.limbo = key.limbo, None
         if limbo is not None and self.rng.random() < 0.5:
             limbo()
@@ -279,14 +280,14 @@ class Walk:
                 then(made.results[0])
 
     def choose(self, key: Key, made: Change, operation: Operation) -> None:
-        """A record is chosen."""
+        """Make a proposed record the key's chosen record, and check the invariants."""
         if isinstance(operation.part, CommitPrimary) and made.results[0].kind is APPLIED:
             self.decide(self.wanted[operation.name])
         key.record = made.record
         self.check()
 
     def ask(self, key: Key) -> None:
-        """Whoever meets an intent asks what became of it, and ends it."""
+        """If `key` has an intent, check its transaction's status at the primary and resolve it."""
         intent = key.intent
         if intent is None:
             return
@@ -300,52 +301,52 @@ class Walk:
         self.send(partial(self.round, self.keys[intent.txn_primary], operation, on_fate))
 
     def finish(self, key: Key, name: TxnId, fate: Result, then: Then | None = None) -> None:
-        """Tell a follower the outcome."""
+        """Send a transaction's outcome to a secondary."""
         part = ResolveIntent(fate.kind is APPLIED, fate.run)
         self.send(lambda: self.round(key, Operation((), *name, 1, 0, 0, FOR_EVER_MS, None, part), then))
 
     def forget(self, wanted: Wanted) -> None:
-        """Every follower has finished."""
+        """Drop a transaction's commit record after all secondaries have resolved their intents."""
         operation = Operation((), *wanted.name, 1, 0, 0, FOR_EVER_MS, None, DropCommitRecords([wanted.name]))
         self.send(partial(self.round, wanted.keys[0], operation), is_message=False)
 
-    # -- clients
+    # -- Clients
 
     def new_writer(self) -> int:
-        """Return the number of one more writer: its digit."""
+        """Allocate a writer number, which selects the writer's digit."""
         self.writers += 1
         return self.writers - 1
 
     def first_incomplete(self) -> int:
-        """Return the mark of the session (R23): below it everything was answered."""
+        """Return the series' first incomplete sequence number (R23). The client has the results of all lower ones."""
         return min([self.writers, *(each.writer + 1 for each in self.wanted.values() if not each.told)])
 
     def transact(self) -> None:
-        """A client begins a transaction."""
+        """Start a new transaction."""
         wanted = Wanted(self, self.rng.sample(list(self.keys.values()), self.rng.randint(2, len(self.keys))))
         self.wanted[wanted.name] = wanted
         self.ask_a_node(wanted)
 
     def ask_a_node(self, wanted: Wanted) -> None:
-        """The client asks, or asks another node since the first does not answer."""
+        """Start the next attempt of a transaction at a new coordinator."""
         wanted.attempt += 1
         self.coordinators.append(Coordinator(self, wanted))
 
     def answer(self, wanted: Wanted, attempt: int, step: Next) -> None:
-        """A client hears his latest attempt only; what is unknown he asks again."""
+        """Report an outcome to the client, which ignores earlier attempts and retries unknown outcomes."""
         if attempt == wanted.attempt and not wanted.told and step is not Next.UNKNOWN:
             wanted.told = "applied" if step is Next.APPLIED else "refused"
             self.check()
 
     def put(self, key: Key) -> None:
-        """A plain strong write, of another session."""
+        """Start a single-key strong write from another series."""
         writer = self.new_writer()
         step = Edit(CHECK_NONE, NO_VERSION, b"", 0, 1 << writer * _DIGIT_BITS, INTEGER_MIN)
         operation = Operation((step,), b"session2", writer + 1, 1, 0, self.now_ms, self.now_ms + TIMEOUT_MS)
         self.send(partial(self.round, key, operation), is_message=False)
 
     def write(self, key: Key) -> None:
-        """An eventual write, at a replica that may know of no intent."""
+        """Apply an eventual write at a replica that may not know about any intent."""
         body = key.folds[1:] or key.record.body
         content = integer_content(number_of(body) + (1 << self.new_writer() * _DIGIT_BITS))
         base = key.record.version
@@ -356,10 +357,10 @@ class Walk:
         if not key.entry or entry_version(entry) > entry_version(key.entry):
             key.entry = entry
 
-    # -- a run
+    # -- Execution
 
     def step(self) -> None:
-        """One thing happens."""
+        """Run one random event."""
         rng, dice = self.rng, self.rng.random()
         if dice < 0.7 and self.late:
             self.deliver()
@@ -375,7 +376,7 @@ class Walk:
             self.now_ms += rng.choice((1, 1, 10, 10, 600, TIMEOUT_MS, KEEP_AFTER_DEADLINE_MS + TIMEOUT_MS))
 
     def begin(self) -> None:
-        """Somebody wants something."""
+        """Start a random transaction, strong write or eventual write."""
         dice = self.rng.random() if self.writers < _WRITERS_MAX else 1.0
         key = self.rng.choice(list(self.keys.values()))
         if dice < 0.6:
@@ -386,7 +387,7 @@ class Walk:
             self.write(key)
 
     def spoil(self, coordinator: Coordinator) -> None:
-        """A coordinator dies, or has waited for a follower for too long."""
+        """Crash a coordinator, or make one of its prewrites time out."""
         if self.rng.random() < 0.5:
             coordinator.is_over = True
         else:
@@ -395,13 +396,13 @@ class Walk:
             coordinator.tell(partial(coordinator.core.on_prewrite_result, at, coordinator.core.run, late))
 
     def run(self) -> None:
-        """Let things happen, and then come to an end."""
+        """Run a number of random events, then check the final state."""
         for _ in range(self.rng.choice((30, 80))):
             self.step()
         self.rest()
 
     def rest(self) -> None:
-        """Faults end, and all coordinators are dead: whoever reads finds out, and nothing is left."""
+        """Stop the faults and all coordinators, and check that readers can resolve every remaining intent."""
         self.is_faulty = False
         self.late.clear()
         for coordinator in self.coordinators:

@@ -1,16 +1,16 @@
-"""Values that merge: what an operation does to a state, and how two states become one.
+"""State-based CRDTs (counters, observed-remove sets and sibling registers): operations and joins.
 
-Decides: whose an operation is, its version and times, joins.  Leaves to others: the state and its bytes
-(`kvclient.wire.merged`), and where operations are done: at any replica, or in a round (`change`).
+Any replica can apply an operation, and so can a Paxos round: the register acts as one more replica, and its records
+grow only by joins. `kvclient.wire.crdt` defines the state and its encoding.
 
-A state is the set of operations in it, and *closed*: with one operation of an actor it has all before it, for whoever
-does one adds it to all that he has done.  So a join is a union: in any order, any number of times, it gives the same.
-To such a value the register is one more replica; its records only grow by joins.
+Invariants:
+- A state is a set of operations with no gaps: if it contains an actor's operation, it contains all earlier ones of that
+  actor. A join is therefore a union, and is commutative, associative and idempotent.
+- No two operations have the same id (actor and number), because a join would drop one of them. A node that may have
+  lost operations in a crash therefore continues as a new actor, and so does every node after a purge.
 
-No two operations may have one name, or a join would drop one of them.  So a node that may have forgotten what others
-hold of it goes on as a new actor, and so does everybody after a purge.
-
-Sources: as for states; riak_kv #679 (the actors of before a crash used again), riak_dt #78 (`>=` for `>` in the join).
+Sources: those of `kvclient.wire.crdt`; riak_kv #679 (actors reused after a crash); riak_dt #78 (`>=` instead of `>` in
+the join).
 """
 
 from __future__ import annotations
@@ -62,32 +62,36 @@ _COUNT_MAX: Final = (1 << 40) - 1
 
 
 class LimitExceeded(Exception):
-    """An operation cannot be done on what stands there: the value would outgrow its bounds (R89)."""
+    """A CRDT operation was rejected because the value would exceed its size or range limit (R89)."""
 
 
 class Origin(NamedTuple):
-    """Who does an operation, and when.  The register is writer 0, since ever."""
+    """The writer that applies a CRDT operation, and its timestamp. The Paxos register has `writer` and `since` 0."""
 
     writer: int
     since: int
-    """The first writer of this node that has forgotten nothing (`clock.writer_id`)."""
+    """This node's first writer id since its last unclean shutdown (`hlc.writer_id`). No later operation was lost."""
     stamp: int
-    """Above that of the value which is changed."""
+    """HLC timestamp of the operation. It must be greater than that of the value being changed."""
 
 
 class CrdtOp(NamedTuple):
-    """What an operation does to a value that merges.  It is fixed before it is tried for the first time (R16)."""
+    """An operation on a CRDT value. Its inputs are fixed before the first attempt (R16)."""
 
     tag: int
     action: int
-    """PUT (of nothing: delete), ADD or REMOVE."""
+    """PUT, ADD or REMOVE. A delete is a PUT of the type's empty value."""
     operand: Any
-    """Of a counter an integer, of a set different elements, of siblings content; a type's empty value is nothing."""
+    """An integer for a counter, distinct elements for a set, or content for siblings. An empty value means absent."""
     expires_at_ms: int = 0
-    """Of a put, and of whatever makes the value; others leave it as it is.  0: never."""
+    """Expiry time that a put, or an operation that creates the value, sets; 0 means never. Other operations keep the
+    existing expiry.
+    """
     bytes_max: int = 1 << 16
     read: dict[Actor, int] | None = None
-    """What a put replaces: what was seen by those who have read this.  None: all that it finds."""
+    """For a put of siblings, the version vector that the client read; only those siblings are replaced. None replaces
+    all.
+    """
 
 
 _ACTIONS: Final = {TAG_COUNTER: (PUT, ADD), TAG_SET: (PUT, ADD, REMOVE), TAG_SIBLINGS: (PUT,)}
@@ -99,7 +103,7 @@ DELETES: Final = {
 
 
 def parse_op(tag: int, action: int, content: bytes, expires_at_ms: int, bytes_max: int, read: bytes = b"") -> CrdtOp:
-    """Return what a request asks for.  Raises ValueError."""
+    """Build a CRDT operation from the fields of a request. Raises ValueError if they are invalid."""
     if action == DELETE:
         return DELETES[tag]
     if action not in _ACTIONS[tag]:
@@ -108,12 +112,15 @@ def parse_op(tag: int, action: int, content: bytes, expires_at_ms: int, bytes_ma
         raise ValueError("only siblings are replaced as they were read")
     seen = decode(read).seen if read else None
     if seen and not 0 < min(seen.values()) <= max(seen.values()) <= _NUMBER_MAX:
-        raise ValueError("no client can have read that")  # it would hide what is done from now on
+        raise ValueError("no client can have read that")  # Such a version vector would hide future operations.
     return CrdtOp(tag, action, parse_operand(tag, content), expires_at_ms, bytes_max, seen)
 
 
 def apply_op(body: bytes, act: CrdtOp, who: Origin) -> bytes:
-    """Return the body after one more operation; the same body if that changes nothing.  Raises Refused."""
+    """Apply a CRDT operation to `body` and return the new body, or the same one if nothing changes.
+
+    Raises LimitExceeded if the value would exceed its limits.
+    """
     state = _state(body, act.tag)
     actor = _actor(state.seen, who)
     number = state.seen.get(actor, 0) + 1
@@ -124,20 +131,24 @@ def apply_op(body: bytes, act: CrdtOp, who: Origin) -> bytes:
     seen = _union(state.seen, act.read or {})
     seen[actor] = number + max(0, len(new) - 1)
     content = encode(State(act.tag, seen, dots))
-    if new and act.operand and len(content) > act.bytes_max:  # to delete a counter makes up for what others have added
+    # Deletes are exempt: deleting a counter adds a subtotal that offsets the other actors.
+    if new and act.operand and len(content) > act.bytes_max:
         raise LimitExceeded
     return _pack(seen, content, who.stamp, _times(body, content, act, who.stamp))
 
 
 def _actor(seen: dict[Actor, int], who: Origin) -> Actor:
-    """Return as whom an operation is done: as its writer was known here before, if nothing can be forgotten of that."""
+    """Return the actor for a new operation: this node's existing one if no crash has intervened, else a new one."""
     first, last = _PAIR.pack(0, who.since)[8:], _PAIR.pack(0, who.writer)[8:]
     own = [actor for actor in seen if actor[8:] == last or first <= actor[8:] < last]
     return max(own, default=Actor(_PAIR.pack(who.stamp, who.writer)))
 
 
 def _count(state: State, act: CrdtOp, actor: Actor, stamp: int) -> tuple[Dots, list[DotValue]]:
-    """A put, which only the register may do, makes the sum what it says; what it had not seen counts after it."""
+    """Apply a counter operation, and return the dots to keep and the new dot values.
+
+    A put, which only the register may apply, sets the total. Concurrent adds are counted on top of it.
+    """
     kept = {dot: shown for dot, shown in state.dots.items() if dot[0] != actor}
     subtotal = act.operand - sum([part for _, part in kept.values()]) + (state.value if act.action == ADD else 0)
     if act.action == ADD and abs(subtotal) > AMOUNT_MAX:
@@ -146,7 +157,10 @@ def _count(state: State, act: CrdtOp, actor: Actor, stamp: int) -> tuple[Dots, l
 
 
 def _collect(state: State, act: CrdtOp, actor: Actor, stamp: int) -> tuple[Dots, list[DotValue]]:
-    """An element is added anew even if it is there: who removes it, and has not seen that, removes the old one."""
+    """Apply a set operation, and return the dots to keep and the new dot values.
+
+    An element gets a new dot even if it is present, so that a concurrent remove deletes only the old dot (add wins).
+    """
     replaced = frozenset(act.operand)
     kept = {dot: shown for dot, shown in state.dots.items() if act.action != PUT and shown[0] not in replaced}
     return kept, [] if act.action == REMOVE else [(element, None) for element in act.operand]
@@ -164,10 +178,10 @@ _KINDS: Final = {TAG_COUNTER: _count, TAG_SET: _collect, TAG_SIBLINGS: _replace}
 
 
 def _times(body: bytes, content: bytes, act: CrdtOp, stamp: int) -> tuple[int, int]:
-    """Return when the value expires and was made, in this order.
+    """Return the expiry and creation times of the value after an operation.
 
-    What leaves nothing changes neither.  Else a value that somebody has added to while it expired here would never
-    expire: the later operation says when, and that would be the expiry's own.
+    An operation that leaves the value empty changes neither time. The later operation determines the times in a join,
+    so otherwise a value that received an add concurrently with its expiry would never expire.
     """
     expires_ms, created_ms = body_times(body) if body else (0, 0)
     if content[0] >= EMPTY_CRDT:
@@ -177,30 +191,32 @@ def _times(body: bytes, content: bytes, act: CrdtOp, stamp: int) -> tuple[int, i
     return after_ms, max(timestamp_to_ms(stamp), created_ms + (after_ms != expires_ms))
 
 
-# -- joins
+# -- Joins
 
 
 def is_crdt(body: bytes, at: int = 0) -> bool:
-    """Return whether a body, which begins at `at`, holds a value that merges."""
+    """Return whether the body that starts at offset `at` holds a CRDT value."""
     return len(body) > at + BODY_HEADER_BYTES and body[at + BODY_HEADER_BYTES] > TAG_JSON
 
 
 def join(one: bytes, other: bytes) -> bytes:
-    """Return the body with the operations of both; either may be empty, or a tombstone without any.
+    """Merge two CRDT bodies into one that contains the operations of both. Either may be empty or a plain tombstone.
 
-    It is one of the two, and not another with the same content, if that has all of them already.
+    If one argument already contains all the operations, that argument is returned unchanged.
     """
     if one == other or not body_content(other):
         return one or other
     if not body_content(one):
         return other
     one_tag, other_tag = one[BODY_HEADER_BYTES] & ~EMPTY_CRDT, other[BODY_HEADER_BYTES] & ~EMPTY_CRDT
-    if one_tag != other_tag:  # no store has both; all replicas keep the same one, where raising would stop them
+    # No store mixes types. Pick the same body on every replica, because raising would stop them.
+    if one_tag != other_tag:
         return one if one_tag > other_tag else other
     left, right = decode(body_content(one)), decode(body_content(other))
     seen = _union(left.seen, right.seen)
     if seen == left.seen:
-        return one if seen != right.seen else max(one, other)  # one name for two operations (R1): one is lost, for all
+        # If two operations share an id (R1), every replica drops the same one.
+        return one if seen != right.seen else max(one, other)
     if seen == right.seen:
         return other
     dots = _left(left, right) | _left(right, left)
@@ -214,30 +230,35 @@ def _union(one: dict[Actor, int], other: dict[Actor, int]) -> dict[Actor, int]:
 
 
 def _left(state: State, other: State) -> Dots:
-    """Return what a state shows and the other has not undone: a dot that the other has seen and has not is gone."""
+    """Return the dots of `state` that survive a join. A dot that `other` has seen but lacks was removed."""
     return {dot: shown for dot, shown in state.dots.items() if dot in other.dots or dot[1] > other.seen.get(dot[0], 0)}
 
 
 def merge_overlay(record: bytes, one: Entry, other: Entry = NO_ENTRY) -> Entry:
-    """Return the entry that has the operations of a record's body and of these entries; none if the record has all."""
+    """Join up to two CRDT overlay entries with a record's body, and return the result as an overlay entry.
+
+    Return NO_ENTRY if the record already contains all their operations.
+    """
     body = join(record, join(one[1:], other[1:]))
     return NO_ENTRY if body == record else make_overlay_entry(body)
 
 
 def make_overlay_entry(body: bytes) -> Entry:
-    """Return the overlay entry for a value that merges: it needs no base."""
+    """Return an overlay entry for a CRDT body. Such an entry does not depend on a base record."""
     return Entry(_FLAGS + body)
 
 
 def combine_entries(base: bytes, one: Entry, other: Entry) -> Entry:
-    """Return what a round folds into its base of two entries that count over it: the later one, or both where they
-    merge.  The first may be none."""
+    """Combine two overlay entries that apply to `base`: join them if they are CRDTs, else return the later one.
+
+    `one` may be NO_ENTRY.
+    """
     if other[0] & ENTRY_CRDT:
         return merge_overlay(base, one, other)
     return max(one, other, key=entry_version)
 
 
-# -- bodies
+# -- Bodies
 
 
 def _state(body: bytes, tag: int) -> State:
@@ -246,9 +267,11 @@ def _state(body: bytes, tag: int) -> State:
 
 
 def _pack(seen: dict[Actor, int], content: bytes, stamp: int, times: tuple[int, int]) -> bytes:
-    """Return a body with its version: no sballot, for nothing here supersedes anything; the stamp of the latest
-    operation; how many there are, in 40 bits, and a hash.  So whatever adds an operation raises it (R7).
+    """Build a CRDT body with a version that increases with every added operation (R7).
 
-    Only clients that make up what they have read bring the count to its end.  They must not end the nodes with it."""
+    The version has no base ballot, because no CRDT write supersedes another. It consists of the latest operation's
+    timestamp, a 40-bit operation count and a hash. Only a client that forges its version vector can overflow the count,
+    so the count saturates instead of crashing the node.
+    """
     count = min(sum(seen.values()), _COUNT_MAX) << _HASH_BITS | xxh3_64_intdigest(content) >> 64 - _HASH_BITS
     return body_pack(Version(NO_BASE_BALLOT + _PAIR.pack(stamp, count)), *times, content)

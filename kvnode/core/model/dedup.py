@@ -1,18 +1,19 @@
-"""The request window of a key: which operations have been answered, so that a retry is never run again.
+"""The per-key deduplication table, which gives retried operations exactly-once semantics as in RIFL (R23, R24).
 
-Decides: what is remembered of an operation, for how long, and how it is encoded in a record.  Leaves to others: what
-the operation does (`change`), and what transactions over several keys keep behind it (`intents`).
+The table is stored in the key's record. For each series of operation ids it keeps the first incomplete sequence number,
+below which the client has received every result, and the outcome of each operation from that number on.
 
-Per series the window keeps the first open sequence (everything below it was answered) and the outcome of each
-operation not below it.  What it forgets it forgets in one of two ways (R24), and notes how far that reaches:
+Outcomes are dropped in two ways (R24), and the table records how far each has advanced:
 
-- *Late*: a round's ballot has a time past the operation's deadline.  Ballots rise along the chain of records, so who
-  could miss the outcome is refused by that same time, on any clock.  While there are few they are kept for a minute
-  longer, for those who ask late.
-- *Crowded out*: the window is full, and the operations that were issued first make room.  From then on none that was
-  issued by then is run, unless the window knows it: that time is part of an operation's name, so no clock has a say.
+- *Expiry*: a round's ballot time is past the operation's deadline. Ballots increase along the chain of records, so a
+  retry that could miss the outcome is rejected as late, regardless of clocks. While the table is small, outcomes are
+  kept a minute longer for late retries.
+- *Eviction*: the table is full, and the earliest-issued operations are dropped. From then on, an operation issued by
+  that time is never run. The issue time is the same in every attempt, so this does not depend on clocks either.
 
-Sources: Lee et al., "Implementing Linearizability at Large Scale and Low Latency" (RIFL, SOSP 2015); protocol R23, R24.
+Transaction state is appended to the encoded table; see `intents`.
+
+Source: Lee et al., "Implementing Linearizability at Large Scale and Low Latency" (RIFL, SOSP 2015).
 """
 
 from __future__ import annotations
@@ -26,30 +27,33 @@ from kvnode.core.model.record import KeyState
 from kvnode.core.model.value_object import ValueObject
 
 ENTRIES_MAX: Final = 1024
-"""Entries per key (R24): 1,024 x 77 bytes keep a record's window under 80 KiB."""
+"""Maximum entries per key (R24). 1,024 entries of 77 bytes keep the table under 80 KiB."""
 
 KEPT_LATE_MAX: Final = 64
-"""Entries beyond which none is kept past its deadline: every write of the key carries them all."""
+"""With more entries than this, none is kept past its deadline, because every write of the key carries them all."""
 
 KEEP_AFTER_DEADLINE_MS: Final = 60_000
 
 CROWDED_AFTER_MS: Final = 500
-"""How long before the round an operation must have been issued to be crowded out, for whoever was issued by then and
-still waits is not run.  So a key takes 2,000 series a second, whatever their timeouts."""
+"""Minimum age of an outcome before it can be evicted, measured from its issue time to the ballot's time. An eviction
+also rejects queued operations that were issued earlier. This limits a key to about 2,000 series per second, regardless
+of their timeouts.
+"""
 
 AHEAD_MS: Final = 5000
-"""Who says that an operation was issued later than so long after the round has another time, or made it up.  Such ones
-cannot be crowded out for as long, so they may fill half of a window."""
+"""An issue time more than this far after the ballot's time is wrong or forged. Such operations cannot be evicted until
+that time, so they may fill only half of the table.
+"""
 
 FORGOTTEN: Final = 0
-"""No outcome: the one entry that stands for all that was forgotten."""
+"""Not an outcome: marks the one entry that records how far expiry and eviction have advanced."""
 APPLIED: Final = 1
 UNCHANGED: Final = 2
 REFUSED: Final = 3
 ADDED: Final = 4
-"""Applied, and the sum is part of the answer (R72)."""
+"""An add was applied, and its sum is part of the result (R72)."""
 FENCED: Final = 5
-"""Of a transaction that was asked for at its decider, and was not applied: no run up to the one noted ever is (R55)."""
+"""A status check found the transaction uncommitted at its primary. No run up to the recorded one can commit (R55)."""
 
 _ENTRY: Final = struct.Struct(f">8sQQBQ{VERSION_BYTES}s")
 ENTRY_BYTES: Final = _ENTRY.size
@@ -58,13 +62,15 @@ _ISSUED_AT: Final = BALLOT_BYTES
 _ISSUED_END: Final = BALLOT_BYTES + 8
 _SPARE_AT: Final = BALLOT_BYTES - 8
 _SPARE_END: Final = BALLOT_BYTES - 6
-"""The first two bytes of a ballot's issue number are 0: a million ballots a second reach them after nine years."""
+"""The first two bytes of a ballot's issue number are free: a million ballots per second reach them after nine years."""
 _NO_STAMP: Final = bytes(8)
 _NOBODY: Final = bytes(8)
 
 
 class Completed(ValueObject):
-    """How an operation ended: APPLIED with its version, ADDED with version and sum, UNCHANGED, or REFUSED."""
+    """The recorded outcome of an operation: APPLIED, ADDED, UNCHANGED, REFUSED or FENCED, with its
+    version and times.
+    """
 
     __slots__ = ("deadline_ms", "result", "stamped")
     __match_args__: ClassVar[tuple[str, ...]] = ("result", "deadline_ms", "stamped")
@@ -73,14 +79,15 @@ class Completed(ValueObject):
         self.result = result
         self.deadline_ms = deadline_ms
         self.stamped = stamped
-        """The version, with the operation's time of issue where a strong version has its stamp, which is always 0.
+        """The version, with the operation's issue time in the timestamp field, which is always 0 in a strong version.
 
-        Of an add the sum has that place in `version`.  Here it has that of the index, which needs two bytes only and
-        has the spare ones: so entries have one size, and a time of issue where every node looks for it."""
+        For ADDED, the sum is stored in the index field, and the two-byte index in the ballot's spare bytes. All entries
+        thus have the same size, with the issue time at the same offset.
+        """
 
     @property
     def version(self) -> Version:
-        """What its answer says: the version that it made, an add's with its sum (`sums`); zeros if it made none."""
+        """The version that the operation wrote, or all zeros if none. For an add, it includes the sum."""
         stamped = self.stamped
         if self.result == ADDED:
             ballot = stamped[:_SPARE_AT] + bytes(2) + stamped[_SPARE_END:_ISSUED_AT]
@@ -89,17 +96,17 @@ class Completed(ValueObject):
 
     @property
     def run(self) -> int:
-        """Of FENCED: up to which run."""
+        """For FENCED, the greatest run that is fenced."""
         return int.from_bytes(self.stamped[-8:], "big")
 
     @property
     def issued_ms(self) -> int:
-        """When the operation was issued.  Entries of before this was noted have their deadline for it."""
+        """When the operation was issued. For old-format entries without an issue time, this is the deadline."""
         return int.from_bytes(self.stamped[_ISSUED_AT:_ISSUED_END], "big") or self.deadline_ms
 
 
 def completed(result: int, issued_ms: int, deadline_ms: int, version: Version = NO_VERSION_PADDED) -> Completed:
-    """Return an outcome to remember; `version` is a strong one, of ADDED with its sum."""
+    """Build an outcome for the deduplication table. `version` is a strong version, which for ADDED includes the sum."""
     ballot, last = version[:_ISSUED_AT], version[_ISSUED_END:]
     if result == ADDED:
         ballot, last = ballot[:_SPARE_AT] + last[6:] + ballot[_SPARE_END:], version[_ISSUED_AT:_ISSUED_END]
@@ -107,13 +114,13 @@ def completed(result: int, issued_ms: int, deadline_ms: int, version: Version = 
 
 
 def fenced(run: int, issued_ms: int, deadline_ms: int) -> Completed:
-    """Return that no run of a transaction up to this one has an effect."""
+    """Build an outcome that prevents all runs of a transaction up to `run` from committing."""
     version = Version(bytes(VERSION_BYTES - 8) + run.to_bytes(8, "big"))
     return completed(FENCED, issued_ms, deadline_ms, version)
 
 
 class DedupTable:
-    """The decoded window of one record.  Change it only on the way to a new record, then `encode`."""
+    """The decoded deduplication table of one record. Modify it only while building a new record, then call `encode`."""
 
     __slots__ = (
         "_earliest_ms", "_first_open", "_series", "commit_records", "forgot_issued_ms", "forgot_until_ms", "intent", "size",
@@ -123,20 +130,20 @@ class DedupTable:
         self._series: dict[bytes, dict[int, Completed]] = {}
         self._first_open: dict[bytes, int] = {}
         self._earliest_ms: dict[bytes, int] = {}
-        """When the first outcome of each series was issued; found once for all that a full window must refuse."""
+        """Cache of each series' earliest issue time, computed once for all the operations that a full table rejects."""
         self.size = 0
         self.forgot_until_ms = 0
-        """No operation with a later deadline was forgotten."""
+        """The latest deadline of any outcome that was dropped."""
         self.forgot_issued_ms = 0
-        """None that was issued later was crowded out."""
+        """The latest issue time of any outcome that was evicted."""
         self.intent: Intent | None = None
-        """Of the transaction that holds the key (R54)."""
+        """The intent of the transaction that has locked the key, if any (R54)."""
         self.commit_records: dict[TxnId, CommitRecord] = {}
-        """What is decided here, and may not be known yet to its followers (R55)."""
+        """Transactions that committed with this key as primary, and whose secondaries may be unresolved (R55)."""
 
     @classmethod
     def decode(cls, encoded: bytes) -> DedupTable:
-        """Return the window that `encode` wrote.  Raises ValueError for anything else."""
+        """Decode the output of `encode`. Raises ValueError if it is malformed."""
         window = cls()
         if len(encoded) % _ENTRY.size:
             encoded, (window.intent, window.commit_records) = tail_split(encoded)
@@ -150,7 +157,7 @@ class DedupTable:
         return window
 
     def encode(self) -> bytes:
-        """Return the window as bytes: one fixed-width entry after the other, then what transactions keep here."""
+        """Encode the table as fixed-size entries, followed by any transaction state."""
         pack, first_incomplete = _ENTRY.pack, self._first_open
         entries = [
             pack(series, first_incomplete[series], sequence, entry.result, entry.deadline_ms, entry.stamped)
@@ -163,30 +170,35 @@ class DedupTable:
             entries.append(tail_encode(self.intent, self.commit_records, _ENTRY.size))
         return b"".join(entries)
 
-    # -- what it knows
+    # -- Lookup
 
     def find(self, series: bytes, sequence: int) -> Completed | None:
-        """Return how an operation ended, or None if the window does not know it."""
+        """Return the recorded outcome of an operation, or None."""
         entries = self._series.get(series)
         return entries.get(sequence) if entries else None
 
     def is_acknowledged(self, series: bytes, sequence: int) -> bool:
-        """Return whether the operation is older than its series' first open one: answered, so never run it."""
+        """Return whether the client has already received this operation's result, so that it must never run again."""
         return sequence < self._first_open.get(series, 0)
 
     def may_have_forgotten(self, issued_ms: int, deadline_ms: int, ballot_ms: int) -> bool:
-        """Return whether an operation that a round with this ballot's time does not find here may have ended all the
-        same.  What was forgotten late is no concern of an operation that is in time."""
+        """Return whether an operation that is missing from the table may have completed, with its outcome since
+        dropped.
+
+        `ballot_ms` is the current round's time. An operation within its deadline can be affected only by eviction, not
+        by expiry.
+        """
         is_crowded_out = issued_ms <= self.forgot_issued_ms
         return deadline_ms <= self.forgot_until_ms and (is_crowded_out or ballot_ms > deadline_ms)
 
-    # -- what it remembers
+    # -- Recording
 
     def make_room(self, series: bytes, first_incomplete: int, issued_ms: int, ballot_ms: int) -> bool:
-        """Make room for one more operation, once `first_open` has advanced; False if there is none: refuse new work.
+        """Ensure that one more outcome fits, evicting old ones if necessary. Return False if the operation must be
+        rejected.
 
-        No series crowds out its own operations, nor those that came with them: others of its burst are on their way,
-        and its progress will make the room.
+        A series never evicts its own outcomes, or any issued after its earliest one. More of its operations may be in
+        flight, and it frees space itself as `first_incomplete` advances.
         """
         if issued_ms > ballot_ms + AHEAD_MS and self.size >= ENTRIES_MAX // 2 and self._is_ahead(ballot_ms + AHEAD_MS):
             return False
@@ -203,12 +215,14 @@ class DedupTable:
         return True
 
     def _is_ahead(self, after_ms: int) -> bool:
-        """Return whether half of the window is of operations that were issued after a time."""
+        """Return whether at least half of the table's capacity holds operations issued after `after_ms`."""
         outcomes = [entry for entries in self._series.values() for entry in entries.values()]
         return sum(entry.issued_ms > after_ms for entry in outcomes) >= ENTRIES_MAX // 2
 
     def _crowd_out(self, before_ms: int) -> None:
-        """Forget an eighth of the outcomes, those that were issued first, as far as that was before a time."""
+        """Evict the earliest-issued outcomes, up to an eighth of the capacity, among those issued before
+        `before_ms`.
+        """
         known = [
             (entry.issued_ms, series, sequence)
             for series, entries in self._series.items()
@@ -221,11 +235,12 @@ class DedupTable:
         self._earliest_ms = {}
 
     def record(self, series: bytes, first_incomplete: int, sequence: int, outcome: Completed) -> None:
-        """Remember how an operation ended and forget those of its series below `first_open`, which must not exceed
+        """Record an outcome, and drop the outcomes of its series below `first_incomplete`, which must not exceed
         `sequence`.
 
-        That number lives as long as the entries that carry it, so an entry inherits the latest times of those that it
-        replaces: else a delayed attempt of one of them could outlive the number that refuses it.
+        The table keeps `first_incomplete` only while the series has entries, so the new entry inherits the latest times
+        of the entries that it replaces. Otherwise a delayed attempt of one of them could arrive after the number that
+        rejects it has expired.
         """
         entries = self._series.get(series)
         if entries is None:
@@ -239,16 +254,17 @@ class DedupTable:
         self.size += sequence not in entries
         entries[sequence] = outcome
 
-    # -- what it forgets
+    # -- Expiry
 
     def expire(self, ballot_ms: int) -> None:
-        """Drop what a round with this ballot's time may drop, and need not keep for those who ask late (R24)."""
+        """Drop the outcomes whose deadline, plus any retention for late retries, is before the ballot time (R24)."""
         before_ms = ballot_ms if self.size > KEPT_LATE_MAX else ballot_ms - KEEP_AFTER_DEADLINE_MS + 1
         for series in list(self._series):
             for sequence, entry in list(self._series[series].items()):
                 if entry.deadline_ms < before_ms:
                     self._forget(series, sequence)
-        if ballot_ms >= self.forgot_until_ms + KEEP_AFTER_DEADLINE_MS:  # who asks now is told that it is too late
+        # Retries this late are reported as UNKNOWN anyway.
+        if ballot_ms >= self.forgot_until_ms + KEEP_AFTER_DEADLINE_MS:
             self.forgot_until_ms = self.forgot_issued_ms = 0
 
     def _forget(self, series: bytes, sequence: int) -> None:
@@ -261,7 +277,7 @@ class DedupTable:
 
     @property
     def ends_ms(self) -> int:
-        """The ballot's time at which a round may drop everything in it; 0 if it is empty (R24)."""
+        """The ballot time from which a round may drop the whole table, or 0 if the table is empty (R24)."""
         deadlines = [entry.deadline_ms for entries in self._series.values() for entry in entries.values()]
         if self.intent is not None:
             deadlines.append(self.intent.deadline_ms)
@@ -269,15 +285,18 @@ class DedupTable:
         return max(last_ms, self.forgot_until_ms) + KEEP_AFTER_DEADLINE_MS if last_ms or self.forgot_until_ms else 0
 
     def invariants(self) -> None:
-        """Raise AssertionError if the count is wrong or an entry lies below the first open sequence.  What transactions
-        leave here is never refused for lack of room, and there is little of it."""
+        """Raise AssertionError if the size is wrong or an entry lies below its series' first incomplete sequence.
+
+        The size may exceed ENTRIES_MAX a little, because fences and resolved intents are recorded even when the table
+        is full.
+        """
         assert self.size == sum(map(len, self._series.values())) <= 2 * ENTRIES_MAX
         for series, entries in self._series.items():
             assert all(sequence >= self._first_open[series] for sequence in entries)
 
 
 def _inheriting(outcome: Completed, replaced: Completed) -> Completed:
-    """Return an outcome with the later times of its own and of one that it replaces."""
+    """Return `outcome` with its deadline and issue time raised to those of `replaced`, where they are later."""
     if replaced.deadline_ms > outcome.deadline_ms:
         outcome = outcome._replace(deadline_ms=replaced.deadline_ms)
     if replaced.issued_ms > outcome.issued_ms:
@@ -286,17 +305,20 @@ def _inheriting(outcome: Completed, replaced: Completed) -> Completed:
 
 
 def decode_txn_state(window: bytes) -> TxnState:
-    """Return what an encoded window has of transactions over several keys."""
+    """Return the intent and commit records stored in an encoded deduplication table."""
     return tail_split(window)[1] if len(window) % ENTRY_BYTES else TxnState(None, {})
 
 
 def latest_intent(image: KeyState) -> Intent | None:
-    """Return the intent that the latest record of a key has, as far as a replica knows: it may be a mere proposal."""
+    """Return the intent in a replica's latest record of a key, or None. That record may be an unchosen proposal."""
     return decode_txn_state((image.accepted if image.accepted_ballot else image.committed).window).intent
 
 
 def has_write_intent(image: KeyState) -> bool:
-    """Return whether a transaction may have changed the key already, as far as a replica knows (R56)."""
-    windows = image.accepted.window, image.committed.window  # what finishes it may be a mere proposal here
+    """Return whether a replica holds an intent to write the key, so that a transaction may already have changed it
+    (R56).
+    """
+    # The record that resolves the intent may only be accepted here.
+    windows = image.accepted.window, image.committed.window
     intents = [tail_split(window)[1].intent for window in windows if len(window) % ENTRY_BYTES]
     return any(intent is not None and intent.body for intent in intents)

@@ -1,17 +1,15 @@
-"""The hybrid logical clock: the stamps that order eventual writes of a key.
+"""Hybrid logical clock (HLC), whose timestamps order the eventual writes of a key.
 
-Decides: the next stamp, and what a received stamp does to the clock.  Leaves to others: which time it is
-(`kvnode.cluster.clock`), and what a stamp must lie above (`kvnode.coordinator.eventual`).
+A timestamp is one integer: 48 bits of Unix milliseconds followed by a 16-bit counter. In this form the receive rule of
+R2 is `max + 1`, and a counter overflow carries into the milliseconds. Physical time comes from
+`kvnode.cluster.cluster_time`.
 
-A stamp is one integer: 48 bits of milliseconds since 1970, then a 16-bit counter.  Written so, the receive rule of R2
-is `max + 1` and a full counter carries into the milliseconds by itself.
+A *far-future* timestamp, more than `max_offset_ms` ahead, comes from a wrong clock. It is valid for its key, and later
+writes of that key get greater timestamps. It does not advance the clock, because one wrong clock would otherwise drag
+all others forward. Far-future timestamps therefore form a separate sequence until physical time reaches them.
 
-A stamp *far ahead*, by more than max_offset, comes from a clock that was wrong.  It counts where it stands: a later
-write of its key goes above it.  But it moves no clock, or one wrong clock would carry all others away.  So far stamps
-are a series of their own, until time has reached them.
-
-Invariant: no stamp is issued twice by one *writer*, a number that is part of the version beside the stamp.  It is a new
-one after each start, and when time has gone back; so nothing need be remembered over a restart (R3).
+Invariant: a *writer id*, which is stored in the version next to the timestamp, never issues the same timestamp twice.
+The writer id changes on every restart and whenever time moves backwards, so the clock needs no persistent state (R3).
 
 Sources: Kulkarni et al., "Logical Physical Clocks" (2014); protocol R2, R3.
 """
@@ -23,54 +21,66 @@ from typing import Final
 COUNTER_BITS: Final = 16
 _TURNS: Final = 0x7F
 _FAR: Final = 0x80
-"""In a writer: his stamps far ahead are a series of their own.  Else a token could come to one of them, once time is
-near, and it would be issued a second time."""
+"""Writer-id flag that puts far-future timestamps in a separate sequence. Without it, a client token could cause one of
+them to be issued again once the clock approaches it.
+"""
 TIMESTAMP_MAX: Final = (1 << 63) - 1
-"""What is above no clock ever says; a replica that sends such a one is none."""
+"""Largest valid timestamp. No clock produces a greater one, so a peer that sends one is faulty."""
 _CREDIBLE_MS: Final = 100 * 365 * 86_400_000
-"""How far ahead a stamp may be that a client brings: the clock here may begin in 1970."""
+"""How far ahead a client-supplied timestamp may be. The limit is generous because this node's clock may
+start in 1970.
+"""
 
 
 def timestamp_from_ms(ms: int) -> int:
-    """Return the first stamp of a millisecond."""
+    """Return the smallest HLC timestamp of the Unix millisecond `ms`."""
     return ms << COUNTER_BITS
 
 
 def timestamp_to_ms(stamp: int) -> int:
-    """Return the milliseconds of a stamp."""
+    """Return the Unix milliseconds of an HLC timestamp."""
     return stamp >> COUNTER_BITS
 
 
 def writer_id(node_id: int, incarnation: int) -> int:
-    """Return who stamps the eventual writes of one life of a node: its id, but for the last 24 bits, which count its
-    lives, and how often time went back in each."""
+    """Return the id under which one incarnation of a node issues timestamps.
+
+    It is the node id with the low 24 bits replaced: 16 bits hold the incarnation, and 8 bits are left for the clock to
+    count backward jumps and flag far-future timestamps.
+    """
     return node_id & ~0xFFFFFF | (incarnation & 0xFFFF) << 8
 
 
 def is_plausible(stamp: int, physical_ms: int) -> bool:
-    """Return whether a node may have given this stamp to the client that brings it.  The bound moves on with time, so
-    there is always room above what was let in: it ends nobody's writes of the key."""
+    """Return whether a client-supplied timestamp could have been issued by a node.
+
+    The bound advances with time, so there are always valid timestamps above an accepted one, and a client cannot block
+    later writes of the key.
+    """
     return stamp <= timestamp_from_ms(physical_ms + _CREDIBLE_MS)
 
 
 class HybridClock:
-    """One node's clock.  `physical_ms` arguments are the time that it goes by, in milliseconds since 1970."""
+    """A node's hybrid logical clock. `physical_ms` arguments are the cluster time in Unix milliseconds."""
 
     __slots__ = ("_far", "last", "max_offset_ms", "writer")
 
     def __init__(self, max_offset_ms: int, writer: int = 0) -> None:
-        """`writer`: of this life alone (`writer_id`)."""
+        """Create the clock. `writer` must be unique to this incarnation of the node; see `writer_id`."""
         self.max_offset_ms = max_offset_ms
         self.writer = writer
         self.last = 0
         self._far = 0
-        """The greatest stamp that was issued far ahead."""
+        """The greatest far-future timestamp issued so far."""
 
     def issue(self, physical_ms: int, above: int = 0) -> int:
-        """Return a new stamp greater than `above`, which is at most STAMP_MAX; it counts with the `writer` of now."""
+        """Return a new timestamp greater than `above`, which must not exceed TIMESTAMP_MAX.
+
+        The call may change `writer`. The timestamp is unique only together with the value that `writer` has afterwards.
+        """
         horizon = timestamp_from_ms(physical_ms + self.max_offset_ms)
         self.writer &= ~_FAR
-        if self.last > horizon:  # time went back: this node's clock was ahead, alone
+        if self.last > horizon:  # Time moved backwards: only this node's clock was ahead.
             self._far = self.last = 0
             self.writer = self.writer & ~_TURNS | (self.writer + 1) & _TURNS
         if above > horizon:
@@ -82,6 +92,6 @@ class HybridClock:
         return self.last
 
     def observe(self, stamp: int, physical_ms: int) -> None:
-        """Merge a stamp received from another node, unless it is far ahead (R2)."""
+        """Advance the clock to a timestamp received from another node, unless it is far in the future (R2)."""
         if stamp > self.last and stamp <= timestamp_from_ms(physical_ms + self.max_offset_ms):
             self.last = stamp

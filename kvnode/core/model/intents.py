@@ -1,11 +1,11 @@
-"""What a record carries of transactions over several keys: an intent, and debts; their form behind the request window.
+"""Per-key state of multi-key transactions (write intents and commit records), and its encoding.
 
-Decides: how both are encoded, and how anybody tells whether a key is held.  Leaves to others: what a round does to them
-(`parts`).
+An *intent* is stored in a secondary's record, like a Percolator lock. It holds the value that the key gets if the
+transaction commits. A *commit record* is stored in the primary's record. It lists the secondaries of a committed
+transaction whose intents may be unresolved. `kvnode.core.txn.participant` changes both.
 
-An *intent* stands in a follower's record: what the key is to become, unless the decider says that it is not.  A *debt*
-stands in the decider's: whose intents may still stand, although it is decided.  A window without either is a whole
-number of entries, and one with a tail never is: so telling costs one remainder.
+This state is appended to the record's encoded deduplication table. A table without it is a whole number of fixed-size
+entries, and a table with it never is, so one modulo operation detects it.
 
 Source: protocol R53-R56.
 """
@@ -21,14 +21,14 @@ from kvnode.core.model.value_object import ValueObject
 
 _LENGTH_BYTES: Final = 4
 _NAMES_BYTES_MAX: Final = 8 << 20
-"""Of the names of one debt, inflated: those of 4,096 keys, as long as they may be, have 4 MiB."""
+"""Limit on the decompressed key list of one commit record. 4,096 keys of maximum length take 4 MiB."""
 
 TxnId = tuple[bytes, int]
-"""Series and sequence: which transaction."""
+"""A transaction's id: the series and sequence of its operation id."""
 
 
 class Intent(ValueObject):
-    """What one transaction wants of a key."""
+    """A transaction's lock on a secondary key, together with the value to write if the transaction commits."""
 
     __slots__ = (
         "body",
@@ -62,32 +62,32 @@ class Intent(ValueObject):
         self.series = series
         self.sequence = sequence
         self.run = run
-        """The latest run that has found it (R54)."""
+        """The latest run of the transaction that has prewritten this intent (R54)."""
         self.first_incomplete = first_incomplete
         self.issued_ms = issued_ms
         self.deadline_ms = deadline_ms
         self.since_ms = since_ms
-        """Since when its caller tries: the older transaction goes first."""
+        """When the caller first tried the transaction. Older transactions have priority."""
         self.digest = digest
-        """Of all that the transaction does: one operation id names one message."""
+        """Hash of the whole transaction, which detects an operation id that is reused for a different request."""
         self.txn_primary = txn_primary
-        """Row key."""
+        """Row key of the transaction's primary."""
         self.body = body
-        """What the key becomes; empty if it is only checked: then it holds off writers, and no readers."""
+        """The key's new body. If empty, the key is only checked, and the intent blocks writers but not readers."""
 
     @property
     def name(self) -> TxnId:
-        """Whose it is."""
+        """The id of the transaction that holds this intent."""
         return self.series, self.sequence
 
     @property
     def priority(self) -> tuple[int, bytes, int]:
-        """What orders transactions: the smallest is the oldest, in every run and attempt."""
+        """Sort key for competing transactions, oldest first. It is the same in every run and attempt."""
         return self.since_ms, self.series, self.sequence
 
 
 class CommitRecord(NamedTuple):
-    """The followers of a decided transaction."""
+    """The secondaries of a committed transaction, kept at its primary until all their intents are resolved."""
 
     series: bytes
     sequence: int
@@ -95,7 +95,7 @@ class CommitRecord(NamedTuple):
 
     @property
     def keys(self) -> list[bytes]:
-        """Their row keys.  Raises ValueError if it is none."""
+        """The row keys of the secondaries. Raises ValueError if they cannot be decoded."""
         try:
             return list(msgpack.unpackb(zlib.decompressobj().decompress(self.packed, _NAMES_BYTES_MAX)))
         except (TypeError, zlib.error, msgpack.exceptions.UnpackException) as error:
@@ -103,19 +103,19 @@ class CommitRecord(NamedTuple):
 
 
 def debt_of(series: bytes, sequence: int, keys: list[bytes]) -> CommitRecord:
-    """Return a debt; the names of what belongs together shrink twentyfold."""
+    """Build a commit record. The keys are compressed, which shrinks related keys about twentyfold."""
     return CommitRecord(series, sequence, zlib.compress(msgpack.packb(keys), 1))
 
 
 class TxnState(NamedTuple):
-    """What stands behind the entries of a window."""
+    """The transaction state of one key, stored after the entries of its deduplication table."""
 
     intent: Intent | None
     commit_records: dict[TxnId, CommitRecord]
 
 
 def tail_encode(intent: Intent | None, debts: dict[TxnId, CommitRecord], entry_bytes: int) -> bytes:
-    """Return what follows the entries of a window: nothing, or what makes its length no multiple of an entry's."""
+    """Encode a key's transaction state. The result is empty, or its length is not a multiple of `entry_bytes`."""
     if intent is None and not debts:
         return b""
     fields = [None if intent is None else list(intent), [list(debt) for debt in debts.values()]]
@@ -126,7 +126,10 @@ def tail_encode(intent: Intent | None, debts: dict[TxnId, CommitRecord], entry_b
 
 
 def tail_split(window: bytes) -> tuple[bytes, TxnState]:
-    """Return the entries of a window that has a tail, and that.  Raises ValueError if it is none."""
+    """Split an encoded deduplication table into its entries and its transaction state.
+
+    Raises ValueError if the transaction state is missing or malformed.
+    """
     entries_end = len(window) - _LENGTH_BYTES - int.from_bytes(window[-_LENGTH_BYTES:], "big")
     try:
         fields: Any = msgpack.unpackb(window[max(0, entries_end) : -_LENGTH_BYTES])
@@ -138,7 +141,7 @@ def tail_split(window: bytes) -> tuple[bytes, TxnState]:
 
 
 def validate_txn_state(window: bytes, entry_bytes: int) -> None:
-    """Raise ValueError unless a window with a tail is one that `tail_encode` could have made."""
+    """Raise ValueError unless an encoded deduplication table ends in well-formed transaction state."""
     entries, tail = tail_split(window)
     intent, kinds = tail.intent, (bytes, int, int, int, int, int, int, bytes, bytes, bytes)
     if len(entries) % entry_bytes or (intent is not None and tuple(map(type, intent)) != kinds):

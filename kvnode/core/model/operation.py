@@ -1,8 +1,7 @@
-"""An operation on one key as a coordinator holds it, and the result that it gets from a round (`change`, `proposer`).
+"""A strong operation on one key, and the result that a Paxos round produces for it.
 
-The inputs of a change function are fixed here before its first attempt, and stay the same in every retry: version
-checks, content, absolute expiry (R16, R63).  The function may then run several times, in several rounds, with one
-effect.
+An operation's inputs (version checks, content and absolute expiry time) are fixed before the first attempt and stay the
+same in every retry (R16, R63). The change function can therefore run in several rounds and still take effect once.
 """
 
 from __future__ import annotations
@@ -19,7 +18,7 @@ __all__ = ["CHECK_ABSENT", "CHECK_ETAG", "CHECK_NONE", "Edit", "Operation", "Res
 
 
 class Edit(ValueObject):
-    """One change of an operation.  A transaction on one key has several; all of them hold, or none is done."""
+    """One step of a mutation: a precondition and a change. An operation's steps are applied all or nothing."""
 
     __slots__ = ("amount", "check", "content", "crdt_op", "expires_at_ms", "least", "only_checks", "version")
     __match_args__: ClassVar[tuple[str, ...]] = (
@@ -40,34 +39,38 @@ class Edit(ValueObject):
         self.check = check
         """CHECK_NONE, CHECK_ETAG (the current version must be `version`), or CHECK_ABSENT (the key must not exist)."""
         self.version = version
-        """For CHECK_ETAG; empty if the ETag could not be parsed, which no version equals."""
+        """The expected version for CHECK_ETAG. It is empty, and matches nothing, if the ETag could not be parsed."""
         self.content = content
-        """The new content; empty deletes."""
+        """The new content. Empty content deletes the key."""
         self.expires_at_ms = expires_at_ms
-        """0: never.  Of an add: if there was no value yet, whose expiry it keeps (R72)."""
+        """Expiry time in Unix milliseconds; 0 means never. An add uses it only if it creates the value (R72)."""
         self.amount = amount
-        """What an add adds to the integer that stands there; then `content` is empty."""
+        """For an add, the amount to add to the current integer value. `content` is then empty."""
         self.least = least
-        """The least sum that it may make."""
+        """For an add, the smallest allowed sum."""
         self.crdt_op = crdt_op
-        """What it does to a value that merges; then it is the only step, and has no content of its own (R87)."""
+        """The operation to apply to a CRDT value. If set, this is the only step and `content` is empty (R87)."""
         self.only_checks = only_checks
 
 
 class TxnStep(Protocol):
-    """What an operation is of a transaction over several keys (`parts`)."""
+    """A two-phase commit step that runs on one key; see `kvnode.core.txn.participant`."""
 
     def do(self, key: Any, operation: Operation) -> Result:
-        """Do it in a round."""
+        """Apply the step to the key's working state during a round, and return its result."""
 
 
 class Operation:
-    """A strong operation that waits for a key at its coordinator: a read (no steps) or a mutation.
+    """A strong read, mutation or transaction step that is queued for a key at its coordinator.
 
-    `series`, `sequence`, `attempt` and `first_open` identify a mutation (R23).  `was_proposed`: it was in an accept of
-    this coordinator.  `may_be_chosen`: such an accept may still be chosen, so "not applied" can no longer be said.
-    `is_read`: it has no steps, so it needs no window.  `is_explained`: a read whose result should say how it came
-    about.  `on_result` takes the result.  `identity`: it is a read that nobody asked for, run for its round.
+    Attributes:
+        series: With `sequence`, the operation id. With `attempt` and `first_incomplete`, it drives deduplication (R23).
+        was_proposed: Whether this coordinator has included the operation in an Accept.
+        may_be_chosen: Whether such an Accept may still be chosen. If so, NOT_APPLIED must not be reported.
+        is_read: Whether the operation has no steps, and therefore needs no deduplication.
+        is_explained: Whether the result of a read should include an explanation.
+        on_result: The callback that receives the result.
+        identity: RESOLVE, ACCEPT_AGAIN or ANCHOR for an internal read that only forces a round; otherwise 0.
     """
 
     __slots__ = (
@@ -102,7 +105,7 @@ class Operation:
     ) -> None:
         self.steps = steps
         self.part = part
-        """What it is of a transaction over several keys, if anything."""
+        """The two-phase commit step that this operation performs, or None."""
         self.is_read = not steps and part is None
         self.series = series
         self.sequence = sequence
@@ -116,50 +119,56 @@ class Operation:
         self.is_explained = False
         self.identity = 0
         self.min_replies = 0
-        """Answers that are wanted beyond a quorum's (R27): then it shares no round.  0: the quorum's."""
+        """Number of replies to wait for if more than a quorum is requested (R27), else 0. If set, the operation is not
+        batched with others.
+        """
 
     @property
     def name(self) -> tuple[bytes, int]:
-        """Series and sequence: the same in every attempt."""
+        """The operation id (series and sequence), which is the same in every attempt."""
         return self.series, self.sequence
 
     def complete(self, result: Result) -> None:
-        """Tell whoever waits for the operation, once."""
+        """Pass `result` to the operation's callback. Later calls do nothing."""
         tell, self.on_result = self.on_result, None
         if tell is not None:
             tell(result)
 
     @property
     def is_first_try(self) -> bool:
-        """True while no attempt of this operation, here or elsewhere, can have been in an accept."""
+        """True if no attempt of this operation can have been in an Accept, at this coordinator or any other."""
         return self.attempt == 1 and not self.was_proposed
 
 
-# Kinds of identity rounds
+# Kinds of identity rounds, which leave the value unchanged.
 RESOLVE: Final = 1
-"""What was found becomes known as chosen, by whatever proves it (R32)."""
+"""Establish that the latest record is chosen, from the promises if possible and otherwise by an Accept (R32)."""
 ACCEPT_AGAIN: Final = 2
-"""It is accepted again, at the round's own ballot, by a quorum (R12)."""
+"""Have a quorum accept the latest record again at this round's ballot (R12)."""
 ANCHOR: Final = 3
-"""A tombstone is accepted at the round's own ballot by all N; anything else is left as it is (R35)."""
+"""Have all N replicas accept a tombstone at this round's ballot, as step 1 of a purge. Other records are left as they
+are (R35).
+"""
 
 
 def identity_read(kind: int, wanted: int, now_ms: int, timeout_s: float, then: Callable[[Result], None]) -> Operation:
-    """Return the operation of an identity round: a read that nobody asked for.  `wanted`: how many must accept (0: a
-    quorum)."""
+    """Return an internal read that forces an identity round of the given `kind`.
+
+    `min_replies` is the number of replicas that must accept; 0 means a quorum.
+    """
     operation = read_operation(now_ms, 1000 * round(timeout_s), then, wanted)
     operation.identity = kind
     return operation
 
 
 def read_operation(now_ms: int, timeout_ms: int, then: Callable[[Result], None], wanted: int = 0) -> Operation:
-    """Return a strong read."""
+    """Return a strong read operation that passes its result to `callback`."""
     operation = Operation((), b"", 0, 1, 0, now_ms, now_ms + timeout_ms, then)
     operation.min_replies = wanted
     return operation
 
 
-# Kinds of results
+# Kinds of results.
 VALUE: Final = "value"
 APPLIED: Final = "applied"
 CONFLICT: Final = "conflict"
@@ -169,12 +178,13 @@ FENCED: Final = "fenced"
 
 
 class Result(ValueObject):
-    """What a round says to one operation; it may be told only when the round's evidence is in.
+    """The result of one operation in a round. It may be reported only once the round's outcome is known to be chosen.
 
-    VALUE and CONFLICT carry the current `body` (without content: absent), APPLIED the new `version`
-    (empty: nothing to change; of what adds to a value that merges, or removes from it, the body), NOT_APPLIED an error
-    `code`; `is_final` then says that no other attempt of the operation took effect.  FENCED: no run of a transaction up
-    to `run` has an effect.
+    The fields depend on `kind`:
+    - VALUE, CONFLICT: `body` is the current body, without content if the key is absent.
+    - APPLIED: `version` is the new version, or empty if nothing changed. For a CRDT add or remove it is the whole body.
+    - NOT_APPLIED: `code` is the error code, and `is_final` means that no other attempt took effect either.
+    - FENCED: no run of the transaction up to `run` can take effect.
     """
 
     __slots__ = ("anchor", "body", "code", "explanation", "is_final", "kind", "run", "version")
@@ -200,9 +210,9 @@ class Result(ValueObject):
         self.is_final = is_final
         self.explanation = explanation
         self.anchor = anchor
-        """Of a BURY: the one ballot at which all N have accepted the tombstone; none if it was no such thing."""
+        """For an ANCHOR round, the ballot at which all N replicas accepted the tombstone; NO_BALLOT if they did not."""
         self.run = run
 
 
 LOCKED: Final = Result("held")
-"""A transaction holds the key: the operation was not run, and waits (R54)."""
+"""Result of an operation that did not run and must wait, because a transaction has locked the key (R54)."""

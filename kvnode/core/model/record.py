@@ -1,7 +1,8 @@
-"""What a replica keeps of one key: records of the register, entries of the overlay, and the image that a row holds.
+"""A replica's data for one key: Paxos records, the overlay entry, and the `KeyState` that a storage row holds.
 
-They are immutable, so a reader, a group commit and a coordinator may hold the same one without copying.  Sources:
-protocol R6, R7, R63.
+These values are immutable, so readers, the group commit and the coordinator can share them without copying.
+
+Source: protocol R6, R7, R63.
 """
 
 from __future__ import annotations
@@ -21,13 +22,15 @@ from kvclient.wire.values import (
 from kvnode.core.model.value_object import ValueObject
 
 Entry = NewType("Entry", bytes)
-"""An overlay entry: one byte of flags, then a body.  Empty: no entry."""
+"""An overlay entry (an eventual write stored beside the Paxos register): one byte of flags, then a body. Empty means no
+entry.
+"""
 
 NO_ENTRY: Final = Entry(b"")
 
 
 class Record(ValueObject):
-    """One value of the register: the body that readers see and the request window of R23 in its encoded form."""
+    """A value of the Paxos register: the body that readers see, and the encoded deduplication table `window` (R23)."""
 
     __slots__ = ("body", "window")
     __match_args__: ClassVar[tuple[str, ...]] = ("body", "window")
@@ -36,7 +39,7 @@ class Record(ValueObject):
         self.body = body
         self.window = window
 
-    def __eq__(self, other: object) -> bool:  # each commit compares two
+    def __eq__(self, other: object) -> bool:  # Specialized for speed: every commit compares two records.
         return isinstance(other, Record) and self.body == other.body and self.window == other.window
 
     def __hash__(self) -> int:
@@ -44,54 +47,54 @@ class Record(ValueObject):
 
     @property
     def version(self) -> Version:
-        """The version that orders this value among the key's values."""
+        """The version, which orders this value among the key's values."""
         return Version(self.body[:VERSION_BYTES])
 
     @property
     def content(self) -> bytes:
-        """Tag and payload; empty for a tombstone."""
+        """The type tag and payload; empty for a tombstone."""
         return self.body[BODY_HEADER_BYTES:]
 
     @property
     def is_tombstone(self) -> bool:
-        """True if this record says "deleted"."""
+        """True if this record represents a deleted key."""
         return body_is_absent(self.body)
 
     @property
     def expires_at_ms(self) -> int:
-        """Milliseconds since 1970 from which the value is absent; 0 means never (R63)."""
+        """Expiry time in Unix milliseconds; 0 means never (R63)."""
         return body_expires_ms(self.body)
 
 
 NO_RECORD: Final = Record(b"", b"")
-"""Stands where a ballot is `NO_BALLOT`: nothing was accepted, or nothing committed."""
+"""Placeholder for the record of `NO_BALLOT`, when nothing is accepted or nothing is committed."""
 
 
 def entry_make(body: bytes, *, absent: bool) -> Entry:
-    """Return the overlay entry for `body`; `absent` says that its base was "no such key" (R7)."""
+    """Return an overlay entry for `body`. `absent` means that the write was made while the key did not exist (R7)."""
     return Entry((b"\x01" if absent else b"\x00") + body)
 
 
 def entry_body(entry: Entry) -> bytes:
-    """Return an entry's body."""
+    """Return the body of an overlay entry."""
     return entry[1:]
 
 
 def entry_version(entry: Entry) -> Version:
-    """Return an entry's version."""
+    """Return the version of an overlay entry."""
     return Version(entry[1 : 1 + VERSION_BYTES])
 
 
 def entry_is_absent_based(entry: Entry) -> bool:
-    """Return whether the entry was written over "no such key"."""
+    """Return whether an overlay entry was written while the key did not exist."""
     return bool(entry[0] & ENTRY_ABSENT)
 
 
 class KeyState(ValueObject):
-    """Everything of R6 for one key, as one row of storage holds it.
+    """A replica's stored state of one key: its Paxos acceptor state and its overlay entry (R6).
 
-    `accepted` and `committed` are `NO_RECORD` where their ballot is `NO_BALLOT`.  `promised` is the promise that the
-    row carries; the register's live promise may be greater, covered by the promise ceiling (R11).
+    `accepted` and `committed` are `NO_RECORD` when their ballot is `NO_BALLOT`. `promised` is the promise stored in the
+    row. The in-memory promise may be greater, in which case the promise ceiling covers it (R11).
     """
 
     __slots__ = (
@@ -120,9 +123,10 @@ class KeyState(ValueObject):
         self.overlay = overlay
         self.settled = settled
         self.anchored_ms = anchored_ms
-        """Wall clock of this replica when it learnt that all N have accepted its committed tombstone at that one ballot
-        (R35, step 1); 0: it has not.  Whatever else changes the image ends it."""
+        """When this replica learned that all N replicas accepted its committed tombstone at one ballot (R35, step 1),
+        in Unix milliseconds; 0 if it has not. Any other change of the state resets it.
+        """
 
 
 EMPTY_KEY_STATE: Final = KeyState(NO_BALLOT, NO_BALLOT, NO_RECORD, NO_BALLOT, NO_RECORD, NO_ENTRY, False)
-"""The image of a key that this replica has never stored."""
+"""The state of a key that this replica has never stored."""

@@ -1,7 +1,7 @@
-"""Plain data that requests make by the dozen: what a named tuple is, as a class that mypyc knows.
+"""A base class for small value objects: like a named tuple, but faster when compiled with mypyc.
 
-Compiled, one of seven fields is made in an eighth of a named tuple's time, and a field is read in a fortieth.  Nothing
-is ever changed in one that others may hold; `_replace` returns another, as a named tuple's does.
+Every request creates dozens of these objects. Compiled, one with seven fields is constructed in an eighth of a named
+tuple's time, and a field is read in a fortieth. Treat instances as immutable; `_replace` returns a modified copy.
 """
 
 from __future__ import annotations
@@ -11,13 +11,15 @@ from typing import Any, ClassVar, Self
 
 
 class ValueObject:
-    """A class of plain data; `__match_args__` names its fields in the order of its constructor."""
+    """Base class that provides equality, hashing, iteration and `repr`. `__match_args__` lists the fields in
+    constructor order.
+    """
 
     __slots__ = ()
     __match_args__: ClassVar[tuple[str, ...]] = ()
 
     def _replace(self, **changes: Any) -> Self:
-        """Return the same with other values in some fields."""
+        """Return a copy with the given fields replaced."""
         return type(self)(**{name: getattr(self, name) for name in self.__match_args__} | changes)
 
     def __iter__(self) -> Iterator[Any]:

@@ -1,11 +1,11 @@
-"""Ballots and versions: how they are made, and how an overlay entry stands to a record.
+"""Ballots (R5), versions (R7), and the comparisons between an overlay entry and a record (R8, R15).
 
-Decides: R5 (ballots), R7 (versions), and the two comparisons that everything else rests on: does an entry *count* over
-a base (R15), and is it *visible* over what is committed (R8).  Leaves to others: the byte layout
-(`kvclient.wire.values`) and time.
+Ballots order Paxos rounds, and versions order values. They are not interchangeable: an identity round gives an old
+version a high ballot, so selecting the base by version could revive an abandoned proposal (counterexample M4a).
 
-Ballots order rounds; versions order values.  Never one for the other: an adopted dead proposal has a small version and
-a great ballot, and choosing by version brings it back (counterexample M4a).
+A version is (base ballot, HLC timestamp, writer id or index). An overlay entry *counts* (applies) over a round's base
+record if the round must fold it in (R15). It is *visible* if eventual reads return it instead of the committed record
+(R8). `kvclient.wire.values` defines the byte layout.
 """
 
 from __future__ import annotations
@@ -25,23 +25,25 @@ _stamp_in: Final = _STAMP.unpack_from
 
 
 def ballot_make(stamp: int, node_id: int, incarnation: int, number: int) -> Ballot:
-    """Return a ballot; its four parts are compared in this order (R5)."""
+    """Return a ballot. Ballots compare by the four arguments, in this order (R5)."""
     return Ballot(_pack_ballot(stamp, node_id, incarnation, number))
 
 
 def ballot_timestamp(ballot: Ballot) -> int:
-    """Return the hybrid time of a ballot; 0 for none."""
+    """Return the HLC timestamp of a ballot, or 0 for NO_BALLOT."""
     return _stamp_in(ballot)[0] if ballot else 0
 
 
 def ballot_ms(ballot: Ballot) -> int:
-    """Return the milliseconds of a ballot's time (R24, R63); 0 for none."""
+    """Return the time of a ballot in Unix milliseconds, or 0 for NO_BALLOT (R24, R63)."""
     return ballot_timestamp(ballot) >> 16
 
 
 def ballot_text(ballot: Ballot) -> str:
-    """Return a ballot for people: milliseconds.counter@node/incarnation#number; "-" for none; "up to" its time for the
-    greatest of a time, which is a promise only."""
+    """Format a ballot as "milliseconds.counter@node/incarnation#number", or "-" for NO_BALLOT.
+
+    A result of `ballot_greatest_at`, which is only ever a promise, is formatted as "up to milliseconds.counter".
+    """
     if not ballot:
         return "-"
     stamp, node_id, incarnation, number = _BALLOT.unpack(ballot)
@@ -51,13 +53,14 @@ def ballot_text(ballot: Ballot) -> str:
 
 
 def ballot_greatest_at(stamp: int) -> Ballot:
-    """Return the greatest ballot with this time: a promise that covers every promise up to `stamp` (R11)."""
+    """Return the greatest ballot with the given HLC timestamp. Promising it covers every ballot up to
+    that time (R11).
+    """
     return Ballot(stamp.to_bytes(8, "big") + b"\xff" * (BALLOT_BYTES - 8))
 
 
 class BallotIssuer:
-    """Makes the ballots of one incarnation; the issue number makes each of them unique, whatever the clock does
-    (R5)."""
+    """Issues the ballots of one node incarnation. A counter makes each ballot unique regardless of the clock (R5)."""
 
     __slots__ = ("_incarnation", "_node_id", "_number")
 
@@ -67,57 +70,59 @@ class BallotIssuer:
         self._number = 0
 
     def issue(self, stamp: int, seen: Ballot) -> Ballot:
-        """Return a new ballot with time `stamp`, or one counter step above `seen` if that is later."""
+        """Return a new ballot with the given HLC timestamp, or one step above the ballot `seen` if that is later."""
         self._number += 1
         return ballot_make(max(stamp, ballot_timestamp(seen) + 1), self._node_id, self._incarnation, self._number)
 
     def follow(self, ballot: Ballot) -> Ballot:
-        """Return a new ballot right above one of this issuer's own: the `next` of an accept (R16, R19)."""
+        """Return a new ballot just above this issuer's own `ballot`, for the next promise of an Accept (R16, R19)."""
         self._number += 1
         return Ballot(ballot[:20] + self._number.to_bytes(8, "big"))
 
 
 def version_strong(ballot: Ballot, index: int) -> Version:
-    """Return the version of the i-th change of a round (R7)."""
+    """Return the version of the change number `index` in the round with `ballot` (R7)."""
     return Version(ballot + _pack_tail(0, index))
 
 
 def version_eventual(sballot: Ballot, stamp: int, writer: int) -> Version:
-    """Return the version of an eventual write that is based on the chosen change `sballot` (R7)."""
+    """Return the version of an eventual write that is based on the change chosen at `base_ballot` (R7)."""
     return Version((sballot or NO_BASE_BALLOT) + _pack_tail(stamp, writer))
 
 
 def version_fold(base: Version, entry: Version) -> Version:
-    """Return the version of a fold: the base's sballot, the entry's stamp (R7).
+    """Return the version of a record after an overlay entry is folded into it (R7).
 
-    The entry's sballot is greater only where it names a tombstone that was purged since: then the fold keeps it, or the
-    copies of the entry would stand above it for ever.
+    The version has the entry's timestamp and the greater of the two base ballots. The entry's base ballot is greater
+    only if it refers to a tombstone that was purged since. Keeping that ballot prevents other copies of the entry from
+    permanently outranking the folded record.
     """
     return Version(max(base[:BALLOT_BYTES] or NO_BASE_BALLOT, entry[:BALLOT_BYTES]) + entry[BALLOT_BYTES:])
 
 
 ABSENT_VERSION: Final = Version(bytes(VERSION_BYTES))
-"""Version of a record that says "absent" and is no change: it carries the request window of a key that has no record.
-It supersedes nothing, so an eventual write that was based on "no such key" still counts over it."""
+"""Version of a tombstone that only holds the deduplication table of an absent key. It supersedes nothing, so an
+eventual write that was based on the absent key still applies.
+"""
 
 
 def version_is_absent(version: Version) -> bool:
-    """Return whether this version, or its lack, says that the key never had a strong change."""
+    """Return whether `version` is empty or ABSENT_VERSION, which means that the key never had a strong write."""
     return not version or version == ABSENT_VERSION
 
 
 def version_base_ballot(version: Version) -> Ballot:
-    """Return the ballot of the chosen change that a version is based on."""
+    """Return the ballot of the chosen change that `version` is based on."""
     return Ballot(version[:BALLOT_BYTES])
 
 
 def version_timestamp(version: Version) -> int:
-    """Return the stamp of an eventual version; 0 for a strong one."""
+    """Return the HLC timestamp of an eventual write's version, or 0 for a strong write's."""
     return int.from_bytes(version[BALLOT_BYTES : BALLOT_BYTES + 8], "big")
 
 
 def version_text(version: Version) -> str:
-    """Return a version for people; "-" for none."""
+    """Format a version for display, or return "-" if it is empty."""
     if len(version) != VERSION_BYTES:
         return "-"
     stamp, last = _STRONG_TAIL.unpack(version[BALLOT_BYTES:])
@@ -127,10 +132,11 @@ def version_text(version: Version) -> str:
 
 
 def entry_counts(entry: Entry, base: Version, base_is_absent: bool) -> bool:
-    """Return whether an entry counts over a round's base: it had seen exactly that base, and came later (R15).
+    """Return whether a round must fold an overlay entry into its base record (R15).
 
-    `base` is empty if there is no record; `base_is_absent` also holds for a settled tombstone.  A value that merges
-    always does: that it is the later one says nothing of what it has (R87).
+    That is so if the entry is based on exactly that record and has a later version. A CRDT entry is always folded,
+    because its version does not show which operations it contains (R87). `base` is empty if there is no record, and
+    `base_is_absent` is also true for a settled tombstone.
     """
     if entry[0] and (base_is_absent or entry[0] & ENTRY_CRDT):
         return True
@@ -139,10 +145,16 @@ def entry_counts(entry: Entry, base: Version, base_is_absent: bool) -> bool:
 
 
 def entry_is_above(entry: Entry, base: Version) -> bool:
-    """Return whether an entry *that does not count* names a change above `base`: missed, or purged since (R15)."""
+    """Return whether an overlay entry is based on a change later than `base`, which was missed or purged (R15).
+
+    The result is meaningful only for entries for which `entry_counts` is false.
+    """
     return entry[1 : 1 + BALLOT_BYTES] > (base[:BALLOT_BYTES] or NO_BASE_BALLOT)
 
 
 def entry_visible(entry: Entry, committed: Version, committed_is_settled: bool) -> bool:
-    """Return whether a replica shows an entry rather than its committed record (R8).  `committed` is empty for none."""
+    """Return whether eventual reads see an overlay entry instead of the committed record (R8).
+
+    `committed` is the record's version, or empty if there is no record.
+    """
     return entry[1 : 1 + VERSION_BYTES] > committed or bool(committed_is_settled and entry[0] & 1)

@@ -1,10 +1,11 @@
-"""What a round does to a key: fold the overlay, expire, then apply the batch of operations in order.
+"""The CASPaxos change function: compute a key's next record from its base record and a batch of operations.
 
-Decides: R14-R16 (one version and one result for each operation), R23-R24 (window and deadlines), R63 (expiry), and
-whether the results may be told on the evidence of the promises alone or need an accept first (R17).  Leaves to others:
-which record is the base (`proposer`), and every message.
+It folds the overlay entry into the base, applies expiry (R63), and then runs the operations in order, each with its own
+version and result (R14-R16). It checks each mutation against the deduplication table and its deadline (R23-R24). It
+also determines whether the results can be returned after the prepare phase or need an accept first (R17). `proposer`
+selects the base.
 
-A pure function of its arguments: it may run again at a higher ballot, and then gives what that ballot's base demands.
+The function is pure, so a retry at a higher ballot can safely run it again on that ballot's base.
 """
 
 from __future__ import annotations
@@ -44,9 +45,10 @@ from kvnode.core.paxos.key_state import WorkingState, merged_version
 
 
 class Change(ValueObject):
-    """The outcome of a round's work: the record to propose and one result per operation, in order.
+    """The output of the change function: the record to propose, and one result per operation, in order.
 
-    `needs_accept` is False if nothing changed and every result may be told on the promises' evidence (R17).
+    `needs_accept` is False if nothing changed and the results may be returned as soon as the promises prove that the
+    base is chosen (R17).
     """
 
     __slots__ = ("needs_accept", "record", "results")
@@ -61,15 +63,20 @@ class Change(ValueObject):
 def apply(
     ballot: Ballot, base: Record, entry: Entry, operations: list[Operation], now_ms: int, *, is_settled: bool = False
 ) -> Change:
-    """Return what `operations` make of `base` (NO_RECORD: the key is absent) after folding `entry` (NO_ENTRY: none).
+    """Fold the overlay `entry` into the record `base`, then apply `operations` in order.
 
-    `now_ms` is the coordinator's clock once the promises are in; it can only refuse, never let run (R24).
-
-    `is_settled`: the base is a settled tombstone.  It is never accepted again as it is: it would be a delete anew, over
-    eventual writes whose replicas have removed it before (R38).
+    Args:
+        ballot: The round's ballot, which supplies the new versions and the time for expiry.
+        base: The current record, or NO_RECORD if the key is absent.
+        entry: The eventual write to fold in, or NO_ENTRY.
+        operations: The batch of reads, mutations and transaction steps.
+        now_ms: The coordinator's clock after the promises arrived. It can reject a late operation, but cannot admit one
+            that is late by the ballot's time (R24).
+        is_settled: Whether `base` is a settled tombstone. Such a tombstone is never accepted again unchanged: it would
+            act as a new delete and supersede eventual writes at replicas that have already purged it (R38).
     """
     key = WorkingState(ballot, base, now_ms)
-    if key.is_locked:  # it keeps its value, whatever has come or gone meanwhile (R54)
+    if key.is_locked:  # A locked key keeps its value: no fold and no expiry (R54).
         entry = NO_ENTRY
     elif entry:
         _fold(key, base, entry)
@@ -84,15 +91,19 @@ def apply(
     if is_settled and needs_accept and not (key.changes or entry):
         if not any(operation.part for operation in operations):
             return Change(base, [_unrecorded(*each) for each in zip(operations, results, strict=True)], False)
-        key.body = b""  # what a transaction notes must be kept: as if the purge were over
-    if needs_accept and not key.body:  # a window needs a record to live in; it is no change (R7), so it hides nothing
+        key.body = b""  # Transaction state must be stored, so proceed as if the purge had finished.
+    # The deduplication table needs a record to hold it. This tombstone is not a change (R7), so it supersedes nothing.
+    if needs_accept and not key.body:
         key.body = body_pack(ABSENT_VERSION, 0, key.ballot_ms, TOMBSTONE)
     return Change(Record(key.body, key.window.encode()) if key.body else NO_RECORD, results, needs_accept)
 
 
 def _unrecorded(operation: Operation, result: Result) -> Result:
-    """Return what may be told of an operation although no record can say it: a later attempt's refusal is none (R23).
-    The key is about to be absent; asked again, it is refused then."""
+    """Return the result to report when the outcome cannot be recorded, because the key is being purged.
+
+    An unrecorded rejection of a retry is not final, so it is reported as UNKNOWN (R23). A retry after the purge gets a
+    definite rejection.
+    """
     return result if operation.is_read or operation.is_first_try else Result(UNKNOWN, code="in doubt")
 
 
@@ -108,13 +119,13 @@ def _run(key: WorkingState, operation: Operation) -> Result:
         if key.is_locked and not operation.identity:
             return LOCKED
         if operation.identity == ACCEPT_AGAIN or (operation.identity == ANCHOR and key.body and not key.content):
-            key.must_accept = True  # of an absent key, too, or a proposal left behind would stay (R65)
+            key.must_accept = True  # Also for an absent key; otherwise an abandoned proposal would remain (R65).
         return Result(VALUE, body=key.body)
     return mutate(key, operation)
 
 
 def mutate(key: WorkingState, operation: Operation) -> Result:
-    """Run a mutation, unless it has run already or may not any more; what a transaction decides is one, too."""
+    """Run a mutation unless it is a duplicate, late, or blocked by a lock. Also commits a transaction's primary."""
     known = key.window.find(operation.series, operation.sequence)
     if known is not None and known.result != windows.FENCED:
         result, act = _repeat(key, known), operation.steps[0].crdt_op
@@ -130,14 +141,15 @@ def mutate(key: WorkingState, operation: Operation) -> Result:
     if key.window.may_have_forgotten(operation.created_at_ms, operation.deadline_ms, key.ballot_ms):
         return _crowded_out(operation)
     if not key.window.make_room(operation.series, operation.first_incomplete, operation.created_at_ms, key.ballot_ms):
-        # An earlier accept of it may be on its way: only a record chosen above that makes "no" true (R17, R21)
+        # An earlier Accept for this operation may be in flight, so NOT_APPLIED is safe only once a record is chosen at
+        # a higher ballot (R17, R21).
         key.must_accept = key.must_accept or not operation.is_first_try
         return Result(NOT_APPLIED, code="overloaded")
     return _execute(key, operation)
 
 
 def _repeat(key: WorkingState, known: Completed) -> Result:
-    """Answer a retry from the window; the identity round that carries it makes the answer true for ever (R18)."""
+    """Return the recorded outcome of a retried operation, and require an accept to make that outcome final (R18)."""
     key.must_accept = True
     if known.result == windows.REFUSED:
         return Result(CONFLICT, body=key.body)
@@ -146,32 +158,36 @@ def _repeat(key: WorkingState, known: Completed) -> Result:
 
 
 def _too_late(key: WorkingState, operation: Operation) -> Result:
-    """Refuse an operation past its deadline: for good if this round's ballot, once chosen, shuts out every round that
-    could still run it (R24)."""
+    """Reject an operation that is past its deadline (R24).
+
+    The rejection is final only if this round's ballot, once chosen, excludes every round that could still run the
+    operation. Otherwise the outcome is UNKNOWN.
+    """
     if operation.is_first_try:
         return Result(NOT_APPLIED, code="deadline-exceeded", is_final=True)
     is_forgotten = key.window.may_have_forgotten(operation.created_at_ms, operation.deadline_ms, key.ballot_ms)
     if is_forgotten or key.ballot_ms >= operation.deadline_ms + windows.KEEP_AFTER_DEADLINE_MS:
         return Result(UNKNOWN, code="too late to tell")
     if key.ballot_ms <= operation.deadline_ms:
-        # Late by this clock alone: a higher ballot of the same time, at a node whose clock is behind, may still run it
+        # Late only by this node's clock. A node whose clock is behind could still run it at a higher ballot with the
+        # same time.
         return Result(UNKNOWN, code="in doubt")
     key.must_accept = True
     return Result(NOT_APPLIED, code="deadline-exceeded", is_final=True)
 
 
 def _crowded_out(operation: Operation) -> Result:
-    """Refuse an operation that is in time, but whose outcome, if there was one, is forgotten (R24)."""
+    """Reject an operation that is within its deadline, but whose earlier outcome may have been evicted (R24)."""
     if operation.is_first_try:
         return Result(NOT_APPLIED, code="overloaded", is_final=True)
     return Result(UNKNOWN, code="crowded out")
 
 
 def _stands(key: WorkingState, known: Version) -> bool:
-    """Return whether nothing was done since to a value that merges.
+    """Return whether a CRDT value is unchanged since the operation that produced the version `known`.
 
-    The window has no room for the stamp of its version (R23).  Of one that has gone by that does no harm: no ETag of
-    the key matches it any more.
+    Only the last 8 bytes are compared, because the deduplication table has no space for the version's timestamp (R23).
+    The missing timestamp is harmless for a superseded version, which matches no ETag anyway.
     """
     return key.version[-8:] == known[-8:]
 
@@ -184,13 +200,16 @@ def _execute(key: WorkingState, operation: Operation) -> Result:
         return Result(CONFLICT, body=key.body)
     if steps[0].crdt_op is not None:
         return Result(APPLIED, version=merged_version(key, steps[0].crdt_op))
-    # Unchanged: of the tombstone, for a session must not see what was before (R49)
+    # If nothing changed, return the tombstone's version, so that the session cannot read an older value (R49).
     return Result(APPLIED, version=key.version if outcome == windows.UNCHANGED else version)
 
 
 def _remember(key: WorkingState, operation: Operation, result: int, version: Version) -> None:
-    """Record an outcome.  One that changed nothing is recorded only for a later attempt: an earlier one, still on its
-    way, would run after the client was told (R17, R23); and where it decides a transaction (R55)."""
+    """Record an operation's outcome in the deduplication table.
+
+    An outcome that changed nothing is recorded in only two cases: for a retry, because an earlier attempt in flight
+    could otherwise run after the client got its reply (R17, R23), and for a transaction's primary (R55).
+    """
     if result in (windows.UNCHANGED, windows.REFUSED) and operation.is_first_try and operation.part is None:
         return
     key.must_accept = True

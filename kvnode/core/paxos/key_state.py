@@ -1,7 +1,7 @@
-"""One key while a round works on it: what stands there, and what the steps of an operation make of that.
+"""The mutable state of one key during a Paxos round, and how an operation's steps change it.
 
-Decides: checks, versions and contents (R7, R72, R87); all steps hold, or none is done.  Leaves to others: whether an
-operation may run at all, and what is remembered of it (`change`, `parts`).
+This module evaluates preconditions and computes new versions and contents (R7, R72, R87). An operation's steps are
+applied all or nothing. Deduplication, deadlines and locks are checked by `change` and `kvnode.core.txn.participant`.
 """
 
 from __future__ import annotations
@@ -18,7 +18,10 @@ from kvnode.core.model.version import ballot_make, ballot_ms, ballot_timestamp, 
 
 
 class WorkingState:
-    """The key while a batch runs over it.  Answers show its body, a tombstone's too: its version is a token (R50)."""
+    """The mutable state of a key while a round applies a batch of operations to it.
+
+    Results include `body` even if it is a tombstone, because clients use its version as a token (R50).
+    """
 
     __slots__ = (
         "ballot", "ballot_ms", "body", "changes", "content", "is_locked", "must_accept", "now_ms", "version", "window",
@@ -33,17 +36,18 @@ class WorkingState:
         self.changes = 0
         self.must_accept = False
         self.is_locked = self.window.intent is not None
-        """A transaction holds it (R54), or did when the round began: then entries were not folded, so nobody else's
-        operation may run before the next."""
+        """Whether a transaction has locked the key (R54), now or at the start of the round. In the latter case the
+        overlay was not folded, so other operations must wait for the next round.
+        """
 
     def take(self, body: bytes) -> None:
-        """Hold a body; `content` is empty if that says that there is no such key."""
+        """Make `body` the key's current body. `content` becomes empty if the body represents an absent key."""
         self.body = body
         self.version = body_version(body)
         self.content = b"" if body_is_absent(body) else body_content(body)
 
     def do(self, act: crdt.CrdtOp) -> bool:
-        """Do one more operation on a value that merges, as the register; False if it changes nothing."""
+        """Apply a CRDT operation with the register as its actor. Return whether the value changed."""
         stamp = max(ballot_timestamp(self.ballot), version_timestamp(self.version) + 1)
         body = crdt.apply_op(self.body, act, crdt.Origin(0, 0, stamp))
         if body == self.body:
@@ -53,15 +57,17 @@ class WorkingState:
         return True
 
     def set(self, content: bytes, expires_at_ms: int, created_at_ms: int) -> None:
-        """Make the next change of the round: a new version, a new body."""
+        """Replace the key's content, and give it the round's next version."""
         self.version = version_strong(self.ballot, self.changes)
         self.changes += 1
         self.content = content
         self.body = body_pack(self.version, expires_at_ms, created_at_ms, content)
 
     def edit(self, steps: tuple[Edit, ...], created_at_ms: int) -> tuple[int, Version]:
-        """Do the steps of an operation; return how it ends (`window`), and the version that says so: an add's with its
-        sum.  REFUSED: a check failed, and nothing was done."""
+        """Apply the steps of one operation, all or nothing, and return its `dedup` outcome and version.
+
+        For an add, the version includes the sum. REFUSED means that a precondition failed and nothing was changed.
+        """
         if (act := steps[0].crdt_op) is not None:
             return self._merge(steps[0], act)
         content, changed, total = self.content, False, None
@@ -89,7 +95,7 @@ class WorkingState:
         return windows.ADDED, with_sum(self.version, total)
 
     def _merge(self, step: Edit, act: crdt.CrdtOp) -> tuple[int, Version]:
-        """Change a value that merges; the register is one of those who do (R87)."""
+        """Check the step's precondition and apply its CRDT operation. The register acts as one more replica (R87)."""
         if (step.check == CHECK_ABSENT and self.content) or (
             step.check == CHECK_ETAG and not (self.content and step.version == self.version)
         ):
@@ -102,16 +108,16 @@ class WorkingState:
 
 
 def _sum(content: bytes, amount: int, least: int) -> int | None:
-    """Return what an add makes of a key, or None if it is refused (R72)."""
+    """Return the integer in `content` plus `amount`, or None if it is not an integer or out of range (R72)."""
     number = parse_integer(content)
     return None if number is None or not least <= number + amount <= INTEGER_MAX else number + amount
 
 
 def precondition_fails(steps: tuple[Edit, ...], body: bytes) -> bool:
-    """Return whether a check of these steps fails where `body` stands."""
+    """Return whether `steps` would be rejected if the key's current body were `body`."""
     return WorkingState(ballot_make(0, 0, 0, 0), Record(body, b""), 0).edit(steps, 0)[0] == windows.REFUSED
 
 
 def merged_version(key: WorkingState, act: crdt.CrdtOp) -> Version:
-    """Return what the answer to an operation on a value that merges says: the version, or the whole body."""
+    """Return the version field of the reply to a CRDT operation: the version for a put, else the whole body."""
     return key.version if act.action == PUT else Version(key.body)

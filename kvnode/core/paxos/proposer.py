@@ -1,23 +1,22 @@
-"""One round of one key: prepare, decide, accept; in one round trip where a cached promise allows it.
+"""The CASPaxos proposer: one round on one key, as a state machine without I/O (R14-R19).
 
-Decides: R14-R19: which record is the base, when the overlay counts, when an answer has its evidence, when a round is
-won, lost, or must begin again above what it saw.  Leaves to others: sending, timing, backing off
-(`kvnode.coordinator.strong`), and what the operations do (`change`).
+A round runs prepare and accept, or only accept if a cached promise allows it. It selects the base record and the
+overlay entry to fold, runs the change function (`change`), and counts the votes. `kvnode.coordinator.strong.rounds`
+sends the messages and handles timeouts and backoff. The caller passes in each reply and acts on the returned `Next`:
 
-A round has one ballot and proposes at most one record with it, ever.  The caller feeds it replies and obeys the `Next`
-that each returns:
+    prepare -- promises --> ANSWERED (no accept is needed) | PROPOSE (send Accept to all N) | RETRY
+    accept  -- acks ------> CHOSEN (return the results, commit lazily) | RETRY (start a new round above `seen`)
 
-    PREPARE  -- promises -->  evidence suffices: ANSWERED  |  PROPOSE: send the accept to all N  |  RETRY
-    ACCEPT   -- acks     -->  CHOSEN: tell the results, commit lazily  |  RETRY: a new round above `seen`
+Invariants:
+- A round has one ballot and proposes at most one record.
+- After RETRY the caller must not pass in late replies. The round's Accepts may still be chosen, so its operations are
+  in doubt unless every acceptor that received the Accept rejected it (R21).
+- A `CachedPromise` is created only from Q2 acknowledgements and is used once.
+- `seen` advances by maximum, never by assignment.
 
-After RETRY the round is dead: its late replies must not be fed.  Its accepts may still be chosen, so operations that
-were in it are in doubt unless every acceptor that got it refused it (R21).
+Violations of the last two have lost acknowledged writes in well-known implementations.
 
-Two traps, each of which lost acknowledged writes in well-known code: a promise kept after an accept that failed without
-a conflict (a `CachedPromise` is made only from Q2 acks, and used once), and "fast-forward" by assignment instead of
-maximum.
-
-Sources: Rystsov, "CASPaxos" (2018), sections 2.2 and 3.1 (one-round-trip); protocol R14-R19, P1-P4.
+Sources: Rystsov, "CASPaxos" (2018), sections 2.2 and 3.1 (one round trip); protocol R14-R19, P1-P4.
 """
 
 from __future__ import annotations
@@ -37,7 +36,7 @@ from kvnode.core.quorum import Voters
 
 
 class ReplicaState(NamedTuple):
-    """What a replica shows with a promise, or when its whole state is read: everything durable of one key."""
+    """A replica's durable state of one key, as returned in a promise or by a full-state read."""
 
     accepted_ballot: Ballot
     accepted: Record
@@ -49,14 +48,14 @@ class ReplicaState(NamedTuple):
 
     @property
     def greatest(self) -> tuple[Ballot, Record]:
-        """The record with the greatest ballot; an accepted entry below the committed one is dead (R15)."""
+        """The greatest ballot and its record. An accepted record below the committed ballot is obsolete (R15)."""
         if self.accepted_ballot > self.committed_ballot:
             return self.accepted_ballot, self.accepted
         return self.committed_ballot, self.committed
 
 
 class Next(IntEnum):
-    """What the caller does next."""
+    """The action that the caller of a `Round` must take next."""
 
     WAIT = 0
     PROPOSE = 1
@@ -66,9 +65,9 @@ class Next(IntEnum):
 
 
 class CachedPromise(ValueObject):
-    """Leave to start the next round of a key in phase 2, at exactly `ballot`, once (R19).
+    """A quorum of promises that lets a key's next round skip the prepare. It is valid once, at exactly `ballot` (R19).
 
-    `record` was chosen at the ballot before it; `overlay` is the latest entry that its acknowledgements showed.
+    `record` was chosen at `record_ballot`, and `overlay` is the latest overlay entry in that round's acknowledgements.
     """
 
     __slots__ = ("ballot", "overlay", "record", "record_ballot")
@@ -82,7 +81,7 @@ class CachedPromise(ValueObject):
 
 
 class Round:
-    """A round over a batch of operations on one key."""
+    """The proposer's state for one Paxos round over a batch of operations on one key."""
 
     __slots__ = (
         "_newly_proposed",
@@ -113,24 +112,24 @@ class Round:
         self.promises: dict[int, ReplicaState] = {}
         self.base_ballot = NO_BALLOT
         self.base = NO_RECORD
-        """What the round is computed from; after ANSWERED it is proved to be chosen."""
+        """The record that the round's changes are applied to. After ANSWERED it is known to be chosen."""
         self.record = NO_RECORD
         self.base_version = NO_VERSION
-        """Version that an accept without a prepare was computed from; empty after a prepare (R10)."""
+        """The version that the proposal was computed from if the prepare was skipped; otherwise empty (R10)."""
         self.results: list[Result] = []
         self.overlay = NO_ENTRY
         self.seen = ballot
-        """Greatest ballot met: a new round must lie above it (R18)."""
+        """The greatest ballot seen. A retry must use a greater one (R18)."""
         self.sent = False
-        """True once the record may have been proposed to an acceptor."""
+        """True once the record may have been sent to an acceptor."""
         self.refused = 0
-        """Acceptors that refused the record, as bits: if all did, the operations are not in doubt (R21)."""
+        """Bitmask of the acceptors that rejected the record. If all did, the operations are not in doubt (R21)."""
         self._newly_proposed: list[Operation] = []
 
-    # -- phase 1
+    # -- Phase 1: prepare
 
     def on_promise(self, replica: int, promise: ReplicaState, now_ms: int) -> Next:
-        """Take a promise; with Q1 of them choose the base, fold, and apply the operations (R15-R17)."""
+        """Handle a promise. With Q1 promises, select the base, fold the overlay and apply the operations (R15-R17)."""
         if self.sent or replica in self.promises:
             return Next.WAIT
         self.tally.add_yes(replica)
@@ -154,10 +153,10 @@ class Round:
         return self._propose(outcome)
 
     def _has_evidence(self, ballot: Ballot) -> bool:
-        """Return whether the promises prove that the base is chosen, so that nothing need be accepted (R17).
+        """Return whether the promises prove that the base is chosen, so that no accept is needed (R17).
 
-        "Absent" is proved by any Q1 empty promises: whatever was chosen below this ballot has a member among them, and
-        nothing below it can be chosen any more.
+        Any Q1 empty promises prove that the key is absent: they intersect the quorum of every record chosen at a lower
+        ballot, and no lower ballot can be chosen any more.
         """
         if not ballot:
             return True
@@ -168,12 +167,13 @@ class Round:
                 is_marked = is_marked or promise.committed_ballot == ballot
         return self.voters.proves_chosen(holders, self.tally.yes, is_marked)
 
-    # -- phase 2
+    # -- Phase 2: accept
 
     def begin_cached(self, cached: CachedPromise, home: Entry, now_ms: int) -> Next:
-        """Start in phase 2 at a cached promise (R19): PROPOSE, or RETRY if it may not be used (nothing was sent).
+        """Start the round in phase 2 with a cached promise (R19).
 
-        `home` is the overlay that this node's own replica shows.
+        `local` is the overlay entry at this node's own replica. Return PROPOSE, or RETRY if the promise cannot be used,
+        in which case nothing has been proposed.
         """
         assert cached.ballot == self.ballot > cached.record_ballot
         self.base_ballot, self.base = cached.record_ballot, cached.record
@@ -187,8 +187,9 @@ class Round:
             elif entry_is_above(candidate, base.version):
                 return Next.RETRY
         if base.expires_at_ms or (entry and body_expires_ms(entry_body(entry))):
-            return Next.RETRY  # the cached ballot's time is older than what may have expired since (R63)
-        if not len(base.window) % ENTRY_BYTES:  # of a key that is held no entry is passed over: none is folded
+            return Next.RETRY  # The cached ballot's time is too old to evaluate expiry (R63).
+        # A locked key folds no overlay entry, so acceptors need not check for unseen ones.
+        if not len(base.window) % ENTRY_BYTES:
             self.base_version = entry_version(entry) if entry else base.version
         outcome = change.apply(self.ballot, base, entry, self.operations, now_ms)
         return self._propose(outcome)
@@ -205,7 +206,7 @@ class Round:
         return Next.PROPOSE
 
     def on_accepted(self, replica: int, overlay: Entry) -> Next:
-        """Take an acknowledgement of the record; Q2 of them choose it (R16), or as many as were asked for (R27)."""
+        """Handle an acknowledgement. Return CHOSEN once Q2 have arrived (R16), or more if requested (R27)."""
         if not self.sent:
             return Next.WAIT
         if overlay:
@@ -214,44 +215,50 @@ class Round:
         return Next.CHOSEN if self.tally.won else Next.WAIT
 
     def cached_promise(self) -> CachedPromise:
-        """Return the promise that a chosen round leaves behind: all that acked have promised `next_ballot`."""
+        """Return the cached promise of a chosen round: every acceptor that acknowledged has promised `next_ballot`."""
         return CachedPromise(self.next_ballot, self.record, self.ballot, self.overlay)
 
     def anchor(self) -> Ballot:
-        """Return this round's ballot if it was a mere identity round of a tombstone, all of whose outcomes may be
-        forgotten (R24): after CHOSEN with all N, step 1 of its purge (R35)."""
+        """Return this round's ballot if it proposed an unchanged tombstone with an empty deduplication table (R24).
+
+        Otherwise return NO_BALLOT. Once all N replicas have accepted it, that ballot anchors the tombstone, which is
+        step 1 of a purge (R35).
+        """
         record = self.record
         is_bare = record.is_tombstone and not record.window
         return self.ballot if is_bare and record.body == self.base.body else NO_BALLOT
 
-    # -- refusals, in either phase
+    # -- Rejections, in either phase
 
     def on_nack(self, replica: int, promised: Ballot) -> Next:
-        """Take a refusal by a greater promise; RETRY once the quorum has become impossible (R18)."""
+        """Handle a rejection due to the greater ballot `promised`. Return RETRY once a quorum is impossible (R18)."""
         self.seen = max(self.seen, promised)
         return self.on_refused(replica)
 
     def on_refused(self, replica: int) -> Next:
-        """Take a refusal for another reason (unseen overlay, clock skew, full disk): nothing was changed there."""
+        """Handle a rejection that left the replica unchanged: an unseen overlay entry, clock skew or a full disk."""
         self.tally.add_no(replica)
         if self.sent:
             self.refused |= 1 << replica
         return Next.RETRY if self.tally.lost else Next.WAIT
 
     def on_lost(self, replica: int) -> Next:
-        """Take the loss of a link: the replica may or may not have done what it was sent."""
+        """Handle a lost connection. The replica may or may not have processed the request."""
         self.tally.add_no(replica)
         return Next.RETRY if self.tally.lost else Next.WAIT
 
     def clear_if_refused(self, reached: int) -> None:
-        """After RETRY: if all acceptors that got the record (`reached`, as bits) refused it, this round had no effect
-        and puts no operation in doubt (R21)."""
+        """After RETRY, mark the operations as not in doubt if every acceptor that received the record rejected it
+        (R21).
+
+        `reached` is a bitmask of the acceptors that the record was sent to.
+        """
         if not reached & ~self.refused:
             for operation in self._newly_proposed:
                 operation.may_be_chosen = False
 
     def invariants(self) -> None:
-        """Raise AssertionError if the round is in a state that it cannot reach."""
+        """Raise AssertionError if the round's state is inconsistent."""
         self.tally.invariants()
         assert self.sent == bool(self.record.body)
         assert not self.sent or len(self.results) == len(self.operations)
@@ -261,11 +268,13 @@ class Round:
 def _entry_to_fold(
     promises: dict[int, ReplicaState], base: Record, is_absent: bool, ballot: Ballot
 ) -> tuple[Entry, Ballot]:
-    """Return the latest entry that counts over the base, or all where they merge, and the sballot that proves the round
-    stale (R15); either may be none.
+    """Select the overlay entry to fold into `base`, and detect a stale round (R15).
 
-    A change that was made below this round's own `ballot` and that the base does not know was purged since (P1), unless
-    this round cannot win: so an entry that had seen it is later than the base, and counts.
+    Return the latest applicable entry (for CRDTs, the join of all), and the greatest base ballot that proves the round
+    stale. Either may be empty.
+
+    An entry may be based on a change that is newer than `base` but below this round's `ballot`. Then that change has
+    been purged (P1), or this round cannot win anyway. Such an entry is later than the base, so it applies.
     """
     entry, stale, version = NO_ENTRY, NO_BALLOT, base.version
     for promise in promises.values():

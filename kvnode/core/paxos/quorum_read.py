@@ -1,15 +1,13 @@
-"""The fast strong read: one round trip, no promise, and still never stale.
+"""Linearizable quorum reads in one round trip, without a prepare (R20, R37), and local session reads (R49).
 
-Decides: R20 and the gathering rule of R37: when a set of digests proves which record is the current one.  Leaves to
-others: whom to ask and when to hedge (`kvnode.coordinator.strong_reads`), and the identity round that follows if the
-digests prove nothing.  Also, when one replica alone may answer a session (R49).
+Take the digests of at least N-Q2+1 replicas, and let m be the greatest accepted or committed ballot among them. If one
+replica reports m as committed, or Q2 have accepted it, then m is chosen. The replies intersect the accept quorum of
+every ballot chosen before the read began, so m is not stale (P2). No clock is involved.
 
-With at least N-Q2+1 replies, let m be the greatest ballot that any of them holds, accepted or committed.  If one reply
-marks m committed, or Q2 replies accepted it, m is chosen; and any ballot chosen before the read began has a member of
-its accept quorum among the replies, so m is not older (P2).  No clock is involved.
+Two kinds of overlay entry force a full Paxos round: one that applies to the record, because it must be accepted before
+a strong read returns it (M8d), and one with a greater base ballot, because it proves that the replies missed a change.
 
-An overlay entry that counts over the record must be absorbed by an accept before a strong read may return it (M8d), and
-one that names a greater sballot proves that the replies missed a change: both send the read to a round.
+`kvnode.coordinator.strong.reads` sends the requests, hedges them, and falls back to a round.
 """
 
 from __future__ import annotations
@@ -26,30 +24,30 @@ from kvnode.core.quorum import Quorums, Voters
 
 
 class Evidence(IntEnum):
-    """What the replies so far amount to."""
+    """What the digests received so far prove about a key's current record."""
 
     PENDING = 0
-    """Not enough replies, or not yet conclusive: wait for the others."""
+    """There are too few replies, or they are inconclusive. Wait for more."""
     PROVED = 1
-    """`ballot` is the current record's (none: the key is absent)."""
+    """The current record is the one at `FastRead.ballot`; NO_BALLOT means that the key is absent."""
     UNPROVED = 2
-    """Everybody has answered and nothing is proved: ask once more, then run a round."""
+    """All replicas have replied without a conclusive result. Query them once more, then run a round."""
     ROUND = 3
-    """Only a round can answer: the overlay must be folded."""
+    """A Paxos round is needed, because of an overlay entry or a transaction's intent."""
 
 
 def is_chosen(ballot: Ballot, digests: Collection[Digest], q2: int) -> bool:
-    """Return whether one replica each prove that a ballot is chosen: one marks it committed, or Q2 accepted it."""
+    """Return whether digests from distinct replicas prove `ballot` chosen: one has committed it, or Q2 accepted it."""
     if any(digest.committed_ballot == ballot for digest in digests):
         return True
     return sum(digest.accepted_ballot == ballot for digest in digests) >= q2
 
 
 def latest_chosen(digests: Mapping[int, Digest], voters: Voters) -> Ballot | None:
-    """Return the greatest ballot that these replicas hold, if they are enough and prove it chosen; none: the key has no
-    record.  None: they prove nothing.
+    """Return the greatest ballot in `digests` if they form a read quorum and prove it chosen, and otherwise None.
 
-    Unlike a strong read it does not ask about the overlay: who shows what he has needs only the register (R65).
+    NO_BALLOT means that the key has no record. Unlike a strong read, this ignores the overlay, because recovery after a
+    restart needs only the register (R65).
     """
     heard = sum(1 << replica for replica in digests)
     if not voters.can_read(heard):
@@ -62,9 +60,10 @@ def latest_chosen(digests: Mapping[int, Digest], voters: Voters) -> Ballot | Non
 
 
 def local_read_obstacle(image: KeyState, seen: Version, now_ms: int) -> str:
-    """Return why a replica may not answer a session by itself, which has seen `seen` of the key; "" if it may (R49).
+    """Return the reason why a replica cannot serve a session read by itself, or "" if it can (R49).
 
-    A settled tombstone is no record: its key may have begun a new life, whose versions may be smaller (R38).
+    `seen` is the latest version of the key that the session has seen. A settled tombstone does not count as a record,
+    because the key may have been recreated with smaller versions (R38).
     """
     committed = image.committed
     if not image.committed_ballot or image.settled:
@@ -79,10 +78,10 @@ def local_read_obstacle(image: KeyState, seen: Version, now_ms: int) -> str:
 
 
 class FastRead:
-    """The digests of one gathering.
+    """Collects the digests of one quorum read and evaluates what they prove.
 
-    `needed` raises the number of replies (R27).  `is_second`: every request was sent after the first gathering ended
-    (R20, R37).
+    `needed` raises the number of replies above the read quorum (R27). `is_second` marks a repeated read whose requests
+    were all sent after the first read ended (R20, R37).
     """
 
     __slots__ = ("_digests", "ballot", "is_second", "needed", "quorums")
@@ -95,7 +94,9 @@ class FastRead:
         self.ballot = NO_BALLOT
 
     def on_digest(self, replica: int, encoded: bytes) -> Evidence:
-        """Take one replica's digest, each replica's once.  Raises ValueError if it is malformed."""
+        """Add a replica's digest, ignoring duplicates, and return what is proved so far. Raises ValueError if
+        malformed.
+        """
         if replica in self._digests:
             return Evidence.PENDING
         self._digests[replica] = digest_parse(encoded)
@@ -113,8 +114,11 @@ class FastRead:
         return Evidence.PENDING if len(digests) < self.quorums.n else Evidence.UNPROVED
 
     def _needs_round(self, ballot: Ballot) -> bool:
-        """Return whether some entry counts over the record at `ballot`, or proves that the replies missed a change; or
-        a transaction may have changed the key already (R56)."""
+        """Return whether the read needs a Paxos round.
+
+        It does if an overlay entry applies to the record at `ballot` or proves that the replies missed a change, or if
+        a transaction may already have changed the key (R56).
+        """
         if any(digest.is_locked and digest.greatest == ballot for digest in self._digests.values()):
             return True
         entries = [digest for digest in self._digests.values() if digest.overlay_version]
@@ -125,7 +129,7 @@ class FastRead:
         return any(entry_counts(head, base, is_absent) or entry_is_above(head, base) for head in heads)
 
     def _base(self, ballot: Ballot) -> tuple[Version, bool]:
-        """Return the version of the record at `ballot`, and whether it counts as absent; whoever answered first."""
+        """Return the version of the record at `ballot` and whether it counts as absent, regardless of reply order."""
         digests = self._digests.values()
         version = NO_VERSION
         for digest in digests:
@@ -137,8 +141,10 @@ class FastRead:
         return version, is_settled or version_is_absent(version)
 
     def _has_crossed_a_purge(self) -> bool:
-        """Return whether an absent reply's floor stands above another's unsettled record: the read may have begun
-        before a purge and counted an old record with an absent one (R37)."""
+        """Return whether the replies may span a purge, mixing an old record with a purged key (R37).
+
+        That is possible if one reply's floor is at or above another reply's unsettled record.
+        """
         floor = max(digest.floor for digest in self._digests.values())
         return bool(floor) and any(
             digest.greatest and not digest.is_settled and digest.greatest <= floor for digest in self._digests.values()
@@ -146,29 +152,31 @@ class FastRead:
 
     @property
     def responders(self) -> list[int]:
-        """Replicas that have answered, in the order in which they did."""
+        """The replicas that have replied, in order of arrival."""
         return list(self._digests)
 
     @property
     def replies(self) -> int:
-        """Replicas that have answered."""
+        """The number of replicas that have replied."""
         return len(self._digests)
 
     @property
     def is_inconclusive(self) -> bool:
-        """True if a quorum has answered, and the others are needed to decide (after PENDING)."""
+        """After PENDING: True if a quorum has replied, but further replies are needed for a proof."""
         return len(self._digests) >= self.needed
 
     @property
     def needs_commit_notification(self) -> bool:
-        """True if a replica holds the settled record only as accepted: the mark may be lost, send it again (R20)."""
+        """True if a replica holds the chosen record only as accepted. Its commit notification may have been lost, and
+        should be sent again (R20).
+        """
         return any(digest.accepted_ballot == self.ballot for digest in self._digests.values()) and bool(self.ballot)
 
     @property
     def laggards(self) -> list[int]:
-        """Replicas that answered and do not hold the settled record: repair them with a commit (R20).
+        """The replicas that replied without the chosen record and need read repair (R20).
 
-        None lacks a tombstone that is being purged: absent and settled are the same, and to spread it again would undo
+        The list is empty for a settled tombstone. It is equivalent to an absent key, and spreading it again would undo
         the purge (R38).
         """
         if any(digest.is_settled and digest.committed_ballot == self.ballot for digest in self._digests.values()):

@@ -1,20 +1,21 @@
-"""The replica's rules for one key: promise, accept, commit, overlay.
+"""The CASPaxos acceptor for one key, with an overlay for eventual writes (R6-R13, R30).
 
-Decides: R6-R13 and R30.  Leaves to others: when a change is durable and who is answered (`kvnode.replica.acceptor`),
-and where the base of a round comes from (`proposer`).
+The *register* (promised, accepted, committed) rejects any ballot that a greater promise forbids. The *overlay* holds
+the latest eventual write and never interacts with promises. It is visible while it is newer than the committed record,
+and the next strong operation folds it into the register. `kvnode.replica.acceptor` writes the state to disk and sends
+the replies.
 
-A key has two parts.  The *register* (promised, accepted, committed) is an acceptor of CASPaxos: it refuses whatever a
-greater promise forbids.  The *overlay* holds the latest eventual write and never touches a promise; it is shown while
-it is newer than what is committed, and a strong operation folds it in.
+`latest` is the state with every change applied, and `durable` is the last state that reached the disk.
 
-`latest` is the state with every change applied; `durable` is the last durable one.  Only `durable` may appear in a
-reply, for a value that was seen and then lost in a crash never was (R6).  A commit is the exception: it is chosen,
-whatever this replica forgets, so it is applied to both at once.
+Invariants:
+- Only `durable` may appear in a reply, because a crash must not undo a value that was read (R6). A commit is applied to
+  both states at once, because a chosen value stays chosen even if this replica crashes.
+- The promise never decreases.
+- The accepted ballot is greater than the committed ballot.
+- Only `accept` creates accepted records (R13).
 
-Invariants: the promise never falls; accepted lies above committed; only `accept` creates accepted entries (R13).
-
-Sources: Rystsov, "CASPaxos: Replicated State Machines without logs" (2018), and the corrections listed in protocol
-section 8.
+Sources: Rystsov, "CASPaxos: Replicated State Machines without logs" (2018), with the corrections that the protocol
+documentation lists.
 """
 
 from __future__ import annotations
@@ -41,37 +42,37 @@ NO_HORIZON: Final = b"\xff" * 8
 
 
 class InvariantViolation(Exception):
-    """Something that the protocol excludes was seen: the process must stop at once, and nothing may catch this."""
+    """A protocol invariant was violated. The process must stop immediately, so do not catch this exception."""
 
 
 class Verdict(IntEnum):
-    """What a replica makes of a message.  Only DONE changes state; the others say why nothing did."""
+    """An acceptor's result for one message. Only DONE changes state; the other values give the reason for no change."""
 
     DONE = 0
     REPEAT = 1
-    """It was done before: acknowledge once that is durable."""
+    """The message is a duplicate. Acknowledge it once the earlier change is durable."""
     NACK = 2
-    """A greater promise stands in the way."""
+    """The acceptor has promised a greater ballot."""
     UNSEEN = 3
-    """The accept skipped the prepare and would pass over an overlay entry (R10)."""
+    """The Accept skipped the prepare, and would overwrite an overlay entry that its proposer has not seen (R10)."""
     SKEW = 4
-    """A prepare from a clock too far ahead (R5)."""
+    """The ballot's time is too far ahead of this replica's clock (R5)."""
     UNKNOWN = 5
-    """A commit of a proposal that this replica does not hold (R12)."""
+    """The commit refers to a proposal that this replica does not hold (R12)."""
     FLOOR = 6
-    """A commit at or below the floor of an absent key (R12)."""
+    """The key is absent, and the commit's ballot is at or below its floor (R12)."""
     SUPERSEDED = 7
-    """An entry that is not visible over what is here: acknowledged, not stored (R29)."""
+    """The overlay entry is older than the current state. It is acknowledged but not stored (R29)."""
     MISMATCH = 8
-    """A step of a purge met something else than the tombstone that it is about."""
+    """A purge step found a state other than the expected tombstone."""
     TOO_EARLY = 9
-    """A step of a purge came before its time."""
+    """A purge step arrived too early."""
     GONE = 10
-    """A step of a purge met an absent key at or above its ballot: it was removed before."""
+    """A purge step found that the key was already removed: it is absent, with a floor at or above the step's ballot."""
 
 
 class Register:
-    """One key at one replica.  Methods change `latest` (and `promised`) and return a verdict; they never wait."""
+    """The acceptor state of one key at one replica. Methods update `latest` and `promised`, and never do I/O."""
 
     __slots__ = ("digest", "durable", "floor", "latest", "pins", "promised")
 
@@ -81,11 +82,13 @@ class Register:
         self.promised = max(promised, image.promised)
         self.floor = floor
         self.digest = b""
-        """Cache of `digest_of(durable)`; emptied whenever `durable` changes."""
+        """Cached result of `make_digest(durable)`, cleared whenever `durable` changes."""
         self.pins = 0
-        """Rows of this key that are not yet durable; the cache keeps the register while there are any."""
+        """Number of this key's row writes that are not yet durable. The cache does not evict the register while there
+        are any.
+        """
 
-    # -- what stands
+    # -- Current state
 
     @property
     def is_absent(self) -> bool:
@@ -94,14 +97,18 @@ class Register:
 
     @property
     def promise(self) -> Ballot:
-        """The effective promise P of R6."""
+        """The effective promise: the greatest of the promised ballot, the committed ballot and, for an absent key, the
+        floor (R6).
+        """
         floor = self.floor if self.floor and self.is_absent else NO_BALLOT
-        return max(self.promised, self.latest.committed_ballot, floor)  # `promised` is never below what is accepted
+        return max(self.promised, self.latest.committed_ballot, floor)  # `promised` is never below the accepted ballot.
 
-    # -- the register
+    # -- Paxos register
 
     def prepare(self, ballot: Ballot, physical_ms: int, max_offset_ms: int) -> Verdict:
-        """Promise to accept nothing below `ballot` (R9).  Never with equality: two rounds may not share a promise."""
+        """Promise to accept no ballot below `ballot` (R9). An equal ballot is rejected: two rounds must not share a
+        promise.
+        """
         standing = self.promise
         if ballot <= standing:
             return Verdict.NACK
@@ -116,12 +123,15 @@ class Register:
     def accept(
         self, ballot: Ballot, record: Record, base: Version, next_ballot: Ballot, horizon: bytes = NO_HORIZON
     ) -> Verdict:
-        """Accept `record` and promise `next_ballot` (R10).  `base` is the version it was computed from if it came
-        without a prepare (R19), else empty.  After DONE or REPEAT acknowledge only once the image is durable.
+        """Accept `record` at `ballot`, and promise `next_ballot` (R10).
 
-        `horizon` is the stamp, as bytes, up to which a *jump* of the promise is accepted: without it one coordinator
-        whose clock is an hour ahead would poison the key for everybody, by a promise that no prepare was checked for
-        (R5).  SKEW changes nothing; to accept with a smaller promise would break R19.
+        After DONE or REPEAT, the caller must wait until the state is durable before it acknowledges.
+
+        `base` is the version that the record was computed from if the prepare was skipped (R19), and otherwise empty.
+
+        `horizon` is the greatest timestamp, as bytes, to which `next_ballot` may jump. No prepare has checked that
+        ballot, so without the limit a coordinator whose clock is an hour ahead could block the key for all others (R5).
+        Such an Accept gets SKEW and changes nothing, because accepting it with a smaller promise would break R19.
         """
         image = self.latest
         if ballot in (image.accepted_ballot, image.committed_ballot):
@@ -148,8 +158,11 @@ class Register:
         return Verdict.REPEAT
 
     def commit(self, ballot: Ballot, record: Record) -> Verdict:
-        """Mark the chosen `ballot` committed, and drop what it decides (R12).  `record` may be NO_RECORD if this
-        replica holds the proposal.  Neither checks nor lowers the promise; need not be durable."""
+        """Commit the chosen `ballot`, and drop the accepted record and overlay entry that it supersedes (R12).
+
+        `record` may be NO_RECORD if this replica holds the proposal. A commit neither checks nor lowers the promise,
+        and need not be synced to disk.
+        """
         image = self.latest
         if ballot <= image.committed_ballot:
             return Verdict.REPEAT
@@ -167,10 +180,12 @@ class Register:
         self.digest = b""
         return Verdict.DONE
 
-    # -- the overlay
+    # -- Overlay
 
     def store(self, entry: Entry) -> Verdict:
-        """Keep an eventual write if it is newer than what is here (R29, R30); the promise has no say."""
+        """Store an eventual write in the overlay if it is newer than the current state, regardless of promises (R29,
+        R30).
+        """
         image = self.latest
         if entry[0] & ENTRY_CRDT:
             entry = crdt.merge_overlay(image.committed.body, image.overlay, entry)
@@ -185,10 +200,12 @@ class Register:
         )  # fmt: skip
         return Verdict.DONE
 
-    # -- purge (R35); each step is for the tombstone committed at exactly `ballot`
+    # -- Tombstone purge (R35). Each step applies only to the tombstone committed at exactly `ballot`.
 
     def anchor(self, ballot: Ballot, now_ms: int) -> Verdict:
-        """Note since when all N have accepted the tombstone; its commit must have been done before (step 1)."""
+        """Purge step 1: record the time at which all N replicas had accepted the tombstone. It must be committed
+        already.
+        """
         verdict = self._purgeable(ballot)
         if verdict is not Verdict.DONE:
             return verdict
@@ -198,8 +215,10 @@ class Register:
         return Verdict.DONE
 
     def settle(self, ballot: Ballot, now_ms: int, grace_ms: int) -> Verdict:
-        """Mark the tombstone settled, no sooner than `grace_ms` after it was anchored here (step 2).  Durable before
-        the acknowledgement."""
+        """Purge step 2: mark the tombstone as settled, at least `grace_ms` after it was anchored at this replica.
+
+        The caller must wait until the state is durable before it acknowledges.
+        """
         verdict = self._purgeable(ballot)
         if verdict is not Verdict.DONE:
             return verdict
@@ -208,15 +227,17 @@ class Register:
             return Verdict.REPEAT
         if not image.anchored_ms or now_ms < image.anchored_ms + grace_ms:
             return Verdict.TOO_EARLY
-        self.latest = image._replace(settled=True, overlay=NO_ENTRY)  # one that is left does not count
+        self.latest = image._replace(settled=True, overlay=NO_ENTRY)  # Any remaining overlay entry is superseded.
         return Verdict.DONE
 
     def remove(self, ballot: Ballot, horizon: Ballot) -> Verdict:
-        """Forget the tombstone once all N have settled it (step 3).  The floor rises above everything that was ever
-        promised for the key, or the promise would be forgotten with it (R36, C11); it must be durable before the
-        removal is.
+        """Purge step 3: remove the tombstone after all N replicas have settled it.
 
-        SOON above `horizon`: as a floor, a promise from a clock that was ahead would stop all new keys of the range.
+        The floor rises to the greatest ballot ever promised for the key, so that the promise outlives the row (R36,
+        C11). The caller must make the floor durable before the removal.
+
+        Return TOO_EARLY if the floor would exceed `horizon`: a floor from a clock that was ahead would block every new
+        key in the range.
         """
         verdict = self._purgeable(ballot)
         if verdict is not Verdict.DONE:
@@ -226,7 +247,7 @@ class Register:
         return self._raise_floor(ballot, horizon)
 
     def forget_promise(self, horizon: Ballot) -> Verdict:
-        """Leave the promise of a key that has never been more than promised to the floor (R6)."""
+        """Remove a key that holds nothing but a promise, and raise the floor to cover that promise (R6)."""
         if not self.is_absent or self.latest.overlay or self.pins:
             return Verdict.MISMATCH
         return self._raise_floor(NO_BALLOT, horizon)
@@ -241,8 +262,11 @@ class Register:
         return Verdict.DONE
 
     def _purgeable(self, ballot: Ballot) -> Verdict:
-        """Return DONE if the key is the tombstone that is committed at `ballot` and nothing else: no proposal above it,
-        no eventual write that counts over it, no outcome that a retry may still ask for (R23)."""
+        """Return DONE if the key holds only the tombstone committed at `ballot`.
+
+        There must be no later proposal, no eventual write that applies to the tombstone, and no outcome that a retry
+        may still need (R23).
+        """
         image = self.latest
         if self.is_absent and self.floor >= ballot:
             return Verdict.GONE
@@ -254,21 +278,24 @@ class Register:
             return Verdict.MISMATCH
         return Verdict.DONE
 
-    # -- what readers see
+    # -- Visibility
 
     def on_removed(self) -> None:
-        """Note that a removal has become durable.  With rows of a new life on their way the settled tombstone is shown
-        until one of them is there: to readers it is the same (R38)."""
+        """Record that the key's removal is durable.
+
+        If the key has been recreated and those rows are not yet durable, the settled tombstone stays visible. Readers
+        treat it as an absent key (R38).
+        """
         self.pins -= 1
         if not self.pins:
             self.durable = self.latest
         self.digest = b""
 
     def on_durable(self, image: KeyState) -> None:
-        """Take `latest`, whose row has become durable, as the one to show, without losing a commit made since (R6).
+        """Make a state visible after its row became durable, keeping any commit applied since the write (R6).
 
-        Call once per row put, in order, with `pins` counted up at the put.  With no row left on its way everything in
-        `latest` is durable, or a commit.
+        Increment `pins` for every row write, and call this once per write, in order. When no write is pending,
+        everything in `latest` is either durable or a commit.
         """
         self.pins -= 1
         if not self.pins:
@@ -280,7 +307,7 @@ class Register:
         self.digest = b""
 
     def invariants(self) -> None:
-        """Raise InvariantViolation if the key is in a state that no sequence of rules allows."""
+        """Raise InvariantViolation if the key is in a state that the protocol cannot reach."""
         for image in (self.latest, self.durable):
             if image.accepted_ballot and image.accepted_ballot <= image.committed_ballot:
                 raise InvariantViolation("an accepted entry was kept at or below the committed ballot (R12)")
@@ -300,8 +327,10 @@ class Register:
 
 
 def _is_unseen(overlay: Entry, record: Record, base: Version) -> bool:
-    """Return whether an accept without a prepare passes over an entry (R10): a later one than its base has or, where
-    values merge, one with an operation that its record lacks."""
+    """Return whether an Accept that skipped the prepare would overwrite an overlay entry that it has not seen (R10).
+
+    The entry is unseen if it is later than `base` or, for a CRDT, if it has an operation that `record` lacks.
+    """
     if overlay[0] & ENTRY_CRDT:
         return bool(crdt.merge_overlay(record.body, overlay))
     return entry_version(overlay) > base
@@ -322,22 +351,24 @@ def _committed(image: KeyState, ballot: Ballot, record: Record) -> KeyState:
 
 
 def remaining_overlay(record: bytes, overlay: Entry) -> Entry:
-    """Return what is left of an overlay once a record's body is committed: none if that supersedes it, or has all of it
-    (R30)."""
+    """Return the overlay entry that remains after the body `record` is committed (R30).
+
+    The result is NO_ENTRY if the record supersedes the entry or contains all its CRDT operations.
+    """
     if overlay[0] & ENTRY_CRDT:
         return crdt.merge_overlay(record, overlay)
     return overlay if entry_visible(overlay, body_version(record), False) else NO_ENTRY
 
 
 def visible_body(image: KeyState) -> bytes:
-    """Return the body that a replica shows for an image: overlay or committed (R8); empty if there is neither."""
+    """Return the body that an eventual read sees: the overlay entry, the committed record, or empty if neither (R8)."""
     overlay = image.overlay
     if overlay and entry_visible(overlay, image.committed.version, image.settled):
         return overlay[1:]
     return image.committed.body
 
 
-# -- digests: what a fast read asks of the other replicas (R20)
+# -- Digests, which quorum reads request from the other replicas (R20)
 
 _ACCEPTED: Final = 1
 _COMMITTED: Final = 2
@@ -345,12 +376,14 @@ _OVERLAY: Final = 4
 _SETTLED: Final = 8
 _FLOOR: Final = 16
 _ENTRY_SHIFT: Final = 5
-"""Above these stand the two flags of the overlay entry."""
+"""Bit position of the overlay entry's two flags within the digest's flag byte."""
 _HELD: Final = 128
 
 
 class Digest(NamedTuple):
-    """Every ballot, version, mark, flag and floor of one replica that R20 tests; no values."""
+    """A replica's state of a key without the values: the ballots, versions, flags and floor that a quorum read needs
+    (R20).
+    """
 
     accepted_ballot: Ballot
     accepted_version: Version
@@ -361,16 +394,16 @@ class Digest(NamedTuple):
     overlay_flags: int
     is_settled: bool
     is_locked: bool
-    """A transaction is about to change the greatest record (R56)."""
+    """Whether a transaction has an intent to change the key (R56)."""
 
     @property
     def greatest(self) -> Ballot:
-        """The greatest ballot that the replica holds a record of."""
+        """The greatest ballot for which the replica holds a record."""
         return max(self.accepted_ballot, self.committed_ballot)
 
 
 def make_digest(image: KeyState, floor: Ballot) -> bytes:
-    """Return the digest of an image; the first byte says which parts follow, so a quiet key needs 73 bytes."""
+    """Encode the digest of a key's state. A flag byte selects the fields, so an idle key takes 73 bytes."""
     flags, parts = 0, []
     if image.accepted_ballot:
         flags |= _ACCEPTED
@@ -393,17 +426,17 @@ _PLAIN: Final = frozenset({_ACCEPTED, _COMMITTED, _ACCEPTED | _COMMITTED})
 
 
 def digests_agree(home: bytes, other: bytes) -> bool:
-    """Return whether two digests settle a read of two replies, without parsing them (R20).
+    """Return whether two encoded digests prove the current record for a read quorum of two (R20).
 
-    True if `home` says "committed, and nothing else", and the other's greatest ballot is the same, with no overlay and
-    no floor: then one reply marks the greatest ballot committed.  (An accepted ballot stands first in a digest, and
-    lies above the committed one.)  4 times as fast as `FastRead`, which a property test holds it against.
+    This is the case if `local` has a committed record and nothing else, and `other` has the same greatest ballot with
+    no overlay entry and no floor. The check needs no parsing, because the greatest ballot comes first in a digest. It
+    is 4 times as fast as `FastRead`, and a property test checks that the two agree.
     """
     return home[0] == _COMMITTED and other[0] in _PLAIN and other[1:29] == home[1:29]
 
 
 def digest_parse(encoded: bytes) -> Digest:
-    """Return the parts of a digest.  Raises ValueError for anything else."""
+    """Decode a digest. Raises ValueError if it is malformed."""
     if not encoded:
         raise ValueError("an empty digest")
     flags, at = encoded[0], 1

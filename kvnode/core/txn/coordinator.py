@@ -1,19 +1,17 @@
-"""The course of one transaction over several keys, as its coordinator sees it: what follows from each answer.
+"""The coordinator side of two-phase commit, as in Percolator, as a state machine without I/O (R53-R55).
 
-Decides: R53-R55, the coordinator's side: when the decider may be asked to decide, when a run is given up, and what may
-be said of the outcome.  Leaves to others: messages, pauses and deadlines (`kvnode.coordinator.transactions`), and what
-happens at the keys (`parts`).
+`kvnode.coordinator.txn.two_phase_commit` sends the messages and handles delays and deadlines, and `participant`
+implements the steps at each key. The caller passes in every result and acts on the returned `Next`:
 
-The caller tells it every answer and obeys the `Next` that it gets:
+    PREWRITE        send Prewrite with `run` to every secondary; COMMIT_PRIMARY follows once all succeed
+    COMMIT_PRIMARY  run CommitPrimary at the primary
+    CHECK_STATUS    run CheckTxnStatus at the primary, which fences runs up to `run_to_fence`
+    APPLIED         committed: resolve the intents, then drop the commit record
+    REFUSED         aborted: report `failure`, and discard the intents of runs up to `refused_up_to`
+    UNKNOWN         outcome unknown: report `failure`; a request that encounters an intent will resolve it
 
-    INTEND  send INTEND with `run` to every follower   -- all ready -->  DECIDE
-    DECIDE  ask the decider to decide                  -- applied   -->  APPLIED: FINISH, then FORGET
-    ASK     ask the decider what became of it, which fences `run_to_fence`
-    REFUSED nothing was changed, and never will be: say `why`; end what followers hold up to `refused_up_to`
-    UNKNOWN nobody here can tell, or say more than `why`; whoever meets an intent finds out
-
-"Not applied" is said only of runs that can never decide: those that are fenced at the decider; or those of a first
-attempt, whose only coordinator this is, as long as it knows what became of every DECIDE that it has sent.
+Invariant: "not applied" is reported only for runs that can never commit. Either they are fenced at the primary, or they
+belong to a first attempt, whose only coordinator knows the outcome of every CommitPrimary that it sent.
 """
 
 from __future__ import annotations
@@ -26,7 +24,7 @@ from kvnode.core.txn.participant import RUN_MAX, first_run, last_run
 
 
 class Next(IntEnum):
-    """What the caller does next."""
+    """The action that the caller of a `TxnStateMachine` must take next."""
 
     WAIT = 0
     PREWRITE = 1
@@ -38,7 +36,9 @@ class Next(IntEnum):
 
 
 class TxnStateMachine:
-    """One coordinator's work on one transaction; position 0 is the decider, the others are followers."""
+    """A coordinator's two-phase commit state for one transaction. Position 0 is the primary; the rest
+    are secondaries.
+    """
 
     __slots__ = (
         "_attempt",
@@ -57,25 +57,27 @@ class TxnStateMachine:
         self._attempt = attempt
         self.run = first_run(attempt)
         self.versions: list[Version] = [NO_VERSION] * keys
-        """What each key has become; empty: nobody knows, or it was only checked."""
+        """Each key's new version, by position. Empty if it is unknown or the key was only checked."""
         self.failure: tuple[int, Result] | None = None
-        """At which key it failed, and how; None while it has not."""
+        """The position of the key at which the transaction failed, and the result there; None if it has not failed."""
         self.refused_up_to = 0
         self.run_to_fence = self.run
         self._ready: set[int] = set()
         self._is_prewriting = True
         self._is_sure = attempt == 1
-        """No run of this attempt can decide without this coordinator's doing, nor has one in doubt."""
+        """True while only this coordinator can commit the transaction, and none of its commits is in doubt."""
         self._is_in_doubt = False
-        """Somebody may yet choose a DECIDE that this coordinator has sent."""
+        """True if a CommitPrimary that this coordinator sent may still be chosen."""
 
     @property
     def lacks_versions(self) -> bool:
-        """After APPLIED: true if the decider alone has told this, so that followers must be asked what they became."""
+        """After APPLIED: True if some secondaries never acknowledged the prewrite, so their versions
+        must be queried.
+        """
         return len(self._ready) < len(self.versions) - 1
 
     def on_prewrite_result(self, position: int, run: int, result: Result) -> Next:
-        """Take a follower's answer to INTEND."""
+        """Handle the Prewrite result of the secondary at `position`. Results from other runs are ignored."""
         if run != self.run or not self._is_prewriting:
             return Next.WAIT
         if result.kind is not APPLIED:
@@ -88,10 +90,10 @@ class TxnStateMachine:
         return Next.COMMIT_PRIMARY
 
     def on_commit_result(self, result: Result) -> Next:
-        """Take the decider's answer to DECIDE."""
+        """Handle the result of CommitPrimary."""
         if result.kind is APPLIED:
             return self._on_applied(result)
-        if result.kind is CONFLICT:  # and recorded: no run will ever decide
+        if result.kind is CONFLICT:  # The conflict is recorded, so no run can ever commit.
             self.failure, self.refused_up_to = (0, result), RUN_MAX
             return Next.REFUSED
         if result.kind is not UNKNOWN:
@@ -104,16 +106,17 @@ class TxnStateMachine:
         return Next.CHECK_STATUS
 
     def on_status_result(self, result: Result) -> Next:
-        """Take the decider's answer to ASK."""
+        """Handle the result of CheckTxnStatus."""
         if result.kind is APPLIED:
             return self._on_applied(result)
-        if result.kind is FENCED and not result.is_final:  # perhaps it was applied, and that is forgotten (R24)
+        # It may have committed, but the outcome is no longer on record (R24).
+        if result.kind is FENCED and not result.is_final:
             self.failure = (0, Result(UNKNOWN, code="too late to tell"))
             return Next.UNKNOWN
         if result.kind is not FENCED:
             if self.failure is None or self._is_in_doubt or self.failure[1].kind is not NOT_APPLIED:
                 self.failure = (0, Result(UNKNOWN, code="in doubt"))
-            return Next.UNKNOWN  # else this attempt has no effect, though others may have
+            return Next.UNKNOWN  # A NOT_APPLIED failure covers only this attempt; others may have taken effect.
         self.refused_up_to = result.run
         return self._begin_again(result.run) if self.failure is None else Next.REFUSED
 
@@ -129,12 +132,15 @@ class TxnStateMachine:
         if self._is_sure:
             self.refused_up_to = last_run(self._attempt)
             return Next.REFUSED
-        self.run_to_fence = RUN_MAX if result.kind is CONFLICT else self.run  # who asks once more hears the same
+        # A later retry must get the same conflict.
+        self.run_to_fence = RUN_MAX if result.kind is CONFLICT else self.run
         return Next.CHECK_STATUS
 
     def _begin_again(self, fence: int) -> Next:
-        """This run was refused for somebody who waited: begin the next, above the fence; unless that is of a later
-        attempt, which others work on."""
+        """Start a new run above `fence`, after a waiting request fenced the current one.
+
+        If the fence belongs to a later attempt, another coordinator has taken over, and the outcome here is UNKNOWN.
+        """
         run = 1 + (self.run if fence == RUN_MAX else max(self.run, fence))
         if run > last_run(self._attempt):
             self.failure = (0, Result(UNKNOWN, code="in doubt"))

@@ -1,18 +1,20 @@
-"""What a transaction over several keys does to one of them: five operations, each in a round of its key.
+"""The participant side of two-phase commit, as in Percolator: five steps, each run in a Paxos round of one key
+(R53-R55).
 
-Decides: R53-R55, at the keys.  One key is the *decider*: there its own change and the decision are one.  The others are
-*followers*, and keep an intent from the check of their condition until the decision is known.  Leaves to others: in
-which order that happens (`transaction`), and who waits for whom (`kvnode.coordinator.holds`).
+One key of a transaction is the *primary*. Its own write and the commit decision are one atomic change. The other keys
+are *secondaries*. Each holds an intent from the check of its precondition until the decision is known.
 
-    INTEND   a follower: check, and keep the new value beside the old one
-    DECIDE   the decider: check, change, remember                     = the commit point
-    FINISH   a follower: the intent becomes the value, or goes
-    FORGET   the decider: nobody will ask any more
-    ASK      the decider, by whoever meets an intent: applied?  If not, no run up to this one ever will be
+    Prewrite           secondary  check the precondition; store the new value as an intent
+    CommitPrimary      primary    check the precondition, write, record the outcome (the commit point)
+    ResolveIntent      secondary  apply the intent or discard it
+    DropCommitRecords  primary    drop the commit record once all secondaries are resolved
+    CheckTxnStatus     primary    report whether the transaction committed; if not, fence it up to a given run
 
-A run has a number: the client's attempt, then how often its coordinator has begun again.  Of every message there may be
-another one, late or twice, and of every coordinator a second.  `docs/tla/Intents.tla` has the proof, and what breaks if
-one of the lines below is left out.
+A *run* is one try by a coordinator. Its number consists of the client's attempt and the coordinator's restart count.
+Any message may be late or duplicated, and several coordinators may work on one transaction at once. The TLA+
+specification `Intents.tla` checks the protocol and shows what breaks if a condition below is omitted.
+
+`kvnode.core.txn.coordinator` sequences the steps.
 """
 
 from __future__ import annotations
@@ -29,29 +31,31 @@ from kvnode.core.paxos.key_state import WorkingState
 
 _RESTART_BITS: Final = 32
 RUN_MAX: Final = (1 << 63) - 1
-"""A fence for every run there may be."""
+"""The greatest run number. A fence at this run blocks every run."""
 ATTEMPT_MAX: Final = (RUN_MAX >> _RESTART_BITS) - 1
 DEBTS_BYTES_MAX: Final = 256 * 1024
-"""Names of followers that a key may owe before it decides more: all of its records carry them."""
+"""Size limit for a key's commit records. Above it the key commits no more transactions as a primary, because every
+record of the key carries them.
+"""
 
 
 def first_run(attempt: int) -> int:
-    """Return the number of the first run of an attempt."""
+    """Return the number of the first run of the client's attempt `attempt`."""
     return attempt << _RESTART_BITS
 
 
 def last_run(attempt: int) -> int:
-    """Return the greatest number that a run of an attempt may have."""
+    """Return the greatest run number that belongs to the client's attempt `attempt`."""
     return first_run(attempt + 1) - 1
 
 
 def restarts(run: int) -> int:
-    """Return how often the coordinator had begun again when it began this run."""
+    """Return how many times the coordinator had restarted the transaction before `run`."""
     return run & ((1 << _RESTART_BITS) - 1)
 
 
 class Prewrite(ValueObject):
-    """Ask a follower to hold itself ready (R54)."""
+    """Phase 1 of two-phase commit: check a secondary's precondition and lock it with an intent (R54)."""
 
     __slots__ = ("digest", "run", "since_ms", "txn_primary")
     __match_args__: ClassVar[tuple[str, ...]] = ("run", "since_ms", "digest", "txn_primary")
@@ -63,7 +67,7 @@ class Prewrite(ValueObject):
         self.txn_primary = txn_primary
 
     def do(self, key: WorkingState, operation: Operation) -> Result:
-        """APPLIED: the intent stands, or has become the value already.  CONFLICT: a check failed."""
+        """Write the intent. Return APPLIED if it exists or was already applied, or CONFLICT if a precondition fails."""
         window, held = key.window, key.window.intent
         known = window.find(*operation.name)
         if known is not None:
@@ -79,7 +83,7 @@ class Prewrite(ValueObject):
         outcome, _ = key.edit(operation.steps, operation.created_at_ms)
         made = key.body if outcome != windows.UNCHANGED else b""
         key.take(before)
-        key.changes = changes  # it is the last of its round, so nobody else gets this version
+        key.changes = changes  # A prewrite is last in its round, so no other operation gets this version.
         if outcome == windows.REFUSED:
             return Result(CONFLICT, body=before)
         window.intent = Intent(
@@ -90,8 +94,7 @@ class Prewrite(ValueObject):
         return Result(APPLIED, version=body_version(made))
 
     def _renew(self, key: WorkingState, held: Intent) -> Result:
-        """An intent of this transaction is here.  From now on it is this run's, too: who refuses an earlier one must
-        not remove it."""
+        """Raise an existing intent of this transaction to the current run, so that aborting an earlier run keeps it."""
         if held.digest != self.digest:
             return Result(NOT_APPLIED, code="another operation")
         if self.run > held.run:
@@ -101,12 +104,12 @@ class Prewrite(ValueObject):
 
 
 def _version_made(known: windows.Completed | None) -> Version:
-    """Return the version that a transaction made here; zeros if it made none, or if that is forgotten."""
+    """Return the version that a transaction wrote to this key, or NO_VERSION if there is none on record."""
     return known.version if known is not None and known.result == windows.APPLIED else NO_VERSION
 
 
 def _why_not(key: WorkingState, operation: Operation) -> str:
-    """Return why a transaction may not begin to hold a key; "" if it may (R24)."""
+    """Return the error code that prevents a transaction from locking the key, or "" if there is none (R24)."""
     window, deadline_ms, created_ms = key.window, operation.deadline_ms, operation.created_at_ms
     if window.is_acknowledged(*operation.name):
         return "answered"
@@ -119,7 +122,7 @@ def _why_not(key: WorkingState, operation: Operation) -> str:
 
 
 class CommitPrimary(ValueObject):
-    """Decide the transaction, if the decider's own checks hold (R55)."""
+    """The commit point of two-phase commit: commit the transaction if the primary's preconditions hold (R55)."""
 
     __slots__ = ("followers", "run", "since_ms")
     __match_args__: ClassVar[tuple[str, ...]] = ("run", "since_ms", "followers")
@@ -128,10 +131,12 @@ class CommitPrimary(ValueObject):
         self.run = run
         self.since_ms = since_ms
         self.followers = followers
-        """Row keys; all have said that they are ready for this run."""
+        """Row keys of the secondaries, all of which have acknowledged the prewrite of this run."""
 
     def do(self, key: WorkingState, operation: Operation) -> Result:
-        """As an ordinary mutation, but FENCED if it was asked for and refused before."""
+        """Apply the primary's mutation and add a commit record, or return FENCED if a status check has
+        fenced this run.
+        """
         window, name = key.window, operation.name
         known = window.find(*name)
         if known is None and name in window.commit_records:
@@ -143,7 +148,8 @@ class CommitPrimary(ValueObject):
                 return Result(FENCED, run=known.run)
             known = None
         if known is None and sum(len(debt.packed) for debt in window.commit_records.values()) > DEBTS_BYTES_MAX:
-            key.must_accept = key.must_accept or not operation.is_first_try  # as for a full window (R17, R21)
+            # As for a full deduplication table (R17, R21).
+            key.must_accept = key.must_accept or not operation.is_first_try
             return Result(NOT_APPLIED, code="overloaded")
         result = mutate(key, operation)
         if result.kind == APPLIED and known is None:
@@ -152,7 +158,7 @@ class CommitPrimary(ValueObject):
 
 
 class CheckTxnStatus(ValueObject):
-    """Ask the decider what became of a transaction; if nothing, see to it that nothing will, up to a run (R55)."""
+    """Query a transaction's status at its primary. If it has not committed, fence all runs up to `run` (R55)."""
 
     __slots__ = ("deadline_ms", "run")
     __match_args__: ClassVar[tuple[str, ...]] = ("run", "deadline_ms")
@@ -160,14 +166,21 @@ class CheckTxnStatus(ValueObject):
     def __init__(self, run: int, deadline_ms: int) -> None:
         self.run = run
         self.deadline_ms = deadline_ms
-        """Of the transaction, which may be asked for long after it: until then a fence is needed (R24)."""
+        """The transaction's deadline, until which a fence is needed (R24). The status check itself may
+        come much later.
+        """
 
     def do(self, key: WorkingState, operation: Operation) -> Result:
-        """APPLIED or FENCED.  `is_final`: it was never applied.  Else that is forgotten; but then no follower
-        has an intent of an applied one, for there is no debt."""
+        """Return APPLIED if the transaction committed, and otherwise FENCED.
+
+        With `is_final`, FENCED means that the transaction never committed. Without it, the outcome is no longer on
+        record. Intents can still be discarded then: there is no commit record, so no secondary has an intent of a
+        committed transaction.
+        """
         window, name = key.window, operation.name
         known = window.find(*name)
-        key.must_accept = True  # also if nothing is noted: a decision that one replica has could be chosen later
+        # Even if nothing is recorded: a commit accepted by one replica could otherwise be chosen later.
+        key.must_accept = True
         if name in window.commit_records or (
             known is not None and known.result not in (windows.FENCED, windows.REFUSED)
         ):
@@ -179,13 +192,17 @@ class CheckTxnStatus(ValueObject):
         run = max(self.run, known.run if known is not None else 0)
         times = operation.created_at_ms, self.deadline_ms
         refused = windows.completed(windows.REFUSED, *times) if run == RUN_MAX else windows.fenced(run, *times)
-        if known is None:  # noted also if there is no room, for who waits must be told; its series makes room as well
+        # Record the fence even if the table is full, because the waiting request needs a result. The transaction's own
+        # series may be evicted too.
+        if known is None:
             window.make_room(b"", 0, operation.created_at_ms, key.ballot_ms)
         window.record(operation.series, 0, operation.sequence, refused)
         return Result(FENCED, run=run, is_final=True)
 
     def _is_forgotten(self, key: WorkingState, operation: Operation) -> bool:
-        """Return whether the window may have known the outcome, and so refuses every run by itself (R24)."""
+        """Return whether the outcome may have been dropped from the table, which then rejects every run
+        anyway (R24).
+        """
         window, ballot_ms = key.window, key.ballot_ms
         return (
             window.is_acknowledged(*operation.name)
@@ -195,8 +212,11 @@ class CheckTxnStatus(ValueObject):
 
 
 class ResolveIntent(ValueObject):
-    """End the intent of a transaction (R55).  Said to be done only once that is chosen, even if none is here: another
-    one that did it may not have been."""
+    """Phase 2 of two-phase commit: apply or discard a transaction's intent at a secondary (R55).
+
+    The step always needs an accept, even if it finds no intent, because an earlier proposal that resolved the intent
+    may not have been chosen.
+    """
 
     __slots__ = ("is_applied", "run")
     __match_args__: ClassVar[tuple[str, ...]] = ("is_applied", "run")
@@ -204,10 +224,10 @@ class ResolveIntent(ValueObject):
     def __init__(self, is_applied: bool, run: int) -> None:
         self.is_applied = is_applied
         self.run = run
-        """Unless it is applied: up to which run it is refused."""
+        """If the transaction did not commit, the greatest run that is fenced. An intent of a later run is kept."""
 
     def do(self, key: WorkingState, operation: Operation) -> Result:
-        """APPLIED: no intent is left that this speaks of; with the version that it has become, if that is known."""
+        """Resolve the intent if it is present, and return APPLIED with the version that it wrote, if known."""
         window, held = key.window, key.window.intent
         key.must_accept = True
         if held is None or held.name != operation.name:
@@ -226,7 +246,7 @@ class ResolveIntent(ValueObject):
 
 
 class DropCommitRecords(ValueObject):
-    """Drop debts: every follower is known to have finished (R55)."""
+    """Drop commit records at a primary after all their secondaries have resolved their intents (R55)."""
 
     __slots__ = ("names",)
     __match_args__: ClassVar[tuple[str, ...]] = ("names",)
@@ -235,7 +255,7 @@ class DropCommitRecords(ValueObject):
         self.names = names
 
     def do(self, key: WorkingState, operation: Operation) -> Result:
-        """APPLIED."""
+        """Remove the commit records of the transactions in `names`, and return APPLIED."""
         for name in self.names:
             key.must_accept = key.window.commit_records.pop(name, None) is not None or key.must_accept
         return Result(APPLIED)

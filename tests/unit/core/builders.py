@@ -1,4 +1,4 @@
-"""Small ballots, records, entries and operations for the tests of core: `ballot(3)` lies above `ballot(2)`."""
+"""Builders of ballots, records, entries and operations from small numbers: `ballot(3)` is above `ballot(2)`."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from kvnode.core.paxos.proposer import ReplicaState
 from kvnode.core.paxos.register import Register
 
 MS = 1_000_000
-"""The time that `ballot(0)` carries; each number is one counter step."""
+"""The time of `ballot(0)`. Each ballot number adds one HLC counter step."""
 NODE = 7
 
 
@@ -32,12 +32,12 @@ def body(value: bytes, at: Version, expires_at_ms: int = 0) -> bytes:
 
 
 def record(number: int, value: bytes = b"v", expires_at_ms: int = 0, window: bytes = b"") -> Record:
-    """The record that a change at `ballot(number)` makes; an empty value is a tombstone."""
+    """Return the record written at `ballot(number)`. An empty value makes it a tombstone."""
     return Record(body(value, version(number), expires_at_ms), window)
 
 
 def eventual(base: int, at: int, node: int = NODE) -> Version:
-    """The version of an eventual write with stamp `at`, based on the change at `ballot(base)`; 0: on none."""
+    """Return the version of an eventual write with timestamp `at`, based on `ballot(base)`, or on no record if 0."""
     return version_eventual(ballot(base) if base else NO_BALLOT, stamp(at), node)
 
 
@@ -54,9 +54,9 @@ def image(
     value: bytes = b"v",
     settled: bool = False,
 ) -> KeyState:
-    """An image whose records were changes of their ballots."""
+    """Return a key state with the records written at the given ballot numbers; 0 means no record."""
     return EMPTY_KEY_STATE._replace(
-        promised=ballot(accepted) if accepted else NO_BALLOT,  # an accept promises at least its own ballot
+        promised=ballot(accepted) if accepted else NO_BALLOT,  # An accept promises at least its own ballot.
         accepted_ballot=ballot(accepted) if accepted else NO_BALLOT,
         accepted=record(accepted, value) if accepted else NO_RECORD,
         committed_ballot=ballot(committed) if committed else NO_BALLOT,

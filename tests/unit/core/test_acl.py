@@ -1,4 +1,4 @@
-"""What rules allow (S6): a table, and what holds for all rules."""
+"""Access control rules (S6): a table of cases, and properties that hold for all rules."""
 
 from __future__ import annotations
 
@@ -31,11 +31,11 @@ RULES = [("write", "orders", "eu-"), ("read", "users", "")]
         (ADMIN, b"", False),
     ],
 )
-def test_what_no_rule_allows_is_refused(wanted: str, name: bytes, may: bool) -> None:
+def test_access_is_denied_unless_a_rule_grants_it(wanted: str, name: bytes, may: bool) -> None:
     assert make_user("shop", RULES).is_allowed(wanted, name) is may
 
 
-def test_an_admin_may_do_everything_and_who_has_no_rule_nothing() -> None:
+def test_an_admin_may_do_everything_and_a_user_without_rules_nothing() -> None:
     for wanted in (READ, WRITE, COUNT, ADMIN):
         assert make_user("admin", [("admin", "", "")]).is_allowed(wanted, b"any\0key")
         assert not make_user("nobody", []).is_allowed(wanted, b"any\0key")
@@ -47,13 +47,13 @@ names = st.builds(lambda store, key: f"{store}\0{key}".encode(), st.text("ab", m
 
 
 @given(rules, rules, names, st.sampled_from([READ, WRITE, COUNT, ADMIN]))
-def test_more_rules_never_take_anything_away(some: list, more: list, name: bytes, wanted: str) -> None:  # type: ignore[type-arg]
+def test_adding_rules_never_removes_access(some: list, more: list, name: bytes, wanted: str) -> None:  # type: ignore[type-arg]
     assert make_user("u", some).is_allowed(wanted, name) <= make_user("u", some + more).is_allowed(wanted, name)
 
 
 @given(rules, names, st.binary(max_size=3))
-def test_what_a_scan_may_show_may_be_read_key_by_key(some: list, begin: bytes, rest: bytes) -> None:  # type: ignore[type-arg]
-    """A scan asks for all names that begin in one way."""
+def test_access_to_a_prefix_implies_access_to_its_keys(some: list, begin: bytes, rest: bytes) -> None:  # type: ignore[type-arg]
+    """A scan is authorized by its prefix."""
     user = make_user("u", some)
     assert user.is_allowed(READ, begin) <= user.is_allowed(READ, begin + rest)
     assert user.is_allowed(WRITE, begin) <= user.is_allowed(READ, begin), "who writes may read"

@@ -1,4 +1,4 @@
-"""Suspicion by phi accrual: tables of samples and silences (Hayashibara et al. 2004)."""
+"""The phi accrual failure detector (Hayashibara et al. 2004), checked against tables of intervals and delays."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ SLOW = [3.0] * 20
 
 
 def fed(intervals_s: list[float], *, interval_s: float = 1.0) -> tuple[FailureDetector, float]:
-    """Return a detector that has heard node 1 after each of these intervals, and the time of the last."""
+    """Return a detector that got heartbeats from node 1 at these intervals, and the time of the last one."""
     detector, now_s = FailureDetector(interval_s), 100.0
     detector.record_heartbeat(1, now_s)
     for pause_s in intervals_s:
@@ -27,12 +27,12 @@ def fed(intervals_s: list[float], *, interval_s: float = 1.0) -> tuple[FailureDe
 @pytest.mark.parametrize(
     ("sigmas", "phi"), [(-9.0, 0.0), (0.0, 0.30103), (1.281552, 1.0), (2.326348, 2.0), (3.090232, 3.0), (5.612001, 8.0)]
 )
-def test_phi_is_the_logarithm_of_the_chance_that_an_answer_is_even_later(sigmas: float, phi: float) -> None:
-    """The quantiles of the normal distribution: at phi = 3 one silence in a thousand lasts longer."""
+def test_phi_is_the_negative_log_probability_of_an_even_later_reply(sigmas: float, phi: float) -> None:
+    """The cases are quantiles of the normal distribution: at phi = 3, one delay in a thousand is longer."""
     assert phi_of(sigmas) == pytest.approx(phi, abs=1e-4)
 
 
-def test_phi_rises_without_a_step_far_out_where_the_error_function_ends() -> None:
+def test_phi_is_monotonic_and_continuous_where_the_asymptote_takes_over() -> None:
     values = [phi_of(sigmas / 10) for sigmas in range(-100, 2000)]
     assert all(low <= high for low, high in itertools.pairwise(values))
     assert all(high - low < 9.0 for low, high in itertools.pairwise(values))
@@ -46,16 +46,16 @@ def test_phi_rises_without_a_step_far_out_where_the_error_function_ends() -> Non
         (STEADY, 2.3, False),
         (STEADY, 2.5, True),
         (STEADY, 60.0, True),
-        (JITTERY, 2.5, False),  # the same silence is usual here
+        (JITTERY, 2.5, False),  # The same delay is normal for this node.
         (JITTERY, 4.2, False),
         (JITTERY, 4.5, True),
         (SLOW, 4.0, False),
         (SLOW, 4.5, True),
-        ([], 2.3, False),  # never heard twice: the nominal interval
+        ([], 2.3, False),  # No interval sampled yet, so the nominal one is used.
         ([], 2.5, True),
     ],
 )
-def test_a_silence_is_judged_by_what_is_usual_for_the_node(
+def test_suspicion_depends_on_the_nodes_usual_intervals(
     intervals_s: list[float], silence_s: float, *, is_suspected: bool
 ) -> None:
     detector, last_s = fed(intervals_s)
@@ -64,14 +64,14 @@ def test_a_silence_is_judged_by_what_is_usual_for_the_node(
     assert (detector.phi(1, now_s) >= THRESHOLD) == is_suspected
 
 
-def test_a_node_that_is_heard_again_is_trusted_again() -> None:
+def test_a_heartbeat_clears_the_suspicion() -> None:
     detector, now_s = fed(STEADY)
     assert detector.suspects(now_s + 9.0)
     detector.record_heartbeat(1, now_s + 9.0)
     assert not detector.suspects(now_s + 10.0)
 
 
-def test_nothing_is_expected_of_a_node_that_was_never_heard_or_whose_link_has_ended() -> None:
+def test_an_unknown_or_disconnected_node_is_not_suspected() -> None:
     detector, now_s = fed(STEADY)
     detector.lost(1)
     assert detector.suspects(now_s + 1e6) == 0
@@ -79,14 +79,14 @@ def test_nothing_is_expected_of_a_node_that_was_never_heard_or_whose_link_has_en
     assert detector.phi(0, now_s) == 0.0
 
 
-def test_an_outage_is_no_sample_of_the_rhythm() -> None:
+def test_an_outage_is_not_sampled_as_an_interval() -> None:
     detector, now_s = fed(STEADY)
     detector.lost(1)
     detector.record_heartbeat(1, now_s + 3600.0)
     assert detector.suspects(now_s + 3602.5) == 0b010
 
 
-def test_a_node_that_stood_still_itself_blames_nobody() -> None:
+def test_a_local_pause_does_not_cause_suspicion() -> None:
     detector, now_s = fed(STEADY)
     detector.discount_pause(30.0)
     assert not detector.suspects(now_s + 31.0)
@@ -99,7 +99,7 @@ def test_old_samples_are_forgotten() -> None:
 
 
 @pytest.mark.parametrize("interval_s", [0.05, 1.0, 60.0])
-def test_suspicion_scales_with_the_interval_of_heartbeats(interval_s: float) -> None:
+def test_suspicion_scales_with_the_heartbeat_interval(interval_s: float) -> None:
     detector, now_s = fed([interval_s] * 20, interval_s=interval_s)
     assert not detector.suspects(now_s + 2.3 * interval_s)
     assert detector.suspects(now_s + 2.5 * interval_s)

@@ -1,4 +1,4 @@
-"""The ledger of what is owed: one hint per key and target, bounded, never lost while it is sent (R32)."""
+"""Hint queues: one hint per key and target, within size limits, and kept until delivery is acknowledged (R32)."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def hints(bytes_max: int = 1 << 20, count_max: int = 1000) -> tuple[HintQueues, 
     return made, made.by_node[1]
 
 
-def test_many_writes_of_a_key_make_one_debt() -> None:
+def test_many_writes_of_a_key_produce_one_hint() -> None:
     made, ledger = hints()
     assert [made.enqueue(1, b"k", now_ms) for now_ms in (5, 6, 7)] == [
         EnqueueResult.NEW,
@@ -30,7 +30,7 @@ def test_many_writes_of_a_key_make_one_debt() -> None:
     assert ledger.waiting[b"k"].since_ms == 5
 
 
-def test_each_target_is_owed_for_itself() -> None:
+def test_each_target_has_its_own_queue() -> None:
     made, _ = hints()
     assert made.enqueue(1, b"k", 5) is made.enqueue(2, b"k", 5) is EnqueueResult.NEW
     assert made.by_node[1].take() == (b"k", Hint(5, 1 + HINT_BYTES, Version(b"")))
@@ -38,15 +38,15 @@ def test_each_target_is_owed_for_itself() -> None:
     assert made.by_node[2].contains(b"k")
 
 
-def test_the_oldest_is_taken_first() -> None:
+def test_the_oldest_hint_is_taken_first() -> None:
     made, ledger = hints()
     for number in range(5):
         made.enqueue(1, b"%d" % number, number)
     assert [ledger.take()[0] for _ in range(5)] == [b"0", b"1", b"2", b"3", b"4"]  # type: ignore[index]
 
 
-def test_a_key_written_while_it_is_sent_is_owed_still() -> None:
-    """What was sent may be older than what is here now; and the row on disk stays until both are paid."""
+def test_a_key_written_while_its_hint_is_in_flight_stays_pending() -> None:
+    """The data in flight may be out of date. The hint's row stays on disk until both deliveries are acknowledged."""
     made, ledger = hints()
     made.enqueue(1, b"k", 5)
     ledger.take()
@@ -60,7 +60,7 @@ def test_a_key_written_while_it_is_sent_is_owed_still() -> None:
 
 
 @pytest.mark.parametrize("is_first", [True, False])
-def test_what_was_sent_in_vain_waits_again(*, is_first: bool) -> None:
+def test_an_undelivered_hint_is_requeued(*, is_first: bool) -> None:
     made, ledger = hints()
     made.enqueue(1, b"a", 1)
     made.enqueue(1, b"b", 2)
@@ -69,7 +69,7 @@ def test_what_was_sent_in_vain_waits_again(*, is_first: bool) -> None:
     assert list(ledger.waiting) == ([b"a", b"b"] if is_first else [b"b", b"a"])
 
 
-def test_a_newer_debt_makes_what_was_sent_in_vain_superfluous() -> None:
+def test_an_undelivered_hint_is_dropped_if_a_newer_one_is_waiting() -> None:
     made, ledger = hints()
     made.enqueue(1, b"k", 1)
     ledger.take()
@@ -91,7 +91,7 @@ def test_a_newer_entry_replaces_an_older_and_never_the_reverse() -> None:
     assert made.enqueue(1, b"k", 5, version(8), 300) is EnqueueResult.NEW
 
 
-def test_debts_beyond_the_bytes_of_a_target_are_dropped_and_counted() -> None:
+def test_hints_over_a_targets_byte_limit_are_dropped_and_counted() -> None:
     made, ledger = hints(bytes_max=3 * (2 + HINT_BYTES))
     owed = [made.enqueue(1, b"%02d" % number, 0) for number in range(5)]
     assert owed == [EnqueueResult.NEW] * 3 + [EnqueueResult.FULL] * 2
@@ -100,7 +100,7 @@ def test_debts_beyond_the_bytes_of_a_target_are_dropped_and_counted() -> None:
     assert made.enqueue(2, b"01", 0) is EnqueueResult.NEW, "the bound is each target's own"
 
 
-def test_debts_beyond_the_count_of_all_are_dropped_and_counted() -> None:
+def test_hints_over_the_total_count_limit_are_dropped_and_counted() -> None:
     made, _ = hints(count_max=3)
     owed = [made.enqueue(1 + number % 2, b"%d" % number, 0) for number in range(5)]
     assert owed == [EnqueueResult.NEW] * 3 + [EnqueueResult.FULL] * 2
@@ -108,7 +108,7 @@ def test_debts_beyond_the_count_of_all_are_dropped_and_counted() -> None:
     assert made.enqueue(1, b"0", 0) is EnqueueResult.DUPLICATE
 
 
-def test_debts_are_given_up_at_their_age() -> None:
+def test_old_hints_expire() -> None:
     made, ledger = hints()
     for number in range(4):
         made.enqueue(1, b"%d" % number, number)
@@ -118,8 +118,8 @@ def test_debts_are_given_up_at_their_age() -> None:
 
 
 @pytest.mark.parametrize("seed", range(30))
-def test_whatever_happens_nothing_is_lost_and_bytes_add_up(seed: int) -> None:
-    """A model: a key is dirty from its write until a send that began later is paid."""
+def test_random_operations_lose_no_hint_and_keep_the_size_correct(seed: int) -> None:
+    """In the model, a key is dirty from its write until a delivery that started later is acknowledged."""
     rng = random.Random(seed)
     made, ledger = hints()
     dirty: dict[bytes, int] = {}

@@ -1,4 +1,4 @@
-"""Who is so much busier than the rest that it is asked later: tables of what nodes tell."""
+"""Which nodes count as busy, given the load that they report."""
 
 from __future__ import annotations
 
@@ -29,11 +29,11 @@ def loads(*loops_us: int | None) -> list[Load | None]:
     ],
     ids=repr,
 )
-def test_a_node_is_busy_if_it_is_far_above_the_median_of_those_that_told(
+def test_a_node_is_busy_if_its_loop_lag_is_far_above_the_median(
     loops_us: tuple[int | None, ...], expected: int
 ) -> None:
     assert busy_nodes(loads(*loops_us)) == expected
 
 
-def test_many_requests_or_a_slow_disk_alone_make_no_node_busy_for_reads() -> None:
+def test_many_requests_or_a_slow_disk_alone_do_not_make_a_node_busy() -> None:
     assert busy_nodes([Load(0, 0, 0), Load(10_000, 0, 0), Load(0, 0, 900_000)]) == 0

@@ -1,4 +1,4 @@
-"""Which ring may follow which, and which changes are refused (R39-R44)."""
+"""Epoch transitions, and which membership changes are rejected (R39-R44)."""
 
 from __future__ import annotations
 
@@ -56,12 +56,12 @@ Change = Callable[[Epoch], Epoch]
         ),
     ],
 )
-def test_a_change_that_makes_no_sense_is_refused(change: Change, said: str) -> None:
+def test_an_invalid_change_is_rejected(change: Change, said: str) -> None:
     with pytest.raises(ChangeRejected, match=said):
         change(epoch())
 
 
-def test_nobody_leaves_who_is_needed_for_a_copy_and_the_dead_are_none() -> None:
+def test_a_node_cannot_leave_if_too_few_live_nodes_would_remain() -> None:
     """R39."""
     with pytest.raises(ChangeRejected, match="has 3 copies, and 2 nodes would be left"):
         membership.begin_leave(epoch(3), "n1", is_dead=False)
@@ -72,14 +72,14 @@ def test_nobody_leaves_who_is_needed_for_a_copy_and_the_dead_are_none() -> None:
     assert membership.begin_replace(given_up, "n1", candidate(9), is_dead=True).next is not None
 
 
-def test_strong_writes_that_may_be_gone_are_given_up_only_when_told_to() -> None:
+def test_a_change_that_may_lose_strong_writes_needs_accept_data_loss() -> None:
     one_copy = epoch(4, 1)
     with pytest.raises(ChangeRejected, match="what was acknowledged may be lost; --accept-data-loss goes on"):
         membership.begin_leave(one_copy, "n1", is_dead=True)
     assert membership.begin_leave(one_copy, "n1", is_dead=True, accepts_loss=True).dead == (1,)
 
 
-def test_a_file_changes_weights_zones_and_copies_and_adds_nodes_but_removes_none() -> None:
+def test_a_cluster_file_changes_settings_and_adds_nodes_but_removes_none() -> None:
     now = epoch()
     said = RingRecord(64, (RingNode("n1", "a", 2.0), RingNode("n9", "b", 3.0)), {"default": Quorums(2, 1, 2)})
     next_ring = membership.begin_apply(now, membership.unpack_ring(membership.pack_ring(said)), WAITING).next
@@ -88,15 +88,15 @@ def test_a_file_changes_weights_zones_and_copies_and_adds_nodes_but_removes_none
     assert next_ring.nodes == (RingNode("n1", "a", 2.0, 1), *now.ring.nodes[1:], RingNode("n9", "b", 3.0, 9))
 
 
-def test_a_node_whose_weight_changes_takes_part_once() -> None:
-    """Who waits for an answer of each node would wait for ever."""
+def test_a_node_whose_weight_changes_is_listed_once() -> None:
+    """Otherwise a caller that waits for one reply per listed node would wait forever."""
     now = epoch()
     heavy = (node(1, weight=2.0), *now.ring.nodes[1:])
     joint = membership.begin_apply(now, now.ring._replace(nodes=heavy), {})
     assert joint.live_nodes == list(heavy)
 
 
-def test_who_comes_goes_or_is_gone_is_told_by_name() -> None:
+def test_roles_show_which_nodes_are_joining_leaving_or_dead() -> None:
     now = epoch()
     joint = membership.begin_replace(now, "n2", candidate(9, "n2"), is_dead=False)
     new = node(9, "n2")._replace(zone="z9")
@@ -112,12 +112,12 @@ def test_who_comes_goes_or_is_gone_is_told_by_name() -> None:
     assert [role.state for role in membership.roles(first)] == ["serving"] * 4
 
 
-def test_shares_add_up_to_all_copies() -> None:
+def test_partition_counts_add_up_to_all_replicas() -> None:
     owned, led = zip(*membership.partition_counts(epoch().ring).values(), strict=True)
     assert (sum(owned), sum(led)) == (3 * 64, 64)
 
 
 @pytest.mark.parametrize("packed", [b"", b"\x93\x01\x02\x03", b"\x90", b"\xc1", membership.pack_ring(epoch(1, 3).ring)])
-def test_what_is_no_ring_is_not_unpacked(packed: bytes) -> None:
+def test_a_malformed_ring_is_rejected(packed: bytes) -> None:
     with pytest.raises(ValueError, match="a ring was expected: "):
         membership.unpack_ring(packed)

@@ -20,7 +20,7 @@ SIZES = [
 
 
 @pytest.mark.parametrize("quorums", SIZES)
-def test_a_read_set_meets_every_accept_quorum(quorums: Quorums) -> None:
+def test_a_read_quorum_intersects_every_accept_quorum(quorums: Quorums) -> None:
     """R20, R26."""
     nodes = range(quorums.n)
     for read, accept in product(combinations(nodes, quorums.read), combinations(nodes, quorums.q2)):
@@ -43,15 +43,13 @@ def test_a_smaller_read_set_misses_some_accept_quorum(quorums: Quorums) -> None:
         ([0, 3], [], "won"),
         ([], [0], "pending"),
         ([], [0, 1], "lost"),
-        ([1, 1, 1], [3, 3], "pending"),  # a duplicate does not count
-        ([2, 4, 200], [2, 4, 200], "pending"),  # nor does a stranger
-        ([0], [0, 1], "pending"),  # the first word of a voter stands
+        ([1, 1, 1], [3, 3], "pending"),  # A duplicate does not count.
+        ([2, 4, 200], [2, 4, 200], "pending"),  # A non-member does not count.
+        ([0], [0, 1], "pending"),  # A voter's first vote is final.
     ],
 )
-def test_a_vote_is_won_or_lost_by_its_members_each_of_whom_counts_once(
-    yes: list[int], no: list[int], verdict: str
-) -> None:
-    """R28: lost as soon as winning is impossible."""
+def test_a_tally_counts_each_member_once_and_ignores_non_members(yes: list[int], no: list[int], verdict: str) -> None:
+    """R28: a vote is lost as soon as winning is impossible."""
     tally = Tally(0b1011, 2)
     for voter in yes:
         tally.add_yes(voter)
@@ -61,5 +59,5 @@ def test_a_vote_is_won_or_lost_by_its_members_each_of_whom_counts_once(
     assert (tally.won, tally.lost) == (verdict == "won", verdict == "lost")
 
 
-def test_a_vote_that_needs_more_than_there_are_is_lost_from_the_start() -> None:
+def test_a_vote_that_needs_more_voters_than_exist_is_lost_from_the_start() -> None:
     assert Tally(0b1, 2).lost

@@ -1,4 +1,6 @@
-"""The repair budget: a bucket that never allows more than its rate, and a share that yields to the clients' latency."""
+"""The repair rate limiter: the token bucket never exceeds its rate, and the share backs off when client
+latency rises.
+"""
 
 from __future__ import annotations
 
@@ -14,20 +16,20 @@ def budget_of() -> RateLimiter:
 
 
 def taken(budget: RateLimiter, begin_s: float, end_s: float, size_bytes: int) -> int:
-    """Return how often a repair was allowed when it was asked for every 10 ms."""
+    """Request repairs every 10 ms from `begin_s` to `end_s`, and return how many were allowed."""
     return sum(
         budget.take(begin_s + step / 100, size_bytes) for step in range(int((end_s - begin_s) * 100)) for _ in range(9)
     )
 
 
 @pytest.mark.parametrize(("size_bytes", "expected"), [(1, 100), (10, 100), (100, 10), (500, 2)])
-def test_a_second_allows_what_the_scarcer_of_the_two_rates_allows(size_bytes: int, expected: int) -> None:
+def test_the_tighter_of_the_two_rates_is_the_limit(size_bytes: int, expected: int) -> None:
     budget = budget_of()
     taken(budget, 0, 2, size_bytes)
     assert taken(budget, 2, 12, size_bytes) == pytest.approx(10 * expected, rel=0.1)
 
 
-def test_what_is_larger_than_the_bucket_is_allowed_and_waited_for_afterwards() -> None:
+def test_a_cost_larger_than_the_bucket_is_allowed_and_delays_later_repairs() -> None:
     budget = budget_of()
     assert budget.take(0.0, 5000)
     assert not budget.take(1.0, 1)
@@ -35,14 +37,14 @@ def test_what_is_larger_than_the_bucket_is_allowed_and_waited_for_afterwards() -
     assert budget.take(1.0 + budget.wait_s(1.0), 1)
 
 
-def test_what_was_received_counts_as_what_was_sent() -> None:
+def test_received_repairs_consume_the_same_budget_as_sent_ones() -> None:
     budget = budget_of()
     budget.charge(0.0, 1000)
     assert not budget.take(0.5, 1)
     assert budget.take(1.0, 1)
 
 
-def test_what_others_send_leaves_ten_seconds_of_debt_at_most() -> None:
+def test_received_repairs_cause_at_most_ten_seconds_of_deficit() -> None:
     budget = budget_of()
     for _ in range(10):
         budget.charge(0.0, 1_000_000, 10_000)
@@ -53,7 +55,7 @@ def test_what_others_send_leaves_ten_seconds_of_debt_at_most() -> None:
     assert 49 < budget.wait_s(DEFICIT_MAX_S + 0.1) < 50, "what this node has sent itself is paid off in full"
 
 
-def test_time_that_stands_still_or_goes_back_fills_nothing() -> None:
+def test_the_bucket_does_not_refill_when_time_stops_or_moves_backwards() -> None:
     budget = budget_of()
     budget.take(10.0, 1000)
     assert not budget.take(10.0, 1)
@@ -61,7 +63,7 @@ def test_time_that_stands_still_or_goes_back_fills_nothing() -> None:
     assert budget.wait_s(10.0) > 0
 
 
-# what p99 was observed, whether repair was under way -> whether the share falls
+# Name; earlier observations and the last one, as (p99, whether repair ran); whether the share falls.
 _TABLE = [
     ("as without repair", [(10, False)] * 9, (10, True), False),
     ("a little worse", [(10, False)] * 9, (14, True), False),
@@ -73,7 +75,7 @@ _TABLE = [
 
 
 @pytest.mark.parametrize(("_", "before", "last", "falls"), _TABLE)
-def test_the_share_falls_when_repair_hurts(
+def test_the_share_falls_when_repair_raises_latency(
     _: str, before: list[tuple[float, bool]], last: tuple[float, bool], falls: bool
 ) -> None:
     budget = budget_of()
@@ -84,7 +86,7 @@ def test_the_share_falls_when_repair_hurts(
     assert (budget.share < 1.0) == falls
 
 
-def test_a_share_that_fell_rises_again_step_by_step() -> None:
+def test_the_share_recovers_gradually() -> None:
     budget = budget_of()
     budget.on_latency(10.0, 100)
     for now_s in range(3):
@@ -98,14 +100,14 @@ def test_a_share_that_fell_rises_again_step_by_step() -> None:
     assert low + 0.15 < budget.share < 0.5
 
 
-def test_with_a_share_of_a_half_half_is_allowed() -> None:
+def test_half_the_share_allows_half_the_rate() -> None:
     budget = budget_of()
     budget.share = 0.5
     taken(budget, 0, 2, 1)
     assert taken(budget, 2, 12, 1) == pytest.approx(500, rel=0.1)
 
 
-def test_without_clients_repair_takes_all() -> None:
+def test_repair_gets_the_full_rate_without_client_traffic() -> None:
     budget = budget_of()
     budget.share = SHARE_MIN
     for _ in range(10):
@@ -113,7 +115,7 @@ def test_without_clients_repair_takes_all() -> None:
     assert budget.share == 1.0
 
 
-def test_a_load_that_became_heavier_by_itself_does_not_stop_repair_for_ever() -> None:
+def test_a_heavier_client_load_does_not_throttle_repair_permanently() -> None:
     budget = budget_of()
     budget.on_latency(10.0, 100)
     for now_s in range(60):
@@ -128,7 +130,7 @@ def test_a_load_that_became_heavier_by_itself_does_not_stop_repair_for_ever() ->
         max_size=50,
     )
 )
-def test_a_budget_stays_within_its_bounds(steps: list[tuple[float, int, float, int, bool]]) -> None:
+def test_the_limiter_stays_within_its_bounds(steps: list[tuple[float, int, float, int, bool]]) -> None:
     budget, now_s, spent, allowed = budget_of(), 0.0, 0, 0
     for elapsed_s, size_bytes, p99_ms, samples, is_observed in steps:
         now_s += elapsed_s

@@ -1,4 +1,4 @@
-"""The ring: everyone computes the same table, and a join or a leave moves only what it must."""
+"""The ring: every node computes the same placement, and a join or leave moves only the partitions that it must."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def test_a_preference_list_names_every_node_once(count: int, zones: int) -> None
 
 
 @pytest.mark.parametrize("zones", [1, 3])
-def test_the_table_is_the_same_whatever_the_order_of_the_node_list(zones: int) -> None:
+def test_placement_does_not_depend_on_the_order_of_the_node_list(zones: int) -> None:
     members = nodes(6, zones)
     names = [[members[index].id for index in order] for order in Ring(members, PARTITIONS).preference]
     shuffled = members[:]
@@ -42,8 +42,8 @@ def test_the_table_is_the_same_whatever_the_order_of_the_node_list(zones: int) -
     assert names == again
 
 
-def test_ties_are_broken_by_id_so_that_the_order_of_the_list_does_not_matter() -> None:
-    """Weight 0 gives everyone the same score."""
+def test_ties_are_broken_by_node_name() -> None:
+    """A weight of 0 gives all nodes the same score."""
     members = [RingNode(name, "", 0.0) for name in ("c", "a", "b")]
     assert Ring(members, 8).preference == [(1, 2, 0)] * 8
 
@@ -51,7 +51,7 @@ def test_ties_are_broken_by_id_so_that_the_order_of_the_list_does_not_matter() -
 @pytest.mark.parametrize(("count", "zones"), [(3, 1), (4, 2), (5, 3), (6, 2), (6, 6)])
 @pytest.mark.parametrize("replicas", [1, 2, 3])
 @pytest.mark.parametrize("zone", ["z0", "new"])
-def test_a_node_that_joins_gets_keys_and_nobody_else_does(count: int, zones: int, replicas: int, zone: str) -> None:
+def test_a_join_moves_partitions_only_to_the_joining_node(count: int, zones: int, replicas: int, zone: str) -> None:
     members = nodes(count, zones)
     before, after = owners(members, replicas), owners([*members, RingNode("joiner", zone, 1.0)], replicas)
     assert all(new - old <= {"joiner"} for old, new in zip(before, after, strict=True))
@@ -59,7 +59,7 @@ def test_a_node_that_joins_gets_keys_and_nobody_else_does(count: int, zones: int
 
 
 @pytest.mark.parametrize("replicas", [1, 2, 3])
-def test_a_node_that_leaves_gives_up_its_keys_and_no_other_moves(replicas: int) -> None:
+def test_a_leave_moves_only_the_partitions_of_the_leaving_node(replicas: int) -> None:
     members = nodes(6, 3)
     before, after = owners(members, replicas), owners(members[:-1], replicas)
     for old, new in zip(before, after, strict=True):
@@ -127,18 +127,18 @@ FOUNDED = RingRecord(
         ),
     ],
 )
-def test_a_file_of_another_mind_than_the_ring_is_named_with_both_values(change: Any, found: Difference) -> None:
+def test_a_differing_setting_is_reported_with_both_values(change: Any, found: Difference) -> None:
     assert FOUNDED.difference(FOUNDED._replace(**change)) == found
 
 
 @pytest.mark.parametrize(
     "change", [{"nodes": FOUNDED.nodes[::-1]}, {"stores": {**FOUNDED.stores, "x": Quorums(3, 2, 2)}}]
 )
-def test_the_order_of_nodes_and_a_table_that_changes_no_number_are_no_difference(change: Any) -> None:
+def test_node_order_and_a_store_with_default_quorums_are_not_differences(change: Any) -> None:
     assert FOUNDED.difference(FOUNDED._replace(**change)) is None
 
 
-def test_a_node_that_took_over_a_place_differs_in_nothing_that_a_file_says() -> None:
+def test_a_replacement_node_does_not_differ_from_the_cluster_file() -> None:
     """R44."""
     nodes = (*FOUNDED.nodes[:2], FOUNDED.nodes[2]._replace(node_id=7, place="n9"))
     assert FOUNDED._replace(nodes=nodes).difference(FOUNDED) is None

@@ -1,4 +1,4 @@
-"""Rows for the tests of storage, and the moment at which they are durable."""
+"""Row builders for the storage tests, and a helper that waits for pending writes."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ LIMITS = Limits(disk_reserve_bytes=0, write_buffer_bytes=1 << 20, block_cache_by
 
 
 def image(number: int, size: int = 61) -> KeyState:
-    """Return an image that differs for each number."""
+    """Return a key state that is unique to `number`."""
     ballot = Ballot(number.to_bytes(28, "big"))
     return KeyState(ballot, NO_BALLOT, NO_RECORD, ballot, Record(number.to_bytes(size, "big"), b""), NO_ENTRY, False)
 
@@ -24,7 +24,7 @@ def key(number: int, partition: int = 0) -> bytes:
 
 
 async def written(engine: Engine, *, sync: bool = True) -> None:
-    """Return when what was put has been written, and synced."""
+    """Wait until all earlier writes have completed, and have been synced if `sync` is true."""
     done = asyncio.Event()
     engine.put_meta("mark", b"", sync=sync, callback=done.set)
     await done.wait()

@@ -1,4 +1,4 @@
-"""Engines for the contract tests: both kinds, opened, and closed again."""
+"""A fixture that runs a test against both storage engines."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Puts rows for ever and prints the number of each acknowledged one, until it is killed: FOLDER fsync|os."""
+"""Write rows until killed, printing the number of each acknowledged row. Usage: crashing_writer.py FOLDER fsync|os"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A data directory serves one node of one cluster, in one process, and says why when it does not (R1, R44, R48)."""
+"""A data directory serves one node of one cluster in one process, and explains every rejection (R1, R44, R48)."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from kvnode.storage.errors import DamagedRow, StorageError
 
 
 class Opener:
-    """Opens one path again and again, as node n1 of cluster c unless told otherwise."""
+    """Opens one data directory repeatedly, by default as node n1 of cluster c."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -29,7 +29,7 @@ class Opener:
         return self.opened[-1]
 
     def run_once(self, *, clean: bool = True, **changes: Any) -> DataDirectory:
-        """Open, use and close; without `clean`, as a killed process leaves it."""
+        """Open, use and close the directory. If `clean` is false, leave it as a killed process would."""
         directory = self(**changes)
         (directory.rows_path / "CURRENT").write_text("x")
         directory.mark_rows()
@@ -66,8 +66,8 @@ def test_every_start_has_the_same_id_and_a_greater_incarnation(start: Opener) ->
     assert [(one.identity.node_id, one.identity.incarnation) for one in starts] == [(1, 1), (1, 2), (1, 3), (1, 4)]
 
 
-def test_the_incarnation_is_on_disk_before_the_directory_is_handed_out(start: Opener, monkeypatch: Any) -> None:
-    """R1: file and folder are synced."""
+def test_the_incarnation_is_durable_before_open_returns(start: Opener, monkeypatch: Any) -> None:
+    """R1: both the file and its directory are synced."""
     synced: list[str] = []
     monkeypatch.setattr(os, "fsync", lambda fd: synced.append(os.readlink(f"/proc/self/fd/{fd}")))
     directory = start()
@@ -75,11 +75,11 @@ def test_the_incarnation_is_on_disk_before_the_directory_is_handed_out(start: Op
     assert synced[-2:] == [str(start.path / "identity.json.new"), str(start.path)]
 
 
-def test_an_id_of_zero_is_never_given(start: Opener) -> None:
+def test_a_node_id_is_never_zero(start: Opener) -> None:
     assert start(random_bits=lambda bits: 0).identity.node_id == 1
 
 
-def test_a_name_stays_bound_once_the_others_know_it(start: Opener) -> None:
+def test_the_bound_flag_survives_a_restart(start: Opener) -> None:
     """R1."""
     start().mark_bound()
     start.opened[0].close()
@@ -114,8 +114,8 @@ def test_a_directory_of_another_format_is_refused(start: Opener) -> None:
         start()
 
 
-def test_a_directory_that_has_heard_of_another_ring_is_closed_to_earlier_versions(start: Opener) -> None:
-    """R39: they would go by the cluster file."""
+def test_a_membership_change_locks_out_older_releases(start: Opener) -> None:
+    """R39: they would use the ring from the cluster file."""
     for epoch, form in ((1, 2), (2, 3), (3, 3)):
         directory = start()
         directory.save_ring({"epoch": epoch})
@@ -124,13 +124,13 @@ def test_a_directory_that_has_heard_of_another_ring_is_closed_to_earlier_version
 
 
 def test_since_is_the_first_start_after_the_last_crash(start: Opener) -> None:
-    """R85: what a killed process has told others it may have forgotten."""
+    """R85: a killed process may have lost operations that it had sent to other nodes."""
     found = [start.run_once(clean=is_clean).identity.since for is_clean in (True, True, False, True, True)]
     assert found == [1, 1, 1, 4, 4]
 
 
-def test_a_directory_of_the_format_before_opens_as_after_a_crash(start: Opener) -> None:
-    """R85: whoever served from it did not keep `since` up."""
+def test_a_format_1_directory_opens_as_if_after_a_crash(start: Opener) -> None:
+    """R85: releases that wrote format 1 did not maintain `since`."""
     start.run_once()
     stats = {name: fact for name, fact in identity(start.path).items() if name not in ("since", "crc32c")}
     _write(start.path, "identity.json", {**stats, "format": 1})
@@ -140,7 +140,7 @@ def test_a_directory_of_the_format_before_opens_as_after_a_crash(start: Opener) 
 @pytest.mark.parametrize(
     "text", ["", "{", "[]", "3", "{}", '{"format": 1, "crc32c": 0}', '{"format": 1, "crc32c": null, "x": 1}']
 )
-def test_a_damaged_identity_is_refused_by_name(start: Opener, text: str) -> None:
+def test_a_corrupt_identity_file_is_refused_by_name(start: Opener, text: str) -> None:
     """R46."""
     start.run_once()
     (start.path / "identity.json").write_text(text)
@@ -149,7 +149,7 @@ def test_a_damaged_identity_is_refused_by_name(start: Opener, text: str) -> None
 
 
 def test_an_identity_with_a_changed_digit_is_refused(start: Opener) -> None:
-    """R1: an incarnation that went back would use ballots twice."""
+    """R1: a decreased incarnation would reuse ballots."""
     start.run_once()
     file = start.path / "identity.json"
     file.write_text(file.read_text().replace('"incarnation": 1', '"incarnation": 0'))
@@ -165,46 +165,46 @@ def test_rows_without_an_identity_are_refused(start: Opener) -> None:
 
 
 def test_an_identity_without_its_rows_is_refused(start: Opener) -> None:
-    """R44: never restart an emptied directory under the old id."""
+    """R44: an emptied directory must never restart under the old id."""
     start.run_once()
     (start.path / "rows" / "CURRENT").unlink()
     with pytest.raises(StorageError, match=r'the rows of node "n1" are gone from .*: move its directory away.* R44'):
         start()
 
 
-def test_a_start_that_died_before_it_made_rows_may_start_again(start: Opener) -> None:
+def test_a_node_that_crashed_before_creating_rows_can_restart(start: Opener) -> None:
     start().close()
     assert start().identity.incarnation == 2
 
 
-def test_a_directory_that_cannot_be_made_is_refused_with_the_reason(tmp_path: Path) -> None:
+def test_a_directory_that_cannot_be_created_is_refused_with_the_reason(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("x")
     with pytest.raises(StorageError, match="cannot be made or written: Not a directory; choose another with data_dir"):
         Opener(tmp_path / "file" / "n1")()
 
 
 @pytest.mark.skipif(os.geteuid() == 0, reason="root may write anywhere")
-def test_a_directory_that_may_not_be_written_is_refused_with_the_reason(tmp_path: Path) -> None:
+def test_an_unwritable_directory_is_refused_with_the_reason(tmp_path: Path) -> None:
     (tmp_path / "data").mkdir(mode=0o500)
     with pytest.raises(StorageError, match="cannot be made or written: Permission denied"):
         Opener(tmp_path / "data" / "n1")()
 
 
 def test_an_unclean_stop_and_a_reboot_with_unsynced_acknowledgements_is_refused(start: Opener) -> None:
-    """R48: the page cache is gone, and with it what was acknowledged from it."""
+    """R48: the page cache is lost, and with it the writes that were acknowledged without a sync."""
     start.run_once(clean=False, volatile=True)
     with pytest.raises(StorageError, match=r'durability "os".* R48.*; start with --accept-data-loss to go on'):
         start(boot_id="boot2", volatile=True)
 
 
-def test_the_loss_may_be_accepted_and_is_then_reported(start: Opener) -> None:
+def test_data_loss_can_be_accepted_and_is_then_reported(start: Opener) -> None:
     """R48."""
     start.run_once(clean=False, volatile=True)
     assert start(boot_id="boot2", volatile=True, accept_data_loss=True).may_have_lost
 
 
-def test_what_the_last_process_promised_counts_and_not_todays_settings(start: Opener) -> None:
-    """R48: changing durability to "fsync" after the power cut brings nothing back."""
+def test_the_loss_check_uses_the_previous_durability_setting(start: Opener) -> None:
+    """R48: changing durability to "fsync" after the power failure does not restore the data."""
     start.run_once(clean=False, volatile=True)
     with pytest.raises(StorageError, match="R48"):
         start(boot_id="boot2", volatile=False)
@@ -221,6 +221,6 @@ def test_a_clean_stop_or_synced_stores_or_the_same_boot_lose_nothing(
     assert not start(boot_id=boot_id, volatile=volatile).may_have_lost
 
 
-def test_the_systems_boot_id_is_read_unless_given(start: Opener) -> None:
+def test_the_boot_id_defaults_to_the_kernels(start: Opener) -> None:
     start.run_once(boot_id=None)
     assert identity(start.path)["boot_id"] == Path("/proc/sys/kernel/random/boot_id").read_text().strip()

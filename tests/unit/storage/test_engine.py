@@ -1,4 +1,4 @@
-"""The contract of `kvnode.storage.engine`, kept by both engines."""
+"""The guarantees of `kvnode.storage.engine`, tested against both engines."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ async def put_all(engine: Engine, count: int, partition: int = 0) -> None:
     await written(engine)
 
 
-async def test_a_key_that_was_never_put_is_none(engine: Engine) -> None:
+async def test_a_missing_key_loads_as_none(engine: Engine) -> None:
     assert engine.load(key(1)) is None
     assert engine.load_meta("x") is None
 
 
-async def test_no_callback_runs_before_the_loop_has_turned(engine: Engine) -> None:
-    """R6, R45: what is not durable is not acknowledged."""
+async def test_no_callback_runs_before_the_next_loop_iteration(engine: Engine) -> None:
+    """R6, R45: a write is not acknowledged before it is durable."""
     ran: list[int] = []
     engine.put(key(1), image(1), sync=True, callback=lambda: ran.append(engine.syncs))
     assert ran == []
@@ -39,7 +39,7 @@ async def test_callbacks_run_once_in_the_order_of_the_puts(engine: Engine) -> No
     def then(number: int) -> Callable[[], None]:
         def run() -> None:
             ran.append(number)
-            if number < 300:  # each callback puts another row, into a later group
+            if number < 300:  # Each callback puts another row, which joins a later group.
                 engine.put(key(number % 7), image(number), sync=number % 3 == 0, callback=then(number + 50))
             elif number == 349:
                 done.set()
@@ -53,7 +53,7 @@ async def test_callbacks_run_once_in_the_order_of_the_puts(engine: Engine) -> No
     assert len(ran) == len(set(ran)) == 350
 
 
-async def test_rows_of_one_turn_share_one_sync(engine: Engine) -> None:
+async def test_rows_of_one_loop_iteration_share_one_sync(engine: Engine) -> None:
     """R45: group commit."""
     for number in range(100):
         engine.put(key(number), image(number), sync=True, callback=None)
@@ -61,14 +61,14 @@ async def test_rows_of_one_turn_share_one_sync(engine: Engine) -> None:
     assert engine.syncs == 1
 
 
-async def test_a_group_that_asks_for_no_sync_gets_none(engine: Engine) -> None:
+async def test_a_group_is_not_synced_unless_a_write_requests_it(engine: Engine) -> None:
     engine.put(key(1), image(1), sync=False, callback=None)
     await written(engine, sync=False)
     assert engine.syncs == 0
     assert engine.load(key(1)) == image(1)
 
 
-async def test_the_last_row_of_a_key_in_a_group_stands_and_every_callback_runs(engine: Engine) -> None:
+async def test_the_last_write_of_a_key_in_a_group_wins_and_every_callback_runs(engine: Engine) -> None:
     ran: list[int] = []
     for number in range(5):
         engine.put(key(1), image(number), sync=True, callback=lambda number=number: ran.append(number))  # type: ignore[misc]
@@ -96,7 +96,7 @@ async def test_a_scan_yields_the_rows_of_its_range_in_order(engine: Engine) -> N
     assert list(engine.scan(b"\x00\x09", b"\x00\x0a")) == []
 
 
-async def test_a_scan_does_not_see_what_is_put_after_its_first_row(engine: Engine) -> None:
+async def test_a_scan_does_not_see_writes_made_after_its_first_row(engine: Engine) -> None:
     await put_all(engine, 10)
     scan = engine.scan(b"", b"\xff\xff")
     assert next(scan) == (key(0), image(0))
@@ -114,7 +114,7 @@ async def test_a_scan_can_be_closed_before_its_end(engine: Engine) -> None:
     assert list(scan) == []
 
 
-async def test_an_engine_can_be_closed_under_a_scan(engine: Engine) -> None:
+async def test_an_engine_can_be_closed_during_a_scan(engine: Engine) -> None:
     await put_all(engine, 10)
     scan = engine.scan(b"", b"\xff\xff")
     next(scan)
@@ -122,7 +122,7 @@ async def test_an_engine_can_be_closed_under_a_scan(engine: Engine) -> None:
 
 
 @pytest.mark.parametrize("sync", [False, True])
-async def test_close_finishes_what_was_put(engine: Engine, sync: bool) -> None:
+async def test_close_completes_pending_writes(engine: Engine, sync: bool) -> None:
     ran: list[int] = []
     for number in range(20):
         engine.put(key(number), image(number), sync=sync, callback=lambda number=number: ran.append(number))  # type: ignore[misc]
@@ -131,8 +131,8 @@ async def test_close_finishes_what_was_put(engine: Engine, sync: bool) -> None:
     await engine.close()
 
 
-async def test_what_is_put_after_the_end_is_neither_written_nor_acknowledged_nor_an_error(engine: Engine) -> None:
-    """A node sweeps until its rows are closed; the last sync is over then, or the database gone."""
+async def test_writes_after_close_are_silently_dropped(engine: Engine) -> None:
+    """A node's periodic tasks can still write after the last sync, or after the database is closed."""
     await put_all(engine, 1)
     acknowledged: list[bool] = []
     closing = asyncio.ensure_future(engine.close())
@@ -146,8 +146,8 @@ async def test_what_is_put_after_the_end_is_neither_written_nor_acknowledged_nor
     assert engine.groups.failure is None
 
 
-async def test_a_flood_is_written_in_bounded_groups(engine: Engine) -> None:
-    """A group at its bound is closed; later rows wait behind it, and nothing is refused or lost."""
+async def test_a_burst_is_written_in_bounded_groups(engine: Engine) -> None:
+    """When a group is full, later rows wait in further groups. None is rejected or lost."""
     count = 2 * group_commit.GROUP_ROWS_MAX
     for number in range(count):
         engine.put(key(number), image(number), sync=True, callback=None)
@@ -158,14 +158,14 @@ async def test_a_flood_is_written_in_bounded_groups(engine: Engine) -> None:
     assert sum(1 for _ in engine.scan(b"", b"\xff\xff")) == count
 
 
-async def test_an_engine_says_how_much_it_takes_and_leaves(engine: Engine) -> None:
+async def test_an_engine_reports_used_and_free_space(engine: Engine) -> None:
     await put_all(engine, 100)
     assert engine.stored_bytes() >= 0
     assert engine.free_bytes() == -1 or engine.free_bytes() > 0
     assert engine.writable
 
 
-async def test_a_removed_row_is_gone_from_loads_and_scans_and_may_come_again(engine: Engine) -> None:
+async def test_a_removed_row_disappears_and_can_be_written_again(engine: Engine) -> None:
     """R35: step 3."""
     await put_all(engine, 3)
     engine.remove(key(1), sync=True, callback=None)
@@ -177,14 +177,14 @@ async def test_a_removed_row_is_gone_from_loads_and_scans_and_may_come_again(eng
     assert engine.load(key(1)) == image(9)
 
 
-async def test_removing_what_is_not_there_is_no_error(engine: Engine) -> None:
+async def test_removing_a_missing_row_is_not_an_error(engine: Engine) -> None:
     engine.remove(key(1), sync=False, callback=None)
     engine.remove_meta("nothing", sync=True, callback=None)
     await written(engine)
     assert engine.syncs == 1
 
 
-async def test_the_later_of_put_and_remove_in_one_group_stands(engine: Engine) -> None:
+async def test_the_later_of_put_and_remove_in_one_group_wins(engine: Engine) -> None:
     engine.put(key(1), image(1), sync=True, callback=None)
     engine.remove(key(1), sync=True, callback=None)
     engine.remove(key(2), sync=True, callback=None)
@@ -207,7 +207,7 @@ async def test_meta_values_are_scanned_by_prefix_in_order_and_without_rows(engin
     assert list(engine.scan_meta("hint/n1")) == []
 
 
-async def test_a_scan_of_meta_values_shows_them_as_they_were_when_it_began(engine: Engine) -> None:
+async def test_a_scan_of_meta_values_reads_a_snapshot(engine: Engine) -> None:
     for name in ("x/1", "x/2", "x/3"):
         engine.put_meta(name, b"", sync=False, callback=None)
     await written(engine)

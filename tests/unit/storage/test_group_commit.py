@@ -11,7 +11,7 @@ from kvnode.storage.group_commit import Group, GroupCommitter
 
 
 class Bench:
-    """Groups on a loop and a disk that move only when told to."""
+    """A `GroupCommitter` whose event loop and disk the test advances manually."""
 
     def __init__(self) -> None:
         self.soon: list[Callable[[], None]] = []
@@ -44,13 +44,13 @@ def test_a_group_forms_while_another_is_written(bench: Bench) -> None:
     bench.turn()
     assert [list(group.rows) for group in bench.written] == [[b"a", b"b"]]
     bench.groups.completed()
-    bench.add(b"e")  # what comes before the next turn still joins
+    bench.add(b"e")  # A row added before the next loop iteration still joins the group.
     assert bench.ran == [b"a", b"b"]
     bench.turn()
     assert [list(group.rows) for group in bench.written] == [[b"a", b"b"], [b"c", b"d", b"e"]]
 
 
-def test_a_group_is_synced_if_any_row_asks_for_it(bench: Bench) -> None:
+def test_a_group_is_synced_if_any_row_requests_it(bench: Bench) -> None:
     bench.add(b"a", sync=False)
     bench.turn()
     bench.add(b"b", sync=False)
@@ -60,7 +60,7 @@ def test_a_group_is_synced_if_any_row_asks_for_it(bench: Bench) -> None:
     assert [group.sync for group in bench.written] == [False, True]
 
 
-def test_a_group_at_its_bound_is_closed(bench: Bench) -> None:
+def test_a_full_group_takes_no_more_rows(bench: Bench) -> None:
     third = bytes(group_commit.GROUP_BYTES_MAX // 3)
     for key in (b"a", b"b", b"c", b"d"):
         bench.groups.add(key, third, True, None)
@@ -72,7 +72,7 @@ def test_a_group_at_its_bound_is_closed(bench: Bench) -> None:
     assert bench.groups.is_idle
 
 
-def test_a_failure_is_told_once_and_nothing_runs_after_it(bench: Bench) -> None:
+def test_a_failure_is_reported_once_and_nothing_runs_after_it(bench: Bench) -> None:
     """R45: crash, never retry."""
     bench.add(b"a")
     bench.turn()

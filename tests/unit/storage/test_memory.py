@@ -1,4 +1,6 @@
-"""The reference engine loses exactly what a power cut may take: groups written since the last sync, from the end."""
+"""The in-memory engine loses exactly what a power failure can lose: a suffix of the groups written since
+the last sync.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +19,7 @@ def started(disk: MemoryDisk | None = None) -> MemoryEngine:
 
 @pytest.fixture
 async def engine() -> MemoryEngine:
-    """One synced group, then three that were only written, each changing key 0 and adding a key of its own."""
+    """An engine with one synced group and three unsynced ones. Each changes key 0 and adds a key of its own."""
     engine = started()
     for number in range(4):
         engine.put(key(0), image(number), sync=number == 0, callback=None)
@@ -27,7 +29,7 @@ async def engine() -> MemoryEngine:
 
 
 @pytest.mark.parametrize("keep", [0, 1, 2, 3])
-async def test_a_crash_keeps_what_was_synced_and_a_prefix_of_the_rest(engine: MemoryEngine, keep: int) -> None:
+async def test_a_crash_keeps_the_synced_groups_and_a_prefix_of_the_rest(engine: MemoryEngine, keep: int) -> None:
     after = started(engine.crash(keep))
     assert after.load(key(0)) == image(keep)
     assert [found for found, _ in after.scan(key(1), key(99))] == [key(10 + i) for i in range(keep + 1)]
@@ -64,7 +66,7 @@ async def test_a_failed_sync_is_fatal_and_acknowledges_nothing() -> None:
     assert engine.crash().rows == {}
 
 
-async def test_a_power_cut_brings_back_what_was_removed_without_a_sync(engine: MemoryEngine) -> None:
+async def test_a_power_failure_undoes_an_unsynced_removal(engine: MemoryEngine) -> None:
     engine.remove(key(0), sync=True, callback=None)
     await written(engine)
     engine.remove(key(10), sync=False, callback=None)

@@ -1,4 +1,4 @@
-"""What RocksDB must give us: recovery of all that was acknowledged, a refusal of all damage that is no torn tail."""
+"""The RocksDB engine recovers every acknowledged write, and rejects all corruption except a torn tail."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ AFTER_ALL = b"\xff\xff"
 
 
 def crashed(folder: Path, durability: str, rows: int) -> list[int]:
-    """Let a process write into `folder`, kill it, and return what it had acknowledged."""
+    """Run a process that writes into `folder`, kill it, and return the numbers of the rows that it acknowledged."""
     environment = {**os.environ, "PYTHONPATH": os.pathsep.join(map(str, (ROOT, ROOT / "client", ROOT / "tests")))}
     command = [sys.executable, str(WRITER), str(folder), durability]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=environment) as process:
@@ -39,7 +39,7 @@ def crashed(folder: Path, durability: str, rows: int) -> list[int]:
 
 @pytest.fixture(scope="module")
 def killed(tmp_path_factory: pytest.TempPathFactory) -> SimpleNamespace:
-    """A database as SIGKILL left it, with about 200 KiB in its log and nothing in files."""
+    """A database as SIGKILL left it, with about 200 KiB in its write-ahead log and no table files."""
     folder = tmp_path_factory.mktemp("killed") / "rows"
     acknowledged = crashed(folder, "fsync", 800)
     return SimpleNamespace(folder=folder, acknowledged=acknowledged)
@@ -70,7 +70,7 @@ def log_of(folder: Path) -> Path:
 
 
 def flip(file: Path, share: float, bit: int = 1) -> None:
-    """Let a bit of a file flip, so far from its beginning."""
+    """Flip a bit in `file`, at the fraction `share` of its length."""
     data = bytearray(file.read_bytes())
     data[int(len(data) * share)] ^= bit
     file.write_bytes(data)
@@ -88,18 +88,18 @@ async def test_a_killed_process_loses_nothing_that_it_acknowledged(
     acknowledged = crashed(tmp_path / "rows", durability, 300)
     found = set(numbers(reopened(tmp_path / "rows")))
     assert set(acknowledged) <= found
-    # Whole groups or nothing: what is there beyond the acknowledged was in flight.
+    # Groups are atomic and ordered, so the rows have no gaps. Any beyond the acknowledged ones were in flight.
     assert found == set(range(len(found)))
 
 
 async def test_a_torn_tail_costs_only_the_rows_in_it(copy: Path, killed: SimpleNamespace, reopened: Any) -> None:
-    """R46: the last record was not complete, so nothing in it was acknowledged."""
+    """R46: the last record was incomplete, so none of its rows was acknowledged."""
     log = log_of(copy)
     whole = numbers(reopened(Path(shutil.copytree(copy, copy.with_name("whole")))))
     os.truncate(log, log.stat().st_size - 5)
     torn = numbers(reopened(copy))
     assert torn == whole[: len(torn)]
-    assert len(whole) - 8 <= len(torn) < len(whole)  # a group has at most the eight rows that were in flight
+    assert len(whole) - 8 <= len(torn) < len(whole)  # A group has at most the eight rows that were in flight.
 
 
 async def test_rows_of_a_group_are_recovered_together_or_not_at_all(copy: Path, reopened: Any, tmp_path: Path) -> None:
@@ -110,12 +110,12 @@ async def test_rows_of_a_group_are_recovered_together_or_not_at_all(copy: Path, 
         os.truncate(log_of(folder), size - cut)
         engine = reopened(folder)
         seen.add(len(numbers(engine)))
-    assert len(seen) <= 2400 // 260 + 2  # whole records only: each cut inside one gives the same rows
+    assert len(seen) <= 2400 // 260 + 2  # Only whole records are recovered, so all cuts inside one give the same rows.
 
 
 @pytest.mark.parametrize("share", [0.1, 0.5, 0.9])
 async def test_a_flipped_bit_in_the_log_is_refused_and_the_file_named(copy: Path, share: float, reopened: Any) -> None:
-    """R46: damage that is not a torn tail; the node stays out (R47)."""
+    """R46, R47: this is not a torn tail, so the node must not start."""
     log = log_of(copy)
     flip(log, share, 4)
     with pytest.raises(DamagedRow, match=rf"{log}.* it must stay out: move its directory away"):
@@ -126,7 +126,7 @@ async def test_a_flipped_bit_in_the_log_is_refused_and_the_file_named(copy: Path
 async def test_a_zeroed_block_of_the_log_is_refused_although_rocksdb_would_skip_it(
     copy: Path, block: int, reopened: Any
 ) -> None:
-    """R46: acknowledged rows would be gone without a word."""
+    """R46: acknowledged rows would otherwise be lost silently."""
     log = log_of(copy)
     data = bytearray(log.read_bytes())
     data[block * BLOCK_BYTES : (block + 1) * BLOCK_BYTES] = bytes(BLOCK_BYTES)
@@ -144,8 +144,8 @@ async def test_a_log_that_ends_in_zeros_is_a_torn_tail(copy: Path, reopened: Any
 
 
 async def test_a_flipped_bit_in_a_table_file_is_refused_with_file_and_key(copy: Path, reopened: Any) -> None:
-    """R46: never served; get and scan both say so."""
-    engine = reopened(copy)  # recovery writes the log's rows into a table file
+    """R46: the data is never served, and both `load` and `scan` raise."""
+    engine = reopened(copy)  # Recovery writes the log's rows into a table file.
     await engine.close()
     (table,) = copy.glob("*.sst")
     flip(table, 0.25)
@@ -164,14 +164,14 @@ async def test_a_flipped_bit_in_a_table_file_is_refused_with_file_and_key(copy: 
         numbers(engine)
 
 
-async def test_a_large_row_lies_apart_and_is_checked_there(tmp_path: Path, reopened: Any) -> None:
-    """Or every look for a place between keys would read it.  R46: a flipped bit is found, and its file named."""
+async def test_a_large_row_is_stored_in_a_blob_file_and_verified_there(tmp_path: Path, reopened: Any) -> None:
+    """Otherwise every seek would read it. R46: a flipped bit in the blob file is detected."""
     engine = reopened(tmp_path / "rows")
     large = image(7, 100_000)
     for number in range(3):
         engine.put(key(number), large if number == 1 else image(number), sync=False, callback=None)
     await engine.close()
-    engine = reopened(tmp_path / "rows")  # recovery writes the log's rows into files
+    engine = reopened(tmp_path / "rows")  # Recovery writes the log's rows into table and blob files.
     assert engine.load(key(1)) == large
     assert numbers(engine) == [0, 1, 2]
     await engine.close()
@@ -192,8 +192,8 @@ async def test_a_missing_table_file_is_refused_by_name(copy: Path, reopened: Any
         reopened(copy)
 
 
-async def test_a_row_that_rocksdb_thinks_whole_is_still_checked(tmp_path: Path, reopened: Any) -> None:
-    """R46: the row's own CRC32C."""
+async def test_a_row_that_passes_rocksdbs_checksum_is_still_verified(tmp_path: Path, reopened: Any) -> None:
+    """R46: each row has its own CRC32C."""
     engine = reopened(tmp_path)
     engine._db.put(key(1), b"not a row, but RocksDB's checksum over it holds")
     with pytest.raises(DamagedRow, match="key 'k000001' of store 'default'"):
@@ -212,10 +212,10 @@ async def test_rows_and_meta_values_survive_a_clean_restart(tmp_path: Path, reop
     assert engine.load_meta("ceiling") == b"abc"
 
 
-async def test_a_database_is_opened_with_the_limits_of_today_not_with_those_that_it_was_made_with(
+async def test_a_reopened_database_uses_the_current_limits(
     tmp_path: Path,
 ) -> None:
-    """Else a changed limit has no effect, and files written after a restart have no filters."""
+    """Otherwise a changed limit would have no effect, and files written after a restart would have no filters."""
     for write_buffer_bytes in (1 << 20, 2 << 20):
         loop = asyncio.get_running_loop()
         limits = Limits(disk_reserve_bytes=0, write_buffer_bytes=write_buffer_bytes)
@@ -225,14 +225,14 @@ async def test_a_database_is_opened_with_the_limits_of_today_not_with_those_that
         assert "filter_policy=bloomfilter" in options
 
 
-async def test_rows_that_should_be_there_and_are_not_are_refused(tmp_path: Path, reopened: Any) -> None:
-    """R44: a lost disk is no empty disk."""
+async def test_a_missing_database_is_refused_unless_create_is_set(tmp_path: Path, reopened: Any) -> None:
+    """R44: lost data must not be mistaken for a new node."""
     with pytest.raises(StorageError, match=r"there are no rows in .*: move its directory away.* R44"):
         reopened(tmp_path, create=False)
 
 
 async def test_a_database_without_its_log_is_refused(copy: Path, reopened: Any) -> None:
-    """R46: RocksDB begins a new log, and the rows of the old one are gone without a word."""
+    """R46: RocksDB would start a new log and silently lose the rows of the old one."""
     log_of(copy).unlink()
     with pytest.raises(DamagedRow, match=r"there is no write-ahead log .*: move its directory away"):
         reopened(copy, create=False)
@@ -244,14 +244,14 @@ async def test_a_database_that_is_open_is_refused(tmp_path: Path, reopened: Any)
         reopened(tmp_path)
 
 
-async def test_a_folder_that_cannot_be_made_is_refused(tmp_path: Path, reopened: Any) -> None:
+async def test_a_directory_that_cannot_be_created_is_refused(tmp_path: Path, reopened: Any) -> None:
     (tmp_path / "file").write_text("x")
     with pytest.raises(StorageError, match="cannot be opened"):
         reopened(tmp_path / "file" / "rows")
 
 
 class FailingDisk:
-    """A database whose writes or syncs fail from some moment on."""
+    """A database wrapper that fails the method named in `fails`."""
 
     def __init__(self, database: Any) -> None:
         self._database = database
@@ -284,7 +284,7 @@ class FailingEngine(RocksEngine):
 async def test_a_failed_write_or_sync_is_fatal_and_acknowledges_nothing(
     tmp_path: Path, fails: str, calls: list[str]
 ) -> None:
-    """R45: never retried, no callback ever again."""
+    """R45: it is never retried, and no callback runs afterwards."""
     loop = asyncio.get_running_loop()
     fatal: asyncio.Future[BaseException] = loop.create_future()
     engine = FailingEngine.open(tmp_path, LIMITS, fatal.set_result, loop)
@@ -302,7 +302,7 @@ async def test_a_failed_write_or_sync_is_fatal_and_acknowledges_nothing(
     assert engine.syncs == 1
 
 
-async def test_a_last_sync_that_fails_is_fatal_so_that_no_end_passes_for_clean(
+async def test_a_failed_final_sync_is_fatal_so_the_shutdown_is_not_clean(
     tmp_path: Path,
 ) -> None:
     """R48: rows of durability "os" were acknowledged before any sync."""
@@ -315,7 +315,7 @@ async def test_a_last_sync_that_fails_is_fatal_so_that_no_end_passes_for_clean(
     assert [type(error) for error in fatal] == [StorageError]
 
 
-async def test_rows_that_are_not_synced_fill_the_disk_no_further_than_its_reserve(
+async def test_unsynced_writes_also_trigger_the_free_space_check(
     tmp_path: Path, reopened: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """R68, R48."""
@@ -325,14 +325,14 @@ async def test_rows_that_are_not_synced_fill_the_disk_no_further_than_its_reserv
     for number in range(3):
         engine.put(key(number), image(number, 20_000), sync=False, callback=None)
     await written(engine, sync=False)
-    await engine.close()  # the thread has looked by then
+    await engine.close()  # The sync thread has checked the free space by then.
     assert not engine.groups.has_space
 
 
 async def test_below_the_reserve_the_disk_counts_as_full_until_there_is_space_again(
     tmp_path: Path, reopened: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """R68: writes are refused below a reserve; it is looked at while groups are written."""
+    """R68: free space is checked while groups are written, and writes are rejected below the reserve."""
     engine = reopened(tmp_path)
     engine._reserve_bytes = 1000
     free = SimpleNamespace(f_bavail=0, f_frsize=1)

@@ -1,4 +1,4 @@
-"""A row comes back exactly as it was put, or is refused; there is nothing in between (R46)."""
+"""A row either decodes to exactly the state that was encoded, or is rejected (R46)."""
 
 from __future__ import annotations
 
@@ -47,12 +47,12 @@ SOME = [
 
 
 @given(keys, images)
-def test_an_image_comes_back_as_it_was(key: bytes, image: KeyState) -> None:
+def test_a_key_state_round_trips(key: bytes, image: KeyState) -> None:
     assert row_codec.decode(key, row_codec.encode(key, image)) == image
 
 
 @pytest.mark.parametrize("image", SOME)
-def test_a_row_cut_short_anywhere_is_refused(image: KeyState) -> None:
+def test_a_truncated_row_is_refused(image: KeyState) -> None:
     row = row_codec.encode(KEY, image)
     for size in range(len(row)):
         with pytest.raises(DamagedRow):
@@ -85,7 +85,7 @@ def test_a_row_under_another_key_is_refused(key: bytes, other: bytes, image: Key
             row_codec.decode(other, row_codec.encode(key, image))
 
 
-def test_a_refusal_names_key_store_and_partition_and_what_to_do() -> None:
+def test_the_error_names_the_key_store_partition_and_remedy() -> None:
     with pytest.raises(DamagedRow) as caught:
         row_codec.decode(KEY, bytes(40))
     assert str(caught.value) == (
@@ -96,20 +96,20 @@ def test_a_refusal_names_key_store_and_partition_and_what_to_do() -> None:
 
 
 @pytest.mark.parametrize("head", [b"\x07\x00" + bytes(20), b"\x01\x20" + bytes(20)])
-def test_a_format_or_flag_of_a_later_version_is_refused_although_the_checksum_holds(head: bytes) -> None:
+def test_an_unknown_format_or_flag_is_refused_despite_a_valid_checksum(head: bytes) -> None:
     row = head + row_codec._CRC.pack(row_codec.crc32c(head, row_codec.crc32c(KEY)))
     with pytest.raises(DamagedRow, match="which this version does not know"):
         row_codec.decode(KEY, row)
 
 
-def test_lengths_that_do_not_add_up_are_refused_although_the_checksum_holds() -> None:
+def test_inconsistent_lengths_are_refused_despite_a_valid_checksum() -> None:
     head = row_codec._HEAD.pack(1, 0, 5, 0, 0, 0, 0)
     with pytest.raises(DamagedRow, match="not what its head says"):
         row_codec.decode(KEY, head + row_codec._CRC.pack(row_codec.crc32c(head, row_codec.crc32c(KEY))))
 
 
 @given(st.text(max_size=20), st.binary(max_size=100))
-def test_a_meta_value_comes_back_as_it_was(name: str, value: bytes) -> None:
+def test_a_meta_value_round_trips(name: str, value: bytes) -> None:
     key = row_codec.meta_key(name)
     assert row_codec.decode_meta(key, row_codec.encode_meta(key, value)) == value
 
@@ -130,11 +130,11 @@ def test_a_damaged_meta_value_is_refused_by_name() -> None:
             row_codec.decode_meta(key, damaged)
 
 
-def test_a_meta_key_sorts_behind_every_row_key() -> None:
+def test_a_meta_key_sorts_after_every_row_key() -> None:
     assert row_codec.meta_key("") > b"\xff\xfe" + b"\xff" * 1000
 
 
-def test_a_row_is_not_taken_for_a_meta_value_nor_the_other_way_round() -> None:
+def test_rows_and_meta_values_are_not_mistaken_for_each_other() -> None:
     key = row_codec.meta_key("x")
     with pytest.raises(DamagedRow):
         row_codec.decode_meta(key, row_codec.encode(key, EMPTY_KEY_STATE))

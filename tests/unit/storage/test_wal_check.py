@@ -1,4 +1,4 @@
-"""The look at the write-ahead logs beside RocksDB's own recovery: healthy logs pass, whatever their rows' sizes."""
+"""The write-ahead log check accepts healthy logs with rows of any size, and detects corruption that RocksDB ignores."""
 
 from __future__ import annotations
 
@@ -19,14 +19,14 @@ from kvnode.storage.wal_check import check_logs
 
 BLOCK_BYTES = 32 * 1024
 RECORD_BYTES = 7
-PUT_BYTES = 12 + 1 + 1 + 8 + 3  # batch header, type, length of the key, key, length of a value of 16 KiB and more
+PUT_BYTES = 12 + 1 + 1 + 8 + 3  # Batch header, type, key length, key, and the length of a value of 16 KiB or more.
 LONG_BYTES = 1 << 14
 LIMITS = Limits(write_buffer_bytes=64 << 20, block_cache_bytes=1 << 20)
 FEW = settings(max_examples=25, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 
 
 class Written:
-    """A database that is written to batch by batch and copied as a crash at any moment would leave it."""
+    """A database that a test writes batch by batch, and can copy in the state that a crash would leave."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -59,7 +59,7 @@ class Written:
 
 
 def recovered(folder: Path) -> int:
-    """Let RocksDB recover what is there, check that no row is missing between others, and count them."""
+    """Open the database with RocksDB's own recovery, check that its rows have no gaps, and return their number."""
     database = Rdict(str(folder), _options(LIMITS))
     keys = list(database.keys())
     database.close()
@@ -68,20 +68,20 @@ def recovered(folder: Path) -> int:
 
 
 def checked_and_recovered(folder: Path) -> int:
-    """Do what a node's start does."""
+    """Check the logs and then recover the database, as a starting node does."""
     check_logs(folder)
     return recovered(folder)
 
 
 @pytest.fixture
 def fresh(tmp_path: Path) -> Callable[[], Path]:
-    """Paths that do not exist yet."""
+    """A function that returns a new, unused path on each call."""
     made = iter(range(10_000))
     return lambda: tmp_path / str(next(made))
 
 
-def test_a_healthy_log_passes_whatever_is_left_of_a_block(fresh: Callable[[], Path]) -> None:
-    """R46: with 7 to 18 bytes left the header of the next batch is split over two fragments."""
+def test_a_healthy_log_passes_at_any_block_alignment(fresh: Callable[[], Path]) -> None:
+    """R46: with 7 to 18 bytes left in a block, the next batch's header is split across two fragments."""
     written = Written(fresh())
     for left in range(48):
         written.write(300)
@@ -96,10 +96,8 @@ def test_a_healthy_log_passes_whatever_is_left_of_a_block(fresh: Callable[[], Pa
 
 
 @pytest.mark.parametrize("left", [6, 7, 8, 12, 18, 19, 40])
-def test_a_batch_whose_end_was_torn_off_counts_as_none_when_the_next_log_begins(
-    left: int, fresh: Callable[[], Path]
-) -> None:
-    """R46: RocksDB gives its number to the first batch of the log that it writes after the recovery."""
+def test_a_torn_batch_does_not_count_when_the_next_log_begins(left: int, fresh: Callable[[], Path]) -> None:
+    """R46: RocksDB reuses its sequence number for the first batch after the recovery."""
     before = Written(fresh())
     before.write(300)
     before.fill(left)
@@ -107,13 +105,13 @@ def test_a_batch_whose_end_was_torn_off_counts_as_none_when_the_next_log_begins(
     crash = before.crashed(fresh())
     before.close()
     torn = next(crash.glob("*.log"))
-    os.truncate(torn, torn.stat().st_size - 5)  # its FIRST is whole, its LAST is not; or its only fragment is torn
+    os.truncate(torn, torn.stat().st_size - 5)  # This tears the batch's LAST fragment, or its only one.
     kept = torn.read_bytes()
     after = Written(crash)
     after.write(100)
     copy = after.crashed(fresh())
     after.close()
-    (copy / torn.name).write_bytes(kept)  # as if the process had died before the old log was removed
+    (copy / torn.name).write_bytes(kept)  # Simulate a crash before the old log was deleted.
     assert len(list(copy.glob("*.log"))) == 2
     check_logs(copy)
 
@@ -127,10 +125,10 @@ def test_a_batch_whose_end_was_torn_off_counts_as_none_when_the_next_log_begins(
     ),
     kept=st.floats(0, 1),
 )
-def test_a_log_of_any_rows_cut_anywhere_passes_and_rocksdb_recovers_the_rows_before_the_cut(
+def test_a_log_truncated_anywhere_passes_and_the_earlier_rows_are_recovered(
     batches: list[int | list[int]], kept: float, fresh: Callable[[], Path]
 ) -> None:
-    """R46: a torn tail is no damage.  A number stands for a row that leaves so many bytes of a block."""
+    """R46: a torn tail is not corruption. An integer batch is a row that leaves that many bytes free in its block."""
     written = Written(fresh())
     for batch in batches:
         if isinstance(batch, int):
@@ -149,10 +147,10 @@ def test_a_log_of_any_rows_cut_anywhere_passes_and_rocksdb_recovers_the_rows_bef
 
 @FEW
 @given(sizes=st.lists(st.integers(0, 70_000), min_size=2, max_size=20), data=st.data())
-def test_a_log_that_lacks_its_last_batches_is_refused_if_a_newer_one_stands_behind_it(
+def test_a_truncated_log_is_refused_if_a_newer_log_follows(
     sizes: list[int], data: st.DataObject, fresh: Callable[[], Path]
 ) -> None:
-    """R46: RocksDB itself would go on with the newer log without a word."""
+    """R46: RocksDB itself would silently continue with the newer log."""
     written = Written(fresh())
     ends = [0]
     for size in sizes:
@@ -172,12 +170,12 @@ def test_a_log_that_lacks_its_last_batches_is_refused_if_a_newer_one_stands_behi
 
 
 @pytest.mark.parametrize("record", [0, 30, 59])
-def test_a_bit_that_flips_in_a_records_header_never_passes_for_a_torn_tail(
+def test_a_flipped_bit_in_a_record_header_is_never_taken_for_a_torn_tail(
     record: int, fresh: Callable[[], Path]
 ) -> None:
-    """R46: a length that leads behind the end of the file, and kinds that RocksDB has for logs that it recycles.
+    """R46: this covers lengths that point past the end of the file, and the record types of recycled logs.
 
-    RocksDB alone drops this record and all that follow it, or does not come back.
+    RocksDB alone would drop this record and all later ones, or hang.
     """
     written = Written(fresh())
     for _ in range(60):

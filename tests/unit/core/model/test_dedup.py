@@ -1,4 +1,4 @@
-"""R23, R24: what is remembered of answered operations, for how long, and within which bound."""
+"""R23, R24: which outcomes the deduplication table keeps, for how long, and within which size limit."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def window(*entries: tuple[bytes, int, int, Completed]) -> DedupTable:
     return made
 
 
-def test_what_was_recorded_is_found_and_nothing_else() -> None:
+def test_only_recorded_operations_are_found() -> None:
     """R23."""
     made = window((A, 3, 5, done()))
     assert made.find(A, 5) == done()
@@ -46,7 +46,7 @@ def test_what_was_recorded_is_found_and_nothing_else() -> None:
     assert made.find(B, 5) is None
 
 
-def test_an_outcome_has_its_version_and_its_time_of_issue() -> None:
+def test_an_outcome_keeps_its_version_and_issue_time() -> None:
     outcome = done(number=3, issued_ms=77)
     assert (outcome.result, outcome.deadline_ms) == (APPLIED, 1000)
     assert (done(number=3, issued_ms=77).version, done(number=3, issued_ms=77).issued_ms) == (version(3), 77)
@@ -54,7 +54,7 @@ def test_an_outcome_has_its_version_and_its_time_of_issue() -> None:
     assert len(NO_VERSION_PADDED) == VERSION_BYTES
 
 
-def test_an_operation_below_its_series_mark_was_answered_and_one_at_it_was_not() -> None:
+def test_only_operations_below_the_first_incomplete_sequence_are_acknowledged() -> None:
     """R23."""
     made = window((A, 3, 5, done()))
     assert made.is_acknowledged(A, 2)
@@ -62,23 +62,23 @@ def test_an_operation_below_its_series_mark_was_answered_and_one_at_it_was_not()
     assert not made.is_acknowledged(B, 2)
 
 
-def test_recording_forgets_the_operations_below_the_mark_and_no_others() -> None:
-    """R23: RIFL's scheme."""
+def test_recording_drops_exactly_the_acknowledged_outcomes() -> None:
+    """R23: this is the garbage collection of RIFL."""
     made = window((A, 1, 1, done()), (A, 1, 2, done()), (B, 1, 1, done()), (A, 2, 3, done()))
     assert made.find(A, 1) is None
     assert made.find(A, 2) == made.find(A, 3) == made.find(B, 1) == done()
     assert made.size == 3
 
 
-def test_a_mark_never_falls() -> None:
-    """R23: an attempt delayed from before the mark advanced carries an old one."""
+def test_the_first_incomplete_sequence_never_decreases() -> None:
+    """R23: a delayed attempt carries an outdated number."""
     made = window((A, 4, 6, done()), (A, 1, 5, done()))
     assert made.is_acknowledged(A, 3)
     assert made.find(A, 5) is not None
 
 
 def test_an_entry_inherits_the_latest_deadline_of_those_it_replaces() -> None:
-    """R24: else a delayed attempt of one of them outlives the mark that refuses it."""
+    """R24: otherwise a delayed attempt could arrive after the sequence number that rejects it has expired."""
     made = window((A, 1, 1, done(9000)), (A, 1, 2, done(500)), (A, 3, 3, done(700)))
     assert made.find(A, 3) == done(9000)
     made.expire(700 + KEEP_AFTER_DEADLINE_MS)
@@ -104,7 +104,7 @@ def test_an_entry_is_dropped_only_by_a_ballot_60_s_past_its_deadline(ballot_ms: 
     assert made.size == stays
 
 
-def test_a_mark_goes_with_the_last_entry_that_carries_it_and_not_before() -> None:
+def test_the_first_incomplete_sequence_expires_with_the_last_entry_of_its_series() -> None:
     """R24."""
     made = window((A, 5, 5, done(1000)), (A, 5, 6, done(2000)))
     made.expire(1000 + KEEP_AFTER_DEADLINE_MS)
@@ -119,7 +119,7 @@ def full() -> DedupTable:
     return window(*((A, 1, sequence, done(issued_ms=sequence)) for sequence in range(1, ENTRIES_MAX + 1)))
 
 
-def test_a_window_holds_1024_entries_and_those_that_were_issued_first_make_room() -> None:
+def test_a_table_holds_1024_entries_and_evicts_the_earliest_issued() -> None:
     """R24."""
     made = full()
     assert made.make_room(B, 1, 0, 3000)
@@ -131,8 +131,8 @@ def test_a_window_holds_1024_entries_and_those_that_were_issued_first_make_room(
     assert not made.may_have_forgotten(128, 1001, 900)
 
 
-def test_nobody_is_crowded_out_within_half_a_second() -> None:
-    """R24: or those who wait would be shut out with them, and one wrong clock everybody until its time."""
+def test_no_outcome_is_evicted_within_half_a_second() -> None:
+    """R24: otherwise queued operations would be rejected too, and one wrong clock could block all clients."""
     made = full()
     assert not made.make_room(B, 1, 0, CROWDED_AFTER_MS + 1)
     assert made.make_room(B, 1, 0, CROWDED_AFTER_MS + 3)
@@ -140,8 +140,8 @@ def test_nobody_is_crowded_out_within_half_a_second() -> None:
     assert not made.may_have_forgotten(3, 1000, 3)
 
 
-def test_operations_of_the_future_fill_half_of_a_window() -> None:
-    """R24: they cannot be crowded out before their time has come, and would lock the key until then."""
+def test_future_dated_operations_fill_at_most_half_of_the_table() -> None:
+    """R24: they cannot be evicted before their issue time, and would block the key until then."""
     made, ahead_ms = DedupTable(), AHEAD_MS + 2
     for number in range(ENTRIES_MAX):
         series = b"%08d" % number
@@ -155,8 +155,8 @@ def test_operations_of_the_future_fill_half_of_a_window() -> None:
     made.invariants()
 
 
-def test_a_series_crowds_out_only_who_was_there_before() -> None:
-    """R24: the others of its own burst are on their way, and its mark will make room."""
+def test_a_series_evicts_only_outcomes_older_than_its_own() -> None:
+    """R24: more of its operations may be in flight, and it frees space itself as it advances."""
     made = full()
     assert not made.make_room(A, 1, 0, 10**6)
     others = window(*((B, 1, 1, done(issued_ms=500)), *((A, 1, n, done(issued_ms=n)) for n in range(1, ENTRIES_MAX))))
@@ -164,8 +164,8 @@ def test_a_series_crowds_out_only_who_was_there_before() -> None:
     assert (others.find(A, 128), others.find(A, 129)) == (None, done(issued_ms=129))
 
 
-def test_what_is_late_is_forgotten_as_soon_as_there_is_much_and_noted() -> None:
-    """R24: an operation of that time is not called "not applied" any more."""
+def test_a_large_table_drops_outcomes_at_their_deadline_and_records_that() -> None:
+    """R24: an operation with such a deadline is no longer reported as "not applied"."""
     made = window(*((A, 1, sequence, done(sequence)) for sequence in range(1, KEPT_LATE_MAX + 2)))
     made.expire(50)
     assert (made.find(A, 49), made.find(A, 50)) == (None, done(50))
@@ -174,8 +174,8 @@ def test_what_is_late_is_forgotten_as_soon_as_there_is_much_and_noted() -> None:
     assert not made.may_have_forgotten(1, 49, 49), "one that is in time cannot be among them"
 
 
-def test_what_was_forgotten_is_noted_for_as_long_as_somebody_may_ask() -> None:
-    """R24, R35: then the record of a deleted key may go."""
+def test_the_record_of_dropped_outcomes_lasts_while_a_retry_may_arrive() -> None:
+    """R24, R35: after that, the tombstone of a deleted key can be purged."""
     made = window(*((A, 1, sequence, done()) for sequence in range(1, KEPT_LATE_MAX + 2)))
     made.expire(1001)
     assert made.size == 0
@@ -186,8 +186,8 @@ def test_what_was_forgotten_is_noted_for_as_long_as_somebody_may_ask() -> None:
     assert again.encode() == b""
 
 
-def test_a_window_of_before_times_of_issue_were_noted_is_read_as_it_was_meant() -> None:
-    """Its eight bytes are zeros: nothing of it makes room before its deadline."""
+def test_an_old_format_entry_without_an_issue_time_uses_its_deadline() -> None:
+    """Its issue time is zero on disk, and it is not evicted before its deadline."""
     old = struct.pack(">8sQQBQ44s", A, 2, 3, APPLIED, 1000, version(9))
     made = DedupTable.decode(old)
     assert made.encode() == old
@@ -196,8 +196,8 @@ def test_a_window_of_before_times_of_issue_were_noted_is_read_as_it_was_meant() 
     assert (found.version, found.issued_ms) == (version(9), 1000)
 
 
-def test_a_full_window_has_room_for_a_series_whose_mark_advances() -> None:
-    """R24: what it drops makes the room."""
+def test_a_full_table_has_space_for_a_series_that_advances() -> None:
+    """R24: dropping the acknowledged outcomes frees the space."""
     made = full()
     assert made.make_room(A, 2, 0, 900)
     made.record(A, 2, ENTRIES_MAX + 1, done())

@@ -1,4 +1,4 @@
-"""R2, R3: stamps rise, no key gets a version twice, and no clock is pulled far ahead by anybody."""
+"""R2, R3: HLC timestamps increase, no key gets a version twice, and a far-future timestamp advances no clock."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ NOW_MS = 1_700_000_000_000
 FAR_MS = NOW_MS + 7_200_000
 
 
-def test_stamps_rise_while_time_stands_or_falls_a_little() -> None:
+def test_timestamps_increase_when_time_stops_or_moves_back_slightly() -> None:
     """R2."""
     made = HybridClock(500)
     stamps = [made.issue(ms) for ms in (NOW_MS, NOW_MS, NOW_MS - 400, NOW_MS + 1)]
@@ -20,15 +20,15 @@ def test_stamps_rise_while_time_stands_or_falls_a_little() -> None:
 
 
 @pytest.mark.parametrize("above_ms", [NOW_MS - 9000, NOW_MS + 20, NOW_MS + 500, NOW_MS + 501, FAR_MS])
-def test_a_stamp_is_greater_than_what_it_must_be_above(above_ms: int) -> None:
-    """R29: whatever clock that was of."""
+def test_a_timestamp_exceeds_the_given_lower_bound(above_ms: int) -> None:
+    """R29: the bound may come from any clock."""
     above = timestamp_from_ms(above_ms) + 5
     assert HybridClock(500).issue(NOW_MS, above) == max(above + 1, timestamp_from_ms(NOW_MS))
 
 
 @pytest.mark.parametrize("ahead_ms", [501, 5_000, 10**9])
-def test_a_stamp_far_ahead_moves_no_clock(ahead_ms: int) -> None:
-    """R2: neither when it is received, nor when a key needs one above it."""
+def test_a_far_future_timestamp_does_not_advance_the_clock(ahead_ms: int) -> None:
+    """R2: neither when it is received, nor when a key needs a timestamp above it."""
     made = HybridClock(500)
     far = timestamp_from_ms(NOW_MS + ahead_ms)
     made.observe(far, NOW_MS)
@@ -43,12 +43,12 @@ def test_a_stamp_far_ahead_moves_no_clock(ahead_ms: int) -> None:
         (
             timestamp_from_ms(NOW_MS) + 0xFFFF,
             timestamp_from_ms(NOW_MS + 1),
-        ),  # a full counter carries into the milliseconds
-        (timestamp_from_ms(NOW_MS + 500), timestamp_from_ms(NOW_MS + 500) + 1),  # exactly max_offset ahead
+        ),  # A counter overflow carries into the milliseconds.
+        (timestamp_from_ms(NOW_MS + 500), timestamp_from_ms(NOW_MS + 500) + 1),  # Exactly max_offset ahead.
         (timestamp_from_ms(NOW_MS - 400), timestamp_from_ms(NOW_MS) + 1),
     ],
 )
-def test_the_next_stamp_is_greater_than_the_last_and_than_what_was_received(received: int, following: int) -> None:
+def test_the_next_timestamp_exceeds_the_last_issued_and_the_received_one(received: int, following: int) -> None:
     """R2."""
     made = HybridClock(500)
     made.issue(NOW_MS)
@@ -56,7 +56,7 @@ def test_the_next_stamp_is_greater_than_the_last_and_than_what_was_received(rece
     assert made.issue(NOW_MS) == following
 
 
-def test_a_clock_that_was_ahead_alone_is_back_at_once() -> None:
+def test_a_clock_that_was_ahead_recovers_immediately() -> None:
     """R4."""
     made = HybridClock(500)
     assert timestamp_to_ms(made.issue(FAR_MS)) == FAR_MS
@@ -64,8 +64,8 @@ def test_a_clock_that_was_ahead_alone_is_back_at_once() -> None:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_no_key_gets_a_version_twice_wherever_time_goes(seed: int) -> None:
-    """R3: each is above what the key shows; some are asked for and never used, so the key does not show them."""
+def test_no_key_gets_a_version_twice_however_the_clock_jumps(seed: int) -> None:
+    """R3: each timestamp exceeds the key's current one. Some are issued but never stored."""
     rng = random.Random(seed)
     made, shown, issued = HybridClock(5), 0, set()
     for _ in range(3000):
@@ -77,8 +77,8 @@ def test_no_key_gets_a_version_twice_wherever_time_goes(seed: int) -> None:
             shown = stamp
 
 
-def test_no_life_of_a_node_stamps_as_another_did() -> None:
-    """R3: whatever its clock says; nor as another node."""
+def test_writer_ids_are_unique_across_nodes_and_incarnations() -> None:
+    """R3: this also holds after the clock moves backwards."""
     writers = [
         writer_id(node, incarnation) for node in (7 << 40, (7 << 40) + (1 << 24)) for incarnation in range(1, 99)
     ]
@@ -89,7 +89,7 @@ def test_no_life_of_a_node_stamps_as_another_did() -> None:
     assert made.writer not in writers
 
 
-def test_a_token_does_not_come_to_a_stamp_that_was_issued_far_ahead() -> None:
+def test_a_token_cannot_cause_a_far_future_timestamp_to_be_reissued() -> None:
     """Simulator seed 22725."""
     made = HybridClock(100, writer_id(1 << 40, 1))
     issued = [(made.issue(ms, timestamp_from_ms(168)), made.writer) for ms in (0, 0, 68, 68)]

@@ -1,4 +1,4 @@
-"""R5, R7, R8, R15: how ballots and versions are made, and how an entry stands to a record."""
+"""R5, R7, R8, R15: building ballots and versions, and comparing an overlay entry with a record."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from kvnode.core.model.version import (
 )
 
 
-def test_the_greatest_ballot_of_a_time_covers_every_ballot_of_it_and_none_after() -> None:
+def test_the_greatest_ballot_of_a_time_covers_that_time_and_no_later_one() -> None:
     """R11."""
     covering = ballot_greatest_at(stamp(3))
     assert len(covering) == BALLOT_BYTES
@@ -30,7 +30,7 @@ def test_the_greatest_ballot_of_a_time_covers_every_ballot_of_it_and_none_after(
     assert covering < ballot_make(stamp(4), 0, 0, 0)
 
 
-def test_no_ballot_of_an_issuer_is_ever_used_twice_though_its_clock_stands() -> None:
+def test_ballots_are_unique_even_if_the_clock_stops() -> None:
     """R5: the issue number counts every ballot, `next` included."""
     issuer = BallotIssuer(5, 3)
     made = []
@@ -41,15 +41,15 @@ def test_no_ballot_of_an_issuer_is_ever_used_twice_though_its_clock_stands() -> 
 
 
 @pytest.mark.parametrize(("time", "issued"), [(10, 1001), (2000, 2000)])
-def test_an_issued_ballot_lies_above_the_one_seen_and_does_not_wait_for_time(time: int, issued: int) -> None:
-    """R5: by one counter step, unless the clock is further on."""
+def test_an_issued_ballot_exceeds_the_one_seen_without_waiting_for_the_clock(time: int, issued: int) -> None:
+    """R5: it is one counter step greater, unless the clock is further ahead."""
     seen = ballot_make(1000, 2**64 - 1, 2**32 - 1, 2**64 - 1)
     made = BallotIssuer(1, 1).issue(time, seen)
     assert made > seen
     assert ballot_timestamp(made) == issued
 
 
-def test_the_following_ballot_has_the_same_time_and_lies_above() -> None:
+def test_the_following_ballot_is_greater_and_has_the_same_time() -> None:
     """R16."""
     issuer = BallotIssuer(1, 1)
     made = issuer.issue(7, NO_BALLOT)
@@ -59,7 +59,7 @@ def test_the_following_ballot_has_the_same_time_and_lies_above() -> None:
     assert next_ballot < BallotIssuer(2, 1).issue(7, NO_BALLOT), "no other node's ballot of the same time lies between"
 
 
-def test_versions_of_a_batch_rise_and_an_eventual_write_on_them_is_later_than_all() -> None:
+def test_versions_increase_within_a_batch_and_an_eventual_write_follows_them() -> None:
     """R7."""
     batch = [version(3, index) for index in range(3)]
     assert batch == sorted(set(batch))
@@ -70,7 +70,7 @@ def test_versions_of_a_batch_rise_and_an_eventual_write_on_them_is_later_than_al
 # -- entry_counts (R15)
 
 FOLDED = version_fold(version(3), eventual(3, 5))
-"""It has the entry's stamp, so that has at most one effect."""
+"""A folded record has the entry's timestamp, so the entry takes effect at most once."""
 
 
 @pytest.mark.parametrize(
@@ -90,7 +90,7 @@ FOLDED = version_fold(version(3), eventual(3, 5))
         (entry(0, 1), version(3), False, False),
     ],
 )
-def test_an_entry_counts_over_exactly_the_base_that_it_had_seen(
+def test_an_entry_applies_only_to_the_base_that_it_had_seen(
     made: Entry, base: Version, base_is_absent: bool, counts: bool
 ) -> None:
     """R15."""
@@ -100,7 +100,7 @@ def test_an_entry_counts_over_exactly_the_base_that_it_had_seen(
 # -- entry_is_above (R15)
 
 
-def test_an_entry_naming_a_greater_sballot_is_above() -> None:
+def test_an_entry_with_a_greater_base_ballot_is_above_the_base() -> None:
     """R15."""
     assert entry_is_above(entry(4, 1), version(3))
     assert entry_is_above(entry(4, 1), NO_VERSION)
@@ -125,17 +125,17 @@ def test_an_entry_naming_a_greater_sballot_is_above() -> None:
         (entry(2, 1), version(3), True, False),
     ],
 )
-def test_a_replica_shows_an_entry_that_had_seen_its_record_or_follows_a_settled_tombstone(
+def test_an_entry_is_visible_if_it_had_seen_the_record_or_follows_a_settled_tombstone(
     made: Entry, committed: Version, is_settled: bool, is_shown: bool
 ) -> None:
-    """R8, R38, C4: no stamp, however late, beats a strong write that it had not seen."""
+    """R8, R38, C4: no timestamp, however late, lets an entry beat a strong write that it had not seen."""
     assert entry_visible(made, committed, is_settled) is is_shown
 
 
-# -- texts
+# -- Formatting
 
 
-def test_texts_name_their_parts_and_a_dash_stands_for_none() -> None:
+def test_ballots_and_versions_are_formatted_with_a_dash_for_none() -> None:
     assert ballot_text(NO_BALLOT) == version_text(NO_VERSION) == "-"
     assert ballot_text(ballot_make((5 << 16) + 2, 10, 3, 4)) == "5.2@000000000000000a/3#4"
     assert ballot_text(ballot_greatest_at((5 << 16) + 2)) == "up to 5.2"

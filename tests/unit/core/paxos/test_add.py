@@ -1,4 +1,4 @@
-"""R72: an add counts once, and whoever asks again is told its own sum."""
+"""R72: an add is applied once, and a retry returns the same sum."""
 
 from __future__ import annotations
 
@@ -36,8 +36,8 @@ def run(base: Record, *operations: Operation, at: int = 9) -> Change:
         (holding(FIVE, MS), 2, b"\x012"),
     ],
 )
-def test_an_add_makes_the_sum_with_what_stands_and_tells_it(base: Record, amount: int, content: bytes) -> None:
-    """R72: what is absent, deleted or expired counts as 0."""
+def test_an_add_stores_and_returns_the_sum(base: Record, amount: int, content: bytes) -> None:
+    """R72: an absent, deleted or expired key counts as 0."""
     change = run(base, operation(add(amount)))
     assert change.record.content == content
     assert split_sum(change.results[0].version) == (change.record.version, int(content[1:]))
@@ -56,7 +56,7 @@ def test_an_add_makes_the_sum_with_what_stands_and_tells_it(base: Record, amount
         (b"\x01%d" % (INTEGER_MAX + 1), add(-1)),
     ],
 )
-def test_an_add_that_is_refused_changes_nothing_and_shows_what_stands(content: bytes, step: Edit, attempt: int) -> None:
+def test_a_rejected_add_changes_nothing_and_returns_the_current_value(content: bytes, step: Edit, attempt: int) -> None:
     """R17, R23, R72."""
     base = holding(content)
     change = run(base, operation(step, attempt=attempt))
@@ -68,14 +68,14 @@ def test_an_add_that_is_refused_changes_nothing_and_shows_what_stands(content: b
 @pytest.mark.parametrize(
     ("base", "expires_at_ms"), [(holding(FIVE, MS + 7), MS + 7), (holding(FIVE), 0), (NO_RECORD, MS + 9)]
 )
-def test_an_add_keeps_the_expiry_that_it_finds_and_its_own_is_for_a_new_value(base: Record, expires_at_ms: int) -> None:
+def test_an_add_keeps_an_existing_expiry_and_sets_one_only_on_a_new_value(base: Record, expires_at_ms: int) -> None:
     """R63, R72."""
     change = run(base, operation(add(1, expires_at_ms=MS + 9)))
     assert body_times(change.record.body) == (expires_at_ms, MS)
 
 
-def test_a_repeated_add_is_told_its_own_sum_and_version_whatever_was_added_since() -> None:
-    """R23, R72: people make ids of it."""
+def test_a_retried_add_returns_its_original_sum_and_version() -> None:
+    """R23, R72: applications use the sum as a unique id."""
     adds = [operation(add(4**number), sequence=number + 1) for number in range(3)]
     first = run(holding(FIVE), *adds)
     assert [split_sum(result.version)[1] for result in first.results] == [6, 10, 26]
@@ -85,8 +85,8 @@ def test_a_repeated_add_is_told_its_own_sum_and_version_whatever_was_added_since
     assert again.record == later.record
 
 
-def test_steps_of_a_transaction_add_to_what_the_one_before_has_left() -> None:
-    """R57, R72: the answer has a sum only if an add was the last."""
+def test_each_step_of_a_transaction_adds_to_the_result_of_the_previous_step() -> None:
+    """R57, R72: the result includes a sum only if the last step is an add."""
     change = run(holding(b"\x00text"), operation(delete(), create(b""), delete(), add(3), add(4)))
     assert split_sum(change.results[0].version) == (version(9), 7)
     assert run(holding(FIVE), operation(add(3), put(b"x"))).results == [Result(APPLIED, version(9))]
@@ -94,8 +94,8 @@ def test_steps_of_a_transaction_add_to_what_the_one_before_has_left() -> None:
     assert (refused.results[0].kind, refused.record) == (CONFLICT, holding(FIVE))
 
 
-def test_a_sum_is_remembered_for_as_long_as_any_outcome() -> None:
-    """R24, R72: its time of issue stands where that of the others does."""
+def test_a_sum_is_retained_as_long_as_any_other_outcome() -> None:
+    """R24, R72: its issue time is stored at the same offset as in other entries."""
     change = run(holding(FIVE), operation(add(-6)))
     found = DedupTable.decode(change.record.window).find(b"s" * 8, 1)
     assert found is not None

@@ -1,4 +1,4 @@
-"""R14-R16, R23-R24, R63: what a round makes of a key, and which results it may tell on its promises alone (R17)."""
+"""R14-R17, R23-R24, R63: how the change function transforms a key, and which results need no accept."""
 
 from __future__ import annotations
 
@@ -35,10 +35,10 @@ def remembered(*entries: tuple[int, int, Completed]) -> Record:
     return BASE._replace(window=made.encode())
 
 
-# -- reads and the base
+# -- Reads
 
 
-def test_a_read_keeps_the_base_and_its_version_and_needs_only_evidence() -> None:
+def test_a_read_keeps_the_base_and_needs_no_accept() -> None:
     """R7, R17."""
     change = run(operation())
     assert change.record == BASE
@@ -47,17 +47,17 @@ def test_a_read_keeps_the_base_and_its_version_and_needs_only_evidence() -> None
 
 
 @pytest.mark.parametrize("base", [NO_RECORD, record(3, b"")])
-def test_a_read_of_an_absent_or_deleted_key_shows_nothing_and_makes_no_tombstone(base: Record) -> None:
+def test_a_read_of_an_absent_or_deleted_key_returns_nothing_and_writes_nothing(base: Record) -> None:
     change = run(operation(), base=base)
     assert body_content(change.results[0].body) == b""
     assert change.record == base
     assert not change.needs_accept
 
 
-# -- the overlay
+# -- Overlay
 
 
-def test_a_fold_takes_the_entrys_value_and_stamp_and_the_bases_sballot() -> None:
+def test_a_fold_takes_the_entrys_value_and_timestamp_and_the_records_base_ballot() -> None:
     """R7, R15."""
     change = run(operation(), entry=entry(3, 5, b"e", expires_at_ms=MS + 10**6))
     assert change.record.content == b"\x00e"
@@ -67,15 +67,15 @@ def test_a_fold_takes_the_entrys_value_and_stamp_and_the_bases_sballot() -> None
     assert change.needs_accept
 
 
-def test_a_fold_over_nothing_has_no_sballot_and_keeps_the_entrys_version() -> None:
+def test_a_fold_into_an_absent_key_keeps_the_entrys_version() -> None:
     """R7."""
     change = run(operation(), base=NO_RECORD, entry=entry(0, 5))
     assert change.record.version == eventual(0, 5)
     assert change.record.version[:28] == NO_BASE_BALLOT
 
 
-def test_a_fold_keeps_the_registers_request_window() -> None:
-    """R15, R24, C14: else the retry of an applied create answers "did not apply"."""
+def test_a_fold_keeps_the_dedup_table() -> None:
+    """R15, R24, C14: otherwise the retry of an applied create would be reported as not applied."""
     base = remembered((1, 1, completed(windows.APPLIED, MS, MS + 5000, version(3))))
     change = run(operation(create(), attempt=2), base=base, entry=entry(3, 5))
     assert change.results[0].kind == APPLIED
@@ -95,12 +95,12 @@ def test_a_folded_delete_leaves_the_key_absent() -> None:
     assert change.results[1].kind == APPLIED
 
 
-# -- expiry (R63)
+# -- Expiry (R63)
 
 
 @pytest.mark.parametrize(("expires_at_ms", "is_expired"), [(MS - 1, True), (MS, True), (MS + 1, False), (0, False)])
-def test_a_value_is_expired_iff_its_time_is_not_above_the_ballots(expires_at_ms: int, is_expired: bool) -> None:
-    """R63: the ballot's time decides, not a clock; expiry is a change with a new version."""
+def test_a_value_expires_when_the_ballot_time_reaches_its_expiry(expires_at_ms: int, is_expired: bool) -> None:
+    """R63: expiry depends on the ballot's time, not on a clock, and is a change with a new version."""
     change = run(operation(), base=record(3, b"old", expires_at_ms), now_ms=MS + 10**6)
     assert change.record.is_tombstone is is_expired
     assert change.needs_accept is is_expired
@@ -108,7 +108,7 @@ def test_a_value_is_expired_iff_its_time_is_not_above_the_ballots(expires_at_ms:
     assert bool(body_content(change.results[0].body)) is not is_expired
 
 
-def test_an_expired_tombstone_is_not_made_twice() -> None:
+def test_a_tombstone_does_not_expire_again() -> None:
     assert not run(operation(), base=record(3, b"", 1)).needs_accept
 
 
@@ -118,19 +118,19 @@ def test_changes_after_an_expiry_are_later_than_its_tombstone() -> None:
     assert change.results[0].version == version(9, 1)
 
 
-def test_a_folded_entry_may_be_expired_itself() -> None:
+def test_a_folded_entry_can_itself_be_expired() -> None:
     change = run(operation(), entry=entry(3, 5, expires_at_ms=MS))
     assert change.record.is_tombstone
     assert change.record.version == version(9)
 
 
-def test_the_expiry_of_a_write_is_its_own_and_the_time_of_its_making_is_the_operations() -> None:
-    """R16, R63: fixed before the first attempt."""
+def test_a_write_takes_its_expiry_and_creation_time_from_the_operation() -> None:
+    """R16, R63: both are fixed before the first attempt."""
     change = run(operation(put(b"x", MS + 77)))
     assert body_times(change.record.body) == (MS + 77, MS)
 
 
-# -- versions of a batch (R7, R14)
+# -- Versions within a batch (R7, R14)
 
 
 def test_each_operation_of_a_batch_has_its_own_version_in_order() -> None:
@@ -142,13 +142,13 @@ def test_each_operation_of_a_batch_has_its_own_version_in_order() -> None:
     assert change.record.content == b"\x00b"
 
 
-def test_an_operation_sees_the_version_of_the_one_before_it_in_the_batch() -> None:
+def test_an_operation_sees_the_previous_operation_of_its_batch() -> None:
     change = run(operation(put(b"a")), operation(cas(version(9)), sequence=2), operation(cas(version(9)), sequence=3))
     assert [result.kind for result in change.results] == [APPLIED, APPLIED, CONFLICT]
     assert body_version(change.results[2].body) == version(9, 1)
 
 
-# -- checks
+# -- Preconditions
 
 
 @pytest.mark.parametrize(
@@ -166,7 +166,7 @@ def test_an_operation_sees_the_version_of_the_one_before_it_in_the_batch() -> No
         (record(3, b"old", 1), cas(version(3))),
     ],
 )
-def test_a_check_that_fails_is_a_conflict_that_shows_what_stands(base: Record, step: object) -> None:
+def test_a_failed_precondition_is_a_conflict_that_returns_the_current_value(base: Record, step: object) -> None:
     """An unparsable ETag is a mismatch; a deleted or expired key has no ETag."""
     change = run(operation(step), base=base)  # type: ignore[arg-type]
     assert change.results[0].kind == CONFLICT
@@ -185,7 +185,7 @@ def test_a_check_that_fails_is_a_conflict_that_shows_what_stands(base: Record, s
         (record(3, b"old", 1), create()),
     ],
 )
-def test_a_check_that_holds_is_applied_and_recorded(base: Record, step: object) -> None:
+def test_a_write_whose_precondition_holds_is_applied_and_recorded(base: Record, step: object) -> None:
     """R23: "applied" is always recorded."""
     change = run(operation(step), base=base)  # type: ignore[arg-type]
     result = change.results[0]
@@ -195,11 +195,11 @@ def test_a_check_that_holds_is_applied_and_recorded(base: Record, step: object) 
     assert change.needs_accept
 
 
-# -- what is recorded (R23)
+# -- Recorded outcomes (R23)
 
 
 @pytest.mark.parametrize("step", [create(), cas(version(2))])
-def test_the_refusal_of_a_first_attempt_is_told_on_evidence_and_not_recorded(step: object) -> None:
+def test_a_rejected_first_attempt_needs_no_accept_and_is_not_recorded(step: object) -> None:
     """R17, R23."""
     change = run(operation(step))  # type: ignore[arg-type]
     assert not change.needs_accept
@@ -208,8 +208,8 @@ def test_the_refusal_of_a_first_attempt_is_told_on_evidence_and_not_recorded(ste
 
 @pytest.mark.parametrize("was_proposed", [True, False])
 @pytest.mark.parametrize("step", [create(), cas(version(2))])
-def test_the_refusal_of_a_later_attempt_is_proposed_and_recorded(step: object, was_proposed: bool) -> None:
-    """R23: an earlier attempt may still be on its way, and would create after the client was told."""
+def test_a_rejected_retry_is_proposed_and_recorded(step: object, was_proposed: bool) -> None:
+    """R23: an earlier attempt may be in flight, and could otherwise be applied after the client got the rejection."""
     made = operation(step, attempt=1 if was_proposed else 2)  # type: ignore[arg-type]
     made.was_proposed = was_proposed
     change = run(made)
@@ -218,12 +218,12 @@ def test_the_refusal_of_a_later_attempt_is_proposed_and_recorded(step: object, w
     assert window_of(change).find(b"s" * 8, 1) == completed(windows.REFUSED, MS, MS + 5000)
 
 
-def test_an_empty_value_is_no_tombstone() -> None:
-    """R34: its tag alone is a value."""
+def test_an_empty_value_is_not_a_tombstone() -> None:
+    """R34: content that consists of only a type tag is a value."""
     assert not run(operation(put(b""))).record.is_tombstone
 
 
-def test_a_delete_of_nothing_changes_nothing_and_makes_no_tombstone() -> None:
+def test_deleting_an_absent_key_writes_no_tombstone() -> None:
     """R34."""
     change = run(operation(delete()), base=NO_RECORD)
     assert change.results == [Result(APPLIED)]
@@ -231,20 +231,20 @@ def test_a_delete_of_nothing_changes_nothing_and_makes_no_tombstone() -> None:
     assert not change.needs_accept
 
 
-def test_a_later_attempts_delete_of_nothing_is_recorded_in_a_tombstone() -> None:
-    """R23: the window of a key without a record needs one to live in."""
+def test_a_retried_delete_of_an_absent_key_is_recorded_in_a_tombstone() -> None:
+    """R23: the deduplication table needs a record to hold it."""
     change = run(operation(delete(), attempt=2), base=NO_RECORD)
     assert change.needs_accept
     assert change.record.is_tombstone
     assert window_of(change).find(b"s" * 8, 1) == completed(windows.UNCHANGED, MS, MS + 5000)
 
 
-def test_recording_advances_the_series_mark() -> None:
+def test_recording_advances_the_first_incomplete_sequence() -> None:
     base = remembered((1, 1, completed(windows.APPLIED, MS, MS + 5000, version(3))))
     assert window_of(run(operation(put(), sequence=2, mark=2), base=base)).is_acknowledged(b"s" * 8, 1)
 
 
-# -- retries
+# -- Retries
 
 
 @pytest.mark.parametrize(
@@ -256,10 +256,10 @@ def test_recording_advances_the_series_mark() -> None:
     ],
 )
 @pytest.mark.parametrize("attempt", [1, 2])
-def test_a_retry_is_answered_from_the_window_by_an_identity_round_and_never_run(
+def test_a_retry_gets_its_recorded_outcome_after_an_accept_and_is_not_run(
     known: int, kind: str, told: Version, attempt: int
 ) -> None:
-    """R18, R23: also a first attempt that arrives after the second."""
+    """R18, R23: this includes a first attempt that arrives after the second."""
     base = remembered((1, 1, completed(known, MS, MS + 5000, version(3))))
     change = run(operation(put(), attempt=attempt), base=base)
     assert change.results[0].kind == kind
@@ -268,15 +268,15 @@ def test_a_retry_is_answered_from_the_window_by_an_identity_round_and_never_run(
     assert change.needs_accept
 
 
-def test_a_retry_past_its_deadline_is_still_answered_from_the_window() -> None:
+def test_a_retry_past_its_deadline_still_gets_its_recorded_outcome() -> None:
     """R24."""
     base = remembered((1, 1, completed(windows.APPLIED, MS, MS + 10, version(3))))
     change = run(operation(put(), attempt=2, deadline_ms=MS + 10), base=base, at_ms=MS + 30_000)
     assert change.results[0].kind == APPLIED
 
 
-def test_an_operation_below_its_series_mark_is_never_run() -> None:
-    """R23: it was answered."""
+def test_an_operation_below_the_first_incomplete_sequence_is_never_run() -> None:
+    """R23: the client has already received its result."""
     base = remembered((5, 5, completed(windows.APPLIED, MS, MS + 5000, version(3))))
     change = run(operation(put(), sequence=4), base=base)
     assert change.results[0].kind == UNKNOWN
@@ -292,13 +292,11 @@ def test_two_attempts_in_one_batch_have_one_effect() -> None:
     assert change.record.version == version(9)
 
 
-# -- deadlines (R24)
+# -- Deadlines (R24)
 
 
 @pytest.mark.parametrize(("now_ms", "at_ms"), [(MS + 101, MS), (MS, MS + 101)])
-def test_a_first_try_past_its_deadline_by_ballot_or_clock_is_refused_and_nothing_is_proposed(
-    now_ms: int, at_ms: int
-) -> None:
+def test_a_first_try_that_is_late_by_ballot_or_clock_is_rejected_without_an_accept(now_ms: int, at_ms: int) -> None:
     """R24."""
     change = run(operation(put(), deadline_ms=MS + 100), now_ms=now_ms, at_ms=at_ms)
     assert change.results[0].kind == NOT_APPLIED
@@ -313,8 +311,8 @@ def test_an_operation_runs_until_its_deadline() -> None:
 
 
 @pytest.mark.parametrize("was_proposed", [True, False])
-def test_a_retry_past_its_deadline_is_refused_for_good_by_an_identity_round(was_proposed: bool) -> None:
-    """R24: once that ballot is chosen, every round that could still run it is shut out."""
+def test_a_late_retry_is_finally_rejected_by_an_identity_round(was_proposed: bool) -> None:
+    """R24: once that ballot is chosen, no round can run the operation any more."""
     made = operation(put(), attempt=1 if was_proposed else 2, deadline_ms=MS + 100)
     made.was_proposed = was_proposed
     change = run(made, at_ms=MS + 101)
@@ -324,9 +322,11 @@ def test_a_retry_past_its_deadline_is_refused_for_good_by_an_identity_round(was_
 
 
 @pytest.mark.parametrize("was_proposed", [True, False])
-def test_a_retry_that_is_late_by_this_clock_alone_stays_in_doubt(was_proposed: bool) -> None:
-    """R24: the ballot's time decides.  At a node whose clock is behind, a higher ballot with a time before the deadline
-    may still run an earlier attempt, so "not applied" would be a lie; it was, until the one-key model found it."""
+def test_a_retry_that_is_late_only_by_the_local_clock_stays_in_doubt(was_proposed: bool) -> None:
+    """R24: a node whose clock is behind can still run an earlier attempt, so "not applied" would be wrong.
+
+    It would use a higher ballot whose time is before the deadline.
+    """
     made = operation(put(), attempt=1 if was_proposed else 2, deadline_ms=MS + 100)
     made.was_proposed = was_proposed
     change = run(made, now_ms=MS + 101, at_ms=MS + 100)
@@ -339,12 +339,12 @@ def test_a_retry_that_is_late_by_this_clock_alone_stays_in_doubt(was_proposed: b
 @pytest.mark.parametrize(
     ("ms", "kind"), [(MS + 100 + KEEP_AFTER_DEADLINE_MS - 1, NOT_APPLIED), (MS + 100 + KEEP_AFTER_DEADLINE_MS, UNKNOWN)]
 )
-def test_a_retry_is_too_late_to_tell_once_entries_of_its_time_may_be_gone(ms: int, kind: str) -> None:
+def test_a_retry_is_unknown_once_its_outcome_may_have_expired(ms: int, kind: str) -> None:
     """R24."""
     assert run(operation(put(), attempt=2, deadline_ms=MS + 100), at_ms=ms).results[0].kind == kind
 
 
-def test_an_entry_is_dropped_by_the_ballots_time_and_never_by_a_clock() -> None:
+def test_an_outcome_expires_by_ballot_time_and_not_by_the_clock() -> None:
     """R24."""
     base = remembered((1, 1, completed(windows.APPLIED, MS, MS, version(3))))
     kept = run(operation(), base=base, now_ms=MS + 10**9)
@@ -357,13 +357,13 @@ def test_a_read_has_no_deadline_in_a_round() -> None:
     assert run(operation(deadline_ms=0)).results[0].kind == VALUE
 
 
-# -- the bound of the window (R24)
+# -- The size limit of the deduplication table (R24)
 
 CLIENT = b"a" * 8
 
 
 def crowded(count: int, *, issued_ms: int = MS - 2000, deadline_ms: int = MS + 10**6, are_many: bool = True) -> Record:
-    """A base that remembers so many operations, each issued a moment after the one before."""
+    """Return a base record whose deduplication table holds `count` outcomes with increasing issue times."""
     made = DedupTable()
     for number in range(1, count + 1):
         series = number.to_bytes(8, "big") if are_many else CLIENT
@@ -375,7 +375,7 @@ def crowded(count: int, *, issued_ms: int = MS - 2000, deadline_ms: int = MS + 1
 FULL = crowded(windows.ENTRIES_MAX)
 
 
-def test_a_full_window_refuses_nobody_and_forgets_who_was_issued_first() -> None:
+def test_a_full_dedup_table_evicts_the_earliest_outcomes() -> None:
     change = run(operation(put()), base=FULL)
     assert change.results[0].kind == APPLIED
     window = window_of(change)
@@ -388,10 +388,8 @@ def test_a_full_window_refuses_nobody_and_forgets_who_was_issued_first() -> None
     ("attempt", "kind", "code"),
     [(1, NOT_APPLIED, "overloaded"), (2, UNKNOWN, "crowded out"), (3, UNKNOWN, "crowded out")],
 )
-def test_what_was_crowded_out_is_never_run_again_and_never_called_not_applied(
-    attempt: int, kind: str, code: str
-) -> None:
-    """R21, R24: of a first attempt "not applied" speaks for itself alone."""
+def test_an_evicted_operation_is_never_rerun_and_its_retry_is_unknown(attempt: int, kind: str, code: str) -> None:
+    """R21, R24: for a first attempt, "not applied" covers only that attempt."""
     base = run(operation(put()), base=FULL).record
     retry = operation(put(b"twice"), series=(1).to_bytes(8, "big"), attempt=attempt, deadline_ms=MS + 10**6)
     retry.created_at_ms = MS - 2000
@@ -404,8 +402,8 @@ def test_what_was_crowded_out_is_never_run_again_and_never_called_not_applied(
     )
 
 
-def test_a_window_full_of_the_last_half_second_refuses_new_work_with_overloaded() -> None:
-    """R24: to forget that would shut out those who wait; a first try was in no accept, so evidence is enough."""
+def test_a_table_full_of_recent_outcomes_rejects_new_operations_as_overloaded() -> None:
+    """R24: evicting them would also reject queued operations. A first try was never proposed, so it needs no accept."""
     change = run(operation(put()), base=crowded(windows.ENTRIES_MAX, issued_ms=MS - 400))
     assert (change.results[0].kind, change.results[0].code) == (NOT_APPLIED, "overloaded")
     assert not change.results[0].is_final
@@ -413,8 +411,8 @@ def test_a_window_full_of_the_last_half_second_refuses_new_work_with_overloaded(
 
 
 @pytest.mark.parametrize("was_proposed", [True, False])
-def test_overloaded_is_said_of_a_later_attempt_only_by_a_round_that_is_chosen(was_proposed: bool) -> None:
-    """R17, R21: its earlier accept, held by one replica, would otherwise be adopted by a later round and applied."""
+def test_rejecting_a_retry_as_overloaded_needs_an_accept(was_proposed: bool) -> None:
+    """R17, R21: otherwise a later round could adopt and apply an earlier Accept that one replica holds."""
     made = operation(put(), attempt=1 if was_proposed else 2)
     made.was_proposed = was_proposed
     change = run(made, base=crowded(windows.ENTRIES_MAX, issued_ms=MS - 400))
@@ -423,7 +421,7 @@ def test_overloaded_is_said_of_a_later_attempt_only_by_a_round_that_is_chosen(wa
     assert change.needs_accept
 
 
-def test_a_full_window_still_answers_reads_and_what_it_knows() -> None:
+def test_a_full_dedup_table_still_serves_reads_and_known_retries() -> None:
     base = crowded(windows.ENTRIES_MAX, are_many=False)
     change = run(operation(), operation(put(), series=CLIENT, sequence=7, attempt=2), base=base)
     assert [result.kind for result in change.results] == [VALUE, APPLIED]
@@ -431,8 +429,7 @@ def test_a_full_window_still_answers_reads_and_what_it_knows() -> None:
 
 @pytest.mark.parametrize(("count", "is_kept"), [(KEPT_LATE_MAX, True), (KEPT_LATE_MAX + 1, False)])
 def test_outcomes_are_kept_past_their_deadline_only_while_they_are_few(count: int, is_kept: bool) -> None:
-    """R24: whoever asks later is told what became of his operation, or that nobody knows; never that it was not
-    applied."""
+    """R24: a late retry gets the operation's outcome or UNKNOWN, but never a false "not applied"."""
     change = run(operation(), base=crowded(count, deadline_ms=MS + 100), at_ms=MS + 101)
     assert window_of(change).size == (count if is_kept else 0)
     retry = operation(put(), series=(1).to_bytes(8, "big"), attempt=2, deadline_ms=MS + 100)
@@ -442,7 +439,7 @@ def test_outcomes_are_kept_past_their_deadline_only_while_they_are_few(count: in
     assert run(later, base=change.record, at_ms=MS + 200).results[0].kind == NOT_APPLIED, "no such was forgotten"
 
 
-# -- several steps: one change, all or nothing
+# -- Several steps, applied all or nothing
 
 
 def test_the_steps_of_a_transaction_make_one_change() -> None:
@@ -456,34 +453,34 @@ def test_the_steps_of_a_transaction_make_one_change() -> None:
 @pytest.mark.parametrize(
     "steps", [(put(b"a"), create()), (create(), put(b"a")), (put(b"a"), cas(version(2))), (delete(), cas(version(3)))]
 )
-def test_a_transaction_with_one_check_that_fails_does_nothing(steps: tuple[object, ...]) -> None:
-    """R57: all of them hold, or none is done."""
+def test_a_transaction_with_one_failed_precondition_changes_nothing(steps: tuple[object, ...]) -> None:
+    """R57: the steps are applied all or nothing."""
     change = run(operation(*steps))  # type: ignore[arg-type]
     assert change.results[0].kind == CONFLICT
     assert change.results[0].body == BASE.body
     assert change.record == BASE
 
 
-def test_an_etag_of_nobody_fails_also_behind_a_write_of_the_same_transaction() -> None:
-    """What no ETag names (an unreadable one is empty) is not what stands where nothing stood."""
+def test_an_unparsable_etag_fails_even_after_a_write_in_the_same_transaction() -> None:
+    """An unparsable ETag is an empty version, which must not match the empty version of an absent key."""
     change = run(operation(put(b"a"), cas(NO_VERSION)), base=NO_RECORD)
     assert change.results[0].kind == CONFLICT
     assert change.record == NO_RECORD
 
 
-def test_a_later_step_sees_what_the_earlier_ones_did() -> None:
+def test_a_step_sees_the_effects_of_earlier_steps() -> None:
     change = run(operation(delete(version(3)), create(b"x")))
     assert change.results[0].kind == APPLIED
     assert change.record.content == b"\x00x"
 
 
-def test_a_transaction_that_ends_absent_makes_a_tombstone_where_something_stood_between() -> None:
+def test_a_transaction_that_creates_and_deletes_a_key_writes_a_tombstone() -> None:
     change = run(operation(create(b"x"), delete()), base=NO_RECORD)
     assert change.record.is_tombstone
     assert change.results[0].version == version(9)
 
 
-def test_the_function_gives_the_same_twice() -> None:
-    """R16: pure; it may run several times."""
+def test_the_change_function_is_deterministic() -> None:
+    """R16: it may run several times."""
     work = [operation(put(b"a")), operation(create(), sequence=2, attempt=2), operation()]
     assert run(*work, entry=entry(3, 5)) == run(*work, entry=entry(3, 5))

@@ -1,4 +1,4 @@
-"""R14-R19, R21: one round, from its promises to what may be told."""
+"""R14-R19, R21: one Paxos round at the proposer, from the promises to the results."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def proposing(*operations: Operation, quorums: Quorums = N3) -> Round:
     return made
 
 
-# -- promises
+# -- Promises
 
 
 @pytest.mark.parametrize("quorums", [N3, N4, N5, Quorums(5, 3, 3), Quorums(1, 1, 1)])
@@ -57,7 +57,7 @@ def test_a_round_proposes_with_q1_promises_and_not_before(quorums: Quorums) -> N
     assert made.base_version == NO_VERSION, "it came with a prepare (R10)"
 
 
-def test_a_second_promise_of_one_replica_and_one_of_a_stranger_do_not_count() -> None:
+def test_duplicate_promises_and_promises_from_non_members_do_not_count() -> None:
     """R28."""
     made = round_of()
     for replica in (0, 0, 3, 60):
@@ -74,7 +74,7 @@ def test_a_promise_after_the_proposal_changes_nothing() -> None:
 
 
 @pytest.mark.parametrize("order", list(permutations(range(3))))
-def test_the_base_is_the_record_with_the_greatest_ballot_whoever_reports_it(order: tuple[int, ...]) -> None:
+def test_the_base_is_the_record_with_the_greatest_ballot_in_any_reply_order(order: tuple[int, ...]) -> None:
     """R15."""
     states = [promise(committed=3), promise(accepted=5, value=b"five"), promise(accepted=4)]
     made = round_of(operation(), quorums=Quorums(3, 3, 2))
@@ -82,15 +82,17 @@ def test_the_base_is_the_record_with_the_greatest_ballot_whoever_reports_it(orde
     assert made.record == record(5, b"five")
 
 
-def test_the_base_is_chosen_by_ballot_and_never_by_version() -> None:
-    """R15, M4a: an identity round gives an old version a great ballot; a dead proposal has a greater version."""
+def test_the_base_is_selected_by_ballot_and_not_by_version() -> None:
+    """R15, M4a: an identity round gives an old version a high ballot, while an abandoned proposal has a greater
+    version.
+    """
     carried = promise(committed=3)._replace(committed_ballot=ballot(7))
     made = round_of(operation())
     assert promised(made, promise(accepted=6, value=b"dead"), carried) is ANSWERED
     assert made.results[0].body == record(3).body
 
 
-def test_an_accepted_entry_below_the_committed_ballot_is_dead() -> None:
+def test_an_accepted_record_below_the_committed_ballot_is_ignored() -> None:
     """R15."""
     state = promise(accepted=4, value=b"dead")._replace(committed_ballot=ballot(6), committed=record(6))
     assert state.greatest == (ballot(6), record(6))
@@ -98,10 +100,10 @@ def test_an_accepted_entry_below_the_committed_ballot_is_dead() -> None:
     assert NOTHING.greatest == (b"", NO_RECORD)
 
 
-# -- the overlay (R15)
+# -- Overlay (R15)
 
 
-def test_an_entry_that_counts_is_folded_and_must_be_accepted() -> None:
+def test_an_applicable_entry_is_folded_and_needs_an_accept() -> None:
     """R15, R20, M8d."""
     made = round_of(operation())
     assert promised(made, promise(committed=3), promise(committed=3, overlay=entry(3, 1, b"e"))) is PROPOSE
@@ -110,7 +112,7 @@ def test_an_entry_that_counts_is_folded_and_must_be_accepted() -> None:
 
 
 @pytest.mark.parametrize("order", list(permutations(range(3))))
-def test_the_latest_of_several_entries_that_count_is_folded(order: tuple[int, ...]) -> None:
+def test_the_latest_of_several_applicable_entries_is_folded(order: tuple[int, ...]) -> None:
     """R15: last write wins."""
     states = [promise(committed=3, overlay=entry(3, at)) for at in (1, 7, 4)]
     made = round_of(operation(), quorums=Quorums(3, 3, 2))
@@ -120,14 +122,14 @@ def test_the_latest_of_several_entries_that_count_is_folded(order: tuple[int, ..
 
 @pytest.mark.parametrize("late", [entry(2, 99), entry(0, 99)])
 def test_an_entry_that_had_not_seen_the_base_is_superseded(late: Entry) -> None:
-    """R15, C4: whatever its stamp."""
+    """R15, C4: its timestamp does not matter."""
     made = round_of(operation())
     assert promised(made, promise(committed=3, overlay=late), promise(committed=3)) is ANSWERED
     assert made.results[0].body == record(3).body
 
 
-def test_an_entry_of_a_change_that_the_quorum_missed_proves_the_round_stale() -> None:
-    """R15: start again above."""
+def test_an_entry_based_on_a_missed_change_proves_the_round_stale() -> None:
+    """R15: the proposer retries above that change's ballot."""
     made = round_of(operation(put()), number=2)
     assert promised(made, promise(committed=1), promise(overlay=entry(5, 1))) is RETRY
     assert made.seen == ballot(5)
@@ -136,22 +138,22 @@ def test_an_entry_of_a_change_that_the_quorum_missed_proves_the_round_stale() ->
     assert not made.operations[0].was_proposed
 
 
-def test_an_entry_that_counts_does_not_hide_one_that_proves_the_round_stale() -> None:
+def test_an_applicable_entry_does_not_hide_one_that_proves_the_round_stale() -> None:
     made = round_of(operation())
     states = promise(committed=3, overlay=entry(3, 1)), promise(committed=3, overlay=entry(15, 1))
     assert promised(made, *states) is RETRY
 
 
 @pytest.mark.parametrize("base", [NOTHING, promise(committed=3)])
-def test_an_entry_of_a_change_below_the_round_was_based_on_what_is_purged_and_counts(base: ReplicaState) -> None:
-    """R15: what was chosen below the round is in the base's history, so the base does not know it any more."""
+def test_an_entry_based_on_a_purged_change_below_the_round_is_folded(base: ReplicaState) -> None:
+    """R15: a change chosen below the round's ballot is in the base's history, so it must have been purged."""
     made = round_of(operation(), number=6)
     assert promised(made, base, base._replace(overlay=entry(5, 1, b"e"))) is PROPOSE
     assert made.record.content == b"\x00e"
     assert made.record.version == eventual(5, 1), "its copies would lie above the fold for ever"
 
 
-def test_an_entry_flagged_absent_counts_over_nothing_and_over_a_settled_tombstone() -> None:
+def test_an_absent_flagged_entry_applies_to_no_record_and_to_a_settled_tombstone() -> None:
     """R15, R38."""
     over_nothing, over_settled, over_unsettled = round_of(operation()), round_of(operation()), round_of(operation())
     tombstone = promise(committed=3, value=b"")
@@ -163,14 +165,14 @@ def test_an_entry_flagged_absent_counts_over_nothing_and_over_a_settled_tombston
     assert promised(over_unsettled, tombstone, tombstone._replace(overlay=entry(0, 1))) is ANSWERED
 
 
-def test_a_settled_mark_of_another_ballot_does_not_make_the_base_absent() -> None:
+def test_a_settled_flag_at_another_ballot_does_not_make_the_base_absent() -> None:
     settled = promise(committed=3, value=b"", settled=True)
     made = round_of(operation())
     assert promised(made, settled, promise(accepted=5)._replace(overlay=entry(0, 1))) is PROPOSE
     assert made.record == record(5)
 
 
-# -- evidence (R17)
+# -- Skipping the accept phase (R17)
 
 
 EVIDENCE = [
@@ -201,10 +203,10 @@ EVIDENCE = [
 
 @pytest.mark.parametrize(("quorums", "promises", "expected"), EVIDENCE)
 @pytest.mark.parametrize("work", [operation(), operation(cas(version(1)))])
-def test_what_changes_nothing_is_told_after_the_promises_only_if_they_prove_the_base_chosen(
+def test_a_no_op_skips_the_accept_only_if_the_promises_prove_the_base_chosen(
     quorums: Quorums, promises: list[ReplicaState], expected: Next, work: Operation
 ) -> None:
-    """R17, C8: a base reported by Q2, or marked once and the maximum of max(Q1, N-Q2+1); else it is accepted first."""
+    """R17, C8: Q2 promises report the base, or one reports it committed and it is the greatest of max(Q1, N-Q2+1)."""
     for order in permutations(promises):
         made = round_of(Operation(work.steps, work.series, 1, 1, 0, MS, MS + 5000), quorums=quorums)
         assert promised(made, *order) is expected
@@ -212,8 +214,8 @@ def test_what_changes_nothing_is_told_after_the_promises_only_if_they_prove_the_
         assert made.sent is bool(made.record.body) is made.operations[0].may_be_chosen is (expected is PROPOSE)
 
 
-def test_a_window_without_a_record_lives_in_one_that_supersedes_nothing() -> None:
-    """R7, R23: a later attempt's refusal changes nothing, so an eventual write over "no such key" still counts."""
+def test_the_dedup_table_of_an_absent_key_is_kept_in_a_neutral_tombstone() -> None:
+    """R7, R23: a rejected retry changes nothing, so an eventual write based on the absent key still applies."""
     made = round_of(operation(cas(version(1)), attempt=2))
     assert promised(made, NOTHING, NOTHING) is PROPOSE
     assert made.record.is_tombstone
@@ -224,7 +226,7 @@ def test_a_window_without_a_record_lives_in_one_that_supersedes_nothing() -> Non
     assert later.record.content == b"\x00e"
 
 
-# -- acknowledgements (R16)
+# -- Acknowledgements (R16)
 
 
 @pytest.mark.parametrize("quorums", [N3, N4, N5, Quorums(4, 3, 2)])
@@ -242,13 +244,13 @@ def test_duplicate_and_foreign_acknowledgements_do_not_count() -> None:
         assert made.on_accepted(replica, NO_ENTRY) is WAIT
 
 
-def test_an_acknowledgement_before_the_proposal_is_nobodys() -> None:
+def test_an_acknowledgement_before_the_proposal_is_ignored() -> None:
     made = round_of()
     assert made.on_accepted(0, NO_ENTRY) is WAIT
     assert made.tally.yes == 0
 
 
-def test_an_acknowledgement_after_a_refusal_by_the_same_replica_does_not_count() -> None:
+def test_an_acknowledgement_after_a_rejection_by_the_same_replica_does_not_count() -> None:
     made = proposing()
     made.on_nack(0, ballot(12))
     assert made.on_accepted(0, NO_ENTRY) is WAIT
@@ -256,7 +258,7 @@ def test_an_acknowledgement_after_a_refusal_by_the_same_replica_does_not_count()
     assert made.on_accepted(2, NO_ENTRY) is CHOSEN
 
 
-def test_more_acknowledgements_are_waited_for_when_asked_for_and_never_fewer() -> None:
+def test_min_replies_can_raise_the_accept_quorum_but_not_lower_it() -> None:
     """R27."""
     more, fewer = operation(put()), operation(put())
     more.min_replies, fewer.min_replies = 3, 1
@@ -266,10 +268,10 @@ def test_more_acknowledgements_are_waited_for_when_asked_for_and_never_fewer() -
     assert [made.on_accepted(replica, NO_ENTRY) for replica in range(2)] == [WAIT, CHOSEN]
 
 
-# -- refusals (R18)
+# -- Rejections (R18)
 
 
-def test_a_refused_prepare_ends_the_round_once_q1_is_impossible_and_tells_what_to_outbid() -> None:
+def test_nacks_end_the_round_once_q1_is_impossible_and_record_the_greatest_ballot() -> None:
     """R9, R18."""
     made = round_of()
     assert made.on_nack(0, ballot(20)) is WAIT
@@ -277,13 +279,13 @@ def test_a_refused_prepare_ends_the_round_once_q1_is_impossible_and_tells_what_t
     assert made.seen == ballot(20), "the maximum, not the latest"
 
 
-def test_a_refused_accept_ends_the_round_once_q2_is_impossible() -> None:
+def test_rejected_accepts_end_the_round_once_q2_is_impossible() -> None:
     made = proposing(quorums=N4)
     assert made.on_nack(0, ballot(20)) is WAIT
     assert made.on_refused(1) is RETRY
 
 
-def test_a_lost_link_counts_as_no_reply_that_will_come() -> None:
+def test_a_lost_connection_counts_as_a_no_vote() -> None:
     made = round_of()
     assert made.on_lost(0) is WAIT
     assert made.on_lost(0) is WAIT
@@ -291,17 +293,17 @@ def test_a_lost_link_counts_as_no_reply_that_will_come() -> None:
     assert made.on_lost(2) is RETRY
 
 
-def test_a_loss_after_the_acknowledgement_takes_nothing_back() -> None:
+def test_a_lost_connection_does_not_undo_an_acknowledgement() -> None:
     made = proposing()
     made.on_accepted(0, NO_ENTRY)
     assert made.on_lost(0) is WAIT
     assert made.on_accepted(1, NO_ENTRY) is CHOSEN
 
 
-# -- doubt (R21)
+# -- Operations in doubt (R21)
 
 
-def test_what_is_proposed_is_in_doubt_and_no_first_try_any_more() -> None:
+def test_a_proposed_operation_is_in_doubt_and_no_longer_a_first_try() -> None:
     work = operation(put())
     proposing(work)
     assert work.may_be_chosen
@@ -309,8 +311,8 @@ def test_what_is_proposed_is_in_doubt_and_no_first_try_any_more() -> None:
     assert not work.is_first_try
 
 
-def test_doubt_is_cleared_only_if_all_acceptors_that_were_reached_refused() -> None:
-    """R21: no answer is no nack."""
+def test_doubt_is_cleared_only_if_every_acceptor_reached_rejected_the_record() -> None:
+    """R21: a missing reply is not a rejection."""
     work = operation(put())
     made = proposing(work)
     made.on_nack(0, ballot(20))
@@ -325,7 +327,7 @@ def test_doubt_is_cleared_only_if_all_acceptors_that_were_reached_refused() -> N
 
 
 @pytest.mark.parametrize("reached", [0b001, 0b111])
-def test_a_lost_link_is_no_refusal(reached: int) -> None:
+def test_a_lost_connection_is_not_a_rejection(reached: int) -> None:
     work = operation(put())
     made = proposing(work)
     made.on_lost(0)
@@ -334,14 +336,14 @@ def test_a_lost_link_is_no_refusal(reached: int) -> None:
     assert work.may_be_chosen
 
 
-def test_an_accept_that_reached_nobody_leaves_no_doubt() -> None:
+def test_an_accept_that_reached_no_acceptor_leaves_no_doubt() -> None:
     work = operation(put())
     proposing(work).clear_if_refused(0)
     assert not work.may_be_chosen
 
 
-def test_a_refused_prepare_refuses_no_record() -> None:
-    """The nacks of phase 1 say nothing of the accept."""
+def test_a_rejected_prepare_does_not_count_as_a_rejected_accept() -> None:
+    """A nack in phase 1 does not show what the acceptor did with the Accept."""
     work = operation(put())
     made = round_of(work)
     made.on_nack(2, ballot(4))
@@ -351,7 +353,7 @@ def test_a_refused_prepare_refuses_no_record() -> None:
 
 
 def test_a_round_does_not_clear_the_doubt_of_an_earlier_one() -> None:
-    """R21: *every* attempt must have been refused."""
+    """R21: *every* attempt must have been rejected."""
     work = operation(put())
     proposing(work)
     again = proposing(work)
@@ -361,14 +363,14 @@ def test_a_round_does_not_clear_the_doubt_of_an_earlier_one() -> None:
     assert work.may_be_chosen
 
 
-# -- the cached promise (R19)
+# -- Cached promises (R19)
 
 
 def cached(number: int = 9, base: Record | None = None, overlay: Entry = NO_ENTRY) -> CachedPromise:
     return CachedPromise(ballot(number), base or record(3), ballot(3), overlay)
 
 
-def test_a_chosen_round_leaves_exactly_the_ballot_that_its_acceptors_promised() -> None:
+def test_a_chosen_round_caches_exactly_the_ballot_that_its_acceptors_promised() -> None:
     """R19."""
     made = proposing()
     made.on_accepted(0, entry(9, 2))
@@ -389,7 +391,7 @@ def test_a_cached_promise_starts_in_phase_2_and_sends_the_version_of_its_base() 
 
 
 def test_a_cached_promise_is_used_at_its_own_ballot_only() -> None:
-    """R19: `next` jumped loses an update."""
+    """R19: skipping to a greater ballot than `next` would lose an update."""
     with pytest.raises(AssertionError):
         round_of(operation()).begin_cached(cached(8), NO_ENTRY, MS)
 
@@ -404,8 +406,10 @@ def test_a_cached_promise_is_used_at_its_own_ballot_only() -> None:
         (entry(3, 6), entry(2, 99), 6),
     ],
 )
-def test_a_cached_round_folds_what_home_and_the_acks_showed(home: Entry, acks: Entry, folded: int) -> None:
-    """R19: an ack that promises `next` shows what a promise shows."""
+def test_a_cached_round_folds_entries_from_the_local_replica_and_the_acks(
+    home: Entry, acks: Entry, folded: int
+) -> None:
+    """R19: an acknowledgement also promises `next`, so it carries the overlay entry like a promise."""
     made = round_of(operation())
     assert made.begin_cached(cached(overlay=acks), home, MS) is PROPOSE
     assert made.base_version == eventual(3, folded)
@@ -413,7 +417,7 @@ def test_a_cached_round_folds_what_home_and_the_acks_showed(home: Entry, acks: E
 
 
 @pytest.mark.parametrize("late", [entry(2, 99), entry(0, 99)])
-def test_a_cached_round_passes_over_entries_that_had_not_seen_its_base(late: Entry) -> None:
+def test_a_cached_round_ignores_entries_that_had_not_seen_its_base(late: Entry) -> None:
     made = round_of(operation())
     assert made.begin_cached(cached(overlay=late), late, MS) is PROPOSE
     assert made.record == record(3)
@@ -422,7 +426,7 @@ def test_a_cached_round_passes_over_entries_that_had_not_seen_its_base(late: Ent
 @pytest.mark.parametrize(
     ("home", "acks"), [(entry(5, 1), NO_ENTRY), (NO_ENTRY, entry(5, 1)), (entry(3, 1), entry(5, 1))]
 )
-def test_a_cached_promise_below_a_change_that_an_entry_names_may_not_be_used(home: Entry, acks: Entry) -> None:
+def test_a_cached_promise_is_not_used_if_an_entry_is_based_on_a_later_change(home: Entry, acks: Entry) -> None:
     """R15, R19."""
     made = round_of(operation(put()))
     assert made.begin_cached(cached(overlay=acks), home, MS) is RETRY
@@ -435,14 +439,14 @@ def test_a_cached_promise_below_a_change_that_an_entry_names_may_not_be_used(hom
     [(record(3, expires_at_ms=MS + 10**9), NO_ENTRY), (record(3), entry(3, 1, expires_at_ms=MS + 10**9))],
 )
 def test_a_cached_promise_is_not_used_on_a_record_with_an_expiry(base: Record, home: Entry) -> None:
-    """R63: its ballot's time is older than what may have expired since."""
+    """R63: the cached ballot's time is too old to evaluate expiry."""
     made = round_of(operation(put()))
     assert made.begin_cached(cached(base=base), home, MS) is RETRY
     assert not made.sent
 
 
-def test_a_cached_round_answers_nothing_without_its_accept() -> None:
-    """R19, M6d: no negative answer from the cache."""
+def test_a_cached_round_always_needs_an_accept() -> None:
+    """R19, M6d: even a conflict is never reported from the cache alone."""
     made = round_of(operation(create()))
     assert made.begin_cached(cached(), NO_ENTRY, MS) is PROPOSE
     assert made.results[0].kind == CONFLICT

@@ -1,4 +1,4 @@
-"""R20, R37: which digests prove the current record, and which only a round can answer."""
+"""R20, R37: which digests prove the current record, and which make a read fall back to a Paxos round."""
 
 from __future__ import annotations
 
@@ -34,14 +34,14 @@ def gather(quorums: Quorums, *states: KeyState, floor: int = 0, is_second: bool 
 
 
 @pytest.mark.parametrize("quorums", SIZES)
-def test_fewer_replies_than_meet_every_accept_quorum_prove_nothing(quorums: Quorums) -> None:
+def test_fewer_replies_than_a_read_quorum_prove_nothing(quorums: Quorums) -> None:
     """R20, M10a."""
     for count in range(1, quorums.read):
         assert gather(quorums, *[C3] * count)[1] is PENDING
 
 
 @pytest.mark.parametrize("quorums", SIZES)
-def test_one_mark_on_the_greatest_ballot_of_a_read_set_settles_it(quorums: Quorums) -> None:
+def test_one_commit_of_the_greatest_ballot_in_a_read_quorum_proves_it(quorums: Quorums) -> None:
     """R20, R26: also for N=5 (2,4), where two replies suffice."""
     read, reading = gather(quorums, *[NOTHING] * (quorums.read - 1), C3)
     assert reading is SETTLED
@@ -50,8 +50,8 @@ def test_one_mark_on_the_greatest_ballot_of_a_read_set_settles_it(quorums: Quoru
 
 
 @pytest.mark.parametrize("quorums", SIZES)
-def test_accepted_by_q2_replies_settles_and_by_one_less_does_not(quorums: Quorums) -> None:
-    """R20: copies are votes (C9)."""
+def test_q2_accepts_prove_a_ballot_and_one_fewer_does_not(quorums: Quorums) -> None:
+    """R20, C9: each accepted copy counts as a vote."""
     held = max(quorums.q2, quorums.read)
     assert gather(quorums, *[A3] * held)[1] is SETTLED
     fewer = [A3] * (quorums.q2 - 1) + [NOTHING] * (quorums.n - quorums.q2 + 1)
@@ -67,24 +67,24 @@ def test_no_record_in_a_read_set_means_absent(quorums: Quorums) -> None:
     assert read.laggards == []
 
 
-def test_a_mark_below_the_greatest_ballot_proves_nothing() -> None:
-    """R20, M4b: the maximum seen may be chosen, or not."""
+def test_a_commit_below_the_greatest_ballot_proves_nothing() -> None:
+    """R20, M4b: the greatest ballot seen may or may not be chosen."""
     read, reading = gather(N3, C3, A5)
     assert reading is PENDING
     assert read.is_inconclusive
     assert read.on_digest(2, make_digest(C3, NO_BALLOT)) is UNPROVED
 
 
-def test_a_further_reply_may_settle_what_was_inconclusive() -> None:
-    """R20: test again at each further reply."""
+def test_a_further_reply_can_complete_the_proof() -> None:
+    """R20: the digests are evaluated again after each reply."""
     read, reading = gather(N3, C3, A5, A5)
     assert reading is SETTLED
     assert read.ballot == ballot(5)
     assert read.laggards == [0]
 
 
-def test_equal_ballots_and_not_equal_values_are_counted() -> None:
-    """M4a: the same value at two ballots is no quorum."""
+def test_a_quorum_needs_equal_ballots_and_not_just_equal_values() -> None:
+    """M4a: the same value at two ballots is not a quorum."""
     same_value_elsewhere = A5._replace(accepted=A3.accepted)
     assert gather(N3, A3, same_value_elsewhere)[1] is PENDING
 
@@ -103,7 +103,7 @@ def test_a_second_digest_of_one_replica_does_not_count() -> None:
     assert not read.is_inconclusive
 
 
-def test_more_replies_than_the_quorum_are_waited_for_when_asked_for() -> None:
+def test_a_read_can_wait_for_more_replies_than_a_quorum() -> None:
     """R27."""
     read = FastRead(N3, needed=3)
     assert read.on_digest(0, make_digest(C3, NO_BALLOT)) is PENDING
@@ -114,19 +114,19 @@ def test_more_replies_than_the_quorum_are_waited_for_when_asked_for() -> None:
 
 
 def test_fewer_replies_than_the_quorum_are_never_enough() -> None:
-    """R27: never lower."""
+    """R27: a request can only raise the number of replies."""
     read = FastRead(N3, needed=1)
     assert read.on_digest(0, make_digest(C3, NO_BALLOT)) is PENDING
 
 
-def test_a_malformed_digest_is_a_value_error_and_no_reply() -> None:
+def test_a_malformed_digest_raises_value_error_and_is_not_counted() -> None:
     read = FastRead(N3)
     with pytest.raises(ValueError, match="digest"):
         read.on_digest(0, b"")
     assert read.on_digest(1, make_digest(C3, NO_BALLOT)) is PENDING
 
 
-# -- the overlay
+# -- Overlay
 
 
 @pytest.mark.parametrize(
@@ -140,62 +140,62 @@ def test_a_malformed_digest_is_a_value_error_and_no_reply() -> None:
         (image(committed=3, value=b"", settled=True), image(overlay=entry(0, 1))),
     ],
 )
-def test_an_entry_that_counts_or_proves_the_replies_stale_sends_the_read_to_a_round(
+def test_an_applicable_or_newer_based_entry_forces_a_round(
     states: tuple[KeyState, ...],
 ) -> None:
-    """R20, M8d: an overlay value is absorbed by an accept before a strong read returns it."""
+    """R20, M8d: an overlay value must be accepted before a strong read returns it."""
     for order in permutations(states):
         assert gather(N3, *order)[1] is ROUND
 
 
 @pytest.mark.parametrize("late", [entry(2, 99), entry(0, 99)])
-def test_an_entry_that_had_not_seen_the_record_does_not_hold_a_read_up(late: object) -> None:
+def test_an_entry_that_had_not_seen_the_record_does_not_force_a_round(late: object) -> None:
     assert gather(N3, C3, image(overlay=late))[1] is SETTLED  # type: ignore[arg-type]
 
 
-def test_an_entry_that_is_folded_already_does_not_hold_a_read_up() -> None:
+def test_an_already_folded_entry_does_not_force_a_round() -> None:
     folded = image(committed=3)
     folded = folded._replace(committed=folded.committed._replace(body=entry(3, 1)[1:]))
     assert gather(N3, folded, image(overlay=entry(3, 1)))[1] is SETTLED
 
 
-def test_an_entry_that_counts_over_a_record_not_yet_proved_sends_the_read_to_a_round_too() -> None:
+def test_an_entry_that_applies_to_an_unproved_record_forces_a_round() -> None:
     assert gather(N3, A5, image(overlay=entry(5, 1)))[1] is ROUND
 
 
-def test_a_settled_mark_makes_the_tombstone_absent_whoever_answered_first() -> None:
-    """R15, R38: it did not, if a replica that had only accepted the tombstone was the first."""
+def test_a_settled_tombstone_counts_as_absent_in_any_reply_order() -> None:
+    """R15, R38: this also holds if the first reply is from a replica that has only accepted the tombstone."""
     tombstone = image(accepted=3, value=b"")
     settled = image(committed=3, value=b"", settled=True, overlay=entry(0, 1))
     for order in permutations([tombstone, settled]):
         assert gather(N3, *order)[1] is ROUND
 
 
-# -- purge (R37)
+# -- Purge (R37)
 
 
-def test_a_record_below_the_floor_of_an_absent_reply_is_asked_about_once_more() -> None:
-    """R37: the read may have begun before a purge and counted an old record with an absent one."""
+def test_a_record_below_another_replys_floor_needs_a_second_read() -> None:
+    """R37: the replies may span a purge, mixing an old record with a purged key."""
     for order in permutations([NOTHING, C3]):
         assert gather(N3, *order, floor=3)[1] is PENDING
     assert gather(N3, NOTHING, C3, C3, floor=3)[1] is UNPROVED
 
 
-def test_a_second_gathering_counts_such_replies_as_they_are() -> None:
-    """R37: they were sent after the floor was seen."""
+def test_a_second_read_accepts_a_record_below_a_floor() -> None:
+    """R37: its requests were sent after the floor was seen."""
     read, reading = gather(N3, NOTHING, C3, floor=3, is_second=True)
     assert reading is SETTLED
     assert read.ballot == ballot(3)
 
 
-def test_a_floor_below_the_record_or_a_settled_tombstone_is_no_purge_that_was_crossed() -> None:
+def test_a_lower_floor_or_a_settled_tombstone_needs_no_second_read() -> None:
     """R37, R38."""
     assert gather(N3, NOTHING, C3, floor=2)[1] is SETTLED
     assert gather(N3, NOTHING, image(committed=3, value=b"", settled=True), floor=3)[1] is SETTLED
 
 
-def test_a_second_gathering_that_proves_nothing_ends_in_a_round() -> None:
-    """R20: ask once more, then run an identity round; the caller does when it is UNPROVED again."""
+def test_an_inconclusive_second_read_is_unproved() -> None:
+    """R20: the caller then runs an identity round."""
     read, reading = gather(N3, C3, A5, NOTHING, is_second=True)
     assert reading is UNPROVED
     assert read.is_second

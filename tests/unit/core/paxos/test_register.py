@@ -1,4 +1,4 @@
-"""R6-R13, R29, R30: what a replica makes of each message, and what it shows of it."""
+"""R6-R13, R29, R30: how an acceptor handles each message, and which state it makes visible."""
 
 from __future__ import annotations
 
@@ -40,12 +40,12 @@ def commit(made: Register, number: int, *, with_record: bool = False) -> Verdict
 
 
 def put(made: Register) -> KeyState:
-    """What a replica does to write a row; call `made.on_durable` with it later."""
+    """Start a row write as a replica does, and return the state to pass to `on_durable` later."""
     made.pins += 1
     return made.latest
 
 
-# -- prepare (R9)
+# -- Prepare (R9)
 
 
 def test_a_prepare_above_the_promise_is_promised() -> None:
@@ -56,8 +56,8 @@ def test_a_prepare_above_the_promise_is_promised() -> None:
 
 
 @pytest.mark.parametrize("number", [3, 2])
-def test_a_prepare_at_or_below_the_promise_is_refused(number: int) -> None:
-    """R9: strictly above; two rounds may not share a promise (M5)."""
+def test_a_prepare_at_or_below_the_promise_is_rejected(number: int) -> None:
+    """R9, M5: the ballot must be strictly greater, because two rounds must not share a promise."""
     made = register(promised=3)
     assert prepare(made, number) is Verdict.NACK
     assert made.promise == ballot(3)
@@ -66,8 +66,8 @@ def test_a_prepare_at_or_below_the_promise_is_refused(number: int) -> None:
 @pytest.mark.parametrize(
     "state", [image(accepted=5), image(committed=5), image(5, 4), image(accepted=0, committed=5, overlay=entry(5, 1))]
 )
-def test_a_prepare_at_or_below_what_is_accepted_or_committed_is_refused(state: KeyState) -> None:
-    """R6: the effective promise."""
+def test_a_prepare_at_or_below_the_accepted_or_committed_ballot_is_rejected(state: KeyState) -> None:
+    """R6: both ballots are part of the effective promise."""
     made = register(state)
     assert made.promise == ballot(5)
     assert prepare(made, 5) is Verdict.NACK
@@ -75,23 +75,23 @@ def test_a_prepare_at_or_below_what_is_accepted_or_committed_is_refused(state: K
     assert prepare(made, 6) is Verdict.DONE
 
 
-def test_the_floor_says_nothing_of_a_key_that_is_there() -> None:
-    """R36: only absent keys."""
+def test_the_floor_does_not_apply_to_an_existing_key() -> None:
+    """R36: it applies only to absent keys."""
     assert prepare(register(image(committed=2), floor=5), 3) is Verdict.DONE
     assert accept(register(image(committed=2), floor=5), 3) is Verdict.DONE
     assert commit(register(image(accepted=4), floor=5), 4) is Verdict.DONE
 
 
-def test_a_prepare_from_a_clock_too_far_ahead_is_refused_and_changes_nothing() -> None:
-    """R5: poison stays bounded."""
+def test_a_prepare_from_a_clock_too_far_ahead_is_rejected_and_changes_nothing() -> None:
+    """R5: this bounds how far a wrong clock can raise the promise."""
     made = register(promised=3)
     assert made.prepare(ballot_make((MS + OFFSET_MS + 1) << 16, 1, 1, 1), MS, OFFSET_MS) is Verdict.SKEW
     assert made.promise == ballot(3)
     assert made.prepare(ballot_make((MS + OFFSET_MS) << 16, 1, 1, 1), MS, OFFSET_MS) is Verdict.DONE
 
 
-def test_a_prepare_one_counter_step_above_what_is_held_is_taken_from_any_clock() -> None:
-    """R5: else a poisoned key could never be written again by a good clock."""
+def test_a_prepare_one_counter_step_above_the_promise_passes_the_skew_check() -> None:
+    """R5: otherwise a node with a correct clock could never write a key that has a far-future promise."""
     far = (MS + 10**6) << 16
     made = Register(EMPTY_KEY_STATE, ballot_make(far, 1, 1, 1))
     assert made.prepare(ballot_make(far + 2, 1, 1, 2), MS, OFFSET_MS) is Verdict.SKEW
@@ -105,7 +105,7 @@ def test_a_stale_prepare_from_a_clock_ahead_is_a_nack_and_not_a_skew() -> None:
     assert made.prepare(ballot_make(far, 1, 1, 1), MS, OFFSET_MS) is Verdict.NACK
 
 
-def test_accepts_and_commits_are_never_refused_for_their_clock() -> None:
+def test_accepts_and_commits_are_not_rejected_for_their_ballot_time() -> None:
     """R5."""
     made = register()
     far = ballot(9, ms=MS + 10**6)
@@ -113,7 +113,7 @@ def test_accepts_and_commits_are_never_refused_for_their_clock() -> None:
     assert made.commit(far, NO_RECORD) is Verdict.DONE
 
 
-# -- accept (R10)
+# -- Accept (R10)
 
 
 def test_an_accept_at_the_promise_is_accepted_and_promises_the_next_ballot() -> None:
@@ -128,7 +128,7 @@ def test_an_accept_at_the_promise_is_accepted_and_promises_the_next_ballot() -> 
 
 
 @pytest.mark.parametrize("state", [register(promised=4), register(image(accepted=4)), register(image(committed=4))])
-def test_an_accept_below_the_promise_is_refused(state: Register) -> None:
+def test_an_accept_below_the_promise_is_rejected(state: Register) -> None:
     before = state.latest
     assert accept(state, 3) is Verdict.NACK
     assert state.latest == before
@@ -136,8 +136,8 @@ def test_an_accept_below_the_promise_is_refused(state: Register) -> None:
 
 @pytest.mark.parametrize("state", [image(accepted=4), image(committed=4)])
 @pytest.mark.parametrize("other", [record(4, b"other"), record(4, window=b"another window")])
-def test_another_record_at_the_same_ballot_is_a_broken_invariant(state: KeyState, other: Record) -> None:
-    """R10, R18: stop the process."""
+def test_a_different_record_at_the_same_ballot_violates_an_invariant(state: KeyState, other: Record) -> None:
+    """R10, R18: the process must stop."""
     with pytest.raises(InvariantViolation, match="two records"):
         register(state).accept(ballot(4), other, NO_VERSION, ballot(5))
     assert not issubclass(InvariantViolation, ValueError), "nothing may catch it as bad input"
@@ -145,15 +145,15 @@ def test_another_record_at_the_same_ballot_is_a_broken_invariant(state: KeyState
 
 @pytest.mark.parametrize("state", [image(accepted=4), image(committed=4), image(6, 4)])
 def test_a_repeated_accept_is_acknowledged_and_changes_nothing(state: KeyState) -> None:
-    """R10: even below a greater promise, for it was done before."""
+    """R10: this holds even below a greater promise, because the record was accepted earlier."""
     made = register(state, promised=9)
     assert accept(made, 4) is Verdict.REPEAT
     assert made.latest == state
     assert made.promise == ballot(9)
 
 
-def test_an_accept_keeps_what_is_committed_and_the_overlay() -> None:
-    """R30: E is not dropped when S is merely accepted."""
+def test_an_accept_keeps_the_committed_record_and_the_overlay() -> None:
+    """R30: an overlay entry is not dropped when a record is only accepted."""
     made = register(image(committed=3, overlay=entry(3, 1)))
     assert accept(made, 5) is Verdict.DONE
     assert made.latest.committed_ballot == ballot(3)
@@ -161,18 +161,18 @@ def test_an_accept_keeps_what_is_committed_and_the_overlay() -> None:
 
 
 def test_an_accept_replaces_an_older_accepted_record() -> None:
-    """R10: it needs no prepare here, for other replicas promised."""
+    """R10: this replica need not have seen the prepare, because other replicas promised."""
     made = register(image(accepted=3))
     assert accept(made, 5) is Verdict.DONE
     assert made.latest.accepted == record(5)
 
 
-# -- unseen (R10, R19)
+# -- Unseen overlay entries (R10, R19)
 
 
 @pytest.mark.parametrize("late", [entry(3, 1), entry(4, 1)])
-def test_an_accept_without_a_prepare_is_refused_over_an_entry_later_than_its_base(late: Entry) -> None:
-    """R10: else a steady strong writer passes over eventual writes that all N hold."""
+def test_an_accept_without_a_prepare_is_rejected_if_an_entry_is_later_than_its_base(late: Entry) -> None:
+    """R10: otherwise consecutive strong writes could overwrite eventual writes that all N replicas hold."""
     made = register(image(committed=3, overlay=late))
     before, promise = made.latest, made.promise
     assert accept(made, 5, base=version(3)) is Verdict.UNSEEN
@@ -181,22 +181,22 @@ def test_an_accept_without_a_prepare_is_refused_over_an_entry_later_than_its_bas
 
 
 @pytest.mark.parametrize("base", [eventual(3, 1), eventual(3, 2), version(4)])
-def test_an_accept_without_a_prepare_passes_over_entries_that_it_folded_or_that_are_older(base: bytes) -> None:
+def test_an_accept_without_a_prepare_ignores_folded_and_older_entries(base: bytes) -> None:
     made = register(image(committed=3, overlay=entry(3, 1)))
     assert accept(made, 5, base=base) is Verdict.DONE
 
 
-def test_an_accept_after_a_prepare_passes_over_an_entry_that_came_later() -> None:
-    """R10: superseded; the promises showed what there was."""
+def test_an_accept_after_a_prepare_ignores_a_later_entry() -> None:
+    """R10: the promises reported the entries that existed then, and later ones are superseded."""
     assert accept(register(image(committed=3, overlay=entry(3, 1))), 5) is Verdict.DONE
 
 
-def test_a_promise_stands_before_an_unseen_entry() -> None:
+def test_a_nack_takes_precedence_over_an_unseen_entry() -> None:
     made = register(image(committed=3, overlay=entry(3, 1)), promised=9)
     assert accept(made, 5, base=version(3)) is Verdict.NACK
 
 
-# -- commit (R12)
+# -- Commit (R12)
 
 
 @pytest.mark.parametrize("with_record", [False, True])
@@ -209,21 +209,21 @@ def test_a_commit_of_the_accepted_ballot_needs_no_record(with_record: bool) -> N
 
 
 def test_a_commit_without_record_of_an_unknown_ballot_changes_nothing() -> None:
-    """R12: losing the mark but keeping the drop loses an acknowledged write."""
+    """R12: dropping the accepted record without recording the commit would lose an acknowledged write."""
     made = register(image(accepted=4, committed=2))
     before = made.latest
     assert commit(made, 5) is Verdict.UNKNOWN
     assert made.latest == made.durable == before
 
 
-def test_a_commit_with_its_record_is_taken_by_a_replica_that_never_accepted_it() -> None:
+def test_a_commit_with_its_record_is_applied_by_a_replica_that_never_accepted_it() -> None:
     made = register()
     assert commit(made, 5, with_record=True) is Verdict.DONE
     assert made.latest.committed == record(5)
 
 
-def test_a_commit_drops_accepted_at_or_below_it_and_keeps_what_is_above() -> None:
-    """R12, R15: below is dead, above is undecided."""
+def test_a_commit_drops_a_lower_accepted_record_and_keeps_a_higher_one() -> None:
+    """R12, R15: a lower proposal is obsolete, and a higher one is undecided."""
     below, above = register(image(accepted=4)), register(image(accepted=6))
     commit(below, 5, with_record=True)
     commit(above, 5, with_record=True)
@@ -248,7 +248,7 @@ def test_a_commit_neither_checks_nor_lowers_the_promise() -> None:
     assert made.promise == ballot(9)
 
 
-def test_a_commit_above_the_promise_is_the_new_least_ballot() -> None:
+def test_a_commit_above_the_promise_raises_the_effective_promise() -> None:
     """R6."""
     made = register(promised=3)
     commit(made, 5, with_record=True)
@@ -256,13 +256,13 @@ def test_a_commit_above_the_promise_is_the_new_least_ballot() -> None:
     assert accept(made, 4) is Verdict.NACK
 
 
-def test_a_commit_that_carries_another_record_than_was_accepted_is_a_broken_invariant() -> None:
+def test_a_commit_with_a_different_record_than_was_accepted_violates_an_invariant() -> None:
     made = register(image(accepted=4))
     with pytest.raises(InvariantViolation, match="another record"):
         made.commit(ballot(4), record(4, b"other"))
 
 
-# -- the overlay (R8, R29, R30)
+# -- Overlay (R8, R29, R30)
 
 
 def test_an_entry_is_stored_and_replaces_an_older_one() -> None:
@@ -275,7 +275,7 @@ def test_an_entry_is_stored_and_replaces_an_older_one() -> None:
 
 
 def test_the_same_entry_again_is_a_repeat() -> None:
-    """R25: same V = same write."""
+    """R25: the same version identifies the same write."""
     made = register(image(overlay=entry(0, 1)))
     assert made.store(entry(0, 1)) is Verdict.REPEAT
 
@@ -290,24 +290,22 @@ def test_the_same_entry_again_is_a_repeat() -> None:
         (image(committed=3, overlay=entry(4, 1)), entry(3, 9)),
     ],
 )
-def test_an_entry_that_is_older_or_had_not_seen_the_record_is_superseded_and_not_stored(
-    state: KeyState, late: object
-) -> None:
-    """R29, C4: on any clock."""
+def test_an_older_entry_or_one_with_an_older_base_is_superseded_and_not_stored(state: KeyState, late: object) -> None:
+    """R29, C4: this does not depend on clocks."""
     made = register(state)
     assert made.store(late) is Verdict.SUPERSEDED  # type: ignore[arg-type]
     assert made.latest == state
 
 
-def test_an_entry_of_a_change_that_is_not_known_here_is_stored() -> None:
-    """R8: its sballot is a chosen change's (R7)."""
+def test_an_entry_based_on_a_change_that_this_replica_missed_is_stored() -> None:
+    """R7, R8: its base ballot belongs to a chosen change."""
     made = register(image(committed=3))
     assert made.store(entry(4, 1)) is Verdict.DONE
     assert visible_body(made.latest) == entry(4, 1)[1:]
 
 
 def test_an_entry_is_stored_beside_an_undecided_proposal_and_a_greater_promise() -> None:
-    """R29: never rejected because of promises."""
+    """R29: promises never cause an eventual write to be rejected."""
     made = register(image(accepted=5, committed=3), promised=99)
     assert made.store(entry(3, 1)) is Verdict.DONE
     assert made.latest.accepted_ballot == ballot(5)
@@ -317,7 +315,7 @@ def test_an_entry_is_stored_beside_an_undecided_proposal_and_a_greater_promise()
 @pytest.mark.parametrize(
     ("held", "stays"), [(entry(3, 9), False), (entry(0, 9), False), (entry(5, 1), True), (entry(6, 1), True)]
 )
-def test_a_commit_drops_the_entries_that_it_hides_and_no_others(held: object, stays: bool) -> None:
+def test_a_commit_drops_exactly_the_entries_that_it_supersedes(held: object, stays: bool) -> None:
     """R30."""
     made = register(image(committed=3))
     made.latest = made.durable = made.latest._replace(overlay=held)  # type: ignore[arg-type]
@@ -327,7 +325,7 @@ def test_a_commit_drops_the_entries_that_it_hides_and_no_others(held: object, st
     assert made.latest.overlay == made.durable.overlay
 
 
-def test_a_settled_tombstone_takes_an_entry_flagged_absent() -> None:
+def test_an_entry_flagged_absent_is_stored_over_a_settled_tombstone() -> None:
     """R8."""
     made = register(image(committed=3, value=b"", settled=True))
     assert made.store(entry(2, 1)) is Verdict.SUPERSEDED
@@ -335,7 +333,7 @@ def test_a_settled_tombstone_takes_an_entry_flagged_absent() -> None:
     assert visible_body(made.latest) == entry(0, 1)[1:]
 
 
-def test_a_replica_shows_its_overlay_else_what_is_committed_and_never_a_proposal() -> None:
+def test_reads_see_the_overlay_or_the_committed_record_but_never_a_proposal() -> None:
     """R8: no dirty reads."""
     assert visible_body(EMPTY_KEY_STATE) == b""
     assert visible_body(image(accepted=5)) == b""
@@ -344,10 +342,10 @@ def test_a_replica_shows_its_overlay_else_what_is_committed_and_never_a_proposal
     assert visible_body(image(committed=3, overlay=entry(2, 9))) == record(3).body
 
 
-# -- what is shown (R6)
+# -- Visibility (R6)
 
 
-def test_nothing_is_shown_before_its_row_is_durable() -> None:
+def test_nothing_is_visible_before_its_row_is_durable() -> None:
     """R6."""
     made = register()
     accept(made, 3)
@@ -359,7 +357,7 @@ def test_nothing_is_shown_before_its_row_is_durable() -> None:
     made.invariants()
 
 
-def test_with_rows_left_on_their_way_only_the_durable_one_is_shown() -> None:
+def test_only_the_durable_row_is_visible_while_later_rows_are_pending() -> None:
     made = register()
     accept(made, 3)
     first = put(made)
@@ -372,7 +370,7 @@ def test_with_rows_left_on_their_way_only_the_durable_one_is_shown() -> None:
     assert made.pins == 0
 
 
-def test_a_commit_is_shown_at_once_for_it_is_chosen_whatever_this_replica_forgets() -> None:
+def test_a_commit_is_visible_before_it_is_durable() -> None:
     """R6, R12."""
     made = register()
     accept(made, 3)
@@ -385,8 +383,8 @@ def test_a_commit_is_shown_at_once_for_it_is_chosen_whatever_this_replica_forget
     assert made.durable.committed_ballot == ballot(3)
 
 
-def test_a_commit_does_not_show_an_accept_that_is_not_durable() -> None:
-    """R6: the proposal above the commit is seen by nobody yet."""
+def test_a_commit_does_not_expose_an_accept_that_is_not_durable() -> None:
+    """R6: the proposal above the commit stays invisible until it is durable."""
     made = register(image(accepted=3))
     accept(made, 5)
     row = put(made)
@@ -398,8 +396,8 @@ def test_a_commit_does_not_show_an_accept_that_is_not_durable() -> None:
     assert made.durable.accepted_ballot == ballot(5)
 
 
-def test_a_row_from_before_a_commit_does_not_take_the_commit_back() -> None:
-    """R6: rows become durable in order, commits come in between."""
+def test_a_row_written_before_a_commit_does_not_undo_the_commit() -> None:
+    """R6: rows become durable in order, and commits can arrive in between."""
     made = register()
     accept(made, 3)
     first = put(made)
@@ -415,7 +413,7 @@ def test_a_row_from_before_a_commit_does_not_take_the_commit_back() -> None:
     assert not made.latest.overlay, "the entry had not seen the record (R30)"
 
 
-def test_a_row_with_an_accept_above_a_later_commit_keeps_it() -> None:
+def test_a_durable_row_keeps_its_accept_above_a_later_commit() -> None:
     made = register()
     accept(made, 5)
     first = put(made)
@@ -429,7 +427,7 @@ def test_a_row_with_an_accept_above_a_later_commit_keeps_it() -> None:
     assert made.durable == made.latest
 
 
-def test_what_is_shown_empties_the_cached_digest() -> None:
+def test_a_change_of_the_visible_state_clears_the_cached_digest() -> None:
     made = register()
     accept(made, 3)
     row = put(made)
@@ -441,14 +439,14 @@ def test_what_is_shown_empties_the_cached_digest() -> None:
     assert made.digest == b""
 
 
-def test_a_loaded_row_is_shown_and_its_promise_stands() -> None:
+def test_a_loaded_row_is_visible_and_keeps_its_promise() -> None:
     made = register(image(accepted=3)._replace(promised=ballot(8)))
     assert made.durable == made.latest
     assert made.promise == ballot(8)
     assert register(image(committed=2), promised=9).promise == ballot(9)
 
 
-# -- invariants
+# -- Invariants
 
 
 @pytest.mark.parametrize(
@@ -462,12 +460,12 @@ def test_a_loaded_row_is_shown_and_its_promise_stands() -> None:
         image(committed=3, overlay=entry(2, 1)),
     ],
 )
-def test_a_state_that_no_sequence_of_rules_allows_is_a_broken_invariant(broken: KeyState) -> None:
+def test_an_unreachable_state_violates_an_invariant(broken: KeyState) -> None:
     with pytest.raises(InvariantViolation):
         Register(broken, NO_BALLOT).invariants()
 
 
-def test_a_promise_below_its_row_and_a_commit_shown_but_not_held_are_broken_invariants() -> None:
+def test_a_lowered_promise_or_a_visible_but_missing_commit_violates_an_invariant() -> None:
     made = register(image(accepted=3))
     made.promised = ballot(2)
     with pytest.raises(InvariantViolation, match="promise fell"):
@@ -478,7 +476,7 @@ def test_a_promise_below_its_row_and_a_commit_shown_but_not_held_are_broken_inva
         made.invariants()
 
 
-# -- digests (R20)
+# -- Digests (R20)
 
 STATES = [
     EMPTY_KEY_STATE,
@@ -494,13 +492,13 @@ STATES = [
 
 
 @pytest.mark.parametrize("flags", [128, 128 | 16])
-def test_a_digest_of_an_intent_without_a_record_is_refused(flags: int) -> None:
+def test_a_digest_with_an_intent_but_no_record_is_rejected(flags: int) -> None:
     with pytest.raises(ValueError, match="flags"):
         digest_parse(bytes([flags]) + bytes(2 * 72 + 44 + 28 if flags == 255 else 0))
 
 
 @pytest.mark.parametrize("other", STATES)
-def test_digests_agree_only_with_a_committed_home_and_the_same_greatest_ballot(other: KeyState) -> None:
+def test_digests_agree_only_on_a_local_commit_and_the_same_greatest_ballot(other: KeyState) -> None:
     """R20."""
     home = make_digest(image(committed=3), NO_BALLOT)
     agrees = other in (image(accepted=3), image(committed=3))

@@ -1,4 +1,4 @@
-"""R35, R36: what a replica makes of each step of a purge, and what is left of a key afterwards."""
+"""R35, R36: how an acceptor handles each step of a tombstone purge, and what remains of the key afterwards."""
 
 from __future__ import annotations
 
@@ -39,13 +39,13 @@ def test_repeated_steps_are_acknowledged_and_keep_their_time() -> None:
 
 
 @pytest.mark.parametrize("elapsed_ms", [-10_000, 0, GRACE_MS - 1])
-def test_nothing_is_settled_too_soon(elapsed_ms: int) -> None:
+def test_a_tombstone_is_not_settled_before_the_grace_period_ends(elapsed_ms: int) -> None:
     made = register(ANCHORED)
     assert made.settle(ballot(5), MS + elapsed_ms, GRACE_MS) is Verdict.TOO_EARLY
     assert made.latest == ANCHORED
 
 
-def test_nothing_is_settled_that_was_not_anchored_nor_removed_that_was_not_settled() -> None:
+def test_the_purge_steps_must_run_in_order() -> None:
     made = register(TOMBSTONE)
     assert made.settle(ballot(5), MS + 10 * GRACE_MS, GRACE_MS) is Verdict.TOO_EARLY
     for state in (TOMBSTONE, ANCHORED):
@@ -70,7 +70,7 @@ OTHERS = [
 
 @pytest.mark.parametrize("state", OTHERS)
 @pytest.mark.parametrize("settled", [False, True])
-def test_whatever_is_not_that_tombstone_alone_is_left_as_it_is(state: KeyState, settled: bool) -> None:
+def test_a_purge_step_leaves_any_other_state_unchanged(state: KeyState, settled: bool) -> None:
     state = state._replace(settled=settled and bool(state.committed_ballot) and not state.accepted_ballot)
     made = Register(state, NO_BALLOT)
     for verdict in (
@@ -82,7 +82,7 @@ def test_whatever_is_not_that_tombstone_alone_is_left_as_it_is(state: KeyState, 
     assert made.latest == state
 
 
-def test_an_entry_that_was_based_on_no_such_key_counts_over_a_settled_tombstone() -> None:
+def test_an_entry_based_on_an_absent_key_prevents_removing_a_settled_tombstone() -> None:
     made = register(SETTLED)
     assert made.store(entry(0, 1)) is Verdict.DONE
     assert made.remove(ballot(5), HORIZON) is Verdict.MISMATCH
@@ -90,21 +90,21 @@ def test_an_entry_that_was_based_on_no_such_key_counts_over_a_settled_tombstone(
 
 
 @pytest.mark.parametrize(("floor", "verdict"), [(4, Verdict.MISMATCH), (5, Verdict.GONE), (6, Verdict.GONE)])
-def test_what_was_removed_before_is_gone(floor: int, verdict: Verdict) -> None:
+def test_a_purge_step_reports_an_already_removed_key_as_gone(floor: int, verdict: Verdict) -> None:
     made = register(EMPTY_KEY_STATE, floor=floor)
     assert made.anchor(ballot(5), MS) is verdict
     assert made.settle(ballot(5), MS, 0) is verdict
     assert made.remove(ballot(5), HORIZON) is verdict
 
 
-def test_a_promise_from_a_clock_far_ahead_makes_no_floor() -> None:
+def test_a_far_future_promise_does_not_become_a_floor() -> None:
     made = register(SETTLED)
     made.promised = ballot(9, ms=MS + 60_000)
     assert made.remove(ballot(5), HORIZON) is Verdict.TOO_EARLY
     assert (made.latest, made.floor) == (SETTLED, NO_BALLOT)
 
 
-def test_a_floor_never_falls() -> None:
+def test_a_floor_never_decreases() -> None:
     made = register(SETTLED, floor=20)
     made.remove(ballot(5), HORIZON)
     assert made.floor == ballot(20)
@@ -114,8 +114,8 @@ def test_a_floor_never_falls() -> None:
     ("change", "state"),
     [("accept", ANCHORED), ("accept", SETTLED), ("commit", ANCHORED), ("commit", SETTLED), ("store", ANCHORED)],
 )
-def test_any_change_ends_what_was_anchored_or_settled(change: str, state: KeyState) -> None:
-    """A purge of the old ballot must not go on over what came since."""
+def test_any_change_resets_the_anchored_and_settled_state(change: str, state: KeyState) -> None:
+    """The purge of the old tombstone must not continue over newer data."""
     made = register(state)
     if change == "accept":
         made.accept(ballot(6), record(6), NO_VERSION, ballot(7))
@@ -127,23 +127,23 @@ def test_any_change_ends_what_was_anchored_or_settled(change: str, state: KeySta
     assert not made.latest.settled
 
 
-def test_a_promise_does_not() -> None:
+def test_a_promise_does_not_reset_the_anchored_state() -> None:
     made = register(ANCHORED)
     assert made.prepare(ballot(6), MS, 500) is Verdict.DONE
     made.latest = made.latest._replace(promised=ballot(6))
     assert made.settle(ballot(5), MS + GRACE_MS, GRACE_MS) is Verdict.DONE
 
 
-def test_an_entry_that_does_not_count_goes_with_the_settling() -> None:
+def test_settling_drops_a_superseded_entry() -> None:
     hidden = Register(ANCHORED._replace(overlay=Entry(entry(4, 1))), NO_BALLOT)
     assert hidden.settle(ballot(5), MS + GRACE_MS, GRACE_MS) is Verdict.DONE
     assert hidden.latest.overlay == NO_ENTRY
 
 
-# -- what is shown meanwhile (R6, R38)
+# -- Visibility during a purge (R6, R38)
 
 
-def test_until_the_removal_is_durable_the_settled_tombstone_is_shown() -> None:
+def test_the_settled_tombstone_is_visible_until_the_removal_is_durable() -> None:
     made = register(SETTLED)
     made.remove(ballot(5), HORIZON)
     made.pins += 1
@@ -153,7 +153,7 @@ def test_until_the_removal_is_durable_the_settled_tombstone_is_shown() -> None:
     assert made.durable == EMPTY_KEY_STATE
 
 
-def test_a_new_life_that_begins_before_the_removal_is_durable_shows_no_old_commit() -> None:
+def test_a_key_recreated_before_the_removal_is_durable_exposes_no_old_commit() -> None:
     made = register(SETTLED)
     made.remove(ballot(5), HORIZON)
     made.pins += 1
@@ -172,7 +172,7 @@ def test_a_new_life_that_begins_before_the_removal_is_durable_shows_no_old_commi
     made.invariants()
 
 
-def test_a_commit_after_the_removal_is_shown_at_once() -> None:
+def test_a_commit_after_the_removal_is_visible_immediately() -> None:
     made = register(SETTLED)
     made.remove(ballot(5), HORIZON)
     made.pins += 1
@@ -184,7 +184,7 @@ def test_a_commit_after_the_removal_is_shown_at_once() -> None:
 
 
 def test_the_digest_of_a_removed_key_carries_its_floor() -> None:
-    """R37"""
+    """R37."""
     made = register(SETTLED)
     made.digest = make_digest(made.durable, made.floor)
     made.remove(ballot(5), HORIZON)
@@ -195,8 +195,8 @@ def test_the_digest_of_a_removed_key_carries_its_floor() -> None:
 
 
 @pytest.mark.parametrize("number", [4, 5])
-def test_a_purged_key_refuses_whatever_lies_at_or_below_its_floor(number: int) -> None:
-    """R9, R10, R12, R36, C11: it comes from the old life."""
+def test_a_purged_key_rejects_ballots_at_or_below_its_floor(number: int) -> None:
+    """R9, R10, R12, R36, C11: such ballots predate the purge."""
     made = register(floor=5)
     assert made.prepare(ballot(number), MS, 500) is Verdict.NACK
     assert made.accept(ballot(number), record(number), NO_VERSION, ballot(number + 1)) is Verdict.NACK
@@ -207,7 +207,7 @@ def test_a_purged_key_refuses_whatever_lies_at_or_below_its_floor(number: int) -
     assert register(floor=5).commit(ballot(6), record(6)) is Verdict.DONE
 
 
-# -- a promise and nothing else (R6)
+# -- Keys that hold only a promise (R6)
 
 
 def test_a_promise_alone_becomes_a_floor() -> None:
@@ -217,13 +217,13 @@ def test_a_promise_alone_becomes_a_floor() -> None:
 
 
 @pytest.mark.parametrize("state", [image(5), image(committed=5), EMPTY_KEY_STATE._replace(overlay=entry(0, 1))])
-def test_a_key_that_holds_more_keeps_its_row(state: KeyState) -> None:
+def test_a_key_with_a_record_or_an_entry_keeps_its_row(state: KeyState) -> None:
     made = register(state)
     assert made.forget_promise(HORIZON) is Verdict.MISMATCH
     assert made.latest == state
 
 
-def test_a_row_on_its_way_is_waited_for() -> None:
+def test_a_promise_is_not_dropped_while_a_row_write_is_pending() -> None:
     made = register(EMPTY_KEY_STATE._replace(promised=ballot(7)))
     made.pins = 1
     assert made.forget_promise(HORIZON) is Verdict.MISMATCH

@@ -1,4 +1,4 @@
-"""R54, R55: what transactions over several keys leave at one of them, and what may be said of it later."""
+"""R54, R55: the state that a multi-key transaction leaves at its primary, and what later status checks report."""
 
 from __future__ import annotations
 
@@ -26,14 +26,14 @@ def run(
     return change.apply(ballot(number, ms=ms), base, NO_ENTRY, [operation], ms)
 
 
-def test_a_fence_ends_with_the_deadline_of_its_transaction_however_late_it_was_asked_for() -> None:
-    """R24: else the window of every decider would fill up, and no tombstone of it be purged."""
+def test_a_fence_expires_with_the_deadline_of_its_transaction() -> None:
+    """R24: otherwise every primary's deduplication table would fill up, and its tombstone could never be purged."""
     fenced = run(NO_RECORD, CheckTxnStatus(first_run(1), DEADLINE_MS)).record
     assert DedupTable.decode(fenced.window).ends_ms == DEADLINE_MS + KEEP_AFTER_DEADLINE_MS
 
 
-def test_what_was_applied_and_forgotten_is_not_called_refused() -> None:
-    """R24, R55: who asks after minutes is told that it is too late to tell."""
+def test_a_commit_that_is_no_longer_on_record_is_not_reported_as_aborted() -> None:
+    """R24, R55: a status check minutes later gets a result that is not final."""
     decided = run(NO_RECORD, CommitPrimary(first_run(1), MS, [b"k"]), put()).record
     paid = run(decided, DropCommitRecords([(b"s" * 8, 1)]), number=2).record
     later = run(paid, None, put(b"x"), number=3, sequence=2, ms=LATE_MS).record
@@ -41,7 +41,7 @@ def test_what_was_applied_and_forgotten_is_not_called_refused() -> None:
     assert (fate.kind, fate.run, fate.is_final) == (FENCED, RUN_MAX, False)
 
 
-def test_a_debt_outlives_the_window() -> None:
+def test_a_commit_record_outlives_the_dedup_entry() -> None:
     """R55."""
     decided = run(NO_RECORD, CommitPrimary(first_run(1), MS, [b"k"]), put()).record
     later = run(decided, None, put(b"x"), number=2, sequence=2, ms=LATE_MS).record
@@ -49,8 +49,8 @@ def test_a_debt_outlives_the_window() -> None:
     assert run(later, CheckTxnStatus(first_run(1), DEADLINE_MS), number=3, ms=LATE_MS).results[0].kind is APPLIED
 
 
-def test_a_key_that_owes_much_decides_no_more_until_some_is_paid() -> None:
-    """R55: each record of it carries all the names."""
+def test_a_primary_with_too_many_commit_records_rejects_further_commits() -> None:
+    """R55: every record of the key carries the keys of all unresolved secondaries."""
     names = [random.Random(number).randbytes(1000) for number in range(300)]
     first = run(NO_RECORD, CommitPrimary(first_run(1), MS, names), put()).record
     second = run(first, CommitPrimary(first_run(1), MS, names), put(b"x"), number=2, sequence=2)
@@ -60,8 +60,8 @@ def test_a_key_that_owes_much_decides_no_more_until_some_is_paid() -> None:
 
 
 @pytest.mark.parametrize("series", [1, 10_000])
-def test_the_fences_of_a_key_are_as_few_as_its_outcomes(series: int) -> None:
-    """R24, R55: a node dies that worked on thousands of transactions with one decider, again and again."""
+def test_fences_respect_the_size_limit_of_the_dedup_table(series: int) -> None:
+    """R24, R55: a coordinator repeatedly crashes while running thousands of transactions with the same primary."""
     latest = NO_RECORD
     for number in range(1, 25):
         now_ms = MS + 1000 * number
@@ -75,8 +75,8 @@ def test_the_fences_of_a_key_are_as_few_as_its_outcomes(series: int) -> None:
     assert DedupTable.decode(latest.window).size <= ENTRIES_MAX
 
 
-def test_a_conflict_at_the_decider_holds_for_every_run() -> None:
-    """R55: who asks once more hears the same."""
+def test_a_conflict_at_the_primary_applies_to_every_run() -> None:
+    """R55: a retry gets the same result."""
     refused = run(record(1), CommitPrimary(first_run(1), MS, [b"k"]), create(), number=2)
     assert refused.results[0].kind is CONFLICT
     again = run(refused.record, CommitPrimary(first_run(2), MS, [b"k"]), put(), number=3)
@@ -84,8 +84,8 @@ def test_a_conflict_at_the_decider_holds_for_every_run() -> None:
 
 
 @pytest.mark.parametrize("fate", [Result(UNKNOWN, code="in doubt"), Result(FENCED, run=RUN_MAX)])
-def test_a_later_attempt_tells_no_conflict_unless_every_run_is_known_to_be_refused(fate: Result) -> None:
-    """R55: an earlier attempt may have been decided."""
+def test_a_retry_reports_a_conflict_only_if_every_run_is_known_to_be_fenced(fate: Result) -> None:
+    """R55: an earlier attempt may have committed."""
     transaction = TxnStateMachine(2, 2)
     assert transaction.on_prewrite_result(1, transaction.run, Result(CONFLICT)) is Next.CHECK_STATUS
     assert transaction.on_status_result(fate) is Next.UNKNOWN
