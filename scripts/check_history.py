@@ -1,15 +1,15 @@
 #!/usr/bin/env python3
-"""Judge a history of operations: does it keep what docs/protocol.md, section 3, promises?
+"""Check a recorded history of operations against kvnode's consistency guarantees.
 
-FILE is any history in the format of docs/testing.md, section 1: one JSON object a line.  Each promise is judged key by
-key; a violation is shown with the smallest part of the history that contradicts it, and `--html` draws it.
+FILE holds one JSON object per line, in the format described in docs/testing.md. Each guarantee is checked key by key. A
+violation is printed with a minimal set of operations that demonstrates it; `--html` draws them on a timeline.
 
 \b
 Exit code:
-  0  nothing is violated
-  1  something is
-  2  the history cannot be read, or there is nothing in it
-  3  nothing is violated, but some keys could not be judged: too many unknown outcomes on one key (docs/testing.md)
+  0  no violation was found
+  1  a guarantee is violated
+  2  the history is unreadable or empty
+  3  no violation was found, but some keys have too many unknown outcomes to check
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from scripts.harness.checkers.report import Finding, Report
 from scripts.harness.checkers.search import STEPS_MAX
 
 SHOWN_MAX = 5
-"""Findings told on the terminal; the page and the JSON have all of them."""
+"""Maximum number of findings printed to the terminal. The HTML page and the JSON report contain all of them."""
 STYLES = {"violated": "bold red", "holds": "green", "unknown": "yellow"}
 
 
@@ -47,7 +47,7 @@ STYLES = {"violated": "bold red", "holds": "green", "unknown": "yellow"}
 )
 @click.option("--steps", default=STEPS_MAX, show_default=True, help="How far to search for an explanation of one key.")
 def main(file: Path, keys: tuple[str, ...], as_json: bool, html: Path | None, steps: int) -> None:
-    """Load, judge, show."""
+    """Load a history, check it, and print the report."""
     console = Console(stderr=as_json)
     try:
         operations = load(file)
@@ -76,7 +76,7 @@ def main(file: Path, keys: tuple[str, ...], as_json: bool, html: Path | None, st
 
 
 def show(console: Console, report: Report, file: Path, html: Path | None) -> None:
-    """Print the verdicts, and the first few findings."""
+    """Print each checker's verdict and the first few findings."""
     counts = ", ".join(f"{count:,} {name}" for name, count in sorted(report.counts.items(), key=lambda item: -item[1]))
     console.print(f"{file}: {report.operations:,} operations on {report.keys:,} keys: {counts}", highlight=False)
     console.print(verdicts(report))
@@ -94,7 +94,7 @@ def show(console: Console, report: Report, file: Path, html: Path | None) -> Non
 
 
 def verdicts(report: Report) -> Table:
-    """Return the table of checkers."""
+    """Return a table with one row per checker."""
     table = Table("checker", "promise", "keys", "seconds", "verdict", box=None, padding=(0, 2, 0, 0))
     for column in table.columns[2:4]:
         column.justify = "right"
@@ -109,7 +109,7 @@ def verdicts(report: Report) -> Table:
 
 
 def evidence(finding: Finding) -> Table:
-    """Return the table of the operations that show it, with times from the first call."""
+    """Return a table of the operations that demonstrate a finding, with times relative to the first call."""
     table = Table("#", "process", "node", "call ms", "answer ms", "operation", box=None, padding=(0, 2, 0, 0))
     for column in (table.columns[0], *table.columns[3:5]):
         column.justify = "right"

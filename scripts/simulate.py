@@ -1,18 +1,18 @@
 #!/usr/bin/env python3
-"""Run whole clusters on virtual time, one per seed, with every fault of the model, and judge them (docs/testing.md).
+"""Run deterministic simulations of a whole cluster under injected faults, one per seed, and check the results.
 
 \b
-    scripts/simulate.py --seeds 1000                 a thousand runs, on all cores but one
-    scripts/simulate.py --seeds 5000:6000 --jobs 1   these, in order, in one process
-    scripts/simulate.py --seconds 600                as many as that takes
-    scripts/simulate.py --seed 17                    one again: what it was, and how it ended
-    scripts/simulate.py --seed 17 --shrink           the smallest scenario that still fails in the same way
-    scripts/simulate.py --seed 17 --explain auto     the timeline of the key that is wrong (or name one)
-    scripts/simulate.py --scenario FILE              a scenario that was written down, such as a shrunk one
-    scripts/simulate.py --mutant NAME                with a planted mistake, which must be found; `--mutant list`
+    scripts/simulate.py --seeds 1000                 run 1,000 seeds on all cores but one
+    scripts/simulate.py --seeds 5000:6000 --jobs 1   run this range, in order, in one process
+    scripts/simulate.py --seconds 600                run seeds for ten minutes
+    scripts/simulate.py --seed 17                    replay one seed; print its scenario and result
+    scripts/simulate.py --seed 17 --shrink           find a smaller scenario that fails the same check
+    scripts/simulate.py --seed 17 --explain auto     print the timeline of the failing key (or name a key)
+    scripts/simulate.py --scenario FILE              run a saved scenario, such as a shrunk one
+    scripts/simulate.py --mutant NAME                inject a known bug, which must be caught; see `--mutant list`
 
 \b
-Exit status: 0 if everything held (with --mutant: if the mistake was found), 1 if not.
+Exit status: 0 if all checks passed (with --mutant: if the mutant was caught), otherwise 1.
 """
 
 from __future__ import annotations
@@ -76,7 +76,7 @@ def main(
     out: Path | None,
     is_json: bool,
 ) -> None:
-    """Run seeds, or one scenario."""
+    """Run a range of seeds or a single scenario."""
     if mutant == "list":
         list_mutants()
         return
@@ -93,7 +93,7 @@ def main(
 
 
 def scenario_of(path: Path) -> Scenario:
-    """Return the scenario that was written to a file."""
+    """Load a scenario from a JSON file."""
     try:
         return Scenario.from_json(path.read_text("utf-8"))
     except (ValueError, TypeError, KeyError, AttributeError) as error:
@@ -104,7 +104,7 @@ def scenario_of(path: Path) -> Scenario:
 
 
 def range_of(text: str, *, endless: bool) -> range:
-    """Return the seeds that `N` or `A:B` means."""
+    """Parse `--seeds`, which is `N` or `A:B`. With `endless`, only the start is used."""
     first, colon, end = text.partition(":")
     try:
         start, stop = (int(first), int(end)) if colon else (0, int(first))
@@ -116,7 +116,7 @@ def range_of(text: str, *, endless: bool) -> range:
 
 
 def list_mutants() -> None:
-    """Show every planted mistake."""
+    """Print a table of all mutants."""
     table = Table("mutant", "rule", "what would be seen", "seeds", box=None, header_style="bold")
     for mutant in MUTANTS:
         table.add_row(mutant.name, mutant.rule, mutant.breaks, str(mutant.seeds))
@@ -127,7 +127,7 @@ def list_mutants() -> None:
 
 
 class Run:
-    """A campaign, and what it found."""
+    """A run over many seeds, with its totals and failures."""
 
     def __init__(self, seeds: range, jobs: int, mutant: str, seconds: float | None, *, is_json: bool) -> None:
         self.seeds, self.jobs, self.mutant, self.seconds, self.is_json = seeds, jobs, mutant, seconds, is_json
@@ -136,7 +136,7 @@ class Run:
         self.slowest: Outcome | None = None
 
     def go(self) -> int:
-        """Run it and return the exit status."""
+        """Run the seeds and return the exit status."""
         started_s = time.monotonic()
         total = None if self.seconds is not None else len(self.seeds)
         columns = (
@@ -158,7 +158,7 @@ class Run:
         return self.conclude(time.monotonic() - started_s)
 
     def take(self, outcome: Outcome) -> None:
-        """Count one run, and tell of a failure at once."""
+        """Add one seed's outcome to the totals, and print it immediately if it failed."""
         self.totals["seeds"] += 1
         self.totals["operations"] += outcome.operations
         self.totals["steps"] += outcome.steps
@@ -175,7 +175,7 @@ class Run:
                 console.print(f"  replay: {replay(f'--seed {outcome.seed}', self.mutant)}\n", soft_wrap=True)
 
     def conclude(self, elapsed_s: float) -> int:
-        """Show the sums and return the exit status."""
+        """Print the summary and return the exit status."""
         if not self.is_json:
             seeds, rate = self.totals["seeds"], self.totals["seeds"] / elapsed_s
             console.print(
@@ -195,7 +195,7 @@ class Run:
 
 
 def replay(source: str, mutant: str) -> str:
-    """Return the one command that runs a failure again."""
+    """Return the command line that replays a failure."""
     planting = f" --mutant {mutant}" if mutant else ""
     return f"scripts/simulate.py {source}{planting} --explain auto"
 
@@ -206,7 +206,7 @@ def replay(source: str, mutant: str) -> str:
 def run_one(
     scenario: Scenario, source: str, mutant: str, out: Path | None, *, key: str | None, is_shrunk: bool, is_json: bool
 ) -> int:
-    """Run one scenario, and if asked for make it small and explain it.  Return the exit status."""
+    """Run one scenario, optionally shrink and explain it, and return the exit status."""
     verdict = run_planted(scenario, mutant)
     if is_shrunk and verdict.problem is not None:
         verdict = shrunk(verdict, source, mutant, out)
@@ -222,7 +222,7 @@ def run_one(
 
 
 def shrunk(verdict: Verdict, source: str, mutant: str, out: Path | None) -> Verdict:
-    """Return a smaller failure, and write it down."""
+    """Shrink a failing scenario, save it to a file, and return its verdict."""
     with console.status("shrinking") as status, planted(mutant):
 
         def on_progress(smaller: Scenario, runs: int) -> None:
@@ -236,7 +236,7 @@ def shrunk(verdict: Verdict, source: str, mutant: str, out: Path | None) -> Verd
 
 
 def stats(verdict: Verdict) -> dict[str, object]:
-    """Return a verdict as JSON gives it."""
+    """Return a verdict as the dictionary that `--json` prints."""
     problem = asdict(verdict.problem) if verdict.problem else None
     counts = {status: verdict.count(status) for status in ("ok", "fail", "info")}
     known = {"digest": verdict.digest, "steps": verdict.steps, "virtual_s": verdict.virtual_s}
@@ -244,7 +244,7 @@ def stats(verdict: Verdict) -> dict[str, object]:
 
 
 def show(verdict: Verdict) -> None:
-    """Show what a scenario was and how it ended."""
+    """Print a scenario and its result."""
     scenario, cluster = verdict.scenario, verdict.scenario.cluster
     table = Table(box=None, show_header=False)
     quorums = f"N={cluster.replicas} Q1={cluster.q1} Q2={cluster.q2}"
@@ -274,7 +274,7 @@ def _call(f: str, keys: Iterable[str], is_strong: bool) -> str:
 
 
 def timeline(key: str, lines: list[Line]) -> None:
-    """Show what happened to one key."""
+    """Print the timeline of one key."""
     console.rule(f"the timeline of {key}")
     for line in lines:
         style, text = STYLES[line.sort], escape(f"{line.at_ms:10.3f}  {line.who:12s} {line.what}")

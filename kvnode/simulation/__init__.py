@@ -1,4 +1,5 @@
-"""Whole nodes and clients in one process, on virtual time, network and disks, all decided by one seed: see `world`.
+"""Deterministic simulation: real nodes and clients in one process, with virtual time, network and disks.
 
-Leaves to others: what happens in such a world, and what must hold there (`kvnode.testing`, `tests/simulation`).
+One seed determines the whole run. Start with `world`. Workloads and correctness checks are in `kvnode.testing` and
+`scripts/harness/simulator`.
 """

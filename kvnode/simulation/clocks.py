@@ -1,8 +1,6 @@
-"""The clocks of one host: what its node believes the time is, while virtual time goes on.
+"""The clocks of a simulated host, which can jump, drift or freeze relative to virtual time.
 
-Decides: how far a node's clocks are from virtual time.  Leaves to others: when that changes (the faults of a scenario).
-
-Invariant: the monotonic clock never goes back (`kvnode.runtime.Clock`); drift changes its rate, and nothing else.
+Invariant: the monotonic clock never goes backwards (`kvnode.runtime.Clock`). Drift changes only its rate.
 """
 
 from __future__ import annotations
@@ -17,7 +15,7 @@ WALL_EPOCH_MS = 1_700_000_000_000
 
 
 class SimClock:
-    """A wall clock that may be wrong in every way, and a monotonic one that may only run fast or slow."""
+    """A host's wall clock, which can jump, drift or freeze, and its monotonic clock, which can only drift."""
 
     def __init__(self, loop: SimLoop) -> None:
         self._loop = loop
@@ -27,11 +25,11 @@ class SimClock:
         self._wall_ms = WALL_EPOCH_MS + (loop.now_s - EPOCH_S) * 1000
         self._is_frozen = False
 
-    # -- what is wrong
+    # -- fault injection
 
     @property
     def offset_ms(self) -> float:
-        """How far the wall clock was set wrong; setting it is a jump."""
+        """The error injected into the wall clock, in milliseconds. Setting it makes the clock jump."""
         return self._offset_ms
 
     @offset_ms.setter
@@ -41,7 +39,9 @@ class SimClock:
 
     @property
     def rate(self) -> float:
-        """Seconds of these clocks to one second of virtual time; timers that stand already keep their moment."""
+        """Clock seconds per second of virtual time. Changing the rate does not move timers that are
+        already scheduled.
+        """
         return self._rate
 
     @rate.setter
@@ -51,7 +51,9 @@ class SimClock:
 
     @property
     def is_frozen(self) -> bool:
-        """True: the wall clock stands still; afterwards it goes on from there, until `correct`."""
+        """Whether the wall clock is stopped. When unfrozen it resumes from where it stopped, and lags
+        until `correct`.
+        """
         return self._is_frozen
 
     @is_frozen.setter
@@ -60,25 +62,25 @@ class SimClock:
         self._is_frozen = is_frozen
 
     def correct(self) -> None:
-        """Be right again, as after a good step of NTP."""
+        """Remove all clock faults and step the wall clock to the true time, as NTP would."""
         self._take_anchor()
         self._rate, self._is_frozen, self._offset_ms = 1.0, False, 0.0
         self._wall_ms = WALL_EPOCH_MS + (self._loop.now_s - EPOCH_S) * 1000
 
-    # -- what the node reads
+    # -- the `Clock` interface used by the node
 
     def wall_ms(self) -> int:
-        """Return what the node takes for the time of day."""
+        """Return this host's wall-clock time in milliseconds since the Unix epoch."""
         if self._is_frozen:
             return int(self._wall_ms)
         return int(self._wall_ms + (self._loop.now_s - self._anchor_s) * self._rate * 1000)
 
     def machine_ms(self) -> int:
-        """Return the same."""
+        """Return the machine's uncorrected wall-clock time, which here equals `wall_ms`."""
         return self.wall_ms()
 
     def monotonic_s(self) -> float:
-        """Return the node's monotonic clock."""
+        """Return this host's monotonic time in seconds."""
         return self._monotonic_s + (self._loop.now_s - self._anchor_s) * self._rate
 
     def _take_anchor(self) -> None:
@@ -91,7 +93,7 @@ class SimClock:
 
 
 class SimTimers:
-    """The timers of one life; they run by its monotonic clock."""
+    """The timers of one simulated process, measured on its host's monotonic clock."""
 
     __slots__ = ("_clock", "_life", "_loop")
 
@@ -99,15 +101,15 @@ class SimTimers:
         self._loop, self._life, self._clock = loop, life, clock
 
     def call_soon(self, fn: Callable[[], object]) -> SimHandle:
-        """Call `fn` in a turn of its own."""
+        """Schedule `fn` to run as a separate event-loop callback."""
         return self._loop.post(self._life, 0.0, fn)
 
     def call_later(self, delay_s: float, fn: Callable[[], object]) -> SimHandle:
-        """Call `fn` once after `delay_s` seconds of this life."""
+        """Call `fn` once, after `delay_s` seconds on the host's clock."""
         loop = self._loop
         return loop.post(self._life, loop.now_s + delay_s / self._clock.rate, fn)
 
 
 def sim_runtime(loop: SimLoop, life: Life, clock: SimClock) -> Runtime:
-    """Return the runtime of a node's life on a host with this clock."""
+    """Return the `Runtime` (clock, randomness and timers) for a simulated node process."""
     return Runtime(clock, life.rng, SimTimers(loop, life, clock))

@@ -1,13 +1,13 @@
-"""A disk that outlives the engines on it, and an engine on it whose writes take time, fail and get lost.
+"""A simulated disk that survives process restarts, and a storage engine whose writes take time, fail or are lost.
 
-Decides: when a group is complete, what a crash leaves of groups, and what goes wrong.  Leaves to others: rows, groups
-and their order (`kvnode.storage`), which the product shares with the real engine; when faults happen (the scenario).
+Row encoding, group commit and write ordering come from `kvnode.storage` and are shared with the real engine. A *group*
+is a batch of rows that is written together.
 
-- A group can be read at once, as from the page cache, and is complete after `write_s`, or `sync_s` if it is synced,
-  plus a tail.  A sync that was under way when the power failed may have done its work, or not.
-- A crash that keeps fewer than all groups is a power cut; one that keeps all is a kill.  What is left is durable, for
-  recovery writes what it replays into files of its own.
-- What a failed sync was about may or may not have reached the disk.
+- A group is readable immediately, as from the page cache. It completes after about `write_s` seconds, or `sync_s` if it
+  is synced, with a long random tail. A sync that is in progress during a power failure may or may not take effect.
+- A crash that keeps only some unsynced groups models a power failure; one that keeps them all models a process kill.
+  The surviving groups become durable, because recovery writes the log that it replays into new files.
+- The data of a failed sync may or may not have reached the disk.
 """
 
 from __future__ import annotations
@@ -28,37 +28,39 @@ from kvnode.storage.group_commit import Group
 from kvnode.storage.memory import MemoryDisk, MemoryEngine
 
 HANDOVER_S = 0.0001
-"""At most so long after a group is on the disk does the loop hear of it; rows can be read already."""
+"""Maximum delay between a group reaching the disk and the event loop being notified. Its rows are already readable."""
 
 OnRow = Callable[[int, bytes, KeyState], None]
 
 
 class SimDisk(MemoryDisk):
-    """One node's disk, and what is wrong with it."""
+    """One node's disk, with its injected faults."""
 
     def __init__(self, index: int, rng: Random) -> None:
         super().__init__()
         self.index, self.rng = index, rng
         self.write_s = 0.00005
         self.sync_s = 0.0005
-        """The mean time of a group without and with a sync."""
+        """Mean time in seconds to complete a group without a sync (`write_s`) and with one (`sync_s`)."""
         self.fails = False
-        """True: the next group fails with EIO."""
+        """If true, the next group fails with EIO."""
         self.is_unreadable = False
-        """True: reading a row fails with EIO."""
+        """If true, reading a row fails with EIO."""
         self.is_damaged = False
-        """True once something was done to the disk that a node may find when it reads."""
+        """True once a fault was injected that the node may detect when it reads."""
         self._is_held = self._is_full = False
         self.on_change: Callable[[], None] = lambda: None
         self.on_written: OnRow | None = None
-        """Hears of every row that is written (one removed is empty), synced or not: a kill does not lose it."""
+        """Called for every written row, synced or not; such a row survives a process kill. A deleted row is passed as
+        empty.
+        """
         self.on_durable: OnRow | None = None
-        """Hears of every row that is synced: nothing loses it."""
+        """Called for every row once it is synced and so survives any crash."""
         self._unsynced: list[Group] = []
 
     @property
     def is_held(self) -> bool:
-        """True: groups wait, as if the disk took for ever."""
+        """Whether the disk is stalled: no group completes while this is true."""
         return self._is_held
 
     @is_held.setter
@@ -68,7 +70,7 @@ class SimDisk(MemoryDisk):
 
     @property
     def is_full(self) -> bool:
-        """True: less space than the reserve is free."""
+        """Whether free space is below the reserve."""
         return self._is_full
 
     @is_full.setter
@@ -77,7 +79,7 @@ class SimDisk(MemoryDisk):
         self.on_change()
 
     def write(self, group: Group) -> None:
-        """Take a group."""
+        """Write a group without syncing it, and notify `on_written`."""
         super().write(group)
         if self.on_written is not None:
             self._tell(self.on_written, group)
@@ -85,18 +87,18 @@ class SimDisk(MemoryDisk):
             self._unsynced.append(group)
 
     def lose(self, keep: int = 0) -> None:
-        """Lose power; the first `keep` of the groups since the last sync survive."""
+        """Simulate a power failure in which only the first `keep` unsynced groups survive."""
         super().lose(keep)
         if self.on_durable is not None:
             self._settle(keep)
 
     def sync(self) -> None:
-        """Make everything durable that is written."""
+        """Make all written groups durable."""
         super().sync()
         self._settle(len(self._unsynced))
 
     def _settle(self, count: int) -> None:
-        """The first `count` groups since the last sync are durable, the others never will be."""
+        """Report the first `count` unsynced groups as durable and discard the rest."""
         groups, self._unsynced = self._unsynced[:count], []
         if self.on_durable is not None:
             for group in groups:
@@ -108,7 +110,7 @@ class SimDisk(MemoryDisk):
                 listener(self.index, key, EMPTY_KEY_STATE if row is None else row_codec.decode(key, row))
 
     def flip_bit(self, key: bytes | None = None) -> bytes:
-        """Flip one bit of a row at rest, of any row unless `key` says which; return the row's key."""
+        """Flip a random bit in the stored row `key`, or in a random row if `key` is None. Return the row's key."""
         if key is None:
             data = [key for key in self.keys if not key.startswith(row_codec.META_PREFIX)] or self.keys
             key = data[int(self.rng.random() * len(data))]
@@ -120,17 +122,17 @@ class SimDisk(MemoryDisk):
         return key
 
     def misdirect(self, key: bytes, other: bytes) -> None:
-        """Let the row of `key` stand where that of `other` should, as a misdirected write leaves it."""
+        """Simulate a misdirected write: overwrite the row of `other` with the row of `key`."""
         self.rows[other] = self.rows[key]
         self.is_damaged = True
 
     def repair(self) -> None:
-        """End every fault but what was done to rows."""
+        """Clear all injected faults. Corrupted rows stay corrupted."""
         self.fails = self.is_unreadable = self.is_held = self.is_full = False
 
 
 class SimEngine(MemoryEngine):
-    """The reference engine on a disk that takes its time."""
+    """The in-memory storage engine on a `SimDisk`, with simulated latency and faults."""
 
     disk: SimDisk
 
@@ -142,7 +144,7 @@ class SimEngine(MemoryEngine):
         disk.on_change = self._on_change
 
     def load(self, key: bytes) -> KeyState | None:
-        """Return the row of `key`, or None.  Raises StorageError, or DamagedRow."""
+        """Return the row of `key`, or None if there is none. Raises StorageError or DamagedRow if it cannot be read."""
         if self.disk.is_unreadable:
             self.disk.is_damaged = True
             raise StorageError(f"the row of {row_codec.describe(key)} cannot be read: input/output error")
@@ -186,24 +188,24 @@ class SimEngine(MemoryEngine):
         disk = self.disk
         disk.fails = False
         is_lost = disk.rng.random() < 0.5
-        if is_lost and disk.on_durable is not None:  # with durability "os" what is written counts as kept
+        if is_lost and disk.on_durable is not None:  # with durability "os", every written row counts as durable
             disk.lose(len(disk.unsynced) - 1)
         error = StorageError("writing to the simulated disk failed, so this node stops: input/output error")
         error.__cause__ = OSError(errno.EIO, "input/output error")
         self.groups.failed(error)
 
     def _on_change(self) -> None:
-        """The disk's faults have changed: notice free space, and go on with a held group."""
+        """React to a change in the disk's faults: become writable again, or resume a stalled group."""
         if not self.disk.is_full:
             self.writable = True
         if not self.disk.is_held and self._group is not None and self._timer is None:
             self._begin(self._group)
 
     def cut(self, keep_unsynced: int | None) -> bool:
-        """Die, and return whether anything was lost that had been written.
+        """Crash the engine and return whether any written data was lost.
 
-        Of all groups since the last sync the first `keep_unsynced` survive (None: all), and all of them if one is being
-        synced and luck has it.
+        The first `keep_unsynced` groups since the last sync survive; None keeps all. If a sync is in progress, it
+        completes with probability 0.5 and all groups survive.
         """
         disk = self.disk
         disk.on_change = lambda: None

@@ -1,21 +1,19 @@
-"""An event loop on virtual time: whole hosts take their turns on it, in an order that a seed decides.
+"""A deterministic asyncio event loop on virtual time, shared by all simulated processes and scheduled by a seed.
 
-Decides: which ready call runs next, and when time passes.  Leaves to others: what a connection does (`network`), what a
-disk does (`disks`), who lives when (`world`).
+- Every callback, timer and task belongs to a simulated process, taken from the context in which it was created. At each
+  step the loop picks a runnable process at random. Within a process, callbacks run in FIFO order, as asyncio
+  guarantees, or with `fifo=False` in random order. Random order is harsher than a real loop and exposes code that
+  depends on ordering.
+- Time advances by `step_s` with every callback, and jumps to the next timer when no process is runnable. A crash can
+  therefore occur between any two callbacks.
+- A killed process is not notified and never runs again. Its callbacks are dropped and its coroutines stay suspended
+  until `dispose`, so that no `finally` block runs, as with SIGKILL.
 
-- Every call, timer and task belongs to a *life*: one run of one process, found in the context in which it was made.  Of
-  the lives that have something to do one is picked at random.  Within a life calls run in order, as asyncio promises,
-  or (`fifo=False`) at random, which is more than a real loop may do and finds what leans on the order.
-- Time passes by `step_s` with every call, and jumps to the next timer when nobody has anything to do.  So a crash may
-  fall between any two calls.
-- A life that was killed does nothing any more and is never told: its calls are dropped, its coroutines are kept as they
-  stand until `dispose`, so that no `finally` runs, which is how a process ends that is killed.
+Invariant: the same seed gives the same run in every interpreter. No order may therefore depend on memory addresses or
+string hashes (a task hashes to its number, because task groups keep tasks in sets), and no object may be finalized at
+an arbitrary time (during `run`, garbage is collected only after a fixed number of callbacks).
 
-Invariant: the same seed gives the same run, in every process.  Hence no order may come from addresses or from hashes of
-strings (a task hashes to its number, since task groups hold tasks in sets), and no object may end by chance (during
-`run` garbage is collected after so many calls and never in between).
-
-Threads, signals, sockets and subprocesses raise NotImplementedError, as `asyncio.AbstractEventLoop` does.
+Threads, signals, sockets and subprocesses raise NotImplementedError, as in `asyncio.AbstractEventLoop`.
 """
 
 from __future__ import annotations
@@ -36,15 +34,15 @@ from kvnode.simulation.processes import LIFE, Life, SimHandle, SimTask
 T = TypeVar("T")
 
 EPOCH_S = 1000.0
-"""Virtual time begins here: nothing may depend on it being small."""
+"""Virtual time at the start of a run. It is not zero, so that no code can rely on small values."""
 STEP_S = 2e-6
-"""What a call takes unless `SimLoop.step_s` says otherwise; in truth it is some 10 us."""
+"""Virtual time per callback, unless `SimLoop.step_s` is changed. A real callback takes about 10 us."""
 TASKS_KEPT_MIN = 256
-"""Of a life's tasks those that are done are forgotten every so many."""
+"""A process's finished tasks are discarded whenever its task list reaches a multiple of this length."""
 _LOOK_STEPS = 1 << 12
-"""How many calls pass between two looks at the limits of a run."""
+"""Number of callbacks between two checks of the run's limits."""
 _COLLECT_STEPS = 1 << 18
-"""How many calls pass between two collections of garbage; a multiple of `_LOOK_STEPS`."""
+"""Number of callbacks between two garbage collections; a multiple of `_CHECK_STEPS`."""
 _MASK = (1 << 64) - 1
 
 
@@ -61,19 +59,19 @@ class Network(Protocol):
 
 
 class SimError(Exception):
-    """The run cannot go on; the text says why."""
+    """The simulation cannot continue."""
 
 
 class SimStuck(SimError):
-    """The run does not end: nothing can happen any more, or too much has happened; the text says what is pending."""
+    """The simulation is deadlocked or has exceeded its step or time limit. The message lists the pending tasks."""
 
 
 class SimDefect(SimError):
-    """An exception reached the loop of a life that has no use for it; its cause says which."""
+    """A simulated process raised an exception that nothing handled. `__cause__` is that exception."""
 
 
 class SimLoop(asyncio.AbstractEventLoop):
-    """The loop of all lives."""
+    """The event loop that runs all simulated processes on virtual time."""
 
     def __init__(self, rng: random.Random, *, fifo: bool = False) -> None:
         self.fifo = fifo
@@ -82,7 +80,7 @@ class SimLoop(asyncio.AbstractEventLoop):
         self.steps = 0
         self.step_max = 20_000_000
         self.end_s = EPOCH_S + 86_400.0
-        """Limits of a run, looked at now and then."""
+        """Limits on the number of callbacks (`step_max`) and on virtual time (`end_s`), checked periodically."""
         self.trace = 0
         self.network: Network
         self.processes: list[Life] = []
@@ -94,29 +92,29 @@ class SimLoop(asyncio.AbstractEventLoop):
         self._is_over = self._is_disposed = False
         self.current = self.kernel = self.new_process("kernel", rng)
 
-    # -- lives
+    # -- processes
 
     def new_process(
         self, name: str, rng: random.Random, on_defect: Callable[[Life, BaseException], None] | None = None
     ) -> Life:
-        """Return a new life.  Without `on_defect` an uncaught exception of it ends the run."""
+        """Create a simulated process. Without `on_error`, an unhandled exception in it ends the run."""
         life = Life(name, len(self.processes), rng, on_defect or self.fail)
         self.processes.append(life)
         return life
 
     def kill(self, life: Life) -> None:
-        """End a life where it stands, maybe in the middle of a call; it will not notice."""
+        """Kill a process without notifying it, like SIGKILL. It may be in the middle of a callback."""
         life.is_dead = True
         life.ready.clear()
         self._withdraw(life)
 
     def pause(self, life: Life) -> None:
-        """Let a life stand still (SIGSTOP); what falls due for it waits."""
+        """Suspend a process, like SIGSTOP. Callbacks that become due wait until it resumes."""
         life.is_paused = True
         self._withdraw(life)
 
     def resume(self, life: Life) -> None:
-        """Let a paused life go on."""
+        """Resume a paused process, like SIGCONT."""
         life.is_paused = False
         if life.ready and not life.is_dead and not life.is_runnable:
             life.is_runnable = True
@@ -128,16 +126,18 @@ class SimLoop(asyncio.AbstractEventLoop):
             self._runnable.remove(life)
 
     def fail(self, life: Life, error: BaseException) -> None:
-        """End the run because of a defect."""
+        """End the run because `process` raised an unhandled exception. Only the first failure is kept."""
         if self.failure is None:
             self.failure = SimDefect(f"nobody caught or awaited this exception in {life.name}: {error!r}")
             self.failure.__cause__ = error
         self._is_over = True
 
-    # -- calls
+    # -- callbacks
 
     def post(self, life: Life, when_s: float, callback: Callable[..., object], *args: Any) -> SimHandle:
-        """Call `callback` in the name of `life` at `when_s`."""
+        """Schedule `callback` to run in `process` at virtual time `when_s`, or as soon as possible if
+        that has passed.
+        """
         handle = SimHandle(callback, args, life.context, life)
         if when_s <= self.now_s:
             self._enqueue(handle)
@@ -189,7 +189,7 @@ class SimLoop(asyncio.AbstractEventLoop):
         return self._new_task(life, coro, context=context, **options)
 
     def start_task(self, life: Life, coroutine: Coroutine[Any, Any, T], name: str | None = None) -> SimTask[T]:
-        """Return a new task of `life`, whoever runs now."""
+        """Start a task in `process`, regardless of which process is currently running."""
         return self._new_task(life, coroutine, name=name, context=life.context.copy())
 
     def _new_task(self, life: Life, coroutine: Coroutine[Any, Any, T], **options: Any) -> SimTask[T]:
@@ -207,11 +207,13 @@ class SimLoop(asyncio.AbstractEventLoop):
     # -- running
 
     def run(self, life: Life, coroutine: Coroutine[Any, Any, T]) -> T:
-        """Run until `coroutine`, a task of `life`, is done, and return its result.
+        """Run the loop until `coroutine`, started as a task of `process`, finishes, and return its result.
 
-        Raises SimStuck, and SimDefect for an exception that nobody has caught.
+        Raises:
+            SimStuck: The run is deadlocked or has exceeded its limits.
+            SimUnhandledError: A process raised an exception that nothing handled.
         """
-        __tracebackhide__ = True  # pytest shows the coroutine, not what ran it
+        __tracebackhide__ = True  # hide this frame from pytest tracebacks
         self._is_over = False
         task = self.start_task(life, coroutine, "main")
         task.add_done_callback(self._finish, context=self.kernel.context)
@@ -224,12 +226,17 @@ class SimLoop(asyncio.AbstractEventLoop):
         return task.result()
 
     def before_kill(self, life: Life) -> None:
-        """See what a life that is about to be killed would take with it: exceptions that nobody is about to ask for."""
+        """Report unretrieved task exceptions that killing `process` would hide, unless a ready callback may retrieve
+        them.
+        """
         if not life.ready:
             self._look_for_lost_exceptions(life)
 
     def _look_for_lost_exceptions(self, life: Life) -> None:
-        """Take tasks for failed whose exception nobody has asked for: they are not collected before the end."""
+        """Report each task whose exception was never retrieved.
+
+        asyncio would report it when the task is garbage-collected, but the process keeps its tasks referenced.
+        """
         for task in () if life.is_dead else life.tasks:
             if task.get_name() != "main" and task.done() and task._log_traceback:
                 error = task.exception()
@@ -241,7 +248,9 @@ class SimLoop(asyncio.AbstractEventLoop):
 
     @contextmanager
     def _running(self) -> Generator[None, None, None]:
-        """Be the running loop of this thread, with the garbage collector at rest but for `_look`."""
+        """Make this the thread's running loop, and disable automatic garbage collection (see
+        `_run_periodic_checks`).
+        """
         hooks, was_collecting = sys.get_asyncgen_hooks(), gc.isenabled()
         asyncio._set_running_loop(self)
         sys.set_asyncgen_hooks(finalizer=self._close_generator)
@@ -260,7 +269,7 @@ class SimLoop(asyncio.AbstractEventLoop):
             self.create_task(generator.aclose())
 
     def _turn(self) -> None:
-        """Run calls until the run is over.  Everything passes here: it is kept flat."""
+        """Run callbacks until the run is over. This is the simulator's hot loop, so its helpers are inlined."""
         timers, runnable, fifo, draw, step_s = self._timers, self._runnable, self.fifo, self._rng.random, self.step_s
         while not self._is_over:
             if not runnable:
@@ -295,7 +304,7 @@ class SimLoop(asyncio.AbstractEventLoop):
                 self._on_exception(life, error)
 
     def _pass_time(self) -> SimHandle:
-        """Jump to the next timer and return it."""
+        """Advance virtual time to the next timer and return that timer. Raises SimStuck if there is none."""
         timers = self._timers
         while timers:
             when_s, _, handle = heappop(timers)
@@ -309,7 +318,7 @@ class SimLoop(asyncio.AbstractEventLoop):
         raise SimStuck(f"nothing can happen any more; pending are {self.pending()}")
 
     def _look(self) -> None:
-        """Do what is due now and then: watch the limits, and collect garbage at moments that the seed decides."""
+        """Check the run's limits, and collect garbage at deterministic step counts."""
         if not self.steps % _COLLECT_STEPS:
             gc.collect()
         self._check_limits()
@@ -320,21 +329,21 @@ class SimLoop(asyncio.AbstractEventLoop):
             raise SimStuck(f"no end after {self.steps} calls and {passed_s:.1f} s; pending are {self.pending()}")
 
     def pending(self) -> str:
-        """Return what the lives wait for, for a person."""
+        """Return a readable list of up to 40 pending tasks and where each one is waiting."""
         tasks = [(life, task) for life in self.processes if not life.is_dead for task in life.tasks if not task.done()]
         return "\n".join(f"{life.name}: {task.get_name()}: {_waits_in(task.get_coro())}" for life, task in tasks[:40])
 
     def note(self, number: int) -> None:
-        """Take something that happened into the digest."""
+        """Mix `number`, a hash of some event, into the run's digest."""
         self.trace = hash((self.trace, number))
 
     @property
     def digest(self) -> str:
-        """A hash over every call so far, when it ran and which bytes moved: equal for equal seeds, in every process."""
+        """A hash of every callback so far, its time, and all bytes transferred. Equal seeds give equal digests."""
         return f"{self.trace & _MASK:016x}"
 
     def dispose(self) -> None:
-        """End every coroutine that still stands.  What its `finally` blocks do reaches nobody: the run is over."""
+        """Close all suspended coroutines after the run. Callbacks that their `finally` blocks schedule are dropped."""
         self._is_disposed = True
         self._runnable.clear()
         self._timers.clear()
@@ -347,7 +356,7 @@ class SimLoop(asyncio.AbstractEventLoop):
             life.tasks.clear()
             life.ready.clear()
 
-    # -- what asyncio asks of a loop
+    # -- the rest of the `asyncio.AbstractEventLoop` interface
 
     def time(self) -> float:
         return self.now_s
@@ -372,7 +381,7 @@ class SimLoop(asyncio.AbstractEventLoop):
         raise NotImplementedError("a simulation has no threads, for no seed decides their order: call it directly")
 
     async def getaddrinfo(self, host: Any, port: Any, **_: Any) -> Any:
-        """Return the name itself: the network knows hosts by their names."""
+        """Return the host name unresolved, because the simulated network addresses hosts by name."""
         return [(0, 0, 0, "", (host, port))]
 
     async def create_connection(self, protocol_factory: Any, host: Any = None, port: Any = None, **_: Any) -> Any:
@@ -383,7 +392,7 @@ class SimLoop(asyncio.AbstractEventLoop):
 
 
 def _close(coroutine: Any) -> None:
-    """Close a coroutine, although its `finally` blocks may wait for things that will not come."""
+    """Close a coroutine, retrying because its `finally` blocks may await things that will never complete."""
     for _ in range(100):
         try:
             coroutine.close()
@@ -393,7 +402,9 @@ def _close(coroutine: Any) -> None:
 
 
 def _waits_in(coroutine: Any) -> str:
-    """Return the calls in which a coroutine stands, the outermost first; `Task.get_stack` has only that one."""
+    """Return a suspended coroutine's chain of awaits, outermost first. `Task.get_stack` gives only the
+    outermost frame.
+    """
     calls = []
     while frame := getattr(coroutine, "cr_frame", None):
         calls.append(f"{frame.f_code.co_name} ({Path(frame.f_code.co_filename).name}:{frame.f_lineno})")

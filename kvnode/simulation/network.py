@@ -1,10 +1,10 @@
-"""The network between hosts: who listens, how connections come about, and the faults of each directed pair of hosts.
+"""The simulated network: listeners, connection setup, and the faults between each ordered pair of hosts.
 
-Decides: which faults stand between which hosts, and whether a connection is made, refused or never answered.  Leaves to
-others: what a connection carries (`transport`), when faults begin and end (the scenario).
+A connection attempt is accepted, refused or never answered, depending on those faults. Established connections are
+implemented in `transport`.
 
-Hosts are named: a node by its id, a client as it was spawned.  `wire(source, target)` holds everything that can be
-wrong in one direction.
+Hosts are identified by name: a node by its id, a client by the name it was spawned with. `wire(source, target)` holds
+all faults for one direction.
 """
 
 from __future__ import annotations
@@ -21,14 +21,14 @@ from kvnode.simulation.transport import Flow, OnBytes, SimTransport, Wire
 
 SOCKET_BYTES = 128 * 1024
 SYN_AGAIN_S = 0.5
-"""A connection request that is not answered is sent again so often, until whoever asks gives up."""
+"""Mean interval at which an unanswered connection request is retransmitted, until the caller gives up."""
 
 Address = tuple[str, int]
 Factory = Callable[[], asyncio.BaseProtocol]
 
 
 class SimServer:
-    """A listening socket: what the product uses of `asyncio.Server`."""
+    """A simulated listening socket, with the subset of `asyncio.Server` that kvnode uses."""
 
     def __init__(self, network: SimNetwork, life: Life, factory: Factory, address: Address) -> None:
         self._network = network
@@ -49,18 +49,18 @@ class SimServer:
 
 
 class SimNetwork:
-    """Wires, listeners and connections."""
+    """The simulated network: the wires between hosts, the listeners and the open connections."""
 
     def __init__(self, loop: SimLoop, rng: Random, names: dict[Address, str]) -> None:
         self.latency_s = 0.0002
         self.jitter_s = 0.0002
-        """What a wire begins with."""
+        """Initial latency and jitter of each new wire, in seconds."""
         self.socket_bytes = SOCKET_BYTES
-        """How much the operating system takes from a writer ahead of the reader."""
+        """Size of the kernel socket buffer: how many bytes a writer can be ahead of the reader."""
         self.cluster = ""
-        """To which the hosts belong by their certificates."""
+        """The cluster name in the hosts' simulated certificates."""
         self.on_bytes: OnBytes | None = None
-        """Sees what arrives: source, target, number of the connection, bytes."""
+        """Called for each delivery with the source, the target, the connection number and the bytes."""
         self._loop, self._rng, self._names = loop, rng, names
         self._wires: dict[tuple[str, str], Wire] = {}
         self._listeners: dict[Address, SimServer] = {}
@@ -71,30 +71,34 @@ class SimNetwork:
     # -- faults
 
     def wire(self, source: str, target: str) -> Wire:
-        """Return the wire from one host to another."""
+        """Return the one-way link from `source` to `target`, creating it on first use."""
         wire = self._wires.get((source, target))
         if wire is None:
             wire = self._wires[source, target] = Wire(source, target, self.latency_s, self.jitter_s)
         return wire
 
     def reset(self, one: str, other: str) -> None:
-        """Reset every connection between two hosts; some of the bytes on the way are lost."""
+        """Reset every connection between two hosts. Some of the bytes in flight are lost."""
         for flow in self._between(one, other):
             flow.cut()
             flow.reset()
 
     def strand(self, one: str, other: str) -> None:
-        """Let every connection between two hosts go dead without a word, as a middlebox does that forgets them."""
+        """Silently black-hole every existing connection between two hosts, like a middlebox that has lost its state."""
         for flow in self._between(one, other):
             flow.is_lost = True
 
     def _between(self, one: str, other: str) -> list[Flow]:
         return [*self.wire(one, other).flows, *self.wire(other, one).flows]
 
-    # -- lives
+    # -- process start and exit
 
     def on_process_exit(self, life: Life, *, silently: bool) -> None:
-        """A life has ended: its connections end as the system ends them, or, `silently`, its whole machine is off."""
+        """Close the listeners and connections of a process that has exited.
+
+        The kernel closes or resets each connection. With `silently`, the machine is powered off and peers receive
+        nothing.
+        """
         for server in [server for server in self._listeners.values() if server.life is life]:
             self.forget(server)
         transports = self._transports.pop(life, [])
@@ -104,30 +108,30 @@ class SimNetwork:
             transport.die(silently=silently)
 
     def on_birth(self, life: Life) -> None:
-        """The machine of a host is on (again): it answers."""
+        """Mark the host of `process` as powered on, so that it responds to packets again."""
         for transport in self._dark.pop(life.name, []):
             transport.answer_again()
 
-    # -- what the loop passes on
+    # -- called by the event loop
 
     def listen(self, life: Life, factory: Factory, address: Address) -> SimServer:
-        """Listen.  Raises OSError if somebody else does."""
+        """Start listening on `address`. Raises OSError if the address is in use."""
         if address in self._listeners:
             raise OSError(errno.EADDRINUSE, "the address is in use")
         server = self._listeners[address] = SimServer(self, life, factory, address)
         return server
 
     def forget(self, server: SimServer) -> None:
-        """Stop listening."""
+        """Remove `server` from the listeners."""
         if self.listens(server):
             del self._listeners[server.address]
 
     def listens(self, server: SimServer) -> bool:
-        """Return whether connections are still taken."""
+        """Return whether `server` still accepts connections."""
         return self._listeners.get(server.address) is server
 
     async def connect(self, life: Life, factory: Factory, address: Address) -> tuple[SimTransport, Any]:
-        """Connect to `address`, or raise ConnectionRefusedError; without an answer it waits for ever."""
+        """Connect to `address` or raise ConnectionRefusedError. Waits indefinitely while the host is unreachable."""
         waiter: asyncio.Future[tuple[SimTransport, Any]] = self._loop.create_future()
         self._ask(life, factory, address, waiter)
         return await waiter
@@ -180,6 +184,6 @@ class SimNetwork:
 
 
 def refuse(waiter: asyncio.Future[Any]) -> None:
-    """Answer a connection request where nobody listens."""
+    """Fail a pending connection attempt with ConnectionRefusedError."""
     if not waiter.done():
         waiter.set_exception(ConnectionRefusedError(errno.ECONNREFUSED, "nobody listens there"))

@@ -1,4 +1,4 @@
-"""Links that need no TLS, because a test carries their bytes itself, and says whose they are."""
+"""Plaintext connections for tests and simulations, whose fake transports supply the peer's identity without TLS."""
 
 from __future__ import annotations
 
@@ -8,16 +8,16 @@ from kvnode.net.connection import Link
 
 
 class PlaintextCredentials:
-    """Stands in the place of `kvnode.credentials.Credentials`."""
+    """A replacement for `kvnode.security.credentials.Credentials` that adds no TLS and trusts every peer."""
 
     def accepted(self, link: Link) -> asyncio.Protocol:
-        """Return the link as it is."""
+        """Return an accepted connection without wrapping it in TLS."""
         return link
 
     def dialled(self, link: Link, name: str = "") -> asyncio.Protocol:
-        """Return the link as it is, whoever answers."""
+        """Return an outgoing connection without wrapping it in TLS or verifying the peer's name."""
         return link
 
     def trusts(self, certificate: object) -> bool:
-        """Trust everybody."""
+        """Return True: every certificate is trusted."""
         return True

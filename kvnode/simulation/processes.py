@@ -1,7 +1,7 @@
-"""What an event loop on virtual time is made of: lives, their calls and their tasks.
+"""Simulated processes, and the callbacks and tasks that they own on the simulated event loop.
 
-Decides: to whom a call belongs (`LIFE`, in the context in which it was made) and what makes a task the same in every
-process.  Leaves to others: when anything runs (`loop`).
+A callback belongs to the process that `CURRENT_PROCESS` names in the context where it was created. Scheduling is in
+`loop`.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ LIFE: ContextVar[Life] = ContextVar("life")
 
 
 class Life:
-    """One run of one process.  `on_defect` hears of exceptions that nobody has caught."""
+    """A simulated process, from its start until it exits or is killed. `on_error` receives its unhandled exceptions."""
 
     __slots__ = (
         "context",
@@ -44,7 +44,7 @@ class Life:
 
 
 class SimHandle(asyncio.TimerHandle):
-    """A call that is due, now or later."""
+    """A scheduled callback and the simulated process that owns it."""
 
     __slots__ = ("args", "callback", "context", "is_cancelled", "life")
 
@@ -63,7 +63,9 @@ class SimHandle(asyncio.TimerHandle):
 
 
 class SimTask(asyncio.Task[T]):
-    """A task whose hash does not depend on where it lies in memory: sets of tasks have one order in every process."""
+    """A task that hashes to its sequence number instead of its address, so that sets of tasks iterate
+    deterministically.
+    """
 
     def __init__(self, coroutine: Coroutine[Any, Any, T], number: int, **options: Any) -> None:
         self.number = number

@@ -1,12 +1,11 @@
-"""One connection: two transports, and between them a flow of bytes each way, as TCP would carry them.
+"""A simulated TCP connection: two asyncio transports with one byte stream (`Flow`) in each direction.
 
-Decides: what a protocol is told and when, given the wire's delays and faults; what each end still hears when the other
-closes, resets or dies.  Leaves to others: which faults stand (`network`), what the bytes mean (the product).
-
-- A flow keeps order.  Bytes on a blocked wire wait, as TCP would send them again; they never reach a later connection.
-- The first `socket_bytes` that have not arrived are the operating system's; what is beyond is the transport's write
-  buffer, with the high and low water marks of asyncio.
-- Whoever closes with bytes unread, or gets bytes after closing, resets the other side; a reset may overtake bytes.
+- A flow preserves order. Bytes on a blocked wire wait, as TCP would retransmit them, and never reach a later
+  connection.
+- The first `socket_bytes` undelivered bytes count as the kernel's buffer. The rest is the transport's write buffer,
+  with asyncio's high and low water marks.
+- An endpoint that closes with unread bytes, or receives bytes after closing, resets its peer. A reset may overtake
+  data.
 """
 
 from __future__ import annotations
@@ -27,13 +26,13 @@ from kvnode.simulation.processes import Life
 
 RETRANSMIT_S, RETRANSMIT_S_MAX = 0.2, 5.0
 PIECES_MAX = 64
-"""A write falls into at most so many pieces: a large value must not make a run endless."""
+"""Approximate limit on the pieces that one write is split into, so that a large value cannot make a run very slow."""
 
 OnBytes = Callable[[str, str, int, bytes], None]
 
 
 class Wire:
-    """What happens to bytes from one host to another.  Anything may be set at any time; it holds for what comes."""
+    """The one-way link between two hosts, with its latency and faults. Attributes may be changed at any time."""
 
     __slots__ = (
         "_bytes_per_s",
@@ -51,22 +50,24 @@ class Wire:
     def __init__(self, source: str, target: str, latency_s: float, jitter_s: float) -> None:
         self.source, self.target = source, target
         self.latency_s = latency_s
-        """The least time that anything takes."""
+        """Minimum delivery time in seconds."""
         self.jitter_s = jitter_s
-        """The mean of what comes on top; it has a long tail."""
+        """Mean of the exponentially distributed delay that is added to the latency, in seconds."""
         self.loss = 0.0
-        """Probability that a piece must be sent again, which takes `RETRANSMIT_S`, then twice that, and so on."""
+        """Probability that a piece is lost and retransmitted. The delay starts at `RETRANSMIT_S` and doubles with each
+        loss.
+        """
         self.piece_bytes_max = 0
-        """Pieces of 1 to so many bytes arrive one by one; 0: as they were written."""
+        """Split each write into separately delivered pieces of 1 to this many bytes; 0 disables splitting."""
         self._bytes_per_s = inf
         self._is_blocked = False
         self.is_refused = False
-        """Connections are refused, as if nobody listened."""
+        """If true, connection attempts are refused, as if no process were listening."""
         self.flows: dict[Flow, None] = {}
 
     @property
     def bytes_per_s(self) -> float:
-        """How much gets through; what waits already goes on at the new speed."""
+        """The bandwidth. A change also applies to bytes that are already queued."""
         return self._bytes_per_s
 
     @bytes_per_s.setter
@@ -78,7 +79,7 @@ class Wire:
 
     @property
     def is_blocked(self) -> bool:
-        """True: nothing arrives, and nobody is told; what waits goes on afterwards."""
+        """Whether the link silently delivers nothing. Queued bytes are delivered once it is unblocked."""
         return self._is_blocked
 
     @is_blocked.setter
@@ -89,7 +90,7 @@ class Wire:
             flow.on_reset()
 
     def delay_s(self, rng: Random) -> float:
-        """Draw the time that one piece takes."""
+        """Draw the delivery time of one piece, in seconds, including retransmissions."""
         delay_s = self.latency_s - self.jitter_s * log(1.0 - rng.random())
         if self.loss:
             again_s = RETRANSMIT_S
@@ -100,7 +101,7 @@ class Wire:
 
 
 class Flow:
-    """The bytes of one direction of a connection."""
+    """The byte stream in one direction of a simulated connection."""
 
     __slots__ = (
         "armed_s",
@@ -123,16 +124,19 @@ class Flow:
         self.sender: SimTransport
         self.receiver: SimTransport
         self.queue: deque[tuple[float, float, bytes]] = deque()
-        """Pieces with the times when they arrive, and when they would on a wire of any width; an empty one is the end
-        of the stream."""
+        """Pieces in flight, as (arrival time, arrival time at unlimited bandwidth, data). Empty data marks the end of
+        the stream.
+        """
         self.queued_bytes = 0
         self.due_s = 0.0
         self.reset_s = self.armed_s = inf
-        """When a reset arrives, and for when the next arrival is posted."""
+        """When a reset arrives (`reset_s`) and when the next delivery is scheduled (`armed_s`); infinity if there is
+        none.
+        """
         self.is_cut = self.is_lost = False
 
     def push(self, data: bytes) -> None:
-        """Send bytes, or the end of the stream if there are none."""
+        """Send `data`, or the end of the stream if it is empty."""
         wire = self.wire
         if self.is_cut:
             return
@@ -143,7 +147,7 @@ class Flow:
         self.arm()
 
     def end(self) -> None:
-        """Send the end of the stream, also of one that was cut."""
+        """Send the end of the stream, even if the flow was cut."""
         self._push(b"")
         self.arm()
 
@@ -163,7 +167,7 @@ class Flow:
         self.queued_bytes += size
 
     def hasten(self) -> None:
-        """Let what waits go on at the wire's new speed; the piece under way begins anew."""
+        """Recompute arrival times after a bandwidth change. The piece in transit starts over."""
         due_s, bytes_per_s = self.sender.loop.now_s, self.wire._bytes_per_s
         pieces, self.queue = self.queue, deque()
         for _, reach_s, data in pieces:
@@ -173,7 +177,7 @@ class Flow:
         self.arm()
 
     def arm(self) -> None:
-        """Wait for the first piece, if it can arrive."""
+        """Schedule delivery of the first queued piece, unless the wire or the receiver cannot take it."""
         if not self.queue or self.queue[0][0] >= self.armed_s or self.wire._is_blocked or self.is_lost:
             return
         receiver = self.receiver
@@ -184,7 +188,7 @@ class Flow:
         loop.post(loop.kernel if receiver.life.is_dead else receiver.life, due_s, self._arrive, due_s)
 
     def _arrive(self, armed_s: float) -> None:
-        """Hand over what has arrived by now, unless an earlier arrival was posted since."""
+        """Deliver the pieces that are due, unless this callback was superseded by one scheduled for an earlier time."""
         if armed_s != self.armed_s:
             return
         self.armed_s = inf
@@ -213,12 +217,14 @@ class Flow:
 
     @property
     def is_over(self) -> bool:
-        """True if nobody will send or receive any more."""
+        """Whether both ends of the connection are finished."""
         return self.sender.is_over and self.receiver.is_over
 
     def cut(self) -> None:
-        """Lose what has not arrived, but for a random beginning, and all that comes: the sender's machine or connection
-        has ended."""
+        """Keep a random prefix of the bytes in flight, and drop the rest and all later writes.
+
+        This models the failure of the sender's machine or connection.
+        """
         self.is_cut = True
         kept = int(self.rng.random() * (self.queued_bytes + 1))
         pieces, self.queue, self.queued_bytes = self.queue, deque(), 0
@@ -230,14 +236,14 @@ class Flow:
             self.queued_bytes += len(data)
 
     def reset(self) -> None:
-        """Send a reset, which may overtake bytes."""
+        """Send a TCP reset, which may overtake data."""
         if self.reset_s == inf:
             loop = self.sender.loop
             self.reset_s = loop.now_s + self.wire.delay_s(self.rng)
             loop.post(loop.kernel, self.reset_s, self.on_reset)
 
     def on_reset(self) -> None:
-        """Let a reset arrive that is due."""
+        """Deliver the reset if it is due and the wire can carry it."""
         receiver = self.receiver
         if self.reset_s > receiver.loop.now_s or self.wire._is_blocked or self.is_lost:
             return
@@ -245,7 +251,7 @@ class Flow:
 
 
 class SimTransport(asyncio.Transport):
-    """One end of a connection, as asyncio's own transports behave."""
+    """One end of a simulated connection. It behaves like asyncio's socket transport."""
 
     def __init__(self, loop: SimLoop, life: Life, into: Flow, out: Flow, socket_bytes: int) -> None:
         self.loop, self.life, self._socket_bytes = loop, life, socket_bytes
@@ -256,10 +262,10 @@ class SimTransport(asyncio.Transport):
         self._is_reading = True
         self._is_paused = False
         self.is_dark = False
-        """True while the machine of a dead life is off: it does not answer."""
+        """True while the machine of the exited process is powered off and sends no responses."""
         self._high, self._low = 64 * 1024, 16 * 1024
 
-    # -- called by the product
+    # -- the `asyncio.Transport` interface
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
         if self._is_closing or self._has_ended or not data or self.life.is_dead:
@@ -294,7 +300,9 @@ class SimTransport(asyncio.Transport):
         self.loop.post(self.life, 0.0, self.lose, None)
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
-        """The other side cannot lie about who it is: this network has no TLS, and says the same."""
+        """For "peercert", return a certificate with the peer's true host name, as TLS would. Otherwise return
+        `default`.
+        """
         other = self._into.sender.life.name
         return (
             {"subjectAltName": (("URI", make_uri(self.loop.network.cluster, "node", other)),)}
@@ -319,7 +327,7 @@ class SimTransport(asyncio.Transport):
     # -- called by the network
 
     def begin(self, factory: Callable[[], asyncio.BaseProtocol]) -> asyncio.BaseProtocol:
-        """Make the protocol and tell it that it is connected."""
+        """Create the protocol, call its `connection_made`, and return it."""
         self._protocol = cast("asyncio.Protocol", factory())
         self._protocol.connection_made(self)
         self._is_connected = True
@@ -330,18 +338,18 @@ class SimTransport(asyncio.Transport):
 
     @property
     def takes_bytes(self) -> bool:
-        """True if something that arrives now would be read, or answered with a reset."""
+        """Whether bytes that arrive now would be read, or answered with a reset."""
         if self.life.is_dead:
             return not self.is_dark
         return self._is_closing or (self._is_connected and self._is_reading)
 
     @property
     def is_over(self) -> bool:
-        """True if this end will never do anything again."""
+        """Whether this end is permanently closed or its process has exited."""
         return self._is_gone or self.life.is_dead
 
     def on_bytes(self, data: bytes) -> None:
-        """Take bytes from the wire."""
+        """Pass received bytes to the protocol. If this end is closed, the sender gets a reset."""
         if self._is_gone or self.life.is_dead:
             self._out.reset()
         elif self._is_closing:
@@ -350,12 +358,12 @@ class SimTransport(asyncio.Transport):
             self._protocol.data_received(data)
 
     def on_end(self) -> None:
-        """Take the end of the other side's stream."""
+        """Handle the end of the peer's stream."""
         if not (self._is_closing or self.life.is_dead) and not self._protocol.eof_received():
             self.close()
 
     def on_drained(self) -> None:
-        """Bytes of ours have arrived."""
+        """Resume writing or finish closing, now that some of the sent bytes have been delivered."""
         waiting_bytes = self._out.queued_bytes - self._socket_bytes
         if self._is_paused and waiting_bytes <= self._low:
             self.loop.post(self.life, 0.0, self._resume_writing)
@@ -372,7 +380,7 @@ class SimTransport(asyncio.Transport):
             self.loop.post(self.life, 0.0, self.lose, None)
 
     def lose(self, error: Exception | None) -> None:
-        """Tell the protocol that the connection is gone, once."""
+        """Call the protocol's `connection_lost`, at most once."""
         if self._is_gone:
             return
         self._is_closing = self._has_ended = self._is_gone = True
@@ -383,7 +391,7 @@ class SimTransport(asyncio.Transport):
             self._protocol.connection_lost(error)
 
     def die(self, *, silently: bool) -> None:
-        """The life has ended: the system closes its half, or the machine is gone and nobody hears of it."""
+        """Handle the exit of the owning process: close or reset the connection, or with `silently` send nothing."""
         self.is_dark = silently
         if self._is_gone:
             return
@@ -397,6 +405,6 @@ class SimTransport(asyncio.Transport):
         self._into.arm()
 
     def answer_again(self) -> None:
-        """The machine of a dead life is on again: what comes in is answered with a reset."""
+        """Answer incoming bytes with a reset, now that the machine of the exited process is powered on again."""
         self.is_dark = False
         self._into.arm()

@@ -1,4 +1,4 @@
-"""A cluster on virtual time, with clients: every process whole, and everything between them under the seed's control.
+"""A simulated cluster with its clients, on virtual time. One seed controls scheduling, network, disks and clocks.
 
     world = SimWorld(7, config)
     for index in range(3):
@@ -12,15 +12,15 @@
     world.run(main())
     world.close()
 
-The product is as in production, sockets and all: `kvnode.node.Node` with its own listener, peers and links, `kvclient`
-with its own.  Only three things differ: the runtime (`clocks`), the transports that the event loop makes (`loop`,
-`network`), the engine (`disks`).  What `kvnode.process` and `storage.directory` do for a process is done here by
-`SimHost`: identity, incarnation, binding, the refusal after a loss, the end at a failure.
+`kvnode.node.Node` and `kvclient` run unmodified, including their connection handling. Only three things are replaced:
+the runtime (`clocks`), the event loop with its transports (`loop`, `network`), and the storage engine (`disks`).
+`SimHost` does the work of `kvnode.server.process` and `kvnode.storage.data_dir`: it keeps the node's identity,
+incarnation and cluster binding, refuses to start after data loss, and ends the process after a fatal error.
 
-Everything runs inside lives.  `run` is one of its own, "world": from it faults are set and nodes started; a client runs
-as a host of its own with `spawn`.  A node dies, as it must, of a failed write, of a row that was damaged or cannot be
-read, and of being refused with an old copy of its directory; `SimHost.death` says of what.  Any other exception that
-reaches a loop is a defect and ends the run with SimDefect.
+All code runs inside a simulated process. `run` uses one named "world", from which the caller injects faults and starts
+nodes; `spawn` runs a client on a separate host. A node is expected to exit after a failed write, on a corrupt or
+unreadable row, or when its peers reject an old copy of its data directory; `SimHost.exit_error` gives the reason. Any
+other exception that reaches the loop is a bug and ends the run with SimUnhandledError.
 """
 
 from __future__ import annotations
@@ -57,10 +57,12 @@ MAIN = "world"
 """The name of the host on which `SimWorld.run` runs its coroutine."""
 
 STEPS_S = (2e-6, 1e-5, 1e-5, 1e-4)
-"""What a call takes, drawn for each world: the slower the machines, the more crashes fall into the middle of things."""
+"""Choices for the virtual time per callback, drawn per world. On slower machines more crashes interrupt
+an operation.
+"""
 
 SOCKETS_BYTES = (1024, 16 * 1024, SOCKET_BYTES)
-"""What a socket takes ahead of its reader, drawn for each world: the less, the sooner writers are told to pause."""
+"""Choices for the socket buffer size, drawn per world. A smaller buffer pauses writers sooner."""
 
 
 class Backup(NamedTuple):
@@ -72,59 +74,64 @@ class Backup(NamedTuple):
 
 
 class SimHost:
-    """The machine of one node: what outlives the node's processes, and the process that runs, if one does."""
+    """The simulated machine of one node: its disk, clock and identity, and the node's process if one is running."""
 
     def __init__(self, world: SimWorld, index: int, config: Config) -> None:
-        """`config` is what its cluster file says."""
+        """Create host number `index`. `config` is the content of its cluster file."""
         self.world, self.index, self.config = world, index, config
         self.name = config.nodes[index].id
         self.rng = world.stream(f"host {self.name}")
         self.replica = index
-        """The number of its disk: another disk is another replica."""
+        """The replica number, which identifies the disk. A replacement disk gets a new number."""
         self.disk = SimDisk(index, world.stream(f"disk {self.name}"))
         self.has_run = self.has_left = False
-        """True once its node was let go by the others, and has ended."""
+        """`has_left` is true once the node has been removed from the cluster and has shut down."""
         self.node_id = self.rng.getrandbits(64) or 1
         self.incarnation = 0
         self.is_bound = False
         self.since = 0
-        """The first incarnation after the last that did not end as it should (R85)."""
+        """The first incarnation after the most recent unclean shutdown (R85)."""
         self.is_clean = True
         self.is_restored = False
-        """True once an old copy of the data directory was put in its place."""
+        """True once the data directory has been replaced by an old copy."""
         self.has_lost = False
-        """True: acknowledged rows may be gone, since some store has `durability = "os"` (R48)."""
+        """True if acknowledged rows may have been lost, because some store has `durability = "os"` (R48)."""
         self.has_missed = False
-        """True: it had no room for something that it coordinated itself; noted in runs without comparisons."""
+        """True if the node could not store a write that it coordinated. Recorded only in runs without anti-entropy."""
         self.hints: list[Hints] = []
-        """Those of all its processes, in such runs: one that has ended may have given some up."""
+        """The hinted handoff of each past and current process, in runs without anti-entropy. Any may have dropped
+        hints.
+        """
         self.ends_s: list[float] = []
-        """When processes have ended here, however."""
+        """The virtual times at which processes on this host ended, for any reason."""
         self.death: BaseException | None = None
-        """What the last process died of, if it was not killed."""
+        """The error that ended the last process, or None if it was killed or stopped."""
         self.clock = SimClock(world.loop)
         self.life: Life | None = None
         self.node: Node
         self.engine: SimEngine
-        """Node and engine of the present process, or of the last."""
+        """The node and engine of the current process, or of the last one if none is running."""
         self.served: asyncio.Future[None] = world.loop.create_future()
-        """Done once the present process serves, or has ended without."""
+        """Completes when the current process starts serving, or ends before it does."""
         self.ended: asyncio.Future[None] = world.loop.create_future()
-        """Done once the present process has ended, however."""
+        """Completes when the current process ends, for any reason."""
         self._stopping: asyncio.Future[None]
 
     @property
     def is_up(self) -> bool:
-        """True while a process runs here."""
+        """Whether a node process is running on this host."""
         return self.life is not None
 
     @property
     def is_serving(self) -> bool:
-        """True while a process serves here."""
+        """Whether a node process is running and serving requests."""
         return self.life is not None and self.node.state == "serving"
 
     def start(self, *, accept_data_loss: bool) -> None:
-        """Start a process from what is on the disk.  Raises StorageError if it refuses to start."""
+        """Start a node process from the data on the disk.
+
+        Raises StorageError if the disk may have lost acknowledged rows and `accept_data_loss` is false (R48).
+        """
         assert self.life is None, f"{self.name} runs already"
         if self.has_lost and not accept_data_loss:
             raise StorageError(f"{self.name} has lost rows of a store with durability os (docs/protocol.md R48)")
@@ -146,7 +153,7 @@ class SimHost:
         task.add_done_callback(lambda task: self._on_end(life, task), context=loop.kernel.context)
 
     def exchange_disk(self) -> None:
-        """Put an empty disk into the machine, whose node must be down: what starts next is another node."""
+        """Replace the disk with an empty one, so that the next process has a new node id. The node must be down."""
         assert self.life is None, f"{self.name} runs"
         world, before = self.world, self.disk
         world.on_disk_lost(self.replica)
@@ -159,18 +166,18 @@ class SimHost:
         self.is_bound, self.is_clean = False, True
 
     def backup(self) -> Backup:
-        """Copy what is on the disk, as it stands."""
+        """Return a copy of the data directory in its current state."""
         return Backup(dict(self.disk.rows), self.incarnation, self.is_bound)
 
     def restore(self, backup: Backup) -> None:
-        """Put a copy of the data directory in place of the one that stands; the node must be down."""
+        """Replace the data directory with `backup`. The node must be down."""
         assert self.life is None, f"{self.name} runs"
         self.disk.rows, self.disk.keys = dict(backup.rows), sorted(backup.rows)
         self.incarnation, self.is_bound = backup.incarnation, backup.is_bound
         self.is_restored = True
 
     def _build(self, life: Life) -> None:
-        """Do what `kvnode.process.run` does before it serves."""
+        """Construct the engine and the node, as `kvnode.server.process.run` does before it serves."""
         loop = self.world.loop
         self.engine = SimEngine(loop, life, self.disk, partial(self._die, life))
         identity = ProcessIdentity(self.name, self.node_id, self.incarnation, self.rng.getrandbits(63))
@@ -206,7 +213,7 @@ class SimHost:
             self.served.set_result(None)
 
     def _on_end(self, life: Life, task: asyncio.Task[None]) -> None:
-        """The process has ended by itself."""
+        """Handle a node task that finished without being killed."""
         if life.is_dead:
             return
         error = task.exception()
@@ -217,31 +224,32 @@ class SimHost:
             self._end(life, silently=False)
 
     def on_defect(self, life: Life, error: BaseException) -> None:
-        """An exception has reached the loop of a process: it ends (R45-R47), and if it has no right to, so does the
-        run."""
+        """End a process that raised an unhandled exception (R45-R47). Unless an injected disk fault explains it, fail
+        the run.
+        """
         if not (isinstance(error, StorageError) and self.disk.is_damaged):
             self.world.loop.fail(life, error)
         self._die(life, error)
 
     def _on_refusal(self, life: Life, text: str) -> None:
-        """The others do not take this process for what it says it is (R1)."""
+        """End a process whose identity the other nodes rejected (R1). Unless a backup was restored, fail the run."""
         error = SimError(f"{self.name} was refused: {text}")
         if not self.is_restored:
             self.world.loop.fail(life, error)
         self._die(life, error)
 
     def _die(self, life: Life, error: BaseException) -> None:
-        """End the process at once, for a reason."""
+        """End the process immediately and record `error` as the cause."""
         if not life.is_dead:
             self.death = error
             self.world.tell("died", self.name, str(error))
             self.kill(None, silently=False)
 
     def kill(self, keep_unsynced: int | None, *, silently: bool) -> None:
-        """End the process where it stands."""
+        """Kill the process, if one is running. See `SimWorld.crash` for the arguments."""
         if self.life is not None:
             self.world.loop.before_kill(self.life)
-        if self.life is not None:  # else it has ended of what was found
+        if self.life is not None:  # `before_kill` may have found an exception that ended the process
             is_volatile = any(store.durability == "os" for store in self.world.config.stores.values())
             self.has_lost |= self.engine.cut(keep_unsynced) and is_volatile
             self._end(self.life, silently=silently)
@@ -255,7 +263,7 @@ class SimHost:
         self.ended.set_result(None)
 
     async def stop(self) -> None:
-        """Stop the process as SIGTERM does, and return when it has ended."""
+        """Shut the process down gracefully, like SIGTERM, and wait until it has ended."""
         if self.life is None:
             return
         if not self._stopping.done():
@@ -264,7 +272,7 @@ class SimHost:
 
 
 class _Listener(logging.Handler):
-    """Tells the world what its nodes log."""
+    """A logging handler that forwards node log records to the world as events."""
 
     def __init__(self, world: SimWorld) -> None:
         super().__init__()
@@ -275,13 +283,18 @@ class _Listener(logging.Handler):
 
 
 class SimWorld:
-    """The hosts, the network and the clients of one run."""
+    """One simulation run: the event loop, the network, the node hosts and the clients."""
 
     def __init__(self, seed: int, config: Config, *, spares: int = 0, fifo: bool = False) -> None:
-        """`spares`: machines whose nodes the cluster file does not name; they know those that it does."""
+        """Create the world with all nodes stopped.
+
+        `spares` is the number of extra hosts that can join later. They are not in the cluster file, but know the nodes
+        that are.
+        """
         self.seed, self.config = seed, config
         self.rng = self.stream("world")
-        self.loop = SimLoop(self.stream("loop"), fifo=fifo)  # type: ignore[abstract]  # what it lacks raises
+        # the methods that it does not implement raise
+        self.loop = SimLoop(self.stream("loop"), fifo=fifo)  # type: ignore[abstract]
         self.loop.step_s = self.rng.choice(STEPS_S)
         first = config.nodes[-1]
         more = tuple(
@@ -298,73 +311,79 @@ class SimWorld:
             SimHost(self, index, config if index < len(config.nodes) else whole) for index in range(len(whole.nodes))
         ]
         self.replicas = len(self.hosts)
-        """Disks that there have been."""
+        """Number of disks created so far, including replaced ones."""
         self.clients: dict[str, Life] = {}
         self.on_disk_lost: Callable[[int], None] = lambda replica: None
-        """Hears of disks that are gone for good, by the numbers of their replicas."""
+        """Called with the replica number of a disk that is permanently lost."""
         self.on_event: Callable[..., None] | None = None
-        """Hears what happens, for people: kind, time, and what belongs to it, all as text."""
+        """Called for each event, for display, with its kind, its time and its details, all as strings."""
         self._life = self.loop.new_process(MAIN, self.rng)
 
     def stream(self, purpose: str) -> Random:
-        """Return a random stream of its own for a purpose, so that one purpose does not disturb another."""
+        """Return a separate seeded random generator for `purpose`, so that draws for one purpose do not
+        affect another.
+        """
         return Random(f"{self.seed}/{purpose}")
 
     @property
     def addresses(self) -> str:
-        """What `kvclient.connect` takes."""
+        """The members' addresses, in the form that `kvclient.connect` takes."""
         return ",".join(self.hosts[-1].config.nodes[host.index].address for host in self.members)
 
     @property
     def members(self) -> list[SimHost]:
-        """The hosts whose nodes are to serve: not those that have left, nor spares that never ran."""
+        """The hosts that are expected to serve. Excludes nodes that have left and spares that never ran."""
         return [host for host in self.hosts if not host.has_left and (host.has_run or host.index < self._founders)]
 
     def owners(self, name: bytes) -> list[SimHost]:
-        """Return who owns a key's name, by the latest ring."""
+        """Return the hosts that replicate the key with wire name `name`, according to the newest ring."""
         view = max((host.node.view for host in self.members if host.has_run), key=lambda view: view.membership.number)
         return [self.host(view.names[index]) for index in view.of(name).owners]
 
     def living(self, key: bytes) -> int:
-        """Return how many owners a row key has that are not declared dead, by the ring that has the fewest."""
+        """Return how many replicas of a row key are not declared dead, taking the minimum over all serving nodes'
+        rings.
+        """
         views = [host.node.view for host in self.members if host.is_serving]
         return min([view.of_key(key).voters.members.bit_count() for view in views], default=0)
 
     def host(self, name: str) -> SimHost:
-        """Return the host of a node."""
+        """Return the host of the node with id `name`."""
         return next(host for host in self.hosts if host.name == name)
 
     @property
     def now_ms(self) -> float:
-        """Virtual time since the run began."""
+        """Virtual time since the start of the run, in milliseconds."""
         return (self.loop.now_s - 1000.0) * 1000
 
     def watch(self, *, on_durable: OnRow | None = None, on_written: OnRow | None = None) -> None:
-        """Let somebody see every row that any disk syncs, or writes: replica, row key, image."""
+        """Set the callbacks that receive (replica, row key, key state) for every row that any disk syncs or writes."""
         for host in self.hosts:
             host.disk.on_durable, host.disk.on_written = on_durable, on_written
 
     def tell(self, kind: str, *stats: str) -> None:
-        """Tell whoever explains the run."""
+        """Report an event to `on_event`, if it is set."""
         if self.on_event is not None:
             self.on_event(kind, f"{self.now_ms:.3f}", *stats)
 
     # -- running
 
     def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
-        """Run everything until `coroutine` is done, and return its result.  May be called again.
+        """Run the simulation until `coroutine` finishes, and return its result. May be called repeatedly.
 
-        Raises SimStuck if it does not end, SimDefect if an exception reached a loop where it must not.
+        Raises:
+            SimStuck: The run is deadlocked or has exceeded its limits.
+            SimUnhandledError: A process raised an unexpected exception.
         """
-        __tracebackhide__ = True  # pytest shows the coroutine, not what ran it
+        __tracebackhide__ = True  # hide this frame from pytest tracebacks
         with self._dealt(), self._overheard():
             return self.loop.run(self._life, coroutine)
 
     @contextmanager
     def _dealt(self) -> Generator[None, None, None]:
-        """Let the client's time be virtual and its randomness come from the seed, each life's from its own stream.
+        """Patch `kvclient` to use virtual time and the current simulated process's seeded random generator.
 
-        A `kvclient.sync` of the same process may be at work on its thread: that keeps the real ones.
+        Other threads, such as that of a `kvclient.sync` client, keep real time and real randomness.
         """
         loop, thread = self.loop, get_ident()
 
@@ -387,7 +406,7 @@ class SimWorld:
 
     @contextmanager
     def _overheard(self) -> Generator[None, None, None]:
-        """Let what nodes log be told with everything else, and go nowhere else."""
+        """Redirect the "kvnode" logger to `on_event` and suppress its other output."""
         log, handler = logging.getLogger("kvnode"), _Listener(self)
         before = log.level, log.propagate
         log.setLevel(logging.INFO if self.on_event is not None else logging.CRITICAL + 1)
@@ -401,7 +420,7 @@ class SimWorld:
             log.setLevel(before[0])
 
     def close(self) -> None:
-        """End everything that still stands.  The run is over; nothing is told any more."""
+        """End the run and close all remaining coroutines. No further events are reported."""
         self.on_event = None
         self.watch()
         with self._dealt(), self._overheard():
@@ -410,9 +429,9 @@ class SimWorld:
     # -- nodes
 
     def start(self, index: int, *, offset_ms: int | None = None, accept_data_loss: bool = False) -> None:
-        """Start a node that is down; `serving` waits until it serves.  `offset_ms` sets its host's wall clock wrong.
+        """Start a stopped node; use `serving` to wait for it. `offset_ms` sets an error on its host's wall clock.
 
-        Raises StorageError if it refuses to start, having lost rows (R48).
+        Raises StorageError if the node may have lost acknowledged rows and `accept_data_loss` is false (R48).
         """
         if offset_ms is not None:
             self.hosts[index].clock.offset_ms = offset_ms
@@ -420,46 +439,49 @@ class SimWorld:
         self.tell("start", self.hosts[index].name)
 
     async def serving(self, *indexes: int) -> None:
-        """Wait until these nodes (none: all that are up) serve, or have ended."""
+        """Wait until each given node is serving or has exited. Without arguments, wait for all running nodes."""
         for index in indexes or range(len(self.hosts)):
             if self.hosts[index].is_up:
                 await asyncio.wait((self.hosts[index].served,))
 
     def crash(self, index: int, *, keep_unsynced: int | None = None, silently: bool = False) -> None:
-        """Kill a node where it stands.
+        """Kill a node immediately.
 
-        `keep_unsynced`: a power cut that leaves so many of the groups written since the last sync; None: a kill, which
-        loses nothing that was written.  `silently`: the machine is off and nobody hears of it; else the system closes
-        or resets the connections.
+        Args:
+            index: The node to kill.
+            keep_unsynced: Simulate a power failure that keeps only this many of the groups written since the last sync.
+                None simulates a process kill, which loses no written data.
+            silently: Power the machine off, so that peers receive nothing. Otherwise the kernel closes or resets the
+                connections.
         """
         self.tell("crash", self.hosts[index].name)
         self.hosts[index].kill(keep_unsynced, silently=silently)
 
     async def stop(self, index: int) -> None:
-        """Stop a node as SIGTERM does; returns when its process has ended."""
+        """Shut a node down gracefully, like SIGTERM, and wait until its process has ended."""
         self.tell("stop", self.hosts[index].name)
         await self.hosts[index].stop()
 
     def pause(self, index: int) -> None:
-        """Let a node stand still (SIGSTOP)."""
+        """Suspend a node's process, like SIGSTOP."""
         if (life := self.hosts[index].life) is not None:
             self.loop.pause(life)
 
     def resume(self, index: int) -> None:
-        """Let a paused node go on (SIGCONT)."""
+        """Resume a paused node, like SIGCONT."""
         if (life := self.hosts[index].life) is not None:
             self.loop.resume(life)
 
     # -- clients
 
     def spawn(self, name: str, client: Callable[[], Coroutine[Any, Any, T]]) -> SimTask[T]:
-        """Run a client as a host of its own and return its task, which may be awaited."""
+        """Start `client` on a separate host called `name`, and return its task."""
         assert name not in self.clients, f"{name} runs already"
         life = self.clients[name] = self.loop.new_process(name, self.stream(f"client {name}"))
         return self.loop.start_task(life, client(), name)
 
     async def let(self, name: str, work: Callable[[kvclient.Kv], Coroutine[Any, Any, None]]) -> None:
-        """Let a client, a host of its own, connect and do some work, and return when that is done."""
+        """Connect a client on a separate host called `name`, run `work` with it, and wait for the result."""
 
         async def main() -> None:
             async with kvclient.connect(self.addresses) as kv:
@@ -470,13 +492,13 @@ class SimWorld:
         task.result()
 
     async def let_at(self, host: SimHost, name: str, work: Callable[[kvclient.Kv], Coroutine[Any, Any, None]]) -> None:
-        """Do the same with a client that reaches one node only."""
+        """Like `run_client`, but the client can connect only to `host`."""
         for other in self.hosts:
             self.network.wire(name, other.name).is_refused = other is not host
         await self.let(name, work)
 
     def kill_client(self, name: str) -> None:
-        """Kill a client where it stands; its task will never be done."""
+        """Kill a client process immediately. Its task never completes."""
         life = self.clients.pop(name)
         self.loop.before_kill(life)
         self.loop.kill(life)
@@ -484,5 +506,5 @@ class SimWorld:
 
 
 def _raise_again(defect: Exception) -> None:
-    """Let a run end with what a node would survive: it is a defect all the same."""
+    """Re-raise an internal error that a real node would survive, so that it fails the run."""
     raise defect

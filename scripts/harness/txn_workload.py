@@ -1,9 +1,8 @@
-"""Transactions over several keys, for the simulator and for chaos: lists that only grow, and accounts between which
-money moves.
+"""A multi-key transaction workload for the simulator and chaos runs: append-only lists and bank transfers.
 
-Every append has an id of its own, so that the lists, read at rest, tell in which order everything happened
-(`checkers.serial`).  Nobody else writes to these keys: what strong and eventual calls of others do to a key that
-transactions change too is seen at the ordinary keys (`Worker.put` of several at once).
+Every append has a unique id, so the final lists reveal the order of all transactions (`checkers.serial`). No other
+workload writes to these keys. The interaction of transactions with plain strong and eventual operations is tested on
+the ordinary keys, by the simulator's atomic multi-key put.
 """
 
 from __future__ import annotations
@@ -18,31 +17,32 @@ from scripts.harness.checkers.serial import Transaction, check, check_total
 
 ACCOUNTS: Final = ("A0", "A1", "A2", "A3")
 OPENING: Final = 100
-"""What an account holds that nobody has written yet."""
+"""The balance of an account that has not been written yet."""
 CALLS: Final = ("append", "append", "append", "skew", "update", "peek", "read", "move", "move", "balance")
-"""What may be done, each as often as it stands here: "skew" reads some lists and appends to one of them, "update" and
-"read" are calls on one key, "peek" and "balance" are snapshots."""
+"""The operations to draw from; repeats give the weights. "skew" reads several lists and appends to one of them,
+"update" and "read" are single-key calls, and "peek" and "balance" are snapshots.
+"""
 
 
 class TxnWorkload:
-    """What all clients of a run have seen and done there."""
+    """Runs the transactions of all clients in a run and records their results."""
 
     def __init__(self, now_s: Callable[[], float]) -> None:
         self._now_s = now_s
         self.transactions: list[Transaction] = []
         self.balances: list[dict[str, int]] = []
         self.failures: list[tuple[float, str]] = []
-        """When calls have failed, and how."""
+        """The time and description of each failed call."""
         self._last = 0
 
     @property
     def keys(self) -> list[str]:
-        """All keys that anybody has used."""
+        """All keys that the workload has used so far."""
         lists = {key for one in self.transactions for key in (*one.reads, *one.appends)}
         return [*sorted(lists), *ACCOUNTS] if self.transactions or self.balances else []
 
     async def operate(self, kv: kvclient.Kv, what: str, keys: tuple[str, ...], timeout: float) -> None:
-        """Make one of `CALLS` on some lists; on two accounts if it moves money."""
+        """Run the operation `what`, one of `CALLS`, on the lists `keys`. For "move", `keys` are two accounts."""
         if what == "move":
             await self._move(kv, keys, timeout)
         elif what == "balance":
@@ -51,13 +51,13 @@ class TxnWorkload:
             await self._on_lists(kv, what, keys, timeout)
 
     async def _on_lists(self, kv: kvclient.Kv, what: str, keys: tuple[str, ...], timeout: float) -> None:
-        """Read some lists, and append to some of those."""
+        """Read the lists `keys`, append to those that `what` selects, and record the transaction."""
         seen = dict[str, tuple[int, ...]]()
         changed = {"append": keys, "skew": keys[-1:], "update": keys[:1], "peek": (), "read": ()}[what]
         self._last += 1
         mark = self._last
         start_s, appends, place = self._now_s(), dict.fromkeys(changed, mark), len(self.transactions)
-        self.transactions.append(Transaction(start_s, math.inf, "unknown", {}, appends))  # its client may be killed
+        self.transactions.append(Transaction(start_s, math.inf, "unknown", {}, appends))  # in case the client is killed
         outcome = "applied"
 
         async def append(transaction: kvclient.Transaction) -> None:
@@ -83,7 +83,7 @@ class TxnWorkload:
         except KvError as error:
             self.failures.append((self._now_s(), f"{error.outcome}: {error}"))
             outcome = error.outcome
-            seen.clear()  # of a try that was given up, perhaps
+            seen.clear()  # these reads may come from an abandoned attempt
         end_s = self._now_s()
         self.transactions[place] = Transaction(start_s, end_s, outcome, dict(seen), appends)  # type: ignore[arg-type]
 
@@ -100,7 +100,9 @@ class TxnWorkload:
             self.balances.append({key: _balance(item) for key, item in items.items()})
 
     async def verify(self, read: Callable[[str], Awaitable[kvclient.Item | None]]) -> str:
-        """Read all lists and accounts at rest, and return what does not fit what clients were told; "" if all does."""
+        """Read the final lists and accounts with `read`. Return a description of any violation, or "" if
+        there is none.
+        """
         keys = self.keys
         final = {key: _list(await read(key)) for key in keys if key not in ACCOUNTS}
         if keys:

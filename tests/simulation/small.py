@@ -1,4 +1,4 @@
-"""Small worlds, for tests: three nodes that were started, and a client for one call."""
+"""Test helpers: a small simulated cluster, and clients that make a single call."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ VOLATILE = replace(CONFIG, stores={"default": StoreConfig(durability="os")})
 
 
 def start_world(config: Config = CONFIG) -> SimWorld:
-    """Return a world whose nodes have been started."""
+    """Return a world whose nodes have been started but may not be serving yet."""
     world = SimWorld(1, config)
     for index in range(len(config.nodes)):
         world.start(index)
@@ -25,14 +25,14 @@ def start_world(config: Config = CONFIG) -> SimWorld:
 
 
 def serving(config: Config = CONFIG) -> SimWorld:
-    """Return a world whose nodes serve."""
+    """Return a world whose nodes are serving."""
     world = start_world(config)
     world.run(world.serving())
     return world
 
 
 def run(made: Any, main: Coroutine[Any, Any, Any]) -> Any:
-    """Run something in a world, or in a part of one, and end that."""
+    """Run `main` in `made`, a world or a similar object with `run` and `close`, and then close it."""
     try:
         return made.run(main)
     finally:
@@ -40,9 +40,9 @@ def run(made: Any, main: Coroutine[Any, Any, Any]) -> Any:
 
 
 def inside(make: Callable[..., Any]) -> Callable[[Callable[..., Coroutine[Any, Any, None]]], Callable[..., None]]:
-    """Let a test be a coroutine that runs on virtual time inside what `make` returns, and is given that first.
+    """Return a decorator that runs an async test on virtual time, in the world that `make` returns.
 
-    If the test takes a `seed`, `make` gets it as well.
+    The test receives the world as its first argument. If the test has a `seed` parameter, `make` receives that too.
     """
 
     def decorate(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., None]:
@@ -52,20 +52,21 @@ def inside(make: Callable[..., Any]) -> Callable[[Callable[..., Coroutine[Any, A
             run(made, test(made, **arguments))
 
         _, *others = signature(test).parameters.values()
-        on_virtual_time.__signature__ = Signature(others)  # type: ignore[attr-defined]  # what pytest is to give
+        # the arguments that pytest supplies
+        on_virtual_time.__signature__ = Signature(others)  # type: ignore[attr-defined]
         return on_virtual_time
 
     return decorate
 
 
 async def put(world: SimWorld, key: str, value: object) -> None:
-    """Put strongly, as a client of its own."""
+    """Make a strong write from a new client."""
     async with kvclient.connect(world.addresses) as kv:
         await kv.put(key, value, consistency="strong")
 
 
 async def read(world: SimWorld, key: str) -> object:
-    """Read strongly, as a client of its own; None: absent."""
+    """Make a strong read from a new client. Return the value, or None if the key is absent."""
     async with kvclient.connect(world.addresses) as kv:
         item = await kv.get(key, consistency="strong")
         return None if item is None else item.value

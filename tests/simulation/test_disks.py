@@ -1,4 +1,4 @@
-"""Disks of the simulation: what is complete, what a crash leaves, what goes wrong."""
+"""Tests of the simulated disk: write completion, crash behaviour and injected faults."""
 
 from __future__ import annotations
 
@@ -24,10 +24,10 @@ def image(number: int) -> KeyState:
 
 
 class Bench:
-    """A disk with an engine on it."""
+    """A simulated disk with a storage engine and an event loop."""
 
     def __init__(self, seed: int = 0) -> None:
-        self.loop = SimLoop(Random(seed))  # type: ignore[abstract]  # what it lacks raises
+        self.loop = SimLoop(Random(seed))  # type: ignore[abstract]  # the methods that it does not implement raise
         self.disk = SimDisk(0, Random(seed))
         self.life = self.loop.new_process("node", Random(seed))
         self.engine = SimEngine(self.loop, self.life, self.disk, pytest.fail)
@@ -44,7 +44,7 @@ class Bench:
 
 
 @inside(Bench)
-async def test_a_sync_takes_its_time_and_groups_complete_in_order(bench: Bench) -> None:
+async def test_sync_takes_time_and_groups_complete_in_order(bench: Bench) -> None:
     bench.disk.sync_s = 1.0
     began_s = bench.loop.time()
     bench.put(A, 1)
@@ -60,7 +60,7 @@ async def test_a_sync_takes_its_time_and_groups_complete_in_order(bench: Bench) 
 
 
 @inside(Bench)
-async def test_a_row_may_be_read_before_its_callback_runs(bench: Bench) -> None:
+async def test_row_is_readable_before_its_callback_runs(bench: Bench) -> None:
     bench.put(A, 1)
     while bench.engine.load(A) is None:
         await asyncio.sleep(0.00001)
@@ -70,7 +70,7 @@ async def test_a_row_may_be_read_before_its_callback_runs(bench: Bench) -> None:
 
 
 @inside(Bench)
-async def test_a_held_disk_completes_nothing_until_it_is_let_go(bench: Bench) -> None:
+async def test_stalled_disk_completes_nothing_until_released(bench: Bench) -> None:
     bench.disk.is_held = True
     bench.put(A, 1)
     await asyncio.sleep(10)
@@ -86,7 +86,7 @@ async def test_a_held_disk_completes_nothing_until_it_is_let_go(bench: Bench) ->
 
 @pytest.mark.parametrize(("kept", "last"), [(0, 1), (1, 2), (2, 3), (3, 4), (None, 4)])
 @inside(Bench)
-async def test_a_power_cut_keeps_the_first_groups_since_the_last_sync_each_as_a_whole_and_a_kill_all(
+async def test_power_failure_keeps_a_prefix_of_unsynced_groups_and_kill_keeps_all(
     bench: Bench, kept: int | None, last: int
 ) -> None:
     for number in (1, 2, 3, 4):
@@ -97,7 +97,7 @@ async def test_a_power_cut_keeps_the_first_groups_since_the_last_sync_each_as_a_
     assert bench.engine.load(A) == bench.engine.load(B) == image(last)
 
 
-def test_a_group_that_was_being_synced_when_power_failed_is_there_as_a_whole_or_not_and_never_answered() -> None:
+def test_sync_interrupted_by_power_failure_is_atomic_and_unacknowledged() -> None:
     async def main(bench: Bench) -> None:
         bench.disk.sync_s = 1.0
         bench.put(A, 1)
@@ -116,7 +116,7 @@ def test_a_group_that_was_being_synced_when_power_failed_is_there_as_a_whole_or_
 
 
 @inside(Bench)
-async def test_listeners_hear_what_is_written_and_what_is_durable_and_of_no_meta_value(bench: Bench) -> None:
+async def test_listeners_receive_written_and_durable_rows_but_no_metadata(bench: Bench) -> None:
     written: list[int] = []
     durable: list[int] = []
     bench.disk.on_written = lambda _, key, image: written.append(image.promised[-1])
@@ -132,7 +132,7 @@ async def test_listeners_hear_what_is_written_and_what_is_durable_and_of_no_meta
 
 
 @inside(Bench)
-async def test_a_misdirected_row_is_found_when_the_other_is_read(bench: Bench) -> None:
+async def test_misdirected_write_is_detected_on_read(bench: Bench) -> None:
     bench.put(A, 1)
     bench.put(B, 2)
     await asyncio.sleep(1)

@@ -1,4 +1,4 @@
-"""Hosts of a simulated world: what their disks and clocks do to a node, and what it must do about it."""
+"""Tests of how a simulated node reacts to disk and clock faults on its host."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ from kvnode.storage.errors import DamagedRow, StorageError
 
 
 @inside(serving)
-async def test_two_of_three_nodes_whose_clocks_differ_take_strong_writes_also_when_they_are_set_right(
+async def test_quorum_with_skewed_clock_accepts_strong_writes_before_and_after_correction(
     world: SimWorld,
 ) -> None:
-    """R4, R5: what the wrong one had promised would stand in the way until its time had come."""
+    """R4, R5: otherwise promises made under the skewed clock would block writes until real time caught up."""
     await put(world, "k", 0)
     await asyncio.sleep(2)
     world.crash(2)
@@ -33,7 +33,7 @@ async def test_two_of_three_nodes_whose_clocks_differ_take_strong_writes_also_wh
 
 
 @inside(serving)
-async def test_a_failed_write_ends_the_node_and_loses_nothing(world: SimWorld) -> None:
+async def test_failed_disk_write_stops_the_node_without_data_loss(world: SimWorld) -> None:
     """R45."""
     world.hosts[0].disk.fails = True
     await put(world, "k", "v")
@@ -45,7 +45,7 @@ async def test_a_failed_write_ends_the_node_and_loses_nothing(world: SimWorld) -
     assert await read(world, "k") == "v"
 
 
-def test_a_crash_does_not_hide_what_a_task_had_died_of() -> None:
+def test_crash_does_not_hide_an_earlier_task_exception() -> None:
     world = serving()
 
     async def die() -> None:
@@ -63,7 +63,7 @@ def test_a_crash_does_not_hide_what_a_task_had_died_of() -> None:
 
 
 @inside(serving)
-async def test_a_flipped_bit_keeps_a_node_out(world: SimWorld) -> None:
+async def test_flipped_bit_prevents_a_node_from_starting(world: SimWorld) -> None:
     """R46, R47."""
     world.crash(0)
     disk = world.hosts[0].disk
@@ -75,7 +75,7 @@ async def test_a_flipped_bit_keeps_a_node_out(world: SimWorld) -> None:
 
 
 @inside(serving)
-async def test_a_row_that_cannot_be_read_ends_the_node(world: SimWorld) -> None:
+async def test_unreadable_row_stops_the_node(world: SimWorld) -> None:
     await put(world, "k", "v")
     world.crash(0)
     world.start(0)
@@ -86,7 +86,7 @@ async def test_a_row_that_cannot_be_read_ends_the_node(world: SimWorld) -> None:
 
 
 @inside(serving)
-async def test_an_old_copy_of_a_directory_is_refused(world: SimWorld) -> None:
+async def test_stale_copy_of_a_data_directory_is_rejected(world: SimWorld) -> None:
     """R1, R44."""
     backup = world.hosts[0].backup()
     world.crash(0)
@@ -102,8 +102,8 @@ async def test_an_old_copy_of_a_directory_is_refused(world: SimWorld) -> None:
 
 
 @inside(serving)
-async def test_a_copy_of_what_did_not_change_since_may_be_put_back(world: SimWorld) -> None:
-    """It lacks nothing."""
+async def test_copy_of_an_unchanged_data_directory_may_be_restored(world: SimWorld) -> None:
+    """The copy is accepted because it is missing no writes."""
     await put(world, "k", "v")
     await asyncio.sleep(3)
     backup = world.hosts[0].backup()
@@ -117,8 +117,8 @@ async def test_a_copy_of_what_did_not_change_since_may_be_put_back(world: SimWor
 
 
 @inside(serving)
-async def test_a_restarted_node_votes_and_serves_only_after_the_others_could_refuse_it(world: SimWorld) -> None:
-    """R1: a bounded time, for one of them may not answer at all."""
+async def test_restarted_node_votes_and_serves_only_after_peers_could_reject_it(world: SimWorld) -> None:
+    """R1: the wait is bounded, because a peer may never reply."""
     world.crash(0)
     world.network.wire("n1", "n3").is_blocked = True
     began_ms = world.now_ms
@@ -137,7 +137,7 @@ async def test_a_restarted_node_votes_and_serves_only_after_the_others_could_ref
     assert late.kind is m.Digest
 
 
-def test_damage_that_nobody_made_is_a_defect() -> None:
+def test_corruption_that_was_not_injected_fails_the_run() -> None:
     world = serving()
 
     async def main() -> None:
@@ -152,22 +152,22 @@ def test_damage_that_nobody_made_is_a_defect() -> None:
 
 
 @inside(partial(serving, VOLATILE))
-async def test_a_stop_in_order_leaves_nothing_unsynced(world: SimWorld) -> None:
-    """`Engine.close` syncs."""
+async def test_graceful_shutdown_leaves_nothing_unsynced(world: SimWorld) -> None:
+    """`Engine.close` syncs the disk."""
     disk = world.hosts[0].disk
-    while not disk.unsynced:  # two of three have each write, and now and then all is synced
+    while not disk.unsynced:  # a write may reach only two of the three nodes, and disks sync periodically
         await put(world, "k", "v")
     await world.stop(0)
     assert not disk.unsynced
 
 
 @inside(serving)
-async def test_a_full_disk_refuses_writes_and_takes_them_again(world: SimWorld) -> None:
+async def test_full_disk_rejects_writes_until_space_is_freed(world: SimWorld) -> None:
     await put(world, "k", 1)
     for host in world.hosts:
         host.disk.is_full = True
     with pytest.raises(kvclient.KvError):  # noqa: PT012
-        for value in range(10):  # it is noticed with the next group
+        for value in range(10):  # a node notices the full disk when it writes its next group
             await put(world, "k", value)
     assert await read(world, "k") is not None
     for host in world.hosts:
@@ -176,7 +176,7 @@ async def test_a_full_disk_refuses_writes_and_takes_them_again(world: SimWorld) 
 
 
 @inside(partial(serving, VOLATILE))
-async def test_a_power_cut_with_volatile_stores_needs_leave_to_start(world: SimWorld) -> None:
+async def test_power_failure_with_os_durability_requires_accept_data_loss(world: SimWorld) -> None:
     """R48."""
     async with kvclient.connect(world.addresses) as kv:
         while not world.hosts[0].disk.unsynced:
@@ -190,7 +190,7 @@ async def test_a_power_cut_with_volatile_stores_needs_leave_to_start(world: SimW
 
 
 @inside(serving)
-async def test_a_clock_may_be_wrong_in_every_way_but_the_monotonic_one_never_goes_back(world: SimWorld) -> None:
+async def test_wall_clock_can_jump_drift_and_freeze_but_monotonic_clock_never_goes_back(world: SimWorld) -> None:
     """R2-R5."""
     right, wrong = world.hosts[0].clock, world.hosts[1].clock
     wrong.offset_ms = -5000

@@ -1,4 +1,4 @@
-"""The kernel of the simulation: an order that a seed decides, and lives that end without a word."""
+"""Tests of the simulated event loop: seeded scheduling, killed processes, and runs that cannot finish."""
 
 from __future__ import annotations
 
@@ -15,10 +15,11 @@ from kvnode.simulation.processes import Life
 
 
 class Bench:
-    """A loop with one life that runs."""
+    """A simulated event loop with one process."""
 
     def __init__(self, seed: int = 0, *, fifo: bool = True) -> None:
-        self.loop = SimLoop(Random(seed), fifo=fifo)  # type: ignore[abstract]  # what it lacks raises
+        # the methods that it does not implement raise
+        self.loop = SimLoop(Random(seed), fifo=fifo)  # type: ignore[abstract]
         self.life = self.new_process("main")
         self.close = self.loop.dispose
 
@@ -45,13 +46,13 @@ def order_of(seed: int, *, fifo: bool) -> list[int]:
     return list(run(bench, main()))
 
 
-def test_calls_of_one_life_run_in_their_order_or_in_one_that_the_seed_decides() -> None:
+def test_callbacks_of_one_process_run_in_fifo_or_seeded_random_order() -> None:
     assert order_of(1, fifo=True) == list(range(20)) == sorted(order_of(1, fifo=False))
     assert order_of(1, fifo=False) == order_of(1, fifo=False) != order_of(2, fifo=False)
 
 
 @inside(Bench)
-async def test_lives_take_turns_at_random_even_in_fifo_order(bench: Bench) -> None:
+async def test_processes_interleave_randomly_even_in_fifo_mode(bench: Bench) -> None:
     seen: list[str] = []
     for name in "ab":
         life = bench.new_process(name)
@@ -61,11 +62,11 @@ async def test_lives_take_turns_at_random_even_in_fifo_order(bench: Bench) -> No
     assert sorted(seen) == ["a"] * 10 + ["b"] * 10 != seen
 
 
-# -- lives
+# -- processes
 
 
 @inside(Bench)
-async def test_what_a_life_makes_belongs_to_it_also_when_another_wakes_it(bench: Bench) -> None:
+async def test_task_stays_in_its_process_when_another_process_wakes_it(bench: Bench) -> None:
     other = bench.new_process("other")
     future = bench.loop.create_future()
     lives: list[Life] = []
@@ -85,7 +86,7 @@ async def test_what_a_life_makes_belongs_to_it_also_when_another_wakes_it(bench:
 
 
 @inside(Bench)
-async def test_a_killed_life_runs_no_finally_and_takes_no_further_step(bench: Bench) -> None:
+async def test_killed_process_runs_no_callbacks_or_finally_blocks(bench: Bench) -> None:
     other = bench.new_process("other")
     seen: list[str] = []
 
@@ -122,14 +123,14 @@ def calls_before_a_crash_at(microseconds: int) -> int:
     return len(seen)
 
 
-def test_a_crash_may_fall_between_any_two_calls_of_a_life() -> None:
+def test_crash_can_occur_between_any_two_callbacks() -> None:
     assert len({calls_before_a_crash_at(microseconds) for microseconds in range(0, 60, 2)}) > 15
 
 
 # -- the end of a run
 
 
-def test_a_run_in_which_nothing_can_happen_says_what_is_pending() -> None:
+def test_deadlock_error_lists_the_pending_tasks() -> None:
     bench = Bench()
 
     async def main() -> None:
@@ -140,7 +141,7 @@ def test_a_run_in_which_nothing_can_happen_says_what_is_pending() -> None:
 
 
 @pytest.mark.parametrize("pause_s", [0, 60])
-def test_a_run_that_never_ends_is_stopped(pause_s: float) -> None:
+def test_endless_run_is_stopped(pause_s: float) -> None:
     bench = Bench()
     bench.loop.step_max = 10_000
 
@@ -152,7 +153,7 @@ def test_a_run_that_never_ends_is_stopped(pause_s: float) -> None:
         run(bench, main())
 
 
-def test_an_exception_that_nobody_catches_ends_the_run() -> None:
+def test_unhandled_exception_ends_the_run() -> None:
     bench = Bench()
     bench.loop.post(bench.life, 0.0, lambda: 1 / 0)
     with pytest.raises(SimDefect, match="main: ZeroDivisionError") as caught:

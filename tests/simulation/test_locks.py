@@ -1,4 +1,4 @@
-"""Locks on virtual time: a holder that stands still, one that is cut off, one that is cancelled (R81)."""
+"""Tests of locks on virtual time, with holders that are paused, partitioned or cancelled (R81)."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def run(world: SimWorld, main: Any) -> None:
 
 
 async def fenced(store: kvclient.Store, token: int, text: str) -> None:
-    """Write what the holder of a lock has to say, unless a later one has spoken."""
+    """Write `text` under a fencing token. Raises PermissionError if a newer token has already written."""
 
     def newer(held: Any) -> Any:
         if held["token"] > token:
@@ -44,14 +44,14 @@ async def fenced(store: kvclient.Store, token: int, text: str) -> None:
     await store.update("report", newer, default={"token": 0})
 
 
-def test_a_holder_that_stood_still_knows_that_the_lock_is_lost_and_its_writes_are_refused(world: SimWorld) -> None:
+def test_paused_holder_detects_the_lost_lock_and_its_writes_are_fenced(world: SimWorld) -> None:
     seen: list[Any] = []
 
     async def paused() -> None:
         async with kvclient.connect(world.addresses) as kv, kv.lock("leader", ttl=TTL_S, value="first") as lease:
             await fenced(kv.store("work"), lease.token, "first")
             seen.append((lease.token, bool(lease.lost)))
-            await asyncio.sleep(0.1)  # and it is stopped
+            await asyncio.sleep(0.1)  # the process is paused here
             seen.append(bool(lease.lost))
             with pytest.raises(PermissionError):
                 await fenced(kv.store("work"), lease.token, "late")
@@ -83,7 +83,7 @@ def test_a_holder_that_stood_still_knows_that_the_lock_is_lost_and_its_writes_ar
     assert seen == [(1, False), (2, False), True, False]
 
 
-def test_who_dies_keeps_the_lock_for_its_time_and_no_longer(world: SimWorld) -> None:
+def test_crashed_holder_keeps_the_lock_only_until_its_ttl_expires(world: SimWorld) -> None:
     held: list[float] = []
 
     async def hold() -> None:
@@ -105,8 +105,8 @@ def test_who_dies_keeps_the_lock_for_its_time_and_no_longer(world: SimWorld) -> 
 
 
 @pytest.mark.parametrize("after_s", [0.0, 0.002, 0.004, 0.006, 0.1])
-def test_a_cancelled_call_leaves_no_lock_behind(world: SimWorld, after_s: float) -> None:
-    """Wherever it is: before it holds the lock, while it does; the client does not close before it is given back."""
+def test_cancelled_call_leaves_no_lock_behind(world: SimWorld, after_s: float) -> None:
+    """This holds for cancellation before and after acquisition. The client closes only after releasing the lock."""
 
     async def cancelled() -> None:
         async with kvclient.connect(world.addresses) as kv:
@@ -134,8 +134,8 @@ def test_a_cancelled_call_leaves_no_lock_behind(world: SimWorld, after_s: float)
     run(world, main)
 
 
-def test_a_client_that_closes_leaves_no_lock_to_those_of_its_calls_that_wait(world: SimWorld) -> None:
-    """Who waits would take what is given back, and be cut off."""
+def test_closing_client_does_not_pass_the_lock_to_its_own_waiters(world: SimWorld) -> None:
+    """Otherwise a waiter would acquire the released lock and then lose its connection."""
 
     async def closed() -> None:
         async with kvclient.connect(world.addresses) as kv:
@@ -146,7 +146,7 @@ def test_a_client_that_closes_leaves_no_lock_to_those_of_its_calls_that_wait(wor
 
             holders = [asyncio.ensure_future(hold()) for _ in range(5)]
             await asyncio.sleep(1)
-        await asyncio.sleep(1)  # whoever waits hears of it a little later
+        await asyncio.sleep(1)  # the waiters notice the close slightly later
         for holder in holders:
             holder.cancel()
         ends = await asyncio.gather(*holders, return_exceptions=True)
@@ -165,8 +165,8 @@ def test_a_client_that_closes_leaves_no_lock_to_those_of_its_calls_that_wait(wor
     run(world, main)
 
 
-def test_a_lock_can_be_left_while_the_cluster_is_out_of_reach(world: SimWorld) -> None:
-    """Soon, however long its ttl: the renewal under way is not waited for until the lock is lost."""
+def test_lock_block_exits_promptly_while_the_cluster_is_unreachable(world: SimWorld) -> None:
+    """However long the TTL is, the exit does not wait for a pending renewal until the lease expires."""
 
     async def hold(kv: kvclient.Kv) -> None:
         async with kv.lock("leader", ttl=60):
@@ -196,8 +196,8 @@ def test_a_lock_can_be_left_while_the_cluster_is_out_of_reach(world: SimWorld) -
     run(world, main)
 
 
-def test_what_was_lost_once_stays_lost(world: SimWorld) -> None:
-    """The answer to a renewal may be read after somebody was told."""
+def test_lost_lease_stays_lost(world: SimWorld) -> None:
+    """The reply to a renewal may be processed after the caller has seen the lease as lost."""
 
     async def hold(kv: kvclient.Kv) -> None:
         async with kv.lock("leader", ttl=TTL_S) as lease:
@@ -209,8 +209,8 @@ def test_what_was_lost_once_stays_lost(world: SimWorld) -> None:
     run(world, lambda: world.let("holder", hold))
 
 
-def test_after_a_sleep_of_the_machine_a_lock_ends_with_its_time(world: SimWorld, monkeypatch: Any) -> None:
-    """The client's idea of the cluster's time stood still meanwhile, and so may the expiry that it asks for."""
+def test_lease_ends_within_its_ttl_after_the_machine_was_suspended(world: SimWorld, monkeypatch: Any) -> None:
+    """The client's estimate of cluster time stops during a suspend, so a renewal may not extend the expiry."""
 
     async def hold() -> None:
         async with kvclient.connect(world.addresses) as kv, kv.lock("leader", ttl=TTL_S) as lease:
@@ -229,8 +229,8 @@ def test_after_a_sleep_of_the_machine_a_lock_ends_with_its_time(world: SimWorld,
     run(world, main)
 
 
-def test_what_never_expires_is_no_lock(world: SimWorld) -> None:
-    """Nobody would ever get it."""
+def test_key_without_expiry_cannot_be_used_as_a_lock(world: SimWorld) -> None:
+    """Otherwise the caller would wait for the lock forever."""
 
     async def hold(kv: kvclient.Kv) -> None:
         await kv.put("leader", "a value", consistency="strong")

@@ -1,4 +1,4 @@
-"""Changes of the set of nodes, with whole processes."""
+"""Tests of membership changes on a simulated cluster."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ FOUR = replace(CONFIG, nodes=local(4).nodes)
 
 
 @inside(lambda: serving(FOUR))
-async def test_a_node_that_is_killed_while_it_leaves_goes_on_with_that(world: SimWorld) -> None:
+async def test_node_killed_while_leaving_resumes_leaving_after_restart(world: SimWorld) -> None:
     leaver = world.hosts[3]
     async with kvclient.connect(world.addresses) as kv:
         for number in range(40):
@@ -38,7 +38,9 @@ async def test_a_node_that_is_killed_while_it_leaves_goes_on_with_that(world: Si
 
 
 async def _change_quorums(world: SimWorld, quorums: Quorums, *, until_epoch: int = 3) -> None:
-    """Return as soon as the nodes are so far: clients hear of it up to a second later."""
+    """Change the quorum sizes and return once all nodes reach `until_epoch`. Clients learn of it up to a
+    second later.
+    """
     epoch = membership.bind_node_ids(
         world.hosts[0].node.view.membership, {host.name: host.node_id for host in world.hosts}
     )
@@ -62,8 +64,8 @@ def _with_copies(count: int, partitions: int = 4) -> SimWorld:
 
 
 @inside(lambda: _with_copies(2))
-async def test_a_complete_scan_reads_as_many_replicas_as_the_present_ring_needs(world: SimWorld) -> None:
-    """R71: of two copies one was enough."""
+async def test_complete_scan_reads_as_many_replicas_as_the_current_ring_requires(world: SimWorld) -> None:
+    """R71: in the old ring, with two replicas, reading one was enough."""
     first, second = world.owners(b"default\0k")
     async with kvclient.connect(world.addresses) as kv:
         await _change_quorums(world, Quorums(3, 2, 2))
@@ -74,7 +76,7 @@ async def test_a_complete_scan_reads_as_many_replicas_as_the_present_ring_needs(
 
 
 @inside(lambda: _with_copies(3))
-async def test_a_complete_scan_goes_on_where_it_was_in_a_ring_with_fewer_copies(world: SimWorld) -> None:
+async def test_complete_scan_resumes_after_the_replica_count_is_reduced(world: SimWorld) -> None:
     keys = [f"{number:02}" for number in range(60)]
     async with kvclient.connect(world.addresses) as kv:
         await kv.put_many(dict.fromkeys(keys, 1), w=3)
@@ -85,10 +87,10 @@ async def test_a_complete_scan_goes_on_where_it_was_in_a_ring_with_fewer_copies(
 
 
 @inside(lambda: _with_copies(3, partitions=64))
-async def test_a_backup_does_not_wait_again_and_again_for_a_node_that_is_alone_in_a_joint_ring(world: SimWorld) -> None:
+async def test_backup_does_not_repeatedly_wait_for_an_isolated_node_in_a_joint_ring(world: SimWorld) -> None:
     async with kvclient.connect(world.addresses) as kv:
         await kv.put_many(dict.fromkeys(map(str, range(200)), 1), w=3)
         await _change_quorums(world, Quorums(3, 2, 2), until_epoch=2)
         _cut(world, *world.hosts)
-        async with asyncio.timeout(15):  # of virtual time
+        async with asyncio.timeout(15):  # seconds of virtual time
             assert (await scan_all(kv, "backup", 0.5))["default"].keys == 200

@@ -1,5 +1,4 @@
-"""Every planted mistake is found within its budget of seeds: the simulator and its checkers can fail (docs/testing.md,
-section 4)."""
+"""Mutation tests: the simulator and its checkers catch every mutant within its budget of seeds (docs/testing.md)."""
 
 from __future__ import annotations
 
@@ -15,7 +14,7 @@ pytestmark = pytest.mark.patches
 
 @pytest.mark.sampled(6)
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)
-def test_a_planted_mistake_is_found(mutant: Mutant) -> None:
+def test_mutant_is_caught(mutant: Mutant) -> None:
     outcomes = campaign(range(mutant.seeds), mutant=mutant.name)
     found = next((outcome for outcome in outcomes if outcome.problem is not None), None)
     assert found is not None, f"{mutant.name} ({mutant.rule}) survived {mutant.seeds} seeds"
@@ -24,11 +23,11 @@ def test_a_planted_mistake_is_found(mutant: Mutant) -> None:
 
 @pytest.mark.sampled(6)
 @pytest.mark.parametrize("bias", {repr(mutant.bias): mutant.bias for mutant in MUTANTS}.values())
-def test_nothing_is_found_where_nothing_is_planted(bias: Bias) -> None:
-    """What finds the mistakes is not that their runs are harder."""
+def test_biased_runs_pass_without_a_mutant(bias: Bias) -> None:
+    """A mutant must be caught because of its bug, not because its bias makes runs fail."""
     for seed in range(1000, 1002):
         assert run(draw(seed, bias)).problem is None, f"seed {seed}"
 
 
-def test_every_mistake_has_a_name_of_its_own() -> None:
+def test_mutant_names_are_unique() -> None:
     assert len({mutant.name for mutant in MUTANTS}) == len(MUTANTS)

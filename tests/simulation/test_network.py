@@ -1,4 +1,4 @@
-"""Connections of the simulation: what TCP promises, what it does not, and that each fault of a wire is felt."""
+"""Tests of simulated connections: TCP's guarantees, their limits, and the effect of each link fault."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ ADDRESS = ("host", 1)
 
 
 class End(asyncio.Protocol):
-    """One end of a connection that remembers everything."""
+    """A protocol that records all data and events at one end of a connection."""
 
     def __init__(self) -> None:
         self.received = b""
@@ -51,10 +51,10 @@ class End(asyncio.Protocol):
 
 
 class Pair:
-    """Two hosts, "a" that dials and "b" that listens."""
+    """Two hosts: "a" connects and "b" listens."""
 
     def __init__(self, seed: int = 0) -> None:
-        self.loop = SimLoop(Random(seed))  # type: ignore[abstract]  # what it lacks raises
+        self.loop = SimLoop(Random(seed))  # type: ignore[abstract]  # the methods that it does not implement raise
         self.network = self.loop.network = SimNetwork(self.loop, Random(seed), {ADDRESS: "b"})
         self.processes = {name: self.loop.new_process(name, Random(name)) for name in "ab"}
         self.there, self.back = self.network.wire("a", "b"), self.network.wire("b", "a")
@@ -73,7 +73,7 @@ class Pair:
         self.network.listen(life, accept, ADDRESS)
 
     async def dial(self) -> tuple[End, End]:
-        """Return both ends of a new connection, once both are there."""
+        """Open a connection and return its client and server ends once both exist."""
         before = len(self.accepted)
         _, dialled = await self.loop.create_connection(End, *ADDRESS)
         while len(self.accepted) == before:
@@ -81,16 +81,16 @@ class Pair:
         return dialled, self.accepted[-1]
 
     def kill(self, *, silently: bool) -> None:
-        """Kill the process that listens."""
+        """Kill the listening process."""
         self.loop.kill(self.processes["b"])
         self.network.on_process_exit(self.processes["b"], silently=silently)
 
 
-# -- making one
+# -- connecting
 
 
 @inside(Pair)
-async def test_a_wire_that_refuses_and_an_address_that_nobody_has_are_told_the_same(pair: Pair) -> None:
+async def test_refusing_link_and_unknown_address_both_refuse_the_connection(pair: Pair) -> None:
     pair.there.is_refused = True
     with pytest.raises(ConnectionRefusedError):
         await pair.dial()
@@ -100,7 +100,7 @@ async def test_a_wire_that_refuses_and_an_address_that_nobody_has_are_told_the_s
 
 @pytest.mark.parametrize("blocked", ["there", "back"])
 @inside(Pair)
-async def test_through_a_block_nobody_answers_until_it_ends(pair: Pair, blocked: str) -> None:
+async def test_connecting_over_a_blocked_link_waits_until_it_is_unblocked(pair: Pair, blocked: str) -> None:
     getattr(pair, blocked).is_blocked = True
     dialling = asyncio.create_task(pair.dial())
     await asyncio.sleep(10)
@@ -114,7 +114,7 @@ async def test_through_a_block_nobody_answers_until_it_ends(pair: Pair, blocked:
 
 @pytest.mark.parametrize("seed", range(20))
 @inside(Pair)
-async def test_bytes_arrive_once_and_in_order_however_they_are_cut_and_delayed(pair: Pair, seed: int) -> None:
+async def test_bytes_arrive_once_and_in_order_despite_splitting_and_delays(pair: Pair, seed: int) -> None:
     rng, wire = Random(seed), pair.there
     dialled, accepted = await pair.dial()
     wire.piece_bytes_max, wire.loss, wire.jitter_s = rng.choice((0, 1, 30)), rng.choice((0.0, 0.3)), 0.01
@@ -134,7 +134,7 @@ async def test_bytes_arrive_once_and_in_order_however_they_are_cut_and_delayed(p
 
 
 @inside(Pair)
-async def test_a_narrow_wire_lets_so_many_bytes_through_and_what_waits_goes_on_at_its_new_speed(pair: Pair) -> None:
+async def test_bandwidth_limit_applies_and_changes_affect_queued_bytes(pair: Pair) -> None:
     dialled, accepted = await pair.dial()
     pair.there.bytes_per_s, pair.there.piece_bytes_max = 1000, 40
     for _ in range(100):
@@ -148,7 +148,7 @@ async def test_a_narrow_wire_lets_so_many_bytes_through_and_what_waits_goes_on_a
 
 
 @inside(Pair)
-async def test_what_a_block_holds_back_arrives_after_it_and_never_on_a_later_connection(pair: Pair) -> None:
+async def test_blocked_bytes_are_never_delivered_on_a_later_connection(pair: Pair) -> None:
     dialled, accepted = await pair.dial()
     pair.there.is_blocked = True
     dialled.transport.write(b"first")
@@ -171,7 +171,7 @@ async def test_what_a_block_holds_back_arrives_after_it_and_never_on_a_later_con
 
 
 @inside(Pair)
-async def test_who_does_not_read_makes_the_writer_pause_and_resume(pair: Pair) -> None:
+async def test_slow_reader_pauses_and_resumes_the_writer(pair: Pair) -> None:
     dialled, accepted = await pair.dial()
     dialled.transport.set_write_buffer_limits(high=1000)
     accepted.transport.pause_reading()
@@ -201,11 +201,11 @@ async def test_a_paused_process_does_not_read(pair: Pair) -> None:
     assert len(accepted.received) == 2 * SOCKET_BYTES
 
 
-# -- ends
+# -- closing
 
 
 @inside(Pair)
-async def test_who_closes_still_delivers_what_was_written(pair: Pair) -> None:
+async def test_close_delivers_bytes_written_before_it(pair: Pair) -> None:
     dialled, accepted = await pair.dial()
     dialled.transport.write(bytes(3 * SOCKET_BYTES))
     dialled.transport.close()
@@ -217,7 +217,7 @@ async def test_who_closes_still_delivers_what_was_written(pair: Pair) -> None:
 
 
 @inside(Pair)
-async def test_bytes_for_who_has_closed_reset_the_sender(pair: Pair) -> None:
+async def test_writing_to_a_closed_peer_resets_the_sender(pair: Pair) -> None:
     dialled, accepted = await pair.dial()
     pair.back.is_blocked = True
     accepted.transport.close()
@@ -232,7 +232,7 @@ async def test_bytes_for_who_has_closed_reset_the_sender(pair: Pair) -> None:
 
 @pytest.mark.parametrize("seed", range(20))
 @inside(Pair)
-async def test_a_reset_reaches_both_ends_and_loses_the_end_of_what_was_written(pair: Pair, seed: int) -> None:
+async def test_reset_reaches_both_ends_and_truncates_the_stream(pair: Pair, seed: int) -> None:
     dialled, accepted = await pair.dial()
     sent = bytes(range(200))
     for at in range(0, 200, 10):
@@ -248,7 +248,7 @@ async def test_a_reset_reaches_both_ends_and_loses_the_end_of_what_was_written(p
 
 
 @inside(Pair)
-async def test_a_stranded_connection_says_nothing_any_more_and_a_new_one_works(pair: Pair) -> None:
+async def test_black_holed_connection_is_silent_and_a_new_one_works(pair: Pair) -> None:
     dialled, accepted = await pair.dial()
     pair.network.strand("a", "b")
     dialled.transport.write(b"lost")
@@ -262,9 +262,7 @@ async def test_a_stranded_connection_says_nothing_any_more_and_a_new_one_works(p
 
 @pytest.mark.parametrize("seed", range(6))
 @inside(Pair)
-async def test_a_killed_process_is_noticed_at_once_and_leaves_a_beginning_of_what_it_wrote(
-    pair: Pair, seed: int
-) -> None:
+async def test_killed_process_is_noticed_immediately_and_delivers_a_prefix(pair: Pair, seed: int) -> None:
     dialled, accepted = await pair.dial()
     accepted.transport.write(b"0123456789")
     pair.kill(silently=False)
@@ -278,7 +276,7 @@ async def test_a_killed_process_is_noticed_at_once_and_leaves_a_beginning_of_wha
 
 
 @inside(Pair)
-async def test_a_machine_that_is_off_says_nothing_until_it_is_on_again(pair: Pair) -> None:
+async def test_powered_off_machine_is_silent_until_it_restarts(pair: Pair) -> None:
     dialled, _ = await pair.dial()
     pair.kill(silently=True)
     dialled.transport.write(b"are you there?")

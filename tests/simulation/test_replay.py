@@ -1,5 +1,4 @@
-"""A scenario is data, and runs the same way wherever and however often it runs; what fails can be made smaller and
-explained."""
+"""Tests that scenarios are serializable and deterministic, and that failures can be shrunk and explained."""
 
 from __future__ import annotations
 
@@ -23,7 +22,7 @@ MISTAKE = "accept_quorum_is_one"
 
 
 def digests_elsewhere(hash_seed: str) -> list[str]:
-    """Return the digests of the seeds as a process of its own finds them."""
+    """Return the digests of `SEEDS` as computed by a separate interpreter with the given PYTHONHASHSEED."""
     program = (
         f"from scripts.harness.simulator.campaign import run_seed; print(*[run_seed(seed).digest for seed in {SEEDS}])"
     )
@@ -40,21 +39,21 @@ def test_the_same_seed_gives_the_same_run(seed: int) -> None:
     assert first.history == second.history
 
 
-def test_the_same_seed_gives_the_same_run_in_every_process() -> None:
-    """No order may come from addresses or from hashes of strings."""
+def test_the_same_seed_gives_the_same_run_in_every_interpreter() -> None:
+    """No order may depend on memory addresses or string hashes."""
     here = [run(draw(seed)).digest for seed in SEEDS]
     assert digests_elsewhere("1") == digests_elsewhere("2") == here
     assert len(set(here)) == len(SEEDS)
 
 
 @pytest.mark.parametrize("seed", range(100))
-def test_a_scenario_survives_being_written_down(seed: int) -> None:
+def test_scenario_round_trips_through_json(seed: int) -> None:
     scenario = draw(seed)
     assert Scenario.from_json(scenario.to_json()) == scenario
 
 
 @pytest.mark.patches
-def test_a_failure_is_made_smaller_and_explained() -> None:
+def test_failure_can_be_shrunk_and_explained() -> None:
     failed = next(verdict for seed in range(50) if (verdict := run_planted(draw(seed), MISTAKE)).problem)
     with planted(MISTAKE):
         smaller = shrink(failed, runs_max=150)
@@ -68,7 +67,7 @@ def test_a_failure_is_made_smaller_and_explained() -> None:
     assert lines[-1].what == smaller.problem.text
 
 
-def test_who_listens_changes_nothing() -> None:
+def test_event_listener_does_not_change_the_run() -> None:
     scenario = draw(SEEDS[1])
     heard: list[tuple[object, ...]] = []
     assert run(scenario, lambda *stats: heard.append(stats)).digest == run(scenario).digest

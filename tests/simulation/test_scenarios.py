@@ -1,4 +1,4 @@
-"""What seeds draw, and what faults make of the world."""
+"""Tests of scenario generation, fault states and the oracle."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ SEEDS = range(400)
 FIVE = Cluster(nodes=5, replicas=5, q1=3, q2=3)
 
 
-def test_seeds_draw_every_kind_of_everything() -> None:
+def test_seeds_cover_every_fault_call_and_cluster_shape() -> None:
     scenarios = [draw(seed) for seed in SEEDS]
     faults = Counter(fault.kind for scenario in scenarios for fault in scenario.faults)
     assert set(faults) == set(KINDS)
@@ -30,7 +30,7 @@ def test_seeds_draw_every_kind_of_everything() -> None:
     assert {(s.cluster.nodes, s.cluster.replicas, s.cluster.q1, s.cluster.q2) for s in scenarios} == set(SHAPES)
 
 
-def test_no_more_nodes_are_damaged_than_every_quorum_can_spare() -> None:
+def test_no_more_nodes_are_damaged_than_the_quorums_tolerate() -> None:
     for seed in SEEDS:
         scenario = draw(seed)
         cluster = scenario.cluster
@@ -38,7 +38,7 @@ def test_no_more_nodes_are_damaged_than_every_quorum_can_spare() -> None:
         assert len(damaged) <= cluster.replicas - max(cluster.q1, cluster.q2)
 
 
-def test_what_one_fault_ends_another_may_still_want() -> None:
+def test_overlapping_fault_stays_in_effect_when_another_ends() -> None:
     cut = Fault("one-way", 0, 10, (0, 3))
     parted = Fault("partition", 0, 20, (0, 1))
     assert (0, 3) in weather_of([cut], FIVE, 2).blocked
@@ -48,7 +48,7 @@ def test_what_one_fault_ends_another_may_still_want() -> None:
 
 
 @pytest.mark.parametrize("seed", range(50))
-def test_the_weather_does_not_depend_on_the_order_of_faults(seed: int) -> None:
+def test_fault_state_is_independent_of_fault_order(seed: int) -> None:
     rng = random.Random(seed)
     drawn = [Fault(kind, 0, 1, *KINDS[kind].draw(rng, FIVE, 2)) for kind in rng.sample(tuple(KINDS), 8)]
     weather = weather_of(drawn, FIVE, 2)
@@ -57,7 +57,7 @@ def test_the_weather_does_not_depend_on_the_order_of_faults(seed: int) -> None:
         assert weather_of([fault], FIVE, 2).blocked <= weather.blocked
 
 
-def test_what_lasts_makes_a_difference_wherever_it_is_drawn() -> None:
+def test_every_drawn_ongoing_fault_has_an_effect() -> None:
     blows = set(BLOWS) - {"crash", "power loss"}
     for seed in SEEDS:
         scenario = draw(seed)
@@ -67,7 +67,7 @@ def test_what_lasts_makes_a_difference_wherever_it_is_drawn() -> None:
                 assert weather_of([fault], scenario.cluster, len(scenario.clients)) != clear, fault
 
 
-def test_a_partition_may_part_clients_too() -> None:
+def test_partition_can_also_separate_clients() -> None:
     blocked = weather_of([Fault("partition", 0, 1, (0,), 0b01)], FIVE, 2).blocked
     first, second = 5, 6
     assert (first, 1) in blocked
@@ -76,31 +76,31 @@ def test_a_partition_may_part_clients_too() -> None:
     assert (second, 1) not in blocked
 
 
-def test_each_node_of_a_ring_sees_a_majority() -> None:
+def test_each_node_reaches_a_majority_in_a_ring_partition() -> None:
     blocked = weather_of([Fault("ring", 0, 1, (0,))], FIVE, 0).blocked
     for node in range(5):
         assert sum((node, other) not in blocked for other in range(5)) == 3
 
 
-def test_the_middle_of_a_bridge_sees_all() -> None:
+def test_bridge_node_reaches_both_sides() -> None:
     blocked = weather_of([Fault("bridge", 0, 1, (2, 0, 1))], FIVE, 0).blocked
     assert not any(2 in pair for pair in blocked)
     assert {(0, 3), (3, 0), (1, 4), (4, 1)} <= blocked
     assert (0, 1) not in blocked
 
 
-# -- the oracle, fed by hand
+# -- the oracle, with hand-written rows
 
 KEY = b"\0\0default\0k"
 
 
 def accepted(content: bytes, number: int) -> tuple[Ballot, Record]:
-    """Return a ballot and the record that it proposes."""
+    """Return a ballot and a record with `content` proposed at that ballot."""
     ballot = ballot_make(1000 << 16, 1, 1, number)
     return ballot, Record(body_pack(version_strong(ballot, 0), 0, 0, content), b"")
 
 
-def test_two_records_with_one_ballot_are_seen() -> None:
+def test_oracle_detects_two_records_with_one_ballot() -> None:
     oracle = Oracle(2)
     ballot, one = accepted(b"\0one", 1)
     _, other = accepted(b"\0other", 1)
@@ -110,7 +110,7 @@ def test_two_records_with_one_ballot_are_seen() -> None:
         oracle.on_durable(1, KEY, image._replace(accepted=other))
 
 
-def test_what_is_committed_must_be_chosen() -> None:
+def test_committed_record_must_be_chosen() -> None:
     oracle = Oracle(2)
     ballot, record = accepted(b"\0one", 1)
     held = EMPTY_KEY_STATE._replace(promised=ballot, accepted_ballot=ballot, accepted=record)
@@ -123,7 +123,7 @@ def test_what_is_committed_must_be_chosen() -> None:
     oracle.answered_applied(KEY, record.version)
 
 
-def test_a_replica_is_held_to_its_promises_for_ever() -> None:
+def test_replica_is_permanently_bound_by_its_promises() -> None:
     oracle = Oracle(2)
     low, record = accepted(b"\0low", 1)
     high, _ = accepted(b"\0high", 2)
@@ -135,7 +135,7 @@ def test_a_replica_is_held_to_its_promises_for_ever() -> None:
     oracle.on_start(0, high)
 
 
-def test_a_dead_proposal_must_not_be_shown() -> None:
+def test_unchosen_proposal_must_not_be_returned() -> None:
     oracle = Oracle(2)
     ballot, record = accepted(b"\0one", 1)
     oracle.on_durable(0, KEY, EMPTY_KEY_STATE._replace(promised=ballot, accepted_ballot=ballot, accepted=record))
@@ -143,8 +143,10 @@ def test_a_dead_proposal_must_not_be_shown() -> None:
         oracle.answered_shown(KEY, record.version, is_strong=True)
 
 
-def test_an_eventual_write_is_lost_only_with_every_disk_that_ever_had_it() -> None:
-    """Section 3: it is durable on W disks, and may go with all of them before it has spread."""
+def test_eventual_write_is_lost_only_if_every_disk_that_had_it_is_lost() -> None:
+    """Protocol section 3: the write is durable on W disks, and may be lost with all of them before it
+    has propagated.
+    """
     oracle = Oracle(2)
     version = version_eventual(NO_BALLOT, 1000 << 16, 1)
     held = EMPTY_KEY_STATE._replace(

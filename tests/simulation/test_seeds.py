@@ -1,4 +1,4 @@
-"""Seeds that CI runs; `scripts/simulate.py` runs as many as wanted (docs/testing.md, section 3)."""
+"""The simulator seeds that CI runs. Use `scripts/simulate.py` to run more (docs/testing.md)."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ CHUNKS = 10
 
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("start", range(0, CHUNKS * CHUNK, CHUNK))
-def test_no_seed_breaks_a_promise(start: int) -> None:
+def test_no_seed_violates_a_guarantee(start: int) -> None:
     outcomes = [run_seed(seed) for seed in range(start, start + CHUNK)]
     failed = [
         f"{outcome.problem.text} (scripts/simulate.py --seed {outcome.seed} --explain auto)"
@@ -27,8 +27,8 @@ def test_no_seed_breaks_a_promise(start: int) -> None:
     assert sum(outcome.answered for outcome in outcomes) > 20 * CHUNK, "the runs get too little done to show anything"
 
 
-def test_where_nothing_goes_wrong_no_call_fails() -> None:
-    """Nor is any outcome unknown; but for `update`, which may lose races until its time is up."""
+def test_no_call_fails_without_faults() -> None:
+    """No outcome is unknown either. The exception is `update`, which may lose races until it times out."""
     for seed in range(CHUNK):
         scenario = draw(seed, Bias(faults=(), is_steered=False))
         cluster = replace(scenario.cluster, offsets_ms=(), limits=dict(STEADY), sync_ms=0.0)

@@ -1,4 +1,4 @@
-"""What the oracle holds purges to, fed by hand (R35-R38)."""
+"""Tests of the oracle's tombstone purge checks, with hand-written rows (R35-R38)."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ REPLICAS = range(3)
 
 
 class Cemetery:
-    """An oracle of three replicas that all have the same tombstone, on a clock set by hand."""
+    """An oracle with a manual clock and three replicas that all hold the same tombstone."""
 
     def __init__(self) -> None:
         self.now_ms = 1.0
@@ -30,11 +30,11 @@ class Cemetery:
                 self.write(replica, image)
 
     def write(self, replica: int, image: KeyState) -> None:
-        """Let a replica's disk sync a row."""
+        """Report a durable row on `replica` to the oracle."""
         self.oracle.on_durable(replica, KEY, image)
 
     def bury(self, *, anchored: int = 3, settled: int = 3, after_ms: float = 2000) -> None:
-        """Let so many replicas anchor the tombstone, and so many settle it later."""
+        """Anchor the tombstone on `anchored` replicas, and `after_ms` later settle it on `settled` replicas."""
         self.anchored = self.tombstone._replace(anchored_ms=1)
         self.settled = self.anchored._replace(settled=True)
         for replica in range(anchored):
@@ -45,20 +45,20 @@ class Cemetery:
 
 
 def committed(number: int, content: bytes) -> KeyState:
-    """Return a row with a chosen record."""
+    """Return a row with a committed record."""
     ballot = ballot_make(number << 32, 1, 1, number)
     record = Record(body_pack(version_strong(ballot, 0), 0, 0, content), b"")
     return EMPTY_KEY_STATE._replace(promised=ballot, committed_ballot=ballot, committed=record)
 
 
 def accepted_of(image: KeyState) -> KeyState:
-    """Return the row in which the record was proposed."""
+    """Return the row in which the committed record of `image` is only accepted."""
     return EMPTY_KEY_STATE._replace(
         promised=image.promised, accepted_ballot=image.committed_ballot, accepted=image.committed
     )
 
 
-def test_what_all_have_settled_may_go() -> None:
+def test_tombstone_settled_on_all_replicas_may_be_removed() -> None:
     cemetery = Cemetery()
     cemetery.bury()
     for replica in REPLICAS:
@@ -66,19 +66,19 @@ def test_what_all_have_settled_may_go() -> None:
     assert cemetery.oracle.graves.count == 3
 
 
-def test_all_must_have_anchored_it() -> None:
+def test_settling_requires_all_replicas_to_have_anchored() -> None:
     cemetery = Cemetery()
     with pytest.raises(Violation, match="settled before all had it"):
         cemetery.bury(anchored=2)
 
 
-def test_gc_grace_must_have_passed() -> None:
+def test_settling_requires_gc_grace_to_have_passed() -> None:
     cemetery = Cemetery()
     with pytest.raises(Violation, match="settled before gc_grace"):
         cemetery.bury(after_ms=1999)
 
 
-def test_all_must_have_settled_it() -> None:
+def test_removal_requires_all_replicas_to_have_settled() -> None:
     cemetery = Cemetery()
     cemetery.bury(settled=2)
     with pytest.raises(Violation, match="removed before all had settled it"):
@@ -86,7 +86,7 @@ def test_all_must_have_settled_it() -> None:
 
 
 @pytest.mark.parametrize("what", ["old", "tombstone"])
-def test_nothing_older_comes_back_nor_does_the_tombstone(what: str) -> None:
+def test_purged_tombstone_and_older_values_must_not_reappear(what: str) -> None:
     cemetery = Cemetery()
     cemetery.bury()
     cemetery.write(0, EMPTY_KEY_STATE)
@@ -94,14 +94,14 @@ def test_nothing_older_comes_back_nor_does_the_tombstone(what: str) -> None:
         cemetery.write(0, getattr(cemetery, what))
 
 
-def test_a_removal_may_be_hidden_by_a_later_row_of_its_group() -> None:
+def test_removal_overwritten_in_the_same_group_is_still_counted() -> None:
     cemetery = Cemetery()
     cemetery.bury()
     cemetery.write(0, committed(3, b"")._replace(committed_ballot=Ballot(b""), committed=EMPTY_KEY_STATE.committed))
     assert cemetery.oracle.graves.count == 1
 
 
-def test_a_floor_covers_what_was_promised() -> None:
+def test_floor_must_cover_earlier_promises() -> None:
     cemetery = Cemetery()
     cemetery.bury()
     cemetery.write(0, EMPTY_KEY_STATE)
@@ -113,8 +113,8 @@ def test_a_floor_covers_what_was_promised() -> None:
         cemetery.oracle.on_start(0, later, {})
 
 
-def test_eventual_writes_and_wrong_clocks_do_not_meet_where_deletes_are_purged() -> None:
-    """R37 judges the age of what comes late by clocks."""
+def test_purge_scenarios_never_combine_eventual_writes_with_clock_faults() -> None:
+    """R37 relies on clocks to determine the age of a late write."""
     purged = [scenario for scenario in (draw(seed, NO_BIAS) for seed in range(600)) if scenario.cluster.gc_grace_s]
     assert len(purged) > 40
     for scenario in purged:

@@ -1,4 +1,4 @@
-"""Whole nodes in a simulated world: they start, serve, die, come back, and what was acknowledged is there."""
+"""Tests of simulated nodes: they start, serve, crash and restart without losing acknowledged writes."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ import kvclient
 from kvnode.simulation.loop import SimDefect
 from kvnode.simulation.world import SimWorld
 
-# -- life
+# -- node lifecycle
 
 
 @inside(serving)
-async def test_a_killed_node_comes_back_with_what_it_had_and_as_its_next_incarnation(world: SimWorld) -> None:
+async def test_killed_node_restarts_with_its_data_and_the_next_incarnation(world: SimWorld) -> None:
     await put(world, "k", "v")
     for index in range(3):
         world.crash(index)
@@ -28,7 +28,7 @@ async def test_a_killed_node_comes_back_with_what_it_had_and_as_its_next_incarna
 
 
 @inside(serving)
-async def test_a_node_stops_in_order_and_its_links_say_goodbye(world: SimWorld) -> None:
+async def test_node_shuts_down_gracefully_and_the_cluster_keeps_serving(world: SimWorld) -> None:
     await put(world, "k", "v")
     await world.stop(0)
     assert not world.hosts[0].is_up
@@ -38,7 +38,7 @@ async def test_a_node_stops_in_order_and_its_links_say_goodbye(world: SimWorld) 
 
 
 @inside(serving)
-async def test_a_machine_that_is_off_is_noticed_by_its_silence_only(world: SimWorld) -> None:
+async def test_powered_off_machine_is_detected_only_by_timeout(world: SimWorld) -> None:
     links = world.hosts[1].node.dialer.links
     world.crash(0, silently=True)
     await asyncio.sleep(CONFIG.limits.link_silence_s / 2)
@@ -48,7 +48,7 @@ async def test_a_machine_that_is_off_is_noticed_by_its_silence_only(world: SimWo
 
 
 @inside(serving)
-async def test_a_paused_node_goes_on_as_if_nothing_had_been(world: SimWorld) -> None:
+async def test_paused_node_serves_again_after_resuming(world: SimWorld) -> None:
     await put(world, "k", "v")
     world.pause(0)
     assert await read(world, "k") == "v"
@@ -58,7 +58,7 @@ async def test_a_paused_node_goes_on_as_if_nothing_had_been(world: SimWorld) -> 
 
 
 @inside(serving)
-async def test_a_partitioned_minority_does_not_serve_strongly_until_it_is_healed(world: SimWorld) -> None:
+async def test_partitioned_minority_rejects_strong_writes_until_healed(world: SimWorld) -> None:
     async with kvclient.connect(world.config.nodes[0].address) as kv:
         pairs = [("n1", "n2"), ("n1", "n3"), ("world", "n2"), ("world", "n3")]
         wires = [world.network.wire(*pair[::way]) for pair in pairs for way in (1, -1)]
@@ -72,7 +72,7 @@ async def test_a_partitioned_minority_does_not_serve_strongly_until_it_is_healed
         await kv.put("k", 2, consistency="strong")
 
 
-def test_what_happens_and_what_nodes_log_is_told_to_who_listens(capfd: pytest.CaptureFixture[str]) -> None:
+def test_events_and_node_logs_go_to_the_event_listener(capfd: pytest.CaptureFixture[str]) -> None:
     world = start_world()
     told: list[tuple[str, ...]] = []
     world.on_event = lambda *stats: told.append(stats)
@@ -92,7 +92,7 @@ def test_what_happens_and_what_nodes_log_is_told_to_who_listens(capfd: pytest.Ca
 
 
 @inside(serving)
-async def test_a_client_is_killed_in_the_middle_of_a_call_without_a_word(world: SimWorld) -> None:
+async def test_killed_client_stops_mid_call_without_cleanup(world: SimWorld) -> None:
     seen: list[str] = []
 
     async def client() -> None:
@@ -114,7 +114,7 @@ async def test_a_client_is_killed_in_the_middle_of_a_call_without_a_word(world: 
     assert all(host.node.listener.connections == 2 for host in world.hosts)
 
 
-def test_what_a_client_raises_ends_the_run_if_nobody_asks_for_it() -> None:
+def test_unretrieved_client_exception_ends_the_run() -> None:
     world = start_world()
 
     async def client() -> None:
@@ -126,6 +126,3 @@ def test_what_a_client_raises_ends_the_run_if_nobody_asks_for_it() -> None:
 
     with pytest.raises(SimDefect, match="the client's own"):
         run(world, main())
-
-
-# -- one seed, one run

@@ -1,7 +1,7 @@
-"""An answer of a client's memory stood there within `max_age`, and knows what the client had written (R78).
+"""Check that a cached read is at most `max_age` stale and reflects its own client's writes (R78).
 
-So it is judged as a strong read that was asked for so much earlier; and by the changes of its own client alone, as one
-that was asked for when it was.
+Each cached read is checked twice: against all writes, as a strong read invoked `max_age` earlier, and against its own
+client's writes, as a strong read invoked at its actual time.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ NAME: Final = "cached"
 
 
 def check(history: KeyHistory) -> Finding | None:
-    """Return the first answer from memory that was too old, or did not know a write of its own client."""
+    """Return a finding for the first cached read that is too stale or misses a write of its own client."""
     finding = superseded.check(history.part(map(_as_asked_earlier, history.operations)))
     if finding is not None and any(map(_may_be_old, finding.evidence)):
         return replace(finding, checker=NAME)
@@ -31,7 +31,7 @@ def check(history: KeyHistory) -> Finding | None:
 
 
 def _may_be_old(operation: Operation) -> bool:
-    """Return whether an answer may be old, but was strong: a session's has promises of its own (`sessions`)."""
+    """Return whether this is a strong read that may come from the cache. Session reads are checked by `sessions`."""
     return operation.max_age_ms > 0 and not operation.session
 
 

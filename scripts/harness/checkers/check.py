@@ -1,7 +1,7 @@
-"""Judges a history by everything that is promised: the one call for simulator, chaos runs and scripts.
+"""Run every checker on a history. This is the entry point for the simulator, chaos runs and `check_history.py`.
 
-Decides: which checker looks at which key, in which order, and how much time a hard key may take.  Nothing here hangs:
-searches are bounded, key by key and in all, and a key whose search was given up is reported as unknown.
+Checking always terminates: the linearizability search has a budget per key and a total budget, and a key that exhausts
+it is reported as unknown.
 """
 
 from __future__ import annotations
@@ -33,9 +33,9 @@ from scripts.harness.checkers.shrink import STEPS_MAX as SHRINK_STEPS_MAX
 Check = Callable[[KeyHistory], Finding | Verdict | None]
 
 STEPS_IN_ALL_MAX: Final = 1_000_000
-"""Configurations that all searches together may look at beyond what an easy key needs: well below a minute."""
+"""Total search budget in configurations, on top of each key's own allowance. It takes well under a minute."""
 STEPS_PER_OPERATION: Final = 20
-"""What each key may take anyway."""
+"""Search budget per operation that every key gets even when the total budget is exhausted."""
 
 
 def check_history(
@@ -45,9 +45,9 @@ def check_history(
     steps_max: int = STEPS_MAX,
     steps_in_all_max: int = STEPS_IN_ALL_MAX,
 ) -> Report:
-    """Return the verdicts of all checkers on a history.
+    """Run all checkers on a history and return their verdicts.
 
-    `finals` are reads at rest that were recorded apart; those of `operations` that are marked as final count, too.
+    `finals` are final reads that were recorded separately. Reads in `operations` that are marked as final also count.
     """
     history = [*operations, *(replace(final, is_final=True) for final in finals)]
     keys = by_key(history)
@@ -63,7 +63,7 @@ def _outcome(operation: Operation) -> str:
 
 
 class _Searches:
-    """The searches of one history, and what they may still cost."""
+    """The linearizability searches of one history, which share a budget."""
 
     def __init__(self, steps_max: int, in_all_max: int) -> None:
         self._steps_max = steps_max
@@ -71,7 +71,7 @@ class _Searches:
         self._found = 0
 
     def check(self, history: KeyHistory) -> Finding | Verdict:
-        """Search for an explanation of one key's history."""
+        """Search for a linearization of one key's history. Return a finding if none exists, otherwise the verdict."""
         anyway = STEPS_PER_OPERATION * len(history.operations)
         verdict, looked = linear.verdict(history, anyway + min(self._steps_max, self._left))
         self._left -= max(0, looked - anyway)
@@ -82,7 +82,7 @@ class _Searches:
 
 
 def _checkers(searches: _Searches) -> Sequence[tuple[str, str, Callable[[KeyHistory], bool], Check]]:
-    """Return for each checker its name, the promise that it judges, which keys it has something to say about."""
+    """Return, for each checker, its name, its guarantee, a predicate for the keys it applies to, and its function."""
     return (
         (linear.LINEAR, "Strong operations are linearizable.", lambda key: not key.is_mixed, searches.check),
         (

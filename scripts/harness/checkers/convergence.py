@@ -1,8 +1,8 @@
-"""After rest all replicas agree: the final reads of a key, whoever answered them, show one value and one version.
+"""Check convergence: all final reads of a key return the same value and version, whichever node serves them.
 
-A final read is marked so by whoever recorded it: all faults have ended, nothing is under way, and what repairs replicas
-has run (as long as healing comes from reads: one strong read and one eventual read with R = N).  A key that was changed
-after its first final read is not judged.
+The recorder marks a read as final when all faults have ended, no operation is in flight, and the replicas have been
+repaired (for read repair: by one strong read and one eventual read with R = N). A key that was modified after its first
+final read is skipped.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ NAME: Final = "convergence"
 
 
 def final_reads(history: KeyHistory) -> list[Operation]:
-    """Return the answered final reads of a key; none if it was changed after the first one began."""
+    """Return a key's successful final reads, or none if the key was modified after the first one began."""
     reads = [operation for operation in history.operations if operation.is_final and operation.is_read]
     if any(change.call_ns >= reads[0].call_ns for change in history.changes[-1:] if reads):
         return []
@@ -25,7 +25,7 @@ def final_reads(history: KeyHistory) -> list[Operation]:
 
 
 def check(history: KeyHistory) -> Finding | None:
-    """Return two final reads that differ."""
+    """Return a finding if two final reads differ."""
     reads = final_reads(history)
     for read in reads[1:]:
         first = reads[0]

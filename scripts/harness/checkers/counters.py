@@ -1,11 +1,12 @@
-"""Counters: every acknowledged increment is counted once, every unknown one at most once, nothing else at all.
+"""Check counters: an acknowledged increment counts once, an unknown one at most once, and a failed one never.
 
-Where each increment adds a power of 4 of its own, each digit of a number says how often one of them was counted.
+If each increment adds a distinct power of 4, each base-4 digit of the value shows how often that increment was applied.
 
-A strong or final read of a key that is only incremented and read lies between the sum of what had been acknowledged
-before it and the sum of what had been asked for by then; and no two increments by one give the same number.
+For a key that is only incremented and read, a strong or final read must lie between the sum of the increments
+acknowledged before it began and the sum of those invoked before it ended. No two positive increments may return the
+same value.
 
-Source: docs/testing.md, section 2; Jepsen's counter checker judges reads by the same bounds.
+Jepsen's counter checker uses the same bounds. See docs/testing.md.
 """
 
 from __future__ import annotations
@@ -23,17 +24,19 @@ NAME: Final = "counters"
 
 
 def check(history: KeyHistory) -> Finding | None:
-    """Return two increments that gave the same number, an increment that was miscounted, or a read out of bounds."""
+    """Return a finding for two increments with the same result, a miscounted increment, or a read that is out of
+    bounds.
+    """
     return (_given_twice(history) or _miscounted(history) or _out_of_bounds(history)) if history.is_counter else None
 
 
 def added(operation: Operation) -> int:
-    """Return what an increment adds."""
+    """Return the amount that an increment adds."""
     return 1 if operation.value is None else int(operation.value)
 
 
 class _Sums:
-    """The sum of some increments up to a moment."""
+    """Prefix sums of increments, ordered by the time that `moment` returns for each."""
 
     def __init__(self, increments: Iterable[Operation], moment: Callable[[Operation], int]) -> None:
         ordered = sorted(increments, key=moment)
@@ -42,12 +45,12 @@ class _Sums:
         self._lowering = list(accumulate((min(added(increment), 0) for increment in ordered), initial=0))
 
     def before(self, moment_ns: int) -> tuple[int, int]:
-        """Return the sums of what raises and what lowers, strictly before a moment."""
+        """Return the sums of the positive and of the negative increments strictly before `moment_ns`."""
         at = bisect_left(self._moments, moment_ns)
         return self._raising[at], self._lowering[at]
 
     def until(self, moment_ns: int) -> tuple[int, int]:
-        """Return the sums of what raises and what lowers, up to a moment."""
+        """Return the sums of the positive and of the negative increments up to and including `moment_ns`."""
         at = bisect_right(self._moments, moment_ns)
         return self._raising[at], self._lowering[at]
 
@@ -87,7 +90,7 @@ def _miscounted(history: KeyHistory) -> Finding | None:
 
 
 def _around(history: KeyHistory, read: Operation) -> list[Operation]:
-    """Return the last few increments before the read's answer: the sum itself has too many."""
+    """Return the last five increments invoked before `read` returned; all of them would be too many to display."""
     return [change for change in history.changes if change.call_ns <= returned_ns(read)][-5:]
 
 

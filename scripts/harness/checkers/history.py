@@ -1,15 +1,14 @@
-"""What clients asked and were told: the history that every checker judges, its file format, and who writes it.
+"""Record, save and load histories of client operations, which are the input of every checker.
 
-Decides: when a line is written (the invoke before anything is sent, the completion after its answer), and that a
-process does one thing at a time and is retired by an outcome that nobody knows.  Leaves to others: the fields
-(`checkers.operation`), the lines (`checkers.lines`), and what a history must satisfy (the other modules of this
-package).  The page is docs/testing.md, section 1.
+The invocation is written before the request is sent, and the completion after the response arrives. As in Jepsen, a
+*process* has at most one operation in flight and is retired after an unknown outcome. The fields are defined in
+`operation` and the file format in `lines`; see also docs/testing.md.
 
-Invariants: all times are of one clock, so that two operations of different processes can be compared.  An operation
-without a completion has an unknown outcome: it may take effect at any later moment, once, or never.
+Invariants: all times come from one clock, so operations of different processes can be compared. An operation without a
+completion has an unknown outcome: it may take effect once at any later time, or never.
 
-Sources: the histories of Jepsen and Knossos (invoke, ok, fail, info, and why an info retires its process); Herlihy and
-Wing, "Linearizability" (1990), section 2, for histories as such.
+Sources: the histories of Jepsen and Knossos (invoke, ok, fail, info); Herlihy and Wing, "Linearizability" (1990),
+section 2.
 """
 
 from __future__ import annotations
@@ -27,14 +26,17 @@ __all__ = ["HistoryError", "Operation", "Recorder", "describe", "dump", "load", 
 
 
 class Recorder:
-    """Writes a history while it happens, and keeps it in memory.
+    """Records a history in memory, and optionally streams it to a file.
 
-    A client is whatever names it; its calls may overlap, for each takes a process that is free.  Call `invoke` before
-    the request is sent, then exactly one of `ok`, `refused`, `fail` and `info` with the index that it gave.
+    A client is identified by any hashable value. Its calls may overlap, because each call is assigned a free process
+    number. Call `invoke` before sending the request, then exactly one of `ok`, `refused`, `fail` and `info` with the
+    index that `invoke` returned.
     """
 
     def __init__(self, clock_ns: Callable[[], int], out: TextIO | None = None) -> None:
-        """`clock_ns` is the one clock of the history: virtual, or `time.monotonic_ns`; `out` gets the lines."""
+        """`clock_ns` is the history's single clock, virtual or `time.monotonic_ns`. Lines are written to `out`, if
+        given.
+        """
         self._clock_ns = clock_ns
         self._out = out
         self._operations: list[Operation] = []
@@ -44,7 +46,7 @@ class Recorder:
 
     @property
     def operations(self) -> list[Operation]:
-        """Everything so far, in the order of invocation; what has no answer yet has an unknown outcome."""
+        """All operations so far, in invocation order. Those still in flight have an unknown outcome."""
         return list(self._operations)
 
     def invoke(
@@ -63,7 +65,7 @@ class Recorder:
         session: str = "",
         max_age_ms: int = 0,
     ) -> int:
-        """Record that `client` is about to ask; return the index by which its completion is told."""
+        """Record that `client` is about to send a request. Return the index to pass when recording its completion."""
         free = self._free[client]
         process = free.pop() if free else self._new_process()
         index = len(self._operations)
@@ -94,19 +96,19 @@ class Recorder:
     def ok(
         self, index: int, saw: Value = None, etag: str | None = None, *, node: str = "", result: bool = True
     ) -> Operation:
-        """Record an answer: what a read or an `incr` showed and its ETag, or the ETag that a write made."""
+        """Record a success: the value and ETag that a read or `incr` returned, or the ETag that a write created."""
         return self._complete(index, "ok", saw=saw, saw_etag=etag, node=node, result=result)
 
     def refused(self, index: int, saw: Value = None, etag: str | None = None, *, node: str = "") -> Operation:
-        """Record that a check failed, with what stood there; None if the key was absent."""
+        """Record a failed condition, with the key's current value and ETag (None if the key was absent)."""
         return self.ok(index, saw, etag, node=node, result=False)
 
     def fail(self, index: int, error: str = "", *, node: str = "") -> Operation:
-        """Record that the operation definitely was not applied and never will be."""
+        """Record that the operation was definitely not applied and never will be."""
         return self._complete(index, "fail", error=error, node=node)
 
     def info(self, index: int, error: str = "", *, node: str = "") -> Operation:
-        """Record that nobody knows the outcome: it may take effect at any time.  The process is retired."""
+        """Record an unknown outcome: the operation may take effect at any time. Its process number is retired."""
         return self._complete(index, "info", error=error, node=node)
 
     def _new_process(self) -> int:
@@ -133,7 +135,7 @@ class Recorder:
 
 
 def dump(operations: Iterable[Operation], out: TextIO) -> None:
-    """Write operations as a history: the lines in the order of time, as a recorder would have written them."""
+    """Write operations to `out` as a history file, with lines in time order as a `Recorder` would write them."""
     lines: list[tuple[int, str]] = []
     for operation in sorted(operations, key=lambda operation: operation.call_ns):
         lines.append((operation.call_ns, invoke_line(operation)))
@@ -144,10 +146,10 @@ def dump(operations: Iterable[Operation], out: TextIO) -> None:
 
 
 def load(path: Path | str) -> list[Operation]:
-    """Read a history; raises HistoryError for the first line that is wrong.
+    """Read a history file and return its operations in invocation order. Raises HistoryError at the first invalid line.
 
-    The operations come in the order of invocation.  A last line that was cut off in the middle is left out: it was
-    being written when the recorder died, so its request was not sent, or its answer never seen.
+    A truncated last line is ignored. The recorder died while writing it, so either the request was not sent or the
+    response was never used.
     """
     reader = Reader(str(path))
     with open(path, encoding="utf-8") as lines:
@@ -157,7 +159,7 @@ def load(path: Path | str) -> list[Operation]:
 
 
 def loads(text: str) -> list[Operation]:
-    """Read a history from text, as `load` does."""
+    """Parse a history from a string, like `load`."""
     reader = Reader("history")
     for number, line in enumerate(text.splitlines(keepends=True), 1):
         reader.take(number, line)

@@ -1,8 +1,7 @@
-"""The history of one key, with what several checkers ask of it.
+"""Per-key histories, with the derived data that several checkers need: possible writers and the value of each ETag.
 
-Decides: who may have written a value, which value an ETag names, and whether a key is mixed or a counter.  Keys are
-independent of each other: a history is linearizable if and only if the part of each key is (Herlihy and Wing, 1990,
-theorem 1), so everything is judged key by key.
+A history is linearizable if and only if each key's subhistory is (Herlihy and Wing, 1990, theorem 1), so every check
+runs key by key.
 """
 
 from __future__ import annotations
@@ -16,23 +15,23 @@ from typing import Final
 from scripts.harness.checkers.operation import Operation, Value
 
 ABSENT: Final = None
-"""The value of a key that was never written, or was deleted, or has expired."""
+"""The value of a key that was never written, was deleted, or has expired."""
 NEVER_NS: Final = 1 << 62
-"""Later than every moment of a history."""
+"""A time later than any in a history."""
 
 
 def returned_ns(operation: Operation) -> int:
-    """Return when an operation ended; never, if its outcome is unknown."""
+    """Return when an operation completed, or `NEVER_NS` if its outcome is unknown."""
     return NEVER_NS if operation.return_ns is None else operation.return_ns
 
 
 def shows(operation: Operation) -> bool:
-    """Return whether the answer tells what the key held."""
+    """Return whether the response reveals the key's value, as a successful read or a failed condition does."""
     return operation.is_ok and (operation.is_read or not operation.result)
 
 
 def value_left(operation: Operation) -> Value:
-    """Return what the key holds after a change; for `incr` what its answer showed, ABSENT if nothing."""
+    """Return the key's value after a mutation. For `incr` this is the returned sum, or ABSENT if none was returned."""
     if operation.f == "delete":
         return ABSENT
     if operation.f == "incr":
@@ -42,41 +41,43 @@ def value_left(operation: Operation) -> Value:
 
 @dataclass(frozen=True)
 class KeyHistory:
-    """All operations on one key, in the order of invocation."""
+    """All operations on one key, in invocation order."""
 
     key: str
     operations: Sequence[Operation]
     etags: Mapping[str | None, Value]
-    """What each ETag names, as far as any answer of the whole history showed it."""
+    """The value that each ETag identifies, collected from all responses in the full history."""
 
     def part(self, operations: Iterable[Operation]) -> KeyHistory:
-        """Return the history of some of these operations; what their ETags name stays known."""
+        """Return a history of only the given operations, keeping the full history's ETag map."""
         return KeyHistory(self.key, sorted(operations, key=lambda operation: operation.call_ns), self.etags)
 
     @cached_property
     def changes(self) -> list[Operation]:
-        """The operations that changed the key, or may have, or may still."""
+        """The operations that modified the key, may have modified it, or still may."""
         return [operation for operation in self.operations if operation.may_change]
 
     @cached_property
     def is_mixed(self) -> bool:
-        """True if eventual writes may have touched the key."""
+        """Whether an eventual write may have modified the key."""
         return any(not change.is_strong for change in self.changes)
 
     @cached_property
     def is_counter(self) -> bool:
-        """True if the key is only incremented and read."""
+        """Whether the key is only incremented and read."""
         functions = {operation.f for operation in self.operations}
         return "incr" in functions and functions <= {"incr", "read"}
 
     @cached_property
     def has_lost_sums(self) -> bool:
-        """True if an increment may have left a number that its client was never told."""
+        """Whether an increment may have produced a value that was never returned to its client."""
         return any(change.f == "incr" and not isinstance(value_left(change), int) for change in self.changes)
 
     @cached_property
     def writers(self) -> dict[Value, list[Operation]]:
-        """Who may have left each value (see `has_lost_sums`); ABSENT may be left by a delete or by an expiry."""
+        """The operations that may have written each value (but see `has_lost_sums`). A delete or a TTL can write
+        ABSENT.
+        """
         writers: dict[Value, list[Operation]] = defaultdict(list)
         for change in self.changes:
             if change.f != "incr" or value_left(change) is not ABSENT:
@@ -87,7 +88,7 @@ class KeyHistory:
 
 
 def by_key(operations: Iterable[Operation]) -> list[KeyHistory]:
-    """Split a history into those of its keys, which come in the order of their first operation."""
+    """Split a history by key. Keys are ordered by their first operation."""
     groups: dict[str, list[Operation]] = defaultdict(list)
     for operation in sorted(operations, key=lambda operation: operation.call_ns):
         groups[operation.key].append(operation)
@@ -101,5 +102,5 @@ def _etags(operations: Iterable[Operation]) -> Iterable[tuple[str, Value]]:
 
 
 def value_shown(operation: Operation) -> Value:
-    """Return the value that the ETag of an answer names."""
+    """Return the value that the ETag in an operation's response identifies."""
     return operation.saw if shows(operation) else value_left(operation)

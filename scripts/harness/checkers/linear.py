@@ -1,15 +1,14 @@
-"""Strong operations on one key are linearizable, among themselves and with eventual writes that float.
+"""Check that the strong operations on a key are linearizable, with or without concurrent eventual writes.
 
-Decides: which operations make up the history that has to be explained, and the sentence that says why it cannot be.
+- *linear* checks keys that only strong operations modify. There must be a total order, with each operation taking
+  effect between its invocation and its response, in which a plain register gives every response (Herlihy and Wing,
+  1990).
+- *mixed* checks keys that eventual writes also modify, following section 3 of docs/protocol.md. An eventual write
+  *floats*: acknowledged or not, it becomes visible to strong operations at most once, at any time after its invocation,
+  but never after a strong mutation that was invoked after the write's acknowledgement (P4). The reference is `lincheck`
+  with `ew_deadline` in docs/model/regmodel.py.
 
-- *linear* judges keys that only strong operations change: there must be one order of all operations, each at one moment
-  between its invocation and its answer, in which a plain register gives every answer (Herlihy and Wing, 1990).
-- *mixed* judges keys that eventual writes change, too, by section 3 of docs/protocol.md: an eventual write takes effect
-  for strong operations at one moment after its invocation, at most once, or never, acknowledged or not; and never
-  after a strong change that was asked for when the write had been acknowledged (P4).  The reference is `lincheck` with
-  `ew_deadline` in docs/model/regmodel.py.
-
-In both an eventual read binds the strong operations: what it showed had been chosen.
+In both, eventual reads constrain strong operations: a strong write whose value such a read returned was already chosen.
 """
 
 from __future__ import annotations
@@ -28,22 +27,22 @@ from scripts.harness.checkers.steps import steps_of
 LINEAR: Final = "linear"
 MIXED: Final = "mixed"
 EVIDENCE_MAX: Final = 100
-"""Operations shown at the most, where shrinking had to be given up."""
+"""Maximum number of operations in a finding. It matters only if shrinking ran out of budget."""
 
 
 def is_linearizable(history: KeyHistory) -> bool:
-    """Return whether nothing contradicts the history of a key; also true if that could not be found out."""
+    """Return False if a key's history is provably not linearizable. Return True also if the search gave up."""
     return verdict(history)[0] is not Verdict.CONTRADICTED
 
 
 def verdict(history: KeyHistory, steps_max: int = STEPS_MAX) -> tuple[Verdict, int]:
-    """Return whether the operations of a key can be explained, and how many configurations were looked at."""
+    """Search for a linearization of a key's history. Return the verdict and the number of configurations visited."""
     initial, steps = steps_of(history, is_mixed=history.is_mixed)
     return explain(steps, initial, steps_max)
 
 
 def finding(history: KeyHistory, steps_max: int = SHRINK_STEPS_MAX) -> Finding:
-    """Return the finding about a key whose history is contradicted, with the smallest part that cannot be explained."""
+    """Return the finding for a non-linearizable history, with a minimal non-linearizable subset as evidence."""
     is_mixed = history.is_mixed
 
     def judge(part: KeyHistory, steps_max: int) -> tuple[bool, int]:
@@ -61,7 +60,7 @@ def finding(history: KeyHistory, steps_max: int = SHRINK_STEPS_MAX) -> Finding:
 
 
 def _shortest(history: KeyHistory, judge: Judge) -> tuple[list[Operation], Operation] | None:
-    """Return the evidence of a simpler promise that is broken with this one, if that cannot be explained either."""
+    """Return a simpler checker's evidence and its last operation, if that evidence is itself not linearizable."""
     for simple in (origin, superseded):
         found = simple.check(history)
         if found is not None and judge(history.part(found.evidence), 1000)[0]:

@@ -1,8 +1,4 @@
-"""The lines of a history file: one JSON object each, written and read.
-
-Decides: the names of the fields, what a completion repeats, and the message for each line that is wrong.  Leaves to
-others: who writes when (`checkers.history`).  The page is docs/testing.md, section 1.
-"""
+"""Encode and parse the lines of a history file, one JSON object per line. The format is in docs/testing.md."""
 
 from __future__ import annotations
 
@@ -14,11 +10,11 @@ from scripts.harness.checkers.operation import FUNCTIONS, MODES, Function, Mode,
 
 
 class HistoryError(ValueError):
-    """A history that cannot be judged; the message names file, line, what is wrong and what is right."""
+    """A history file is invalid. The message gives the file, the line, the problem and the expected form."""
 
 
 def invoke_line(operation: Operation) -> str:
-    """Return the line that is written before the request is sent."""
+    """Return an operation's invocation line, which is written before the request is sent."""
     line: dict[str, Any] = {
         "i": operation.index,
         "process": operation.process,
@@ -44,7 +40,7 @@ def invoke_line(operation: Operation) -> str:
 
 
 def completion_line(operation: Operation, at_ns: int) -> str:
-    """Return the line that is written after the answer, or when nobody waits for one any more."""
+    """Return an operation's completion line, which is written after the response or when the client stops waiting."""
     line: dict[str, Any] = {
         "i": operation.index,
         "process": operation.process,
@@ -63,7 +59,9 @@ def completion_line(operation: Operation, at_ns: int) -> str:
 
 
 class Reader:
-    """Pairs invokes and completions by their process, which does one thing at a time."""
+    """A history parser. It pairs invocations with completions by process, since a process has one
+    operation in flight.
+    """
 
     def __init__(self, name: str) -> None:
         self._name = name
@@ -73,7 +71,7 @@ class Reader:
         self.operations: list[Operation] = []
 
     def take(self, number: int, text: str) -> None:
-        """Take the next line."""
+        """Parse line `number` of the file. Raises HistoryError if it is invalid."""
         self._number = number
         if not text.strip():
             return

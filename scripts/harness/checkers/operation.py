@@ -1,8 +1,4 @@
-"""One operation as its client saw it: what it asked, what it was told, and when.
-
-Decides: the fields, what they mean for each function, and the few words in which an operation is told.  Leaves to
-others: the lines of a file (`checkers.lines`) and what a history must satisfy.
-"""
+"""One operation as its client observed it: the request, the response, and their times."""
 
 from __future__ import annotations
 
@@ -13,7 +9,7 @@ Function = Literal["read", "write", "cas", "create", "delete", "incr"]
 Mode = Literal["strong", "eventual"]
 Status = Literal["ok", "fail", "info"]
 Value = str | int | None
-"""What a key holds; None is an absent key.  A writer writes each value once only: checkers are fast then, and sharp."""
+"""A key's value; None means absent. Workloads write each value only once, which makes the checkers fast and precise."""
 
 FUNCTIONS: Final = frozenset({"read", "write", "cas", "create", "delete", "incr"})
 MODES: Final = frozenset({"strong", "eventual"})
@@ -21,11 +17,11 @@ MODES: Final = frozenset({"strong", "eventual"})
 
 @dataclass(frozen=True, slots=True)
 class Operation:
-    """One operation as its client saw it.
+    """One operation as its client observed it.
 
-    `value` and `etag` are what the client gave: the value to write (for `incr` what to add) and the version that it
-    insisted on.  `saw` and `saw_etag` are what the answer showed: the value read, the value that a new write became, or
-    the one that refused it.  `result` is False if a check failed (CONFLICT): then nothing was written.
+    `value` and `etag` are the request: the value to write (for `incr`, the amount) and the expected ETag. `saw` and
+    `saw_etag` are the response: the value read, the result of a write, or the current value that failed a condition.
+    `result` is False if a condition failed (CONFLICT), in which case nothing was written.
     """
 
     index: int
@@ -37,7 +33,7 @@ class Operation:
     mode: Mode = "strong"
     call_ns: int = 0
     return_ns: int | None = None
-    """None for an outcome that nobody knows."""
+    """When the response arrived, or None if the outcome is unknown."""
     status: Status = "info"
     result: bool = True
     saw: Value = None
@@ -45,39 +41,43 @@ class Operation:
     node: str = ""
     req: str = ""
     ttl_ms: int = 0
-    """After which the value written counts as absent; 0: never."""
+    """Time after which the written value expires; 0 means never."""
     is_final: bool = False
-    """A read after all faults have ended, the cluster has come to rest and every replica has been repaired."""
+    """True for a read made after all faults have ended, the cluster is idle and every replica has been repaired."""
     error: str = ""
     client: str = ""
     session: str = ""
-    """Whose answers must contain what it was told before; a read of it is no strong one (R49)."""
+    """The session's name, or empty. A session read must reflect the session's earlier responses, but is not strong
+    (R49).
+    """
     max_age_ms: int = 0
-    """How old the answer may be, because it may come from the client's memory (R78)."""
+    """How stale the response may be, because it may come from the client's cache (R78)."""
 
     @property
     def is_strong(self) -> bool:
-        """True if consensus decides it: asked for as strong, or with a check, which always is."""
+        """Whether the operation goes through consensus: it was requested as strong, is conditional, or
+        is an increment.
+        """
         return self.mode == "strong" or self.is_checked or self.f == "incr"
 
     @property
     def is_checked(self) -> bool:
-        """True if it changes the key only under a condition."""
+        """Whether this is a conditional mutation."""
         return self.f in ("cas", "create") or (self.f != "read" and self.etag is not None)
 
     @property
     def is_read(self) -> bool:
-        """True if it never changes anything."""
+        """Whether this is a read."""
         return self.f == "read"
 
     @property
     def may_change(self) -> bool:
-        """True if it changed the key, or may have, or may still."""
+        """Whether the operation modified the key, may have modified it, or still may."""
         return self.f != "read" and self.status != "fail" and self.result
 
     @property
     def is_ok(self) -> bool:
-        """True if it was answered, be it with a refusal."""
+        """Whether the operation got a definite response, which includes a failed condition."""
         return self.status == "ok"
 
     def __str__(self) -> str:
@@ -85,7 +85,7 @@ class Operation:
 
 
 def describe(operation: Operation) -> str:
-    """Return an operation in a few words, such as `cas(n1-4) over n2-3 -> refused, saw n2-9`."""
+    """Return a short description of an operation, such as `cas(n1-4) over n2-3 -> refused, saw n2-9`."""
     text = operation.f if operation.mode == "strong" else f"eventual {operation.f}"
     if operation.value is not None:
         text += f"({operation.value})"

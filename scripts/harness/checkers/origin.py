@@ -1,7 +1,7 @@
-"""Every value that was shown had been written: nothing out of thin air, nothing that was not applied, nothing early.
+"""Check that every returned value was written by an operation that had already been invoked and did not fail.
 
-An eventual read is judged, too: it shows what a replica has committed or got as an eventual write, never a proposal
-that was not chosen (protocol, section 3).
+Eventual reads are checked too. They return committed values or eventual writes, never an unchosen proposal
+(docs/protocol.md, section 3).
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ NAME = "origin"
 
 
 def check(history: KeyHistory) -> Finding | None:
-    """Return the first answer that showed a value which nobody can have left by then."""
+    """Return a finding for the first response with a value that no operation could have written by then."""
     if history.has_lost_sums:
         return None
     for shown in history.operations:

@@ -1,7 +1,7 @@
-"""What the checkers found: findings, each with the smallest bad part of the history, and the verdict on each promise.
+"""Checker results: findings with minimal evidence, and a verdict for each guarantee.
 
-A verdict says what was judged.  "Violated" has evidence; "holds" means that this history does not contradict the
-promise, which is no proof; "unknown" means that the search for an explanation was given up, which is neither.
+"violated" comes with evidence. "holds" means that this history does not contradict the guarantee, which is not a proof.
+"unknown" means that the search ran out of budget.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from scripts.harness.checkers.operation import Operation, describe
 
 @dataclass(frozen=True)
 class Finding:
-    """A promise that a history breaks: one sentence, and the operations that show it."""
+    """A violated guarantee: a one-line message and the operations that demonstrate it."""
 
     checker: str
     key: str
@@ -23,27 +23,27 @@ class Finding:
     evidence: Sequence[Operation]
 
     def as_json(self) -> dict[str, Any]:
-        """Return the finding as JSON gives it."""
+        """Return the finding as a JSON-compatible dictionary."""
         evidence = [asdict(operation) | {"text": describe(operation)} for operation in self.evidence]
         return {"checker": self.checker, "key": self.key, "message": self.message, "evidence": evidence}
 
 
 @dataclass
 class CheckerResult:
-    """What one checker says about a whole history."""
+    """One checker's result for a whole history. `promise` describes the guarantee that it checks."""
 
     name: str
     promise: str
     keys: int = 0
-    """How many keys it had something to say about."""
+    """Number of keys that the checker applied to."""
     elapsed_s: float = 0.0
     findings: list[Finding] = field(default_factory=list)
     unknown: list[str] = field(default_factory=list)
-    """The keys that it could not judge."""
+    """The keys for which the checker ran out of budget."""
 
     @property
     def verdict(self) -> str:
-        """One of violated, unknown, holds and "nothing to judge"."""
+        """One of "violated", "unknown", "holds" and `NOTHING_TO_CHECK`."""
         if self.findings:
             return "violated"
         if self.unknown:
@@ -53,27 +53,27 @@ class CheckerResult:
 
 @dataclass
 class Report:
-    """The verdicts on a history."""
+    """The results of all checkers for one history."""
 
     operations: int
     keys: int
     counts: dict[str, int]
-    """Operations by outcome: ok, refused, fail, info."""
+    """Number of operations by outcome: ok, refused, fail and info."""
     checkers: list[CheckerResult] = field(default_factory=list)
 
     @property
     def is_ok(self) -> bool:
-        """True if nothing was violated.  Look at `unknown` too: what could not be judged is not ok by itself."""
+        """Whether no violation was found. Also inspect `unknown`, which lists the keys that could not be checked."""
         return not self.findings
 
     @property
     def findings(self) -> list[Finding]:
-        """All findings, in the order of the checkers."""
+        """All findings, in checker order."""
         return [finding for checker in self.checkers for finding in checker.findings]
 
     @property
     def unknown(self) -> list[tuple[str, str]]:
-        """(checker, key) of whatever could not be judged."""
+        """A (checker, key) pair for each check that ran out of budget."""
         return [(checker.name, key) for checker in self.checkers for key in checker.unknown]
 
     def __str__(self) -> str:
@@ -83,7 +83,7 @@ class Report:
         return "\n".join(lines)
 
     def as_json(self) -> dict[str, Any]:
-        """Return the report as JSON gives it."""
+        """Return the report as a JSON-compatible dictionary."""
         return {
             "operations": self.operations,
             "keys": self.keys,

@@ -1,25 +1,25 @@
-"""Is there an order of steps that explains every answer?  Wing and Gong's search with Lowe's memory of what was tried.
+"""Linearizability search: Wing and Gong's algorithm with Lowe's memoization of visited configurations.
 
-Decides: whether a register, which holds `initial` at first, can have gone through the steps one after the other, each
-at one moment of its own time: every step that must have happened exactly once, every other at most once.  Leaves to
-others: what an operation's step is (`checkers.steps`), and which part of a contradiction to show (`checkers.shrink`).
+The search looks for an order in which a register that starts at `initial` can execute the steps, each within its own
+time interval. A required step ("must") happens exactly once, and an optional step ("may") at most once. `steps`
+converts operations to steps, and `shrink` minimizes a counterexample.
 
-The search walks through configurations: which steps are done and what the register holds.  What keeps it near to linear
-where writers write each value once:
+A configuration is the set of completed steps plus the register's value. These rules keep the search nearly linear when
+each value is written only once:
 
-- A step that only looks, and may look now, looks now: it changes nothing, so waiting cannot help.
-- A value that one step only leaves cannot come back: nothing else may happen while somebody still has to see it.  And
-  that step must have happened before the first who saw it was answered, known outcome or not.
-- A write whose value nobody needs is done just before any other write that may happen then: nobody can tell.
-- Of steps that do the same, the one with the least time is taken.
+- A read-only step that can run now is run now. It changes nothing, so delaying it cannot help.
+- A value with a single writer cannot reappear, so no other write may run while a step still has to observe it. Its
+  writer must also precede the response of its first observer, even if the writer's outcome is unknown.
+- A blind write, whose value no step needs, runs just before any other write that can run then, which hides it.
+- Among steps with the same effect, the one with the earliest deadline is taken.
 
-Each is an exchange of neighbours in an order that explains everything, which gives another one.  What remains can still
-be exponential (the problem is NP-complete: Gibbons and Korach, "Testing shared memories", 1997), so the search is
-bounded and says so when it gives up.
+Each rule swaps adjacent steps of a valid order to give another valid order. The remaining search can still be
+exponential (the problem is NP-complete: Gibbons and Korach, "Testing shared memories", 1997), so it has a budget and
+reports when it gives up.
 
 Sources: Wing and Gong, "Testing and verifying concurrent objects" (1993); Lowe, "Testing for linearizability" (2017);
-Gibbons and Korach (1997), for what unique values are worth; Horn and Kroening, "Faster linearizability checking via
-P-compositionality" (2015).
+Gibbons and Korach (1997), on unique values; Horn and Kroening, "Faster linearizability checking via P-compositionality"
+(2015).
 """
 
 from __future__ import annotations
@@ -36,14 +36,14 @@ from scripts.harness.checkers.operation import Value
 from scripts.harness.checkers.steps import Kind, Step
 
 STEPS_MAX: Final = 200_000
-"""Configurations looked at for one key: a few seconds.  Good histories need about one for each operation."""
+"""Search budget for one key, in configurations: a few seconds. A valid history needs about one per operation."""
 
 LOOKS: Final = (Kind.OBSERVE, Kind.SWAP)
-"""What can happen only while the register holds the value that it needs."""
+"""The step kinds that can run only while the register holds the value that they need."""
 
 
 class Verdict(Enum):
-    """What a search found."""
+    """The result of a linearizability search."""
 
     EXPLAINED = "explained"
     CONTRADICTED = "contradicted"
@@ -58,7 +58,11 @@ _State = Value | _Nobody
 
 
 class _Configuration(NamedTuple):
-    """What has happened: all musts below `base`, those of the bits of `mask` from there on, the mays of `used`."""
+    """A search state: the completed steps and the register's value.
+
+    All required steps below index `base` are done, and bit i of `mask` marks required step `base + i`. `used` is the
+    bitmask of completed optional steps.
+    """
 
     base: int
     mask: int
@@ -68,7 +72,7 @@ class _Configuration(NamedTuple):
 
 
 def explain(steps: Sequence[Step], initial: Value = None, steps_max: int = STEPS_MAX) -> tuple[Verdict, int]:
-    """Return whether some order explains the steps, and how many configurations were looked at."""
+    """Search for a valid order of `steps`. Return the verdict and the number of configurations visited."""
     left = {initial, *(step.leaves for step in steps if step.kind > Kind.REFUTE)}
     is_certain = all(step.kind != Kind.ADD for step in steps)
     if is_certain and any(step.is_must and step.kind in LOOKS and step.needs not in left for step in steps):
@@ -77,7 +81,7 @@ def explain(steps: Sequence[Step], initial: Value = None, steps_max: int = STEPS
 
 
 class _Search:
-    """The tables of one history, and the walk."""
+    """A depth-first search over one key's steps, with its precomputed tables."""
 
     def __init__(self, steps: Sequence[Step], initial: Value) -> None:
         self._initial = initial
@@ -104,7 +108,9 @@ class _Search:
             (self._may_swaps[step.needs] if step.kind == Kind.SWAP else self._may_always).append(group)
 
     def run(self, steps_max: int) -> tuple[Verdict, int]:
-        """Walk until an order is found, none is left, or `steps_max` configurations have been looked at."""
+        """Search until an order is found, all options are exhausted, or `steps_max` configurations have
+        been visited.
+        """
         stack = [_Configuration(0, 0, 0, self._initial, 0)]
         visited: set[_Configuration] = set()
         looked = 0
@@ -116,7 +122,7 @@ class _Search:
             if here.base == len(self._musts):
                 return Verdict.EXPLAINED, looked
             moves = self._moves(here, ready, horizon)
-            if len(moves) > 1:  # a walk without a choice is soon walked again, and needs no memory
+            if len(moves) > 1:  # a configuration without a choice is cheap to revisit, so it is not memoized
                 if here in visited:
                     continue
                 visited.add(here)
@@ -124,7 +130,11 @@ class _Search:
         return Verdict.CONTRADICTED, looked
 
     def _look(self, here: _Configuration) -> tuple[_Configuration, list[int], int]:
-        """Let all look that may; return the configuration then, which changes may come next, and the horizon."""
+        """Run every read-only step that can run now.
+
+        Return the new configuration, the required writes that may come next, and the earliest deadline of a pending
+        step.
+        """
         base, mask, state = here.base, here.mask, here.state
         musts = self._musts
         while True:
@@ -140,7 +150,9 @@ class _Search:
             base, mask = _advanced(base, mask)
 
     def _ready(self, base: int, mask: int) -> tuple[list[int], int]:
-        """Return the undone musts that may be next: each began before the end of every other one that is undone."""
+        """Return the pending required steps that began no later than the earliest pending deadline, and
+        that deadline.
+        """
         musts, horizon = self._musts, NEVER_NS
         undone: list[int] = []
         for number in range(base, len(musts)):
@@ -157,7 +169,7 @@ class _Search:
         return undone, horizon
 
     def _moves(self, here: _Configuration, ready: list[int], horizon: int) -> list[_Configuration]:
-        """Return the configurations that one change leads to, those first that cannot wait."""
+        """Return the configurations reachable by one write, most urgent first."""
         state, musts = here.state, self._musts
         pending = self._undone_seers(here, state, 2) if state in self._once else []
         blind = [number for number in ready if self._is_blind[number]]
@@ -181,11 +193,11 @@ class _Search:
         return found
 
     def _choices(self, ready: list[int]) -> list[int]:
-        """Return the changes worth trying: of those with one effect, the one that has the least time."""
+        """Return the writes worth trying: among those with the same effect, only the one with the earliest deadline."""
         if len(ready) == 1:
             return ready
         ready = sorted(ready, key=lambda number: self._musts[number].by)
-        if self._has_floats:  # their fences differ
+        if self._has_floats:  # steps with the same effect still differ in their fences
             return ready
         chosen: dict[tuple[Kind, Value, Value] | None, int] = {}
         for number in ready:
@@ -201,7 +213,7 @@ class _Search:
         return step.kind != Kind.SWAP or step.needs == here.state
 
     def _optional(self, here: _Configuration, horizon: int) -> list[int]:
-        """Return the mays worth trying: somebody needs what they leave, and nothing with the same effect goes first."""
+        """Return the optional steps worth trying: the first of each equivalent group, if some step needs its value."""
         chosen: list[int] = []
         for group in (*self._may_swaps.get(here.state, ()), *self._may_always):
             step = self._mays[group[0]]
@@ -213,9 +225,9 @@ class _Search:
         return chosen
 
     def _first(self, group: list[int], here: _Configuration, horizon: int) -> int | None:
-        """Return the may of a group that has the least time left, if any is left and may have begun."""
+        """Return the unused, already invoked step of `group` that expires first, or None if there is none."""
         mays, used = self._mays, here.used
-        if not self._has_floats:  # then they are taken in the order of their calls, so those taken are the first
+        if not self._has_floats:  # steps are then used in invocation order, so the used ones form a prefix
             at = bisect_left(group, 1, key=lambda number: ~used >> number & 1)
             return group[at] if at < len(group) and mays[group[at]].call <= horizon else None
         left = takewhile(lambda number: mays[number].call <= horizon, group)
@@ -230,9 +242,9 @@ class _Search:
     def _after(
         self, here: _Configuration, step: Step, blind: list[int], *, number: int | None = None, used: int = 0
     ) -> _Configuration:
-        """Return the configuration after one change, and after the writes that it hides."""
+        """Return the configuration after `step` and after the blind writes that it hides."""
         base, mask = here.base, here.mask
-        is_idle = self._has_floats and step.leaves is None and here.state is None  # a delete of nothing fences nothing
+        is_idle = self._has_floats and step.leaves is None and here.state is None  # a no-op delete sets no fence
         fence = here.fence if is_idle else max(here.fence, step.fence)
         state: _State = step.leaves
         if step.kind == Kind.ADD:
@@ -241,7 +253,8 @@ class _Search:
             state = here.state + step.leaves
         if number is not None:
             mask |= 1 << (number - base)
-            if self._is_blind[number] and not (self._has_floats and step.leaves is None):  # a later delete asks
+            # a later delete checks for absence
+            if self._is_blind[number] and not (self._has_floats and step.leaves is None):
                 state = _Nobody.VALUE
         if step.kind == Kind.WRITE and not is_idle:
             for hidden in blind:
@@ -252,7 +265,7 @@ class _Search:
 
 
 def _alike(mays: Sequence[Step]) -> list[list[int]]:
-    """Return the numbers of mays in groups that have the same effect, each in the order of their calls."""
+    """Group the indexes of optional steps by effect. Each group is in invocation order."""
     groups: dict[tuple[Kind, Value, Value, bool], list[int]] = defaultdict(list)
     for number, step in enumerate(mays):
         groups[step.kind, step.needs, step.leaves, step.fence > 0].append(number)
@@ -267,7 +280,7 @@ def _advanced(base: int, mask: int) -> tuple[int, int]:
 
 
 def left_once(steps: Iterable[Step], initial: Value) -> set[_State]:
-    """Return the values that cannot come back: one step only leaves them, or none and the register begins with it."""
+    """Return the values that cannot reappear: those with exactly one writer, counting the initial value as a write."""
     times: dict[Value, int] = defaultdict(int, {initial: 1})
     for step in steps:
         if step.kind > Kind.REFUTE:
@@ -276,9 +289,10 @@ def left_once(steps: Iterable[Step], initial: Value) -> set[_State]:
 
 
 def sort_out(steps: Iterable[Step], once: set[_State]) -> tuple[list[Step], list[Step]]:
-    """Return the steps that must have happened, and those that may have and that somebody needs, each by invocation.
+    """Split steps into required ones and optional ones whose value some step needs, each sorted by invocation.
 
-    What one step only can have left and somebody saw must have happened, before the answer to who saw it.
+    If an observed value has only one possible writer, that write becomes required and must precede the observer's
+    response.
     """
     known = list(steps)
     writers = {step.leaves: at for at, step in enumerate(known) if step.kind > Kind.REFUTE and step.leaves in once}

@@ -1,21 +1,19 @@
-"""Transactions over several keys are strictly serializable: one order of them explains all that they saw, and whoever
-began after another had ended comes after it.
+"""Check that multi-key transactions are strictly serializable, using Elle's list-append method.
 
-Each key holds a list to which transactions append ids; at rest each list is read once more.  That tells the order of
-the appends of a key, and a read tells which of them came before it.  A transaction comes before another if
+Each key holds a list to which transactions append unique ids, and every list is read once more at the end. The final
+list gives the order of a key's appends, and each read shows which appends preceded it. Transaction A precedes B if
 
-- it appended to a list before the other did (write-write),
-- the other saw what it appended (write-read),
-- it did not see what the other appended (read-write, an anti-dependency),
-- it did not see in a list what the other saw there (which is the last two together), or
-- it had ended when the other began (real time).
+- A appended to a list before B did (write-write),
+- B read what A appended (write-read),
+- A did not read what B appended (read-write, an anti-dependency),
+- A did not read an id that B read in the same list (the previous two combined), or
+- A ended before B began (real time).
 
-An order exists if and only if no transactions come before each other in a circle, so nothing is tried and nothing given
-up.  In a shortest circle only the last to begin comes after another by time: whoever had ended before anybody else of
-the circle began had ended before the last one did, too.  So it is enough to follow the lists from each transaction
-through those that began no later, and these have to overlap with it: time grows with what is under way at once.
-
-Leaves to others: which transactions there are, when all is at rest, and what makes an outcome unknown.
+A serial order exists if and only if this graph has no cycle, so the check needs no backtracking and never gives up. In
+a shortest cycle, only the transaction that began last has an incoming real-time edge: a transaction that ended before
+any member of the cycle began also ended before the last one began. It is therefore enough to follow list dependencies
+from each transaction through those that began no later. These must overlap with it, so the cost grows with the degree
+of concurrency.
 
 Source: Kingsbury and Alvaro, "Elle: Inferring Isolation Anomalies from Experimental Observations" (VLDB 2020).
 """
@@ -30,31 +28,31 @@ from itertools import chain, product
 from typing import Literal
 
 Lists = Mapping[str, Sequence[Hashable]]
-"""The ids in the list of each key, from the first to the last; a key that is not there has an empty list."""
+"""The ids in each key's list, in order. A missing key has an empty list."""
 _Places = Mapping[tuple[str, Hashable], int]
-"""Where each id stands in the final list of a key, from 0."""
+"""The zero-based position of each (key, id) in the key's final list."""
 
 
 @dataclass(frozen=True, slots=True)
 class Transaction:
-    """One transaction as its client saw it; a snapshot appends nothing."""
+    """One transaction as its client observed it. A snapshot is a transaction without appends."""
 
     start_s: float
     end_s: float
-    """When its answer came, on the same clock; means nothing if the outcome is unknown."""
+    """When the response arrived, on the same clock as `start_s`. Ignored if the outcome is unknown."""
     outcome: Literal["applied", "not applied", "unknown"]
     reads: Lists = field(default_factory=dict)
-    """What it saw, before it appended anything."""
+    """The lists that the transaction read, before its own appends."""
     appends: Mapping[str, Hashable] = field(default_factory=dict)
-    """The id that it appended to each key, which no other transaction appends there."""
+    """The id that the transaction appended to each key. No other transaction appends the same id to that key."""
 
 
 def check(transactions: Sequence[Transaction], final: Lists) -> str | None:
-    """Return why these transactions are not strictly serializable, or None if they are.
+    """Return why the transactions are not strictly serializable, or None if they are.
 
-    `final` is what all keys hold at rest.  Transactions are called by their places in the sequence.  One whose outcome
-    is unknown has happened if its ids are there; of one that has not happened each list that it saw must still have
-    stood there at some time.
+    `final` holds every key's list at the end of the run. Messages identify transactions by their index. A transaction
+    with an unknown outcome counts as applied if its ids are present. Even if a transaction was not applied, each list
+    that it read must be a prefix of the final list.
     """
     places = {(key, one): place for key, ids in final.items() for place, one in enumerate(ids)}
     if wrong := next(chain(_wrong_lists(transactions, final, places), _wrong_transactions(transactions, places)), None):
@@ -68,7 +66,7 @@ def check(transactions: Sequence[Transaction], final: Lists) -> str | None:
 
 
 def check_total(snapshots: Iterable[Mapping[str, int]], total: int) -> str | None:
-    """Return which snapshot of all accounts does not show the total that moves between them must keep, or None."""
+    """Return a message about the first snapshot whose account balances do not add up to `total`, or None."""
     for number, accounts in enumerate(snapshots):
         if (shown := sum(accounts.values())) != total:
             return f"snapshot {number} shows {shown} in all accounts together, not {total}: {dict(accounts)}"
@@ -76,7 +74,7 @@ def check_total(snapshots: Iterable[Mapping[str, int]], total: int) -> str | Non
 
 
 def _wrong_lists(transactions: Sequence[Transaction], final: Lists, places: _Places) -> Iterator[str]:
-    """Say which id is in a final list twice, or appended by nobody, or by two."""
+    """Yield a message for each id that appears twice in a final list, or that zero or two transactions appended."""
     writers: dict[tuple[str, Hashable], int] = {}
     for number, transaction in enumerate(transactions):
         for key, one in transaction.appends.items():
@@ -91,7 +89,9 @@ def _wrong_lists(transactions: Sequence[Transaction], final: Lists, places: _Pla
 
 
 def _wrong_transactions(transactions: Sequence[Transaction], places: _Places) -> Iterator[str]:
-    """Say which transaction is there in part, or wrongly, or is missing, or saw what never stood there."""
+    """Yield a message for each transaction that is partly applied, wrongly applied or lost, or that read an invalid
+    list.
+    """
     for number, transaction in enumerate(transactions):
         there = [key for key, one in transaction.appends.items() if (key, one) in places]
         for key, one in transaction.appends.items():
@@ -109,7 +109,11 @@ def _wrong_transactions(transactions: Sequence[Transaction], places: _Places) ->
 
 
 class _Order:
-    """Who comes before whom.  Each key has a line: who saw n ids stands at 2n, who appended the next one at 2n + 1."""
+    """The dependency graph of the transactions.
+
+    Each key orders its transactions on an axis: a reader of n ids is at position 2n, and the writer of the next id at
+    2n + 1.
+    """
 
     def __init__(self, transactions: Sequence[Transaction], final: Lists, places: _Places) -> None:
         self._transactions, self._final = transactions, final
@@ -125,9 +129,10 @@ class _Order:
                     self._line[stand].append(number)
 
     def circles(self, reach: int | None) -> Iterator[list[int]]:
-        """Yield for each transaction the shortest circle in which it is the last to begin, or nothing.
+        """Yield, for each transaction, the shortest cycle in which it began last, or an empty list.
 
-        `reach` is how far to look ahead in a line: 2 finds whether there are circles, None finds the shortest.
+        `reach` is how many positions to follow along a key's axis: 2 is enough to detect cycles, and None finds the
+        shortest.
         """
         return (self._circle(last, reach) for last in self._stands)
 
@@ -153,7 +158,7 @@ class _Order:
                 yield from self._line.get((key, place), ())
 
     def why(self, first: int, second: int) -> str:
-        """Say what shows that one transaction comes before another."""
+        """Describe the dependency that orders transaction `first` before transaction `second`."""
         one, other = f"transaction {first}", f"transaction {second}"
         for (key, at), (another, later) in product(self._stands[first], self._stands[second]):
             if key == another and at < later:

@@ -1,8 +1,9 @@
-"""A session never goes back: each of its answers contains what it was told before (R49).
+"""Check session guarantees: read-your-writes and monotonic reads (R49).
 
-What it was told by its own changes is judged like any acknowledged strong change, but for its own reads only; what it
-was shown, by versions, which rise along chosen changes.  A key that may have been absent in between is excused: it may
-have been purged, and its new life begins below the old one.  Who goes on with a token goes on under the session's name.
+A session's own writes are checked like acknowledged strong writes, but only against that session's reads. Monotonic
+reads are checked by version, because versions increase along chosen writes. A key that may have been absent between two
+reads is exempt: it may have been purged and recreated with a lower version. A client that resumes a session from a
+token records the same session name.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ NAME: Final = "sessions"
 
 
 def check(history: KeyHistory) -> Finding | None:
-    """Return the first answer to a session that lacks what it had been told."""
+    """Return a finding for the first session response that is older than an earlier response in the same session."""
     for session in sorted({operation.session for operation in history.operations} - {""}):
         own = [operation for operation in history.operations if operation.session == session]
         if finding := own_changes_are_seen(NAME, history, own) or _goes_back(history, own):
@@ -31,7 +32,10 @@ def check(history: KeyHistory) -> Finding | None:
 
 
 def own_changes_are_seen(name: str, history: KeyHistory, own: list[Operation]) -> Finding | None:
-    """Return the first of `own` reads that does not know one of `own` changes: who else was answered does not count."""
+    """Check read-your-writes within the operations `own`, treating all other writes as unacknowledged.
+
+    A finding is attributed to the checker `name`.
+    """
     numbers = {operation.index for operation in own}
     finding = superseded.check(
         history.part(
@@ -52,7 +56,7 @@ def _goes_back(history: KeyHistory, own: Iterable[Operation]) -> Finding | None:
             continue
         version = parse_etag(answer.saw_etag or "") or NO_VERSION
         if shows(answer):
-            ended = replace(answer, call_ns=returned_ns(answer))  # what happens meanwhile may be in it
+            ended = replace(answer, call_ns=returned_ns(answer))  # the read may reflect operations concurrent with it
             for before, earlier in told:
                 is_past = returned_ns(earlier) < answer.call_ns and before > version
                 made = replace(earlier, call_ns=_made_ns(history, earlier))
@@ -66,6 +70,9 @@ def _goes_back(history: KeyHistory, own: Iterable[Operation]) -> Finding | None:
 
 
 def _made_ns(history: KeyHistory, answer: Operation) -> int:
-    """Return since when what an answer shows may have stood: it may have been deleted long before it was shown, for a
-    session is answered by one replica, which may lag, or from memory (R49, R78)."""
+    """Return the earliest time at which the value in a response may have been written.
+
+    The value may have been deleted long before it was returned, because a session read is served by one replica, which
+    may lag, or from the cache (R49, R78).
+    """
     return min((writer.call_ns for writer in history.writers.get(value_shown(answer), ())), default=0)

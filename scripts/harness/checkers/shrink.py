@@ -1,15 +1,15 @@
-"""The smallest part of a bad history that is still bad, so that a person can see why.
+"""Reduce a non-linearizable history to a minimal counterexample that a person can read.
 
-Decides: what may be left out without making a good history look bad.  Three things may, for each only permits more:
+Three reductions are safe, because each only allows more orders and so cannot make a valid history look invalid:
 
-- everything after a moment: who had not been answered by then has an unknown outcome (histories are prefix-closed);
-- an operation that only looked;
-- that a change happened: then it happened while it was asked for, or never.
+- Drop everything after some time; operations still in flight get an unknown outcome (histories are prefix-closed).
+- Drop a read-only operation.
+- Make a write optional: it took effect within its interval, or never.
 
-What is shown in the end is what was not left out, and where its values came from.  It is bad by itself, and nothing of
-the rest can mend it.
+The result is the remaining operations plus the writers of their values. It is non-linearizable on its own, and no
+dropped operation can make it linearizable.
 
-Source: Zeller and Hildebrandt, "Simplifying and isolating failure-inducing input" (2002), for removing by halves first.
+Source: Zeller and Hildebrandt, "Simplifying and isolating failure-inducing input" (2002), for removing halves first.
 """
 
 from __future__ import annotations
@@ -22,17 +22,21 @@ from scripts.harness.checkers.keyed import ABSENT, KeyHistory, returned_ns, show
 from scripts.harness.checkers.operation import Operation, Value
 
 STEPS_MAX: Final = 600_000
-"""Configurations to look at in all while shrinking: some seconds.  What is left then may be larger than need be."""
+"""Total search budget for shrinking, in configurations: a few seconds. If it runs out, the result may
+not be minimal.
+"""
 
 Judge = Callable[[KeyHistory, int], tuple[bool, int]]
-"""Says whether a history is bad, and how many configurations that took, of as many as it may look at."""
+"""Given a history and a search budget, returns whether the history is non-linearizable and how much budget was used."""
 Weaker = Callable[[Operation], Operation | None]
 
 
 def smallest_bad_part(
     history: KeyHistory, judge: Judge, steps_max: int = STEPS_MAX
 ) -> tuple[list[Operation], Operation | None]:
-    """Return the operations that matter, as recorded, and the one whose answer completes the contradiction."""
+    """Return a minimal non-linearizable subset, as recorded, and the operation whose response completes
+    the violation.
+    """
     shrinking = _Shrinking(history, judge, steps_max)
     shrinking.forget()
     last = shrinking.cut()
@@ -42,7 +46,7 @@ def smallest_bad_part(
 
 
 class _Shrinking:
-    """A part that is bad, and gets smaller."""
+    """The state of one shrinking run: the smallest non-linearizable subset so far and the remaining budget."""
 
     def __init__(self, history: KeyHistory, judge: Judge, steps_max: int) -> None:
         self._history = history
@@ -61,7 +65,7 @@ class _Shrinking:
         return is_bad
 
     def forget(self) -> None:
-        """Leave out the beginning, as far as it does not matter: what is left is judged sooner."""
+        """Weaken the longest possible prefix of the history, which makes later searches faster."""
         whole, low, high = self._part, 0, len(self._part)
         while low < high:
             middle = (low + high + 1) // 2
@@ -72,7 +76,7 @@ class _Shrinking:
                 high = middle - 1
 
     def cut(self) -> Operation | None:
-        """Cut everything after the first answer that cannot be explained; return who got that answer."""
+        """Drop everything after the first response that cannot be linearized, and return that operation."""
         whole = self._part
         answered = sorted((operation for operation in whole if operation.return_ns is not None), key=returned_ns)
         low, high = 0, len(answered) - 1
@@ -87,7 +91,7 @@ class _Shrinking:
         return answered[high]
 
     def leave_out(self, weaker: Weaker) -> None:
-        """Replace operations by weaker ones, or by nothing, by halves first, until no single one can be any more."""
+        """Replace operations with their `weaker` form, or drop them, in chunks that halve down to single operations."""
         size = len(self._part)
         while size >= 1:
             end = len(self._part)
@@ -101,7 +105,7 @@ class _Shrinking:
             size //= 2
 
     def shown(self) -> list[Operation]:
-        """Return what could not be left out, and who left the values in it where that was one operation only."""
+        """Return the remaining operations, plus the writer of each value that they need if that writer is unique."""
         sure = [operation for operation in self._part if operation.is_ok]
         maybe = self._history.part(operation for operation in self._part if not operation.is_ok)
         shown = {operation.index for operation in sure}
@@ -144,7 +148,7 @@ def _unknown(operation: Operation) -> Operation:
 
 
 def _needed(history: KeyHistory, part: Iterable[Operation]) -> set[Value]:
-    """Return the values that somebody saw, or insisted on."""
+    """Return the values that the operations in `part` observed or required as a condition."""
     needed = {operation.saw for operation in part if shows(operation)}
     needed |= {history.etags[operation.etag] for operation in part if operation.etag in history.etags}
     return needed | {ABSENT for operation in part if operation.f == "create"}

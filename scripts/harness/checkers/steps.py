@@ -1,17 +1,18 @@
-"""Steps of a register: what each operation needs of the key's value and what it leaves, for `checkers.search`.
+"""Convert operations into register steps for the linearizability search. A step needs one value and leaves another.
 
-Decides: how an answer becomes a step that must be explained, and how an unknown outcome becomes one that may happen.
+An operation with a response becomes a required step, and one with an unknown outcome an optional step.
 
-- A read, and a check that failed and showed what stood there, *observe* a value.  (A refusal may be given at one moment
-  and show what stood there at another, both within the operation: seeing another value than the expected one implies
-  the refusal, so one step is enough.)
-- A refused create that showed "absent" also *refutes* that: something stood there at another moment.  So does a refusal
-  that showed the very version insisted on.
-- A write leaves its value; one with a check *swaps* one value for another; an increment whose answer was lost *adds*.
-- An expiry is a swap of the value for "absent" that may happen at any time after the write was asked for: histories do
-  not say what the clocks of the nodes did.
+- A read, or a failed condition that returned the current value, *observes* a value. The condition may fail at one
+  moment and the value be read at another, both within the operation. One step is still enough, because observing a
+  value other than the expected one implies the failure.
+- A failed create that returned "absent" also *refutes* that value: the key existed at another moment. The same applies
+  to a failed condition that returned the expected version.
+- A write leaves its value, a conditional write *swaps* one value for another, and an increment without a response
+  *adds*.
+- An expiry is an optional swap from the value to "absent" at any time after the write was invoked, because histories do
+  not record the nodes' clocks.
 
-The server's versions stay outside: a check by ETag is a check for the value that the ETag names.
+Server versions are not part of the model: an ETag condition becomes a condition on the value that the ETag identifies.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from scripts.harness.checkers.operation import Operation, Value
 
 
 class Kind(IntEnum):
-    """What a step does; those up to REFUTE leave the value as it is."""
+    """The kind of a register step. OBSERVE and REFUTE do not change the value."""
 
     OBSERVE = 0
     REFUTE = 1
@@ -35,22 +36,22 @@ class Kind(IntEnum):
 
 
 class Step(NamedTuple):
-    """One thing that happened to the key at one moment from `call` to `by`, or may have."""
+    """An atomic register step that happens between the times `call` and `by`. It is optional unless `is_must`."""
 
     kind: Kind
     needs: Value
     leaves: Value
-    """For ADD what is added."""
+    """The value after the step. For ADD, the amount added."""
     call: int
     by: int
     is_must: bool
     fence: int = 0
-    """Once it has happened, no floating step whose `floats_until` is below this may happen any more."""
+    """Once this step has run, no floating step whose `floats_until` is below this time may run."""
     floats_until: int = NEVER_NS
 
 
 def steps_of(history: KeyHistory, *, is_mixed: bool) -> tuple[Value, list[Step]]:
-    """Return what the key holds at first, and the steps of its operations; those of eventual writes only if mixed."""
+    """Return a key's initial value and the steps of its operations. Eventual writes are included only if `is_mixed`."""
     steps = list(strong_steps(history))
     if is_mixed:
         steps.extend(floating_steps(history))
@@ -60,17 +61,17 @@ def steps_of(history: KeyHistory, *, is_mixed: bool) -> tuple[Value, list[Step]]
 
 
 def _as_number(step: Step) -> Step:
-    """To an increment an absent key is a zero."""
+    """Replace ABSENT with 0 in a step, because an increment treats an absent key as zero."""
     needs = 0 if step.needs is ABSENT else step.needs
     return step._replace(needs=needs, leaves=0 if step.leaves is ABSENT else step.leaves)
 
 
 def strong_steps(history: KeyHistory) -> Iterator[Step]:
-    """Return the steps of all strong operations of a key.
+    """Yield the steps of all strong operations on a key.
 
-    A change of unknown outcome that has an end all the same happened by then or never (`checkers.shrink` makes such).
-    An eventual read shows no unchosen proposal (protocol, section 3): a strong write whose value one has shown has been
-    chosen by then, so everything asked later finds it or what followed.
+    A write that has an unknown outcome but also an end time took effect by then or never; `shrink` creates such writes.
+    An eventual read never returns an unchosen proposal (docs/protocol.md, section 3). A strong write whose value such a
+    read returned was therefore chosen by then, and every later operation sees it or a successor.
     """
     shown = _shown_by(history)
     for operation in history.operations:
@@ -92,9 +93,9 @@ def strong_steps(history: KeyHistory) -> Iterator[Step]:
 
 
 def floating_steps(history: KeyHistory) -> Iterator[Step]:
-    """Return the steps of all eventual writes of a key: each may happen once, at any moment from its invocation on.
+    """Yield the steps of all eventual writes to a key. Each may take effect once, at any time after its invocation.
 
-    Never again, though, after a strong change that was asked for after the write had been acknowledged (P4).
+    It may not take effect after a strong mutation that was invoked after the write was acknowledged (P4).
     """
     for operation in history.changes:
         if not operation.is_strong:
@@ -104,7 +105,7 @@ def floating_steps(history: KeyHistory) -> Iterator[Step]:
 
 
 def change_step(history: KeyHistory, operation: Operation) -> Step:
-    """Return what a change does to the value, if it happens."""
+    """Return the step that a mutation performs if it takes effect."""
     call, by = operation.call_ns, returned_ns(operation)
     leaves = value_left(operation)
     if operation.f == "incr":
@@ -120,7 +121,7 @@ def change_step(history: KeyHistory, operation: Operation) -> Step:
 
 
 def expiry(operation: Operation) -> Iterator[Step]:
-    """Return the step by which a written value becomes absent by itself (R63)."""
+    """Yield the optional step in which a value written with a TTL expires (R63)."""
     if operation.ttl_ms:
         yield Step(Kind.SWAP, operation.value, ABSENT, operation.call_ns, NEVER_NS, False)
 
@@ -139,9 +140,9 @@ def _shows_what_was_asked_for(refused: Operation) -> bool:
 
 
 def _shown_by(history: KeyHistory) -> dict[Value, int]:
-    """Return by when eventual reads have shown each value that one strong write only can have left."""
+    """Return, for each value with a single writer, the earliest time at which an eventual read returned it."""
     shown: dict[Value, int] = {}
-    if history.has_lost_sums:  # then nobody knows who else may have left a number
+    if history.has_lost_sums:  # an increment without a response may have produced any number
         return shown
     for operation in history.operations:
         value = operation.saw

@@ -1,11 +1,11 @@
-"""Of two eventual changes through one node the later one wins: no resurrection by an older stamp, no lost delete.
+"""Check that the later of two eventual writes through the same node wins, so no write or delete is undone.
 
-Which of two eventual changes wins is for clocks to decide, unless one node has stamped both: its stamps rise, over
-restarts too, and its base never falls back (R3, R7, R29).  So what it acknowledged first cannot stand at rest if it
-acknowledged something else on that key afterwards.  `superseded` judges strong changes; this one is for the others.
+Clocks normally decide between two eventual writes. If one node timestamped both, however, the order is fixed: its HLC
+timestamps increase, also across restarts, and its base version never decreases (R3, R7, R29). A write therefore cannot
+be the final value if the same node later acknowledged a different write to the key. `superseded` covers strong writes.
 
-Whoever records must name a node only if it coordinates what it is asked: if it owns a copy, and the client knows no
-other.
+The recorder must name a node only if that node coordinates the request: it is a replica of the key, and the client
+knows no other node.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ NAME: Final = "succession"
 
 
 def check(history: KeyHistory) -> Finding | None:
-    """Return the first read at rest all of whose possible writers were followed by something else at their node."""
+    """Return a finding for the first final read whose possible writers were all overwritten through the same node."""
     for read in history.operations:
         if read.is_final and shows(read):
             writers = history.writers.get(read.saw, [])
@@ -32,7 +32,10 @@ def check(history: KeyHistory) -> Finding | None:
 
 
 def _follower(history: KeyHistory, writer: Operation, read: Operation) -> Operation | None:
-    """Return an eventual change that the writer's node stamped later; None also if the writer is strong or unknown."""
+    """Return a later eventual write of another value through the node of `writer`, acknowledged before `read`.
+
+    Return None if there is none, or if `writer` is strong or unacknowledged.
+    """
     if not (_is_stamped(writer) and writer.node):
         return None
     for later in history.changes:

@@ -1,14 +1,14 @@
-"""What an acknowledged strong change has replaced never comes back: no lost write, no resurrection.
+"""Check that a value overwritten by an acknowledged strong write never reappears: no lost write, no resurrection.
 
-Judges strong answers, and all reads after the cluster has come to rest: whatever they show must not have been replaced
-by a strong change that began after the value's writer had ended, and that had ended itself before the read began.  It
-takes three operations to break this, which is the shortest evidence there is.  `checkers.linear` finds the same and
-more, but may have to give up; this always ends, in about n log n.
+This applies to strong responses and to all final reads. The returned value must not have been overwritten by a strong
+write that began after the value's writer ended and that ended before the read began. A violation takes only three
+operations, the shortest possible evidence. `linear` finds these violations and more but may run out of budget; this
+check always finishes, in about O(n log n).
 
-A final read must not miss all acknowledged eventual writes either: they are on W disks (protocol, section 3).
+A final read also must not miss all acknowledged eventual writes, because each is on W disks.
 
-Sources: protocol, section 3, R34 and P4; the idea of judging by acknowledged updates in linear time is D. Rystsov's
-(rystsov/perseus and its relatives).
+Sources: docs/protocol.md, section 3, R34 and P4. Checking against acknowledged updates in linear time is D. Rystsov's
+idea (rystsov/perseus and related projects).
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ def _last_to_end(one: Operation, other: Operation) -> Operation:
 
 
 class _Changes:
-    """Acknowledged changes, asked for the one that began after a moment and was the first to end."""
+    """An index of acknowledged writes that finds the first to end among those that began after a given time."""
 
     def __init__(self, changes: Iterable[Operation]) -> None:
         by_call = sorted(changes, key=lambda change: change.call_ns)
@@ -42,13 +42,13 @@ class _Changes:
         self._first_ended = list(accumulate(reversed(by_call), _first_to_end))[::-1]
 
     def after(self, moment_ns: int) -> Operation | None:
-        """Return the change that began after the moment and ended before all others that did."""
+        """Return the write that ended first among those that began after `moment_ns`, or None."""
         at = bisect_right(self._calls, moment_ns)
         return self._first_ended[at] if at < len(self._first_ended) else None
 
 
 class _Writers:
-    """Who may have left one value, asked for the one that is hardest to have been replaced."""
+    """An index of one value's possible writers that finds the one least likely to have been overwritten."""
 
     def __init__(self, writers: Iterable[Operation]) -> None:
         by_call = sorted(writers, key=lambda writer: writer.call_ns)
@@ -56,13 +56,13 @@ class _Writers:
         self._last_ended = list(accumulate(by_call, _last_to_end))
 
     def before(self, moment_ns: int) -> Operation | None:
-        """Return the writer that began by the moment and ended after all others that did."""
+        """Return the writer that ended last among those that began by `moment_ns`, or None."""
         at = bisect_right(self._calls, moment_ns)
         return self._last_ended[at - 1] if at else None
 
 
 def check(history: KeyHistory) -> Finding | None:
-    """Return the first answer that showed what had been replaced."""
+    """Return a finding for the first response that returned an overwritten value."""
     return None if history.has_lost_sums else _Judge(history).check()
 
 
@@ -73,12 +73,12 @@ class _Judge:
         self._history = history
         self._all = _Changes(acknowledged)
         self._strong = _Changes(strong)
-        # A delete that finds nothing changes nothing: an eventual write that it did not see may still be taken up.
+        # A delete of an absent key changes nothing, so an eventual write that it did not see may still take effect.
         self._real = _Changes(change for change in strong if change.f != "delete" or change.is_checked)
         self._writers: dict[Value, tuple[_Writers, _Writers]] = {}
 
     def check(self) -> Finding | None:
-        """Go through all answers that count."""
+        """Check every strong response and final read, and return the first finding."""
         for shown in self._history.operations:
             if shows(shown) and (shown.is_strong or shown.is_final):
                 finding = self._judge(shown)

@@ -1,8 +1,8 @@
-"""The picture of a finding: who asked for what and when, as inline SVG in one HTML page that needs nothing else.
+"""Render checker findings as timelines, with inline SVG in a self-contained HTML page.
 
-Decides: where things are drawn and how they look.  A bar is an operation from its call to its answer; time is drawn in
-the order of calls and answers, not to scale, because only the order matters and idle time would hide it.  Whatever the
-finding does not need is in a second, fainter picture.  `figures` gives the part for one finding, for pages of others.
+Each bar is an operation from invocation to response. The time axis shows only the order of events and is not to scale,
+because idle time would hide that order. A second figure adds the surrounding operations in a lighter shade. Other pages
+can embed one finding with `figures`.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from scripts.harness.checkers.operation import Operation, describe
 from scripts.harness.checkers.report import CheckerResult, Finding, Report
 
 CONTEXT_MAX: Final = 60
-"""Other operations drawn around a finding."""
+"""Maximum number of surrounding operations drawn with a finding."""
 _STEP: Final = 28
 _LANE: Final = 34
 _BAR: Final = 24
@@ -78,12 +78,13 @@ document.addEventListener("mousemove", (event) => {
 
 
 HEADINGS: Final = (
-    '<tr><th>Checker<th>Promise<th class="number">Keys<th class="number">Seconds<th>Verdict</tr>'  # of the verdicts
+    # header row of the verdict table
+    '<tr><th>Checker<th>Promise<th class="number">Keys<th class="number">Seconds<th>Verdict</tr>'
 )
 
 
 def page(report: Report, operations: Sequence[Operation], title: str) -> str:
-    """Return the whole page: the verdicts, and for each finding its pictures and operations."""
+    """Return the complete HTML page: the verdict table, and the timelines and operations of each finding."""
     rows = "".join(map(_verdict_row, report.checkers))
     counts = ", ".join(f"{count:,} {outcome}" for outcome, count in sorted(report.counts.items(), key=lambda c: -c[1]))
     parts = [
@@ -133,9 +134,9 @@ def _keys(count: int) -> str:
 
 
 def figures(finding: Finding, operations: Iterable[Operation]) -> str:
-    """Return the pictures of a finding, without and with what else happened to its key, and the table of operations.
+    """Return the HTML for one finding: its timeline, a second one with surrounding operations, and a table.
 
-    The page needs STYLE, and SCRIPT with an element `tip` if operations are to be shown under the mouse.
+    The enclosing page must include STYLE. For tooltips it also needs SCRIPT and an element with the id `tip`.
     """
     evidence = sorted(finding.evidence, key=lambda operation: operation.call_ns)
     around = _around(evidence, operations)
@@ -148,7 +149,7 @@ def figures(finding: Finding, operations: Iterable[Operation]) -> str:
 
 
 def _around(evidence: Sequence[Operation], operations: Iterable[Operation]) -> list[Operation]:
-    """Return the evidence with what overlaps it, changes first if there is too much."""
+    """Return the evidence plus the operations that overlap it, preferring writes if there are too many."""
     begin = min(operation.call_ns for operation in evidence)
     end = max(_end_ns(operation) for operation in evidence)
     known = {operation.index for operation in evidence}
@@ -175,7 +176,7 @@ class _Bar:
 
 
 def picture(operations: Sequence[Operation], evidence: Sequence[Operation]) -> str:
-    """Return the SVG of some operations; those that are no evidence are faint."""
+    """Return an SVG timeline of `operations`. Those that are not in `evidence` are drawn faintly."""
     bars, places = _laid_out(operations)
     lanes = 1 + max(bar.lane for bar in bars)
     width = round(max(bar.right for bar in bars)) + 3 * _STEP
@@ -196,7 +197,7 @@ def picture(operations: Sequence[Operation], evidence: Sequence[Operation]) -> s
 
 
 def _laid_out(operations: Sequence[Operation]) -> tuple[list[_Bar], dict[int, float]]:
-    """Give each moment its place, and each operation its lane, shared by processes one after the other."""
+    """Return a bar for each operation and the x coordinate of each time. Processes that do not overlap share a lane."""
     places = _placed(operations)
     end = max(places.values()) + _STEP
     free: list[float] = []
@@ -217,7 +218,7 @@ def _laid_out(operations: Sequence[Operation]) -> tuple[list[_Bar], dict[int, fl
 
 
 def _placed(operations: Sequence[Operation]) -> dict[int, float]:
-    """Return where each moment is drawn: in order, and so far apart that every bar has room for its words."""
+    """Return the x coordinate of each time, in order and spaced so that every bar fits its label."""
     ends: dict[int, list[Operation]] = {}
     for operation in operations:
         ends.setdefault(operation.call_ns, [])
@@ -272,7 +273,7 @@ def _lane_text(bars: Sequence[_Bar], lane: int, width: float) -> str:
 
 
 def _scale(places: Mapping[int, float], height: float) -> list[str]:
-    """Return the times below, in milliseconds from the first call, as many as there is room for."""
+    """Return as many time-axis labels as fit, in milliseconds since the first call."""
     first, until, texts = min(places), 0.0, []
     for moment, x in places.items():
         text = _ms(moment - first)

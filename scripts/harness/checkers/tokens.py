@@ -1,7 +1,7 @@
-"""Values that merge: each operation on a key brings a token of its own, so the value says how often it has counted.
+"""Check CRDTs by giving each operation on a key a unique token, so that the value shows how often it was applied.
 
-Decides: what a token is (a power of 4 in a counter, an element elsewhere), and what is a miscount: an acknowledged
-operation is there once, one of which nobody knows at most once, one that was not applied never (R88).
+A token is a power of 4 in a counter, and an element in the other types. An acknowledged operation must appear once, one
+with an unknown outcome at most once, and one that was not applied never (R88).
 """
 
 from __future__ import annotations
@@ -10,28 +10,28 @@ from collections.abc import Collection, Iterator, Sequence
 from typing import Any, Final
 
 TOKENS_MAX: Final = 28
-"""Operations on one key: a counter's parts have 56 bits."""
+"""Maximum number of operations on one key. Each token takes 2 of the 56 bits of a counter's subtotal."""
 
 
 def operand(store_type: str, token: int) -> int | list[str]:
-    """Return what an operation adds to a value of this type."""
+    """Return the amount or the elements that the operation with `token` adds to a value of `store_type`."""
     return 4**token if store_type == "counter" else [str(token)]
 
 
 def times(value: Any, token: int) -> int:
-    """Return how often a value has counted an operation; None is the value of an absent key."""
+    """Return how many times the operation with `token` is counted in `value`. None is the value of an absent key."""
     return value >> 2 * token & 3 if isinstance(value, int) else list(value or ()).count(str(token))
 
 
 def applied(outcomes: Sequence[str]) -> list[int]:
-    """Return the tokens of the operations that were acknowledged."""
+    """Return the tokens of the acknowledged operations."""
     return [token for token, outcome in enumerate(outcomes) if outcome == "applied"]
 
 
 def miscounts(value: Any, outcomes: Sequence[str], sure: Collection[int]) -> Iterator[str]:
-    """Say of each operation that a value has miscounted how often it is in there; those in `sure` must be.
+    """Yield a message for each operation that `value` counts too often or too rarely. Tokens in `sure` must be present.
 
-    `outcomes`: "applied", "unknown", "not applied" or "deleted" in the order of the tokens, as known in the end.
+    `outcomes` gives each operation's final outcome in token order: "applied", "unknown", "not applied" or "deleted".
     """
     for token, outcome in enumerate(outcomes):
         count = times(value, token)

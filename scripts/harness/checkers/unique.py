@@ -1,6 +1,6 @@
-"""One winner: at most one change succeeds over a given ETag, and at most one create in each life of a key.
+"""Check that at most one write succeeds against a given ETag, and at most one create each time a key is absent.
 
-Sources: protocol R7 (an ETag is never assigned again) and C7 (what makes a check succeed "twice").
+Sources: protocol rule R7 (an ETag is never reused) and counterexample C7 (how a condition can succeed twice).
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ NAME = "unique"
 
 
 def check(history: KeyHistory) -> Finding | None:
-    """Return two changes over one ETag that both succeeded, or creates that outnumber the lives of the key."""
+    """Return a finding if two writes succeeded against one ETag, or more creates succeeded than deletes allow."""
     winners: dict[str, Operation] = {}
     creates: list[Operation] = []
     for change in history.changes:

@@ -1,14 +1,15 @@
-"""Versions, as their ETags show them: one value each, and rising from one strong answer to the next.
+"""Check ETags: each identifies one value, and versions increase from one strong response to the next.
 
-Versions stay out of the model of a register, so that a server cannot vouch for itself.  They are judged on their own:
+The register model ignores versions, so that the linearizability check does not trust the server's own ordering. They
+are checked separately here:
 
-- an ETag never names two values (R7: unique, never assigned again);
-- a strong write gets a greater version than anything that a strong operation had shown before it began, and no strong
-  answer shows a smaller one (P1; the sweep is D. Rystsov's: linear in the history but for sorting).  A key that may
-  have been absent in between may have been purged, and its new life may begin below the old one (R8);
-- nobody succeeds over an ETag that nobody was ever shown.
+- An ETag never identifies two values (R7: unique and never reused).
+- A strong write gets a greater version than any that a strong operation returned before the write began, and no strong
+  response returns a smaller one (P1). The scan is D. Rystsov's and is linear apart from sorting. A key that may have
+  been absent in between is exempt, because it may have been purged and recreated with a lower version (R8).
+- No write succeeds against an ETag that was never returned.
 
-ETags that are not versions of kvnode are compared for equality only.
+ETags that are not kvnode versions are compared for equality only.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ NAME: Final = "versions"
 
 
 def check(history: KeyHistory) -> Finding | None:
-    """Return the first finding about the ETags of a key."""
+    """Return the first finding about a key's ETags, or None."""
     return next((finding for rule in (_two_values, _never_shown, _not_rising) for finding in rule(history)), None)
 
 
@@ -69,22 +70,26 @@ def _not_rising(history: KeyHistory) -> Iterator[Finding]:
 
 
 class Absences:
-    """When the key may have been absent: by a delete, an expiry, or as somebody saw it."""
+    """The intervals in which a key may have been absent, because of a delete, an expiry or a read that
+    found nothing.
+    """
 
     def __init__(self, absent: Iterable[Operation]) -> None:
-        """`absent`: what left or saw it so, in the order of invocation."""
+        """`absent` holds the operations that removed the key or found it absent, in invocation order."""
         absent = list(absent)
         self._begun_ns = [operation.call_ns for operation in absent]
         self._ended_ns = list(accumulate(map(_ended_ns, absent), max))
 
     def may_lie_between(self, one: Operation, other: Operation) -> bool:
-        """Return whether some absence may lie after the effect of `one` and before that of `other`."""
+        """Return whether the key may have been absent after `one` took effect and before `other` did."""
         begun = bisect_left(self._begun_ns, other.call_ns)
         return begun > 0 and self._ended_ns[begun - 1] > one.call_ns
 
 
 def _ended_ns(operation: Operation) -> int:
-    """Return until when the key may become absent by an operation: by one with a ttl at any time, for clocks differ."""
+    """Return the latest time at which an operation can make the key absent. A TTL has no bound, because
+    clocks differ.
+    """
     return NEVER_NS if operation.ttl_ms else returned_ns(operation)
 
 
@@ -93,7 +98,7 @@ def _may_be_absent(operation: Operation) -> bool:
 
 
 def may_leave_absent(operation: Operation) -> bool:
-    """Return whether the key may be absent because of an operation."""
+    """Return whether an operation may make the key absent, by deleting it or by setting a TTL."""
     is_removal = operation.f != "incr" and (value_left(operation) is ABSENT or operation.ttl_ms > 0)
     return operation.may_change and is_removal
 

@@ -1,7 +1,4 @@
-"""Many seeds, in several processes, with or without a planted mistake: what `scripts/simulate.py` and CI share.
-
-Decides: how seeds are dealt to processes, and what comes back of each.  Leaves to others: showing it.
-"""
+"""Run many seeds in parallel processes, optionally with a mutant. Used by `scripts/simulate.py` and by the tests."""
 
 from __future__ import annotations
 
@@ -19,35 +16,40 @@ from scripts.harness.simulator.scenario import Scenario
 from scripts.harness.simulator.swarm import NO_BIAS, Bias, draw
 
 CHUNK = 4
-"""Seeds that a process takes at once."""
+"""Number of seeds sent to a worker process at a time."""
 
 
 @dataclass(frozen=True)
 class Outcome:
-    """What is left of one run."""
+    """The summary of one seed's run. The field names are keys of the `--json` output."""
 
     seed: int
     problem: Problem | None
     digest: str
     operations: int
     answered: int
-    """How many of them were answered, be it with a refusal; the rest failed, or nobody knows."""
+    """Number of operations with a definite response, including failed conditions. The rest failed or have unknown
+    outcomes.
+    """
     steps: int
     elapsed_s: float
     purged: int = 0
-    """Rows of tombstones that were removed."""
+    """Number of tombstone rows that were purged."""
     unjudged: int = 0
 
     @property
     def is_mistake_found(self) -> bool:
-        """True if a check failed.  That a node died of an exception may only show that the patch does not fit the
-        product any more, and would then go unnoticed for ever."""
+        """Whether a correctness check failed.
+
+        An unexpected exception does not count. It may only mean that the mutant's patch no longer fits the product,
+        which would otherwise go unnoticed.
+        """
         return self.problem is not None and not self.problem.check.startswith(EXCEPTION)
 
 
 @contextmanager
 def planted(mutant: str) -> Iterator[None]:
-    """Plant a mistake by its name while the context lasts; none if the name is empty."""
+    """Apply the named mutant for the duration of the context. An empty name applies none."""
     with Patcher() as patch:
         if mutant:
             BY_NAME[mutant].plant(patch)
@@ -55,18 +57,18 @@ def planted(mutant: str) -> Iterator[None]:
 
 
 def bias_of(mutant: str) -> Bias:
-    """Return what the runs of a mistake have in common."""
+    """Return the scenario bias of the named mutant, or `NO_BIAS` for an empty name."""
     return BY_NAME[mutant].bias if mutant else NO_BIAS
 
 
 def run_planted(scenario: Scenario, mutant: str = "") -> Verdict:
-    """Run one scenario with a mistake planted afresh, so that no run remembers another."""
+    """Run one scenario with a freshly applied mutant, so that the mutant carries no state between runs."""
     with planted(mutant):
         return run(scenario)
 
 
 def run_seed(seed: int, mutant: str = "") -> Outcome:
-    """Draw and run one scenario."""
+    """Generate the scenario for `seed`, run it, and return the summary."""
     started_s = time.perf_counter()
     verdict = run_planted(draw(seed, bias_of(mutant)), mutant)
     return Outcome(
@@ -83,7 +85,7 @@ def run_seed(seed: int, mutant: str = "") -> Outcome:
 
 
 def campaign(seeds: range, jobs: int = 1, mutant: str = "") -> Iterator[Outcome]:
-    """Yield the outcome of each seed as it comes; with one job, in order.  Stop iterating to stop it."""
+    """Yield each seed's outcome as it finishes; with one job, in seed order. Stop iterating to stop the workers."""
     one = partial(run_seed, mutant=mutant)
     if jobs == 1:
         yield from map(one, seeds)

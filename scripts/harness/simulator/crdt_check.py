@@ -1,8 +1,8 @@
-"""Stores whose values merge, in a run: what clients have counted and collected there, and what must be left of it.
+"""The simulator's CRDT workload and its checks.
 
-Each operation on a key brings a token of its own (`checkers.tokens`), to siblings as a member of a cart.  At rest all
-replicas hold the same, and it miscounts nothing (R88).  Some elements of sets are removed again by strong operations,
-which see them, and must not come back (R87).
+Each operation on a key adds a unique token (`checkers.tokens`); in a siblings store, the token is an item in a shopping
+cart. After quiescence all replicas must hold the same value, with every operation counted correctly (R88). Some set
+elements are removed again by strong operations that observe them, and must not reappear (R87).
 """
 
 from __future__ import annotations
@@ -22,30 +22,30 @@ from scripts.harness.simulator.scenario import Act
 from scripts.harness.simulator.violation import broken
 
 TYPES: Final = ("counter", "set", "siblings")
-"""Of the stores with these names; the number of a key says in which it is."""
+"""The CRDT types, each with a store of the same name. The number in a key selects its store."""
 _TRIES_MAX: Final = 8
 
 
 def store_of(key: str) -> str:
-    """Return the store of a key."""
+    """Return the name of the store that holds `key`."""
     return TYPES[int(key[1:]) % len(TYPES)]
 
 
 def union(siblings: list[Any]) -> list[Any]:
-    """Return one cart with all that several have."""
+    """Merge sibling shopping carts into one sorted list of all their items."""
     return sorted({*chain(*siblings)})
 
 
 class Joined:
-    """What all clients of a run have done to such keys."""
+    """Runs the CRDT operations of all clients in a run and checks the results."""
 
     def __init__(self, world: SimWorld) -> None:
         self._world = world
         self.outcomes: dict[str, list[str]] = defaultdict(list)
-        """How each operation on a key ended, in the order of their tokens."""
+        """The outcome of each operation on each key, in token order."""
 
     async def operate(self, kv: kvclient.Kv, act: Act, key: str) -> None:
-        """Bring the next token.  What a quorum has must be in every strong read that begins afterwards (R87)."""
+        """Add the key's next token. Once a quorum has it, every later strong read must include it (R87)."""
         known = self.outcomes[key]
         token = len(known)
         if token == TOKENS_MAX:
@@ -61,7 +61,7 @@ class Joined:
         if times(item.value, token) != 1:
             broken("an operation is not in its own answer", f"{key}: {token} in {item.value!r}")
         settings = store._settings
-        is_met = act.copies > settings.replicas - min(settings.q1, settings.q2)  # a round may begin in phase 2 (R19)
+        is_met = act.copies > settings.replicas - min(settings.q1, settings.q2)  # a round may skip phase 1 (R19)
         if is_met and not act.strong and store.type != "siblings":
             await self._check_seen(store, act, key, token)
         if (is_met or act.strong) and store.type == "set" and token % 2:
@@ -75,7 +75,7 @@ class Joined:
         if not act.strong:
             return await store.add(key, what, w=act.copies or None, timeout=timeout)
         name = kv.new_operation_id(timeout=timeout)
-        for _ in range(_TRIES_MAX):  # asked again under its id it counts once
+        for _ in range(_TRIES_MAX):  # a retry with the same operation id is applied once
             try:
                 return await store.add(key, what, timeout=timeout, operation_id=name)
             except OutcomeUnknown as unknown:
@@ -101,11 +101,14 @@ class Joined:
         if times(item and item.value, token) != 1:
             broken("a strong read misses what a quorum has", f"{key}: {token} in {item!r}")
 
-    # -- at rest
+    # -- after quiescence
 
     async def check(self, within_s: float, whole: set[int], *, is_kept: bool) -> None:
-        """Wait until the replicas at `whole` nodes hold the same, and compare that with what clients were told.
-        `is_kept`: no disk has lost anything, or stays out."""
+        """Wait until the replicas on the nodes `whole` converge, then compare their value with the clients' outcomes.
+
+        `is_kept` means that no disk has lost data or is out of service, so every acknowledged operation must be
+        present.
+        """
         end_s = self._world.loop.now_s + within_s
         for key, outcomes in self.outcomes.items():
             while len(held := self._held(key, whole)) > 1:
@@ -114,13 +117,13 @@ class Joined:
                 await asyncio.sleep(0.25)
             item = item_from_body(key, held.pop()) if held else None
             value = union(item.siblings) if item and store_of(key) == "siblings" else item and item.value
-            if not is_kept:  # what was removed may be back
+            if not is_kept:  # a removed element may have reappeared
                 outcomes = ["unknown" if outcome == "deleted" else outcome for outcome in outcomes]
             for words in miscounts(value, outcomes, applied(outcomes) if is_kept else ()):
                 broken("an operation was miscounted", f"{key}: {words}")
 
     def _held(self, key: str, whole: set[int]) -> set[bytes]:
-        """Return what the replicas show of a key."""
+        """Return the distinct visible bodies of `key` on its replicas among the nodes `whole`."""
         name = f"{store_of(key)}\0{key}".encode()
         placement = self._world.hosts[0].node.view.of(name)
         hosts = [host for host in self._world.owners(name) if host.index in whole]

@@ -1,7 +1,7 @@
-"""The timeline of one key in one run: what clients asked and got, what nodes said to each other, what disks held.
+"""Build the timeline of one key in a run: client calls, messages between nodes, disk writes and faults.
 
-Decides: which of a run's thousands of moments concern the key, and how each is told in one line.  Leaves to others: the
-run, which is the same with and without a listener, and the colours (`scripts/simulate.py`).
+The scenario is replayed with observers attached, which does not change the run. `scripts/simulate.py` prints the
+result.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ _read: Final = m.reader(m.HANDSHAKES, m.HEARTBEATS, m.CLIENT_REQUESTS, m.CLIENT_
 
 @dataclass(frozen=True)
 class Line:
-    """One moment."""
+    """One event in a timeline."""
 
     at_ms: float
     sort: Sort
@@ -42,14 +42,14 @@ class Line:
 
 
 def key_of(scenario: Scenario, text: str) -> str:
-    """Return the key that a problem's text names, or the first of the scenario."""
+    """Return the key that the failure message `text` mentions, or else the scenario's first key."""
     words = text.replace("'", " ").replace("/", " ").replace(":", " ").replace(",", " ").split()
     keys = (*scenario.keys, *map(own_key, range(scenario.cluster.nodes)))
     return next((key for key in keys if key in words), keys[0])
 
 
 def explain(scenario: Scenario, key: str) -> list[Line]:
-    """Run a scenario again and return the timeline of a key."""
+    """Replay a scenario and return the timeline of `key`."""
     trial = Trial(scenario)
     telling = _Telling(trial, key)
     try:
@@ -63,7 +63,7 @@ def explain(scenario: Scenario, key: str) -> list[Line]:
 
 
 class _Telling:
-    """Listens to a run."""
+    """Observes a run and collects the timeline of one key."""
 
     def __init__(self, trial: Trial, key: str) -> None:
         self.lines: list[Line] = []
@@ -71,7 +71,7 @@ class _Telling:
         self._name = b"default\0" + key.encode()
         self._decoders: dict[tuple[str, str, int], Decoder] = {}
         self._asked: set[tuple[str, str, int]] = set()
-        """Requests about the key that wait: from, to, number."""
+        """The (source, target, number) of each request about the key, used to recognize its replies."""
         self._disks: dict[int, str] = {}
         world = trial.world
         self._hosts = {host.node_id: host.name for host in world.hosts}
@@ -81,11 +81,11 @@ class _Telling:
             host.disk.on_written = self._also(host.disk.on_written)
 
     def tell(self, sort: Sort, who: str, what: str) -> None:
-        """Add a line."""
+        """Add a line at the current virtual time."""
         self.lines.append(Line(self._trial.world.now_ms, sort, who, what))
 
     def tell_operations(self) -> None:
-        """Add what clients asked and got, once the run is over."""
+        """Add the clients' calls and responses. Call this after the run has ended."""
         watch = self._trial.watch
         for operation in (*watch.recorder.operations, *watch.last_writes.operations):
             if operation.key != self._key:

@@ -1,10 +1,8 @@
-"""The kinds of faults: what each draws, and what it makes of the world while it lasts.
+"""The kinds of simulated faults: how each one's parameters are drawn, and its effect while it is active.
 
-Decides: which links, disks, clocks and processes are wrong while a set of faults is active.  Leaves to others: making
-it so (`nemesis`), how often and when (`swarm`).
-
-Faults overlap freely, for a state of the world is a function of the faults that are active and of nothing else: when
-one ends, what the others say stands.  A *blow* happens once, when its fault begins.
+Faults may overlap freely, because the `FaultState` is a pure function of the active faults: when one ends, the effects
+of the others remain. A *one-shot* action, such as a connection reset, happens once when its fault begins. `nemesis`
+applies faults, and `swarm` schedules them.
 """
 
 from __future__ import annotations
@@ -18,13 +16,13 @@ from typing import Final, NamedTuple
 from scripts.harness.simulator.scenario import Cluster, Fault
 
 ALL_GROUPS: Final = 1 << 30
-"""Unsynced groups that a crash keeps if only the process ends, and not the power."""
+"""A count of surviving unsynced groups that means all of them: the process is killed but power stays on."""
 
 Pair = tuple[int, int]
 
 
 class Size(NamedTuple):
-    """How many nodes and clients there are."""
+    """The numbers of nodes and clients in a scenario."""
 
     nodes: int
     clients: int
@@ -35,19 +33,21 @@ Drawn = tuple[tuple[int, ...], float]
 
 @dataclass
 class Weather:
-    """Everything that is wrong at a moment.  Pairs are directed links; numbers are nodes, and after them clients."""
+    """The combined effect of all active faults. Hosts are numbered nodes first, then clients; a pair is
+    a one-way link.
+    """
 
     down: set[int] = field(default_factory=set)
     stopped: set[int] = field(default_factory=set)
-    """Shut down in order; `down` goes before it."""
+    """Nodes that are shut down gracefully. `down` takes precedence."""
     paused: set[int] = field(default_factory=set)
     blocked: set[Pair] = field(default_factory=set)
-    """Bytes wait here until the end of the block, or of the connection."""
+    """Links on which bytes wait until the block or the connection ends."""
     refused: set[Pair] = field(default_factory=set)
     delays_ms: dict[Pair, float] = field(default_factory=dict)
     dripping: set[Pair] = field(default_factory=set)
     losses: dict[Pair, float] = field(default_factory=dict)
-    """Parts of what is sent that must be sent again, as TCP does."""
+    """The packet loss rate of each link. Lost data is retransmitted, as in TCP."""
     bytes_per_s: dict[Pair, float] = field(default_factory=dict)
     slow_disks_ms: dict[int, float] = field(default_factory=dict)
     held_disks: set[int] = field(default_factory=set)
@@ -55,7 +55,7 @@ class Weather:
     unreadable_disks: set[int] = field(default_factory=set)
     offsets_ms: dict[int, int] = field(default_factory=dict)
     drifts: dict[int, float] = field(default_factory=dict)
-    """Parts by which a clock runs too fast."""
+    """The fraction by which each node's clock runs fast (negative: slow)."""
     frozen: set[int] = field(default_factory=set)
 
 
@@ -64,24 +64,24 @@ class Kind:
     """One kind of fault."""
 
     what: str
-    """Of `nodes` and `amount`, for people."""
+    """A description that gives the meaning of the fault's `nodes` and `amount`."""
     draw: Callable[[random.Random, Cluster, int], Drawn]
     spoil: Callable[[Weather, Fault, Size], None] = lambda weather, fault, size: None
-    """Add to the weather what the fault does while it lasts; a blow only (see `nemesis`) adds nothing."""
+    """Adds the fault's ongoing effect to a `FaultState`. A purely one-shot fault (see `nemesis`) adds nothing."""
     fits: Callable[[Cluster], bool] = lambda cluster: True
-    """Whether the fault means anything to such a cluster."""
+    """Returns whether the fault applies to a cluster with the given settings."""
 
 
-# -- what is drawn
+# -- drawing a fault's nodes and amount
 
 
 def _one(*amounts: float) -> Callable[[random.Random, Cluster, int], Drawn]:
-    """Draw one node."""
+    """Return a function that draws one node and one of `amounts`."""
     return lambda rng, cluster, clients: ((rng.randrange(cluster.nodes),), rng.choice(amounts or (0,)))
 
 
 def _pair(*amounts: float) -> Callable[[random.Random, Cluster, int], Drawn]:
-    """Draw two different nodes, or a node and a client."""
+    """Return a function that draws two different nodes, or a node and a client, and one of `amounts`."""
 
     def draw(rng: random.Random, cluster: Cluster, clients: int) -> Drawn:
         pair = rng.sample(range(cluster.nodes), 2)
@@ -93,7 +93,7 @@ def _pair(*amounts: float) -> Callable[[random.Random, Cluster, int], Drawn]:
 
 
 def _side(*amounts: float) -> Callable[[random.Random, Cluster, int], Drawn]:
-    """Draw some nodes, not all."""
+    """Return a function that draws a non-empty proper subset of the nodes and one of `amounts`."""
 
     def draw(rng: random.Random, cluster: Cluster, clients: int) -> Drawn:
         count = rng.randint(1, cluster.nodes - 1)
@@ -103,36 +103,36 @@ def _side(*amounts: float) -> Callable[[random.Random, Cluster, int], Drawn]:
 
 
 def _sides(rng: random.Random, cluster: Cluster, clients: int) -> Drawn:
-    """Draw the middle of a bridge and the nodes on one side of it; on the other there is one at least."""
+    """Draw the bridge node and the nodes on one side of it, leaving at least one node for the other side."""
     return tuple(rng.sample(range(cluster.nodes), rng.randint(2, cluster.nodes - 1))), 0
 
 
 def _unsynced(rng: random.Random, cluster: Cluster, clients: int) -> Drawn:
-    """Draw one node, and how many unsynced groups survive."""
+    """Draw one node and the number of its unsynced groups that survive."""
     return (rng.randrange(cluster.nodes),), rng.choice((0, 0, 1, 3))
 
 
 def _apart(rng: random.Random, cluster: Cluster, clients: int) -> Drawn:
-    """Draw some nodes, and which clients are on their side (none: all clients see everybody)."""
+    """Draw one side of a partition: some nodes and a bitmask of clients. With mask 0, all clients reach all nodes."""
     nodes, _ = _side()(rng, cluster, clients)
     return nodes, rng.choice((0, rng.getrandbits(clients)))
 
 
 def _victims(rng: random.Random, cluster: Cluster, clients: int) -> Drawn:
-    """Draw one node, several, or all, and how many unsynced groups survive on each."""
+    """Draw one, several or all nodes to crash, and the number of unsynced groups that survive on each."""
     count = rng.choice((1, 1, 1, 2, max(1, cluster.replicas // 2), cluster.nodes))
     kept = ALL_GROUPS if cluster.durability == "os" else rng.choice((0, 0, 1, 3))
     return tuple(sorted(rng.sample(range(cluster.nodes), count))), kept
 
 
 def _steered(rng: random.Random, cluster: Cluster, clients: int) -> Drawn:
-    """Draw a client and the one or two nodes that it reaches."""
+    """Draw a client and the one or two nodes that it may connect to."""
     count = rng.choice((1, 1, 2))
     return tuple(sorted(rng.sample(range(cluster.nodes), count))), rng.randrange(clients)
 
 
 def _clients(rng: random.Random, cluster: Cluster, clients: int) -> Drawn:
-    """Draw which clients are on a node's side, as bits."""
+    """Draw a bitmask of the clients that are on the isolated node's side."""
     return (), rng.getrandbits(clients)
 
 
@@ -140,7 +140,7 @@ def _client(rng: random.Random, cluster: Cluster, clients: int) -> Drawn:
     return (), rng.randrange(clients)
 
 
-# -- what it does
+# -- applying a fault to the fault state
 
 
 def _between(one: set[int], other: set[int]) -> set[Pair]:
@@ -162,14 +162,14 @@ def _steer(weather: Weather, fault: Fault, size: Size) -> None:
 
 
 def _bridge(weather: Weather, fault: Fault, size: Size) -> None:
-    """The first node sees all; the others of the fault and the rest do not see each other."""
+    """Partition the fault's other nodes from the rest. Its first node, the bridge, still reaches both sides."""
     _, *left = fault.nodes
     right = set(range(size.nodes)) - set(fault.nodes)
     weather.blocked |= _between(set(left), right) | _between(right, set(left))
 
 
 def _ring(weather: Weather, fault: Fault, size: Size) -> None:
-    """Each node sees its neighbours on a ring, which for five nodes are a majority."""
+    """Let each node reach only its two neighbours on a ring. With five nodes, each then sees a different majority."""
     far = {(a, b) for a in range(size.nodes) for b in range(size.nodes) if 1 < (a - b) % size.nodes < size.nodes - 1}
     weather.blocked |= far
 
@@ -315,13 +315,13 @@ KINDS: Final[dict[str, Kind]] = {
 
 
 CLOCK_FAULTS: Final = ("clock", "drift", "frozen clock")
-"""Those after which nobody can tell times by a node."""
+"""The fault kinds that make a node's clock unreliable."""
 LASTING: Final = ("bit flip", "misdirected write", "power loss")
-"""Those that may put a node out for good (R46-R48)."""
+"""The fault kinds that may take a node out of service permanently (R46-R48)."""
 
 
 def weather_of(active: list[Fault], cluster: Cluster, clients: int) -> Weather:
-    """Return what is wrong while these faults are active."""
+    """Return the combined effect of the `active` faults and the cluster's initial clock offsets."""
     size = Size(cluster.nodes, clients)
     weather = Weather()
     for node, offset_ms in enumerate(cluster.offsets_ms):

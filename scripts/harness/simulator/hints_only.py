@@ -1,12 +1,12 @@
-"""Runs in which nobody compares replicas, so that hints alone must heal: a hint that was lost shows.
+"""Support for runs without anti-entropy, in which hinted handoff alone must repair replicas so that a lost hint shows.
 
-Decides: how comparisons are kept from beginning, and when hints are excused.  Leaves to others: what healed means
-(`rest`).
+The product does not guarantee a hint in these cases (`kvnode.coordinator.hints`), so they are exempt:
 
-A hint is excused where the product promises none (`coordinator.unconfirmed`, `coordinator.hints`): what a process had
-sent and nobody had vouched for ends with that process; a node that stays out keeps what it owes, and one without room
-for what it coordinates owes itself nothing; a disk that takes longer than a second may lose what was vouched for; and
-at its bounds a ledger drops what it must.
+- A process ended while writes that it had sent were still unacknowledged.
+- A node stays down and keeps its pending hints.
+- A node could not store a write that it coordinated; it keeps no hint for itself.
+- A disk that takes longer than a second lost a write that a heartbeat had already acknowledged.
+- A hint queue reached its limits and dropped hints.
 """
 
 from __future__ import annotations
@@ -18,13 +18,14 @@ from scripts.harness.checkers.history import Operation
 from scripts.harness.simulator.scenario import Scenario
 
 UNVOUCHED_S: Final = 3.0
-"""How long after an operation something of it may not be vouched for, beyond the silence that ends a link: a
-generation, a heartbeat, a second for the disk."""
+"""How long after an operation its writes may remain unacknowledged, on top of the link silence timeout. It covers one
+tracking generation, one heartbeat, and one second for the disk.
+"""
 _SLOW_DISKS: Final = ("slow disk", "held disk")
 
 
 def stop_comparing(host: SimHost) -> None:
-    """Keep the process that was just started on a host from beginning comparisons."""
+    """Prevent the process that has just started on `host` from initiating anti-entropy sessions."""
     host.hints.append(host.node.hints)
     comparison = host.node.repair.anti_entropy
     comparison.tick = lambda now_s: None  # type: ignore[method-assign]
@@ -38,14 +39,14 @@ def stop_comparing(host: SimHost) -> None:
 
 
 def compare_again(world: SimWorld) -> None:
-    """Let every process compare."""
+    """Re-enable anti-entropy on every running node."""
     for host in world.hosts:
         if host.is_up:
             vars(host.node.repair.anti_entropy).pop("tick", None)
 
 
 def excuse(world: SimWorld, scenario: Scenario, operations: list[Operation]) -> str:
-    """Return why hints may not have healed everything; empty if they must."""
+    """Return why hints were not guaranteed to repair every replica in this run, or "" if they were."""
     ends_s = [(at_s, host.name) for host in world.hosts for at_s in host.ends_s]
     if ends_s and any(fault.kind in _SLOW_DISKS for fault in scenario.faults):
         return "a process ended, and a disk was slow"

@@ -1,7 +1,7 @@
-"""Who holds which lock, as its holders are told (R81).
+"""Check distributed locks from the clients' point of view (R81).
 
-Decides: that nobody enters while another has reason to believe that it is his, that nobody believes so for longer than
-the key lives, and that tokens rise.
+No client may acquire a lock while another still considers its lease valid, no lease may outlast the lock's key, and
+fencing tokens must increase.
 """
 
 from __future__ import annotations
@@ -11,17 +11,17 @@ from scripts.harness.simulator.violation import broken
 
 
 class Holders:
-    """The locks of one run."""
+    """Tracks and checks the lock leases of one run."""
 
     def __init__(self) -> None:
         self.clocks_differ = False
-        """True: two may hold a lock for a moment, and tokens decide."""
+        """True if clocks are unreliable. Two leases may then overlap briefly, and only fencing tokens order them."""
         self._leases: dict[str, list[tuple[str, Lease]]] = {}
         self.count = 0
-        """How often any lock was held."""
+        """Total number of lock acquisitions."""
 
     def enter(self, key: str, name: str, lease: Lease) -> None:
-        """Take notice that a client holds a lock."""
+        """Record that client `name` acquired the lock `key`, and check the lease against earlier ones."""
         self.count += 1
         leases = self._leases.setdefault(key, [])
         for other, held in leases:
@@ -32,8 +32,11 @@ class Holders:
         leases.append((name, lease))
 
     def check_key(self, key: str, name: str, lease: Lease, until_ms: float, item: Item | None) -> None:
-        """Check what stands there while a client holds a lock: his token, and for longer than he believed just before
-        he read it, by the time of the cluster."""
+        """Check a lock's key as read by its holder: it must contain the holder's token and expire no earlier than
+        `until_ms`.
+
+        `until_ms` is the end of the lease in cluster time, as the holder computed it just before the read.
+        """
         if lease.lost or self.clocks_differ:
             return
         if item is None or item.value["token"] != lease.token:

@@ -1,10 +1,7 @@
-"""Changes of the set of nodes, made while everything else goes on (R39-R44).
+"""A simulated operator that makes membership changes during the workload and checks that each finishes (R39-R44).
 
-Decides: what an operator does, in which order, and that in the end each change has come to its end.  Leaves to others:
-which changes a run has (`swarm`), and what must hold of the disks (`oracle`).
-
-There is one operator, who asks whatever node answers him, again and again.  He exchanges a disk only when all nodes are
-there and know that the one before has its successor: two that are gone for good are more than a quorum survives.
+The operator sends its request repeatedly to any connected node. It replaces a disk only when all nodes are serving and
+the previous replacement is complete, because a quorum cannot survive two permanently lost disks.
 """
 
 from __future__ import annotations
@@ -26,21 +23,21 @@ from scripts.harness.simulator.violation import broken
 ASK_S: Final = 0.05
 ANSWER_S: Final = 8.0
 ABORTED_PART: Final = 0.1
-"""How often he thinks better of it."""
+"""Probability that the operator aborts a change after requesting it."""
 END_S: Final = 120.0
-"""Within which a change must end once all faults have."""
+"""Time within which a change must finish after all faults have ended."""
 
 
 class Rings:
-    """The operator of one run."""
+    """The operator that makes the membership changes of one run."""
 
     def __init__(self, world: SimWorld, scenario: Scenario, nemesis: Nemesis) -> None:
         self._world, self._changes, self._nemesis = world, scenario.changes, nemesis
         self.said: dict[str, Any] = {}
-        """What he was told last."""
+        """The last response that the operator received, for failure messages."""
 
     async def run(self) -> None:
-        """Make one change after the other."""
+        """Make the scenario's changes one after another."""
         start_ms = self._world.now_ms
         async with kvclient.connect(self._world.addresses) as kv:
             for change in self._changes:
@@ -49,7 +46,9 @@ class Rings:
                 await _MAKE[change.what](self, kv, self._world.hosts[change.node])
 
     async def end(self) -> None:
-        """Wait until every member goes by one ring, and nobody lets anything go."""
+        """Wait until all members use the same ring and have finished dropping the keys that they no
+        longer replicate.
+        """
         end_s = self._world.loop.now_s + END_S
         while left := self._unfinished():
             if self._world.loop.now_s > end_s:
@@ -70,7 +69,7 @@ class Rings:
         leaving = [node.identities.own.name for node in nodes if node.repair.streaming.leaving]
         return f"{leaving} let go what they owned" if leaving else ""
 
-    # -- what he does
+    # -- the changes
 
     async def _join(self, kv: kvclient.Kv, host: SimHost) -> None:
         if not host.is_up:
@@ -87,7 +86,7 @@ class Rings:
         await self._until_done(kv, "replace", host, lambda: _is_member(self._world, host))
 
     async def _apply(self, kv: kvclient.Kv, host: SimHost) -> None:
-        """Give a node another weight, and all stores other quorums of as many copies."""
+        """Change a node's weight and the quorum sizes of all stores, keeping the number of replicas."""
         rng = self._world.loop.current.rng
         weight, (copies, _, _) = round(rng.uniform(0.3, 3.0), 3), _latest(self._world).ring.quorums("default")
         q2 = rng.randint(min(2, copies), copies)
@@ -100,7 +99,7 @@ class Rings:
         while not is_done():
             record = _latest(self._world)
             nodes = [node._replace(weight=weight) if node.id == host.name else node for node in record.ring.nodes]
-            if not any(node.id == host.name for node in nodes):  # it has left meanwhile
+            if not any(node.id == host.name for node in nodes):  # the node has left in the meantime
                 return
             stores = dict.fromkeys(record.ring.stores, sizes)
             await self._ask(kv, "apply", host, pack_ring(record.ring._replace(nodes=tuple(nodes), stores=stores)))
@@ -116,7 +115,7 @@ class Rings:
             await asyncio.sleep(ASK_S)
 
     async def _ask(self, kv: kvclient.Kv, what: str, host: SimHost, ring: bytes = b"") -> None:
-        """Ask some node for a change; what it says does not count, for he may never hear it."""
+        """Send a change request to a random node. The reply may be lost, so callers check the ring instead."""
         links = [link for link in kv._cluster.links.values() if link.is_open]
         if links:
             link = self._world.loop.current.rng.choice(links)
@@ -130,7 +129,7 @@ def _latest(world: SimWorld) -> Epoch:
 
 
 def _is_member(world: SimWorld, host: SimHost) -> bool:
-    """Return whether the latest ring that stands has the node whose disk a host has now."""
+    """Return whether the newest ring contains the node id on the host's current disk."""
     records = [other.node.view.membership for other in world.hosts if other.is_serving]
     latest = max(records, key=lambda record: record.number, default=None)
     if latest is None:

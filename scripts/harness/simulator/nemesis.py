@@ -1,9 +1,7 @@
-"""Makes the faults of a scenario happen to a world, in time, and ends them all.
+"""The nemesis: injects a scenario's faults into processes, links, disks and clocks on schedule, and finally heals them.
 
-Decides: how each part of the weather becomes so, on processes, wires, disks and clocks; that a node which died of
-damage or has lost what it acknowledged stays out (R46-R48), and that any other is started again as soon as no fault
-wants it down.  Leaves to others:
-what the weather is (`faults`).
+A node that exited on corrupt data or lost acknowledged writes stays down (R46-R48). Any other node is restarted as soon
+as no active fault keeps it down. The faults themselves are defined in `faults`.
 """
 
 from __future__ import annotations
@@ -19,27 +17,27 @@ from scripts.harness.simulator.faults import ALL_GROUPS, Weather, weather_of
 from scripts.harness.simulator.scenario import Fault, Scenario
 
 PIECE_BYTES_MAX = 40
-"""What drips comes in pieces of up to so many bytes."""
+"""Maximum size of a piece on a link with the "drip" fault."""
 
 
 def client_name(number: int) -> str:
-    """Return the name of a client's host."""
+    """Return the host name of client `number`."""
     return f"c{number}"
 
 
 class Nemesis:
-    """The faults of one run."""
+    """Injects and heals the faults of one run."""
 
     def __init__(self, world: SimWorld, scenario: Scenario, on_start: Callable[[SimHost], None]) -> None:
-        """`on_start` hears of each process right after its start."""
+        """`on_start` is called with the host right after each node process starts."""
         self.world, self.scenario, self._on_start = world, scenario, on_start
         self.damaged: set[int] = set()
-        """Nodes that may stay out, for a row of theirs was damaged or lost."""
+        """Nodes that are allowed to stay down, because one of their rows was corrupted or lost."""
         self.is_over = False
         self.dead_clients: set[str] = set()
         self._active: list[Fault] = []
         self._cuts: dict[Fault, Fault] = {}
-        """What faults have brought about that wait for their moment."""
+        """The partition that each triggered "last copy" fault has created."""
         self._weather = Weather()
         self._stopping: dict[int, asyncio.Task[None]] = {}
         self._rng = world.stream("nemesis")
@@ -56,23 +54,23 @@ class Nemesis:
         self._on_start(self.world.hosts[node])
 
     def exchange_disk(self, node: int) -> None:
-        """Let a node lose its disk, and start again with an empty one as soon as no fault wants it down."""
+        """Replace a node's disk with an empty one. The node restarts as soon as no fault keeps it down."""
         host = self.world.hosts[node]
         if host.is_up:
             self.world.crash(node)
         host.exchange_disk()
         self._change()
 
-    # -- in time
+    # -- scheduling
 
     def begin(self) -> None:
-        """Begin the faults that stand from the first moment, before anybody connects."""
+        """Inject the faults that are active from time 0, before any client connects."""
         for fault in self.scenario.faults:
             if not fault.at_ms:
                 self._begin(fault)
 
     async def run(self) -> None:
-        """Begin and end every other fault at its time."""
+        """Inject the remaining faults and end all faults, each at its scheduled time."""
         start_ms = self.world.now_ms
         moments: list[tuple[float, int, Callable[[Fault], None], Fault]] = []
         for number, fault in enumerate(self.scenario.faults):
@@ -84,7 +82,7 @@ class Nemesis:
             happen(fault)
 
     async def heal(self) -> None:
-        """End every fault, and return once every node serves that may."""
+        """End all faults and wait until every node that can serve is serving."""
         self.is_over = True
         self._active = []
         for host in self.world.hosts:
@@ -111,9 +109,9 @@ class Nemesis:
         self._change()
 
     def on_last_copy(self, node: int) -> None:
-        """Hear that one node alone still holds a tombstone that all others have removed: a fault may wait for that.
+        """Isolate `node`, the last replica that still holds a purged tombstone, if a "last copy" fault is active.
 
-        Called in the name of another node, so only the wires change.
+        This runs inside another node's process, so it changes only the links.
         """
         for fault in self._active:
             if fault.kind == "last copy" and fault not in self._cuts:
@@ -124,7 +122,7 @@ class Nemesis:
                 self._set_wires()
                 return
 
-    # -- blows
+    # -- one-shot actions
 
     def _crash(self, fault: Fault) -> None:
         is_kill = fault.amount >= ALL_GROUPS
@@ -142,7 +140,7 @@ class Nemesis:
             self.world.network.reset(client_name(int(fault.amount)), host.name)
 
     def _wait(self, fault: Fault) -> None:
-        """Nothing happens yet."""
+        """Do nothing: a "last copy" fault takes effect later, in `on_last_copy`."""
 
     def _strand(self, fault: Fault) -> None:
         self.world.network.strand(*(self._names[node] for node in fault.nodes))
@@ -182,10 +180,10 @@ class Nemesis:
             self.world.kill_client(name)
             self.dead_clients.add(name)
 
-    # -- weather
+    # -- applying the fault state
 
     def _change(self) -> None:
-        """Make the world as the active faults want it."""
+        """Recompute the fault state and apply it to all links, disks, clocks and processes."""
         self._weather = self._weather_now()
         self._set_wires()
         for node, host in enumerate(self.world.hosts):

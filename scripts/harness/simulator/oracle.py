@@ -1,16 +1,19 @@
-"""Sees every acceptor: what each has on disk, hence which proposals are chosen, and what may follow from that.
+"""The oracle: observes every acceptor's disk, derives which proposals are chosen, and checks the protocol's invariants.
 
-Decides: what must hold of the disks of all replicas together, at every moment, and of every answer at the moment in
-which a client gets it.  Leaves to others: what clients may conclude from answers (`checkers`), and how the disks are
-watched.
+For every durable row:
 
-On every durable row: one record per ballot (R18); nothing is accepted below a promise (R9); what is committed is chosen
-(R12); nothing durable falls back (R45); an eventual write names a chosen change as its base (R7), and no stamp is
-issued twice (R3).  Along the chosen records of a key: versions rise (P1); what the request window knows is kept until
-it may go (R23, R24); an operation has one outcome.  On every answer: what is acknowledged is chosen, or on W disks;
-what is shown is no dead proposal (R6, R20).
+- There is one record per ballot (R18), and nothing is accepted below a promise (R9).
+- A committed record is chosen (R12), and durable state never regresses (R45).
+- An eventual write's base is a chosen version (R7), and no HLC timestamp is issued twice (R3).
 
-It reads the encoded forms itself where a planted mistake could blind it.  Its costs are those of a dictionary per row.
+Along a key's chosen records, versions increase (P1), deduplication entries are kept until they may expire (R23, R24),
+and an operation has one outcome.
+
+For every response, at the moment when the client receives it: an acknowledged write is chosen or on W disks, and a
+returned value is not an unchosen proposal (R6, R20). Checks of the client history are in `checkers`.
+
+The oracle decodes bytes itself wherever a mutant could affect the product's decoder. It costs a few dictionary
+operations per row.
 """
 
 from __future__ import annotations
@@ -47,7 +50,7 @@ _MANY: Final = 1 << 16
 
 
 class Outcome(NamedTuple):
-    """What a request window knows of one operation."""
+    """One operation's entry in a deduplication table."""
 
     mark: int
     result: int
@@ -56,7 +59,9 @@ class Outcome(NamedTuple):
     version: Version
 
     def may_be_forgotten(self, ballot: Ballot, window: Remembered, kept_ms: int) -> bool:
-        """Return whether a later round may have dropped this, and its window says so to whoever asks (R24)."""
+        """Return whether a round at `ballot` may drop this entry: it has expired, or the new table records the drop
+        (R24).
+        """
         at_ms = ballot_ms(ballot)
         is_noted = self.deadline_ms <= window.forgot_until_ms
         is_crowded_out = self.issued_ms <= window.forgot_issued_ms
@@ -64,21 +69,26 @@ class Outcome(NamedTuple):
 
 
 class Needed(NamedTuple):
-    """Who must accept a proposal for it to be chosen: so many of each of these sets of replicas (bits), in an epoch."""
+    """The accept quorums of a proposal in `epoch`, as (bitmask of replicas, votes required). All must be met."""
 
     epoch: int
     sets: list[tuple[int, int]]
 
     def is_met(self, votes: int, sides: Mapping[int, int]) -> bool:
-        """Return whether these votes choose it.  `sides` says which set alone counts since a joint ring has ended: the
-        other one has no successor whom it could have told of anything."""
+        """Return whether the replicas in the bitmask `votes` choose the proposal.
+
+        `sides` gives, for each joint epoch that has ended, the only replica set that still counts. The other set has no
+        successor to which it could have passed its state.
+        """
         side = sides.get(self.epoch)
         sets = self.sets if side is None else [self.sets[side] if self.sets[side][0] else self.sets[0]]
         return all((votes & members).bit_count() >= count for members, count in sets)
 
 
 class Remembered(NamedTuple):
-    """What an encoded window remembers, by session and sequence, and how far it has forgotten."""
+    """A decoded deduplication table: outcomes by (series, sequence), and the bounds of the entries that
+    it has dropped.
+    """
 
     outcomes: dict[tuple[bytes, int], Outcome]
     forgot_until_ms: int = 0
@@ -86,9 +96,9 @@ class Remembered(NamedTuple):
 
 
 def remembered(window: bytes) -> Remembered:
-    """Return what an encoded window says."""
+    """Decode a deduplication table, independently of the product's decoder."""
     outcomes, forgot = {}, (0, 0)
-    if len(window) % _WINDOW.size:  # behind it stands what transactions keep there, and its length
+    if len(window) % _WINDOW.size:  # transaction state and its length follow the entries
         window = window[: -4 - int.from_bytes(window[-4:], "big")]
     for session, mark, sequence, result, deadline_ms, ballot, issued_ms, index in _WINDOW.iter_unpack(window):
         if result == _FORGOTTEN:
@@ -101,50 +111,52 @@ def remembered(window: bytes) -> Remembered:
 
 @dataclass
 class _Key:
-    """What is known of one key."""
+    """Everything that the oracle has observed about one key."""
 
     records: dict[Ballot, Record] = field(default_factory=dict)
-    """Every record that was accepted anywhere."""
+    """Every record that any replica has accepted, by ballot."""
     votes: dict[Ballot, int] = field(default_factory=dict)
-    """For each ballot the replicas, as bits, that have accepted it durably at some moment."""
+    """For each ballot, the bitmask of replicas that have ever accepted it durably."""
     ballots: list[Ballot] = field(default_factory=list)
-    """The chosen ones, in order."""
+    """The chosen ballots, in order."""
     windows: dict[Ballot, Remembered] = field(default_factory=dict)
-    """Of chosen records."""
+    """The deduplication table of each chosen record."""
     origins: dict[Ballot, tuple[Ballot, list[Version]]] = field(default_factory=dict)
-    """Of each proposal the ballot of the record that it was made from, and the versions that it made."""
+    """For each proposal, the ballot of its base record and the versions that its round created."""
     outcomes: dict[tuple[bytes, int], tuple[int, Version]] = field(default_factory=dict)
-    """How each operation ended, by any chosen record."""
+    """Each operation's result and version, according to any chosen record."""
     changes: set[Version] = field(default_factory=set)
-    """Versions that chosen records have, or that were made on the way to them."""
+    """The versions of chosen records, including intermediate versions that led to them."""
     bases: set[Ballot] = field(default_factory=lambda: {NO_BASE_BALLOT})
-    """Sballots of these versions."""
+    """The base ballots of the versions in `changes`."""
     entries: dict[Version, Entry] = field(default_factory=dict)
-    """Every overlay entry that was ever durable anywhere."""
+    """Every overlay entry that has ever been durable on any replica."""
     holders: dict[Version, int] = field(default_factory=dict)
-    """The replicas, as bits, on whose disks each of them was at some moment."""
+    """For each overlay entry, the bitmask of replicas that have ever had it on disk."""
     sent: set[bytes] = field(default_factory=set)
-    """Stamp and node of every entry that reached a replica."""
+    """The HLC timestamp and writer of every overlay entry that reached a replica."""
     written: dict[bytes, Version] = field(default_factory=dict)
-    """The version of each content that was written without consensus; clients write each once."""
+    """The version of each eventual write, by content. Clients write each content only once."""
     disks: dict[int, KeyState] = field(default_factory=dict)
-    """What each replica has on disk."""
+    """The current durable state on each replica."""
     shown: dict[int, Version] = field(default_factory=dict)
-    """The greatest version that each replica has shown to an eventual read."""
+    """The highest version that each replica has returned to an eventual read."""
     promises: dict[int, Ballot] = field(default_factory=dict)
-    """The greatest promise that each replica has ever given."""
+    """The highest promise that each replica has ever sent."""
     needed: dict[Ballot, Needed] = field(default_factory=dict)
     left: set[int] = field(default_factory=set)
-    """Replicas that have ever let the key go, because they did not own it any more."""
+    """The replicas that have ever dropped the key because a membership change moved it away."""
 
     def forget(self, replica: int) -> None:
-        """Know nothing of a replica any more."""
+        """Discard the tracked disk state, visible version and promise of a replica."""
         for known in (self.disks, self.shown, self.promises):
             known.pop(replica, None)  # type: ignore[attr-defined]
 
 
 class Oracle:
-    """The votes of all acceptors of one cluster, all of whose keys have the same accept quorum."""
+    """Tracks the votes of all acceptors in a cluster and checks its invariants. All keys share one
+    accept quorum size.
+    """
 
     def __init__(
         self,
@@ -155,25 +167,29 @@ class Oracle:
         kept_ms: int = _KEEP_AFTER_DEADLINE_MS,
         grace_ms: int = 0,
     ) -> None:
-        """`kept_ms`: how long outcomes are kept beyond their deadlines.  `replicas`, `grace_ms`: see `Graves`."""
+        """`kept_ms` is how long outcomes are kept after their deadlines. For `replicas` and `grace_ms`, see
+        `TombstoneChecker`.
+        """
         self._usual, self._kept_ms, self._now_ms = Needed(0, [(~0, q2)]), kept_ms, now_ms
         self.graves = Graves(replicas, grace_ms)
         self.on_last_copy: Callable[[int], None] = lambda replica: None
-        """Hears when one replica alone still holds a tombstone that all others have removed."""
+        """Called with the last replica that still holds a tombstone after all others have removed it."""
         self._keys: dict[bytes, _Key] = defaultdict(_Key)
         self._ballots: dict[Ballot, bytes] = {}
         self._stamps: dict[bytes, tuple[bytes, Entry]] = {}
         self.living: Callable[[bytes], int] = lambda key: _MANY
-        """Returns how many owners a key has that are not declared dead: no write waits for those (R41)."""
+        """Returns how many replicas of a key are not declared dead. Writes do not wait for dead replicas (R41)."""
         self._lost = 0
-        """Replicas whose disks are gone for good, as bits."""
+        """Bitmask of the replicas whose disks are permanently lost."""
         self._sides: dict[int, int] = {}
-        """By joint epoch that has ended: 0 if it was given up, 1 if the next ring stands."""
+        """For each joint epoch that has ended: 0 if the change was aborted, 1 if the new ring took effect."""
 
-    # -- what disks say
+    # -- observations of disks and acceptors
 
     def on_durable(self, replica: int, key: bytes, image: KeyState, *, is_synced: bool = True) -> None:
-        """Take a row that is on a replica's disk.  One that was written and not synced (a mark) may be lost again."""
+        """Check and record a row on a replica's disk. An unsynced row, such as a commit notification, may still be
+        lost.
+        """
         known = self._keys[key]
         if replica in known.left and image == EMPTY_KEY_STATE and not known.disks.get(replica, EMPTY_KEY_STATE).settled:
             known.forget(replica)
@@ -181,9 +197,7 @@ class Oracle:
         if is_synced:
             before = known.disks.get(replica, EMPTY_KEY_STATE)
             if before.settled and image.committed_ballot < before.committed_ballot and image != EMPTY_KEY_STATE:
-                self.on_durable(
-                    replica, key, EMPTY_KEY_STATE
-                )  # the row's removal was replaced by a later row of its group
+                self.on_durable(replica, key, EMPTY_KEY_STATE)  # a later row in the same group overwrote the removal
                 before = EMPTY_KEY_STATE
             if image != EMPTY_KEY_STATE:
                 self._check_kept(replica, key, before, image)
@@ -198,7 +212,9 @@ class Oracle:
             self._take_entry(replica, key, known, image.overlay)
 
     def on_written(self, replica: int, key: bytes, image: KeyState) -> None:
-        """Take a row that is written, and perhaps never synced: what it calls committed may be shown already (R6)."""
+        """Check a row that is written but may never be synced, because its committed record can already
+        be read (R6).
+        """
         if image.committed_ballot:
             known = self._keys[key]
             self._check_commit(key, known, image)
@@ -214,8 +230,10 @@ class Oracle:
             broken("committed is not what was chosen", f"{_name(key)}: {_record(held)}, {_record(image.committed)}")
 
     def on_start(self, replica: int, restart_promise: Ballot, floors: Mapping[bytes, Ballot] = NO_FLOORS) -> None:
-        """Check a starting replica: what it counts as promised covers every promise that it ever gave (R9, R11); for
-        a key that it has purged, the floor of the partition does (R36)."""
+        """Check that a starting replica still honours every promise that it ever sent (R9, R11).
+
+        For a purged key, the partition's floor must cover the promise (R36).
+        """
         for key, known in self._keys.items():
             given, image = known.promises.get(replica, NO_BALLOT), known.disks.get(replica, EMPTY_KEY_STATE)
             floor = NO_BALLOT if image.accepted_ballot or image.committed_ballot else floors.get(key[:2], NO_BALLOT)
@@ -254,7 +272,7 @@ class Oracle:
             self._choose(key, known, ballot, record)
 
     def _is_chosen_since(self, key: bytes, known: _Key, ballot: Ballot) -> bool:
-        """Return whether a proposal counts as chosen since its joint ring has ended."""
+        """Return whether a proposal is chosen now that its joint epoch has ended, and record it as chosen if so."""
         needed = known.needed.get(ballot, self._usual)
         if ballot not in known.records or not needed.is_met(known.votes.get(ballot, 0), self._sides):
             return False
@@ -262,7 +280,9 @@ class Oracle:
         return True
 
     def on_ring(self, joint: int, *, is_new: bool) -> None:
-        """Hear that a joint ring has ended, and whether the next one stands."""
+        """Record that the joint epoch `joint` has ended. `is_new` is true if the new ring took effect, false if
+        aborted.
+        """
         self._sides[joint] = int(is_new)
 
     def _choose(self, key: bytes, known: _Key, ballot: Ballot, record: Record) -> None:
@@ -281,7 +301,7 @@ class Oracle:
             if outcome.result == _APPLIED:
                 self._note(known, outcome.version)
         self._note(known, record.version)
-        while ballot in known.origins:  # what was made on the way may be in no window any more (R24)
+        while ballot in known.origins:  # intermediate versions may be in no deduplication table any more (R24)
             ballot, versions = known.origins.pop(ballot)
             for version in versions:
                 self._note(known, version)
@@ -292,7 +312,7 @@ class Oracle:
         known.bases.add(version_base_ballot(version))
 
     def _check_successor(self, key: bytes, known: _Key, earlier: Ballot, later: Ballot) -> None:
-        """Check a chosen record against the one chosen before it, unless that was purged between them."""
+        """Check a chosen record against the previously chosen one, unless the key was purged between them."""
         if earlier <= self.graves.purged(key) < later:
             return
         below, above = known.records[earlier], known.records[later]
@@ -330,37 +350,41 @@ class Oracle:
             broken("a stamp was issued twice", f"{_name(key)}: {version_text(version)}")
 
     def on_entry(self, key: bytes, entry: Entry) -> None:
-        """Take an eventual write that reaches a replica.  It may be folded though no disk ever holds it: a later one of
-        the same group replaces it."""
+        """Record an eventual write that reaches a replica.
+
+        A round may fold it although it is never on any disk, because a later write in the same commit group can replace
+        it.
+        """
         self._keys[key].sent.add(entry[1 + BALLOT_BYTES : 1 + VERSION_BYTES])
 
     def on_proposed(self, key: bytes, ballot: Ballot, base: Ballot, versions: list[Version], needed: Needed) -> None:
-        """Take what a coordinator is about to propose: the versions that its round made of the record at `base`, and
-        who must accept it."""
+        """Record an imminent proposal: the versions that its round derived from the record at `base`,
+        and its quorums.
+        """
         self._keys[key].origins[ballot] = base, versions
         self._keys[key].needed[ballot] = needed
 
     def on_dropped(self, replica: int, key: bytes) -> None:
-        """Hear that a replica owns a key no more, and forgets it."""
+        """Record that a replica drops a key because it is no longer one of the key's replicas."""
         self._keys[key].left.add(replica)
         self._keys[key].forget(replica)
 
     def on_disk_lost(self, replica: int) -> None:
-        """Hear that a disk is gone for good."""
+        """Record that a replica's disk is permanently lost."""
         self._lost |= 1 << replica
         for known in self._keys.values():
             known.forget(replica)
 
     def on_promised(self, replica: int, key: bytes, ballot: Ballot) -> None:
-        """Take a promise that leaves a replica: it binds it for ever, whatever it forgets (R9)."""
+        """Record a promise that a replica sends. The replica is bound by it permanently, even across crashes (R9)."""
         known = self._keys[key]
         known.promises[replica] = max(ballot, known.promises.get(replica, ballot))
 
     def on_accepted(self, replica: int, key: bytes, ballot: Ballot, record: Record) -> None:
-        """Take an acknowledgement that leaves a replica.
+        """Record an Accepted reply that a replica sends.
 
-        A row may have been replaced by a later one of its group: then the disk shows that something later was accepted
-        in its place, or that the replica does not own the key any more, and the vote counts all the same.
+        Votes are normally counted from the disk, but a later row in the same commit group may have overwritten this
+        one. If the disk shows a higher ballot, or the replica has dropped the key, the vote is counted here instead.
         """
         known = self._keys[key]
         image = known.disks.get(replica, EMPTY_KEY_STATE)
@@ -368,19 +392,22 @@ class Oracle:
             self._vote(replica, key, known, ballot, record)
 
     def promised(self, replica: int, key: bytes) -> Ballot:
-        """Return the greatest promise for a key that has left a replica."""
+        """Return the highest promise that a replica has sent for `key`."""
         return self._keys[key].promises.get(replica, NO_BALLOT)
 
     def on_removed(self, replica: int, key: bytes, promised: Ballot, floor: Ballot) -> None:
-        """Take the acknowledgement of a removal, with what had been promised before and the floor that stays."""
+        """Check a replica's acknowledgement of a purge, given its earlier promise and the floor that remains."""
         self.graves.check_floor(replica, key, _name(key), promised, floor)
         left = [holder for holder, image in self._keys[key].disks.items() if image.committed_ballot]
         if len(left) == 1 and replica not in left:
             self.on_last_copy(left[0])
 
     def on_shown(self, replica: int, key: bytes, version: Version, *, is_vouched: bool) -> None:
-        """Take what a replica shows to an eventual read: never less than before, in this life or an earlier one, unless
-        it cannot vouch for it because no quorum answers (R65), or what was shown has been purged since (R38)."""
+        """Check that the version a replica returns to eventual reads never decreases, even across restarts.
+
+        The check is skipped if the replica could not recover the key because no quorum replied (R65), or if the key has
+        been purged (R38).
+        """
         known = self._keys[key]
         before = known.shown.get(replica, NO_VERSION)
         is_buried = self.graves.purged(key) or known.disks.get(replica, EMPTY_KEY_STATE).settled
@@ -389,10 +416,10 @@ class Oracle:
             broken("a replica shows less than it had shown", f"{_name(key)} at replica {replica}: {text}")
         known.shown[replica] = max(version, before)
 
-    # -- what clients are told
+    # -- checks of client responses
 
     def answered_applied(self, key: bytes, version: Version) -> None:
-        """Check the acknowledgement of a strong change: it is chosen (R16)."""
+        """Check that an acknowledged strong write is chosen (R16)."""
         known = self._keys[key]
         if version not in known.changes:
             for ballot in sorted(known.votes.keys() - known.windows.keys()):
@@ -401,7 +428,7 @@ class Oracle:
             broken("acknowledged and not chosen", f"{_name(key)}: {version_text(version)}")
 
     def answered_written(self, key: bytes, version: Version, copies: int) -> None:
-        """Check the acknowledgement of an eventual write: W disks hold it or what supersedes it (R29)."""
+        """Check that an acknowledged eventual write, or a newer version, is on `copies` disks (R29)."""
         known = self._keys[key]
         if any(change >= version for change in known.changes):
             return
@@ -415,11 +442,11 @@ class Oracle:
             )
 
     def answered_shown(self, key: bytes, version: Version, *, is_strong: bool | None) -> None:
-        """Check what a read or a refusal shows: a chosen change, or an eventual write that was on a disk (R6, R20).  A
-        watch may show either (`is_strong` is None).
+        """Check that a version returned by a read or a failed condition is chosen, or is a durable eventual write (R6,
+        R20).
 
-        A round may fold a write, show that to one operation, and change it by the next: then something greater is
-        chosen.
+        `is_strong` is None for a watch, which may return either. A round may fold an eventual write, return it to one
+        operation and overwrite it with the next; a higher version is then chosen instead.
         """
         known = self._keys[key]
         if version in known.changes or (not is_strong and version in known.entries):
@@ -436,11 +463,14 @@ class Oracle:
             f"{_name(key)}: {version_text(version)}",
         )
 
-    # -- what tests and timelines ask
+    # -- queries
 
     def is_lost(self, key: bytes, version: Version, out: int) -> bool:
-        """Return whether an eventual write was on no other disks, ever, than those of the replicas `out` (bits), which
-        stay out, and was never folded: nothing is promised of it any more (protocol, section 3)."""
+        """Return whether an eventual write was never folded and was only ever on the failed replicas in the bitmask
+        `out`.
+
+        The protocol guarantees nothing about such a write (docs/protocol.md, section 3).
+        """
         known = self._keys[key]
         holders = known.holders.get(version, 0)
         is_folded = any(change[BALLOT_BYTES:] == version[BALLOT_BYTES:] for change in known.changes)

@@ -1,12 +1,8 @@
-"""What must come once all faults have ended: every key can be read, replicas agree, everybody shows the same, and every
-node takes writes.
+"""Liveness checks after all faults have ended: replicas converge, every key is readable, and every node accepts writes.
 
-Decides: how long healing, reads and agreement may take, what is compared in the end, and what is written then.  Leaves
-to others: ending the faults (`nemesis`) and judging the history (`checkers`).
-
-Replicas must come to agree by themselves first, without a read (R32).  Then each key is read once strongly, which may
-settle a proposal whose fate was unknown, and once from all its replicas; then they must agree once more.  The writes
-come last and are no part of the history, lest they hide what was lost.
+Replicas must first converge on their own, without read repair (R32). Each key is then read once strongly, which may
+decide a proposal whose outcome was unknown, and once from all its replicas; after that the replicas must agree again.
+The writes come last and are not part of the history, so that they cannot hide lost data.
 """
 
 from __future__ import annotations
@@ -34,19 +30,19 @@ from scripts.harness.simulator.watchers import SHOWN_S
 from scripts.harness.simulator.workload import Watch
 
 READ_TIMEOUT_S: Final = 10.0
-"""Within which a read must succeed."""
+"""Time within which a read must succeed."""
 WRITE_TIMEOUT_S: Final = 2.0
-"""How long one attempt to write may take; one must succeed within `READ_TIMEOUT_S`."""
+"""Timeout of one write attempt. Some attempt must succeed within `READ_TIMEOUT_S`."""
 HEAL_S: Final = 40.0
-"""Within which replicas must agree by themselves: comparisons come every few seconds here (`run.HEALING`)."""
+"""Time within which replicas must converge on their own. Anti-entropy runs every few seconds (`run.REPAIR_LIMITS`)."""
 AGREEMENT_S: Final = 10.0
-"""Within which replicas must agree after the reads that repair them."""
+"""Time within which replicas must agree after read repair."""
 TRANSACTIONS_S: Final = 20.0
-"""Within which nothing may be left of transactions whose coordinators are dead."""
+"""Time within which transactions whose coordinators crashed must be fully resolved."""
 PURGE_S: Final = 20.0
-"""Within which deletes must be purged, beyond gc_grace, where waiting is cut short (`haste`)."""
+"""Time after gc_grace within which tombstones must be purged, given the waits in `short_timeouts`."""
 REVIVED_PART: Final = 0.3
-"""How many of the runs end with a kill of their own."""
+"""Fraction of the eligible runs that end with a `RestartCheck`."""
 POLL_S: Final = 0.25
 POLL_S_MAX: Final = 2.0
 
@@ -54,13 +50,13 @@ Shown = str | int | None
 
 
 def _latest(host: SimHost, key: bytes, row: KeyState) -> KeyState:
-    """Return what a node knows of a key: a commit may be in memory only."""
+    """Return a node's newest state of a key: the cached one if there is one, since a commit may be only in memory."""
     register = host.node.registers.peek(key)
     return row if register is None else register.latest
 
 
 class Rest:
-    """The end of one run."""
+    """The checks at the end of a run, after all faults have been healed."""
 
     def __init__(self, scenario: Scenario, watch: Watch, nemesis: Nemesis) -> None:
         self._scenario, self._watch, self._nemesis = scenario, watch, nemesis
@@ -68,8 +64,10 @@ class Rest:
         self._ahead_s = clock_ahead_s(scenario)
 
     async def come(self) -> None:
-        """Let the replicas be repaired, agree, show the same to everybody, and take writes: where clocks were wrong no
-        later than elsewhere (R2-R5)."""
+        """Check that replicas converge, return the same values to all clients, and accept writes.
+
+        Past clock faults must not delay this (R2-R5).
+        """
         await self._operations_end()
         if not self._scenario.cluster.compares:
             await self._hints_heal()
@@ -85,7 +83,7 @@ class Rest:
         self._check_registers()
         await self._transactions_end()
         ttls_ms = [act.ttl_ms for acts in self._scenario.clients for act in acts]
-        if any(ttls_ms):  # by the latest clock of all
+        if any(ttls_ms):  # wait until every TTL has expired on the slowest clock
             await asyncio.sleep(max(ttls_ms) / 1000 + self._ahead_s + clock_behind_s(self._scenario))
         if self._scenario.cluster.gc_grace_s:
             await self._purges()
@@ -95,22 +93,25 @@ class Rest:
             await Revival(self._world, self._nemesis).come()
 
     def _is_calm(self) -> bool:
-        """Return whether nothing lasts that would excuse a restarted node."""
+        """Return whether the run has no lasting fault or setting that would invalidate a `RestartCheck`."""
         cluster = self._scenario.cluster
         is_whole = all(host.is_serving for host in self._world.members) and not self._nemesis.damaged
         is_usual = cluster.mix == "allow" and cluster.durability == "fsync"
         return is_whole and is_usual and clocks_are_right(self._scenario)
 
     async def _hints_heal(self) -> None:
-        """Replicas come to agree by hints alone, unless these are excused."""
+        """Check that hints alone make the replicas converge, unless the run is exempt. Then enable anti-entropy."""
         differing = await self._disagreement(HEAL_S)
         if differing and not excuse(self._world, self._scenario, self._watch.recorder.operations):
             broken("a hint was lost", differing)
         compare_again(self._world)
 
     async def _operations_end(self) -> None:
-        """No node works any more on what clients asked for: an operation whose client was told that its outcome is
-        unknown runs until its deadline, which is of its first coordinator's time (R24)."""
+        """Wait until no node has a client request in flight.
+
+        An operation reported as unknown keeps running until its deadline, which is set by its first coordinator's clock
+        (R24).
+        """
         end_s = self._world.loop.now_s + READ_TIMEOUT_S + self._ahead_s + clock_behind_s(self._scenario)
         while busy := [host.name for host in self._world.hosts if host.is_serving and host.node.statistics.in_flight]:
             if self._world.loop.now_s > end_s:
@@ -118,7 +119,7 @@ class Rest:
             await asyncio.sleep(POLL_S)
 
     async def _transactions_end(self) -> None:
-        """No intent and no debt stands anywhere (R55); damaged disks cannot tell."""
+        """Wait until no intent or commit record remains (R55). Nodes with corrupted disks are skipped."""
         end_s = self._world.loop.now_s + TRANSACTIONS_S
         while left := [
             f"{key[2:]!r} at {host.name}"
@@ -132,10 +133,10 @@ class Rest:
             await asyncio.sleep(POLL_S)
 
     async def _purges(self) -> None:
-        """Every tombstone goes from every disk once it is old enough, unless a replica stays out, which it waits for;
-        and no restart brings it back.
+        """Check that every tombstone is purged from every disk, and that a restart does not bring it back.
 
-        Not as soon where clocks were ahead: no floor is raised to a promise of a time that has not come (R36).
+        A purge waits for all replicas, so the check is skipped if a node is down or corrupted. It allows extra time if
+        clocks were ahead, because a floor is never raised to a promise from the future (R36).
         """
         if not all(host.is_serving for host in self._world.members) or self._nemesis.damaged:
             return
@@ -152,7 +153,7 @@ class Rest:
             broken("replicas do not agree after a restart", differing)
 
     def _tombstones(self) -> str:
-        """Return the keys anywhere that are a tombstone, or should be by now, for a person."""
+        """Return a readable list of the tombstones and expired values that remain on any node, or ""."""
         left = []
         for host in self._world.members:
             for key, row in host.engine.scan(b"", b"\xff\xff"):
@@ -181,7 +182,7 @@ class Rest:
     async def _read(
         self, kv: kvclient.Kv, key: str, consistency: Any, r: Callable[[], int], *, is_final: bool = False
     ) -> Shown:
-        """Read one key until it can be read, which must soon be so."""
+        """Read a key and record the result, retrying for up to `READ_TIMEOUT_S`."""
         recorder = self._watch.recorder
         end_s = self._world.loop.now_s + READ_TIMEOUT_S
         while True:
@@ -200,14 +201,16 @@ class Rest:
             await asyncio.sleep(POLL_S)
 
     async def _check_scan(self, kv: kvclient.Kv, stands: dict[str, Shown]) -> None:
-        """A scan shows what single reads show; what may expire in between is left out."""
+        """Check that a scan returns the same values as single reads. Keys with a TTL are skipped, since they may
+        expire.
+        """
         scanned = {item.key: self._watch.shown(item) async for item in kv.scan("")}
         for key, shown in stands.items():
             if not key.startswith("t") and scanned.get(key) != shown:
                 broken("a scan shows something else", f"{key}: {scanned.get(key)!r}, and a read {shown!r}")
 
     async def _check_watchers(self, stands: dict[str, Shown]) -> None:
-        """Who watches has been shown what stands."""
+        """Check that every live watcher eventually receives its key's final value."""
         end_s = self._world.loop.now_s + SHOWN_S
         for watcher in self._watch.watchers:
             if watcher.name in self._nemesis.dead_clients:
@@ -221,7 +224,9 @@ class Rest:
     # -- writes
 
     async def _write_everywhere(self) -> None:
-        """Every node takes writes from a client that reaches no other, of a new key and of keys of the run."""
+        """Check that each node accepts writes, to new and existing keys, from a client that can reach
+        only that node.
+        """
         hosts, keys = self._world.members, self._scenario.keys
         for host in hosts:
             if host.is_serving:
@@ -237,15 +242,15 @@ class Rest:
             await self._write(kv, host, key, is_strong=True)
 
     async def _write(self, kv: kvclient.Kv, host: SimHost, key: str, *, is_strong: bool) -> None:
-        """Write one key until it can be written, which must soon be so.
+        """Write a key through `host`, retrying for up to `READ_TIMEOUT_S`.
 
-        An eventual write goes to all its replicas: else nobody would notice one that takes none.  A node dies of damage
-        that it finds now.
+        An eventual write waits for all live replicas, so that one that rejects writes is noticed. The node may exit
+        here if the write makes it detect corruption.
         """
         consistency: Any = "strong" if is_strong else "eventual"
         end_s, poll_s = self._world.loop.now_s + READ_TIMEOUT_S, POLL_S
         while host.is_serving:
-            value = f"{host.name} at {self._world.loop.now_s}".encode()  # each is written once, as the oracle insists
+            value = f"{host.name} at {self._world.loop.now_s}".encode()  # the oracle requires unique values
             index = self._watch.last_writes.invoke(_writer_at(host), "write", key, value.decode(), mode=consistency)
             w = None if is_strong else self._live_count(key)
             try:
@@ -264,29 +269,29 @@ class Rest:
         self._check_damaged(host)
 
     def _check_damaged(self, host: SimHost) -> None:
-        """Nothing else is a reason not to serve."""
+        """Check that a node that is not serving has a corrupted disk, which is the only valid reason."""
         if host.index not in self._nemesis.damaged:
             broken("a node does not serve after all faults have ended", f"{host.name}: {host.death}")
 
-    # -- agreement
+    # -- convergence
 
     async def _disagreement(self, within_s: float) -> str:
-        """Wait until all replicas show the same of every key; return what still differs after `within_s`."""
+        """Wait up to `within_s` seconds for all replicas to converge. Return the remaining differences, or ""."""
         end_s = self._world.loop.now_s + within_s
         while (differing := self._differing()) and self._world.loop.now_s < end_s:
             await asyncio.sleep(POLL_S)
         return differing
 
     def _differing(self) -> str:
-        """Return the keys of which owners show different versions, or hold proposals that nobody settles (R32), for a
-        person; empty if there are none."""
+        """Describe the keys whose replicas differ in version or hold an undecided proposal (R32), or return ""."""
         texts = []
         for key in self._scenario.keys:
             shown = {}
             for host in self._live_owners(key):
-                if host.index not in self._nemesis.damaged:  # it dies of its damage when it looks
+                if host.index not in self._nemesis.damaged:  # the read would make a corrupted node exit
                     image = host.node.registers.get(self._watch.row_key(key)).durable
-                    body = b"" if image.settled and not image.overlay else visible_body(image)  # as good as absent, R38
+                    # settled means absent (R38)
+                    body = b"" if image.settled and not image.overlay else visible_body(image)
                     shown[host.name] = version_text(body_version(body))
                     if image.accepted_ballot:
                         texts.append(f"{key}: {host.name} does not know whether its proposal is chosen")
@@ -311,7 +316,7 @@ class Rest:
 
 
 def own_key(node: int) -> str:
-    """Return the key that only the writer at a node writes."""
+    """Return the key that only the final writer at `node` writes."""
     return f"w{node}"
 
 
@@ -320,17 +325,17 @@ def _writer_at(host: SimHost) -> str:
 
 
 def clocks_are_right(scenario: Scenario) -> bool:
-    """Return whether no clock is ever wrong, so that time is what all of them say."""
+    """Return whether the scenario has no clock offsets and no clock faults."""
     return not (any(scenario.cluster.offsets_ms) or any(fault.kind in CLOCK_FAULTS for fault in scenario.faults))
 
 
 def clock_ahead_s(scenario: Scenario) -> float:
-    """Return how far ahead a clock may have been at the most."""
+    """Return an upper bound, in seconds, on how far any clock was ahead."""
     return _clock_wrong_s(scenario, 1)
 
 
 def clock_behind_s(scenario: Scenario) -> float:
-    """Return how far behind a clock may have been at the most."""
+    """Return an upper bound, in seconds, on how far any clock was behind."""
     standing_ms = sum(fault.for_ms for fault in scenario.faults if fault.kind == "frozen clock")
     return _clock_wrong_s(scenario, -1) + standing_ms / 1000
 

@@ -1,11 +1,8 @@
-"""The last thing that happens to a cluster: nodes are killed after a write, and asked with default options as soon as
-they serve again (R65).
+"""The last check of a run: kill nodes after a write, and query them as soon as they serve again (R65).
 
-Decides: who is killed, what was written before, and what must be seen at once.  Leaves to others: faults, which have
-ended, so that nothing excuses an answer that is too old.
-
-What a strong write has left, and every node has had the time to hear of, a restarted node shows with its first answer;
-an eventual write made through it on top of that stands.
+All faults have ended, so a stale response is a violation. Once every replica has had time to learn of a strong write, a
+restarted node must return it to its first eventual read. An eventual write made through that node must then supersede
+it.
 """
 
 from __future__ import annotations
@@ -22,22 +19,24 @@ from scripts.harness.simulator.violation import broken
 
 TIMEOUT_S: Final = 10.0
 HEARD_S: Final = 1.0
-"""Within which all replicas have heard of a write, where nothing is wrong."""
+"""Time within which all replicas learn of a write when there are no faults."""
 _KEYS: Final = {"r-new": False, "r-old": False, "r-gone": True}
-"""Keys of its own, and whether the last strong write deletes them."""
+"""The keys that this check uses, and whether the last strong write deletes each one."""
 
 Shown = bytes | None
 
 
 class Revival:
-    """One kill of some nodes, and what follows."""
+    """Kills and restarts one node or all nodes, and checks their first responses."""
 
     def __init__(self, world: SimWorld, nemesis: Nemesis) -> None:
         self._world, self._nemesis = world, nemesis
         self._rng = world.stream("revival")
 
     async def come(self) -> None:
-        """Write, kill, read and write again."""
+        """Write, kill and restart the nodes, then read and write again. Raises Violation on a stale or
+        failed response.
+        """
         try:
             await self._come()
         except KvError as error:
@@ -62,7 +61,7 @@ class Revival:
     async def _write_before(self, kv: kvclient.Kv) -> None:
         await kv.put("r-old", b"first", consistency="strong", timeout=TIMEOUT_S)
         await kv.put("r-gone", b"first", consistency="eventual", timeout=TIMEOUT_S)
-        await asyncio.sleep(self._rng.choice((0.0, 3.0)))  # after some seconds marks are on disks
+        await asyncio.sleep(self._rng.choice((0.0, 3.0)))  # after a few seconds, commit notifications are on disk
         for key, is_deleted in _KEYS.items():
             if is_deleted:
                 await kv.delete(key, consistency="strong", timeout=TIMEOUT_S)

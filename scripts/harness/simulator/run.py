@@ -1,10 +1,8 @@
-"""Runs one scenario to its verdict: what goes wrong goes wrong, then all is mended and the cluster must come to rest.
+"""Run one scenario and return its verdict.
 
-Decides: the two phases, and that every call ends in the second.  Leaves to others: the world, the faults, the clients,
-what rest is (`rest`), and what the clients' history must satisfy (`checkers`).
-
-*Safety*: clients work while faults come and go; the oracle checks every row and every answer.  *Liveness*: all faults
-have ended; every call ends, replicas come to agree, and what the clients saw is judged as a whole.
+A run has two phases. *Safety*: clients work while faults come and go, and the oracle checks every row and every
+response. *Liveness*: all faults are healed, every call must finish and the replicas must converge (`quiescence`).
+Finally, `checkers` verifies the whole client history.
 """
 
 from __future__ import annotations
@@ -39,9 +37,9 @@ from scripts.harness.simulator.workload import Watch, Worker
 
 PARTITIONS: Final = 8
 EXCEPTION: Final = "an exception"
-"""How the name of a check begins if what it caught is an exception that nobody expects."""
+"""Prefix of the check name when a run fails with an unexpected exception."""
 HEALING: Final[dict[str, Any]] = {"repair_interval_s": 3.0, "tree_rebuild_s": 24.0, "tree_leaves_max": 1 << 12}
-"""What nodes do in minutes and days they do in seconds here; a scenario's own limits go before."""
+"""Limits that make repair run in seconds instead of minutes or days. A scenario's own limits take precedence."""
 _STEPS_MAX: Final = 3_000_000
 
 OnEvent = Callable[..., None]
@@ -49,7 +47,7 @@ OnEvent = Callable[..., None]
 
 @dataclass(frozen=True)
 class Problem:
-    """What was broken.  `check` is the same for the same mistake, whatever the keys and times; the text says how."""
+    """A failed check. `check` names it, independently of keys and times, and `text` gives the details."""
 
     check: str
     text: str
@@ -58,7 +56,7 @@ class Problem:
 
 @dataclass(frozen=True)
 class Verdict:
-    """How a run ended: `problem` is None if everything held."""
+    """The result of one run. `problem` is None if all checks passed."""
 
     scenario: Scenario
     problem: Problem | None
@@ -67,17 +65,17 @@ class Verdict:
     virtual_s: float
     history: list[Operation] = field(repr=False)
     purged: int = 0
-    """Rows of tombstones that were removed."""
+    """Number of tombstone rows that were purged."""
     unjudged: int = 0
-    """Keys whose history was too hard for a checker: neither good nor bad."""
+    """Number of key histories for which a checker ran out of budget, so that their result is unknown."""
 
     def count(self, status: str) -> int:
-        """Return how many operations ended so: ok, fail, info."""
+        """Return the number of operations that ended with `status`: "ok", "fail" or "info"."""
         return sum(operation.status == status for operation in self.history)
 
 
 def run(scenario: Scenario, on_event: OnEvent | None = None) -> Verdict:
-    """Run a scenario.  `on_event` hears what happens, for people; it changes nothing."""
+    """Run a scenario and return its verdict. `on_event` receives events for display and does not affect the run."""
     trial = Trial(scenario, on_event)
     problem = None
     try:
@@ -101,7 +99,7 @@ def run(scenario: Scenario, on_event: OnEvent | None = None) -> Verdict:
 
 @contextmanager
 def problems() -> Iterator[None]:
-    """Turn whatever a broken cluster does into a Violation; what is wrong with the simulator itself passes."""
+    """Convert failures of the simulated cluster into Violation. Errors in the simulator itself propagate unchanged."""
     try:
         yield
     except SimStuck as stuck:
@@ -118,7 +116,7 @@ def problems() -> Iterator[None]:
 
 
 def config_of(cluster: Cluster) -> Config:
-    """Return the configuration of a scenario's cluster.  Its limits may lie beyond what a cluster file may say."""
+    """Return the node configuration for a scenario's cluster. Its limits may be outside what a cluster file allows."""
     store = StoreConfig(
         replicas=cluster.replicas,
         q1=cluster.q1,
@@ -136,7 +134,7 @@ def config_of(cluster: Cluster) -> Config:
 
 
 class Trial:
-    """One run of one scenario."""
+    """One run of a scenario: the simulated world with its oracle, nemesis and workload."""
 
     def __init__(self, scenario: Scenario, on_event: OnEvent | None = None) -> None:
         self.scenario = scenario
@@ -166,13 +164,15 @@ class Trial:
         self._tasks: dict[str, asyncio.Task[None]] = {}
 
     def _on_start(self, host: SimHost) -> None:
-        """A process was started."""
+        """Attach the oracle to a node process that has just started, and disable anti-entropy if the
+        scenario says so.
+        """
         witness(host, self.oracle)
         if host.is_up and not self.scenario.cluster.compares and not self.nemesis.is_over:
             stop_comparing(host)
 
     def go(self) -> None:
-        """Run it.  Raises Violation."""
+        """Run the scenario and check its history. Raises Violation if a check fails."""
         cluster = self.scenario.cluster
         with hastened(is_purged=cluster.gc_grace_s > 0, outcomes=cluster.outcomes):
             self.world.run(self._main())
@@ -203,7 +203,7 @@ class Trial:
         await Rest(self.scenario, self.watch, self.nemesis).come()
 
     def _working(self) -> list[asyncio.Task[None]]:
-        """Return the clients that live and are not done; raises what one of them found."""
+        """Return the tasks of the clients that are still running. Re-raises the exception of any client that failed."""
         for task in self._tasks.values():
             if task.done():
                 task.result()
@@ -211,7 +211,7 @@ class Trial:
         return [self._tasks[name] for name in names if not self._tasks[name].done()]
 
     async def _clients_end(self) -> None:
-        """Every call of every client ends."""
+        """Wait for all clients to finish their calls, and fail if they take too long."""
         acts = [act for acts in self.scenario.clients for act in acts]
         bound_s = 30.0 + sum(_longest_s(act) for act in acts)
         end_s = self.world.loop.now_s + bound_s
@@ -222,14 +222,16 @@ class Trial:
             await asyncio.wait(working, timeout=1.0)
 
     def _judge(self) -> None:
-        """Judge what clients saw."""
+        """Run the history checkers, and raise Violation for the first finding."""
         report = check_history(map(self._owed, self.watch.recorder.operations))
         self.unjudged = len(report.unknown)
         for finding in report.findings:
             broken(finding.checker, f"{finding.key}: {finding.message}", map(_line, finding.evidence))
 
     def _owed(self, operation: Operation) -> Operation:
-        """Return an operation as it is judged: an eventual write all of whose disks stay out may be seen or not."""
+        """Return the operation, with its outcome changed to unknown if it is an eventual write whose disks were all
+        lost.
+        """
         version = parse_etag(operation.saw_etag or "")
         if operation.is_strong or operation.is_read or version is None:
             return operation
@@ -240,7 +242,7 @@ class Trial:
 
 
 def _line(operation: Operation) -> str:
-    """Return an operation as a line of evidence: when, who, what."""
+    """Format an operation as a line of evidence: its times, its process and its description."""
     asked_ms = operation.call_ns / 1e6 - EPOCH_S * 1000
     until = "?" if operation.return_ns is None else f"{operation.return_ns / 1e6 - EPOCH_S * 1000:.3f}"
     return f"{asked_ms:.3f} to {until} ms  process {operation.process}: {describe(operation)}"

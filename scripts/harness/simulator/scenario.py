@@ -1,6 +1,7 @@
-"""What one run is: a cluster, its clients and every operation of theirs, and the faults, as plain data.
+"""A scenario as plain data: the cluster, every call of every client, and the faults.
 
-So it can be drawn from a seed (`swarm`), written down, cut smaller (`shrink`) and run again.
+A scenario can be generated from a seed (`swarm`), saved, shrunk (`shrink`) and replayed. The field names are the keys
+of a scenario file.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ import msgspec
 
 @dataclass(frozen=True)
 class Cluster:
-    """The nodes, and the settings that all of them have."""
+    """The size and settings of a simulated cluster."""
 
     nodes: int = 3
     replicas: int = 3
@@ -23,28 +24,30 @@ class Cluster:
     mix: str = "allow"
     limits: dict[str, int | float] = field(default_factory=dict)
     offsets_ms: tuple[int, ...] = ()
-    """How wrong each node's wall clock is from the start; empty: not at all."""
+    """The initial error of each node's wall clock. Empty means that all clocks are correct."""
     delay_ms: tuple[float, float] = (0.1, 1.0)
-    """Between which bounds the links delay what they carry when nothing is wrong."""
+    """Minimum and typical maximum link delay when no fault is active."""
     sync_ms: float = 0.0
-    """What a healthy disk needs for a sync."""
+    """Time that a healthy disk takes to sync; 0 selects the default."""
     is_fifo: bool = False
-    """True: callbacks of one host run in the order of their making, as a real loop runs them."""
+    """If true, each host's callbacks run in FIFO order, as on a real event loop. Otherwise they run in random order."""
     compares: bool = True
-    """False: no node compares its trees with another's before all faults have ended; hints must do (`hints_only`)."""
+    """If false, anti-entropy is off until all faults have ended, so hints alone must repair replicas (`hints_only`)."""
     gc_grace_s: int = 0
-    """How long deletes are kept; 0: longer than any run.  If not, waiting is cut short all over the purge (`haste`)."""
+    """How long tombstones are kept; 0 means longer than any run. Other values also enable the purge's
+    `short_timeouts`.
+    """
     outcomes: int = 0
-    """How many outcomes of operations a key remembers; 0: as many as ever."""
+    """Capacity of each key's deduplication table; 0 keeps the default."""
     merges: bool = False
-    """There are stores whose values merge (`joined`)."""
+    """Whether the cluster has CRDT stores (`crdt_check`)."""
     spares: int = 0
-    """Machines beside the nodes, that may join."""
+    """Number of extra hosts that may join the cluster."""
 
 
 @dataclass(frozen=True)
 class Act:
-    """One call of a client.  `copies` is R or W (0: the default, -1: "any"); what a call has no use for is ignored."""
+    """One client call. `copies` is R or W (0: the default, -1: "any"). Fields that do not apply to `f` are ignored."""
 
     f: str
     keys: tuple[str, ...]
@@ -55,17 +58,21 @@ class Act:
     pause_ms: float = 0.0
     """How long the client waits before the call."""
     option: str = ""
-    """Of a lock: for how many times its ttl it is held."""
-    """"once": exactly_once;  "named": under an operation id of its own;  "settle": ask until the outcome is known."""
+    """For a lock: how long it is held, as a multiple of its TTL."""
+    """For a write: "once" sets exactly_once, "named" passes an operation id, and "settle" retries until the outcome is
+    known.
+    """
     in_session: bool = False
-    """It belongs to the client's session, which now and then goes on at another client."""
+    """Whether the call is part of the client's session, which occasionally moves to another client."""
     max_age_ms: int = 0
-    """How old the answer to a read may be; a write has such a read beside it."""
+    """How stale a read's response may be. On a write, a non-zero value adds such a read concurrently."""
 
 
 @dataclass(frozen=True)
 class Fault:
-    """Something that goes wrong from `at_ms` for `for_ms`; `nodes` and `amount` mean what `faults` says for `kind`."""
+    """A fault that starts at `at_ms` and lasts `for_ms`. `faults.KINDS` defines `nodes` and `amount` for
+    each `kind`.
+    """
 
     kind: str
     at_ms: float
@@ -76,7 +83,7 @@ class Fault:
 
 @dataclass(frozen=True)
 class Change:
-    """What the operator does to the set of nodes, no sooner than `at_ms`; `rings` says what `what` means."""
+    """A membership change, requested no earlier than `at_ms`. `what` is "join", "leave", "replace" or "apply"."""
 
     what: str
     at_ms: float
@@ -85,32 +92,32 @@ class Change:
 
 @dataclass(frozen=True)
 class Scenario:
-    """One run.  `seed` also seeds the scheduler and every delay, so the same scenario runs the same way."""
+    """The complete description of a run. `seed` drives the scheduler and all delays, so the run is reproducible."""
 
     seed: int
     cluster: Cluster
     clients: tuple[tuple[Act, ...], ...]
     faults: tuple[Fault, ...] = ()
     value_bytes: int = 0
-    """Length to which values are padded."""
+    """Length in bytes to which values are padded."""
     changes: tuple[Change, ...] = ()
 
     @property
     def keys(self) -> tuple[str, ...]:
-        """Every key that some operation names, in order, but for locks, those whose values merge, and the ledger."""
+        """The sorted keys that the calls use, except those of locks, CRDTs and the transaction workload."""
         acts = [act for acts in self.clients for act in acts if act.f not in ("join", "ledger", "lock")]
         return tuple(sorted({key for act in acts for key in act.keys}))
 
     @property
     def operations(self) -> int:
-        """The number of calls."""
+        """The total number of client calls."""
         return sum(map(len, self.clients))
 
     def to_json(self) -> str:
-        """Return the scenario as text that `from_json` reads."""
+        """Return the scenario as JSON that `from_json` can read."""
         return json.dumps(asdict(self), indent=1)
 
     @staticmethod
     def from_json(text: str) -> Scenario:
-        """Return the scenario that `to_json` wrote.  Raises ValueError for anything else."""
+        """Parse a scenario written by `to_json`. Raises ValueError for any other input."""
         return msgspec.json.decode(text, type=Scenario)

@@ -1,8 +1,8 @@
-"""Makes small what would take too long or too many: what a purge waits for, where deletes are purged, and what a key
-remembers, in some runs.  Minutes of the product are moments here, and a thousand clients are three.
+"""Shorten the product's timeouts and shrink its limits, so that short runs reach purges and deduplication evictions.
 
-Decides: which waits and bounds are smaller, and by how much.  Safety rests on none of them: R24 lets an outcome be
-forgotten by the time of a ballot, whatever the margin; the others only say when something is tried (again).
+Waits of minutes become fractions of a second, and three clients can fill a deduplication table sized for a thousand.
+Safety depends on none of these values: R24 expires an outcome by ballot time whatever the margin, and the others only
+control when work is attempted or retried.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from scripts.harness.simulator.patching import Patcher
 from scripts.harness.simulator.watchers import WAIT_S
 
 KEPT_MS: Final = 500
-"""How long outcomes are kept beyond their deadlines, in place of `window.KEEP_AFTER_DEADLINE_MS`."""
+"""How long outcomes are kept after their deadlines. Replaces `dedup.KEEP_AFTER_DEADLINE_MS`."""
 _WAITS: Final[tuple[tuple[Any, str, float], ...]] = (
     (dedup, "KEEP_AFTER_DEADLINE_MS", KEPT_MS),
     (purge, "_QUIET_S", 0.2),
@@ -32,8 +32,11 @@ CROWDED_AFTER_MS: Final = 20
 
 @contextmanager
 def hastened(*, is_purged: bool, outcomes: int = 0) -> Iterator[None]:
-    """While the context lasts let waits be short if deletes are purged, and each key remember so many outcomes, half of
-    them beyond their deadlines (0: as many as ever)."""
+    """Patch the product's timeouts and limits for the duration of the context.
+
+    `is_purged` also shortens the purge's waits. `outcomes` limits each key's deduplication table to that many entries,
+    half of which may be past their deadlines; 0 keeps the default.
+    """
     smaller = [(watch, "WAIT_S", WAIT_S), (reconfiguration, "_STEP_S", 0.05), *(_WAITS if is_purged else ())]
     if outcomes:
         smaller += [(dedup, "ENTRIES_MAX", outcomes), (dedup, "KEPT_LATE_MAX", outcomes // 2)]
@@ -45,5 +48,5 @@ def hastened(*, is_purged: bool, outcomes: int = 0) -> Iterator[None]:
 
 
 def kept_ms(*, is_purged: bool) -> int:
-    """Return how long outcomes are kept beyond their deadlines in such a run."""
+    """Return how long outcomes are kept after their deadlines in a run with or without purges."""
     return KEPT_MS if is_purged else dedup.KEEP_AFTER_DEADLINE_MS

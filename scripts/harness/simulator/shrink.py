@@ -1,10 +1,9 @@
-"""Makes a failing scenario as small as it can while the same check still fails.
+"""Shrink a failing scenario as far as possible while the same check still fails.
 
-Decides: what is tried to be left out, and in which order: faults, clients, operations, then what the cluster has of
-its own.  Leaves to others: running (`run`).
+It tries to remove faults, clients, operations and non-default cluster settings, in that order. Any removal changes
+every later scheduling decision, so each candidate is tried with several scheduler seeds.
 
-Leaving anything out changes every later draw of the scheduler, so a smaller scenario is tried under a few scheduler
-seeds.  Source: Zeller and Hildebrandt, "Simplifying and isolating failure-inducing input" (2002).
+Source: Zeller and Hildebrandt, "Simplifying and isolating failure-inducing input" (2002).
 """
 
 from __future__ import annotations
@@ -25,14 +24,16 @@ OnProgress = Callable[[Scenario, int], None]
 
 
 def shrink(failed: Verdict, runs_max: int = 400, on_progress: OnProgress = lambda scenario, runs: None) -> Verdict:
-    """Return the verdict of the smallest scenario found that fails the same check.  `on_progress` hears of each
-    improvement, and how many runs it took so far."""
+    """Return the verdict of the smallest scenario found that fails the same check as `failed`.
+
+    `on_progress` is called with each smaller scenario and the number of runs so far.
+    """
     assert failed.problem is not None, "this scenario does not fail"
     return _Shrinking(failed, runs_max, on_progress).go()
 
 
 class _Shrinking:
-    """One search."""
+    """The state of one shrinking search: the smallest failure so far and the number of runs used."""
 
     def __init__(self, failed: Verdict, runs_max: int, on_progress: OnProgress) -> None:
         assert failed.problem is not None
@@ -40,7 +41,7 @@ class _Shrinking:
         self._runs, self._runs_max, self._on_progress = 0, runs_max, on_progress
 
     def go(self) -> Verdict:
-        """Try to leave things out until nothing more can go."""
+        """Apply all reductions until none succeeds, and return the verdict of the smallest failure."""
         is_better = True
         while is_better:
             is_better = False
@@ -49,7 +50,7 @@ class _Shrinking:
         return self._best
 
     def _pass(self, smaller: Callable[[Scenario], Iterator[Scenario]]) -> bool:
-        """Try each candidate of a kind, from the best so far again after each success; return whether any was one."""
+        """Try the candidates that `smaller` yields, restarting after each success. Return whether any succeeded."""
         is_better, candidates = False, smaller(self._best.scenario)
         while (candidate := next(candidates, None)) is not None:
             if self._runs >= self._runs_max:
@@ -70,7 +71,7 @@ class _Shrinking:
 
 
 def _without(things: Sequence[T]) -> Iterator[tuple[T, ...]]:
-    """Yield the sequence without large parts of it first, then without single things."""
+    """Yield copies of `things` with one chunk removed, from halves down to single elements."""
     size = len(things) // 2
     while size:
         for start in range(0, len(things), size):
@@ -86,7 +87,9 @@ def _fewer_faults(scenario: Scenario) -> Iterator[Scenario]:
 
 
 def _fewer_clients(scenario: Scenario) -> Iterator[Scenario]:
-    """Clients keep their numbers, which faults name: one that is left out has nothing to do."""
+    """Yield scenarios in which one client makes no calls. The client stays, because faults refer to
+    clients by number.
+    """
     for number, acts in enumerate(scenario.clients):
         if acts:
             yield _with_acts(scenario, number, ())
@@ -105,7 +108,7 @@ def _with_acts(scenario: Scenario, number: int, acts: tuple[Act, ...]) -> Scenar
 
 
 def _plainer(scenario: Scenario) -> Iterator[Scenario]:
-    """Leave out what the cluster has of its own: limits, wrong clocks, delays, padding."""
+    """Yield scenarios with one setting reset to its default, such as padding, clock offsets, delays or a limit."""
     plain, cluster = Cluster(), scenario.cluster
     if scenario.value_bytes:
         yield replace(scenario, value_bytes=0)

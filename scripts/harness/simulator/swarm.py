@@ -1,10 +1,9 @@
-"""Scenarios drawn from seeds.
+"""Generate a scenario from a seed, using swarm testing.
 
-Decides: what is drawn, and how often.  Leaves to others: what a fault does to the world (`faults`), what an operation
-does through the client (`workload`), and the order of everything (the kernel's scheduler, seeded by `Scenario.seed`).
+Each seed first chooses which kinds of keys, operations and faults its run has at all. A run with everything enabled
+rarely explores any feature deeply; a run without reads, for example, lets unread writes accumulate.
 
-*Swarm*: each seed first draws which kinds of keys, operations and faults it has at all.  A run with everything at once
-seldom gets deep into anything; a run without reads, say, lets unread writes pile up.
+Mutants have fixed budgets of seeds, so keep the order of the draws and the strings that seed the generators unchanged.
 
 Sources: Groce et al., "Swarm testing" (2012); FoundationDB's BUGGIFY for the limits.
 """
@@ -31,7 +30,9 @@ SHAPES: Final = (
     (5, 5, 2, 4),
     (7, 3, 2, 2),
 )
-"""(nodes, N, Q1, Q2): the smallest cluster most often, for it runs fastest and shows most."""
+"""Choices for (nodes, N, Q1, Q2). The smallest cluster is the most frequent, because it is fastest and
+finds the most.
+"""
 
 LIMITS: Final[dict[str, tuple[float, ...]]] = {
     "registers_max": (1, 2, 65536, 65536),
@@ -44,21 +45,23 @@ LIMITS: Final[dict[str, tuple[float, ...]]] = {
     "hedge_max_s": (0.004, 0.1),
     "max_offset_ms": (100, 500),
 }
-"""Bounds that a seed may draw far from their defaults, so that rare paths are walked often."""
+"""Choices for limits, some far from their defaults, so that rare code paths run often."""
 STEADY: Final[dict[str, float]] = {"reconnect_min_s": 0.02, "reconnect_max_s": 0.2, "heartbeat_s": 0.3}
-"""Bounds that all runs share: links come back and are found dead in the time scale of a run."""
+"""Limits shared by all runs, so that links reconnect and failures are detected within a short run."""
 
 OFFSETS_MS: Final = (0, 0, 60, -60, 400, -3000, 20_000)
-"""How wrong a node's clock is, where clocks are wrong at all."""
+"""Choices for a node's clock error, in runs that have clock errors."""
 
 KEY_KINDS: Final = ("strong", "mixed", "eventual", "ttl", "counter")
-"""What is done to a key, told by the first letter of its name."""
+"""The kinds of per-key workload. The first letter of a key's name gives its kind."""
 
 
 @dataclass(frozen=True)
 class Bias:
-    """What all scenarios of a campaign have in common; what is None or empty is drawn.  For mutants that need more of
-    something than the swarm gives them, and for looking at one thing by hand."""
+    """Parameters that are fixed for all scenarios of a campaign. A field that is None or empty is drawn at random.
+
+    Use a bias for a mutant that needs a rare condition, or to explore one feature by hand.
+    """
 
     shapes: tuple[tuple[int, int, int, int], ...] = ()
     key_kinds: tuple[str, ...] = ()
@@ -71,47 +74,47 @@ class Bias:
     is_steered: bool | None = None
     sync_ms: float | None = None
     offsets_ms: tuple[int, ...] = ()
-    """Among which each node's clock error is drawn."""
+    """Choices for each node's clock error."""
     horizon_ms: float | None = None
     compares: bool = True
-    """False: replicas are not compared, so that hints must do."""
+    """If false, anti-entropy is disabled and hints alone must repair replicas."""
     copies: tuple[int, ...] = ()
-    """Among which W and R of eventual calls are drawn."""
+    """Choices for W and R of eventual calls."""
     is_purged: bool = False
-    """True: deletes are purged during the run."""
+    """Whether tombstones are purged during the run."""
     rest_ms: float = 0.0
-    """How long all clients rest in the middle of such a run."""
+    """How long all clients pause in the middle of a run with purges."""
     outcomes: int = 0
-    """How many outcomes a key remembers; 0: as many as ever."""
+    """Capacity of each key's deduplication table; 0 keeps the default."""
     joins: bool = False
-    """True: much is done to values that merge."""
+    """Whether most calls are CRDT operations."""
     watchers: int = 0
-    """How many clients watch a key."""
+    """Number of clients that watch a key."""
     locks: int = 0
-    """How often each client takes a lock."""
+    """Number of times that each client acquires a lock."""
     sums: bool = False
-    """True: counters are counted by `add`, not by `update`."""
+    """Whether counters are incremented with `add` instead of `update`."""
     has_sessions: bool = False
-    """True: strong calls of one key are those of sessions, or may be answered from memory."""
+    """Whether strong single-key calls may belong to a session or be served from the read cache."""
     changes: int = 0
-    """How often the set of nodes is changed."""
+    """Number of membership changes."""
     transactions: float = 0.0
-    """Which part of all calls are transactions over several keys."""
+    """Fraction of all calls that are multi-key transactions."""
 
 
 NO_BIAS: Final = Bias()
-"""Purges, and hints without comparisons, are drawn as well."""
+"""No bias: everything is drawn, including whether the run has purges or disables anti-entropy."""
 
 
 def draw(seed: int, bias: Bias = NO_BIAS) -> Scenario:
-    """Return the scenario of a seed."""
+    """Generate the scenario for `seed`, subject to `bias`."""
     rng = random.Random(f"scenario {seed}")
     cluster = _draw_cluster(rng, bias)
     horizon_ms = rng.choice((30.0, 300.0, 1000.0, 3000.0)) if bias.horizon_ms is None else bias.horizon_ms
     kinds = list(bias.key_kinds) or _some(rng, KEY_KINDS)
     if cluster.mix == "strong-only":
         kinds = [kind for kind in kinds if kind in ("strong", "ttl", "counter")] or ["strong"]
-    chance = random.Random(f"purges and hints {seed}")  # a stream of its own: other seeds draw what they always drew
+    chance = random.Random(f"purges and hints {seed}")  # a separate generator leaves the other draws unchanged
     is_purged, compares = chance.random() < PURGED_PART, chance.random() >= HINTED_PART
     later = random.Random(f"outcomes and rests {seed}")
     outcomes, rest_ms = later.choice(OUTCOMES), later.choice(RESTS_MS)
@@ -133,7 +136,7 @@ def draw(seed: int, bias: Bias = NO_BIAS) -> Scenario:
     if sums:
         clients = tuple(tuple(_as_sum(later, act) for act in acts) for acts in clients)
     joining = random.Random(f"joins {seed}")
-    may_join = is_free and not is_purged  # clocks may be wrong there, by which the age of what comes late is judged
+    may_join = is_free and not is_purged  # runs with purges age late writes by clocks, which may be wrong
     if (bias.joins or (may_join and joining.random() < JOINED_PART)) and cluster.mix == "allow":
         cluster = replace(cluster, merges=True)
         clients = tuple(tuple(_as_join(joining, act, cluster) for act in acts) for acts in clients)
@@ -158,13 +161,16 @@ def draw(seed: int, bias: Bias = NO_BIAS) -> Scenario:
 
 
 CHANGES: Final = (0, 0, 0, 0, 1, 2, 3)
-"""How often the set of nodes is changed."""
+"""Choices for the number of membership changes."""
 
 
 def _with_changes(
     seed: int, cluster: Cluster, bias: Bias, horizon_ms: float
 ) -> tuple[Cluster, Bias, tuple[Change, ...]]:
-    """Let nodes come, go, and lose their disks; as many stay as keys have copies, and no other disk is damaged."""
+    """Draw membership changes: joins, leaves, disk replacements and settings changes.
+
+    At least N nodes always remain, and faults that damage other disks are excluded.
+    """
     rng = random.Random(f"changes {seed}")
     count = rng.choice(CHANGES) if bias == NO_BIAS else bias.changes
     if not count:
@@ -177,7 +183,7 @@ def _with_changes(
     changes = []
     for at_ms in sorted(round(rng.uniform(0, horizon_ms), 3) for _ in range(count)):
         may_leave = len(members) > cluster.replicas
-        may_lose = cluster.q2 > 1  # else an answered write may have been on the lost disk alone
+        may_lose = cluster.q2 > 1  # otherwise an acknowledged write may exist only on the lost disk
         drawn = ["replace", "apply"] * may_lose + ["join"] * 2 * bool(waiting) + ["leave"] * 2 * may_leave
         if not drawn:
             break
@@ -192,31 +198,35 @@ def _with_changes(
 
 
 LOCKS: Final = (0, 0, 0, 0, 2)
-"""How often each client takes a lock."""
+"""Choices for the number of times that each client acquires a lock."""
 WATCHERS: Final = (0, 0, 0, 1, 3)
-"""How many clients watch a key."""
+"""Choices for the number of clients that watch a key."""
 OUTCOMES: Final = (0, 0, 0, 0, 3)
-"""How many outcomes a key remembers, where it is as if a thousand clients wrote it (0: as many as ever)."""
+"""Choices for the deduplication table's capacity (0: the default). A tiny table mimics a thousand
+clients on one key.
+"""
 HINTED_PART: Final = 0.15
-"""How many of the scenarios are healed by hints alone."""
+"""Fraction of scenarios in which hints alone repair replicas."""
 QUIET_MS: Final = (0.0, 8000.0, 16_000.0)
-"""How long faults go on after most calls, where hints must heal: a process that ends then owes, and has nothing on its
-way.  A last reader keeps the run from ending."""
+"""Choices for how long faults continue after most calls, in runs without anti-entropy.
+
+A process that ends in this period has pending hints but no writes in flight. A final reader keeps the run going.
+"""
 RESTS_MS: Final = (0.0, 5000.0)
-"""How long all clients rest in the middle, where deletes are purged: then they meet at keys that are just removed."""
+"""Choices for a pause of all clients in runs with purges, after which they contend for keys that were just purged."""
 SESSIONS_PART: Final = 0.3
-"""How many of the scenarios have sessions, and clients that remember."""
+"""Fraction of scenarios with sessions and read caches."""
 MAX_AGES_MS: Final = (0, 20, 200, 2000)
 PURGED_PART: Final = 0.15
-"""How many of the scenarios last long enough for purges, which takes some seconds."""
+"""Fraction of scenarios that last long enough for purges, which take several seconds."""
 
 
 JOINED_PART: Final = 0.2
-"""How many of the scenarios have stores whose values merge."""
+"""Fraction of scenarios with CRDT stores."""
 
 
 def _as_join(rng: random.Random, act: Act, cluster: Cluster) -> Act:
-    """Let some calls be operations on values that merge."""
+    """Replace a call with a CRDT operation, with probability 0.7."""
     if rng.random() < 0.3:
         return act
     strong, copies = rng.random() < 0.25, rng.choice((0, 0, 1, 2, cluster.replicas))
@@ -224,14 +234,16 @@ def _as_join(rng: random.Random, act: Act, cluster: Cluster) -> Act:
 
 
 TRANSACTIONS: Final = (0.0, 0.0, 0.0, 0.3, 1.0)
-"""Which part of all calls are transactions over several keys."""
+"""Choices for the fraction of calls that are multi-key transactions."""
 
 
 def _with_transactions(
     rng: random.Random, clients: tuple[tuple[Act, ...], ...], share: float | None
 ) -> tuple[tuple[Act, ...], ...]:
-    """Let a share of all calls be transactions over several keys; None: it is drawn.  Some write to keys that others
-    read and write in every way."""
+    """Replace a fraction `share` of all calls with multi-key transactions. If `share` is None, it is drawn.
+
+    Some transactions write keys that other clients also access with plain strong and eventual operations.
+    """
     share = rng.choice(TRANSACTIONS) if share is None else share
     if not share:
         return clients
@@ -254,12 +266,12 @@ def _as_transaction(rng: random.Random, act: Act, share: float, lists: list[str]
 
 
 def _as_sum(rng: random.Random, act: Act) -> Act:
-    """Let a counter be counted by `add`."""
+    """Make a counter increment use `add` instead of `update`. Other calls are returned unchanged."""
     return act if act.f != "add" else replace(act, f="sum", option=rng.choice(("", "named", "settle", "settle")))
 
 
 def _in_session(rng: random.Random, act: Act, share: float, max_age_ms: int) -> Act:
-    """Let a strong call belong to a session, as the `share` of them does, and most reads be answered from memory."""
+    """Put a strong single-key call in a session with probability `share`, and let most reads use the cache."""
     if not act.strong or len(act.keys) > 1 or act.f not in ("get", "put", "delete", "create"):
         return act
     may_be_old = act.f in ("get", "put") and rng.random() < 0.8
@@ -268,24 +280,24 @@ def _in_session(rng: random.Random, act: Act, share: float, max_age_ms: int) -> 
 
 
 def _with_a_rest(acts: tuple[Act, ...], rest_ms: float) -> tuple[Act, ...]:
-    """Let a client do nothing for a while after half of its calls."""
+    """Insert a pause of `rest_ms` halfway through a client's calls."""
     half = len(acts) // 2
     return (*acts[:half], replace(acts[half], pause_ms=acts[half].pause_ms + rest_ms), *acts[half + 1 :])
 
 
 def _with_a_watch(rng: random.Random, acts: tuple[Act, ...]) -> tuple[Act, ...]:
-    """Let a client watch one of its keys from some moment on."""
+    """Insert, at a random position, a call that starts watching one of the client's keys."""
     at = rng.randrange(len(acts))
     return (*acts[:at], Act("watch", rng.choice(_judged_alone([acts]))), *acts[at:])
 
 
 def _judged_alone(clients: Iterable[tuple[Act, ...]]) -> list[tuple[str, ...]]:
-    """Return a key of each call but those on the ledger, which is judged as a whole."""
+    """Return the first key of each call, except for the transaction workload, whose keys are checked together."""
     return [act.keys[:1] for acts in clients for act in acts if act.f != "ledger"] or [("s0",)]
 
 
 def _with_locks(rng: random.Random, acts: tuple[Act, ...], count: int) -> tuple[Act, ...]:
-    """Let a client take the lock of all now and then, and hold it for less or more than it lasts without renewal."""
+    """Insert `count` acquisitions of the shared lock, each held for less or more than its TTL."""
     for _ in range(count):
         at, ttl_ms = rng.randrange(len(acts) + 1), rng.choice((100, 300))
         act = Act("lock", ("lock",), ttl_ms=ttl_ms, timeout_ms=3000, option=rng.choice(("0", "0.5", "2")))
@@ -294,17 +306,18 @@ def _with_locks(rng: random.Random, acts: tuple[Act, ...], count: int) -> tuple[
 
 
 def _absence(rng: random.Random, cluster: Cluster, horizon_ms: float) -> Fault:
-    """Let one node be out of the others' reach from the first moment on, and for long: hints add up."""
+    """Return a long partition that isolates one node from the start, so that hints accumulate."""
     return Fault("partition", 0.0, round(horizon_ms * rng.uniform(0.5, 1.0), 3), (rng.randrange(cluster.nodes),))
 
 
 def _with_purges(
     rng: random.Random, cluster: Cluster, bias: Bias, kinds: list[str], horizon_ms: float
 ) -> tuple[Cluster, Bias, list[str], float]:
-    """Let deletes be purged soon, and keys be left alone for long enough.
+    """Adjust a scenario so that tombstones are purged quickly and keys stay idle long enough for that.
 
-    With eventual writes clocks must be right: their age is judged by clocks, the one thing of a purge that is (R37).
-    And comparisons, whose age nobody judges, must not be on their way for gc_grace: silent links end before.
+    With eventual writes, clock faults are excluded: the age of a late write is the only part of a purge that relies on
+    clocks (R37). Anti-entropy messages are not checked for age, so a silent link must time out before one can be in
+    flight for gc_grace.
     """
     is_eventual = bool({"mixed", "eventual"} & set(kinds))
     limits = {
@@ -324,7 +337,7 @@ def _with_purges(
 
 
 def _some(rng: random.Random, things: Sequence[str]) -> list[str]:
-    """Return a random subset, never empty, in the order given."""
+    """Return a random non-empty subset of `things`, in the original order."""
     chosen = [thing for thing in things if rng.random() < 0.5]
     return chosen or [rng.choice(things)]
 
@@ -351,7 +364,7 @@ def _draw_cluster(rng: random.Random, bias: Bias) -> Cluster:
     )
 
 
-# -- what clients do
+# -- client calls
 
 FS: Final[dict[str, dict[str, float]]] = {
     "strong": {"put": 3, "get": 4, "delete": 1, "cas": 3, "create": 2, "drop": 0.7, "both": 0.5, "weak get": 1},
@@ -360,9 +373,11 @@ FS: Final[dict[str, dict[str, float]]] = {
     "ttl": {"put": 2, "get": 4, "cas": 1, "create": 1},
     "counter": {"add": 4, "get": 1},
 }
-"""How often each call is made of a key of each kind.  "drop" deletes over an ETag; "both" is a transaction of two."""
+"""The weight of each call for each kind of key. "weak" means eventual, "drop" is a delete with an ETag, and "both" is a
+transaction of two writes.
+"""
 MANY: Final = ("put", "get", "weak put", "weak get")
-"""Calls that may be made on several keys at once."""
+"""The calls that may be batched over several keys."""
 
 
 def _draw_clients(
@@ -379,7 +394,7 @@ def _draw_clients(
 
 @dataclass
 class _Drawing:
-    """What the operations of one scenario have in common."""
+    """Draws client calls, using the parameters that all calls of one scenario share."""
 
     rng: random.Random
     bias: Bias
@@ -390,7 +405,7 @@ class _Drawing:
     is_batched: bool
 
     def act(self) -> Act:
-        """Return one operation."""
+        """Draw one client call."""
         rng = self.rng
         key = rng.choice((self.keys[0], rng.choice(self.keys)))
         kind = next(kind for kind in KEY_KINDS if kind[0] == key[0])
@@ -431,7 +446,7 @@ class _Drawing:
         return ""
 
 
-# -- what goes wrong
+# -- faults
 
 
 def _draw_faults(
@@ -451,7 +466,10 @@ def _draw_faults(
 
 
 def _steer(rng: random.Random, bias: Bias, cluster: Cluster, clients: int, horizon_ms: float) -> list[Fault]:
-    """Let each client reach few nodes for most of the run: else they all ask a key's primary, and nobody contends."""
+    """Return faults that restrict each client to a few nodes for most of the run, or no faults.
+
+    Without them all clients send requests to a key's primary, and coordinators never contend.
+    """
     if rng.random() < (0.65 if bias.is_steered is None else 1.0 - bias.is_steered):
         return []
     steered = []
@@ -462,7 +480,9 @@ def _steer(rng: random.Random, bias: Bias, cluster: Cluster, clients: int, horiz
 
 
 def _with_few_damaged(drawn: list[Fault], cluster: Cluster) -> list[Fault]:
-    """Keep as many nodes whole as every quorum of a key needs: damage beyond that stops the cluster, as it must."""
+    """Drop faults that would permanently damage more nodes than the quorums tolerate, which would rightly stop the
+    cluster.
+    """
     spare = cluster.replicas - max(cluster.q1, cluster.q2)
     damaged: set[int] = set()
     kept = []

@@ -1,10 +1,10 @@
-"""What the oracle knows of purges: which tombstones all replicas have, since when, and that nothing dead comes back.
+"""The oracle's checks of tombstone purging: a purge is safe, and purged data never reappears.
 
-Decides: what must hold of a removal (R35: all N have anchored it, for gc_grace, and settled it; R36: the floor covers
-what was promised), and of every row after it.  Leaves to others: how rows and promises become known (`oracle`).
+Before a tombstone is removed, all N replicas must have anchored it for gc_grace and settled it (R35), and the floor
+must cover every promise (R36). `oracle` supplies the rows and promises.
 
-It believes disks, not acknowledgements.  A row may be replaced by a later one of its group, so a replica that has
-accepted something above a tombstone may have anchored or settled it unseen.
+The checks use disk contents, not acknowledgements. A row may be overwritten by a later one in the same commit group, so
+a replica that has accepted a ballot above a tombstone may have anchored or settled it unobserved.
 """
 
 from __future__ import annotations
@@ -21,28 +21,32 @@ from scripts.harness.simulator.violation import broken
 
 @dataclass
 class Grave:
-    """The purges of one key."""
+    """The purge progress of one key's tombstones."""
 
     anchored: dict[Ballot, dict[int, int]] = field(default_factory=dict)
-    """For each tombstone since when each replica that was seen to have it anchored has it, by its own clock: its disk
-    may be slow to say so, and until it has nobody counts on it."""
+    """For each tombstone's ballot, when each replica anchored it, by that replica's clock.
+
+    The row may reach the disk later than that time, and nothing relies on the anchor until it has.
+    """
     settled: dict[Ballot, int] = field(default_factory=dict)
-    """For each tombstone the replicas, as bits, that were seen to have it settled."""
+    """For each tombstone's ballot, the bitmask of replicas that were observed to settle it."""
     removed: dict[int, Ballot] = field(default_factory=dict)
-    """The last tombstone that each replica has removed."""
+    """The ballot of the last tombstone that each replica removed."""
     purged: Ballot = NO_BALLOT
-    """The greatest ballot of a tombstone that some replica has removed."""
+    """The highest ballot of a tombstone that any replica has removed."""
     version: Version = NO_VERSION
-    """That tombstone's version."""
+    """The version of the tombstone at `purged`."""
 
     def check_buried(
         self, replica: int, name: str, before: KeyState, disks: dict[int, KeyState], replicas: int
     ) -> Ballot | None:
-        """Check that what a replica has removed was a tombstone that all N have settled (R35); return its ballot, or
-        None if there was nothing but a promise."""
+        """Check that the row a replica removed was a tombstone that all N replicas had settled (R35).
+
+        Return the tombstone's ballot, or None if the row held only a promise.
+        """
         ballot = before.committed_ballot
         if not (ballot or before.accepted_ballot or before.overlay):
-            return None  # a promise that the floor keeps
+            return None  # the row held only a promise, which the floor preserves
         if not before.settled or before.accepted_ballot or before.overlay or not before.committed.is_tombstone:
             text = f"{name} at replica {replica}: {version_text(before.committed.version)}"
             broken("removed and not settled", text)
@@ -61,29 +65,31 @@ class Grave:
 
 
 class Graves:
-    """What is known of all keys."""
+    """Tracks and checks the tombstone purges of all keys."""
 
     def __init__(self, replicas: int, grace_ms: int) -> None:
-        """`replicas` is N, 0: not told.  `grace_ms` is how long a tombstone must be kept, 0: clocks tell nothing."""
+        """`replicas` is N, or 0 if unknown. `grace_ms` is how long a tombstone must be kept, or 0 if clocks are
+        unreliable.
+        """
         self._replicas, self._grace_ms = replicas, grace_ms
         self._graves: dict[bytes, Grave] = {}
         self.count = 0
-        """Rows of tombstones that were removed."""
+        """Number of tombstone rows removed so far."""
 
     def purged(self, key: bytes) -> Ballot:
-        """Return the greatest ballot of a tombstone of a key that some replica has removed."""
+        """Return the highest ballot of a tombstone of `key` that any replica has removed, or `NO_BALLOT`."""
         grave = self._graves.get(key)
         return NO_BALLOT if grave is None else grave.purged
 
     def version(self, key: bytes) -> Version:
-        """Return the version of that tombstone; empty if there is none."""
+        """Return the version of the newest purged tombstone of `key`, or an empty version if there is none."""
         grave = self._graves.get(key)
         return NO_VERSION if grave is None else grave.version
 
     def on_row(
         self, replica: int, key: bytes, name: str, disks: dict[int, KeyState], image: KeyState, now_ms: float
     ) -> None:
-        """Take a row that replaces the one in `disks`."""
+        """Check and record a durable row that replaces the replica's entry in `disks`."""
         before = disks.get(replica, EMPTY_KEY_STATE)
         grave = self._graves.get(key)
         if grave is None:
@@ -104,7 +110,7 @@ class Graves:
     def _on_settled(
         self, grave: Grave, replica: int, name: str, disks: dict[int, KeyState], image: KeyState, now_ms: float
     ) -> None:
-        """Check a tombstone that is settled: all N have had it for gc_grace (R35)."""
+        """Check that all N replicas had anchored a newly settled tombstone for at least gc_grace (R35)."""
         ballot, bit = image.committed_ballot, 1 << replica
         settled = grave.settled.get(ballot, 0)
         if settled & bit:
@@ -119,7 +125,7 @@ class Graves:
             broken("settled before gc_grace", f"{name}, {ballot_text(ballot)} at replica {replica}")
 
     def check_alive(self, replica: int, key: bytes, name: str, before: KeyState, image: KeyState) -> None:
-        """Check a row that is written after a removal: nothing in it is older than what was removed (R36-R38)."""
+        """Check that a row written after a purge contains nothing older than the purged tombstone (R36-R38)."""
         grave = self._graves.get(key)
         if grave is None or not grave.purged:
             return
@@ -130,18 +136,19 @@ class Graves:
             _back(name, replica, version_text(Version(image.overlay[1:45])), grave)
 
     def _is_dead(self, entry: Entry, grave: Grave) -> bool:
-        """Return whether an eventual write is one that the tombstone had superseded.
+        """Return whether the purged tombstone had superseded the eventual write `entry`.
 
-        The new life of a key may begin with an eventual write, whose version is below all of the old life (R8); its
-        stamp tells, if clocks do.
+        A purged key may be recreated by an eventual write whose version is below all earlier ones (R8). Only its HLC
+        timestamp distinguishes it from an old write, so the check needs reliable clocks.
         """
         version = Version(entry[1:45])
         is_old = bool(self._grace_ms) and timestamp_to_ms(version_timestamp(version)) < ballot_ms(grave.purged)
         return version < grave.version and is_old
 
     def check_floor(self, replica: int, key: bytes, name: str, promised: Ballot, floor: Ballot) -> None:
-        """Check the floor that a replica has for a key that it has removed: it covers what was promised, and the
-        tombstone (R36, C11)."""
+        """Check that a replica's floor covers both its promise for a removed key and the tombstone's
+        ballot (R36, C11).
+        """
         grave = self._graves.get(key)
         removed = NO_BALLOT if grave is None else grave.removed.get(replica, NO_BALLOT)
         if floor < max(promised, removed):

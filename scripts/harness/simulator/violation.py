@@ -1,4 +1,4 @@
-"""What a check says when it has found something."""
+"""The exception that a failed simulator check raises."""
 
 from __future__ import annotations
 
@@ -7,8 +7,11 @@ from typing import NoReturn
 
 
 class Violation(AssertionError):
-    """Something that must not be.  `check` names what was broken, the same for the same mistake; the text says how, and
-    `evidence` shows it, line by line, where a sentence cannot."""
+    """A failed correctness check.
+
+    `check` names the check and is the same for every occurrence of the same bug. The message gives the details, and
+    `evidence` holds optional supporting lines.
+    """
 
     def __init__(self, check: str, text: str, evidence: Iterable[str] = ()) -> None:
         super().__init__(f"{check}: {text}")
@@ -17,5 +20,5 @@ class Violation(AssertionError):
 
 
 def broken(check: str, text: str, evidence: Iterable[str] = ()) -> NoReturn:
-    """Raise a Violation."""
+    """Raise a Violation of the check named `check`."""
     raise Violation(check, text, evidence)

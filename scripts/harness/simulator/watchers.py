@@ -1,7 +1,6 @@
-"""Clients that watch a key until the run is over, and what they must have seen (R80).
+"""Simulated clients that watch a key until the run ends, and check that its versions never go backwards (R80).
 
-Decides: what may follow on what, and that the last state is shown in the end.  Leaves to others: whether a state may be
-shown at all (`oracle`).
+`oracle` checks that each returned state is valid, and `quiescence` that the final state is delivered.
 """
 
 from __future__ import annotations
@@ -17,9 +16,9 @@ from scripts.harness.simulator.oracle import Oracle
 from scripts.harness.simulator.violation import broken
 
 WAIT_S: Final = 3.0
-"""In place of `watching.WAIT_S`."""
+"""The long-poll duration of a watch in the simulator. Replaces `kvclient.ops.watch.WAIT_S`."""
 SHOWN_S: Final = 2 * WAIT_S
-"""Within which the last state is shown once everything has come to rest: a wait, and a strong read."""
+"""Time within which a watch must return the final state after quiescence: one long poll plus one strong read."""
 
 
 class ReadChecker(Protocol):
@@ -35,17 +34,17 @@ class ReadChecker(Protocol):
 
 
 class Watcher:
-    """One watch, begun anew whenever it ends with an error."""
+    """A watch on one key that restarts after every error."""
 
     def __init__(self, watch: ReadChecker, name: str, kv: kvclient.Kv, key: str) -> None:
         self.name, self.key = name, key
         self._watch, self._kv = watch, kv
         self._latest = NO_VERSION
-        """The greatest version that was shown."""
+        """The highest version received so far."""
         self.last: kvclient.Item | None = None
 
     async def main(self) -> None:
-        """Watch for ever."""
+        """Watch the key forever, checking each state."""
         while True:
             try:
                 states = self._kv.watch(self.key, timeout=1.0)
@@ -67,8 +66,9 @@ class Watcher:
         self._latest = max(item.version, self._latest)
 
     def _may_come_back(self, version: Version) -> bool:
-        """Return whether a state may follow on a greater one: that was an eventual write that others did not have, or
-        has been purged."""
+        """Return whether `version` may follow a higher version: that one was an unreplicated eventual write, or was
+        purged.
+        """
         is_lost = version_stamp_ms(self._latest) and version_base_ballot(version) == version_base_ballot(self._latest)
         is_purged = self._watch.oracle.graves.version(self._watch.row_key(self.key)) >= self._latest
         return bool(is_lost) or is_purged

@@ -1,7 +1,7 @@
-"""Tells the oracle of every promise and acknowledgement that leaves an acceptor (R9-R11), of every eventual write that
-reaches one, of what rounds propose, and of what each replica shows to eventual reads (R65): disks do not show them all.
+"""Intercept a node's internal calls and report to the oracle what the disks alone do not reveal.
 
-Decides: nothing; it stands between a node's parts, and passes everything on.
+This covers the promises and acknowledgements that an acceptor sends (R9-R11), the eventual writes that it receives, the
+proposals of each round, and the versions returned to eventual reads (R65). Every call is forwarded unchanged.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from scripts.harness.simulator.oracle import Needed, Oracle
 
 
 class _WitnessedLink:
-    """The link that a request came on: `on_yes` is called when an answer of kind `yes` leaves on it."""
+    """A connection wrapper that calls `on_yes` whenever a reply of type `yes` is sent."""
 
     __slots__ = ("_link", "_on_yes", "_yes")
 
@@ -29,7 +29,7 @@ class _WitnessedLink:
         self._link, self._yes, self._on_yes = link, yes, on_yes
 
     def send(self, message: Any) -> bool:
-        """Tell of the answer, and let it leave."""
+        """Report the reply if it has the observed type, then send it."""
         if type(message) is self._yes:
             self._on_yes(message)
         return bool(self._link.send(message))
@@ -39,7 +39,7 @@ class _WitnessedLink:
 
 
 def witness(host: SimHost, oracle: Oracle) -> None:
-    """See what the process that was just started on a host promises and acknowledges."""
+    """Attach the oracle to the node process that has just started on `host`."""
     if not host.is_up:
         return
     table, replica = host.node._table, host.replica
@@ -116,7 +116,7 @@ def _see_proposals(host: SimHost, oracle: Oracle) -> None:
 
     def on_propose(queue: Any, round_: Any) -> None:
         applied = [result.version for result in round_.results if result.kind == APPLIED and result.version]
-        versions = [with_sum(version, 0) for version in applied]  # an add's has its sum in it (R72)
+        versions = [with_sum(version, 0) for version in applied]  # an add's version embeds its sum (R72)
         voters = round_.voters
         sets = ((voters.members, voters.quorums.q2), (voters.joining, voters.joining_quorums.q2))
         needed = Needed(queue.placement.epoch, [(replicas(members), count) for members, count in sets])

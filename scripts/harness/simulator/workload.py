@@ -1,10 +1,7 @@
-"""A client of a scenario: it makes its calls through `kvclient`, one after the other, and writes down what it saw.
+"""The simulated clients: each makes its scenario's calls through `kvclient` in sequence and records the history.
 
-Decides: how each call of a scenario becomes a call of the client, what goes into the history, and what the oracle is
-asked at the moment of each answer.  Leaves to others: judging the history (`checkers`).
-
-Every value is written once, so that whoever reads it knows who wrote it.  A call that does not end in time is a
-violation by itself: `kvclient` promises an end, one way or the other.
+Every response is also checked against the oracle when it arrives. Each value is written only once, so a read identifies
+its writer. A call that exceeds its timeout is itself a violation, because `kvclient` guarantees that every call ends.
 """
 
 from __future__ import annotations
@@ -35,11 +32,11 @@ from scripts.harness.simulator.watchers import Watcher
 from scripts.harness.txn_workload import TxnWorkload
 
 SLACK_S: Final = 1.0
-"""What a call may take beyond its timeout."""
+"""How long a call may run beyond its timeout."""
 SETTLE_MAX: Final = 8
 CONNECT_S: Final = 0.5
 ADDS_MAX: Final = 30
-"""Adds to one key: each adds a power of 4 of its own, and the sum has 64 bits."""
+"""Maximum number of adds to one key. Each adds a distinct power of 4, and the sum must fit in 64 bits."""
 _PADDING: Final = "."
 _HINT: Final = meta_key(PREFIX)
 
@@ -48,25 +45,27 @@ Answer = kvclient.Item | None
 
 
 class Watch:
-    """What all clients of a run share: the history, the oracle, and the names of rows."""
+    """The state that all clients of a run share: the history, the oracle and the per-feature workloads."""
 
     def __init__(self, world: SimWorld, oracle: Oracle, value_bytes: int) -> None:
         self.world, self.oracle, self._value_bytes = world, oracle, value_bytes
         self.recorder = Recorder(lambda: round(world.loop.now_s * 1e9))
         self.last_writes = Recorder(lambda: round(world.loop.now_s * 1e9))
-        """What is written after the final reads: told to people, and not judged with the rest."""
+        """The writes made after the final reads. They appear in timelines but are not checked with the history."""
         self.joined = Joined(world)
         self.ledger = TxnWorkload(world.loop.time)
         self.watchers: list[Watcher] = []
         self.holders = Holders()
         self.adds: Counter[str] = Counter()
-        """How many adds each key has had."""
+        """Number of adds made to each key so far."""
         self._left: list[tuple[str, str]] = []
-        """The sessions that clients have left to others: name and token."""
+        """The (name, token) of each session that a client has released for another client to resume."""
         self._sessions = 0
 
     def exchange(self, name: str, token: str) -> tuple[str, str | None]:
-        """Leave a session, if `name` is one, and return another: one that was left, or a new one."""
+        """Release the session `name`, if not empty. Return the (name, token) of a released session, or a new name and
+        None.
+        """
         if name:
             self._left.append((name, token))
         if len(self._left) > 1:
@@ -75,32 +74,32 @@ class Watch:
         return f"s{self._sessions}", None
 
     def row_key(self, key: str) -> bytes:
-        """Return the key of the row of `key` in the store "default"."""
+        """Return the row key of `key` in the store "default"."""
         name = b"default\0" + key.encode()
         return self.world.hosts[0].node.view.of(name).prefix + name
 
     def padded(self, value: str) -> bytes:
-        """Return a value as it is written."""
+        """Return `value` encoded and padded to the scenario's value size."""
         return value.ljust(self._value_bytes, _PADDING).encode()
 
     def shown(self, item: Answer) -> str | int | None:
-        """Return the value of an item as the history has it."""
+        """Return an item's value without padding, as the history records it, or None for an absent key."""
         if item is None:
             return None
         return bytes(item.value).decode().rstrip(_PADDING) if isinstance(item.value, bytes) else item.value
 
     def check_shown(self, key: str, item: Answer, *, is_strong: bool | None) -> None:
-        """Ask the oracle whether an item may have been shown."""
+        """Check with the oracle that a read was allowed to return `item`."""
         if item is not None:
             self.oracle.answered_shown(self.row_key(key), item.version, is_strong=is_strong)
 
     def check_written(self, act: Act, key: str, item: kvclient.Item) -> None:
-        """Ask the oracle whether a write may have been acknowledged."""
+        """Check with the oracle that the write `act` was allowed to be acknowledged."""
         if act.strong or act.copies >= 0 or not self._is_kept(key, item.version):
             self.check_acknowledged(key, item, 0 if act.strong else max(1, act.copies))
 
     def _is_kept(self, key: str, version: Version) -> bool:
-        """Return whether some disk keeps an eventual write for others, which is enough for w="any" (R28)."""
+        """Return whether some disk holds an eventual write as a hint, which is enough for w="any" (R28)."""
         end = f"/{self.row_key(key)[:2].hex()}/default\0{key}".encode()
         for host in self.world.hosts:
             for name, row in host.disk.rows.items():
@@ -109,7 +108,7 @@ class Watch:
         return False
 
     def check_acknowledged(self, key: str, item: kvclient.Item, copies: int) -> None:
-        """Ask the oracle whether a write may have been acknowledged, strongly or, with `copies`, by so many disks."""
+        """Check that an acknowledged write is on `copies` disks or, if `copies` is 0, that it is chosen."""
         if copies:
             self.oracle.answered_written(self.row_key(key), item.version, copies)
         else:
@@ -117,21 +116,21 @@ class Watch:
 
 
 class Worker:
-    """One client process."""
+    """One simulated client process."""
 
     def __init__(self, watch: Watch, name: str, acts: tuple[Act, ...]) -> None:
         self._watch, self._name, self._acts = watch, name, acts
         self._loop = watch.world.loop
         self._etags: dict[str, str] = {}
         self._seen: dict[str, Version] = {}
-        """The greatest version of each key that this client was shown."""
+        """The highest version of each key that this client has received."""
         self._count = 0
         self._kv: kvclient.Kv
         self._watching: list[asyncio.Task[None]] = []
         self._session, self._session_name = None, ""
 
     async def main(self) -> None:
-        """Connect, make all calls, and close, unless a watch goes on."""
+        """Connect, make all calls, and close the connection unless a watch is still running."""
         while True:
             try:
                 self._kv = await kvclient.connect(self._watch.world.addresses, connect_timeout=CONNECT_S)
@@ -157,7 +156,7 @@ class Worker:
         else:
             await _CALLS[act.f](self, act, act.keys[0])
         if act.f == "lock":
-            return  # it may be held, and given back, for as long as its holder is alive
+            return  # holding and releasing a lock has no time limit while the holder is alive
         settles = act.option == "settle" or act.f in ("add", "join")
         calls = len(act.keys) + (SETTLE_MAX if settles else 0) + (act.f == "cas")
         took_s = self._loop.time() - begun_s
@@ -171,10 +170,10 @@ class Worker:
         self._count += 1
         return f"{self._name}-{self._count}"
 
-    # -- one call, and how it ends
+    # -- making one call and recording its outcome
 
     async def _tell(self, index: int, key: str, call: Awaitable[Any], done: Callable[[Any], None]) -> KvError | None:
-        """Await one call and record how it ended; `done` records a success.  Return what it raised."""
+        """Await a call and record its outcome; `done` records a success. Return the error that it raised, or None."""
         try:
             answer = await call
         except (EtagMismatch, OperationRefused) as refusal:
@@ -201,7 +200,9 @@ class Worker:
         call: Callable[[dict[str, Any]], Awaitable[Any]],
         etag: str | None = None,
     ) -> None:
-        """Make a strong change, and if asked for ask again until its outcome is known."""
+        """Make a strong mutation. With the option "settle", retry under the same operation id until the outcome is
+        known.
+        """
         recorder = self._watch.recorder
         session = self._session_name if act.in_session else ""
         index = recorder.invoke(self._name, f, key, value, etag=etag, ttl_ms=act.ttl_ms, session=session)
@@ -232,8 +233,9 @@ class Worker:
         recorder.info(index, "outcome-unknown")
 
     def _check_order(self, key: str, item: kvclient.Item, seen: Version) -> None:
-        """A write lies above everything that its client had seen of the key when it asked (R7, R29), unless that was
-        purged."""
+        """Check that a write's version exceeds all that its client had seen before the call, unless
+        purged (R7, R29).
+        """
         if item.version <= seen and self._watch.oracle.graves.version(self._watch.row_key(key)) < seen:
             text = f"{version_text(item.version)} after {version_text(seen)}"
             broken("a write below what its client had seen", f"{self._name}, {key}: {text}")
@@ -248,7 +250,7 @@ class Worker:
     # -- the calls
 
     async def put(self, act: Act, key: str) -> None:
-        """Write, strongly or not."""
+        """Make a strong or eventual write."""
         value = self._value()
         if act.strong:
             write = self._mutate(act, key, "write", value, lambda options: self._put(act, key, value, **options))
@@ -262,14 +264,16 @@ class Worker:
         return self._store(act).put(key, self._watch.padded(value), consistency="strong", **options)
 
     async def create(self, act: Act, key: str) -> None:
-        """Write if the key is absent."""
+        """Write the key if it is absent."""
         value = self._value()
         await self._mutate(
             act, key, "create", value, lambda options: self._put(act, key, value, create=True, **options)
         )
 
     async def cas(self, act: Act, key: str) -> None:
-        """Write over the version that this client saw last, or over what it reads now."""
+        """Compare-and-set against the last ETag that this client saw, reading first if needed. Create the key if
+        absent.
+        """
         if key not in self._etags:
             await self.get(act, key)
         etag = self._etags.get(key)
@@ -282,7 +286,7 @@ class Worker:
         )
 
     async def delete(self, act: Act, key: str) -> None:
-        """Delete, strongly or not."""
+        """Make a strong or eventual delete."""
         if not act.strong:
             await self._write(act, key, None)
             return
@@ -291,7 +295,7 @@ class Worker:
         )
 
     async def drop(self, act: Act, key: str) -> None:
-        """Delete the version that this client saw last."""
+        """Delete the key, conditional on the last ETag that this client saw."""
         etag = self._etags.get(key)
         if etag is not None:
             await self._mutate(
@@ -299,13 +303,15 @@ class Worker:
             )
 
     async def both(self, act: Act, key: str) -> None:
-        """Two writes as one: only the second is ever to be seen."""
+        """Make two writes in one single-key transaction. Only the second may ever be visible."""
         first, second = self._watch.padded(f"{self._name}-hidden"), self._value()
         steps = (kvclient.Put(first), kvclient.Put(self._watch.padded(second)))
         await self._mutate(act, key, "write", second, lambda options: self._kv.transact(key, steps, **options))
 
     async def add(self, act: Act, key: str) -> None:
-        """Count one up, twice at once: the two share a write, and each settles its own outcome."""
+        """Run two concurrent `update` increments. The client combines them into one write, but each resolves its own
+        outcome.
+        """
         await asyncio.gather(*(self._add(act, key) for _ in range(2)))
 
     async def _add(self, act: Act, key: str) -> None:
@@ -314,7 +320,7 @@ class Worker:
         options: dict[str, Any] = {"timeout": act.timeout_ms / 1000}
 
         def done(item: kvclient.Item) -> None:
-            if "operation_id" in options:  # what stands now, which others may have counted up since
+            if "operation_id" in options:  # a retry returns the current value, which others may have incremented
                 recorder.ok(index)
                 return
             self._watch.oracle.answered_applied(self._watch.row_key(key), _standing(item.version))
@@ -331,7 +337,7 @@ class Worker:
         recorder.info(index, "outcome-unknown")
 
     async def sum(self, act: Act, key: str) -> None:
-        """Add what nobody else adds to this key; every fifth is to be refused."""
+        """Add a power of 4 that is unique for this key. Every fifth add sets a minimum that makes it fail."""
         number = self._watch.adds[key]
         if number == ADDS_MAX:
             await self.get(act, key)
@@ -341,11 +347,11 @@ class Worker:
         await self._mutate(act, key, "incr", amount, lambda options: self._kv.add(key, amount, least=least, **options))
 
     async def join(self, act: Act, key: str) -> None:
-        """Do something to a value that merges."""
+        """Run one CRDT operation."""
         await self._watch.joined.operate(self._kv, act, key)
 
     async def get(self, act: Act, key: str) -> None:
-        """Read: strongly or not, for a session, or what may be a little old."""
+        """Make a strong, eventual, session or cached read."""
         recorder, consistency = self._watch.recorder, _consistency(act)
         options: dict[str, Any] = {"consistency": consistency, "timeout": act.timeout_ms / 1000}
         if act.in_session or act.max_age_ms:
@@ -365,13 +371,13 @@ class Worker:
         self._watch.recorder.ok(index, self._watch.shown(item), item.etag if item else None)
 
     async def watch(self, act: Act, key: str) -> None:
-        """Watch from now on."""
+        """Start watching the key for the rest of the run."""
         watcher = Watcher(self._watch, self._name, self._kv, key)
         self._watch.watchers.append(watcher)
         self._watching.append(asyncio.create_task(watcher.main()))
 
     async def lock(self, act: Act, key: str) -> None:
-        """Hold a lock for a while, if it is free in time."""
+        """Acquire the lock if it becomes free in time, check it, and hold it for a while."""
         with suppress(KvError):
             async with self._kv.lock(key, ttl=act.ttl_ms / 1000, wait=act.timeout_ms / 1000) as lease:
                 self._watch.holders.enter(key, self._name, lease)
@@ -381,7 +387,7 @@ class Worker:
                 await asyncio.sleep(act.ttl_ms / 1000 * float(act.option))
 
     async def _write(self, act: Act, key: str, value: str | None) -> None:
-        """Write or delete (no value) without consensus."""
+        """Make an eventual write, or an eventual delete if `value` is None."""
         f: Function = "delete" if value is None else "write"
         recorder = self._watch.recorder
         index = recorder.invoke(self._name, f, key, value, mode="eventual", ttl_ms=act.ttl_ms)
@@ -406,7 +412,7 @@ class Worker:
             self._note(key, item)
         self._watch.recorder.ok(index, etag=item.etag if item else None)
 
-    # -- several keys at once
+    # -- multi-key calls
 
     async def _make_many(self, act: Act) -> None:
         recorder, consistency, is_read = self._watch.recorder, _consistency(act), act.f == "get"
@@ -432,13 +438,13 @@ class Worker:
                     recorder.info(index, answer.code)
             elif is_read:
                 self._on_read(act, index, key, answer)
-            elif answer is not None and not answer.version:  # applied, and no node knows any more what that has made
+            elif answer is not None and not answer.version:  # applied, but no node remembers the version
                 recorder.ok(index)
             else:
                 self._on_written(act, index, key, answer, seen.get(key, NO_VERSION))
 
     async def _put_at_once(self, values: dict[str, str | None], timeout: float) -> dict[str, Any]:
-        """Write all of them, or none."""
+        """Write all `values` in one transaction. Return each key's item, or the error for every key."""
         steps = {key: kvclient.Put(self._watch.padded(value or ""), create=False) for key, value in values.items()}
         try:
             return dict(await self._kv.transact(steps, timeout=timeout))
@@ -447,7 +453,9 @@ class Worker:
 
 
 def _standing(version: Version) -> Version:
-    """Return the version that stood in the end, of a value that another replaced in the same write."""
+    """Return the version that was finally stored, given that of a value that may have been replaced in
+    the same write.
+    """
     if len(version) == VERSION_BYTES:
         return version
     return Version((int.from_bytes(version[:VERSION_BYTES], "big") + 1).to_bytes(VERSION_BYTES, "big"))
@@ -458,7 +466,7 @@ def _consistency(act: Act) -> Consistency:
 
 
 def _w(act: Act) -> Any:
-    """Return W as the client takes it."""
+    """Return the `w` argument for the client call."""
     return "any" if act.copies < 0 else act.copies or None
 
 

@@ -1,4 +1,4 @@
-"""Histories for tests: written by hand in a line each, or drawn at random from a register that behaves."""
+"""Builders for test histories: one-line constructors for operations, and random histories from a correct register."""
 
 from __future__ import annotations
 
@@ -61,18 +61,18 @@ def at_rest(saw: Value, call: int, node: str, etag: str | None = None) -> Operat
 
 
 def history(*operations: Operation) -> list[Operation]:
-    """Number operations, and give each a process of its own."""
+    """Number the operations and give each its own process."""
     return [replace(operation, index=number, process=number) for number, operation in enumerate(operations)]
 
 
 def of_key(*operations: Operation) -> KeyHistory:
-    """Return the history of the one key that these operations are about."""
+    """Return the `KeyHistory` of operations that all use the same key."""
     [made] = by_key(history(*operations))
     return made
 
 
 class Register:
-    """A register that behaves: strong operations are atomic; eventual writes float, and are taken up now and then."""
+    """A correct register: strong operations are atomic, and eventual writes take effect at random later times."""
 
     def __init__(self, rng: Random, *, clients: int, unknown: float, weak: float) -> None:
         self._rng, self._unknown, self._weak = rng, unknown, weak
@@ -84,7 +84,7 @@ class Register:
         self._operations: list[Operation] = []
 
     def run(self, count: int) -> list[Operation]:
-        """Return the history of `count` operations, each done at a moment of its own time."""
+        """Return a history of `count` operations, each taking effect at a random time within its interval."""
         rng, moments = self._rng, []
         for _ in range(count):
             client = rng.randrange(len(self._free))
@@ -136,12 +136,12 @@ class Register:
 def good_history(
     seed: int, count: int = 20, *, clients: int = 4, unknown: float = 0.1, weak: float = 0.0
 ) -> list[Operation]:
-    """Return a random history of one key that keeps every promise."""
+    """Return a random single-key history that satisfies every guarantee."""
     return Register(Random(seed), clients=clients, unknown=unknown, weak=weak).run(count)
 
 
 def damaged(operations: list[Operation], seed: int) -> list[Operation]:
-    """Return a history with one answer changed: mostly one that cannot be explained any more."""
+    """Return the history with one read's result changed, which usually makes it non-linearizable."""
     rng = Random(seed)
     looked = [at for at, operation in enumerate(operations) if operation.is_read]
     if not looked:

@@ -1,7 +1,7 @@
-"""Planted violations: each is caught by the checker whose promise it breaks, with the operations that show it.
+"""Tests that each known violation is caught by the right checker, with evidence.
 
-A checker that cannot fail is a defect, and so is one that fails without need: what keeps the promise by a hair is here,
-too, and real versions are used where their order matters.
+A checker must also raise no false alarms, so borderline valid histories are tested too. Real versions are used where
+their order matters.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ def etagged(operation: Operation, number: int) -> Operation:
 
 
 def told(saw: str | None, call: int, ret: int, number: int = 0) -> Operation:
-    """A read of the session "s1"."""
+    """Return a read in the session "s1"."""
     return weak_read(saw, call, ret, session="s1", saw_etag=version(number) if number else None)
 
 
@@ -156,7 +156,7 @@ PLANTED = {
 
 
 @pytest.mark.parametrize("name", PLANTED)
-def test_a_planted_violation_is_caught_by_the_checker_that_must(name: str) -> None:
+def test_violation_is_caught_by_the_expected_checkers(name: str) -> None:
     caught_by, operations = PLANTED[name]
     report = check_history(history(*operations))
     caught = {finding.checker for finding in report.findings}
@@ -165,8 +165,8 @@ def test_a_planted_violation_is_caught_by_the_checker_that_must(name: str) -> No
 
 
 @pytest.mark.parametrize("name", PLANTED)
-def test_a_planted_violation_is_found_among_good_operations(name: str) -> None:
-    """The key of the violation has a long life before it, and other keys go on."""
+def test_violation_is_found_among_valid_operations(name: str) -> None:
+    """The history also contains many valid operations on another key."""
     caught_by, operations = PLANTED[name]
     others = [replace(one, key="other") for one in good_history(1, 100)]
     planted = [replace(one, key="planted") for one in operations]
@@ -259,26 +259,26 @@ def test_a_planted_violation_is_found_among_good_operations(name: str) -> None:
         ),
     ],
 )
-def test_what_keeps_every_promise_is_not_blamed(operations: list[Operation]) -> None:
+def test_borderline_valid_history_passes(operations: list[Operation]) -> None:
     report = check_history(history(*operations))
     assert report.is_ok, str(report)
     assert not report.unknown
 
 
 @pytest.mark.parametrize("seed", range(30))
-def test_random_good_histories_are_not_blamed(seed: int) -> None:
+def test_random_valid_histories_pass(seed: int) -> None:
     report = check_history(good_history(seed, 150, clients=2 + seed % 6, unknown=0.05, weak=0.25 * (seed % 2)))
     assert report.is_ok, str(report)
     assert not report.unknown
 
 
-def test_finals_that_were_recorded_apart_are_judged() -> None:
+def test_separately_recorded_final_reads_are_checked() -> None:
     operations = history(wrote("a", 0, 1))
     apart = [replace(read(saw, 8, 9), index=100 + at, is_final=False) for at, saw in enumerate(["a", None])]
     assert {finding.checker for finding in check_history(operations, apart).findings} >= {"convergence", "superseded"}
 
 
-def test_what_cannot_be_judged_is_unknown_and_not_ok_by_silence() -> None:
+def test_exhausted_search_budget_is_reported_as_unknown() -> None:
     lost = [counted(None, 0, None, by=2 << number) for number in range(40)]
     report = check_history(history(*lost, counted(None, 0, 1, by=2), read(2 << 41, 5, 6)), steps_max=1000)
     [linear] = [checker for checker in report.checkers if checker.name == "linear"]
@@ -287,20 +287,20 @@ def test_what_cannot_be_judged_is_unknown_and_not_ok_by_silence() -> None:
     assert "k: unknown: too many unknown outcomes" in str(report)
 
 
-def test_hard_keys_share_what_searches_may_cost() -> None:
+def test_hard_keys_share_the_total_search_budget() -> None:
     lost = [counted(None, 0, None, by=2 << number) for number in range(30)]
     hard = [replace(one, key=f"k{key}") for key in range(50) for one in [*lost, read(1, 5, 6)]]
     report = check_history(history(*hard), steps_max=1000, steps_in_all_max=2000)
     assert len([name for name, _ in report.unknown if name == "linear"]) == 50
 
 
-def test_an_empty_history_has_nothing_to_judge() -> None:
+def test_empty_history_has_nothing_to_check() -> None:
     report = check_history([])
     assert report.is_ok
     assert {checker.verdict for checker in report.checkers} == {"nothing to judge"}
 
 
-def test_a_report_is_plain_json() -> None:
+def test_report_converts_to_json() -> None:
     caught_by, operations = PLANTED["a stale read"]
     report = check_history(history(*operations)).as_json()
     assert report["ok"] is False

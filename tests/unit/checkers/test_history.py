@@ -1,4 +1,4 @@
-"""The history format: what a recorder writes is what is read, and a wrong line is named."""
+"""Tests of the history file format: round trips, and errors for invalid lines."""
 
 from __future__ import annotations
 
@@ -31,19 +31,19 @@ def recorded(out: io.StringIO | None = None) -> Recorder:
     return recorder
 
 
-def test_what_was_recorded_is_what_is_read() -> None:
+def test_recorded_history_round_trips() -> None:
     out = io.StringIO()
     recorder = recorded(out)
     assert loads(out.getvalue()) == recorder.operations
 
 
-def test_a_dumped_history_is_what_was_dumped() -> None:
+def test_dumped_history_round_trips() -> None:
     out = io.StringIO()
     dump(recorded().operations, out)
     assert loads(out.getvalue()) == recorded().operations
 
 
-def test_the_invoke_is_written_before_the_answer() -> None:
+def test_invocation_is_written_before_the_response() -> None:
     out = io.StringIO()
     recorder = Recorder(lambda: 7, out)
     index = recorder.invoke("ada", "write", "k", "a1")
@@ -53,7 +53,7 @@ def test_the_invoke_is_written_before_the_answer() -> None:
     assert [json.loads(line)["type"] for line in out.getvalue().splitlines()] == ["invoke", "ok"]
 
 
-def test_overlapping_calls_of_one_client_are_different_processes() -> None:
+def test_overlapping_calls_of_one_client_get_different_processes() -> None:
     recorder = Recorder(lambda: 0)
     one, two = recorder.invoke("ada", "read", "k"), recorder.invoke("ada", "read", "k")
     recorder.ok(one)
@@ -71,7 +71,7 @@ def test_an_unknown_outcome_retires_its_process() -> None:
     assert recorder.operations[lost].process != recorder.operations[later].process
 
 
-def test_a_torn_last_line_is_left_out() -> None:
+def test_truncated_last_line_is_ignored() -> None:
     text = json.dumps(INVOKE) + "\n" + json.dumps(OK)[:20]
     [operation] = loads(text)
     assert operation.status == "info"
@@ -98,7 +98,7 @@ def test_a_torn_last_line_is_left_out() -> None:
         ([[1, 2]], "line 1 is \\[1, 2\\]: write a JSON object"),
     ],
 )
-def test_a_wrong_line_is_named_with_what_is_right(lines: list[object], message: str) -> None:
+def test_invalid_line_is_reported_with_the_expected_form(lines: list[object], message: str) -> None:
     with pytest.raises(HistoryError, match=message):
         loads("".join(json.dumps(line) + "\n" for line in lines))
 
@@ -116,7 +116,7 @@ def test_a_wrong_line_is_named_with_what_is_right(lines: list[object], message: 
         (7, "write(a5) -> unknown"),
     ],
 )
-def test_an_operation_is_told_in_a_few_words(index: int, text: str) -> None:
+def test_describe_summarizes_an_operation(index: int, text: str) -> None:
     assert describe(recorded().operations[index]) == text
 
 
@@ -130,6 +130,6 @@ def test_an_operation_is_told_in_a_few_words(index: int, text: str) -> None:
         (Operation(0, 0, "read", "k"), True),
     ],
 )
-def test_a_check_makes_an_operation_strong(operation: Operation, is_strong: bool) -> None:
-    """Protocol section 2: first-write takes the strong path, whatever the consistency says."""
+def test_condition_makes_an_operation_strong(operation: Operation, is_strong: bool) -> None:
+    """Protocol section 2: a first-write operation takes the strong path regardless of the requested consistency."""
     assert operation.is_strong is is_strong

@@ -1,4 +1,4 @@
-"""Histories of strong operations: told good from bad, as another checker tells them, and shrunk to what matters."""
+"""Tests of the linearizability checker on strong operations, including a cross-check with another implementation."""
 
 from __future__ import annotations
 
@@ -66,24 +66,24 @@ from scripts.harness.checkers.search import Verdict
         (False, of_key(wrote("a", 0, None), weak_read("a", 1, 2), read(None, 3, 4))),
     ],
 )
-def test_good_histories_are_told_from_bad_ones(is_good: bool, history: KeyHistory) -> None:
+def test_valid_and_invalid_histories_are_distinguished(is_good: bool, history: KeyHistory) -> None:
     assert is_linearizable(history) is is_good
 
 
-def test_an_operation_that_was_not_applied_is_none() -> None:
+def test_failed_operation_has_no_effect() -> None:
     assert is_linearizable(of_key(wrote("a", 0, 1, status="fail"), read(None, 2, 3)))
     assert not is_linearizable(of_key(wrote("a", 0, 1, status="fail"), read("a", 2, 3)))
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_what_a_register_does_is_linearizable(seed: int) -> None:
+def test_histories_of_a_correct_register_are_linearizable(seed: int) -> None:
     [history] = by_key(good_history(seed, 300, clients=2 + seed % 8, unknown=0.05))
     found, looked = verdict(history)
     assert found is Verdict.EXPLAINED
     assert looked <= 3 * len(history.operations)
 
 
-def test_the_finding_names_the_answer_that_cannot_be_explained() -> None:
+def test_finding_names_the_response_that_cannot_be_linearized() -> None:
     history = of_key(
         wrote("a", 0, 1), read("a", 2, 3), wrote("b", 4, 5), read("b", 6, 7), read("a", 8, 9), read("b", 8, 9)
     )
@@ -93,11 +93,11 @@ def test_the_finding_names_the_answer_that_cannot_be_explained() -> None:
     assert [operation.index for operation in found.evidence] == [0, 2, 4]
 
 
-# -- the same verdict as another implementation
+# -- cross-check with another implementation
 
 
 def agrees(operations: Sequence[Operation]) -> bool:
-    """Ask detangle, an independent checker of the Wing and Gong kind, and compare; return the verdict."""
+    """Assert that detangle, an independent Wing and Gong checker, gives the same verdict, and return that verdict."""
     lin = pytest.importorskip("detangle.lin", reason="cross-check: pip install detangle")
     [history] = by_key(operations)
     moments = sorted(
@@ -129,7 +129,7 @@ def translated(lin: Any, history: KeyHistory, operation: Operation, at: dict[tup
 
 
 @pytest.mark.parametrize("start", range(0, 400, 50))
-def test_another_checker_says_the_same(start: int) -> None:
+def test_independent_checker_agrees(start: int) -> None:
     verdicts = []
     for seed in range(start, start + 50):
         good = good_history(seed, 16, clients=2 + seed % 5, unknown=0.15)
@@ -141,8 +141,8 @@ def test_another_checker_says_the_same(start: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_every_bad_end_of_a_history_is_found_at_the_same_answer(seed: int) -> None:
-    """Two checkers agree on each prefix, so they agree on the answer that first cannot be explained."""
+def test_independent_checker_agrees_on_every_prefix(seed: int) -> None:
+    """Agreement on each prefix implies agreement on the first response that cannot be linearized."""
     operations = damaged(good_history(seed, 14, unknown=0.2), Random(seed).randrange(1000))
     for count in range(2, len(operations)):
         agrees(operations[:count])

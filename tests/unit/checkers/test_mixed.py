@@ -1,4 +1,4 @@
-"""Eventual writes beside strong operations: the floating specification, as docs/protocol.md, section 3, has it."""
+"""Tests of histories that mix eventual writes with strong operations, as specified in docs/protocol.md, section 3."""
 
 from __future__ import annotations
 
@@ -89,19 +89,19 @@ MODEL = Path(__file__).parents[3] / "docs" / "model" / "regmodel.py"
         ),
     ],
 )
-def test_good_histories_are_told_from_bad_ones(is_good: bool, history: KeyHistory) -> None:
+def test_valid_and_invalid_histories_are_distinguished(is_good: bool, history: KeyHistory) -> None:
     assert is_linearizable(history) is is_good
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_what_a_register_with_floating_writes_does_is_explained(seed: int) -> None:
+def test_histories_of_a_correct_register_with_eventual_writes_pass(seed: int) -> None:
     [made] = by_key(good_history(seed, 200, clients=2 + seed % 6, unknown=0.05, weak=0.3))
     found, looked = verdict(made)
     assert found is Verdict.EXPLAINED
     assert looked <= 20 * len(made.operations)
 
 
-def test_the_finding_is_what_matters() -> None:
+def test_finding_contains_only_the_relevant_operations() -> None:
     operations = [*good_history(3, 30, weak=0.2)]
     end = max(operation.return_ns or operation.call_ns for operation in operations) + 1
     late = [weak_wrote("w", end, end + 1), wrote("u", end + 2, end + 3), read("w", end + 4, end + 5)]
@@ -111,7 +111,7 @@ def test_the_finding_is_what_matters() -> None:
     assert [operation.value or operation.saw for operation in found.evidence] == ["w", "u", "w"]
 
 
-# -- the same verdict as the model's own specification
+# -- cross-check with the model's specification
 
 
 def model() -> ModuleType:
@@ -129,7 +129,7 @@ def _numbers(values: set[Value]) -> dict[Value, int]:
 
 
 def explained_by_the_model(regmodel: ModuleType, operations: list[Operation]) -> bool:
-    """Ask `lincheck` of docs/model with the deadline rule."""
+    """Return the verdict of `lincheck` in docs/model, with the deadline rule for eventual writes enabled."""
     numbers = _numbers({value for one in operations for value in (one.value, one.saw)})
     etags = by_key(operations)[0].etags
     asked: list[dict[str, object]] = []
@@ -151,8 +151,10 @@ def explained_by_the_model(regmodel: ModuleType, operations: list[Operation]) ->
     return bool(regmodel.Model(asked, ew_deadline=True)._lin_raw(tuple(known)))
 
 
-def test_the_model_says_the_same() -> None:
-    """Without refusals and deletes: the model lets a failed check supersede, and its key is never absent again."""
+def test_reference_model_agrees() -> None:
+    """Failed conditions and deletes are excluded: in the model the former supersede writes, and the latter do not
+    exist.
+    """
     regmodel, verdicts = model(), []
     for seed in range(600):
         rng = Random(seed)

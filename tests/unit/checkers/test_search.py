@@ -1,4 +1,4 @@
-"""The search says the same as trying every order, and says so when it gives up."""
+"""Tests that the linearizability search agrees with brute force and reports when it runs out of budget."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from scripts.harness.checkers.steps import Kind, Step
 
 
 def has_an_order(steps: list[Step], initial: Value) -> bool:
-    """Try every order, by the words of the specification alone."""
+    """Return whether a valid order exists, by brute force directly from the specification."""
     musts = sum(1 << number for number, step in enumerate(steps) if step.is_must)
 
     @cache
@@ -43,7 +43,7 @@ def may(step: Step, held: Value) -> bool:
 
 
 def some_steps(rng: Random) -> list[Step]:
-    """Draw a few steps: unique values or not, with or without floating writes, refutations and unknown outcomes."""
+    """Draw a few steps, randomly including duplicate values, floating writes, refutations and unknown outcomes."""
     is_unique, floats, refutes = rng.random() < 0.6, rng.random() < 0.5, rng.random() < 0.3
     fresh, values = iter("stuvwxyz"), list("abcd"[: rng.randint(2, 4)])
     made: list[Value] = [None]
@@ -68,7 +68,7 @@ def some_steps(rng: Random) -> list[Step]:
 
 
 def some_sums(rng: Random) -> list[Step]:
-    """Draw the steps of a counter, some of whose increments lost their answer."""
+    """Draw the steps of a counter, including increments with unknown outcomes."""
     steps: list[Step] = []
     for _ in range(rng.randint(2, 7)):
         call, is_must, number = rng.randint(0, 14), rng.random() < 0.7, rng.randint(0, 4)
@@ -86,7 +86,7 @@ def some_sums(rng: Random) -> list[Step]:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_the_search_agrees_with_trying_every_order(seed: int) -> None:
+def test_search_agrees_with_brute_force(seed: int) -> None:
     rng, verdicts = Random(seed), set()
     for _ in range(250):
         steps, initial = (some_sums(rng), 0) if rng.random() < 0.2 else (some_steps(rng), None)
@@ -96,22 +96,22 @@ def test_the_search_agrees_with_trying_every_order(seed: int) -> None:
     assert verdicts == {Verdict.EXPLAINED, Verdict.CONTRADICTED}
 
 
-def test_a_search_that_is_given_up_says_so() -> None:
-    """Unknown increments by different amounts and a sum that they cannot give: every subset would have to be tried."""
+def test_search_reports_an_exhausted_budget() -> None:
+    """No subset of the unknown increments gives the observed sum, so every subset would have to be tried."""
     lost = [Step(Kind.ADD, None, 2 << number, 0, NEVER_NS, False) for number in range(40)]
     verdict, looked = explain([*lost, Step(Kind.OBSERVE, 1, 1, 5, 6, True)], 0, steps_max=1000)
     assert verdict is Verdict.TOO_HARD
     assert looked == 1000
 
 
-def test_a_value_that_nobody_wrote_needs_no_search() -> None:
+def test_unwritten_value_is_rejected_without_searching() -> None:
     lost = [Step(Kind.WRITE, None, None, 0, NEVER_NS, False) for _ in range(40)]
     assert explain([*lost, Step(Kind.OBSERVE, "a", "a", 5, 6, True)]) == (Verdict.CONTRADICTED, 0)
 
 
 @pytest.mark.parametrize("count", [10, 1000])
-def test_what_looks_hard_and_is_not_takes_a_step_for_each_operation(count: int) -> None:
-    """Writes that all overlap, nobody reads all but one, and many have an unknown outcome."""
+def test_many_overlapping_blind_writes_are_checked_in_linear_time(count: int) -> None:
+    """All writes overlap, only one is ever read, and many have unknown outcomes."""
     steps = [Step(Kind.WRITE, None, f"v{n}", 0, 9 if n % 2 else NEVER_NS, n % 2 == 1, 0) for n in range(count)]
     steps += [Step(Kind.OBSERVE, "v4", "v4", 20, 30, True), Step(Kind.OBSERVE, "v4", "v4", 40, 50, True)]
     verdict, looked = explain(steps)

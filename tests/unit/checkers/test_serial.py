@@ -1,4 +1,4 @@
-"""Transactions over several keys: each anomaly is found and told, and the verdict is that of trying every order."""
+"""Tests of the strict serializability checker: each anomaly is reported, and verdicts agree with brute force."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ refused = partial(Transaction, end_s=9, outcome="not applied")
     ],
     ids=["none", "absent", "snapshots", "in turn", "touch", "unknown is late", "unknown is never", "refused"],
 )
-def test_what_one_order_explains_is_no_violation(transactions: list[Transaction], final: Final) -> None:
+def test_serializable_history_passes(transactions: list[Transaction], final: Final) -> None:
     assert check(transactions, final) is None
 
 
@@ -132,7 +132,7 @@ def test_what_one_order_explains_is_no_violation(transactions: list[Transaction]
         ),
     ],
 )
-def test_transactions_without_an_order_are_told_with_every_reason(
+def test_dependency_cycle_is_reported_with_every_edge(
     transactions: list[Transaction], final: Final, words: list[str]
 ) -> None:
     found = check(transactions, final)
@@ -142,8 +142,8 @@ def test_transactions_without_an_order_are_told_with_every_reason(
     assert sorted(reasons.split("; ")) == words
 
 
-def test_of_a_long_circle_the_shortest_is_told() -> None:
-    """Between the two who contradict each other nine others have appended to x."""
+def test_shortest_cycle_is_reported() -> None:
+    """Nine other transactions appended to x between the two that conflict."""
     others = [did(0, 9, {"x": number}) for number in range(9)]
     reader, writer = did(0, 9, x=(), y=(9,)), did(0, 9, {"x": 9, "y": 9})
     found = check([*others, reader, writer], {"x": tuple(range(10)), "y": (9,)})
@@ -175,23 +175,25 @@ def test_of_a_long_circle_the_shortest_is_told() -> None:
     ],
     ids=["twice", "nobody's", "two", "lost", "torn", "torn, unknown", "refused", "its own", "another order", "dirty"],
 )
-def test_what_no_order_could_explain_is_told_by_itself(
+def test_invalid_list_or_transaction_is_reported_without_a_cycle(
     transactions: list[Transaction], final: Final, words: str
 ) -> None:
     assert check(transactions, final) == words
 
 
-def test_money_that_moves_stays_the_same_in_all() -> None:
+def test_account_total_must_stay_constant() -> None:
     assert check_total([{"a": 5, "b": 5}, {"a": 2, "b": 8}], 10) is None
     found = check_total([{"a": 5, "b": 5}, {"a": 2, "b": 5}], 10)
     assert found == "snapshot 1 shows 7 in all accounts together, not 10: {'a': 2, 'b': 5}"
 
 
-# -- the same verdict as trying every order
+# -- cross-check with brute force
 
 
 def has_an_order(transactions: Sequence[Transaction], final: Final) -> bool:
-    """Do the transactions one by one in every order that time allows, those of unknown outcome or not."""
+    """Return whether a serial order exists, by trying each one that real time allows, with and without unknown
+    outcomes.
+    """
 
     def rest(todo: Sequence[Transaction], held: Lists) -> bool:
         if held == final and all(one.outcome == "unknown" for one in todo):
@@ -209,7 +211,7 @@ def has_an_order(transactions: Sequence[Transaction], final: Final) -> bool:
 
 
 def good(rng: Random) -> tuple[list[Transaction], Final]:
-    """Draw up to six transactions on up to three keys, each done at a moment of its own time."""
+    """Draw a valid history of up to six transactions on up to three keys."""
     held: Final = dict.fromkeys("xyz"[: rng.randint(1, 3)], ())
     longest_s, transactions = rng.choice([2, 5, 12]), []
     for number, moment_s in enumerate(sorted(rng.randint(0, 12) for _ in range(rng.randint(2, 6)))):
@@ -225,7 +227,7 @@ def good(rng: Random) -> tuple[list[Transaction], Final]:
 
 
 def spoilt(rng: Random, transactions: list[Transaction], final: Final) -> tuple[list[Transaction], Final]:
-    """Change what one transaction saw, when it was or how it ended, or what a key holds in the end."""
+    """Randomly alter one transaction's reads, times or outcome, or one key's final list."""
     at, key = rng.randrange(len(transactions)), rng.choice(list(final))
     one, ids = transactions[at], final[key]
     what = rng.choices(["saw", "time", "outcome", "order", "id"], [8, 4, 1, 1, 1])[0]
@@ -244,7 +246,7 @@ def spoilt(rng: Random, transactions: list[Transaction], final: Final) -> tuple[
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_the_verdict_is_that_of_trying_every_order(seed: int) -> None:
+def test_verdict_agrees_with_brute_force(seed: int) -> None:
     rng, verdicts = Random(seed), Counter[str]()
     for _ in range(300):
         transactions, final = good(rng)

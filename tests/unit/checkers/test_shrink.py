@@ -1,4 +1,4 @@
-"""The smallest bad part is bad by itself, small, and found without looking for long."""
+"""Tests that history shrinking finds a small, self-contained counterexample within a bounded search."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def judge(history: KeyHistory, steps_max: int) -> tuple[bool, int]:
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_the_smallest_bad_part_is_small_and_bad_by_itself(seed: int) -> None:
+def test_counterexample_is_small_and_non_linearizable_on_its_own(seed: int) -> None:
     [history] = by_key(damaged(good_history(seed, 60, weak=0.2 * (seed % 2)), seed))
     if not is_linearizable(history):
         core, last = smallest_bad_part(history, judge)
@@ -32,8 +32,8 @@ def test_the_smallest_bad_part_is_small_and_bad_by_itself(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_nothing_of_the_rest_can_mend_the_smallest_bad_part(seed: int) -> None:
-    """Still bad if every other change may have happened while it was asked for, and what came later at any time."""
+def test_dropped_operations_cannot_make_the_counterexample_valid(seed: int) -> None:
+    """It stays invalid if every other write may have happened within its interval, and later writes at any time."""
     [history] = by_key(damaged(good_history(seed, 60, weak=0.2 * (seed % 2)), seed))
     if not is_linearizable(history):
         core, last = smallest_bad_part(history, judge)
@@ -44,7 +44,7 @@ def test_nothing_of_the_rest_can_mend_the_smallest_bad_part(seed: int) -> None:
         assert not is_linearizable(history.part([*core, *(other for other in maybe if other.may_change)]))
 
 
-def test_a_long_history_is_shrunk_in_few_steps() -> None:
+def test_long_history_is_shrunk_in_few_steps() -> None:
     [history] = by_key(damaged(good_history(1, 3000, clients=8), 5))
     looked_in_all = 0
 
@@ -60,7 +60,7 @@ def test_a_long_history_is_shrunk_in_few_steps() -> None:
     assert looked_in_all <= 50 * len(history.operations)
 
 
-def test_shrinking_ends_when_it_may_look_no_further() -> None:
+def test_shrinking_stops_when_its_budget_is_exhausted() -> None:
     history = of_key(wrote("a", 0, 1), wrote("b", 2, 3), read("a", 4, 5), read("b", 4, 5))
     core, last = smallest_bad_part(history, judge, steps_max=0)
     assert core == list(history.operations)

@@ -1,4 +1,4 @@
-"""Values that merge, where an operation is lost, undone or counted twice (R84-R88)."""
+"""CRDT mutants that lose, undo or double-count an operation (R84-R88)."""
 
 from __future__ import annotations
 
@@ -78,11 +78,11 @@ def crdt_version_omits_content_hash(patch: Patcher) -> None:
     patch.setattr(crdt, "xxh3_64_intdigest", lambda content: 0)
 
 
-# -- by a coordinator or client: for the simulator alone
+# -- coordinator and client mutants, used only by the simulator
 
 
 class _Behind:
-    """A register that shows at first what is durable."""
+    """A register wrapper whose first read of `latest` returns the durable state instead."""
 
     def __init__(self, register: Any) -> None:
         self._register = register

@@ -1,5 +1,7 @@
-"""What a crash or a bad disk takes although it may not: promises, ballots, acknowledgements, what readers have seen
-(R3-R6, R9, R11, R19, R45, R46)."""
+"""Mutants that lose promises, ballots, acknowledged writes or visible state after a crash or disk fault.
+
+They break R3-R6, R9, R11, R19, R45 and R46.
+"""
 
 from __future__ import annotations
 
@@ -87,7 +89,7 @@ def unreadable_row_is_treated_as_absent(patch: Patcher) -> None:
 
 
 class _Hopeful:
-    """An engine that knows nothing of damage."""
+    """A storage engine wrapper that reports an unreadable row as absent."""
 
     def __init__(self, engine: Any) -> None:
         self._engine = engine

@@ -1,4 +1,4 @@
-"""Hints that are more than they may be (R13, R28, R37)."""
+"""Mutants of hinted handoff: hints that are lost, never expire, or count as votes (R13, R28, R37)."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def hints_count_toward_accept_quorum(patch: Patcher) -> None:
 
 
 def hints_never_expire(patch: Patcher) -> None:
-    """Neither side looks at the age of a hint."""
+    """Neither the sender nor the receiver checks the age of a hint."""
     take = HintQueue.take
 
     def young(ledger: Any) -> Any:
@@ -55,7 +55,7 @@ def hints_are_lost_on_restart(patch: Patcher) -> None:
 
 
 def hints_are_cleared_when_sent(patch: Patcher) -> None:
-    """A hint is paid once it is written to a connection, whatever becomes of it there."""
+    """Delete a hint as soon as it is written to a connection, without waiting for an acknowledgement."""
     gather = Hints._gather
 
     def hopeful(handoff: Any, target: Any, ledger: Any) -> Any:

@@ -1,4 +1,4 @@
-"""Locks that two believe to hold (R81)."""
+"""Mutants that let two clients believe that they hold the same lock (R81)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Mistakes in changes of the set of nodes (R39-R44)."""
+"""Mutants of membership changes (R39-R44)."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def old_ring_promises_are_lost(patch: Patcher) -> None:
 
 
 def replicas_accept_any_epoch(patch: Patcher) -> None:
-    """A message is taken as if it were of the present ring."""
+    """A replica treats every message as if it carried the current epoch."""
     for name in ("on_prepare", "on_accept", "on_read", "on_commit", "on_commits", "on_read_many"):
         patch.setattr(Acceptor, name, _of_now(getattr(Acceptor, name)))
     takes = Acceptor.takes
@@ -51,7 +51,7 @@ def _of_now(handle: Any) -> Any:
 
 
 def joint_quorum_ignores_new_replicas(patch: Patcher) -> None:
-    """In a joint ring the old owners decide alone."""
+    """In a joint ring, a quorum of the old replicas is enough."""
     tally = Voters._tally
     patch.setattr(Voters, "_tally", lambda voters, need, joining_need: Tally(voters.members, need))
     assert tally is not Voters._tally
@@ -73,7 +73,9 @@ def joining_nodes_vote_on_next_ring(patch: Patcher) -> None:
 
 
 def non_participant_proposes_under_wrong_epoch(patch: Patcher) -> None:
-    """A ring is proposed under the number by which a node answers others, which is none at times."""
+    """A node proposes a ring under the epoch that it uses for requests, which is unset while it is not
+    participating.
+    """
     propose = Reconfiguration._propose
 
     def under_its_own_number(change: Any, rpc: Any, epoch: Any) -> Any:
@@ -152,7 +154,7 @@ def streaming_skips_undecided_proposals(patch: Patcher) -> None:
 
 
 def streaming_skips_records_without_value(patch: Patcher) -> None:
-    """Who has no value needs no record of a key that has none."""
+    """Streaming skips the record of a key that has no value, as if the receiver did not need it."""
 
     def whole(key: bytes, image: Any) -> list[bytes]:
         known = image._replace(settled=False)
@@ -180,7 +182,7 @@ def old_floors_reject_streamed_records(patch: Patcher) -> None:
 
 
 def stored_write_is_rejected_after_ring_change(patch: Patcher) -> None:
-    """An answer that comes after the ring has changed is a refusal."""
+    """If the ring changes while a write is being synced, the replica rejects the write although it is stored."""
     put = Acceptor._put
 
     def fenced(acceptor: Any, register: Any, link: Any, reply: Any) -> None:
@@ -200,13 +202,13 @@ class _Fenced:
 
 
 def returning_replica_keeps_old_rows(patch: Patcher) -> None:
-    """A node that comes to own something again goes on with the rows that it had."""
+    """A node that becomes a replica of a partition again keeps the stale rows that it had before."""
     patch.setattr(Streaming, "enter", lambda handover, then: then())
     patch.setattr(Streaming, "_start_cleanup", lambda handover: None)
 
 
 def purge_runs_during_joint_ring(patch: Patcher) -> None:
-    """Those who own them now are asked, and not those who are to."""
+    """Purge during a joint ring, contacting only the old replicas and not the new ones."""
 
     class Calm:
         is_joint, dead = False, ()
@@ -274,7 +276,7 @@ def leaving_node_drops_eventual_writes(patch: Patcher) -> None:
 
 
 class _AnyNumber(int):
-    """Equal to every number."""
+    """An integer that compares equal to everything."""
 
     __hash__ = int.__hash__
 
@@ -305,7 +307,7 @@ def hints_for_former_replica_are_dropped(patch: Patcher) -> None:
 
 
 def ring_is_used_before_sync(patch: Patcher) -> None:
-    """Nor does a hand-over wait for the disk, which the ring has to reach first."""
+    """Use a new ring before it is synced. Streaming must also skip its wait for the disk, which would hide the bug."""
     streaming_skips_pending_writes(patch)
     take = Epochs.take
 

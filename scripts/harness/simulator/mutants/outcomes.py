@@ -1,4 +1,4 @@
-"""Clients that are told something else than what happened (R21, R24, R63, R67)."""
+"""Mutants that report a wrong outcome to the client (R21, R24, R63, R67)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""Eventual writes that override what they may not, or lose to what they must not (R7, R8, R10, R15, R29-R31)."""
+"""Mutants that order eventual writes wrongly, against each other or against strong writes (R7, R8, R10,
+R15, R29-R31).
+"""
 
 from __future__ import annotations
 

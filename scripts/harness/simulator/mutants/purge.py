@@ -1,4 +1,4 @@
-"""Purges that forget what they stand on: promises, replicas, time, retries (R34-R38)."""
+"""Tombstone purge mutants that ignore promises, replicas, the grace period or retries (R34-R38)."""
 
 from __future__ import annotations
 
@@ -175,7 +175,7 @@ def commit_ignores_floor(patch: Patcher) -> None:
 
 
 def expired_value_is_dropped_without_tombstone(patch: Patcher) -> None:
-    """Each replica drops what has expired by its own clock, without a tombstone and without the others."""
+    """Each replica drops an expired value by its own clock, without a tombstone or any coordination."""
     look = Tombstones.on_row
 
     def drop(self: Any, key: bytes, image: Any) -> None:

@@ -1,5 +1,8 @@
-"""What a node never gets over although its cause has gone: it must take writes again, once its clock is right, or its
-disk takes rows (R4, R29); and must show again what it had shown before it was killed (R65)."""
+"""Mutants in which a node does not recover after a fault has ended.
+
+A node must accept writes again once its clock is correct or its disk works (R4, R29). After a restart it must return at
+least what it returned before (R65).
+"""
 
 from __future__ import annotations
 
@@ -14,12 +17,12 @@ from scripts.harness.simulator.patching import Patcher
 
 
 def _for_ever(ask: Callable[..., bool], answer: bool) -> Callable[..., bool]:
-    """Return a question that goes on being answered as soon as it once was `answer`."""
+    """Wrap a predicate method so that, once it has returned `answer` for an object, it always does."""
     settled: dict[int, Any] = {}
 
     def asked(of: Any, *arguments: Any) -> bool:
         if ask(of, *arguments) is answer:
-            settled[id(of)] = of  # held, so that no other gets its id
+            settled[id(of)] = of  # keep a reference so that the id is not reused
         return answer if id(of) in settled else not answer
 
     return asked

@@ -1,11 +1,11 @@
-"""Every planted mistake in one list: what it breaks, and within how many seeds the simulator must find it.
+"""The mutants that the simulator must catch, each with the rule it breaks and its budget of seeds.
 
-A checker that cannot fail is worthless: so CI plants each of these, runs seeds with it, and fails if one survives its
-budget (docs/testing.md, section 4).  A mistake is a patch of the product from outside: the product has no switches.
+Mutation testing shows that the checkers can fail. CI applies each mutant, runs seeds, and fails if the mutant survives
+its budget (docs/testing.md). A mutant monkeypatches the product, which has no test switches.
 
-`bias` gives the runs more of what a mistake needs to show itself than the swarm does: a crash that must fall between
-two syncs is met by every thousandth run of everything, and by every tenth of runs that do little else.  It never names
-the schedule: which messages, which moment, which node is left to the seed.
+A `bias` makes the conditions that expose a mutant more frequent. For example, a crash between two syncs occurs in about
+one of 1,000 unbiased runs, but in one of 10 runs that do little else. A bias never fixes the schedule: the seed still
+chooses the messages, times and nodes.
 """
 
 from __future__ import annotations
@@ -38,25 +38,27 @@ Plant = Callable[[Patcher], None]
 
 @dataclass(frozen=True)
 class Mutant:
-    """One mistake."""
+    """A deliberate bug, and the simulator runs that must catch it."""
 
     plant: Plant
     rule: str
-    """The rule that it breaks, and its tag in docs/testing.md."""
+    """The protocol rules that the mutant breaks, and its tag in docs/testing.md."""
     breaks: str
-    """What a client or a disk would see, in a few words."""
+    """A short description of the symptom, as seen by a client or on disk."""
     seeds: int = 300
-    """Within how many seeds it must be caught: runs end with the first that does, and one in thirty is enough."""
+    """Number of seeds within which the mutant must be caught. The run stops at the first catch; a rate of 1 in 30
+    suffices.
+    """
     bias: Bias = field(default=NO_BIAS)
 
     @property
     def name(self) -> str:
-        """The name by which scripts and tests call it."""
+        """The mutant's name in scripts and tests, which is the name of its patch function."""
         return self.plant.__name__
 
 
 def together(*plants: Plant) -> Plant:
-    """Return a mistake made of several; it has the name of the first."""
+    """Combine several mutants into one, which takes the name of the first."""
 
     def plant(patch: Patcher) -> None:
         for each in plants:
@@ -85,11 +87,11 @@ NO_CACHE: Final[dict[str, float]] = {"cached_promises_max": 0}
 SLOW_MARKS: Final[dict[str, float]] = {"commit_delay_s": 0.3}
 
 NO_HINTS: Final = Bias(limits={"hint_bytes_max": 0})
-"""What a replica missed is found by comparisons only."""
+"""Hints are disabled, so only anti-entropy repairs a replica that missed a write."""
 DUELS: Final = Bias(
     key_kinds=("strong",), keys=1, operations=100, is_steered=True, fs=("put", "get", "cas"), horizon_ms=1000.0
 )
-"""Several coordinators at one key."""
+"""Several coordinators contend for one key."""
 CRASHES: Final = replace(DUELS, faults=("crash", "one-way", "slow link", "slow node"), fault_count=14)
 CUTS: Final = replace(DUELS, faults=("one-way", "partition", "crash", "reset"), fault_count=14)
 SLOW: Final = replace(DUELS, faults=("slow link", "slow node", "slow disk", "one-way"), fault_count=10)
@@ -101,7 +103,7 @@ IN_DOUBT: Final = replace(
     faults=("full disk", "steered"),
     fault_count=14,
 )
-"""Proposals that some refuse, for their disks are full, and one has accepted."""
+"""Proposals that one replica accepts and others reject because their disks are full."""
 MIXED: Final = Bias(key_kinds=("mixed",), keys=1, operations=100, is_steered=True, horizon_ms=1000.0)
 RETRIED: Final = Bias(
     key_kinds=("strong",),
@@ -112,16 +114,16 @@ RETRIED: Final = Bias(
     fault_count=16,
     horizon_ms=1000.0,
 )
-"""Calls that are repeated, and whose first attempts come late."""
+"""Retried calls whose first attempts arrive late."""
 
 ADDS: Final = replace(RETRIED, key_kinds=("counter",), fs=(), sums=True)
 SESSIONS: Final = replace(DUELS, has_sessions=True, fs=("put", "get", "delete"), limits=SLOW_MARKS, faults=())
-"""Sessions that move from client to client, at replicas that hear late of what is chosen."""
+"""Sessions that move between clients, with replicas that receive commit notifications late."""
 
 PURGES: Final = Bias(
     is_purged=True, key_kinds=("strong",), keys=3, operations=40, fs=("put", "delete"), horizon_ms=8000.0
 )
-"""Keys that are deleted and left alone, so that they are purged while things go wrong."""
+"""Keys that are deleted and then left idle, so that they are purged while faults are active."""
 AWAY: Final = replace(PURGES, faults=("crash", "partition", "stop"), fault_count=6)
 OWED: Final = Bias(
     compares=False,
@@ -133,10 +135,10 @@ OWED: Final = Bias(
     fault_count=8,
     horizon_ms=2000.0,
 )
-"""Replicas that miss something, and are not compared."""
+"""Replicas miss writes while anti-entropy is disabled, so only hints can repair them."""
 
 JOINS: Final = Bias(joins=True, key_kinds=("mixed",), keys=1, operations=60, faults=(), fault_count=0, horizon_ms=300.0)
-"""Much is done at the same time to values that merge."""
+"""Many concurrent CRDT operations."""
 LOCKED: Final = Bias(
     key_kinds=("strong",),
     operations=2,
@@ -149,11 +151,11 @@ LOCKED: Final = Bias(
     fault_count=10,
     horizon_ms=3000.0,
 )
-"""Clients that want one lock, are answered late, and die."""
+"""Clients that contend for one lock, get delayed responses, and crash."""
 WATCHED: Final = replace(CUTS, is_steered=False, fs=("put", "delete"), watchers=3)
 
 TRANSACTED: Final = Bias(transactions=1.0)
-"""Transactions over several keys, and little else."""
+"""Almost every call is a multi-key transaction."""
 
 MUTANTS: Final = (
     Mutant(durability.promise_cache_survives_restart, "R19", "two records with one ballot"),
@@ -428,6 +430,6 @@ MUTANTS: Final = (
     Mutant(sessions.truncated_session_token_is_trusted, "R51", BACK, 100, replace(SESSIONS, keys=3)),
     Mutant(sessions.cache_keeps_read_overtaken_by_write, "R78", STALE, 100, replace(SESSIONS, fs=("put", "get"))),
 )
-"""Those that the simulator must catch."""
+"""The mutants that the simulator must catch. The others are caught by counterexample and property tests."""
 
 BY_NAME: Final = {mutant.name: mutant for mutant in MUTANTS}

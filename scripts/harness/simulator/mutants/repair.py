@@ -1,4 +1,4 @@
-"""Anti-entropy that forgets what makes it find everything, or what it may carry (R13, R32)."""
+"""Anti-entropy mutants that miss differences or transfer unchosen proposals (R13, R32)."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def anti_entropy_carries_proposals(patch: Patcher) -> None:
 
     def unnoticed(self: Any, partition: int, built: Any) -> None:
         replace(self, partition, built)
-        self.drifted = 0  # an accept changes no tree, which is not what this is about
+        self.drifted = 0  # an accept does not update the tree; that drift is not the bug under test
 
     patch.setattr(trees.Trees, "_replace", unnoticed)
 

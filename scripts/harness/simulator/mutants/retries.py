@@ -1,4 +1,4 @@
-"""Operations that take effect twice, or are refused without evidence (R14, R17, R18, R23-R25)."""
+"""Mutants that apply a retried operation twice, or reject an operation without proof (R14, R17, R18, R23-R25)."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ def adds_are_not_deduplicated(patch: Patcher) -> None:
 
 
 def retried_add_returns_current_value(patch: Patcher) -> None:
-    """Who asks again is told what stands there by now."""
+    """A retried add returns the key's current value instead of the sum that it originally produced."""
     repeat = change._repeat
 
     def forgetful(key: Any, known: Any) -> Any:
@@ -91,7 +91,7 @@ def dedup_evictions_are_not_tracked(patch: Patcher) -> None:
 
 
 def condition_is_checked_on_local_replica_only(patch: Patcher) -> None:
-    """M6d: a check that fails at this replica is refused at once, without a round."""
+    """Reject an operation without a Paxos round if its condition fails on the local replica (M6d)."""
     submit = Strong.submit
 
     def hasty(strong: Any, key: bytes, placement: Any, operation: Any) -> None:

@@ -1,4 +1,4 @@
-"""Rounds, reads and commits that forget what makes them safe (R9-R20, R26, R36)."""
+"""Mutants that break the safety rules of Paxos rounds, quorum reads and commits (R9-R20, R26, R36)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Sessions that go back (R49, R51), and memories that are older than they say (R78)."""
+"""Mutants that break session guarantees (R49, R51) or the staleness bound of the read cache (R78)."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def stale_replica_serves_session_read(patch: Patcher) -> None:
 
 
 def session_token_is_single_timestamp(patch: Patcher) -> None:
-    """Who has committed anything as late as what the session saw last is taken to have all before it."""
+    """Assume that a replica is up to date if it has committed any key at or after the session's newest version."""
     answer = lww.Eventual.try_local_read
 
     def by_time(room: Any, request: Any, key: bytes, seen: Any) -> str:
@@ -43,7 +43,9 @@ def session_read_returns_accepted_record(patch: Patcher) -> None:
 
 
 def _show(patch: Patcher, shown: Any) -> None:
-    """Let a replica answer a session with what `shown` gives of an image, if that is late enough."""
+    """Make a replica serve session reads with the body that `select` picks from its key state, if that is recent
+    enough.
+    """
     answer = lww.Eventual.try_local_read
 
     def alone(room: Any, request: Any, key: bytes, seen: Any) -> str:
@@ -57,7 +59,7 @@ def _show(patch: Patcher, shown: Any) -> None:
 
 
 def session_ignores_deletes(patch: Patcher) -> None:
-    """What a session deletes, and what it finds deleted, is in no token."""
+    """A session does not record the versions of its own deletes or of the tombstones that it reads."""
     applied, note = results.version_applied, SessionVersions.note
 
     def but_deletes(seen: SessionVersions, key: str, change: Any, answer: Any) -> Any:

@@ -1,4 +1,4 @@
-"""Transactions over several keys that forget, believe or overlook something (R53-R56)."""
+"""Mutants of the two-phase commit protocol for multi-key transactions (R53-R56)."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from scripts.harness.simulator.patching import Patcher
 
 
 def intent_keeps_old_run_number(patch: Patcher) -> None:
-    """A later run finds an intent, and leaves it with the number of an earlier one."""
+    """A later run that finds its transaction's intent leaves the earlier run number in it."""
     renew = Prewrite._renew
 
     def lazy(intend: Prewrite, key: WorkingState, held: Any) -> Result:
@@ -36,7 +36,7 @@ def intent_keeps_old_run_number(patch: Patcher) -> None:
 
 
 def intent_digest_is_not_compared(patch: Patcher) -> None:
-    """Nobody compares what the two attempts want."""
+    """A prewrite reuses an existing intent without checking that both attempts contain the same operations."""
     renew = Prewrite._renew
     patch.setattr(
         Prewrite, "_renew", lambda intend, key, held: renew(intend, key, held._replace(digest=intend.digest))
@@ -57,13 +57,13 @@ def status_check_leaves_no_fence(patch: Patcher) -> None:
 
 
 def abort_rolls_back_every_run(patch: Patcher) -> None:
-    """Not only those that it speaks of."""
+    """An abort rolls back the intents of all runs, including those after the aborted one."""
     do = ResolveIntent.do
     patch.setattr(ResolveIntent, "do", lambda finish, *rest: do(finish._replace(run=participant.RUN_MAX), *rest))
 
 
 def secondary_does_not_record_outcome(patch: Patcher) -> None:
-    """The window of a follower does not know that it was applied."""
+    """A secondary does not record in its deduplication table that the transaction was applied."""
     do = ResolveIntent.do
 
     def forgetful(finish: ResolveIntent, key: WorkingState, operation: Any) -> Result:
@@ -76,7 +76,7 @@ def secondary_does_not_record_outcome(patch: Patcher) -> None:
 
 
 def commit_record_expires_with_dedup_entry(patch: Patcher) -> None:
-    """They are dropped by time, as an outcome is."""
+    """A commit record expires together with its deduplication entry, even if secondaries are still unresolved."""
     expire = DedupTable.expire
 
     def forgetful(window: DedupTable, ballot_ms: int) -> None:
@@ -89,7 +89,7 @@ def commit_record_expires_with_dedup_entry(patch: Patcher) -> None:
 
 
 def commit_record_is_not_kept(patch: Patcher) -> None:
-    """As if every follower had finished already."""
+    """The primary commits without a commit record, as if every secondary were already resolved."""
     do = CommitPrimary.do
 
     def careless(decide: CommitPrimary, key: WorkingState, *rest: Any) -> Result:
@@ -101,7 +101,7 @@ def commit_record_is_not_kept(patch: Patcher) -> None:
 
 
 def commit_record_is_cleared_without_acks(patch: Patcher) -> None:
-    """The decider forgets, whatever its followers have answered."""
+    """The primary clears its commit record regardless of the secondaries' replies."""
     finishes = coordinator._resolve_calls
 
     def hopeful(keys: Any, name: Any, refused_up_to: int, then: Any) -> Any:
@@ -111,7 +111,7 @@ def commit_record_is_cleared_without_acks(patch: Patcher) -> None:
 
 
 def intent_is_assumed_resolved_without_accept(patch: Patcher) -> None:
-    """No intent is seen, so it is gone: whoever ended it, and whether or not that was chosen."""
+    """Treat a missing intent as resolved, without ensuring that its removal was chosen."""
     do, has_evidence = ResolveIntent.do, Round._has_evidence
 
     def believing(finish: ResolveIntent, key: WorkingState, *rest: Any) -> Result:
@@ -133,7 +133,7 @@ def fences_never_expire(patch: Patcher) -> None:
 
 
 def commit_after_first_prewrite(patch: Patcher) -> None:
-    """The first follower that is ready stands for all."""
+    """Commit as soon as one secondary has prewritten, without waiting for the others."""
     on_intended = TxnStateMachine.on_prewrite_result
 
     def hasty(self: TxnStateMachine, position: int, run: int, result: Result) -> Next:
@@ -147,7 +147,7 @@ def commit_after_first_prewrite(patch: Patcher) -> None:
 
 
 def abort_is_reported_without_fence(patch: Patcher) -> None:
-    """Also of a later attempt: nobody makes sure that no run of an earlier one is under way."""
+    """Report an abort immediately even on a retry, without fencing runs of earlier attempts that may be in flight."""
     begin = TxnStateMachine.__init__
 
     def sure(self: TxnStateMachine, attempt: int, keys: int) -> None:
@@ -158,7 +158,7 @@ def abort_is_reported_without_fence(patch: Patcher) -> None:
 
 
 def restarted_run_outranks_next_attempt(patch: Patcher) -> None:
-    """A coordinator that begins again outbids the next attempt."""
+    """A coordinator that restarts a transaction uses run numbers that outrank the client's next attempt."""
     for module in (participant, transaction):
         patch.setattr(module, "first_run", lambda attempt: attempt)
         patch.setattr(module, "last_run", lambda attempt: participant.RUN_MAX - 1)
@@ -170,7 +170,7 @@ def forgotten_outcome_is_reported_as_abort(patch: Patcher) -> None:
 
 
 def forgotten_outcome_is_reported_without_accept(patch: Patcher) -> None:
-    """Who asks after minutes is answered by what a quorum shows, and nothing is accepted."""
+    """A status check for an expired transaction is answered from the promises alone, without an accept phase."""
     do = CheckTxnStatus.do
 
     def hasty(ask: CheckTxnStatus, key: WorkingState, *rest: Any) -> Result:
@@ -236,12 +236,12 @@ def values_expire_under_intents(patch: Patcher) -> None:
 
 
 def older_transaction_has_no_priority(patch: Patcher) -> None:
-    """Who waits has patience, whoever waits."""
+    """A waiting transaction always gives the lock holder the full grace period, even if the waiter is older."""
     patch.setattr(KeyQueue, "has_older", lambda queue, intent: False)
 
 
 def lock_holder_waits_in_queue(patch: Patcher) -> None:
-    """The next run of the transaction that holds a key waits for its turn, like all others."""
+    """The next run of the transaction that has locked a key queues behind the requests that wait for that lock."""
     take_held = KeyQueue.take_while_locked
 
     def fair(queue: KeyQueue, intent: Any) -> None:
@@ -254,12 +254,12 @@ def lock_holder_waits_in_queue(patch: Patcher) -> None:
 
 
 def abort_skips_queued_prewrites(patch: Patcher) -> None:
-    """A refusal ends the intent that stands, and not one that is to come."""
+    """An abort removes the existing intent but does not reject a prewrite that is still queued."""
     patch.setattr(KeyQueue, "_fence", lambda queue, name, run: None)
 
 
 def blocked_round_clears_may_be_chosen(patch: Patcher) -> None:
-    """A round that finds a key held, and accepts nothing, ends the doubt about what was proposed before."""
+    """A round that finds the key locked and accepts nothing clears `may_be_chosen` for earlier proposals."""
     finish = Strong._finish
 
     def credulous(strong: Strong, queue: KeyQueue, *rest: Any) -> None:
@@ -271,7 +271,7 @@ def blocked_round_clears_may_be_chosen(patch: Patcher) -> None:
 
 
 def strong_reads_ignore_intents(patch: Patcher) -> None:
-    """Neither the queue nor the digests of the owners show that the key is held."""
+    """Neither the key queue nor the replicas' digests report that the key is locked."""
     patch.setattr(Strong, "current_intent", lambda strong, queue: None)
     patch.setattr(register, "has_write_intent", lambda image: False)
 

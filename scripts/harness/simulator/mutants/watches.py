@@ -1,4 +1,4 @@
-"""Watches that show what is over (R80)."""
+"""Mutants that make a watch return an outdated state (R80)."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from scripts.harness.simulator.patching import Patcher
 
 
 def watch_polls_random_replica(patch: Patcher) -> None:
-    """Polling, as it is often done: now this replica is asked, now that."""
+    """Implement a watch naively, by polling a random replica each time."""
 
     async def polled(cluster: Any, name: bytes, body: bytes) -> bytes:
         await asyncio.sleep(0.01)
