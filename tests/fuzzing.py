@@ -41,7 +41,7 @@ UNTYPED_VALUES: tuple[Any, ...] = (
 
 
 @cache
-def _fields_of(kind: type[m.Message]) -> dict[str, inspect.Type]:
+def _get_fields(kind: type[m.Message]) -> dict[str, inspect.Type]:
     described = inspect.type_info(kind)
     assert isinstance(described, inspect.StructType)
     return {field.name: field.type for field in described.fields}
@@ -56,21 +56,21 @@ class Fuzzer:
 
     def learn(self, message: m.Message) -> None:
         """Record the field values of a valid message, for reuse in generated fields of the same name."""
-        for name, shape in _fields_of(type(message)).items():
+        for name, shape in _get_fields(type(message)).items():
             if isinstance(shape, inspect.IntType | inspect.BytesType | inspect.StrType):
                 self._seen[name, type(shape)].append(getattr(message, name))
 
     def generate(self, kind: type[m.Message]) -> Any:
         """Return a message of type `kind`, built from recently recorded values and extreme ones."""
         values = []
-        for name, shape in _fields_of(kind).items():
+        for name, shape in _get_fields(kind).items():
             seen = self._seen[name, type(shape)][-20:]
             values.append(self.rng.choice(seen) if seen and self.rng.random() < 0.8 else self._extreme(shape))
         return kind(*values)
 
     def mutate(self, message: Any) -> Any:
         """Return a message with one or two fields changed."""
-        shapes = _fields_of(type(message))
+        shapes = _get_fields(type(message))
         for name in self.rng.choices(list(shapes), k=self.rng.choice((1, 1, 2))):
             is_new = isinstance(shapes[name], inspect.LiteralType) or self.rng.random() < 0.2
             value = self._extreme(shapes[name]) if is_new else self._near(getattr(message, name))

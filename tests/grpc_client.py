@@ -17,7 +17,7 @@ from kvnode.dapr.protos import pool
 DETAILS = "grpc-status-details-bin"
 
 
-class Refusal:
+class RpcFailure:
     """A failed gRPC call: its status code, message, trailers and decoded detail."""
 
     def __init__(self, error: grpc.aio.AioRpcError) -> None:
@@ -57,7 +57,7 @@ class Client:
         self.channel = channel
         self.service = service
         self.metadata = dict(metadata or {})
-        self._methods = pool.methods_of(service)
+        self._methods = pool.get_methods(service)
 
     def using(self, **metadata: str) -> Client:
         named = {name.replace("_", "-"): text for name, text in metadata.items()}
@@ -76,7 +76,7 @@ class Client:
         answer: bytes = await call(raw, timeout=timeout, metadata=tuple(self.metadata.items()))
         return answer
 
-    async def refused(self, name: str, request: Message | bytes | None = None, timeout: float | None = 20) -> Refusal:
+    async def refused(self, name: str, request: Message | bytes | None = None, timeout: float | None = 20) -> RpcFailure:
         with pytest.raises(grpc.aio.AioRpcError) as caught:
             await self.call(name, request, timeout)
-        return Refusal(caught.value)
+        return RpcFailure(caught.value)

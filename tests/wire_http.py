@@ -18,11 +18,11 @@ MALFORMED = (400, "ERR_MALFORMED_REQUEST")
 MISMATCH = (409, "ERR_STATE_SAVE")
 NO_ROUTE = (404, "ERR_DIRECT_INVOKE")
 ABSENT = (204, "")
-REFUSAL_BYTES_MAX = 20_000
+ERROR_BYTES_MAX = 20_000
 
 
 @dataclass(frozen=True)
-class Answer:
+class Response:
     """A parsed HTTP response."""
 
     status: int
@@ -40,7 +40,7 @@ class Answer:
         return json.loads(self.body)
 
 
-class Cut(Exception):
+class Disconnected(Exception):
     """The connection closed without a response."""
 
 
@@ -59,21 +59,21 @@ def head(length: int, method: str = "POST", path: str = STORE) -> bytes:
     return f"{method} {path} HTTP/1.1\r\nhost: x\r\ncontent-length: {length}\r\n\r\n".encode()
 
 
-def answer_of(connection: socket.socket) -> Answer:
+def read_response(connection: socket.socket) -> Response:
     """Read the next response from a connection. Raises Disconnected."""
     with connection.makefile("rb", 0) as stream:
         try:
             first = stream.readline()
         except ConnectionError as error:
-            raise Cut from error
+            raise Disconnected from error
         if not first:
-            raise Cut
+            raise Disconnected
         lines = iter(lambda: stream.readline().strip().decode("latin-1"), "")
         headers = {name.lower(): text for name, text in (line.split(": ", 1) for line in lines)}
         status = int(first.split()[1])
         if status == 100:
-            return answer_of(connection)
-        return Answer(status, headers, stream.read(int(headers.get("content-length", "0"))))
+            return read_response(connection)
+        return Response(status, headers, stream.read(int(headers.get("content-length", "0"))))
 
 
 def request(method: str, path: bytes | str, body: bytes | None = None, *lines: bytes) -> bytes:
@@ -83,25 +83,25 @@ def request(method: str, path: bytes | str, body: bytes | None = None, *lines: b
     return b"\r\n".join([method.encode() + b" " + path + b" HTTP/1.1", b"host: x", *lines, *length, b"", body or b""])
 
 
-def ask(gateway: Gateway, request: bytes) -> Answer:
+def send(gateway: Gateway, request: bytes) -> Response:
     """Send a request on a new connection and return the response. Raises Disconnected."""
     with connect(gateway) as connection:
         with suppress(ConnectionError):  # The response may arrive before the whole request is sent.
             connection.sendall(request)
-        return answer_of(connection)
+        return read_response(connection)
 
 
-def told(answer: Answer) -> tuple[int, str]:
+def status_and_code(answer: Response) -> tuple[int, str]:
     """Check the invariants of every error response, and return the status and `errorCode`."""
     if answer.status >= 400:
         assert answer.headers["content-type"] == "application/json"
-        assert len(answer.body) < REFUSAL_BYTES_MAX, "an error response echoes too much of the request"
+        assert len(answer.body) < ERROR_BYTES_MAX, "an error response echoes too much of the request"
         if answer.status != 404:
             assert answer.headers["x-outcome"] == "not-applied"
     return answer.status, answer.code
 
 
-def check_nothing_is_there(gateway: Gateway, key: str) -> None:
+def check_key_is_absent(gateway: Gateway, key: str) -> None:
     """Check, on new connections, that `key` has no value and that the gateway still accepts writes."""
-    assert ask(gateway, request("GET", f"{STORE}/{key}?consistency=strong")).status == 204
-    assert ask(gateway, request("POST", STORE, b'[{"key":"witness","value":1}]')).status == 204
+    assert send(gateway, request("GET", f"{STORE}/{key}?consistency=strong")).status == 204
+    assert send(gateway, request("POST", STORE, b'[{"key":"witness","value":1}]')).status == 204

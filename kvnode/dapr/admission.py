@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from kvnode.dapr.errors import RETRY_AFTER_S, Call, Kind, StateError
 from kvnode.dapr.settings import Bounds
 
-ANSWER_BYTES_UNCOUNTED = 64 * 1024
+RESPONSE_BYTES_UNCOUNTED = 64 * 1024
 """Responses up to this size do not count against the byte limit, because a connection's buffers can hold that much
 anyway.
 """
@@ -29,7 +29,7 @@ class Admission:
     bytes_held: int = 0
 
 
-class Held:
+class Reservation:
     """One request's share of the `Admission` totals, held until `release` is called."""
 
     __slots__ = ("_admission", "_calls", "_size")

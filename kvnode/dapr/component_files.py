@@ -91,10 +91,10 @@ def _documents(directory: Path) -> Iterator[tuple[Path, object]]:
     if len(paths) > FILES_MAX:
         raise ConfigError(f"{directory} contains {len(paths)} component files; the limit is {FILES_MAX}")
     for path in paths:
-        yield from ((path, document) for document in _parsed(path))
+        yield from ((path, document) for document in _parse_file(path))
 
 
-def _parsed(path: Path) -> list[object]:
+def _parse_file(path: Path) -> list[object]:
     try:
         with path.open("rb") as file:
             raw = file.read(FILE_BYTES_MAX + 1)
@@ -138,7 +138,7 @@ def _store(document: object, app_id: str, namespace: str) -> DaprStore | None:
         if not isinstance(scopes, list) or not all(isinstance(scope, str) for scope in scopes):
             raise ConfigError(f"scopes must be a list of app ids, not {scopes!r:.80}")
         if not scopes or app_id in scopes:
-            return _made(name, properties, app_id, namespace)
+            return _make_store(name, properties, app_id, namespace)
     except ConfigError as error:
         raise ConfigError(f"{where}: {error}") from error
     if not app_id:  # No warning is needed with an app id: the store is then simply meant for other apps.
@@ -172,7 +172,7 @@ def _properties(raw: object) -> dict[str, str]:
     return found
 
 
-def _made(name: str, properties: Mapping[str, str], app_id: str, namespace: str) -> DaprStore:
+def _make_store(name: str, properties: Mapping[str, str], app_id: str, namespace: str) -> DaprStore:
     store = properties.get("store", name)
     if not 1 <= len(store.encode()) <= STORE_BYTES_MAX or "\0" in store:
         raise ConfigError(f"store must be 1 to {STORE_BYTES_MAX} bytes of UTF-8 without NUL, not {store!r:.80}")

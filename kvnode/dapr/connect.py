@@ -15,7 +15,7 @@ RECONNECT_S = 0.5
 _log = logging.getLogger("kvnode.dapr")
 
 
-async def connected(seeds: Iterable[str], cluster: str, stopped: asyncio.Event) -> kvclient.Kv | None:
+async def connect_with_retry(seeds: Iterable[str], cluster: str, stopped: asyncio.Event) -> kvclient.Kv | None:
     """Retry until a connection to the cluster succeeds and return the client. Return None if `stopped` is set first."""
     told = ""
     while not stopped.is_set():

@@ -17,14 +17,14 @@ from kvclient import AccessDenied, EtagMismatch, InvalidRequest, KvError, Operat
 DOMAIN = "dapr.io"
 RETRY_AFTER_S = 1
 """Seconds that a rejected caller is asked to wait before retrying. A full queue has usually drained by then."""
-KEY_SHOWN_MAX = 1024
+KEY_QUOTED_MAX = 1024
 """Maximum characters of an unvalidated key or store name that an error message quotes. No valid key is longer."""
-NAMED_MAX = 8
+FAILURES_LISTED_MAX = 8
 """Maximum number of failed items listed in a bulk call's error message. `StateError.items` has all of them."""
 _TYPE = "type.googleapis.com/google.rpc."
 
 Outcome = Literal["not applied", "unknown", "applied", "partial"]
-Done = TypeVar("Done")
+Result = TypeVar("Done")
 
 
 class Call(Enum):
@@ -89,7 +89,7 @@ TABLE: Mapping[Kind, Row] = {
     Kind.DENIED: Row(403, "PERMISSION_DENIED", "ERR_PERMISSION_DENIED"),
 }
 
-_GRAVEST = (Kind.ETAG_MISMATCH, Kind.UNKNOWN, Kind.FAILED, Kind.UNAVAILABLE, Kind.MALFORMED)
+_BULK_PRECEDENCE = (Kind.ETAG_MISMATCH, Kind.UNKNOWN, Kind.FAILED, Kind.UNAVAILABLE, Kind.MALFORMED)
 """The error kinds in the order in which they determine a bulk call's status: ETag mismatches first, as in Dapr, then
 the failures that a plain retry would not fix.
 """
@@ -158,13 +158,13 @@ class StateError(Exception):
 def no_store(store: str, app_id: str = "", *, is_any_served: bool = False) -> StateError:
     """Return the error for an unknown store: NOT_FOUND if the gateway serves any store, otherwise NOT_CONFIGURED."""
     kind, wanted = (Kind.NOT_FOUND, "found") if is_any_served else (Kind.NOT_CONFIGURED, "configured")
-    store = store[:KEY_SHOWN_MAX]
+    store = store[:KEY_QUOTED_MAX]
     return StateError(kind, f"state store {store} is not {wanted}", store=store, metadata={"appID": app_id})
 
 
 def illegal_key(store: str, key: str) -> StateError:
     """Return the error for a key that contains `||`, the separator between key prefix and key."""
-    key = key[:KEY_SHOWN_MAX]
+    key = key[:KEY_QUOTED_MAX]
     text = f"input key/keyPrefix '{key}' can't contain '||'"
     return StateError(Kind.ILLEGAL_KEY, text, store=store, fields={key: text})
 
@@ -205,7 +205,7 @@ def no_shutdown() -> StateError:
     )
 
 
-def foreign_page(why: str) -> StateError:
+def cross_site_request(why: str) -> StateError:
     """Return the error for a request sent by a web page from another site."""
     return StateError(Kind.DENIED, why)
 
@@ -213,10 +213,10 @@ def foreign_page(why: str) -> StateError:
 def failed(call: Call, store: str, key: str, error: KvError) -> StateError:
     """Convert an error of the kvnode client into the StateError for `call`."""
     wait_s = RETRY_AFTER_S if isinstance(error, Overloaded) else 0
-    return of_kind(kind_of(error), call, store, key, _detail(key, error), error.outcome, wait_s)
+    return make_error(classify(error), call, store, key, _detail(key, error), error.outcome, wait_s)
 
 
-def of_kind(
+def make_error(
     kind: Kind,
     call: Call,
     store: str,
@@ -230,7 +230,7 @@ def of_kind(
     return StateError(kind, text, call=call, store=store, detail=detail, outcome=outcome, retry_after_s=retry_after_s)
 
 
-def kind_of(error: KvError) -> Kind:
+def classify(error: KvError) -> Kind:
     """Return the error kind that corresponds to an error of the kvnode client."""
     if error.outcome == "unknown":
         return Kind.UNKNOWN
@@ -244,7 +244,7 @@ def kind_of(error: KvError) -> Kind:
     return Kind.UNAVAILABLE if error.retryable else Kind.FAILED
 
 
-def joined(call: Call, store: str, keys: Sequence[str], results: Sequence[Done | StateError]) -> StateError | None:
+def combine_failures(call: Call, store: str, keys: Sequence[str], results: Sequence[Result | StateError]) -> StateError | None:
     """Combine the per-item `results` of a bulk call into one error. Return None if every item was applied."""
     failures = [(key, result) for key, result in zip(keys, results, strict=True) if isinstance(result, StateError)]
     if len(failures) == len(results) == 1:
@@ -252,12 +252,12 @@ def joined(call: Call, store: str, keys: Sequence[str], results: Sequence[Done |
     if not failures:
         return None
     kinds = {error.kind for _, error in failures}
-    kind = next((kind for kind in _GRAVEST if kind in kinds), Kind.FAILED)
+    kind = next((kind for kind in _BULK_PRECEDENCE if kind in kinds), Kind.FAILED)
     outcomes = {error.outcome for _, error in failures}
     is_untouched = len(failures) == len(results) and outcomes == {"not applied"}
     outcome: Outcome = "unknown" if "unknown" in outcomes else "not applied"
-    named = "; ".join(f"{key:.80}: {error.detail}" for key, error in failures[:NAMED_MAX])
-    more = f"; and {len(failures) - NAMED_MAX} more" if len(failures) > NAMED_MAX else ""
+    named = "; ".join(f"{key:.80}: {error.detail}" for key, error in failures[:FAILURES_LISTED_MAX])
+    more = f"; and {len(failures) - FAILURES_LISTED_MAX} more" if len(failures) > FAILURES_LISTED_MAX else ""
     return StateError(
         kind,
         _message(kind, call, store, failures[0][0], named + more),
@@ -273,7 +273,7 @@ def joined(call: Call, store: str, keys: Sequence[str], results: Sequence[Done |
     )
 
 
-def word_of(outcome: Outcome) -> str:
+def format_outcome(outcome: Outcome) -> str:
     """Return the hyphenated form of `outcome` that is used in the `x-outcome` header and in ErrorInfo."""
     return outcome.replace(" ", "-")
 

@@ -22,7 +22,7 @@ SIBLINGS_NAME = "siblings"
 
 
 @dataclass(frozen=True, eq=False, slots=True)
-class Place:
+class Location:
     """A part of a request, with its name for error messages and the field names that are valid in it."""
 
     title: str
@@ -31,9 +31,9 @@ class Place:
     """Maps a field name used in responses to the name that requests use for the same field."""
 
 
-ITEM = Place("an item", frozenset({"key", "value", "etag", "metadata", "options", "contentType"}), {"data": "value"})
-OPTIONS = Place("options", frozenset({"concurrency", "consistency"}))
-METADATA = Place(
+ITEM = Location("an item", frozenset({"key", "value", "etag", "metadata", "options", "contentType"}), {"data": "value"})
+OPTIONS = Location("options", frozenset({"concurrency", "consistency"}))
+METADATA = Location(
     "metadata",
     frozenset(
         {
@@ -50,14 +50,14 @@ METADATA = Place(
     ),
 )
 """`ttlExpireTime` is allowed because reads return it, and callers may send that metadata back."""
-QUERY = Place("the query", frozenset({"concurrency", "consistency", "prefix", "page_limit", "page_token"}))
-HEADERS = Place("the headers", frozenset({"concurrency", "consistency"}))
-KEYS = Place("a bulk get", frozenset({"keys", "parallelism", "metadata"}))
-TRANSACTION = Place("a transaction", frozenset({"operations", "metadata"}))
-TRANSACTION_METADATA = Place("the metadata of a transaction", frozenset({"contentType"}))
-STEP = Place("an operation", frozenset({"operation", "request"}))
+QUERY = Location("the query", frozenset({"concurrency", "consistency", "prefix", "page_limit", "page_token"}))
+HEADERS = Location("the headers", frozenset({"concurrency", "consistency"}))
+KEYS = Location("a bulk get", frozenset({"keys", "parallelism", "metadata"}))
+TRANSACTION = Location("a transaction", frozenset({"operations", "metadata"}))
+TRANSACTION_METADATA = Location("the metadata of a transaction", frozenset({"contentType"}))
+STEP = Location("an operation", frozenset({"operation", "request"}))
 
-_HOMES = {
+_CORRECT_LOCATIONS = {
     "etag": "the etag field of an item, or the If-Match header if the key is in the path",
     "concurrency": "options.concurrency of an item, or ?concurrency=",
     "consistency": "options.consistency of an item, or ?consistency=",
@@ -70,27 +70,27 @@ _PREFIXES = ("metadata", "options")
 _no_letters = re.compile(r"[^a-z0-9]+")
 
 
-def check(place: Place, names: Iterable[str]) -> None:
+def check(place: Location, names: Iterable[str]) -> None:
     """Raise StateError if any of `names` is a misspelled field name or belongs in another part of the request."""
     for name in names:
-        if name not in place.names and len(name) <= _NAME_CHARS_MAX and (complaint := _complaint(place, name)):
+        if name not in place.names and len(name) <= _NAME_CHARS_MAX and (complaint := _diagnose(place, name)):
             raise errors.malformed(complaint)
 
 
 @lru_cache(maxsize=1024)  # An SDK sends the same unknown names with every request.
-def _complaint(place: Place, name: str) -> str:
+def _diagnose(place: Location, name: str) -> str:
     """Return the error message for a name that is unknown in `location`, or "" if it resembles no known name."""
-    said = _letters(name)
+    said = _normalize(name)
     near = place.answered.get(said) or next((word for word in sorted(place.names) if _resembles(said, word)), "")
     if near:
         return f'unknown name "{name}" in {place.title}: did you mean {near}?'
-    for word, home in _HOMES.items():
+    for word, home in _CORRECT_LOCATIONS.items():
         if _resembles(said, word):
             return f'"{name}" is not supported in {place.title}: use {home}'
     return ""
 
 
-def _letters(name: str) -> str:
+def _normalize(name: str) -> str:
     """Return `name` in lower case, without punctuation and without a leading "metadata" or "options"."""
     letters = _no_letters.sub("", name.casefold())
     for prefix in _PREFIXES:
@@ -105,15 +105,15 @@ def _resembles(said: str, word: str) -> bool:
     The edit distance may be 2. For a name of up to five letters it may be 1, and the first letter must match. A name
     that starts with "ttl" is taken to mean `ttlInSeconds`.
     """
-    meant = _letters(word)
+    meant = _normalize(word)
     if word == TTL_NAME and said.startswith("ttl") and said != "ttlexpiretime":
         return True
     if len(meant) <= 5:
-        return said[:1] == meant[0] and _edits(said, meant) <= 1
-    return _edits(said, meant) <= 2
+        return said[:1] == meant[0] and _edit_distance(said, meant) <= 1
+    return _edit_distance(said, meant) <= 2
 
 
-def _edits(one: str, other: str) -> int:
+def _edit_distance(one: str, other: str) -> int:
     """Return the edit distance of two strings, counting insertions, deletions, substitutions and adjacent swaps."""
     before: list[int] = []
     last = list(range(len(other) + 1))

@@ -18,15 +18,15 @@ import uvicorn
 
 from kvnode.dapr import errors
 from kvnode.dapr.admission import Admission
-from kvnode.dapr.connect import connected
+from kvnode.dapr.connect import connect_with_retry
 from kvnode.dapr.grpc.service import Runtime, serving
 from kvnode.dapr.http import openapi, pages
 from kvnode.dapr.http.app import NO_ROUTE, Api
-from kvnode.dapr.http.connection_limits import Guard
-from kvnode.dapr.http.dashboard import Console, Live
-from kvnode.dapr.http.health import Quorums
+from kvnode.dapr.http.connection_limits import ConnectionLimiter
+from kvnode.dapr.http.dashboard import Console, Dashboard
+from kvnode.dapr.http.health import QuorumHealth
 from kvnode.dapr.listen import BACKLOG, listen
-from kvnode.dapr.metadata import About
+from kvnode.dapr.metadata import GatewayMetadata
 from kvnode.dapr.settings import GatewaySettings
 from kvnode.dapr.state import States
 from kvnode.dapr.tls import ServerCertificate
@@ -78,23 +78,23 @@ async def serve(
         stopped.set()
 
     certificate = ServerCertificate(*settings.tls) if settings.tls else None
-    about = About(settings)
+    about = GatewayMetadata(settings)
     document = openapi.document(settings.stores, has_token=bool(settings.token))
     admission = Admission(settings.bounds)
-    live = Live(settings, console, admission) if console else None
-    api = Api(settings, about, stop, pages.make(document, NO_ROUTE, live), admission)
+    live = Dashboard(settings, console, admission) if console else None
+    api = Api(settings, about, stop, pages.make_app(document, NO_ROUTE, live), admission)
     calls = Runtime(about, stop)
     async with (
         contextlib.AsyncExitStack() as last,
-        _http(api, settings, Guard(admission, certificate), stopped) as (http, http_address),
+        _http(api, settings, ConnectionLimiter(admission, certificate), stopped) as (http, http_address),
         serving(calls, settings, admission, certificate) as grpc_address,
     ):
-        kv = await connected(settings.seeds, settings.cluster, stopped)
+        kv = await connect_with_retry(settings.seeds, settings.cluster, stopped)
         if kv is not None:
             # Close the client after the servers have stopped, because in-flight requests need it.
             last.push_async_callback(kv.close)
             states = States(kv, settings)
-            api.begin(states, Quorums(kv, (store.store for store in settings.stores.values())))
+            api.begin(states, QuorumHealth(kv, (store.store for store in settings.stores.values())))
             calls.begin(states)
             announce(http_address, grpc_address)
             async with live.watching(kv) if live else contextlib.nullcontext():
@@ -118,7 +118,7 @@ class _Server(uvicorn.Server):
 
 @contextlib.asynccontextmanager
 async def _http(
-    api: Api, settings: GatewaySettings, guard: Guard, stopped: asyncio.Event
+    api: Api, settings: GatewaySettings, guard: ConnectionLimiter, stopped: asyncio.Event
 ) -> AsyncIterator[tuple[uvicorn.Server, str]]:
     """Run the HTTP server for the duration of the block, and yield it with its address.
 

@@ -33,7 +33,7 @@ def listen(host: str, port: int, setting: str) -> list[socket.socket]:
     except (OSError, UnicodeError) as error:
         for opened in sockets:
             opened.close()
-        raise AddressError(f"cannot listen on {host}:{port}: {_trouble(error, setting)}") from error
+        raise AddressError(f"cannot listen on {host}:{port}: {_describe_error(error, setting)}") from error
     return sockets
 
 
@@ -45,7 +45,7 @@ def check(host: str, port: int, setting: str) -> None:
         opened.close()
 
 
-def _trouble(error: OSError | UnicodeError, setting: str) -> str:
+def _describe_error(error: OSError | UnicodeError, setting: str) -> str:
     if isinstance(error, OSError) and error.errno == errno.EADDRINUSE:
         return f"address already in use; stop the other process or choose another {setting}"
     reason = (error.strerror if isinstance(error, OSError) else None) or str(error)

@@ -18,7 +18,7 @@ ATTRIBUTES_MAX = 64
 ATTRIBUTE_BYTES_MAX = 4096
 
 
-class About:
+class GatewayMetadata:
     """The data served by the metadata API. As in Dapr, attributes are kept in memory only and are lost on restart."""
 
     def __init__(self, settings: GatewaySettings) -> None:

@@ -64,7 +64,7 @@ class Delete(NamedTuple):
 Operation = Save | Delete
 
 
-def consistency_of(*words: str | None) -> Consistency | None:
+def parse_consistency(*words: str | None) -> Consistency | None:
     """Return the first non-empty consistency value, or None. Raises StateError if any of the values is unknown."""
     chosen: Consistency | None = None
     for word in words:
@@ -75,18 +75,18 @@ def consistency_of(*words: str | None) -> Consistency | None:
     return chosen
 
 
-def consistency_in(metadata: Mapping[str, str]) -> str | None:
+def metadata_consistency(metadata: Mapping[str, str]) -> str | None:
     """Return the consistency that `metadata` specifies. A session token implies "session"."""
     return metadata.get("consistency") or ("session" if SESSION_NAME in metadata else None)
 
 
-def session_of(metadata: Mapping[str, str], consistency: str = "") -> str | None:
+def get_session_token(metadata: Mapping[str, str], consistency: str = "") -> str | None:
     """Return the request's session token, "" if it starts a new session, or None if it uses no session."""
     is_new = (consistency or metadata.get("consistency")) == "session"
     return metadata.get(SESSION_NAME, "" if is_new else None)
 
 
-def concurrency_of(*words: str | None) -> Concurrency | None:
+def parse_concurrency(*words: str | None) -> Concurrency | None:
     """Return the first non-empty concurrency value, or None. Raises StateError if any of the values is unknown."""
     chosen: Concurrency | None = None
     for word in words:
@@ -97,7 +97,7 @@ def concurrency_of(*words: str | None) -> Concurrency | None:
     return chosen
 
 
-def ttl_of(metadata: Mapping[str, str], call: Call, store: str, key: str) -> Ttl | None:
+def parse_ttl(metadata: Mapping[str, str], call: Call, store: str, key: str) -> Ttl | None:
     """Return the TTL that `metadata` specifies, or None if it has none. Raises StateError if it is invalid.
 
     -1, 0 and "" all mean "never", even if the store has a default TTL.
@@ -113,7 +113,7 @@ def ttl_of(metadata: Mapping[str, str], call: Call, store: str, key: str) -> Ttl
             f"incorrect value for metadata '{TTL_NAME}': it must be an integer number of seconds from -1 (never) to"
             f" {TTL_S_MAX}, not {text!r:.80}"
         )
-        raise errors.of_kind(Kind.FAILED, call, store, key, detail)
+        raise errors.make_error(Kind.FAILED, call, store, key, detail)
     return float(seconds) if seconds > 0 else "never"
 
 
@@ -159,7 +159,7 @@ def _integer(name: str, text: str) -> int:
     return number
 
 
-def value_of(data: bytes, content_type: str) -> bytes | RawJson:
+def parse_value(data: bytes, content_type: str) -> bytes | RawJson:
     """Return `data` as RawJson if the content type is JSON, and otherwise unchanged.
 
     Raises StateError if JSON data is not UTF-8. The JSON syntax is validated later, when the value is stored.
@@ -199,7 +199,7 @@ def check_key(store: str, prefix: str, key: str, *, has_prefix: bool = False) ->
     return whole
 
 
-class Said(NamedTuple):
+class RequestOptions(NamedTuple):
     """The options of an HTTP request that apply to all of its items.
 
     In order of precedence, an option comes from the query string, the item's `options`, the headers (as used in Dapr's
@@ -220,10 +220,10 @@ class Said(NamedTuple):
         """Return the effective consistency of an item with this metadata and `option`. Raises StateError if it is
         invalid.
         """
-        return consistency_of(self.consistency, option, self.header_consistency, consistency_in(metadata))
+        return parse_consistency(self.consistency, option, self.header_consistency, metadata_consistency(metadata))
 
     def concurrency_of(self, metadata: Mapping[str, str], option: str = "") -> Concurrency | None:
         """Return the effective concurrency of an item with this metadata and `option`. Raises StateError if it is
         invalid.
         """
-        return concurrency_of(self.concurrency, option, self.header_concurrency, metadata.get("concurrency"))
+        return parse_concurrency(self.concurrency, option, self.header_concurrency, metadata.get("concurrency"))

@@ -48,8 +48,8 @@ _NULL = RawJson("null")
 _LAST = "\U0010ffff"
 
 Request = TypeVar("Request", Save, Delete)
-Done = TypeVar("Done")
-Hold = Callable[[int, Call], None]
+Result = TypeVar("Done")
+Reserve = Callable[[int, Call], None]
 """A callback that reserves a number of bytes for a call, and raises StateError at the admission byte limit."""
 
 
@@ -156,7 +156,7 @@ class StateStore:
         keys: Sequence[str],
         parallelism: int = 0,
         consistency: Consistency | None = None,
-        hold: Hold | None = None,
+        hold: Reserve | None = None,
     ) -> list[Entry | StateError | None]:
         """Read several keys. Return, in order, each key's entry, None if it is missing, or the error of its read.
 
@@ -167,7 +167,7 @@ class StateStore:
         check_count(len(keys))
         names = {key: self._name(key) for key in keys}
         limited = self._limited()
-        read = _Bytes(hold)
+        read = _ResponseSize(hold)
 
         async def one(key: str) -> Entry | None:
             read.add(0)
@@ -183,7 +183,7 @@ class StateStore:
         read.repeat(found, keys)
         if read.refusal is not None:
             raise read.refusal
-        answered = _Bytes()  # Count again, because a key that was requested several times appears several times.
+        answered = _ResponseSize()  # Count again, because a key that was requested several times appears several times.
         return [self._told(Call.GET, key, answered.fitting(found[key])) for key in keys]
 
     async def keys(self, prefix: str = "", limit: int = PAGE_LIMIT, token: str = "") -> tuple[list[str], str]:
@@ -196,7 +196,7 @@ class StateStore:
         if limit < 1:
             raise errors.malformed(f"page_limit must be a positive integer, not {limit}")
         limit = min(limit, PAGE_LIMIT_MAX)
-        after = self._prefix + _after_of(token) if token else ""
+        after = self._prefix + _decode_page_token(token) if token else ""
         keys: list[str] = []
         try:
             while len(keys) <= limit:
@@ -206,7 +206,7 @@ class StateStore:
                     key = after[len(self._prefix) :]
                     if self._has_prefixed_keys or SEPARATOR not in key:
                         keys.append(key)
-                    elif (end := _end_of_others(after, len(self._prefix))) is not None:
+                    elif (end := _end_of_prefix(after, len(self._prefix))) is not None:
                         # Skip the other app's keys in one step, because there may be millions.
                         after, seen = end, wanted
                         break
@@ -215,7 +215,7 @@ class StateStore:
         except KvError as error:
             raise errors.failed(Call.LIST, self.name, prefix, error) from error
         del keys[limit:]
-        return keys, _token_of(keys[-1])
+        return keys, _encode_page_token(keys[-1])
 
     # -- writes
 
@@ -324,22 +324,22 @@ class StateStore:
         )
 
     async def _each(
-        self, call: Call, requests: Sequence[Request], one: Callable[[str, Request], Awaitable[Done]]
-    ) -> list[Done | StateError]:
+        self, call: Call, requests: Sequence[Request], one: Callable[[str, Request], Awaitable[Result]]
+    ) -> list[Result | StateError]:
         """Call `operation` for each request: in order for the same key, and concurrently for different keys."""
         names = [self._name(request.key) for request in requests]
 
-        async def numbered(number: int) -> Done:
+        async def numbered(number: int) -> Result:
             return await one(names[number], requests[number])
 
-        results: dict[int, Done | KvError] = {}
-        for wave in _waves(names):
+        results: dict[int, Result | KvError] = {}
+        for wave in _split_into_batches(names):
             results |= await each(wave, numbered)
         return [self._told(call, request.key, results[number]) for number, request in enumerate(requests)]
 
-    def _check_all(self, call: Call, requests: Sequence[Request], results: Sequence[Done | StateError]) -> None:
+    def _check_all(self, call: Call, requests: Sequence[Request], results: Sequence[Result | StateError]) -> None:
         """Raise a combined StateError if any item of a bulk call failed."""
-        if (error := errors.joined(call, self.name, [request.key for request in requests], results)) is not None:
+        if (error := errors.combine_failures(call, self.name, [request.key for request in requests], results)) is not None:
             raise error
 
     def _limited(self) -> StateStore:
@@ -370,17 +370,17 @@ class StateStore:
             raise kvclient.DeadlineExceeded("the deadline passed before the operation started; nothing was sent")
         return min(left_s, self._store.timeout_max)
 
-    def _told(self, call: Call, key: str, result: Done | KvError) -> Done | StateError:
+    def _told(self, call: Call, key: str, result: Result | KvError) -> Result | StateError:
         return errors.failed(call, self.name, key, result) if isinstance(result, KvError) else result
 
     def _name(self, key: str) -> str:
         return check_key(self.name, self._prefix, key, has_prefix=self._has_prefixed_keys)
 
 
-class _Bytes:
+class _ResponseSize:
     """Tracks the size of a bulk get response against `BULK_BYTES_MAX` and the admission byte limit."""
 
-    def __init__(self, hold: Hold | None = None) -> None:
+    def __init__(self, hold: Reserve | None = None) -> None:
         self._count = 0
         self._hold = hold
         self.refusal: StateError | None = None
@@ -418,7 +418,7 @@ class _Bytes:
                 self.refusal = error
 
 
-def _waves(names: Iterable[str]) -> list[list[int]]:
+def _split_into_batches(names: Iterable[str]) -> list[list[int]]:
     """Split the indexes of `names` into the fewest batches in which no name occurs twice, keeping each name's order."""
     waves: defaultdict[int, list[int]] = defaultdict(list)
     times = Counter[str]()
@@ -457,7 +457,7 @@ def _element(item: Item) -> bytes:
     return b'"' + base64.b64encode(item.raw) + b'"'
 
 
-def _end_of_others(key: str, start: int) -> str | None:
+def _end_of_prefix(key: str, start: int) -> str | None:
     """Return a scan position past practically all keys that have the same `||` prefix as `key`.
 
     Return None if that position is not after `key` or is too long to be a key.
@@ -466,11 +466,11 @@ def _end_of_others(key: str, start: int) -> str | None:
     return end if key < end and len(end.encode()) <= KEY_BYTES_MAX else None
 
 
-def _token_of(key: str) -> str:
+def _encode_page_token(key: str) -> str:
     return base64.urlsafe_b64encode(key.encode()).decode().rstrip("=")
 
 
-def _after_of(token: str) -> str:
+def _decode_page_token(token: str) -> str:
     try:
         raw = base64.b64decode(token + "=" * (-len(token) % 4), altchars=b"-_", validate=True)
         return raw.decode()

@@ -23,7 +23,7 @@ from kvclient.errors import ConfigError
 from kvclient.net.tls import FIRST_BYTE, Channel
 from kvnode.util import files
 
-_NOT_PLAIN = (
+_TLS_REQUIRED = (
     b"HTTP/1.1 400 Bad Request\r\ncontent-type: text/plain\r\nx-outcome: not-applied\r\nconnection: close\r\n\r\n"
     b"this gateway requires TLS: use https://\n"
 )
@@ -109,7 +109,7 @@ class _Https(Channel):
             self._has_begun = True
             super().data_received(data)
         else:
-            self._transport.write(_NOT_PLAIN)
+            self._transport.write(_TLS_REQUIRED)
             self._transport.close()
 
     def is_closing(self) -> bool:

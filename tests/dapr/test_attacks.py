@@ -20,10 +20,10 @@ from wire_http import (
     OCTETS,
     STORE,
     TRANSACTION,
-    ask,
-    check_nothing_is_there,
+    send,
+    check_key_is_absent,
     request,
-    told,
+    status_and_code,
 )  # fmt: skip
 
 NO_STORE = (400, "ERR_STATE_STORE_NOT_FOUND")
@@ -75,9 +75,9 @@ pytestmark = pytest.mark.usefixtures("nothing_unforeseen")
     ],
 )
 def test_a_malformed_or_malicious_path_is_rejected(gateway: Gateway, path: bytes, expected: tuple[int, str]) -> None:
-    assert told(ask(gateway, request("GET", STORE.encode() + path))) == expected
+    assert status_and_code(send(gateway, request("GET", STORE.encode() + path))) == expected
     if expected != NO_ROUTE:
-        written = told(ask(gateway, request("PUT", STORE.encode() + path, b"x", OCTETS)))
+        written = status_and_code(send(gateway, request("PUT", STORE.encode() + path, b"x", OCTETS)))
         assert written == expected
 
 
@@ -86,7 +86,7 @@ def test_a_malformed_or_malicious_path_is_rejected(gateway: Gateway, path: bytes
     [b"v1.0/state/statestore/k", b"", b"http://x", b"http://", b"//", b"*", b"/%", b"/docs/..%2f..%2fetc/passwd"],
 )
 def test_a_path_outside_the_api_is_rejected(gateway: Gateway, path: bytes) -> None:
-    answer = ask(gateway, request("GET", path))
+    answer = send(gateway, request("GET", path))
     assert answer.status in (307, 400, 404), answer
 
 
@@ -114,11 +114,11 @@ def test_a_path_outside_the_api_is_rejected(gateway: Gateway, path: bytes) -> No
 def test_a_valid_key_is_found_under_any_path_encoding(gateway: Gateway, http: Http, sent: str, key: str) -> None:
     name = uuid.uuid4().hex
     assert http.save({"key": key.format(name), "value": name}).status_code == 204
-    answer = ask(gateway, request("GET", STORE + sent.format(name)))
+    answer = send(gateway, request("GET", STORE + sent.format(name)))
     assert (answer.status, answer.json) == (200, name)
-    answer = ask(gateway, request("PUT", STORE + sent.format(name), b"\r\n\0", OCTETS))
+    answer = send(gateway, request("PUT", STORE + sent.format(name), b"\r\n\0", OCTETS))
     assert set(answer.headers) == {"date", "etag"}
-    answer = ask(gateway, request("GET", STORE + sent.format(name)))
+    answer = send(gateway, request("GET", STORE + sent.format(name)))
     assert (answer.body, set(answer.headers)) == (b"\r\n\0", {"date", "content-type", "content-length", "etag"})
 
 
@@ -266,9 +266,9 @@ WRONG_BULK_GETS = [
 
 @pytest.mark.parametrize(("path", "body", "expected"), [*WRONG_SAVES, *WRONG_TRANSACTIONS, *WRONG_BULK_GETS])
 def test_an_invalid_body_is_rejected(gateway: Gateway, key: str, path: str, body: bytes, expected: tuple[int, str]) -> None:
-    answer = ask(gateway, request("POST", path, body.replace(b"KEY", key.encode()), b"content-type: application/json"))
-    assert told(answer) == expected, answer.body
-    check_nothing_is_there(gateway, key)
+    answer = send(gateway, request("POST", path, body.replace(b"KEY", key.encode()), b"content-type: application/json"))
+    assert status_and_code(answer) == expected, answer.body
+    check_key_is_absent(gateway, key)
 
 
 @pytest.mark.parametrize(
@@ -289,5 +289,5 @@ def test_an_invalid_body_is_rejected(gateway: Gateway, key: str, path: str, body
     ],
 )  # fmt: skip
 def test_an_unusual_but_valid_body_stores_the_expected_value(gateway: Gateway, key: str, body: str, value: bytes) -> None:
-    assert told(ask(gateway, request("POST", STORE, body.replace("@", key).encode()))) == ABSENT
-    assert ask(gateway, request("GET", f"{STORE}/{key}")).body == value
+    assert status_and_code(send(gateway, request("POST", STORE, body.replace("@", key).encode()))) == ABSENT
+    assert send(gateway, request("GET", f"{STORE}/{key}")).body == value

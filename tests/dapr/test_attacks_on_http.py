@@ -17,11 +17,11 @@ from wire_http import (
     NO_ROUTE,
     OCTETS,
     STORE,
-    ask,
-    check_nothing_is_there,
+    send,
+    check_key_is_absent,
     connect,
     request,
-    told,
+    status_and_code,
 )  # fmt: skip
 
 pytestmark = pytest.mark.usefixtures("nothing_unforeseen")
@@ -76,8 +76,8 @@ def chunk(text: bytes, rest: bytes = b"\r\n0\r\n\r\n") -> bytes:
     ],
 )
 def test_invalid_request_headers_are_rejected(gateway: Gateway, key: str, lines: list[bytes]) -> None:
-    assert told(ask(gateway, post(key, *lines))) == MALFORMED
-    check_nothing_is_there(gateway, key)
+    assert status_and_code(send(gateway, post(key, *lines))) == MALFORMED
+    check_key_is_absent(gateway, key)
 
 
 @pytest.mark.parametrize(
@@ -88,7 +88,7 @@ def test_invalid_chunked_encoding_is_rejected(gateway: Gateway, http: Http, key:
     path = STORE if method == "POST" else f"{STORE}/{key}"
     http.save({"key": key, "value": 0})
     broken = request(method, path, None, CHUNKED) + chunk(b'[{"key":"%s","value":1}]' % key.encode(), b"\r\n" + rest)
-    assert told(ask(gateway, broken)) == MALFORMED
+    assert status_and_code(send(gateway, broken)) == MALFORMED
     assert http.read(key).json() == 0
 
 
@@ -102,7 +102,7 @@ def test_a_truncated_body_writes_nothing(gateway: Gateway, http: Http, key: str)
         request("DELETE", f"{STORE}/{key}d", None, CHUNKED),
     ):
         connect(gateway, broken).close()
-    check_nothing_is_there(gateway, key)
+    check_key_is_absent(gateway, key)
     assert http.read(key + "d").json() == 0
 
 
@@ -110,7 +110,7 @@ def test_a_truncated_body_writes_nothing(gateway: Gateway, http: Http, key: str)
 def test_garbage_after_a_complete_request_does_not_change_its_response(
     gateway: Gateway, http: Http, key: str, rest: bytes
 ) -> None:
-    assert told(ask(gateway, post(key, LENGTH) + rest)) == ABSENT
+    assert status_and_code(send(gateway, post(key, LENGTH) + rest)) == ABSENT
     assert http.read(key).json() == 1
 
 
@@ -133,19 +133,19 @@ def test_garbage_after_a_complete_request_does_not_change_its_response(
     ],
 )
 def test_legacy_and_unusual_http_forms_are_served(gateway: Gateway, http: Http, key: str, sent: Any) -> None:
-    assert told(ask(gateway, sent(key))) == ABSENT
+    assert status_and_code(send(gateway, sent(key))) == ABSENT
     assert http.read(key).json() == 1
 
 
 @pytest.mark.parametrize("method", ["PATCH", "OPTIONS", "TRACE", "PROPFIND", "LOCK", "QUERY", "M-SEARCH", "LINK"])
 def test_an_unsupported_method_has_no_route(gateway: Gateway, method: str) -> None:
     for path in (STORE, f"{STORE}/k", BULK, "/v1.0/metadata"):
-        assert told(ask(gateway, request(method, path, b"x"))) == NO_ROUTE
+        assert status_and_code(send(gateway, request(method, path, b"x"))) == NO_ROUTE
 
 
 @pytest.mark.parametrize("method", ["CONNECT", "BREW", "get", "", "\0", "POST\tx", "PRI"])
 def test_an_invalid_method_is_malformed(gateway: Gateway, method: str) -> None:
-    assert told(ask(gateway, request(method, STORE))) == MALFORMED
+    assert status_and_code(send(gateway, request(method, STORE))) == MALFORMED
 
 
 @pytest.mark.parametrize(
@@ -162,7 +162,7 @@ def test_an_invalid_method_is_malformed(gateway: Gateway, method: str) -> None:
     ],
 )
 def test_another_protocol_is_rejected_as_malformed(gateway: Gateway, noise: bytes) -> None:
-    assert told(ask(gateway, noise)) == MALFORMED
+    assert status_and_code(send(gateway, noise)) == MALFORMED
 
 
 # -- headers
@@ -172,20 +172,20 @@ def test_another_protocol_is_rejected_as_malformed(gateway: Gateway, noise: byte
 def test_a_garbage_etag_is_a_mismatch(gateway: Gateway, http: Http, key: str, etag: bytes) -> None:
     http.save({"key": key, "value": 0})
     expected = (400, "ERR_MALFORMED_REQUEST") if etag == b"\x01" else (409, "ERR_STATE_DELETE")
-    assert told(ask(gateway, request("DELETE", f"{STORE}/{key}", None, b"if-match: " + etag))) == expected
+    assert status_and_code(send(gateway, request("DELETE", f"{STORE}/{key}", None, b"if-match: " + etag))) == expected
     if expected[0] == 409:
-        written = told(ask(gateway, request("PUT", f"{STORE}/{key}", b"x", OCTETS, b"if-match: " + etag)))
+        written = status_and_code(send(gateway, request("PUT", f"{STORE}/{key}", b"x", OCTETS, b"if-match: " + etag)))
         assert written == MISMATCH
     assert http.read(key).json() == 0
 
 
 def test_an_attribute_name_cannot_inject_a_header(new_gateway: Any) -> None:
     with new_gateway() as gateway:
-        assert ask(gateway, request("PUT", "/v1.0/metadata/a%0D%0Ab%00", b"x\r\ny\0")).status == 204
-        answer = ask(gateway, request("GET", "/v1.0/metadata"))
+        assert send(gateway, request("PUT", "/v1.0/metadata/a%0D%0Ab%00", b"x\r\ny\0")).status == 204
+        answer = send(gateway, request("GET", "/v1.0/metadata"))
         assert answer.json["extended"]["a\r\nb\0"] == "x\r\ny\0"
         for path in ("/v1.0/metadata/%FF", "/v1.0/metadata/%ED%A0%80", "/v1.0/metadata/%"):
-            assert told(ask(gateway, request("PUT", path, b"x"))) == MALFORMED
+            assert status_and_code(send(gateway, request("PUT", path, b"x"))) == MALFORMED
 
 
 @pytest.mark.parametrize(

@@ -25,7 +25,7 @@ SERVICE = "dapr.proto.components.v1.StateStore"
 FIRST_WRITE = StateOptions(concurrency=StateOptions.CONCURRENCY_FIRST_WRITE)
 
 
-def settings_of(cluster: RealCluster, directory: Path) -> ComponentSettings:
+def make_settings(cluster: RealCluster, directory: Path) -> ComponentSettings:
     seeds = tuple(cluster.addresses)
     return ComponentSettings(seeds, cluster.config.cluster_name, directory / "state", directory / "kvnode.sock")
 
@@ -44,7 +44,7 @@ async def init(client: Client, **properties: str) -> None:
 @pytest.fixture(scope="module")
 def settings(real_cluster: RealCluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[ComponentSettings]:
     """The settings of a running component, shared by the tests that do not stop it."""
-    chosen = settings_of(real_cluster, tmp_path_factory.mktemp("component"))
+    chosen = make_settings(real_cluster, tmp_path_factory.mktemp("component"))
     with run_process("kvnode.dapr.component.service", chosen) as (_, line):
         assert line == f"kvnode component serves state.kvnode at {chosen.socket}\n"
         yield chosen
@@ -86,7 +86,7 @@ async def test_the_component_serves_a_sidecars_full_call_sequence(settings: Comp
 async def test_a_killed_component_restarts_with_its_socket_and_instances(
     real_cluster: RealCluster, tmp_path: Path, key: str
 ) -> None:
-    settings = settings_of(real_cluster, tmp_path)
+    settings = make_settings(real_cluster, tmp_path)
     with run_process("kvnode.dapr.component.service", settings) as (process, _):
         async with connected(settings) as client:
             await init(client, store="carts")
@@ -112,7 +112,7 @@ async def test_a_killed_component_restarts_with_its_socket_and_instances(
 async def test_a_signal_removes_the_socket_and_stops_the_process(
     real_cluster: RealCluster, tmp_path: Path, number: signal.Signals
 ) -> None:
-    settings = settings_of(real_cluster, tmp_path)
+    settings = make_settings(real_cluster, tmp_path)
     assert settings.socket is not None
     with run_process("kvnode.dapr.component.service", settings) as (process, _):
         async with connected(settings) as client:

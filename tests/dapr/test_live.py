@@ -54,7 +54,7 @@ def caller(cluster: RealCluster) -> httpx.Client:
     return httpx.Client(base_url=cluster.config.gateway.url, headers={"dapr-api-token": TOKEN}, timeout=30)
 
 
-def state_of(http: httpx.Client) -> Any:
+def read_state(http: httpx.Client) -> Any:
     with http.stream("GET", "/live/events") as stream:
         _history, state = islice((line for line in stream.iter_lines() if line.startswith("data:")), 2)
         return json.loads(state.removeprefix("data:"))
@@ -91,11 +91,11 @@ def test_invalid_requests_are_rejected(playground: RealCluster, method: str, pat
 def test_the_page_has_the_permissions_of_the_gateways_user(tmp_path: Path, is_admin: bool) -> None:
     users = {"admin": ADMIN, "gateway": ADMIN if is_admin else UserConfig(may=(Rule("write", "default", "app||a"),))}
     with proxied(tmp_path, 1, security=SecurityConfig("users"), users=users) as cluster, caller(cluster) as http:
-        assert state_of(http)["has_faults"] is is_admin
+        assert read_state(http)["has_faults"] is is_admin
         assert http.get("/live/explain?store=default&key=a").status_code == 200
         assert http.get("/live/explain?store=default&key=b").status_code == (200 if is_admin else 403)
         assert http.post("/live/faults/kill?node=n1").status_code == (204 if is_admin else 403)
-        assert state_of(http)["nodes"][0]["state"] == ("down" if is_admin else "serving")
+        assert read_state(http)["nodes"][0]["state"] == ("down" if is_admin else "serving")
         # Also when no node is left to check the permission.
         assert http.post("/live/faults/heal").status_code == (204 if is_admin else 403)
 

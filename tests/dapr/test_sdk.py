@@ -21,7 +21,7 @@ from dapr.clients.exceptions import DaprGrpcError, DaprInternalError
 from dapr.clients.grpc._request import TransactionalStateOperation, TransactionOperationType
 from dapr.clients.grpc._state import Concurrency, Consistency, StateItem, StateOptions
 from gateways import Gateway, make_settings, run_gateway_process
-from grpc_client import Refusal
+from grpc_client import RpcFailure
 from processes import RealCluster, run_cluster
 
 from kvnode.dapr.settings import GatewaySettings
@@ -69,7 +69,7 @@ def refused(work: Callable[[], Any]) -> DaprGrpcError:
     return caught.value
 
 
-def outcome_of(error: DaprGrpcError) -> str:
+def get_outcome(error: DaprGrpcError) -> str:
     """Return the outcome in the error's single ErrorInfo detail."""
     status = error.get_grpc_status()
     assert status is not None
@@ -104,7 +104,7 @@ def test_an_etag_mismatch_is_aborted(client: DaprClient, key: str) -> None:
     ):
         lost = refused(work)
         assert (lost.code(), lost.error_code()) == (grpc.StatusCode.ABORTED, "ERR_STATE_SAVE")
-        assert outcome_of(lost) == "not-applied"
+        assert get_outcome(lost) == "not-applied"
     lost = refused(lambda: client.delete_state("strong", key, etag=etag))
     assert (lost.code(), lost.error_code()) == (grpc.StatusCode.ABORTED, "ERR_STATE_DELETE")
     assert client.get_state("strong", key).data == b"2"
@@ -119,7 +119,7 @@ def test_bulk_calls_keep_their_order_and_report_partial_failure(client: DaprClie
     assert [item.text() for item in found] == [*reversed(names), "", names[0]]
     mixed = [StateItem(key=f"{key}-new", value="x"), StateItem(key=names[0], value="x", etag="wrong")]
     lost = refused(lambda: client.save_bulk_state("strong", mixed))
-    assert (lost.code(), outcome_of(lost)) == (grpc.StatusCode.ABORTED, "partial")
+    assert (lost.code(), get_outcome(lost)) == (grpc.StatusCode.ABORTED, "partial")
     assert client.get_state("strong", f"{key}-new").data == b"x"
     assert client.get_state("strong", names[0]).text() == names[0]
 
@@ -139,7 +139,7 @@ def test_a_transaction_is_atomic(client: DaprClient, key: str) -> None:
     assert (lost.code(), lost.error_code()) == (grpc.StatusCode.INTERNAL, "ERR_STATE_TRANSACTION")
     two = [TransactionalStateOperation(key=key + "b", data="4"), *stale]
     lost = refused(lambda: client.execute_state_transaction("strong", two))
-    assert (lost.code(), outcome_of(lost)) == (grpc.StatusCode.INTERNAL, "not-applied")
+    assert (lost.code(), get_outcome(lost)) == (grpc.StatusCode.INTERNAL, "not-applied")
     assert [client.get_state("strong", name).data for name in (key, key + "b")] == [b"2", b""]
     etag = client.get_state("strong", key).etag
     two[1] = TransactionalStateOperation(key=key, data="3", etag=etag)
@@ -197,7 +197,7 @@ async def test_the_async_client_saves_gets_and_deletes(aio_client: AioClient, ke
     with pytest.raises(DaprInternalError) as caught:  # This client exposes the status only through `__cause__`.
         await aio_client.save_state("strong", key, "x", options=FIRST_WRITE)
     assert isinstance(caught.value.__cause__, grpc.aio.AioRpcError)
-    lost = Refusal(caught.value.__cause__)
+    lost = RpcFailure(caught.value.__cause__)
     assert (lost.code, lost.reason) == (grpc.StatusCode.ABORTED, "ERR_STATE_SAVE")
     assert lost.stats["outcome"] == "not-applied"
     await aio_client.save_bulk_state("strong", [StateItem(key=key + each, value=each) for each in "abc"])
@@ -288,7 +288,7 @@ def check_unknown(cluster: RealCluster, client: DaprClient) -> None:
     try:
         lost = refused(lambda: client.save_state("strong", "k", "unknown"))
         assert lost.code() is grpc.StatusCode.DEADLINE_EXCEEDED
-        assert (lost.error_code(), outcome_of(lost)) == ("ERR_STATE_SAVE", "unknown")
+        assert (lost.error_code(), get_outcome(lost)) == ("ERR_STATE_SAVE", "unknown")
     finally:
         for node in nodes:
             cluster.control("resume", node)
@@ -307,6 +307,6 @@ def check_not_applied(gateway: Gateway, client: DaprClient) -> None:
     }.items():
         lost = refused(work)
         assert (lost.code(), lost.error_code()) == (grpc.StatusCode.UNAVAILABLE, code)
-        assert outcome_of(lost) == "not-applied"
+        assert get_outcome(lost) == "not-applied"
     [item] = client.get_bulk_state("strong", ["k"]).items
     assert item.error

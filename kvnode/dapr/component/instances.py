@@ -32,9 +32,9 @@ LOCK_NAME = "instances.lock"
 FORMAT = 1
 DEFAULT_STORE = "default"
 
-USED = ("store", "consistency", TTL_NAME)
+USED_PROPERTIES = ("store", "consistency", TTL_NAME)
 """The properties that kvnode uses."""
-THE_SIDECARS = (
+SIDECAR_PROPERTIES = (
     "keyPrefix",
     "actorStateStore",
     "outboxPublishPubsub",
@@ -47,34 +47,34 @@ THE_SIDECARS = (
 """The properties that the sidecar applies itself. kvnode accepts and ignores them."""
 
 
-def used_of(properties: Mapping[str, str]) -> dict[str, str]:
+def select_properties(properties: Mapping[str, str]) -> dict[str, str]:
     """Return the properties that kvnode uses, under their canonical names. Raises ConfigError for an unknown property.
 
     Names are case-insensitive, as everywhere in Dapr.
     """
-    known = {name.lower(): name for name in (*USED, *THE_SIDECARS)}
+    known = {name.lower(): name for name in (*USED_PROPERTIES, *SIDECAR_PROPERTIES)}
     used = {}
     for given, text in properties.items():
         name = known.get(given.lower())
         if name is None:
             near = difflib.get_close_matches(given.lower(), known, n=1)
-            hint = f"; did you mean {known[near[0]]}?" if near else f"; supported names are {', '.join(USED)}"
+            hint = f"; did you mean {known[near[0]]}?" if near else f"; supported names are {', '.join(USED_PROPERTIES)}"
             raise ConfigError(f"the component's metadata has an unknown name {given!r:.80}{hint}")
-        if name in USED:
+        if name in USED_PROPERTIES:
             if len(text) > TEXT_CHARS_MAX:
                 raise ConfigError(f"{name} must have at most {TEXT_CHARS_MAX} characters, not {len(text)}")
             used[name] = text
     return used
 
 
-def store_of(instance: str, used: Mapping[str, str]) -> DaprStore:
+def make_store(instance: str, used: Mapping[str, str]) -> DaprStore:
     """Build the store settings from an instance's properties. Raises ConfigError if a value is invalid.
 
     The store name defaults to the instance name. There is no key prefix, because the sidecar has already added it.
     """
     try:
-        consistency = options.consistency_of(used.get("consistency"))
-        ttl = options.ttl_of(used, Call.SAVE, instance, "")
+        consistency = options.parse_consistency(used.get("consistency"))
+        ttl = options.parse_ttl(used, Call.SAVE, instance, "")
     except StateError as error:
         raise ConfigError(error.detail) from error
     ttl_s = 0.0 if ttl == "never" else ttl
@@ -114,7 +114,7 @@ class Instances:
 
     def all(self) -> dict[str, DaprStore]:
         """Return the store settings of every instance, by instance name."""
-        return {name: store_of(name, used) for name, used in self._used.items()}
+        return {name: make_store(name, used) for name, used in self._used.items()}
 
     def keep(self, instance: str, used: Mapping[str, str]) -> None:
         """Durably replace the properties of `instance`. Raises ConfigError at a limit, and OSError if
@@ -139,9 +139,9 @@ class Instances:
             kept = json.loads(path.read_bytes())
             if kept["format"] != FORMAT:
                 raise ConfigError(f"{path} has format {kept['format']}, but this version supports only {FORMAT}")
-            used = {str(name): used_of(properties) for name, properties in kept["instances"].items()}
+            used = {str(name): select_properties(properties) for name, properties in kept["instances"].items()}
             for name, properties in used.items():
-                store_of(name, properties)
+                make_store(name, properties)
         except FileNotFoundError:
             return {}
         except ConfigError:

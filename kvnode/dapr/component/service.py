@@ -25,13 +25,13 @@ from kvclient.transaction import OPERATIONS_MAX
 from kvnode.dapr import errors, options
 from kvnode.dapr.admission import Admission
 from kvnode.dapr.component import unix_socket
-from kvnode.dapr.component.instances import Instances, store_of, used_of
-from kvnode.dapr.connect import connected
+from kvnode.dapr.component.instances import Instances, make_store, select_properties
+from kvnode.dapr.connect import connect_with_retry
 from kvnode.dapr.errors import Call, Kind, StateError
 from kvnode.dapr.field_names import SIBLINGS_NAME
 from kvnode.dapr.grpc import convert
 from kvnode.dapr.grpc import server as rpc
-from kvnode.dapr.grpc.server import Caller, Fault, Route, Service, cut, error_info, facts_of
+from kvnode.dapr.grpc.server import Caller, Fault, Route, Service, truncate, error_info, error_metadata
 from kvnode.dapr.metadata import CAPABILITIES
 from kvnode.dapr.protos import components_pb2
 from kvnode.dapr.protos.pool import POOL
@@ -46,7 +46,7 @@ TRANSACTIONS = "dapr.proto.components.v1.TransactionalStateStore"
 MULTI_MAX_SIZE = "dapr.proto.components.v1.TransactionalStoreMultiMaxSize"
 INSTANCE_NAME = "x-component-instance"
 JSON_TYPE = "application/json"
-ANSWER_BYTES_MAX = 4 * 1024 * 1024
+RESPONSE_BYTES_MAX = 4 * 1024 * 1024
 """The largest message that a sidecar accepts, which is gRPC's default limit."""
 TOO_LARGE = "the bulk get response would exceed the sidecar's limit of 4 MiB: get this key separately"
 INIT_TIMEOUT_S = 5.0
@@ -56,17 +56,17 @@ _LENGTH_BYTES = 3
 """Maximum growth, in bytes, of an item's protobuf length prefix when the item replaces its error placeholder."""
 
 
-def fault_of(error: StateError) -> Fault:
+def make_fault(error: StateError) -> Fault:
     """Convert `error` to a gRPC error for a sidecar. The message is only the cause, because the sidecar adds its own
     prefix.
     """
-    message = cut(error.detail)
+    message = truncate(error.detail)
     if error.kind is Kind.ETAG_MISMATCH:
         violation = error_details_pb2.BadRequest.FieldViolation(field="etag", description=message)
         detail = error_details_pb2.BadRequest(field_violations=[violation])
         return Fault(grpc.StatusCode.FAILED_PRECONDITION, message, detail)
     kit = {"kit_error": "true", "http_code": str(error.row.status), "tag": error.code}
-    info = error_info(error.reason, facts_of(error) | kit)
+    info = error_info(error.reason, error_metadata(error) | kit)
     return Fault(grpc.StatusCode[error.row.grpc], message, info, error.retry_after_s)
 
 
@@ -91,8 +91,8 @@ class Component:
         """Return the gRPC handlers of all services that the component offers."""
         state = {
             "Init": Route(self.init),
-            "Features": _always(components_pb2.FeaturesResponse(features=CAPABILITIES)),
-            "Ping": _always(components_pb2.PingResponse()),
+            "Features": _constant_route(components_pb2.FeaturesResponse(features=CAPABILITIES)),
+            "Ping": _constant_route(components_pb2.PingResponse()),
             "Get": Route(self.get, Call.GET),
             "Set": Route(self.set, Call.SAVE),
             "Delete": Route(self.delete, Call.DELETE),
@@ -101,11 +101,11 @@ class Component:
             "BulkDelete": Route(self.bulk_delete, Call.BULK_DELETE),
         }
         transactions = {"Transact": Route(self.transact, Call.TRANSACTION)}
-        sizes = {"MultiMaxSize": _always(components_pb2.MultiMaxSizeResponse(max_size=OPERATIONS_MAX))}
+        sizes = {"MultiMaxSize": _constant_route(components_pb2.MultiMaxSizeResponse(max_size=OPERATIONS_MAX))}
         return [
-            Service(STATE_STORE, state, admission, fault_of),
-            Service(TRANSACTIONS, transactions, admission, fault_of),
-            Service(MULTI_MAX_SIZE, sizes, admission, fault_of),
+            Service(STATE_STORE, state, admission, make_fault),
+            Service(TRANSACTIONS, transactions, admission, make_fault),
+            Service(MULTI_MAX_SIZE, sizes, admission, make_fault),
         ]
 
     async def init(self, request: components_pb2.InitRequest, caller: Caller) -> components_pb2.InitResponse:
@@ -115,8 +115,8 @@ class Component:
         """
         instance = _instance(caller)
         try:
-            used = used_of(request.metadata.properties)
-            described = store_of(instance, used)
+            used = select_properties(request.metadata.properties)
+            described = make_store(instance, used)
             await asyncio.wait((self._kv,), timeout=INIT_TIMEOUT_S if caller.timeout_s is None else caller.timeout_s)
             if not self._kv.done():
                 raise errors.not_connected()
@@ -140,11 +140,11 @@ class Component:
 
     async def get(self, request: components_pb2.GetRequest, caller: Caller) -> components_pb2.GetResponse:
         """Read one key. The response for a missing key has neither data nor an ETag."""
-        store = self._store(caller).in_session(options.session_of(request.metadata))
+        store = self._store(caller).in_session(options.get_session_token(request.metadata))
         entry = await store.with_siblings(request.metadata).get(
-            request.key, convert.consistency_of(request, _unsaid(request.metadata))
+            request.key, convert.parse_consistency(request, _default_consistency(request.metadata))
         )
-        metadata = convert.metadata_of(entry, store.session_token)
+        metadata = convert.make_metadata(entry, store.session_token)
         if entry is None:
             return components_pb2.GetResponse(metadata=metadata)
         return components_pb2.GetResponse(
@@ -162,7 +162,7 @@ class Component:
 
     async def delete(self, request: components_pb2.DeleteRequest, caller: Caller) -> components_pb2.DeleteResponse:
         """Delete one key."""
-        delete = convert.delete_of(request, consistency=_unsaid(request.metadata))
+        delete = convert.parse_delete(request, consistency=_default_consistency(request.metadata))
         await self._store(caller).delete(delete)
         return components_pb2.DeleteResponse()
 
@@ -175,7 +175,7 @@ class Component:
         reads = [
             (
                 item.key,
-                (convert.consistency_of(item, _unsaid(item.metadata)), item.metadata.get(SIBLINGS_NAME, "false")),
+                (convert.parse_consistency(item, _default_consistency(item.metadata)), item.metadata.get(SIBLINGS_NAME, "false")),
             )
             for item in request.items
         ]
@@ -195,10 +195,10 @@ class Component:
                 item.error = entry.message
             elif entry is not None:
                 item.data, item.etag.value = entry.data, entry.etag
-                item.metadata.update(convert.metadata_of(entry))
+                item.metadata.update(convert.make_metadata(entry))
                 item.content_type = JSON_TYPE if entry.is_json else ""
             items.append(item)
-        return components_pb2.BulkGetResponse(items=_fitting(items))
+        return components_pb2.BulkGetResponse(items=_fit_to_limit(items))
 
     async def bulk_set(self, request: components_pb2.BulkSetRequest, caller: Caller) -> components_pb2.BulkSetResponse:
         """Write several values independently. The call is not atomic."""
@@ -212,7 +212,7 @@ class Component:
     ) -> components_pb2.BulkDeleteResponse:
         """Delete several keys independently. The call is not atomic."""
         options.check_count(len(request.items))
-        deletes = [convert.delete_of(item, consistency=_unsaid(item.metadata)) for item in request.items]
+        deletes = [convert.parse_delete(item, consistency=_default_consistency(item.metadata)) for item in request.items]
         await self._store(caller).delete_all(deletes)
         return components_pb2.BulkDeleteResponse()
 
@@ -235,7 +235,7 @@ class Component:
         return store.within(caller.timeout_s)
 
 
-def _always(answer: Message) -> Route:
+def _constant_route(answer: Message) -> Route:
     """Return a route that always returns the same response."""
 
     async def behaviour(request: Message, caller: Caller) -> Message:
@@ -244,12 +244,12 @@ def _always(answer: Message) -> Route:
     return Route(behaviour)
 
 
-def _fitting(items: list[components_pb2.BulkStateItem]) -> list[components_pb2.BulkStateItem]:
+def _fit_to_limit(items: list[components_pb2.BulkStateItem]) -> list[components_pb2.BulkStateItem]:
     """Replace the items that do not fit into `RESPONSE_BYTES_MAX` with errors. Raises StateError if even the errors do
     not fit.
     """
     marked = [components_pb2.BulkStateItem(key=item.key, error=TOO_LARGE) for item in items]
-    room = ANSWER_BYTES_MAX - components_pb2.BulkGetResponse(items=marked).ByteSize()
+    room = RESPONSE_BYTES_MAX - components_pb2.BulkGetResponse(items=marked).ByteSize()
     for number, item in enumerate(items):
         more = item.ByteSize() - marked[number].ByteSize()
         if more + _LENGTH_BYTES <= room:
@@ -264,7 +264,7 @@ def _instance(caller: Caller) -> str:
     return caller.metadata.get(INSTANCE_NAME, "")
 
 
-def _unsaid(metadata: Mapping[str, str]) -> str:
+def _default_consistency(metadata: Mapping[str, str]) -> str:
     """Return the consistency for a request that specifies none, or "" for the store's default.
 
     Actors and workflows, which send a `partitionKey`, get "strong" because they must read their own writes.
@@ -273,15 +273,15 @@ def _unsaid(metadata: Mapping[str, str]) -> str:
 
 
 def _save(request: components_pb2.SetRequest, store: StateStore, call: Call = Call.SAVE) -> options.Save:
-    return convert.save_of(
-        request, call, store.name, content_type=request.content_type, consistency=_unsaid(request.metadata)
+    return convert.parse_save(
+        request, call, store.name, content_type=request.content_type, consistency=_default_consistency(request.metadata)
     )
 
 
 def _operation(operation: components_pb2.TransactionalStateOperation, store: StateStore) -> options.Operation:
     if operation.HasField("set"):
         return _save(operation.set, store, Call.TRANSACTION)
-    return convert.delete_of(operation.delete)
+    return convert.parse_delete(operation.delete)
 
 
 async def run(settings: ComponentSettings) -> None:
@@ -306,7 +306,7 @@ async def serve(settings: ComponentSettings, stopped: asyncio.Event, announce: C
     with closing(Instances(settings.directory)) as instances:
         component = Component(instances)
         async with AsyncExitStack() as last, _serving(component, path, settings):
-            kv = await connected(settings.seeds, settings.cluster, stopped)
+            kv = await connect_with_retry(settings.seeds, settings.cluster, stopped)
             if kv is None:
                 return
             # Close the client after the server has stopped, because in-flight calls need it.
@@ -320,7 +320,7 @@ async def serve(settings: ComponentSettings, stopped: asyncio.Event, announce: C
 @asynccontextmanager
 async def _serving(component: Component, path: Path, settings: ComponentSettings) -> AsyncIterator[None]:
     """Run the gRPC server for the duration of the block. On exit, wait for in-flight calls."""
-    unix_socket.make_way(path)
+    unix_socket.prepare_path(path)
     server = rpc.server(component.services(Admission(settings.bounds)), settings.bounds)
     offered = STATE_STORE, TRANSACTIONS, MULTI_MAX_SIZE, reflection.SERVICE_NAME
     reflection.enable_server_reflection(offered, server, POOL)
@@ -334,7 +334,7 @@ async def _serving(component: Component, path: Path, settings: ComponentSettings
 
 async def _listen(server: grpc.aio.Server, path: Path, mode: int) -> unix_socket.Identity:
     """Start `server` on a private socket and then publish that socket at `path`. Raises ConfigError."""
-    private = unix_socket.private_place(path)
+    private = unix_socket.make_private_path(path)
     try:
         server.add_insecure_port(f"unix:{private}")
         await server.start()
@@ -345,4 +345,4 @@ async def _listen(server: grpc.aio.Server, path: Path, mode: int) -> unix_socket
             raise ConfigError(f"cannot listen on {path}: {error}") from error
         raise
     finally:
-        unix_socket.clear(private)
+        unix_socket.remove_private_path(private)

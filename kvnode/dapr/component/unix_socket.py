@@ -36,7 +36,7 @@ def default_path(environment: Mapping[str, str]) -> Path:
     return Path(environment.get(FOLDER_NAME) or DEFAULT_FOLDER) / FILE_NAME
 
 
-def make_way(path: Path) -> None:
+def prepare_path(path: Path) -> None:
     """Create the folder of `path` and remove a stale socket there. Raises ConfigError if the path cannot be used."""
     if len(os.fsencode(path)) > PATH_BYTES_MAX:
         raise ConfigError(f"the socket's path must have at most {PATH_BYTES_MAX} bytes: {path}")
@@ -49,7 +49,7 @@ def make_way(path: Path) -> None:
         raise ConfigError(f"cannot create the socket {path}: {error.strerror}") from error
     if not stat.S_ISSOCK(kind):
         raise ConfigError(f"{path} exists and is not a socket: remove it or choose another path")
-    if _is_listened_at(path):
+    if _has_listener(path):
         raise ConfigError(f"another process is listening on {path}: stop it or choose another path")
     path.unlink(missing_ok=True)
 
@@ -63,7 +63,7 @@ def _make_folder(folder: Path) -> None:
     folder.chmod(0o755)
 
 
-def private_place(path: Path) -> Path:
+def make_private_path(path: Path) -> Path:
     """Return a temporary socket path in a new owner-only directory next to `path`. Raises ConfigError."""
     try:
         return Path(tempfile.mkdtemp(prefix=".k", dir=path.parent)) / "s"
@@ -86,7 +86,7 @@ def publish(private: Path, path: Path, mode: int) -> Identity:
     return made
 
 
-def clear(private: Path) -> None:
+def remove_private_path(private: Path) -> None:
     """Remove the temporary socket path and its directory."""
     private.unlink(missing_ok=True)
     private.parent.rmdir()
@@ -107,7 +107,7 @@ def _identity(path: Path) -> Identity:
     return told.st_dev, told.st_ino
 
 
-def _is_listened_at(path: Path) -> bool:
+def _has_listener(path: Path) -> bool:
     """Return whether a process listens on the socket. A socket that cannot be probed is assumed to be in use."""
     with socket.socket(socket.AF_UNIX) as probe:
         probe.settimeout(PROBE_S)

@@ -18,52 +18,52 @@ _CONSISTENCIES = {0: "", 1: "eventual", 2: "strong"}
 _CONCURRENCIES = {0: "", 1: "first-write", 2: "last-write"}
 
 
-def metadata_in(message: Any) -> Mapping[str, str]:
+def get_metadata(message: Any) -> Mapping[str, str]:
     """Return the metadata of a request. Raises StateError if a name looks like a misspelled or misplaced option."""
     metadata: Mapping[str, str] = message.metadata
     field_names.check(field_names.METADATA, metadata)
     return metadata
 
 
-def consistency_of(request: Any, unsaid: str = "") -> Consistency | None:
+def parse_consistency(request: Any, unsaid: str = "") -> Consistency | None:
     """Return the consistency that a read request specifies, or `default`. Raises StateError if it is invalid."""
-    word = _word(_CONSISTENCIES, "consistency", request.consistency)
-    return options.consistency_of(word, options.consistency_in(metadata_in(request)), unsaid)
+    word = _enum_name(_CONSISTENCIES, "consistency", request.consistency)
+    return options.parse_consistency(word, options.metadata_consistency(get_metadata(request)), unsaid)
 
 
-def save_of(item: Any, call: Call, store: str, *, content_type: str = "", consistency: str = "") -> Save:
+def parse_save(item: Any, call: Call, store: str, *, content_type: str = "", consistency: str = "") -> Save:
     """Convert a StateItem or a SetRequest to a `Save`. Raises StateError if it is invalid.
 
     `content_type` and `consistency` are the defaults for an item that does not specify them.
     """
-    metadata = metadata_in(item)
-    value = options.value_of(item.value, metadata.get("contentType", "") or content_type)
-    how = _options_of(item, metadata, consistency)
-    save = Save(item.key, value, item.etag.value, *how, options.ttl_of(metadata, call, store, item.key))
+    metadata = get_metadata(item)
+    value = options.parse_value(item.value, metadata.get("contentType", "") or content_type)
+    how = _parse_options(item, metadata, consistency)
+    save = Save(item.key, value, item.etag.value, *how, options.parse_ttl(metadata, call, store, item.key))
     return options.with_operation(save, metadata)
 
 
-def delete_of(item: Any, *, consistency: str = "") -> Delete:
+def parse_delete(item: Any, *, consistency: str = "") -> Delete:
     """Convert a StateItem, DeleteStateRequest or DeleteRequest to a `Delete`. Raises StateError if it is invalid."""
-    return Delete(item.key, item.etag.value, *_options_of(item, metadata_in(item), consistency))
+    return Delete(item.key, item.etag.value, *_parse_options(item, get_metadata(item), consistency))
 
 
-def metadata_of(entry: Entry | None, session: str = "") -> dict[str, str]:
+def make_metadata(entry: Entry | None, session: str = "") -> dict[str, str]:
     """Return the metadata of a read response: the value's expiry time and the session token, if there are any."""
     told = {"ttlExpireTime": entry.expires} if entry and entry.expires else {}
     return told | ({field_names.SESSION_NAME: session} if session else {})
 
 
-def _options_of(
+def _parse_options(
     item: Any, metadata: Mapping[str, str], consistency: str
 ) -> tuple[Concurrency | None, Consistency | None]:
-    concurrency_word = _word(_CONCURRENCIES, "concurrency", item.options.concurrency)
-    concurrency = options.concurrency_of(concurrency_word, metadata.get("concurrency"))
-    consistency_word = _word(_CONSISTENCIES, "consistency", item.options.consistency)
-    return concurrency, options.consistency_of(consistency_word, options.consistency_in(metadata), consistency)
+    concurrency_word = _enum_name(_CONCURRENCIES, "concurrency", item.options.concurrency)
+    concurrency = options.parse_concurrency(concurrency_word, metadata.get("concurrency"))
+    consistency_word = _enum_name(_CONSISTENCIES, "consistency", item.options.consistency)
+    return concurrency, options.parse_consistency(consistency_word, options.metadata_consistency(metadata), consistency)
 
 
-def _word(words: Mapping[int, str], what: str, number: int) -> str:
+def _enum_name(words: Mapping[int, str], what: str, number: int) -> str:
     word = words.get(number)
     if word is None:
         raise errors.malformed(f"invalid {what} {number}: use one of {', '.join(f'{n} {w}' for n, w in words.items() if w)}")

@@ -19,7 +19,7 @@ from google.protobuf.message import DecodeError, Message
 from google.rpc import error_details_pb2, status_pb2
 
 from kvnode.dapr import errors
-from kvnode.dapr.admission import ANSWER_BYTES_UNCOUNTED, Admission, Held
+from kvnode.dapr.admission import RESPONSE_BYTES_UNCOUNTED, Admission, Reservation
 from kvnode.dapr.errors import Call, Kind, StateError
 from kvnode.dapr.protos import pool
 from kvnode.dapr.settings import Bounds
@@ -68,21 +68,21 @@ class Caller(NamedTuple):
     """Seconds available for the cluster operation, or None if the caller set no deadline."""
     metadata: Mapping[str, str]
     """The call's gRPC metadata. If a name is repeated, the first value wins."""
-    read: Held
+    read: Reservation
     """The reservation for the values that were read from the cluster to build the response."""
 
 
-Behaviour = Callable[[Any, Caller], Awaitable[Message]]
+Handler = Callable[[Any, Caller], Awaitable[Message]]
 
 
 class Route(NamedTuple):
     """The handler of one gRPC method, and the `Call` to report for errors that do not name one."""
 
-    behaviour: Behaviour
+    behaviour: Handler
     call: Call | None = None
 
 
-FaultOf = Callable[[StateError], Fault]
+FaultFactory = Callable[[StateError], Fault]
 
 
 class Service(grpc.GenericRpcHandler):
@@ -93,7 +93,7 @@ class Service(grpc.GenericRpcHandler):
         name: str,
         routes: Mapping[str, Route],
         admission: Admission,
-        fault_of: FaultOf,
+        fault_of: FaultFactory,
         *,
         token: str = "",
         elsewhere: str = "",
@@ -102,7 +102,7 @@ class Service(grpc.GenericRpcHandler):
         is set.
         """
         self._prefix = f"/{name}/"
-        methods = pool.methods_of(name)
+        methods = pool.get_methods(name)
         self._admission = admission
         self._fault_of = fault_of
         self._token = token.encode()
@@ -124,12 +124,12 @@ class Service(grpc.GenericRpcHandler):
         async def run(raw: bytes, context: grpc.aio.ServicerContext[bytes, bytes]) -> bytes:
             caller = _caller(context, self._admission)
             if not self._has_token(caller):
-                return await _refuse(context, _no_token())
+                return await _abort(context, _no_token())
             try:
-                held = Held(self._admission)
+                held = Reservation(self._admission)
                 held.admit(len(raw), route.call)
                 try:
-                    answer = (await route.behaviour(_parsed(request_class, raw), caller)).SerializeToString()
+                    answer = (await route.behaviour(_parse_request(request_class, raw), caller)).SerializeToString()
                     caller.read.let_go()
                     self._hold(len(answer), route, context)
                     return answer
@@ -141,8 +141,8 @@ class Service(grpc.GenericRpcHandler):
                 fault = self._fault_of(error)
             except Exception:
                 log.exception("internal error while handling a gRPC call")
-                fault = self._fault_of(_unforeseen(route.call))
-            return await _refuse(context, fault)
+                fault = self._fault_of(_internal_error(route.call))
+            return await _abort(context, fault)
 
         return grpc.unary_unary_rpc_method_handler(run)
 
@@ -151,17 +151,17 @@ class Service(grpc.GenericRpcHandler):
 
         Only reads have large responses, so this never fails an applied write.
         """
-        if size <= ANSWER_BYTES_UNCOUNTED:
+        if size <= RESPONSE_BYTES_UNCOUNTED:
             return
-        held = Held(self._admission)
+        held = Reservation(self._admission)
         held.add(size, route.call)
         context.add_done_callback(lambda _: held.let_go())  # type: ignore[arg-type]  # The type stub expects a class.
 
     def _refusing(self, call: str) -> Any:
         async def run(_: Any, context: grpc.aio.ServicerContext[bytes, bytes]) -> None:
             info = error_info("UNIMPLEMENTED", {})
-            fault = Fault(grpc.StatusCode.UNIMPLEMENTED, cut(f"{call:.200}: {self._elsewhere}"), info)
-            await _refuse(context, fault if self._has_token(_caller(context, self._admission)) else _no_token())
+            fault = Fault(grpc.StatusCode.UNIMPLEMENTED, truncate(f"{call:.200}: {self._elsewhere}"), info)
+            await _abort(context, fault if self._has_token(_caller(context, self._admission)) else _no_token())
 
         return run
 
@@ -190,17 +190,17 @@ def error_info(reason: str, metadata: Mapping[str, str]) -> error_details_pb2.Er
     return error_details_pb2.ErrorInfo(reason=reason, domain=errors.DOMAIN, metadata=dict(metadata))
 
 
-def facts_of(error: StateError) -> dict[str, str]:
+def error_metadata(error: StateError) -> dict[str, str]:
     """Return the ErrorInfo metadata for `error`: always `outcome`, plus `failures` and `failed` for a bulk call."""
-    stats = {name: cut(text) for name, text in error.metadata.items()} | {"outcome": errors.word_of(error.outcome)}
-    failures = [(at, errors.word_of(cause.outcome)) for at, (_, cause) in enumerate(error.items) if cause is not None]
+    stats = {name: truncate(text) for name, text in error.metadata.items()} | {"outcome": errors.format_outcome(error.outcome)}
+    failures = [(at, errors.format_outcome(cause.outcome)) for at, (_, cause) in enumerate(error.items) if cause is not None]
     if failures:
         stats["failures"] = str(len(failures))
-        stats["failed"] = _failed(failures)
+        stats["failed"] = _encode_failures(failures)
     return stats
 
 
-def _failed(failures: Iterable[tuple[int, str]]) -> str:
+def _encode_failures(failures: Iterable[tuple[int, str]]) -> str:
     """Encode failed items as a JSON object (outcome -> indexes in the request), omitting those beyond
     `TEXT_BYTES_MAX`.
     """
@@ -214,13 +214,13 @@ def _failed(failures: Iterable[tuple[int, str]]) -> str:
     return json.dumps(places, separators=(",", ":"))
 
 
-def cut(text: str) -> str:
+def truncate(text: str) -> str:
     """Truncate `text` to `TEXT_BYTES_MAX` bytes of UTF-8, so that it fits into gRPC trailers."""
     raw = text.encode(errors="replace")
     return text if len(raw) <= TEXT_BYTES_MAX else raw[: TEXT_BYTES_MAX - 3].decode(errors="ignore") + "…"
 
 
-async def _refuse(context: grpc.aio.ServicerContext[Any, Any], fault: Fault) -> NoReturn:
+async def _abort(context: grpc.aio.ServicerContext[Any, Any], fault: Fault) -> NoReturn:
     await context.abort(fault.code, fault.message, fault.trailers())
 
 
@@ -228,12 +228,12 @@ def _no_token() -> Fault:
     return Fault(grpc.StatusCode.UNAUTHENTICATED, "invalid api token", error_info("UNAUTHENTICATED", {}))
 
 
-def _unforeseen(call: Call | None) -> StateError:
+def _internal_error(call: Call | None) -> StateError:
     text = "internal error (see the server's log); read the key to check whether the operation was applied"
     return StateError(Kind.FAILED, text, call=call, outcome="unknown")
 
 
-def _parsed(request_class: type[Message], raw: bytes) -> Message:
+def _parse_request(request_class: type[Message], raw: bytes) -> Message:
     try:
         return request_class.FromString(raw)
     except DecodeError as error:
@@ -245,7 +245,7 @@ def _caller(context: grpc.aio.ServicerContext[Any, Any], admission: Admission) -
     metadata: dict[str, str] = {}
     for name, value in context.invocation_metadata() or ():
         metadata.setdefault(name, value if isinstance(value, str) else value.decode("latin-1"))
-    return Caller(None if left_s is None else _usable_s(left_s), metadata, Held(admission))
+    return Caller(None if left_s is None else _usable_s(left_s), metadata, Reservation(admission))
 
 
 def _usable_s(left_s: float) -> float:

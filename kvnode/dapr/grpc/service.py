@@ -20,9 +20,9 @@ from kvnode.dapr.admission import Admission
 from kvnode.dapr.errors import Call, StateError
 from kvnode.dapr.grpc import convert
 from kvnode.dapr.grpc import server as rpc
-from kvnode.dapr.grpc.server import Caller, Fault, Route, Service, cut, error_info, facts_of
+from kvnode.dapr.grpc.server import Caller, Fault, Route, Service, truncate, error_info, error_metadata
 from kvnode.dapr.listen import AddressError, check
-from kvnode.dapr.metadata import DAPR_VERSION, About
+from kvnode.dapr.metadata import DAPR_VERSION, GatewayMetadata
 from kvnode.dapr.options import Operation
 from kvnode.dapr.protos import runtime_pb2
 from kvnode.dapr.settings import GatewaySettings
@@ -32,13 +32,13 @@ from kvnode.dapr.tls import ServerCertificate
 SERVICE = "dapr.proto.runtime.v1.Dapr"
 DRAIN_TIMEOUT_S = 10.0
 """Seconds that in-flight calls have to finish at shutdown. After that they are cancelled with an unknown outcome."""
-ELSEWHERE = "this gateway serves Dapr's state store only; other building blocks need a Dapr sidecar"
+UNIMPLEMENTED_MESSAGE = "this gateway serves Dapr's state store only; other building blocks need a Dapr sidecar"
 
 
-def fault_of(error: StateError) -> Fault:
+def make_fault(error: StateError) -> Fault:
     """Convert `error` to the gRPC error that this service returns."""
-    info = error_info(error.reason, facts_of(error))
-    return Fault(grpc.StatusCode[error.row.grpc], cut(error.message), info, error.retry_after_s)
+    info = error_info(error.reason, error_metadata(error))
+    return Fault(grpc.StatusCode[error.row.grpc], truncate(error.message), info, error.retry_after_s)
 
 
 class Runtime:
@@ -46,7 +46,7 @@ class Runtime:
     called.
     """
 
-    def __init__(self, about: About, stop: Callable[[], None]) -> None:
+    def __init__(self, about: GatewayMetadata, stop: Callable[[], None]) -> None:
         """Create the handlers. `stop` starts the gateway's shutdown, or raises StateError if requests
         may not do that.
         """
@@ -75,9 +75,9 @@ class Runtime:
 
     async def get_state(self, request: runtime_pb2.GetStateRequest, caller: Caller) -> runtime_pb2.GetStateResponse:
         """Read one key. The response for a missing key has neither data nor an ETag."""
-        store = self._store(request.store_name, caller).in_session(options.session_of(request.metadata))
-        entry = await store.with_siblings(request.metadata).get(request.key, convert.consistency_of(request))
-        metadata = convert.metadata_of(entry, store.session_token)
+        store = self._store(request.store_name, caller).in_session(options.get_session_token(request.metadata))
+        entry = await store.with_siblings(request.metadata).get(request.key, convert.parse_consistency(request))
+        metadata = convert.make_metadata(entry, store.session_token)
         if entry is None:
             return runtime_pb2.GetStateResponse(metadata=metadata)
         return runtime_pb2.GetStateResponse(data=entry.data, etag=entry.etag, metadata=metadata)
@@ -87,7 +87,7 @@ class Runtime:
     ) -> runtime_pb2.GetBulkStateResponse:
         """Read several keys, in request order. An item that cannot be read carries an error instead of data."""
         store = self._store(request.store_name, caller).with_siblings(request.metadata)
-        consistency = options.consistency_of(options.consistency_in(convert.metadata_in(request)))
+        consistency = options.parse_consistency(options.metadata_consistency(convert.get_metadata(request)))
         found = await store.get_many(request.keys, request.parallelism, consistency, caller.read.add)
         items = []
         for key, entry in zip(request.keys, found, strict=True):
@@ -96,7 +96,7 @@ class Runtime:
                 item.error = entry.message
             elif entry is not None:
                 item.data, item.etag = entry.data, entry.etag
-                item.metadata.update(convert.metadata_of(entry))
+                item.metadata.update(convert.make_metadata(entry))
             items.append(item)
         return runtime_pb2.GetBulkStateResponse(items=items)
 
@@ -104,20 +104,20 @@ class Runtime:
         """Write each item independently. If any item is malformed, the call fails before anything is written."""
         store = self._store(request.store_name, caller)
         options.check_count(len(request.states))
-        await store.save_all([convert.save_of(item, Call.SAVE, store.name) for item in request.states])
+        await store.save_all([convert.parse_save(item, Call.SAVE, store.name) for item in request.states])
         return Empty()
 
     async def delete_state(self, request: runtime_pb2.DeleteStateRequest, caller: Caller) -> Empty:
         """Delete one key."""
         store = self._store(request.store_name, caller)
-        await store.delete(convert.delete_of(request))
+        await store.delete(convert.parse_delete(request))
         return Empty()
 
     async def delete_bulk_state(self, request: runtime_pb2.DeleteBulkStateRequest, caller: Caller) -> Empty:
         """Delete several keys independently. The call is not atomic."""
         store = self._store(request.store_name, caller)
         options.check_count(len(request.states))
-        await store.delete_all([convert.delete_of(item) for item in request.states])
+        await store.delete_all([convert.parse_delete(item) for item in request.states])
         return Empty()
 
     async def execute_state_transaction(
@@ -167,9 +167,9 @@ class Runtime:
 
 def _operation(operation: runtime_pb2.TransactionalStateOperation, store: StateStore) -> Operation:
     if operation.operationType == "upsert":
-        return convert.save_of(operation.request, Call.TRANSACTION, store.name)
+        return convert.parse_save(operation.request, Call.TRANSACTION, store.name)
     if operation.operationType == "delete":
-        return convert.delete_of(operation.request)
+        return convert.parse_delete(operation.request)
     raise errors.unknown_operation(operation.operationType)
 
 
@@ -181,7 +181,7 @@ async def serving(
 
     `admission` is shared with the other servers of the process. Raises AddressError if the address is unavailable.
     """
-    service = Service(SERVICE, runtime.routes(), admission, fault_of, token=settings.token, elsewhere=ELSEWHERE)
+    service = Service(SERVICE, runtime.routes(), admission, make_fault, token=settings.token, elsewhere=UNIMPLEMENTED_MESSAGE)
     server = rpc.server([service], settings.bounds)
     # Check first, because the gRPC library writes its own log lines when a bind fails.
     check(settings.host, settings.grpc_port, "grpc_port")

@@ -18,18 +18,18 @@ from typing import NamedTuple
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from kvnode.dapr import errors
-from kvnode.dapr.admission import ANSWER_BYTES_UNCOUNTED, Admission
+from kvnode.dapr.admission import RESPONSE_BYTES_UNCOUNTED, Admission
 from kvnode.dapr.errors import Call, StateError
 from kvnode.dapr.field_names import SESSION_NAME
 from kvnode.dapr.http import bodies, responses
-from kvnode.dapr.http.bodies import Item
-from kvnode.dapr.http.health import Quorums
-from kvnode.dapr.http.origin_check import Browsers
-from kvnode.dapr.http.paths import decoded, parts_of, query_of
-from kvnode.dapr.http.request import MISPLACED_HEADERS, SAID_NOTHING, ClientGone, Request, TooLarge
-from kvnode.dapr.http.responses import NO_CONTENT, Answer
-from kvnode.dapr.metadata import About
-from kvnode.dapr.options import Delete, Operation, Said, Save, session_of, ttl_of, with_operation
+from kvnode.dapr.http.bodies import StateItem
+from kvnode.dapr.http.health import QuorumHealth
+from kvnode.dapr.http.origin_check import OriginCheck
+from kvnode.dapr.http.paths import decode_segment, split_path, parse_query
+from kvnode.dapr.http.request import MISPLACED_HEADERS, NO_OPTIONS, ClientGone, Request, TooLarge
+from kvnode.dapr.http.responses import NO_CONTENT, HttpResponse
+from kvnode.dapr.metadata import GatewayMetadata
+from kvnode.dapr.options import Delete, Operation, RequestOptions, Save, get_session_token, parse_ttl, with_operation
 from kvnode.dapr.settings import GatewaySettings
 from kvnode.dapr.state import PAGE_LIMIT, States, StateStore
 
@@ -41,7 +41,7 @@ _HEADERS = frozenset({
 }) | MISPLACED_HEADERS  # fmt: skip
 _SESSION = f"metadata.{SESSION_NAME}".lower().encode()
 _WRITES = frozenset({"POST", "PUT"})
-NO_ROUTE = responses.of_code(
+NO_ROUTE = responses.plain_error_response(
     404,
     "ERR_DIRECT_INVOKE",
     "failed getting app id either from the URL path or the header dapr-app-id",
@@ -53,7 +53,7 @@ _log = logging.getLogger("kvnode.dapr")
 class _Route(NamedTuple):
     """The handler of a state request, and the `Call` under which its failures are reported."""
 
-    handler: Callable[[Request, StateStore, str], Awaitable[Answer]]
+    handler: Callable[[Request, StateStore, str], Awaitable[HttpResponse]]
     call: Call | None
 
 
@@ -65,7 +65,7 @@ class Api:
     def __init__(
         self,
         settings: GatewaySettings,
-        about: About,
+        about: GatewayMetadata,
         stop: Callable[[], None],
         pages: ASGIApp,
         admission: Admission,
@@ -83,10 +83,10 @@ class Api:
         self._about = about
         self._stop = stop
         self._pages = pages
-        self._browsers = Browsers(settings.host, settings.allowed_hosts, is_local=settings.is_local)
+        self._browsers = OriginCheck(settings.host, settings.allowed_hosts, is_local=settings.is_local)
         self._token = settings.token.encode()
         self._states: States | None = None
-        self._quorums: Quorums | None = None
+        self._quorums: QuorumHealth | None = None
         save = _Route(self._save, Call.SAVE)
         self._save_bytes_route = _Route(self._save_bytes, Call.SAVE)
         self._query_route = _Route(self._query, None)
@@ -97,7 +97,7 @@ class Api:
             "transaction": _Route(self._transact, Call.TRANSACTION),
         }
 
-    def begin(self, states: States, quorums: Quorums) -> None:
+    def begin(self, states: States, quorums: QuorumHealth) -> None:
         """Start serving state requests and reporting healthy."""
         self._states, self._quorums = states, quorums
 
@@ -109,13 +109,13 @@ class Api:
         """Handle one HTTP request."""
         if scope["type"] != "http":
             raise NotImplementedError(f"the gateway supports only HTTP, not {scope['type']}")
-        parts = parts_of(scope["raw_path"].decode("latin-1"))
+        parts = split_path(scope["raw_path"].decode("latin-1"))
         if not (parts and parts[0].startswith("v1.0")):
-            headers = _headers_of(scope)
+            headers = _parse_headers(scope)
             if complaint := self._browsers.complaint(scope["method"], headers):
-                await _send(responses.of_error(errors.foreign_page(complaint)), send)
-            elif not self._is_token(headers.get(b"dapr-api-token") or _password_in(headers)):
-                await _send(_log_in(), send)
+                await _send(responses.error_response(errors.cross_site_request(complaint)), send)
+            elif not self._is_token(headers.get(b"dapr-api-token") or _basic_auth_password(headers)):
+                await _send(_unauthorized(), send)
             else:
                 await self._pages(scope, receive, send)
             return
@@ -128,39 +128,39 @@ class Api:
             request.held.let_go()
             request.read.let_go()
 
-    async def _told(self, request: Request, parts: list[str]) -> Answer | None:
+    async def _told(self, request: Request, parts: list[str]) -> HttpResponse | None:
         """Handle the request and convert any exception to an error response. Return None if the client has
         disconnected.
         """
         try:
             answer = await self._answer(request, parts)
-            if len(answer.body) > ANSWER_BYTES_UNCOUNTED and answer.status == 200:
+            if len(answer.body) > RESPONSE_BYTES_UNCOUNTED and answer.status == 200:
                 request.held.add(len(answer.body), request.call)
             return answer
         except StateError as error:
-            return responses.of_error(error)
+            return responses.error_response(error)
         except TooLarge:
             # Keep the connection open and let the server discard the rest of the body. A client that is disconnected
             # while sending would not see the response.
             text = f"the request body exceeds the limit of {self._admission.bounds.body_bytes_max} bytes: send less data"
-            return responses.of_error(errors.malformed(text))
+            return responses.error_response(errors.malformed(text))
         except ClientGone:
             return None
         except Exception:
             method, path = request.scope["method"], request.scope["raw_path"]
             _log.exception("internal error while handling a request: %s %.200r", method, path)
-            return _defect()
+            return _internal_error()
 
-    async def _answer(self, request: Request, parts: list[str]) -> Answer:
-        request.headers = headers = _headers_of(request.scope)
+    async def _answer(self, request: Request, parts: list[str]) -> HttpResponse:
+        request.headers = headers = _parse_headers(request.scope)
         is_health = parts[1:2] == ["healthz"]
         if not is_health and (complaint := self._browsers.complaint(request.scope["method"], headers)):
-            raise errors.foreign_page(complaint)
+            raise errors.cross_site_request(complaint)
         if not is_health and not self._is_token(headers.get(b"dapr-api-token", b"")):
-            return responses.of_text(401, "invalid api token")
+            return responses.text_response(401, "invalid api token")
         method: str = request.scope["method"]
         route = self._route(method, parts, headers)
-        request.query = query_of(request.scope["query_string"])
+        request.query = parse_query(request.scope["query_string"])
         if is_health:
             return await self._other(method, parts, request)
         request.call = route.call if route else None
@@ -171,11 +171,11 @@ class Api:
             await request.body()  # The body is ignored, but an incomplete request must not be executed.
         if self._states is None:
             raise errors.not_connected(route.call)
-        store = self._states.store(decoded(parts[2]))
+        store = self._states.store(decode_segment(parts[2]))
         if request.query:
             said = request.said()
-            store = store.in_session(session_of(said.metadata, said.consistency)).with_siblings(said.metadata)
-        answer = await route.handler(request, store, decoded(parts[3]) if len(parts) == 4 else "")
+            store = store.in_session(get_session_token(said.metadata, said.consistency)).with_siblings(said.metadata)
+        answer = await route.handler(request, store, decode_segment(parts[3]) if len(parts) == 4 else "")
         token = store.session_token
         return answer._replace(headers=[*answer.headers, (_SESSION, token.encode())]) if token else answer
 
@@ -203,21 +203,21 @@ class Api:
 
     # -- state
 
-    async def _get(self, request: Request, store: StateStore, key: str) -> Answer:
+    async def _get(self, request: Request, store: StateStore, key: str) -> HttpResponse:
         said = request.said()
-        return responses.of_entry(await store.get(key, said.consistency_of(said.metadata), request.max_age_s()))
+        return responses.entry_response(await store.get(key, said.consistency_of(said.metadata), request.max_age_s()))
 
-    async def _bulk_get(self, request: Request, store: StateStore, key: str) -> Answer:
-        said, asked = request.said(), bodies.bulk_get_of(await request.body())
+    async def _bulk_get(self, request: Request, store: StateStore, key: str) -> HttpResponse:
+        said, asked = request.said(), bodies.parse_bulk_get(await request.body())
         consistency = said.consistency_of(said.over(asked.metadata))
         entries = await store.with_siblings(asked.metadata).get_many(
             asked.keys, asked.parallelism, consistency, request.read.add
         )
-        answer = responses.of_entries(asked.keys, entries)
+        answer = responses.bulk_get_response(asked.keys, entries)
         request.read.let_go()  # `_handle` reserves the size of the response instead.
         return answer
 
-    async def _list(self, request: Request, store: StateStore, key: str) -> Answer:
+    async def _list(self, request: Request, store: StateStore, key: str) -> HttpResponse:
         query, said = request.query, request.said()
         if said.consistency_of(said.metadata) not in (None, "eventual"):
             raise errors.malformed("key listings support only eventual consistency: omit the consistency option")
@@ -226,22 +226,22 @@ class Api:
             raise errors.malformed(f"page_limit must be a positive integer, not {limit!r:.80}")
         number = int(limit) if limit else PAGE_LIMIT
         keys, token = await store.keys(query.get("prefix", ""), number, query.get("page_token", ""))
-        return responses.of_json(200, {"keys": keys, "next_page_token": token})
+        return responses.json_response(200, {"keys": keys, "next_page_token": token})
 
-    async def _save(self, request: Request, store: StateStore, key: str) -> Answer:
+    async def _save(self, request: Request, store: StateStore, key: str) -> HttpResponse:
         said = request.said()
         request.check_conditions()
-        saves = [_save_of(item, said, store.name, Call.SAVE) for item in bodies.items_of(await request.body())]
+        saves = [_make_save(item, said, store.name, Call.SAVE) for item in bodies.parse_items(await request.body())]
         etag = await store.save_all(saves)
-        return responses.of_etag(etag) if etag else NO_CONTENT
+        return responses.etag_response(etag) if etag else NO_CONTENT
 
-    async def _save_bytes(self, request: Request, store: StateStore, key: str) -> Answer:
+    async def _save_bytes(self, request: Request, store: StateStore, key: str) -> HttpResponse:
         said = request.said()
         request.check_conditions(may_match=True)
-        item = Item(key, await request.body(), request.etag())
-        return responses.of_etag(await store.save(_save_of(item, said, store.name, Call.SAVE)))
+        item = StateItem(key, await request.body(), request.etag())
+        return responses.etag_response(await store.save(_make_save(item, said, store.name, Call.SAVE)))
 
-    async def _delete(self, request: Request, store: StateStore, key: str) -> Answer:
+    async def _delete(self, request: Request, store: StateStore, key: str) -> HttpResponse:
         said = request.said()
         metadata = said.metadata
         request.check_conditions(may_match=True)
@@ -249,19 +249,19 @@ class Api:
         await store.delete(Delete(key, etag, concurrency, said.consistency_of(metadata)))
         return NO_CONTENT
 
-    async def _transact(self, request: Request, store: StateStore, key: str) -> Answer:
+    async def _transact(self, request: Request, store: StateStore, key: str) -> HttpResponse:
         said = request.said()
         request.check_conditions()
-        steps = bodies.steps_of(await request.body())
-        await store.transact([_operation_of(step, said, store.name) for step in steps])
+        steps = bodies.parse_transaction(await request.body())
+        await store.transact([_make_operation(step, said, store.name) for step in steps])
         return NO_CONTENT
 
-    async def _query(self, request: Request, store: StateStore, key: str) -> Answer:
+    async def _query(self, request: Request, store: StateStore, key: str) -> HttpResponse:
         raise errors.no_query(store.name)
 
     # -- health, metadata and shutdown
 
-    async def _other(self, method: str, parts: list[str], request: Request) -> Answer:
+    async def _other(self, method: str, parts: list[str], request: Request) -> HttpResponse:
         if parts[:1] != ["v1.0"]:
             return NO_ROUTE
         match method, parts[1:]:
@@ -270,36 +270,36 @@ class Api:
             case "GET", ["healthz", "outbound"]:
                 return await self._outbound()
             case "GET", ["metadata"]:
-                return responses.of_json(200, self._about.stats())
+                return responses.json_response(200, self._about.stats())
             case "PUT", ["metadata", name]:
-                self._about.set(decoded(name), _utf8(await request.body()))
+                self._about.set(decode_segment(name), _utf8(await request.body()))
                 return NO_CONTENT
             case "POST", ["shutdown"]:
                 self._stop()
                 return NO_CONTENT
         return NO_ROUTE
 
-    def _health(self, request: Request) -> Answer:
+    def _health(self, request: Request) -> HttpResponse:
         if self._quorums is None:
-            return responses.of_code(500, "ERR_HEALTH_NOT_READY", "dapr is not ready")
+            return responses.plain_error_response(500, "ERR_HEALTH_NOT_READY", "dapr is not ready")
         if request.query.get("appid", self._about.app_id) != self._about.app_id:
-            return responses.of_code(500, "ERR_HEALTH_APPID_NOT_MATCH", "dapr app-id does not match")
+            return responses.plain_error_response(500, "ERR_HEALTH_APPID_NOT_MATCH", "dapr app-id does not match")
         return NO_CONTENT
 
-    async def _outbound(self) -> Answer:
+    async def _outbound(self) -> HttpResponse:
         missing = "the gateway is starting or shutting down" if self._quorums is None else await self._quorums.missing()
         if missing:
             text = f"dapr outbound is not ready: {missing}"
-            return responses.of_code(500, "ERR_OUTBOUND_HEALTH_NOT_READY", text)
+            return responses.plain_error_response(500, "ERR_OUTBOUND_HEALTH_NOT_READY", text)
         return NO_CONTENT
 
 
-def _headers_of(scope: Scope) -> dict[bytes, bytes]:
+def _parse_headers(scope: Scope) -> dict[bytes, bytes]:
     """Return the request headers that the gateway uses. If a header is repeated, the first value wins."""
     return {name: text for name, text in reversed(scope["headers"]) if name in _HEADERS}
 
 
-def _password_in(headers: Mapping[bytes, bytes]) -> bytes:
+def _basic_auth_password(headers: Mapping[bytes, bytes]) -> bytes:
     """Return the password from HTTP Basic authentication, which is the only way for a browser to send the token."""
     scheme, _, encoded = headers.get(b"authorization", b"").partition(b" ")
     try:
@@ -308,19 +308,19 @@ def _password_in(headers: Mapping[bytes, bytes]) -> bytes:
         return b""
 
 
-def _log_in() -> Answer:
-    answer = responses.of_text(401, "invalid api token: send it in the dapr-api-token header, or as the Basic auth password with any user name")
+def _unauthorized() -> HttpResponse:
+    answer = responses.text_response(401, "invalid api token: send it in the dapr-api-token header, or as the Basic auth password with any user name")
     return answer._replace(headers=[*answer.headers, (b"www-authenticate", b'Basic realm="kvnode", charset="UTF-8"')])
 
 
-async def _send(answer: Answer, send: Send) -> None:
+async def _send(answer: HttpResponse, send: Send) -> None:
     await send({"type": "http.response.start", "status": answer.status, "headers": answer.headers})
     await send({"type": "http.response.body", "body": answer.body})
 
 
-def _save_of(item: Item, said: Said, store: str, call: Call) -> Save:
+def _make_save(item: StateItem, said: RequestOptions, store: str, call: Call) -> Save:
     key, value, etag, metadata, concurrency, consistency = item
-    if said is SAID_NOTHING and not metadata and not concurrency and not consistency:
+    if said is NO_OPTIONS and not metadata and not concurrency and not consistency:
         return Save(key, value, etag)
     metadata = said.over(metadata)
     save = Save(
@@ -329,13 +329,13 @@ def _save_of(item: Item, said: Said, store: str, call: Call) -> Save:
         etag,
         said.concurrency_of(metadata, concurrency),
         said.consistency_of(metadata, consistency),
-        ttl_of(metadata, call, store, key),
+        parse_ttl(metadata, call, store, key),
     )
     return with_operation(save, metadata)
 
 
-def _operation_of(step: bodies.Step, said: Said, store: str) -> Operation:
-    save = _save_of(step.request, said, store, Call.TRANSACTION)
+def _make_operation(step: bodies.Step, said: RequestOptions, store: str) -> Operation:
+    save = _make_save(step.request, said, store, Call.TRANSACTION)
     if step.operation == "upsert":
         return save
     if step.operation == "delete":
@@ -350,6 +350,6 @@ def _utf8(body: bytes) -> str:
         raise errors.malformed(f"the body is not UTF-8: {error}") from error
 
 
-def _defect() -> Answer:
+def _internal_error() -> HttpResponse:
     text = "internal error (see the gateway's log); a write may or may not have been applied"
-    return responses.of_code(500, "ERR_INTERNAL", text, [(b"x-outcome", b"unknown")])
+    return responses.plain_error_response(500, "ERR_INTERNAL", text, [(b"x-outcome", b"unknown")])

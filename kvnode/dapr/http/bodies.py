@@ -22,20 +22,20 @@ from kvclient import InvalidRequest, RawJson
 from kvclient.content import raw_json_at
 from kvnode.dapr import errors, field_names
 from kvnode.dapr.errors import StateError
-from kvnode.dapr.field_names import Place
+from kvnode.dapr.field_names import Location
 from kvnode.dapr.options import ITEMS_MAX
 
 _NULL = RawJson("null")
 # Each pattern combines several scanning steps in one match, which halves the time to parse a small body.
 _space = re.compile(r"[ \t\n\r]*").match
 _plain_name = re.compile(r'"([^"\\\x00-\x1f]*)"[ \t\n\r]*:[ \t\n\r]*').match
-_mark = re.compile(r"[ \t\n\r]*([,\]}])[ \t\n\r]*").match
+_delimiter = re.compile(r"[ \t\n\r]*([,\]}])[ \t\n\r]*").match
 
 Field = TypeVar("Field")
 Reader = Callable[[str, int], tuple[Any, int]]
 
 
-class Item(NamedTuple):
+class StateItem(NamedTuple):
     """One item of a save, or the `request` of one transaction operation. Its options are not validated yet."""
 
     key: str
@@ -58,15 +58,15 @@ class Step(NamedTuple):
     """One operation of a transaction."""
 
     operation: str
-    request: Item
+    request: StateItem
 
 
-def items_of(body: bytes) -> list[Item]:
+def parse_items(body: bytes) -> list[StateItem]:
     """Parse the body of a save request into its items."""
     return [_item(fields) for fields in _read(body, _ITEMS, "an array of items") or ()]
 
 
-def bulk_get_of(body: bytes) -> BulkGet:
+def parse_bulk_get(body: bytes) -> BulkGet:
     """Parse the body of a bulk get request."""
     fields = _read(body, _BULK_GET, "an object with keys")
     keys = _field(fields, "keys", list, "an array of strings")
@@ -75,7 +75,7 @@ def bulk_get_of(body: bytes) -> BulkGet:
     return BulkGet(keys, _field(fields, "parallelism", int, "an integer"), _metadata(fields))
 
 
-def steps_of(body: bytes) -> list[Step]:
+def parse_transaction(body: bytes) -> list[Step]:
     """Parse the body of a transaction request into its operations."""
     fields = _read(body, _TRANSACTION, "an object with operations")
     _metadata(fields, field_names.TRANSACTION_METADATA)
@@ -85,7 +85,7 @@ def steps_of(body: bytes) -> list[Step]:
 # -- fields
 
 
-def _item(fields: dict[str, Any]) -> Item:
+def _item(fields: dict[str, Any]) -> StateItem:
     concurrency = consistency = ""
     if options := _field(fields, "options", dict, "an object"):
         field_names.check(
@@ -94,7 +94,7 @@ def _item(fields: dict[str, Any]) -> Item:
         options = {name.casefold(): option for name, option in options.items()}
         concurrency, consistency = _text(options, "concurrency"), _text(options, "consistency")
     _text(fields, "contenttype")
-    return Item(
+    return StateItem(
         _text(fields, "key"),
         fields.get("value", _NULL),
         _text(fields, "etag"),
@@ -104,7 +104,7 @@ def _item(fields: dict[str, Any]) -> Item:
     )
 
 
-def _metadata(fields: Mapping[str, Any], place: Place = field_names.METADATA) -> Mapping[str, str]:
+def _metadata(fields: Mapping[str, Any], place: Location = field_names.METADATA) -> Mapping[str, str]:
     metadata = _field(fields, "metadata", dict, "an object of strings")
     for name, text in metadata.items():
         if not isinstance(text, str | None):
@@ -138,13 +138,13 @@ def _read(body: bytes, read: Reader, wanted: str) -> Any:
         raise errors.malformed(f"the body is not UTF-8: {error}") from error
     at = _skip(text, 0)
     if text[at : at + 1] == '"':
-        text, at = _inner(text, at)
+        text, at = _unwrap_string(text, at)
     if at == len(text):
         raise errors.malformed(f"the body is empty: send {wanted}")
     return read(text, at)[0]
 
 
-def _inner(text: str, at: int) -> tuple[str, int]:
+def _unwrap_string(text: str, at: int) -> tuple[str, int]:
     """Unwrap the JSON string at `at`. Return its content and the offset of the first non-space character in it."""
     inner, _ = _string(text, at)
     try:
@@ -159,26 +159,26 @@ def _skip(text: str, at: int) -> int:
     return match.end() if match else at
 
 
-def _wrong(text: str, at: int, wanted: str) -> StateError:
+def _syntax_error(text: str, at: int, wanted: str) -> StateError:
     found = repr(text[at : at + 20]) if at < len(text) else "the end of the body"
     return errors.malformed(f"invalid JSON body: expected {wanted} at character {at}, found {found}")
 
 
 def _string(text: str, at: int) -> tuple[str, int]:
     if text[at : at + 1] != '"':
-        raise _wrong(text, at, "a name in double quotes")
+        raise _syntax_error(text, at, "a name in double quotes")
     return _any(text, at)
 
 
-def _refuse(name: str) -> NoReturn:
+def _reject_constant(name: str) -> NoReturn:
     raise ValueError(f"{name} is not JSON")
 
 
-_reading = json.JSONDecoder(parse_constant=_refuse)
-_skipping = json.JSONDecoder(parse_int=len, parse_float=len, parse_constant=_refuse)
+_decoder = json.JSONDecoder(parse_constant=_reject_constant)
+_skip_decoder = json.JSONDecoder(parse_int=len, parse_float=len, parse_constant=_reject_constant)
 
 
-def _any(text: str, at: int, decoder: json.JSONDecoder = _reading) -> tuple[Any, int]:
+def _any(text: str, at: int, decoder: json.JSONDecoder = _decoder) -> tuple[Any, int]:
     try:
         return decoder.raw_decode(text, at)
     except (ValueError, RecursionError) as error:
@@ -196,7 +196,7 @@ def _array(text: str, at: int, element: Reader) -> tuple[list[Any] | None, int]:
     if text.startswith("null", at):
         return None, at + 4
     if text[at : at + 1] != "[":
-        raise _wrong(text, at, "an array")
+        raise _syntax_error(text, at, "an array")
     elements: list[Any] = []
     at = _skip(text, at + 1)
     if text[at : at + 1] == "]":
@@ -206,20 +206,20 @@ def _array(text: str, at: int, element: Reader) -> tuple[list[Any] | None, int]:
         elements.append(read)
         if len(elements) > ITEMS_MAX:
             raise errors.malformed(f"the body has more than {ITEMS_MAX} items: send several requests")
-        mark = _mark(text, at)
+        mark = _delimiter(text, at)
         if mark is None or mark[1] == "}":
-            raise _wrong(text, at, "',' or ']'")
+            raise _syntax_error(text, at, "',' or ']'")
         at = mark.end()
         if mark[1] == "]":
             return elements, at
 
 
-def _object(text: str, at: int, place: Place, fields: Mapping[str, Reader]) -> tuple[dict[str, Any], int]:
+def _object(text: str, at: int, place: Location, fields: Mapping[str, Reader]) -> tuple[dict[str, Any], int]:
     """Parse a JSON object. Return the members listed in `fields`, keyed by lower-case name, and the end offset."""
     if text.startswith("null", at):
         return {}, at + 4
     if text[at : at + 1] != "{":
-        raise _wrong(text, at, "an object")
+        raise _syntax_error(text, at, "an object")
     members: dict[str, Any] = {}
     at = _skip(text, at + 1)
     if text[at : at + 1] == "}":
@@ -233,12 +233,12 @@ def _object(text: str, at: int, place: Place, fields: Mapping[str, Reader]) -> t
             read = fields.get(name)
         if read is None:
             field_names.check(place, (said,))
-            _, at = _any(text, at, _skipping)
+            _, at = _any(text, at, _skip_decoder)
         else:
             members[name], at = read(text, at)
-        mark = _mark(text, at)
+        mark = _delimiter(text, at)
         if mark is None or mark[1] == "]":
-            raise _wrong(text, at, "',' or '}'")
+            raise _syntax_error(text, at, "',' or '}'")
         at = mark.end()
         if mark[1] == "}":
             return members, at
@@ -249,7 +249,7 @@ def _name(text: str, at: int) -> tuple[str, int]:
     name, at = _string(text, at)
     at = _skip(text, at)
     if text[at : at + 1] != ":":
-        raise _wrong(text, at, "':'")
+        raise _syntax_error(text, at, "':'")
     return name, _skip(text, at + 1)
 
 

@@ -30,7 +30,7 @@ from kvnode.dapr.tls import ServerCertificate
 
 PIPELINE_MAX = 64
 """Maximum number of pipelined requests that may be queued on one connection."""
-SWEEP_S = 1.0
+TICK_S = 1.0
 IDLE_S_MIN = 5.0
 """Seconds that a connection must be idle before it may be closed to admit a new one. HTTP allows that at any time."""
 IS_STREAM = "kvnode.is_stream"
@@ -39,7 +39,7 @@ _HEADER_EXTRA = 4
 """Bytes that ": " and CRLF add to each header line. They count toward the header limit."""
 
 
-class Guard:
+class ConnectionLimiter:
     """Tracks the connections of one HTTP server and enforces their limits.
 
     Use it as a context manager while the server runs, and pass `protocol` to uvicorn as the protocol factory.
@@ -52,11 +52,11 @@ class Guard:
         self._certificate = certificate
         self.bounds = admission.bounds
         self.admission = admission
-        self.connections: set[GuardedProtocol] = set()
+        self.connections: set[LimitedProtocol] = set()
         self._sweep: asyncio.TimerHandle | None = None
 
-    def __enter__(self) -> Guard:
-        self._sweep = asyncio.get_running_loop().call_later(SWEEP_S, self._swept)
+    def __enter__(self) -> ConnectionLimiter:
+        self._sweep = asyncio.get_running_loop().call_later(TICK_S, self._swept)
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -71,7 +71,7 @@ class Guard:
         _loop: asyncio.AbstractEventLoop | None = None,
     ) -> asyncio.Protocol:
         """Create the protocol for a new connection. Use it as `uvicorn.Config(http=limiter.protocol)`."""
-        protocol = GuardedProtocol(self, config, server_state, app_state)
+        protocol = LimitedProtocol(self, config, server_state, app_state)
         return self._certificate.before(protocol) if self._certificate else protocol
 
     def make_room(self) -> bool:
@@ -88,16 +88,16 @@ class Guard:
 
     def _swept(self) -> None:
         loop = asyncio.get_running_loop()
-        self._sweep = loop.call_later(SWEEP_S, self._swept)
+        self._sweep = loop.call_later(TICK_S, self._swept)
         for connection in tuple(self.connections):
             connection.end_if_slow(loop.time())
 
 
-class GuardedProtocol(HttpToolsProtocol):
+class LimitedProtocol(HttpToolsProtocol):
     """uvicorn's HTTP protocol for one connection, extended with the limits of a `ConnectionLimiter`."""
 
     def __init__(
-        self, guard: Guard, config: uvicorn.Config, server_state: ServerState, app_state: dict[str, Any]
+        self, guard: ConnectionLimiter, config: uvicorn.Config, server_state: ServerState, app_state: dict[str, Any]
     ) -> None:
         super().__init__(config, server_state, app_state)
         self._guard = guard

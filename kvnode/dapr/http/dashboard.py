@@ -23,14 +23,14 @@ from starlette.types import Receive, Scope, Send
 
 import kvclient
 from kvnode.dapr import errors
-from kvnode.dapr.admission import Admission, Held
+from kvnode.dapr.admission import Admission, Reservation
 from kvnode.dapr.http.connection_limits import IS_STREAM
 from kvnode.dapr.options import check_key
 from kvnode.dapr.settings import SEPARATOR, GatewaySettings
 from kvnode.util.sanitize import sanitize_line
 
-ANSWER_S = 1.0
-REST_S = 0.25
+STATUS_TIMEOUT_S = 1.0
+PAUSE_PER_NODE_S = 0.25
 """Seconds to pause after each poll, per node, because polling a larger cluster costs more."""
 WATCHED_S, UNWATCHED_S = 1.25, 5.0
 """Additional seconds between polls with and without an open page. Opening a page or injecting a fault ends the wait
@@ -64,7 +64,7 @@ class Console(Protocol):
         """Inject or remove the fault `what` on `node`. Raises kvclient.AccessDenied or kvclient.InvalidRequest."""
 
 
-class Live:
+class Dashboard:
     """The request handlers of the live page. The object itself is the ASGI application of the event stream."""
 
     def __init__(self, settings: GatewaySettings, console: Console, admission: Admission) -> None:
@@ -96,20 +96,20 @@ class Live:
             except Exception:  # A bug in the live page must not stop the API.
                 _log.exception("internal error while updating the live page")
                 self._publish(_event("trouble", "internal error (see the gateway's log)"))
-            await asyncio.sleep(REST_S * max(1, len(self._told)))
+            await asyncio.sleep(PAUSE_PER_NODE_S * max(1, len(self._told)))
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(WATCHED_S if self._streams else UNWATCHED_S):
                     await self._wanted.wait()
             self._wanted.clear()
 
     async def _look(self, kv: kvclient.Kv) -> None:
-        before, self._told = self._told, await kv.status(timeout=ANSWER_S)
-        timed = {name: timed_between(before.get(name, {}), node) for name, node in self._told.items()}
+        before, self._told = self._told, await kv.status(timeout=STATUS_TIMEOUT_S)
+        timed = {name: latency_delta(before.get(name, {}), node) for name, node in self._told.items()}
         nodes = [{**node, "p99_ms": p99_ms(timed[name])} for name, node in self._told.items()]
         per_s = round(sum(node.get("ops_per_s", 0) for node in self._told.values()), 1)
         self._history.append(point := (round(time.time(), 1), per_s, p99_ms(sum(timed.values(), Buckets()))))
         if self._streams:
-            own = {"point": point, "hot": hot_of(nodes, self._settings), "stores": list(self._settings.stores)}
+            own = {"point": point, "hot": visible_hot_keys(nodes, self._settings), "stores": list(self._settings.stores)}
             self._publish(_event("state", {**await self._console.describe(kv, nodes), **own}))
 
     def _publish(self, state: bytes) -> None:
@@ -144,7 +144,7 @@ class Live:
         name, key = request.query_params.get("store", ""), request.query_params.get("key", "")
         if (store := self._settings.stores.get(name)) is None:
             raise errors.no_store(name, self._settings.app_id, is_any_served=bool(self._settings.stores))
-        held = Held(self._admission)
+        held = Reservation(self._admission)
         held.admit(0, None)
         try:
             stats = await self._connected().store(store.store).explain(check_key(name, store.key_prefix, key))
@@ -168,7 +168,7 @@ class Live:
         return self._kv
 
 
-def timed_between(before: Stats, now: Stats) -> Buckets:
+def latency_delta(before: Stats, now: Stats) -> Buckets:
     """Return a node's latency histogram for the interval between two status reports. It is empty if
     either lacks one.
     """
@@ -186,7 +186,7 @@ def p99_ms(buckets: Buckets) -> float | None:
     return None
 
 
-def hot_of(nodes: Sequence[Stats], settings: GatewaySettings) -> list[Stats]:
+def visible_hot_keys(nodes: Sequence[Stats], settings: GatewaySettings) -> list[Stats]:
     """Return the hottest keys that the gateway's callers can access, under their Dapr store names and without prefixes.
 
     Each entry has the fields `store`, `key`, `label` and `per_s`.

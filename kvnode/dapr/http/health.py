@@ -7,13 +7,13 @@ from collections.abc import Iterable
 
 import kvclient
 
-FRESH_S = 1.0
+CACHE_S = 1.0
 """Seconds for which a result is cached. Every sidecar and load balancer polls every few seconds, and the nodes' own
 view is no fresher than this.
 """
 
 
-class Quorums:
+class QuorumHealth:
     """A cache of the result of `kvclient.Kv.health` for the served stores."""
 
     def __init__(self, kv: kvclient.Kv, stores: Iterable[str]) -> None:
@@ -31,7 +31,7 @@ class Quorums:
                 # No other task refreshed the result while this one waited for the lock.
                 if loop.time() >= self._known_until_s:
                     self._reason = await self._ask()
-                    self._known_until_s = loop.time() + FRESH_S
+                    self._known_until_s = loop.time() + CACHE_S
         return self._reason
 
     async def _ask(self) -> str:

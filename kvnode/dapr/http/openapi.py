@@ -121,23 +121,23 @@ def document(stores: Iterable[str] = (), *, has_token: bool = False) -> Json:
 
 def _state_paths(stores: list[str]) -> Json:
     names: Json = {"enum": stores} if stores else {"minLength": 1}
-    store, key = _in("path", "store", {"type": "string", **names}), _in("path", "key", _KEY)
-    consistency = _in("query", "consistency", {"type": "string", "enum": ["eventual", "quorum", "session", "strong"]})
-    concurrency = _in("query", "concurrency", {"type": "string", "enum": ["first-write", "last-write"]})
-    ttl = _in("query", "metadata.ttlInSeconds", {"type": "string", "pattern": "^(-1|[0-9]{1,9})?$"})
-    session = _in("query", "metadata.sessionToken", {"type": "string", "maxLength": 2500})
-    siblings = _in("query", "metadata.siblings", {"type": "string", "enum": ["true", "false"]})
-    if_match = _in("header", "If-Match", {"type": "string", "pattern": "^[!-~]*$"})
+    store, key = _parameter("path", "store", {"type": "string", **names}), _parameter("path", "key", _KEY)
+    consistency = _parameter("query", "consistency", {"type": "string", "enum": ["eventual", "quorum", "session", "strong"]})
+    concurrency = _parameter("query", "concurrency", {"type": "string", "enum": ["first-write", "last-write"]})
+    ttl = _parameter("query", "metadata.ttlInSeconds", {"type": "string", "pattern": "^(-1|[0-9]{1,9})?$"})
+    session = _parameter("query", "metadata.sessionToken", {"type": "string", "maxLength": 2500})
+    siblings = _parameter("query", "metadata.siblings", {"type": "string", "enum": ["true", "false"]})
+    if_match = _parameter("header", "If-Match", {"type": "string", "pattern": "^[!-~]*$"})
     save = _operation("Save one or more values", [session, ttl], {204: "The values were saved"}, 400, 409, 500, 503, 504)
     save["requestBody"] = _body({"type": "array", "items": _ref("SaveItem")})
     save["responses"]["204"]["headers"] = _headers("ETag", "The new ETag, if the request had one item")
     page = [
-        _in("query", "prefix", {"type": "string"}),
-        _in("query", "page_limit", {"type": "integer", "minimum": 1, "maximum": PAGE_LIMIT_MAX, "default": PAGE_LIMIT}),
-        _in("query", "page_token", {"type": "string", "description": "The previous page's `next_page_token`"}),
+        _parameter("query", "prefix", {"type": "string"}),
+        _parameter("query", "page_limit", {"type": "integer", "minimum": 1, "maximum": PAGE_LIMIT_MAX, "default": PAGE_LIMIT}),
+        _parameter("query", "page_token", {"type": "string", "description": "The previous page's `next_page_token`"}),
     ]
     listing = _operation("List keys (eventually consistent)", page, {}, 400, 500, 503)
-    listing["responses"]["200"] = _json_answer("A page of keys", _PAGE)
+    listing["responses"]["200"] = _json_response("A page of keys", _PAGE)
     get = _operation("Get a value", [consistency, session, siblings], {204: "The key does not exist"}, 400, 500, 503)
     get["responses"]["200"] = {
         "description": "The value",
@@ -154,7 +154,7 @@ def _state_paths(stores: list[str]) -> Json:
     bulk = _operation("Get several values", [], {}, 400, 500, 503)
     asked = {"keys": {"type": "array", "items": _KEY}, "parallelism": {"type": "integer"}, "metadata": _METADATA}
     bulk["requestBody"] = _body({"type": "object", "properties": asked})
-    bulk["responses"]["200"] = _json_answer(
+    bulk["responses"]["200"] = _json_response(
         "One item per key, in request order", {"type": "array", "items": _ref("BulkItem")}
     )
     transact = _operation("Apply several operations atomically", [ttl], {204: "All operations were applied"}, 400, 500, 503, 504)
@@ -177,10 +177,10 @@ def _state_paths(stores: list[str]) -> Json:
 
 def _other_paths() -> Json:
     metadata = _operation("Get the gateway's metadata", [], {}, 503)
-    metadata["responses"]["200"] = _json_answer("The app id, versions, stores and attributes", {"type": "object"})
+    metadata["responses"]["200"] = _json_response("The app id, versions, stores and attributes", {"type": "object"})
     attribute = _operation("Set a metadata attribute", [], {204: "The attribute was set"}, 400, 503)
     attribute["requestBody"] = {"required": True, "content": {"text/plain": {"schema": {"type": "string"}}}}
-    name = _in("path", "name", {"type": "string", "minLength": 1})
+    name = _parameter("path", "name", {"type": "string", "minLength": 1})
     return {
         "/v1.0/metadata": {"get": metadata},
         "/v1.0/metadata/{name}": {"parameters": [name], "put": attribute},
@@ -198,7 +198,7 @@ def _writes(operation: Json) -> Json:
 
 def _operation(summary: str, parameters: list[Json], answers: dict[int, str], *failures: int) -> Json:
     responses: Json = {str(status): {"description": text} for status, text in answers.items()}
-    responses |= {str(status): _error_answer(status) for status in (*failures, 431)}
+    responses |= {str(status): _error_response(status) for status in (*failures, 431)}
     return {"summary": summary, "parameters": parameters, "responses": responses}
 
 
@@ -214,13 +214,13 @@ _FAILURES = {
 }
 
 
-def _error_answer(status: int) -> Json:
-    answer = _json_answer(_FAILURES[status], _ref("Error"))
+def _error_response(status: int) -> Json:
+    answer = _json_response(_FAILURES[status], _ref("Error"))
     answer["headers"] = _headers("x-outcome", "Whether the write was applied: not-applied, unknown or partial")
     return answer
 
 
-def _json_answer(text: str, schema: Json) -> Json:
+def _json_response(text: str, schema: Json) -> Json:
     return {"description": text, "content": {"application/json": {"schema": schema}}}
 
 
@@ -228,7 +228,7 @@ def _body(schema: Json) -> Json:
     return {"required": True, "content": {"application/json": {"schema": schema}}}
 
 
-def _in(where: str, name: str, schema: Json) -> Json:
+def _parameter(where: str, name: str, schema: Json) -> Json:
     return {"in": where, "name": name, "schema": schema, **({"required": True} if where == "path" else {})}
 
 

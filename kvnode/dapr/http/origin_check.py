@@ -28,11 +28,11 @@ from urllib.parse import SplitResult, urlsplit
 _OWN_SITES = (b"same-origin", b"none")
 _DOCUMENT = (None, b"document")
 _PORTS = {"http": 80, "https": 443}
-_ENDINGS = (".localhost", ".localdomain", ".internal")
+_LOCAL_SUFFIXES = (".localhost", ".localdomain", ".internal")
 _SETTING = "[gateway] allowed_hosts in cluster.toml"
 
 
-class Browsers:
+class OriginCheck:
     """Detects requests that a browser sends on behalf of a page from another site."""
 
     def __init__(self, host: str, allowed_hosts: Iterable[str] = (), *, is_local: bool = True) -> None:
@@ -51,22 +51,22 @@ class Browsers:
     def complaint(self, method: str, headers: Mapping[bytes, bytes]) -> str:
         """Return an error message if the request comes from another site's page, or "" if it is allowed."""
         site = headers.get(b"sec-fetch-site")
-        if site is not None and site not in _OWN_SITES and not _follows_a_link(method, headers):
+        if site is not None and site not in _OWN_SITES and not _is_navigation(method, headers):
             return (
-                f"cross-site request rejected (Sec-Fetch-Site: {_shown(site)}): call the gateway from the site's"
+                f"cross-site request rejected (Sec-Fetch-Site: {_quote(site)}): call the gateway from the site's"
                 " server, or serve the page and the gateway from the same origin"
             )
         host = headers.get(b"host", b"")
         origin = headers.get(b"origin")
         if origin is not None and not self._is_own(origin, host):
             return (
-                f"cross-origin request rejected: Origin {_shown(origin)} does not match Host {_shown(host)}; if the"
+                f"cross-origin request rejected: Origin {_quote(origin)} does not match Host {_quote(host)}; if the"
                 f" gateway is behind your own proxy, add the page's host to {_SETTING}"
             )
         if self._is_local and host != self._known_host:
             if host and not self._is_known(host):
                 return (
-                    f"host {_shown(host)} is not allowed (DNS rebinding protection): use localhost or, if you own the"
+                    f"host {_quote(host)} is not allowed (DNS rebinding protection): use localhost or, if you own the"
                     f" name, add it to {_SETTING}"
                 )
             self._known_host = host
@@ -86,13 +86,13 @@ class Browsers:
         if called is None or not called.hostname:
             return False
         name = called.hostname.rstrip(".")
-        return "." not in name or name.endswith(_ENDINGS) or _is_address(name) or self._is_named(called)
+        return "." not in name or name.endswith(_LOCAL_SUFFIXES) or _is_address(name) or self._is_named(called)
 
     def _is_named(self, where: SplitResult) -> bool:
         return where.hostname in self._names or where.netloc.lower() in self._names
 
 
-def _follows_a_link(method: str, headers: Mapping[bytes, bytes]) -> bool:
+def _is_navigation(method: str, headers: Mapping[bytes, bytes]) -> bool:
     """Return whether the request is a top-level GET navigation, whose response the linking page cannot read."""
     is_visit = headers.get(b"sec-fetch-mode") == b"navigate" and headers.get(b"sec-fetch-dest") in _DOCUMENT
     return method == "GET" and is_visit
@@ -116,5 +116,5 @@ def _is_address(name: str) -> bool:
     return True
 
 
-def _shown(text: bytes) -> str:
+def _quote(text: bytes) -> str:
     return repr(text[:80].decode("latin-1"))

@@ -17,8 +17,8 @@ from starlette.routing import Route
 
 from kvclient import AccessDenied, InvalidRequest, KvError
 from kvnode.dapr.errors import StateError
-from kvnode.dapr.http.dashboard import Live
-from kvnode.dapr.http.responses import Answer, of_error, of_json
+from kvnode.dapr.http.dashboard import Dashboard
+from kvnode.dapr.http.responses import HttpResponse, error_response, json_response
 
 _ASSETS = {
     "swagger-ui.css": "text/css",
@@ -57,7 +57,7 @@ _LIVE_POLICY = (
 _LIVE_HEADERS = {**_HEADERS, "content-security-policy": _LIVE_POLICY, "cache-control": "no-cache"}
 
 
-def make(document: dict[str, Any], not_found: Answer, live: Live | None = None) -> Starlette:
+def make_app(document: dict[str, Any], not_found: HttpResponse, live: Dashboard | None = None) -> Starlette:
     """Return the Starlette application that serves the pages. Any other path gets the response `not_found`."""
 
     async def other(request: Request, error: Exception) -> Response:
@@ -89,11 +89,11 @@ def make(document: dict[str, Any], not_found: Answer, live: Live | None = None) 
         Route("/openapi.json", openapi),
     ]
     return Starlette(
-        routes=routes, exception_handlers={404: other, 405: other, StateError: _refusal, KvError: _refusal}
+        routes=routes, exception_handlers={404: other, 405: other, StateError: _handle_error, KvError: _handle_error}
     )
 
 
-def _live_routes(live: Live) -> list[Route]:
+def _live_routes(live: Dashboard) -> list[Route]:
     async def file(name: str, media_type: str, request: Request) -> Response:
         return FileResponse(Path(__file__).with_name("static") / name, media_type=media_type, headers=_LIVE_HEADERS)
 
@@ -105,14 +105,14 @@ def _live_routes(live: Live) -> list[Route]:
     ]
 
 
-async def _refusal(request: Request, error: Exception) -> Response:
+async def _handle_error(request: Request, error: Exception) -> Response:
     if isinstance(error, StateError):
-        return _response(of_error(error))
+        return _response(error_response(error))
     status = 403 if isinstance(error, AccessDenied) else 400 if isinstance(error, InvalidRequest) else 503
-    return _response(of_json(status, {"message": str(error)}))
+    return _response(json_response(status, {"message": str(error)}))
 
 
-def _response(answer: Answer) -> Response:
+def _response(answer: HttpResponse) -> Response:
     response = Response(answer.body, answer.status)
     response.raw_headers = list(answer.headers)
     return response

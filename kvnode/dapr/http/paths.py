@@ -12,10 +12,10 @@ from urllib.parse import parse_qsl, unquote_to_bytes
 
 from kvnode.dapr import errors
 
-_is_escaped_wrongly = re.compile(r"%(?![0-9A-Fa-f]{2})").search
+_has_invalid_escape = re.compile(r"%(?![0-9A-Fa-f]{2})").search
 
 
-def parts_of(path: str) -> list[str]:
+def split_path(path: str) -> list[str]:
     """Normalize and split a path without decoding it: "/v1.0//state/s/k/" -> ["v1.0", "state", "s", "k"]."""
     parts = path.split("/")[1:]
     if "" not in parts and "." not in parts and ".." not in parts:
@@ -30,11 +30,11 @@ def parts_of(path: str) -> list[str]:
     return cleaned
 
 
-def decoded(part: str) -> str:
+def decode_segment(part: str) -> str:
     """Percent-decode a path segment. Raises StateError for an invalid escape or invalid UTF-8."""
     if "%" not in part and "+" not in part:
         return part
-    if _is_escaped_wrongly(part):
+    if _has_invalid_escape(part):
         raise errors.malformed(f"{part!r:.80} in the path has a '%' without two hex digits: encode '%' as '%25'")
     try:
         return unquote_to_bytes(part.replace("+", " ")).decode()
@@ -42,7 +42,7 @@ def decoded(part: str) -> str:
         raise errors.malformed(f"{part!r:.80} in the path is not UTF-8: {error.reason}") from error
 
 
-def query_of(query: bytes) -> dict[str, str]:
+def parse_query(query: bytes) -> dict[str, str]:
     """Parse a query string. If a parameter is repeated, the first value wins. Raises StateError if it is malformed."""
     if not query:
         return {}

@@ -9,14 +9,14 @@ from starlette.types import Receive, Scope
 
 from kvclient.options import MAX_AGE_S_MAX
 from kvnode.dapr import errors, field_names
-from kvnode.dapr.admission import Admission, Held
+from kvnode.dapr.admission import Admission, Reservation
 from kvnode.dapr.errors import Call
-from kvnode.dapr.options import Said
+from kvnode.dapr.options import RequestOptions
 
 METADATA = "metadata."
 MISPLACED_HEADERS = frozenset({b"etag", b"ttlinseconds", b"metadata.ttlinseconds"})
 """Option names that callers send as headers by mistake. A write that has one of them is rejected."""
-SAID_NOTHING = Said()
+NO_OPTIONS = RequestOptions()
 _MAX_AGE = re.compile(r"(?:^|[ ,])max-age=([0-9]{1,9})(?:$|[ ,])")
 
 
@@ -41,8 +41,8 @@ class Request:
         """The operation under which failures of this request are reported."""
         self._receive = receive
         self._most = admission.bounds.body_bytes_max
-        self.held = Held(admission)
-        self.read = Held(admission)
+        self.held = Reservation(admission)
+        self.read = Reservation(admission)
         """The reservation for the values that were read from the cluster to build the response."""
 
     def header(self, name: bytes) -> str:
@@ -67,15 +67,15 @@ class Request:
         for name in MISPLACED_HEADERS & self.headers.keys():
             field_names.check(field_names.HEADERS, (name.decode(),))
 
-    def said(self) -> Said:
+    def said(self) -> RequestOptions:
         """Return the request-wide options. Raises StateError if a name looks like a misspelled or misplaced option."""
         query, headers = self.query, self.headers
         if not query and b"consistency" not in headers and b"concurrency" not in headers:
-            return SAID_NOTHING
+            return NO_OPTIONS
         metadata = {name[len(METADATA) :]: text for name, text in query.items() if name.startswith(METADATA)}
         field_names.check(field_names.METADATA, metadata)
         field_names.check(field_names.QUERY, (name for name in query if not name.startswith(METADATA)))
-        return Said(
+        return RequestOptions(
             query.get("consistency", ""),
             query.get("concurrency", ""),
             self.header(b"consistency"),

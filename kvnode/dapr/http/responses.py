@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from kvclient.content import checked_json
-from kvnode.dapr.errors import Kind, StateError, word_of
+from kvnode.dapr.errors import Kind, StateError, format_outcome
 from kvnode.dapr.state import Entry
 
 Headers = list[tuple[bytes, bytes]]
@@ -22,7 +22,7 @@ _TEXT = (b"content-type", b"text/plain; charset=utf-8")
 NOT_JSON = "an HTTP bulk get cannot return a value that is not JSON: get this key separately, or use gRPC"
 
 
-class Answer(NamedTuple):
+class HttpResponse(NamedTuple):
     """The status, headers and body of an HTTP response."""
 
     status: int
@@ -30,36 +30,36 @@ class Answer(NamedTuple):
     body: bytes = b""
 
 
-NO_CONTENT = Answer(204, [])
+NO_CONTENT = HttpResponse(204, [])
 
 
-def of_json(status: int, body: Any, headers: Sequence[tuple[bytes, bytes]] = ()) -> Answer:
+def json_response(status: int, body: Any, headers: Sequence[tuple[bytes, bytes]] = ()) -> HttpResponse:
     """Return a response with `body` serialized as JSON."""
-    return of_json_bytes(status, json.dumps(body, separators=(",", ":")).encode(), headers)
+    return raw_json_response(status, json.dumps(body, separators=(",", ":")).encode(), headers)
 
 
-def of_json_bytes(status: int, body: bytes, headers: Sequence[tuple[bytes, bytes]] = ()) -> Answer:
+def raw_json_response(status: int, body: bytes, headers: Sequence[tuple[bytes, bytes]] = ()) -> HttpResponse:
     """Return a response whose body is already encoded JSON."""
-    return Answer(status, [_JSON, _length(body), *headers], body)
+    return HttpResponse(status, [_JSON, _length(body), *headers], body)
 
 
-def of_text(status: int, text: str) -> Answer:
+def text_response(status: int, text: str) -> HttpResponse:
     """Return a plain-text response."""
     body = text.encode()
-    return Answer(status, [_TEXT, _length(body)], body)
+    return HttpResponse(status, [_TEXT, _length(body)], body)
 
 
-def of_code(status: int, code: str, message: str, headers: Sequence[tuple[bytes, bytes]] = ()) -> Answer:
+def plain_error_response(status: int, code: str, message: str, headers: Sequence[tuple[bytes, bytes]] = ()) -> HttpResponse:
     """Return an error response that has only `errorCode` and `message`."""
-    return of_json(status, {"errorCode": code, "message": message}, headers)
+    return json_response(status, {"errorCode": code, "message": message}, headers)
 
 
-def of_etag(etag: str) -> Answer:
+def etag_response(etag: str) -> HttpResponse:
     """Return the 204 response to a successful write, with the new ETag."""
-    return Answer(204, [(b"etag", etag.encode())])
+    return HttpResponse(204, [(b"etag", etag.encode())])
 
 
-def of_entry(entry: Entry | None) -> Answer:
+def entry_response(entry: Entry | None) -> HttpResponse:
     """Return the response to a get: 200 with the value, or 204 if `entry` is None."""
     if entry is None:
         return NO_CONTENT
@@ -67,15 +67,15 @@ def of_entry(entry: Entry | None) -> Answer:
     headers = [kind, _length(entry.data), (b"etag", entry.etag.encode())]
     if entry.expires:
         headers.append((b"metadata.ttlexpiretime", entry.expires.encode()))
-    return Answer(200, headers, entry.data)
+    return HttpResponse(200, headers, entry.data)
 
 
-def of_entries(keys: Sequence[str], entries: Sequence[Entry | StateError | None]) -> Answer:
+def bulk_get_response(keys: Sequence[str], entries: Sequence[Entry | StateError | None]) -> HttpResponse:
     """Return the response to a bulk get: a JSON array with one object per key, in request order."""
-    return of_json_bytes(200, b"[" + b",".join(map(_bulk_item, keys, entries)) + b"]")
+    return raw_json_response(200, b"[" + b",".join(map(_bulk_item, keys, entries)) + b"]")
 
 
-def of_error(error: StateError) -> Answer:
+def error_response(error: StateError) -> HttpResponse:
     """Return the response for a failed operation."""
     row = error.row
     message = error.message
@@ -88,13 +88,13 @@ def of_error(error: StateError) -> Answer:
         body["items"] = [
             {"key": key, "outcome": "applied"}
             if cause is None
-            else {"key": key, "outcome": word_of(cause.outcome), "errorCode": cause.code, "message": cause.detail}
+            else {"key": key, "outcome": format_outcome(cause.outcome), "errorCode": cause.code, "message": cause.detail}
             for key, cause in error.items
         ]
-    headers = [(b"x-outcome", word_of(error.outcome).encode())]
+    headers = [(b"x-outcome", format_outcome(error.outcome).encode())]
     if error.retry_after_s:
         headers.append((b"retry-after", b"%d" % error.retry_after_s))
-    return of_json(row.status, body, headers)
+    return json_response(row.status, body, headers)
 
 
 def _bulk_item(key: str, entry: Entry | StateError | None) -> bytes:

@@ -28,7 +28,7 @@ def define(serialized: bytes, module: dict[str, Any]) -> None:
         module[name] = message_factory.GetMessageClass(message)
 
 
-def methods_of(service: str) -> Mapping[str, MethodDescriptor]:
+def get_methods(service: str) -> Mapping[str, MethodDescriptor]:
     """Return the methods of a gRPC service by name. The module that defines the service must already be imported."""
     return dict(POOL.FindServiceByName(service).methods_by_name)
 

@@ -49,7 +49,7 @@ STATUSES += [(Kind.UNKNOWN, 504, "DEADLINE_EXCEEDED"), (Kind.FAILED, 500, "INTER
 @pytest.mark.parametrize("call", Call)
 @pytest.mark.parametrize(("kind", "status", "grpc"), STATUSES)
 def test_a_generic_failure_uses_the_error_code_of_its_call(call: Call, kind: Kind, status: int, grpc: str) -> None:
-    error = errors.of_kind(kind, call, "s", "k", "why")
+    error = errors.make_error(kind, call, "s", "k", "why")
     if call is Call.TRANSACTION and kind is Kind.ETAG_MISMATCH:
         status, grpc = 500, "INTERNAL"
     assert (error.row.status, error.row.grpc, error.code, error.reason) == (status, grpc, call.value, call.value)
@@ -77,14 +77,14 @@ def test_a_generic_failure_uses_the_error_code_of_its_call(call: Call, kind: Kin
     ],
 )
 def test_messages_match_daprs(kind: Kind, call: Call, message: str) -> None:
-    assert errors.of_kind(kind, call, "s", "k", "why").message == message
+    assert errors.make_error(kind, call, "s", "k", "why").message == message
 
 
 # -- bulk calls
 
 
 def item(kind: Kind, outcome: Outcome = "not applied") -> StateError:
-    return errors.of_kind(kind, Call.SAVE, "s", "k", kind.name, outcome)
+    return errors.make_error(kind, Call.SAVE, "s", "k", kind.name, outcome)
 
 
 M, U = item(Kind.ETAG_MISMATCH), item(Kind.UNKNOWN, "unknown")
@@ -104,7 +104,7 @@ N, F = item(Kind.UNAVAILABLE), item(Kind.FAILED)
 )
 def test_item_failures_are_combined_into_one_error(results: list[Any], status: int, outcome: Outcome) -> None:
     keys = [f"k{number}" for number in range(len(results))]
-    error = errors.joined(Call.SAVE, "s", keys, results)
+    error = errors.combine_failures(Call.SAVE, "s", keys, results)
     assert error is not None
     assert (error.row.status, error.outcome, error.code) == (status, outcome, "ERR_STATE_SAVE")
     assert error.items == [
@@ -115,13 +115,13 @@ def test_item_failures_are_combined_into_one_error(results: list[Any], status: i
 
 
 def test_no_failures_give_no_error_and_a_single_item_keeps_its_own() -> None:
-    assert errors.joined(Call.SAVE, "s", ["a", "b"], ["etag", "etag"]) is None
-    assert errors.joined(Call.SAVE, "s", [], []) is None
-    assert errors.joined(Call.SAVE, "s", ["a"], [M]) is M
+    assert errors.combine_failures(Call.SAVE, "s", ["a", "b"], ["etag", "etag"]) is None
+    assert errors.combine_failures(Call.SAVE, "s", [], []) is None
+    assert errors.combine_failures(Call.SAVE, "s", ["a"], [M]) is M
 
 
 def test_the_message_lists_a_few_failures_and_counts_the_rest() -> None:
-    error = errors.joined(Call.SAVE, "s", [f"k{number}" for number in range(100)], [N] * 100)
+    error = errors.combine_failures(Call.SAVE, "s", [f"k{number}" for number in range(100)], [N] * 100)
     assert error is not None
     assert error.message.endswith("; and 92 more")
     assert len(error.items) == 100
@@ -131,6 +131,6 @@ def test_a_possibly_applied_bulk_call_has_no_retry_after() -> None:
     full = errors.failed(Call.SAVE, "s", "k", kvclient.Overloaded("c"))
     lost = errors.failed(Call.SAVE, "s", "k", kvclient.OutcomeUnknown("c"))
     for results, wait_s in (([full, full], 1), ([full, "etag"], 0), ([full, lost], 0)):
-        joined = errors.joined(Call.SAVE, "s", ["a", "b"], results)
+        joined = errors.combine_failures(Call.SAVE, "s", ["a", "b"], results)
         assert joined is not None
         assert joined.retry_after_s == wait_s

@@ -6,7 +6,7 @@ import pytest
 
 from kvnode.dapr import field_names
 from kvnode.dapr.errors import Kind, StateError
-from kvnode.dapr.field_names import Place
+from kvnode.dapr.field_names import Location
 
 
 @pytest.mark.parametrize(
@@ -45,7 +45,7 @@ from kvnode.dapr.field_names import Place
     ],
 )
 def test_a_misspelled_or_misplaced_name_is_rejected_with_a_suggestion(
-    place: Place, name: str, right: str
+    place: Location, name: str, right: str
 ) -> None:
     with pytest.raises(StateError) as refused:
         field_names.check(place, ("unlike", name))
@@ -73,5 +73,5 @@ def test_a_misspelled_or_misplaced_name_is_rejected_with_a_suggestion(
         (field_names.QUERY, ("consistency", "_", "api_key", "token", "limit", "trace")),
     ],
 )
-def test_unrelated_names_are_accepted(place: Place, names: tuple[str, ...]) -> None:
+def test_unrelated_names_are_accepted(place: Location, names: tuple[str, ...]) -> None:
     field_names.check(place, names)

@@ -13,7 +13,7 @@ import grpc.aio
 import pytest
 from google.protobuf.descriptor import Descriptor, FieldDescriptor
 from google.protobuf.message import Message
-from grpc_client import Client, Refusal
+from grpc_client import Client, RpcFailure
 
 import kvclient
 from kvnode.dapr.admission import Admission
@@ -22,7 +22,7 @@ from kvnode.dapr.component.instances import Instances
 from kvnode.dapr.component.service import Component
 from kvnode.dapr.grpc import service as runtime
 from kvnode.dapr.grpc.server import server
-from kvnode.dapr.metadata import About
+from kvnode.dapr.metadata import GatewayMetadata
 from kvnode.dapr.protos import pool
 from kvnode.dapr.settings import Bounds, DaprStore, GatewaySettings
 from kvnode.dapr.state import States
@@ -44,7 +44,7 @@ TEXTS = (
 BYTES = (b"", b"1", b"{}", b'{"a":', b"\xff\xfe", b"[" * 5000, b"x" * 5000, b"NaN")
 
 
-def filled(message: Any, rng: random.Random, depth: int = 0) -> Message:
+def fill_randomly(message: Any, rng: random.Random, depth: int = 0) -> Message:
     """Fill `message` with random field values."""
     descriptor: Descriptor = message.DESCRIPTOR
     for field in descriptor.fields:
@@ -59,15 +59,15 @@ def filled(message: Any, rng: random.Random, depth: int = 0) -> Message:
                 one = target.add() if field.is_repeated else target
                 if not field.is_repeated:
                     one.SetInParent()
-                filled(one, rng, depth + 1)
+                fill_randomly(one, rng, depth + 1)
         elif field.is_repeated:
-            target.extend(value_of(field, rng) for _ in range(rng.randrange(4)))
+            target.extend(random_value(field, rng) for _ in range(rng.randrange(4)))
         else:
-            setattr(message, field.name, value_of(field, rng))
+            setattr(message, field.name, random_value(field, rng))
     return message  # type: ignore[no-any-return]
 
 
-def value_of(field: FieldDescriptor, rng: random.Random) -> Any:
+def random_value(field: FieldDescriptor, rng: random.Random) -> Any:
     if field.type == FieldDescriptor.TYPE_STRING:
         return "s" if field.name in ("store_name", "storeName") and rng.random() < 0.9 else rng.choice(TEXTS)
     if field.type == FieldDescriptor.TYPE_BYTES:
@@ -79,7 +79,7 @@ def value_of(field: FieldDescriptor, rng: random.Random) -> Any:
     return rng.choice((0, 1, -1, 7, 2**31 - 1))
 
 
-def mangled(raw: bytes, rng: random.Random) -> bytes:
+def mangle(raw: bytes, rng: random.Random) -> bytes:
     """Return a serialized message with a few bytes changed, removed or inserted."""
     changed = bytearray(raw)
     for _ in range(rng.randrange(1, 4)):
@@ -90,15 +90,15 @@ def mangled(raw: bytes, rng: random.Random) -> bytes:
 
 async def attack(client: Client, seed: int) -> None:
     rng = random.Random(seed)
-    for name, method in pool.methods_of(client.service).items():
+    for name, method in pool.get_methods(client.service).items():
         for number in range(MESSAGES_PER_CALL):
-            raw = filled(pool.request_class(method)(), rng).SerializeToString()
+            raw = fill_randomly(pool.request_class(method)(), rng).SerializeToString()
             if number % 3 == 0:
-                raw = mangled(raw, rng)
+                raw = mangle(raw, rng)
             try:
                 await client.call(name, raw)
             except grpc.aio.AioRpcError as error:
-                refused = Refusal(error)  # checks that it has exactly one detail
+                refused = RpcFailure(error)  # checks that it has exactly one detail
                 assert refused.code in REFUSALS, (name, raw, refused.message)
                 assert refused.info is not None or refused.request is not None, (name, raw, refused.message)
                 if refused.info is not None:
@@ -108,7 +108,7 @@ async def attack(client: Client, seed: int) -> None:
 @pytest.mark.parametrize("seed", range(3))
 async def test_the_runtime_service_handles_random_messages(kv: kvclient.Kv, caplog: pytest.LogCaptureFixture, seed: int) -> None:
     settings = GatewaySettings((), "test", {"s": DaprStore("s", "users")}, grpc_port=0)
-    made = runtime.Runtime(About(settings), lambda: None)
+    made = runtime.Runtime(GatewayMetadata(settings), lambda: None)
     made.begin(States(kv, settings))
     async with (
         runtime.serving(made, settings, Admission(settings.bounds)) as address,

@@ -20,23 +20,23 @@ from kvnode.dapr.errors import Call, Kind, StateError
     ],
 )
 def test_the_first_specified_consistency_wins(words: tuple[str | None, ...], wins: str | None) -> None:
-    assert options.consistency_of(*words) == wins
+    assert options.parse_consistency(*words) == wins
 
 
 @pytest.mark.parametrize("word", ["Strong", "STRONG", " strong", "linearizable", "0", "first-write"])
 def test_an_unknown_consistency_is_rejected_in_any_position(word: str) -> None:
     for words in ((word,), ("strong", word), (None, word)):
         with pytest.raises(StateError, match="consistency must be") as refused:
-            options.consistency_of(*words)
+            options.parse_consistency(*words)
         assert refused.value.kind is Kind.MALFORMED
 
 
 @pytest.mark.parametrize("word", ["FirstWrite", "first_write", "strong", " "])
 def test_an_unknown_concurrency_is_rejected(word: str) -> None:
     with pytest.raises(StateError, match="concurrency must be") as refused:
-        options.concurrency_of(None, word)
+        options.parse_concurrency(None, word)
     assert refused.value.kind is Kind.MALFORMED
-    assert options.concurrency_of(None, "", "first-write", "last-write") == "first-write"
+    assert options.parse_concurrency(None, "", "first-write", "last-write") == "first-write"
 
 
 @pytest.mark.parametrize(
@@ -44,18 +44,18 @@ def test_an_unknown_concurrency_is_rejected(word: str) -> None:
     [("-1", "never"), ("0", "never"), ("", "never"), ("+5", 5.0), ("1", 1.0), ("007", 7.0), ("2147483647", 2147483647)],
 )
 def test_a_time_to_live_is_seconds_or_never(text: str, ttl: object) -> None:
-    assert options.ttl_of({"ttlInSeconds": text}, Call.SAVE, "s", "k") == ttl
+    assert options.parse_ttl({"ttlInSeconds": text}, Call.SAVE, "s", "k") == ttl
 
 
 def test_a_missing_ttl_is_none() -> None:
-    assert options.ttl_of({}, Call.SAVE, "s", "k") is None
-    assert options.ttl_of({"TTLINSECONDS": "x"}, Call.SAVE, "s", "k") is None  # names are case-sensitive
+    assert options.parse_ttl({}, Call.SAVE, "s", "k") is None
+    assert options.parse_ttl({"TTLINSECONDS": "x"}, Call.SAVE, "s", "k") is None  # names are case-sensitive
 
 
 @pytest.mark.parametrize("text", ["-2", "2147483648", "1.5", "1e3", " 1", "1_0", "ten", "٣", "9" * 5000, "nan"])
 def test_an_invalid_ttl_gets_daprs_error(text: str) -> None:
     with pytest.raises(StateError, match="incorrect value for metadata 'ttlInSeconds'") as refused:
-        options.ttl_of({"ttlInSeconds": text}, Call.SAVE, "s", "k")
+        options.parse_ttl({"ttlInSeconds": text}, Call.SAVE, "s", "k")
     assert (refused.value.row.status, refused.value.code) == (500, "ERR_STATE_SAVE")
 
 
@@ -70,14 +70,14 @@ def test_an_invalid_ttl_gets_daprs_error(text: str) -> None:
     ],
 )
 def test_the_content_type_determines_whether_a_value_is_json(content_type: str, is_json: bool) -> None:
-    value = options.value_of(b'{"a": 1}', content_type)
+    value = options.parse_value(b'{"a": 1}', content_type)
     assert isinstance(value, RawJson) == is_json
     assert value == ('{"a": 1}' if is_json else b'{"a": 1}')
 
 
 def test_json_that_is_not_utf8_is_rejected() -> None:
     with pytest.raises(StateError, match="not UTF-8") as refused:
-        options.value_of(b"\xff", "application/json")
+        options.parse_value(b"\xff", "application/json")
     assert refused.value.kind is Kind.MALFORMED
 
 

@@ -217,7 +217,7 @@ async def test_a_bulk_get_stops_reading_at_the_admission_byte_limit(cluster: Any
 
     def hold(size: int, call: Call) -> None:
         if sum(held) + size > 10_000:
-            raise errors.of_kind(Kind.UNAVAILABLE, call, "dapr", "", "overloaded")
+            raise errors.make_error(Kind.UNAVAILABLE, call, "dapr", "", "overloaded")
         held.append(size)
 
     error = await refused(store.get_many([f"k{number}" for number in range(100)], 2, None, hold), Kind.UNAVAILABLE)

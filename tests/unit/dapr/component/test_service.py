@@ -16,7 +16,7 @@ import grpc
 import grpc.aio
 import pytest
 from google.protobuf import descriptor_pb2
-from grpc_client import Client, Refusal
+from grpc_client import Client, RpcFailure
 from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 
 import kvclient
@@ -84,12 +84,12 @@ async def init(client: Client, **properties: str) -> None:
     await client.call("Init", components_pb2.InitRequest(metadata=metadata))
 
 
-async def refused_init(client: Client, properties: Mapping[str, str], timeout: float = 20) -> Refusal:
+async def refused_init(client: Client, properties: Mapping[str, str], timeout: float = 20) -> RpcFailure:
     metadata = components_pb2.MetadataRequest(properties=dict(properties))
     return await client.refused("Init", components_pb2.InitRequest(metadata=metadata), timeout)
 
 
-def setting(key: str, value: bytes = b"1", etag: str | None = None, first: bool = False, **more: Any) -> SetRequest:
+def set_request(key: str, value: bytes = b"1", etag: str | None = None, first: bool = False, **more: Any) -> SetRequest:
     made = SetRequest(key=key, value=value, **more)
     if etag is not None:
         made.etag.value = etag
@@ -105,8 +105,8 @@ async def get(client: Client, key: str, **fields: Any) -> components_pb2.GetResp
 
 async def test_a_refused_add_is_reported_as_an_etag_mismatch(client: Client) -> None:
     """R72."""
-    await client.call("Set", setting("n", b"3", metadata={"operation": "add"}))
-    refused = await client.refused("Set", setting("n", b"-4", metadata={"operation": "add", "least": "0"}))
+    await client.call("Set", set_request("n", b"3", metadata={"operation": "add"}))
+    refused = await client.refused("Set", set_request("n", b"-4", metadata={"operation": "add", "least": "0"}))
     assert refused.code is grpc.StatusCode.FAILED_PRECONDITION
     assert (await get(client, "n")).data == b"3"
 
@@ -146,14 +146,14 @@ async def test_a_workflow_step_is_one_transaction_whose_primary_is_the_metadata_
     """This is what a Dapr 1.18 sidecar sends. If the ETag were ignored, two hosts would overwrite each other."""
     rows = "app||dapr.internal.default.app.workflow||1||"
     transactions = Client(client.channel, component.TRANSACTIONS, client.metadata)
-    await transactions.call("Transact", workflow(setting(f"{rows}inbox-000000"), setting(f"{rows}metadata", b"1")))
+    await transactions.call("Transact", workflow(set_request(f"{rows}inbox-000000"), set_request(f"{rows}metadata", b"1")))
     metadata = await get(client, f"{rows}metadata")
     step = workflow(
         DeleteRequest(key=f"{rows}inbox-000000"),
         DeleteRequest(key=f"{rows}inbox-000001"),
-        *(setting(f"{rows}history-{number:06}", b"h") for number in range(610)),
-        setting(f"{rows}customStatus", b""),
-        setting(f"{rows}metadata", b"2", metadata.etag.value),
+        *(set_request(f"{rows}history-{number:06}", b"h") for number in range(610)),
+        set_request(f"{rows}customStatus", b""),
+        set_request(f"{rows}metadata", b"2", metadata.etag.value),
     )
     await transactions.call("Transact", step)
     deciders = {request.name for request in cluster.requests(m.Mutate)}
@@ -225,8 +225,8 @@ async def test_each_instance_has_the_properties_of_its_own_init(
         second = first.using(x_component_instance="sessions")
         await init(first, store="users", consistency="strong", keyPrefix="name")
         await init(second, TTLINSECONDS="60")
-        await first.call("Set", setting("app||k", b"1"))
-        await second.call("Set", setting("app||k", b"2"))
+        await first.call("Set", set_request("app||k", b"1"))
+        await second.call("Set", set_request("app||k", b"2"))
     assert [(await kv.store(name).get("app||k")).value for name in ("users", "sessions")] == [b"1", b"2"]
     assert len(cluster.requests(m.Mutate)) == 1
     assert cluster.requests(m.Write)[-1].ttl_ms == 60_000
@@ -248,7 +248,7 @@ async def test_an_instance_without_an_init_is_not_configured(process: Process, c
 async def test_a_restarted_component_knows_its_instances_without_a_second_init(process: Process) -> None:
     async with process.running() as client:
         await init(client, store="users", ttlInSeconds="60", primaryEncryptionKey="secret")
-        await client.call("Set", setting("k", b"1"))
+        await client.call("Set", set_request("k", b"1"))
     assert "secret" not in (process.settings.directory / "instances.json").read_text()
     async with process.running() as client:
         found = await get(client, "k")
@@ -280,7 +280,7 @@ async def test_an_invalid_init_is_rejected_and_changes_nothing(
     assert (refused.code, refused.reason) == (grpc.StatusCode.INVALID_ARGUMENT, "ERR_MALFORMED_REQUEST")
     assert text in refused.message
     assert refused.stats["kit_error"] == "true"
-    await client.call("Set", setting("k"))
+    await client.call("Set", set_request("k"))
     assert (process.settings.directory / "instances.json").read_bytes() == before
 
 
@@ -314,7 +314,7 @@ async def test_a_cancelled_init_leaves_saved_and_served_settings_equal(
         await asyncio.sleep(0.1)
         may_end.set()
         await other
-        await orders.call("Set", setting("k"))
+        await orders.call("Set", set_request("k"))
     kept = json.loads((process.settings.directory / "instances.json").read_text())["instances"]
     assert kept == {"orders": {"store": "new"}, "other": {"store": "new"}}
     assert await kv.store("new").get("k") is not None
@@ -363,7 +363,7 @@ async def test_only_one_component_can_use_a_directory(process: Process, cluster:
 
 
 async def test_get_returns_the_value_and_etag_or_nothing_for_a_missing_key(client: Client) -> None:
-    await client.call("Set", setting("app||k", b"\x00\xff"))
+    await client.call("Set", set_request("app||k", b"\x00\xff"))
     found = await get(client, "app||k")
     assert (found.data, bool(found.etag.value), dict(found.metadata)) == (b"\x00\xff", True, {})
     absent = await get(client, "app||none")
@@ -374,7 +374,7 @@ async def test_get_returns_the_value_and_etag_or_nothing_for_a_missing_key(clien
     "how", [{"content_type": "application/json"}, {"metadata": {"contentType": "application/json"}}]
 )
 async def test_json_is_stored_as_json(client: Client, kv: kvclient.Kv, how: Any) -> None:
-    await client.call("Set", setting("k", b'{"a": 1.0}', **how))
+    await client.call("Set", set_request("k", b'{"a": 1.0}', **how))
     stored = await kv.store("users").get("k")
     assert stored is not None
     assert stored.text == '{"a": 1.0}'
@@ -387,7 +387,7 @@ async def test_actor_requests_default_to_strong_consistency(client: Client, clus
     assert cluster.requests(m.Get)[-1].strong == 1
     await get(client, "k", metadata=partition, consistency=StateOptions.CONSISTENCY_EVENTUAL)
     assert cluster.requests(m.Get)[-1].strong == 0
-    await client.call("Set", setting("k", metadata=partition))
+    await client.call("Set", set_request("k", metadata=partition))
     await client.call("Delete", DeleteRequest(key="k", metadata=partition))
     assert len(cluster.requests(m.Mutate)) == 2
     bulk = components_pb2.BulkGetRequest(items=[GetRequest(key="a", metadata=partition), GetRequest(key="b")])
@@ -397,7 +397,7 @@ async def test_actor_requests_default_to_strong_consistency(client: Client, clus
 
 
 async def test_a_bulk_get_returns_items_in_request_order(client: Client, cluster: Any) -> None:
-    await client.call("BulkSet", BulkSetRequest(items=[setting("a", b"1"), setting("b", b"2"), setting("c", b"3")]))
+    await client.call("BulkSet", BulkSetRequest(items=[set_request("a", b"1"), set_request("b", b"2"), set_request("c", b"3")]))
 
     def rule(message: list[Any]) -> Any:
         is_b = type(message) is m.Get and message.name.endswith(b"\0b")
@@ -418,10 +418,10 @@ async def test_an_oversized_bulk_get_replaces_the_excess_items_with_errors(clien
     """A sidecar accepts 4 MiB per message, so a larger response would fail entirely."""
     values = {f"k{number}": bytes([number]) * 1_000_000 for number in range(6)}
     for key, value in values.items():
-        await client.call("Set", setting(key, value))
+        await client.call("Set", set_request(key, value))
     items = [GetRequest(key=key) for key in (*values, "none")]
     answer = await client.call("BulkGet", components_pb2.BulkGetRequest(items=items))
-    assert answer.ByteSize() <= component.ANSWER_BYTES_MAX
+    assert answer.ByteSize() <= component.RESPONSE_BYTES_MAX
     assert [(item.key, item.data) for item in answer.items[:4]] == list(values.items())[:4]
     assert [(item.data, item.error) for item in answer.items[4:]] == [(b"", component.TOO_LARGE)] * 2 + [(b"", "")]
     keys = [GetRequest(key=f"{number:01000}") for number in range(5000)]
@@ -434,10 +434,10 @@ async def test_a_misspelled_metadata_name_is_rejected(client: Client, cluster: A
     asked = components_pb2.BulkGetRequest(items=[GetRequest(key="k", metadata=wrong)])
     for call, request in {
         "Get": GetRequest(key="k", metadata=wrong),
-        "Set": setting("k", metadata=wrong),
+        "Set": set_request("k", metadata=wrong),
         "Delete": DeleteRequest(key="k", metadata=wrong),
         "BulkGet": asked,
-        "BulkSet": BulkSetRequest(items=[setting("a"), setting("k", metadata=wrong)]),
+        "BulkSet": BulkSetRequest(items=[set_request("a"), set_request("k", metadata=wrong)]),
     }.items():
         refused = await client.refused(call, request)
         assert refused.code is grpc.StatusCode.INVALID_ARGUMENT, call
@@ -453,7 +453,7 @@ async def test_an_empty_bulk_call_succeeds(client: Client) -> None:
 # -- the error table, as a sidecar sees it
 
 
-def assert_etag(refused: Refusal, code: grpc.StatusCode) -> None:
+def assert_etag(refused: RpcFailure, code: grpc.StatusCode) -> None:
     assert refused.code is code
     assert refused.request is not None
     [violation] = refused.request.field_violations
@@ -461,7 +461,7 @@ def assert_etag(refused: Refusal, code: grpc.StatusCode) -> None:
     assert violation.description
 
 
-def assert_kit(refused: Refusal, code: grpc.StatusCode, http_code: int, tag: str) -> None:
+def assert_kit(refused: RpcFailure, code: grpc.StatusCode, http_code: int, tag: str) -> None:
     assert refused.code is code
     assert (refused.stats["kit_error"], refused.stats["http_code"], refused.stats["tag"]) == (
         "true", str(http_code), tag,
@@ -471,12 +471,12 @@ def assert_kit(refused: Refusal, code: grpc.StatusCode, http_code: int, tag: str
 
 
 async def test_an_etag_mismatch_is_a_violation_of_the_etag_field(client: Client) -> None:
-    await client.call("Set", setting("k", first=True))
-    assert_etag(await client.refused("Set", setting("k", first=True)), grpc.StatusCode.FAILED_PRECONDITION)
-    assert_etag(await client.refused("Set", setting("k", etag="", first=True)), grpc.StatusCode.FAILED_PRECONDITION)
-    assert_etag(await client.refused("Set", setting("k", etag="x")), grpc.StatusCode.FAILED_PRECONDITION)
+    await client.call("Set", set_request("k", first=True))
+    assert_etag(await client.refused("Set", set_request("k", first=True)), grpc.StatusCode.FAILED_PRECONDITION)
+    assert_etag(await client.refused("Set", set_request("k", etag="", first=True)), grpc.StatusCode.FAILED_PRECONDITION)
+    assert_etag(await client.refused("Set", set_request("k", etag="x")), grpc.StatusCode.FAILED_PRECONDITION)
     assert_etag(
-        await client.refused("BulkSet", BulkSetRequest(items=[setting("a"), setting("k", etag="x")])),
+        await client.refused("BulkSet", BulkSetRequest(items=[set_request("a"), set_request("k", etag="x")])),
         grpc.StatusCode.FAILED_PRECONDITION,
     )
     delete = DeleteRequest(key="k")
@@ -491,9 +491,9 @@ async def test_without_a_quorum_a_call_is_503_and_not_applied(client: Client, cl
     cluster.everywhere(lambda message: cluster.nodes[0].failed(message, "quorum-unreachable"))
     for call, request, tag in (
         ("Get", GetRequest(key="k"), "ERR_STATE_GET"),
-        ("Set", setting("k"), "ERR_STATE_SAVE"),
+        ("Set", set_request("k"), "ERR_STATE_SAVE"),
         ("Delete", DeleteRequest(key="k"), "ERR_STATE_DELETE"),
-        ("BulkSet", BulkSetRequest(items=[setting("a"), setting("b")]), "ERR_STATE_SAVE"),
+        ("BulkSet", BulkSetRequest(items=[set_request("a"), set_request("b")]), "ERR_STATE_SAVE"),
         ("BulkDelete", components_pb2.BulkDeleteRequest(items=[DeleteRequest(key="a")] * 2), "ERR_STATE_BULK_DELETE"),
     ):
         refused = await client.refused(call, request)
@@ -502,10 +502,10 @@ async def test_without_a_quorum_a_call_is_503_and_not_applied(client: Client, cl
 
 
 async def test_messages_omit_the_prefix_that_the_sidecar_adds(client: Client, cluster: Any) -> None:
-    await client.call("Set", setting("k"))
+    await client.call("Set", set_request("k"))
     said = [
-        await client.refused("Set", setting("k", etag="x")),
-        await client.refused("Set", setting("k", metadata={"ttlInSeconds": "-5"})),
+        await client.refused("Set", set_request("k", etag="x")),
+        await client.refused("Set", set_request("k", metadata={"ttlInSeconds": "-5"})),
         await client.refused("Delete", DeleteRequest(key="k", etag=components_pb2.Etag(value="x"))),
     ]
     cluster.everywhere(lambda message: cluster.nodes[0].failed(message, "quorum-unreachable"))
@@ -518,17 +518,17 @@ async def test_messages_omit_the_prefix_that_the_sidecar_adds(client: Client, cl
 
 async def test_a_write_whose_reply_is_lost_is_504_and_unknown(client: Client, cluster: Any) -> None:
     cluster.everywhere(lambda message: cluster.nodes[0].DROP if type(message) is m.Write else None)
-    refused = await client.refused("Set", setting("k"))
+    refused = await client.refused("Set", set_request("k"))
     assert_kit(refused, grpc.StatusCode.DEADLINE_EXCEEDED, 504, "ERR_STATE_SAVE")
     assert refused.stats["outcome"] == "unknown"
 
 
 async def test_other_failures_keep_their_status_for_the_caller(client: Client, cluster: Any) -> None:
-    bad_json = setting("k", b"{", content_type="application/json")
+    bad_json = set_request("k", b"{", content_type="application/json")
     assert_kit(await client.refused("Set", bad_json), grpc.StatusCode.INVALID_ARGUMENT, 400, "ERR_MALFORMED_REQUEST")
-    bad_ttl = setting("k", metadata={"ttlInSeconds": "-5"})
+    bad_ttl = set_request("k", metadata={"ttlInSeconds": "-5"})
     assert_kit(await client.refused("Set", bad_ttl), grpc.StatusCode.INTERNAL, 500, "ERR_STATE_SAVE")
-    numbered = setting("k")
+    numbered = set_request("k")
     numbered.options.concurrency = 9  # type: ignore[assignment]
     assert_kit(await client.refused("Set", numbered), grpc.StatusCode.INVALID_ARGUMENT, 400, "ERR_MALFORMED_REQUEST")
     assert_kit(await client.refused("Set", b"\xff"), grpc.StatusCode.INVALID_ARGUMENT, 400, "ERR_MALFORMED_REQUEST")
@@ -536,8 +536,8 @@ async def test_other_failures_keep_their_status_for_the_caller(client: Client, c
 
 
 async def test_a_bulk_set_is_not_atomic(client: Client) -> None:
-    await client.call("Set", setting("there", b"old"))
-    items = [setting("a"), setting("there", b"new", first=True), setting("b")]
+    await client.call("Set", set_request("there", b"old"))
+    items = [set_request("a"), set_request("there", b"new", first=True), set_request("b")]
     refused = await client.refused("BulkSet", BulkSetRequest(items=items))
     assert_etag(refused, grpc.StatusCode.FAILED_PRECONDITION)
     assert refused.message.startswith("there: 'there' ")
@@ -545,8 +545,8 @@ async def test_a_bulk_set_is_not_atomic(client: Client) -> None:
 
 
 async def test_a_malformed_item_fails_a_bulk_set_before_anything_is_written(client: Client, cluster: Any) -> None:
-    for wrong in (setting(""), setting("k", metadata={"ttlInSeconds": "x"}), setting("k" * 1025)):
-        await client.refused("BulkSet", BulkSetRequest(items=[setting("a"), wrong]))
+    for wrong in (set_request(""), set_request("k", metadata={"ttlInSeconds": "x"}), set_request("k" * 1025)):
+        await client.refused("BulkSet", BulkSetRequest(items=[set_request("a"), wrong]))
     assert not cluster.requests()
 
 
@@ -555,7 +555,7 @@ async def test_in_flight_calls_finish_when_the_component_stops(process: Process,
     async with process.connected() as client:
         async with process.running():
             await init(client)
-            held = asyncio.ensure_future(client.call("Set", setting("k")))
+            held = asyncio.ensure_future(client.call("Set", set_request("k")))
             while not cluster.requests(m.Write):
                 await asyncio.sleep(0)
             asyncio.get_running_loop().call_later(0.2, lambda: [node.release() for node in cluster.nodes])
@@ -579,7 +579,7 @@ async def test_before_the_cluster_connects_init_waits_and_other_calls_are_503(
         waiting = asyncio.ensure_future(init(client, store="users"))
         await cluster.start()
         await waiting
-        await client.call("Set", setting("k"))
+        await client.call("Set", set_request("k"))
     stopped.set()
     await serving
 

@@ -12,7 +12,7 @@ from typing import Any
 import grpc
 import grpc.aio
 import pytest
-from grpc_client import Client, Refusal
+from grpc_client import Client, RpcFailure
 
 import kvclient
 from kvclient.wire import messages as m
@@ -20,7 +20,7 @@ from kvnode.dapr import errors
 from kvnode.dapr.admission import Admission
 from kvnode.dapr.grpc import server
 from kvnode.dapr.grpc import service as runtime
-from kvnode.dapr.metadata import CAPABILITIES, About
+from kvnode.dapr.metadata import CAPABILITIES, GatewayMetadata
 from kvnode.dapr.protos import common_pb2, runtime_pb2
 from kvnode.dapr.settings import Bounds, DaprStore, GatewaySettings
 from kvnode.dapr.state import States
@@ -43,7 +43,7 @@ class Gateway:
     async def start(
         self, settings: GatewaySettings = SETTINGS, *, begun: bool = True, admission: Admission | None = None
     ) -> Client:
-        made = runtime.Runtime(About(settings), lambda: None)
+        made = runtime.Runtime(GatewayMetadata(settings), lambda: None)
         if begun:
             made.begin(States(self.kv, settings))
         self.address = await self._open.enter_async_context(
@@ -73,7 +73,7 @@ async def client(gateway: Gateway) -> Client:
     return await gateway.start()
 
 
-def saving(*items: Item, store: str = "s") -> runtime_pb2.SaveStateRequest:
+def save_request(*items: Item, store: str = "s") -> runtime_pb2.SaveStateRequest:
     return runtime_pb2.SaveStateRequest(store_name=store, states=items)
 
 
@@ -96,21 +96,21 @@ async def get(client: Client, key: str, store: str = "s", **fields: Any) -> runt
 
 
 async def test_an_empty_value_exists_and_has_an_etag(client: Client) -> None:
-    await client.call("SaveState", saving(item("k", b"")))
+    await client.call("SaveState", save_request(item("k", b"")))
     found = await get(client, "k")
     assert (found.data, bool(found.etag)) == (b"", True)
 
 
 async def test_an_item_may_add_to_a_number(client: Client) -> None:
     """R72."""
-    await client.call("SaveState", saving(item("n", b"3", operation="add"), item("n", b"-1", operation="add")))
+    await client.call("SaveState", save_request(item("n", b"3", operation="add"), item("n", b"-1", operation="add")))
     assert (await get(client, "n")).data == b"2"
-    refused = await client.refused("SaveState", saving(item("n", b"-3", operation="add", least="0")))
+    refused = await client.refused("SaveState", save_request(item("n", b"-3", operation="add", least="0")))
     assert (refused.code, "2 stands there" in refused.message) == (grpc.StatusCode.ABORTED, True)
 
 
 async def test_a_ttl_is_stored_and_its_expiry_time_returned(client: Client, cluster: Any) -> None:
-    await client.call("SaveState", saving(item("k", ttlInSeconds="100")))
+    await client.call("SaveState", save_request(item("k", ttlInSeconds="100")))
     assert cluster.requests(m.Write)[-1].ttl_ms == 100_000
     told = (await get(client, "k")).metadata["ttlExpireTime"]
     assert len(told) == len("2026-01-01T00:00:00Z")
@@ -134,12 +134,12 @@ async def test_consistency_comes_from_the_field_or_the_metadata(
     assert cluster.requests(m.Get)[-1].strong == strong
     save = item("k", **metadata)
     save.options.consistency = number
-    await client.call("SaveState", saving(save))
+    await client.call("SaveState", save_request(save))
     assert len(cluster.requests(m.Mutate)) == strong
 
 
 async def test_a_failed_read_in_a_bulk_get_becomes_an_item_error(client: Client, cluster: Any) -> None:
-    await client.call("SaveState", saving(item("a"), item("b")))
+    await client.call("SaveState", save_request(item("a"), item("b")))
 
     def rule(message: list[Any]) -> Any:
         is_b = type(message) is m.Get and message.name.endswith(b"\0b")
@@ -154,14 +154,14 @@ async def test_a_failed_read_in_a_bulk_get_becomes_an_item_error(client: Client,
 
 
 async def test_an_empty_save_delete_or_transaction_succeeds(client: Client, cluster: Any) -> None:
-    await client.call("SaveState", saving())
+    await client.call("SaveState", save_request())
     await client.call("DeleteBulkState", runtime_pb2.DeleteBulkStateRequest(store_name="s"))
     await client.call("ExecuteStateTransaction", runtime_pb2.ExecuteStateTransactionRequest(storeName="s"))
     assert not cluster.requests()
 
 
 async def test_keys_are_deleted_singly_and_in_bulk(client: Client) -> None:
-    await client.call("SaveState", saving(item("a"), item("b"), item("c")))
+    await client.call("SaveState", save_request(item("a"), item("b"), item("c")))
     await client.call("DeleteState", runtime_pb2.DeleteStateRequest(store_name="s", key="a"))
     await client.call("DeleteState", runtime_pb2.DeleteStateRequest(store_name="s", key="a"))
     both = runtime_pb2.DeleteBulkStateRequest(store_name="s", states=[item("b"), item("missing")])
@@ -183,7 +183,7 @@ async def test_a_misspelled_metadata_name_is_rejected(client: Client, cluster: A
     for call, request in {
         "GetState": runtime_pb2.GetStateRequest(store_name="s", key="k", metadata=wrong),
         "GetBulkState": runtime_pb2.GetBulkStateRequest(store_name="s", keys=["k"], metadata=wrong),
-        "SaveState": saving(item("k"), item("l", **wrong)),
+        "SaveState": save_request(item("k"), item("l", **wrong)),
         "DeleteState": runtime_pb2.DeleteStateRequest(store_name="s", key="k", metadata={"etag": "x"}),
         "DeleteBulkState": runtime_pb2.DeleteBulkStateRequest(store_name="s", states=[item("k", **wrong)]),
         "ExecuteStateTransaction": late,
@@ -192,7 +192,7 @@ async def test_a_misspelled_metadata_name_is_rejected(client: Client, cluster: A
         assert refused.code is grpc.StatusCode.INVALID_ARGUMENT, call
         assert "ttlInSeconds" in refused.message or "If-Match" in refused.message
     assert not cluster.requests()
-    await client.call("SaveState", saving(item("k", partitionKey="p")))
+    await client.call("SaveState", save_request(item("k", partitionKey="p")))
 
 
 # -- the ETag table
@@ -200,22 +200,22 @@ async def test_a_misspelled_metadata_name_is_rejected(client: Client, cluster: A
 
 @pytest.mark.parametrize("empty", [None, ""])
 async def test_a_first_write_without_an_etag_creates(client: Client, empty: str | None) -> None:
-    await client.call("SaveState", saving(item("k", etag=empty, first=True)))
-    lost = await client.refused("SaveState", saving(item("k", etag=empty, first=True)))
+    await client.call("SaveState", save_request(item("k", etag=empty, first=True)))
+    lost = await client.refused("SaveState", save_request(item("k", etag=empty, first=True)))
     assert (lost.code, lost.reason) == (grpc.StatusCode.ABORTED, "ERR_STATE_SAVE")
     assert "possible etag mismatch" in lost.message
     assert lost.stats["outcome"] == "not-applied"
 
 
 async def test_an_etag_is_checked_regardless_of_concurrency(client: Client) -> None:
-    await client.call("SaveState", saving(item("k")))
+    await client.call("SaveState", save_request(item("k")))
     etag = (await get(client, "k")).etag
-    await client.call("SaveState", saving(item("k", b"2", etag)))
+    await client.call("SaveState", save_request(item("k", b"2", etag)))
     for word in (Options.CONCURRENCY_UNSPECIFIED, Options.CONCURRENCY_FIRST_WRITE, Options.CONCURRENCY_LAST_WRITE):
         for wrong in (etag, "unparsable", "x" * 1000):
             save = item("k", b"3", wrong)
             save.options.concurrency = word
-            assert (await client.refused("SaveState", saving(save))).code is grpc.StatusCode.ABORTED
+            assert (await client.refused("SaveState", save_request(save))).code is grpc.StatusCode.ABORTED
             delete = runtime_pb2.DeleteStateRequest(store_name="s", key="k", options=Options(concurrency=word))
             delete.etag.value = wrong
             lost = await client.refused("DeleteState", delete)
@@ -231,7 +231,7 @@ async def test_an_etag_is_checked_regardless_of_concurrency(client: Client) -> N
     [
         ("GetState", runtime_pb2.GetStateRequest(store_name="none", key="k")),
         ("GetBulkState", runtime_pb2.GetBulkStateRequest(store_name="none")),
-        ("SaveState", saving(store="none")),
+        ("SaveState", save_request(store="none")),
         ("DeleteState", runtime_pb2.DeleteStateRequest(store_name="none", key="k")),
         ("DeleteBulkState", runtime_pb2.DeleteBulkStateRequest(store_name="none")),
         ("ExecuteStateTransaction", runtime_pb2.ExecuteStateTransactionRequest(storeName="none")),
@@ -252,7 +252,7 @@ async def test_an_unknown_store_is_not_found_or_not_configured(gateway: Gateway,
     [
         ("GetState", lambda key: runtime_pb2.GetStateRequest(store_name="s", key=key)),
         ("GetBulkState", lambda key: runtime_pb2.GetBulkStateRequest(store_name="s", keys=["k", key])),
-        ("SaveState", lambda key: saving(item("k"), item(key))),
+        ("SaveState", lambda key: save_request(item("k"), item(key))),
         ("DeleteState", lambda key: runtime_pb2.DeleteStateRequest(store_name="s", key=key)),
         ("DeleteBulkState", lambda key: runtime_pb2.DeleteBulkStateRequest(store_name="s", states=[item(key)])),
         ("ExecuteStateTransaction", lambda key: transaction(("upsert", item(key)))),
@@ -288,7 +288,7 @@ async def test_an_unknown_enum_number_or_option_value_is_rejected(
     numbered = item("k")
     setattr(numbered.options, field, 7)
     for wrong in (numbered, item("k", **{field: "sometimes"})):
-        refused = await client.refused("SaveState", saving(wrong))
+        refused = await client.refused("SaveState", save_request(wrong))
         assert (refused.code, refused.reason) == (grpc.StatusCode.INVALID_ARGUMENT, "ERR_MALFORMED_REQUEST")
         assert field in refused.message
         delete = runtime_pb2.DeleteBulkStateRequest(store_name="s", states=[wrong])
@@ -302,7 +302,7 @@ async def test_an_unknown_enum_number_or_option_value_is_rejected(
     ("call", "request_", "reason"),
     [
         ("GetState", runtime_pb2.GetStateRequest(store_name="s", key="k"), "ERR_STATE_GET"),
-        ("SaveState", saving(item("k")), "ERR_STATE_SAVE"),
+        ("SaveState", save_request(item("k")), "ERR_STATE_SAVE"),
         ("DeleteState", runtime_pb2.DeleteStateRequest(store_name="s", key="k"), "ERR_STATE_DELETE"),
         (
             "DeleteBulkState",
@@ -324,7 +324,7 @@ async def test_without_a_quorum_a_call_is_unavailable_and_not_applied(
 async def test_a_write_whose_reply_is_lost_is_unknown(client: Client, cluster: Any) -> None:
     cluster.everywhere(lambda message: cluster.nodes[0].DROP if type(message) is m.Write else None)
     for call, request in (
-        ("SaveState", saving(item("k"))),
+        ("SaveState", save_request(item("k"))),
         ("DeleteState", runtime_pb2.DeleteStateRequest(store_name="s", key="k")),
     ):
         refused = await client.refused(call, request)
@@ -334,7 +334,7 @@ async def test_a_write_whose_reply_is_lost_is_unknown(client: Client, cluster: A
 
 async def test_an_overload_error_has_a_retry_pushback(client: Client, cluster: Any) -> None:
     cluster.everywhere(lambda message: cluster.nodes[0].failed(message, "overloaded"))
-    refused = await client.refused("SaveState", saving(item("k")))
+    refused = await client.refused("SaveState", save_request(item("k")))
     assert refused.code is grpc.StatusCode.UNAVAILABLE
     assert refused.trailers["grpc-retry-pushback-ms"] == "1000"
 
@@ -360,8 +360,8 @@ async def test_the_callers_deadline_is_passed_to_the_cluster(client: Client, clu
 
 
 async def test_a_partly_failed_bulk_save_lists_the_failed_items(client: Client) -> None:
-    await client.call("SaveState", saving(item("there")))
-    refused = await client.refused("SaveState", saving(item("a"), item("there", first=True), item("b")))
+    await client.call("SaveState", save_request(item("there")))
+    refused = await client.refused("SaveState", save_request(item("a"), item("there", first=True), item("b")))
     assert (refused.code, refused.reason) == (grpc.StatusCode.ABORTED, "ERR_STATE_SAVE")
     assert refused.stats["outcome"] == "partial"
     assert json.loads(refused.stats["failed"]) == {"not-applied": [1]}
@@ -373,12 +373,12 @@ async def test_a_partly_failed_bulk_save_lists_the_failed_items(client: Client) 
 
 async def test_an_error_about_long_keys_fits_the_trailer_limit(client: Client) -> None:
     keys = [f"{number:04}{'€' * 340}" for number in range(50)]
-    await client.call("SaveState", saving(*(item(key) for key in keys)))
-    refused = await client.refused("SaveState", saving(*(item(key, first=True) for key in keys)))
+    await client.call("SaveState", save_request(*(item(key) for key in keys)))
+    refused = await client.refused("SaveState", save_request(*(item(key, first=True) for key in keys)))
     assert refused.code is grpc.StatusCode.ABORTED
     assert refused.stats["failures"] == "50"
     assert json.loads(refused.stats["failed"]) == {"not-applied": list(range(50))}
-    lone = await client.refused("SaveState", saving(item(keys[0], first=True)))
+    lone = await client.refused("SaveState", save_request(item(keys[0], first=True)))
     assert lone.stats["outcome"] == "not-applied"
     assert (await client.refused("GetState", runtime_pb2.GetStateRequest(store_name="€" * 30_000))).info is not None
 
@@ -403,7 +403,7 @@ async def test_every_call_requires_the_token(gateway: Gateway, cluster: Any) -> 
 async def test_other_dapr_calls_are_unimplemented_with_an_explanation(client: Client) -> None:
     with pytest.raises(grpc.aio.AioRpcError) as caught:
         await client.raw(f"/{runtime.SERVICE}/PublishEvent", b"")
-    refused = Refusal(caught.value)
+    refused = RpcFailure(caught.value)
     assert refused.code is grpc.StatusCode.UNIMPLEMENTED
     assert "PublishEvent" in refused.message
     stream = client.channel.stream_stream(f"/{runtime.SERVICE}/SubscribeTopicEventsAlpha1")()
@@ -424,7 +424,7 @@ async def test_an_undecodable_message_is_rejected(client: Client, cluster: Any, 
 
 async def test_an_oversized_message_is_rejected_and_not_applied(client: Client, cluster: Any) -> None:
     with pytest.raises(grpc.aio.AioRpcError) as caught:
-        await client.call("SaveState", saving(item("k", bytes(100_001))))
+        await client.call("SaveState", save_request(item("k", bytes(100_001))))
     assert caught.value.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
     assert not cluster.requests()
     assert not (await get(client, "k")).etag
@@ -435,17 +435,17 @@ async def test_a_call_beyond_the_admission_limits_is_rejected_immediately(gatewa
     client = await gateway.start(replace(SETTINGS, bounds=bounds))
     cluster.everywhere(lambda message: cluster.nodes[0].HOLD if type(message) is m.Write else None)
     async with asyncio.TaskGroup() as group:
-        held = group.create_task(client.call("SaveState", saving(item("k", bytes(60)))))
+        held = group.create_task(client.call("SaveState", save_request(item("k", bytes(60)))))
         while not cluster.requests(m.Write):
             await asyncio.sleep(0)
-        refused = await (await gateway.connect()).refused("SaveState", saving(item("l", bytes(60))))
+        refused = await (await gateway.connect()).refused("SaveState", save_request(item("l", bytes(60))))
         assert (refused.code, refused.reason) == (grpc.StatusCode.UNAVAILABLE, "ERR_STATE_SAVE")
         assert refused.stats["outcome"] == "not-applied"
         cluster.everywhere(None)
         for node in cluster.nodes:
             node.release()
         await held
-    await client.call("SaveState", saving(item("l", bytes(60))))
+    await client.call("SaveState", save_request(item("l", bytes(60))))
     assert len(cluster.requests(m.Write)) == 2
 
 
@@ -456,7 +456,7 @@ async def test_an_internal_error_is_logged_and_its_outcome_is_unknown(
         raise ZeroDivisionError("a simulated bug")
 
     monkeypatch.setattr(runtime.messages, "save_of", broken)
-    refused = await client.refused("SaveState", saving(item("k")))
+    refused = await client.refused("SaveState", save_request(item("k")))
     assert (refused.code, refused.stats["outcome"]) == (grpc.StatusCode.INTERNAL, "unknown")
     assert "a simulated bug" in caplog.text
     assert "a simulated bug" not in refused.message
@@ -487,7 +487,7 @@ async def test_get_metadata_lists_the_stores_and_attributes(client: Client) -> N
 
 def test_the_largest_error_fits_into_eight_kibibytes_of_trailers() -> None:
     stats = {"failed": "x" * server.TEXT_BYTES_MAX, "outcome": "partial", "failures": "1000"}
-    fault = server.Fault(grpc.StatusCode.ABORTED, server.cut("€" * 5000), server.error_info("ERR_STATE_SAVE", stats))
+    fault = server.Fault(grpc.StatusCode.ABORTED, server.truncate("€" * 5000), server.error_info("ERR_STATE_SAVE", stats))
     percent_encoded = 3 * len(fault.message.encode())
     in_base64 = 4 * len(fault.trailers()[0][1]) // 3
     assert percent_encoded + in_base64 < 7 * 1024
@@ -496,7 +496,7 @@ def test_the_largest_error_fits_into_eight_kibibytes_of_trailers() -> None:
 def test_the_list_of_failed_items_is_truncated() -> None:
     lost, refused = (errors.StateError(errors.Kind.UNKNOWN, "x", outcome=word) for word in ("unknown", "not applied"))
     items = [("k", lost if number % 2 else refused) for number in range(10_000)]
-    stats = server.facts_of(errors.StateError(errors.Kind.UNKNOWN, "x", outcome="unknown", items=items))
+    stats = server.error_metadata(errors.StateError(errors.Kind.UNKNOWN, "x", outcome="unknown", items=items))
     assert len(stats["failed"]) <= server.TEXT_BYTES_MAX
     told = json.loads(stats["failed"])
     assert told["not-applied"][:3] == [0, 2, 4]
@@ -505,8 +505,8 @@ def test_the_list_of_failed_items_is_truncated() -> None:
 
 
 def test_text_is_truncated_at_a_character_boundary() -> None:
-    assert server.cut("short") == "short"
-    cut = server.cut("€" * 1000)
+    assert server.truncate("short") == "short"
+    cut = server.truncate("€" * 1000)
     assert len(cut.encode()) <= server.TEXT_BYTES_MAX
     assert cut.endswith("€…")
 
@@ -516,7 +516,7 @@ async def test_a_large_response_counts_against_the_byte_limit_until_it_is_read(g
     settings = replace(SETTINGS, bounds=bounds)
     admission = Admission(bounds)
     client = await gateway.start(settings, admission=admission)
-    await client.call("SaveState", saving(item("k", bytes(100_000))))
+    await client.call("SaveState", save_request(item("k", bytes(100_000))))
     await get(client, "k")
     while admission.bytes_held:  # Released when the call has also ended on the server.
         await asyncio.sleep(0)
@@ -529,7 +529,7 @@ async def test_a_large_response_counts_against_the_byte_limit_until_it_is_read(g
 
 async def test_a_call_with_too_many_items_is_rejected_before_processing(client: Client, cluster: Any) -> None:
     for name, request in (
-        ("SaveState", saving(*[item("k", b"")] * 16_385)),
+        ("SaveState", save_request(*[item("k", b"")] * 16_385)),
         ("DeleteBulkState", runtime_pb2.DeleteBulkStateRequest(store_name="s", states=[item("k", b"")] * 16_385)),
         ("GetBulkState", runtime_pb2.GetBulkStateRequest(store_name="s", keys=["k"] * 16_385)),
     ):

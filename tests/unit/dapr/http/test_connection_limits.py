@@ -16,7 +16,7 @@ import uvicorn
 
 from kvnode.dapr.admission import Admission
 from kvnode.dapr.http import connection_limits as guarding
-from kvnode.dapr.http.connection_limits import PIPELINE_MAX, Guard
+from kvnode.dapr.http.connection_limits import PIPELINE_MAX, ConnectionLimiter
 from kvnode.dapr.settings import Bounds
 
 Ends = tuple[asyncio.StreamReader, asyncio.StreamWriter]
@@ -51,7 +51,7 @@ class Echo:
 
 
 class Served:
-    def __init__(self, app: Echo, guard: Guard, port: int) -> None:
+    def __init__(self, app: Echo, guard: ConnectionLimiter, port: int) -> None:
         self.app = app
         self.guard = guard
         self._port = port
@@ -66,7 +66,7 @@ class Served:
         """Send a request on a new connection, read until it closes, and return the status, headers and body."""
         reader, writer = await self.connect()
         writer.write(request)
-        return answer_of(await reader.read())
+        return parse_response(await reader.read())
 
     def close(self) -> None:
         for writer in self._writers:
@@ -75,13 +75,13 @@ class Served:
             self.app.hold.set()
 
 
-def answer_of(raw: bytes) -> tuple[int, dict[str, str], bytes]:
+def parse_response(raw: bytes) -> tuple[int, dict[str, str], bytes]:
     head, _, body = raw.partition(b"\r\n\r\n")
     first, *lines = head.decode().split("\r\n")
     return int(first.split()[1]), dict(line.lower().split(": ", 1) for line in lines), body
 
 
-async def rest_of(reader: asyncio.StreamReader) -> bytes:
+async def read_rest(reader: asyncio.StreamReader) -> bytes:
     """Read until the connection closes. Return no data if it was reset."""
     try:
         return await reader.read()
@@ -92,7 +92,7 @@ async def rest_of(reader: asyncio.StreamReader) -> bytes:
 @asynccontextmanager
 async def served(**bounds: Any) -> AsyncIterator[Served]:
     app = Echo()
-    with Guard(Admission(Bounds(**bounds))) as guard:
+    with ConnectionLimiter(Admission(Bounds(**bounds))) as guard:
         config = uvicorn.Config(app, port=0, http=guard.protocol, lifespan="off", log_config=None)  # type: ignore[arg-type]
         config.load()
         server = uvicorn.Server(config)
@@ -107,8 +107,8 @@ async def served(**bounds: Any) -> AsyncIterator[Served]:
 
 
 @pytest.fixture(autouse=True)
-def _quick_sweeps(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(guarding, "SWEEP_S", 0.02)
+def _quick_ticks(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(guarding, "TICK_S", 0.02)
 
 
 async def test_a_request_within_the_limits_is_served() -> None:
@@ -160,7 +160,7 @@ async def test_a_body_that_does_not_arrive_in_time_ends_the_connection() -> None
     async with served(request_timeout_s=0.1) as server:
         reader, writer = await server.connect()
         writer.write(b"POST / HTTP/1.1\r\ncontent-length: 5\r\n\r\nhi")
-        status, headers, _ = answer_of(await reader.read())
+        status, headers, _ = parse_response(await reader.read())
         assert (status, headers["x-outcome"]) == (408, "not-applied")  # The application waits for the whole body.
 
 
@@ -179,7 +179,7 @@ async def test_a_slow_application_does_not_trigger_the_client_timeout() -> None:
         reader, writer = await server.connect()
         writer.write(b"GET / HTTP/1.1\r\nconnection: close\r\n\r\n")
         asyncio.get_running_loop().call_later(0.3, server.app.hold.set)
-        assert answer_of(await reader.read())[0] == 200
+        assert parse_response(await reader.read())[0] == 200
 
 
 async def test_a_connection_beyond_the_limit_gets_503() -> None:
@@ -208,7 +208,7 @@ async def test_an_idle_connection_is_closed_to_admit_a_new_one(monkeypatch: pyte
         while server.app.calls < 2:
             await asyncio.sleep(0.01)
         server.app.hold.set()
-        assert answer_of(await late.read())[0] == 200
+        assert parse_response(await late.read())[0] == 200
 
 
 async def test_too_many_pipelined_requests_abort_the_connection() -> None:
@@ -216,7 +216,7 @@ async def test_too_many_pipelined_requests_abort_the_connection() -> None:
         server.app.hold = asyncio.Event()
         reader, writer = await server.connect()
         writer.write(b"GET / HTTP/1.1\r\n\r\n" * (PIPELINE_MAX + 2))
-        assert await rest_of(reader) == b""
+        assert await read_rest(reader) == b""
         assert server.app.calls == 1
 
 

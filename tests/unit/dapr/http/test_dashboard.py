@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvnode.dapr.http.dashboard import hot_of, p99_ms, timed_between
+from kvnode.dapr.http.dashboard import visible_hot_keys, p99_ms, latency_delta
 from kvnode.dapr.settings import DaprStore, GatewaySettings
 
 SETTINGS = GatewaySettings((), "c", {"shop": DaprStore("shop", "a", "app||"), "bare": DaprStore("bare", "b")})
@@ -11,7 +11,7 @@ SETTINGS = GatewaySettings((), "c", {"shop": DaprStore("shop", "a", "app||"), "b
 def test_hot_keys_are_limited_to_accessible_keys_and_summed_over_nodes() -> None:
     hidden = [("a", "k"), ("a", "other||k"), ("a", "app||actor||k"), ("b", "app||k"), ("shop", "app||k")]
     node = {"hot": [{"store": s, "key": key, "per_s": 2} for s, key in [*hidden, ("a", "app||k"), ("b", "\u202ek")]]}
-    assert hot_of([node, node, {"state": "unreachable"}], SETTINGS) == [
+    assert visible_hot_keys([node, node, {"state": "unreachable"}], SETTINGS) == [
         {"store": "shop", "key": "k", "label": "k", "per_s": 4},
         {"store": "bare", "key": "\u202ek", "label": "\\u202ek", "per_s": 4},
     ]
@@ -20,6 +20,6 @@ def test_hot_keys_are_limited_to_accessible_keys_and_summed_over_nodes() -> None
 def test_the_p99_covers_the_requests_between_two_polls() -> None:
     before = {"latency_buckets": [[0, 0.001, 10], [0.001, 0.003, 0], [0.003, 1, 500]]}
     now = {"latency_buckets": [[0, 0.001, 108], [0.001, 0.003, 2], [0.003, 1, 500]]}
-    assert p99_ms(timed_between(before, now)) == 2
+    assert p99_ms(latency_delta(before, now)) == 2
     for idle_restarted_or_silent in ((now, now), (now, before), ({}, now), (now, {})):
-        assert p99_ms(timed_between(*idle_restarted_or_silent)) is None
+        assert p99_ms(latency_delta(*idle_restarted_or_silent)) is None

@@ -10,22 +10,22 @@ import pytest
 import kvclient
 from kvclient.wire import messages as m
 from kvnode.dapr.http import health
-from kvnode.dapr.http.health import Quorums
+from kvnode.dapr.http.health import QuorumHealth
 
 
 @pytest.fixture
-def quorums(kv: kvclient.Kv) -> Quorums:
-    return Quorums(kv, ["users", "default", "users"])
+def quorums(kv: kvclient.Kv) -> QuorumHealth:
+    return QuorumHealth(kv, ["users", "default", "users"])
 
 
-async def test_many_callers_cause_one_status_request_per_node(cluster: Any, quorums: Quorums) -> None:
+async def test_many_callers_cause_one_status_request_per_node(cluster: Any, quorums: QuorumHealth) -> None:
     assert await asyncio.gather(*(quorums.missing() for _ in range(50))) == [""] * 50
     assert await quorums.missing() == ""
     assert len(cluster.requests(m.Status)) == 3
 
 
-async def test_a_missing_quorum_is_reported(cluster: Any, quorums: Quorums, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(health, "FRESH_S", 0.0)
+async def test_a_missing_quorum_is_reported(cluster: Any, quorums: QuorumHealth, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(health, "CACHE_S", 0.0)
     alone = {"state": "serving", "peers": {}}
     cluster.everywhere(lambda message: m.Result(message.number, alone))
     assert "no quorum" in await quorums.missing()
@@ -33,7 +33,7 @@ async def test_a_missing_quorum_is_reported(cluster: Any, quorums: Quorums, monk
     assert await quorums.missing() == ""
 
 
-async def test_a_cancelled_caller_does_not_affect_the_others(cluster: Any, quorums: Quorums) -> None:
+async def test_a_cancelled_caller_does_not_affect_the_others(cluster: Any, quorums: QuorumHealth) -> None:
     cluster.everywhere(lambda message: "hold")
     first = asyncio.ensure_future(quorums.missing())
     await cluster.nodes[0].received(1, m.Status)

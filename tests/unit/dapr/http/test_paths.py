@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvnode.dapr.http.paths import decoded, parts_of, query_of
+from kvnode.dapr.http.paths import decode_segment, split_path, parse_query
 
 
 @pytest.mark.parametrize(
@@ -29,14 +29,14 @@ from kvnode.dapr.http.paths import decoded, parts_of, query_of
     ],
 )
 def test_a_path_is_normalized_before_decoding(path: str, parts: list[str]) -> None:
-    assert parts_of(path) == parts
+    assert split_path(path) == parts
 
 
 @given(st.text(st.characters(exclude_categories=("Cs",)), min_size=1))
 def test_every_percent_encoded_key_round_trips(key: str) -> None:
     if key not in (".", ".."):
-        (part,) = parts_of("/" + quote(key, safe=""))
-        assert decoded(part) == key
+        (part,) = split_path("/" + quote(key, safe=""))
+        assert decode_segment(part) == key
 
 
 @pytest.mark.parametrize(
@@ -51,4 +51,4 @@ def test_every_percent_encoded_key_round_trips(key: str) -> None:
     ],
 )
 def test_the_first_of_repeated_query_parameters_wins(query: bytes, found: dict[str, str]) -> None:
-    assert query_of(query) == found
+    assert parse_query(query) == found
