@@ -1,8 +1,8 @@
-"""A scripted cluster: real sockets, the real wire format, and answers that a test decides.
+"""A scripted cluster with real sockets and the real wire format, whose replies a test can override.
 
-By default requests are answered by the real nodes of a `World` behind it, so that a test states only what goes wrong.
-A node's `rule` sees each request first: it returns an answer, `HOLD` (say nothing), `DROP` (cut the connection), or
-None (behave).  Their clocks stand still but for `clock_ahead_ms`.
+By default, requests are served by the real nodes of a `World`, so a test specifies only what goes wrong. A node's
+`rule` is called first for each request. It returns a reply, `HOLD` (do not reply), `DROP` (abort the connection) or
+None (reply normally). The nodes' clocks are frozen, except for changes to `clock_ahead_ms`.
 """
 
 from __future__ import annotations
@@ -67,7 +67,7 @@ class Node:
         return f"127.0.0.1:{self.port}"
 
     def kinds(self, *kinds: type[m.Message]) -> list[Any]:
-        """Return the requests of these kinds, or all, in the order in which they came."""
+        """Return the received requests of these types (all if none are given), in arrival order."""
         return [request for request in self.requests if type(request) in kinds or not kinds]
 
     def welcome(self) -> dict[str, Any]:
@@ -104,14 +104,14 @@ class Node:
             peer.send(answer)
 
     def release(self) -> None:
-        """Answer what was held, as a correct store, and go on as one."""
+        """Remove the rule and reply normally to all held requests."""
         self.rule = None
         held, self.held = self.held, []
         for peer, message in held:
             peer.send(self.cluster.answer(message))
 
     async def received(self, count: int, *kinds: type[m.Message]) -> None:
-        """Wait until so many requests (of these kinds) have come."""
+        """Wait until `count` requests of these types (any if none are given) have arrived."""
         async with asyncio.timeout(10):
             while len(self.kinds(*kinds)) < count:
                 self._news.clear()
@@ -150,7 +150,7 @@ class Peer(asyncio.Protocol):
 
 
 class ScriptedCluster:
-    """Scripted nodes, and a world of real ones that say what no rule does."""
+    """Scripted nodes, backed by a `World` of real nodes that serve every request that no rule handles."""
 
     def __init__(self, nodes: int = 3, merging: tuple[str, ...] = ()) -> None:
         self.nodes = [Node(self, index) for index in range(nodes)]
@@ -163,7 +163,7 @@ class ScriptedCluster:
         self.clock_ahead_ms = 0
         self.versions: set[bytes] = set()
         self.clients: list[kvclient.Kv] = []
-        self._set_clocks()  # here already: a node logs so great a leap
+        self._set_clocks()  # done up front, because a node logs a clock jump this large
 
     async def start(self) -> None:
         for node in self.nodes:
@@ -175,7 +175,7 @@ class ScriptedCluster:
         return kv
 
     async def stop(self, kv: kvclient.Kv) -> None:
-        """Stop every node, and return when a client has noticed."""
+        """Stop every node, and wait until the client `kv` has noticed."""
         for node in self.nodes:
             await node.stop()
         while kv._cluster.links:
@@ -203,10 +203,10 @@ class ScriptedCluster:
     def requests(self, *kinds: type[m.Message]) -> list[Any]:
         return [request for node in self.nodes for request in node.kinds(*kinds)]
 
-    # -- what real nodes say
+    # -- replies from the real nodes
 
     def answer(self, message: Any, at: int = 0) -> Any:
-        """Return what a real node answers."""
+        """Run a request on the real node with index `at` and return its reply."""
         self._set_clocks()
         call = Call(message.number)
         self.world.hosts[at].node.on_batch(call, [received(message)])
@@ -220,16 +220,16 @@ class ScriptedCluster:
             self.world.set_clock(index, host.clock.offset_ms + self.now_ms() - self.world.now_ms(index))
 
     def body(self, name: bytes) -> bytes:
-        """Return what stands of a key, as an ITEM carries it."""
+        """Return a key's current body, as an `ItemReply` carries it."""
         return bytes(self.answer(m.Get(0, name, 1, 1, 5000, 0)).body)
 
     def version(self, name: bytes) -> Version:
-        """Return the version of what stands, also if that is a tombstone."""
+        """Return a key's current version, which may be that of a tombstone."""
         return body_version(self.body(name))
 
     @property
     def changes(self) -> int:
-        """How many changes were acknowledged, each once."""
+        """The number of distinct writes that were acknowledged."""
         return len(self.versions)
 
 

@@ -1,4 +1,4 @@
-"""kvclient: the client of a kvnode cluster.
+"""kvclient: the Python client for kvnode clusters.
 
 A complete program::
 
@@ -11,8 +11,8 @@ A complete program::
             ada = await users.put("ada", {"born": 1815})
             try:
                 await users.put("ada", {"born": 1815, "died": 1852}, etag=ada.etag)
-            except kvclient.EtagMismatch as lost:
-                print("somebody was faster:", lost.current)
+            except kvclient.EtagMismatch as conflict:
+                print("changed concurrently:", conflict.current)
             try:
                 await users.put("new", 1, create=True)
             except kvclient.EtagMismatch:
@@ -26,12 +26,14 @@ A complete program::
 
     asyncio.run(main())
 
-Values are `bytes`, or whatever JSON gives back equal (`kvclient.content`); keys are `str` of 1 to 1,024 bytes in UTF-8.
-Every error is a `KvError` that says whether the operation was applied (`outcome`) and whether the same call may succeed
-later (`retryable`).  The client repeats by itself only what that makes safe, under the same operation id, until the
-deadline. `kvclient.sync` is the same interface without async.
+Values are `bytes`, or anything that survives a JSON round trip unchanged (see `kvclient.content`). Keys are strings of
+1 to 1,024 bytes in UTF-8.
 
-It logs through `logging` as "kvclient": at INFO the connections that come and go, at DEBUG what is tried again and why.
+Every error is a `KvError`, which reports whether the operation was applied (`outcome`) and whether the same call may
+succeed later (`retryable`). The client retries automatically where that is safe, with the same operation id, until the
+deadline. `kvclient.sync` offers the same interface with blocking calls.
+
+The client logs to the logger "kvclient": connections and disconnections at INFO, retries and their reasons at DEBUG.
 """
 
 import logging
@@ -64,7 +66,7 @@ from kvclient.options import Concurrency, Consistency, Copies, Ttl
 from kvclient.store import Store
 from kvclient.transaction import Add, Check, Delete, Put
 
-logging.getLogger(__name__).addHandler(logging.NullHandler())  # silent unless the program says otherwise
+logging.getLogger(__name__).addHandler(logging.NullHandler())  # no output unless the application configures logging
 _moved.install()
 
 __version__ = "0.2.0"

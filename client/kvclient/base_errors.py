@@ -9,7 +9,13 @@ Outcome = Literal["applied", "not applied", "unknown"]
 
 
 class KvError(Exception):
-    """Base of every error of this package.  `str(error)` is one sentence: what, with which value, what to do."""
+    """Base class of all kvclient errors.
+
+    Attributes:
+        code: Stable identifier of the error class, also used on the wire.
+        outcome: Whether the operation took effect: "applied", "not applied" or "unknown".
+        retryable: Whether the same call may succeed later without changes.
+    """
 
     __module__ = "kvclient.errors"
 
@@ -19,7 +25,7 @@ class KvError(Exception):
 
 
 class InvalidRequest(KvError, ValueError):
-    """An argument is outside its bounds; the message names it and the bound.  Not applied."""
+    """An argument is invalid; the message names it and its limits. The operation was not applied."""
 
     __module__ = "kvclient.errors"
 

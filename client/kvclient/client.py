@@ -1,7 +1,6 @@
-"""The way in: `connect`, and the client that it makes.
+"""The entry point: `connect`, the client that it returns, and sessions.
 
-Decides: how a connection is opened and closed, and the calls that concern no key.  A client is the store "default" and
-hands out the others.
+The client is itself the store "default". It also provides the other stores and the calls that do not concern a key.
 """
 
 from __future__ import annotations
@@ -34,7 +33,7 @@ CONNECT_TIMEOUT_S = 5.0
 CONNECT_TIMEOUT_S_MAX = 3600.0
 DEFAULT_STORE = "default"
 HEALTH_TIMEOUT_S = 1.0
-"""A node that does not say within it how it is, is not well."""
+"""A node that does not report its status within this time counts as unhealthy."""
 
 
 def connect(
@@ -56,18 +55,38 @@ def connect(
     cache_bytes_max: int = BYTES_MAX,
     connect_timeout: float = CONNECT_TIMEOUT_S,
 ) -> Connecting:
-    """Connect to a cluster: `async with connect(...) as kv`, or `kv = await connect(...)` and `await kv.close()` later.
+    """Connect to a cluster.
 
-    `where`: "host:port", several with commas or as an iterable, or the path of `cluster.toml`; one node that answers is
-    enough, it names the others.  `cluster`: refuse a cluster of another name.
+    Use `async with connect(...) as kv`, or `kv = await connect(...)` followed later by `await kv.close()`. The options
+    from `consistency` to `max_age` become the defaults of every call; see `Store`.
 
-    `ca`: a PEM file with the cluster's CAs, for TLS; then `cert` and `key`, or `token`, say as whom you come.  What is
-    not given comes from KVNODE_CA, KVNODE_CERT and KVNODE_KEY, KVNODE_TOKEN or KVNODE_TOKEN_FILE.
+    Args:
+        where: One or more "host:port" addresses, comma-separated or as an iterable, or the path of `cluster.toml`. One
+            reachable node is enough; the client discovers the others.
+        cluster: Expected cluster name. Nodes of any other cluster are rejected. Empty accepts any name.
+        ca: PEM file with the cluster's CA certificates; enables TLS. Defaults to `KVNODE_CA`.
+        cert: PEM file with the client certificate. Defaults to `KVNODE_CERT`.
+        key: PEM file with the private key of `cert`. Defaults to `KVNODE_KEY`.
+        token: Authentication token, as an alternative to `cert` and `key`. Defaults to `KVNODE_TOKEN`, or to the
+            contents of the file named by `KVNODE_TOKEN_FILE`.
+        consistency: Default consistency level: "eventual", "quorum", "session" or "strong".
+        concurrency: Default concurrency mode: "last-write" or "first-write".
+        r: Default number of replicas to read from.
+        w: Default number of replicas that must acknowledge a write, or "any".
+        ttl: Default time to live of written keys in seconds, or "never".
+        timeout: Default timeout of a call, in seconds.
+        exactly_once: Whether eventual writes are retried safely after a failure. True if not set.
+        max_age: Default maximum age of cached items, in seconds. If not set, reads bypass the cache.
+        cache_bytes_max: Size limit of the cache that serves reads with a `max_age`, in bytes.
+        connect_timeout: Seconds to keep trying to connect, which also covers a cluster that is still starting.
 
-    The other options are the defaults of every call (see `Store`), but `cache_bytes_max`: how much is remembered for
-    calls with a `max_age`; and `connect_timeout`: seconds to wait, also for a cluster that is still starting.
+    Returns:
+        A pending connection. Awaiting it, or entering it with `async with`, gives the connected `Kv`.
 
-    Raises InvalidRequest or ConfigError here and now; awaited, NotConnected with a reason for each address.
+    Raises:
+        InvalidRequest: An argument is invalid.
+        ConfigError: The cluster file, a certificate file or the token file is unreadable or invalid.
+        NotConnected: No node could be reached. Raised when the result is awaited, with a reason for each address.
     """
     options = Options(
         consistency=consistency,
@@ -90,7 +109,7 @@ def connect(
 
 
 class Connecting:
-    """A connection to be: await it or enter it."""
+    """A pending connection, returned by `connect`. Await it, or enter it with `async with`, to get the `Kv`."""
 
     def __init__(
         self, seeds: Seeds, shown: Credentials, options: Options, connect_timeout_s: float, cache_bytes_max: int
@@ -103,7 +122,13 @@ class Connecting:
         self._is_patient = True
 
     def once(self) -> Connecting:
-        """Return this connection, to be given up as soon as every address has failed once: the cluster should be up."""
+        """Fail as soon as every address has failed once, instead of retrying until `connect_timeout`.
+
+        Use this when the cluster should already be running.
+
+        Returns:
+            This pending connection.
+        """
         self._is_patient = False
         return self
 
@@ -134,11 +159,12 @@ class Connecting:
 
 
 class Session(Store):
-    """What belongs together, such as all that one person does, and its store "default".  Take it from `kv.session()`.
+    """A sequence of operations, such as those of one user, with read-your-writes and monotonic reads.
 
-    Its reads contain whatever it has written or read before, on every store, and never go back; each asks one replica,
-    and more only if that lags.  Its writes are strong.  A call that asks for another consistency, and a scan, is as
-    anywhere.  It costs next to nothing, and need not be closed.
+    Get one from `kv.session()`. The session is itself the store "default", and `store` gives its other stores. On every
+    store, its reads reflect everything that it has written or read before. A read queries one replica, and more only if
+    that replica lags. Writes are strong. Scans, and calls that specify another consistency level, behave as they do
+    outside a session. Sessions are cheap and do not need to be closed.
     """
 
     def __init__(self, cluster: ConnectionPool, turns: UpdateQueue, options: Options, seen: SessionVersions) -> None:
@@ -146,9 +172,10 @@ class Session(Store):
 
     @property
     def token(self) -> str:
-        """What this session has seen, as text of less than 2.5 KB for a cookie, a header or a message.
+        """The session's state as a string of less than 2.5 KB, suitable for a cookie, a header or a message.
 
-        `kv.session(token)` goes on from there, in any process: who gets it sees what its giver saw.
+        `kv.session(token)` resumes the session in any process; its reads then reflect everything that this session has
+        observed.
         """
         return self._seen.token
 
@@ -166,10 +193,30 @@ class Session(Store):
         max_age: float | None = None,
         merge: Callable[[list[Any]], Any] | None = None,
     ) -> Store:
-        """Return the store `name` (1 to 128 bytes of UTF-8, no NUL) with defaults of its own.  Raises InvalidRequest.
+        """Return a handle for the store `name`, with its own default options.
 
-        `merge`, for a store of siblings: makes one value of several that were written at the same time, the latest
-        last.  Without it `Item.value` is the latest.
+        A store does not need to be created first. If it is configured for counters, sets or siblings, the handle is a
+        `MergingStore`.
+
+        Args:
+            name: The store's name: 1 to 128 bytes in UTF-8, without NUL.
+            consistency: Default consistency level: "eventual", "quorum", "session" or "strong".
+            concurrency: Default concurrency mode: "last-write" or "first-write".
+            r: Default number of replicas to read from.
+            w: Default number of replicas that must acknowledge a write, or "any".
+            ttl: Default time to live of written keys in seconds, or "never".
+            timeout: Default timeout of a call, in seconds.
+            exactly_once: Whether eventual writes are retried safely after a failure. True if not set.
+            max_age: Default maximum age of cached items, in seconds. If not set, reads bypass the cache.
+            merge: For a siblings store, a function that reduces concurrently written values (latest last) to one.
+                Without it, `Item.value` is the latest sibling.
+
+        Returns:
+            The store. Options that are None are inherited from the client, and then from the cluster's settings for the
+            store.
+
+        Raises:
+            InvalidRequest: The name or an option is invalid, or `merge` is given for a store without siblings.
         """
         options = Options(
             consistency=consistency,
@@ -190,29 +237,51 @@ class Session(Store):
 
 
 class Kv(Session):
-    """A connected client, and its store "default".  Made by `connect`; any number of tasks of one loop may share it."""
+    """A connected client, which is also the store "default".
+
+    Create one with `connect`. Any number of tasks on one event loop may share it.
+    """
 
     def __init__(self, cluster: ConnectionPool, options: Options) -> None:
         super().__init__(cluster, UpdateQueue(cluster), options, cluster.seen)
 
     def session(self, token: str | None = None) -> Session:
-        """Return a new session, or one that goes on where another gave its `token`.
+        """Start a new session, or resume one from its token.
 
-        A token that is wrong or old is no error: more reads are strong then.
+        Args:
+            token: The `Session.token` of an earlier session, from any process. An invalid or outdated token is not an
+                error; it only makes more reads strong.
+
+        Returns:
+            The session, which is also its store "default".
+
+        Raises:
+            InvalidRequest: `token` is not a string.
         """
         options = Options(consistency="session").over(self._options)
         return Session(self._cluster, self._turns, options, SessionVersions(token, self._cluster.seen))
 
     def new_operation_id(self, *, timeout: float | None = None) -> OperationId:
-        """Return a fresh id for a mutation that may have to be asked for again, by whatever process.
+        """Create an idempotency key for a write that may have to be retried, possibly by another process.
 
-        The operation may run until `timeout` seconds from now, and for a minute longer its outcome can be asked for,
-        unless a thousand other clients have changed the key since.
-        Give it, as it is or as text, to `operation_id=`; keep the text before the call.  Raises NotConnected.
+        Pass the id, or `str(id)`, as `operation_id=`. Save the string before you make the call. The write can be
+        applied until `timeout` seconds from now. Its outcome can be queried for one more minute, unless a thousand
+        other clients have changed the key since.
 
-        Given as it is to this client, it is known to be fresh, so that a refusal is definite.  Therefore the text is
-        for others once this client's call has ended or its process has: none may use it beside a first call.
-        Whoever gives the text is taken to be a later one, whose refusals leave earlier calls open (OutcomeUnknown).
+        When this client receives the id object itself, it knows that the id is unused, so a rejection is definite. For
+        that to hold, do not use the string form until the first call has ended or its process has exited. A call with
+        the string form counts as a retry: if it is rejected, an earlier call may still be applied, so it raises
+        `OutcomeUnknown`.
+
+        Args:
+            timeout: Seconds during which the write can be applied. None uses the client's default timeout.
+
+        Returns:
+            The new id.
+
+        Raises:
+            NotConnected: No node is connected, so the cluster's time is unknown.
+            InvalidRequest: `timeout` is invalid.
         """
         timeout_s = self._timeout_s if timeout is None else self._checked_timeout(timeout)
         link = next(iter((self._cluster.links or self._cluster.resting).values()), None)
@@ -226,11 +295,21 @@ class Kv(Session):
         return made
 
     async def stores(self, *, complete: bool = False, timeout: float | None = None) -> dict[str, dict[str, Any]]:  # noqa: ASYNC109
-        """Return for each store, by name and in order, its settings and whether it holds a key (`has_keys`).
+        """List the stores that the cluster's configuration names or that currently contain keys.
 
-        These are the stores that the cluster's configuration names, and those that hold a key now: an eventual view,
-        or a `complete` one, like those of `scan`.  Any other can be used without being made, and has the settings of
-        "default".
+        Any other store can be used without being created, and has the settings of "default".
+
+        Args:
+            complete: Read from a quorum of replicas, as `scan(complete=True)` does. Otherwise the list is eventually
+                consistent.
+            timeout: Seconds until the call gives up. None uses the client's default.
+
+        Returns:
+            For each store, in order of name, its settings and `has_keys`, which is True if it contains a key.
+
+        Raises:
+            InvalidRequest: `timeout` is invalid.
+            KvError: The read failed, for example with `QuorumUnreachable` or `DeadlineExceeded`.
         """
         timeout_s = self._timeout_s if timeout is None else self._checked_timeout(timeout)
         filled = set(await scans.stores(self._cluster, complete=complete, timeout_s=timeout_s))
@@ -241,9 +320,18 @@ class Kv(Session):
         }
 
     async def status(self, *, timeout: float | None = None) -> dict[str, dict[str, Any]]:  # noqa: ASYNC109
-        """Return for each node, by name, what it says about itself.
+        """Query every node for its status.
 
-        A node that does not answer has `state` "unreachable" and the reason in `error`.
+        Args:
+            timeout: Seconds to wait for the nodes. None uses the client's default.
+
+        Returns:
+            The status of each node, by node name. A node that does not reply has the `state` "unreachable" and the
+            reason in `error`.
+
+        Raises:
+            AccessDenied: The user is not allowed to query node status.
+            InvalidRequest: `timeout` is invalid.
         """
         self._cluster.check_loop()
         deadline_s = self._loop.time() + (self._timeout_s if timeout is None else self._checked_timeout(timeout))
@@ -258,15 +346,32 @@ class Kv(Session):
         }
 
     async def health(self, stores: Iterable[str] = (DEFAULT_STORE,), *, timeout: float = HEALTH_TIMEOUT_S) -> Health:  # noqa: ASYNC109
-        """Return whether every key of these stores can be read and written with a quorum now.
+        """Check whether every key of the given stores currently has a quorum for reads and writes.
 
-        It asks every node for its state, so do not call it before each request: keep the answer for a second.
+        This queries every node, so do not call it before each request; cache the result for a second.
+
+        Args:
+            stores: Names of the stores to check.
+            timeout: Seconds to wait for the nodes. A node that does not reply in time counts as unreachable.
+
+        Returns:
+            The verdict, with the state of each node.
+
+        Raises:
+            AccessDenied: The user is not allowed to query node status.
+            InvalidRequest: `timeout` is invalid.
         """
         stats = await self.status(timeout=timeout)
         return evaluate(self._cluster.table, list(stores), stats)
 
     async def close(self) -> None:
-        """Close every connection.  Calls in flight end as lost: NotConnected or OutcomeUnknown.  Idempotent."""
+        """Close all connections. Calling it again has no effect.
+
+        Calls in flight fail with `NotConnected` or `OutcomeUnknown`.
+
+        Raises:
+            InvalidRequest: The client belongs to another event loop.
+        """
         await self._cluster.close()
 
     async def __aenter__(self) -> Kv:
@@ -277,24 +382,25 @@ class Kv(Session):
 
 
 class Partitions:
-    """Everything that a cluster holds, in parts that can be read side by side: for tools such as `kvnode backup`."""
+    """Reads a cluster's whole contents by partition, so that tools such as `kvnode backup` can read in parallel."""
 
     def __init__(self, kv: Kv) -> None:
         self._kv = kv
         self.table = kv._cluster.table
-        """How many there are, and the nodes and stores, as they were when this was made."""
+        """The routing table (partitions, nodes and stores) at the time this object was created."""
 
     async def pages(self, partition: int, keys_max: int) -> AsyncIterator[tuple[str, list[Item]]]:
-        """Yield a complete scan (R71) of a partition as names of stores, each with some of its items, or none.
+        """Run a complete scan (R71) of one partition, and yield `(store name, items)` pages, which may be empty.
 
-        A node is asked for `keys_max` keys at a time.  Raises what a scan does, and refuses who may not read all.
+        Each request fetches up to `keys_max` keys. Raises the same errors as a scan, and AccessDenied unless the user
+        may read all keys.
         """
         cluster, timeout_s, only = self._kv._cluster, self._kv._timeout_s, [partition]
         names = set(await scans.stores(cluster, complete=True, timeout_s=timeout_s, partitions=only))
         usual = cluster.table.settings(DEFAULT_STORE)
         for name in cluster.table.stores:
             settings = cluster.table.settings(name)
-            if (settings.replicas, settings.q2) != (usual.replicas, usual.q2):  # those asked may be no quorum of it
+            if (settings.replicas, settings.q2) != (usual.replicas, usual.q2):  # the listing may have missed its quorum
                 names.add(name)
         for name in sorted(names):
             read = self._kv.store(name)._strong_reader(timeout_s)

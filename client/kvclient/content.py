@@ -1,15 +1,15 @@
-"""Values as users have them <-> content as replicas store it (`wire.values`: one tag byte, then the payload).
+"""Conversion between Python values and stored content (one tag byte, then the payload; see `wire.values`).
 
-Decides: which Python values may be stored.  The rule is that what is stored comes back equal; what would not is refused
-before anything is sent.  `bytes` (and `bytearray`, which equals them) come back as `bytes`; everything else is JSON:
+A stored value must read back equal, and any value that would not is rejected before it is sent. `bytes` and `bytearray`
+read back as `bytes`. Everything else is stored as JSON:
 
-- `None`, `bool`, `int`, finite `float`, `str`, `list`, `dict` with `str` keys, and subclasses that compare
-  equal to these (`IntEnum`, `OrderedDict`);
-- refused: NaN and infinities, tuples (they would come back as lists), keys that are not `str` (they would come back as
-  `str`), lone surrogates (not UTF-8), nesting deeper than `NESTING_MAX`, and every other type.
+- Accepted: `None`, `bool`, `int`, finite `float`, `str`, `list`, `dict` with `str` keys, and subclasses that compare
+  equal to these (`IntEnum`, `OrderedDict`).
+- Rejected: NaN and infinities, tuples (they would read back as lists), keys that are not `str` (they would read back as
+  `str`), lone surrogates (not valid UTF-8), nesting deeper than `NESTING_MAX`, and all other types.
 
-Integers of more than 4,300 digits are refused, as the interpreter refuses to convert them to text and back: that takes
-long.  What others have stored, or `RawJson` holds, keeps them as they are written; only `Item.value` cannot show them.
+Integers of more than 4,300 digits are also rejected, because Python refuses the slow conversion to and from text. Such
+integers in `RawJson`, or written by other clients, are preserved; only `Item.value` cannot decode them.
 """
 
 from __future__ import annotations
@@ -21,8 +21,7 @@ from kvclient.base_errors import InvalidRequest, KvError
 from kvclient.wire.values import TAG_BYTES, TAG_JSON
 
 NESTING_MAX = 200
-"""Levels of lists and dicts.  The parser recurses; this leaves it room below the interpreter's default of 1,000
-frames."""
+"""Maximum nesting depth of lists and dicts, which keeps the recursive parser below Python's default 1,000 frames."""
 
 _BYTES_PREFIX = bytes([TAG_BYTES])
 _JSON_PREFIX = bytes([TAG_JSON])
@@ -33,23 +32,23 @@ _from_json = json.JSONDecoder().decode
 
 
 class RawJson(str):
-    """JSON text to be stored untouched: `put("k", RawJson('{"a": 1.0}'))`.
+    """JSON text that is stored verbatim: `put("k", RawJson('{"a": 1.0}'))`.
 
-    It is checked to be JSON (no NaN, no infinities), but numbers, spaces and the order of keys stay as they are
-    written. A reader gets the decoded value from `Item.value` and the text itself from `Item.text`.
+    The text is validated (NaN and infinities are rejected), but number formatting, whitespace and key order are
+    preserved. Readers get the decoded value from `Item.value` and the original text from `Item.text`.
     """
 
     __slots__ = ()
 
 
 class _CheckedJson(RawJson):
-    """JSON text that `raw_json_at` has checked, so that it need not be parsed a second time."""
+    """JSON text that has already been validated, so `encode` does not parse it again."""
 
     __slots__ = ()
 
 
 def encode(value: Any) -> bytes:
-    """Return the content that stores `value`.  Raises InvalidRequest for what would not come back equal."""
+    """Encode `value` as stored content. Raises InvalidRequest if it would not read back equal."""
     kind = type(value)
     if kind is bytes:
         return _BYTES_PREFIX + value  # type: ignore[no-any-return]
@@ -69,9 +68,9 @@ def encode(value: Any) -> bytes:
 
 
 def decode(content: bytes) -> Any:
-    """Return the value that `content` stores.
+    """Decode stored content to a Python value.
 
-    Raises KvError if a newer client wrote it in a form unknown here, or if it is marked as JSON and is none.
+    Raises KvError if the content has an unknown tag from a newer client, or is tagged as JSON but cannot be decoded.
     """
     if content[0] == TAG_BYTES:
         return content[1:]
@@ -91,21 +90,21 @@ def _no_json(raw: bytes, error: Exception) -> KvError:
 
 
 def is_json(content: bytes) -> bool:
-    """Return True if `content` stores JSON."""
+    """Return whether `content` is tagged as JSON."""
     return content[0] == TAG_JSON
 
 
 def payload(content: bytes) -> bytes:
-    """Return the bytes, or the JSON text in UTF-8.  Raises KvError if a newer client wrote something else."""
+    """Return the stored bytes, or the JSON text in UTF-8. Raises KvError for an unknown tag from a newer client."""
     if content[0] not in (TAG_BYTES, TAG_JSON):
         raise KvError(f"the value has the unknown tag {content[0]}: it was written by a newer client")
     return content[1:]
 
 
 def json_text(content: bytes) -> str | None:
-    """Return the JSON text that `content` stores, or None if it stores something else.
+    """Return the JSON text in `content`, or None if it is not tagged as JSON.
 
-    Raises KvError if it is marked as JSON and is no text; whether the text is JSON is not looked at.
+    Raises KvError if the payload is not valid UTF-8. The JSON syntax is not checked.
     """
     if content[0] != TAG_JSON:
         return None
@@ -116,9 +115,9 @@ def json_text(content: bytes) -> str | None:
 
 
 def checked_json(raw: bytes) -> RawJson | None:
-    """Return the JSON text that bytes are, or None if this client would not store them as JSON.
+    """Return `raw` as validated JSON text, or None if this client would not store it as JSON.
 
-    Not every client is ours: nodes take whatever is marked as JSON, and it must harm nobody but its own reader.
+    Nodes accept anything that a client tags as JSON, so malformed content must affect only the readers of that value.
     """
     try:
         text = raw.decode()
@@ -135,7 +134,7 @@ def _utf8(text: str) -> bytes:
 
 
 def _check(value: Any, depth: int) -> None:
-    """Raise InvalidRequest unless `value` is made of what JSON gives back equal."""
+    """Raise InvalidRequest unless `value` survives a JSON round trip unchanged."""
     if isinstance(value, dict):
         _check_depth(depth)
         for key, element in value.items():
@@ -174,7 +173,7 @@ def _finite(text: str) -> float:
     return number
 
 
-# Integers are only looked at, never converted: they may be of any size.
+# This decoder only validates. It does not convert integers, so they may have any size.
 _looking = json.JSONDecoder(parse_int=len, parse_float=_finite, parse_constant=_refuse_constant)
 
 
@@ -189,10 +188,10 @@ def _checked_text(text: RawJson) -> bytes:
 
 
 def raw_json_at(text: str, at: int) -> tuple[RawJson, int]:
-    """Return the JSON value that begins at `text[at]`, as it is written there, and where it ends.
+    """Return the verbatim text of the JSON value that starts at `text[at]`, and the index at which it ends.
 
-    For whoever takes values out of a larger JSON text: what this returns is checked, and not parsed again when it is
-    stored.  Raises InvalidRequest.
+    Use this to extract values from a larger JSON document. The result is validated, and is not parsed again when it is
+    stored. Raises InvalidRequest.
     """
     try:
         value, end = _looking.raw_decode(text, at)

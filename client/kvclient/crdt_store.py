@@ -1,7 +1,7 @@
-"""Stores whose values merge: counters, sets, siblings.  Any replica takes an operation, also one that is cut off.
+"""Stores of CRDTs (counters, sets and siblings), where any replica accepts an operation, even during a partition.
 
-Decides: which operations are eventual, and what `update` replaces (R88, R89).  Leaves to others: what merging means
-(`kvnode.core.merging`), and strong operations, which are those of every store.
+This module chooses between the eventual and the strong path, and defines what `update` replaces (R88, R89). The merge
+rules are in `kvnode.core.model.crdt`.
 """
 
 from __future__ import annotations
@@ -26,25 +26,29 @@ from kvclient.wire.messages import ADD, CHECK_NONE, DELETE, PUT, REMOVE, Applied
 from kvclient.wire.values import NO_VERSION
 
 READ_AGE_S_MAX: Final = 30.0
-"""How long what `update` has read may be used: half of the least gc_grace.  Later it might bring back what a purge has
-forgotten (R88)."""
+"""Maximum age of the value read by `update` when its result is written: half of the minimum gc_grace.
+
+A later write could resurrect data that a purge has removed (R88).
+"""
 _TAKES: Final = {"counter": (PUT, DELETE, ADD), "set": (PUT, DELETE, ADD, REMOVE), "siblings": (PUT, DELETE)}
 _WORDS: Final = {PUT: "put", DELETE: "delete", ADD: "add", REMOVE: "remove"}
 
 
 class MergingStore(Store):
-    """The keys of a store whose type is "counter", "set" or "siblings"; `kv.store(name)` returns it.
+    """A store of CRDTs. `kv.store(name)` returns one if the store's type is "counter", "set" or "siblings".
 
     | type | value | add, remove | put, delete |
     |---|---|---|---|
-    | counter | an integer | any replica takes an `add` | strong: set it; what that had not seen counts after it |
-    | set | strings, sorted | any replica | any replica: replaces the elements that it shows |
-    | siblings | see `Item.siblings` | - | any replica: replaces what it shows |
+    | counter | an integer | any replica accepts `add` | strong; concurrent adds count on top of the new value |
+    | set | sorted strings | any replica | any replica; replaces the elements that this replica has |
+    | siblings | see `Item.siblings` | not supported | any replica; replaces the siblings that this replica has |
 
-    Operations on both sides of a partition all count.  An eventual one is sent once: if its answer is lost, that is
-    OutcomeUnknown, and it counts once or never.  With `consistency="strong"` or `operation_id` it goes through the
-    majority and counts exactly once; so does whatever has `etag` or `create`.  A counter at 0, and a set without
-    elements, is no key.  OperationRefused: the value would outgrow `merge_bytes_max`, or a counter 56 bits.
+    Operations on both sides of a network partition are all preserved. An eventual operation is sent only once: if its
+    reply is lost, the call raises `OutcomeUnknown`, and the operation is applied at most once. With
+    `consistency="strong"`, `operation_id`, `etag` or `create`, it goes through a majority and is applied exactly once.
+
+    A counter at 0 and an empty set read as missing keys. An operation raises `OperationRefused` if the value would
+    exceed `merge_bytes_max`, or a counter would exceed 56 bits.
     """
 
     def __init__(
@@ -64,29 +68,78 @@ class MergingStore(Store):
             )
 
     async def get(self, key: str, **options: Any) -> Item | None:
-        """Return the item of `key`, or None if it is absent, deleted or expired."""
+        """Read `key`, combining its siblings with the store's `merge` function if it has one.
+
+        Args:
+            key: The key, 1 to 1,024 bytes in UTF-8.
+            **options: As for `Store.get`.
+
+        Returns:
+            The item, or None if the key does not exist, has expired, or is a counter at 0 or an empty set.
+
+        Raises:
+            InvalidRequest: An argument is invalid.
+            KvError: The read failed, for example with `QuorumUnreachable` or `DeadlineExceeded`.
+        """
         item = await super().get(key, **options)
         return item and self._merged(item)
 
     def scan(self, prefix: str = "", **options: Any) -> AsyncIterator[Item]:
-        """Iterate over the items whose key begins with `prefix`; options as ever."""
+        """Iterate over the store's items in key order, combining siblings as `get` does.
+
+        Args:
+            prefix: Return only keys that start with this prefix.
+            **options: As for `Store.scan`.
+
+        Returns:
+            An asynchronous iterator of items.
+
+        Raises:
+            KvError: As for `Store.scan`.
+        """
         return (self._merged(item) async for item in super().scan(prefix, **options))
 
     def watch(self, key: str, *, timeout: float | None = None) -> AsyncIterator[Item | None]:
-        """Iterate over the states of `key`, as in every store."""
+        """Iterate over the states of `key` as `Store.watch` does, combining siblings as `get` does.
+
+        Args:
+            key: The key, 1 to 1,024 bytes in UTF-8.
+            timeout: Seconds allowed for each strong read that the watch makes. None uses the store's default.
+
+        Returns:
+            An endless asynchronous iterator of items, with None when the key does not exist.
+
+        Raises:
+            InvalidRequest: An argument is invalid.
+            KvError: No quorum replied within `timeout`; raised during iteration. It is safe to start a new watch.
+        """
         states = super().watch(key, timeout=timeout)
         return (item and self._merged(item) async for item in states)
 
     def _merged(self, item: Item) -> Item:
-        """Return an item with one value made of all."""
+        """Apply the user's merge function if the item has several siblings."""
         if self._merge_function is None or len(siblings := item.siblings) < 2:
             return item
         return item.showing(self._encode(self._merge_function(siblings)))
 
     async def put(self, key: str, value: Any, *, beside: bool = False, **options: Any) -> Item:
-        """Write `value` in the place of what stands there, and return the item that this made; options as ever.
+        """Replace the current value of `key` with `value`.
 
-        With `beside` it becomes one more sibling and replaces none, as if its writer had read nothing; it is eventual.
+        Args:
+            key: The key, 1 to 1,024 bytes in UTF-8.
+            value: An integer for a counter, a list of strings for a set, or any value for siblings.
+            beside: Add `value` as one more sibling and replace none. Such a write is always eventual.
+            **options: As for `Store.put`.
+
+        Returns:
+            The resulting item.
+
+        Raises:
+            EtagMismatch: The `etag` or `create` condition failed.
+            OperationRefused: The value would exceed its size limit.
+            InvalidRequest: An argument is invalid, or `value` does not suit the store's type.
+            OutcomeUnknown: The write may or may not have been applied.
+            KvError: The write was not applied, for example because of `QuorumUnreachable` or `DeadlineExceeded`.
         """
         if beside:
             read = encode(State(TAG_SIBLINGS, {}, {}))
@@ -97,7 +150,18 @@ class MergingStore(Store):
         return await self._operate(key, PUT, value, **options)
 
     async def delete(self, key: str, **options: Any) -> None:
-        """Delete `key`.  That it is absent already is no error; what others add at the same time stays."""
+        """Delete `key`. Concurrent additions survive, and deleting a missing key is not an error.
+
+        Args:
+            key: The key, 1 to 1,024 bytes in UTF-8.
+            **options: As for `Store.delete`.
+
+        Raises:
+            EtagMismatch: The `etag` condition failed.
+            InvalidRequest: An argument is invalid.
+            OutcomeUnknown: The write may or may not have been applied.
+            KvError: The write was not applied, for example because of `QuorumUnreachable` or `DeadlineExceeded`.
+        """
         if self._is_strong(**options):
             await super().delete(key, **{**options, "consistency": "strong"})
         else:
@@ -115,9 +179,27 @@ class MergingStore(Store):
         timeout: float | None = None,  # noqa: ASYNC109
         operation_id: str | OperationId | None = None,
     ) -> Item:
-        """Add an amount to a counter, or elements to a set, and return the item with the result.
+        """Add an amount to a counter, or elements to a set.
 
-        `ttl` is for a key that is absent; another keeps its expiry.
+        Args:
+            key: The key, 1 to 1,024 bytes in UTF-8.
+            amount: An integer for a counter; one string or an iterable of strings for a set.
+            least: Not supported for CRDTs; must be None.
+            consistency: "eventual", "quorum", "session" or "strong". None uses the store's default.
+            w: Number of replicas that must acknowledge the write, or "any" for one durable copy on any node.
+            ttl: Seconds until the key expires, or "never". Applies only if the key does not exist yet.
+            timeout: Seconds until the call gives up. None uses the store's default.
+            operation_id: Idempotency key; makes the write strong. Pass the id of an earlier call with the same
+                arguments to learn its outcome, or a new one from `kv.new_operation_id()`.
+
+        Returns:
+            The resulting item.
+
+        Raises:
+            OperationRefused: The value would exceed its size limit.
+            InvalidRequest: An argument is invalid, or does not suit the store's type.
+            OutcomeUnknown: The write may or may not have been applied.
+            KvError: The write was not applied, for example because of `QuorumUnreachable` or `DeadlineExceeded`.
         """
         if least is not None:
             raise InvalidRequest("least= needs a store of values: no replica knows what the others add at this moment")
@@ -136,7 +218,25 @@ class MergingStore(Store):
         timeout: float | None = None,  # noqa: ASYNC109
         operation_id: str | OperationId | None = None,
     ) -> Item:
-        """Remove elements of a set, and return the item with the others.  What is added at the same time stays."""
+        """Remove elements from a set. An element that is added concurrently stays in the set.
+
+        Args:
+            key: The key, 1 to 1,024 bytes in UTF-8.
+            elements: One string or an iterable of strings.
+            consistency: "eventual", "quorum", "session" or "strong". None uses the store's default.
+            w: Number of replicas that must acknowledge the write, or "any" for one durable copy on any node.
+            timeout: Seconds until the call gives up. None uses the store's default.
+            operation_id: Idempotency key; makes the write strong. Pass the id of an earlier call with the same
+                arguments to learn its outcome, or a new one from `kv.new_operation_id()`.
+
+        Returns:
+            The item with the remaining elements.
+
+        Raises:
+            InvalidRequest: An argument is invalid, or the store does not hold sets.
+            OutcomeUnknown: The write may or may not have been applied.
+            KvError: The write was not applied, for example because of `QuorumUnreachable` or `DeadlineExceeded`.
+        """
         what = _elements(elements)
         return await self._operate(
             key, REMOVE, what, consistency=consistency, w=w, timeout=timeout, operation_id=operation_id
@@ -153,10 +253,29 @@ class MergingStore(Store):
         timeout: float | None = None,  # noqa: ASYNC109
         operation_id: str | OperationId | None = None,
     ) -> Item:
-        """Replace the value of `key` by `function(value)`, and return the item that this made.
+        """Replace the value of `key` with `function(value)`.
 
-        Of siblings it replaces exactly what was read, at any replica: what others write at the same time stays beside
-        it.  Otherwise, and with `operation_id`, it is strong, as in every store.
+        In a siblings store, any replica accepts the write, and it replaces exactly the siblings that were read;
+        concurrent writes remain as further siblings. For counters and sets, with strong consistency, or with
+        `operation_id`, this behaves like `Store.update`.
+
+        Args:
+            key: The key, 1 to 1,024 bytes in UTF-8.
+            function: Computes the new value from the current one. It must not have side effects.
+            default: A copy of this is passed to `function` if the key does not exist.
+            r: Number of replicas to read from, raised to what the consistency level requires.
+            ttl: Seconds until the key expires, or "never". None uses the store's default.
+            timeout: Seconds until the call gives up. None uses the store's default.
+            operation_id: Idempotency key, as for `Store.update`; makes the update strong.
+
+        Returns:
+            The resulting item.
+
+        Raises:
+            OperationRefused: The value would exceed its size limit.
+            InvalidRequest: An argument is invalid, or reading the siblings and running `function` took more than 30 s.
+            OutcomeUnknown: The write may or may not have been applied.
+            KvError: The write was not applied, for example because of `QuorumUnreachable` or `DeadlineExceeded`.
         """
         if self._settings.type != "siblings" or self._is_strong(operation_id=operation_id):
             return await super().update(
@@ -174,7 +293,7 @@ class MergingStore(Store):
         timeout = min(left_s, self._timeout_s if timeout is None else timeout)
         return await self._operate(key, PUT, value, ttl=ttl, timeout=timeout, read=encode(state))
 
-    # -- arguments
+    # -- helpers
 
     async def _operate(
         self,
@@ -232,7 +351,7 @@ class MergingStore(Store):
         operation_id: str | OperationId | None = None,
         **others: Any,
     ) -> bool:
-        """Return whether only the register may write this; `others` have no say."""
+        """Return whether a put or delete with these options must take the strong path; `others` are ignored."""
         is_checked = create or etag is not None or operation_id is not None
         return (
             is_checked or self._settings.type == "counter" or self._plans.write_of(consistency, concurrency, w).strong
@@ -240,5 +359,5 @@ class MergingStore(Store):
 
 
 def _elements(given: Iterable[str]) -> list[str]:
-    """Return elements of a set as a list; one may stand for itself."""
+    """Return set elements as a list, treating a string as one element."""
     return [given] if isinstance(given, str) else list(given)

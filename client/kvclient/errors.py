@@ -1,8 +1,7 @@
-"""The whole error tree on one page: what a caller may catch, and whether the operation took effect.
+"""The exceptions that the client raises.
 
-Each class has a wire `code`, an `outcome` ("applied", "not applied" or "unknown": R21) and `retryable` (the same call
-may succeed later without a change by the caller).  When in doubt the outcome is "unknown": a timeout is never called a
-failure.
+Each has a wire `code`, an `outcome` ("applied", "not applied" or "unknown"; R21) and a `retryable` flag. If there is
+any doubt, the outcome is "unknown": a write that timed out is never reported as not applied.
 """
 
 from __future__ import annotations
@@ -14,10 +13,13 @@ from kvclient.item import Item
 
 
 class EtagMismatch(KvError):
-    """A first-write lost: the key's current version is not the ETag's, or the key to be created exists.
+    """A conditional write failed: the key's ETag is not the expected one, or a key to be created already exists.
 
-    `key` says which, as the call has named it; `current` is the item that stands there now, or None if the key is
-    absent.  Not applied.
+    The write was not applied.
+
+    Attributes:
+        current: The key's current item, or None if the key does not exist.
+        key: The key whose condition failed, in the form in which it was passed to the call.
     """
 
     code = "etag-mismatch"
@@ -29,9 +31,12 @@ class EtagMismatch(KvError):
 
 
 class OperationRefused(KvError):
-    """What stands under the key does not allow the operation: an `add` found no integer, or its sum is out of bounds.
+    """The key's current value does not allow the operation, so it was not applied.
 
-    `current` is the item that stands there now, or None if the key is absent.  Not applied.
+    For example, `add` found a value that is not an integer, or the sum would be out of bounds.
+
+    Attributes:
+        current: The key's current item, or None if the key does not exist.
     """
 
     code = "operation-refused"
@@ -42,7 +47,11 @@ class OperationRefused(KvError):
 
 
 class LockNotAcquired(KvError):
-    """Somebody else has held a lock for as long as this call would wait; `current` is the item that says who."""
+    """Another client held the lock for the whole time that `Store.lock` was allowed to wait.
+
+    Attributes:
+        current: The lock's item, whose value identifies the holder, or None if the holder is not known.
+    """
 
     code = "lock-not-acquired"
     retryable = True
@@ -53,11 +62,14 @@ class LockNotAcquired(KvError):
 
 
 class OutcomeUnknown(KvError):
-    """The operation may have been applied, or may still be, until a later one settles it.
+    """The write may or may not have been applied, and may still be applied until a later operation resolves it.
 
-    Ask again with `operation_id=error.operation_id`: the same operation is never applied twice.  `operation_id` is
-    empty for an eventual write, which is not sent again by itself (R25).  `retryable` is False if it is too late: no
-    node can tell any more, and asking again changes nothing.
+    To find out, repeat the call with `operation_id=error.operation_id`. An operation is never applied twice.
+
+    Attributes:
+        operation_id: The id to retry with. It is empty for eventual writes and for `atomically`, which have none.
+        retryable: False if repeating the call cannot determine the outcome, for example because it is too late and the
+            nodes no longer have a record of the operation.
     """
 
     code = "outcome-unknown"
@@ -71,62 +83,70 @@ class OutcomeUnknown(KvError):
 
 
 class QuorumUnreachable(KvError):
-    """Too few replicas of the key are connected; nothing was sent.  Not applied."""
+    """Too few replicas of the key are reachable to form a quorum. The operation was not applied."""
 
     code = "quorum-unreachable"
     retryable = True
 
 
 class Overloaded(KvError):
-    """A queue, a window or a disk is at its bound, so the request was refused at once.  Not applied."""
+    """A queue, a request limit or a disk is full, so the request was rejected at once. It was not applied."""
 
     code = "overloaded"
     retryable = True
 
 
 class DeadlineExceeded(KvError):
-    """The time was up before anything that could take effect was sent.  Not applied."""
+    """The timeout expired before the operation could take effect. It was not applied."""
 
     code = "deadline-exceeded"
     retryable = True
 
 
 class ClockSkew(KvError):
-    """The node's clock is too far from the others', so it takes no eventual write (R2-R4).  Not applied."""
+    """The node rejected a write because its clock differs too much from the other nodes' clocks. It was not applied."""
 
     code = "clock-skew"
     retryable = True
 
 
 class AccessDenied(KvError):
-    """The user as whom this client came may not do this, here or at any node.  Not applied."""
+    """The authenticated user is not allowed to perform the operation, on any node. It was not applied."""
 
     code = "denied"
 
 
 class NotConnected(KvError):
-    """No node could be reached, or what was reached is no node of this cluster, or too old for what is asked.  Not
-    applied."""
+    """No usable node could be reached. The operation was not applied.
+
+    This includes a closed client, a peer that is not a node of this cluster, and nodes that are too old to support the
+    operation.
+
+    Attributes:
+        all_refused: True if connecting failed because every address refused the TCP connection, which usually means
+            that no node is running there.
+    """
 
     code = "not-connected"
     retryable = True
 
 
 class InternalError(KvError):
-    """A node failed while it worked on the request, which is a defect of the node: its log has the traceback.
+    """A node hit an internal error while it processed the request; its log has the traceback.
 
-    Also raised for a request on which two connections have died: it is not carried to a third node, for it may be what
-    ends them.  Not applied; a write that may have been applied is OutcomeUnknown instead.
+    Also raised if two connections broke while the request was pending. The client then does not try a third node,
+    because the request may be what crashes them. The operation was not applied; a write that may have been applied
+    raises `OutcomeUnknown` instead.
     """
 
     code = "internal"
 
 
 class ConfigError(KvError, ValueError):
-    """A configuration value is wrong; the message names the key, the value and the mend.  Nothing was started."""
+    """A configuration file or value is invalid; the message names it and the remedy. Nothing was started."""
 
     code = "config"
 
 
 BY_CODE: dict[str, type[KvError]] = {error.code: error for error in KvError.__subclasses__()}
-"""Wire code -> class."""
+"""Maps each wire error code to its exception class."""

@@ -1,11 +1,10 @@
-"""Whether the keys of a store can be read and written with a quorum now, from what the nodes say about each other.
+"""Determines from the nodes' status reports whether every partition currently has a quorum.
 
-Decides: a partition has its quorum if some node that serves, and that this client can reach, is connected to enough of
-the partition's owners (itself included), and suspects none of these.  That is what a coordinator needs (section 2 of
-the protocol).  Leaves to others: asking the nodes (`Kv.health`).
+A partition has a quorum if a serving node that this client can reach is connected to enough of the partition's replicas
+(counting itself) and does not suspect them. That is what a coordinator needs (section 2 of the protocol).
 
-Caveat: it is a picture of a moment.  A node that died less than a second ago may still count, unless somebody knows
-better (a local cluster's supervisor does); an operation then finds out.
+The result can be slightly stale. A node that died less than a second ago may still be counted, unless the caller knows
+its state from another source, such as the supervisor of a local cluster.
 """
 
 from __future__ import annotations
@@ -18,25 +17,25 @@ from kvclient.net.routing import Table
 SERVING = "serving"
 UP = "up"
 UNREACHABLE = "unreachable"
-"""Says nothing of itself to this client; others may reach it all the same."""
+"""State of a node that did not reply to this client. Other nodes may still be able to reach it."""
 
 
 class Health(NamedTuple):
-    """The answer of `Kv.health`."""
+    """The result of `Kv.health`."""
 
     ok: bool
-    """True if every partition has its quorum."""
+    """True if every partition has a quorum."""
     partitions: int
     without_quorum: int
-    """Partitions in which some store asked for has no quorum."""
+    """Number of partitions in which at least one of the checked stores has no quorum."""
     nodes: Mapping[str, str]
-    """The state of every node, by name: "serving", "joining", "draining" or "unreachable"."""
+    """The state of each node, by name: "serving", "joining", "draining" or "unreachable"."""
     reason: str
-    """One sentence; "" if all is well."""
+    """Why the cluster is unhealthy; "" if it is healthy."""
 
 
 def evaluate(table: Table, stores: Sequence[str], stats: Mapping[str, Mapping[str, Any]]) -> Health:
-    """Return the health of some stores, given what each node says about itself (`Kv.status`)."""
+    """Compute the health of `stores` from the status of each node, as returned by `Kv.status`."""
     nodes = {name: str(stats.get(name, {}).get("state", UNREACHABLE)) for name in table.names}
     gone = {index for index, name in enumerate(table.names) if nodes[name] not in (SERVING, UNREACHABLE)}
     views = [
@@ -56,7 +55,7 @@ def evaluate(table: Table, stores: Sequence[str], stats: Mapping[str, Mapping[st
 
 
 def _view(table: Table, stats: Mapping[str, Any], index: int) -> set[int]:
-    """Return the numbers of the nodes that a node can work with, its own among them."""
+    """Return the indices of the nodes that a node reports as up, including its own."""
     peers = stats.get("peers")
     if not isinstance(peers, dict):
         return {index}

@@ -1,7 +1,6 @@
-"""What a read, a write or a lost check gives back: one key's value with its version and times.
+"""`Item`: a key's value with its version and timestamps.
 
-Decides: the fields that users see, and that decoding waits until somebody looks: a client that puts ten thousand items
-a second looks at few of them.  Leaves to others: the layout (`wire.values`) and the meaning of content (`content`).
+Values are decoded lazily, because a client that writes ten thousand items a second inspects few of them.
 """
 
 from __future__ import annotations
@@ -28,9 +27,10 @@ _UNDECODED: Final = object()
 
 
 class Item:
-    """One value of a key as it was read or written.  Frozen; two items are equal if key and version are.
+    """One value of a key with its version and timestamps, as returned by reads and writes.
 
-    Made by this package only.  `value` is decoded at the first look and kept: do not change a list or dict in place.
+    Items are immutable, and are equal if their keys and versions are equal. Only the client creates them. `value` is
+    decoded on first access and cached, so do not modify a returned list or dict in place.
     """
 
     __slots__ = ("_content", "_created_ms", "_expires_ms", "_explain", "_key", "_state", "_value", "_version")
@@ -45,7 +45,7 @@ class Item:
         explain: Mapping[str, Any] | None = None,
         state: bytes = b"",
     ) -> None:
-        """`state`: what replicas hold of a value that merges; then `content` is what that shows."""
+        """Create an item. For a CRDT, `state` is the encoded state and `content` is the value derived from it."""
         self._state = state
         self._key = key
         self._version = version
@@ -57,14 +57,15 @@ class Item:
 
     @property
     def key(self) -> str:
-        """The key, without its store."""
+        """The key, without the store name."""
         return self._key
 
     @property
     def value(self) -> Any:
-        """What was stored: `bytes`, or the value of the JSON text.  None for an item of `scan(values=False)`.
+        """The stored value: `bytes` or the decoded JSON. None for an item from `scan(values=False)`.
 
-        Raises KvError for a value that another client marked as JSON and that is none: see `raw`.
+        Raises:
+            KvError: Another client stored content that cannot be decoded. It may still be available as `raw`.
         """
         if self._value is _UNDECODED:
             self._value = contents.decode(self._content) if self._content else None
@@ -72,67 +73,79 @@ class Item:
 
     @property
     def state(self) -> bytes:
-        """What replicas hold of a value that merges (`wire.merged`); otherwise empty."""
+        """The encoded CRDT state of a counter, a set or siblings. Empty for other values."""
         return self._state
 
     def showing(self, content: bytes) -> Item:
-        """Return this item with another value: one that was made of its siblings."""
+        """Return a copy of this item with a different value, such as one sibling or the result of merging them.
+
+        Args:
+            content: The new value, encoded by `kvclient.content.encode`.
+
+        Returns:
+            An item with the same key, version and timestamps.
+        """
         times = self._expires_ms, self._created_ms
         return Item(self._key, self._version, content, *times, self._explain, self._state)
 
     @property
     def siblings(self) -> list[Any]:
-        """The values that clients of a store of siblings have written at the same time, the latest last; usually one.
-        Of other stores the value itself."""
+        """The concurrently written values of a key in a siblings store, latest last; usually there is one.
+
+        For other stores, a list that contains only `value`.
+        """
         return [each.value for each in self.apart()]
 
     def apart(self) -> list[Item]:
-        """Return an item for each of the `siblings`, with its text or bytes as they are stored; usually this one."""
+        """Split this item into one item per sibling, which gives access to the `text` and `raw` of each.
+
+        Returns:
+            The items, in the order of `siblings`. For other stores, a list that contains only this item.
+        """
         if not self._state or self._state[0] != TAG_SIBLINGS:
             return [self]
         return [self.showing(content) for content in decode(self._state).value]
 
     @property
     def text(self) -> str | None:
-        """The JSON text exactly as it is stored (see `RawJson`), or None if `bytes` are stored."""
+        """The JSON text exactly as stored (see `RawJson`), or None if the value is `bytes`."""
         return contents.json_text(self._content) if self._content else None
 
     @property
     def is_json(self) -> bool:
-        """True if JSON is stored, False for `bytes`, and for an item of `scan(values=False)`."""
+        """True if the value is JSON. False for `bytes`, and for an item from `scan(values=False)`."""
         return contents.is_json(self._content) if self._content else False
 
     @property
     def raw(self) -> bytes:
-        """What is stored, undecoded: the `bytes`, or the JSON text in UTF-8.  Empty for `scan(values=False)`."""
+        """The undecoded value: the `bytes`, or the JSON text in UTF-8. Empty for `scan(values=False)`."""
         return contents.payload(self._content) if self._content else b""
 
     @property
     def etag(self) -> str:
-        """The version as opaque, URL-safe text: give it to `put(etag=...)` to write only over this very value."""
+        """The version as an opaque, URL-safe string. Pass it to `put(etag=...)` for a compare-and-swap."""
         return format_etag(self._version)
 
     @property
     def version(self) -> Version:
-        """The 44 bytes that order the values of one key: the later value has the greater version."""
+        """The 44-byte version. Of two values of one key, the later has the greater version."""
         return self._version
 
     @property
     def expires_at(self) -> datetime | None:
-        """The moment (UTC) from which the key counts as absent, or None if it never expires."""
+        """The time (UTC) at which the key expires, or None if it never does."""
         return _EPOCH + timedelta(milliseconds=self._expires_ms) if self._expires_ms else None
 
     @property
     def created_at(self) -> datetime | None:
-        """The moment (UTC, server time) at which this value was written; None for an item of `scan(values=False)`."""
+        """The server time (UTC) at which this value was written. None for an item from `scan(values=False)`."""
         return _EPOCH + timedelta(milliseconds=self._created_ms) if self._created_ms else None
 
     @property
     def explain(self) -> Mapping[str, Any] | None:
-        """With `explain=True`: which replicas answered and what was repaired.  Otherwise None.
+        """For `get(explain=True)`, which replicas replied and what was repaired. Otherwise None.
 
-        An eventual write that lost against a later value at once carries `{"superseded": True}` here without being
-        asked.
+        As an exception, an eventual write that was immediately superseded by a newer value has `{"superseded": True}`.
         """
         return self._explain
 
@@ -154,12 +167,12 @@ class Item:
 
 
 def item_content(item: Item | None) -> bytes:
-    """Return what is stored, with its tag; empty if the key is absent."""
+    """Return the item's stored content, including its tag byte; empty if `item` is None."""
     return b"" if item is None else item._content
 
 
 def item_from_body(key: str, body: bytes, explain: Mapping[str, Any] | None = None) -> Item | None:
-    """Return the item that a record's body holds; None for an empty body or a tombstone (an absent key)."""
+    """Build an item from a record body. Return None for an empty body or a tombstone."""
     if body_is_absent(body):
         return None
     if body[BODY_HEADER_BYTES] > TAG_JSON:
@@ -169,7 +182,7 @@ def item_from_body(key: str, body: bytes, explain: Mapping[str, Any] | None = No
 
 
 def merged_item(key: str, body: bytes, explain: Mapping[str, Any] | None = None) -> Item:
-    """Return the item of a value that merges, also if that shows nothing: then 0, or no elements."""
+    """Build an item from the body of a CRDT. An empty CRDT gives the value 0 or no elements."""
     state = body[BODY_HEADER_BYTES:]
     shown = decode(state).value
     is_one_of_many = state[0] & ~EMPTY_CRDT == TAG_SIBLINGS

@@ -1,22 +1,23 @@
-"""Who asks: operation ids, and what this client still holds open on each key (R22-R24).
+"""Operation ids, and tracking of incomplete operations, for exactly-once writes as in RIFL (R22-R24).
 
-Decides: how an operation is named, and which *first open sequence* a strong mutation carries.  A node drops what it
-remembers of a series' operations below that and refuses them from then on, so one rule is absolute here:
-**it never passes an operation whose outcome somebody may still ask for.**
+Each strong write carries the *first incomplete sequence* of its series on its key. Nodes discard the outcomes of
+earlier sequences and reject them from then on. The invariant is therefore: **the first incomplete sequence never passes
+an operation whose outcome may still be queried.**
 
-- An operation is *open* on its name from the moment it gets its sequence until its outcome is definite.  What it
-  carries is the least open sequence of its series on its name, which is never above its own.
-- An operation that ends without a definite outcome (OutcomeUnknown, or a cancelled call that may have been sent) stays
-  open for ever, and its series is *retired*: later operations belong to a new series, so that one lost answer does
-  not make a busy key's window grow.  A retired series lives as long as its operations in flight, which keep it
-  honest.
-- An operation id that the caller names carries 0 there, "no news": the caller may name older ones later.
+- An operation is *incomplete* from the moment it gets its sequence until its outcome is definite. It carries the lowest
+  incomplete sequence of its series on its key, which is never above its own.
+- An operation that ends without a definite outcome (OutcomeUnknown, or cancelled after it may have been sent) stays
+  incomplete permanently, and its series is *retired*. Later operations use a new series, so that one lost reply does
+  not make a busy key's deduplication table grow. Operations still in flight keep using the retired series.
+- An operation with a caller-supplied id carries 0, which releases nothing, because the caller may supply older ids
+  later.
 
-And which attempt a call may claim to be.  A *first* attempt's refusals need no record and are believed (R17, R23), so
-"first" may be said only if nobody ever sent this id.  That is known of an id which this client issued and did not send
-(`IssuedIds`), as long as its caller keeps to `new_operation_id`'s rule; every other id is taken to have been sent.
+This module also determines a call's attempt number. The rejection of a *first* attempt is trusted without being
+recorded (R17, R23), so a call may claim to be the first only if its id was never sent. That is known only for ids that
+this client issued and has not sent (`IssuedIds`), provided that the caller follows the rule in `new_operation_id`.
+Every other id is assumed to have been sent.
 
-Memory: one entry for each key with an operation in flight, which the links bound, and what `IssuedIds` bounds.
+Memory use is one entry per key with an operation in flight, which the connections limit, plus the bounded `IssuedIds`.
 """
 
 from __future__ import annotations
@@ -38,15 +39,18 @@ _TIME_MS_MAX = 1 << 47
 
 
 class OperationId(NamedTuple):
-    """The name of one strong mutation, self-contained: any client, in any process, can ask for its outcome with it.
+    """The idempotency key of one strong write. Any client, in any process, can use it to query the outcome.
 
-    `series` (8 bytes) and `sequence` (1 to 2**63 - 1) say which operation; the times are server time in milliseconds,
-    part of the name, and decide until when it may run.  `part` is above 0 only in an id of `update`: which call it was
-    of those that shared the write.  `str(id)` is `"<series hex>/<sequence>/<issued>/<deadline>[/<part>]"`, and every
-    `operation_id=` takes either form.
+    `str(id)` is `"<series hex>/<sequence>/<issued>/<deadline>[/<part>]"`, and every `operation_id=` argument accepts
+    either form. An id must always be used with the same arguments. For resumable work with deterministic ids, save
+    `kv.new_operation_id(timeout=3600)` with the work, and use `id.with_sequence(n)` for its n-th write.
 
-    One id names one operation with one set of arguments.  Deterministic ids, for work that resumes: keep
-    `kv.new_operation_id(timeout=3600)` with the work, and name its n-th write `id.with_sequence(n)`.
+    Attributes:
+        series: Eight random bytes, shared by related operations.
+        sequence: The operation's number within the series, from 1 to 2**63 - 1.
+        issued_at_ms: Server time at which the id was issued, in milliseconds since 1970.
+        deadline_ms: Server time after which the operation can no longer be applied.
+        part: For an id from `update`, the call's position among those that were batched into one write; otherwise 0.
     """
 
     series: bytes
@@ -61,20 +65,34 @@ class OperationId(NamedTuple):
 
     @property
     def times(self) -> tuple[int, int]:
-        """Issue time and deadline."""
+        """The pair `(issued_at_ms, deadline_ms)`."""
         return self.issued_at_ms, self.deadline_ms
 
     def next(self) -> OperationId:
-        """Return the id under which an update goes on once this one was refused: everybody computes the same."""
+        """Derive the id with which `update` retries after the write under this id has conflicted.
+
+        Returns:
+            The next id of the chain. It is deterministic, so every client derives the same one.
+        """
         return self._replace(series=blake2b(str(self).encode(), digest_size=SERIES_BYTES).digest(), sequence=1)
 
     def with_sequence(self, sequence: int) -> OperationId:
-        """Return the id of another operation of the same series and times.  Raises InvalidRequest if out of range."""
+        """Derive the id of another operation with the same series and times.
+
+        Args:
+            sequence: The operation's number, from 1 to 2**63 - 1.
+
+        Returns:
+            The derived id.
+
+        Raises:
+            InvalidRequest: `sequence` is out of range.
+        """
         return operation_id_check(self._replace(sequence=sequence))
 
 
 def operation_id_of(given: str | OperationId) -> OperationId:
-    """Return the operation id that a caller gave in either form.  Raises InvalidRequest if it is none."""
+    """Parse and validate an operation id, given as a string or an object. Raises InvalidRequest."""
     if isinstance(given, OperationId):
         return operation_id_check(given)
     try:
@@ -87,7 +105,7 @@ def operation_id_of(given: str | OperationId) -> OperationId:
 
 
 def operation_id_check(operation: OperationId) -> OperationId:
-    """Return `operation` if each of its parts is within bounds.  Raises InvalidRequest otherwise."""
+    """Return `operation` if all of its fields are valid, otherwise raise InvalidRequest."""
     series, *numbers = operation
     if type(series) is not bytes or len(series) != SERIES_BYTES:
         raise InvalidRequest(f"the series {series!r:.80} of an operation id must be {SERIES_BYTES} bytes")
@@ -105,33 +123,33 @@ def operation_id_check(operation: OperationId) -> OperationId:
 
 
 class Series:
-    """A series of operations of one client, and what is open of it on each name."""
+    """Assigns sequence numbers to one client's operations, and tracks the incomplete ones per key."""
 
     def __init__(self) -> None:
         self.id = runtime.random_bytes(SERIES_BYTES)
         self._sequence = 0
-        # name -> its only open sequence, or several in rising order.  OrderedDict: its first key is found in O(1)
-        # however many were removed in front of it, which is not so for dict.
+        # Wire name -> its only incomplete sequence, or several in ascending order. Unlike a dict, an OrderedDict finds
+        # its first key in O(1) however many keys were removed before it.
         self._open: dict[bytes, int | OrderedDict[int, None]] = {}
 
     def begin(self, *names: bytes) -> int:
-        """Open the next operation, on each of these names, and return its sequence."""
+        """Assign the next sequence, mark it as incomplete on each of `names`, and return it."""
         self._sequence = sequence = self._sequence + 1
         for name in names:
             held = self._open.setdefault(name, sequence)
-            if held is not sequence:  # identity: setdefault gave back what it was given, or what stood there
+            if held is not sequence:  # identity test: setdefault returned an existing entry
                 if isinstance(held, int):
                     self._open[name] = held = OrderedDict({held: None})
                 held[sequence] = None
         return sequence
 
     def first_incomplete(self, name: bytes) -> int:
-        """Return the least open sequence on `name`; 0 if none is."""
+        """Return the lowest incomplete sequence on `name`, or 0 if there is none."""
         held = self._open.get(name, 0)
         return held if isinstance(held, int) else next(iter(held))
 
     def end(self, sequence: int, *names: bytes) -> None:
-        """Close an operation whose outcome is definite, on each of its names."""
+        """Mark an operation with a definite outcome as complete on each of `names`."""
         for name in names:
             held = self._open[name]
             if not isinstance(held, int):
@@ -142,16 +160,16 @@ class Series:
 
 
 class _Sent:
-    """What was sent of one issued id and those that `with_sequence` derives from it."""
+    """Tracks which sequences have been sent, for one issued id and the ids derived from it by `with_sequence`."""
 
     __slots__ = ("refused", "sent", "sent_up_to", "times")
 
     def __init__(self, times: tuple[int, int]) -> None:
         self.times = times
         self.sent_up_to = 0
-        """Each sequence up to this one counts as sent."""
+        """All sequences up to this one count as sent."""
         self.sent: set[int] = set()
-        self.refused: dict[int, int] = {}  # sequence -> its next attempt, if every one so far was refused for certain
+        self.refused: dict[int, int] = {}  # sequence -> next attempt, if all so far were definitely rejected
 
     def begin(self, sequence: int) -> int:
         attempt = self.refused.pop(sequence, 0)
@@ -164,7 +182,7 @@ class _Sent:
         sent = self.sent
         if sequence > self.sent_up_to:
             sent.add(sequence)
-        if len(sent) > SENT_MAX:  # forget which: what is not known to be unsent counts as sent
+        if len(sent) > SENT_MAX:  # compact the set; treating an unsent sequence as sent is safe
             self.sent_up_to = sorted(sent)[SENT_MAX // 2]
             self.sent = sent = {one for one in sent if one > self.sent_up_to}
         while self.sent_up_to + 1 in sent:
@@ -173,10 +191,11 @@ class _Sent:
 
 
 class IssuedIds:
-    """The operation ids that this client issued, and what it sent of them.
+    """Tracks the operation ids that this client issued, and which of them it has sent.
 
-    A call begins with attempt 1 if nobody sent its id, and goes on counting if every attempt so far was refused for
-    certain; anything else is 0, "others may have sent it".  Forgetting is safe: what is not known counts as sent.
+    A call starts at attempt 1 if its id was never sent, and continues the count if all earlier attempts were definitely
+    rejected. Otherwise its attempt is 0, which means that the id may have been sent. Eviction is safe, because an
+    unknown id counts as sent.
     """
 
     def __init__(self) -> None:
@@ -184,32 +203,32 @@ class IssuedIds:
         self._in_flight: dict[tuple[bytes, int], asyncio.Future[None]] = {}
 
     def note_issued(self, operation: OperationId) -> None:
-        """Remember a fresh id; the one that was not used for the longest time makes room."""
+        """Record a new id, evicting the least recently used one if the table is full."""
         if len(self._series) >= ISSUED_MAX:
             del self._series[next(iter(self._series))]
         self._series[operation.series] = _Sent(operation.times)
 
     def in_flight(self, operation: OperationId) -> asyncio.Future[None] | None:
-        """Return what ends with the call that is the only one to have sent this id, if one is under way.
+        """Return a future for the end of the call in flight that is this id's only sender, or None.
 
-        Wait for it: a second attempt beside it would make its refusals untrue.
+        The caller must wait for it, because a concurrent second attempt would invalidate that call's rejections.
         """
         return self._in_flight.get(operation[:2])
 
     def claim(self, operation: OperationId) -> bool:
-        """Return whether it is certain that nobody sent this id, if it never was a text.  It counts as sent now."""
+        """Mark the id as sent, and return whether it was certainly unused. Do not use for ids parsed from a string."""
         series = self._series.get(operation.series)
         return series is not None and series.times == operation.times and series.begin(operation.sequence) == 1
 
     def begin(self, operation: OperationId, *, is_text: bool) -> int:
-        """Return the attempt that a call starts with, or 0 if others may have sent this id.  It counts as sent now.
+        """Mark the id as sent, and return the call's first attempt number, or 0 if the id may have been sent before.
 
-        `is_text`: the id went through a text, which others may have read as well.
+        `is_text` means that the id was given as a string, which other clients may also have used.
         """
         series = self._series.pop(operation.series, None)
         if series is None:
             return 0
-        self._series[operation.series] = series  # now the last one to make room
+        self._series[operation.series] = series  # move it to the most recently used position
         if is_text or series.times != operation.times:
             series.refused.pop(operation.sequence, None)
             series.note_sent(operation.sequence)
@@ -220,7 +239,7 @@ class IssuedIds:
         return attempt
 
     def end(self, operation: OperationId, next_attempt: int) -> None:
-        """End a call that began with an attempt; `next_attempt` if all were refused for certain, else 0."""
+        """End a call for which `begin` returned an attempt. `next_attempt` is 0 unless all were definitely rejected."""
         self._in_flight.pop(operation[:2]).set_result(None)
         series = self._series.get(operation.series)
         if next_attempt and series is not None:

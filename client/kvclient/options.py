@@ -1,8 +1,8 @@
-"""What a caller may say, checked: keys, stores, consistency, quorums, times.  Nothing out of bounds is ever sent.
+"""Validation of call options, and their translation into request parameters (section 2 of the protocol).
 
-Decides: the bounds, which word wins (the call, then the store's defaults, then the client's, then the server's settings
-of the store) and what the words mean on the wire (section 2 of the protocol; R27: `r` and `w` are raised to what the
-consistency needs, never lowered).  Leaves to others: sending.
+An option is taken from the call, then from the store's defaults, then from the client's, and finally from the cluster's
+settings for the store. `r` and `w` are raised to what the consistency level requires, and never lowered (R27). Invalid
+values are rejected before anything is sent.
 """
 
 from __future__ import annotations
@@ -22,14 +22,14 @@ Ttl = float | Literal["never"]
 ANY: Literal["any"] = "any"
 NEVER: Literal["never"] = "never"
 ETAG_CHARS_MAX = 64
-"""An ETag has 59 characters; what is longer names no version and is a mismatch whatever it says."""
+"""A valid ETag has 59 characters, so a string longer than this limit is always a mismatch."""
 _NO_ETAG = "?"
 MAX_AGE_S_MAX = 86_400.0
 
 
 @dataclass(frozen=True, slots=True)
 class StoreSettings:
-    """What the cluster says about one store (WELCOME)."""
+    """The cluster's settings for one store, as sent in WELCOME."""
 
     replicas: int = 3
     q1: int = 2
@@ -43,24 +43,24 @@ class StoreSettings:
 
     @property
     def quorum(self) -> int:
-        """The replicas that a strong operation needs at most: to learn what stands, or to change it."""
+        """The most replicas that a strong operation needs: the larger of the prepare and accept quorums."""
         return max(self.q1, self.q2)
 
     @property
     def majority(self) -> int:
-        """The quorum of `consistency="quorum"`."""
+        """The number of replicas that `consistency="quorum"` requires."""
         return self.replicas // 2 + 1
 
 
 def parse_settings(stats: dict[str, Any]) -> StoreSettings:
-    """Return the settings that a WELCOME states for one store; what it does not state has its default."""
+    """Build a store's settings from its WELCOME entry, ignoring unknown fields and defaulting missing ones."""
     known = {field.name for field in fields(StoreSettings)}
     return StoreSettings(**{name: value for name, value in stats.items() if name in known})
 
 
 @dataclass(frozen=True, slots=True)
 class Options:
-    """Defaults for every call of a client or a store; None says nothing."""
+    """Default options of a client or a store; None means not set."""
 
     consistency: Consistency | None = None
     concurrency: Concurrency | None = None
@@ -72,29 +72,32 @@ class Options:
     max_age: float | None = None
 
     def over(self, wider: Options) -> Options:
-        """Return these options, completed by those of the client."""
+        """Return these options, with unset ones filled in from `wider`."""
         said = {field.name: getattr(self, field.name) for field in fields(self)}
         return replace(wider, **{name: value for name, value in said.items() if value is not None})
 
 
 class ReadPlan(NamedTuple):
-    """How a read is sent."""
+    """The parameters of a read: whether it is strong (0 or 1), and how many replicas to read."""
 
     strong: int
     r: int
 
     def serves(self, other: ReadPlan) -> bool:
-        """Return whether an answer to this read shows as much as one to `other`, or more."""
-        return self >= other and (self.r >= 0 or other.r <= 1)  # one replica may have answered a session alone
+        """Return whether a reply to this read is at least as consistent as `other` requires."""
+        return self >= other and (self.r >= 0 or other.r <= 1)  # a session read may come from one replica
 
 
 SESSION_READ = ReadPlan(1, -1)
-"""Strong, unless one replica contains all that the session has seen (R49)."""
+"""A session read: strong, unless a single replica has everything that the session has observed (R49)."""
 
 
 class WritePlan(NamedTuple):
-    """How a write is sent: `strong` as MUTATE with `strong_w` (0: the quorum), otherwise as WRITE with `w` (0: any), by
-    way of a stamp if it is to be repeated until it is acknowledged (`exactly_once`, R25)."""
+    """The parameters of a write.
+
+    A `strong` write is sent as `Mutate` with `strong_w` acknowledgements (0: the quorum). Any other is sent as `Write`
+    with `w` (0: any one copy); with `exactly_once` it first obtains a timestamp, so that it can be retried (R25).
+    """
 
     strong: bool
     first_write: bool
@@ -104,19 +107,19 @@ class WritePlan(NamedTuple):
 
 
 def plan_read(settings: StoreSettings, options: Options) -> ReadPlan:
-    """Return how a read with these options is sent.  Raises InvalidRequest."""
+    """Resolve `options` against the store's settings into the parameters of a read. Raises InvalidRequest."""
     consistency = _consistency(settings, options)
     r = settings.r if options.r is None else options.r
     _check_copies("r", r, settings.replicas)
     if consistency == "session" and options.r is None:
         return SESSION_READ
     if consistency in ("session", "strong"):
-        return ReadPlan(1, 0 if options.r is None else r)  # the store's r is for eventual reads
+        return ReadPlan(1, 0 if options.r is None else r)  # the store's r applies only to eventual reads
     return ReadPlan(0, max(r, settings.majority) if consistency == "quorum" else r)
 
 
 def plan_write(settings: StoreSettings, options: Options) -> WritePlan:
-    """Return how a write with these options is sent.  Raises InvalidRequest."""
+    """Resolve `options` against the store's settings into the parameters of a write. Raises InvalidRequest."""
     consistency = _consistency(settings, options)
     concurrency = settings.concurrency if options.concurrency is None else options.concurrency
     if concurrency not in ("last-write", "first-write"):
@@ -130,7 +133,7 @@ def plan_write(settings: StoreSettings, options: Options) -> WritePlan:
     if consistency == "quorum":
         copies = max(copies, settings.majority)
     first_write = concurrency == "first-write"
-    strong_w = 0 if options.w is None else copies  # the store's w is for eventual writes
+    strong_w = 0 if options.w is None else copies  # the store's w applies only to eventual writes
     once = options.exactly_once is None or options.exactly_once
     if not isinstance(once, bool):
         raise InvalidRequest(f"exactly_once must be True or False, not {once!r:.80}")
@@ -153,24 +156,24 @@ def _check_copies(name: str, copies: object, replicas: int) -> None:
 
 
 class Plans:
-    """How requests on one store are sent, by what its calls may say."""
+    """Computes and caches the read and write parameters of one store for the options of each call."""
 
     def __init__(self, settings: StoreSettings, options: Options) -> None:
-        """`options` are its defaults.  Raises InvalidRequest if they are out of bounds."""
+        """Validate the store's default `options`. Raises InvalidRequest."""
         self._settings = settings
         self._options = options
         self.read, self.write = plan_read(settings, options), plan_write(settings, options)
-        """Of calls that say nothing."""
-        self._reads: dict[str, ReadPlan] = {}  # no more than there are words for a consistency
+        """The plans for calls that specify no options."""
+        self._reads: dict[str, ReadPlan] = {}  # at most one entry per consistency level
         self._writes: dict[str, WritePlan] = {}
 
     def check_r(self, r: int | None) -> None:
-        """Raise InvalidRequest unless a read may say this `r`."""
+        """Raise InvalidRequest unless `r` is None or valid for this store."""
         if r is not None:
             plan_read(self._settings, Options(r=r))
 
     def read_of(self, consistency: Consistency | None, r: int | None) -> ReadPlan:
-        """Return how a read that says this is sent.  Raises InvalidRequest."""
+        """Return the plan for a read with these call options. Raises InvalidRequest."""
         if r is not None or not isinstance(consistency, str):
             return plan_read(self._settings, Options(consistency=consistency, r=r).over(self._options))
         plan = self._reads.get(consistency)
@@ -180,7 +183,7 @@ class Plans:
         return plan
 
     def write_of(self, consistency: Consistency | None, concurrency: Concurrency | None, w: Copies | None) -> WritePlan:
-        """Return how a write that says this is sent.  Raises InvalidRequest."""
+        """Return the plan for a write with these call options. Raises InvalidRequest."""
         if consistency is None and concurrency is None and w is None:
             return self.write
         if concurrency is not None or w is not None or not isinstance(consistency, str):
@@ -194,7 +197,7 @@ class Plans:
 
 
 def select_check(plan: WritePlan, etag: str | None, create: bool) -> int:
-    """Return which check a strong write makes: a first-write without an ETag creates.  Raises InvalidRequest."""
+    """Return the CHECK_* condition of a strong write; first-write without an ETag creates. Raises InvalidRequest."""
     if etag is not None:
         if create:
             raise InvalidRequest("create=True says that the key is absent, etag= that it is there: give one of them")
@@ -205,14 +208,14 @@ def select_check(plan: WritePlan, etag: str | None, create: bool) -> int:
 
 
 def etag_on_wire(etag: str | None) -> str:
-    """Return an ETag that is safe to send: one that cannot be parsed stays a mismatch, whatever it held."""
+    """Return an ETag that is safe to send. An oversized or non-ASCII one is replaced by one that never matches."""
     if etag is None:
         return ""
     return etag if len(etag) <= ETAG_CHARS_MAX and etag.isascii() else _NO_ETAG
 
 
 def parse_ttl_ms(ttl: Ttl) -> int:
-    """Return a time to live in milliseconds; 0 is never.  Raises InvalidRequest."""
+    """Convert a TTL to milliseconds; "never" becomes 0. Raises InvalidRequest."""
     if isinstance(ttl, str) and ttl == NEVER:
         return 0
     ms = seconds("ttl", ttl, TTL_MS_MAX / 1000) * 1000
@@ -220,21 +223,21 @@ def parse_ttl_ms(ttl: Ttl) -> int:
 
 
 def max_age_s_of(max_age: float | None) -> float:
-    """Return how old an answer may be, in seconds; 0 is not at all.  Raises InvalidRequest."""
+    """Validate `max_age` and return it in seconds; 0 disables the cache. Raises InvalidRequest."""
     return 0.0 if max_age is None or max_age == 0 else seconds("max_age", max_age, MAX_AGE_S_MAX)
 
 
 def seconds(name: str, given: object, most: float) -> float:
-    """Return a number of seconds above 0.  Raises InvalidRequest."""
+    """Validate the argument `name` as a number of seconds in (0, `most`] and return it. Raises InvalidRequest."""
     if isinstance(given, bool) or not isinstance(given, int | float):
         raise InvalidRequest(f"{name} must be a number of seconds, not {given!r:.80}")
-    if not 0 < given <= most:  # also refuses NaN
+    if not 0 < given <= most:  # also rejects NaN
         raise InvalidRequest(f"{name}={given} must be above 0 and at most {most:.15g} seconds")
     return float(given)
 
 
 def utf8(what: str, given: object) -> bytes:
-    """Return text as it is sent.  Raises InvalidRequest: nothing is ever converted from other types."""
+    """Encode a string as UTF-8. Raises InvalidRequest for invalid Unicode and for any other type."""
     if not isinstance(given, str):
         raise InvalidRequest(f"{what} must be str, not {given!r:.80}")
     try:
@@ -244,7 +247,7 @@ def utf8(what: str, given: object) -> bytes:
 
 
 def store_prefix(store: object) -> bytes:
-    """Return what the names of a store's keys begin with.  Raises InvalidRequest."""
+    """Return the prefix of a store's wire names: its name and a zero byte. Raises InvalidRequest."""
     raw = utf8("the name of a store", store)
     if not 0 < len(raw) <= STORE_BYTES_MAX:
         raise InvalidRequest(f"the name of a store must have 1 to {STORE_BYTES_MAX} bytes of UTF-8, not {len(raw)}")
@@ -254,7 +257,7 @@ def store_prefix(store: object) -> bytes:
 
 
 def key_bytes(key: object) -> bytes:
-    """Return a key in UTF-8.  Raises InvalidRequest."""
+    """Validate a key and encode it as UTF-8. Raises InvalidRequest."""
     raw = utf8("a key", key)
     if not 0 < len(raw) <= KEY_BYTES_MAX:
         raise InvalidRequest(f"a key must have 1 to {KEY_BYTES_MAX} bytes of UTF-8, not {len(raw)}: {key!r:.80}")
@@ -262,6 +265,6 @@ def key_bytes(key: object) -> bytes:
 
 
 def prefix_check(what: str, prefix: object) -> None:
-    """Raise InvalidRequest unless a scan may ask for this part of a key, which may be empty."""
+    """Raise InvalidRequest unless `prefix` is a valid key or empty; `what` names the argument."""
     if len(utf8(what, prefix)) > KEY_BYTES_MAX:
         raise InvalidRequest(f"{what} must have at most {KEY_BYTES_MAX} bytes of UTF-8: {prefix!r:.80}")

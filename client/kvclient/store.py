@@ -1,9 +1,6 @@
-"""One store of a cluster: every call that users make on keys.
+"""`Store`: the public operations on keys.
 
-Decides: what each call sends by default and what it gives back.  Leaves to others: bounds (`options`), the way to an
-answer (`mutations`, `retries`), and what takes many requests (`turns`, `scan`, `batches`).
-
-The fast path of `get` and `put` makes one future and no task, timer or further check beyond what its arguments need.
+The fast path of `get` and `put` creates one future, no task or timer, and validates only the arguments that are given.
 """
 
 from __future__ import annotations
@@ -60,27 +57,29 @@ T = TypeVar("T")
 
 
 class Store:
-    """The keys of one store, for any number of tasks.  Take it from `kv.store(name)`.
+    """A named keyspace. Get one from `kv.store(name)`; any number of tasks may share it.
 
-    Options; what a call does not say is taken from the store's defaults, the client's, the cluster's for the store:
+    An option that a call does not specify is taken from the store's defaults, then from the client's, and then from the
+    cluster's settings for the store. The options are:
 
-    - `consistency`: "eventual", "quorum" (eventual with r = w = majority), "session" (writes are strong, and reads
-      contain whatever this client, or this `kv.session`, has written or read before) or "strong".
-    - `concurrency`: "last-write" or "first-write".  A first-write, like any call with `etag=` or `create=True`, is
-      always strong; without an ETag it creates.
-    - `r`, `w`: how many replicas an eventual request waits for, 1 to N; `w="any"` is one durable copy anywhere.  They
-      are raised to what the consistency needs.  Writes take an `r` within these bounds as well, so that one set of
-      options serves all calls; only `update`, which reads, has a use for it.
-    - `ttl`: seconds until the key counts as absent, above 0, or "never".
-    - `timeout`: seconds until the call ends one way or the other, carried to the replicas.
-    - `exactly_once`: True (default) lets an eventual write be repeated until it is acknowledged, also by other nodes;
-      it has its effect once.  False saves its first round trip: a node that dies meanwhile makes it OutcomeUnknown.
-    - `max_age`: an item may come from this client's memory if it was asked for, or written, at most so many seconds
-      ago; calls for one key then share a request.  0 (default): always ask.
+    - `consistency`: "eventual"; "quorum" (eventual, with `r` and `w` set to a majority); "session" (writes are strong,
+      and reads reflect everything that this client or session has written or read); or "strong" (linearizable).
+    - `concurrency`: "last-write" or "first-write". A first-write is conditional: without an ETag it succeeds only if
+      the key does not exist. Like every write with `etag=` or `create=True`, it is always strong.
+    - `r`, `w`: the number of replicas that an eventual read or write waits for, from 1 to the replication factor.
+      `w="any"` accepts one durable copy on any node. Both are raised to what the consistency level requires. Writes
+      also accept `r`, so that one set of options suits all calls, but only `update` uses it.
+    - `ttl`: seconds until the key expires, greater than 0, or "never".
+    - `timeout`: seconds until the call gives up. The deadline is propagated to the replicas.
+    - `exactly_once`: if True (the default), an eventual write is retried, on other nodes if necessary, until it is
+      acknowledged, and takes effect once. False saves a round trip, but a node failure during the write then raises
+      `OutcomeUnknown`.
+    - `max_age`: a read may be served from this client's cache if the item was requested or written at most this many
+      seconds ago. Concurrent reads of one key then share a request. 0 (the default) bypasses the cache.
 
-    Every call may raise `InvalidRequest`, `NotConnected`, `QuorumUnreachable`, `Overloaded`, `DeadlineExceeded` (not
-    applied: see `KvError.outcome`), and every call with an effect `OutcomeUnknown`.  Cancelling a call is safe; what
-    was sent may still take effect.
+    Every call can raise `InvalidRequest`, `AccessDenied`, `NotConnected`, `QuorumUnreachable`, `Overloaded` or
+    `DeadlineExceeded`, all of which mean that it was not applied (see `KvError.outcome`). Every write can also raise
+    `OutcomeUnknown`. Cancelling a call is safe, but a write that was already sent may still be applied.
     """
 
     def __init__(
@@ -97,7 +96,7 @@ class Store:
         self._refresh()
 
     def _refresh(self) -> None:
-        """Compute again what follows from the cluster's settings.  Raises InvalidRequest for defaults out of bounds."""
+        """Recompute the defaults from the current routing table. Raises InvalidRequest if they are invalid."""
         self._table: Table = self._cluster.table
         options = self._options
         self._settings: StoreSettings = self._table.settings(self._name)
@@ -119,22 +118,22 @@ class Store:
 
     @property
     def is_configured(self) -> bool:
-        """True if the cluster's configuration names this store; any other has the settings of "default"."""
+        """True if the cluster's configuration names this store. Other stores have the settings of "default"."""
         return self._name in self._table.stores
 
     @property
     def type(self) -> str:
-        """What its values are: "value", or of a kind that merges (`MergingStore`)."""
+        """The type of the store's values: "value", or "counter", "set" or "siblings" for a `MergingStore`."""
         return self._settings.type
 
     @property
     def timeout_max(self) -> float:
-        """The longest `timeout` that the cluster takes, in seconds."""
+        """The longest `timeout` that the cluster accepts, in seconds."""
         return self._table.timeout_s_max
 
     @property
     def value_bytes_max(self) -> int:
-        """The bytes of the largest value that the cluster takes."""
+        """The size of the largest value that the cluster accepts, in bytes."""
         return self._table.value_bytes_max
 
     # -- reads
@@ -149,7 +148,24 @@ class Store:
         max_age: float | None = None,
         explain: bool = False,
     ) -> Item | None:
-        """Return the item of `key`, or None if it is absent, deleted or expired."""
+        """Read the item stored under `key`.
+
+        Args:
+            key: The key, 1 to 1,024 bytes in UTF-8.
+            consistency: "eventual", "quorum", "session" or "strong". None uses the store's default.
+            r: Number of replicas to read from, raised to what the consistency level requires.
+            timeout: Seconds until the call gives up. None uses the store's default.
+            max_age: Accept an item from this client's cache if it is at most this many seconds old. 0 bypasses the
+                cache.
+            explain: Bypass the cache, and report in `Item.explain` how the read was served.
+
+        Returns:
+            The item, or None if the key does not exist or has expired.
+
+        Raises:
+            InvalidRequest: An argument is invalid.
+            KvError: The read failed, for example with `QuorumUnreachable` or `DeadlineExceeded`.
+        """
         name = self._row_name(key)
         plan = self._plans.read if consistency is None and r is None else self._plans.read_of(consistency, r)
         timeout_s = self._timeout_s if timeout is None else self._checked_timeout(timeout)
@@ -162,7 +178,7 @@ class Store:
         else:
             answer = await retry.get(self._cluster, message, deadline_s)
         body = answer.body
-        if body:  # also a tombstone's: an eventual write of this client must not lose to a delete that it has seen
+        if body:  # includes tombstones: a later eventual write must be ordered after an observed delete
             self._seen.note(name, body_version(body))
         return item_from_body(key, body, answer.explanation if explain else None)
 
@@ -176,10 +192,25 @@ class Store:
         total_timeout: float | None = None,
         max_age: float | None = None,
     ) -> dict[str, Item | KvError | None]:
-        """Return for each key its item, None if it is absent, or the error of its read.
+        """Read several keys concurrently.
 
-        `timeout` is for each key, counted from its turn (128 are read at once); `total_timeout`, up to a day, ends all:
-        what was not read by then is DeadlineExceeded.  No order or common moment among the reads.
+        Up to 128 keys are read at once. The reads are independent and unordered; use `snapshot` for a consistent view.
+
+        Args:
+            keys: The keys to read. Duplicates are read once.
+            consistency: "eventual", "quorum", "session" or "strong". None uses the store's default.
+            r: Number of replicas to read from, raised to what the consistency level requires.
+            timeout: Seconds allowed for each key, counted from the start of its read.
+            total_timeout: Seconds allowed for the whole call, at most one day. Keys not read by then get
+                `DeadlineExceeded`.
+            max_age: Accept an item from this client's cache if it is at most this many seconds old. 0 bypasses the
+                cache.
+
+        Returns:
+            For each key, its item, None if the key does not exist, or the `KvError` with which its read failed.
+
+        Raises:
+            InvalidRequest: `keys` is a single string, or `total_timeout` is invalid.
         """
         next_timeout = self._timeouts(timeout, total_timeout)
 
@@ -198,19 +229,33 @@ class Store:
         complete: bool = False,
         timeout: float | None = None,
     ) -> AsyncIterator[Item]:
-        """Iterate over the items whose key begins with `prefix`, in key order, at most `limit`.
+        """Iterate over the store's items in key order.
 
-        `after`: only keys greater than this one, which need not exist: the last key of an earlier page.
+        By default the scan is eventually consistent: each partition is read page by page from one replica. A key that
+        exists throughout the scan is returned if that replica has it. A key that changes during the scan may be
+        returned with its old value, with its new value, or not at all. A replica that was down lacks recent writes
+        until it is repaired, and one that crashed may not know the outcome of its last writes. If a node fails, its
+        partitions continue on the next replica after the last key received.
 
-        It is *eventual*: each partition is read from one replica, page by page, while others write.  A key that stands
-        throughout is seen if that replica has it; what changes meanwhile is seen old, new or not at all.  When a node
-        is lost, its partitions go on at their next owner after the last key seen.  With `values=False` only `key` is
-        filled. `timeout` is for each page.
+        With `complete=True`, each partition is read from a read quorum, and keys on which the replicas disagree are
+        read strongly. This takes about twice the work.
 
-        A replica that was away lacks what was written meanwhile until it has been sent that, and one that was killed
-        may not know what became of the last writes before.  `complete`: each partition is read from as many replicas as
-        a strong read asks, and each key in which they differ strongly.  So what was acknowledged by a quorum before the
-        scan is there, for twice the work; without a quorum it ends with QuorumUnreachable.
+        Args:
+            prefix: Return only keys that start with this prefix.
+            after: Return only keys greater than this one, which need not exist. Pass the last key of a page to get the
+                next page.
+            values: If False, only `Item.key` is filled in.
+            limit: Maximum number of items. None means no limit.
+            complete: Include every write that a quorum acknowledged before the scan started.
+            timeout: Seconds allowed for each page. None uses the store's default.
+
+        Returns:
+            An asynchronous iterator of items.
+
+        Raises:
+            InvalidRequest: An argument is invalid. Raised at once; all other errors are raised during iteration.
+            QuorumUnreachable: `complete` is set and a partition has no read quorum.
+            KvError: A page could not be read, for example because of `NotConnected` or `DeadlineExceeded`.
         """
         timeout_s = self._timeout_s if timeout is None else self._checked_timeout(timeout)
         read = self._strong_reader(timeout_s) if complete else None
@@ -223,23 +268,44 @@ class Store:
         return partial(self.get_many, consistency="strong", r=copies, timeout=timeout_s, max_age=0)
 
     def watch(self, key: str, *, timeout: float | None = None) -> AsyncIterator[Item | None]:
-        """Iterate over the states of `key`: the item as it is now (None: absent), then each latest one, without end.
+        """Iterate over the states of `key`: first its current item, and then the latest item after each change.
 
-        States in between may be left out, the last one never is, and none is older than the one before.  (Only an
-        eventual write may be taken back, if the one replica that had it is out of reach for long.)  A change that the
-        replica asked has missed is found within 30 s.
+        Intermediate states may be skipped, but the latest is always delivered, and states never go back in time. The
+        one exception is an eventual write whose only replica stays unreachable for a long time. A change that the
+        watched replica has missed is detected within 30 s. The watch survives connection and node failures.
 
-        It outlives connections and nodes.  Only when no quorum answers within `timeout` it raises what a strong `get`
-        does: begin again, and nothing is lost.
+        Args:
+            key: The key, 1 to 1,024 bytes in UTF-8.
+            timeout: Seconds allowed for each strong read that the watch makes. None uses the store's default.
+
+        Returns:
+            An endless asynchronous iterator of items, with None when the key does not exist.
+
+        Raises:
+            InvalidRequest: An argument is invalid.
+            KvError: No quorum replied within `timeout`; raised during iteration. It is safe to start a new watch.
         """
         timeout_s = self._timeout_s if timeout is None else self._checked_timeout(timeout)
         name = self._row_name(key)
         return watch.watch(self._cluster, self._seen.note, key, name, timeout_s)
 
     async def explain(self, key: str, *, timeout: float | None = None) -> dict[str, Any]:  # noqa: ASYNC109
-        """Return where `key` lives, what each replica holds of it, and who would answer a read, and how.
+        """Report where `key` is stored, the state of each replica, and how a read would be served now.
 
-        Every replica is asked itself; of one that does not answer `error` says why.
+        Every replica is queried directly.
+
+        Args:
+            key: The key, 1 to 1,024 bytes in UTF-8.
+            timeout: Seconds until the call gives up. None uses the store's default.
+
+        Returns:
+            The report. `partition` and `preference` give the placement. `replicas` lists the state of each replica,
+            with the reason in `error` for one that did not reply, and `agree` is True if all replied and are equal.
+            `strong_read` describes what a strong read would do.
+
+        Raises:
+            InvalidRequest: An argument is invalid.
+            AccessDenied: The user is not allowed to inspect the key.
         """
         name = self._row_name(key)
         deadline_s = self._loop.time() + (self._timeout_s if timeout is None else self._checked_timeout(timeout))
@@ -263,11 +329,32 @@ class Store:
         exactly_once: bool | None = None,
         operation_id: str | OperationId | None = None,
     ) -> Item:
-        """Write `value` and return the item that it became.
+        """Store `value` under `key` and return the new item.
 
-        `etag`: only over that very version; `create`: only if the key is absent; EtagMismatch carries what stands
-        there. `operation_id`: ask for the outcome of an earlier call with the same arguments, or write under an id of
-        your own (`kv.new_operation_id()`); it takes the strong path.
+        Args:
+            key: The key, 1 to 1,024 bytes in UTF-8.
+            value: `bytes` or a JSON-compatible value.
+            etag: Write only if this is the key's current ETag.
+            create: Write only if the key does not exist.
+            consistency: "eventual", "quorum", "session" or "strong". None uses the store's default.
+            concurrency: "last-write" or "first-write". None uses the store's default.
+            r: Validated but unused, so that one set of options can be passed to reads and writes.
+            w: Number of replicas that must acknowledge the write, or "any" for one durable copy on any node.
+            ttl: Seconds until the key expires, or "never". None uses the store's default.
+            timeout: Seconds until the call gives up. None uses the store's default.
+            exactly_once: Whether an eventual write is retried safely after a failure (the default). False saves a round
+                trip, but a node failure then raises `OutcomeUnknown`.
+            operation_id: Idempotency key; makes the write strong. Pass the id of an earlier call with the same
+                arguments to learn its outcome, or a new one from `kv.new_operation_id()`.
+
+        Returns:
+            The item that was written, with its new ETag.
+
+        Raises:
+            EtagMismatch: The `etag` or `create` condition failed. `error.current` is the current item.
+            InvalidRequest: An argument is invalid, or the value is too large or cannot be serialized.
+            OutcomeUnknown: The write may or may not have been applied.
+            KvError: The write was not applied, for example because of `QuorumUnreachable` or `DeadlineExceeded`.
         """
         name = self._row_name(key)
         content = self._encode(value)
@@ -302,10 +389,29 @@ class Store:
         total_timeout: float | None = None,
         exactly_once: bool | None = None,
     ) -> dict[str, Item | KvError]:
-        """Put each key with its value, and return for each its item or its error.
+        """Write several keys concurrently.
 
-        `timeout` and `total_timeout` as for `get_many`.  Each key is a write of its own: some may be applied and others
-        not.
+        Each key is a separate write, so some may be applied and others not; use `transact` for an atomic write.
+
+        Args:
+            items: A mapping from keys to values.
+            create: Write each key only if it does not exist.
+            consistency: "eventual", "quorum", "session" or "strong". None uses the store's default.
+            concurrency: "last-write" or "first-write". None uses the store's default.
+            r: Validated but unused, so that one set of options can be passed to reads and writes.
+            w: Number of replicas that must acknowledge the write, or "any" for one durable copy on any node.
+            ttl: Seconds until the keys expire, or "never". None uses the store's default.
+            timeout: Seconds allowed for each key, counted from the start of its write.
+            total_timeout: Seconds allowed for the whole call, at most one day. Keys not started by then get
+                `DeadlineExceeded`.
+            exactly_once: Whether an eventual write is retried safely after a failure (the default). False saves a round
+                trip, but a node failure then raises `OutcomeUnknown`.
+
+        Returns:
+            For each key, the new item or the `KvError` with which its write failed.
+
+        Raises:
+            InvalidRequest: `items` is not a mapping, or `total_timeout` is invalid.
         """
         if not isinstance(items, Mapping):
             raise InvalidRequest(f"put_many takes a mapping of keys to values, not {items!r:.80}")
@@ -340,10 +446,27 @@ class Store:
         exactly_once: bool | None = None,
         operation_id: str | OperationId | None = None,
     ) -> None:
-        """Delete `key`.  That it is absent already is no error.
+        """Delete `key`. Deleting a missing key is not an error.
 
-        `etag`: only that very version, otherwise EtagMismatch with what stands there (None if absent).  A first-write
-        needs it; where first-write is only a default, a delete without `etag` is strong and unconditional.
+        Args:
+            key: The key, 1 to 1,024 bytes in UTF-8.
+            etag: Delete only if this is the key's current ETag.
+            consistency: "eventual", "quorum", "session" or "strong". None uses the store's default.
+            concurrency: "last-write" or "first-write". Passing "first-write" requires `etag`. If first-write is only
+                the store's default, a delete without `etag` is strong and unconditional.
+            r: Validated but unused, so that one set of options can be passed to reads and writes.
+            w: Number of replicas that must acknowledge the write, or "any" for one durable copy on any node.
+            timeout: Seconds until the call gives up. None uses the store's default.
+            exactly_once: Whether an eventual write is retried safely after a failure (the default). False saves a round
+                trip, but a node failure then raises `OutcomeUnknown`.
+            operation_id: Idempotency key; makes the write strong. Pass the id of an earlier call with the same
+                arguments to learn its outcome, or a new one from `kv.new_operation_id()`.
+
+        Raises:
+            EtagMismatch: The `etag` condition failed. `error.current` is the current item, or None if there is none.
+            InvalidRequest: An argument is invalid.
+            OutcomeUnknown: The write may or may not have been applied.
+            KvError: The write was not applied, for example because of `QuorumUnreachable` or `DeadlineExceeded`.
         """
         name = self._row_name(key)
         timeout_s = self._timeout_s if timeout is None else self._checked_timeout(timeout)
@@ -373,15 +496,31 @@ class Store:
         timeout: float | None = None,  # noqa: ASYNC109
         operation_id: str | OperationId | None = None,
     ) -> Item:
-        """Add `amount` to the integer under `key` (absent: 0), and return the item with the sum.
+        """Atomically add `amount` to the integer stored under `key`. A missing key counts as 0.
 
-        Strong whatever `consistency` says, counted once, and fast however many add to one key.  Of a key that is only
-        added to, and does not expire, no two adds of 1 are given the same sum: it may serve as an id.  For counters and
-        sets: `MergingStore`.  OperationRefused, and nothing is changed: the sum is below `least` or leaves 64 bits,
-        or no integer stands there.
+        The add is always strong, is applied exactly once, and stays fast under contention. If a key is changed only by
+        adding 1 and never expires, each call returns a different sum, which can serve as a unique id. For counter and
+        set stores, see `MergingStore.add`.
 
-        The value keeps the expiry that it has; `ttl` is for a key that is absent.  The item returned does not tell it.
-        `operation_id` as for `put`: who asks again is given the same sum.
+        Args:
+            key: The key, 1 to 1,024 bytes in UTF-8.
+            amount: A signed 64-bit integer.
+            least: Reject the add if the sum would be below this minimum.
+            consistency: Ignored, except by a `MergingStore`.
+            w: Number of replicas that must acknowledge the write, if more than the quorum.
+            ttl: Seconds until the key expires, or "never". Applies only if the key does not exist yet.
+            timeout: Seconds until the call gives up. None uses the store's default.
+            operation_id: Idempotency key, as for `put`. A retry returns the same sum.
+
+        Returns:
+            The item with the sum as its value. Its `expires_at` is not filled in.
+
+        Raises:
+            OperationRefused: The current value is not an integer, or the sum would be below `least` or overflow 64
+                bits. Nothing was changed.
+            InvalidRequest: An argument is invalid.
+            OutcomeUnknown: The write may or may not have been applied.
+            KvError: The write was not applied, for example because of `QuorumUnreachable` or `DeadlineExceeded`.
         """
         name = self._row_name(key)
         operand = add.operand_of(amount, least)
@@ -404,21 +543,50 @@ class Store:
         timeout: float | None = None,  # noqa: ASYNC109
         operation_id: str | OperationId | None = None,
     ) -> Item:
-        """Remove elements of a set: see `MergingStore`.  Any other store raises InvalidRequest."""
+        """Remove elements from a set. Only a store of type "set" supports this; see `MergingStore.remove`.
+
+        Args:
+            key: The key, 1 to 1,024 bytes in UTF-8.
+            elements: One string or an iterable of strings.
+            consistency: "eventual", "quorum", "session" or "strong". None uses the store's default.
+            w: Number of replicas that must acknowledge the write, or "any" for one durable copy on any node.
+            timeout: Seconds until the call gives up. None uses the store's default.
+            operation_id: Idempotency key; makes the write strong. Pass the id of an earlier call with the same
+                arguments to learn its outcome, or a new one from `kv.new_operation_id()`.
+
+        Returns:
+            The item with the remaining elements.
+
+        Raises:
+            InvalidRequest: The store does not hold sets, or an argument is invalid.
+            OutcomeUnknown: The write may or may not have been applied.
+            KvError: The write was not applied, for example because of `QuorumUnreachable` or `DeadlineExceeded`.
+        """
         raise InvalidRequest(f"store {self._name!r} holds no sets: name one that does, such as 'sets', or use update()")
 
     def lock(
         self, key: str, *, ttl: float, wait: float | None = None, value: Any = None
     ) -> AbstractAsyncContextManager[lock.Lease]:
-        """Hold a lock, which one client at a time can: `async with kv.lock("leader", ttl=5) as lease`.
+        """Acquire a distributed lock: `async with kv.lock("leader", ttl=5) as lease`.
 
-        `ttl`: seconds after which it is free if its holder stands still, is cut off or has died; while he lives it is
-        renewed.  `wait`: how many seconds others may hold it before LockNotAcquired; None is for ever, 0 tries once.
-        Nobody stands in line.  `value` says who holds it: `watch(key)` tells the others, as {"token", "holder"}.
+        The lock is a lease that the client renews in the background. Waiters are not served in order. Check
+        `lease.lost` before each step that requires the lock, and use `lease.token` as a fencing token for what you
+        write; see `kvclient.Lease`.
 
-        Look at `lease.lost` before each step that only the holder may take, and let `lease.token` guard what he writes:
-        see `kvclient.Lease`.  Entering it may raise what a strong write does; then nothing is held for longer than
-        `ttl`.
+        Args:
+            key: The key that represents the lock.
+            ttl: Seconds after which the lock is released if its holder stalls, is cut off or dies.
+            wait: Seconds to wait while another client holds the lock. None waits indefinitely; 0 tries once.
+            value: Identifies the holder. Other clients can read or watch `key`, whose value is `{"token": ...,
+                "holder": value}`.
+
+        Returns:
+            A context manager that acquires the lock, provides the `Lease`, and releases the lock on exit.
+
+        Raises:
+            LockNotAcquired: Another client held the lock for all of `wait`.
+            InvalidRequest: An argument is invalid, `key` is the reserved key "lock-tokens", or the store holds CRDTs.
+            KvError: A strong write failed while acquiring. If the lock was taken regardless, it expires after `ttl`.
         """
         self._row_name(key)
         if self.type != "value":
@@ -442,22 +610,40 @@ class Store:
         timeout: float | None = None,  # noqa: ASYNC109
         operation_id: str | OperationId | None = None,
     ) -> Item:
-        """Replace the value of `key` by `function(value)`, and return the item that this made.
+        """Atomically replace the value of `key` with `function(value)`.
 
-        Reads strongly, applies, writes only over what was read, and begins again when another writer was faster, until
-        the deadline.  So `function` may run several times and must do nothing but compute; it runs on the event loop.
-        What it raises ends this call, and nothing is changed.  An absent key passes a copy of `default`.  The new value
-        has the expiry of `ttl` or the store's default, not the old one's. `r` is for the read.
+        This is a compare-and-swap loop: it reads the key strongly, calls `function`, writes the result if the key is
+        unchanged, and otherwise retries until the timeout. An exception from `function` propagates, and nothing is
+        changed.
 
-        Updates of one key that wait in one client are applied in turn to the value that is read and written once; up to
-        16,384 may wait, more are Overloaded.  The ETag of an item that a later update has changed since is a mismatch,
-        as always.
+        Concurrent updates of one key in the same client are applied in order and batched into one write. Only the last
+        item of a batch has the key's current ETag.
 
-        `operation_id` from OutcomeUnknown, with the same function: if that update was applied, the item as it stands
-        now is returned; if not, it never will be, and is made anew.  One of `kv.new_operation_id()` names this update
-        for whoever has to go on with it: however often it is asked for, it is applied once, or never (DeadlineExceeded)
-        when the time of its id is up.  What `function` raises is OutcomeUnknown then, unless the id is certainly new:
-        it may have met the value that this very update made.
+        Args:
+            key: The key, 1 to 1,024 bytes in UTF-8.
+            function: A plain function that computes the new value. It may run several times, on the client's event
+                loop, so it must not block or have side effects.
+            default: A copy of this is passed to `function` if the key does not exist.
+            r: Number of replicas to read from, if more than the quorum.
+            ttl: Seconds until the new value expires, or "never". None uses the store's default, not the old value's
+                expiry.
+            timeout: Seconds until the call gives up. None uses the store's default.
+            operation_id: Idempotency key, to be used with the same function. With the id from an `OutcomeUnknown`, the
+                call returns the key's current item if that update was applied; otherwise it cancels that update and
+                runs it again. With an id from `kv.new_operation_id()`, the update is applied at most once, however
+                often and by whichever process it is retried, and fails with `DeadlineExceeded` once the id has expired.
+
+        Returns:
+            The item that this update produced.
+
+        Raises:
+            DeadlineExceeded: The update could not be applied in time, for example because of repeated conflicts.
+            Overloaded: 16,384 updates of this key are already waiting in this client.
+            InvalidRequest: An argument is invalid, or the result of `function` cannot be stored.
+            OutcomeUnknown: The update may or may not have been applied. Also raised if `function` raises and
+                `operation_id` may have been used before, because `function` may have been given this update's own
+                result.
+            KvError: The write was not applied, for example because of `QuorumUnreachable` or `DeadlineExceeded`.
         """
         ttl_ms = self._ttl_ms if ttl is None else parse_ttl_ms(ttl)
         timeout_s = self._timeout_s if timeout is None else self._checked_timeout(timeout)
@@ -469,7 +655,7 @@ class Store:
         call = Update(key, self._row_name(key), function, default, self._encode, read, r, ttl_ms, timeout_s)
         try:
             return await update.run(self._cluster, self._turns.take, call, operation_id)
-        finally:  # others may have read what the function was given, and made what the item is a part of
+        finally:  # updates are batched across sessions, so take the observed version from the client
             if version := self._cluster.seen.version(call.name):
                 self._seen.note(call.name, version)
 
@@ -500,17 +686,33 @@ class Store:
         timeout: float | None = None,  # noqa: ASYNC109
         operation_id: str | OperationId | None = None,
     ) -> Item | dict[Any, Item | None] | None:
-        """Change one key, or several in a mapping of keys to operations, all or nothing; always strong.
+        """Apply operations to one or more keys atomically, with strong consistency.
+
+        For example::
 
             await kv.transact({"ada": Put(70, etag=ada.etag), "bob": Put(130), "old": Delete()})
 
-        Operations are `kvclient.Put`, `Delete`, `Add` (on one key alone) and `Check`, one or a list; those of a key run
-        in order, each on the result of the one before.  (store, key) names a key of another store.  At most 4,096, and
-        half as many bytes as a value may have if there are several keys.
+        The operations are `Put`, `Delete`, `Check` and, in single-key transactions only, `Add`. Those of one key run in
+        order, each on the result of the previous one. A transaction has at most 4,096 operations. If it has several
+        keys, its size is limited to half the maximum value size.
 
-        Returns the item that stands after it, None if that is a Delete; of a mapping one for each key that it changes.
-        EtagMismatch: a check of its `key` failed or an Add was refused, and nothing happened.  `operation_id` as for
-        `put`; of whoever asks so late that no node knows the versions any more, the items have no ETag.
+        Args:
+            key: One key, or a mapping from keys to their operations. In a mapping, a `(store, key)` tuple names a key
+                in another store.
+            operations: One operation or a list of them, if `key` is a single key.
+            timeout: Seconds until the call gives up. None uses the store's default.
+            operation_id: Idempotency key, as for `put`. If a retry comes so late that the nodes no longer know the
+                versions, the returned items have no ETag.
+
+        Returns:
+            For a single key, the resulting item, or None after a `Delete`. For a mapping, a dictionary with such a
+            result for each key that was changed.
+
+        Raises:
+            EtagMismatch: A condition failed or an `Add` was rejected, and nothing was changed. `error.key` is the key.
+            InvalidRequest: An argument is invalid.
+            OutcomeUnknown: The write may or may not have been applied.
+            KvError: The write was not applied, for example because of `QuorumUnreachable` or `DeadlineExceeded`.
         """
         if not isinstance(key, Mapping | str):
             raise InvalidRequest(
@@ -527,13 +729,25 @@ class Store:
         *,
         timeout: float | None = None,  # noqa: ASYNC109
     ) -> T:
-        """Run `await function(tx)` as one transaction over whatever keys it reads and writes, and return its result.
+        """Run `await function(tx)` as a serializable transaction, and return its result.
 
-        What it has read stands unchanged when its writes take effect, all at one moment; if others were faster it runs
-        again, until the deadline.  So it may run several times, and must do nothing but read and write with `tx`, a
-        `kvclient.Transaction`, and compute.  What it raises ends the call, and nothing is changed.
+        The transaction is optimistic. Its writes are committed atomically if nothing that it read has changed;
+        otherwise `function` runs again, until the timeout. An exception from `function` propagates, and nothing is
+        changed.
 
-        OutcomeUnknown cannot be asked for: a function that must know later writes a key of its own as well.
+        Args:
+            function: An async function that reads and writes through the `Transaction` passed to it. It may run several
+                times, so it must have no other side effects.
+            timeout: Seconds allowed for all runs together. None uses the store's default.
+
+        Returns:
+            The result of the run of `function` that committed.
+
+        Raises:
+            DeadlineExceeded: No run committed within `timeout`. Nothing was changed.
+            OutcomeUnknown: The commit may or may not have been applied. It has no operation id to retry with, so if you
+                need to find out later, have `function` also write a marker key.
+            KvError: A read or the commit failed. Nothing was changed.
         """
         tries = self._tries(timeout)
         try:
@@ -550,21 +764,31 @@ class Store:
             tries.end()
 
     async def snapshot(self, keys: Iterable[Key], *, timeout: float | None = None) -> dict[Key, Item | None]:  # noqa: ASYNC109
-        """Return for each key its item, None if it is absent, as they all stood at one moment; strong.
+        """Read several keys as of a single point in time, with strong consistency.
 
-        (store, key) names a key of another store.
+        Args:
+            keys: The keys to read. A `(store, key)` tuple names a key in another store.
+            timeout: Seconds until the call gives up. None uses the store's default.
+
+        Returns:
+            For each key, its item, or None if the key does not exist.
+
+        Raises:
+            DeadlineExceeded: The keys kept changing until the timeout.
+            InvalidRequest: `keys` is a single string, or an argument is invalid.
+            KvError: A read failed, for example with `QuorumUnreachable`.
         """
         listed = several(keys)
         return await self.atomically(lambda transaction: transaction.get_many(listed), timeout=timeout)
 
-    # -- arguments
+    # -- helpers
 
     def _tries(self, timeout: float | None) -> TxnRetryLoop:
         timeout_s = self._timeout_s if timeout is None else self._checked_timeout(timeout)
         return TxnRetryLoop(self._cluster, self._seen, self._part, timeout_s)
 
     def _part(self, said: Any, operations: Operations = ()) -> transactions.KeySteps:
-        """Return what a transaction does to one key, which may be one of another store.  Raises InvalidRequest."""
+        """Build a transaction's steps for one key, given as a string or as `(store, key)`. Raises InvalidRequest."""
         store, key = said if isinstance(said, tuple) and len(said) == 2 else (self._name, said)
         if store != self._name:
             other = Store(self._cluster, self._turns, store, self._cluster.options, self._seen)
@@ -588,7 +812,9 @@ class Store:
         return seconds("timeout", timeout, self._table.timeout_s_max)
 
     def _timeouts(self, timeout: float | None, total_timeout: float | None) -> Callable[[], float | None]:
-        """Return what gives the next call of a batch its timeout, or raises DeadlineExceeded when all time is up."""
+        """Return a function that gives the timeout of a batch's next call, or raises DeadlineExceeded if
+        none is left.
+        """
         if total_timeout is None:
             return lambda: timeout
         until_s = self._loop.time() + seconds("total_timeout", total_timeout, TOTAL_TIMEOUT_S_MAX)

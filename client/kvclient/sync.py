@@ -1,12 +1,13 @@
-"""The same interface without async: `with kvclient.sync.connect("127.0.0.1:7401") as kv: kv.put("k", 1)`.
+"""The blocking interface: `with kvclient.sync.connect("127.0.0.1:7401") as kv: kv.put("k", 1)`.
 
-Decides: how a plain program waits.  What calls mean, their options and their errors are those of `kvclient.Store`; only
-`connect` connects at once.  Leaves to others: where the work runs (`thread`).
+Calls, options and errors are the same as in `kvclient`, except that `connect` connects immediately. The work runs on an
+event loop in a background thread.
 
-Any number of threads may share a client.  So may the children of `os.fork` (multiprocessing, the workers of a web
-server or of a task queue): each makes connections of its own at its first call.
+Any number of threads may share a client. So may processes created by `os.fork` (multiprocessing, or the workers of a
+web server or a task queue); each opens its own connections on its first call.
 
-Caveat: do not call it on an event loop's thread, which it blocks, unless nothing else runs there (a notebook).
+Do not call this interface from a thread that runs an event loop, because it blocks that loop. That is harmless only if
+nothing else runs there, as in a notebook.
 """
 
 from __future__ import annotations
@@ -59,9 +60,38 @@ def connect(
     cache_bytes_max: int = BYTES_MAX,
     connect_timeout: float = aio.CONNECT_TIMEOUT_S,
 ) -> Kv:
-    """Connect to a cluster and return the client: close it, or use it in `with`.  Arguments as `kvclient.connect`.
+    """Connect to a cluster and return a blocking client.
 
-    Raises InvalidRequest, ConfigError or NotConnected.
+    The options from `consistency` to `max_age` become the defaults of every call; see `kvclient.Store`.
+
+    Args:
+        where: One or more "host:port" addresses, comma-separated or as an iterable, or the path of `cluster.toml`. One
+            reachable node is enough; the client discovers the others.
+        cluster: Expected cluster name. Nodes of any other cluster are rejected. Empty accepts any name.
+        ca: PEM file with the cluster's CA certificates; enables TLS. Defaults to `KVNODE_CA`.
+        cert: PEM file with the client certificate. Defaults to `KVNODE_CERT`.
+        key: PEM file with the private key of `cert`. Defaults to `KVNODE_KEY`.
+        token: Authentication token, as an alternative to `cert` and `key`. Defaults to `KVNODE_TOKEN`, or to the
+            contents of the file named by `KVNODE_TOKEN_FILE`.
+        consistency: Default consistency level: "eventual", "quorum", "session" or "strong".
+        concurrency: Default concurrency mode: "last-write" or "first-write".
+        r: Default number of replicas to read from.
+        w: Default number of replicas that must acknowledge a write, or "any".
+        ttl: Default time to live of written keys in seconds, or "never".
+        timeout: Default timeout of a call, in seconds.
+        exactly_once: Whether eventual writes are retried safely after a failure. True if not set.
+        max_age: Default maximum age of cached items, in seconds. If not set, reads bypass the cache.
+        cache_bytes_max: Size limit of the cache that serves reads with a `max_age`, in bytes.
+        connect_timeout: Seconds to keep trying to connect, which also covers a cluster that is still starting.
+
+    Returns:
+        The connected client. Use it in a `with` statement, or call `close`.
+
+    Raises:
+        InvalidRequest: An argument is invalid.
+        ConfigError: The cluster file, a certificate file or the token file is unreadable or invalid, or gevent or
+            eventlet has patched threads.
+        NotConnected: No node could be reached. The message has a reason for each address.
     """
     connecting = aio.connect(
         where,
@@ -88,12 +118,12 @@ def connect(
 def _waiting(
     call: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]], doc: str, *, has_effect: bool = False
 ) -> Callable[Concatenate[Any, P], T]:
-    """Return the method that takes the arguments of `call`, a method of the same store with async, and waits for it."""
+    """Return a blocking method that wraps the async method `call`, and has its signature and docstring."""
 
     @wraps(call, assigned=("__name__", "__qualname__", "__annotations__"))
     def wait(self: Store, /, *arguments: P.args, **options: P.kwargs) -> T:
         thread, store = self._here()
-        work: Coroutine[Any, Any, T] = getattr(store, call.__name__)(*arguments, **options)  # also what took its place
+        work: Coroutine[Any, Any, T] = getattr(store, call.__name__)(*arguments, **options)  # respects overrides
         return thread.run(work, options.get("timeout"), has_effect=has_effect)
 
     wait.__doc__ = doc
@@ -101,17 +131,20 @@ def _waiting(
 
 
 class Store:
-    """The keys of one store, without async: see `kvclient.Store` for what each call does, takes and raises."""
+    """A named keyspace with blocking calls. Get one from `kv.store(name)`; any number of threads may share it.
+
+    See `kvclient.Store` for the options and the errors that all calls have in common.
+    """
 
     def __init__(self, shared: Shared, find: Callable[[aio.Kv], AsyncStore]) -> None:
-        """`find` returns this store of a connected client; it is asked once in each process."""
+        """Create the wrapper. `find` returns the async store of a connected client, and is called once per process."""
         self._shared = shared
         self._find = find
         self._found: tuple[Thread, AsyncStore] | None = None
         self._here()
 
     def _here(self) -> tuple[Thread, AsyncStore]:
-        """Return the thread that works for this process, and this store there."""
+        """Return this process's background thread and the async store that lives on it."""
         thread = self._shared.here()
         if self._found is None or self._found[0] is not thread:
             self._found = thread, thread.call(lambda: self._find(thread.kv))
@@ -130,7 +163,7 @@ class Store:
 
     @property
     def timeout_max(self) -> float:
-        """The longest `timeout` that the cluster takes, in seconds."""
+        """The longest `timeout` that the cluster accepts, in seconds."""
         return self._here()[1].timeout_max
 
     get = _waiting(AsyncStore.get, "Return the item of `key`, or None if it is absent, deleted or expired.")
@@ -145,7 +178,26 @@ class Store:
         total_timeout: float | None = None,
         max_age: float | None = None,
     ) -> dict[str, Item | KvError | None]:
-        """Return for each key its item, None if it is absent, or the error of its read."""
+        """Read several keys concurrently.
+
+        Up to 128 keys are read at once. The reads are independent and unordered; use `snapshot` for a consistent view.
+
+        Args:
+            keys: The keys to read. Duplicates are read once.
+            consistency: "eventual", "quorum", "session" or "strong". None uses the store's default.
+            r: Number of replicas to read from, raised to what the consistency level requires.
+            timeout: Seconds allowed for each key, counted from the start of its read.
+            total_timeout: Seconds allowed for the whole call, at most one day. Keys not read by then get
+                `DeadlineExceeded`.
+            max_age: Accept an item from this client's cache if it is at most this many seconds old. 0 bypasses the
+                cache.
+
+        Returns:
+            For each key, its item, None if the key does not exist, or the `KvError` with which its read failed.
+
+        Raises:
+            InvalidRequest: `keys` is a single string, or `total_timeout` is invalid.
+        """
         listed = several(keys)  # a generator must run on the caller's thread
         thread, store = self._here()
         found = store.get_many(
@@ -163,7 +215,34 @@ class Store:
         complete: bool = False,
         timeout: float | None = None,
     ) -> Iterator[Item]:
-        """Iterate over the items whose key begins with `prefix`, in key order: an eventual view."""
+        """Iterate over the store's items in key order.
+
+        By default the scan is eventually consistent: each partition is read page by page from one replica. A key that
+        exists throughout the scan is returned if that replica has it. A key that changes during the scan may be
+        returned with its old value, with its new value, or not at all. A replica that was down lacks recent writes
+        until it is repaired, and one that crashed may not know the outcome of its last writes. If a node fails, its
+        partitions continue on the next replica after the last key received.
+
+        With `complete=True`, each partition is read from a read quorum, and keys on which the replicas disagree are
+        read strongly. This takes about twice the work.
+
+        Args:
+            prefix: Return only keys that start with this prefix.
+            after: Return only keys greater than this one, which need not exist. Pass the last key of a page to get the
+                next page.
+            values: If False, only `Item.key` is filled in.
+            limit: Maximum number of items. None means no limit.
+            complete: Include every write that a quorum acknowledged before the scan started.
+            timeout: Seconds allowed for each page. None uses the store's default.
+
+        Returns:
+            An iterator of items.
+
+        Raises:
+            InvalidRequest: An argument is invalid. Raised at once; all other errors are raised during iteration.
+            QuorumUnreachable: `complete` is set and a partition has no read quorum.
+            KvError: A page could not be read, for example because of `NotConnected` or `DeadlineExceeded`.
+        """
         thread, store = self._here()
 
         def scanned() -> AsyncIterator[Item]:
@@ -172,12 +251,29 @@ class Store:
         return self._chunks(thread, thread.call(scanned))
 
     def watch(self, key: str, *, timeout: float | None = None) -> Iterator[Item | None]:
-        """Iterate over the states of `key`: the item as it is now (None: absent), then each latest one, without end."""
+        """Iterate over the states of `key`: first its current item, and then the latest item after each change.
+
+        Intermediate states may be skipped, but the latest is always delivered, and states never go back in time. The
+        one exception is an eventual write whose only replica stays unreachable for a long time. A change that the
+        watched replica has missed is detected within 30 s. The watch survives connection and node failures.
+
+        Args:
+            key: The key, 1 to 1,024 bytes in UTF-8.
+            timeout: Seconds allowed for each strong read that the watch makes. None uses the store's default.
+
+        Returns:
+            An endless iterator of items, with None when the key does not exist.
+
+        Raises:
+            InvalidRequest: An argument is invalid.
+            KvError: No quorum replied within `timeout`; raised during iteration. It is safe to start a new watch.
+        """
         thread, store = self._here()
         return self._chunks(thread, thread.call(lambda: store.watch(key, timeout=timeout)), 1)
 
     def _chunks(self, thread: Thread, items: AsyncIterator[T], count: int = CHUNK) -> Iterator[T]:
-        while chunk := thread.run(next_chunk(items, count)):  # holds `self`: a client that nobody holds closes itself
+        # This generator keeps `self` alive; an unreferenced client would close itself.
+        while chunk := thread.run(next_chunk(items, count)):
             yield from chunk
 
     explain = _waiting(
@@ -227,17 +323,60 @@ class Store:
         timeout: float | None = None,
         operation_id: str | OperationId | None = None,
     ) -> Any:
-        """Change one key, or several in a mapping of keys to operations, all or nothing."""
+        """Apply operations to one or more keys atomically, with strong consistency.
+
+        For example::
+
+            kv.transact({"ada": Put(70, etag=ada.etag), "bob": Put(130), "old": Delete()})
+
+        The operations are `Put`, `Delete`, `Check` and, in single-key transactions only, `Add`. Those of one key run in
+        order, each on the result of the previous one. A transaction has at most 4,096 operations. If it has several
+        keys, its size is limited to half the maximum value size.
+
+        Args:
+            key: One key, or a mapping from keys to their operations. In a mapping, a `(store, key)` tuple names a key
+                in another store.
+            operations: One operation or a list of them, if `key` is a single key.
+            timeout: Seconds until the call gives up. None uses the store's default.
+            operation_id: Idempotency key, as for `put`. If a retry comes so late that the nodes no longer know the
+                versions, the returned items have no ETag.
+
+        Returns:
+            For a single key, the resulting item, or None after a `Delete`. For a mapping, a dictionary with such a
+            result for each key that was changed.
+
+        Raises:
+            EtagMismatch: A condition failed or an `Add` was rejected, and nothing was changed. `error.key` is the key.
+            InvalidRequest: An argument is invalid.
+            OutcomeUnknown: The write may or may not have been applied.
+            KvError: The write was not applied, for example because of `QuorumUnreachable` or `DeadlineExceeded`.
+        """
         thread, store = self._here()
         work = store.transact(key, operations, timeout=timeout, operation_id=operation_id)
         return thread.run(work, timeout, has_effect=True)
 
     def atomically(self, function: Callable[[Transaction], T], *, timeout: float | None = None) -> T:
-        """Run `function(tx)` as one transaction over whatever keys it reads and writes, and return its result.
+        """Run `function(tx)` as a serializable transaction, and return its result.
 
-        It runs on the caller's thread, perhaps several times, so it must do nothing else.
+        The transaction is optimistic. Its writes are committed atomically if nothing that it read has changed;
+        otherwise `function` runs again, until the timeout. An exception from `function` propagates, and nothing is
+        changed.
+
+        Args:
+            function: A plain (not async) function that reads and writes through the `Transaction` passed to it. It runs
+                on the caller's thread, possibly several times, so it must have no other side effects.
+            timeout: Seconds allowed for all runs together. None uses the store's default.
+
+        Returns:
+            The result of the run of `function` that committed.
+
+        Raises:
+            DeadlineExceeded: No run committed within `timeout`. Nothing was changed.
+            OutcomeUnknown: The commit may or may not have been applied. It has no operation id to retry with, so if you
+                need to find out later, have `function` also write a marker key.
+            KvError: A read or the commit failed. Nothing was changed.
         """
-        if iscoroutinefunction(function):  # else it would never begin, and nobody be told
+        if iscoroutinefunction(function):  # its body would silently never run
             raise InvalidRequest("atomically() of kvclient.sync takes a plain function: write def, and no await")
         thread, store = self._here()
         tries = thread.call(lambda: store._tries(timeout))
@@ -252,18 +391,51 @@ class Store:
                     if thread.run(tries.commit(), timeout, has_effect=True):
                         return result
         finally:
-            with suppress(NotConnected):  # a client that is closed has no turns, and what ended the call says more
+            with suppress(NotConnected):  # a closed client holds no locks, and the original error matters more
                 thread.call(tries.end)
 
     def snapshot(self, keys: Iterable[Key], *, timeout: float | None = None) -> dict[Key, Item | None]:
-        """Return for each key its item, None if it is absent, as they all stood at one moment; strong."""
+        """Read several keys as of a single point in time, with strong consistency.
+
+        Args:
+            keys: The keys to read. A `(store, key)` tuple names a key in another store.
+            timeout: Seconds until the call gives up. None uses the store's default.
+
+        Returns:
+            For each key, its item, or None if the key does not exist.
+
+        Raises:
+            DeadlineExceeded: The keys kept changing until the timeout.
+            InvalidRequest: `keys` is a single string, or an argument is invalid.
+            KvError: A read failed, for example with `QuorumUnreachable`.
+        """
         listed = several(keys)  # a generator must run on the caller's thread
         thread, store = self._here()
         return thread.run(store.snapshot(listed, timeout=timeout), timeout)
 
     @contextmanager
     def lock(self, key: str, *, ttl: float, wait: float | None = None, value: Any = None) -> Iterator[Lease]:
-        """Hold a lock, which one client at a time can: `with kv.lock("leader", ttl=5) as lease`."""
+        """Acquire a distributed lock: `with kv.lock("leader", ttl=5) as lease`.
+
+        The lock is a lease that the client renews in the background. Waiters are not served in order. Check
+        `lease.lost` before each step that requires the lock, and use `lease.token` as a fencing token for what you
+        write; see `kvclient.Lease`.
+
+        Args:
+            key: The key that represents the lock.
+            ttl: Seconds after which the lock is released if its holder stalls, is cut off or dies.
+            wait: Seconds to wait while another client holds the lock. None waits indefinitely; 0 tries once.
+            value: Identifies the holder. Other clients can read or watch `key`, whose value is `{"token": ...,
+                "holder": value}`.
+
+        Returns:
+            A context manager that acquires the lock, provides the `Lease`, and releases the lock on exit.
+
+        Raises:
+            LockNotAcquired: Another client held the lock for all of `wait`.
+            InvalidRequest: An argument is invalid, `key` is the reserved key "lock-tokens", or the store holds CRDTs.
+            KvError: A strong write failed while acquiring. If the lock was taken regardless, it expires after `ttl`.
+        """
         thread, store = self._here()
         held = thread.call(lambda: store.lock(key, ttl=ttl, wait=wait, value=value))
         lease = thread.run(_entered(held), has_effect=True)
@@ -274,30 +446,87 @@ class Store:
 
 
 class Transaction:
-    """What the function of `Store.atomically` reads and writes with: see `kvclient.Transaction`."""
+    """The handle through which the function passed to `Store.atomically` reads and writes keys.
+
+    Writes are buffered, and committed after the function returns. This is the blocking form of `kvclient.Transaction`.
+    """
 
     def __init__(self, thread: Thread, transaction: AsyncTransaction) -> None:
         self._thread = thread
         self._there = transaction
 
     def store(self, name: str) -> Transaction:
-        """Return the same transaction for the keys of another store."""
+        """Return a view of this transaction that accesses another store.
+
+        Args:
+            name: The name of the other store.
+
+        Returns:
+            A `Transaction` whose reads and writes are committed together with those of this one.
+        """
         return Transaction(self._thread, self._there.store(name))
 
     def get(self, key: str, *, check: bool = True) -> Item | None:
-        """Return the item of `key`, or None if it is absent."""
+        """Read `key` with strong consistency.
+
+        Repeated reads return the same item. If this transaction has written the key, the written value is returned,
+        without an ETag.
+
+        Args:
+            key: The key, 1 to 1,024 bytes in UTF-8.
+            check: If False, the commit does not validate this read, so other clients may change the key in the
+                meantime. This avoids contention on keys that are read often and changed rarely.
+
+        Returns:
+            The item, or None if the key does not exist.
+
+        Raises:
+            InvalidRequest: An argument is invalid, or the transaction has ended.
+            KvError: The read failed. Let the error propagate out of the transaction function.
+        """
         return self._thread.run(self._there.get(key, check=check))
 
     def get_many(self, keys: Iterable[Key], *, check: bool = True) -> dict[Key, Item | None]:
-        """Return for each key what `get` does; an error of one ends all."""
+        """Read several keys concurrently, as `get` does.
+
+        Args:
+            keys: The keys to read.
+            check: If False, the commit does not validate these reads.
+
+        Returns:
+            For each key, its item, or None if the key does not exist.
+
+        Raises:
+            InvalidRequest: An argument is invalid, or the transaction has ended.
+            KvError: One of the reads failed. Let the error propagate out of the transaction function.
+        """
         return self._thread.run(self._there.get_many(several(keys), check=check))
 
     def put(self, key: str, value: Any, *, ttl: Ttl | None = None) -> None:
-        """Write `value` over what this transaction has read, else over anything."""
+        """Buffer a write of `value` to `key`, to be applied at commit.
+
+        If the transaction has read the key, the commit requires it to be unchanged. Otherwise the write is
+        unconditional.
+
+        Args:
+            key: The key, 1 to 1,024 bytes in UTF-8.
+            value: `bytes` or a JSON-compatible value.
+            ttl: Seconds until the key expires, or "never". None uses the store's default.
+
+        Raises:
+            InvalidRequest: An argument is invalid, or the transaction has ended.
+        """
         self._thread.call(lambda: self._there.put(key, value, ttl=ttl))
 
     def delete(self, key: str) -> None:
-        """Delete `key`.  That it is absent already is no error."""
+        """Buffer a deletion of `key`, to be applied at commit. Deleting a missing key is not an error.
+
+        Args:
+            key: The key, 1 to 1,024 bytes in UTF-8.
+
+        Raises:
+            InvalidRequest: An argument is invalid, or the transaction has ended.
+        """
         self._thread.call(lambda: self._there.delete(key))
 
 
@@ -310,14 +539,15 @@ async def _left(context: AbstractAsyncContextManager[Any]) -> None:
 
 
 class Session(Store):
-    """What belongs together, such as all that one person does: see `kvclient.Session`.
+    """A sequence of operations with read-your-writes and monotonic reads; the blocking form of `kvclient.Session`.
 
-    A child of `os.fork` does not know what was seen after the session was made: take the `token` there.
+    A process created by `os.fork` does not inherit what the session has observed since it was created. Pass `token` to
+    the child instead.
     """
 
     @property
     def token(self) -> str:
-        """What this session has seen, as text: `kv.session(token)` goes on from there, in any process."""
+        """The session's state as a string of less than 2.5 KB. `kv.session(token)` resumes it in any process."""
         thread, session = self._here()
         return thread.call(lambda: cast(aio.Session, session).token)
 
@@ -335,9 +565,30 @@ class Session(Store):
         max_age: float | None = None,
         merge: Callable[[list[Any]], Any] | None = None,
     ) -> Store:
-        """Return the store `name` with defaults of its own.  Raises InvalidRequest.
+        """Return a handle for the store `name`, with its own default options.
 
-        `merge`, for a store of siblings, runs on the client's thread and must not block.
+        A store does not need to be created first.
+
+        Args:
+            name: The store's name: 1 to 128 bytes in UTF-8, without NUL.
+            consistency: Default consistency level: "eventual", "quorum", "session" or "strong".
+            concurrency: Default concurrency mode: "last-write" or "first-write".
+            r: Default number of replicas to read from.
+            w: Default number of replicas that must acknowledge a write, or "any".
+            ttl: Default time to live of written keys in seconds, or "never".
+            timeout: Default timeout of a call, in seconds.
+            exactly_once: Whether eventual writes are retried safely after a failure. True if not set.
+            max_age: Default maximum age of cached items, in seconds. If not set, reads bypass the cache.
+            merge: For a siblings store, a function that reduces concurrently written values (latest last) to one.
+                Without it, `Item.value` is the latest sibling. The function runs on the client's background thread and
+                must not block.
+
+        Returns:
+            The store. Options that are None are inherited from the client, and then from the cluster's settings for the
+            store.
+
+        Raises:
+            InvalidRequest: The name or an option is invalid, or `merge` is given for a store without siblings.
         """
         options: dict[str, Any] = {"consistency": consistency, "concurrency": concurrency, "r": r, "w": w}
         options |= {"ttl": ttl, "timeout": timeout, "exactly_once": exactly_once, "max_age": max_age, "merge": merge}
@@ -346,14 +597,48 @@ class Session(Store):
 
 
 class Kv(Session):
-    """A connected client, and its store "default".  Made by `connect`; any number of threads may share it."""
+    """A connected blocking client, which is also the store "default".
+
+    Create one with `connect`. Any number of threads may share it.
+    """
 
     def session(self, token: str | None = None) -> Session:
-        """Return a new session, or one that goes on where another gave its `token`."""
+        """Start a new session, or resume one from its token.
+
+        Args:
+            token: The `Session.token` of an earlier session, from any process. An invalid or outdated token is not an
+                error; it only makes more reads strong.
+
+        Returns:
+            The session, which is also its store "default".
+
+        Raises:
+            InvalidRequest: `token` is not a string.
+        """
         return Session(self._shared, cache(lambda kv: kv.session(token)))
 
     def new_operation_id(self, *, timeout: float | None = None) -> OperationId:
-        """Return a fresh id for a mutation that may have to be asked for again."""
+        """Create an idempotency key for a write that may have to be retried, possibly by another process.
+
+        Pass the id, or `str(id)`, as `operation_id=`. Save the string before you make the call. The write can be
+        applied until `timeout` seconds from now. Its outcome can be queried for one more minute, unless a thousand
+        other clients have changed the key since.
+
+        When this client receives the id object itself, it knows that the id is unused, so a rejection is definite. For
+        that to hold, do not use the string form until the first call has ended or its process has exited. A call with
+        the string form counts as a retry: if it is rejected, an earlier call may still be applied, so it raises
+        `OutcomeUnknown`.
+
+        Args:
+            timeout: Seconds during which the write can be applied. None uses the client's default timeout.
+
+        Returns:
+            The new id.
+
+        Raises:
+            NotConnected: No node is connected, so the cluster's time is unknown.
+            InvalidRequest: `timeout` is invalid.
+        """
         thread = self._shared.here()
         return thread.call(lambda: thread.kv.new_operation_id(timeout=timeout))
 
@@ -361,12 +646,32 @@ class Kv(Session):
     status = _waiting(aio.Kv.status, "Return for each node, by name, what it says about itself.")
 
     def health(self, stores: Iterable[str] = (aio.DEFAULT_STORE,), *, timeout: float = aio.HEALTH_TIMEOUT_S) -> Health:
-        """Return whether every key of these stores can be read and written with a quorum now."""
+        """Check whether every key of the given stores currently has a quorum for reads and writes.
+
+        This queries every node, so do not call it before each request; cache the result for a second.
+
+        Args:
+            stores: Names of the stores to check.
+            timeout: Seconds to wait for the nodes. A node that does not reply in time counts as unreachable.
+
+        Returns:
+            The verdict, with the state of each node.
+
+        Raises:
+            AccessDenied: The user is not allowed to query node status.
+            InvalidRequest: `timeout` is invalid.
+        """
         thread = self._shared.here()
         return thread.run(thread.kv.health(list(stores), timeout=timeout), timeout)
 
     def close(self) -> None:
-        """Close every connection and end the thread.  Calls of other threads end as lost.  Idempotent."""
+        """Close all connections and stop the background thread. Calling it again has no effect.
+
+        Calls in flight on other threads fail with `NotConnected` or `OutcomeUnknown`.
+
+        Raises:
+            InvalidRequest: It was called from a function passed to `update`.
+        """
         self._shared.close()
 
     def __enter__(self) -> Kv:

@@ -1,14 +1,12 @@
-"""Where the work of the client without async runs: on one event loop, on a thread of its own, in each process.
+"""Runs the async client for `kvclient.sync` on an event loop in a background thread, one per process.
 
-Decides: how long a caller waits, and what a process does with a client that it got from its parent.
-
-- A call ends by itself when its time is up, for that is what happens on the loop.  So its caller waits for the loop as
-  long as the loop turns, and gives up on one that has been held, or has gone, for `HELD_S` beyond the call's time.
-- After `os.fork` the child has the parent's client, but not its thread.  It makes a thread and connections of its own
-  at its first call.  What it inherited is left as it is, for the parent goes on with it: sockets, operation ids, and
-  the poll that both share.
-- What is under way when a client is closed ends as lost.  One that nobody holds any more closes itself, and none keeps
-  the process alive.
+- Timeouts are enforced on the loop, so the caller keeps waiting as long as the loop is responsive. It gives up only if
+  the loop is blocked or gone for `HELD_S` after the call's timeout.
+- After `os.fork`, the child has the parent's client but not its thread, so it starts its own thread and connections on
+  its first call. It leaves the inherited sockets, operation ids and shared poller untouched, because the parent still
+  uses them.
+- Closing a client fails the calls in flight. An unreferenced client closes itself, and no client keeps the process
+  alive.
 """
 
 from __future__ import annotations
@@ -34,7 +32,7 @@ T = TypeVar("T")
 
 
 class Thread:
-    """A connected client on a thread of its own."""
+    """A background thread with an event loop and a connected async client."""
 
     def __init__(self, connecting: Connecting) -> None:
         _check_threads()
@@ -45,7 +43,7 @@ class Thread:
         self._thread = threading.Thread(target=self._serve, name="kvclient", daemon=True)
         try:
             self._thread.start()
-        except RuntimeError as error:  # too many, or the interpreter ends
+        except RuntimeError as error:  # too many threads, or the interpreter is shutting down
             self._loop.close()
             raise NotConnected(f"no thread could be started for the client: {error}") from error
 
@@ -60,9 +58,10 @@ class Thread:
             raise
 
     def run(self, work: Coroutine[Any, Any, T], timeout: object = None, *, has_effect: bool = False) -> T:
-        """Run `work` on the loop and return its result.  Interrupting the caller cancels the work.
+        """Run `work` on the loop and return its result. Interrupting the caller cancels the work.
 
-        `timeout` is when it should end by itself; `has_effect` says what it is called if that cannot be waited for.
+        `timeout` is the time within which `work` should end by itself. If the loop is unresponsive after that, this
+        raises OutcomeUnknown if `has_effect` is set, and DeadlineExceeded otherwise.
         """
         try:
             self._check_caller()
@@ -90,17 +89,17 @@ class Thread:
         return self.run(called())
 
     def stop(self) -> None:
-        """Close the client, let what is under way end, and end the thread.  Idempotent."""
+        """Close the client, and wait up to `CLOSE_S` for pending calls and the thread to end. Idempotent."""
         if sys.is_finalizing():
-            return  # the thread does not run any more, and the system closes the connections
+            return  # the thread no longer runs, and the operating system closes the connections
         self._check_caller()
         self.leave()
         self._thread.join(CLOSE_S)
 
     def leave(self) -> None:
-        """Let the thread close the client and end, without waiting for it."""
+        """Signal the thread to close the client and exit, without waiting for it."""
         if sys.is_finalizing() or self._process != os.getpid():
-            return  # the thread does not run, or belongs to the parent
+            return  # the thread is not running, or belongs to the parent process
         with self._lock:
             was_stopped, self._is_stopped = self._is_stopped, True
         if not was_stopped:
@@ -123,7 +122,7 @@ class Thread:
             try:
                 return future.result(patience_s + HELD_S)
             except TimeoutError:
-                if future.done():  # what the work itself raised, or it came this moment
+                if future.done():  # the work itself raised TimeoutError, or has just finished
                     return future.result()
             turned = threading.Event()
             self._loop.call_soon_threadsafe(turned.set)
@@ -136,7 +135,7 @@ class Thread:
         if hasattr(self, "kv"):
             await self.kv.close()
         others = asyncio.all_tasks() - {asyncio.current_task()}
-        if others:  # the client is closed, so they are about to fail
+        if others:  # the client is closed, so these tasks are about to fail
             _, late = await asyncio.wait(others, timeout=1)
             for task in late:
                 task.cancel()
@@ -152,18 +151,22 @@ class Thread:
 
 
 class Shared:
-    """What a client and its stores share: its thread in this process, and how to make one in a child."""
+    """State shared by a sync client and its stores: one background thread per process, started on demand."""
 
     def __init__(self, connecting: Connecting) -> None:
         self._connecting = connecting
         self._threads: dict[int, Thread] = {}
-        """By process; those of parents are kept, so that nothing of them is ever closed here."""
+        """By process id. Threads inherited from a parent stay referenced, so that the child never closes their
+        resources.
+        """
         self._locks: dict[int, threading.Lock] = {}
-        """By process, for a parent's lock may have been held when it forked."""
+        """By process id, because the parent's lock may have been held during the fork."""
         self._is_closed = False
 
     def here(self) -> Thread:
-        """Return the thread of this process.  Raises NotConnected, also if the client is closed."""
+        """Return this process's thread, starting it if necessary. Raises NotConnected if that fails or
+        after `close`.
+        """
         process = os.getpid()
         thread = self._threads.get(process)
         return thread if thread is not None else self._begin(process)
@@ -186,7 +189,7 @@ class Shared:
 
 
 def _check_threads() -> None:
-    """Raise ConfigError where a thread is a greenlet: an event loop on it would stop all others."""
+    """Raise ConfigError if threads are patched to be greenlets, where an event loop would block all the others."""
     gevent, eventlet = sys.modules.get("gevent.monkey"), sys.modules.get("eventlet.patcher")
     if (gevent and any(map(gevent.is_module_patched, ("threading", "select")))) or (
         eventlet and any(map(eventlet.is_monkey_patched, ("thread", "select")))
@@ -198,7 +201,7 @@ def _check_threads() -> None:
 
 
 def _new_loop() -> asyncio.AbstractEventLoop:
-    with contextlib.suppress(ImportError):  # faster where it is installed
+    with contextlib.suppress(ImportError):  # uvloop is faster, but optional
         import uvloop
 
         return uvloop.new_event_loop()

@@ -1,14 +1,14 @@
-"""A pytest plugin for programs that use kvclient.  It needs the package `kvnode`, and one line in `conftest.py`::
+"""A pytest plugin for programs that use kvclient. It needs the `kvnode` package and one line in `conftest.py`::
 
     pytest_plugins = ["kvclient.testing"]
 
-Its fixtures are `kv_cluster` (a `Cluster`), `kv_faults` (`Faults`), `simulated` (a `Simulator`, whose scenarios are
-given a `Simulation`) and `kv_config`; see docs/testing-your-program.md.
+It provides the fixtures `kv_cluster` (a `Cluster`), `kv_faults` (`Faults`), `simulated` (a `Simulator`, which passes a
+`Simulation` to each scenario) and `kv_config`; see docs/how-to/test-your-program.md.
 
-It has no entry point on purpose: pytest would then import the client in every run, and before `kvnode`, which must come
-first where both wheels are installed (docs/decisions/0009).
+The plugin deliberately has no entry point. With one, pytest would import the client in every run, and before `kvnode`,
+which must be imported first when both wheels are installed.
 
-PYTEST_DONT_REWRITE: without this word pytest warns if `conftest.py` also imports a type from here.
+PYTEST_DONT_REWRITE: this marker prevents a pytest warning when `conftest.py` also imports a type from this module.
 """
 
 try:

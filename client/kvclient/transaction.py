@@ -9,15 +9,21 @@ from typing import Any, Final
 from kvclient.options import Ttl
 
 OPERATIONS_MAX: Final = 4096
-"""Of one transaction, on all its keys: a workflow of Dapr's that has run to its end deletes all its rows in one."""
+"""Maximum operations per transaction, over all keys. Dapr deletes all rows of a finished workflow in one
+transaction.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class Put:
-    """Write `value`; with `etag` only over that version, with `create` only if the key is absent.
+    """A transaction operation that writes a value.
 
-    `create` None, without an `etag`: as the store's `concurrency` has it, so a store of first-write creates.  `ttl` in
-    seconds, or "never"; None takes the store's default.
+    Attributes:
+        value: `bytes` or a JSON-compatible value.
+        etag: Require this to be the key's current ETag.
+        create: Require that the key does not exist. If both this and `etag` are None, the store's `concurrency`
+            applies, so a first-write store requires that the key does not exist.
+        ttl: Seconds until the key expires, or "never". None uses the store's default.
     """
 
     value: Any
@@ -28,14 +34,24 @@ class Put:
 
 @dataclass(frozen=True, slots=True)
 class Delete:
-    """Delete the key; with `etag` only if that version stands there."""
+    """A transaction operation that deletes the key.
+
+    Attributes:
+        etag: Require this to be the key's current ETag.
+    """
 
     etag: str | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class Add:
-    """Add `amount` to the integer that stands there, as `Store.add` does; a sum below `least` fails like a check."""
+    """A transaction operation that adds to an integer, as `Store.add` does. Single-key transactions only.
+
+    Attributes:
+        amount: A signed 64-bit integer.
+        least: Fail the transaction with `EtagMismatch` if the sum would be below this minimum.
+        ttl: Seconds until the key expires, or "never". Applies only if the key does not exist yet.
+    """
 
     amount: int
     least: int | None = None
@@ -44,7 +60,11 @@ class Add:
 
 @dataclass(frozen=True, slots=True)
 class Check:
-    """Change nothing, and fail unless that version still stands there; without an `etag`: unless the key is absent."""
+    """A transaction operation that changes nothing, and fails the transaction unless its condition holds.
+
+    Attributes:
+        etag: Require this to be the key's current ETag. None requires that the key does not exist.
+    """
 
     etag: str | None = None
 

@@ -1,1 +1,1 @@
-"""Clusters for the tests of people's own programs, who know all this as `kvclient.testing`."""
+"""Real and simulated clusters for testing applications. Users import them from `kvclient.testing`."""

@@ -1,7 +1,4 @@
-"""The faults that real and simulated clusters have in common.
-
-Decides: how a test says them, and what it may not say.  Leaves to others: making them happen (`real`, `simulated`).
-"""
+"""The fault injection interface that real and simulated test clusters share."""
 
 from __future__ import annotations
 
@@ -18,35 +15,70 @@ DELAY_S_MAX = 60
 
 
 class Faults(ABC):
-    """Hurts a cluster.  No call is awaited, and a fault lasts until it is undone.
+    """Injects faults into a test cluster; the fixture `kv_faults`.
 
-    A wrong argument is a ValueError, not a KvError, which the program under test might take for the fault itself.
+    All methods are synchronous, and a fault lasts until it is undone. Invalid arguments raise ValueError rather than
+    `KvError`, which the program under test could mistake for the effect of the fault.
     """
 
     def __init__(self, nodes: Sequence[str]) -> None:
         self._nodes = nodes
 
     def kill(self, *nodes: str) -> None:
-        """End the processes of these nodes where they stand, as `kill -9` does.  Their disks stay."""
+        """Kill the processes of the given nodes, as `kill -9` does. Their data is kept.
+
+        Args:
+            *nodes: One or more node names, such as "n1".
+
+        Raises:
+            ValueError: No node is given, or a name is unknown.
+        """
         self._each("kill", nodes)
 
     def restart(self, *nodes: str) -> None:
-        """Start these nodes again from their disks; one that still runs is killed first."""
+        """Restart the given nodes with their existing data. A node that is still running is killed first.
+
+        Args:
+            *nodes: One or more node names, such as "n1".
+
+        Raises:
+            ValueError: No node is given, or a name is unknown.
+        """
         self._each("kill", nodes)
         self._each("restart", nodes)
 
     def pause(self, *nodes: str) -> None:
-        """Let these nodes stand still: their connections stay open, and nothing is answered."""
+        """Freeze the given nodes, as SIGSTOP does. Their connections stay open, but they do not respond.
+
+        Args:
+            *nodes: One or more node names, such as "n1".
+
+        Raises:
+            ValueError: No node is given, or a name is unknown.
+        """
         self._each("pause", nodes)
 
     def resume(self, *nodes: str) -> None:
-        """Let paused nodes go on."""
+        """Resume paused nodes.
+
+        Args:
+            *nodes: One or more node names, such as "n1".
+
+        Raises:
+            ValueError: No node is given, or a name is unknown.
+        """
         self._each("resume", nodes)
 
     def partition(self, sides: str, *, one_way: bool = False) -> None:
-        """Cut the links between sides, "n1,n2/n3" or just "n3", in place of the partition before.
+        """Partition the network between nodes, replacing any previous partition. Clients still reach every node.
 
-        Clients still reach every node.  `one_way`: only what the first side sends is cut.
+        Args:
+            sides: Groups of nodes separated by "/", such as "n1,n2/n3". A single group, such as "n3", is cut off from
+                the rest.
+            one_way: Block only the traffic that the first group sends.
+
+        Raises:
+            ValueError: `sides` is malformed, names an unknown node, or puts all nodes on one side.
         """
         try:
             links = links_to_cut(parse_sides(sides, self._nodes), one_way=one_way)
@@ -55,7 +87,15 @@ class Faults(ABC):
         self._cut(links)
 
     def slow(self, *nodes: str, delay: float) -> None:
-        """Add `delay` seconds each way between each of these nodes and every other, in place of the delays before."""
+        """Add latency between the given nodes and all other nodes, replacing any previous delays.
+
+        Args:
+            *nodes: One or more node names, such as "n1".
+            delay: Seconds to add in each direction, from 0 to 60.
+
+        Raises:
+            ValueError: No node is given, a name is unknown, or `delay` is out of range.
+        """
         if not 0 <= delay <= DELAY_S_MAX:
             raise ValueError(f"delay must be 0 to {DELAY_S_MAX} seconds, not {delay!r}")
         slow = set(self._known(nodes))
@@ -63,7 +103,7 @@ class Faults(ABC):
 
     @abstractmethod
     def heal(self) -> None:
-        """Undo every fault: mend the network, and resume or restart the nodes that need it."""
+        """Remove all faults: restore the network, resume paused nodes, and restart nodes that are down."""
 
     def _each(self, action: Action, nodes: Sequence[str]) -> None:
         for node in self._known(nodes):
@@ -78,12 +118,12 @@ class Faults(ABC):
 
     @abstractmethod
     def _act(self, action: Action, node: str) -> None:
-        """Restart a node that is down, or do one of the other things to a node unless it is down."""
+        """Apply `action` to a node. "restart" requires it to be down; the other actions ignore a node that is down."""
 
     @abstractmethod
     def _cut(self, links: set[Pair]) -> None:
-        """Let exactly these links between nodes be cut."""
+        """Block exactly these directed links between nodes, and unblock all others."""
 
     @abstractmethod
     def _delay(self, links: set[Pair], delay_s: float) -> None:
-        """Let exactly these links between nodes be slow."""
+        """Delay exactly these directed links between nodes, and remove the delay from all others."""

@@ -1,4 +1,4 @@
-"""The fixtures and options that `kvclient.testing` gives to pytest.  Nothing starts before a test asks for it."""
+"""The pytest fixtures and options of `kvclient.testing`. No cluster starts until a test requests one."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ from kvnode.testing.simulated import Simulator
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    """Let the command line choose the seeds."""
+    """Add the options that select simulation seeds."""
     group = parser.getgroup("kvclient")
     group.addoption("--kv-seed", type=int, metavar="SEED", help="replay simulated scenarios with this seed alone")
     group.addoption("--kv-seeds", type=int, metavar="COUNT", help="run each simulated scenario with so many seeds")
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Refuse a count of seeds that would test nothing."""
+    """Reject a seed count below 1, which would run nothing."""
     count = config.getoption("kv_seeds")
     if count is not None and count < 1:
         raise pytest.UsageError(f"--kv-seeds must be 1 or more, not {count}")
@@ -33,7 +33,10 @@ def pytest_configure(config: pytest.Config) -> None:
 
 @pytest.fixture(scope="session")
 def kv_config() -> Config:
-    """Three nodes with the stores of `kvnode up`.  Override it for another number of nodes, other stores or limits."""
+    """The test cluster's configuration: three nodes with the default stores of `kvnode up`.
+
+    Override this fixture to change the number of nodes, the stores or the limits.
+    """
     return local(3)
 
 
@@ -45,26 +48,26 @@ def _kv_processes(kv_config: Config, tmp_path_factory: pytest.TempPathFactory) -
 
 @pytest.fixture
 def _kv_anonymous(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Hide the credentials of the developer's own cluster: with them a client insists on TLS, which these lack."""
+    """Hide the developer's own credentials, with which the client would require TLS from the plaintext test cluster."""
     for variable in credentials.VARIABLES:
         monkeypatch.delenv(variable, raising=False)
 
 
 @pytest.fixture
 def kv_cluster(_kv_processes: Processes, _kv_anonymous: None) -> Cluster:
-    """Real nodes, all serving and with empty stores: `kvclient.connect(kv_cluster.address)`."""
+    """A cluster of real nodes, all serving and with empty stores: `kvclient.connect(kv_cluster.address)`."""
     return _kv_processes.fresh()
 
 
 @pytest.fixture
 def kv_faults(kv_cluster: Cluster, _kv_processes: Processes) -> Faults:
-    """Hurts `kv_cluster`: kill, restart, pause, resume, partition, slow, heal.  No fault reaches the next test."""
+    """Injects faults into `kv_cluster`: kill, restart, pause, resume, partition, slow. They end with the test."""
     return RealFaults(_kv_processes)
 
 
 @pytest.fixture
 def simulated(kv_config: Config, request: pytest.FixtureRequest, _kv_anonymous: None) -> Simulator:
-    """Runs a coroutine function against a whole cluster on virtual time: `simulated(scenario, seeds=50)`."""
+    """Runs an async function against a simulated cluster in virtual time: `simulated(scenario, seeds=50)`."""
     seed, count = request.config.getoption("kv_seed"), request.config.getoption("kv_seeds")
     file = os.path.relpath(request.path, request.config.invocation_params.dir)
     command = shlex.join(["pytest", f"{file}::{request.node.nodeid.partition('::')[2]}"])
@@ -72,7 +75,7 @@ def simulated(kv_config: Config, request: pytest.FixtureRequest, _kv_anonymous: 
 
 
 def _likeness(config: object) -> Config:
-    """Return a cluster like this one without its hosts, directories and users, which may be those of production."""
+    """Copy the node count, stores and limits of `config`, but not its possibly production hosts, paths and users."""
     if not isinstance(config, Config):
         raise TypeError(f"kv_config must return kvnode.config.load(PATH) or kvnode.config.local(NODES), not {config!r}")
     return replace(local(len(config.nodes)), stores=config.stores, limits=config.limits)

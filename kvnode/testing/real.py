@@ -1,8 +1,7 @@
-"""Real nodes that many tests use, one after the other.
+"""A cluster of real node processes that consecutive tests share.
 
-Decides: how each test comes by empty stores.  Usually every key is deleted.  A cluster that was hurt is replaced
-instead: it may hold a write that no scan sees yet, as a hint or a proposal, and that would turn up in a later test.
-Leaves to others: processes and proxies (`kvnode.local`).
+Between tests, all keys are deleted. If a test injected a fault, the cluster is replaced instead: it may hold a hint or
+an undecided proposal that no scan sees yet, and that write would surface in a later test.
 """
 
 from __future__ import annotations
@@ -23,25 +22,25 @@ from kvnode.testing.faults import Action, Faults
 from kvnode.testing.simulated import SimulatedFaults
 
 DELETES_MAX = 500
-"""Keys of a store that are deleted at once."""
+"""Number of keys per store that are deleted in one pass."""
 PASSES_MAX = 10
-"""If so many passes over the stores leave something, a new cluster is cheaper."""
+"""If keys remain after this many passes, starting a new cluster is cheaper."""
 
 
 @dataclass(frozen=True)
 class Cluster:
-    """Real nodes on this machine."""
+    """A running cluster of real nodes on this machine; the fixture `kv_cluster`."""
 
     address: str
-    """Of all nodes, as `kvclient.connect` takes it; the same for the whole session."""
+    """The addresses of all nodes, to pass to `kvclient.connect`. They stay the same for the whole pytest session."""
     nodes: tuple[str, ...]
-    """Their names: "n1", "n2", ..."""
+    """The node names: "n1", "n2", and so on."""
     directory: Path
-    """Their data and logs: what `--data-dir` of the command `kvnode` takes."""
+    """The directory with the nodes' data and logs, to pass to `kvnode --data-dir`."""
 
 
 class Processes:
-    """Keeps a cluster running from the first `fresh` until `close`, on free ports and below `directory`."""
+    """Runs a cluster on free ports under `directory`, from the first call of `fresh` until `close`."""
 
     def __init__(self, config: Config, directory: Path) -> None:
         self._config = plan.on_free_ports(config)
@@ -53,33 +52,33 @@ class Processes:
         self.is_reusable = False
 
     def fresh(self) -> Cluster:
-        """Return the cluster, with every node serving and every store empty.  Raises LocalError if it cannot start."""
+        """Return the cluster with all nodes serving and all stores empty. Raises LocalError if it cannot start."""
         if not (self.is_reusable and self.states() == dict.fromkeys(self.nodes, "serving") and self._empty()):
             self.close()
             self._starts += 1
             self._config = replace(self._config, data_dir=self._directory / str(self._starts))
-            for node in self.nodes:  # the logs stay, for whoever looks into a failure
+            for node in self.nodes:  # delete the data on close, but keep the logs for debugging
                 self._running.callback(shutil.rmtree, self._config.data_dir / node, ignore_errors=True)
             self._running.enter_context(daemon.cluster(self._config, "--proxied"))
-            self._running.callback(RealFaults(self).kill, *self.nodes)  # nothing is worth waiting for a drain
+            self._running.callback(RealFaults(self).kill, *self.nodes)  # a graceful drain would only waste time
             self.is_reusable = True
         return Cluster(self._address, self.nodes, self._config.data_dir)
 
     def close(self) -> None:
-        """End every process."""
+        """Stop all processes."""
         self.is_reusable = False
         self._running.close()
 
     def ask(self, **request: Any) -> dict[str, Any]:
-        """Return the supervisor's answer to a request.  Raises LocalError."""
+        """Send a request to the cluster's supervisor and return the reply. Raises LocalError."""
         return statefile.send_request(self._config.data_dir, daemon.START_TIMEOUT_S, **request)
 
     def states(self) -> dict[str, str]:
-        """Return how each node is that has a process: serving, paused, ..."""
+        """Return the state ("serving", "paused", ...) of each node that has a running process."""
         return {node.id: node.state for node in statefile.parse_children(self.ask(do="status")) if node.pid}
 
     def _empty(self) -> bool:
-        with ThreadPoolExecutor(1) as aside:  # the event loop of this thread is the tests' own
+        with ThreadPoolExecutor(1) as aside:  # this thread's event loop belongs to the tests
             try:
                 return aside.submit(asyncio.run, _delete_all(self._address)).result()
             except kvclient.KvError:
@@ -87,7 +86,7 @@ class Processes:
 
 
 async def _delete_all(address: str) -> bool:
-    """Delete keys until a complete scan finds none; return whether it came to that."""
+    """Delete keys until a complete scan finds none. Return False if `PASSES_MAX` passes were not enough."""
     async with kvclient.connect(address) as kv:
         for _ in range(PASSES_MAX):
             filled = [kv.store(name) for name, stats in (await kv.stores(complete=True)).items() if stats["has_keys"]]
@@ -102,20 +101,23 @@ async def _delete_all(address: str) -> bool:
 
 
 class RealFaults(Faults):
-    """Signals and proxies.  Each call returns when it is done; `restart` and `heal` when the nodes serve."""
+    """Injects faults into real nodes, using signals and TCP proxies.
+
+    Each call returns when the fault is in effect; `restart` and `heal` return when the nodes are serving.
+    """
 
     def __init__(self, processes: Processes) -> None:
         super().__init__(processes.nodes)
         self._processes = processes
 
-    if not TYPE_CHECKING:  # else type checkers would take any name for a fault
+    if not TYPE_CHECKING:  # otherwise type checkers would accept any attribute name
 
         def __getattr__(self, name: str) -> NoReturn:
             hint = ": use the fixture `simulated`" if hasattr(SimulatedFaults, name) else ""
             raise AttributeError(f"real nodes have no fault {name!r}{hint}")
 
     def heal(self) -> None:
-        """Undo every fault.  Raises LocalError, with its last words, if a node does not come back."""
+        """Remove all faults. Raises LocalError, with the node's last log lines, if a node fails to restart."""
         self._processes.ask(do="heal")
         states = self._processes.states()
         for node, state in states.items():

@@ -1,9 +1,6 @@
-"""Somebody's coroutine against a whole cluster on virtual time, once for each seed.
+"""Runs a user's coroutine against a simulated cluster in virtual time, once per seed.
 
-Decides: which faults a scenario can ask for, which ones a seed draws, and what is told of a failure.  Leaves to others:
-the world (`kvnode.simulation`), and what must hold in it (the scenario's assertions).
-
-Within a process calls run in the order that asyncio promises, so a program is not blamed for relying on it.
+Within a simulated process, callbacks run in the order that asyncio guarantees, so programs may rely on that order.
 """
 
 from __future__ import annotations
@@ -23,62 +20,116 @@ from kvnode.simulation.world import MAIN, SimHost, SimWorld
 from kvnode.testing.faults import Action, Faults
 
 PARTITIONS_A_NODE = 4
-"""Every node is the primary of some keys, and a cluster starts in milliseconds."""
+"""Enough for every node to be the primary of some keys, and few enough for a cluster to start in milliseconds."""
 EVENTS_MAX = 40
-"""A failure shows so many of the last events."""
+"""Number of recent events that a failure report includes."""
 CALM_S = (0.001, 1.0)
-"""Between two troubles of `chaos`: from less than one call to hundreds of them."""
+"""Range of the pause between faults in `chaos`: from less than one call to hundreds of calls."""
 TROUBLE_S = (0.1, 30.0)
-"""How long one lasts: from what the client hides to several of its timeouts."""
+"""Range of a fault's duration: from short enough for the client to mask it, to several client timeouts."""
 RECOVERY_S = 5.0
-"""After `chaos`, for connections to be made again and hints to be delivered."""
+"""Time allowed after `chaos` for reconnecting and delivering hints."""
 
 
 class SimulatedFaults(Faults):
-    """The faults of a simulation, also of disks, clocks and the program's own network.  No call takes any time."""
+    """Injects faults into a simulated cluster; available as `Simulation.faults`.
+
+    In addition to the methods of `Faults`, it can fail disks, skew clocks and disrupt the program's own connections. No
+    call takes any virtual time.
+    """
 
     def __init__(self, world: SimWorld, note: Callable[[str], None]) -> None:
         super().__init__([host.name for host in world.hosts])
         self._world, self._note = world, note
 
     def disconnect(self, *nodes: str) -> None:
-        """Let nothing pass between the program and these nodes; neither side is told."""
+        """Silently block all traffic between the program and the given nodes.
+
+        Args:
+            *nodes: One or more node names, such as "n1".
+
+        Raises:
+            ValueError: No node is given, or a name is unknown.
+        """
         for host in self._hosts("disconnect the program from", nodes):
             self._world.network.wire(MAIN, host.name).is_blocked = True
             self._world.network.wire(host.name, MAIN).is_blocked = True
 
     def hold_answers(self, *nodes: str) -> None:
-        """Let the program's requests reach these nodes, and no answer come back."""
+        """Block the replies from the given nodes to the program. Its requests still arrive.
+
+        Args:
+            *nodes: One or more node names, such as "n1".
+
+        Raises:
+            ValueError: No node is given, or a name is unknown.
+        """
         for host in self._hosts("hold the answers of", nodes):
             self._world.network.wire(host.name, MAIN).is_blocked = True
 
     def reset_connections(self, *nodes: str) -> None:
-        """Break the program's connections to these nodes, once; some of what is on its way is lost."""
+        """Reset the program's connections to the given nodes once. Some of the data in transit is lost.
+
+        Args:
+            *nodes: One or more node names, such as "n1".
+
+        Raises:
+            ValueError: No node is given, or a name is unknown.
+        """
         for host in self._hosts("reset the connections to", nodes):
             self._world.network.reset(MAIN, host.name)
 
     def cut_power(self, *nodes: str) -> None:
-        """Switch off the machines of these nodes: what was not synced is lost, and nobody is told."""
+        """Power off the machines of the given nodes. Unsynced writes are lost, and peers are not notified.
+
+        Args:
+            *nodes: One or more node names, such as "n1".
+
+        Raises:
+            ValueError: No node is given, or a name is unknown.
+        """
         for host in self._hosts("cut the power of", nodes):
             host.kill(0, silently=True)
 
     def fill_disk(self, *nodes: str) -> None:
-        """Leave these nodes no free space, which they notice with their next write."""
+        """Fill the disks of the given nodes. Each node notices on its next write.
+
+        Args:
+            *nodes: One or more node names, such as "n1".
+
+        Raises:
+            ValueError: No node is given, or a name is unknown.
+        """
         for host in self._hosts("fill the disk of", nodes):
             host.disk.is_full = True
 
     def fail_disk(self, *nodes: str) -> None:
-        """Let the next write of each of these nodes fail, which ends its process (R45)."""
+        """Make the next disk write of each given node fail, which stops its process.
+
+        Args:
+            *nodes: One or more node names, such as "n1".
+
+        Raises:
+            ValueError: No node is given, or a name is unknown.
+        """
         for host in self._hosts("fail the disk of", nodes):
             host.disk.fails = True
 
     def skew_clock(self, *nodes: str, offset: float) -> None:
-        """Set the wall clocks of these nodes `offset` seconds ahead; negative: behind."""
+        """Offset the wall clocks of the given nodes.
+
+        Args:
+            *nodes: One or more node names, such as "n1".
+            offset: Seconds ahead of the true time; negative for behind.
+
+        Raises:
+            ValueError: No node is given, or a name is unknown.
+        """
         for host in self._hosts(f"skew by {offset:+.3g} s the clock of", nodes):
             host.clock.offset_ms = offset * 1000
 
     def heal(self) -> None:
-        """Undo every fault, also those of disks and clocks."""
+        """Remove all faults, including those of disks and clocks, and restart the nodes that are down."""
         self._note("heal")
         network = self._world.network
         for link in permutations([*self._nodes, MAIN], 2):
@@ -120,18 +171,24 @@ class SimulatedFaults(Faults):
 
 
 class Simulation:
-    """What a scenario is given: an empty cluster that serves, and the means to hurt it."""
+    """The argument of a scenario: an empty, serving, simulated cluster, and the means to inject faults.
+
+    Attributes:
+        seed: The seed of this run.
+        nodes: The node names: "n1", "n2", and so on.
+        faults: The `SimulatedFaults` of this cluster.
+    """
 
     def __init__(self, world: SimWorld) -> None:
         self._world = world
         self._rng = world.stream("chaos")
         self.seed = world.seed
         self.address = world.addresses
-        """Of all nodes, as `kvclient.connect` takes it."""
+        """The addresses of all nodes, to pass to `kvclient.connect`."""
         self.nodes = tuple(host.name for host in world.hosts)
         self.faults = SimulatedFaults(world, self.note)
         self.events: deque[str] = deque(maxlen=EVENTS_MAX)
-        """The last faults and notes, each with its time."""
+        """The most recent faults and notes, each with its virtual time."""
 
     @property
     def now(self) -> float:
@@ -139,14 +196,28 @@ class Simulation:
         return self._world.now_ms / 1000
 
     def note(self, text: str) -> None:
-        """Add a line to the events that are shown if this seed fails."""
+        """Add a line to the event log that is printed if this seed fails.
+
+        Args:
+            text: The line to add.
+        """
         self.events.append(f"{self.now:9.3f} s  {text}")
 
     async def crash(self, program: Coroutine[Any, Any, object], *, after: float) -> bool:
-        """Run `program` as a process of its own and kill it `after` so many seconds; return False if it ended before.
+        """Run `program` as a separate simulated process, and kill it after a delay.
 
-        It must make its own connection.  Unlike a cancelled task it cannot clean up: no `finally` of it runs while the
-        scenario lasts.  Raises what `program` raises.
+        Unlike a cancelled task, the killed program cannot clean up: none of its `finally` blocks run during the
+        scenario.
+
+        Args:
+            program: The coroutine to run. It must open its own connection.
+            after: Virtual seconds until the program is killed.
+
+        Returns:
+            True if the program was killed, False if it finished first.
+
+        Raises:
+            Exception: Any exception that `program` raised before it was killed.
         """
         loop = self._world.loop
         life = loop.new_process(MAIN, self._world.stream(f"process {len(loop.processes)}"))
@@ -164,16 +235,19 @@ class Simulation:
 
     @asynccontextmanager
     async def chaos(self) -> AsyncIterator[None]:
-        """Let faults come and go during the block, as the seed draws them; then heal, and let the cluster recover.
+        """Inject random faults, determined by the seed, for the duration of an `async with` block.
 
-        They may hit every node and outlast a call's timeout, so the program will see errors.
+        Faults can affect every node and outlast a call's timeout, so the program will see errors.
+
+        Returns:
+            A context manager that, on exit, removes all faults and waits for the cluster to recover.
         """
         troubles = asyncio.create_task(self._make_trouble())
         try:
             yield
         finally:
             troubles.cancel()
-            if not self._world.loop.is_closed():  # else the scenario never ended, and is being disposed of
+            if not self._world.loop.is_closed():  # closed if the scenario hung and is being torn down
                 self.note("chaos ends")
                 self.faults.heal()
         await self._world.serving()
@@ -203,7 +277,7 @@ class Simulation:
             faults.heal()
 
     def _draw_s(self, least_s: float, most_s: float) -> float:
-        """Draw a time of which every order of magnitude is as likely as any other."""
+        """Draw a duration from a log-uniform distribution."""
         return float(least_s * (most_s / least_s) ** self._rng.random())
 
 
@@ -212,19 +286,33 @@ Scenario = Callable[[Simulation], Coroutine[Any, Any, object]]
 
 @dataclass(frozen=True, repr=False)
 class Simulator:
-    """Runs scenarios: the fixture `simulated`."""
+    """Runs scenarios against simulated clusters; the fixture `simulated`.
+
+    Attributes:
+        config: The configuration of the simulated cluster.
+    """
 
     config: Config
     command: str = "pytest"
-    """What runs this test alone."""
+    """The command that runs only this test, printed in failure reports."""
     chosen: Sequence[int] = ()
-    """The seeds that the command line asks for, in place of the test's own."""
+    """Seeds selected on the command line. If there are any, they override the test's own."""
 
     def __call__(self, scenario: Scenario, *, seeds: int | Sequence[int] = 50, timeout: float = 600) -> None:
-        """Run `await scenario(simulation)` on a new cluster for each of these `seeds`, or for so many from 0 on.
+        """Run `await scenario(simulation)` on a new cluster for each seed.
 
-        Raises what the first failing run raises, with a note of its seed and its faults; SimStuck if one has not ended
-        after `timeout` virtual seconds, SimDefect if a task has failed that nobody awaited.
+        The exception of the first failing run is re-raised, with a note that gives its seed and recent events.
+
+        Args:
+            scenario: An async function that takes a `Simulation`.
+            seeds: The seeds to run, or a count `n` for the seeds 0 to n - 1.
+            timeout: Virtual seconds allowed for each run.
+
+        Raises:
+            SimStuck: A run did not finish within `timeout`.
+            ValueError: `seeds` selects no seed.
+            RuntimeError: It was called from a running event loop.
+            Exception: The scenario raised it, or a task that was never awaited failed.
         """
         __tracebackhide__ = True
         if asyncio._get_running_loop() is not None:
@@ -242,7 +330,7 @@ class Simulator:
                 simulation = Simulation(world)
                 try:
                     world.run(scenario(simulation))
-                except BaseException as error:  # that of `pytest.fail` is no Exception
+                except BaseException as error:  # `pytest.fail` raises a BaseException
                     simulation.note("failed")
                     replay = f"Replay it: {self.command} --kv-seed={seed}"
                     error.add_note("\n".join([f"The last events of seed {seed}:", *simulation.events, replay]))
@@ -250,14 +338,16 @@ class Simulator:
 
 
 def _virtual(config: Config) -> Config:
-    """Return `config` on hosts that exist nowhere (RFC 2606): a client on a thread must not find a real cluster."""
+    """Return `config` with unresolvable hosts (RFC 2606), so that a client on another thread reaches no
+    real cluster.
+    """
     nodes = tuple(replace(node, host=f"{node.id}.simulation.invalid") for node in config.nodes)
     return replace(config, nodes=nodes, partitions=PARTITIONS_A_NODE << (len(nodes) - 1).bit_length())
 
 
 @contextmanager
 def _seeded(seed: int) -> Iterator[None]:
-    """Let the module `random` follow the seed, for programs draw their pauses from it."""
+    """Seed the global `random` module, because programs use it for jitter, and restore its state afterwards."""
     before = random.getstate()
     random.seed(seed)
     try:

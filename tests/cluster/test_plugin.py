@@ -1,4 +1,4 @@
-"""`kvclient.testing` as its users meet it: the files of docs/testing-your-program.md under pytest, and real nodes."""
+"""Tests `kvclient.testing` as users run it: the examples from the documentation under pytest, and real nodes."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def shop(tmp_path: Path) -> Path:
 
 def run(directory: Path, command: str, *, fails: bool = False) -> str:
     arguments = [sys.executable, "-m", *shlex.split(command), "--basetemp=temp"]
-    environment = {**os.environ, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}  # it needs no other plugin
+    environment = {**os.environ, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}  # the plugin must work on its own
     done = subprocess.run(arguments, cwd=directory, env=environment, capture_output=True, text=True, timeout=300)
     assert bool(done.returncode) == fails, done.stdout + done.stderr
     return done.stdout + done.stderr
@@ -44,25 +44,25 @@ def report(output: str) -> list[str]:
     return re.findall(r"^E +(.*)", output, re.MULTILINE)
 
 
-def test_the_bug_in_the_checkout_is_found_and_replayed_by_its_seed(shop: Path) -> None:
+def test_the_checkout_bug_is_found_and_replayed_from_its_seed(shop: Path) -> None:
     found = report(run(shop, "pytest test_simulated.py", fails=True))
     assert re.fullmatch(r"assert 7\d == 80", found[0])
     (shop / "test_simulated.py").write_text(BLOCKS["test_simulated.py"].replace("seeds=50", "seeds=[]"))
     assert report(run(shop, found[-1].removeprefix("Replay it: "), fails=True)) == found
 
 
-def test_the_mended_checkout_passes_the_same_seeds(shop: Path) -> None:
+def test_the_fixed_checkout_passes_the_same_seeds(shop: Path) -> None:
     (shop / "shop.py").write_text(BLOCKS["shop.py"] + BLOCKS["shop.py, a new place()"])
     assert "1 passed" in run(shop, "pytest test_simulated.py")
 
 
-def test_the_tests_on_real_nodes_share_one_cluster_which_ends_with_them(shop: Path) -> None:
+def test_real_node_tests_share_one_cluster_that_stops_with_the_session(shop: Path) -> None:
     assert "2 passed" in run(shop, "pytest test_real.py")
     (directory,) = (shop / "temp" / "kvnode0").iterdir()
     assert not statefile.is_supervised(directory)
 
 
-def test_the_nodes_end_when_pytest_is_killed_also_one_that_is_paused(shop: Path) -> None:
+def test_all_nodes_including_paused_ones_exit_when_pytest_is_killed(shop: Path) -> None:
     (shop / "test_dies.py").write_text("import os\ndef test(kv_faults): kv_faults.pause('n1'); os.kill(os.getpid(), 9)")
     run(shop, "pytest test_dies.py", fails=True)
     (directory,) = (shop / "temp" / "kvnode0").iterdir()
@@ -74,14 +74,14 @@ def test_the_nodes_end_when_pytest_is_killed_also_one_that_is_paused(shop: Path)
     assert [node.pid for node in state.nodes] == [0, 0, 0]
 
 
-def test_workers_that_seed_their_randomness_alike_get_ports_of_their_own() -> None:
+def test_workers_with_the_same_random_seed_get_different_ports() -> None:
     seeded = random.getstate()
     first = plan.free_ports(3)
     random.setstate(seeded)
     assert plan.free_ports(3) != first
 
 
-def test_without_kvnode_the_plugin_says_what_to_install(shop: Path) -> None:
+def test_the_plugin_explains_what_to_install_if_kvnode_is_missing(shop: Path) -> None:
     absent = 'raise ModuleNotFoundError("No module named kvnode", name="kvnode")'
     (shop / "kvnode.py").write_text(absent)
     assert "needs the package kvnode too" in run(shop, "pytest", fails=True)
@@ -93,7 +93,7 @@ def processes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Processes]:
         yield made
 
 
-def test_stores_of_every_type_are_emptied_without_new_nodes(processes: Processes) -> None:
+def test_stores_of_every_type_are_emptied_without_restarting_nodes(processes: Processes) -> None:
     cluster = processes.fresh()
     with kvclient.sync.connect(cluster.address) as kv:
         stores = {kind: kv.store(name) for name, kind in (*MERGING_STORES, ("unheard of", "value"))}
@@ -105,12 +105,12 @@ def test_stores_of_every_type_are_emptied_without_new_nodes(processes: Processes
         assert [store.get("k") for store in stores.values()] == [None] * 4
 
 
-def test_a_fault_of_the_simulator_says_where_it_is_to_be_had(processes: Processes) -> None:
+def test_a_simulation_only_fault_points_to_the_simulated_fixture(processes: Processes) -> None:
     with pytest.raises(AttributeError, match="use the fixture `simulated`"):
         RealFaults(processes).cut_power("n1")
 
 
-def test_each_fault_is_felt_and_healed_and_none_reaches_the_next_test(processes: Processes) -> None:
+def test_each_fault_takes_effect_is_healed_and_does_not_leak_into_the_next_test(processes: Processes) -> None:
     cluster, faults = processes.fresh(), RealFaults(processes)
     with kvclient.sync.connect(cluster.address, consistency="strong", timeout=30) as kv:
         for hurt in (

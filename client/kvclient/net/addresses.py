@@ -1,7 +1,7 @@
-"""Where the nodes are, in the forms that a caller may say it: addresses, or the cluster's configuration file.
+"""Parsing of seed addresses, given as "host:port" strings or as the path of the cluster file.
 
-Decides: what an address looks like.  Of `cluster.toml` only `[[nodes]]` host and port, `[cluster]` name and where the
-CAs are is read, so a file with keys of a newer version serves a client all the same.
+Only the host and port of each node, the cluster name and the CA location are read from `cluster.toml`, so the client
+accepts files that contain keys of a newer version.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ _PORT_MAX = 65535
 
 
 class Address(NamedTuple):
-    """Where one node listens."""
+    """The host and port on which a node listens."""
 
     host: str
     port: int
@@ -28,7 +28,7 @@ class Address(NamedTuple):
 
 
 class Seeds(NamedTuple):
-    """Where to begin, the cluster's name if it is known ("": any), and whose certificates count there ("": no TLS)."""
+    """The addresses to connect to first, the expected cluster name ("" for any) and the CA file ("" for no TLS)."""
 
     addresses: tuple[Address, ...]
     cluster: str
@@ -36,9 +36,11 @@ class Seeds(NamedTuple):
 
 
 def parse_seeds(where: str | os.PathLike[str] | Iterable[str]) -> Seeds:
-    """Return what `where` names: "host:port", several with commas, an iterable of them, or a path to cluster.toml.
+    """Parse `where`: "host:port" addresses, comma-separated or as an iterable, or the path of cluster.toml.
 
-    Raises InvalidRequest for what is no address and ConfigError for what is wrong in the file.
+    Raises:
+        InvalidRequest: An address is malformed.
+        ConfigError: The file is unreadable or invalid.
     """
     if isinstance(where, os.PathLike) or (isinstance(where, str) and where.endswith(".toml")):
         return _seeds_of_file(Path(where))
@@ -87,7 +89,7 @@ def _seeds_of_file(path: Path) -> Seeds:
 
 
 def _ca_of(path: Path, table: dict[str, Any]) -> str:
-    """Return where the file says that the CAs are, if only users may come in."""
+    """Return the path of the CA file if the cluster file requires clients to authenticate, otherwise ""."""
     security, cluster = table.get("security"), table.get("cluster", {})
     if not isinstance(security, dict) or security.get("clients") != "users":
         return ""

@@ -1,21 +1,17 @@
-"""One multiplexed connection to one node: requests out, answers in, nothing of what they mean.
+"""A multiplexed connection to one node: matches replies to requests, enforces deadlines and detects failures.
 
-Decides: the number of an exchange, when bytes leave, when an exchange is given up, and whether the node is alive.
-
-- What one loop turn asks leaves in one write.  Content beyond `FLUSH_BYTES` leaves at once, so that the transport's own
-  back-pressure is felt within the turn; while the transport is full, requests are refused with Overloaded, nothing
-  sent.
-- At most `in_flight_max` exchanges are open, and `LARGE_BYTES_MAX` of large values; beyond that, Overloaded, nothing
-  sent.
-- No task and no timer per request.  One timer stands at the earliest deadline and sweeps all that are due.
-- Every exchange gets exactly one answer: the node's, or one of this side's own (`UNSENT`, `LOST`, `EXPIRED`), so a
-  waiter never sees an exception of the socket and an abandoned one leaves nothing to clean up.
-- A node that says nothing for a second while requests wait and a PING is unanswered is *suspected*: what waits there
-  and may be repeated elsewhere is answered with LOST, and routing passes it by until it speaks again.  After
-  `DEAD_TICKS` the connection is cut.  Ticks are counted, not seconds: a stall of our own loop must not look like
-  silence of the node.
-
-Leaves to others: where to connect and when again (`cluster`), what to do with an answer (`retries`).
+- Requests made in one event-loop iteration are sent in one write. Content larger than `FLUSH_BYTES` is sent at once, so
+  that the transport's back-pressure takes effect within the iteration. While the transport is full, requests fail with
+  Overloaded and are not sent.
+- At most `in_flight_max` requests, and `LARGE_BYTES_MAX` bytes of large values, are in flight. Further requests fail
+  with Overloaded and are not sent.
+- There is no task or timer per request. One timer fires at the earliest deadline and expires all overdue requests.
+- Every request gets exactly one result: the node's reply or a `NoReply` (`UNSENT`, `LOST`, `EXPIRED`). Callers never
+  see socket exceptions, and an abandoned request needs no cleanup.
+- A node is *suspected* if it sends nothing for a second while requests and a PING are outstanding. Pending requests
+  that can be retried elsewhere then complete with LOST, and routing skips the node until it sends something. After
+  `DEAD_TICKS` the connection is aborted. Ticks are counted instead of seconds, so that a stall of the client's event
+  loop is not mistaken for a failure of the node.
 """
 
 from __future__ import annotations
@@ -33,7 +29,7 @@ from kvclient.wire import messages as m
 
 
 class NoReply(Enum):
-    """What this side answers in the place of a node that does not."""
+    """The result of a request for which the node sent no reply."""
 
     UNSENT = "the connection was gone before the request left: it cannot have had any effect"
     LOST = "the request left, and the connection was lost or fell silent before an answer came"
@@ -70,13 +66,15 @@ ClientRequest = (
 )
 
 WELCOME_BYTES_MAX: Final = 4 * 1024 * 1024
-"""A stranger gets this much of our memory: a WELCOME for 65,536 partitions with 7 owners has half a MiB."""
+"""Frame size limit before the handshake completes. A WELCOME for 65,536 partitions with 7 replicas takes 0.5 MiB."""
 FLUSH_BYTES: Final = 64 * 1024
 OUTBOX_BYTES_MAX: Final = 16 * 1024 * 1024
 LARGE_BYTES_MAX: Final = 16 * 1024 * 1024
-"""Large contents (beyond `FLUSH_BYTES`) in flight to one node, or a single one of any size.  A node sends each to its
-peers once more, over links with bounds of their own: many at once would only be refused there, later and at more
-cost."""
+"""Limit on the total size of large contents (over `FLUSH_BYTES`) in flight to one node; a single one may exceed it.
+
+The node forwards each value to its peers over connections with their own limits, so more would only be rejected there,
+later and at a higher cost.
+"""
 TICK_S: Final = 0.25
 SUSPECT_TICKS: Final = 5
 DEAD_TICKS: Final = 24
@@ -84,49 +82,55 @@ _IDLE_TICKS: Final = 20
 _CLOCK_TICKS: Final = 240
 _LATELY_TICKS: Final = 40
 BURST: Final = 4096
-"""So many requests may be asked again, whatever else is refused: as many as are on their way at once."""
+"""Number of overload rejections that are retried regardless of the rejection rate: one full set of
+in-flight requests.
+"""
 _SWEEP_MIN_S: Final = 0.005
 _read: Final = m.reader(m.HANDSHAKES, m.HEARTBEATS, m.CLIENT_REPLIES)
 _NOTHING: Final = frozenset[type[m.Message]]()
 _LAST_ANSWERS: Final = frozenset(m.CLIENT_REPLIES) - {m.TimestampReply}
-"""What ends an exchange.  A stamp does not: the write that waits for it follows (`ask`)."""
+"""Reply types that complete a request. A `TimestampReply` does not: the write follows it (see `send_request`)."""
 _NOBODY: Final[Mapping[str, str]] = {}
 _FULL: Final = f"{OUTBOX_BYTES_MAX} bytes wait to be sent to the node: send less at once"
 
 
 class NodeConnection(asyncio.Protocol):
-    """A connection from HELLO to its end.  Made by `dial.dial`."""
+    """A connection to one node, from the handshake until it closes. Created by `dial.dial`."""
 
     def __init__(
         self, address: Address, cluster: str, on_change: Callable[[], None], greeting: Mapping[str, str] = _NOBODY
     ) -> None:
-        """`greeting` is what HELLO says of who this is."""
+        """Create the protocol; `hello_fields` are the credentials to include in HELLO."""
         self.address = address
         self.name = str(address)
         self.is_open = False
         self.is_serving = False
         self.is_suspect = False
         self.is_refused = False
-        """True if the two do not fit together: trying again would not help."""
+        """True after a protocol or authentication failure, which reconnecting would not fix."""
         self.offset_ms = 0.0
-        """Server time is `loop.time() * 1000 + offset_ms`, or up to a round trip before that, never after: what this
-        client writes with a ttl must not expire early, for it may be a lock (R81)."""
+        """`loop.time() * 1000 + offset_ms` estimates server time, up to one round trip ahead and never behind.
+
+        A key that this client writes with a TTL must not expire early, because it may be a lock (R81).
+        """
         self.version = 1
-        """What the node understands: see `messages.VERSION`."""
+        """The node's feature version; see `messages.VERSION`."""
         self.in_flight_max = 1
         self.watchers = 0
-        """Of the open exchanges, those that wait for a key to change."""
+        """Number of pending requests that are watches."""
         self.overloads = 0
-        """How many requests the node has refused lately because it is asked for too much."""
+        """Number of requests that the node has recently rejected as overloaded."""
         self.loop = asyncio.get_running_loop()
         self.welcomed: asyncio.Future[dict[str, Any]] = self.loop.create_future()
         self.lost: asyncio.Future[str] = self.loop.create_future()
-        """Done with the reason when the connection has ended."""
+        """Resolves to the reason when the connection has closed."""
         self.on_news: Callable[[dict[str, Any]], None] = lambda stats: None
-        """Called with another WELCOME: the set of nodes has changed.  May raise NotConnected if it is unusable."""
+        """Called with each later WELCOME, which announces a membership change. May raise NotConnected if
+        it is invalid.
+        """
         self._has_all_answers = False
         self.was_idle = False
-        """True if the node closed it because nothing had been asked for a while."""
+        """True if the node closed the connection because it was idle."""
         self._cluster = cluster
         self._greeting = greeting
         self._on_change = on_change
@@ -134,7 +138,7 @@ class NodeConnection(asyncio.Protocol):
         self._frame_bytes_max = WELCOME_BYTES_MAX
         self._transport: asyncio.Transport | None = None
         self._pending: dict[int, tuple[asyncio.Future[Reply], float, bool, m.Write | None]] = {}
-        self._large: dict[int, int] = {}  # exchange -> bytes, of those whose content is large
+        self._large: dict[int, int] = {}  # request number -> size, for large contents only
         self._out: list[ClientRequest] = []
         self._last_id = self._asked_before = 0
         self._is_full = False
@@ -142,7 +146,7 @@ class NodeConnection(asyncio.Protocol):
         self._sweeper: asyncio.TimerHandle | None = None
         self._reason = ""
         self._is_dismissed = False
-        """True once either side has ended it on purpose."""
+        """True once either side has closed the connection deliberately."""
         self._hello_at = 0.0
         self._was_heard = False
         self._silent_ticks = 0
@@ -161,12 +165,18 @@ class NodeConnection(asyncio.Protocol):
         patient: bool = False,
         write: m.Write | None = None,
     ) -> asyncio.Future[Reply]:
-        """Send a request, number it, and return the future of its answer.
+        """Assign a number to a request, send it, and return a future for its reply.
 
-        `deadline_s` is loop time.  `size` is the length of a large content.  A `patient` request waits out the node's
-        silence, because it may not be repeated elsewhere.  `write`, if `message` asks for a stamp: the WRITE that waits
-        for it, sent as soon as the stamp is there and written into it; its answer is the future's.  Raises Overloaded;
-        nothing was sent then.
+        Args:
+            message: The request.
+            deadline_s: Loop time at which the future resolves to EXPIRED.
+            size: Length of the request's content, used to limit large values in flight.
+            wait_for_reply: Keep waiting if the node becomes suspected, because the request cannot be retried elsewhere.
+            write: If `message` is a `GetTimestamp`, the write to fill in and send when the timestamp arrives. The
+                future then resolves to the reply to that write.
+
+        Raises:
+            Overloaded: A limit of this connection is reached. Nothing was sent.
         """
         pending = self._pending
         if len(pending) >= self.in_flight_max:
@@ -201,52 +211,52 @@ class NodeConnection(asyncio.Protocol):
 
     @property
     def is_accepted(self) -> bool:
-        """True once somebody has accepted the connection, whoever it is."""
+        """True once the TCP connection is established, whether or not the peer is a node."""
         return self._transport is not None
 
     @property
     def has_died(self) -> bool:
-        """True if the connection has ended and neither side said why: perhaps its node did."""
+        """True if the connection ended without either side closing it deliberately, so the node may have crashed."""
         return self.lost.done() and not self._is_dismissed
 
     @property
     def in_flight(self) -> int:
-        """The number of open exchanges."""
+        """The number of pending requests."""
         return len(self._pending)
 
     @property
     def is_asked(self) -> bool:
-        """True while the node has something to do, and not only to tell when a key changes."""
+        """True while a request other than a watch is pending."""
         return len(self._pending) > self.watchers
 
     @property
     def is_usable(self) -> bool:
-        """True if requests should go here."""
+        """True if the connection is open and its node is serving and not suspected."""
         return self.is_open and self.is_serving and not self.is_suspect
 
     def server_ms(self, now_s: float) -> int:
-        """Return the node's clock at the loop time `now_s`, in milliseconds since 1970."""
+        """Return the estimated node time at loop time `now_s`, in milliseconds since 1970."""
         return int(now_s * 1000 + self.offset_ms)
 
     def ask_time(self) -> None:
-        """Read the node's clock again: it does not agree with what was read before."""
+        """Send a PING to measure the node's clock again, because the current estimate appears to be wrong."""
         if self.is_open and not self._ping_ticks:
             self._rtt_s = inf
             self._ping()
 
     @property
     def is_swamped(self) -> bool:
-        """True if most requests were refused lately, beyond those of a burst."""
+        """True if the node recently rejected more than half of the requests, after an allowance of `BURST`."""
         return self.overloads > BURST + (self._last_id - self._asked_before) // 2
 
     def note_serving(self, is_serving: bool) -> None:
-        """Take notice that the node serves, or does not and is passed by until it says that it does."""
+        """Record whether the node is serving. Routing skips it while it is not."""
         if self.is_serving != is_serving:
             self.is_serving = is_serving
             self._on_change()
 
     def close(self, reason: str) -> None:
-        """End the connection; what is in flight is answered with LOST or UNSENT."""
+        """Close the connection. Pending requests complete with LOST or UNSENT."""
         self._reason = self._reason or reason
         self._is_dismissed = self._is_dismissed or not self.lost.done()
         if self._transport is not None:
@@ -258,10 +268,10 @@ class NodeConnection(asyncio.Protocol):
         if out and self._transport is not None:
             self._transport.write(frames.encode(out, self._frame_bytes_max))
 
-    # -- the transport's calls
+    # -- asyncio.Protocol callbacks
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Say HELLO."""
+        """Send HELLO."""
         self._transport = transport = cast(asyncio.Transport, transport)
         transport.set_write_buffer_limits(high=OUTBOX_BYTES_MAX, low=OUTBOX_BYTES_MAX // 4)
         self._hello_at = self.loop.time()
@@ -269,15 +279,15 @@ class NodeConnection(asyncio.Protocol):
         transport.write(frames.encode([m.Hello({**hello, **self._greeting})], WELCOME_BYTES_MAX))
 
     def pause_writing(self) -> None:
-        """Refuse requests: the node reads too slowly."""
+        """Reject new requests, because the node is reading too slowly."""
         self._is_full = True
 
     def resume_writing(self) -> None:
-        """Take requests again."""
+        """Accept new requests again."""
         self._is_full = False
 
     def data_received(self, data: bytes) -> None:
-        """Take the next bytes of the stream."""
+        """Decode the received bytes and dispatch all complete messages."""
         self._was_heard = True
         if self.is_suspect:
             self.is_suspect = False
@@ -290,14 +300,14 @@ class NodeConnection(asyncio.Protocol):
             self._refuse(str(error))
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Take the end of the stream."""
+        """Record why the connection ended and complete the pending requests."""
         self._reason = self._reason or (f"the connection broke: {exc}" if exc else "it closed the connection")
         self._end()
 
-    # -- answers
+    # -- replies
 
     def _receive(self, batch: list[Any]) -> None:
-        """Hand each answer to its waiter.  100,000 a second pass here: no call per message beside the future's own."""
+        """Resolve the future of each reply. This handles 100,000 messages a second, so it avoids extra calls."""
         pending = self._pending
         answers = _LAST_ANSWERS if self.is_open else _NOTHING
         for message in batch:
@@ -311,7 +321,7 @@ class NodeConnection(asyncio.Protocol):
                 return
 
     def _receive_other(self, message: m.Message) -> bool:
-        """Take a message that answers no request; return False if nothing more may be received."""
+        """Handle a message that does not complete a request. Return False if the connection was closed."""
         if isinstance(message, m.TimestampReply) and self.is_open:
             self._on_stamp(message)
         elif isinstance(message, m.Pong):
@@ -334,7 +344,7 @@ class NodeConnection(asyncio.Protocol):
         return True
 
     def _on_stamp(self, stamped: m.TimestampReply) -> None:
-        """Send the write that waited for this stamp, unless nobody waits for it any more: then it never was."""
+        """Send the write that was waiting for this timestamp. If its caller has given up, the write is never sent."""
         number = stamped.number
         held = self._pending.pop(number, None)
         if held is None or held[0].done():
@@ -401,17 +411,17 @@ class NodeConnection(asyncio.Protocol):
                 raise KeyError(f"limits.{name}")
 
     def _learn_time(self, sent_at_s: float, server_ms: int) -> None:
-        """Take a reading of the node's clock, unless it travelled much longer than the best one."""
+        """Update the clock offset from a sample, unless its round trip was much longer than the best one."""
         now = self.loop.time()
         rtt = max(0.0, now - sent_at_s)
         if rtt <= 2 * self._rtt_s + 0.001:
             self._rtt_s = min(rtt, self._rtt_s)
             self.offset_ms = server_ms + rtt * 1000 - now * 1000
 
-    # -- the end of exchanges
+    # -- closing and expiry
 
     def _refuse(self, reason: str) -> None:
-        """Close because of what came in."""
+        """Close the connection because of a protocol error."""
         self.is_refused = True
         self._write(m.Goodbye("protocol", reason))
         self.close(reason)
@@ -456,10 +466,10 @@ class NodeConnection(asyncio.Protocol):
         if next_at < inf:
             self._sweep_later(max(next_at, now + _SWEEP_MIN_S))
 
-    # -- is it alive?
+    # -- failure detection
 
     def tick(self) -> None:
-        """Look after the node's silence.  Called every `TICK_S`."""
+        """Send a PING if one is due, and suspect or disconnect an unresponsive node. Called every `TICK_S`."""
         self._ticks += 1
         if self._ticks % _LATELY_TICKS == 0:
             self.overloads, self._asked_before = 0, self._last_id

@@ -1,9 +1,7 @@
-"""As whom a client comes: what `connect` is told, or its environment (S4, S5).
+"""Client credentials, from the arguments of `connect` or from the environment (S4, S5).
 
-Decides: which of the two counts, that nothing secret is sent without TLS, and that only a node of the cluster gets to
-hear it.  Leaves to others: TLS (`tls`), and what a user may do, which the nodes know.
-
-Files are read for each connection, so new ones count from the next on.
+Arguments take precedence. Secrets are sent only over TLS, and only to a peer with a node certificate. The PEM files are
+read for each connection, so rotated files take effect with the next one.
 """
 
 from __future__ import annotations
@@ -23,7 +21,7 @@ File = str | os.PathLike[str]
 
 
 class Credentials(NamedTuple):
-    """Paths of PEM files, and a token; all may be empty."""
+    """Paths of the CA, certificate and key files (PEM), and a token. Each may be empty."""
 
     ca: str = ""
     cert: str = ""
@@ -31,11 +29,11 @@ class Credentials(NamedTuple):
     token: str = ""
 
     def __repr__(self) -> str:
-        """Without the token: debuggers and error trackers show the variables of a traceback."""
+        """Omit the token, because debuggers and error trackers display the variables of a traceback."""
         return f"Credentials(ca={self.ca!r}, cert={self.cert!r}, key={self.key!r}, has_token={bool(self.token)})"
 
     def context(self) -> ssl.SSLContext | None:
-        """Return what TLS needs, or None if there is to be none.  Raises ConfigError."""
+        """Return the TLS context, or None if no CA is set. Raises ConfigError."""
         try:
             return make_context(ssl.PROTOCOL_TLS_CLIENT, self.ca, self.cert, self.key) if self.ca else None
         except OSError as error:
@@ -44,13 +42,13 @@ class Credentials(NamedTuple):
             raise ConfigError(f"no TLS can be made of {files}: {why}") from error
 
     def behind(self, inner: asyncio.Protocol) -> asyncio.Protocol:
-        """Return what stands between a link and its transport.  Raises ConfigError."""
+        """Return `inner` wrapped in TLS, or unchanged if no CA is set. Raises ConfigError."""
         context = self.context()
         return inner if context is None else Channel(inner, context, check_node_uri)
 
     @property
     def hello_fields(self) -> dict[str, str]:
-        """What HELLO says of them."""
+        """The credential fields to send in HELLO."""
         return {"token": self.token} if self.token else {}
 
 
@@ -58,13 +56,15 @@ ANONYMOUS = Credentials()
 
 
 def check_node_uri(uri: str) -> str:
-    """Return what is wrong with whoever has this URI in his certificate, as the other end of a client's connection."""
+    """Return "" if `uri`, from the server's certificate, identifies a node, otherwise the reason to reject it."""
     return "" if role_in(uri) == "node" else f"its certificate is that of {uri or 'nobody'}, which is no node"
 
 
 def find(ca: File = "", cert: File = "", key: File = "", token: str = "", *, known_ca: str = "") -> Credentials:
-    """Return what is given, and the rest from the environment; `known_ca` is the cluster file's.  Raises InvalidRequest
-    or ConfigError."""
+    """Build credentials from the arguments, falling back to the environment and then to `known_ca`.
+
+    `known_ca` is the CA path from the cluster file. Raises InvalidRequest or ConfigError.
+    """
     given = [os.fspath(value) for value in (cert, key, token)]
     if not any(given):
         given = [os.environ.get(name, "") for name in VARIABLES[1:4]]
@@ -77,7 +77,7 @@ def find(ca: File = "", cert: File = "", key: File = "", token: str = "", *, kno
 
 
 def token_in_file(variable: str) -> str:
-    """Return the token in the file that an environment variable names; "" if it is not set.  Raises ConfigError."""
+    """Read a token from the file named by an environment variable; return "" if it is unset. Raises ConfigError."""
     if not (file := os.environ.get(variable)):
         return ""
     try:
@@ -86,6 +86,6 @@ def token_in_file(variable: str) -> str:
         raise ConfigError(f"{variable} is {file}, which cannot be read: {error.strerror}") from error
     except UnicodeDecodeError:
         token = ""
-    if not token:  # who has named a file does not mean to do without
+    if not token:  # a user who names a token file does not intend to connect anonymously
         raise ConfigError(f"{variable} is {file}, which holds no token: one line of text is expected")
     return token

@@ -1,8 +1,7 @@
-"""Connecting to one address and shaking hands.
+"""Connecting to one address and performing the handshake, with a specific error for each kind of failure.
 
-Decides: how long that may take; that a name's other addresses are tried beside one that is silent (RFC 8305, "happy
-eyeballs"); and the sentence that says what is wrong there: nobody listens, it is silent, it is something else, it
-refuses us.  Leaves to others: the handshake itself (`connection`) and trying again (`cluster`).
+If a host name has several IP addresses and one does not respond, the next is tried in parallel (RFC 8305, "happy
+eyeballs").
 """
 
 from __future__ import annotations
@@ -21,15 +20,15 @@ from kvclient.net.connection import NodeConnection
 from kvclient.net.credentials import Credentials
 
 STAGGER_S = 0.25
-"""An address has so long before the next one of its name is tried beside it."""
+"""Delay before the host's next IP address is tried in parallel."""
 
 
 async def dial(
     address: Address, cluster: str, shown: Credentials, timeout_s: float, on_change: Callable[[], None]
 ) -> NodeConnection:
-    """Connect, shake hands, and return the link; `link.welcomed` holds the node's facts.
+    """Connect, perform the handshake, and return the connection; `link.welcomed` holds the node's WELCOME fields.
 
-    Raises NotConnected, with a sentence that says what is wrong at this address; `retryable` if that may pass.
+    Raises NotConnected with the reason. Its `retryable` is True if the failure may be temporary.
     """
     deadline_s = asyncio.get_running_loop().time() + timeout_s
 
@@ -49,7 +48,7 @@ async def dial(
 
 
 async def _resolve(address: Address, timeout_s: float) -> list[str]:
-    """Return the IP addresses of a host, the best first.  Raises NotConnected."""
+    """Resolve a host to its IP addresses, in order of preference. Raises NotConnected."""
     try:
         ipaddress.ip_address(address.host)
     except ValueError:
@@ -63,7 +62,7 @@ async def _resolve(address: Address, timeout_s: float) -> list[str]:
             )
     except TimeoutError as error:
         raise NotConnected(f"the host of {address} did not resolve within {timeout_s:g} seconds") from error
-    except (OSError, UnicodeError) as error:  # UnicodeError: a name that cannot be one
+    except (OSError, UnicodeError) as error:  # UnicodeError: the host name is malformed
         reason = getattr(error, "strerror", None) or error
         raise NotConnected(f"the host of {address} does not resolve ({reason}): check its name") from error
     return list(dict.fromkeys(str(info[4][0]) for info in found))
@@ -72,7 +71,7 @@ async def _resolve(address: Address, timeout_s: float) -> list[str]:
 async def _race(
     attempt: Callable[[str], Coroutine[Any, Any, NodeConnection | NotConnected]], hosts: list[str]
 ) -> NodeConnection | NotConnected:
-    """Try hosts one after the other, but beside one that is silent; return the first link, or the last failure."""
+    """Try the hosts in order with staggered starts. Return the first connection, or the last error."""
     waiting, trying = deque(hosts), set[asyncio.Task[NodeConnection | NotConnected]]()
     outcomes: list[NodeConnection | NotConnected] = []
     async with asyncio.TaskGroup() as group:
@@ -94,7 +93,7 @@ async def _race(
 async def _shake_hands(
     link: NodeConnection, shown: Credentials, host: str, left_s: float, timeout_s: float
 ) -> NodeConnection:
-    """Connect a link to one IP address, of the `timeout_s` that all have within the `left_s` that are left."""
+    """Connect `link` to one IP address within `left_s`. `timeout_s` is the overall limit, for error messages."""
     address, is_through = link.address, False
     try:
         async with asyncio.timeout(left_s):
@@ -107,7 +106,7 @@ async def _shake_hands(
         unusable = NotConnected(f"{address} is not a usable node: {link.lost.result()}")
         unusable.retryable = not link.is_refused
         raise unusable
-    except ConfigError as error:  # a file is just being replaced
+    except ConfigError as error:  # a certificate file may be in the middle of being replaced
         raise NotConnected(str(error)) from error
     except TimeoutError as error:
         what = "accepted the connection but did not say it is a kvnode node" if link.is_accepted else "did not answer"

@@ -1,11 +1,11 @@
-"""The client's view of a cluster: one link to each of its nodes, kept up in the background.
+"""The connection pool: one connection to each node of the cluster, maintained in the background.
 
-Decides: when to connect and when again (jittered, 0.05 to 2 seconds), which table of partitions stands, when a node
-that did not serve may be asked again.  Leaves to others: what is asked (`store`), and what is done about failures
-(`retries`).  A node that gave the place of this idle client to another is dialled when there is something to ask.
+The pool reconnects with jittered exponential backoff (0.05 to 2 seconds), follows changes of the routing table, and
+probes nodes that are not serving. If a node closes an idle connection to make room for another client, the pool
+reconnects only when it has a request to send.
 
-Every background job is a child of one task group, held by one task, which `close` ends.  It may be shared by any number
-of tasks of one event loop.
+All background tasks belong to one task group, which `close` cancels. Any number of tasks on one event loop may share
+the pool.
 """
 
 from __future__ import annotations
@@ -32,24 +32,24 @@ from kvclient.wire.messages import Result, Status
 RECONNECT_MIN_S = 0.05
 RECONNECT_MAX_S = 2.0
 STEADY_S = 1.0
-"""A link that lived so long starts the next backoff from the beginning."""
+"""A connection that lasted this long resets the reconnect backoff."""
 OPENING_MAX_S = 0.25
-"""The longest pause while nobody has answered yet: the cluster is about to start."""
+"""Maximum backoff before the first connection succeeds, when the cluster is probably still starting."""
 DIAL_S = 5.0
-"""One attempt to connect and shake hands has no longer."""
+"""Time limit for one attempt to connect and complete the handshake."""
 LATE_S = 0.1
-"""`open` waits so much longer than it was told to, for the reasons of the attempts that end with it."""
+"""Extra time that `open` waits after its timeout, to collect the errors of attempts that time out at that moment."""
 WARM_UP_S = 0.5
-"""How long `open` waits for the other nodes once one has answered."""
+"""How long `open` waits for the remaining nodes after the first has connected."""
 PROBE_TICKS = 2
-"""A node that does not serve is asked for its state every so many ticks."""
+"""Ticks between status requests to a node that is not serving."""
 
 
 _log = logging.getLogger(__name__)
 
 
 class ConnectionPool:
-    """Links, table and series of one client.  Use `await Cluster.open(...)`."""
+    """One client's connections, routing table and shared state. Create it with `await ConnectionPool.open(...)`."""
 
     def __init__(self, seeds: Seeds, connect_timeout_s: float, shown: Credentials) -> None:
         self.seeds, self._shown = seeds, shown
@@ -59,35 +59,35 @@ class ConnectionPool:
         self.memory = ReadCache(self.loop)
         self.issued = IssuedIds()
         self.options = Options()
-        """The client's defaults, for stores without any of their own."""
+        """The client's default options, for stores that do not override them."""
         self._router: Router | None = None
         self.is_closed = False
         self.resting: dict[str, NodeConnection] = {}
-        """Nodes that are not dialled until something is asked, by name, with the connection that they closed."""
+        """Connections that a node closed as idle, by node name. They are reopened when there is a request to send."""
         self.turns: WeakValueDictionary[bytes, asyncio.Lock] = WeakValueDictionary()
-        """Keys for which transactions of this client have lost a race, by name (`atomically`)."""
+        """Local locks for keys on which this client's transactions have conflicted, by wire name (see `atomically`)."""
         self._woken: asyncio.Future[None] = self.loop.create_future()
         self._seekers = 0
-        """Calls that wait for a link."""
+        """Number of calls that are waiting for a connection."""
         self._connect_timeout_s = connect_timeout_s
         self._dial_s = min(connect_timeout_s, DIAL_S)
         self._group: asyncio.TaskGroup | None = None
         self._root: asyncio.Task[None] | None = None
         self._keepers: dict[Address, asyncio.Task[None]] = {}
         self.leases: dict[asyncio.Task[None], Callable[[], None]] = {}
-        """What must end before the links do, and how it is told to."""
+        """Tasks that hold a lock, each with its release callback. They must finish before the connections close."""
         self._failures: dict[Address, NotConnected | None] = {}
-        """What came of the latest attempt at each address; None if it was welcomed."""
+        """Error of the latest connection attempt to each address; None if it succeeded."""
         self._changed: asyncio.Future[None] = self.loop.create_future()
 
     @classmethod
     async def open(
         cls, seeds: Seeds, connect_timeout_s: float, shown: Credentials = ANONYMOUS, *, is_patient: bool = True
     ) -> ConnectionPool:
-        """Connect to the first node that answers, then to all nodes that it names, and show each who this is.
+        """Connect to the first seed that responds, then to all nodes that it lists, with the given credentials.
 
-        Raises NotConnected if none of the seeds could be used in time, naming each with its last reason; at once if no
-        reason can pass, or if not `is_patient`.
+        Raises NotConnected, with the last error of each seed, if no seed is usable in time. It is raised as soon as all
+        seeds have failed if no error is retryable or `keep_trying` is False.
         """
         cluster = cls(seeds, connect_timeout_s, shown)
         ready: asyncio.Future[None] = cluster.loop.create_future()
@@ -102,27 +102,27 @@ class ConnectionPool:
 
     @property
     def table(self) -> Table:
-        """The table of partitions that stands."""
+        """The current routing table."""
         return self.router.table
 
     @property
     def router(self) -> Router:
-        """The router, which is there once `open` has returned."""
+        """The router; available once `open` has returned."""
         assert self._router is not None
         return self._router
 
     @property
     def links(self) -> dict[str, NodeConnection]:
-        """The open links by node name."""
+        """The open connections by node name."""
         return {} if self._router is None else self._router.links
 
     async def close(self) -> None:
-        """End every link and every background job.  What is in flight ends as lost.  Idempotent."""
+        """Close all connections and stop all background tasks. Requests in flight fail as lost. Idempotent."""
         if self.loop.is_closed():
-            self.is_closed = True  # all of it has ended with the loop
+            self.is_closed = True  # the tasks and connections ended with the loop
             return
         self.check_loop()
-        self._group = None  # nobody takes a lock from now on
+        self._group = None  # prevents new locks from being acquired
         try:
             if self.leases:
                 for give_back in self.leases.values():
@@ -144,7 +144,9 @@ class ConnectionPool:
                 raise defect
 
     def check_loop(self) -> None:
-        """Raise InvalidRequest on another event loop than this client's, where its answers would never come."""
+        """Raise InvalidRequest if called from another event loop than the client's, where replies would
+        never arrive.
+        """
         if asyncio.get_running_loop() is not self.loop:
             raise InvalidRequest(
                 "this client was made on another event loop, and works on that one only (each asyncio.run makes a new "
@@ -152,19 +154,19 @@ class ConnectionPool:
             )
 
     def start(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        """Run a background job of this client.  Raises NotConnected if it is closed."""
+        """Run `work` as a background task of this client. Raises NotConnected if the client is closed."""
         if self.is_closed or self._group is None:
             work.close()
             raise NotConnected("the client is closed: connect again")
         return self._group.create_task(work)
 
     def retire(self, series: Series) -> None:
-        """Begin a new series, because an operation of this one ended without a definite outcome."""
+        """Replace `series` with a new one, because one of its operations ended with an unknown outcome."""
         if self.series is series:
             self.series = Series()
 
     def on_change(self) -> None:
-        """Take notice that a link came, went, or became better or worse."""
+        """Refresh the routes and wake waiters after a connection has opened, closed or changed state."""
         if self._router is not None:
             self._router.refresh()
         self._tell()
@@ -174,7 +176,7 @@ class ConnectionPool:
             self._changed.set_result(None)
 
     async def wait_for_change(self, timeout_s: float) -> None:
-        """Return when a link has changed, or after `timeout_s`."""
+        """Wait until a connection changes state, or for at most `timeout_s`."""
         self.wake()
         if self._changed.done():
             self._changed = self.loop.create_future()
@@ -185,17 +187,17 @@ class ConnectionPool:
             self._seekers -= 1
 
     def wake(self) -> None:
-        """Dial the nodes that had closed an idle connection: there is something to ask."""
+        """Reconnect to the nodes that closed an idle connection, because there is a request to send."""
         if not self._woken.done():
             self._woken.set_result(None)
 
     async def gather(self) -> None:
-        """Wait a moment for the nodes that are dialled only when something is asked."""
+        """Reconnect to the nodes that closed an idle connection, and wait up to `WARM_UP_S` for them."""
         missing, end_s = set(self.resting), self.loop.time() + WARM_UP_S
         while missing - set(self.links) and (left_s := end_s - self.loop.time()) > 0:
             await self.wait_for_change(left_s)
 
-    # -- background
+    # -- background tasks
 
     async def _run(self, ready: asyncio.Future[None]) -> None:
         async with asyncio.TaskGroup() as group:
@@ -207,7 +209,7 @@ class ConnectionPool:
                 ready.set_result(None)
 
     async def _first_answer(self, *, is_patient: bool) -> None:
-        """Wait until one seed has welcomed this client, then a moment for the other nodes."""
+        """Wait until one seed has completed the handshake, and then briefly for the other nodes."""
         seeds = self.seeds.addresses
         until_s = self.loop.time() + self._connect_timeout_s + LATE_S
         while self._router is None and (left_s := until_s - self.loop.time()) > 0:
@@ -223,7 +225,7 @@ class ConnectionPool:
             await self.wait_for_change(left_s)
 
     def _maintain(self, address: Address) -> None:
-        """Keep a link to `address` from now on."""
+        """Start a task that keeps a connection to `address` open, unless there already is one."""
         if address not in self._keepers and self._group is not None:
             self._keepers[address] = self._group.create_task(self._keeper(address))
 
@@ -240,10 +242,10 @@ class ConnectionPool:
                 backoff_s = RECONNECT_MIN_S
             await asyncio.sleep(backoff_s * (0.5 + runtime.fraction() / 2))
             backoff_s = min(2 * backoff_s, RECONNECT_MAX_S if self._router is not None else OPENING_MAX_S)
-        del self._keepers[address]  # the node has left
+        del self._keepers[address]  # the node has left the cluster
 
     async def _rest(self, ended: NodeConnection) -> None:
-        """Wait until this client has something to ask."""
+        """Wait until the client has a request to send."""
         if self._seekers:
             return
         if self._woken.done():
@@ -255,7 +257,7 @@ class ConnectionPool:
             self.resting.pop(ended.name, None)
 
     async def _stay_connected(self, address: Address) -> NodeConnection | None:
-        """Connect, and return the link when it has ended; None if that node could not be reached."""
+        """Connect, and return the connection once it has closed. Return None if the node is unreachable."""
         cluster_name = self.seeds.cluster if self._router is None else self.table.cluster
         try:
             link = await dial(address, cluster_name, self._shown, self._dial_s, self.on_change)
@@ -266,13 +268,13 @@ class ConnectionPool:
             self._adopt(link)
             self._report(address, None)
             stands = self.links[link.name]
-            if stands is not link:  # the same node under another address, which is as good
+            if stands is not link:  # already connected to this node through another address
                 link.close("this client is connected already")
             _log.info("connected to %s at %s", link.name, address)
             await asyncio.wait((stands.lost,))
             _log.info("the connection to %s at %s has ended: %r", link.name, address, stands.lost.result())
             return stands
-        except NotConnected as error:  # what it says of its cluster is unusable
+        except NotConnected as error:  # its routing table is invalid
             error.retryable = False
             self._report(address, error)
             return None
@@ -283,14 +285,14 @@ class ConnectionPool:
                 self.on_change()
 
     def _report(self, address: Address, failure: NotConnected | None) -> None:
-        """Take notice of how an attempt at an address went."""
+        """Record the result of a connection attempt; `failure` is None on success."""
         self._failures[address] = failure
         if failure is not None:
             _log.debug("%r; trying again", str(failure))
         self._tell()
 
     def _adopt(self, link: NodeConnection) -> None:
-        """Use a new link, and what its node says about the cluster.  Raises NotConnected if that is unusable."""
+        """Start using a new connection and its node's routing table. Raises NotConnected if the table is invalid."""
         if self._router is None:
             self._router = Router(Table(link.welcomed.result()))
         self.links.setdefault(link.name, link)
@@ -298,9 +300,9 @@ class ConnectionPool:
         self._follow(link.welcomed.result())
 
     def _follow(self, stats: dict[str, Any]) -> None:
-        """Go by what a node says about the cluster, unless that is older than what is known.  Raises NotConnected.
+        """Adopt the routing table of a WELCOME unless its epoch is older. Raises NotConnected if it is invalid.
 
-        A node that has left keeps its link until it has answered what it was asked.
+        The connection to a node that has left stays open until its pending requests have completed.
         """
         table = Table(stats)
         if table.epoch >= self.table.epoch:
@@ -311,7 +313,7 @@ class ConnectionPool:
                 self._maintain(address)
 
     async def _tend(self) -> None:
-        """Look after silent links, and ask nodes that do not serve whether they do now."""
+        """Periodically check the liveness of each connection, and probe nodes that are not serving."""
         ticks = 0
         while True:
             await asyncio.sleep(TICK_S)

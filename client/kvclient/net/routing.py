@@ -1,7 +1,7 @@
-"""Which node a request goes to: the partition table of the handshake, and the links that are up.
+"""Request routing, based on the partition table from the handshake and the connections that are usable.
 
-Decides: the primary first, then the other owners of the partition in order, then any node that serves (it forwards): a
-matter of speed, never of safety.  Leaves to others: keeping links up (`cluster`) and trying again (`retries`).
+A request goes to the partition's primary, then to its other replicas in order, and then to any serving node, which
+forwards it. The choice affects only latency, never correctness.
 """
 
 from __future__ import annotations
@@ -20,10 +20,10 @@ from kvclient.wire.messages import VERSION
 
 
 class Table:
-    """What one WELCOME says about the cluster.  Frozen by convention: a change makes a new table."""
+    """The cluster's routing table, limits and store settings, from one WELCOME. Treat it as immutable."""
 
     def __init__(self, welcome: Mapping[str, Any]) -> None:
-        """Raises NotConnected if the tables of the WELCOME do not fit together."""
+        """Parse the WELCOME fields. Raises NotConnected if they are inconsistent."""
         limits = welcome["limits"]
         self.cluster: str = welcome["cluster"]
         self.epoch: int = welcome["epoch"]
@@ -46,44 +46,44 @@ class Table:
         self._default = self._stores.get("default", StoreSettings())
 
     def settings(self, store: str) -> StoreSettings:
-        """Return the settings of a store; one that the cluster does not name has those of `default`."""
+        """Return the settings of a store. A store that is not configured has those of "default"."""
         return self._stores.get(store, self._default)
 
     @property
     def stores(self) -> Iterable[str]:
-        """The stores that the cluster's configuration names."""
+        """The names of the stores in the cluster's configuration."""
         return self._stores.keys()
 
     def copies(self, name: bytes) -> int:
-        """Return how many nodes hold a copy of a name."""
+        """Return the number of replicas of the key with this wire name."""
         return self._settings_of(name).replicas
 
     def type_of(self, name: bytes) -> str:
-        """Return what the value of a name is, or how it merges."""
+        """Return the type of the store that a wire name belongs to: "value", "counter", "set" or "siblings"."""
         return self._settings_of(name).type
 
     def _settings_of(self, name: bytes) -> StoreSettings:
         return self.settings(name.partition(b"\0")[0].decode())
 
     def partition(self, name: bytes) -> int:
-        """Return the partition that owns a name (store, NUL, key)."""
+        """Return the partition of a wire name (store, NUL, key)."""
         return int(xxh3_64_intdigest(name)) % self.partitions
 
 
 class Router:
-    """The best link of each partition, kept ready: picking one is a hash and an index."""
+    """Precomputes the best connection for each partition, so that routing costs one hash and one list lookup."""
 
     def __init__(self, table: Table) -> None:
         self.table = table
         self.links: dict[str, NodeConnection] = {}
-        """Open links by node name."""
+        """Open connections by node name."""
         self.version = 1
-        """What every connected node understands (`messages.VERSION`)."""
+        """The lowest feature version (`messages.VERSION`) among the connected nodes."""
         self._partitions = table.partitions
         self._best: list[NodeConnection | None] = [None] * table.partitions
 
     def refresh(self) -> None:
-        """Compute the best links again.  Call it when a link or the table has changed."""
+        """Recompute the best connections. Call it whenever a connection or the table changes."""
         table = self.table
         self.version = min((link.version for link in self.links.values()), default=VERSION)
         self._partitions = table.partitions
@@ -92,7 +92,7 @@ class Router:
         self._best = [next(filter(None, map(by_index.__getitem__, order)), fallback) for order in table.preference]
 
     def check_version(self, version: int) -> None:
-        """Raise NotConnected unless all connected nodes understand what a request needs: any of them may be asked."""
+        """Raise NotConnected unless all connected nodes support `version`, since a request may go to any of them."""
         if version > self.version:
             old = sorted(link.name for link in self.links.values() if link.version < version)
             raise NotConnected(
@@ -100,26 +100,29 @@ class Router:
             )
 
     def pick(self, name: bytes) -> NodeConnection | None:
-        """Return the link for a request on `name`, or None if no node serves."""
+        """Return the connection for a request on the wire name `name`, or None if no node is serving."""
         return self._best[xxh3_64_intdigest(name) % self._partitions]
 
     def owners(self, partition: int, copies: int | None = None) -> list[NodeConnection]:
-        """Return the usable links to the owners of a partition, best first: of `copies`, or with some fallbacks."""
+        """Return the usable connections to the first `copies` nodes of a partition's preference list, in order.
+
+        If `copies` is None, the fallback nodes are included.
+        """
         names = self.table.names
         order = self.table.preference[partition][:copies]
         return [link for index in order if (link := self._usable(names[index])) is not None]
 
     def has_owner(self, name: bytes) -> bool:
-        """Return whether there is a usable link to a node that holds a copy of `name`."""
+        """Return whether there is a usable connection to a replica of `name`."""
         return bool(self.owners(self.table.partition(name), self.table.copies(name)))
 
     def idlest(self, name: bytes) -> NodeConnection | None:
-        """Return the link to the owner of `name` with the fewest requests of this client in flight."""
+        """Return the connection to the replica of `name` that has the fewest requests from this client in flight."""
         owners = self.owners(self.table.partition(name), self.table.copies(name))
         return min(owners, key=lambda link: link.in_flight, default=None)
 
     def others(self) -> list[NodeConnection]:
-        """Return every usable link."""
+        """Return all usable connections."""
         return [link for link in self.links.values() if link.is_usable]
 
     def _usable(self, name: str) -> NodeConnection | None:

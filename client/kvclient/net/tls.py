@@ -1,11 +1,8 @@
-"""TLS inside a connection, and what a certificate says of who has it.
+"""A TLS layer for asyncio connections, and the URIs that identify nodes and users in certificates.
 
-Decides: how names stand in certificates, and what is wrong when two sides do not come together.  Leaves to others:
-which certificates there are, and what whoever has one may do.
-
-A `Channel` stands between a transport and a protocol, each of which takes it for the other.  It holds nothing back but
-what is written before the handshake is through: so how much is unsent, who is read and how a connection ends are as
-without it.  asyncio's own TLS says that nothing is unsent with 60 MiB waiting, and tells nobody of a failed handshake.
+A `Channel` sits between a transport and a protocol. It buffers only what is written before the handshake completes, so
+write buffer sizes, flow control and closing behave as they do without TLS. asyncio's own TLS is not used, because it
+reports an empty write buffer with 60 MiB pending, and does not report failed handshakes to the protocol.
 """
 
 from __future__ import annotations
@@ -18,46 +15,48 @@ from typing import Any, Final, cast
 from urllib.parse import quote
 
 FIRST_BYTE: Final = 0x16
-"""With which TLS begins.  A frame would have 350 MiB."""
+"""The first byte of a TLS handshake. A plaintext frame that started with it would be over 350 MiB long."""
 _RECORD_BYTES: Final = 16 * 1024
 _PLAIN: Final = ("WRONG_VERSION_NUMBER", "PACKET_LENGTH_TOO_LONG", "RECORD_LAYER_FAILURE")
-"""What OpenSSL calls bytes that are no TLS."""
+"""OpenSSL's error reasons for input that is not TLS."""
 
 
 class TlsError(ConnectionError):
-    """The two sides do not come together; the text is a clause about the other one."""
+    """The TLS handshake or a TLS record failed. The message describes what is wrong with the peer."""
 
 
 def make_uri(cluster: str, role: str, name: str) -> str:
-    """Return how a certificate names a node or a user of a cluster."""
+    """Return the certificate URI that identifies a node or a user of a cluster."""
     return f"kvnode://{quote(cluster, safe='')}/{role}/{name}"
 
 
 def certificate_uri(certificate: Mapping[str, Any] | None) -> str:
-    """Return whose a verified certificate is, as `uri_of` says it; "" if there is none, or it is nobody's of ours."""
+    """Return the kvnode:// URI of a verified certificate, or "" if there is no certificate or no such URI."""
     names = (certificate or {}).get("subjectAltName", ())
     return next((text for kind, text in names if kind == "URI" and text.startswith("kvnode://")), "")
 
 
 def role_in(uri: str) -> str:
-    """Return what somebody is whose URI this is: "node" or "user"."""
+    """Return the role in a certificate URI: "node" or "user"."""
     return (uri.split("/") + [""] * 4)[3]
 
 
 def make_context(role: int, ca: str, cert: str = "", key: str = "") -> ssl.SSLContext:
-    """Return what one side of a link needs, from the paths of PEM files.  Raises OSError, of which SSLError is one."""
+    """Create a client or server TLS context from the paths of PEM files. Raises OSError, including SSLError."""
     context = ssl.SSLContext(role)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
-    context.check_hostname = False  # the URI says more, whatever the way to a node is
-    context.set_ecdh_curve("prime256v1")  # of all groups that it knows, OpenSSL 3.0 takes three times as long to agree
+    context.check_hostname = False  # the certificate's URI identifies the node, at whatever address
+    # with all of its groups enabled, OpenSSL 3.0 takes three times as long to negotiate
+    context.set_ecdh_curve("prime256v1")
     context.load_verify_locations(ca)
     if cert:
-        context.load_cert_chain(cert, key or None, password="")  # else OpenSSL would wait for one at the terminal
+        # an empty password keeps OpenSSL from prompting for one
+        context.load_cert_chain(cert, key or None, password="")
     return context
 
 
 class Channel(asyncio.Protocol):
-    """One connection's TLS: a protocol to the transport, and a transport to the protocol."""
+    """The TLS layer of one connection. It acts as a protocol for the transport, and as a transport for the protocol."""
 
     def __init__(
         self,
@@ -67,8 +66,11 @@ class Channel(asyncio.Protocol):
         *,
         is_server: bool = False,
     ) -> None:
-        """`judge` is given the URI in the other side's certificate, before that side is told anything, and returns why
-        it is not the one that is meant."""
+        """Wrap `protocol` in TLS.
+
+        `check_peer` is called with the URI in the peer's certificate before any application data is sent. It returns
+        the reason to reject the peer, or "" to accept it.
+        """
         self._protocol = protocol
         self._judge = judge
         self._in, self._out = ssl.MemoryBIO(), ssl.MemoryBIO()
@@ -79,13 +81,13 @@ class Channel(asyncio.Protocol):
         self._transport: asyncio.Transport
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Begin the handshake; asyncio calls this."""
+        """Attach to the transport and start the handshake."""
         self.attach(transport)
         self._protocol.connection_made(cast(asyncio.Transport, self))
         self._shake_hands()
 
     def attach(self, transport: asyncio.BaseTransport) -> None:
-        """Pass on to a transport what has nothing to do with TLS."""
+        """Attach to `transport`, and delegate flow control and closing, which do not involve TLS."""
         self._transport = transport = cast(asyncio.Transport, transport)
         self.get_write_buffer_size = transport.get_write_buffer_size
         self.set_write_buffer_limits = transport.set_write_buffer_limits
@@ -95,13 +97,13 @@ class Channel(asyncio.Protocol):
         self.eof_received = self._protocol.eof_received  # type: ignore[method-assign]
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
-        """Return what asyncio's own TLS does: `peercert`, once that is verified, and `ssl_object`."""
+        """Return `peercert` (once verified) and `ssl_object` as asyncio's TLS does; delegate other names."""
         if name == "peercert":
             return self._tls.getpeercert() if self._is_through else default
         return self._tls if name == "ssl_object" else self._transport.get_extra_info(name, default)
 
     def write(self, data: bytes) -> None:
-        """Send bytes, as soon as the other side has shown who it is."""
+        """Encrypt and send `data`, or buffer it until the peer has been verified."""
         if self._is_through:
             self._tls.write(data)
             self._transport.write(self._out.read())
@@ -109,14 +111,14 @@ class Channel(asyncio.Protocol):
             self._early.append(data)
 
     def write_eof(self) -> None:
-        """Send the end behind everything that was written."""
+        """Close the write side after everything written so far has been sent."""
         self._has_ended = True
         if self._is_through:
             self._is_shut = True
             self._transport.write_eof()
 
     def data_received(self, data: bytes) -> None:
-        """Take what the other side has sealed; asyncio calls this."""
+        """Advance the handshake, or decrypt the received bytes and pass them to the protocol."""
         self._in.write(data)
         if not self._is_through:
             self._shake_hands()
@@ -124,19 +126,20 @@ class Channel(asyncio.Protocol):
             self._protocol.data_received(plain)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Tell why; asyncio calls this."""
+        """Notify the protocol, with the TLS error as the cause if there was one."""
         self._protocol.connection_lost(self._error or exc)
 
     def _unsealed(self) -> bytes:
         parts = []
         try:
             while self._in.pending:
-                if not (part := self._tls.read(_RECORD_BYTES)):  # its end; whatever follows stays pending for ever
+                # end of the TLS stream; any later bytes would stay pending indefinitely
+                if not (part := self._tls.read(_RECORD_BYTES)):
                     raise ssl.SSLZeroReturnError
                 parts.append(part)
-        except ssl.SSLWantReadError:  # half a record, or one that was for TLS itself
+        except ssl.SSLWantReadError:  # an incomplete record, or one without application data
             pass
-        except ssl.SSLZeroReturnError:  # the other side has said that nothing follows
+        except ssl.SSLZeroReturnError:  # the peer sent close_notify
             self._transport.close()
         except ssl.SSLError as error:
             self._fail(describe_error(error))
@@ -161,24 +164,26 @@ class Channel(asyncio.Protocol):
             for data in early:
                 self.write(data)
             if self._has_ended:
-                with suppress(OSError):  # the other side has reset the connection, which the transport will find
+                with suppress(OSError):  # the peer has reset the connection, which the transport will report
                     self.write_eof()
 
     def _send_own(self) -> None:
-        """Send what TLS itself has to say.  The other side can make it speak at any time, also behind our end, where a
-        transport would raise."""
+        """Send pending handshake and alert records.
+
+        The peer can trigger these at any time. They are dropped after `write_eof`, when the transport would raise.
+        """
         if self._out.pending and (data := self._out.read()) and not self._is_shut:
             self._transport.write(data)
 
     def _fail(self, text: str) -> None:
-        """End the connection; the alert that says why, if there is one, leaves first, and nothing more."""
+        """Send any pending TLS alert, and close the connection without sending further data."""
         self._error, self._is_through = TlsError(text), False
         self._send_own()
         self._transport.close()
 
 
 def describe_error(error: ssl.SSLError) -> str:
-    """Return in words what is wrong with the other side."""
+    """Return a readable description of a TLS error, phrased in terms of the peer."""
     reason = error.reason or str(error)
     if isinstance(error, ssl.SSLCertVerificationError):
         return f"its certificate is not accepted here: {error.verify_message}"

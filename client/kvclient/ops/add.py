@@ -1,7 +1,4 @@
-"""Adding to an integer: the operand that is sent, and what a refusal is called (R72).
-
-Leaves to others: the bytes (`wire.sums`), and the item that an add makes (`results`).
-"""
+"""Atomic integer addition: encoding of the operand, and the error for a rejected add (R72)."""
 
 from __future__ import annotations
 
@@ -12,11 +9,11 @@ from kvclient.item import Item, item_content
 from kvclient.wire.integers import INTEGER_MAX, INTEGER_MIN, operand_pack, parse_integer
 
 VERSION: Final = 2
-"""What a node must understand (`messages.VERSION`)."""
+"""Minimum node version (`messages.VERSION`) that supports ADD."""
 
 
 def operand_of(amount: object, least: int | None) -> bytes:
-    """Return the operand of an add.  Raises InvalidRequest."""
+    """Validate `amount` and `least` and encode them as the operand of an add. Raises InvalidRequest."""
     for name, number in (("amount", amount), ("least", INTEGER_MIN if least is None else least)):
         if type(number) is not int:
             raise InvalidRequest(f"{name} must be int, not {number!r:.80}: anything richer than a sum is update()")
@@ -26,7 +23,7 @@ def operand_of(amount: object, least: int | None) -> bytes:
 
 
 def refusal(amount: Any, least: int | None, current: Item | None) -> OperationRefused:
-    """Return what a refused add raises, with the item that stands there."""
+    """Build the error for an add that the cluster rejected; `current` is the key's current item."""
     stands = "nothing" if current is None else (current.text or repr(current.raw))[:80]
     number = parse_integer(item_content(current))
     if number is None:

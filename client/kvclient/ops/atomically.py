@@ -1,15 +1,12 @@
-"""A function that reads and writes any keys, as one transaction: what lies behind `Store.atomically` and `snapshot`.
+"""Interactive transactions with optimistic concurrency control, for `Store.atomically` and `Store.snapshot`.
 
-Decides: what the function is shown, what must still stand when it has ended, and when it runs again.  Leaves to others:
-the commit (`transaction`).
-
-- A key is read once, strongly.  The commit checks every key that was read, also where nothing is written.
-- Where nothing is to be committed, because the function only reads or has raised, all is read a second time.  If every
-  version is still the same, all of them stood together in between, for no version is ever given again (R58).  Otherwise
-  the function runs again, on what the second time has shown.
-- Who has lost a race for a key goes on in turn: calls of one client for such a key run one after the other, as they
-  came.  All is read anew then, for it has aged in the line.  Who loses all the same, to another client, waits for a
-  random moment, a shorter one each time.
+- Each key is read once, strongly. The commit validates every key that was read, including those that are not written.
+- If there is nothing to commit, because the function only reads or has raised, all keys are read a second time.
+  Versions are never reused (R58), so if none has changed, the values formed a consistent snapshot between the two
+  reads. Otherwise the function runs again on the results of the second read.
+- After a conflict on a key, this client's transactions on that key take a local lock and run one at a time, in arrival
+  order. They reread all keys, because values become stale during the wait. A transaction that holds the lock and still
+  conflicts, with another client, backs off for a random time that shrinks with each conflict.
 """
 
 from __future__ import annotations
@@ -38,27 +35,27 @@ from kvclient.wire.values import NO_VERSION, body_version
 Key = TypeVar("Key")
 Found = TypeVar("Found")
 PartOf = Callable[[Any, Sequence[Operation]], KeySteps]
-"""Of a key, as its caller names it, and what is done there."""
+"""Builds the `KeySteps` for a key, named as the caller names it, and a list of operations."""
 Read = Callable[[bytes], Awaitable[bytes]]
 _NO_STEP: Final[Step] = KEEP, CHECK_NONE, "", b"", 0
 
 
 class _Touched:
-    """A key that the function has read, written, or both."""
+    """A key that the transaction function has read, written, or both."""
 
     __slots__ = ("body", "is_checked", "part")
 
     def __init__(self, part: KeySteps, body: bytes | None = None) -> None:
         self.part = part
-        """What was written there last, if anything."""
+        """The last buffered write to the key, if any."""
         self.body = body
-        """What was read there; None: nothing was."""
+        """The body that was read, or None if the key was not read."""
         self.is_checked = False
-        """What was read must still stand when all takes effect."""
+        """Whether the commit must validate that the key is unchanged since it was read."""
 
     @property
     def item(self) -> Item | None:
-        """What the function is shown."""
+        """The item that the function sees: its own write if there is one, otherwise the value read."""
         written = self.part.stands
         if written is None:
             return item_from_body(self.part.key, self.body or b"")
@@ -66,7 +63,7 @@ class _Touched:
 
     @property
     def sent(self) -> KeySteps:
-        """What is done there in the end."""
+        """The step to commit for this key, with the validation of the read as its condition."""
         action, check, etag, content, ttl_ms = self.part.steps[0] if self.part.steps else _NO_STEP
         if self.is_checked:
             read = item_from_body(self.part.key, self.body or b"")
@@ -75,15 +72,16 @@ class _Touched:
 
 
 class _Run(dict[bytes, _Touched]):
-    """The keys that one run of the function has touched, by name."""
+    """The keys that one run of the transaction function has accessed, by wire name."""
 
     is_over = False
 
 
 class Transaction:
-    """What the function of `Store.atomically` reads and writes with; nothing is written before it has returned.
+    """The handle through which the function passed to `Store.atomically` reads and writes keys.
 
-    Its reads raise what a strong `get` raises: let that through.
+    Writes are buffered, and committed after the function returns. Reads raise the same errors as a strong `get`; the
+    function should let them propagate.
     """
 
     def __init__(self, run: _Run, part_of: PartOf, read: Read, store: str | None = None) -> None:
@@ -93,33 +91,83 @@ class Transaction:
         self._store = store
 
     def store(self, name: str) -> Transaction:
-        """Return the same transaction for the keys of another store."""
+        """Return a view of this transaction that accesses another store.
+
+        Args:
+            name: The name of the other store.
+
+        Returns:
+            A `Transaction` whose reads and writes are committed together with those of this one.
+        """
         return Transaction(self._run, self._part_of, self._read, name)
 
     async def get(self, key: str, *, check: bool = True) -> Item | None:
-        """Return the item of `key`, or None if it is absent; the same however often it is asked for.
+        """Read `key` with strong consistency.
 
-        What this transaction has written there is shown, without an ETag.  `check=False`: others may change the key
-        before this transaction takes effect, so one that many read and few change holds nobody up.
+        Repeated reads return the same item. If this transaction has written the key, the written value is returned,
+        without an ETag.
+
+        Args:
+            key: The key, 1 to 1,024 bytes in UTF-8.
+            check: If False, the commit does not validate this read, so other clients may change the key in the
+                meantime. This avoids contention on keys that are read often and changed rarely.
+
+        Returns:
+            The item, or None if the key does not exist.
+
+        Raises:
+            InvalidRequest: An argument is invalid, or the transaction has ended.
+            KvError: The read failed. Let the error propagate out of the transaction function.
         """
         part = self._part(key)
         touched = self._run.get(part.name)
         if touched is None:
             read = _Touched(part, await self._read(part.name))
-            touched = self._run.setdefault(part.name, read)  # somebody beside this call may have been faster
+            touched = self._run.setdefault(part.name, read)  # a concurrent read of the key may have finished first
         touched.is_checked = touched.is_checked or (check and touched.body is not None)
         return touched.item
 
     async def get_many(self, keys: Iterable[Key], *, check: bool = True) -> dict[Key, Item | None]:
-        """Return for each key what `get` does; an error of one ends all."""
+        """Read several keys concurrently, as `get` does.
+
+        Args:
+            keys: The keys to read.
+            check: If False, the commit does not validate these reads.
+
+        Returns:
+            For each key, its item, or None if the key does not exist.
+
+        Raises:
+            InvalidRequest: An argument is invalid, or the transaction has ended.
+            KvError: One of the reads failed. Let the error propagate out of the transaction function.
+        """
         return _found(await each(several(keys), partial(self.get, check=check)))
 
     def put(self, key: str, value: Any, *, ttl: Ttl | None = None) -> None:
-        """Write `value` over what this transaction has read, else over anything; `ttl` as for `Store.put`."""
+        """Buffer a write of `value` to `key`, to be applied at commit.
+
+        If the transaction has read the key, the commit requires it to be unchanged. Otherwise the write is
+        unconditional.
+
+        Args:
+            key: The key, 1 to 1,024 bytes in UTF-8.
+            value: `bytes` or a JSON-compatible value.
+            ttl: Seconds until the key expires, or "never". None uses the store's default.
+
+        Raises:
+            InvalidRequest: An argument is invalid, or the transaction has ended.
+        """
         self._write(key, Put(value, create=False, ttl=ttl))
 
     def delete(self, key: str) -> None:
-        """Delete `key`.  That it is absent already is no error."""
+        """Buffer a deletion of `key`, to be applied at commit. Deleting a missing key is not an error.
+
+        Args:
+            key: The key, 1 to 1,024 bytes in UTF-8.
+
+        Raises:
+            InvalidRequest: An argument is invalid, or the transaction has ended.
+        """
         self._write(key, Delete())
 
     def _write(self, key: str, operation: Operation) -> None:
@@ -133,7 +181,10 @@ class Transaction:
 
 
 class TxnRetryLoop:
-    """One call of `Store.atomically`: `begin` a run, then `commit` it, or `judge` what the function has raised."""
+    """The retry loop of one `Store.atomically` call.
+
+    For each run, call `begin`, run the function, and then call `commit`, or `handle_error` if the function raised.
+    """
 
     def __init__(self, cluster: ConnectionPool, seen: SessionVersions, part_of: PartOf, timeout_s: float) -> None:
         self._cluster = cluster
@@ -143,25 +194,29 @@ class TxnRetryLoop:
         self._began_s = cluster.loop.time()
         self._run = _Run()
         self._shown: dict[bytes, bytes] = {}
-        """What the last run's keys were when they were read a second time."""
+        """Bodies from the previous run's validation reads, which the next run reuses."""
         self._races = 0
         self._lost: EtagMismatch | None = None
         self._took_s = 0.0
-        """How long the last commit took to lose.  One that has less time would end without an answer."""
+        """Duration of the last commit that conflicted. A commit with less time left would end with an
+        unknown outcome.
+        """
         self._turn: asyncio.Lock | None = None
-        """Of a key that others want as well; one at most, so nobody waits in a circle."""
+        """The local lock of a contended key. A call holds at most one, which rules out deadlock."""
         self._has_turn = False
 
     def begin(self) -> Transaction:
-        """Return what the function is to be given.  Raises DeadlineExceeded."""
+        """Start a run and return the handle to pass to the function. Raises DeadlineExceeded."""
         if self._races and self._left_s() <= 0:
             raise self._late() from self._lost
         self._run = _Run()
         return Transaction(self._run, self._part_of, self._read)
 
     async def commit(self) -> bool:
-        """Return whether the run counts: its writes have taken effect, or what it read stood together.  Raises what a
-        strong write does."""
+        """Commit the run, or validate its reads if it wrote nothing. Return False if it conflicted and must be retried.
+
+        Raises the same errors as a strong write.
+        """
         if not any(touched.part.steps for touched in self._run.values()):
             return await self._stood()
         self._run.is_over = True
@@ -183,7 +238,7 @@ class TxnRetryLoop:
         return True
 
     async def judge(self, error: Exception) -> None:
-        """Raise what the function has raised, unless what it had read never stood together: then it runs again."""
+        """Re-raise the function's exception, unless its reads were inconsistent, in which case the caller retries."""
         try:
             counts = await self._stood()
         except KvError as unsure:
@@ -192,7 +247,7 @@ class TxnRetryLoop:
             raise error
 
     async def _stood(self) -> bool:
-        """Return whether all that the run has read stood at one moment."""
+        """Read the run's keys again and return whether they are unchanged, which proves a consistent snapshot."""
         self._run.is_over = True
         read = {name: touched.body for name, touched in self._run.items() if touched.is_checked}
         if len(read) < 2:
@@ -211,7 +266,7 @@ class TxnRetryLoop:
         return await self._ask(name)
 
     async def _line_up(self, turn: asyncio.Lock) -> bool:
-        """Wait for this call's turn at a key, at most until its deadline; False if it is already."""
+        """Wait for a key's local lock, at most until the deadline. Return False if this call already requested it."""
         if self._turn is turn:
             return False
         self.end()
@@ -221,18 +276,18 @@ class TxnRetryLoop:
                 await turn.acquire()
             if self._turn is turn:
                 self._has_turn = True
-            else:  # the call has ended, and has left this read behind
+            else:  # the call ended while this read was still waiting
                 turn.release()
         return True
 
     def end(self) -> None:
-        """Let others have their turn."""
+        """Release the local key lock, if this call holds one."""
         if self._turn is not None and self._has_turn:
             self._turn.release()
         self._turn, self._has_turn = None, False
 
     async def _ask(self, name: bytes) -> bytes:
-        """Return the body that stands there, also of a tombstone."""
+        """Read a key strongly and return its body, which may be that of a tombstone."""
         message = Get(0, name, 1, 0, max(1, int(self._left_s() * 1000)), 0)
         try:
             body = (await retry.get(self._cluster, message, self._began_s + self._timeout_s)).body
@@ -255,7 +310,7 @@ class TxnRetryLoop:
 
 
 def _found(answers: dict[Key, Found | KvError]) -> dict[Key, Found]:
-    """Return what many reads have found.  Raises the error of the first that failed."""
+    """Return the results of a batch of reads, or raise the first error among them."""
     found: dict[Key, Found] = {}
     for key, answer in answers.items():
         if isinstance(answer, KvError):

@@ -1,8 +1,7 @@
-"""Many calls at once, with a bound: the engine of `get_many` and `put_many`.
+"""Bounded concurrent execution of per-key calls, for `get_many` and `put_many`.
 
-Decides: how many are under way, and that a call refused with Overloaded waits for another one of the same batch to
-finish before it is tried again, so that a batch of any size finds its own pace.  A fixed number of tasks per batch,
-none per key.
+A batch runs on a fixed number of worker tasks. A call that fails with Overloaded is retried after another call of the
+same batch finishes, so a batch of any size slows down to what the cluster can handle.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ Result = TypeVar("Result")
 
 
 def several(keys: Iterable[Key]) -> list[Key]:
-    """Return what a call on several keys is given, each once.  Raises InvalidRequest for a single one."""
+    """Return the keys without duplicates. Raises InvalidRequest if `keys` is a single string."""
     if isinstance(keys, str | bytes):
         raise InvalidRequest(f"several keys are expected, not {keys!r:.80}: give a list, or call get")
     return list(dict.fromkeys(keys))
@@ -30,9 +29,9 @@ def several(keys: Iterable[Key]) -> list[Key]:
 async def each(
     keys: Iterable[Key], one: Callable[[Key], Awaitable[Result]], in_flight_max: int = IN_FLIGHT_MAX
 ) -> dict[Key, Result | KvError]:
-    """Call `one` for each key; return what it gave, or the KvError it raised, in the order of the keys.
+    """Call `one` for each key, and return each result or KvError in the order of `keys`.
 
-    The keys differ.  `in_flight_max` calls at most are under way, and never more than `IN_FLIGHT_MAX`.
+    The keys must be distinct. At most `in_flight_max` calls run at once, and never more than `IN_FLIGHT_MAX`.
     """
     batch = _Batch(list(keys), one)
     async with asyncio.TaskGroup() as group:
@@ -51,7 +50,7 @@ class _Batch(Generic[Key, Result]):
         self._waiting: deque[asyncio.Future[None]] = deque()
 
     async def work(self) -> None:
-        """Take keys until none is left."""
+        """Process keys until none are left."""
         self._workers += 1
         for key in self._todo:
             while not await self._is_done(key):
@@ -61,7 +60,7 @@ class _Batch(Generic[Key, Result]):
         self._wake()
 
     async def _is_done(self, key: Key) -> bool:
-        """Call for one key; return False if it should be tried again after somebody else has finished."""
+        """Run the call for one key. Return False if it should be retried after another call finishes."""
         try:
             self.results[key] = await self._one(key)
         except Overloaded as error:

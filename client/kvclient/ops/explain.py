@@ -1,7 +1,7 @@
-"""What every replica holds of a key: each is asked itself, so that one which is cut off from the others counts as well.
+"""Collects the state of a key from all of its replicas, for `Store.explain`.
 
-Decides: whose word counts about whom, who would answer a read now, and what it would say.  Leaves to others: the state
-of a replica, and what a strong read through it would do (EXPLAIN, answered by the nodes).
+Each replica is queried directly, so one that is partitioned from the others is still included. The replies are combined
+to show which node would serve a read now, and with what result.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from kvclient.ops.retry import error_of
 from kvclient.wire.messages import Explain, Result
 
 ANSWER_S = 2.0
-"""A node asks the others for a second at most; one that says nothing itself for so long is silent."""
+"""Time limit for an EXPLAIN reply. A node itself waits up to one second for the other replicas."""
 _REFUSED = "is refused"
 
 Stats = dict[str, Any]
@@ -25,9 +25,10 @@ Stats = dict[str, Any]
 async def ask_each(
     cluster: ConnectionPool, names: Iterable[str], request: Callable[[], ClientRequest], deadline_s: float
 ) -> tuple[dict[str, Stats], dict[str, str]]:
-    """Ask nodes for facts, all at once; return what they say, and why the others say nothing, by name.
+    """Send a request to the named nodes concurrently.
 
-    Raises AccessDenied.
+    Return two dictionaries by node name: the replies, and the reasons why the other nodes did not reply. Raises
+    AccessDenied.
     """
     asked = {
         name: (link, link.send_request(request(), deadline_s)) for name in names if (link := cluster.links.get(name))
@@ -45,7 +46,7 @@ async def ask_each(
 
 
 async def explain(cluster: ConnectionPool, store: str, key: str, name: bytes, deadline_s: float) -> Stats:
-    """Ask every owner of a key about it and return what they say together."""
+    """Send EXPLAIN to every replica of a key and return the combined report."""
     table, links = cluster.table, cluster.links
     partition = table.partition(name)
     owners = [table.names[index] for index in table.preference[partition]][: table.settings(store).replicas]
@@ -65,7 +66,7 @@ async def explain(cluster: ConnectionPool, store: str, key: str, name: bytes, de
 
 
 def _together(owners: Iterable[str], told: Mapping[str, Stats], silent: Mapping[str, str]) -> Stats:
-    """Return every replica's state: its own word, else what another has heard of it."""
+    """Return each replica's state, from its own reply if there is one, otherwise as another replica reports it."""
     replicas = []
     for owner in owners:
         words = [*([told[owner]] if owner in told else []), *told.values()]
@@ -78,7 +79,7 @@ def _together(owners: Iterable[str], told: Mapping[str, Stats], silent: Mapping[
 
 
 def _reads(usable: list[str], told: Mapping[str, Stats]) -> Stats:
-    """Return who would answer a read now, and how: the first that can, in the order in which they are asked."""
+    """Return which node would serve a strong and an eventual read now: the first able one in routing order."""
     verdicts = [(owner, str(told[owner]["strong_read"])) for owner in usable]
     able = [found for found in verdicts if not found[1].startswith(_REFUSED)]
     by, strong = (able or verdicts or [("", f"{_REFUSED}: no replica answers")])[0]

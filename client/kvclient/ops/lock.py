@@ -1,10 +1,7 @@
-"""Locks: a key that one client at a time has written, with an expiry that it keeps putting off (R81).
+"""Distributed locks, implemented as leases: a key that is created conditionally with a TTL and then renewed (R81).
 
-Decides: when a lock is held and when it is lost, and that it is given back whatever becomes of the caller.  Leaves to
-others: who is faster (a first-write decides), and who waits how (`watching`).
-
-One task of the client does all that changes the key, from taking it to giving it back.  So a call that is cancelled
-leaves no write of which nobody knows, and the client does not close before it is given back.
+One background task makes all writes to the key, from acquiring to releasing it. A cancelled caller therefore cannot
+leave an untracked write behind, and closing the client waits until the lock is released.
 """
 
 from __future__ import annotations
@@ -21,7 +18,7 @@ from kvclient.net.pool import ConnectionPool
 from kvclient.options import Ttl
 
 TOKENS: Final = "lock-tokens"
-"""The key that counts the tokens of all locks of a store."""
+"""The key of the counter that issues fencing tokens for all locks of a store."""
 
 SLEEP_S: Final = 0.1
 
@@ -47,22 +44,25 @@ class LockStore(Protocol):
 
 
 class Loss:
-    """Whether a lock is lost: true or false, in any thread; and `await` it to be told."""
+    """Reports whether a lock has been lost; the type of `Lease.lost`.
+
+    It is truthy once the lock is lost, and can be tested from any thread. Awaiting it waits until the lock is lost.
+    """
 
     def __init__(self) -> None:
         self.at_s = 0.0
-        """By `clock.now_s`."""
+        """When the lease expires, on the `runtime.now_s` clock."""
         self._is_over = False
         self._is_told = asyncio.Event()
 
     def tell(self) -> None:
-        """Tell those who wait; it stays lost."""
+        """Mark the lock as permanently lost and wake all waiters."""
         self._is_over = True
         self._is_told.set()
 
     def __bool__(self) -> bool:
-        if runtime.now_s() >= self.at_s:  # a process that stood still was told nothing
-            self._is_over = True  # whatever a renewal under way may still bring
+        if runtime.now_s() >= self.at_s:  # a stalled process has not been notified yet
+            self._is_over = True  # final, even if a renewal in flight succeeds
         return self._is_over
 
     def __await__(self) -> Generator[Any, None, bool]:
@@ -70,10 +70,13 @@ class Loss:
 
 
 class Lease:
-    """A lock that is held.  Take it from `kv.lock(key)`.
+    """A held lock, provided by `Store.lock`.
 
-    `token` is greater than that of every holder before, for ever: store it with what you write, and refuse a smaller
-    one there (`update`).  `lost` is true before anybody else can hold the lock: `if lease.lost`, `await lease.lost`.
+    Attributes:
+        token: A fencing token, greater than that of every earlier holder. Store it with the data that you write, and
+            reject writes with a smaller token there, for example inside `update`.
+        lost: Becomes truthy before any other client can acquire the lock. Test it with `if lease.lost`, or wait for the
+            loss with `await lease.lost`.
     """
 
     def __init__(self, store: LockStore, key: str, value: Any, ttl_s: float, timeout_s: float, spare_s: float) -> None:
@@ -85,19 +88,22 @@ class Lease:
         self._etag: str | None = None
         self._returned = asyncio.Event()
         self.taken: asyncio.Future[KvError | None] = asyncio.get_running_loop().create_future()
-        """Done with None once the lock is held, else with the reason."""
+        """Internal: resolves to None when the lock is acquired, or to the error that prevented it."""
 
     def give_back(self) -> None:
-        """Let the task that keeps the lock end."""
+        """Start releasing the lock, without waiting. Leaving the `Store.lock` block does this for you."""
         self._returned.set()
 
     async def keep(self) -> None:
-        """Take the lock, renew it until it is lost or returned, and give it back."""
+        """Acquire the lock, renew it until it is lost or released, and then delete its key.
+
+        The client runs this as a background task; do not call it yourself.
+        """
         error: KvError = NotConnected("the client is closed: connect again")
         try:
             await self._write(self._timeout_s)
             self.token = (await self._store.add(TOKENS, 1, ttl="never")).value
-            await self._write(self._timeout_s)  # whoever has lost the key in between never uses his token
+            await self._write(self._timeout_s)  # fails if the key was lost in between, so a stale token is never used
             self.taken.set_result(None)
             await self._renew()
         except KvError as failure:
@@ -106,13 +112,13 @@ class Lease:
             is_held = not self.lost
             self.lost.tell()
             if is_held:
-                with suppress(KvError):  # then it expires
+                with suppress(KvError):  # the key will expire instead
                     await self._delete()
             if not self.taken.done():
                 self.taken.set_result(error)
 
     async def _write(self, timeout_s: float) -> None:
-        """Write the key over what this lease has written before.  What that gains counts from before it was sent."""
+        """Create or renew the key with a conditional write. The lease is measured from before the request is sent."""
         began_s, is_first, ttl_s = runtime.now_s(), self._etag is None, self._ttl_s + self._spare_s
         value = self._mark()
         item = await self._store.put(self._key, value, create=is_first, etag=self._etag, ttl=ttl_s, timeout=timeout_s)
@@ -129,7 +135,10 @@ class Lease:
         return {"token": self.token, "holder": self._value}
 
     def _adopts(self, mismatch: EtagMismatch) -> bool:
-        """Go on over what stands there if an earlier write of this lease made it, whose answer was lost."""
+        """If the current item is from an earlier write of this lease whose reply was lost, adopt its ETag.
+
+        Return whether it was adopted.
+        """
         current = mismatch.current
         if not self.token or current is None or current.value != self._mark():
             return False
@@ -137,9 +146,10 @@ class Lease:
         return True
 
     async def _renew(self) -> None:
-        """Renew the lock at a third of its time, and soon again after a refusal; return when it is returned or lost.
+        """Renew the lease every third of its TTL, and sooner after a failure, until it is released or lost.
 
-        Once the machine has slept it does not know the cluster's time, by which the key expires, and renews no more.
+        Renewal stops after a system suspend, because the client then no longer knows the cluster time at which the key
+        expires.
         """
         pause_s = self._ttl_s / 3
         while not self.lost:
@@ -155,7 +165,7 @@ class Lease:
                 pause_s = 0.0
                 if not self._adopts(mismatch):
                     self.lost.at_s = 0.0
-            except KvError:  # not applied, or unknown: then the next one meets it
+            except KvError:  # not applied, or unknown, in which case the next attempt finds out
                 pause_s = self._ttl_s / 30
 
 
@@ -169,7 +179,7 @@ async def hold(
     timeout_s: float,
     wait_s: float | None,
 ) -> AsyncIterator[Lease]:
-    """Hold a lock while the context lasts."""
+    """Acquire a lock, waiting up to `wait_s` (None: indefinitely), and hold it for the duration of the context."""
     until_s = None if wait_s is None else cluster.loop.time() + wait_s
     while True:
         lease = Lease(store, key, value, ttl_s, timeout_s, 2 * cluster.table.max_offset_s)
@@ -186,12 +196,12 @@ async def hold(
             lease.give_back()
             await asyncio.wait((keeper,))
         if not isinstance(error, EtagMismatch) or (error.current is not None and error.current.expires_at is None):
-            raise error  # what never expires is no lock
+            raise error  # includes a key without an expiry, which is not a lock
         await _until_free(store, key, error, until_s)
 
 
 async def _until_free(store: LockStore, key: str, taken: EtagMismatch, until_s: float | None) -> None:
-    """Wait until nobody holds a lock.  Raises LockNotAcquired."""
+    """Watch the lock's key until it is absent. Raises LockNotAcquired at loop time `until_s`."""
     try:
         async with asyncio.timeout_at(until_s):
             async for item in store.watch(key):

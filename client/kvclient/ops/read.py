@@ -1,8 +1,4 @@
-"""Reads that a node may not have to answer, or not a quorum: those with a `max_age`, and those of a session (R49, R78).
-
-Decides: what the reader has seen, and so who may answer.  Leaves to others: what the client remembers (`memory`), and
-reads that must be asked again (`retries`).
-"""
+"""Reads that may not need a quorum: cached reads with a `max_age`, and session reads (R49, R78)."""
 
 from __future__ import annotations
 
@@ -19,12 +15,12 @@ from kvclient.wire.values import NO_VERSION, Version
 async def known(
     cluster: ConnectionPool, own: SessionVersions, message: Get, plan: ReadPlan, max_age_s: float, deadline_s: float
 ) -> ItemReply:
-    """Read a key for somebody who takes what this client knows, or knows himself what he has seen (`own`)."""
+    """Read a key through the cache, as a session read, or both. `own` holds the versions the caller has observed."""
     name, seen = message.name, NO_VERSION
     ask = partial(retry.get, cluster, message, deadline_s)
     message.r = max(0, plan.r)
     if plan is SESSION_READ or own is not cluster.seen:
-        if own.is_forgotten(name) or cluster.table.type_of(name) != "value":  # versions of others have no order
+        if own.is_forgotten(name) or cluster.table.type_of(name) != "value":  # CRDT versions are not ordered
             return await ask()
         seen = own.version(name)
     if plan is SESSION_READ:
@@ -35,7 +31,10 @@ async def known(
 
 
 async def _for_session(cluster: ConnectionPool, message: Get, seen: Version, deadline_s: float) -> ItemReply:
-    """Ask the idlest owner, who may answer alone; if that fails, or it knows no sessions, read strongly (R49)."""
+    """Send a session read to the least loaded replica (R49).
+
+    Fall back to a strong read if that fails or the node does not support sessions.
+    """
     link = cluster.router.idlest(message.name)
     if link is not None and link.version > 1:
         request = SessionGet(0, message.name, seen, message.timeout_ms, message.explain)

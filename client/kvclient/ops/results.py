@@ -1,7 +1,6 @@
-"""What the answer to a strong mutation becomes: an item, or the error that says who was faster.
+"""Converts the reply to a strong write into an `Item` or an `EtagMismatch`.
 
-Decides: that every version which passes is noted, so that later eventual writes of this client rest on it (R50).
-Leaves to others: how the answer was got (`mutations`).
+Every version in a reply is recorded, so that this client's later eventual writes are ordered after it (R50).
 """
 
 from __future__ import annotations
@@ -18,8 +17,10 @@ from kvclient.wire.values import VERSION_BYTES, Version
 def item_applied(
     seen: SessionVersions, key: str, change: Mutation, answer: Applied | Conflict, issued_at_ms: int
 ) -> Item:
-    """Return the item that a strong put or add made, with the times that the replicas compute (R63).  An add's expiry
-    is not told (R72).  Raises EtagMismatch."""
+    """Return the item that a strong put or add produced, with the same times that the replicas compute (R63).
+
+    The reply to an add does not include the expiry (R72). Raises EtagMismatch.
+    """
     if change.action == ADD and isinstance(answer, Applied):
         version, total = split_sum(answer.version)
         answer, change = Applied(0, version, 0), change._replace(content=integer_content(total), ttl_ms=0)
@@ -29,7 +30,7 @@ def item_applied(
 
 
 def version_applied(seen: SessionVersions, key: str, change: Mutation, answer: Applied | Conflict) -> Version:
-    """Return the version that a strong mutation made; empty if nothing changed.  Raises EtagMismatch."""
+    """Return the version that a strong write produced; empty if nothing changed. Raises EtagMismatch."""
     if isinstance(answer, Conflict):
         raise mismatch(seen, key, change, answer)
     if answer.version:
@@ -38,14 +39,14 @@ def version_applied(seen: SessionVersions, key: str, change: Mutation, answer: A
 
 
 def standing(seen: SessionVersions, key: str, change: Mutation, conflict: Conflict) -> Item | None:
-    """Return the item that stood in the way."""
+    """Return the current item from a `Conflict`, and record its version."""
     if conflict.body:
         seen.note(change.name, Version(conflict.body[:VERSION_BYTES]))
     return item_from_body(key, conflict.body)
 
 
 def mismatch(seen: SessionVersions, key: str, change: Mutation, conflict: Conflict) -> EtagMismatch:
-    """Return what a CONFLICT says, with the item that stands there."""
+    """Build the EtagMismatch for a `Conflict`, including the key's current item."""
     current = standing(seen, key, change, conflict)
     store = change.name.partition(b"\0")[0].decode()
     if change.check == CHECK_ABSENT and current is not None:

@@ -1,22 +1,22 @@
-"""What to do when the first attempt did not succeed (R21-R25): where to go next, when to stop, what to call the end.
+"""Retry and failover policy for requests whose first attempt did not succeed (R21-R25).
 
-Decides, beyond the protocol page:
-- **Where next**: the reachable owner of the partition that refused least often, the better placed first; without a
-  reachable owner any node that serves; without one, wait for a connection until the deadline.  The first visit to a
-  node is immediate, a second one waits a jittered moment (50 to 100 ms).
-- **Giving up early**: once every reachable owner has refused `REFUSALS_MAX` times, the last reason is raised, long
-  before the deadline: a cluster that says "too few replicas" from all sides is believed.
-- **Overloaded** is repeated at the same node, which is the best place for the key, `OVERLOADS_MAX` times with pauses
-  that grow fast, and then raised.  So a burst ends well.  Where most requests were refused lately it is raised at once,
-  for asking again would make it worse; and at this side's own bounds.
-- **An operation that may have been applied** is asked for with the same id until it is settled or the deadline is
-  there, whatever the nodes refuse meanwhile; then it is OutcomeUnknown, never a failure.  A node that says that nobody
-  can tell any more (settled, unknown) is asked no further.
-- **A request that ends nodes** must not be led from one to the next: once `DEATHS_MAX` connections have died under it,
-  none of which said goodbye, it is given up.
+- **Next node**: the reachable replica with the fewest failures, in preference order. If no replica is reachable, any
+  serving node; if there is none, wait for a connection until the deadline. The first attempt on a node is immediate,
+  and later ones wait 50 to 100 ms.
+- **Giving up early**: once every reachable replica has failed `REFUSALS_MAX` times, the last error is raised without
+  waiting for the deadline. If all nodes report that there is no quorum, the client trusts them.
+- **Overloaded** is retried on the same node, which is the best one for the key, up to `OVERLOADS_MAX` times with
+  exponential backoff. This absorbs bursts. It is raised at once if the node recently rejected most requests, because
+  retries would add to the load, or if one of the client's own limits is reached.
+- **An operation that may have been applied** is retried with the same id until its outcome is definite or the deadline
+  passes, regardless of rejections. It then raises OutcomeUnknown, never a definite failure. Retrying stops early if a
+  node reports that the outcome can no longer be determined.
+- **A request that crashes nodes** must not spread. It is abandoned once `DEATHS_MAX` connections have broken without a
+  GOODBYE while it was pending.
 
-There is one attempt at a time: when the next is sent, the link of the one before is gone, suspected, or has answered,
-and what it may still answer is dropped.  So every answer taken here is the latest attempt's (R23).
+Only one attempt is in flight at a time. The next is sent after the previous one got a reply or its connection was
+closed or suspected, and late replies are dropped. Every reply handled here therefore belongs to the latest attempt
+(R23).
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ AnyRequest = TypeVar("AnyRequest", Get, Mutate | Write | Merge)
 
 
 def error_of(link: NodeConnection | None, answer: Reply) -> KvError:
-    """Return what an answer that is no success says."""
+    """Convert an unsuccessful reply, or the lack of a reply, into an exception."""
     if isinstance(answer, Failed):
         error = BY_CODE.get(answer.code, KvError)(answer.text)
         error.outcome = answer.outcome
@@ -73,7 +73,7 @@ _log = logging.getLogger(__name__)
 
 
 class Failover:
-    """The way of one request through the nodes."""
+    """Chooses the node for each retry of one request, and decides when to give up."""
 
     def __init__(self, cluster: ConnectionPool, name: bytes, deadline_s: float) -> None:
         self._cluster = cluster
@@ -82,14 +82,14 @@ class Failover:
         self._refusals: dict[str, int] = {}
         self._overloads = 0
         self._deaths: list[str] = []
-        """Nodes whose connection died while the request waited there."""
+        """Nodes whose connection broke while the request was pending."""
         self._again: NodeConnection | None = None
         self._last: KvError | None = None
         self.is_stubborn = False
-        """True: go on until the deadline, whatever is refused."""
+        """If True, keep retrying until the deadline regardless of rejections."""
 
     def note(self, link: NodeConnection | None, answer: Reply) -> KvError:
-        """Remember a refusal and return it as an error."""
+        """Record a failed attempt and return it as an exception."""
         self._last = error = error_of(link, answer)
         if _log.isEnabledFor(logging.DEBUG):
             _log.debug("a request for %r did not succeed: %r", self._name.replace(b"\0", b"/").decode(), str(error))
@@ -106,11 +106,11 @@ class Failover:
             if isinstance(answer, Failed) and isinstance(error, NotConnected):
                 link.note_serving(False)
             if isinstance(answer, Failed) and isinstance(error, DeadlineExceeded | ClockSkew):
-                link.ask_time()  # for us there is time left: its clock, which deadlines are said in, may have been set
+                link.ask_time()  # the deadline has not passed locally, so the node's clock may have jumped
         return error
 
     async def next(self) -> NodeConnection:
-        """Return where to go now.  Raises the reason why there is nowhere to go, or no time."""
+        """Return the connection for the next attempt, after any backoff. Raises the reason for giving up."""
         cluster = self._cluster
         if len(self._deaths) >= DEATHS_MAX:
             raise InternalError(
@@ -128,7 +128,7 @@ class Failover:
                 pause_s = min(OVERLOAD_PAUSE_S_MAX, OVERLOAD_PAUSE_S * 4 ** min(self._overloads, OVERLOADS_MAX))
                 pause_s *= 0.5 + runtime.fraction()
                 if 2 * pause_s > left_s and not self.is_stubborn and self._last is not None:
-                    raise self._last  # asked so late, an answer may not come in time: that would be an unknown outcome
+                    raise self._last  # a retry this close to the deadline would risk an unknown outcome
                 await asyncio.sleep(min(left_s, pause_s))
                 self._again = None
                 if again.is_usable:
@@ -172,7 +172,7 @@ class Failover:
 
 
 async def get(cluster: ConnectionPool, message: Get, deadline_s: float) -> ItemReply:
-    """Read a key from the best node for it, or from others."""
+    """Read a key from its preferred node, and fail over to others if necessary."""
     link = cluster.router.pick(message.name)
     answer = UNSENT if link is None else await link.send_request(message, deadline_s)
     return answer if isinstance(answer, ItemReply) else await read(cluster, message, deadline_s, link, answer)
@@ -181,7 +181,7 @@ async def get(cluster: ConnectionPool, message: Get, deadline_s: float) -> ItemR
 async def read(
     cluster: ConnectionPool, message: Get, deadline_s: float, link: NodeConnection | None, answer: Reply
 ) -> ItemReply:
-    """Repeat a read, on other nodes if need be, until one answers with an item."""
+    """Retry a read whose first attempt ended with `answer`, until a node returns an item."""
     tour = Failover(cluster, message.name, deadline_s)
     while not isinstance(answer, ItemReply):
         error = tour.note(link, answer)
@@ -194,7 +194,7 @@ async def read(
 
 
 def again(message: AnyRequest, cluster: ConnectionPool, deadline_s: float) -> AnyRequest:
-    """Return a copy of a request to be sent once more: the first may still wait to be written."""
+    """Copy a request for a retry and update its timeout. The original may still be in a send queue."""
     message = copy(message)
     if not isinstance(message, Mutate):
         message.timeout_ms = max(1, int((deadline_s - cluster.loop.time()) * 1000))
@@ -202,9 +202,9 @@ def again(message: AnyRequest, cluster: ConnectionPool, deadline_s: float) -> An
 
 
 def can_stamp(cluster: ConnectionPool, name: bytes, w: int) -> bool:
-    """Return whether an eventual write may be stamped before it is sent: only owners stamp.
+    """Return whether an eventual write can obtain its timestamp first; only replicas of the key assign one.
 
-    With w="any" (0) and none of them in reach it is sent as it is, and once.
+    With w="any" (0) and no reachable replica, the write is sent once without a timestamp.
     """
     return w > 0 or cluster.router.has_owner(name)
 
@@ -212,10 +212,10 @@ def can_stamp(cluster: ConnectionPool, name: bytes, w: int) -> bool:
 def send(
     link: NodeConnection, message: Mutate | Write | Merge, deadline_s: float, *, may_repeat: bool
 ) -> asyncio.Future[Reply]:
-    """Send a request with an effect.
+    """Send one attempt of a write.
 
-    A WRITE that may be repeated asks for its stamp on the way: as long as none stands in it, it had no effect, whatever
-    became of the link (R25).
+    A retryable `Write` without a timestamp requests one first. Until the timestamp is filled in, the write cannot have
+    had any effect, even if the connection fails (R25).
     """
     size = len(message.content)
     if may_repeat and isinstance(message, Write) and not message.stamp:
@@ -226,7 +226,7 @@ def send(
 
 @dataclass
 class WriteRetryLoop:
-    """The further attempts of one request with an effect, until its outcome is definite or the time is up."""
+    """Retries one write until its outcome is definite or the deadline passes."""
 
     cluster: ConnectionPool
     message: Mutate | Write | Merge
@@ -234,16 +234,19 @@ class WriteRetryLoop:
     deadline_s: float
     _: KW_ONLY
     may_repeat: bool
-    """The request has an id, or a stamp as soon as it has an effect."""
+    """Whether resending is safe: the request has an operation id, or gets a timestamp before it takes effect."""
     operation_id: str = ""
     series: Series | None = None
     is_named: bool = False
-    """Earlier calls may have sent it as well."""
+    """Whether earlier calls may have sent the same operation id."""
     maybe: bool = field(default=False, init=False)
-    """An attempt may have been applied."""
+    """Whether any attempt may have been applied."""
 
     async def run(self, link: NodeConnection | None, answer: Reply, *wanted: type[Kind]) -> Kind:
-        """Return an answer of a wanted kind.  Raises OutcomeUnknown, or what says that nothing was applied."""
+        """Retry until the reply has one of the `expected` types, and return it.
+
+        Raises OutcomeUnknown, or another KvError if the write was definitely not applied.
+        """
         tour = Failover(self.cluster, self.message.name, self.deadline_s)
         while not isinstance(answer, wanted):
             error = tour.note(link, answer)
@@ -262,15 +265,15 @@ class WriteRetryLoop:
         return answer
 
     def _judge(self, answer: Reply, error: KvError) -> None:
-        """Raise what ends the matter; otherwise remember whether this attempt may have been applied."""
+        """Raise if this failure is final. Otherwise record whether the attempt may have been applied."""
         is_failed = isinstance(answer, Failed)
         is_unknown = not self._is_unstamped() and (
             error.outcome != "not applied" if is_failed else answer is not UNSENT
         )
         is_invalid = isinstance(error, InvalidRequest)
-        # A node judges the form by its own limits: that does not speak for what another has applied.
+        # A node validates a request against its own limits, so another node may have applied it all the same.
         is_final = isinstance(answer, Failed) and answer.is_final and not (is_invalid and (self.maybe or self.is_named))
-        if is_final:  # it holds for every attempt
+        if is_final:  # the outcome covers all attempts
             if is_unknown:
                 raise self._unknown_for_ever(error) from error
             raise error
@@ -293,12 +296,12 @@ class WriteRetryLoop:
         return message
 
     def _is_unstamped(self) -> bool:
-        """Return whether the latest attempt was a request for a stamp, and no more."""
+        """Return whether the latest attempt got no further than requesting a timestamp."""
         return self.may_repeat and isinstance(self.message, Write) and not self.message.stamp
 
     @property
     def attempt(self) -> int:
-        """The number of the latest attempt of a mutation."""
+        """The latest attempt number of a strong write; 1 for other writes."""
         return self.message.attempt if isinstance(self.message, Mutate) else 1
 
     def _unknown_for_ever(self, error: KvError) -> OutcomeUnknown:
@@ -306,8 +309,8 @@ class WriteRetryLoop:
         return OutcomeUnknown(f"{text}: read the key to see what stands there", self.operation_id, retryable=False)
 
     def unknown(self, error: KvError) -> OutcomeUnknown:
-        """Return what is to be raised when `error` ends a request that may have been applied."""
+        """Build the OutcomeUnknown to raise when `error` ends a write that may have been applied."""
         mend = "ask again with its operation id" if self.operation_id else "read the key to see what stands there"
-        is_once = isinstance(self.message, Merge)  # repeated it would count twice
+        is_once = isinstance(self.message, Merge)  # a repeated CRDT operation would be applied twice
         text = f"the write may or may not take effect ({error}): {mend}"
         return OutcomeUnknown(text, self.operation_id, retryable=not is_once)

@@ -1,15 +1,14 @@
-"""Scans: every partition's keys merged into one order, read page by page from the nodes that own them.
+"""Scans: a k-way merge of paged key streams from the nodes that hold the partitions.
 
-Decides: which node reads which partitions (each partition at its best reachable owner), one stream of pages per node,
-and where a stream goes on when its node is lost: its partitions are shared out among their next owners, after the last
-key that the stream had received.  So no key comes twice, and memory holds one page per stream.  Caveat: a scan is
-eventual, see `Store.scan`.
+Each partition is read from its best reachable replica, with one stream per node. If a node fails, its partitions are
+reassigned to their next replicas and resume after the last key received. No key is returned twice, and only one page
+per stream is held in memory. Such a scan is eventually consistent; see `Store.scan`.
 
-One that must be complete reads each partition from as many replicas as a strong read asks, and a key in which they
-differ strongly: a node that was away lacks what was acknowledged meanwhile, until it has been sent that (R71).
+A complete scan reads each partition from a read quorum, and reads a key strongly if the replicas disagree on it. This
+is necessary because a node that was down lacks acknowledged writes until it is repaired (R71).
 
-Invariant: a stream asks for its next page only when all keys up to the end of its last one were given out.  So the
-streams of a partition show each key from different nodes, however often they move.
+Invariant: a stream requests its next page only after all keys up to the end of its previous page have been yielded. The
+copies of a key therefore always come from different nodes, however often streams are reassigned.
 """
 
 from __future__ import annotations
@@ -43,10 +42,10 @@ from kvclient.wire.messages import (
 from kvclient.wire.values import NO_VERSION
 
 CHUNK = 256
-"""Items that one hand-over between the threads of `sync` brings."""
+"""Number of items that the sync client passes between threads at once."""
 T = TypeVar("T")
 _Row = tuple[str, bytes]
-"""A key and its body; in a complete scan that is empty if only a strong read can tell."""
+"""A key and its body. In a complete scan, an empty body means that the key needs a strong read."""
 Read = Callable[[list[str]], Awaitable[Mapping[str, Item | KvError | None]]]
 
 
@@ -61,9 +60,9 @@ def scan(
     timeout_s: float,
     read: Read | None = None,
 ) -> AsyncIterator[Item]:
-    """Return an iterator over the items of a store.  With `read`, which reads some keys strongly, it is complete.
+    """Return an iterator over a store's items. The scan is complete if `read`, a strong batch read, is given.
 
-    Raises InvalidRequest at once, other errors while it runs.
+    InvalidRequest is raised at once; other errors are raised during iteration.
     """
     if limit is not None and (type(limit) is not int or limit < 0):
         raise InvalidRequest(f"limit must be a number of items, 0 or more, not {limit!r:.80}")
@@ -78,7 +77,7 @@ async def pages(
     cluster: ConnectionPool, store: str, read: Read, timeout_s: float, *, prefix: str = "", after: str = "",
     partitions: Sequence[int] = (), keys_max: int | None = None,
 ) -> AsyncIterator[list[Item]]:  # fmt: skip
-    """Yield the items of a complete scan of some partitions, or all, as they arrive; a page may be empty."""
+    """Yield the pages of a complete scan of `partitions` (empty: all). A page may be empty."""
     reading = _Scan(cluster, store, prefix, SCAN_VALUES | SCAN_COMPLETE, keys_max, timeout_s)
     async for rows in reading.rows(after, partitions):
         unsure = [key for key, body in rows if not body]
@@ -93,13 +92,13 @@ async def pages(
 async def stores(
     cluster: ConnectionPool, *, complete: bool, timeout_s: float, partitions: Sequence[int] = ()
 ) -> list[str]:
-    """Return the names of the stores that hold a key in some partitions, or in any, at the owners of "default"."""
+    """Return the names of the stores with keys in `partitions` (empty: all), read from the replicas of "default"."""
     listing = _Scan(cluster, "", "", SCAN_COMPLETE if complete else 0, None, timeout_s)
     return [name async for rows in listing.rows("", partitions) for name, _ in rows]
 
 
 def read_quorum(cluster: ConnectionPool, store: str) -> int:
-    """Return among how many replicas one has each strong write, and each that a majority has acknowledged."""
+    """Return the number of replicas that intersects every strong write quorum and every majority."""
     settings = cluster.table.settings(store)
     return settings.replicas - min(settings.q2, settings.majority) + 1
 
@@ -112,7 +111,7 @@ async def _first(limit: int | None, found: AsyncIterator[list[Item]]) -> AsyncIt
 
 
 async def next_chunk(items: AsyncIterator[T], count: int = CHUNK) -> list[T]:
-    """Return the next `count` items; fewer at the end."""
+    """Return the next `count` items, or fewer if the iterator ends."""
     chunk: list[T] = []
     async for item in items:
         chunk.append(item)
@@ -123,7 +122,7 @@ async def next_chunk(items: AsyncIterator[T], count: int = CHUNK) -> list[T]:
 
 @dataclass(slots=True, eq=False)
 class _Stream:
-    """Pages of some partitions from one node."""
+    """A paged stream of rows from some partitions on one node."""
 
     link: NodeConnection
     partitions: list[int]
@@ -132,7 +131,7 @@ class _Stream:
     is_last: bool = False
 
     def take(self, page: Page) -> None:
-        """Keep the rows of a page.  Raises KvError for a page that leads nowhere."""
+        """Buffer a page's rows and advance the cursor. Raises KvError if the page makes no progress."""
         rows, more = page.rows, page.more
         if more and (not rows or rows[-1][0] == self.after):
             raise KvError(f"{self.link.name} sent an empty page that is not the last, and came no further")
@@ -143,14 +142,14 @@ class _Stream:
         self.rows, self.is_last = rows, not more
 
     def give(self, last: str | None) -> list[_Row]:
-        """Take out the rows up to a key; None: all."""
+        """Remove and return the buffered rows up to and including the key `last`; None means all."""
         count = len(self.rows) if last is None else bisect_right(self.rows, last, key=itemgetter(0))
         given, self.rows = self.rows[:count], self.rows[count:]
         return given
 
 
 class _RingChanged(Exception):
-    """What was read and not yet given out may be from too few replicas, or from the wrong ones."""
+    """The membership changed, so buffered rows may come from too few replicas or from the wrong ones."""
 
 
 @dataclass
@@ -165,10 +164,10 @@ class _Scan:
     def _take_ring(self) -> None:
         self._epoch = self.cluster.table.epoch
         self.copies = read_quorum(self.cluster, self.store) if self.options & SCAN_COMPLETE else 1
-        """From how many replicas each partition is read."""
+        """Number of replicas from which each partition is read."""
         self._replicas = self.cluster.table.settings(self.store).replicas
         self._read_at: defaultdict[int, set[str]] = defaultdict(set)
-        """The nodes from which each partition is being read."""
+        """Names of the nodes from which each partition is currently being read."""
         self._refusals: dict[str, int] = {}
 
     def _check_ring(self) -> None:
@@ -176,7 +175,7 @@ class _Scan:
             raise _RingChanged
 
     async def items(self, after: str) -> AsyncIterator[Item]:
-        """Yield the items whose key is greater than `after`, in key order."""
+        """Yield the items with keys greater than `after`, in key order."""
         self.cluster.check_loop()
         if self.limit == 0:
             return
@@ -192,8 +191,10 @@ class _Scan:
                         return
 
     async def rows(self, after: str, partitions: Sequence[int] = ()) -> AsyncIterator[list[_Row]]:
-        """Yield the keys behind `after` in order, each time as far as all streams have come.  In another ring all
-        streams begin anew from there."""
+        """Yield sorted batches of rows with keys greater than `after`, each up to the key that all streams reached.
+
+        After a membership change, all streams restart from the last key yielded.
+        """
         while True:
             self._take_ring()
             with suppress(_RingChanged):
@@ -210,7 +211,7 @@ class _Scan:
                 return
 
     def _merged(self, parts: list[list[_Row]]) -> list[_Row]:
-        """Return each key once, with the body that all copies of it have."""
+        """Merge the streams' rows by key. A key gets an empty body unless all of its copies are present and equal."""
         if parts == parts[:1] * self.copies:
             return parts[0]
         found = defaultdict(list)
@@ -220,19 +221,19 @@ class _Scan:
         return sorted((key, bodies[0] if bodies == bodies[:1] * self.copies else b"") for key, bodies in found.items())
 
     def _leave(self, stream: _Stream) -> None:
-        """Let other streams read these partitions from its node."""
+        """Release the stream's partitions, so that other streams may read them from its node."""
         for partition in stream.partitions:
             self._read_at[partition].discard(stream.link.name)
 
     async def _read(self, after: str, todo: list[int]) -> list[_Stream]:
-        """Return streams with the next page of these partitions; from as many nodes as it takes, all at once."""
+        """Fetch the next page of the partitions in `todo` concurrently, with failover, and return the new streams."""
         deadline_s = self.cluster.loop.time() + self.timeout_s
         read = []
         deaths: Counter[int] = Counter()
         while todo:
             streams = await self._share_out(after, todo, deadline_s)
             if any(stream.link.name in self._refusals for stream in streams):
-                await asyncio.sleep(PAUSE_S)  # it may be about to adopt the ring
+                await asyncio.sleep(PAUSE_S)  # the node may be about to adopt the new ring
             asked = [(stream, self._ask(stream, deadline_s)) for stream in streams]
             todo, last = [], None
             for stream, future in asked:
@@ -240,7 +241,7 @@ class _Scan:
                 if isinstance(answer, Page):
                     stream.take(answer)
                     self._refusals.pop(stream.link.name, None)
-                    deadline_s = self.cluster.loop.time() + self.timeout_s  # it goes on
+                    deadline_s = self.cluster.loop.time() + self.timeout_s  # progress resets the deadline
                     read.append(stream)
                 else:
                     self._leave(stream)
@@ -250,7 +251,7 @@ class _Scan:
                         deaths.update(stream.partitions)
             if deaths and max(deaths.values()) >= DEATHS_MAX:
                 raise InternalError(f"{DEATHS_MAX} connections died while this scan waited there: see the nodes' logs")
-            self._check_ring()  # a node tells of its ring before it answers
+            self._check_ring()  # a node announces a new ring before it replies
             if last is not None and self._is_hopeless(todo):
                 raise last
         return read
@@ -280,12 +281,12 @@ class _Scan:
         return bool(owners) and all(self._refusals.get(name, 0) >= REFUSALS_MAX for name in owners)
 
     def _owners(self, partition: int) -> list[NodeConnection]:
-        """Return who can be asked for a partition, best first: only an owner has the rows."""
+        """Return the usable replicas of a partition that are not already being read for it, best first."""
         links = self.cluster.router.owners(partition, self._replicas)
         return [link for link in links if link.name not in self._read_at[partition]]
 
     async def _share_out(self, after: str, partitions: list[int], deadline_s: float) -> list[_Stream]:
-        """Give each partition to its best owner that is not being asked for it, fewest refusals first."""
+        """Assign each partition to the available replica with the fewest failures, and return one stream per node."""
         shares: dict[str, _Stream] = {}
         for partition in partitions:
             links = self._owners(partition) or await self._await_owner(partition, deadline_s)

@@ -1,10 +1,7 @@
-"""Several operations as one change, on one key or on several: what a caller lists, what is sent, and what came of it.
+"""The operations of a transaction: `Put`, `Delete`, `Add` and `Check`.
 
-The steps of a key are msgpack: `[[action, check, etag, content, ttl_ms], ...]`, as MUTATE has them.  They run in order,
-each on the result of the one before; if any check fails, on whatever key, none of them happened.
-
-Decides: at which key a transaction over several is decided (R53).  Leaves to others: the way to an answer
-(`mutations`), and functions that read before they write (`atomically`).
+The operations on a key run in order, each on the result of the previous one. If a condition fails on any key, none of
+the operations is applied.
 """
 
 from __future__ import annotations
@@ -45,17 +42,17 @@ Step = tuple[int, int, str, bytes, int]
 
 
 class KeySteps(NamedTuple):
-    """What a transaction does to one key."""
+    """The steps that a transaction applies to one key."""
 
     said: Any
-    """The key as the caller names it."""
+    """The key in the form in which the caller gave it: a string or `(store, key)`."""
     key: str
     name: bytes
     steps: Sequence[Step]
 
     @property
     def stands(self) -> Mutation | None:
-        """What its last change comes to, as if that were alone; None if it only checks."""
+        """The last step that changes the key, as an unconditional write; None if all steps are checks."""
         for action, _, _, content, ttl_ms in reversed(self.steps):
             if action != KEEP:
                 return Mutation(self.name, action, CHECK_NONE, "", content, ttl_ms)
@@ -63,14 +60,17 @@ class KeySteps(NamedTuple):
 
     @property
     def rank(self) -> int:
-        """The least is the decider, which others need not wait for: best a key that many check and nobody changes."""
+        """Sort key for choosing the transaction's primary, which is the key with the lowest rank (R53).
+
+        The primary is not locked, so a key that is only checked, and probably read by many, is the best choice.
+        """
         return 0 if self.stands is None else 2 - any(check != CHECK_NONE for _, check, *_ in self.steps)
 
 
 def steps_of(operations: Operations, ttl_ms: int, *, is_first_write: bool) -> list[Step]:
-    """Return the steps of one key.  Raises InvalidRequest.
+    """Validate one key's operations and convert them to wire steps. Raises InvalidRequest.
 
-    `ttl_ms` is for puts that do not say; `is_first_write`: those that say nothing of it create.
+    `ttl_ms` is the default TTL. With `is_first_write`, a `Put` that specifies no condition requires a missing key.
     """
     listed = operations if isinstance(operations, Sequence) else (operations,)
     return [_step(operation, ttl_ms, is_first_write) for operation in listed]
@@ -85,9 +85,9 @@ async def run(
     *,
     since_s: float = 0.0,
 ) -> dict[Any, Item | None]:
-    """Run a transaction, and return for each key that it changes what stands there now.  Raises EtagMismatch.
+    """Run a transaction, and return the resulting item of each key that it changes. Raises EtagMismatch.
 
-    `since_s`: when its caller began to try, in loop time, if that was before this call.
+    `since_s` is the loop time of the caller's first try, if this call is a retry.
     """
     sent = sorted(parts, key=lambda part: part.rank)
     packed = [(part.name, msgpack.packb(part.steps)) for part in sent]
@@ -105,7 +105,8 @@ async def run(
         told = ConflictAt(0, 0, answer.body) if isinstance(answer, Conflict) else Committed(0, [answer.version])
     if isinstance(told, ConflictAt):
         lost = sent[told.position]
-        check, etag = lost.steps[0][1:3] if len(lost.steps) == 1 else (CHECK_NONE, "")  # of several nobody says which
+        # With several steps, the reply does not identify the one that failed.
+        check, etag = lost.steps[0][1:3] if len(lost.steps) == 1 else (CHECK_NONE, "")
         asked = change._replace(name=lost.name, check=check, etag=etag)
         mismatch = results.mismatch(seen, lost.key, asked, Conflict(0, told.body))
         mismatch.key = lost.said
@@ -121,11 +122,11 @@ async def run(
 
 
 def _check(parts: Sequence[KeySteps], size: int, value_bytes_max: int) -> None:
-    """Raise InvalidRequest for a transaction that no node takes."""
+    """Raise InvalidRequest for a transaction that the nodes would reject."""
     count = sum(len(part.steps) for part in parts)
     if not 1 <= count <= OPERATIONS_MAX or not all(part.steps for part in parts):
         raise InvalidRequest(f"a transaction must have 1 to {OPERATIONS_MAX} operations, and one for each key at least")
-    most = value_bytes_max if len(parts) == 1 else value_bytes_max // 2  # a node keeps old and new values side by side
+    most = value_bytes_max if len(parts) == 1 else value_bytes_max // 2  # nodes store both old and new values
     if size > most:
         raise InvalidRequest(
             f"a transaction of {size} bytes exceeds the {most} that the cluster takes: make it several"

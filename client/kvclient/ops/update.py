@@ -1,15 +1,12 @@
-"""Read, apply, write only over what was read: what lies behind `Store.update` (R69, R70).
+"""The read-modify-write loop behind `Store.update`, and its exactly-once retries (R69, R70).
 
-Decides: what one call is, and how the outcome of an earlier one is settled.  Leaves to others: the turns of many calls
-(`turns`).
+Calls without an operation id are batched by `update_queue`. An operation id is one of two kinds:
 
-An operation id that a call is given says what it continues:
-
-- One of `new_operation_id()` names the call itself.  The first-write runs under it; if it loses its race it goes on
-  under the next id of a chain that everybody computes alike (`OperationId.next`).  So whoever asks, in whatever
-  process, finds the one attempt that was applied, or makes it: the function takes effect once.
-- One of OutcomeUnknown names a write and which of its calls this was (`OperationId.part`).  First of all the client
-  makes sure that this write is never applied any more, unless it was; then the function is applied anew.
+- An id from `new_operation_id()` identifies the call itself. The conditional write runs under that id, and after a
+  conflict under the next id of a deterministic chain (`OperationId.next`). A retry from any process follows the same
+  chain and either finds the attempt that was applied or makes it, so the function takes effect once.
+- An id from OutcomeUnknown identifies a shared write and the call's position in it (`OperationId.part`). The client
+  first ensures that this write, unless it was already applied, never will be. It then applies the function again.
 """
 
 from __future__ import annotations
@@ -37,12 +34,12 @@ from kvclient.wire.values import Version
 RACE_PAUSE_S: Final = 0.008
 
 Read = Callable[[int | None, float], Awaitable[Item | None]]
-"""A strong read of the key, given `r` and the seconds that it has."""
+"""A strong read of the key; takes `r` and a timeout in seconds."""
 
 
 @dataclass(eq=False)
 class Update:
-    """One call of `update`: what it asks for, and how far it is."""
+    """The arguments and progress of one `update` call."""
 
     key: str
     name: bytes
@@ -59,20 +56,20 @@ class Update:
         self.deadline_s = loop.time() + self.timeout_s
         self.outcome: asyncio.Future[Item | BaseException] = loop.create_future()
         self.since = 0
-        """How many requests had been sent for the key when the call began."""
+        """Number of requests that had been sent for the key when the call started."""
         self.made = b""
         self.raised: BaseException | None = None
-        """What the function did when it ran last: it made a content, or raised what may not count yet."""
+        """The exception from the function's latest run, not yet delivered; None if that run produced `made`."""
         self.operation_id: OperationId | None = None
-        """Names the write under way that holds what the function made."""
+        """The id of the write in flight that contains this call's result."""
         self.lost: EtagMismatch | None = None
         self.races = 0
         self._context = contextvars.copy_context()
 
     def apply(self, content: bytes) -> bytes:
-        """Return the content that the function makes of `content` (empty: the key is absent).
+        """Run the function on `content` (empty if the key is missing) and return the encoded result.
 
-        Raises what it raises, and InvalidRequest for a result that cannot be stored.
+        Propagates the function's exceptions, and raises InvalidRequest if the result cannot be stored.
         """
         value = contents.decode(content) if content else copy.deepcopy(self.default)
         made = self._context.run(self.function, value)
@@ -81,23 +78,23 @@ class Update:
             raise InvalidRequest("update takes a plain function, not an async one: await what it needs before the call")
         if made is None and isinstance(value, list | dict):
             before = contents.decode(content) if content else self.default
-            if value != before:  # as `list.append` does; None would take the place of the whole value
+            if value != before:  # e.g. `list.append`; None would overwrite the whole value
                 raise InvalidRequest("the function of update changed the value and returned None: return the value")
         self.made = self.encode(made)
         return self.made
 
     def change(self, base: Item | None) -> Mutation:
-        """Return the first-write of what the function made, over what it was made of."""
+        """Return the write of the function's result, conditional on the key still being `base`."""
         check, etag = (CHECK_ABSENT, "") if base is None else (CHECK_ETAG, base.etag)
         return Mutation(self.name, PUT, check, etag, self.made, self.ttl_ms)
 
     def end(self, outcome: Item | BaseException) -> None:
-        """Give the call its outcome, if it still waits for one."""
+        """Complete the call with an item or an exception, unless it has already ended."""
         if not self.outcome.done():
             self.outcome.set_result(outcome)
 
     def fail(self, error: KvError) -> None:
-        """End the call with an error that other calls get as well."""
+        """Complete the call with its own copy of an error that is shared by a batch."""
         own = copy.copy(error)
         own.__cause__ = error.__cause__
         if isinstance(own, OutcomeUnknown):
@@ -105,7 +102,7 @@ class Update:
         self.end(own)
 
     def expire(self) -> None:
-        """End the call because its time is up."""
+        """End the call because its deadline has passed."""
         if self.operation_id is None:
             self.end(self.late())
         else:
@@ -120,18 +117,18 @@ class Update:
             self.expire()
 
     def lose(self, lost: EtagMismatch) -> None:
-        """Take notice that others changed the key first."""
+        """Record that the call's write conflicted with another client's."""
         self.operation_id, self.lost, self.races = None, lost, self.races + 1
 
     def late(self) -> DeadlineExceeded:
-        """Return the error of a call that had no effect in its time."""
+        """Build the error for a call that timed out without being applied."""
         what = f"was changed by others {self.races} times" if self.races else "could not be updated"
         late = DeadlineExceeded(f"{self.key!r:.80} {what} within {self.timeout_s:g} s")
         late.__cause__ = self.lost
         return late
 
     def left_s(self) -> float:
-        """Return the seconds that the call has left, and a little at least."""
+        """Return the seconds until the call's deadline, at least 1 ms."""
         return max(0.001, self.deadline_s - self.outcome.get_loop().time())
 
 
@@ -141,7 +138,7 @@ async def run(
     call: Update,
     operation_id: str | OperationId | None,
 ) -> Item:
-    """Return the item that a call makes, or what stands there if an earlier one with this id has made its own."""
+    """Run an update and return its item. If `operation_id` was already applied, return the key's current item."""
     if operation_id is not None:
         operation = operation_id_of(operation_id)
         if operation.part:
@@ -155,12 +152,16 @@ async def run(
 
 
 async def _settle(cluster: ConnectionPool, call: Update, operation: OperationId) -> Version | None:
-    """Return the version that an earlier write made; after None it is never applied.  Raises OutcomeUnknown."""
+    """Return the version that an earlier write produced, or None after ensuring that it is never applied.
+
+    Raises OutcomeUnknown.
+    """
     write = operation._replace(part=0)
-    never = Mutation(call.name, DELETE, CHECK_ETAG, "?", b"", 0)  # no version has this ETag, so it only takes the id
+    # This ETag never matches, so the write only uses up the operation id.
+    never = Mutation(call.name, DELETE, CHECK_ETAG, "?", b"", 0)
     try:
         answer, _ = await mutations.mutate(cluster, never, call.left_s(), str(write))
-    except DeadlineExceeded:  # settled: it was not applied within its time
+    except DeadlineExceeded:  # definite: the write was not applied before its deadline
         return None
     except OutcomeUnknown as error:
         raise _unknown(operation, error, is_retryable=error.retryable) from error
@@ -168,10 +169,11 @@ async def _settle(cluster: ConnectionPool, call: Update, operation: OperationId)
 
 
 async def _run_named(cluster: ConnectionPool, call: Update, operation: OperationId, *, is_new: bool) -> Version:
-    """Update under an id that the caller chose, unless that was done before; return the version that it made.
+    """Apply the update under a caller-supplied id, unless it was already applied, and return its version.
 
-    `is_new`: that was certainly not done before.  Else what the function raises may be the work of this very update: a
-    withdrawal meets the account that it has emptied.
+    `is_new` means that the id is certainly unused. Otherwise an exception from the function may be caused by this
+    update's own earlier effect, as when a withdrawal finds the account that it has emptied, so it is reported as
+    OutcomeUnknown.
     """
     try:
         base = await call.read(call.r, call.left_s())
@@ -186,7 +188,8 @@ async def _run_named(cluster: ConnectionPool, call: Update, operation: Operation
                 raise
             raise _unknown(operation, error) from error
         change = call.change(base)
-        answer, _ = await mutations.mutate(cluster, change, call.left_s(), str(name))  # text: others may have sent it
+        # The id is passed as a string, because other clients may have sent it.
+        answer, _ = await mutations.mutate(cluster, change, call.left_s(), str(name))
         if isinstance(answer, Applied):
             return answer.version
         lost = results.mismatch(cluster.seen, call.key, change, answer)
@@ -197,7 +200,7 @@ async def _run_named(cluster: ConnectionPool, call: Update, operation: Operation
 
 
 async def _standing(call: Update, operation: OperationId, version: Version) -> Item:
-    """Return the item of the key as it stands now: others may have changed it since `version`."""
+    """Return the key's current item, which may be newer than the `version` that the update produced."""
     try:
         item = await call.read(call.r, call.left_s())
     except KvError as error:

@@ -1,20 +1,20 @@
-"""Whose turn it is: the calls of `update` in one client that wait for the same key.
+"""Per-key queues that batch one client's concurrent `update` calls into shared writes.
 
-Decides: who shares a write, what becomes of each call, and who waits after a race.
+- Waiting calls *share a write*: their functions are applied in order, each to the previous result, and the last result
+  is written with a compare-and-swap. A hot key therefore costs one round per batch instead of a conflict per call. The
+  effect is as if the calls had run serially: an exception ends only its own call, the last call's `ttl` applies, and
+  only the last item has the current ETag (see `version_before`).
+- An exception is delivered only if the function's input was the key's value at some point during the call: either the
+  write based on it was applied, or it was read after the call started. Otherwise the function runs again.
+- A conflict returns the current item, and the result of a write is reused briefly, so neither needs another read.
+- The winner of a conflict can send its next write before the losers learn that they lost, and would starve them. A
+  client that has met a conflict therefore pauses after each successful write for about as long as the write took. Other
+  clients pause occasionally, to detect contention.
+- A write lasts until the latest deadline of its calls. A call with an earlier deadline raises OutcomeUnknown with its
+  own operation id (see `update`).
 
-- Calls that wait *share a write*: their functions are applied one after the other, each to what the one before made,
-  and the last value is written over what was read.  So a popular key costs a round for all of them, not a race for
-  each.  It is as if they had run one after the other: an exception ends its own call alone, the last one's `ttl`
-  counts, and only the last item has the ETag that stands (`version_before`).
-- An exception counts only if the value that raised it stood while the call was under way: the write over that value was
-  applied, or the value was read after the call had begun.  Otherwise the function runs again.
-- A lost race brings the current item with it, and what a write made serves the next one for a moment: no other read.
-- Whoever has just won is back before the others have heard that they lost, and would win for ever.  So a client that
-  knows of others waits after each win for about as long as the write took; one that does not, tries that now and then.
-- The write ends with the last deadline of its calls.  A call whose own is earlier is OutcomeUnknown then, with an id of
-  its own (`updating`).
-
-Bounds: `WAITING_MAX` calls for a key, then Overloaded; of `IDLE_MAX` keys without calls the last item is remembered.
+At most `WAITING_MAX` calls wait per key; further calls fail with Overloaded. The last item is cached for up to
+`IDLE_MAX` idle keys.
 """
 
 from __future__ import annotations
@@ -37,29 +37,31 @@ from kvclient.wire.values import Version, version_before
 WAITING_MAX: Final = 16_384
 IDLE_MAX: Final = 256
 IDLE_BYTES_MAX: Final = 16 * 1024
-"""A larger value is not remembered."""
+"""Larger values are not cached for idle keys."""
 KNOWN_S: Final = 1.0
-"""What was seen longer ago is read again: a wrong guess costs more than a read."""
+"""An item older than this is read again, because a conflict costs more than a read."""
 APPLYING_S: Final = 0.01
-"""Functions run for so long in one go.  Those that are left wait for the next write, and the event loop has a turn."""
+"""Time budget for running functions in one batch. Remaining calls wait for the next write, so the event
+loop can run.
+"""
 LATE_S: Final = 0.05
-"""So long after its deadline a call gives up by itself: what it waits for ends at the deadline and says more."""
+"""Grace period after a call's deadline, so that the more specific error of its pending request can arrive first."""
 WINS_MIN: Final = 8
 WINS_MAX: Final = 64
-"""After so many wins in a row a client that knows of no others lets them go first, to see whether there are any."""
+"""Most consecutive successful writes after which a client pauses to let any contending clients write."""
 
 
 class UpdateQueue:
-    """The calls of one client, by key."""
+    """One client's pending `update` calls, queued by key."""
 
     def __init__(self, cluster: ConnectionPool) -> None:
         self._cluster = cluster
         self._busy: dict[bytes, _Key] = {}
         self._idle: dict[bytes, _Key] = {}
-        """Keys without calls; the one that had none for the longest time makes room."""
+        """Keys without pending calls, evicted in order of how long they have been idle."""
 
     async def take(self, call: Update) -> Item:
-        """Return the item that a call makes when it is its turn.  Raises what ends it."""
+        """Queue a call, wait until it has been applied, and return its item or raise its error."""
         key = self._busy.get(call.name) or self._idle.pop(call.name, None) or _Key(self._cluster)
         self._busy[call.name] = key
         timer = self._cluster.loop.call_at(call.deadline_s + LATE_S, self._expire, call)
@@ -78,13 +80,14 @@ class UpdateQueue:
         return outcome
 
     def _expire(self, call: Update) -> None:
-        if call.operation_id is not None:  # its write goes on, and must be remembered for whoever asks with this id
+        # its write is still in flight, and the nodes must keep the outcome for a retry with this id
+        if call.operation_id is not None:
             self._cluster.retire(self._cluster.series)
         call.expire()
 
 
 class _Key:
-    """The calls for one key, and the task that serves them while any waits."""
+    """The queued calls for one key, and the task that processes them."""
 
     def __init__(self, cluster: ConnectionPool) -> None:
         self._cluster = cluster
@@ -94,14 +97,14 @@ class _Key:
         self._waiting: deque[Update] = deque()
         self._sent = 0
         self._base: Item | None = None
-        """What stood there last, as far as this client knows; worth a try until `_known_until_s`."""
+        """The key's last known item, usable as the base of a write until `_known_until_s`."""
         self._known_until_s = 0.0
         self._not_before_s = 0.0
         self._wins = 0
         self._wins_max = WINS_MIN
 
     def join(self, call: Update) -> None:
-        """Take a call.  Raises Overloaded, or NotConnected if the client is closed."""
+        """Add a call to the queue. Raises Overloaded, or NotConnected if the client is closed."""
         if len(self._calls) >= WAITING_MAX:
             raise Overloaded(f"{WAITING_MAX} updates of {call.key!r:.80} wait already: send fewer at once")
         if self._task is None:
@@ -111,13 +114,13 @@ class _Key:
         self._waiting.append(call)
 
     def leave(self, call: Update) -> bool:
-        """Let go of a call that has ended; return True if none is left."""
+        """Remove a call that has ended. Return True if no calls remain."""
         self._calls.pop(call, None)
         if self._calls:
             return False
         self._waiting.clear()
         if self._task is not None:
-            self._task.cancel()  # what is under way has nobody to tell
+            self._task.cancel()  # no caller is left to receive the result
             self._task = None
         if len(item_content(self._base)) > IDLE_BYTES_MAX:
             self._know(None, for_s=0.0)
@@ -141,7 +144,7 @@ class _Key:
             raise
 
     def _is_needed(self) -> bool:
-        """Return whether a call waits; from the head, those that have ended or are late are dropped."""
+        """Drop finished and expired calls from the head of the queue, and return whether any call is waiting."""
         waiting = self._waiting
         while waiting and (waiting[0].outcome.done() or waiting[0].deadline_s <= self._loop.time()):
             waiting.popleft().expire()
@@ -151,7 +154,7 @@ class _Key:
         self._base, self._known_until_s = item, self._loop.time() + for_s
 
     async def _read(self, calls: list[Update]) -> None:
-        """Learn what stands there.  An error ends the calls that had begun before."""
+        """Read the key's current item. If the read fails, fail `calls`, which were waiting when it started."""
         r = max((call.r for call in calls if call.r is not None), default=None)
         self._sent += 1
         try:
@@ -161,7 +164,7 @@ class _Key:
                 call.fail(error)
 
     def _apply(self) -> list[Update]:
-        """Run the functions of the calls that wait, each on what the one before made, and return these calls."""
+        """Run the waiting calls' functions in order, each on the previous result, and return those calls."""
         until_s = self._loop.time() + APPLYING_S
         content = item_content(self._base)
         calls: list[Update] = []
@@ -173,12 +176,12 @@ class _Key:
             call.raised = None
             try:
                 content = call.apply(content)
-            except BaseException as error:  # also SystemExit: it is the caller's, not this task's
+            except BaseException as error:  # including SystemExit, which belongs to the caller and not to this task
                 call.raised = error
         return calls
 
     async def _write(self, calls: list[Update]) -> None:
-        """Write the last value that was made, over what it was made of."""
+        """Write the batch's final value, on the condition that the key still has the base item."""
         made = [call for call in calls if call.raised is None]
         if not made:
             self._raise(calls)
@@ -203,19 +206,19 @@ class _Key:
             self._lose(calls, results.mismatch(self._cluster.seen, made[-1].key, change, answer))
 
     def _raise(self, calls: list[Update]) -> None:
-        """End calls that all raised; but what began after the value was read has another turn."""
+        """Finish a batch in which every function raised. Calls that started after the read are retried instead."""
         for call in calls:
             if call.since < self._sent and call.raised is not None:
                 call.end(call.raised)
         self._again([call for call in calls if call.since == self._sent])
 
     def _again(self, calls: list[Update]) -> None:
-        """Give calls another turn, before all others, on a value that is read anew."""
+        """Put calls back at the head of the queue, and force a new read."""
         self._waiting.extendleft(reversed(calls))
         self._know(None, for_s=0.0)
 
     def _win(self, calls: list[Update], version: Version, issued_at_ms: int) -> None:
-        """End each call with the item that it made, or with what it raised."""
+        """After a successful write, complete each call with its own item or exception."""
         item: Item | None = None
         for place, call in enumerate(reversed(calls)):
             if call.raised is not None:
@@ -235,7 +238,7 @@ class _Key:
         self._wins, self._wins_max = 0, 1
 
     def _give_way(self, took_s: float) -> None:
-        """Let others go first, after as many wins as are due."""
+        """Count a successful write, and schedule a pause for other clients if one is due."""
         self._wins += 1
         if self._wins >= self._wins_max:
             self._not_before_s = self._loop.time() + took_s * (0.5 + runtime.fraction())
@@ -243,6 +246,6 @@ class _Key:
 
 
 def _name(calls: list[Update], operation_id: OperationId) -> None:
-    """Let each call know the write that it is part of."""
+    """Give each call the operation id of the shared write, with its own `part` number."""
     for part, call in enumerate(calls, 1):
         call.operation_id = operation_id._replace(part=part)

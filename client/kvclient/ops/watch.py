@@ -1,11 +1,10 @@
-"""Watching a key: its state now, then each latest state, as soon as a replica shows it (R80).
+"""Watches a key by long-polling one of its replicas (R80).
 
-Decides: whom to ask, and when a strong read is due: first, after every wait that brought nothing, and where nobody can
-be waited for.  Leaves to others: which change is news (`kvnode.coordinator.watches`).
+A strong read is made at the start, after every poll that times out, and whenever no replica can be polled.
 
-There is nothing to resume, so nothing is lost with a connection: the next question, to whichever owner, says what was
-seen last.  A replica shows only what is later than that, so one that lags does no harm; one that is cut off hides a
-change until the next strong read, which always counts.
+Nodes keep no state between polls, so a lost connection loses nothing: the next poll, to any replica, carries the last
+version received. A replica returns only newer versions, so a lagging one does no harm. A partitioned one can hide a
+change until the next strong read, which is authoritative.
 """
 
 from __future__ import annotations
@@ -27,19 +26,19 @@ from kvclient.wire.values import Version, body_expires_ms, body_is_absent, body_
 Note = Callable[[bytes, Version], None]
 
 VERSION: Final = 2
-"""Nodes of this version know WATCH."""
+"""Minimum node version (`messages.VERSION`) that supports `Watch`."""
 WAIT_S: Final = 30.0
-"""A replica that is cut off hides a change for so long."""
+"""Duration of one poll, and therefore the longest that a partitioned replica can hide a change."""
 WAIT_S_MIN: Final = 0.1
-"""An expiry changes nothing by itself, so the wait ends with the value's life; clocks may differ a little."""
+"""Minimum poll duration. Expiry triggers no notification, so a poll ends when the value expires, give or take skew."""
 PAUSE_S: Final = 1.0
-"""Where nobody can be waited for a strong read is made so often."""
+"""Interval between strong reads while no replica can be polled."""
 
 
 async def watch(
     cluster: ConnectionPool, note: Note, key: str, name: bytes, timeout_s: float
 ) -> AsyncIterator[Item | None]:
-    """Yield the item of a key, None if it is absent, and again whenever it is another; `note` hears of each version."""
+    """Yield the key's item (None if missing) now and after each change. Every version is passed to `note`."""
     last: Item | None = None
     is_first = True
     body: bytes | None = None
@@ -62,7 +61,7 @@ async def _read(cluster: ConnectionPool, name: bytes, timeout_s: float) -> bytes
 
 
 async def _wait_for_change(cluster: ConnectionPool, name: bytes, body: bytes) -> bytes | None:
-    """Return the body that a replica shows after this one; None if it is time for a strong read."""
+    """Poll a replica for a body newer than `body`. Return None if a strong read is due."""
     router, now_s = cluster.router, cluster.loop.time()
     table, seen = router.table, body_version(body)
     owners = [link for link in router.owners(table.partition(name), table.copies(name)) if _has_room(link)]
@@ -74,18 +73,18 @@ async def _wait_for_change(cluster: ConnectionPool, name: bytes, body: bytes) ->
         try:
             question = Watch(0, name, seen, int(wait_s * 1000))
             answer = await owners[0].send_request(question, now_s + wait_s + PAUSE_S)
-        except Overloaded as error:  # at this side's own bounds
+        except Overloaded as error:  # one of the client's own limits
             answer = Failed(0, error.code, "not applied", 0, str(error))
         finally:
             owners[0].watchers -= 1
         if isinstance(answer, ItemMessage):
             return answer.body if body_version(answer.body) > seen else None
-        if isinstance(answer, NoReply):  # a lost link: the next question goes to another owner
+        if isinstance(answer, NoReply):  # if the connection was lost, the next poll goes to another replica
             return None if answer is EXPIRED else body
     await asyncio.sleep(PAUSE_S * (0.5 + runtime.fraction() / 2))
     return None
 
 
 def _has_room(link: NodeConnection) -> bool:
-    """Return whether a node can be waited for: that leaves half of its connection to calls that do not wait."""
+    """Return whether a node supports watches and less than half of its connection's request limit is in use."""
     return link.version >= VERSION and 2 * link.in_flight < link.in_flight_max

@@ -1,8 +1,8 @@
-"""Requests with an effect, from their arguments to their definite answer: the strong path and the eventual one.
+"""Sends writes, on the strong and the eventual path, and waits for their definite outcome.
 
-Decides: what a mutation carries (operation id, times, token, stamp) and when its operation is closed in the
-series. A call that ends in any other way than a definite answer, cancellation included, leaves its operation open
-(`operation_ids`). Leaves to others: what the caller gets (`store`) and what happens after a first failure (`retries`).
+This module fills in the operation id, times, session token and timestamp, and marks the operation as complete in its
+series. A call that ends without a definite reply, including a cancelled one, leaves its operation incomplete (see
+`operation_ids`). Failures are handled in `retry`.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ Kind = TypeVar("Kind", bound=Message)
 
 
 class Mutation(NamedTuple):
-    """What a strong mutation does to which name."""
+    """The parameters of a strong write."""
 
     name: bytes
     action: int
@@ -47,17 +47,17 @@ class Mutation(NamedTuple):
     content: bytes
     ttl_ms: int
     w: int = 0
-    """Acknowledgements to wait for, if more than the quorum (R27)."""
+    """Number of acknowledgements to wait for, if more than the quorum (R27)."""
     version: int = 1
-    """What nodes must understand to do it (`messages.VERSION`)."""
+    """Minimum node version (`messages.VERSION`) that supports this write."""
     parts: Sequence[tuple[bytes, bytes]] = ()
-    """Of an ATOMIC one, in the place of `content`: each name with its steps, `name` first."""
+    """For ATOMIC, replaces `content`: each wire name with its encoded steps, starting with `name`."""
     since_s: float = 0.0
-    """Of an ATOMIC one: when its caller began to try, in loop time (0: with this operation)."""
+    """For ATOMIC, the loop time of the caller's first try; 0 if this operation is the first."""
 
     @property
     def names(self) -> Sequence[bytes]:
-        """All that it may change."""
+        """The wire names of all keys that the write may change."""
         return [name for name, _ in self.parts] if self.parts else (self.name,)
 
 
@@ -69,10 +69,10 @@ async def mutate(
     *,
     named: Callable[[OperationId], None] | None = None,
 ) -> tuple[Applied | Conflict, int]:
-    """Run one strong mutation; return its answer (APPLIED or CONFLICT) and its time of issue in server milliseconds.
+    """Run one strong write. Return its reply and its issue time in server milliseconds.
 
-    With `operation_id`, run that operation, or ask for its outcome if it ran.  Without, `named` is told the id of this
-    one before it is sent.
+    With `operation_id`, run that operation, or fetch its outcome if it has already run. Otherwise a new id is generated
+    and passed to the callback `named` before the request is sent.
     """
     began_s, body = cluster.loop.time(), b""
     answer: Applied | Conflict
@@ -89,7 +89,7 @@ async def mutate(
 async def commit(
     cluster: ConnectionPool, change: Mutation, timeout_s: float, operation_id: str | OperationId | None = None
 ) -> tuple[Committed | ConflictAt, int]:
-    """Run one ATOMIC mutation, as `mutate` does any other."""
+    """Run one multi-key (ATOMIC) write. Return its reply and its issue time in server milliseconds."""
     began_s = cluster.loop.time()
     try:
         return await _mutate(cluster, change, timeout_s, operation_id, None, Committed, ConflictAt)
@@ -99,7 +99,7 @@ async def commit(
 
 
 def _body_made(answer: Applied | Conflict, content: bytes, created_ms: int, ttl_ms: int) -> bytes:
-    """Return what a write has left under its key; empty if the answer does not tell."""
+    """Reconstruct the body that a write stored; empty if the reply does not determine it."""
     if isinstance(answer, Conflict) or answer.superseded or not answer.version:
         return b""
     return body_pack(answer.version, created_ms + ttl_ms if ttl_ms else 0, created_ms, content)
@@ -154,15 +154,17 @@ async def _mutate(
         else:
             cluster.retire(series)
         raise
-    if series is cluster.series:  # of a retired one others may ask for this operation, too (`turns`)
+    # in a retired series another caller may still query this operation (see `update_queue`)
+    if series is cluster.series:
         series.end(sequence, *names)
     return answer, issued_at_ms
 
 
 def _parts_packed(change: Mutation, first_incomplete: Callable[[bytes], int], since_ms: int) -> bytes:
-    """Return the content of an ATOMIC mutation.
+    """Encode the content of an ATOMIC write.
 
-    Every attempt repeats it as it is: an earlier first open sequence only lets a node remember for longer.
+    Retries resend it unchanged. An outdated first incomplete sequence is harmless: the node only keeps outcomes for
+    longer.
     """
     packed: bytes = msgpack.packb([since_ms, [(name, first_incomplete(name), steps) for name, steps in change.parts]])
     return packed
@@ -176,11 +178,11 @@ async def _mutate_named(
     *wanted: type[Kind],
     is_text: bool,
 ) -> Kind:
-    """Run an operation whose id the caller named, or ask for its outcome.
+    """Run an operation with a caller-supplied id, or fetch its outcome.
 
-    Unless this client issued the id and it is certain that nobody sent it (`IssuedIds`), it may have been sent before,
-    by anyone: then it begins as a second attempt (whose refusal is recorded, R23), and a refusal of this call alone
-    never says that the operation was not applied.  The first open sequence is 0 either way.
+    Unless this client issued the id and knows that it is unused (`IssuedIds`), any client may have sent it before. The
+    call then starts as a second attempt, whose rejection is recorded (R23), and a rejection of this call alone is never
+    reported as "not applied". The first incomplete sequence is 0 in both cases.
     """
     if operation.part:
         raise InvalidRequest(f"the operation id {operation} is that of an update: only update() can ask with it")
@@ -217,7 +219,7 @@ async def _mutate_named(
 
 
 async def _wait_for_the_first(cluster: ConnectionPool, operation: OperationId, deadline_s: float) -> None:
-    """Wait while another call of this client is the only one that sent this id.  Raises OutcomeUnknown."""
+    """Wait for another call of this client that is so far the only sender of this id. Raises OutcomeUnknown."""
     while (ending := cluster.issued.in_flight(operation)) is not None:
         await asyncio.wait((ending,), timeout=max(0.0, deadline_s - cluster.loop.time()))
         if not ending.done():
@@ -227,7 +229,7 @@ async def _wait_for_the_first(cluster: ConnectionPool, operation: OperationId, d
 
 
 async def merge(cluster: ConnectionPool, message: Merge, timeout_s: float) -> ItemReply | Conflict:
-    """Run one eventual operation on a value that merges.  It is sent once: what is lost is OutcomeUnknown."""
+    """Run one eventual CRDT operation. It is never resent, so a lost reply raises OutcomeUnknown."""
     began_s = cluster.loop.time()
     deadline_s = began_s + timeout_s
     link = cluster.router.pick(message.name)
@@ -236,17 +238,17 @@ async def merge(cluster: ConnectionPool, message: Merge, timeout_s: float) -> It
         return await retry.WriteRetryLoop(cluster, message, deadline_s, may_repeat=False).run(
             link, answer, ItemReply, Conflict
         )
-    finally:  # what others have done meanwhile is a part of it: it is read again
+    finally:  # the new value includes concurrent operations, so drop the cache entry
         cluster.memory.on_written(message.name, began_s, ReadPlan(0, message.w), b"")
 
 
 async def write(
     cluster: ConnectionPool, name: bytes, w: int, content: bytes, ttl_ms: int, timeout_s: float, *, exactly_once: bool
 ) -> Applied:
-    """Run one eventual write (empty content: a delete).
+    """Run one eventual write; empty content deletes the key.
 
-    With `exactly_once` a node stamps it first, and the same stamp goes into every attempt (R25).  Without, it is sent
-    once: what is lost is OutcomeUnknown.
+    With `exactly_once`, a node first assigns a timestamp, which every attempt reuses (R25). Otherwise the write is sent
+    once, and a lost reply raises OutcomeUnknown.
     """
     began_s, body = cluster.loop.time(), b""
     try:

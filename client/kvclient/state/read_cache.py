@@ -1,13 +1,14 @@
-"""What this client read or wrote a moment ago, for calls that take a `max_age` (R78).
+"""The client-side cache that serves reads with a `max_age` (R78).
 
-Decides: which answer serves which call, and what is forgotten.  An answer that is still on its way counts like one that
-is there, so calls for one key share the request.  Leaves to others: the request itself (`store`).
+Reads in flight are cached too, so concurrent calls for one key share a request.
 
-- The age of an answer is that of its request, for the value may have been replaced while the answer was on its way.
-- A write of this client that ends takes the place of what is known of its key, also of a read on its way, which may
-  have overtaken it.  Nothing else is ever invalidated, so no lost message can leave an old value here.
+- An entry's age counts from the start of its request, because the value may have changed while the reply was in
+  transit.
+- When one of this client's writes completes, it replaces the key's entry, including a read in flight, which may have
+  overtaken the write. There is no other invalidation, so a lost message cannot leave a stale value here.
 
-Bounds: `bytes_max`, least recently used first; requests on their way are bounded by the links.
+The cache holds at most `bytes_max` bytes and evicts the least recently used entry. Reads in flight are limited by the
+connections.
 """
 
 from __future__ import annotations
@@ -25,30 +26,30 @@ from kvclient.wire.values import Version, body_version
 
 BYTES_MAX: Final = 16 * 1024 * 1024
 _OVERHEAD_BYTES: Final = 600
-"""Python objects of one remembered answer."""
+"""Estimated size of the Python objects of one entry."""
 
 
 class _Known:
-    """One answer, or its future."""
+    """A cache entry: a completed read, or one that is still in flight."""
 
     __slots__ = ("answer", "began_s", "plan", "size_bytes")
 
     def __init__(self, began_s: float, plan: ReadPlan, answer: asyncio.Future[ItemReply | KvError | None]) -> None:
         self.began_s = began_s
         self.plan = plan
-        """How it was read: it serves who asks for as much or less."""
+        """The consistency of the read. The entry can serve reads that require the same or less."""
         self.answer = answer
-        """None: its caller gave up, and nobody else should for that."""
+        """Resolves to None if the caller that sent the request gave up; the other callers then retry."""
         self.size_bytes = 0
 
     def is_before(self, version: Version) -> bool:
-        """Return whether the answer is there, and shows less than `version`."""
+        """Return whether the reply has arrived and its version is older than `version`."""
         found = self.answer.result() if self.answer.done() else None
         return isinstance(found, ItemReply) and body_version(found.body) < version
 
 
 class ReadCache:
-    """The answers that one client knows, by name of the key."""
+    """One client's cache of read replies, by wire name."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.bytes_max = BYTES_MAX
@@ -68,7 +69,7 @@ class ReadCache:
         deadline_s: float,
         ask: Callable[[], Awaitable[ItemReply]],
     ) -> ItemReply:
-        """Return an answer whose request began at most `max_age_s` ago and which shows `seen` or later, else `ask`."""
+        """Return a cached reply at most `max_age_s` old with at least version `seen`, or call `fetch` for a new one."""
         while (known := self._find(name, plan, seen, max_age_s)) is not None:
             if not known.answer.done():
                 await asyncio.wait((known.answer,), timeout=max(0.0, deadline_s - self._loop.time()))
@@ -100,7 +101,7 @@ class ReadCache:
             outcome = answer = await ask()
             return answer
         except KvError as error:
-            if self._loop.time() < deadline_s:  # else it failed for want of this caller's time
+            if self._loop.time() < deadline_s:  # otherwise only this caller ran out of time, so the error is not shared
                 outcome = error
             raise
         finally:
@@ -109,18 +110,18 @@ class ReadCache:
                 self._keep(name, known)
 
     def on_written(self, name: bytes, began_s: float, plan: ReadPlan, body: bytes) -> None:
-        """Take notice that a write has ended which began at `began_s`.  `body`: what it made; empty: nobody knows."""
+        """Update a cached key after a write that started at `began_s`. `body` is its result; empty if unknown."""
         before = self._forget(name)
         if before is None or not body:
             return
         made = _Known(began_s, plan, self._loop.create_future())
         made.answer.set_result(ItemReply(0, body, {}))
-        is_later = before.answer.done() and not before.is_before(body_version(body))  # another write was faster
+        is_later = before.answer.done() and not before.is_before(body_version(body))  # a newer write finished first
         self._known[name] = known = before if is_later else made
         self._keep(name, known)
 
     def _keep(self, name: bytes, known: _Known) -> None:
-        """Keep an answer that is there, if it is one, and forget others for it."""
+        """Account for a completed entry and evict others to make room, or drop it if its read failed."""
         found = known.answer.result()
         if not isinstance(found, ItemReply):
             self._forget(name)

@@ -1,11 +1,8 @@
-"""What somebody was told of each key: a client, or one session of it, which may go on elsewhere (R49-R52).
+"""Tracks the key versions that a client or a session has observed, and encodes them as a token (R49-R52).
 
-Decides: what is remembered, and the text that takes it along.  Leaves to others: who is asked (`store`), and when a
-replica may answer alone (the nodes).
-
-A token is text of at most 2,236 characters: base64 of a checksum, one byte that says whether more was known, and for
-the keys told of last a hash of the name with its version.  Whoever brings a wrong or old one can only make his own
-reads strong, or his own session forget.
+A token has at most 2,236 characters. It is the base64 encoding of a checksum, one byte that marks it as partial, and a
+name hash and a version for each of the most recently used keys. A forged or outdated token affects only the session
+that uses it: its reads become strong, or it loses its own guarantees.
 """
 
 from __future__ import annotations
@@ -27,20 +24,20 @@ _COMPLETE, _PARTIAL = b"\0", b"\1"
 
 
 class SessionVersions:
-    """The greatest version told of each of the last `SEEN_KEYS_MAX` keys.
+    """The highest version observed for each of the `SEEN_KEYS_MAX` most recently used keys.
 
-    An eventual write of the client carries it, so that it never loses to a value that its client had seen, whatever the
-    clocks say (R50); a read of a session, so that it never goes back (R49).
+    An eventual write carries this version, so that it is ordered after every value that its client has observed,
+    regardless of clock skew (R50). A session read carries it to guarantee monotonic reads (R49).
     """
 
     def __init__(self, token: str | None = None, client: SessionVersions | None = None) -> None:
-        """`token`: go on from there.  `client`: hears of everything that nodes tell, but not of what a token claims."""
+        """Start from `token`, if given. Versions from nodes, but not from the token, are also recorded in `client`."""
         self._client = client
         known, self._is_partial = _parse(token) if token else ({}, False)
         self._versions = OrderedDict(known)  # a dict finds its first key in O(n)
 
     def note(self, name: bytes, version: Version) -> None:
-        """Remember that `version` was seen; the key that was not seen for the longest time makes room."""
+        """Record an observed version, evicting the least recently used key if the table is full."""
         if self._client is not None:
             self._client.note(name, version)
         key, versions = xxh3_64_digest(name), self._versions
@@ -53,16 +50,16 @@ class SessionVersions:
         versions.move_to_end(key)
 
     def version(self, name: bytes) -> Version:
-        """Return the greatest version seen of `name`, or nothing."""
+        """Return the highest observed version of `name`, or NO_VERSION."""
         return self._versions.get(xxh3_64_digest(name), NO_VERSION)
 
     def is_forgotten(self, name: bytes) -> bool:
-        """Return whether a version of `name` may have been seen that is not known any more."""
+        """Return whether a version of `name` may have been observed and then evicted, or omitted from a token."""
         return self._is_partial and xxh3_64_digest(name) not in self._versions
 
     @property
     def token(self) -> str:
-        """The versions of the keys seen last, as text."""
+        """The versions of the most recently used keys, encoded as a session token."""
         latest = islice(reversed(self._versions.items()), TOKEN_KEYS_MAX)
         is_all = len(self._versions) <= TOKEN_KEYS_MAX and not self._is_partial
         told = (_COMPLETE if is_all else _PARTIAL) + b"".join(key + version for key, version in reversed([*latest]))
@@ -70,7 +67,7 @@ class SessionVersions:
 
 
 def _parse(token: str) -> tuple[dict[bytes, Version], bool]:
-    """Return what a token knows, and whether more was known: of a text that is none, everything may have been."""
+    """Return a token's versions and whether it is partial. An invalid token is treated as empty and partial."""
     if not isinstance(token, str):
         raise InvalidRequest(f"the token of a session must be str, not {token!r:.80}")
     try:

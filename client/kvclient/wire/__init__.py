@@ -1,1 +1,1 @@
-"""The wire format: bytes <-> messages, versioned, without I/O.  Client and node both speak it, so it lives once."""
+"""The versioned wire format, shared by the client and the node. It converts bytes and messages, and does no I/O."""

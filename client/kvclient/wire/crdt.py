@@ -1,23 +1,23 @@
-"""Values that merge, as bytes: counters, sets and siblings.
+"""The state and encoding of the CRDTs: counters, observed-remove sets and multi-value registers (siblings).
 
-Decides: what the state of such a value is, its one encoding, and what it shows.  Leaves to others: what operations do,
-and how two states become one (`kvnode.core.merging`).
+A state is a set of operations, each identified by its *actor* and a sequence number:
 
-A state is a set of operations.  Each has a name, the *actor* that did it and its number there:
+    seen      version vector: actor -> number of its latest operation; all earlier ones are included too
+    dots      (actor, number) -> (element, payload), for each operation that still contributes to the value
 
-    seen      actor -> the number of its latest operation in here; all before it are in here too
-    dots      (actor, number) -> (element, payload), for each operation that still shows something
+    counter   one subtotal per actor, as the payload
+    set       the elements; no payload
+    siblings  the values that have not been replaced; the payload is (timestamp, content)
 
-    counter   a subtotal of each actor: payload
-    set       its elements; payload none
-    siblings  the values that no other has replaced: payload (stamp, content)
+The encoding is canonical, because both lists are sorted:
 
-    content   tag 1, plus 128 if nothing is shown | msgpack [[[actor, number], ...], [[element, place of its actor,
-              number, payload], ...]], both in order: one state has one encoding
-    actor     stamp of its first operation 8 | writer 8
+    content   tag (1 byte, plus 128 if the value is empty) | msgpack [seen, dots]
+    seen      [[actor, number], ...]
+    dots      [[element, index of the actor in seen, number, payload], ...]
+    actor     timestamp of its first operation (8 bytes) | writer (8 bytes)
 
-An operation that was seen and has no dot was undone or replaced.  So a value that shows nothing is still a state: it
-keeps what it replaced from coming back.
+An operation that is in `seen` but has no dot was removed or replaced. An empty value therefore still has a state, which
+keeps removed data from reappearing. Operations and merging are in `kvnode.core.model.crdt`.
 
 Sources: Shapiro et al., "A comprehensive study of Convergent and Commutative Replicated Data Types" (2011); Bieniusa et
 al., "An Optimized Conflict-free Replicated Set" (2012).
@@ -37,11 +37,13 @@ Dots = dict[tuple[Actor, int], DotValue]
 
 TAG_COUNTER, TAG_SET, TAG_SIBLINGS = 2, 3, 4
 TYPES: Final = {"counter": TAG_COUNTER, "set": TAG_SET, "siblings": TAG_SIBLINGS}
-"""The types of stores whose values merge."""
+"""Maps each CRDT store type to its content tag."""
 ACTOR_BYTES = 16
 AMOUNT_MAX = (1 << 56) - 1
-"""Of what an actor has added up, and of what a counter is set to: so that the register's part, which makes up for all
-others, always has 64 bits."""
+"""Limit on the magnitude of an actor's subtotal and of a value assigned to a counter.
+
+It ensures that the register's subtotal, which offsets all the others, always fits in 64 bits.
+"""
 
 _Seen = list[tuple[bytes, int]]
 _Dots = list[tuple[str, int, int, int | tuple[int, bytes] | None]]
@@ -53,7 +55,7 @@ _unpack = msgspec.msgpack.Decoder(tuple[_Seen, _Dots]).decode
 
 
 class State(NamedTuple):
-    """A set of operations on one value."""
+    """The state of one CRDT: its type tag, its version vector and its live operations."""
 
     tag: int
     seen: dict[Actor, int]
@@ -61,7 +63,7 @@ class State(NamedTuple):
 
     @property
     def value(self) -> Any:
-        """What it shows: an integer, sorted strings, or the contents of siblings, the latest last."""
+        """The visible value: an integer, sorted strings, or the contents of the siblings with the latest last."""
         shown = self.dots.values()
         if self.tag == TAG_COUNTER:
             return sum([subtotal for _, subtotal in shown])
@@ -71,7 +73,7 @@ class State(NamedTuple):
 
 
 def encode(state: State) -> bytes:
-    """Return the content that holds a state."""
+    """Encode a CRDT state as stored content."""
     actors = sorted(state.seen)
     places = {actor: place for place, actor in enumerate(actors)}
     dots = [(element, places[actor], number, shown) for (actor, number), (element, shown) in state.dots.items()]
@@ -81,7 +83,7 @@ def encode(state: State) -> bytes:
 
 
 def decode(content: bytes) -> State:
-    """Return the state that content holds.  Raises ValueError for what is none."""
+    """Decode a CRDT state from stored content. Raises ValueError if it is malformed."""
     tag = content[0] & ~EMPTY_CRDT
     try:
         seen, dots = _unpack(memoryview(content)[1:])
@@ -98,12 +100,15 @@ def decode(content: bytes) -> State:
     )
 
 
-# -- what an operation is sent with
+# -- operands
 
 
 def parse_operand(tag: int, content: bytes) -> Any:
-    """Return what an operation is about, of the content of a plain value: an amount, elements (in order and each once),
-    or that very content.  Raises ValueError."""
+    """Decode the operand of an operation on a CRDT of type `tag` from the content of a plain value.
+
+    Return an amount for a counter, sorted unique elements for a set, or `content` itself for siblings. Raises
+    ValueError.
+    """
     if not content or content[0] > TAG_JSON:
         raise ValueError("the content of a plain value was expected")
     if tag == TAG_SIBLINGS:

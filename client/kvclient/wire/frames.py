@@ -1,15 +1,12 @@
-"""Frames: a 4-byte big-endian length, then one msgpack array of messages.
+"""Framing: each frame is a 4-byte big-endian length followed by one msgpack array of messages.
 
-Decides: where a frame ends, how large it may be, and what is not a frame.  Leaves to others: what a message is
-(`messages`) and every socket.
+All messages that one event-loop iteration produces for a connection go into one frame, unless they exceed
+`BATCH_BYTES`, and the receiver decodes a frame with one call. An oversized frame is rejected by its length before it is
+buffered, so a peer can make the receiver hold at most `frame_bytes_max` bytes.
 
-All messages that a loop turn produced for one link leave in one frame, unless they exceed `BATCH_BYTES`; the receiver
-unpacks a frame with one call.  A frame is refused by its length before any of it is buffered, so a peer can make us
-hold at most `frame_bytes_max` bytes.
-
-Memory of a decoded frame.  Types and the lengths of lists are checked while it is read (`messages.reader`), so it takes
-at most some twelve times its bytes, and nothing is allocated because a header claims to be long.  Maps of anything come
-only from nodes, and with a stranger's HELLO, of `HANDSHAKE_BYTES_MAX`.
+Types and list lengths are checked during decoding (`messages.reader`). A decoded frame therefore takes at most about
+twelve times its encoded size, and nothing is allocated on the basis of a length header alone. Untyped maps are accepted
+only from nodes and in HELLO, which is limited to `HANDSHAKE_BYTES_MAX`.
 """
 
 from __future__ import annotations
@@ -23,31 +20,31 @@ from kvclient.wire.messages import BATCH_MESSAGES_MAX, Message, Reader
 
 HEADER_BYTES: Final = 4
 _HTTP: Final = 0x48545450
-"""The length that an answer in HTTP would begin with, whatever it says: longer than any frame."""
+"""The bytes "HTTP" read as a frame length, which exceeds every limit. Used to recognize an HTTP response."""
 HANDSHAKE_BYTES_MAX: Final = 64 * 1024
-"""Until the handshake is through, a stranger gets this much of our memory and no more."""
+"""Frame size limit for a peer that has not completed the handshake."""
 
 BATCH_BYTES: Final = 256 * 1024
-"""Several messages share a frame up to this size; a larger frame carries one message.  uvloop reads as much at once."""
+"""Messages share a frame up to this size, which is uvloop's read size. A larger frame carries a single message."""
 
 
 class FrameError(Exception):
-    """What came over the link is not a frame of this protocol; the link must be closed with this reason."""
+    """The received bytes are not a valid frame. The connection must be closed, with this error as the reason."""
 
 
 def client_frame_bytes_max(value_bytes_max: int) -> int:
-    """Return the largest frame that a node takes from a client: one value, its key and what stands around them."""
+    """Return the size of the largest frame that a node accepts from a client: one value plus its key and overhead."""
     return max(value_bytes_max + 65 * 1024, BATCH_BYTES)
 
 
 pack: Final[Callable[[Message], bytes]] = msgpack.Encoder().encode
-"""Return one message as bytes, to be framed by `join`.  Raises TypeError, ValueError or OverflowError."""
+"""Encode one message, to be framed by `join`. Raises TypeError, ValueError or OverflowError."""
 
 
 def encode(messages: Sequence[Message], frame_bytes_max: int) -> bytes:
-    """Return the frames that carry `messages` in order, as few as the limits allow.
+    """Encode `messages` in order, in as few frames as the limits allow.
 
-    Raises FrameError if a single message exceeds `frame_bytes_max`; nothing was sent then.
+    Raises FrameError if a single message exceeds `frame_bytes_max`.
     """
     packed = [pack(message) for message in messages]
     for one in packed:
@@ -57,12 +54,12 @@ def encode(messages: Sequence[Message], frame_bytes_max: int) -> bytes:
 
 def check_fits(packed_bytes: int, frame_bytes_max: int) -> None:
     """Raise FrameError if one packed message exceeds the receiver's limit."""
-    if packed_bytes >= frame_bytes_max:  # the array around it takes one byte more
+    if packed_bytes >= frame_bytes_max:  # the enclosing array takes one more byte
         raise FrameError(f"a message of {packed_bytes} bytes exceeds the frame limit of {frame_bytes_max} bytes")
 
 
 def join(packed: list[bytes], packed_bytes: int) -> bytes:
-    """Return the frames that carry packed messages in order: one frame, unless they exceed the limits of a batch.
+    """Frame already packed messages in order, in one frame unless they exceed the batch limits.
 
     `packed_bytes` is the sum of their lengths.
     """
@@ -97,31 +94,31 @@ class Decoder:
     def __init__(self, frame_bytes_max: int, read: Reader) -> None:
         self.frame_bytes_max = frame_bytes_max
         self.read = read
-        """Which kinds may come."""
+        """Decodes a frame's payload, and determines which message types are accepted."""
         self._buffer = bytearray()
         """The incomplete frame."""
         self._need = HEADER_BYTES
         self._data, self._at = b"", 0
-        """What `take` was given, and how far `next` has come."""
+        """The bytes passed to `take`, and the offset up to which `next` has consumed them."""
 
     @property
     def is_mid_frame(self) -> bool:
-        """True while part of a frame is held: a link that stays so is a slow drip."""
+        """True while an incomplete frame is buffered. Used to detect peers that send too slowly."""
         return bool(self._buffer)
 
     @property
     def held_bytes(self) -> int:
-        """Bytes of the incomplete frame."""
+        """Size of the buffered incomplete frame, in bytes."""
         return len(self._buffer)
 
     def feed(self, data: bytes) -> Iterator[list[Any]]:
-        """Take the next bytes of the stream and yield every batch of messages that they complete, like `next`."""
+        """Append `data` to the stream and yield every batch of messages that it completes. Raises like `next`."""
         self.take(data)
         while (batch := self.next()) is not None:
             yield batch
 
     def take(self, data: bytes) -> None:
-        """Take the next bytes of the stream; then call `next` until it returns None."""
+        """Append `data` to the stream. The caller must then call `next` until it returns None."""
         if self._buffer:
             self._buffer += data
             if len(self._buffer) < self._need:
@@ -130,10 +127,10 @@ class Decoder:
         self._data, self._at = data, 0
 
     def next(self) -> list[Any] | None:
-        """Return the next batch of messages that is complete.
+        """Return the next complete batch of messages, or None if there is none.
 
-        Raises FrameError for an oversize frame, bytes that are not msgpack, and messages of another kind or shape; the
-        decoder must not be used afterwards.
+        Raises FrameError for an oversized frame, invalid msgpack, or a message of an unexpected type or shape. The
+        decoder must not be used after that.
         """
         data, at = self._data, self._at
         left = len(data) - at

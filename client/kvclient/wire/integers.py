@@ -1,8 +1,8 @@
-"""Integers that are added to: how they are stored, what an ADD carries, and how its sum comes back (R72).
+"""Encodings for atomic integer addition (R72). Sizes are in bytes.
 
-stored     JSON text; 64 bits with a sign.  An absent key is 0
-operand    amount 8 | least 8                      the sum is refused below `least`
-answer     the version that the add has made, and where a strong version has its stamp, which is 0, the sum
+stored     JSON text of a signed 64-bit integer; a missing key counts as 0
+operand    amount 8 | least 8; the add is rejected if the sum would be below `least`
+reply      the new version, with the sum in its timestamp field, which is otherwise 0 in a strong version
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ _integer = re.compile(rb"%c[ \t\n\r]*(-?(?:0|[1-9][0-9]{0,18}))[ \t\n\r]*" % TAG
 
 
 def parse_integer(content: bytes) -> int | None:
-    """Return the integer that a key holds; None if it holds something else."""
+    """Return the 64-bit integer in `content`: 0 if it is empty, None if it holds anything else."""
     if not content:
         return 0
     found = _integer(content)
@@ -33,26 +33,26 @@ def parse_integer(content: bytes) -> int | None:
 
 
 def integer_content(number: int) -> bytes:
-    """Return the content that stores an integer."""
+    """Encode an integer as stored content."""
     return b"%c%d" % (TAG_JSON, number)
 
 
 def operand_pack(amount: int, least: int) -> bytes:
-    """Return the content of an ADD; `least` is INTEGER_MIN if any sum will do."""
+    """Encode the operand of an ADD. Pass INTEGER_MIN as `least` for no minimum."""
     return _OPERAND.pack(amount, least)
 
 
 def operand_unpack(operand: bytes) -> tuple[int, int]:
-    """Return amount and least sum, of OPERAND_BYTES bytes."""
+    """Decode an operand of OPERAND_BYTES bytes into the amount and the minimum sum."""
     return _OPERAND.unpack(operand)
 
 
 def with_sum(version: Version, total: int) -> Version:
-    """Return what answers an add: the strong version that it has made, with its sum."""
+    """Embed the sum in the strong version that an add produced, for the reply."""
     return Version(version[:BALLOT_BYTES] + _SUM.pack(total) + version[_SUM_END:])
 
 
 def split_sum(answer: Version) -> tuple[Version, int]:
-    """Return the version that an add has made, and its sum."""
+    """Split the reply to an add into the version and the sum; the inverse of `with_sum`."""
     (total,) = _SUM.unpack_from(answer, BALLOT_BYTES)
     return Version(answer[:BALLOT_BYTES] + bytes(_SUM.size) + answer[_SUM_END:]), total

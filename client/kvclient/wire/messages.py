@@ -1,13 +1,16 @@
-"""The catalogue of messages: every kind, and its fields with their types.
+"""The definitions of all wire messages.
 
-On the wire a message is an array: the number of its kind, then its fields in the order in which they stand here.  Shape
-and types are checked while a frame is decoded (`reader`), and so are the lengths of lists.  Each kind has exactly one
-shape: an absent field is its type's empty value, never nil.
+A message is encoded as an array: its tag, then its fields in the order of declaration. Shapes, types and list lengths
+are checked while a frame is decoded (`reader`). Each message type has exactly one shape; an absent field has its type's
+empty value and is never nil.
 
-Conventions: `number` is the sender's for the exchange, and the reply repeats it (never positional).  `name` is
-`store + 0x00 + key` in UTF-8; `key` is a row key: the partition in 2 bytes, then the name.  Times are milliseconds;
-deadlines and issue times are server time (learnt from WELCOME).  What is 0 or 1 is a truth value.  Ballots, versions,
-bodies and entries: see `values`.
+Conventions:
+
+- `number` is the sender's request id. The reply repeats it, so replies may arrive in any order.
+- `name` is the wire name, `store + 0x00 + key` in UTF-8. `key` is a row key: a 2-byte partition, then the wire name.
+- Times are in milliseconds. Deadlines and issue times are in server time, which clients learn from `Welcome`.
+- Flags are integers, 0 or 1.
+- The layouts of ballots, versions, bodies and entries are in `values`.
 """
 
 from __future__ import annotations
@@ -21,175 +24,189 @@ from kvclient.wire.values import Ballot, Version
 
 PROTOCOL_VERSION: Final = 1
 VERSION: Final = 5
-"""What a node understands beyond the first messages of its protocol, told in WELCOME (absent: 1), and what a client
-does, in HELLO.  2: ADD, WATCH, MERGE and SESSION_GET.  3: changes of the ring; a client takes another WELCOME.
-4: ATOMIC.  5: SCAN_UNDECIDED."""
+"""The feature version within the protocol, sent by nodes in `Welcome` (1 if absent) and by clients in `Hello`.
+
+Version 2 adds ADD, `Watch`, `Merge` and `SessionGet`; 3 adds membership changes, which clients learn from a further
+`Welcome`; 4 adds ATOMIC; 5 adds SCAN_UNDECIDED.
+"""
 
 MIN_VERSION_MEMBERSHIP: Final = 3
-"""The version from which on nodes and clients can hear of another ring."""
+"""First version in which nodes and clients support membership changes."""
 MIN_VERSION_ATOMIC: Final = 4
-"""That from which on nodes take part in transactions over several keys: all must (R58)."""
+"""First version in which nodes support multi-key transactions. All nodes must support them (R58)."""
 MIN_VERSION_UNDECIDED: Final = 5
-"""That from which on a node takes SCAN_UNDECIDED."""
+"""First version in which nodes accept SCAN_UNDECIDED."""
 
 BATCH_MESSAGES_MAX: Final = 8192
-"""Messages of one frame."""
+"""Maximum number of messages in one frame."""
 HINTS_MAX: Final = 256
 READ_MANY_MAX: Final = 256
 COMMITS_MAX: Final = 32_768
 RECORDS_MAX: Final = 64
 RECORD_FIELDS: Final = 5
-"""Of a record that one replica sends to another: key, committed ballot, body, window, overlay entry; all but the key
-may be empty."""
+"""Fields per record sent between replicas: key, committed ballot, body, deduplication table and overlay entry.
+
+All but the key may be empty.
+"""
 
 
 class Message(Struct, array_like=True, forbid_unknown_fields=True, gc=False):
-    """One message, of any kind."""
+    """Base class of all wire messages."""
 
 
-# -- every link
+# -- all connections
 
 
 class Hello(Message, tag=0):
-    """First message of the side that dialled: see HELLO_FIELDS.  Fields that nobody knows are let through: a later
-    version may send them."""
+    """The first message from the connecting side; see HELLO_FIELDS. Unknown fields from newer versions are ignored."""
 
     fields: dict[str, Any]
 
 
 class Welcome(Message, tag=1):
-    """The answer: see WELCOME_FIELDS."""
+    """The reply to `Hello`; see WELCOME_FIELDS."""
 
     fields: dict[str, Any]
 
 
 class Goodbye(Message, tag=2):
-    """The link closes after it."""
+    """The last message before the sender closes the connection."""
 
     code: str
     reason: str
 
 
 class Ping(Message, tag=3):
-    """Asks for a sign of life, with the sender's monotonic time."""
+    """A liveness probe that carries the sender's monotonic time."""
 
     sent_ns: int
 
 
 class Pong(Message, tag=4):
-    """That time back, and the answerer's wall clock."""
+    """The reply to `Ping`: the echoed send time, and the responder's wall clock."""
 
     sent_ns: int
     time_ms: int
 
 
 class HeartbeatReply(Message, tag=5):
-    """The answer to a node's PING: as PONG, and how the answerer is."""
+    """The reply to a `Ping` from another node: the fields of `Pong`, plus the responder's epoch and load."""
 
     sent_ns: int
     time_ms: int
     epoch: int
     in_flight: int
-    """Requests that it works on."""
+    """Number of requests that the responder is processing."""
     loop_us: int
-    """By how much its event loop is late."""
+    """Event-loop lag, in microseconds."""
     commit_us: int
-    """How long its disk takes."""
+    """Disk commit latency, in microseconds."""
     majority_time_ms: int
-    """The latest time that a majority of the nodes is known to have shown (R4)."""
+    """The latest time that the clocks of a majority of the nodes are known to have reached (R4)."""
 
 
 IDLE: Final = "idle"
-"""Code of a GOODBYE to a client that has asked nothing for a while.  Everything that came before it is answered, and
-nothing that comes after it will be done."""
+"""`Goodbye` code for an idle client. All earlier requests got their replies, and no later request is executed."""
 DRAINED: Final = "drained"
-"""The same from a node that stops (R21); the client dials again without waiting until it has something to ask."""
+"""`Goodbye` code of a node that is shutting down, with the guarantee of IDLE (R21). The client reconnects at once."""
 
 DENIED: Final = "denied"
-"""Code of a GOODBYE, or of FAILED, to somebody who may not do this (S4, S6)."""
+"""`Goodbye` or `Failed` code for a peer that is not authenticated or not authorized (S4, S6)."""
 
 HELLO_FIELDS: Final = {"protocol": int, "cluster": str, "role": str}
-"""role "client" (cluster may be "": any; it may add `token`, a str) or "node"; a node adds NODE_FIELDS."""
+"""Required fields of `Hello`. `role` is "client" or "node".
+
+A client may send "" as `cluster` to accept any, and may add a `token` string. A node adds NODE_FIELDS.
+"""
 _IDENTITY_FIELDS: Final = {"name": str, "node_id": int, "incarnation": int, "process": int, "epoch": int}
 NODE_FIELDS: Final = {**_IDENTITY_FIELDS, "found": int, "age": int}
-"""`found` and `age`: how old its data directory was when the process began, and is now (R1)."""
+"""`found` and `age` are the generations of the node's data directory at process start and now (R1)."""
 WELCOME_FIELDS: Final = {"protocol": int, "cluster": str, "time_ms": int, **_IDENTITY_FIELDS}
-"""To a client also: nodes [[name, host, port]], preference [[node index]] (of each partition the owners, best first,
-and some fallbacks), stores {name: {field: value}}, limits {field: value}, serving (bool), and perhaps version (int):
-see VERSION."""
+"""Required fields of `Welcome`.
 
-# -- requests of a client (or of a node that forwards one)
+A client also gets `nodes` ([[name, host, port]]), `preference` (for each partition the node indices of its replicas,
+best first, and some fallbacks), `stores` ({name: {field: value}}), `limits` ({field: value}), `serving` (bool) and
+optionally `version` (see VERSION).
+"""
+
+# -- client requests, which a node may also forward
 
 PUT, DELETE, TRANSACT, ADD, REMOVE, ATOMIC, KEEP = 0, 1, 2, 3, 4, 5, 6
 CHECK_NONE, CHECK_ETAG, CHECK_ABSENT = 0, 1, 2
 SCAN_VALUES, SCAN_COMPLETE, SCAN_STEPS = 1, 2, 4
-"""With values; fail where nobody can say what a restarted node holds, instead of going by what it knows (R65); the page
-may end before it has found anything, and then says how far it has come (MORE_BEHIND)."""
+"""Scan options.
+
+SCAN_VALUES includes the bodies. SCAN_COMPLETE fails instead of returning possibly stale rows if a restarted node cannot
+recover its state (R65). SCAN_STEPS lets a page end without any key and return only a cursor (MORE_AFTER_CURSOR).
+"""
 SCAN_UNDECIDED: Final = 8
-"""A key that may hold more than the replica shows is listed, with an empty body, and so is its store (R71)."""
+"""Scan option: list keys that may have an undecided newer value with an empty body, and list their stores (R71)."""
 
 
 class Get(Message, tag=10):
-    """Read a key -> ITEM."""
+    """Read a key. Reply: `ItemReply`."""
 
     number: int
     name: bytes
     strong: int
     r: int
-    """Replicas to ask; a strong read raises it."""
+    """Number of replicas to read. A strong read raises it to the quorum."""
     timeout_ms: int
     explain: int
 
 
 class Mutate(Message, tag=11):
-    """A strong write -> APPLIED or CONFLICT; an ATOMIC one -> COMMITTED or CONFLICT_AT."""
+    """A strong write. Reply: `Applied` or `Conflict`; for ATOMIC, `Committed` or `ConflictAt`."""
 
     number: int
     name: bytes
     series: bytes
-    """8 bytes; with `sequence` the operation's id."""
+    """Eight bytes that, together with `sequence`, identify the operation."""
     sequence: int
     attempt: int
-    """From 1."""
+    """Attempt number, starting at 1."""
     first_incomplete: int
-    """The series' first operation without an outcome."""
+    """The lowest sequence of the series on this key whose outcome the client does not have yet."""
     issued_at_ms: int
     deadline_ms: int
     action: int
-    """PUT, DELETE, TRANSACT, ADD, REMOVE or ATOMIC; KEEP, which only checks, is one of a step."""
+    """PUT, DELETE, TRANSACT, ADD, REMOVE or ATOMIC. KEEP, which only checks a condition, occurs only in steps."""
     check: int
-    """CHECK_*"""
+    """One of the CHECK_* conditions."""
     etag: str
     content: bytes
-    """Of an ADD its operand (`sums`), unless the value merges: see MERGE.  Of a TRANSACT its steps as msgpack:
-    `[[action, check, etag, content, ttl_ms], ...]`.  Of an ATOMIC `[since_ms, [[name, first_open, steps], ...]]`: when
-    its caller began to try (0: with this operation), and for each key, that of `name` first, the series' first open
-    operation there and what a TRANSACT has for content."""
+    """The value or operand, depending on `action`.
+
+    - ADD: the operand (see `integers`); for a CRDT, as in `Merge`.
+    - TRANSACT: the steps as msgpack, `[[action, check, etag, content, ttl_ms], ...]`.
+    - ATOMIC: `[since_ms, [[name, first_incomplete, steps], ...]]`. `since_ms` is the time of the caller's first try (0:
+      this operation). There is one entry per key, starting with `name`, and `steps` is encoded as for TRANSACT.
+    """
     ttl_ms: int
-    """0: it never expires."""
+    """Time to live; 0 means no expiry."""
     w: int
-    """Raised to Q2 (R27)."""
+    """Number of acknowledgements to wait for, raised to Q2 (R27)."""
 
 
 class Write(Message, tag=12):
-    """An eventual write -> APPLIED."""
+    """An eventual write. Reply: `Applied`."""
 
     number: int
     name: bytes
     w: int
-    """0: any durable copy, also a hint."""
+    """Number of acknowledgements to wait for; 0 accepts any durable copy, including a hint."""
     timeout_ms: int
     content: bytes
-    """Empty: delete."""
+    """Empty for a delete."""
     ttl_ms: int
     token: Version
-    """The latest version that the writer has seen, or empty."""
+    """The latest version of the key that the client has observed, or empty."""
     stamp: bytes
-    """As STAMPED has it, or empty."""
+    """The timestamp from `TimestampReply`, or empty to have the node assign one."""
 
 
 class GetTimestamp(Message, tag=13):
-    """Ask for the stamp of a write that follows -> STAMPED (R25)."""
+    """Request an HLC timestamp for the `Write` that follows (R25). Reply: `TimestampReply`."""
 
     number: int
     name: bytes
@@ -198,44 +215,46 @@ class GetTimestamp(Message, tag=13):
 
 
 class Scan(Message, tag=14):
-    """List keys of a store -> PAGE.  Of the store "", which cannot be, the keys are the names of the stores that hold a
-    key."""
+    """List the keys of a store. Reply: `Page`.
+
+    The reserved store name "" lists the names of the non-empty stores instead.
+    """
 
     number: int
     store: str
     prefix: str
     partitions: list[int]
     after: str
-    """A key, exclusive; "" begins at the start."""
+    """Exclusive start key; "" starts at the beginning."""
     limit: int
     options: int
-    """SCAN_* added up."""
+    """Bitwise OR of SCAN_* flags."""
 
 
 class Status(Message, tag=15):
-    """Ask how the node is -> RESULT."""
+    """Request the node's status. Reply: `Result`."""
 
     number: int
 
 
 class Explain(Message, tag=16):
-    """Ask what each replica of a key holds -> RESULT."""
+    """Request the state of a key on each of its replicas. Reply: `Result`."""
 
     number: int
     name: bytes
 
 
 class AntiEntropyRequest(Message, tag=17):
-    """Ask how far the comparison of replicas is, of one store or all ("") -> RESULT."""
+    """Request the progress of anti-entropy for one store, or for all (""), and optionally start it. Reply: `Result`."""
 
     number: int
     begin: int
-    """Begin one."""
+    """1 to start an anti-entropy pass."""
     store: str
 
 
 class Merge(Message, tag=18):
-    """An eventual operation on a value that merges -> ITEM or CONFLICT; it is never sent again."""
+    """An eventual operation on a CRDT, which is never resent. Reply: `ItemReply` or `Conflict`."""
 
     number: int
     name: bytes
@@ -244,87 +263,93 @@ class Merge(Message, tag=18):
     action: int
     """PUT, DELETE, ADD or REMOVE."""
     content: bytes
-    """Of a plain value: an amount, a list of elements, a sibling."""
+    """The operand, encoded as a plain value: an amount, a list of elements, or a sibling."""
     ttl_ms: int
-    """0: it never expires."""
+    """Time to live; 0 means no expiry."""
     read: bytes
-    """Content with what its client has read, and no more: a put replaces exactly that.  Empty: all that is there."""
+    """The causal context, as an encoded CRDT state: a put replaces exactly these operations. Empty replaces all."""
 
 
 class SessionGet(Message, tag=19):
-    """Read a key for a session -> ITEM: what the node itself holds, if that contains what the session has seen; else as
-    a strong GET (R49)."""
+    """Read a key for a session (R49). Reply: `ItemReply`.
+
+    The node replies from its own replica if that includes version `seen`, and otherwise performs a strong read.
+    """
 
     number: int
     name: bytes
     seen: Version
-    """The greatest version of the key that the session was told of, or empty."""
+    """The highest version of the key that the session has observed, or empty."""
     timeout_ms: int
     explain: int
 
 
 class ChangeMembership(Message, tag=9):
-    """Change the set of nodes, or ask what that would come to -> RESULT (R39)."""
+    """Change the cluster's membership, or preview a change (R39). Reply: `Result`."""
 
     number: int
     what: str
-    """"" asks how things are; "join", "leave", "replace", "apply" or "abort"."""
+    """The action: "join", "leave", "replace", "apply" or "abort". Empty queries the current state."""
     node: str
     by: str
-    """Who replaces the node."""
+    """For "replace", the node that replaces `node`."""
     options: int
-    """CHANGE_* added up."""
+    """Bitwise OR of CHANGE_* flags."""
     ring: bytes
-    """Of "apply": the nodes and copies that there are to be."""
+    """For "apply", the target nodes and replication factors."""
 
 
 CHANGE_DRY_RUN, CHANGE_DEAD, CHANGE_ACCEPT_LOSS = 1, 2, 4
-"""Change nothing, and say what would be done; the node is gone for good; go on although writes may be lost with it."""
+"""Membership change flags: only report the plan; the node is permanently gone; proceed even if writes may be lost."""
 
 
 class Watch(Message, tag=29):
-    """Read a key from this replica's own copy, once it shows something later than `seen`, or when the time is up ->
-    ITEM."""
+    """Long-poll a key on this replica until its version is newer than `seen` or time is up. Reply: `ItemReply`."""
 
     number: int
     name: bytes
     seen: Version
-    """Empty: no such key."""
+    """The version that the client already has; empty if the key did not exist."""
     timeout_ms: int
 
 
-# -- answers to them
+# -- replies to client requests
 
 NO_MORE, MORE, MORE_AFTER_CURSOR = 0, 1, 2
-"""That was all; go on after the last key; the last row is no key of the page, it says after what to go on."""
+"""Values of `Page.more`: the last page; continue after the last key; the last row is only a cursor to
+continue after.
+"""
 
 
 class ItemReply(Message, tag=20):
-    """What a key holds."""
+    """The reply to a read: the key's value."""
 
     number: int
     body: bytes
-    """Without content: absent."""
+    """The record body. A body without content means that the key does not exist."""
     explanation: dict[str, Any]
-    """Empty unless asked for."""
+    """Details of how the read was served; empty unless requested."""
 
 
 class Applied(Message, tag=21):
-    """The write has taken effect."""
+    """The write was applied."""
 
     number: int
     version: Version
-    """Empty: nothing changed.  An ADD, also as the last step of a TRANSACT, has its sum in it (`sums`).  To
-    what adds to a value that merges, or removes from it, it is the whole body."""
+    """The new version; empty if nothing changed.
+
+    For an ADD, including one that is the last step of a TRANSACT, the sum is embedded in it (see `integers`). For an
+    add or remove on a CRDT, it is the whole body.
+    """
     superseded: int
 
 
 class Conflict(Message, tag=22):
-    """The check failed; nothing was changed."""
+    """The write's condition failed, and nothing was changed."""
 
     number: int
     body: bytes
-    """What is there; without content: absent."""
+    """The key's current body. A body without content means that the key does not exist."""
 
 
 class Failed(Message, tag=23):
@@ -332,65 +357,68 @@ class Failed(Message, tag=23):
 
     number: int
     code: str
-    """See `errors`."""
+    """The `code` of an exception class in `kvclient.errors`."""
     outcome: Literal["applied", "not applied", "unknown"]
     is_final: int
-    """The outcome holds for every attempt of this operation."""
+    """1 if `outcome` covers all attempts of this operation, not only this one."""
     text: str
 
 
 class Result(Message, tag=24):
-    """Facts that were asked for."""
+    """The reply to an administrative request, such as `Status` or `Explain`."""
 
     number: int
     stats: dict[str, Any]
 
 
 class TimestampReply(Message, tag=25):
-    """The stamp of a write, to be sent unchanged in WRITE."""
+    """The reply to `GetTimestamp`: a timestamp to send unchanged in `Write`."""
 
     number: int
     stamp: bytes
-    """Entry flags (1) and version (44)."""
+    """Entry flags (1 byte) and version (44 bytes)."""
 
 
 class Committed(Message, tag=27):
-    """An ATOMIC write has taken effect."""
+    """The multi-key (ATOMIC) write was applied."""
 
     number: int
     versions: list[Version]
-    """Of each key, in the order of the request: what was made, or deleted; empty if it was only checked, or if nobody
-    knows any more."""
+    """The new version of each key in request order; empty for a key that was only checked, or if it is
+    no longer known.
+    """
 
 
 class ConflictAt(Message, tag=28):
-    """A check of an ATOMIC write failed; nothing was changed."""
+    """A condition of a multi-key (ATOMIC) write failed, and nothing was changed."""
 
     number: int
     position: int
-    """Of the key, in the order of the request."""
+    """Index of the failed key in the request."""
     body: bytes
-    """What is there; without content: absent."""
+    """The key's current body. A body without content means that the key does not exist."""
 
 
 class Page(Message, tag=26):
-    """Some keys of a store, in their order."""
+    """One page of a scan, in key order."""
 
     number: int
     rows: list[tuple[str, bytes]]
-    """Key and body; the body is empty unless asked for."""
+    """Pairs of key and body. The body is empty unless values were requested."""
     more: int
-    """NO_MORE, MORE or MORE_BEHIND."""
+    """NO_MORE, MORE or MORE_AFTER_CURSOR."""
 
 
-# -- between replicas; every request carries the epoch of the ring (R40)
+# -- between replicas; every request carries the membership epoch (R40)
 
 READ_DIGEST, READ_STATE, READ_RECOVERED = 0, 1, 2
-"""Of a key: its digest; the whole state; the whole state, once what it holds of an earlier life is decided (R65)."""
+"""Values of `Read.what`: the key's digest; its full state; its full state once it is recovered after a
+restart (R65).
+"""
 
 
 class Prepare(Message, tag=30):
-    """Phase 1 of a round -> PROMISE or NACK."""
+    """Paxos phase 1. Reply: `Promise` or `Nack`."""
 
     number: int
     epoch: int
@@ -399,7 +427,7 @@ class Prepare(Message, tag=30):
 
 
 class Promise(Message, tag=31):
-    """All that a replica shows of a key, and what it had promised before."""
+    """The reply to `Prepare`, or to a full `Read`: the replica's durable state of the key, and its previous promise."""
 
     number: int
     accepted_ballot: Ballot
@@ -415,7 +443,7 @@ class Promise(Message, tag=31):
 
 
 class Accept(Message, tag=32):
-    """Phase 2 of a round -> ACCEPTED, NACK or UNSEEN."""
+    """Paxos phase 2. Reply: `Accepted`, `Nack` or `UnseenOverlay`."""
 
     number: int
     epoch: int
@@ -424,67 +452,67 @@ class Accept(Message, tag=32):
     body: bytes
     window: bytes
     base: Version
-    """The version that the record builds on; empty after a prepare."""
+    """The version that the record is based on; empty if the round began with a prepare."""
     next_ballot: Ballot
-    """Promised with it."""
+    """The ballot to promise along with this accept, so that the next round can skip its prepare."""
     commit: Ballot
-    """A ballot to commit first, or empty."""
+    """A piggybacked commit notification: a ballot to commit first, or empty."""
 
 
 class Accepted(Message, tag=33):
-    """It is durable."""
+    """The replica has durably accepted the record."""
 
     number: int
     overlay: bytes
-    """An entry later than the record, or empty."""
+    """An overlay entry newer than the record, or empty."""
 
 
 class Nack(Message, tag=34):
-    """Refused for a promise (R9)."""
+    """The request was rejected because the replica has promised a higher ballot (R9)."""
 
     number: int
     promised: Ballot
 
 
 class UnseenOverlay(Message, tag=35):
-    """The accept would have passed over an overlay entry (R10)."""
+    """The `Accept` was rejected because it would overwrite an overlay entry that the proposer has not folded (R10)."""
 
     number: int
     overlay: bytes
-    """Always empty: it may not be durable yet, and the next prepare shows it."""
+    """Always empty: the entry may not be durable yet, and the next prepare returns it."""
 
 
 class Commit(Message, tag=36):
-    """A ballot is chosen (R12).  No answer if that was news that could be used."""
+    """Notification that a ballot is chosen (R12). There is a reply only if the receiver cannot apply it."""
 
     epoch: int
     key: bytes
     ballot: Ballot
     body: bytes
-    """Empty: the receiver should have the record."""
+    """Empty if the receiver should already have the record."""
     window: bytes
 
 
 class UnknownBallot(Message, tag=37):
-    """Commit it again, with its record (R12)."""
+    """The receiver of a commit lacks that ballot's record; the sender must resend the commit with it (R12)."""
 
     key: bytes
     ballot: Ballot
 
 
 class BelowFloor(Message, tag=38):
-    """A commit was refused (R12)."""
+    """A commit was rejected because its ballot is not above the purge floor (R12)."""
 
     key: bytes
     floor: Ballot
 
 
 STALE_EPOCH: Final = "stale-epoch"
-"""Code of a REFUSED by a node that goes by another ring."""
+"""`Refused` code from a node whose membership epoch differs from the request's."""
 
 
 class Refused(Message, tag=39):
-    """Nothing was changed: stale epoch, clock skew, full disk."""
+    """The request was rejected without effect, for example because of a stale epoch, clock skew or a full disk."""
 
     number: int
     code: str
@@ -492,34 +520,34 @@ class Refused(Message, tag=39):
 
 
 class Read(Message, tag=40):
-    """Show a key -> DIGEST or PROMISE."""
+    """Read a replica's state of a key. Reply: `Digest` or `Promise`."""
 
     number: int
     epoch: int
     key: bytes
     what: int
-    """READ_*"""
+    """One of the READ_* values."""
 
 
 class Digest(Message, tag=41):
-    """See `kvnode.core.register`."""
+    """The reply to a digest `Read`: the key's state without its content. See `kvnode.core.paxos.register`."""
 
     number: int
     digest: bytes
 
 
 class Entry(Message, tag=42):
-    """An eventual write -> WRITTEN."""
+    """Replicate an eventual write. Reply: `Written`."""
 
     number: int
-    """0: do not answer."""
+    """0 requests no reply."""
     epoch: int
     key: bytes
     entry: bytes
 
 
 class Repair(Message, tag=64):
-    """Like ENTRY, out of an owner's own state: no age is too great (R37)."""
+    """Like `Entry`, but taken from a replica's stored state, so it is never rejected as too old (R37)."""
 
     number: int
     epoch: int
@@ -528,49 +556,49 @@ class Repair(Message, tag=64):
 
 
 class Written(Message, tag=43):
-    """It is as durable as its store asks for."""
+    """The entry is stored with the durability that its store requires."""
 
     number: int
     superseded: int
 
 
 class Forward(Message, tag=44):
-    """A client's request that another node should answer -> FORWARDED."""
+    """Forward a client request to another node. Reply: `ForwardReply`."""
 
     number: int
     request: Get | Mutate | Write | GetTimestamp | Explain | Merge
 
 
 class Fenced(Message, tag=54):
-    """Runs of a transaction up to this one have no effect, and never will (R55)."""
+    """The transaction's runs up to and including `run` were not applied and never will be (R55)."""
 
     number: int
     run: int
 
 
 class ForwardReply(Message, tag=45):
-    """The answer to it, or to a part of a transaction."""
+    """The reply to a `Forward` or a `TxnRequest`."""
 
     number: int
     answer: ItemReply | Applied | Conflict | Failed | Result | TimestampReply | Page | Committed | ConflictAt | Fenced
 
 
 class Commits(Message, tag=46):
-    """Many ballots are chosen, whose records the receiver should have: key, ballot, key, ballot, ..."""
+    """A batch of commit notifications without records, as a flat list: key, ballot, key, ballot, ..."""
 
     epoch: int
     commits: Annotated[list[bytes], Meta(max_length=2 * COMMITS_MAX)]
 
 
 class GenerationUpdate(Message, tag=47):
-    """The sender's process, and the age that its data directory has now (R1): no answer."""
+    """Announces the sender's process id and the current generation of its data directory (R1). No reply."""
 
     process: int
     generation: int
 
 
 class ReadMany(Message, tag=48):
-    """Show many keys -> DIGESTS."""
+    """Read the digests of several keys. Reply: `Digests`."""
 
     number: int
     epoch: int
@@ -578,23 +606,23 @@ class ReadMany(Message, tag=48):
 
 
 class Digests(Message, tag=49):
-    """The digest of each, as DIGEST has it."""
+    """The reply to `ReadMany`: one digest per key, encoded as in `Digest`."""
 
     number: int
     digests: Annotated[list[bytes], Meta(max_length=READ_MANY_MAX)]
 
 
 class PendingHints(Message, tag=50):
-    """How many hints the sender still has for the receiver (R32, R65): no answer."""
+    """Announces how many hints the sender still has queued for the receiver (R32, R65). No reply."""
 
     hints: int
 
 
-# -- parts of a transaction over several keys, for an owner of one of them (R53-R58) -> FORWARDED
+# -- two-phase commit of multi-key transactions (R53-R58); the reply is a ForwardReply
 
 
 class TxnRequest(Message):
-    """What one transaction wants of one key."""
+    """Base class of the requests that concern one key of a multi-key transaction."""
 
     number: int
     epoch: int
@@ -602,48 +630,53 @@ class TxnRequest(Message):
     series: bytes
     sequence: int
     run: int
-    """Which try of which attempt it is, or up to which one it is about."""
+    """Identifies the run (the attempt and the try within it), or the last run that the request covers."""
     issued_at_ms: int
     deadline_ms: int
 
 
 class Prewrite(TxnRequest, tag=51):
-    """Check, and keep what the key is to become -> APPLIED, CONFLICT, FENCED or FAILED."""
+    """Phase 1 on a secondary key: check its conditions and store the new value as an intent.
+
+    Reply: `Applied`, `Conflict`, `Fenced` or `Failed`.
+    """
 
     first_incomplete: int
     since_ms: int
-    """The older transaction goes first."""
+    """Start time of the transaction. In a conflict, the older transaction has priority."""
     digest: bytes
-    """8 bytes, of all that the transaction does."""
+    """An 8-byte hash of the whole transaction."""
     txn_primary: bytes
-    """The key where it is decided."""
+    """The key of the transaction's primary, which records the decision."""
     steps: bytes
-    """As the content of a TRANSACT."""
+    """The steps, encoded like the content of a TRANSACT."""
 
 
 class CheckTxnStatus(TxnRequest, tag=52):
-    """Ask the decider what became of a transaction -> APPLIED, FENCED, or FAILED if it is being worked on.  Unless it
-    is, that makes sure that no run up to this one will take effect."""
+    """Query a transaction's outcome at its primary. Reply: `Applied`, `Fenced`, or `Failed` if it is in progress.
+
+    If the transaction is undecided and not in progress, the query fences it, so that no run up to this one can commit.
+    """
 
     is_older: int
-    """An older transaction waits for it."""
+    """1 if an older transaction is waiting for this one."""
 
 
 class ResolveIntent(TxnRequest, tag=53):
-    """End the intent of a transaction -> APPLIED."""
+    """Phase 2 on a secondary key: commit or roll back the transaction's intent. Reply: `Applied`."""
 
     is_applied: int
-    """It becomes the value; else it goes, if its run is not a later one."""
+    """1 makes the intent the key's value. 0 discards it, unless it belongs to a later run."""
 
 
-# -- purge of a tombstone (R35); the ballot is that of the identity round that all N accepted
+# -- tombstone purge (R35); the ballot is that of the identity round that all N replicas accepted
 
 PURGE_DONE, PURGE_OTHER, PURGE_SOON, PURGE_GONE = 0, 1, 2, 3
-"""Done (also before); the key is not that tombstone any more; too soon; the tombstone was removed before."""
+"""Purge step outcomes: done (now or earlier); the key no longer has that tombstone; too early; already removed."""
 
 
 class PurgeStep(Message):
-    """One step of a purge -> PURGED."""
+    """Base class of the three steps that purge a tombstone. Reply: `PurgeReply`."""
 
     number: int
     epoch: int
@@ -652,36 +685,38 @@ class PurgeStep(Message):
 
 
 class Anchor(PurgeStep, tag=60):
-    """Step 1: note since when it is committed."""
+    """Purge step 1: record the time since which the tombstone is committed on all replicas."""
 
 
 class Settle(PurgeStep, tag=61):
-    """Step 2."""
+    """Purge step 2: mark the tombstone as final."""
 
 
 class Remove(PurgeStep, tag=62):
-    """Step 3."""
+    """Purge step 3: remove the tombstone."""
 
 
 class PurgeReply(Message, tag=63):
-    """What became of a step."""
+    """The outcome of a purge step."""
 
     number: int
     outcome: int
-    """PURGE_*"""
+    """One of the PURGE_* values."""
     age_ms: int
-    """Since it was anchored there."""
+    """Time since the tombstone was anchored on the responder."""
 
 
-# -- what a replica may have missed
+# -- hinted handoff
 
 HINT_TAKEN, HINT_STALE, HINT_LATER = 0, 1, 2
-"""Taken, or not needed; refused for its age, for ever (R37); refused for now."""
+"""Hint outcomes: applied or not needed; permanently rejected as too old (R37); temporarily rejected."""
 
 
 class Hints(Message, tag=70):
-    """Records of keys of which the receiver may have missed something, by R12 and R29 -> HINTED, once all that was
-    taken is durable."""
+    """Records of keys for which the receiver may have missed writes, to be applied by R12 and R29.
+
+    Reply: `HintsReply`, once everything that was applied is durable.
+    """
 
     number: int
     epoch: int
@@ -689,20 +724,20 @@ class Hints(Message, tag=70):
 
 
 class HintsReply(Message, tag=71):
-    """What became of each."""
+    """The reply to `Hints`, with the outcome of each hint."""
 
     number: int
     wait_ms: int
-    """Before the next HINTS."""
+    """How long the sender should wait before the next `Hints`."""
     outcomes: bytes
-    """One HINT_* for each key."""
+    """One HINT_* byte per key."""
 
 
-# -- between replicas: anti-entropy (R32); see kvnode.repair.packing for what is packed how
+# -- anti-entropy (R32); the packed fields are defined in kvnode.repair.anti_entropy.codec
 
 
 class TreeRoots(Message, tag=80):
-    """Ranges with their roots -> TREE_DIFFER."""
+    """The Merkle tree roots of some ranges, for comparison. Reply: `TreeDiff`."""
 
     number: int
     epoch: int
@@ -710,16 +745,16 @@ class TreeRoots(Message, tag=80):
 
 
 class TreeDiff(Message, tag=81):
-    """Numbers of those that differ."""
+    """The numbers of the ranges or tree nodes whose hashes differ."""
 
     number: int
     bits: int
-    """Of the answerer's trees; 0: not built yet."""
+    """Depth of the responder's trees, in bits; 0 if they are not built yet."""
     numbers: bytes
 
 
 class TreeNodes(Message, tag=82):
-    """Nodes of a tree, shortened, below those of a level -> TREE_DIFFER."""
+    """Truncated hashes of the descendants of some Merkle tree nodes at `level`. Reply: `TreeDiff`."""
 
     number: int
     epoch: int
@@ -733,7 +768,7 @@ class TreeNodes(Message, tag=82):
 
 
 class TreeKeys(Message, tag=83):
-    """Keys below some leaves -> TREE_LACKS."""
+    """The sender's keys under some Merkle tree leaves. Reply: `TreeKeysReply`."""
 
     number: int
     epoch: int
@@ -742,24 +777,24 @@ class TreeKeys(Message, tag=83):
     level: int
     salt: int
     sends: int
-    """Send all that differs."""
+    """1 asks the responder to send every record that differs."""
     store: str
     numbers: bytes
     keys: bytes
 
 
 class TreeKeysReply(Message, tag=84):
-    """What came of it."""
+    """The reply to `TreeKeys`: how many records were sent and changed, and which keys the responder needs."""
 
     number: int
     sent: int
     changed: int
     lacking: bytes
-    """Positions of the keys that the answerer lacks."""
+    """Tree positions of the keys that the responder lacks."""
 
 
 class Records(Message, tag=85):
-    """Records that differ: R12 and R29 apply to each -> RECORDED."""
+    """Records on which two replicas differ, each to be applied by R12 and R29. Reply: `RecordsReply`."""
 
     number: int
     epoch: int
@@ -767,14 +802,14 @@ class Records(Message, tag=85):
 
 
 class RecordsReply(Message, tag=86):
-    """How many have changed something."""
+    """The reply to `Records`: how many of them changed the receiver's state."""
 
     number: int
     changed: int
 
 
 class CheckCommits(Message, tag=87):
-    """COMMITS with an answer -> CHECKED."""
+    """Like `Commits`, but with a reply: `CheckCommitsReply`."""
 
     number: int
     epoch: int
@@ -782,40 +817,40 @@ class CheckCommits(Message, tag=87):
 
 
 class CheckCommitsReply(Message, tag=88):
-    """How many have changed something, and which need their records."""
+    """The reply to `CheckCommits`: how many commits changed the state, and which need their records."""
 
     number: int
     changed: int
     lacking: bytes
 
 
-# -- between nodes: the ring changes (R39-R43)
+# -- membership changes (R39-R43)
 
 
 class Ring(Message, tag=90):
-    """A later ring than the receiver has, as `kvnode.core.membership` packs it: no answer."""
+    """A membership newer than the receiver's, encoded by `kvnode.core.membership`. No reply."""
 
     ring: bytes
 
 
 class PartitionStreamed(Message, tag=91):
-    """Of this partition the receiver has all that the sender had -> RECORDED, once all of it is durable."""
+    """The sender has streamed all of its data for a partition. Reply: `RecordsReply`, once all of it is durable."""
 
     number: int
     epoch: int
     partition: int
     promised: Ballot
-    """No ballot above it was ever promised by the sender, of any key there, in an earlier ring."""
+    """Upper bound on every ballot that the sender promised for a key of this partition in an earlier ring."""
 
 
 class Progress(Message, tag=92):
-    """How far is the change? -> REPORT."""
+    """Request a node's progress in the current membership change. Reply: `ProgressReply`."""
 
     number: int
 
 
 class ProgressReply(Message, tag=93):
-    """What a node says of it; see `kvnode.repair.handover`."""
+    """A node's progress in a membership change; see `kvnode.rebalance.streaming`."""
 
     number: int
     stats: dict[str, Any]
@@ -845,25 +880,27 @@ BETWEEN_NODES: Final[Kinds] = (
     HintsReply, TreeRoots, TreeDiff, TreeNodes, TreeKeys, TreeKeysReply, Records, RecordsReply, CheckCommits, CheckCommitsReply,
     Ring, PartitionStreamed, Progress, ProgressReply, Prewrite, CheckTxnStatus, ResolveIntent,
 )  # fmt: skip
-"""A client's requests and their answers travel inside FORWARD and FORWARDED only."""
+"""Message types that nodes exchange. Client requests and replies travel only inside `Forward` and `ForwardReply`."""
 
 Reader = Callable[[bytes], list[Any]]
 
 
 def reader(*groups: Kinds) -> Reader:
-    """Return the function that reads a frame's payload of messages of these kinds.  It raises `msgspec.DecodeError`, or
-    RecursionError, and holds no more than it has checked."""
+    """Return a function that decodes a frame's payload and accepts only the given message types.
+
+    The function validates as it allocates, and raises `msgspec.DecodeError` or RecursionError.
+    """
     kinds = tuple(kind for group in groups for kind in group)
     batch = Annotated[list[Union[kinds]], Meta(min_length=1, max_length=BATCH_MESSAGES_MAX)]  # type: ignore[valid-type]  # noqa: UP007
     return cast(Reader, msgpack.Decoder(batch).decode)
 
 
 class MessageError(Exception):
-    """A message whose content cannot be; the link must be closed with this reason."""
+    """A message has invalid content. The connection must be closed, with this error as the reason."""
 
 
 def check_fields(kind: str, fields: dict[str, Any], expected: Mapping[str, type]) -> None:
-    """Raise MessageError unless `fields` has every expected field with its type; others are let through."""
+    """Raise MessageError unless `fields` has every expected field with the right type. Extra fields are allowed."""
     for name, expected_type in expected.items():
         if name not in fields:
             raise MessageError(f"{kind} lacks the field {name!r}")
@@ -872,7 +909,7 @@ def check_fields(kind: str, fields: dict[str, Any], expected: Mapping[str, type]
 
 
 def short_repr(value: Any) -> str:
-    """Return a short text of what a stranger sent; its cost does not depend on the size of `value`."""
+    """Return a short representation of untrusted input, at a cost that does not depend on its size."""
     if isinstance(value, bytes | str):
         return f"{value[:60]!r}{'...' if len(value) > 60 else ''}"
     if isinstance(value, list | tuple | dict):

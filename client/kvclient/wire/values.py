@@ -1,18 +1,16 @@
-"""Ballots, versions and record bodies as bytes that compare the way the protocol orders them.
+"""The byte layouts of ballots, versions and record bodies, as used on the wire and on disk.
 
-Decides: the byte layout of what replicas, disks and clients exchange.  Leaves to others: which ballot or version to
-make (`kvnode.core.version`) and what a record means (`kvnode.core.record`).
-
-Every ordered thing is a fixed-width big-endian string, so comparing two is one `memcmp` and needs no decoding:
+Ordered values are fixed-width big-endian strings, so comparing two is one `memcmp` without decoding. Sizes are in
+bytes:
 
     ballot   (28)  hlc 8 | node id 8 | incarnation 4 | issue number 8                              R5
-    version  (44)  sballot 28 | stamp 8 | node or index 8                                          R7
+    version  (44)  base ballot 28 | timestamp 8 | node or index 8                                  R7
     body           version 44 | expires_at 8 | created_at 8 | content                              R6, R63
     entry          flags 1 | body                                                                  R7 (bit 0: `absent`)
-    content        tag 1 | payload:  0 raw bytes, 1 JSON text in UTF-8, others: `merged`;  nothing at all = tombstone
+    content        tag 1 | payload (tag 0: raw bytes, 1: JSON in UTF-8, others: see `crdt`); empty for a tombstone
 
-An hlc or stamp is 48 bits of milliseconds since 1970 and a 16-bit counter (R2).  `expires_at` and `created_at` are
-milliseconds since 1970; expires_at 0 means never.  The empty string stands for "none" and sorts below everything.
+An HLC timestamp is 48 bits of milliseconds since 1970 and a 16-bit counter (R2). `expires_at` and `created_at` are
+milliseconds since 1970, and an `expires_at` of 0 means never. The empty string means "none" and sorts below everything.
 """
 
 from __future__ import annotations
@@ -31,25 +29,26 @@ BODY_HEADER_BYTES: Final = 60
 NO_BALLOT: Final = Ballot(b"")
 NO_VERSION: Final = Version(b"")
 NO_BASE_BALLOT: Final = Ballot(bytes(BALLOT_BYTES))
-"""The sballot of a version that is based on no strong change at all."""
+"""The base ballot of a version that is not based on any strong write."""
 
 TAG_BYTES: Final = 0
 TAG_JSON: Final = 1
 TOMBSTONE: Final = b""
 
 EMPTY_CRDT: Final = 128
-"""Added to the tag of a value that merges when there is nothing in it: to readers a tombstone."""
+"""Flag in the tag of a CRDT whose value is empty. Readers treat such a value as a tombstone."""
 
 ENTRY_ABSENT: Final = 1
-"""Entry flag: the base of this eventual write was "no such key" (R7)."""
+"""Entry flag: this eventual write was based on a missing key (R7)."""
 ENTRY_CRDT: Final = 2
-"""Entry flag: a value that merges; it needs no base."""
+"""Entry flag: the entry is a CRDT, which needs no base version."""
 
 KEY_BYTES_MAX: Final = 1024
 STORE_BYTES_MAX: Final = 128
 TTL_MS_MAX: Final = 100 * 365 * 86_400_000
-"""A hundred years of 365 days (3,153,600,000 s): more is a unit mistake, and the sum with a clock must stay far from 48
-bits."""
+"""100 years of 365 days (3,153,600,000 s). More suggests a unit error, and expiry times must stay well
+within 48 bits.
+"""
 
 _TIMES: Final = struct.Struct(">QQ")
 _pack_times: Final = _TIMES.pack
@@ -59,7 +58,7 @@ _PLACES: Final = 1 << 32
 
 
 def body_pack(version: Version, expires_at_ms: int, created_at_ms: int, content: bytes) -> bytes:
-    """Return the body of a record: what a reader sees, without the request window."""
+    """Encode a record body: the part of a record that readers see, without the deduplication table."""
     return version + _pack_times(expires_at_ms, created_at_ms) + content
 
 
@@ -74,7 +73,7 @@ def body_times(body: bytes) -> tuple[int, int]:
 
 
 def body_expires_ms(body: bytes, at: int = 0) -> int:
-    """Return when the value of a body, which begins at `at`, expires, in milliseconds since 1970; 0: never."""
+    """Return the expiry of the body that starts at offset `at`, in milliseconds since 1970; 0 means never."""
     expires = body[at + VERSION_BYTES : at + _EXPIRES_END]
     return 0 if expires == _NEVER else int.from_bytes(expires, "big")
 
@@ -85,33 +84,32 @@ def body_content(body: bytes) -> bytes:
 
 
 def body_is_absent(body: bytes, at: int = 0) -> bool:
-    """Return whether a body, which begins at `at`, says that there is no such key: it is none, or a tombstone, or a
-    value that merges and shows nothing."""
+    """Return whether the body at offset `at` represents a missing key: empty, a tombstone, or an empty CRDT."""
     return len(body) <= at + BODY_HEADER_BYTES or body[at + BODY_HEADER_BYTES] >= EMPTY_CRDT
 
 
 def version_stamp_ms(version: Version) -> int:
-    """Return the milliseconds of an eventual version's stamp; 0 for a strong one."""
+    """Return the milliseconds of an eventual version's HLC timestamp; 0 for a strong version."""
     return int.from_bytes(version[BALLOT_BYTES : BALLOT_BYTES + 6], "big")
 
 
 def version_before(version: Version, place: int) -> Version:
-    """Return the version of a value that never stood: `place` changes (1 to 2**32 - 1) before `version`, in its write.
+    """Return a synthetic version for an intermediate value of a batched update, which was never stored.
 
-    It lies between `version` and all that is below it, is longer than any that a replica makes, and so its ETag is
-    always a mismatch.
+    `place` (1 to 2**32 - 1) is the number of changes between that value and `version`. The result sorts below `version`
+    and above every real version before it. It is longer than any real version, so its ETag never matches.
     """
     below = int.from_bytes(version, "big") - 1
     return Version(below.to_bytes(VERSION_BYTES, "big") + (_PLACES - place).to_bytes(4, "big"))
 
 
 def format_etag(version: Version) -> str:
-    """Return the text form of a version: opaque, URL-safe, equal iff the versions are equal."""
+    """Return the ETag of a version: opaque, URL-safe, and equal only for equal versions."""
     return urlsafe_b64encode(version).rstrip(b"=").decode("ascii")
 
 
 def parse_etag(etag: str) -> Version | None:
-    """Return the version that `etag` names, or None if it names none (which every check treats as a mismatch)."""
+    """Return the version that `etag` encodes, or None if it is malformed, which checks treat as a mismatch."""
     try:
         raw = urlsafe_b64decode(etag.encode("ascii") + b"==")
     except (ValueError, UnicodeEncodeError):

@@ -1,4 +1,4 @@
-"""The client's tests talk to a scripted cluster."""
+"""Fixtures that connect the client's tests to a scripted cluster."""
 
 from scripted import cluster, kv, make_cluster
 

@@ -1,4 +1,4 @@
-"""Values that are stored come back equal; what would not is refused."""
+"""Stored values read back equal, and values that would not are rejected."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ VALUES = st.recursive(SCALARS, lambda inner: st.lists(inner) | st.dictionaries(T
 
 
 def same(one: Any, other: Any) -> bool:
-    """Equal, and of the same types all the way down: 1, 1.0 and True are different values."""
+    """Return whether two values are equal and have the same types at every level, so 1, 1.0 and True differ."""
     if type(one) is not type(other):
         return False
     if isinstance(one, dict):
@@ -36,17 +36,17 @@ def same(one: Any, other: Any) -> bool:
 @given(VALUES)
 @example("\u2028 \x00 \U0001f600")
 @example([-0.0, 5e-324, 1.7976931348623157e308, 10**400, -(2**64)])
-def test_every_json_value_comes_back_equal_and_of_its_type(value: Any) -> None:
+def test_every_json_value_round_trips_with_its_type(value: Any) -> None:
     assert same(decode(encode(value)), value)
 
 
 @given(st.binary())
-def test_bytes_come_back_as_bytes(value: bytes) -> None:
+def test_bytes_round_trip_as_bytes(value: bytes) -> None:
     assert same(decode(encode(value)), value)
     assert decode(encode(bytearray(value))) == value
 
 
-def test_an_integer_that_nobody_reads_is_refused_and_kept_as_text() -> None:
+def test_a_huge_integer_is_rejected_but_preserved_in_raw_json() -> None:
     with pytest.raises(InvalidRequest, match="4300 digits"):
         encode({"deep": [HUGE]})
     content = encode(RawJson("9" * 5000))
@@ -63,7 +63,7 @@ class Size(enum.IntEnum):
     BIG = 3
 
 
-def test_subclasses_that_equal_their_base_come_back_as_the_base() -> None:
+def test_subclasses_that_equal_their_base_read_back_as_the_base() -> None:
     value = OrderedDict({Colour.RED: [Size.BIG, Colour.RED]})
     assert decode(encode(value)) == value == {"red": [3, "red"]}
 
@@ -109,19 +109,19 @@ HUGE = 10**5000
         RawJson("[" * (NESTING_MAX + 1) + "]" * (NESTING_MAX + 1)),
     ],
 )
-def test_what_would_not_come_back_equal_is_refused(value: Any) -> None:
+def test_values_that_would_not_round_trip_are_rejected(value: Any) -> None:
     with pytest.raises(InvalidRequest):
         encode(value)
 
 
-def test_a_value_that_holds_itself_is_refused() -> None:
+def test_a_circular_value_is_rejected() -> None:
     endless: list[Any] = []
     endless.append(endless)
     with pytest.raises(InvalidRequest, match="holds itself"):
         encode(endless)
 
 
-def test_the_deepest_nesting_that_is_taken_comes_back() -> None:
+def test_the_maximum_nesting_depth_round_trips() -> None:
     value: Any = 1
     for _ in range(NESTING_MAX):
         value = [value]
@@ -131,13 +131,13 @@ def test_the_deepest_nesting_that_is_taken_comes_back() -> None:
 @pytest.mark.parametrize(
     "text", ["null", "true", "0", "-17", "1.50", "1e3", '"text"', '""', '{"b": 1.0, "a" : [1e5]}', " 1 ", '"\\u00e9"']
 )
-def test_raw_json_is_stored_untouched(text: str) -> None:
+def test_raw_json_is_stored_verbatim(text: str) -> None:
     content = encode(RawJson(text))
     assert json_text(content) == text
     assert same(decode(content), json.loads(text))
 
 
-def test_a_tag_of_a_newer_client_is_an_error_and_not_garbage() -> None:
+def test_an_unknown_tag_from_a_newer_client_raises_an_error() -> None:
     item = Item("k", NO_VERSION, b"\x07payload", 0, 0)
     for what in ("value", "raw"):
         with pytest.raises(KvError, match="newer client"):
@@ -145,7 +145,7 @@ def test_a_tag_of_a_newer_client_is_an_error_and_not_garbage() -> None:
 
 
 @pytest.mark.parametrize("value", [b"", b"\x00\xff", 1, None, RawJson(' {"a" : 1.0} ')])
-def test_what_is_stored_can_be_had_undecoded(value: Any) -> None:
+def test_the_undecoded_value_is_available(value: Any) -> None:
     item = Item("k", NO_VERSION, encode(value), 0, 0)
     if isinstance(value, bytes):
         assert (item.raw, item.is_json, item.text) == (value, False, None)
@@ -154,13 +154,13 @@ def test_what_is_stored_can_be_had_undecoded(value: Any) -> None:
         assert (item.raw, item.is_json) == (item.text.encode(), True)
 
 
-def test_an_item_without_a_value_has_nothing_to_be_had() -> None:
+def test_an_item_without_a_value_has_empty_accessors() -> None:
     item = Item("k", NO_VERSION, b"", 0, 0)
     assert (item.raw, item.is_json, item.text, item.value) == (b"", False, None, None)
 
 
 @pytest.mark.parametrize("raw", [b"\xff\xfe", b"{", b'1},{"key":"x"', b"", b"[" * 100_000])
-def test_what_another_client_only_marked_as_json_fails_its_reader_in_a_sentence(raw: bytes) -> None:
+def test_invalid_json_from_another_client_raises_a_readable_error(raw: bytes) -> None:
     item = Item("k", NO_VERSION, b"\x01" + raw, 0, 0)
     with pytest.raises(KvError, match="marked as JSON and is none"):
         _ = item.value
@@ -168,6 +168,6 @@ def test_what_another_client_only_marked_as_json_fails_its_reader_in_a_sentence(
     assert checked_json(raw) is None
 
 
-def test_text_that_is_no_text_is_none_for_its_reader_too() -> None:
+def test_invalid_utf8_tagged_as_json_raises_an_error_from_text() -> None:
     with pytest.raises(KvError, match="marked as JSON and is none"):
         _ = Item("k", NO_VERSION, b"\x01\xff", 0, 0).text

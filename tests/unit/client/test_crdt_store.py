@@ -1,4 +1,4 @@
-"""Stores whose values merge: what is eventual, what strong, and what each call gives back (R87-R89)."""
+"""CRDT stores: which operations are eventual, which are strong, and what each returns (R87-R89)."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ async def cluster() -> AsyncIterator[ScriptedCluster]:
     await scripted.close()
 
 
-async def test_a_counter_adds_at_any_replica_and_is_set_strongly(cluster: Any, kv: kvclient.Kv) -> None:
+async def test_counter_adds_are_eventual_and_puts_are_strong(cluster: Any, kv: kvclient.Kv) -> None:
     likes = kv.store("counter")
     assert [(await likes.add("k", amount)).value for amount in (1, 41)] == [1, 42]
     assert not cluster.requests(m.Mutate)
@@ -34,7 +34,7 @@ async def test_a_counter_adds_at_any_replica_and_is_set_strongly(cluster: Any, k
     assert ((await likes.add("k", -7)).value, await likes.get("k")) == (0, None)
 
 
-async def test_a_set_is_added_to_removed_from_and_replaced(kv: kvclient.Kv) -> None:
+async def test_a_set_supports_add_remove_and_replace(kv: kvclient.Kv) -> None:
     tags = kv.store("set")
     assert (await tags.add("k", ["b", "a", "b"])).value == ["a", "b"]
     assert (await tags.add("k", "c")).value == ["a", "b", "c"]
@@ -61,8 +61,8 @@ async def test_siblings_are_merged_by_the_function_and_survive_pickling(cluster:
     assert (await carts.update("k", lambda cart: [*cart, "jam"])).siblings == [["milk", "tea", "jam"]]
 
 
-async def test_who_watches_a_counter_that_is_gone_does_not_wait_for_its_expiry(cluster: Any, kv: kvclient.Kv) -> None:
-    """R80, R86: it keeps when it was to expire, and to wait no longer than for that would never end."""
+async def test_a_watch_on_an_empty_counter_ignores_its_old_expiry(cluster: Any, kv: kvclient.Kv) -> None:
+    """R80, R86: an empty counter keeps its expiry time, and limiting polls to that would cause a busy loop."""
     likes = kv.store("counter")
     await likes.add("k", 5, ttl=0.2)
     await likes.add("k", -5)
@@ -76,15 +76,15 @@ async def test_who_watches_a_counter_that_is_gone_does_not_wait_for_its_expiry(c
     next_one.cancel()
 
 
-async def test_a_lost_operation_is_never_sent_again(cluster: Any, kv: kvclient.Kv) -> None:
-    """R88: it counts once or never."""
+async def test_a_lost_crdt_operation_is_never_resent(cluster: Any, kv: kvclient.Kv) -> None:
+    """R88: it is applied at most once."""
     cluster.everywhere(lambda message: DROP if type(message) is m.Merge else None)
     with pytest.raises(OutcomeUnknown) as unknown:
         await kv.store("counter").add("k", 1)
     assert (unknown.value.retryable, len(cluster.requests(m.Merge))) == (False, 1)
 
 
-async def test_what_would_outgrow_its_bounds_is_refused_with_what_stands(kv: kvclient.Kv) -> None:
+async def test_exceeding_the_size_limit_is_rejected_with_the_current_item(kv: kvclient.Kv) -> None:
     """R89."""
     tags = kv.store("set")
     await tags.add("k", "a")
@@ -109,19 +109,19 @@ async def test_what_would_outgrow_its_bounds_is_refused_with_what_stands(kv: kvc
         ("default", lambda store: store.add("k", ["a"])),
     ],
 )
-async def test_what_is_no_operation_of_a_type_is_refused(store: str, call: Any, kv: kvclient.Kv) -> None:
+async def test_operations_that_do_not_suit_the_store_type_are_rejected(store: str, call: Any, kv: kvclient.Kv) -> None:
     with pytest.raises(InvalidRequest):
         await call(kv.store(store))
 
 
-async def test_only_siblings_take_a_function(kv: kvclient.Kv) -> None:
+async def test_only_siblings_stores_accept_a_merge_function(kv: kvclient.Kv) -> None:
     for store in ("default", "set"):
         with pytest.raises(InvalidRequest):
             kv.store(store, merge=len)
 
 
-async def test_a_session_never_takes_a_value_that_merges_from_memory(cluster: Any, kv: kvclient.Kv) -> None:
-    """Its version does not say what is in it."""
+async def test_a_session_never_reads_a_crdt_from_the_cache(cluster: Any, kv: kvclient.Kv) -> None:
+    """A CRDT's version does not identify the operations that it contains."""
     await kv.store("set").add("k", "a")
     await kv.store("set").get("k", consistency="strong", max_age=1000)
     other = (await cluster.connect()).session()
@@ -129,7 +129,7 @@ async def test_a_session_never_takes_a_value_that_merges_from_memory(cluster: An
     assert (await kv.session(other.token).store("set").get("k", max_age=1000)).value == ["a", "b"]
 
 
-async def test_a_watch_shows_siblings_merged(kv: kvclient.Kv) -> None:
+async def test_a_watch_yields_merged_siblings(kv: kvclient.Kv) -> None:
     carts = kv.store("siblings", merge=lambda carts: sorted({*chain(*carts)}))
     await asyncio.gather(
         *(carts.update("k", lambda cart, new=new: [*cart, new], default=[]) for new in ("tea", "milk"))
@@ -138,6 +138,6 @@ async def test_a_watch_shows_siblings_merged(kv: kvclient.Kv) -> None:
 
 
 @pytest.mark.parametrize("kind", ["counter", "set", "siblings"])
-async def test_no_lock_is_a_value_that_merges(kv: kvclient.Kv, kind: str) -> None:
+async def test_crdt_stores_do_not_support_locks(kv: kvclient.Kv, kind: str) -> None:
     with pytest.raises(InvalidRequest, match="merge, so nobody can hold a lock"):
         kv.store(kind).lock("k", ttl=1)

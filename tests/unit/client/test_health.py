@@ -1,4 +1,4 @@
-"""Whether there is a quorum for every partition, from what nodes say about each other."""
+"""Deriving from the nodes' status reports whether every partition has a quorum."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def table(nodes: int, **stores: dict[str, int]) -> Table:
 
 
 def serving(names: str, sees: str | None = None) -> dict[str, dict[str, Any]]:
-    """Nodes that serve, each connected to those in `sees`."""
+    """Build the status of serving nodes, given as digits, each connected to the nodes in `sees`."""
     peers = {f"n{digit}": "up" for digit in (names if sees is None else sees)}
     return {f"n{digit}": {"state": "serving", "peers": peers} for digit in names}
 
@@ -42,19 +42,19 @@ def check(table: Table, stats: dict[str, dict[str, Any]], *stores: str) -> Healt
     return evaluate(table, stores or ("default",), stats)
 
 
-def test_all_nodes_up_is_healthy_and_says_nothing() -> None:
+def test_all_nodes_up_is_healthy_with_an_empty_reason() -> None:
     health = check(table(3), serving("123"))
     assert health == Health(True, 3, 0, dict.fromkeys(NAMES[:3], "serving"), "")
 
 
 @pytest.mark.parametrize("up", ["12", "13", "23", "1", "2", "3", ""])
-def test_a_majority_is_enough_and_no_less_is(up: str) -> None:
+def test_a_majority_is_necessary_and_sufficient(up: str) -> None:
     health = check(table(3), serving(up))
     assert (health.ok, health.without_quorum) == ((True, 0) if len(up) == 2 else (False, 3))
     assert health.ok or "is unreachable" in health.reason
 
 
-def test_nodes_that_are_up_but_cut_off_from_each_other_have_no_quorum() -> None:
+def test_mutually_partitioned_nodes_have_no_quorum() -> None:
     stats = {name: {"state": "serving", "peers": {}} for name in NAMES[:3]}
     health = check(table(3), stats)
     assert not health.ok
@@ -62,33 +62,33 @@ def test_nodes_that_are_up_but_cut_off_from_each_other_have_no_quorum() -> None:
 
 
 @pytest.mark.parametrize("state", ["silent", "down"])
-def test_a_peer_under_suspicion_does_not_count(state: str) -> None:
+def test_a_suspected_peer_does_not_count(state: str) -> None:
     stats = {"n1": {"state": "serving", "peers": {"n2": state, "n3": "down"}}}
     assert not check(table(3), stats).ok
     stats["n1"]["peers"]["n3"] = "up"
     assert check(table(3), stats).ok
 
 
-def test_one_node_that_sees_a_majority_is_enough_even_if_this_client_sees_only_it() -> None:
+def test_one_reachable_node_connected_to_a_majority_is_enough() -> None:
     assert check(table(3), {"n3": {"state": "serving", "peers": {"n1": "up"}}}).ok
 
 
 @pytest.mark.parametrize("state", ["joining", "draining", "unreachable"])
-def test_a_node_that_does_not_serve_takes_no_requests(state: str) -> None:
+def test_nodes_that_are_not_serving_provide_no_quorum(state: str) -> None:
     stats = {name: {"state": state, "peers": dict.fromkeys(NAMES, "up")} for name in NAMES[:3]}
     health = check(table(3), stats)
     assert not health.ok
     assert health.nodes["n1"] == state
 
 
-def test_each_partition_has_owners_of_its_own() -> None:
+def test_each_partition_is_checked_against_its_own_replicas() -> None:
     for up in itertools.combinations("12345", 3):
         health = check(table(5), serving("".join(up)))
         orders = [{(first + step) % 5 + 1 for step in range(3)} for first in range(5)]
         assert health.without_quorum == sum(len(order & {int(digit) for digit in up}) < 2 for order in orders)
 
 
-def test_each_store_has_quorums_of_its_own() -> None:
+def test_each_store_is_checked_against_its_own_quorums() -> None:
     cluster = table(3, all={"replicas": 3, "q1": 1, "q2": 3}, one={"replicas": 1, "q1": 1, "q2": 1})
     stats = serving("12")
     assert check(cluster, stats).ok
@@ -97,7 +97,7 @@ def test_each_store_has_quorums_of_its_own() -> None:
     assert check(cluster, stats, "a store that the cluster does not name").ok
 
 
-async def test_a_client_asks_every_node(cluster: Any, kv: kvclient.Kv) -> None:
+async def test_health_queries_every_node(cluster: Any, kv: kvclient.Kv) -> None:
     assert (await kv.health()).ok
     assert len(cluster.requests(m.Status)) == 3
     await cluster.nodes[2].stop()
@@ -114,7 +114,7 @@ async def test_a_client_asks_every_node(cluster: Any, kv: kvclient.Kv) -> None:
 
 
 @pytest.mark.parametrize(("state", "is_ok"), [("unreachable", True), ("paused", False), ("down", False)])
-def test_a_node_that_is_known_to_be_gone_counts_for_nobody(state: str, is_ok: bool) -> None:
+def test_a_node_known_to_be_down_does_not_count_even_if_peers_report_it_up(state: str, is_ok: bool) -> None:
     stats = serving("12", sees="123") | {"n3": {"state": state}}
     del stats["n2"]
     assert evaluate(table(3), ["default"], stats | {"n2": {"state": state}}).ok is is_ok

@@ -1,4 +1,4 @@
-"""Operation ids and marks (R23): a mark never passes what somebody may still ask for."""
+"""Operation ids (R23): the first incomplete sequence never passes an operation that may still be queried."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from kvclient.operation_ids import (
 
 
 class Marks(RuleBasedStateMachine):
-    """A series beside the plainest model of one: the set of open operations of each name."""
+    """Compares `Series` with a simple model: the set of incomplete sequences of each key."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -56,7 +56,9 @@ TestMarks = Marks.TestCase
 @given(
     st.binary(min_size=8, max_size=8), st.integers(1, (1 << 63) - 1), st.integers(1, 1 << 40), st.integers(1, 3_600_000)
 )
-def test_an_operation_id_survives_its_text(series: bytes, sequence: int, issued: int, timeout: int) -> None:
+def test_an_operation_id_round_trips_through_its_string(
+    series: bytes, sequence: int, issued: int, timeout: int
+) -> None:
     operation = OperationId(series, sequence, issued, issued + timeout)
     assert operation_id_of(str(operation)) == operation == operation_id_of(operation)
 
@@ -83,19 +85,19 @@ def test_an_operation_id_survives_its_text(series: bytes, sequence: int, issued:
         OperationId("12345678", 1, 1, 2),  # type: ignore[arg-type]
     ],
 )
-def test_what_is_no_operation_id_is_refused(given: object) -> None:
+def test_a_malformed_operation_id_is_rejected(given: object) -> None:
     with pytest.raises(kvclient.InvalidRequest):
         operation_id_of(given)  # type: ignore[arg-type]
 
 
-def test_ids_of_one_piece_of_work_differ_in_their_sequence_only() -> None:
+def test_with_sequence_changes_only_the_sequence() -> None:
     first = OperationId(bytes(8), 1, 10, 20)
     assert first.with_sequence(7) == OperationId(bytes(8), 7, 10, 20)
     with pytest.raises(kvclient.InvalidRequest):
         first.with_sequence(0)
 
 
-async def test_an_id_is_sent_for_the_first_time_once() -> None:
+async def test_an_id_is_a_first_attempt_only_once() -> None:
     """R17."""
     issued, base = IssuedIds(), OperationId(bytes(8), 1, 10, 20)
     assert issued.begin(base, is_text=False) == 0
@@ -109,8 +111,8 @@ async def test_an_id_is_sent_for_the_first_time_once() -> None:
 
 
 @given(st.lists(st.integers(1, 60), max_size=300))
-async def test_what_is_forgotten_counts_as_sent(sequences: list[int]) -> None:
-    """R17: no bound on memory may make an id fresh again."""
+async def test_a_compacted_sequence_counts_as_sent(sequences: list[int]) -> None:
+    """R17: limiting memory must never make a used id look unused."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("kvclient.operation_ids.SENT_MAX", 4)
         issued, base, sent = IssuedIds(), OperationId(bytes(8), 1, 10, 20), set[int]()
@@ -123,7 +125,7 @@ async def test_what_is_forgotten_counts_as_sent(sequences: list[int]) -> None:
         assert len(issued._series[base.series].sent) <= 4
 
 
-def test_issued_ids_are_bounded_and_the_one_not_used_for_longest_makes_room() -> None:
+def test_issued_ids_are_bounded_and_the_least_recently_used_is_evicted() -> None:
     issued = IssuedIds()
     ids = [OperationId(n.to_bytes(8, "big"), 1, 10, 20) for n in range(ISSUED_MAX + 1)]
     for one in ids[:-1]:

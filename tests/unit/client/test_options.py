@@ -1,4 +1,4 @@
-"""Arguments out of bounds are refused before anything is sent; r and w are raised as the consistency needs (R27)."""
+"""Invalid arguments are rejected before anything is sent, and r and w are raised to suit the consistency (R27)."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ FIVE = StoreSettings(replicas=5, q2=4)
         (Options(consistency="strong", r=3), ReadPlan(1, 3)),
     ],
 )
-def test_a_read_waits_for_no_fewer_than_its_consistency_needs(options: Options, plan: ReadPlan) -> None:
+def test_r_is_raised_to_what_the_consistency_requires(options: Options, plan: ReadPlan) -> None:
     assert plan_read(FIVE, options) == plan
 
 
@@ -59,45 +59,45 @@ def test_a_read_waits_for_no_fewer_than_its_consistency_needs(options: Options, 
         (Options(concurrency="first-write"), WritePlan(True, True, 1, 0)),
     ],
 )
-def test_a_write_waits_for_no_fewer_than_its_consistency_needs(options: Options, plan: WritePlan) -> None:
+def test_w_is_raised_to_what_the_consistency_requires(options: Options, plan: WritePlan) -> None:
     assert plan_write(FIVE, options) == plan
 
 
 @pytest.mark.parametrize("r", [0, -1, 6, 1.0, "2", True, "any", b"1"])
-def test_r_outside_of_1_to_n_is_refused(r: Any) -> None:
+def test_r_outside_1_to_n_is_rejected(r: Any) -> None:
     with pytest.raises(InvalidRequest, match="r"):
         plan_read(FIVE, Options(r=r))
 
 
 @pytest.mark.parametrize("w", [0, -1, 6, 1.0, "2", True, "all", b"any"])
-def test_w_that_is_neither_1_to_n_nor_any_is_refused(w: Any) -> None:
+def test_w_that_is_neither_1_to_n_nor_any_is_rejected(w: Any) -> None:
     with pytest.raises(InvalidRequest, match="w"):
         plan_write(FIVE, Options(w=w))
 
 
 @pytest.mark.parametrize("word", ["", "STRONG", "linearizable", 1, b"strong", ["strong"]])
-def test_unknown_words_are_refused(word: Any) -> None:
+def test_unknown_consistency_and_concurrency_values_are_rejected(word: Any) -> None:
     with pytest.raises(InvalidRequest, match="consistency"):
         plan_read(FIVE, Options(consistency=word))
     with pytest.raises(InvalidRequest, match="concurrency"):
         plan_write(FIVE, Options(concurrency=word))
 
 
-def test_the_call_wins_over_the_store_and_the_store_over_the_client() -> None:
+def test_call_options_override_the_store_which_overrides_the_client() -> None:
     client = Options(consistency="strong", r=2, timeout=1.0)
     store = Options(consistency="quorum", w="any").over(client)
     assert Options(r=3).over(store) == Options(consistency="quorum", r=3, w="any", timeout=1.0)
 
 
 @pytest.mark.parametrize("given", [0, -1, math.nan, math.inf, -math.inf, "1", b"1", True, 1e12, [1]])
-def test_absurd_times_are_refused(given: Any) -> None:
+def test_invalid_durations_are_rejected(given: Any) -> None:
     with pytest.raises(InvalidRequest):
         parse_ttl_ms(given)
     with pytest.raises(InvalidRequest):
         seconds("timeout", given, 3600)
 
 
-def test_times_within_bounds_are_milliseconds_on_the_wire() -> None:
+def test_valid_ttls_are_converted_to_milliseconds() -> None:
     assert (parse_ttl_ms(0.0001), parse_ttl_ms(1.5), parse_ttl_ms(60), parse_ttl_ms("never")) == (1, 1500, 60_000, 0)
     assert seconds("timeout", 3600, 3600) == 3600.0
 
@@ -110,24 +110,24 @@ def test_times_within_bounds_are_milliseconds_on_the_wire() -> None:
         (partial(prefix_check, "a prefix"), ["p" * 1025]),
     ],
 )
-def test_text_out_of_bounds_is_refused_and_never_converted(check: Any, beyond: list[str]) -> None:
+def test_invalid_names_are_rejected_and_never_coerced(check: Any, beyond: list[str]) -> None:
     for given in (*beyond, "\ud800", 1, None, b"k", ["k"]):
         with pytest.raises(InvalidRequest):
             check(given)
 
 
 @pytest.mark.parametrize("key", ["k", "k" * 1024, "é" * 512, "\0", "a\0b", " "])
-def test_keys_within_bounds_are_taken(key: str) -> None:
+def test_valid_keys_are_accepted(key: str) -> None:
     assert key_bytes(key) == key.encode()
 
 
-def test_an_etag_that_names_no_version_stays_a_mismatch_that_can_be_sent() -> None:
+def test_a_malformed_etag_is_replaced_by_a_sendable_mismatch() -> None:
     assert etag_on_wire(None) == ""
     assert etag_on_wire("abc") == "abc"
     assert etag_on_wire("x" * 10_000_000) == etag_on_wire("\ud800") == "?"
 
 
-def test_settings_take_what_they_know_and_ignore_what_a_newer_node_adds() -> None:
+def test_store_settings_ignore_unknown_fields() -> None:
     assert parse_settings({"replicas": 1, "q2": 1, "durability": "os", "news": 1}) == StoreSettings(replicas=1, q2=1)
 
 
@@ -146,18 +146,18 @@ def test_addresses_are_host_and_port(where: Any, addresses: list[tuple[str, int]
 @pytest.mark.parametrize(
     "where", ["", "a", "a:", ":1", "a:0", "a:65536", "a:x", "a:-1", "a:\uff11", [], [1], 7, "a:1,,b:1"]
 )
-def test_what_is_no_address_is_refused(where: Any) -> None:
+def test_a_malformed_address_is_rejected(where: Any) -> None:
     with pytest.raises(InvalidRequest):
         parse_seeds(where)
 
 
-def test_of_cluster_toml_only_nodes_and_name_are_read(tmp_path: Any) -> None:
+def test_only_nodes_and_name_are_read_from_cluster_toml(tmp_path: Any) -> None:
     path = tmp_path / "cluster.toml"
     path.write_text('[cluster]\nname = "c"\nfuture = 1\n[[nodes]]\nid = "n"\nhost = "h"\nport = 7\n[whatever]\n')
     assert parse_seeds(str(path)) == parse_seeds(path) == ((Address("h", 7),), "c", "")
 
 
-def test_the_file_says_whose_certificates_count_if_only_users_may_come_in(tmp_path: Path) -> None:
+def test_the_ca_comes_from_the_cluster_file_if_clients_must_authenticate(tmp_path: Path) -> None:
     path = tmp_path / "cluster.toml"
     text = '[cluster]\nname = "c"\n[[nodes]]\nhost = "h"\nport = 7\n[security]\nclients = "users"\n'
     files = {"": ".kvnode/certs/ca.pem", 'certs = "/pki"': "/pki/ca.pem", 'ca = "my.pem"': ".kvnode/certs/my.pem"}

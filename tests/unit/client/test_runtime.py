@@ -1,4 +1,4 @@
-"""The client draws every random number through `randomness`: whoever replaces it there decides them all."""
+"""The client gets all randomness and clock readings from `runtime`, so that a simulation can replace them."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ _SOURCES = sorted(Path(kvclient.__file__).parent.rglob("*.py"))
 
 
 @pytest.mark.parametrize("source", _SOURCES, ids=lambda path: path.stem)
-def test_no_other_module_of_the_client_draws_or_reads_a_clock(source: Path) -> None:
-    """Time is the event loop's, or `clock`'s, and randomness is `randomness`'s: so a seed decides a whole run."""
+def test_only_the_runtime_module_uses_randomness_or_a_system_clock(source: Path) -> None:
+    """Time comes from the event loop or `runtime`, and randomness from `runtime`, so a seed determines a whole run."""
     tree = ast.parse(source.read_text())
     imported = {alias.name for node in ast.walk(tree) if isinstance(node, ast.Import) for alias in node.names}
     imported |= {node.module or "" for node in ast.walk(tree) if isinstance(node, ast.ImportFrom)}

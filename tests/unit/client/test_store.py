@@ -1,4 +1,4 @@
-"""What each call sends and what it gives back, against a correct scripted cluster."""
+"""What each `Store` call sends and returns, against a scripted cluster without faults."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from kvclient.wire import messages as m
 
 
 @pytest.mark.parametrize("consistency", ["eventual", "quorum", "strong"])
-async def test_a_put_returns_the_item_that_a_get_would(cluster: Any, kv: kvclient.Kv, consistency: Any) -> None:
-    """R63: times follow from the stamp or the time of issue, so no second round trip is needed."""
+async def test_put_returns_the_same_item_as_a_later_get(cluster: Any, kv: kvclient.Kv, consistency: Any) -> None:
+    """R63: the times are derived from the timestamp or the issue time, so no second round trip is needed."""
     put = await kv.put("k", {"a": [1, None]}, ttl=60, consistency=consistency)
     got = await kv.get("k")
     assert got.value == put.value == {"a": [1, None]}
@@ -26,8 +26,8 @@ async def test_a_put_returns_the_item_that_a_get_would(cluster: Any, kv: kvclien
     assert (await kv.put("k", "v")).expires_at is None
 
 
-async def test_times_are_the_servers(cluster: Any) -> None:
-    """R24: times of operations are server time, learnt at the handshake."""
+async def test_operation_times_use_the_server_clock(cluster: Any) -> None:
+    """R24: the client learns the server time during the handshake."""
     cluster.clock_ahead_ms = -7_200_000
     kv = await cluster.connect()
     await kv.put("k", 1, consistency="strong")
@@ -60,7 +60,7 @@ async def test_an_item_is_frozen_and_can_be_pickled_and_copied(kv: kvclient.Kv) 
         ({"etag": "x", "concurrency": "last-write"}, m.Mutate),
     ],
 )
-async def test_a_checked_write_is_strong_whatever_the_consistency_says(
+async def test_a_conditional_write_is_strong_regardless_of_consistency(
     cluster: Any, kv: kvclient.Kv, options: dict[str, Any], kind: type[m.Message]
 ) -> None:
     """Section 2 of the protocol."""
@@ -72,7 +72,7 @@ async def test_a_checked_write_is_strong_whatever_the_consistency_says(
     assert type(request) is kind
 
 
-async def test_a_lost_check_carries_what_stands_there(cluster: Any, kv: kvclient.Kv) -> None:
+async def test_etag_mismatch_carries_the_current_item(cluster: Any, kv: kvclient.Kv) -> None:
     first = await kv.put("k", 1, create=True)
     second = await kv.put("k", 2, etag=first.etag)
     for options in ({"etag": first.etag}, {"create": True}, {"etag": "\ud800 no etag"}, {"etag": ""}):
@@ -115,7 +115,7 @@ async def test_defaults_of_client_store_and_cluster_are_used_in_that_order(clust
     assert (last.ttl_ms, last.deadline_ms - last.issued_at_ms) == (1000, 2000)
 
 
-async def test_a_changed_table_changes_the_defaults(cluster: Any, kv: kvclient.Kv) -> None:
+async def test_a_new_routing_table_updates_the_store_defaults(cluster: Any, kv: kvclient.Kv) -> None:
     store = kv.store("s")
     cluster.stores["s"] = {**cluster.stores["default"], "consistency": "strong"}
     node = cluster.nodes[0]
@@ -154,14 +154,14 @@ async def test_a_changed_table_changes_the_defaults(cluster: Any, kv: kvclient.K
         lambda kv: kv.transact("k", [kvclient.Put(b"x" * (1 << 19))] * 3),
     ],
 )
-async def test_what_is_out_of_bounds_is_never_sent(cluster: Any, kv: kvclient.Kv, call: Any) -> None:
+async def test_invalid_requests_are_never_sent(cluster: Any, kv: kvclient.Kv, call: Any) -> None:
     with pytest.raises(kvclient.InvalidRequest) as refused:
         await call(kv)
     assert refused.value.outcome == "not applied"
     assert not cluster.requests(m.Mutate, m.Write)
 
 
-async def test_writes_take_the_options_of_reads_and_update_reads_with_r(cluster: Any, kv: kvclient.Kv) -> None:
+async def test_writes_accept_r_and_update_uses_it_for_its_read(cluster: Any, kv: kvclient.Kv) -> None:
     options: Any = {"r": 2, "w": 2}
     await kv.put("k", 1, **options)
     assert not cluster.requests(m.Get)
@@ -172,21 +172,21 @@ async def test_writes_take_the_options_of_reads_and_update_reads_with_r(cluster:
     await kv.delete("k", **options)
 
 
-async def test_the_longest_ttl_is_the_one_of_the_configuration_and_said_plainly(kv: kvclient.Kv) -> None:
+async def test_the_maximum_ttl_is_accepted_and_stated_in_the_error(kv: kvclient.Kv) -> None:
     item = await kv.put("k", 1, ttl=3_153_600_000)
     assert item.expires_at is not None
     with pytest.raises(kvclient.InvalidRequest, match="at most 3153600000 seconds"):
         await kv.put("k", 1, ttl=3_153_600_001)
 
 
-async def test_a_value_at_the_limit_is_taken(kv: kvclient.Kv) -> None:
+async def test_a_value_at_the_size_limit_is_accepted(kv: kvclient.Kv) -> None:
     value = b"x" * (1 << 20)
     await kv.put("k", value)
     assert (await kv.get("k")).value == value
 
 
-async def test_an_eventual_write_carries_the_greatest_version_seen(cluster: Any, kv: kvclient.Kv) -> None:
-    """R50: so it never loses to a value that its client had seen."""
+async def test_an_eventual_write_carries_the_highest_observed_version(cluster: Any, kv: kvclient.Kv) -> None:
+    """R50: it is therefore ordered after every value that its client has observed."""
     strong = await kv.put("k", 1, consistency="strong")
     await kv.put("k", 2)
     assert cluster.requests(m.Write)[-1].token == strong.version
@@ -202,19 +202,19 @@ async def test_an_eventual_write_carries_the_greatest_version_seen(cluster: Any,
     assert cluster.requests(m.Write)[-1].token == newest.version
 
 
-async def test_a_superseded_write_says_so(cluster: Any, kv: kvclient.Kv) -> None:
+async def test_a_superseded_write_is_reported_in_explain(cluster: Any, kv: kvclient.Kv) -> None:
     cluster.everywhere(lambda message: m.Applied(message.number, bytes(44), 1) if type(message) is m.Write else None)
     assert (await kv.put("k", 1)).explain == {"superseded": True}
 
 
-async def test_explanations_come_only_when_asked_for(cluster: Any, kv: kvclient.Kv) -> None:
+async def test_explanations_are_returned_only_on_request(cluster: Any, kv: kvclient.Kv) -> None:
     await kv.put("k", 1)
     assert (await kv.get("k")).explain is None
     assert (await kv.get("k", explain=True)).explain
     assert (await kv.explain("k"))["agree"] is True
 
 
-async def test_transact_is_one_change_and_returns_what_stands(cluster: Any, kv: kvclient.Kv) -> None:
+async def test_transact_is_atomic_and_returns_the_resulting_item(cluster: Any, kv: kvclient.Kv) -> None:
     item = await kv.transact("k", [kvclient.Put(1, create=True), kvclient.Put({"x": 2}, ttl=60)])
     assert item == await kv.get("k")
     assert (item.value, item.expires_at) == ({"x": 2}, (await kv.get("k")).expires_at)
@@ -225,7 +225,7 @@ async def test_transact_is_one_change_and_returns_what_stands(cluster: Any, kv: 
     assert await kv.get("k") is None
 
 
-async def test_many_answer_each_key_for_itself(cluster: Any, kv: kvclient.Kv) -> None:
+async def test_batch_calls_return_a_result_or_an_error_per_key(cluster: Any, kv: kvclient.Kv) -> None:
     values = {f"k{number}": number for number in range(500)}
     done = await kv.put_many({**values, "": 0, "bad": float("inf")}, consistency="strong")
     assert list(done) == [*values, "", "bad"]
@@ -239,8 +239,8 @@ async def test_many_answer_each_key_for_itself(cluster: Any, kv: kvclient.Kv) ->
     assert await kv.get_many([]) == {}
 
 
-async def test_many_end_when_the_time_for_all_is_up(cluster: Any, kv: kvclient.Kv) -> None:
-    """Each key has a minute, and all have half a second: what was under way is cut off, the others are not begun."""
+async def test_batch_calls_end_at_the_total_timeout(cluster: Any, kv: kvclient.Kv) -> None:
+    """With 60 s per key and 0.5 s in total, requests in flight time out and the rest are never sent."""
     cluster.everywhere(lambda message: "hold")
     keys = [f"k{number}" for number in range(500)]
     found = await kv.get_many(keys, timeout=60, total_timeout=0.5)
@@ -250,8 +250,8 @@ async def test_many_end_when_the_time_for_all_is_up(cluster: Any, kv: kvclient.K
     assert len(cluster.requests()) < 500
 
 
-async def test_the_version_of_a_deleted_key_is_a_token_too(cluster: Any, kv: kvclient.Kv) -> None:
-    """An eventual write must not lose to a delete that its client has seen (protocol section 3)."""
+async def test_an_eventual_write_carries_the_version_of_an_observed_tombstone(cluster: Any, kv: kvclient.Kv) -> None:
+    """An eventual write must be ordered after a delete that its client has observed (protocol section 3)."""
     other, deleted = await cluster.connect(), []
     for options in ({}, {"etag": "other"}):
         await other.put("k", 0, consistency="strong")
@@ -267,7 +267,7 @@ async def test_the_version_of_a_deleted_key_is_a_token_too(cluster: Any, kv: kvc
     assert [request.token for request in cluster.requests(m.Write)] == deleted
 
 
-async def test_another_event_loop_is_refused_before_anything_is_sent(cluster: Any, kv: kvclient.Kv) -> None:
+async def test_calls_from_another_event_loop_are_rejected_before_sending(cluster: Any, kv: kvclient.Kv) -> None:
     async def scanned() -> list[kvclient.Item]:
         return [item async for item in kv.scan()]
 
@@ -279,7 +279,7 @@ async def test_another_event_loop_is_refused_before_anything_is_sent(cluster: An
     assert await kv.get("k") is None
 
 
-async def test_a_beginners_mistakes_are_answered_with_what_to_do(cluster: Any, kv: kvclient.Kv) -> None:
+async def test_common_usage_mistakes_raise_errors_with_a_remedy(cluster: Any, kv: kvclient.Kv) -> None:
     with pytest.raises(kvclient.InvalidRequest, match="mapping of keys to values"):
         await kv.put_many([("k", 1)])  # type: ignore[arg-type]
     with pytest.raises(kvclient.InvalidRequest, match="without a scheme"):

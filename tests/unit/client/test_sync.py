@@ -1,4 +1,4 @@
-"""The interface without async: the same calls, from any thread."""
+"""The blocking interface offers the same calls, from any thread."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from kvclient.wire import messages as m
 
 @pytest.fixture
 def served(make_cluster: Any) -> Iterator[Any]:
-    """A scripted cluster on a thread of its own."""
+    """A scripted cluster that runs on its own thread."""
     loop = asyncio.new_event_loop()
     thread = threading.Thread(target=loop.run_forever)
     thread.start()
@@ -44,7 +44,7 @@ def served(make_cluster: Any) -> Iterator[Any]:
     loop.close()
 
 
-def test_every_call_is_there(served: Any) -> None:
+def test_every_call_has_a_working_blocking_form(served: Any) -> None:
     with kvclient.sync.connect(served.nodes[0].address) as kv:
         users = kv.store("users", consistency="strong")
         assert users.name == "users"
@@ -74,7 +74,7 @@ def test_every_call_is_there(served: Any) -> None:
         assert users.get("ada") is None
 
 
-def test_a_transaction_runs_its_function_on_the_callers_thread_until_nobody_was_faster(served: Any) -> None:
+def test_atomically_runs_and_retries_its_function_on_the_callers_thread(served: Any) -> None:
     runs: list[str] = []
 
     def move(tx: kvclient.sync.Transaction) -> Any:
@@ -109,7 +109,7 @@ def test_threads_share_a_client(served: Any) -> None:
         assert kv.get("n").value == 100
 
 
-def test_a_closed_client_says_so_and_its_thread_is_gone(served: Any) -> None:
+def test_a_closed_client_raises_not_connected_and_its_thread_exits(served: Any) -> None:
     kv = kvclient.sync.connect(served.nodes[0].address)
     kv.put("k", 1)
     kv.close()
@@ -119,7 +119,7 @@ def test_a_closed_client_says_so_and_its_thread_is_gone(served: Any) -> None:
     assert not any(thread.name == "kvclient" for thread in threading.enumerate())
 
 
-def test_closing_ends_the_calls_of_other_threads(served: Any) -> None:
+def test_close_fails_the_calls_of_other_threads(served: Any) -> None:
     kv = kvclient.sync.connect(served.nodes[0].address)
     asked = threading.Event()
 
@@ -180,11 +180,11 @@ def test_both_interfaces_take_the_same_arguments(one: type, other: type) -> None
     )
 
 
-# -- where nothing could answer
+# -- a blocked or missing background thread
 
 
-def test_a_function_of_update_that_calls_the_client_is_refused_at_once(served: Any) -> None:
-    """It runs on the thread that would have to answer."""
+def test_calling_the_client_from_an_update_function_is_rejected_at_once(served: Any) -> None:
+    """The function runs on the client's own thread, so the call would deadlock."""
     with kvclient.sync.connect(served.nodes[0].address) as kv:
         kv.put("rate", 2)
         calls = (lambda: kv.get("rate"), lambda: kv.put("rate", 1), lambda: list(kv.scan()), kv.status, kv.close)
@@ -194,7 +194,7 @@ def test_a_function_of_update_that_calls_the_client_is_refused_at_once(served: A
         assert kv.get("rate").value == 2
 
 
-def test_a_function_of_update_that_does_not_return_holds_nobody_for_ever(served: Any) -> None:
+def test_a_blocking_update_function_does_not_hang_other_callers(served: Any) -> None:
     release = threading.Event()
     with kvclient.sync.connect(served.nodes[0].address) as kv, ThreadPoolExecutor(1) as pool:
         held = pool.submit(kv.update, "n", lambda _: release.wait(60), timeout=60)
@@ -218,7 +218,7 @@ def _is_held(kv: kvclient.sync.Kv) -> bool:
 
 
 def in_a_child(work: Callable[[], object]) -> str:
-    """Return what `work` gives, or raises, in a forked child."""
+    """Run `work` in a forked child, and return its result or its exception as text."""
     reading, writing = os.pipe()
     child = os.fork()
     if not child:
@@ -235,8 +235,8 @@ def in_a_child(work: Callable[[], object]) -> str:
     return told
 
 
-def test_a_forked_child_has_connections_of_its_own(served: Any) -> None:
-    """Whatever other threads of the parent held when it forked."""
+def test_a_forked_child_opens_its_own_connections(served: Any) -> None:
+    """This must work even if another thread of the parent held a lock during the fork."""
     with kvclient.sync.connect(served.nodes[0].address) as kv:
         users = kv.store("users")
         users.put("n", 1, consistency="strong")
@@ -267,7 +267,7 @@ last = Last()
 """
 
 
-def test_a_client_that_is_closed_while_the_interpreter_ends_does_not_hold_it(served: Any) -> None:
+def test_closing_a_client_during_interpreter_shutdown_does_not_hang(served: Any) -> None:
     ended = subprocess.run(
         [sys.executable, "-c", AT_THE_END, served.nodes[0].address], capture_output=True, text=True, timeout=60
     )
@@ -277,7 +277,7 @@ def test_a_client_that_is_closed_while_the_interpreter_ends_does_not_hold_it(ser
     ], ended.stderr
 
 
-def test_a_client_that_nobody_holds_closes_itself(served: Any) -> None:
+def test_an_unreferenced_client_closes_itself(served: Any) -> None:
     items = kvclient.sync.connect(served.nodes[0].address).scan()
     thread = next(thread for thread in threading.enumerate() if thread.name == "kvclient")
     assert list(items) == []
@@ -288,7 +288,7 @@ def test_a_client_that_nobody_holds_closes_itself(served: Any) -> None:
     assert not thread.is_alive()
 
 
-def test_greenlets_are_refused_with_what_to_do(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_gevent_patched_threads_are_rejected_with_a_remedy(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(
         sys.modules, "gevent.monkey", SimpleNamespace(is_module_patched=lambda name: name == "threading")
     )

@@ -1,4 +1,4 @@
-"""What `simulated` promises to the tests of people's own programs."""
+"""The guarantees that the `simulated` fixture gives to application tests."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def test_an_outage_stops_strong_writes_until_it_is_healed(name: str) -> None:
         async with kvclient.connect(sim.address, consistency="strong") as kv:
             await kv.put("before", 1)
             OUTAGES[name](sim.faults)
-            with suppress(kvclient.KvError):  # a full disk is noticed by a write
+            with suppress(kvclient.KvError):  # a node notices a full disk only when it writes
                 await kv.put("k", 1)
             with pytest.raises(kvclient.KvError):
                 await kv.put("k", 2)
@@ -48,7 +48,7 @@ def test_an_outage_stops_strong_writes_until_it_is_healed(name: str) -> None:
     simulated(scenario, seeds=1)
 
 
-def test_a_seed_decides_the_faults_and_the_programs_own_randomness() -> None:
+def test_the_seed_determines_the_faults_and_the_programs_randomness() -> None:
     runs, before = [], random.getstate()
 
     async def scenario(sim: Simulation) -> None:
@@ -97,7 +97,7 @@ def test_a_scenario_that_never_ends_fails_with_its_seed() -> None:
         (lambda faults: faults.slow("n1", delay=200), "seconds, not 200"),
     ],
 )
-def test_a_fault_that_makes_no_sense_is_refused(hurt: Hurt, words: str) -> None:
+def test_invalid_fault_arguments_are_rejected(hurt: Hurt, words: str) -> None:
     async def scenario(sim: Simulation) -> None:
         hurt(sim.faults)
 
@@ -105,22 +105,22 @@ def test_a_fault_that_makes_no_sense_is_refused(hurt: Hurt, words: str) -> None:
         simulated(scenario)
 
 
-def test_no_seeds_are_refused() -> None:
+def test_an_empty_set_of_seeds_is_rejected() -> None:
     with pytest.raises(ValueError, match="would run nothing"):
         simulated(lambda sim: asyncio.sleep(0), seeds=0)
 
 
-def test_a_thread_is_refused() -> None:
+def test_starting_a_thread_is_rejected() -> None:
     with pytest.raises(NotImplementedError, match="no threads"):
         simulated(lambda sim: asyncio.to_thread(print))
 
 
-async def test_a_running_loop_is_refused() -> None:
+async def test_a_running_event_loop_is_rejected() -> None:
     with pytest.raises(RuntimeError, match="its own event loop"):
         simulated(lambda sim: asyncio.sleep(0))
 
 
-def test_a_client_outside_the_simulation_cannot_reach_a_real_cluster_by_its_address() -> None:
+def test_simulated_addresses_cannot_resolve_to_a_real_cluster() -> None:
     async def scenario(sim: Simulation) -> None:
         assert all(".invalid:" in address for address in sim.address.split(","))
 

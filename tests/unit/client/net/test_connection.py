@@ -1,4 +1,4 @@
-"""Connecting, losing connections and finding them again; what is not kvnode is called that."""
+"""Connecting, reconnecting, failure detection, and the errors for servers that are not kvnode nodes."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from kvclient.wire import messages as m
 
 
 async def talker(greeting: bytes) -> asyncio.Server:
-    """Start a server that says `greeting` to whatever it is told, and nothing more."""
+    """Start a server that responds to any input with `greeting` and then sends nothing more."""
 
     async def talk(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.read(1)
@@ -49,21 +49,21 @@ def framed(message: Any) -> bytes:
         (framed(m.Goodbye("protocol", "this node speaks 2, you speak 1")), "this node speaks 2, you speak 1"),
     ],
 )
-async def test_what_is_not_kvnode_is_not_connected_with_a_sentence(greeting: bytes, reason: str) -> None:
+async def test_a_server_that_is_not_a_node_raises_not_connected_with_the_reason(greeting: bytes, reason: str) -> None:
     server = await talker(greeting)
     with pytest.raises(kvclient.NotConnected, match=f"127.0.0.1:{port_of(server)} is not a usable node: .*{reason}"):
         await kvclient.connect(f"127.0.0.1:{port_of(server)}")
     server.close()
 
 
-async def test_silence_is_not_connected() -> None:
+async def test_a_server_that_never_responds_raises_not_connected() -> None:
     server = await talker(b"")
     with pytest.raises(kvclient.NotConnected, match=r"did not say it is a kvnode node within 0\.05 seconds"):
         await kvclient.connect(f"127.0.0.1:{port_of(server)}", connect_timeout=0.05)
     server.close()
 
 
-async def test_nobody_listening_names_every_address() -> None:
+async def test_the_connection_refused_error_names_every_address() -> None:
     server = await talker(b"")
     port = port_of(server)
     server.close()
@@ -72,13 +72,13 @@ async def test_nobody_listening_names_every_address() -> None:
         await kvclient.connect(f"127.0.0.1:{port},localhost:{port}").once()
 
 
-async def test_a_name_that_does_not_resolve_is_named_as_that() -> None:
+async def test_an_unresolvable_host_is_reported_as_such() -> None:
     with pytest.raises(kvclient.NotConnected, match=r"nowhere\.invalid:7401 does not resolve") as refused:
         await kvclient.connect("nowhere.invalid:7401").once()
     assert "nobody listens" not in str(refused.value)
 
 
-async def test_a_cluster_that_is_still_starting_is_waited_for(cluster: Any) -> None:
+async def test_connect_waits_for_a_cluster_that_is_still_starting(cluster: Any) -> None:
     node = cluster.nodes[0]
     await node.stop()
     with pytest.raises(kvclient.NotConnected, match="nobody listens"):
@@ -91,10 +91,10 @@ async def test_a_cluster_that_is_still_starting_is_waited_for(cluster: Any) -> N
 
 
 @pytest.mark.parametrize("is_refused", [False, True])
-async def test_another_address_of_a_name_is_tried_beside_one_that_is_silent(
+async def test_the_next_ip_address_is_tried_while_the_first_is_unresponsive(
     cluster: Any, monkeypatch: pytest.MonkeyPatch, is_refused: bool
 ) -> None:
-    """RFC 8305: the first accepts and says nothing, and so does the last."""
+    """RFC 8305: the first and the last address accept the connection but never respond."""
     port = cluster.nodes[0].port
     silent = [await asyncio.start_server(lambda *_: None, f"127.0.0.{last}", port) for last in (2, 3)]
     if is_refused:
@@ -111,7 +111,7 @@ async def test_another_address_of_a_name_is_tried_beside_one_that_is_silent(
         server.close()
 
 
-async def test_a_cluster_of_another_name_is_refused(cluster: Any) -> None:
+async def test_a_cluster_with_another_name_is_rejected(cluster: Any) -> None:
     with pytest.raises(kvclient.NotConnected, match="it is 'test', not 'production'"):
         await kvclient.connect(cluster.nodes[0].address, cluster="production")
 
@@ -128,13 +128,13 @@ async def test_a_cluster_of_another_name_is_refused(cluster: Any) -> None:
         {"limits": {}},
     ],
 )
-async def test_a_welcome_that_does_not_fit_together_is_refused(cluster: Any, changes: dict[str, Any]) -> None:
+async def test_an_inconsistent_welcome_is_rejected(cluster: Any, changes: dict[str, Any]) -> None:
     cluster.nodes[0].welcome_changes = changes
     with pytest.raises(kvclient.NotConnected):
         await kvclient.connect(cluster.nodes[0].address)
 
 
-async def test_one_node_is_enough_to_find_the_others_and_requests_go_to_the_primary_of_their_key(cluster: Any) -> None:
+async def test_one_seed_discovers_all_nodes_and_requests_go_to_the_primary(cluster: Any) -> None:
     async with kvclient.connect(cluster.nodes[1].address) as kv:
         users = kv.store("users")
         for key in map(str, range(40)):
@@ -144,16 +144,16 @@ async def test_one_node_is_enough_to_find_the_others_and_requests_go_to_the_prim
     assert [len(node.hellos) for node in cluster.nodes] == [1, 1, 1]
 
 
-async def test_a_node_under_two_addresses_keeps_one_connection(cluster: Any) -> None:
+async def test_a_node_with_two_addresses_gets_one_connection(cluster: Any) -> None:
     node = cluster.nodes[0]
     async with kvclient.connect([f"localhost:{node.port}", node.address]) as kv:
         await kv.put("k", 1)
-        while len(node.peers) > 1:  # the second is closed once the node has said who it is
+        while len(node.peers) > 1:  # the second is closed after its handshake identifies the node
             await asyncio.sleep(0)
         assert kv._cluster.links[node.name].is_open
 
 
-async def test_a_node_that_is_down_is_passed_by_and_found_again_and_the_log_says_so(
+async def test_a_down_node_is_skipped_and_reconnected_and_both_are_logged(
     cluster: Any, kv: kvclient.Kv, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.DEBUG, "kvclient")
@@ -174,7 +174,7 @@ async def test_a_node_that_is_down_is_passed_by_and_found_again_and_the_log_says
     assert any(level == "INFO" and f"connected to {node.name}" in text for level, text in said)
 
 
-async def test_when_no_node_is_left_calls_end_as_not_connected(cluster: Any, kv: kvclient.Kv) -> None:
+async def test_calls_raise_not_connected_when_all_nodes_are_down(cluster: Any, kv: kvclient.Kv) -> None:
     fresh = kv.new_operation_id()
     await cluster.stop(kv)
     for options in ({}, {"create": True}, {"operation_id": fresh}):
@@ -187,7 +187,7 @@ async def test_when_no_node_is_left_calls_end_as_not_connected(cluster: Any, kv:
         _ = [item async for item in kv.scan(timeout=0.1)]
     with pytest.raises(kvclient.NotConnected):
         kv.new_operation_id()
-    with pytest.raises(kvclient.OutcomeUnknown):  # others may have sent it
+    with pytest.raises(kvclient.OutcomeUnknown):  # another client may have sent this id
         await kv.put("k", 1, operation_id=str(fresh), timeout=0.1)
 
 
@@ -200,7 +200,7 @@ async def test_a_call_waits_for_a_node_to_come_back(cluster: Any, kv: kvclient.K
     assert await calls[1] is None
 
 
-async def test_a_node_that_does_not_serve_gets_no_requests_until_it_does(cluster: Any) -> None:
+async def test_a_node_gets_no_requests_until_it_is_serving(cluster: Any) -> None:
     node = cluster.primary("k")
     node.welcome_changes = {"serving": False}
     state = "joining"
@@ -217,8 +217,8 @@ async def test_a_node_that_does_not_serve_gets_no_requests_until_it_does(cluster
     assert len(node.kinds(m.Write)) == 1
 
 
-async def test_a_silent_node_is_passed_by_until_it_speaks(cluster: Any, kv: kvclient.Kv) -> None:
-    """A paused node must not hold calls until their deadline; ticks are driven by hand here."""
+async def test_an_unresponsive_node_is_skipped_until_it_responds(cluster: Any, kv: kvclient.Kv) -> None:
+    """A paused node must not block calls until their deadline. The test drives the ticks manually."""
     node = cluster.primary("k")
     link = kv._cluster.links[node.name]
     node.answers_pings = False
@@ -236,7 +236,7 @@ async def test_a_silent_node_is_passed_by_until_it_speaks(cluster: Any, kv: kvcl
     assert len(node.hellos) == 1
 
 
-async def test_a_node_that_stays_silent_is_cut_off(cluster: Any, kv: kvclient.Kv) -> None:
+async def test_a_node_that_stays_unresponsive_is_disconnected(cluster: Any, kv: kvclient.Kv) -> None:
     node = cluster.primary("k")
     link = kv._cluster.links[node.name]
     node.answers_pings = False
@@ -249,7 +249,7 @@ async def test_a_node_that_stays_silent_is_cut_off(cluster: Any, kv: kvclient.Kv
         await write
 
 
-async def test_garbage_on_an_open_connection_closes_it_and_the_client_goes_on(cluster: Any, kv: kvclient.Kv) -> None:
+async def test_garbage_closes_the_connection_and_the_client_recovers(cluster: Any, kv: kvclient.Kv) -> None:
     node = cluster.primary("k")
     for garbage in (b"\xff\xff\xff\xff", b"\x00\x00\x00\x01\xc1", frames.encode([m.Status(1)], 1 << 20)):
         for peer in list(node.peers):
@@ -259,7 +259,7 @@ async def test_garbage_on_an_open_connection_closes_it_and_the_client_goes_on(cl
 
 
 @pytest.mark.parametrize("kind", [m.Page, m.TimestampReply])
-async def test_a_wrong_kind_of_answer_is_unknown_for_a_write(
+async def test_an_unexpected_reply_type_makes_the_outcome_of_a_write_unknown(
     cluster: Any, kv: kvclient.Kv, kind: type[m.Message]
 ) -> None:
     answer: tuple[Any, ...] = {m.Page: ([], 0), m.TimestampReply: (bytes(45),)}[kind]
@@ -268,7 +268,7 @@ async def test_a_wrong_kind_of_answer_is_unknown_for_a_write(
         await kv.put("k", 1, exactly_once=False)
 
 
-async def test_large_values_in_flight_are_bounded_and_many_find_their_pace(cluster: Any) -> None:
+async def test_large_values_in_flight_are_limited_and_put_many_throttles_itself(cluster: Any) -> None:
     cluster.limits["value_bytes_max"] = connection.LARGE_BYTES_MAX
     kv = await cluster.connect()
     node = cluster.primary("k")
@@ -286,7 +286,7 @@ async def test_large_values_in_flight_are_bounded_and_many_find_their_pace(clust
     assert all(isinstance(item, kvclient.Item) for item in done.values())
 
 
-async def test_requests_of_one_turn_leave_in_one_write(cluster: Any, kv: kvclient.Kv) -> None:
+async def test_requests_of_one_loop_iteration_are_sent_in_one_write(cluster: Any, kv: kvclient.Kv) -> None:
     link = kv._cluster.links["n1"]
     writes: list[bytes] = []
     deadline = link.loop.time() + 5
@@ -308,7 +308,7 @@ async def test_requests_of_one_turn_leave_in_one_write(cluster: Any, kv: kvclien
     assert len(batch) == 50
 
 
-async def test_deadlines_out_of_order_are_each_kept(cluster: Any, kv: kvclient.Kv) -> None:
+async def test_requests_expire_in_deadline_order(cluster: Any, kv: kvclient.Kv) -> None:
     cluster.everywhere(lambda message: cluster.nodes[0].HOLD)
     order: list[str] = []
 
@@ -321,7 +321,7 @@ async def test_deadlines_out_of_order_are_each_kept(cluster: Any, kv: kvclient.K
     assert order == ["soon", "late", "later"]
 
 
-async def test_closing_ends_what_is_in_flight_and_is_idempotent(cluster: Any, kv: kvclient.Kv) -> None:
+async def test_close_fails_requests_in_flight_and_is_idempotent(cluster: Any, kv: kvclient.Kv) -> None:
     cluster.everywhere(lambda message: cluster.nodes[0].HOLD)
     write = asyncio.ensure_future(kv.put("k", 1, consistency="strong"))
     read = asyncio.ensure_future(kv.get("k"))
@@ -345,10 +345,8 @@ async def test_nothing_is_left_running_after_close(cluster: Any) -> None:
 
 
 @pytest.mark.parametrize("code", [m.IDLE, m.DRAINED])
-async def test_a_node_that_has_answered_all_and_says_goodbye_costs_no_error(
-    cluster: Any, kv: kvclient.Kv, code: str
-) -> None:
-    """R21: what crossed its goodbye on the way was not done, and is asked again, also what is never sent twice."""
+async def test_an_idle_or_drained_goodbye_causes_no_error(cluster: Any, kv: kvclient.Kv, code: str) -> None:
+    """R21: a request that crossed the GOODBYE was not executed, so even a non-retryable one is resent."""
     node = cluster.primary("k")
     node.rule = lambda asked: m.Goodbye(code, "goodbye") if type(asked) is m.Write else None
     await kv.put("k", 1, exactly_once=False)
@@ -358,7 +356,7 @@ async def test_a_node_that_has_answered_all_and_says_goodbye_costs_no_error(
         await asyncio.sleep(0.01)
 
 
-async def test_an_idle_client_does_not_come_back_until_it_has_something_to_ask(cluster: Any, kv: kvclient.Kv) -> None:
+async def test_an_idle_client_reconnects_only_when_it_has_a_request(cluster: Any, kv: kvclient.Kv) -> None:
     greetings = [len(node.hellos) for node in cluster.nodes]
     for node in cluster.nodes:
         for peer in list(node.peers):
@@ -371,23 +369,23 @@ async def test_an_idle_client_does_not_come_back_until_it_has_something_to_ask(c
     assert set(await kv.status()) == {"n1", "n2", "n3"}
 
 
-async def test_the_time_of_a_node_is_never_thought_to_be_earlier_than_it_is() -> None:
-    """However long its answer lay unread: a lock would expire before its holder knows."""
+async def test_server_time_is_never_underestimated() -> None:
+    """This must hold however late the reply is read, or a lock could expire before its holder notices."""
     link = connection.NodeConnection(Address("n1", 1), "", lambda: None)
     now_s = link.loop.time()
-    link._learn_time(now_s - 6, 1_000_000)  # told at once, and read six seconds later
+    link._learn_time(now_s - 6, 1_000_000)  # the reply was sent at once and read six seconds later
     assert link.server_ms(link.loop.time()) >= 1_006_000
 
 
 async def news(cluster: Any, kv: kvclient.Kv, **changes: Any) -> None:
-    """Let the first node say how the cluster is now, and wait until the client has heard it."""
+    """Send a new WELCOME from the first node, and wait until the client has processed it."""
     (peer,) = cluster.nodes[0].peers
     peer.send(m.Welcome({**cluster.nodes[0].welcome(), **changes}))
     await kv.status()
 
 
-async def test_another_welcome_tells_which_nodes_there_are_now(cluster: Any, kv: kvclient.Kv) -> None:
-    """R39: nothing of a change reaches a user."""
+async def test_a_later_welcome_updates_the_membership(cluster: Any, kv: kvclient.Kv) -> None:
+    """R39: a membership change is transparent to the application."""
     assert cluster.nodes[0].hellos[0]["version"] == m.VERSION
     two = {"nodes": cluster.nodes[0].welcome()["nodes"][:2], "preference": [[1, 0]] * len(cluster.preference)}
     await news(cluster, kv, epoch=5, **two)
@@ -399,7 +397,7 @@ async def test_another_welcome_tells_which_nodes_there_are_now(cluster: Any, kv:
 
 
 @pytest.mark.parametrize("changes", [{"preference": [[9]]}, {"nodes": "n1"}, {"limits": {}}])
-async def test_another_welcome_that_makes_no_sense_ends_the_connection_and_changes_nothing(
+async def test_an_invalid_later_welcome_closes_the_connection_and_is_ignored(
     cluster: Any, kv: kvclient.Kv, changes: dict[str, Any]
 ) -> None:
     link, before = kv._cluster.links["n1"], kv._cluster.table

@@ -1,4 +1,4 @@
-"""As whom a client comes: what is said wins over the environment (S5)."""
+"""Client credentials: arguments take precedence over the environment (S5)."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def config(tmp_path: Path) -> Config:
     return made
 
 
-def test_what_is_said_wins_over_the_environment_and_that_over_the_file(
+def test_arguments_override_the_environment_which_overrides_the_cluster_file(
     config: Config, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     ca, (cert, key) = str(config.ca), map(str, config.pair("shop"))
@@ -39,26 +39,26 @@ def test_what_is_said_wins_over_the_environment_and_that_over_the_file(
     assert credentials.find(cert=cert, key=key) == (ca, cert, key, ""), "one says who one is in one way"
 
 
-def test_nothing_secret_goes_without_tls(config: Config) -> None:
+def test_credentials_require_tls(config: Config) -> None:
     for shown in ({"token": "abc"}, {"cert": config.pair("shop")[0]}):
         with pytest.raises(InvalidRequest, match="over TLS only: give ca="):
             credentials.find(**shown)  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize("cluster", ["local", "node", "a/node/b"])
-def test_only_a_node_is_told_anything(cluster: str) -> None:
+def test_only_a_node_certificate_is_accepted_from_the_server(cluster: str) -> None:
     assert not credentials.check_node_uri(make_uri(cluster, "node", "user"))
     assert "which is no node" in credentials.check_node_uri(make_uri(cluster, "user", "node"))
     assert "that of nobody" in credentials.check_node_uri("")
 
 
-def test_a_file_that_cannot_be_used_is_named(config: Config, tmp_path: Path) -> None:
+def test_the_error_names_the_unusable_file(config: Config, tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"absent\.pem: No such file"):
         credentials.find(ca=tmp_path / "absent.pem")
     with pytest.raises(ConfigError, match=r"shop\.pem"):
         credentials.find(ca=config.ca, cert=config.pair("shop")[0], key=config.pair("n1")[1])
 
 
-def test_no_traceback_shows_the_token() -> None:
-    """S8"""
+def test_repr_omits_the_token() -> None:
+    """S8: tracebacks must not reveal the token."""
     assert "marked" not in repr(credentials.Credentials("ca.pem", token="marked"))

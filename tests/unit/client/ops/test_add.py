@@ -1,4 +1,4 @@
-"""`add` as users call it (R72): the sum is the caller's own, counted once, or nothing has happened."""
+"""`add` (R72) either is applied exactly once and returns its own sum, or has no effect."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from kvclient.wire import messages as m
 from kvclient.wire.integers import INTEGER_MAX
 
 
-async def test_an_add_returns_the_item_that_a_get_would(kv: kvclient.Kv) -> None:
+async def test_add_returns_the_same_item_as_a_later_get(kv: kvclient.Kv) -> None:
     assert (await kv.add("k", 3)).value == 3
     item = await kv.add("k", -1, least=2)
     assert item == await kv.get("k", consistency="strong")
@@ -19,7 +19,7 @@ async def test_an_add_returns_the_item_that_a_get_would(kv: kvclient.Kv) -> None
     assert (await kv.put("k", 7, etag=item.etag)).value == 7, "its ETag is that of any write"
 
 
-async def test_a_new_counter_lives_as_long_as_ttl_says_and_an_old_one_as_before(kv: kvclient.Kv) -> None:
+async def test_ttl_applies_to_a_new_key_and_an_existing_key_keeps_its_expiry(kv: kvclient.Kv) -> None:
     await kv.add("new", 1, ttl=60)
     made: Any = await kv.get("new")
     await kv.add("new", 1, ttl=600)
@@ -38,7 +38,7 @@ async def test_a_new_counter_lives_as_long_as_ttl_says_and_an_old_one_as_before(
         (None, {"least": -4}, "nothing stands there, and the sum must be at least -4"),
     ],
 )
-async def test_a_refused_add_says_why_and_carries_what_stands(
+async def test_a_rejected_add_reports_the_reason_and_the_current_item(
     kv: kvclient.Kv, value: Any, options: dict[str, Any], why: str
 ) -> None:
     stands = None if value is None else await kv.put("k", value)
@@ -49,15 +49,15 @@ async def test_a_refused_add_says_why_and_carries_what_stands(
 
 
 @pytest.mark.parametrize("amount", [True, 1.0, "1", None, 1 << 63, -(1 << 63) - 1])
-async def test_what_is_no_integer_of_64_bits_is_never_sent(cluster: Any, kv: kvclient.Kv, amount: Any) -> None:
+async def test_an_operand_that_is_not_a_64_bit_integer_is_not_sent(cluster: Any, kv: kvclient.Kv, amount: Any) -> None:
     for arguments in ({"amount": amount}, {"amount": 1, "least": amount or 0.5}):
         with pytest.raises(kvclient.InvalidRequest):
             await kv.add("k", **arguments)
     assert not cluster.requests(m.Mutate)
 
 
-async def test_an_add_whose_answer_is_lost_is_counted_once_and_told_its_own_sum(cluster: Any, kv: kvclient.Kv) -> None:
-    """R23, R72: another client adds before it asks again."""
+async def test_an_add_with_a_lost_reply_is_applied_once_and_returns_its_own_sum(cluster: Any, kv: kvclient.Kv) -> None:
+    """R23, R72: the retry gets the recorded sum."""
     await kv.add("k", 5)
     lost: list[m.Mutate] = []
 
@@ -73,7 +73,7 @@ async def test_an_add_whose_answer_is_lost_is_counted_once_and_told_its_own_sum(
     assert (await kv.add("k", 1)).value == 7
 
 
-async def test_whoever_asks_with_the_operation_id_is_told_the_same_sum(kv: kvclient.Kv) -> None:
+async def test_a_retry_with_the_operation_id_returns_the_same_sum(kv: kvclient.Kv) -> None:
     name = kv.new_operation_id()
     assert [(await kv.add("k", 2, operation_id=name)).value, (await kv.add("k", 1)).value] == [2, 3]
     again = await kv.add("k", 2, operation_id=str(name))
@@ -81,7 +81,7 @@ async def test_whoever_asks_with_the_operation_id_is_told_the_same_sum(kv: kvcli
     assert again.version < (await kv.get("k")).version  # type: ignore[union-attr]
 
 
-async def test_a_transaction_adds_and_a_refusal_there_is_a_mismatch(kv: kvclient.Kv) -> None:
+async def test_add_works_in_a_transaction_and_a_rejection_raises_etag_mismatch(kv: kvclient.Kv) -> None:
     item: Any = await kv.transact("k", [kvclient.Add(2), kvclient.Add(3, least=5)])
     assert item == await kv.get("k")
     assert item.value == 5
@@ -91,8 +91,8 @@ async def test_a_transaction_adds_and_a_refusal_there_is_a_mismatch(kv: kvclient
 
 
 @pytest.mark.parametrize("call", [lambda kv: kv.add("k", 1), lambda kv: kv.transact("k", [kvclient.Add(1)])])
-async def test_nothing_is_added_while_a_node_is_connected_that_does_not_know_how(cluster: Any, call: Any) -> None:
-    """An older node says nothing of its version."""
+async def test_add_is_not_sent_while_an_older_node_is_connected(cluster: Any, call: Any) -> None:
+    """A node that reports no version counts as version 1."""
     cluster.nodes[1].welcome_changes = {"version": 1}
     kv = await cluster.connect()
     with pytest.raises(kvclient.NotConnected, match="n2 cannot do this yet, so nothing was sent: upgrade"):

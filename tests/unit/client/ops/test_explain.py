@@ -1,4 +1,4 @@
-"""What all replicas say of a key together: each speaks for itself, and one that is cut off does not speak for all."""
+"""Combining EXPLAIN replies: each replica reports its own state, and a partitioned one does not hide the others."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ REFUSED, AT_ONCE = "is refused: too few replicas answer", "answers at once"
 
 
 def said(strong_read: str, **digests: str) -> dict[str, Any]:
-    """Return one node's EXPLAIN: what it has heard of each replica, "" if nothing."""
+    """Build one node's EXPLAIN reply from the digest that it has of each replica; "" means not connected."""
     replicas = [
         {"node": name, "digest": digest} if digest else {"node": name, "error": "not connected"}
         for name, digest in digests.items()
@@ -25,7 +25,7 @@ def said(strong_read: str, **digests: str) -> dict[str, Any]:
 CUT = {"n1": said(REFUSED, n1="old", n2="", n3=""), "n2": said(AT_ONCE, n1="", n2="new", n3="new")}
 
 
-def test_a_primary_that_is_cut_off_speaks_for_itself_only() -> None:
+def test_a_partitioned_primary_contributes_only_its_own_state() -> None:
     told = {**CUT, "n3": said(AT_ONCE, n1="", n2="new", n3="new")}
     together = explain._together(OWNERS, told, {})
     assert [replica["digest"] for replica in together["replicas"]] == ["old", "new", "new"]
@@ -38,7 +38,7 @@ def test_a_primary_that_is_cut_off_speaks_for_itself_only() -> None:
     }
 
 
-def test_of_a_replica_that_does_not_answer_another_may_have_heard() -> None:
+def test_the_state_of_an_unreachable_replica_is_taken_from_another_replica() -> None:
     together = explain._together(OWNERS, CUT, {"n3": "no connection"})
     assert together["replicas"][2]["digest"] == "new"
     alone = explain._together(OWNERS, {"n1": CUT["n1"]}, {"n2": "no connection"})
@@ -53,7 +53,7 @@ def test_a_strong_read_is_refused_only_if_every_replica_would_refuse_it() -> Non
     assert explain._reads([], {})["strong_read"].startswith("is refused")
 
 
-async def test_a_node_that_is_lost_while_another_is_awaited_has_its_own_reason(cluster: Any, kv: kvclient.Kv) -> None:
+async def test_a_node_lost_while_awaiting_another_gets_its_own_error(cluster: Any, kv: kvclient.Kv) -> None:
     slow, lost, _ = cluster.nodes
     slow.rule, lost.rule = lambda message: slow.HOLD, lambda message: lost.DROP
     asking = asyncio.ensure_future(kv.status())
@@ -65,6 +65,6 @@ async def test_a_node_that_is_lost_while_another_is_awaited_has_its_own_reason(c
     assert stats[lost.name]["error"] == "the connection to n2 was lost while the request waited for its answer"
 
 
-def test_what_a_node_says_of_transactions_is_passed_on() -> None:
+def test_transaction_details_from_a_node_are_included() -> None:
     news = {"held_by": {"decided_at": "users/ada"}, "owes": ["users/bob"]}
     assert explain._reads(["n2"], {"n2": CUT["n2"] | news}).items() >= news.items()

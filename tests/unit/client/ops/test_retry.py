@@ -1,4 +1,4 @@
-"""Failures: what is sent again, with which id, and what the end is called (R21-R25)."""
+"""Retries: what is resent after a failure, with which id, and which error is finally raised (R21-R25)."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ OLD = "0011223344556677/1/1700000000000/1700000005000"
 
 
 def once(node: Any, kind: type[m.Message], answer: Any) -> None:
-    """Let a node answer its next request of a kind with `answer`, HOLD, DROP or an error code, and go on as before."""
+    """Override a node's next reply to a request of type `kind` with HOLD, DROP, an error code or a function."""
     before = node.rule
 
     def rule(message: m.Message) -> Any:
@@ -32,12 +32,12 @@ def once(node: Any, kind: type[m.Message], answer: Any) -> None:
 
 
 def ids(requests: list[m.Mutate]) -> list[tuple[Any, ...]]:
-    """Return series, sequence, attempt, mark, times of each MUTATE."""
+    """Return the series, sequence, attempt, first incomplete sequence and times of each request."""
     return [astuple(request)[2:8] for request in requests]
 
 
 @pytest.mark.parametrize("failure", ["drop", "quorum-unreachable", "not-connected"])
-async def test_a_read_goes_to_another_node(cluster: Any, kv: kvclient.Kv, failure: str) -> None:
+async def test_a_read_fails_over_to_another_node(cluster: Any, kv: kvclient.Kv, failure: str) -> None:
     await kv.put("k", 1)
     node = cluster.primary("k")
     once(node, m.Get, failure)
@@ -47,10 +47,10 @@ async def test_a_read_goes_to_another_node(cluster: Any, kv: kvclient.Kv, failur
 
 
 @pytest.mark.parametrize("failure", ["drop", "outcome-unknown"])
-async def test_an_unknown_strong_write_is_asked_for_with_the_same_id(
+async def test_a_strong_write_with_an_unknown_outcome_is_retried_with_the_same_id(
     cluster: Any, kv: kvclient.Kv, failure: str
 ) -> None:
-    """R23: the retry has the next attempt number and everything else unchanged; the effect happens once."""
+    """R23: only the attempt number changes, and the write is applied once."""
     node = cluster.primary("n")
 
     def applied_but_lost(message: m.Mutate) -> Any:
@@ -66,10 +66,8 @@ async def test_an_unknown_strong_write_is_asked_for_with_the_same_id(
     assert item == await kv.get("n")
 
 
-async def test_an_eventual_write_with_a_lost_answer_is_unknown_and_not_sent_again(
-    cluster: Any, kv: kvclient.Kv
-) -> None:
-    """R25: `exactly_once=False` saves the stamp's trip, and this is what it costs."""
+async def test_a_lost_write_without_exactly_once_is_unknown_and_not_resent(cluster: Any, kv: kvclient.Kv) -> None:
+    """R25: this is the price of saving the round trip for the timestamp."""
     node = cluster.primary("k")
     once(node, m.Write, node.DROP)
     with pytest.raises(kvclient.OutcomeUnknown) as unknown:
@@ -79,10 +77,10 @@ async def test_an_eventual_write_with_a_lost_answer_is_unknown_and_not_sent_agai
 
 
 @pytest.mark.parametrize(("call", "failure"), [("put", "drop"), ("delete", "drop"), ("put", "clock-skew")])
-async def test_a_write_that_was_lost_or_refused_is_repeated_with_its_stamp(
+async def test_a_lost_or_rejected_eventual_write_is_retried_with_its_timestamp(
     cluster: Any, kv: kvclient.Kv, call: str, failure: str
 ) -> None:
-    """R25: same V = same write; a killed node costs no user an outcome."""
+    """R25: the same version makes it the same write, so a node failure does not cause an unknown outcome."""
     once(cluster.primary("k"), m.Write, failure)
     await (kv.put("k", 1) if call == "put" else kv.delete("k"))
     one, other = cluster.requests(m.Write)
@@ -91,10 +89,10 @@ async def test_a_write_that_was_lost_or_refused_is_repeated_with_its_stamp(
 
 
 @pytest.mark.parametrize("failure", ["drop", "quorum-unreachable", "not-connected"])
-async def test_a_write_whose_stamp_never_came_begins_anew_elsewhere(
+async def test_a_write_that_gets_no_timestamp_starts_over_on_another_node(
     cluster: Any, kv: kvclient.Kv, failure: str
 ) -> None:
-    """R25: a request for a stamp has no effect, so another node may give another one."""
+    """R25: a timestamp request has no effect, so another node may assign a different timestamp."""
     node = cluster.primary("k")
     once(node, m.GetTimestamp, failure)
     assert (await kv.put("k", 1)).value == 1
@@ -105,8 +103,8 @@ async def test_a_write_whose_stamp_never_came_begins_anew_elsewhere(
     ]
 
 
-async def test_a_stamp_for_which_nobody_waits_writes_nothing(cluster: Any, kv: kvclient.Kv) -> None:
-    """R25: cancelled before its stamp came, a write was never sent."""
+async def test_a_write_cancelled_before_its_timestamp_arrives_is_not_sent(cluster: Any, kv: kvclient.Kv) -> None:
+    """R25."""
     node = cluster.primary("k")
     node.rule = lambda message: node.HOLD
     task = asyncio.ensure_future(kv.put("k", 1))
@@ -118,8 +116,8 @@ async def test_a_stamp_for_which_nobody_waits_writes_nothing(cluster: Any, kv: k
     assert not cluster.requests(m.Write)
 
 
-async def test_any_copy_is_written_in_one_trip_where_no_owner_is_in_reach(make_cluster: Any) -> None:
-    """R25, R28: only owners stamp, and a hint must do without them."""
+async def test_w_any_is_sent_without_a_timestamp_if_no_replica_is_reachable(make_cluster: Any) -> None:
+    """R25, R28: only replicas assign timestamps, and a hint must be possible without them."""
     cluster = make_cluster(nodes=4)
     await cluster.start()
     try:
@@ -136,7 +134,7 @@ async def test_any_copy_is_written_in_one_trip_where_no_owner_is_in_reach(make_c
         await cluster.close()
 
 
-async def test_a_refusal_from_every_owner_is_believed_long_before_the_deadline(cluster: Any, kv: kvclient.Kv) -> None:
+async def test_rejection_by_every_replica_is_raised_before_the_deadline(cluster: Any, kv: kvclient.Kv) -> None:
     cluster.everywhere(lambda message: cluster.nodes[0].failed(message, "quorum-unreachable"))
     for call in (
         kv.put("k", 1, consistency="strong", timeout=60),
@@ -155,10 +153,10 @@ REFUSALS = [("quorum-unreachable", 0), ("invalid-request", 0), ("invalid-request
 
 
 @pytest.mark.parametrize(("code", "settled"), REFUSALS)
-async def test_a_refusal_after_an_unknown_attempt_does_not_say_not_applied(
+async def test_a_rejection_after_an_unknown_attempt_is_not_reported_as_not_applied(
     cluster: Any, kv: kvclient.Kv, code: str, settled: int
 ) -> None:
-    """R21: definite only if it is so for every attempt, and one node's limits do not say what another has applied."""
+    """R21: an outcome is definite only if it covers every attempt, and one node's limits do not bind another."""
     node = cluster.primary("k")
     cluster.everywhere(lambda message: node.failed(message, code, settled=settled))
     once(node, m.Mutate, node.DROP)
@@ -169,7 +167,7 @@ async def test_a_refusal_after_an_unknown_attempt_does_not_say_not_applied(
     assert settled == await kv.get("k")
 
 
-async def test_a_settled_refusal_holds_for_every_attempt(cluster: Any, kv: kvclient.Kv) -> None:
+async def test_a_final_rejection_covers_every_attempt(cluster: Any, kv: kvclient.Kv) -> None:
     node = cluster.primary("k")
     cluster.everywhere(lambda message: node.failed(message, "deadline-exceeded", settled=1))
     once(node, m.Mutate, lambda message: node.failed(message, "outcome-unknown", "unknown"))
@@ -179,8 +177,8 @@ async def test_a_settled_refusal_holds_for_every_attempt(cluster: Any, kv: kvcli
     assert len(cluster.requests(m.Mutate)) == 2
 
 
-async def test_a_settled_unknown_is_not_asked_for_again(cluster: Any, kv: kvclient.Kv) -> None:
-    """R24: later than that nobody can tell."""
+async def test_a_final_unknown_outcome_is_not_retried(cluster: Any, kv: kvclient.Kv) -> None:
+    """R24: the nodes no longer have a record of the operation."""
     node = cluster.primary("k")
     cluster.everywhere(lambda message: node.failed(message, "outcome-unknown", "unknown", settled=1))
     for options in ({"consistency": "strong"}, {"operation_id": kv.new_operation_id()}, {"operation_id": OLD}):
@@ -192,7 +190,7 @@ async def test_a_settled_unknown_is_not_asked_for_again(cluster: Any, kv: kvclie
         assert len(cluster.requests(m.Mutate)) == before + 1
 
 
-async def test_silence_until_the_deadline_is_unknown_for_a_write_and_late_for_a_read(
+async def test_a_timeout_is_outcome_unknown_for_a_write_and_deadline_exceeded_for_a_read(
     cluster: Any, kv: kvclient.Kv
 ) -> None:
     cluster.everywhere(lambda message: cluster.nodes[0].HOLD)
@@ -201,13 +199,13 @@ async def test_silence_until_the_deadline_is_unknown_for_a_write_and_late_for_a_
     assert unknown.value.operation_id
     with pytest.raises(kvclient.OutcomeUnknown):
         await kv.put("k", 1, timeout=0.05, exactly_once=False)
-    with pytest.raises(kvclient.DeadlineExceeded):  # it waited for its stamp, and so was never sent
+    with pytest.raises(kvclient.DeadlineExceeded):  # it was waiting for its timestamp, so it was never sent
         await kv.put("k", 1, timeout=0.05)
     with pytest.raises(kvclient.DeadlineExceeded):
         await kv.get("k", timeout=0.05)
 
 
-async def test_an_invalid_request_is_not_repeated(cluster: Any, kv: kvclient.Kv) -> None:
+async def test_an_invalid_request_is_not_retried(cluster: Any, kv: kvclient.Kv) -> None:
     cluster.everywhere(lambda message: cluster.nodes[0].failed(message, "invalid-request", text="no such thing"))
     for call in (kv.get("k"), kv.put("k", 1), kv.put("k", 1, create=True)):
         with pytest.raises(kvclient.InvalidRequest, match="no such thing"):
@@ -216,10 +214,10 @@ async def test_an_invalid_request_is_not_repeated(cluster: Any, kv: kvclient.Kv)
 
 
 @pytest.mark.parametrize(("leap_ms", "code"), [(60_000, "deadline-exceeded"), (-7_200_000, "clock-skew")])
-async def test_a_node_whose_clock_was_set_is_asked_for_its_time_again(
+async def test_the_client_resynchronizes_after_a_clock_jump_on_a_node(
     cluster: Any, kv: kvclient.Kv, leap_ms: int, code: str
 ) -> None:
-    """R24: times are said in the node's, so a clock that was set must not make every later write too late, or early."""
+    """R24: requests use server time, so a clock jump must not make all later writes too late or too early."""
 
     def refuse(node: Any) -> Any:
         def rule(message: list[Any]) -> Any:
@@ -241,7 +239,7 @@ async def test_a_node_whose_clock_was_set_is_asked_for_its_time_again(
     await kv.put("other", 2, consistency="strong")
 
 
-async def test_overload_is_tried_again_at_the_same_node_a_few_times(
+async def test_overloaded_is_retried_on_the_same_node_a_limited_number_of_times(
     cluster: Any, kv: kvclient.Kv, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(retry, "OVERLOAD_PAUSE_S_MAX", 0.01)
@@ -254,10 +252,10 @@ async def test_overload_is_tried_again_at_the_same_node_a_few_times(
 
 
 @pytest.mark.patches
-async def test_where_most_requests_are_refused_nobody_asks_again(
+async def test_overloaded_is_not_retried_while_most_requests_are_rejected(
     cluster: Any, kv: kvclient.Kv, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It would make it worse; a burst is asked again."""
+    """Retries would add to a sustained overload, so only a burst is retried."""
     monkeypatch.setattr(connection, "BURST", 3)
     monkeypatch.setattr(retry, "OVERLOAD_PAUSE_S_MAX", 0.01)
     node = cluster.primary("k")
@@ -272,7 +270,7 @@ async def test_where_most_requests_are_refused_nobody_asks_again(
     assert counts[-1] == 1
 
 
-async def test_at_the_bound_of_a_link_a_request_is_refused_before_it_is_sent(cluster: Any) -> None:
+async def test_a_request_over_the_connection_limit_is_rejected_without_being_sent(cluster: Any) -> None:
     cluster.limits["link_requests_max"] = 2
     kv = await cluster.connect()
     node = cluster.primary("k")
@@ -288,10 +286,10 @@ async def test_at_the_bound_of_a_link_a_request_is_refused_before_it_is_sent(clu
     assert await asyncio.gather(*waiting) == [None, None]
 
 
-# -- marks (R23)
+# -- the first incomplete sequence (R23)
 
 
-async def test_the_mark_waits_for_the_oldest_in_flight(cluster: Any, kv: kvclient.Kv) -> None:
+async def test_first_incomplete_stays_at_the_oldest_operation_in_flight(cluster: Any, kv: kvclient.Kv) -> None:
     node = cluster.primary("k")
     once(node, m.Mutate, node.HOLD)
     held = asyncio.ensure_future(kv.put("k", 1, consistency="strong"))
@@ -305,8 +303,8 @@ async def test_the_mark_waits_for_the_oldest_in_flight(cluster: Any, kv: kvclien
     assert marks == [(1, 1), (2, 1), (3, 1), (4, 4)]
 
 
-async def test_after_an_unknown_outcome_no_mark_passes_it(cluster: Any, kv: kvclient.Kv) -> None:
-    """The series is retired: what was open in it stays open for ever, and busy keys do not fill their window."""
+async def test_first_incomplete_never_passes_an_unknown_outcome(cluster: Any, kv: kvclient.Kv) -> None:
+    """The series is retired, so the operation stays incomplete without filling a busy key's deduplication table."""
     node = cluster.primary("k")
     once(node, m.Mutate, node.HOLD)
     with pytest.raises(kvclient.OutcomeUnknown) as unknown:
@@ -320,7 +318,7 @@ async def test_after_an_unknown_outcome_no_mark_passes_it(cluster: Any, kv: kvcl
     assert (asked[:2], asked[2], asked[3], asked[4:]) == (lost[:2], 2, 0, lost[4:])
 
 
-async def test_a_definite_refusal_releases_the_mark(cluster: Any, kv: kvclient.Kv) -> None:
+async def test_a_definite_rejection_advances_first_incomplete(cluster: Any, kv: kvclient.Kv) -> None:
     cluster.everywhere(lambda message: cluster.nodes[0].failed(message, "quorum-unreachable"))
     with pytest.raises(kvclient.QuorumUnreachable):
         await kv.put("k", 1, consistency="strong")
@@ -333,7 +331,7 @@ async def test_a_definite_refusal_releases_the_mark(cluster: Any, kv: kvclient.K
     assert not kv._cluster.series._open
 
 
-async def test_a_named_operation_has_its_outcome_from_any_client(cluster: Any, kv: kvclient.Kv) -> None:
+async def test_any_client_can_query_the_outcome_of_an_operation_id(cluster: Any, kv: kvclient.Kv) -> None:
     operation = kv.new_operation_id(timeout=60)
     first = await kv.put("k", 1, operation_id=operation)
     other = await cluster.connect()
@@ -345,7 +343,7 @@ async def test_a_named_operation_has_its_outcome_from_any_client(cluster: Any, k
 
 
 @pytest.mark.parametrize(("code", "settled"), REFUSALS)
-async def test_a_refusal_of_a_named_operation_leaves_earlier_calls_open(
+async def test_rejecting_a_possibly_used_id_raises_outcome_unknown(
     cluster: Any, kv: kvclient.Kv, code: str, settled: int
 ) -> None:
     """R21."""
@@ -358,11 +356,11 @@ async def test_a_refusal_of_a_named_operation_leaves_earlier_calls_open(
     assert attempts == ([2] if code == "invalid-request" else [2, 3, 4, 5, 6, 7])
 
 
-# -- ids that this client issued and nobody sent (R17, R23)
+# -- ids that this client issued and has not sent (R17, R23)
 
 
-async def test_a_refusal_of_a_fresh_id_is_definite_however_often_it_is_tried(cluster: Any, kv: kvclient.Kv) -> None:
-    """R23: attempts go on counting across calls, and the first one only is called the first."""
+async def test_rejections_of_a_fresh_id_stay_definite_across_calls(cluster: Any, kv: kvclient.Kv) -> None:
+    """R23: the attempt count continues across calls, so only one attempt has the number 1."""
     cluster.everywhere(lambda message: cluster.nodes[0].failed(message, "quorum-unreachable"))
     operation = kv.new_operation_id().with_sequence(7)
     for _ in range(2):
@@ -377,10 +375,10 @@ async def test_a_refusal_of_a_fresh_id_is_definite_however_often_it_is_tried(clu
 
 
 @pytest.mark.parametrize("end", ["unknown", "cancelled", "applied", "conflict"])
-async def test_once_sent_without_a_certain_refusal_an_id_is_fresh_no_more(
+async def test_an_id_sent_without_a_definite_rejection_is_no_longer_fresh(
     cluster: Any, kv: kvclient.Kv, end: str
 ) -> None:
-    """R17: a second call never says that it is the first attempt."""
+    """R17: a second call never claims to be the first attempt."""
     operation = kv.new_operation_id()
     node = cluster.primary("k")
     if end in ("unknown", "cancelled"):
@@ -401,7 +399,7 @@ async def test_once_sent_without_a_certain_refusal_an_id_is_fresh_no_more(
     assert node.kinds(m.Mutate)[1].attempt == 2
 
 
-async def test_an_id_that_went_through_a_text_may_have_been_sent_by_others(cluster: Any, kv: kvclient.Kv) -> None:
+async def test_an_id_given_as_a_string_counts_as_possibly_used(cluster: Any, kv: kvclient.Kv) -> None:
     operation = kv.new_operation_id()
     cluster.everywhere(lambda message: cluster.nodes[0].failed(message, "quorum-unreachable"))
     for given in (str(operation), operation, operation._replace(deadline_ms=operation.deadline_ms + 1)):
@@ -411,7 +409,7 @@ async def test_an_id_that_went_through_a_text_may_have_been_sent_by_others(clust
 
 
 async def test_a_second_call_with_a_fresh_id_waits_for_the_first(cluster: Any, kv: kvclient.Kv) -> None:
-    """R23: beside a second attempt, what the first one says of a refusal would not hold."""
+    """R23: a concurrent second attempt would invalidate a rejection of the first."""
     operation = kv.new_operation_id()
     node = cluster.primary("k")
     once(node, m.Mutate, node.HOLD)
@@ -431,7 +429,7 @@ async def test_a_second_call_with_a_fresh_id_waits_for_the_first(cluster: Any, k
 
 
 @pytest.mark.parametrize("options", [{"consistency": "strong"}, {"consistency": "eventual"}, {"exactly_once": True}])
-async def test_a_cancelled_write_leaves_the_connection_whole(
+async def test_a_cancelled_write_leaves_the_connection_usable(
     cluster: Any, kv: kvclient.Kv, options: dict[str, Any]
 ) -> None:
     node = cluster.primary("k")
@@ -447,7 +445,7 @@ async def test_a_cancelled_write_leaves_the_connection_whole(
     assert len(node.hellos) == 1
 
 
-async def test_a_cancelled_write_that_was_sent_keeps_its_mark(cluster: Any, kv: kvclient.Kv) -> None:
+async def test_a_write_cancelled_after_sending_stays_incomplete(cluster: Any, kv: kvclient.Kv) -> None:
     node = cluster.primary("k")
     node.rule = lambda message: node.HOLD
     tasks = [asyncio.ensure_future(kv.put("k", number, consistency="strong")) for number in range(2)]
@@ -466,7 +464,7 @@ async def test_a_cancelled_write_that_was_sent_keeps_its_mark(cluster: Any, kv: 
     assert {request[3] for request in retried if request[0] == cancelled[0]} == {cancelled[1]}
 
 
-async def test_a_write_cancelled_before_it_could_be_sent_costs_nothing(cluster: Any, kv: kvclient.Kv) -> None:
+async def test_a_write_cancelled_before_sending_does_not_retire_the_series(cluster: Any, kv: kvclient.Kv) -> None:
     await cluster.stop(kv)
     series = kv._cluster.series
     task = asyncio.ensure_future(kv.put("k", 1, consistency="strong"))
@@ -477,7 +475,7 @@ async def test_a_write_cancelled_before_it_could_be_sent_costs_nothing(cluster: 
     assert not series._open
 
 
-async def test_an_answer_that_comes_after_its_deadline_is_dropped(cluster: Any, kv: kvclient.Kv) -> None:
+async def test_a_reply_after_the_deadline_is_dropped(cluster: Any, kv: kvclient.Kv) -> None:
     node = cluster.primary("k")
     node.rule = lambda message: node.HOLD
     with pytest.raises(kvclient.DeadlineExceeded):
@@ -489,10 +487,10 @@ async def test_an_answer_that_comes_after_its_deadline_is_dropped(cluster: Any, 
 
 
 @pytest.mark.parametrize("kind", [m.Get, m.Mutate, m.Scan])
-async def test_a_request_on_which_two_connections_died_is_not_carried_to_a_third_node(
+async def test_a_request_is_not_sent_to_a_third_node_after_two_connections_broke(
     cluster: Any, kv: kvclient.Kv, kind: type[m.Message]
 ) -> None:
-    """It may be what ends the nodes."""
+    """The request may be what crashes the nodes."""
     drop = cluster.nodes[0].DROP
     for node in cluster.nodes:
         node.rule = lambda message: drop if type(message) is kind else None
@@ -510,14 +508,14 @@ async def test_a_request_on_which_two_connections_died_is_not_carried_to_a_third
         assert len(cluster.requests(kind)) == 2
 
 
-async def test_nodes_that_say_goodbye_are_not_counted_as_dead(cluster: Any, kv: kvclient.Kv) -> None:
+async def test_a_goodbye_does_not_count_as_a_broken_connection(cluster: Any, kv: kvclient.Kv) -> None:
     for node in cluster.nodes[:2]:
         node.rule = lambda message: m.Goodbye("shutdown", "a rolling restart") if type(message) is m.Get else None
     for _ in range(4):
         await kv.get("k")
 
 
-async def test_a_refusal_is_no_unknown_outcome_because_the_time_ran_out_between_two_attempts(
+async def test_a_rejection_stays_definite_if_no_time_is_left_for_a_retry(
     cluster: Any, kv: kvclient.Kv, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(retry, "OVERLOAD_PAUSE_S", 60.0)

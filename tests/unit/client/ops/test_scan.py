@@ -1,4 +1,4 @@
-"""Scans: all partitions in one order, page by page, through the loss of a node."""
+"""Scans merge all partitions in key order, page by page, and survive the loss of a node."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ async def test_a_scan_merges_all_partitions_in_key_order(cluster: Any, kv: kvcli
 
 
 @pytest.mark.parametrize("limit", [0, 1, 8, 100, 101])
-async def test_a_limit_ends_a_scan_and_small_ones_ask_for_little(cluster: Any, kv: kvclient.Kv, limit: int) -> None:
+async def test_limit_ends_the_scan_and_caps_the_page_size(cluster: Any, kv: kvclient.Kv, limit: int) -> None:
     keys = await fill(kv, 100)
     assert [item.key async for item in kv.scan(limit=limit)] == keys[:limit]
     assert all(request.limit <= limit for request in cluster.requests(m.Scan))
@@ -41,7 +41,7 @@ async def test_a_limit_ends_a_scan_and_small_ones_ask_for_little(cluster: Any, k
 @pytest.mark.parametrize(
     ("after", "first"), [("", 0), ("k", 0), ("k0000", 1), ("k0041x", 42), ("k0099", 100), ("z", 100)]
 )
-async def test_a_scan_goes_on_after_a_key(cluster: Any, kv: kvclient.Kv, after: str, first: int) -> None:
+async def test_a_scan_resumes_after_a_key(cluster: Any, kv: kvclient.Kv, after: str, first: int) -> None:
     keys = await fill(kv, 100)
     assert [item.key async for item in kv.scan(after=after)] == keys[first:]
     assert [item.key async for item in kv.scan("k00", after=after, limit=3)] == keys[first : first + 3]
@@ -59,7 +59,7 @@ async def test_a_scan_goes_on_after_a_key(cluster: Any, kv: kvclient.Kv, after: 
         ("timeout", 0),
     ],
 )
-async def test_absurd_arguments_of_a_scan_are_refused_at_once(kv: kvclient.Kv, name: str, given: Any) -> None:
+async def test_invalid_scan_arguments_are_rejected_at_once(kv: kvclient.Kv, name: str, given: Any) -> None:
     with pytest.raises(kvclient.InvalidRequest, match=name):
         kv.scan(**{name: given})
 
@@ -70,7 +70,7 @@ async def test_a_scan_without_values_fills_only_keys(cluster: Any, kv: kvclient.
     assert [(item.key, item.value, item.created_at) for item in items] == [(f"k000{n}", None, None) for n in range(3)]
 
 
-async def test_stores_are_those_of_the_configuration_and_those_that_hold_a_key(cluster: Any, kv: kvclient.Kv) -> None:
+async def test_stores_lists_configured_and_non_empty_stores(cluster: Any, kv: kvclient.Kv) -> None:
     assert {name: stats["has_keys"] for name, stats in (await kv.stores()).items()} == {"default": False}
     await fill(kv.store("z"), 9)
     await kv.store("é").put("k", 1)
@@ -81,8 +81,10 @@ async def test_stores_are_those_of_the_configuration_and_those_that_hold_a_key(c
 
 
 @pytest.mark.parametrize("behind", [0, 1, 2])
-async def test_a_complete_scan_has_what_a_replica_lacks(cluster: Any, kv: kvclient.Kv, behind: int) -> None:
-    """R71: else a backup that is taken when a node has just come back misses what was acknowledged meanwhile."""
+async def test_a_complete_scan_includes_writes_that_one_replica_missed(
+    cluster: Any, kv: kvclient.Kv, behind: int
+) -> None:
+    """R71: otherwise a backup taken just after a node returns would miss writes acknowledged during its absence."""
     cluster.limits["scan_page_max"] = 7
     kv = await cluster.connect()
     await fill(kv, 60)
@@ -107,7 +109,7 @@ def keys_of(count: int) -> list[str]:
     return [f"{letter}{number:04}" for letter in "kl" for number in range(count)]
 
 
-async def test_a_complete_scan_ends_without_a_quorum(cluster: Any, kv: kvclient.Kv) -> None:
+async def test_a_complete_scan_fails_without_a_quorum(cluster: Any, kv: kvclient.Kv) -> None:
     keys = await fill(kv, 20)
     await cluster.nodes[1].stop()
     assert [item.key async for item in kv.scan(complete=True)] == keys
@@ -119,7 +121,7 @@ async def test_a_complete_scan_ends_without_a_quorum(cluster: Any, kv: kvclient.
 
 @settings(deadline=None, max_examples=25, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(lost=st.integers(0, 2), after_pages=st.integers(0, 4), page=st.integers(1, 20), complete=st.booleans())
-async def test_a_node_lost_in_the_middle_neither_loses_nor_repeats_a_key(
+async def test_losing_a_node_during_a_scan_neither_skips_nor_repeats_a_key(
     make_cluster: Any, lost: int, after_pages: int, page: int, complete: bool
 ) -> None:
     cluster = make_cluster()
@@ -142,14 +144,14 @@ async def test_a_node_lost_in_the_middle_neither_loses_nor_repeats_a_key(
     await cluster.close()
 
 
-async def test_a_scan_that_every_owner_refuses_ends_with_the_reason(cluster: Any, kv: kvclient.Kv) -> None:
+async def test_a_scan_rejected_by_every_replica_raises_their_error(cluster: Any, kv: kvclient.Kv) -> None:
     cluster.everywhere(lambda message: cluster.nodes[0].failed(message, "overloaded"))
     with pytest.raises(kvclient.Overloaded):
         _ = [item async for item in kv.scan()]
 
 
-async def test_a_scan_goes_on_over_pages_without_a_key(cluster: Any, kv: kvclient.Kv) -> None:
-    """A node ends a page after a bounded amount of work and says how far it has come."""
+async def test_a_scan_continues_over_pages_that_contain_only_a_cursor(cluster: Any, kv: kvclient.Kv) -> None:
+    """A node ends a page after a bounded amount of work and returns its position."""
     keys = await fill(kv, 20)
 
     def rule(message: list[Any]) -> Any:

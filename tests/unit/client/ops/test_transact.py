@@ -1,4 +1,4 @@
-"""`transact`, `atomically` and `snapshot`: what is sent for several keys, and what each call gives back (R53-R58)."""
+"""`transact`, `atomically` and `snapshot`: what they send for several keys, and what they return (R53-R58)."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from kvclient.wire import messages as m
 
 
 def parts(request: m.Mutate) -> dict[str, list[Any]]:
-    """Return the keys of a request over several, in their order, with the steps of each."""
+    """Decode a multi-key request into its keys, in order, with the steps of each."""
     _, found = msgpack.unpackb(request.content)
     return {name.decode().replace("\0", "/"): msgpack.unpackb(steps) for name, _, steps in found}
 
@@ -35,7 +35,7 @@ async def value_of(kv: kvclient.Store, key: str) -> Any:
 # -- transact
 
 
-async def test_it_returns_what_stands_under_each_key_that_it_changes(cluster: Any, kv: kvclient.Kv) -> None:
+async def test_transact_returns_the_resulting_item_of_each_changed_key(cluster: Any, kv: kvclient.Kv) -> None:
     before = await stored(kv, bob=2, cy=3)
     asked = {
         "ada": Put(10, ttl=60),
@@ -62,17 +62,17 @@ async def test_it_returns_what_stands_under_each_key_that_it_changes(cluster: An
         ({"a": Put(1), "b": [Check(), Put(1)]}, "b"),
     ],
 )
-async def test_it_is_decided_where_nothing_changes_or_else_where_something_is_checked(
+async def test_the_primary_is_a_check_only_key_or_else_a_conditional_one(
     cluster: Any, kv: kvclient.Kv, operations: Any, first: str
 ) -> None:
-    """R53: the other keys are held for a moment, this one is not."""
+    """R53: the secondary keys are locked briefly, but the primary is not."""
     await kv.transact(operations)
     (request,) = cluster.requests(m.Mutate)
     assert (request.name, next(iter(parts(request)))) == (b"default\0" + first.encode(), f"default/{first}")
     assert parts(request).keys() == {f"default/{key}" for key in operations}
 
 
-async def test_a_failed_check_says_at_which_key_and_nothing_has_changed(kv: kvclient.Kv) -> None:
+async def test_a_failed_check_names_its_key_and_changes_nothing(kv: kvclient.Kv) -> None:
     before = await stored(kv, ada=1, bob=2)
     for bob in (Put(3, create=True), Put(3, etag=before["ada"].etag), Delete("x"), Check(), [Put(3), Check("x")]):
         with pytest.raises(kvclient.EtagMismatch, match="'bob' in store 'default'") as lost:
@@ -87,7 +87,7 @@ async def test_a_failed_check_says_at_which_key_and_nothing_has_changed(kv: kvcl
     assert [await value_of(kv, key) for key in ("ada", "bob", "new")] == [1, 2, None]
 
 
-async def test_a_mapping_of_one_key_is_a_plain_transaction(cluster: Any, kv: kvclient.Kv) -> None:
+async def test_a_mapping_with_one_key_is_a_single_key_transaction(cluster: Any, kv: kvclient.Kv) -> None:
     assert (await kv.transact({"k": [Put(1), Add(2)]}))["k"].value == 3  # type: ignore[union-attr]
     (request,) = cluster.requests(m.Mutate)
     assert request.action == m.TRANSACT
@@ -111,7 +111,7 @@ async def test_a_mapping_of_one_key_is_a_plain_transaction(cluster: Any, kv: kvc
         ({"a": Put(1), "b": Put({1, 2})}, "set"),
     ],
 )
-async def test_what_no_node_takes_is_never_sent(make_cluster: Any, operations: Any, why: str) -> None:
+async def test_invalid_transactions_are_never_sent(make_cluster: Any, operations: Any, why: str) -> None:
     cluster = make_cluster(merging=("counter",))
     await cluster.start()
     kv = await cluster.connect()
@@ -121,7 +121,7 @@ async def test_what_no_node_takes_is_never_sent(make_cluster: Any, operations: A
     await cluster.close()
 
 
-async def test_nothing_is_sent_while_a_node_is_connected_that_does_not_know_how(cluster: Any) -> None:
+async def test_a_multi_key_transaction_is_not_sent_while_an_older_node_is_connected(cluster: Any) -> None:
     cluster.nodes[1].welcome_changes = {"version": m.MIN_VERSION_ATOMIC - 1}
     kv = await cluster.connect()
     for operations in ({"a": Put(1), "b": Put(1)}, {"a": Check()}):
@@ -134,7 +134,7 @@ async def test_nothing_is_sent_while_a_node_is_connected_that_does_not_know_how(
     await kv.transact({"a": Put(1)})
 
 
-async def test_values_that_merge_take_part(make_cluster: Any) -> None:
+async def test_crdts_can_take_part_in_transactions(make_cluster: Any) -> None:
     cluster = make_cluster(merging=("counter", "siblings"))
     await cluster.start()
     kv = await cluster.connect()
@@ -156,7 +156,7 @@ async def test_values_that_merge_take_part(make_cluster: Any) -> None:
     await cluster.close()
 
 
-async def test_keys_of_other_stores_have_the_defaults_of_these(cluster: Any) -> None:
+async def test_keys_of_other_stores_use_the_defaults_of_those_stores(cluster: Any) -> None:
     cluster.stores["new"] = {**cluster.stores["default"], "concurrency": "first-write"}
     cluster.stores["short"] = {**cluster.stores["default"], "ttl_s": 7}
     kv = await cluster.connect()
@@ -172,8 +172,10 @@ async def test_keys_of_other_stores_have_the_defaults_of_these(cluster: Any) -> 
     }
 
 
-async def test_an_operation_is_open_on_every_key_until_its_outcome_is_known(cluster: Any, kv: kvclient.Kv) -> None:
-    """R22: else a node would forget the outcome that a retry asks for."""
+async def test_an_operation_is_incomplete_on_every_key_until_its_outcome_is_known(
+    cluster: Any, kv: kvclient.Kv
+) -> None:
+    """R22: otherwise a node would discard the outcome that a retry needs."""
     cluster.everywhere(lambda message: "hold" if is_atomic(message) else None)
     first = asyncio.ensure_future(kv.transact({"a": Put(1), "b": Put(1)}))
     await asyncio.sleep(0.05)
@@ -191,10 +193,10 @@ async def test_an_operation_is_open_on_every_key_until_its_outcome_is_known(clus
 
 
 @pytest.mark.parametrize("is_applied", [False, True])
-async def test_every_attempt_says_the_same_under_the_same_id_and_takes_effect_once(
+async def test_retries_resend_the_same_content_and_id_and_apply_once(
     cluster: Any, kv: kvclient.Kv, is_applied: bool
 ) -> None:
-    """R23, R53: nodes refuse another transaction under one id."""
+    """R23, R53: nodes reject a different transaction under the same id."""
     lost: list[m.Mutate] = []
 
     def lose_one(message: Any) -> Any:
@@ -213,7 +215,7 @@ async def test_every_attempt_says_the_same_under_the_same_id_and_takes_effect_on
     assert (first.attempt, second.attempt) == (1, 2)
 
 
-async def test_whoever_asks_with_the_operation_id_is_told_the_outcome(cluster: Any, kv: kvclient.Kv) -> None:
+async def test_a_retry_with_the_operation_id_returns_the_outcome(cluster: Any, kv: kvclient.Kv) -> None:
     operations = {"a": Put(1, create=True), "b": Put(2)}
     cluster.everywhere(lambda message: "hold" if is_atomic(message) else None)
     with pytest.raises(kvclient.OutcomeUnknown) as unknown:
@@ -229,7 +231,7 @@ async def test_whoever_asks_with_the_operation_id_is_told_the_outcome(cluster: A
     assert kv._cluster.series is held, "it was retired before"
 
 
-async def test_a_cancelled_call_leaves_its_operation_open(cluster: Any, kv: kvclient.Kv) -> None:
+async def test_a_cancelled_call_leaves_its_operation_incomplete(cluster: Any, kv: kvclient.Kv) -> None:
     series = kv._cluster.series
     cluster.everywhere(lambda message: "hold" if is_atomic(message) else None)
     call = asyncio.ensure_future(kv.transact({"a": Put(1), "b": Put(1)}))
@@ -240,7 +242,9 @@ async def test_a_cancelled_call_leaves_its_operation_open(cluster: Any, kv: kvcl
     assert kv._cluster.series is not series
 
 
-async def test_what_a_client_remembers_learns_of_every_key(cluster: Any, kv: kvclient.Kv) -> None:
+async def test_a_transaction_updates_the_cache_and_observed_versions_of_every_key(
+    cluster: Any, kv: kvclient.Kv
+) -> None:
     """R50, R78."""
     session = kv.session()
     await session.put("a", 0)
@@ -269,7 +273,7 @@ async def move(tx: Transaction) -> int:
 
 
 def meddling(work: Any, *changes: Any) -> Any:
-    """Return a function that does `work`, and in its first runs lets others be faster."""
+    """Wrap `work` so that each of its first runs is followed by one of the conflicting `changes`."""
     left = list(changes)
 
     async def meddled(tx: Transaction) -> Any:
@@ -281,7 +285,7 @@ def meddling(work: Any, *changes: Any) -> Any:
     return meddled
 
 
-async def test_a_function_moves_money_and_its_result_is_returned(cluster: Any, kv: kvclient.Kv) -> None:
+async def test_atomically_commits_a_transfer_and_returns_the_function_result(cluster: Any, kv: kvclient.Kv) -> None:
     before = await stored(kv, ada=15, bob=0)
     assert await kv.atomically(move) == 10
     assert [await value_of(kv, key) for key in ("ada", "bob")] == [5, 10]
@@ -293,8 +297,8 @@ async def test_a_function_moves_money_and_its_result_is_returned(cluster: Any, k
     assert await value_of(kv, "ada") == 5
 
 
-async def test_it_runs_again_on_what_others_have_written_and_keeps_its_age(cluster: Any, kv: kvclient.Kv) -> None:
-    """R54: the older transaction goes first, so each must grow old."""
+async def test_a_conflict_reruns_the_function_and_keeps_the_start_time(cluster: Any, kv: kvclient.Kv) -> None:
+    """R54: the older transaction has priority, so a retry must keep its original start time."""
     await stored(kv, ada=15, bob=0)
     other = await cluster.connect()
     changes = [lambda: other.put("bob", 100), lambda: other.put("ada", 20, consistency="strong")]
@@ -307,8 +311,8 @@ async def test_it_runs_again_on_what_others_have_written_and_keeps_its_age(clust
     assert all(0 <= request.issued_at_ms - min(ages) < 5000 for request in tries)
 
 
-async def test_a_key_that_was_only_read_must_not_have_changed_either(cluster: Any, kv: kvclient.Kv) -> None:
-    """No write skew: each of two looks whether the other is there before he leaves."""
+async def test_keys_that_were_only_read_are_validated_at_commit(cluster: Any, kv: kvclient.Kv) -> None:
+    """No write skew: each transaction deletes its own key only if the other key still exists."""
 
     async def leave(tx: Transaction, who: str, other: str) -> bool:
         found = await tx.get_many([who, other])
@@ -324,7 +328,7 @@ async def test_a_key_that_was_only_read_must_not_have_changed_either(cluster: An
     assert sorted(both) == [False, True]
 
 
-async def test_the_function_sees_what_it_has_read_and_written(cluster: Any, kv: kvclient.Kv) -> None:
+async def test_the_function_has_repeatable_reads_and_sees_its_own_writes(cluster: Any, kv: kvclient.Kv) -> None:
     await stored(kv, a=[1], b=2)
 
     async def look(tx: Transaction) -> None:
@@ -369,7 +373,7 @@ async def test_absent_keys_that_were_read_must_still_be_absent(cluster: Any, kv:
     assert await kv.atomically(claim)
 
 
-async def test_an_unchecked_read_holds_nobody_up(cluster: Any, kv: kvclient.Kv) -> None:
+async def test_an_unchecked_read_causes_no_conflict(cluster: Any, kv: kvclient.Kv) -> None:
     await stored(kv, rate=2, a=1)
 
     async def price(tx: Transaction) -> None:
@@ -383,9 +387,7 @@ async def test_an_unchecked_read_holds_nobody_up(cluster: Any, kv: kvclient.Kv) 
     assert await value_of(kv, "a") == 2
 
 
-async def test_what_a_function_raises_over_values_that_never_stood_together_does_not_count(
-    cluster: Any, kv: kvclient.Kv
-) -> None:
+async def test_an_exception_caused_by_inconsistent_reads_is_retried(cluster: Any, kv: kvclient.Kv) -> None:
     await stored(kv, a=1, b=1)
 
     async def compare(tx: Transaction) -> int:
@@ -404,7 +406,7 @@ async def test_what_a_function_raises_over_values_that_never_stood_together_does
     assert len(runs) == 2
 
 
-async def test_an_exception_that_cannot_be_judged_is_not_passed_on(cluster: Any, kv: kvclient.Kv) -> None:
+async def test_an_exception_is_not_propagated_if_its_reads_cannot_be_validated(cluster: Any, kv: kvclient.Kv) -> None:
     await stored(kv, a=1, b=1)
 
     async def fail(tx: Transaction) -> None:
@@ -417,7 +419,7 @@ async def test_an_exception_that_cannot_be_judged_is_not_passed_on(cluster: Any,
     assert isinstance(unsure.value.__cause__, LookupError)
 
 
-async def test_the_time_is_up_for_whoever_always_loses(cluster: Any, kv: kvclient.Kv) -> None:
+async def test_a_transaction_that_always_conflicts_raises_deadline_exceeded(cluster: Any, kv: kvclient.Kv) -> None:
     await stored(kv, ada=10_000, bob=0)
 
     async def lose(tx: Transaction) -> None:
@@ -429,7 +431,7 @@ async def test_the_time_is_up_for_whoever_always_loses(cluster: Any, kv: kvclien
     assert await value_of(kv, "bob") == 0
 
 
-async def test_a_function_that_takes_all_the_time_leaves_nothing_in_doubt(cluster: Any, kv: kvclient.Kv) -> None:
+async def test_nothing_is_sent_if_the_function_uses_up_the_timeout(cluster: Any, kv: kvclient.Kv) -> None:
     async def dawdle(tx: Transaction) -> None:
         tx.put("ada", 1)
         await asyncio.sleep(0.02)
@@ -439,8 +441,8 @@ async def test_a_function_that_takes_all_the_time_leaves_nothing_in_doubt(cluste
     assert not cluster.requests(m.Mutate)
 
 
-async def test_a_turn_that_comes_after_the_end_of_its_call_is_passed_on(kv: kvclient.Kv) -> None:
-    """A function that fails may leave reads behind, as `asyncio.gather` does."""
+async def test_a_key_lock_acquired_after_its_call_ended_is_released(kv: kvclient.Kv) -> None:
+    """A function that fails may leave reads running, as `asyncio.gather` does."""
     kv._cluster.turns[b"default\0a"] = turn = asyncio.Lock()
     await turn.acquire()
     left: list[Any] = []
@@ -458,8 +460,8 @@ async def test_a_turn_that_comes_after_the_end_of_its_call_is_passed_on(kv: kvcl
     assert not turn.locked()
 
 
-async def test_an_unknown_outcome_is_not_to_be_tried_again(cluster: Any, kv: kvclient.Kv) -> None:
-    """The function would send something else under the same id, or count twice."""
+async def test_an_unknown_outcome_of_atomically_is_not_retryable(cluster: Any, kv: kvclient.Kv) -> None:
+    """A rerun would send different content under the same id, or be applied twice under a new one."""
     await stored(kv, ada=10, bob=0)
     cluster.everywhere(lambda message: "hold" if is_atomic(message) else None)
     with pytest.raises(kvclient.OutcomeUnknown, match="read its keys") as unknown:
@@ -467,7 +469,7 @@ async def test_an_unknown_outcome_is_not_to_be_tried_again(cluster: Any, kv: kvc
     assert (unknown.value.retryable, unknown.value.operation_id) == (False, "")
 
 
-async def test_a_transaction_that_has_ended_refuses_to_forget_a_write(kv: kvclient.Kv) -> None:
+async def test_an_ended_transaction_rejects_reads_and_writes(kv: kvclient.Kv) -> None:
     kept: list[Transaction] = []
 
     async def keep(tx: Transaction) -> None:
@@ -484,8 +486,8 @@ async def test_a_transaction_that_has_ended_refuses_to_forget_a_write(kv: kvclie
 # -- snapshot
 
 
-async def test_a_snapshot_shows_what_stood_at_one_moment(cluster: Any, kv: kvclient.Kv) -> None:
-    """R58: two transactions come between its reads."""
+async def test_a_snapshot_returns_values_from_one_point_in_time(cluster: Any, kv: kvclient.Kv) -> None:
+    """R58: two transactions commit between its reads."""
     await stored(kv, a=0, b=0)
     changes = iter(range(1, 3))
     other = await cluster.connect()
@@ -505,8 +507,8 @@ async def test_a_snapshot_shows_what_stood_at_one_moment(cluster: Any, kv: kvcli
     assert await other.snapshot([("default", "a")]) == {("default", "a"): found["a"]}
 
 
-async def test_a_key_that_was_there_in_between_is_no_absent_one(cluster: Any, kv: kvclient.Kv) -> None:
-    """Both reads find nothing, but not the same nothing."""
+async def test_a_snapshot_detects_a_key_created_and_deleted_between_its_reads(cluster: Any, kv: kvclient.Kv) -> None:
+    """Both reads find the key missing, but with different versions (the ABA problem)."""
     await stored(kv, a=0)
     reads: list[bytes] = []
 
@@ -524,7 +526,7 @@ async def test_a_key_that_was_there_in_between_is_no_absent_one(cluster: Any, kv
     assert len(reads) == 6
 
 
-async def test_a_snapshot_of_what_never_rests_ends_with_the_reason(cluster: Any, kv: kvclient.Kv) -> None:
+async def test_a_snapshot_of_constantly_changing_keys_raises_deadline_exceeded(cluster: Any, kv: kvclient.Kv) -> None:
     await stored(kv, a=0, b=0)
     numbers = iter(range(1, 1_000_000))
 
@@ -539,7 +541,7 @@ async def test_a_snapshot_of_what_never_rests_ends_with_the_reason(cluster: Any,
         await kv.snapshot(["a", "b"], timeout=0.2)
 
 
-async def test_one_key_alone_is_a_plain_read(cluster: Any, kv: kvclient.Kv) -> None:
+async def test_a_snapshot_of_one_key_is_a_single_read(cluster: Any, kv: kvclient.Kv) -> None:
     await kv.snapshot(["a"])
     await kv.snapshot([])
     assert len(cluster.requests(m.Get)) == 1

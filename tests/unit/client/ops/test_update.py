@@ -1,4 +1,4 @@
-"""`update`: calls that wait for one key share a write, and each ends as if they had run one after the other."""
+"""`update`: concurrent calls for one key share a write, and behave as if they had run serially."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from kvclient.wire import messages as m
 
 @pytest.fixture(autouse=True)
 def patient(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Whoever shares a write does not depend on how fast the functions run."""
+    """Raise the time budget of a batch, so that batching does not depend on how fast the functions run."""
     monkeypatch.setattr(update_queue, "APPLYING_S", 60)
 
 
@@ -30,13 +30,13 @@ def fail(value: Any) -> Any:
 
 
 async def started(*calls: Any) -> list[asyncio.Task[Any]]:
-    """Begin calls, and let them come to their turn."""
+    """Start the calls as tasks, and let them join the queue."""
     tasks = [asyncio.ensure_future(call) for call in calls]
     await asyncio.sleep(0)
     return tasks
 
 
-async def test_calls_that_wait_for_a_key_share_a_write(cluster: Any, kv: kvclient.Kv) -> None:
+async def test_concurrent_updates_of_a_key_share_a_write(cluster: Any, kv: kvclient.Kv) -> None:
     counter = kv.store("default", ttl=60)
     items = await asyncio.gather(*(store.update("n", plus_one, default=0) for store in [kv, counter] * 500))
     assert [item.value for item in items] == list(range(1, 1001))
@@ -46,8 +46,8 @@ async def test_calls_that_wait_for_a_key_share_a_write(cluster: Any, kv: kvclien
     assert await kv.get("n") == items[-1]
 
 
-async def test_only_the_last_of_them_has_the_etag_that_stands(cluster: Any, kv: kvclient.Kv) -> None:
-    """R7: otherwise an earlier caller would overwrite what the later ones did."""
+async def test_only_the_last_update_of_a_batch_has_the_current_etag(cluster: Any, kv: kvclient.Kv) -> None:
+    """R7: otherwise an earlier caller could overwrite the later updates."""
     first, second, last = await asyncio.gather(*(kv.update("n", plus_one, default=0) for _ in range(3)))
     assert len(cluster.requests(m.Mutate)) == 1
     for early in (first, second):
@@ -57,7 +57,7 @@ async def test_only_the_last_of_them_has_the_etag_that_stands(cluster: Any, kv: 
     assert (await kv.put("n", 100, etag=last.etag)).value == 100
 
 
-async def test_a_function_that_raises_fails_its_own_call_alone(kv: kvclient.Kv) -> None:
+async def test_a_function_that_raises_fails_only_its_own_call(kv: kvclient.Kv) -> None:
     calls = [kv.update("n", function, default=0) for function in (plus_one, fail, lambda value: {1}, plus_one)]
     one, raised, unstorable, two = await asyncio.gather(*calls, return_exceptions=True)
     assert (one.value, two.value) == (1, 2)
@@ -67,22 +67,20 @@ async def test_a_function_that_raises_fails_its_own_call_alone(kv: kvclient.Kv) 
 
 
 @pytest.mark.parametrize("error", [StopIteration, SystemExit, asyncio.CancelledError])
-async def test_whatever_a_function_raises_is_its_callers_and_changes_nothing(
+async def test_any_base_exception_from_a_function_reaches_its_caller_and_changes_nothing(
     cluster: Any, kv: kvclient.Kv, error: type[BaseException]
 ) -> None:
     def stop(value: Any) -> Any:
         raise error
 
-    with pytest.raises((error, RuntimeError)):  # a coroutine cannot let StopIteration out
+    with pytest.raises((error, RuntimeError)):  # a coroutine converts StopIteration to RuntimeError
         await kv.update("n", stop)
     assert not cluster.requests(m.Mutate)
     assert (await kv.update("n", plus_one, default=0)).value == 1
 
 
-async def test_an_exception_over_a_value_that_did_not_stand_any_more_does_not_count(
-    cluster: Any, kv: kvclient.Kv
-) -> None:
-    """What this client remembers may be old: whoever was paid since can pay."""
+async def test_an_exception_caused_by_a_stale_value_is_retried(cluster: Any, kv: kvclient.Kv) -> None:
+    """The client's cached balance may predate a deposit, so the withdrawal must be tried on the current value."""
     other = await cluster.connect()
 
     def pay(balance: int) -> int:
@@ -97,8 +95,8 @@ async def test_an_exception_over_a_value_that_did_not_stand_any_more_does_not_co
         await kv.update("balance", pay)
 
 
-async def test_an_exception_over_a_value_that_never_stood_does_not_count(cluster: Any, kv: kvclient.Kv) -> None:
-    """The first call loses its race, so the second never saw what the first had made of the old value."""
+async def test_an_exception_caused_by_an_uncommitted_value_is_retried(cluster: Any, kv: kvclient.Kv) -> None:
+    """The batch conflicts, so the second function's first input was never the key's value."""
     other = await cluster.connect()
     await kv.update("n", lambda _: 1)
     await other.put("n", 5, consistency="strong")
@@ -110,7 +108,7 @@ async def test_an_exception_over_a_value_that_never_stood_does_not_count(cluster
     assert (one.value, two.value) == (6, 7)
 
 
-async def test_functions_that_take_long_wait_for_another_write(
+async def test_functions_beyond_the_time_budget_wait_for_the_next_write(
     cluster: Any, kv: kvclient.Kv, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(update_queue, "APPLYING_S", 0)
@@ -119,7 +117,7 @@ async def test_functions_that_take_long_wait_for_another_write(
     assert len(cluster.requests(m.Mutate)) == 5
 
 
-async def test_a_cancelled_call_takes_nobody_with_it(cluster: Any, kv: kvclient.Kv) -> None:
+async def test_cancelling_a_call_does_not_affect_the_others(cluster: Any, kv: kvclient.Kv) -> None:
     node = cluster.primary("n")
     node.rule = lambda message: node.HOLD if type(message) is m.Mutate else None
     sent = await started(kv.update("n", plus_one, default=0), kv.update("n", plus_one, default=0))
@@ -133,8 +131,8 @@ async def test_a_cancelled_call_takes_nobody_with_it(cluster: Any, kv: kvclient.
 
 
 @pytest.mark.parametrize("is_applied", [False, True])
-async def test_each_call_settles_its_own_unknown_outcome(cluster: Any, kv: kvclient.Kv, is_applied: bool) -> None:
-    """R23, R70: the write of three calls is lost, or the answer to it; each asks again, some in another process."""
+async def test_each_call_resolves_its_own_unknown_outcome(cluster: Any, kv: kvclient.Kv, is_applied: bool) -> None:
+    """R23, R70: the shared write of three calls, or its reply, is lost. Each call retries, one from another client."""
 
     def lose(message: list[Any]) -> Any:
         if type(message) is not m.Mutate:
@@ -154,14 +152,14 @@ async def test_each_call_settles_its_own_unknown_outcome(cluster: Any, kv: kvcli
     for client, error in zip((kv, other, kv), unknown, strict=True):
         await client.update("n", plus_one, operation_id=error.operation_id)
     for node in cluster.nodes:
-        node.release()  # the write itself arrives late, and is not applied any more
+        node.release()  # the original write arrives late and is not applied
     assert (await kv.get("n")).value == 3
     await kv.delete("n", consistency="strong")
     if is_applied:
         assert (await kv.update("n", plus_one, operation_id=unknown[0].operation_id)).value is None
 
 
-async def test_a_short_timeout_ends_its_own_call_alone(cluster: Any, kv: kvclient.Kv) -> None:
+async def test_a_short_timeout_ends_only_its_own_call(cluster: Any, kv: kvclient.Kv) -> None:
     await kv.update("n", lambda _: 0)
     node = cluster.primary("n")
     node.rule = lambda message: node.HOLD if type(message) is m.Mutate else None
@@ -178,8 +176,8 @@ async def test_a_short_timeout_ends_its_own_call_alone(cluster: Any, kv: kvclien
     assert (await kv.update("n", plus_one, operation_id=unknown.value.operation_id)).value == 3
 
 
-async def test_no_other_write_makes_a_shared_one_forgotten_that_somebody_gave_up(cluster: Any, kv: kvclient.Kv) -> None:
-    """R23: not even one that had begun before, and is sent once more afterwards."""
+async def test_the_outcome_of_a_shared_write_is_kept_for_a_call_that_timed_out(cluster: Any, kv: kvclient.Kv) -> None:
+    """R23: not even a write that started earlier and is resent afterwards may release the outcome."""
     await kv.update("n", lambda _: 0)
     node = cluster.primary("n")
     node.rule = lambda message: node.HOLD if type(message) is m.Mutate else None
@@ -198,12 +196,12 @@ async def test_no_other_write_makes_a_shared_one_forgotten_that_somebody_gave_up
     assert (await kv.update("n", plus_one, operation_id=unknown.value.operation_id)).value == 10
 
 
-async def test_the_id_of_an_update_is_for_updates(kv: kvclient.Kv) -> None:
+async def test_the_operation_id_of_an_update_is_rejected_by_other_calls(kv: kvclient.Kv) -> None:
     with pytest.raises(kvclient.InvalidRequest, match=r"only update\(\)"):
         await kv.put("n", 1, operation_id="0011223344556677/1/1700000000000/1700000005000/1")
 
 
-async def test_more_calls_than_may_wait_are_refused_at_once(
+async def test_calls_beyond_the_queue_limit_are_rejected_at_once(
     cluster: Any, kv: kvclient.Kv, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(update_queue, "WAITING_MAX", 2)
@@ -212,14 +210,14 @@ async def test_more_calls_than_may_wait_are_refused_at_once(
     assert (await kv.get("n")).value == 2
 
 
-async def test_keys_that_nobody_updates_are_forgotten(kv: kvclient.Kv, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_idle_keys_are_evicted(kv: kvclient.Kv, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(update_queue, "IDLE_MAX", 2)
     for number in range(5):
         await kv.update(f"k{number}", lambda _: 1)
     assert (len(kv._turns._idle), kv._turns._busy) == (2, {})
 
 
-async def test_closing_says_what_became_of_each_call(cluster: Any, kv: kvclient.Kv) -> None:
+async def test_close_reports_the_outcome_of_each_call(cluster: Any, kv: kvclient.Kv) -> None:
     node = cluster.primary("n")
     node.rule = lambda message: node.HOLD if type(message) is m.Mutate else None
     (sent,) = await started(kv.update("n", plus_one, default=0))
@@ -244,7 +242,7 @@ async def test_a_function_runs_in_its_callers_context(kv: kvclient.Kv) -> None:
     assert (await kv.get("names")).value == ["ada", "bob"]
 
 
-async def test_an_async_function_is_refused_with_what_to_do(kv: kvclient.Kv) -> None:
+async def test_an_async_function_is_rejected_with_a_remedy(kv: kvclient.Kv) -> None:
     async def later(value: Any) -> Any:
         return value
 
@@ -252,7 +250,7 @@ async def test_an_async_function_is_refused_with_what_to_do(kv: kvclient.Kv) -> 
         await kv.update("n", later)
 
 
-async def test_a_function_that_changes_the_value_and_returns_none_does_not_wipe_it_out(kv: kvclient.Kv) -> None:
+async def test_a_function_that_mutates_the_value_and_returns_none_is_rejected(kv: kvclient.Kv) -> None:
     await kv.put("k", [1], consistency="strong")
     for key in ("k", "absent"):
         with pytest.raises(kvclient.InvalidRequest, match="return the value"):
@@ -261,7 +259,7 @@ async def test_a_function_that_changes_the_value_and_returns_none_does_not_wipe_
     assert (await kv.update("k", lambda _: None)).value is None
 
 
-async def test_update_of_an_absent_key_passes_the_default_unharmed(cluster: Any, kv: kvclient.Kv) -> None:
+async def test_update_of_a_missing_key_passes_a_copy_of_the_default(cluster: Any, kv: kvclient.Kv) -> None:
     def append(value: list[int]) -> list[int]:
         value.append(1)
         return value
@@ -274,7 +272,7 @@ async def test_update_of_an_absent_key_passes_the_default_unharmed(cluster: Any,
     assert seen == [None]
 
 
-async def test_an_update_that_loses_every_race_ends_as_not_applied(cluster: Any, kv: kvclient.Kv) -> None:
+async def test_an_update_that_always_conflicts_ends_as_not_applied(cluster: Any, kv: kvclient.Kv) -> None:
     await kv.put("k", 1)
     stands = cluster.body(b"default\0k")
 
@@ -282,7 +280,7 @@ async def test_an_update_that_loses_every_race_ends_as_not_applied(cluster: Any,
         if type(message) is not m.Mutate:
             return None
         if len(cluster.requests(m.Mutate)) == 3:
-            kv._turns._busy[message.name]._not_before_s = math.inf  # its next turn does not come in time
+            kv._turns._busy[message.name]._not_before_s = math.inf  # the next attempt does not start in time
         return m.Conflict(message.number, stands)
 
     cluster.everywhere(lose)
@@ -292,11 +290,11 @@ async def test_an_update_that_loses_every_race_ends_as_not_applied(cluster: Any,
     assert isinstance(late.value.__cause__, kvclient.EtagMismatch)
 
 
-# -- under an id of the caller's own
+# -- with a caller-supplied operation id
 
 
-async def test_whoever_resumes_an_update_that_lost_a_race_finds_what_it_did_then(cluster: Any, kv: kvclient.Kv) -> None:
-    """R69: a process that ends after its second attempt was applied, and the one that goes on for it: one effect."""
+async def test_resuming_an_update_after_a_conflict_finds_the_applied_attempt(cluster: Any, kv: kvclient.Kv) -> None:
+    """R69: one client's second attempt is applied, and another client resumes the update. It takes effect once."""
     other = await cluster.connect()
     operation = kv.new_operation_id()
     await other.put("n", 10, consistency="strong")
@@ -316,8 +314,8 @@ async def test_whoever_resumes_an_update_that_lost_a_race_finds_what_it_did_then
     assert (await other.update("n", plus_one, operation_id=str(operation))).value == 11
 
 
-async def test_an_update_whose_id_is_too_old_was_not_applied(cluster: Any, kv: kvclient.Kv) -> None:
-    """R24.  Another id would hide from whoever asks with this one what was done."""
+async def test_an_update_with_an_expired_id_is_not_applied(cluster: Any, kv: kvclient.Kv) -> None:
+    """R24: continuing under another id would hide the outcome from a retry with this one."""
     node = cluster.primary("n")
     node.rule = lambda message: (
         node.failed(message, "deadline-exceeded", settled=1) if type(message) is m.Mutate else None
@@ -327,8 +325,8 @@ async def test_an_update_whose_id_is_too_old_was_not_applied(cluster: Any, kv: k
     assert len(cluster.requests(m.Mutate)) == 1
 
 
-async def test_an_id_that_cannot_be_asked_for_stays_unknown(cluster: Any, kv: kvclient.Kv) -> None:
-    """R21: that nothing can be read now says nothing about an earlier call."""
+async def test_the_outcome_stays_unknown_if_the_id_cannot_be_queried(cluster: Any, kv: kvclient.Kv) -> None:
+    """R21: a failed read now proves nothing about an earlier call."""
     cluster.everywhere(lambda message: cluster.nodes[0].failed(message, "quorum-unreachable"))
     for part in ("", "/2"):
         operation = f"0011223344556677/1/1700000000000/1700000005000{part}"
@@ -337,8 +335,8 @@ async def test_an_id_that_cannot_be_asked_for_stays_unknown(cluster: Any, kv: kv
         assert unknown.value.operation_id == operation
 
 
-async def test_what_an_applied_update_has_left_behind_does_not_speak_against_it(kv: kvclient.Kv) -> None:
-    """The money is gone, so to say "insufficient funds, nothing was changed" would be a lie."""
+async def test_an_exception_during_the_retry_of_an_applied_update_is_outcome_unknown(kv: kvclient.Kv) -> None:
+    """The withdrawal was applied, so reporting "insufficient funds, nothing was changed" would be wrong."""
 
     def withdraw(balance: int) -> int:
         if balance < 100:
@@ -356,7 +354,7 @@ async def test_what_an_applied_update_has_left_behind_does_not_speak_against_it(
         await kv.update("n", withdraw, operation_id=operation)
 
 
-async def test_who_asks_for_an_update_and_runs_out_of_time_is_not_told_that_it_was_not_applied(
+async def test_a_retry_that_times_out_is_not_reported_as_not_applied(
     cluster: Any, kv: kvclient.Kv, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(update, "RACE_PAUSE_S", 0.1)

@@ -1,4 +1,4 @@
-"""Watching a key, against nodes whose answers a test decides (R80)."""
+"""Watching a key, against scripted nodes (R80)."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ def only_watches(message: Any) -> Any:
     return "hold" if type(message) is m.Watch else None
 
 
-async def test_the_item_comes_first_and_then_what_replaces_it(cluster: Any, kv: kvclient.Kv) -> None:
+async def test_a_watch_yields_the_current_item_and_then_each_change(cluster: Any, kv: kvclient.Kv) -> None:
     cluster.everywhere(only_watches)
     states = kv.watch("k")
     assert await anext(states) is None
@@ -30,8 +30,8 @@ async def test_the_item_comes_first_and_then_what_replaces_it(cluster: Any, kv: 
         cluster.everywhere(only_watches)
 
 
-async def test_a_lost_node_is_nothing_to_the_watch(cluster: Any, kv: kvclient.Kv) -> None:
-    """The next owner is asked, with what was seen last: no strong read is needed."""
+async def test_a_watch_survives_the_loss_of_a_node(cluster: Any, kv: kvclient.Kv) -> None:
+    """The next replica is polled with the last version received, so no strong read is needed."""
     item = await kv.put("k", 1, consistency="strong")
     states = kv.watch("k")
     assert await anext(states) == item
@@ -47,8 +47,8 @@ async def test_a_lost_node_is_nothing_to_the_watch(cluster: Any, kv: kvclient.Kv
     next_one.cancel()
 
 
-async def test_what_a_replica_has_missed_is_found_by_a_strong_read(cluster: Any, kv: kvclient.Kv) -> None:
-    """One that is cut off answers with what it has, when the wait is over."""
+async def test_a_change_that_a_replica_missed_is_found_by_a_strong_read(cluster: Any, kv: kvclient.Kv) -> None:
+    """A partitioned replica returns its stale value when the poll times out."""
     old = await kv.put("k", 1, consistency="strong")
     states = kv.watch("k")
     assert await anext(states) == old
@@ -58,8 +58,8 @@ async def test_what_a_replica_has_missed_is_found_by_a_strong_read(cluster: Any,
     assert await anext(states) == new
 
 
-async def test_the_wait_ends_with_the_life_of_the_value(cluster: Any, kv: kvclient.Kv) -> None:
-    """An expiry changes nothing by itself (R63)."""
+async def test_a_poll_ends_when_the_value_expires(cluster: Any, kv: kvclient.Kv) -> None:
+    """Expiry does not trigger a notification (R63)."""
     await kv.put("k", 1, ttl=2, consistency="strong")
     cluster.everywhere(only_watches)
     states = kv.watch("k")
@@ -70,7 +70,7 @@ async def test_the_wait_ends_with_the_life_of_the_value(cluster: Any, kv: kvclie
     next_one.cancel()
 
 
-async def test_where_nobody_can_be_waited_for_it_reads_again_and_again(
+async def test_a_watch_falls_back_to_periodic_reads_if_no_replica_can_be_polled(
     cluster: Any, kv: kvclient.Kv, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(watching, "PAUSE_S", 0.001)
@@ -85,8 +85,8 @@ async def test_where_nobody_can_be_waited_for_it_reads_again_and_again(
     assert await next_one == item
 
 
-async def test_a_node_that_cannot_watch_yet_is_not_asked(cluster: Any) -> None:
-    """Another owner is: an old node would end the connection."""
+async def test_a_node_without_watch_support_is_not_polled(cluster: Any) -> None:
+    """Another replica is polled instead, because an old node would close the connection."""
     cluster.primary("k").welcome_changes["version"] = 1
     kv = await cluster.connect()
     cluster.everywhere(only_watches)
@@ -99,8 +99,10 @@ async def test_a_node_that_cannot_watch_yet_is_not_asked(cluster: Any) -> None:
     next_one.cancel()
 
 
-async def test_watches_leave_room_for_calls(make_cluster: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Also those that were given up, of which the nodes do not hear: who finds none reads now and then."""
+async def test_watches_leave_connection_capacity_for_other_calls(
+    make_cluster: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Abandoned watches count too, since nodes are not notified. Watches over the limit read periodically instead."""
     monkeypatch.setattr(watching, "PAUSE_S", 0.001)
     cluster = make_cluster()
     cluster.limits["link_requests_max"] = 64
@@ -120,13 +122,13 @@ async def test_watches_leave_room_for_calls(make_cluster: Any, monkeypatch: pyte
     await cluster.close()
 
 
-async def test_a_wrong_key_is_refused_at_once(kv: kvclient.Kv) -> None:
+async def test_an_invalid_key_is_rejected_at_once(kv: kvclient.Kv) -> None:
     with pytest.raises(kvclient.InvalidRequest):
         kv.watch("")
 
 
-async def test_who_only_watches_asks_for_nothing(cluster: Any, kv: kvclient.Kv) -> None:
-    """Else nodes that closed an idle connection would be dialled again at once, for ever."""
+async def test_a_pending_watch_does_not_count_as_an_active_request(cluster: Any, kv: kvclient.Kv) -> None:
+    """Otherwise the client would keep reconnecting to nodes that closed an idle connection."""
     cluster.everywhere(only_watches)
     states = kv.watch("k")
     await anext(states)

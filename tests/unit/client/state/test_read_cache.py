@@ -1,4 +1,4 @@
-"""R78: an answer that may be a little old serves many calls, and never one that wants more."""
+"""The read cache (R78) serves calls that accept an older item, and never one that needs a fresher or stronger read."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def reads(cluster: Any) -> int:
 
 @pytest.fixture
 def clock(kv: kvclient.Kv, monkeypatch: pytest.MonkeyPatch) -> Any:
-    """The memory's clock, which stands still but for `clock.now_s`."""
+    """Replace the cache's clock with one that changes only when the test sets `clock.now_s`."""
 
     class Clock:
         now_s = 0.0
@@ -34,7 +34,7 @@ def clock(kv: kvclient.Kv, monkeypatch: pytest.MonkeyPatch) -> Any:
     return clock
 
 
-async def test_an_item_serves_until_its_request_is_too_old(cluster: Any, kv: kvclient.Kv, clock: Any) -> None:
+async def test_a_cached_item_is_served_until_it_exceeds_max_age(cluster: Any, kv: kvclient.Kv, clock: Any) -> None:
     await kv.put("k", 1)
     for now_s, max_age, count in ((0, 5, 1), (4, 5, 1), (6, 7, 1), (6, 5, 2), (6, 0, 3), (7, 2, 3), (7, None, 4)):
         clock.now_s = now_s
@@ -45,7 +45,7 @@ async def test_an_item_serves_until_its_request_is_too_old(cluster: Any, kv: kvc
 
 
 async def test_age_counts_from_the_request(cluster: Any, kv: kvclient.Kv, clock: Any) -> None:
-    """The value may have been replaced while its answer was on its way."""
+    """The value may have changed while the reply was in transit."""
     primary = cluster.primary("k")
     primary.rule = lambda message: primary.HOLD
     read = asyncio.create_task(kv.get("k", max_age=5))
@@ -59,13 +59,13 @@ async def test_age_counts_from_the_request(cluster: Any, kv: kvclient.Kv, clock:
         assert reads(cluster) == count
 
 
-async def test_calls_for_one_key_share_a_request_also_its_failure(cluster: Any, kv: kvclient.Kv) -> None:
+async def test_concurrent_reads_of_a_key_share_a_request_and_its_error(cluster: Any, kv: kvclient.Kv) -> None:
     await kv.put("k", 1)
     primary = cluster.primary("k")
     primary.rule = lambda message: primary.HOLD
     calls = [asyncio.create_task(kv.get("k", max_age=LONG)) for _ in range(100)]
     await primary.received(1, m.Get)
-    calls[0].cancel()  # who asked gives up: another goes on for all
+    calls[0].cancel()  # the sender gives up, and another caller resends for the rest
     await primary.received(2, m.Get)
     primary.release()
     assert [item.value for item in await asyncio.gather(*calls[1:])] == [1] * 99
@@ -76,7 +76,7 @@ async def test_calls_for_one_key_share_a_request_also_its_failure(cluster: Any, 
     assert reads(cluster) < 10
 
 
-async def test_who_shares_a_request_keeps_his_own_time(cluster: Any, kv: kvclient.Kv) -> None:
+async def test_each_caller_of_a_shared_request_keeps_its_own_timeout(cluster: Any, kv: kvclient.Kv) -> None:
     primary = cluster.primary("k")
     primary.rule = lambda message: primary.HOLD
     patient = asyncio.create_task(kv.get("k", max_age=LONG))
@@ -94,7 +94,7 @@ async def test_who_shares_a_request_keeps_his_own_time(cluster: Any, kv: kvclien
     assert await patient is await other is None
 
 
-async def test_who_wants_more_asks_again_and_others_take_that(cluster: Any, kv: kvclient.Kv) -> None:
+async def test_a_stronger_read_bypasses_and_replaces_a_weaker_entry(cluster: Any, kv: kvclient.Kv) -> None:
     mine = kv.session()
     for count, (reader, options) in enumerate(
         [(kv, {}), (kv, {"r": 2}), (mine, {}), (kv, {"consistency": "strong"}), (kv, {"consistency": "strong", "r": 3})]
@@ -104,7 +104,7 @@ async def test_who_wants_more_asks_again_and_others_take_that(cluster: Any, kv: 
         assert reads(cluster) == count + 1
 
 
-async def test_what_one_replica_told_a_session_is_no_answer_of_several(cluster: Any, kv: kvclient.Kv) -> None:
+async def test_a_cached_session_read_does_not_serve_a_quorum_read(cluster: Any, kv: kvclient.Kv) -> None:
     await kv.session().get("k", max_age=LONG)
     for count, consistency in ((1, "eventual"), (2, "quorum")):
         await kv.get("k", max_age=LONG, consistency=consistency)
@@ -112,7 +112,9 @@ async def test_what_one_replica_told_a_session_is_no_answer_of_several(cluster: 
 
 
 @pytest.mark.parametrize("options", [{}, {"r": 2}, {"consistency": "strong"}])
-async def test_a_session_takes_nothing_older_than_what_it_saw(cluster: Any, kv: kvclient.Kv, options: Any) -> None:
+async def test_a_session_ignores_entries_older_than_what_it_observed(
+    cluster: Any, kv: kvclient.Kv, options: Any
+) -> None:
     await kv.put("k", 1, consistency="strong")
     await kv.get("k", consistency="strong", max_age=LONG, r=options.get("r"))
     other = await cluster.connect()
@@ -124,7 +126,7 @@ async def test_a_session_takes_nothing_older_than_what_it_saw(cluster: Any, kv: 
 
 
 @pytest.mark.parametrize("consistency", ["eventual", "strong"])
-async def test_a_write_takes_the_place_of_what_was_known(cluster: Any, kv: kvclient.Kv, consistency: Any) -> None:
+async def test_a_write_replaces_the_cache_entry(cluster: Any, kv: kvclient.Kv, consistency: Any) -> None:
     options = {"consistency": consistency, "max_age": LONG}
     assert await kv.get("k", **options) is None
     made = await kv.put("k", 1, ttl=60, consistency=consistency)
@@ -135,14 +137,14 @@ async def test_a_write_takes_the_place_of_what_was_known(cluster: Any, kv: kvcli
     await kv.delete("k", consistency=consistency)
     assert await kv.get("k", **options) is None
     assert len([get for get in cluster.requests(m.Get) if not get.strong or consistency == "strong"]) <= 2
-    with pytest.raises(kvclient.EtagMismatch):  # what stands there is not what was thought: do not go on with that
+    with pytest.raises(kvclient.EtagMismatch):  # a conflict shows that the entry is stale, so it must be dropped
         await kv.put("k", 3, etag=made.etag)
     before = reads(cluster)
     await kv.get("k", **options)
     assert reads(cluster) == before + 1
 
 
-async def test_a_read_that_a_write_overtook_is_not_remembered(cluster: Any, kv: kvclient.Kv) -> None:
+async def test_a_read_overtaken_by_a_write_is_not_cached(cluster: Any, kv: kvclient.Kv) -> None:
     await kv.put("k", 1, consistency="strong")
     primary = cluster.primary("k")
     old = cluster.answer(m.Get(1, b"default\0k", 1, 0, 1000, 0))
@@ -152,12 +154,12 @@ async def test_a_read_that_a_write_overtook_is_not_remembered(cluster: Any, kv: 
     await kv.put("k", 2, consistency="strong")
     peer, message = primary.held.pop()
     peer.send(m.ItemReply(message.number, old.body, {}))
-    assert (await read).value == 1  # it began before the write had ended
+    assert (await read).value == 1  # the read started before the write completed
     primary.rule = None
     assert (await kv.get("k", consistency="strong", max_age=LONG)).value == 2
 
 
-async def test_the_memory_is_bounded_and_keeps_what_was_used_last(cluster: Any) -> None:
+async def test_the_cache_is_bounded_and_evicts_the_least_recently_used(cluster: Any) -> None:
     kv = await cluster.connect(cache_bytes_max=10_000, max_age=LONG)
     for key in ("a", "b", "c"):
         await kv.put(key, b"x" * 3000)
@@ -175,12 +177,12 @@ async def test_the_memory_is_bounded_and_keeps_what_was_used_last(cluster: Any) 
 
 
 @pytest.mark.parametrize("max_age", [-1, "1", float("nan"), 1e9])
-async def test_a_max_age_out_of_bounds_is_refused(kv: kvclient.Kv, max_age: Any) -> None:
+async def test_an_invalid_max_age_is_rejected(kv: kvclient.Kv, max_age: Any) -> None:
     with pytest.raises(InvalidRequest, match="max_age"):
         await kv.get("k", max_age=max_age)
 
 
-async def test_who_never_says_max_age_remembers_nothing(kv: kvclient.Kv) -> None:
+async def test_nothing_is_cached_without_max_age(kv: kvclient.Kv) -> None:
     await kv.put("k", 1)
     await kv.get("k")
     assert not kv._cluster.memory._known

@@ -1,4 +1,4 @@
-"""Sessions of a client: what they have seen goes along, also as text (R49-R52)."""
+"""Sessions: tracking observed versions, and carrying them between clients in a token (R49-R52)."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def version(number: int) -> Version:
     return Version(number.to_bytes(VERSION_BYTES, "big"))
 
 
-def test_seen_keeps_the_greatest_version_of_the_last_keys_and_knows_that_there_were_others() -> None:
+def test_session_versions_keep_the_highest_version_and_track_evictions() -> None:
     seen = SessionVersions()
     seen.note(b"k", version(2))
     seen.note(b"k", version(1))
@@ -31,8 +31,8 @@ def test_seen_keeps_the_greatest_version_of_the_last_keys_and_knows_that_there_w
 
 
 @pytest.mark.parametrize("keys", [0, 1, TOKEN_KEYS_MAX, TOKEN_KEYS_MAX + 1, SEEN_KEYS_MAX + 1])
-def test_a_token_has_the_latest_keys_and_says_whether_there_were_more(keys: int) -> None:
-    """R51: and stays below 2.5 KB, also after many hands."""
+def test_a_token_holds_the_latest_keys_and_records_whether_it_is_partial(keys: int) -> None:
+    """R51: it also stays below 2.5 KB, however often it is passed on."""
     seen = SessionVersions()
     for number in range(keys):
         seen.note(b"%d" % number, version(number + 1))
@@ -45,8 +45,8 @@ def test_a_token_has_the_latest_keys_and_says_whether_there_were_more(keys: int)
     assert again.is_forgotten(b"other") == (keys > TOKEN_KEYS_MAX)
 
 
-def test_of_a_text_that_is_no_token_everything_may_have_been_seen() -> None:
-    """R51: so each key is read strongly, and nothing fails."""
+def test_an_invalid_token_is_treated_as_partial() -> None:
+    """R51: every key is then read strongly, and no call fails."""
     seen = SessionVersions()
     seen.note(b"k", version(5))
     token = seen.token
@@ -56,7 +56,7 @@ def test_of_a_text_that_is_no_token_everything_may_have_been_seen() -> None:
         SessionVersions(5)  # type: ignore[arg-type]
 
 
-async def test_a_session_reads_what_it_wrote_from_whoever_is_idlest(cluster: Any, kv: kvclient.Kv) -> None:
+async def test_a_session_reads_its_own_writes_from_the_least_loaded_replica(cluster: Any, kv: kvclient.Kv) -> None:
     mine = kv.session()
     users = mine.store("users")
     made = await users.put("ada", 1)
@@ -67,8 +67,8 @@ async def test_a_session_reads_what_it_wrote_from_whoever_is_idlest(cluster: Any
     assert {request.seen for request in cluster.requests(m.SessionGet)} == {made.version}
 
 
-async def test_who_gets_a_token_sees_what_its_giver_saw(cluster: Any, kv: kvclient.Kv) -> None:
-    """R52, across processes: the other client has never met the key."""
+async def test_a_resumed_session_sees_what_the_original_observed(cluster: Any, kv: kvclient.Kv) -> None:
+    """R52, across processes: the other client has never accessed the key."""
     mine = kv.session()
     made = await mine.update("k", lambda number: number + 1, default=0)
     other = (await cluster.connect()).session(mine.token)
@@ -79,8 +79,8 @@ async def test_who_gets_a_token_sees_what_its_giver_saw(cluster: Any, kv: kvclie
     assert await kv.session(other.token).get("k") is None
 
 
-async def test_what_a_token_claims_is_never_the_base_of_an_eventual_write(cluster: Any, kv: kvclient.Kv) -> None:
-    """R50: anybody may have written it; what the nodes told a session is."""
+async def test_a_version_from_a_token_is_never_the_base_of_an_eventual_write(cluster: Any, kv: kvclient.Kv) -> None:
+    """R50: a token can be forged, so only versions that nodes returned to the session are used."""
     claims = SessionVersions()
     claims.note(b"default\0k", Version(b"\xff" * VERSION_BYTES))
     mine = kv.session(claims.token)
@@ -91,7 +91,7 @@ async def test_what_a_token_claims_is_never_the_base_of_an_eventual_write(cluste
     assert [request.token for request in cluster.requests(m.GetTimestamp)] == [b"", made.version]
 
 
-async def test_a_function_that_raised_has_told_its_session_what_it_was_given(cluster: Any, kv: kvclient.Kv) -> None:
+async def test_a_session_records_the_version_read_by_an_update_that_raised(cluster: Any, kv: kvclient.Kv) -> None:
     made = await kv.put("stock", 0, consistency="strong")
     mine = kv.session()
     with pytest.raises(ZeroDivisionError):
@@ -101,8 +101,8 @@ async def test_a_function_that_raised_has_told_its_session_what_it_was_given(clu
 
 
 @pytest.mark.parametrize("version", [1, 2])
-async def test_a_session_succeeds_where_a_strong_read_would(make_cluster: Any, version: int) -> None:
-    """R49: at a node that knows no sessions, or that has gone."""
+async def test_a_session_read_falls_back_to_a_strong_read(make_cluster: Any, version: int) -> None:
+    """R49: this applies if the node does not support sessions, or if it fails."""
     cluster = make_cluster()
     for node in cluster.nodes:
         node.welcome_changes = {"version": version}
@@ -121,7 +121,7 @@ async def test_a_forgotten_key_is_read_strongly(cluster: Any, kv: kvclient.Kv) -
     assert [get.strong for get in cluster.requests(m.Get, m.SessionGet)] == [1]
 
 
-async def test_a_client_may_be_one_session(cluster: Any) -> None:
+async def test_a_client_with_session_consistency_is_one_session(cluster: Any) -> None:
     kv = await cluster.connect(consistency="session")
     await kv.put("k", 1)
     assert (await kv.get("k")).value == 1

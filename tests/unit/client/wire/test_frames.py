@@ -1,4 +1,4 @@
-"""The frame codec as an attacker sees it: every cut of the stream, every lie about a length, every costly byte."""
+"""The frame codec under untrusted input: arbitrary splits, false lengths and memory amplification."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ MESSAGES = st.lists(
 
 @given(MESSAGES, st.lists(st.integers(0, 5000), max_size=8))
 @settings(deadline=None)
-def test_messages_come_back_in_order_however_the_stream_is_cut(messages: list[m.Message], cuts: list[int]) -> None:
+def test_messages_decode_in_order_however_the_stream_is_split(messages: list[m.Message], cuts: list[int]) -> None:
     data = encode(messages, LIMIT)
     decoder = Decoder(LIMIT, READ)
     edges = [0, *sorted(min(cut, len(data)) for cut in cuts), len(data)]
@@ -72,7 +72,7 @@ def test_a_stream_is_decoded_byte_by_byte() -> None:
     assert got == [*MIXED, m.Status(8)]
 
 
-def test_trailing_bytes_wait_for_their_frame() -> None:
+def test_an_incomplete_frame_is_buffered_until_the_rest_arrives() -> None:
     decoder = Decoder(LIMIT, READ)
     data = encode([m.Status(1)], LIMIT) + encode([m.Status(2)], LIMIT)
     assert list(decoder.feed(data[:-1])) == [[m.Status(1)]]
@@ -81,13 +81,13 @@ def test_trailing_bytes_wait_for_their_frame() -> None:
     assert not decoder.is_mid_frame
 
 
-def test_an_answer_in_http_is_called_that_and_not_a_long_frame() -> None:
+def test_an_http_response_is_reported_as_http_and_not_as_an_oversized_frame() -> None:
     with pytest.raises(FrameError, match="it speaks HTTP, as the gateway does: give the address of a node"):
         list(Decoder(LIMIT, READ).feed(b"HTTP/1.1 400 Bad Request\r\n\r\n"))
 
 
 @pytest.mark.parametrize("at", range(1, 5))
-def test_an_oversize_frame_is_refused_by_its_length_before_it_is_buffered(at: int) -> None:
+def test_an_oversized_frame_is_rejected_by_its_length_before_buffering(at: int) -> None:
     decoder = Decoder(1000, READ)
     header = (1001).to_bytes(4, "big")
     with pytest.raises(FrameError, match="1001 bytes exceeds the limit of 1000"):  # noqa: PT012
@@ -133,7 +133,7 @@ def test_garbage_is_a_frame_error(name: str) -> None:
 
 @given(st.binary(max_size=2000))
 @settings(max_examples=300, deadline=None)
-def test_random_bytes_are_messages_or_a_frame_error_and_nothing_else(data: bytes) -> None:
+def test_random_bytes_yield_only_messages_or_a_frame_error(data: bytes) -> None:
     for stream in (data, framed(data)):
         try:
             batches = list(Decoder(LIMIT, READ).feed(stream))
@@ -169,7 +169,7 @@ AMPLIFIERS = {
 
 
 @pytest.mark.parametrize("name", AMPLIFIERS)
-def test_a_long_frame_of_many_little_things_is_refused_before_they_are_built(name: str) -> None:
+def test_a_frame_of_many_tiny_objects_is_rejected_before_they_are_allocated(name: str) -> None:
     data = framed(AMPLIFIERS[name])
     tracemalloc.start()
     try:
@@ -180,7 +180,7 @@ def test_a_long_frame_of_many_little_things_is_refused_before_they_are_built(nam
         tracemalloc.stop()
 
 
-def test_what_a_client_may_send_takes_at_most_some_twelve_times_its_bytes() -> None:
+def test_a_decoded_client_frame_takes_a_bounded_multiple_of_its_size() -> None:
     partitions = m.Scan(1, "s", "", [1 << 30] * 400_000, "", 1, 0)
     for data in (encode([partitions], LIMIT), encode([m.Ping(1)] * BATCH_MESSAGES_MAX, LIMIT)):
         tracemalloc.start()
@@ -192,19 +192,19 @@ def test_what_a_client_may_send_takes_at_most_some_twelve_times_its_bytes() -> N
 
 
 @pytest.mark.parametrize("rows", [20_000, 100_000])
-def test_the_largest_page_that_a_node_may_be_configured_to_send_passes(rows: int) -> None:
+def test_the_largest_configurable_page_is_accepted(rows: int) -> None:
     page = m.Page(1, [(f"k{row}", b"") for row in range(rows)], 1)
     assert decode(encode([page], LIMIT)) == [page]
 
 
-def test_many_messages_leave_in_frames_that_pass_the_receiver() -> None:
+def test_many_messages_are_split_into_frames_that_the_receiver_accepts() -> None:
     messages = [m.Status(number) for number in range(3 * BATCH_MESSAGES_MAX)]
     batches = list(Decoder(LIMIT, READ).feed(encode(messages, LIMIT)))
     assert [message for batch in batches for message in batch] == messages
     assert all(len(batch) <= BATCH_MESSAGES_MAX for batch in batches)
 
 
-def test_large_messages_leave_in_frames_of_their_own() -> None:
+def test_large_messages_get_their_own_frames() -> None:
     messages: list[m.Message] = [m.Digest(number, b"x" * 100_000) for number in range(10)]
     messages += [m.Digest(10, b"x" * 1_000_000), m.Status(11)]
     batches = list(Decoder(LIMIT, READ).feed(encode(messages, LIMIT)))
@@ -213,16 +213,16 @@ def test_large_messages_leave_in_frames_of_their_own() -> None:
 
 
 @pytest.mark.parametrize("count", [1, 15, 16, 17, 255, 256])
-def test_a_turn_is_one_frame(count: int) -> None:
+def test_a_small_batch_is_one_frame(count: int) -> None:
     assert list(Decoder(LIMIT, READ).feed(encode([m.Status(1)] * count, LIMIT))) == [[m.Status(1)] * count]
 
 
-def test_a_message_beyond_the_limit_is_refused_by_its_sender() -> None:
+def test_the_sender_rejects_a_message_over_the_limit() -> None:
     with pytest.raises(FrameError, match="exceeds the frame limit of 1000 bytes"):
         encode([m.Status(1), m.Digest(1, b"x" * 1000)], 1000)
 
 
-def test_what_the_sender_lets_through_the_receiver_lets_through() -> None:
+def test_the_receiver_accepts_every_size_that_the_sender_accepts() -> None:
     for size in range(970, 1000):
         try:
             data = encode([m.Digest(1, b"x" * size)], 1000)
@@ -239,7 +239,7 @@ def test_a_client_may_send_its_largest_value() -> None:
 
 
 @pytest.mark.parametrize("unpackable", [object(), 1 << 64, "\ud800"])
-def test_what_msgpack_cannot_say_is_the_callers_error_and_harms_no_later_message(unpackable: Any) -> None:
+def test_an_unencodable_message_raises_and_does_not_affect_later_ones(unpackable: Any) -> None:
     with pytest.raises((TypeError, ValueError, OverflowError)):
         encode([m.Status(unpackable)], LIMIT)
     assert decode(encode([m.Status(1)], LIMIT)) == [m.Status(1)]

@@ -1,4 +1,4 @@
-"""Every message kind has one shape; anything else is refused, whoever sends it."""
+"""Every message type has exactly one shape, and anything else is rejected."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ WRONG: tuple[Any, ...] = (None, True, 1.5, b"b", "s", 7, [1.5], {"a": 1})
 
 
 def sample(kind: type[m.Message]) -> list[Any]:
-    """Return a message of a kind as it travels: its number, then its fields."""
+    """Return a sample message of type `kind` in its wire form: its tag, then its fields."""
     types = get_type_hints(kind)
     fields = [SPECIAL.get((kind, name)) or SAMPLES[_plain(types[name])] for name in kind.__struct_fields__]
     return [kind.__struct_config__.tag, *fields]
@@ -51,14 +51,14 @@ def received(message: Any) -> Any:
 
 
 @pytest.mark.parametrize("kind", KINDS, ids=lambda kind: kind.__name__)
-def test_every_kind_crosses_the_wire_as_an_array_of_its_number_and_its_fields(kind: type[m.Message]) -> None:
+def test_every_message_is_encoded_as_an_array_of_its_tag_and_fields(kind: type[m.Message]) -> None:
     message = received(sample(kind))
     assert type(message) is kind
     assert encode([message], LIMIT)[4:] == msgpack.packb([sample(kind)])
 
 
 @pytest.mark.parametrize("kind", KINDS, ids=lambda kind: kind.__name__)
-def test_every_kind_refuses_a_missing_field_an_extra_field_and_each_mistyped_field(kind: type[m.Message]) -> None:
+def test_every_message_rejects_missing_extra_and_mistyped_fields(kind: type[m.Message]) -> None:
     good = sample(kind)
     bad = [good[:-1], [*good, 1], [*good, None]]
     for at in range(1, len(good)):
@@ -79,7 +79,7 @@ NOT_MESSAGES: tuple[Any, ...] = (
     None,
     7,
     "text",
-    b"\x0f\x01",  # two integers to whoever only iterates: STATUS
+    b"\x0f\x01",  # iterating over these bytes gives two integers, like a Status message
     {15: 1, 1: 2},
     [],
     [None],
@@ -93,12 +93,12 @@ NOT_MESSAGES: tuple[Any, ...] = (
 
 
 @pytest.mark.parametrize("message", NOT_MESSAGES, ids=repr)
-def test_what_is_not_a_message_is_refused(message: Any) -> None:
+def test_values_that_are_not_messages_are_rejected(message: Any) -> None:
     with pytest.raises(FrameError, match="wrong shape or does not belong here"):
         list(Decoder(LIMIT, READ).feed(framed([message])))
 
 
-def test_a_refusal_stays_short_however_large_the_message() -> None:
+def test_the_error_stays_short_however_large_the_message() -> None:
     for huge in (
         [b"x" * 500_000],
         [15, *[1] * 100_000],
@@ -116,7 +116,7 @@ FIELDS = st.integers(0, 99) | st.binary() | st.text() | st.none() | st.lists(st.
 
 @given(st.lists(FIELDS, max_size=12))
 @settings(deadline=None)
-def test_whatever_comes_is_a_message_or_a_frame_error(message: list[Any]) -> None:
+def test_any_input_yields_a_message_or_a_frame_error(message: list[Any]) -> None:
     try:
         ((got,),) = list(Decoder(LIMIT, READ).feed(framed([message])))
     except FrameError:
@@ -124,7 +124,7 @@ def test_whatever_comes_is_a_message_or_a_frame_error(message: list[Any]) -> Non
     assert encode([got], LIMIT) == framed([message])
 
 
-def test_lists_are_as_long_as_they_may_be_and_no_longer() -> None:
+def test_list_lengths_are_accepted_up_to_their_limit() -> None:
     for kind, head, count, field in (
         (m.ReadMany, (1, 1), m.READ_MANY_MAX, b"k"),
         (m.Hints, (1, 1), m.HINTS_MAX * m.RECORD_FIELDS, b""),
@@ -140,17 +140,17 @@ def test_lists_are_as_long_as_they_may_be_and_no_longer() -> None:
 HELLO: dict[str, Any] = {"protocol": 1, "cluster": "c", "role": "client"}
 
 
-def test_a_greeting_may_have_more_fields_than_this_version_knows() -> None:
+def test_hello_may_have_unknown_fields() -> None:
     check_fields("HELLO", {**HELLO, "colour": "blue"}, HELLO_FIELDS)
 
 
 @pytest.mark.parametrize("name", sorted(HELLO))
-def test_a_greeting_without_a_field_is_refused_with_its_name(name: str) -> None:
+def test_a_missing_hello_field_is_named_in_the_error(name: str) -> None:
     with pytest.raises(MessageError, match=f"HELLO lacks the field '{name}'"):
         check_fields("HELLO", {key: value for key, value in HELLO.items() if key != name}, HELLO_FIELDS)
 
 
 @pytest.mark.parametrize(("name", "value"), [("protocol", "1"), ("protocol", True), ("cluster", b"c"), ("role", None)])
-def test_a_mistyped_field_of_a_greeting_is_refused_with_name_value_and_type(name: str, value: Any) -> None:
+def test_a_mistyped_hello_field_is_reported_with_name_value_and_type(name: str, value: Any) -> None:
     with pytest.raises(MessageError, match=f"HELLO has {name} = .*, expected (int|str)"):
         check_fields("HELLO", {**HELLO, name: value}, HELLO_FIELDS)
