@@ -1,4 +1,4 @@
-"""Worlds whose set of nodes changes, and what their schedules need."""
+"""An in-process test cluster whose membership changes, and helpers for scripting such changes."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ from kvnode.core.membership import Candidate, Epoch
 from kvnode.core.ring import RingNode
 
 STREAMING = (m.CheckCommits, m.Records, m.PartitionStreamed)
-"""What an old owner sends to a new one."""
+"""The messages that an old replica streams to a new one."""
 
 
 class MembershipWorld(World):
-    """A world of some members, and one node more that waits.  No change goes on by itself before `end`."""
+    """A `World` with some members and one extra candidate node. A membership change completes only after `end`."""
 
     def __init__(self, members: int = 3, *, store: StoreConfig | None = None, limits: Limits | None = None) -> None:
         super().__init__(members + 1, store=store, limits=limits, members=members)
@@ -31,11 +31,11 @@ class MembershipWorld(World):
 
     @property
     def membership(self) -> Epoch:
-        """The latest ring that any node goes by."""
+        """The newest epoch that any node has adopted."""
         return max((host.node.view.membership for host in self.hosts), key=lambda epoch: epoch.number)
 
     def adopt(self, epoch: Epoch, *indexes: int) -> None:
-        """Let these nodes alone hear of a ring."""
+        """Deliver `epoch` to the given nodes only."""
         told = catch(self, m.Ring)
         for index in indexes:
             self.hosts[index].node.epochs.take(epoch)
@@ -43,37 +43,37 @@ class MembershipWorld(World):
         told.stop()
 
     def exchange(self, old: int, new: int, *indexes: int, is_dead: bool = False) -> None:
-        """Let these nodes hear that one is to take the place of another."""
+        """Deliver to the given nodes a joint ring in which node `new` replaces node `old`."""
         name, who = self.config.nodes[old].id, self.candidate(new)
         self.adopt(
             membership.begin_replace(self.membership, name, who, is_dead=is_dead, accepts_loss=is_dead), *indexes
         )
 
     def candidate(self, index: int) -> Candidate:
-        """Return what the others know of a node that waits."""
+        """Return node `index` as a candidate for joining."""
         node = self.config.nodes[index]
         node_id = self.hosts[index].node.identities.own.node_id
         return Candidate(RingNode(node.id, node.zone, node.weight, node_id), (node.host, node.port))
 
     def finish_change(self, *indexes: int) -> None:
-        """Let these nodes hear that the new owners, who have everything, go on alone."""
+        """Deliver to the given nodes the ring that completes the change. The new replicas must have all their data."""
         assert all(map(self.has_everything, self.joining_nodes)), "the new owners lack something"
         promised = max(host.node.repair.streaming.promised for host in self.hosts)
         self.adopt(membership.finish_change(self.membership, promised), *indexes)
 
     @property
     def joining_nodes(self) -> list[int]:
-        """Who is in the ring that comes, and not in the one that is."""
+        """The indexes of the nodes that are in the next ring but not in the current one."""
         before = self.membership.ring.nodes
         return [self.config.node_index(node.id) for node in self.membership.living if node not in before]
 
     def has_everything(self, index: int) -> bool:
-        """Return whether a node has been handed all that it is to own."""
+        """Return whether node `index` has received all partitions that it will replicate."""
         have, wanted = self.hosts[index].node.repair.streaming.progress()
         return have == wanted > 0
 
     def end(self) -> None:
-        """Let whoever drives the change end it, if it may."""
+        """Allow the node that drives the membership change to complete it, and run for three seconds."""
         self._progress.stop()
         self.run(3.0)
 
@@ -81,8 +81,10 @@ class MembershipWorld(World):
 def four(
     *, store: StoreConfig | None = None, limits: Limits | None = None
 ) -> tuple[MembershipWorld, int, int, int, int]:
-    """Return such a world and its nodes: the owners of "k", through the first of which "old" was written, and the one
-    that waits."""
+    """Return a world with four nodes, the three replicas of "k", and the candidate.
+
+    The value "old" has been written to "k" through the first replica.
+    """
     world = MembershipWorld(store=store, limits=limits)
     a, b, c = world.owners("k")
     put(world, b"old", a)
@@ -91,8 +93,9 @@ def four(
 
 
 def stall_before_activation(world: MembershipWorld, index: int, epoch: Epoch) -> None:
-    """Let a node hear of a ring in which it is new to something, and hold its disk before it has forgotten what it knew
-    of that."""
+    """Deliver a ring that gives node `index` new partitions, and stall its disk before it has deleted
+    their stale rows.
+    """
     world.hold_disk(index)
     world.adopt(epoch, index)
     while world.hosts[index].node.view.membership != epoch:
@@ -100,7 +103,7 @@ def stall_before_activation(world: MembershipWorld, index: int, epoch: Epoch) ->
 
 
 def hold_disk_when(world: World, index: int, is_time: Callable[[int, int, Any], bool]) -> None:
-    """Let a node's disk stand still as soon as `is_time` says so of a message that is sent."""
+    """Stall the disk of node `index` as soon as `is_time` returns true for a sent message."""
     before = world.on_post
 
     def post(source: int, target: int, message: Any) -> bool:
@@ -112,14 +115,14 @@ def hold_disk_when(world: World, index: int, is_time: Callable[[int, int, Any], 
 
 
 def step_disk(world: World, index: int) -> None:
-    """Let a disk that is held begin what waits, or end what it has begun."""
+    """Advance a stalled disk by one step: start the queued write, or complete the one in progress."""
     world.release_disk(index)
     world.hold_disk(index)
     world.run()
 
 
 def delay(world: World, delay_s: float, *sources: int) -> None:
-    """Let whatever some nodes send arrive later from now on."""
+    """Delay all further messages from the nodes `sources` by `delay_s` seconds."""
     before = world.on_post
 
     def post(source: int, target: int, message: Any) -> bool:
@@ -133,15 +136,15 @@ def delay(world: World, delay_s: float, *sources: int) -> None:
 
 
 def neighbour(world: World) -> str:
-    """Return another key of the partition of "k", which comes before it."""
+    """Return another key that is in the same partition as "k" and sorts before it."""
     return next(key for key in map(str, itertools.count()) if world.row_key(key)[:2] == world.row_key("k")[:2])
 
 
 def shows_nothing(call: Call) -> bool:
-    """Return whether a read tells that there is no such key, or nothing at all."""
+    """Return whether a read found no key, failed, or is still pending."""
     return not isinstance(call.reply, m.ItemReply) or call.value is None
 
 
 def shows(call: Call, value: bytes) -> bool:
-    """Return whether a strong read tells this value, or nothing at all."""
+    """Return whether a strong read returned `value`, failed, or is still pending."""
     return not isinstance(call.reply, m.ItemReply) or call.value == value

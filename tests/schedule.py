@@ -1,8 +1,9 @@
-"""Exact schedules over a `World`: messages caught on their way and poured back later, proposals that die with their
-coordinator; and scenarios that run twice, with their rule and without it.
+"""Helpers for exact message schedules in a `World`, and for scenarios that run with and without a protocol rule.
 
-A scenario states what must hold with `claim`.  Run without its rule, it must end in a broken claim or in an invariant
-violation: any other exception says that the scenario itself is wrong.
+Tests can intercept messages and release them later, or crash a coordinator in the middle of a proposal.
+
+A scenario asserts its property with `claim`. When a mutant disables the rule, the scenario must fail a claim or violate
+an invariant. Any other exception means that the scenario itself is wrong.
 """
 
 from __future__ import annotations
@@ -22,18 +23,18 @@ from kvnode.core.paxos.register import InvariantViolation
 
 
 class Broken(AssertionError):
-    """A claim of a scenario does not hold."""
+    """A scenario's claim does not hold."""
 
 
 def claim(holds: object, what: str) -> None:
-    """Raise Broken unless `holds`."""
+    """Raise Broken with the message `what` unless `holds` is true."""
     if not holds:
         raise Broken(what)
 
 
 @dataclass(frozen=True)
 class Case:
-    """One counterexample: the rules that exclude it, the scenario, and the mutant that switches the rule off."""
+    """A counterexample: the protocol rules that prevent it, its scenario, and the mutant that disables those rules."""
 
     rules: str
     scenario: Callable[[], None]
@@ -41,12 +42,12 @@ class Case:
 
     @property
     def name(self) -> str:
-        """A name for the test: the scenario's and the mutant's."""
+        """The test id, made of the names of the scenario and the mutant."""
         return f"{self.scenario.__name__}-{self.mutant.__name__}"
 
 
 def both_ways(cases: list[Case]) -> tuple[Callable[..., None], Callable[..., None]]:
-    """Return the two tests of a module's cases: each scenario holds, and breaks once its rule is switched off."""
+    """Return two parametrized tests for `cases`: each scenario passes normally, and fails under its mutant."""
     scenarios = {case.scenario.__name__: case.scenario for case in cases}
 
     @pytest.mark.parametrize("scenario", scenarios.values(), ids=scenarios)
@@ -65,7 +66,7 @@ def both_ways(cases: list[Case]) -> tuple[Callable[..., None], Callable[..., Non
 
 @dataclass
 class Caught:
-    """Messages taken off their links while `is_catching`; `pour` puts them back, in their order."""
+    """Intercepts matching messages while `is_catching` is true. `release` puts them back on their links, in order."""
 
     world: World
     kinds: frozenset[type[m.Message]]
@@ -75,7 +76,7 @@ class Caught:
     is_catching: bool = True
 
     def takes(self, source: int, target: int, message: Any) -> bool:
-        """Take a message if it is one to be caught."""
+        """Intercept a message if it matches, and return whether it did."""
         if not self.is_catching or (self.kinds and type(message) not in self.kinds):
             return False
         if self.source not in (None, source) or self.target not in (None, target):
@@ -84,11 +85,13 @@ class Caught:
         return True
 
     def stop(self) -> None:
-        """Let later messages pass; those caught stay caught."""
+        """Stop intercepting. Messages that were already intercepted stay withheld."""
         self.is_catching = False
 
     def release(self, *, target: int | None = None) -> None:
-        """Put what was caught (for `target`, if given) onto its links, and let later messages pass."""
+        """Put the intercepted messages (only those to `target`, if given) back on their links, and stop
+        intercepting.
+        """
         self.is_catching = False
         rest = []
         for message in self.messages:
@@ -100,7 +103,7 @@ class Caught:
 
 
 def catch(world: World, *kinds: type[m.Message], source: int | None = None, target: int | None = None) -> Caught:
-    """Catch messages of these kinds (none: all) from `source` to `target` (None: anybody) from now on."""
+    """Start intercepting messages of the given types from `source` to `target`. Omitted filters match everything."""
     caught = Caught(world, frozenset(kinds), source, target)
     before = world.on_post
     world.on_post = lambda a, b, message: not caught.takes(a, b, message) and before(a, b, message)
@@ -108,7 +111,7 @@ def catch(world: World, *kinds: type[m.Message], source: int | None = None, targ
 
 
 def watch(world: World, *kinds: type[m.Message]) -> list[tuple[int, int, Any]]:
-    """Return the list of the messages of these kinds, with source and target, that are sent from now on."""
+    """Return a list that records each further message of the given types as (source, target, message)."""
     sent: list[tuple[int, int, Any]] = []
     before = world.on_post
 
@@ -122,7 +125,9 @@ def watch(world: World, *kinds: type[m.Message]) -> list[tuple[int, int, Any]]:
 
 
 def propose_and_die(world: World, at: int, ask: Callable[[], Call]) -> Call:
-    """Let `ask` (a mutation at node `at`) be accepted by that node alone, whose process then ends and starts anew."""
+    """Call `start` to begin a mutation at node `at`, let only that node accept it, and then crash and
+    restart the node.
+    """
     accepts = catch(world, m.Accept, source=at)
     call = ask()
     world.run()
@@ -136,7 +141,9 @@ def propose_and_die(world: World, at: int, ask: Callable[[], Call]) -> Call:
 
 @contextmanager
 def isolated(world: World, *indexes: int) -> Iterator[None]:
-    """Within the block these nodes are cut off from all others; what is sent meanwhile is lost."""
+    """Partition the given nodes from all others for the duration of the block. Messages across the
+    partition are lost.
+    """
     pairs = [(one, other) for one in indexes for other in range(len(world.hosts)) if other not in indexes]
     for one, other in pairs:
         world.cut(one, other)
@@ -146,7 +153,9 @@ def isolated(world: World, *indexes: int) -> Iterator[None]:
 
 
 def trio(seed: int = 0, *, old: bytes | None = None) -> tuple[World, int, int, int]:
-    """Return a world of three nodes and the owners of "k", primary first, through which `old` was written."""
+    """Return a three-node world and the replicas of "k" in preference order. `old`, if given, is written through the
+    first.
+    """
     world = World(3, seed)
     a, b, c = world.owners("k")
     if old is not None:
@@ -156,23 +165,23 @@ def trio(seed: int = 0, *, old: bytes | None = None) -> tuple[World, int, int, i
 
 
 def put(world: World, value: bytes, at: int, key: str = "k", **options: Any) -> Call:
-    """Run a strong put to its end; it must be applied."""
+    """Run a strong put to completion, and assert that it was applied."""
     return applied(world, world.put(key, value, at, **options))
 
 
 def write(world: World, value: bytes, at: int, key: str = "k", **options: Any) -> Call:
-    """Run an eventual write to its end; it must be applied."""
+    """Run an eventual write to completion, and assert that it was applied."""
     return applied(world, world.write(key, value, at, **options))
 
 
 def applied(world: World, call: Call) -> Call:
-    """Run until a call is answered, and return it; it must be applied."""
+    """Run until `call` has a reply, assert that it was applied, and return the call."""
     assert finished(world, call, 1.0).kind is m.Applied, call.reply
     return call
 
 
 def restart_all(world: World) -> None:
-    """Let every node lose power at once, and start again."""
+    """Crash all nodes at once, as in a power failure, and restart them."""
     for index in range(len(world.hosts)):
         world.crash(index)
     for index in range(len(world.hosts)):
@@ -180,7 +189,7 @@ def restart_all(world: World) -> None:
 
 
 def finished(world: World, call: Call, within_s: float = 8.0) -> Call:
-    """Run until a call is answered, and return it."""
+    """Run until `call` has a reply, for at most `within_s` simulated seconds, and return the call."""
     world.run()
     if call.reply is None:
         world.run(within_s)
@@ -189,13 +198,13 @@ def finished(world: World, call: Call, within_s: float = 8.0) -> Call:
 
 
 def settle(world: World, elapsed_s: float = 0.2) -> None:
-    """Let the marks and repairs that are owed arrive."""
+    """Run until pending commit notifications and repairs have arrived, and check the invariants."""
     world.run(elapsed_s)
     world.invariants()
 
 
 def read_local(world: World, at: int, key: str = "k") -> bytes | None:
-    """Return what an eventual read of node `at` alone shows."""
+    """Return the value of an eventual read with R=1 at node `at`."""
     call = world.get(key, at, strong=False)
     world.run()
     return call.value

@@ -1,12 +1,12 @@
-"""A cluster in one process, on manual time and over links that a test cuts, holds and drains by hand.
+"""An in-process test cluster with a manual clock, and with links that a test can cut, hold and drain.
 
-The nodes are whole (`kvnode.node.Node` with all its rooms) but for sockets and disks: messages pass through the real
-codec and wait in a queue per directed link; rows go to `MemoryEngine`, so a crash loses what was not synced.
+The nodes are complete `kvnode.node.Node` objects except for sockets and disks. Messages pass through the real codec and
+wait in one queue per directed link. Rows are stored in a `MemoryEngine`, so a crash loses unsynced writes.
 
     world = World(3)
-    call = world.put("k", b"1")          # asks the key's primary
-    world.run()                          # until nothing moves
-    assert call.kind == APPLIED
+    call = world.put("k", b"1")          # sent to the key's first replica
+    world.run()                          # until no work is left
+    assert call.kind is m.Applied
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ _sequences = itertools.count(1)
 
 
 def unpack(packed: bytes) -> Any:
-    """Return one message as its receiver has it."""
+    """Decode one packed message, as its receiver would."""
     return _read(b"\x91" + packed)[0]
 
 
@@ -50,7 +50,7 @@ def received(message: m.Message) -> Any:
 
 
 class WorldLink:
-    """The link on which one node's replies or requests leave for another."""
+    """A directed in-memory link from one node to another."""
 
     def __init__(self, world: World, source: int, target: int) -> None:
         self.world = world
@@ -61,7 +61,7 @@ class WorldLink:
         self.is_open = True
 
     def send(self, message: Any) -> bool:
-        """Queue a message, unless the connection has ended since: nothing goes over to a later one."""
+        """Queue a message, unless this link's connection has closed. A message never moves to a later connection."""
         is_open = self.connection == self.world.connection(self.source, self.index)
         return is_open and self.world.post(self.source, self.index, message)
 
@@ -70,7 +70,7 @@ class WorldLink:
 
 @dataclass(eq=False)
 class Call:
-    """A client's request and, once it is there, its answer."""
+    """A client request and, once it has arrived, its reply. Also serves as the client's link."""
 
     number: int
     reply: Any = None
@@ -101,12 +101,12 @@ class Call:
 
     @property
     def refusal(self) -> tuple[str, str, int]:
-        """Code, outcome, and whether that holds for every attempt."""
+        """The error code, the outcome, and whether the outcome is final for all attempts."""
         return self.reply.code, self.reply.outcome, self.reply.is_final
 
     @property
     def value(self) -> bytes | None:
-        """What a get or a conflict shows, without its tag; None if the key is absent."""
+        """The value in a get or conflict reply, without its content tag; None if the key is absent."""
         assert self.reply is not None
         assert isinstance(self.reply, m.ItemReply | m.Conflict), self.reply
         content = body_content(self.reply.body)
@@ -130,7 +130,7 @@ class _Host:
 
 
 class World:
-    """N nodes that own every key, unless some of them have still to be let in."""
+    """A cluster of `nodes` nodes in one process, with up to three replicas per key by default."""
 
     def __init__(
         self,
@@ -142,8 +142,11 @@ class World:
         merging: tuple[str, ...] = (),
         members: int = 0,
     ):
-        """`merging`: types of which there is a store of that name, too.  `members`: how many of the nodes are in the
-        first ring; 0: all."""
+        """Start and connect the nodes.
+
+        `merging` lists CRDT types; each gets a store with the same name. `members` is the number of nodes in the
+        initial ring, or 0 for all.
+        """
         base = local(nodes)
         stores = {"default": store or StoreConfig("default", replicas=min(3, nodes))}
         stores |= {name: StoreConfig(name, type=name, replicas=min(3, nodes)) for name in merging}
@@ -165,7 +168,7 @@ class World:
         self.disk_delays_s: dict[int, float] = {}
         self.cut_links: set[tuple[int, int]] = set()
         self.on_post: Callable[[int, int, Any], bool] = lambda source, target, message: True
-        """Sees every message before it is queued; False drops it."""
+        """Called for every message before it is queued. Returning False drops the message."""
         self._calls = itertools.count(1)
         self.hosts = [self._start(index, MemoryDisk(), 1) for index in range(nodes)]
         for index in range(nodes):
@@ -173,13 +176,13 @@ class World:
         self.run()
 
     def _ring_of(self, members: int) -> Epoch:
-        """Return the first ring as it is for the first so many nodes."""
+        """Return the initial epoch with only the first `members` nodes."""
         first = initial_epoch(self.config)
         nodes = tuple(node._replace(node_id=_id_of(at)) for at, node in enumerate(first.ring.nodes[:members]))
         addresses = {node.id: first.addresses[node.id] for node in nodes}
         return first._replace(ring=first.ring._replace(nodes=nodes), addresses=addresses)
 
-    # -- lives
+    # -- node lifecycle
 
     def _start(self, index: int, disk: MemoryDisk, incarnation: int, offset_ms: int = 0) -> _Host:
         clock, timers = WorldClock(self.scheduler), WorldTimers(self.scheduler)
@@ -198,7 +201,7 @@ class World:
         return host
 
     def set_clock(self, index: int, offset_ms: int) -> None:
-        """Set a node's wall clock, and let it go by that, as if it had nobody to ask."""
+        """Set the offset of a node's wall clock, and make the node follow it as if it were a single-node cluster."""
         host = self.hosts[index]
         host.clock.offset_ms = offset_ms
         clock = host.node.clock
@@ -227,7 +230,9 @@ class World:
         self.hosts[source].node.peers.on_up(target, link)
 
     def crash(self, index: int, *, keep_unsynced: int = 0) -> None:
-        """Kill a node: what was not synced is lost, what was on its way is lost, the others notice."""
+        """Crash a node. Its unsynced writes and the messages in flight are lost, and the other nodes see the links
+        close.
+        """
         host = self.hosts[index]
         host.is_up = False
         host.timers.is_dead = True
@@ -241,14 +246,16 @@ class World:
                 lose(remote.node, index)
 
     def restart(self, index: int, *, offset_ms: int = 0) -> None:
-        """Start a crashed node again from its disk, as its next incarnation."""
+        """Restart a crashed node from its disk, as its next incarnation."""
         old = self.hosts[index]
         self.hosts[index] = self._start(index, old.engine.disk, old.incarnation + 1, offset_ms)
         self._join(index)
         self.run()
 
     def cut(self, one: int, other: int) -> None:
-        """Cut the links between two nodes, both ways; what was on them is lost, and both notice."""
+        """Cut the links between two nodes in both directions. Messages in flight are lost, and both nodes see the links
+        close.
+        """
         self._disconnect(one, other)
         for source, target in ((one, other), (other, one)):
             self.cut_links.add((source, target))
@@ -257,14 +264,14 @@ class World:
                 lose(self.hosts[source].node, target)
 
     def reconnect(self, one: int, other: int) -> None:
-        """Connect two nodes again."""
+        """Reconnect two nodes after `cut`."""
         for source, target in ((one, other), (other, one)):
             self.cut_links.discard((source, target))
         for source, target in ((one, other), (other, one)):
             self._connect(source, target)
 
     def connection(self, one: int, other: int) -> int:
-        """Return the number of the connection between two nodes: the next one is another."""
+        """Return the sequence number of the current connection between two nodes. It increases with each disconnect."""
         return self._connections.get((min(one, other), max(one, other)), 0)
 
     def _disconnect(self, one: int, other: int) -> None:
@@ -273,15 +280,15 @@ class World:
     # -- disks
 
     def hold_disk(self, index: int) -> None:
-        """Let every write of a node wait, unsynced, until `release_disk`; a crash loses it."""
+        """Stall a node's disk until `release_disk`. A crash loses the stalled writes."""
         self.held_disks.setdefault(index, [])
 
     def slow_disk(self, index: int, delay_s: float) -> None:
-        """Let every step of a node's disk take so long from now on."""
+        """Make each further disk operation of a node take `delay_s` seconds."""
         self.disk_delays_s[index] = delay_s
 
     def release_disk(self, index: int) -> None:
-        """Let a node's disk go on."""
+        """Resume a disk that `hold_disk` stalled."""
         for then in self.held_disks.pop(index, []):
             then()
 
@@ -295,7 +302,7 @@ class World:
         return True
 
     def hold(self, source: int, target: int) -> None:
-        """Let messages of a directed link wait until `release`."""
+        """Delay the messages on a directed link until `release`."""
         self.held.add((source, target))
 
     def release(self, source: int, target: int) -> None:
@@ -303,7 +310,9 @@ class World:
 
     @contextmanager
     def silenced(self, *indexes: int) -> Iterator[None]:
-        """Within the block nothing from or to these nodes is delivered; it is afterwards (a paused process)."""
+        """Delay all messages from or to the given nodes until the end of the block, as if their
+        processes were paused.
+        """
         pairs = {(a, b) for a in range(len(self.hosts)) for b in range(len(self.hosts)) if a in indexes or b in indexes}
         before = set(self.held)
         self.held |= pairs
@@ -311,7 +320,7 @@ class World:
         self.held = before
 
     def deliver(self, source: int, target: int) -> Any:
-        """Deliver the oldest message of a directed link, held or not; None if there is none."""
+        """Deliver and return the oldest message on a directed link, even a held one. Return None if there is none."""
         queue = self.queues.get((source, target))
         if not queue:
             return None
@@ -328,7 +337,9 @@ class World:
         return True
 
     def run(self, elapsed_s: float = 0.0) -> None:
-        """Deliver and run until nothing moves, then let `elapsed_s` pass with all that falls due in it."""
+        """Deliver messages and run callbacks until none is left, then advance time by `elapsed_s`, running timers as
+        they fall due.
+        """
         end_s = self.scheduler.now_s + elapsed_s
         while True:
             while self.scheduler.turn() or self._deliver_any():
@@ -339,10 +350,10 @@ class World:
             self.scheduler.now_s = max(self.scheduler.now_s, due[0])
         self.scheduler.now_s = end_s
 
-    # -- what tests look at
+    # -- inspection
 
     def owners(self, key: str) -> tuple[int, ...]:
-        """Return a key's owners, primary first."""
+        """Return the indexes of a key's replicas, in preference order."""
         return self.hosts[0].node.view.of(name_of(key)).owners
 
     def row_key(self, key: str) -> bytes:
@@ -355,7 +366,7 @@ class World:
         return self.hosts[index].clock.wall_ms()
 
     def invariants(self) -> None:
-        """Check every register of every node."""
+        """Check the invariants of every cached register on every running node."""
         for host in self.hosts:
             if host.is_up:
                 for register in host.node.registers._cache.values():
@@ -364,17 +375,17 @@ class World:
     # -- requests
 
     def request(self, index: int, kind: type[m.Message], *fields: Any) -> Call:
-        """Send a client's request to a node."""
+        """Send a client request to node `index`, and return its `Call`."""
         call = Call(next(self._calls))
         self.hosts[index].node.on_batch(call, [received(kind(call.number, *fields))])
         return call
 
     def put(self, key: str, value: bytes, at: int | None = None, **options: Any) -> Call:
-        """A strong put; options as of `mutate`."""
+        """Send a strong put. `options` are those of `mutate`."""
         return self.mutate(key, m.PUT, b"\0" + value, at, **options)
 
     def delete(self, key: str, at: int | None = None, **options: Any) -> Call:
-        """A strong delete."""
+        """Send a strong delete."""
         return self.mutate(key, m.DELETE, b"", at, **options)
 
     def mutate(
@@ -416,8 +427,10 @@ class World:
         timeout_ms: int = 5000,
         issued_at_ms: int | None = None,
     ) -> Call:
-        """A transaction over several keys, the decider first: of each a value, None (delete), or steps as TRANSACT has
-        them."""
+        """Send a multi-key transaction whose primary is the first key of `steps`.
+
+        Each key maps to a value to put, None to delete, or a list of steps in the TRANSACT format.
+        """
         index = self.owners(next(iter(steps)))[0] if at is None else at
         issued = self.now_ms(index) if issued_at_ms is None else issued_at_ms
         number = next(_sequences) if sequence is None else sequence
@@ -443,13 +456,13 @@ class World:
         stamp: bytes = b"",
         timeout_ms: int = 5000,
     ) -> Call:
-        """An eventual put (or delete, if `value` is None)."""
+        """Send an eventual put, or an eventual delete if `value` is None."""
         index = self.owners(key)[0] if at is None else at
         content = b"" if value is None else b"\0" + value
         return self.request(index, m.Write, name_of(key), w, timeout_ms, content, ttl_ms, token, stamp)
 
     def read(self, key: str, at: int | None = None, **options: Any) -> bytes | None:
-        """Run a strong read to its end and return the value."""
+        """Run a strong read to completion, and return the value."""
         call = self.get(key, at, **options)
         self.run()
         if call.reply is None:
@@ -464,12 +477,14 @@ def _steps_of(wanted: Any) -> list[Any]:
 
 
 def put_over(etag: str, value: bytes) -> list[list[Any]]:
-    """Steps of a transaction: a put, if the ETag still stands; "": if there is no such key."""
+    """Return the transaction steps that put `value` if the key has this ETag, or if it is absent when `etag` is ""."""
     return [[m.PUT, m.CHECK_ETAG if etag else m.CHECK_ABSENT, etag, b"\0" + value, 0]]
 
 
 def keep(etag: str) -> list[list[Any]]:
-    """Steps of a transaction: only check."""
+    """Return the transaction steps that only check that the key has this ETag, or that it is absent when
+    `etag` is "".
+    """
     return [[m.KEEP, m.CHECK_ETAG if etag else m.CHECK_ABSENT, etag, b"", 0]]
 
 
@@ -478,7 +493,7 @@ def _id_of(index: int) -> int:
 
 
 def lose(node: Node, index: int) -> None:
-    """Let a node notice that another has gone."""
+    """Notify `node` that its link to node `index` has closed."""
     node.peers.on_lost(index)
     node.rpcs.on_lost(index)
 
@@ -492,7 +507,7 @@ def body(version: bytes, value: bytes) -> bytes:
 
 
 def raise_again(defect: Exception) -> None:
-    """Let no exception of a request pass for a failed request."""
+    """Re-raise an internal error, so that it fails the test instead of only the request."""
     raise defect
 
 

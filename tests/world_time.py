@@ -1,4 +1,4 @@
-"""The time of a world: one scheduler for all, and for each node the clocks and timers of one life."""
+"""Manual time for a `World`: one shared scheduler, and clocks and timers for each node incarnation."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from dataclasses import dataclass
 
 
 class Scheduler:
-    """Timers and turns of the whole world, on one clock that stands still unless told."""
+    """The callbacks and timers of all nodes, on a clock that advances only when the test advances it."""
 
     def __init__(self) -> None:
         self.now_s = 1000.0
@@ -27,7 +27,7 @@ class Scheduler:
         return timer
 
     def turn(self) -> bool:
-        """Run what is due now; False if nothing was."""
+        """Run one callback or timer that is due. Return False if there is none."""
         if self.soon:
             self.soon.popleft()()
             return True
@@ -49,7 +49,7 @@ class Timer:
 
 
 class WorldClock:
-    """One node's clocks: the world's time, plus an offset of the wall clock that a test may set."""
+    """One node's clocks: the scheduler's time, plus a wall-clock offset that a test may set."""
 
     def __init__(self, scheduler: Scheduler) -> None:
         self._scheduler = scheduler
@@ -66,7 +66,7 @@ class WorldClock:
 
 
 class WorldTimers:
-    """The timers of one life of a node: a crash ends all of them."""
+    """The timers of one node incarnation. A crash cancels all of them."""
 
     def __init__(self, scheduler: Scheduler) -> None:
         self._scheduler = scheduler

@@ -1,5 +1,5 @@
-"""Cluster: what a node knows of the others, and how it asks them.
+"""Cluster layer: this node's view of the other nodes, and RPC to them.
 
-Everything above stands on it: `view` says which nodes there are and where keys live, `peers` who of them is there,
-`conversations` is the one way to ask them.  It holds no copy of any key.
+`view` lists the nodes and maps keys to replicas, `peers` tracks which nodes are reachable, and `rpc` is the only way to
+send them a request and await the replies. This layer stores no keys.
 """

@@ -1,27 +1,25 @@
-"""The time that a node goes by: one for the whole cluster, which no single clock moves and which never goes back.
+"""Cluster time: a wall clock agreed by a majority of nodes, which never goes back and which no single clock can move.
 
-Decides: which time that is.  Leaves to others: what it is used for (R2-R5, R24, R63), and measuring the others' clocks.
+Deadlines, expiry and deduplication (R2-R5, R24, R63) need a time that does not go back: an operation whose outcome was
+discarded at noon must not look new again at ten. Wall clocks do go back when one that was ahead is corrected. A clock
+that is ahead also does lasting harm, because its promises and timestamps persist. The rules are:
 
-Deadlines, expiry and what is remembered of operations (R24) need a time that does not go back: an outcome that was
-forgotten at noon must not look as if it were still to come at ten.  Wall clocks do go back, when one that was ahead is
-set right.  And a clock that is ahead does harm that outlasts the mistake, for promises and stamps stay.  So:
+- **The majority wins.** A node follows its own wall clock while that is close to the clocks of a majority of the nodes,
+  itself included. If a majority is far from it, the node uses the median of all clocks.
+- **A forward jump is followed only once other nodes confirm it.** A jump is detected immediately by comparison with the
+  monotonic clock. Until it is confirmed, the node extrapolates from the time before the jump. If no other node is
+  reachable it keeps doing so, because being behind is harmless and being ahead is not.
+- **Time never falls below the majority time**, the latest time that a majority of clocks has reached. If those clocks
+  are set back, time continues from there at `_PACE` times real speed until they catch up. Nodes exchange the majority
+  time in heartbeats and store it on disk, so it also binds nodes that were down, and survives restarts. A node whose
+  clock alone was ahead has not advanced the majority time, and goes back immediately.
+- **Without a majority, the earliest clock wins**, but never one before the majority time. With one of three nodes down
+  the other two must still agree, or each rejects the other's ballots; and a promise made at a time far ahead blocks its
+  key until that time.
 
-- **A majority decides.**  The node follows its machine's wall clock while that is near the clocks of a majority of the
-  nodes, its own among them; if a majority is elsewhere, it goes by the middle one of all.
-- **A leap is not followed until it is borne out.**  It shows at once, for the monotonic clock does not make it; until
-  the others have been heard the node goes on from the time before, by the monotonic clock.  With every other node out
-  of reach it keeps the time that it has: behind is harmless, ahead is not.
-- **What a majority has shown stands.**  If their clocks are set back, time goes on from where it was, `_PACE` times as
-  fast, until the clocks have caught up.  Nodes tell each other of that time in heartbeats and keep it on disk, so it
-  holds for those that were away, and over restarts.  A node whose clock was ahead alone has shown it to nobody who
-  agreed, and is back at once.
-- **Where no majority can be heard, and clocks differ, the earliest is right**, but never before what a majority has
-  shown.  With one of three nodes down the other two must agree all the same, or each refuses what the other promises;
-  and what was promised at a time far ahead stands in the way until then.
-
-Invariant: the monotonic clock is read before the wall clock.  Whatever stops the process between the two readings then
-looks like a leap that is over with the next reading; the other way round the wall clock would be taken for late, and
-when it is right again for leapt.
+Invariant: the monotonic clock is read before the wall clock. A process pause between the two readings then looks like a
+forward jump that ends with the next reading. In the opposite order, the wall clock would first look late, and then look
+as if it had jumped.
 """
 
 from __future__ import annotations
@@ -34,17 +32,23 @@ from typing import Final
 from kvnode.runtime import Clock
 
 _PACE: Final = 0.9
-"""Of real time, while clocks that were ahead catch up: two hours take twenty, and nobody's timeout or ttl is longer by
-more than a ninth."""
+"""Speed of cluster time relative to real time while clocks that were set back catch up. A two-hour correction takes
+twenty hours, and timeouts and TTLs grow by at most a ninth.
+"""
 
 _log: Final = logging.getLogger("kvnode")
 
 
 class ClusterClock:
-    """A `Clock` over the machine's, which is read once per call while nothing is wrong."""
+    """A `Clock` that returns cluster time: the machine's wall clock, guarded against jumps and skew.
+
+    In the normal case each call reads the machine's clock once.
+    """
 
     def __init__(self, clock: Clock, offset_ms_max: int, shown_ms: int = 0) -> None:
-        """`shown_ms`: the time that a majority had shown in an earlier life of this node, from its disk."""
+        """Wrap the machine's `clock`. `majority_time_ms` is the majority time stored on disk before the
+        last restart.
+        """
         self._clock = clock
         self.monotonic_s = clock.monotonic_s
         self._leap_ms_max = offset_ms_max
@@ -52,38 +56,45 @@ class ClusterClock:
         self._anchor_s = clock.monotonic_s()
         self._anchor_ms = float(clock.wall_ms())
         self._follows = True
-        """False: the time goes on from the anchor by the monotonic clock, whatever the wall clock says."""
+        """If false, the wall clock is ignored and time is extrapolated from the anchor with the monotonic clock."""
         self._shown_s, self._majority_ms = self._anchor_s, float(shown_ms)
         self._from_ms = self._until_ms = 0
-        """Between these the wall clock is the time, without another thought."""
+        """Fast path: a wall clock reading in this range is returned without further checks."""
         self.ahead_ms = 0
-        """How far time is ahead of the clocks because they were set back; 0: it is what they say."""
+        """How far cluster time is ahead of the wall clocks because they were set back; 0 if it is not ahead."""
 
     def wall_ms(self) -> int:
-        """Return the time that this node goes by."""
+        """Return the cluster time in milliseconds since the Unix epoch."""
         now_ms = self._clock.wall_ms()
         if self._from_ms <= now_ms < self._until_ms:
             return now_ms
         return self._evaluate()
 
     def machine_ms(self) -> int:
-        """Return the machine's wall clock, whatever is thought of it: what the others compare theirs with."""
+        """Return the machine's uncorrected wall clock, which other nodes compare with their own."""
         return self._clock.wall_ms()
 
     def majority_time_ms(self) -> int:
-        """Return the latest time that a majority is known to have shown: for the other nodes, and for the disk."""
+        """Return the latest time that a majority of clocks is known to have reached. It is sent to peers and stored on
+        disk.
+        """
         return int(self._shown_at(self._clock.monotonic_s()))
 
     def learn(self, shown_ms: int) -> None:
-        """Take what another node knows that a majority has shown."""
+        """Advance the majority time to the value that another node reports, if that is later."""
         now_s = self._clock.monotonic_s()
         if shown_ms > self._shown_at(now_s):
             self._shown_s, self._majority_ms = now_s, float(shown_ms)
             self._from_ms = self._until_ms = 0
 
     def on_offsets(self, offsets_ms: Sequence[tuple[int, int]], nodes: int) -> None:
-        """Take how far the other machines are ahead of this node's time, each with its error, of `nodes` in all, and
-        go by what a majority says, if there is one."""
+        """Adjust cluster time to the majority of the measured clocks, or to the earliest clock if there is no majority.
+
+        Args:
+            offsets_ms: For each reachable node, how far its clock is ahead of this node's time, and the measurement
+                error.
+            nodes: The total number of nodes, including this one.
+        """
         now_s = self._clock.monotonic_s()
         now_ms = self.wall_ms()
         own_ms = self._clock.wall_ms() - now_ms
@@ -110,8 +121,11 @@ class ClusterClock:
         self._evaluate()
 
     def _go_by_the_earliest(self, earliest_ms: int) -> None:
-        """Take the clock that is so far ahead of this node's time, if it is clearly behind, and a majority was ever
-        heard: what that has shown is a floor, without which a clock that has no battery would lead back to 1970."""
+        """Switch to the earliest clock, whose offset from this node's time is `earliest_ms`, if it is clearly behind.
+
+        Requires a known majority time as a lower bound. Without one, a clock that has no battery would lead back to
+        1970.
+        """
         now_s, now_ms = self._clock.monotonic_s(), self.wall_ms()
         if earliest_ms < -self._near_ms and self._majority_ms and self._shown_at(now_s) < now_ms - 2 * self._near_ms:
             _log.warning(
@@ -123,7 +137,7 @@ class ClusterClock:
             self._evaluate()
 
     def _evaluate(self) -> int:
-        """Follow the wall clock unless it has leapt, and never fall behind what a majority has shown."""
+        """Return the cluster time: the wall clock unless it has jumped, and never less than the majority time."""
         now_s = self._clock.monotonic_s()
         now_ms = self._clock.wall_ms()
         expected_ms = self._expected_ms(now_s)

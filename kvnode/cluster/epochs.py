@@ -1,10 +1,9 @@
-"""From one ring to the next: how a node comes by a later one, and what it does with it.
+"""Epoch transitions: how a node learns of a newer ring, stores it, adopts it and passes it on.
 
-Decides: that a ring is used only once it is durable, that rings follow each other upwards, and who is told.  Leaves to
-others: which ring follows (`repair.ring_change`), and what each room makes of it (`node`).
-
-Only a ring that is chosen is ever used or passed on.  A node hears of it from the row under which it was decided, or
-from whoever has it already: at once, or when heartbeats tell that the two go by different ones.  It may leave out some.
+A ring is used only once it is durable, and ring numbers only increase. Only a ring that Paxos has chosen is used or
+passed on. A node learns of it from the row in which it was chosen, or from a node that has it: immediately, or when
+heartbeats reveal that the two have different epochs. A node may skip epochs. `rebalance.reconfiguration` proposes new
+rings.
 """
 
 from __future__ import annotations
@@ -29,18 +28,18 @@ _log: Final = logging.getLogger("kvnode")
 
 
 def load_epoch(engine: Engine) -> Epoch | None:
-    """Return the epoch that a node went by when it ended; None: the first."""
+    """Return the epoch stored on disk, or None if the node has never left the initial epoch."""
     packed = engine.load_meta(_META)
     return unpack(packed) if packed else None
 
 
 def parse_decision(body: bytes) -> Epoch:
-    """Return the ring that the record of a decision holds (R39)."""
+    """Return the epoch stored in the body of a ring-change record (R39)."""
     return unpack(body_content(body)[1:])
 
 
 class Epochs:
-    """The rings of one node."""
+    """Moves one node to newer rings as it learns of them."""
 
     def __init__(self, peers: Peers, engine: Engine, own: ProcessIdentity) -> None:
         self._peers = peers
@@ -48,17 +47,19 @@ class Epochs:
         self._engine = engine
         self._own = own
         self._latest = self._view.epoch
-        """On disk, or on its way there."""
+        """Number of the newest epoch that is on disk or being written."""
         self.on_nodes: Callable[[], None] = lambda: None
-        """Called as soon as the view goes by another ring."""
+        """Called as soon as the view has adopted a new ring."""
         self.enter: Callable[[Callable[[], None]], None] = lambda then: then()
-        """Calls back once this node may take part in it."""
+        """Prepares this node for the new ring, and calls its argument once the node may take part."""
         self.on_epoch: Callable[[], None] = lambda: None
-        """Called then."""
+        """Called once this node may take part in the new ring."""
 
     def on_ring(self, link: Link, message: m.Ring) -> None:
-        """Another node has another ring: take a later one, and answer an earlier one with this.  Raises
-        MessageError."""
+        """Handle another node's ring: adopt it if it is newer, and reply with the local ring if it is older.
+
+        Raises MessageError if the ring is malformed.
+        """
         try:
             epoch = unpack(message.ring)
         except ValueError as error:
@@ -69,20 +70,24 @@ class Epochs:
             self.take(epoch)
 
     def _concerns(self, epoch: Epoch) -> bool:
-        """Return whether a ring is of this node's cluster: two that share a name and a port by accident must leave each
-        other alone."""
+        """Return whether `epoch` belongs to this node's cluster.
+
+        Two clusters that share a name and a port by accident must not affect each other.
+        """
         named = epoch.member(self._own.name)
         if named is not None:
             return named.node_id in (0, self._own.node_id)
         return self._own.node_id in epoch.former or self._view.membership.member(self._own.name) is not None
 
     def on_change(self, key: bytes, before: KeyState, after: KeyState) -> None:
-        """A key has changed: perhaps it is decided there which ring follows (R39)."""
+        """Adopt the next ring if the changed key is a ring key with a committed value (R39)."""
         if key.startswith(RING_PREFIX) and after.committed_ballot and not after.committed.is_tombstone:
             self.take(parse_decision(after.committed.body))
 
     def take(self, epoch: Epoch) -> None:
-        """Go by a ring that is chosen, once it is on disk, and pass it on."""
+        """Send a chosen epoch to the other nodes, store it, and adopt it once it is durable. An old
+        epoch is ignored.
+        """
         if epoch.number <= self._latest:
             return
         self._latest = epoch.number
@@ -102,5 +107,5 @@ class Epochs:
         self.enter(self.on_epoch)
 
     def send_ring(self, link: Link) -> None:
-        """Send the present ring to a node that goes by another: whoever has the earlier one gets the later."""
+        """Send the current ring to a node with a different epoch, so that the node that is behind catches up."""
         link.send(m.Ring(self._view.membership.pack()))

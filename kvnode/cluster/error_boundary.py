@@ -1,20 +1,20 @@
-"""Who pays for an exception that nobody foresaw: the request that it was raised for, or this node.
+"""Error boundary: determine whether an unexpected exception fails one request or stops the node.
 
-Decides: that what a client sends can fail its own request only, with one traceback in the log for each kind; and that
-the node ends where its own state is in doubt.  Leaves to others: the outcome that the client is told (R21): each
-`Accountable` knows whether it has sent anything.
+Client input can fail only its own request. The traceback is logged once for each kind of error. The request's
+`ErrorOwner` reports the outcome to the client (R21), because it knows whether anything was sent. The node stops if its
+own state may be corrupt. See docs/decisions/0007 for the reasoning.
 
-Why the line is where it is: docs/decisions/0007.
+Exceptions are caught only at the entry points of request work, each of which names the owner: admission
+(`coordinator.admission`), the resumption of an RPC (`rpc`), the start of a queued slow request
+(`coordinator.slow_requests`, `coordinator.scan`), and the deadline check (`coordinator.strong.rounds`).
 
-Work for a request begins in a few places, and each of them says whose it is: where the request is let in
-(`coordinator.admission`), where a conversation hears what it has waited for (`conversations`), where a question has its
-turn (`coordinator.questions`, `scan`), and where deadlines are swept (`strong`).  Behind them nothing is caught.
+These exceptions still stop the node:
 
-What ends the node all the same:
-- a broken invariant (InvariantViolation, AssertionError) and damaged or failing storage (R45-R47);
-- whatever passes through a room that keeps this node's copies (`_COPIES`): one of them may be half changed;
-- whatever is raised for a message of another node, or for work that no client asked for.  A peer runs the same code,
-  and what it sends changes copies.  (A malformed message is foreseen: MessageError ends its link.)
+- a broken invariant (InvariantViolation, AssertionError), and damaged or failing storage (R45-R47);
+- any exception that passes through a module that holds replica state (`_COPIES`), which may be half modified;
+- any exception raised while handling another node's message, or in work that no client requested. Peers run the same
+  code, and their messages modify replica state. (A malformed message is an expected error: MessageError closes its
+  link.)
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from kvnode.core.paxos.register import InvariantViolation
 from kvnode.storage.errors import StorageError
 
 _FATAL: Final = (InvariantViolation, StorageError, AssertionError, MessageError)
-"""Never a request's own: MessageError is for the link."""
+"""Exceptions that are always re-raised. MessageError then closes the link; the others stop the node."""
 _COPIES: Final = (
     "kvnode.core.model.hlc",
     "kvnode.core.paxos.register",
@@ -37,40 +37,45 @@ _COPIES: Final = (
     "kvnode.replica.",
     "kvnode.storage.",
 )
-"""Modules whose state must be right for anything that this node says to be true."""
+"""Prefixes of the names of modules that hold replica state. An exception that passes through one stops the node."""
 _KINDS_MAX: Final = 256
-"""Tracebacks in the log of one life of a node."""
+"""Maximum number of distinct tracebacks that one process logs."""
 _TEXT: Final = "a request failed by a defect of this program, and the node goes on (said once for each kind)"
 
 _log: Final = logging.getLogger("kvnode")
 
 
 class ErrorOwner(Protocol):
-    """Somebody who works for a client, and can tell it that this has failed."""
+    """An object that works on a client's request and can report its failure to the client."""
 
     def on_internal_error(self) -> None:
-        """Answer truthfully, not applied or unknown, and forget the work.  What this raises ends the node."""
+        """Fail the request with the correct outcome (not applied, or unknown) and abandon the work.
+
+        An exception raised here stops the node.
+        """
 
 
 class ErrorBoundary:
-    """The exceptions of one node that nobody foresaw."""
+    """Confines an unexpected exception to the request that caused it, where that is safe."""
 
     def __init__(self) -> None:
         self.count = 0
-        """Requests that failed so."""
+        """Number of requests that have failed with an internal error."""
         self.on_internal_error: Callable[[Exception], None] = lambda defect: None
-        """Sees each of them first; a test that raises it again misses none."""
+        """Called first for each confined exception. Tests re-raise here, so that no error goes unnoticed."""
         self._kinds: set[tuple[type, str, int]] = set()
 
     def run(self, owner: ErrorOwner, work: Callable[[], object]) -> None:
-        """Do some work of `owner`; if it raises, `owner` fails and nobody else."""
+        """Call `work`. If it raises, only `owner` fails, unless the exception is fatal."""
         try:
             work()
         except Exception as defect:
             self.take(defect, owner)
 
     def take(self, defect: Exception, owner: object) -> None:
-        """Let `owner` fail for what its work has raised, or raise it again: then it ends the node, or the link."""
+        """Fail `owner` because its work raised `error`, or re-raise an error that must stop the node or
+        close the link.
+        """
         path = [(str(frame.f_globals.get("__name__")), line) for frame, line in walk_tb(defect.__traceback__)]
         is_ours = isinstance(defect, _FATAL) or any(module.startswith(_COPIES) for module, _ in path)
         on_defect = getattr(owner, "on_internal_error", None)

@@ -1,22 +1,25 @@
-"""The age of this node's data directory: a durable number that grows when the directory has changed (R1, R44).
+"""The generation of this node's data directory: a durable counter that grows when the directory changes (R1, R44).
 
-Decides: when it grows.  Leaves to others: telling the other nodes, and refusing a directory that is younger than what
-they have been told of it (`identities`).
+Other nodes remember the highest generation that this node has reported, and reject a directory with a lower one (see
+`identity`). This detects a directory that was restored from a backup or a machine snapshot.
 
-An incarnation finds a backup only if the node was started again after it was taken.  A copy that was taken while the
-process ran, or a snapshot of its machine, has the incarnation of now, and lacks what was promised and acknowledged
-since.  So the age grows with what must not be forgotten: every row that is put before an answer, every ceiling.
+The incarnation number detects a backup only if the node was restarted after the backup was taken. A copy taken while
+the process was running has the current incarnation, but lacks what was promised and acknowledged afterwards. The
+generation therefore grows with every write that must not be lost: each row written before a reply, and each promise
+ceiling.
 
-- The first row after a quiet second carries the next age in its own group: the row is not acknowledged before the age
-  is durable, and the other nodes hear of it with the acknowledgement.
-- While rows keep coming it grows once a second.
+- The first row after an idle second is written in the same group commit as the next generation. The row is not
+  acknowledged before that generation is durable, and the other nodes receive the generation with the acknowledgement.
+- Under continuous writes the generation grows once a second.
 
-What remains unnoticed is a backup after which the directory was changed for less than `PERIOD_S` (and a sweep, a sync,
-a message and the other node's sync), and a life that no node that is up was told of.
+A restore goes undetected if the directory changed for less than `PERIOD_S` after the backup (plus one tick, one sync,
+one message and the other node's sync), or if no running node was notified of the lost incarnation.
 
-It is not a time, though that is kept with it (`on_put`): a time stands still where clocks do.
+The generation is a counter and not a timestamp, because a timestamp stops advancing when the clocks do. The cluster
+time is stored alongside it (`on_put`).
 
-Invariant: `durable` is on disk, and is the only age that anybody is told: a crash never makes a directory look older.
+Invariant: `durable` is on disk, and it is the only generation reported to other nodes, so a crash never makes a
+directory look restored.
 """
 
 from __future__ import annotations
@@ -28,33 +31,37 @@ from kvnode.runtime import Clock
 from kvnode.storage.engine import Engine
 
 PERIOD_S: Final = 1.0
-"""The others write down each age that they are told: one small row a second for each node that is written to."""
+"""Minimum time between two increments. Other nodes store each reported generation, which costs them one small row per
+second for each node that is being written to.
+"""
 _META: Final = "age"
 
 
 class DirectoryGeneration:
-    """Counts, durably, the periods in which this node's directory was changed."""
+    """A durable counter of the periods in which this node's data directory was modified."""
 
     def __init__(self, engine: Engine, clock: Clock) -> None:
         stored = engine.load_meta(_META)
         self.found = int.from_bytes(stored, "big") if stored else 0
-        """The age of the directory when this process began."""
+        """The generation that was on disk when this process started."""
         self.durable = self.found
         self.is_noted = False
-        """True: something was put since the last age, and the next age is not due yet."""
+        """True if something was written since the last increment and the next increment is not due yet."""
         self.on_raised: Callable[[int], None] = lambda age: None
-        """Called with each new age once it is durable."""
+        """Called with each new generation once it is durable."""
         self.on_put: Callable[[], None] = lambda: None
-        """Called as each new age is put: puts what belongs into the same group."""
+        """Called when a new generation is written, so that related values can join the same group commit."""
         self.commit_s = 0.0
-        """How long the last age took to reach the disk."""
+        """Time in seconds that the last generation took to become durable."""
         self._engine = engine
         self._clock = clock
         self._put = self.found
         self._next_s = clock.monotonic_s()
 
     def note(self) -> None:
-        """Note that something is about to be put that must not be forgotten; needless while `is_noted`."""
+        """Record that a write which must not be lost is about to be made. The call may be skipped while `is_noted` is
+        true.
+        """
         now_s = self._clock.monotonic_s()
         if now_s >= self._next_s:
             self._raise(now_s)
@@ -62,7 +69,7 @@ class DirectoryGeneration:
             self.is_noted = True
 
     def tick(self, now_s: float) -> None:
-        """Let the age grow if it is due."""
+        """Increment the generation if there were writes and the period has elapsed."""
         if self.is_noted and now_s >= self._next_s:
             self._raise(now_s)
 

@@ -1,21 +1,21 @@
-"""Who is who: the identities of the cluster's nodes, and when a new one may serve.
+"""Node identities: detect clones, wiped directories and restored backups, and determine when a node may serve (R1).
 
-Decides: R1.  A node's name is bound to one id until it is replaced, and to incarnations that only rise; each node keeps
-the bindings of the others on disk and shows its own in every handshake.  That finds clones, emptied directories and old
-backups.  Each node also tells the others the age of its directory (`age`), and they keep the greatest they were told:
-that finds a backup of the present incarnation, and a machine that went back to a snapshot of itself.  Leaves to others:
-the data directory's own identity (`kvnode.storage.directory`), connections, and who is a member (`core.membership`).
+A node's name is bound to one node id until the node is replaced, and its incarnation number only increases. Each node
+stores the bindings of the others on disk, and presents its own identity in every handshake. Each node also reports the
+generation of its data directory (see `generation`), and the others store the highest one. That detects a backup of the
+current incarnation, or a machine that was rolled back to a snapshot.
 
-A node that the ring does not have is a *candidate*: it is turned away for now, keeps asking, and is remembered, so that
-somebody can let it in (R44).  So is one that comes under a known name with another id: its directory is new.
+A node that is not in the ring is a *candidate*. It is rejected but remembered, and keeps retrying, so that an operator
+can admit it (R44). A node that presents a known name with a different id has a new data directory, and is also a
+candidate.
 
-A WELCOME is sent only after the binding is durable.  So a node with a new directory counts the nodes that welcomed it,
-and serves once they are more than half of the others.  A node with a known directory first gives every other node the
-occasion to refuse it: it serves once each has welcomed it or could not be reached.
+WELCOME is sent only after the binding is durable. A node with a new directory serves once more than half of the other
+nodes have welcomed it. A node with an existing directory first gives every other node the chance to reject it: it
+serves once each has welcomed it or has been found unreachable.
 
-Ages travel over two links, the one that a node dialled and the one that it accepted, so they may be overtaken.  What is
-compared cannot be: the age that a process found when it began with what was told of earlier processes; and the age in
-a HELLO with those told over the links that its sender dialled before, one after the other.
+Generations travel over two links, the dialled one and the accepted one, so they can be reordered. Only values that
+cannot be reordered are compared: the generation that a process found at startup with those reported by earlier
+processes, and the generation in a HELLO with those reported over links that its sender dialled earlier.
 """
 
 from __future__ import annotations
@@ -35,27 +35,30 @@ from kvnode.storage.engine import Engine
 from kvnode.storage.errors import REPLACE_NODE_ADVICE
 
 CANDIDATE: Final = "candidate"
-"""Code of a refusal that holds until somebody lets the node in."""
+"""Rejection code for a node that an operator has not admitted yet."""
 _CANDIDATES_MAX: Final = 64
 _GONE_S: Final = 15.0
-"""Who wants to come in asks every few seconds."""
+"""A candidate is no longer listed after this long without a connection attempt. It retries every few seconds."""
 _KEEP_S: Final = 0.25
-"""Ages are written down together, that often at the most: with a sync for each, a second's ages of 32 nodes were 780
-syncs, and they grow with the square of the nodes."""
+"""Reported generations are written in one batch at most this often. One sync for each would grow with the square of the
+number of nodes.
+"""
 
 
 class ProcessIdentity(NamedTuple):
-    """Which process of which life of which node this is."""
+    """Identifies one process: the node's name and id, its incarnation (start count) and a random process number."""
 
     name: str
     node_id: int
     incarnation: int
     process: int
-    """Random per process: tells a reconnect from a clone with the same incarnation."""
+    """Random for each process. Distinguishes a reconnect from a clone with the same incarnation."""
 
 
 class Identities:
-    """The bindings that this node keeps, and how many nodes keep one of it."""
+    """Checks the identities of other nodes in handshakes, and tracks which of them have accepted this
+    node's identity.
+    """
 
     def __init__(
         self,
@@ -77,14 +80,14 @@ class Identities:
         self.is_new = is_new
         self._bindings: dict[str, ProcessIdentity] = {}
         self._durable: dict[str, ProcessIdentity] = {}
-        """What is on disk of them: a binding counts for nothing before (R1)."""
+        """The bindings that are on disk. A binding has no effect before it is durable (R1)."""
         self._ages: dict[str, int] = {}
-        """The greatest age of each node's directory that it was heard to have."""
+        """The highest directory generation that each node has reported."""
         self._candidates: dict[str, tuple[Candidate, float]] = {}
-        """Who runs and is no member, by name, and when it has asked last."""
+        """Non-members that have tried to connect, by name, each with the time of its last attempt."""
         self._now_s = 0.0
         self._unkept: set[str] = set()
-        """Nodes whose age is not written down yet."""
+        """Nodes whose latest generation has not been written to disk yet."""
         self._keep_s = 0.0
         self.on_epoch()
 
@@ -93,7 +96,9 @@ class Identities:
         return {self._view.names[index] for index in self._view.others}
 
     def on_epoch(self) -> None:
-        """Go by the ids that the ring names, and forget what was heard of whoever had the name before."""
+        """Bind each name to the node id in the current ring, and reset the generation of a name whose id
+        has changed.
+        """
         for name in sorted(self._others):
             if name not in self._ages:
                 self._ages[name] = int.from_bytes(self._engine.load_meta(_age_meta(name)) or b"", "big")
@@ -107,8 +112,10 @@ class Identities:
 
     @property
     def bound(self) -> dict[str, int]:
-        """The id to which each name is bound; this node's own is among them once it serves, for its directory may have
-        been emptied."""
+        """The node id bound to each name.
+
+        This node is included only once it may serve, because its directory may have been wiped.
+        """
         own = {self.own.name: self.own.node_id} if self.may_serve else {}
         return own | {name: each.node_id for name, each in self._bindings.items()}
 
@@ -116,8 +123,11 @@ class Identities:
 
     @property
     def may_serve(self) -> bool:
-        """True unless too few of the other nodes have bound this node's name to a new directory, or one of them may
-        still refuse a known one."""
+        """Whether this node is a member and enough other nodes have accepted its identity.
+
+        A new directory needs more than half of the other nodes. An existing directory needs each other node to have
+        accepted it or to be unreachable.
+        """
         if self._view.membership.member(self.own.name) is None:
             return False
         if self.is_new and self._others:
@@ -125,27 +135,27 @@ class Identities:
         return not self._untried
 
     def reset(self) -> None:
-        """Wait to be let in (again)."""
+        """Treat the directory as new, so that the node waits to be admitted and accepted again."""
         self.is_new = True
         self._bound_by.clear()
 
     def on_bound_by(self, name: str) -> None:
-        """Note that node `name` has durably bound this one: it sent a WELCOME."""
+        """Record that node `name` has sent WELCOME, and so has durably bound this node's identity."""
         self._bound_by.add(name)
         self._untried.discard(name)
 
     def on_unreachable(self, name: str) -> None:
-        """Note that node `name` cannot be asked now."""
+        """Record that node `name` is unreachable, so that this node does not wait for it before serving."""
         self._untried.discard(name)
 
     def stop_waiting(self) -> None:
-        """Count every node that has not answered as one that cannot be asked."""
+        """Treat every node that has not replied to the handshake as unreachable."""
         self._untried.clear()
 
     # -- handshakes
 
     def stats(self) -> dict[str, Any]:
-        """Return what every handshake of this node presents."""
+        """Return the fields that this node presents in every handshake."""
         own, node = self.own, self._config.node(self.own.name)
         return {
             "host": node.host,
@@ -165,7 +175,10 @@ class Identities:
         }
 
     def check_handshake(self, stats: dict[str, Any], expected_name: str = "") -> tuple[str, str] | None:
-        """Return why the other side of a handshake is refused, as (code, text), or None.  Nothing is stored."""
+        """Check a peer's handshake fields. Return the rejection as (code, text), or None to accept the peer.
+
+        `expected_name` is the node that was dialled, or empty for an incoming connection. Nothing is written to disk.
+        """
         name = stats["name"]
         if stats["cluster"] != self._config.cluster_name:
             return (
@@ -177,7 +190,7 @@ class Identities:
         if name == self.own.name:
             return "cluster", f"another process shows the name of this node, {name!r}: give it one of its own"
         if stats["epoch"] > self._view.membership.number:
-            return None  # who has a later ring knows better who is who, and is about to send it
+            return None  # a peer with a newer ring has newer membership information, and is about to send that ring
         if (refusal := self._judge_member(stats)) is not None:
             return refusal
         if stats["epoch"] == self._view.membership.number and not self._places_alike(stats):
@@ -189,7 +202,7 @@ class Identities:
         return self._judge_identity(other) or self._judge_age(other, stats, is_answer=bool(expected_name))
 
     def _judge_member(self, stats: dict[str, Any]) -> tuple[str, str] | None:
-        """Return why a node is turned away that is no member, or not any more (R44)."""
+        """Return the rejection for a node that is not a member or is no longer one (R44), or None."""
         name, node_id, epoch = stats["name"], stats["node_id"], self._view.membership
         if node_id in epoch.dead:
             return "identity", (
@@ -200,7 +213,7 @@ class Identities:
         if name in self._others and (known is None or known.node_id == node_id):
             return None
         if node_id in epoch.former and name not in self._others:
-            return None  # it hands over what it has, and ends
+            return None  # a removed node streams out its data and then exits
         if node_id in epoch.former:
             return "identity", (
                 f"{name} was replaced: ring {epoch.number} has another directory under its name, so this one must not"
@@ -215,7 +228,7 @@ class Identities:
         )
 
     def _note_candidate(self, stats: dict[str, Any]) -> None:
-        """Remember who asked to come in; what it says of itself is a stranger's word."""
+        """Remember a candidate. Its handshake fields are untrusted input."""
         name, host, port = stats["name"], stats.get("host"), stats.get("port")
         zone, weight = stats.get("zone"), stats.get("weight")
         if not (type(host) is str and type(port) is int and type(zone) is str and isinstance(weight, int | float)):
@@ -227,7 +240,7 @@ class Identities:
         self._candidates[name] = Candidate(node, (host, port)), self._now_s
 
     def candidates(self) -> list[tuple[Candidate, float]]:
-        """Return who asks this node to come in, and for how many seconds each has not."""
+        """Return the nodes that recently tried to join, each with the seconds since its last attempt."""
         silent = [(who, self._now_s - asked_s) for who, asked_s in self._candidates.values()]
         return [(who, silent_s) for who, silent_s in silent if silent_s < _GONE_S]
 
@@ -241,7 +254,7 @@ class Identities:
         if known is None or (known.node_id == other.node_id and other.incarnation > known.incarnation):
             return None
         if known.node_id != other.node_id:
-            return None  # who has left, and whose name is free or another's by now
+            return None  # a node that has left; its name is now free or belongs to another node
         if other.incarnation == known.incarnation and other.process == known.process:
             return None
         return "identity", (
@@ -264,14 +277,16 @@ class Identities:
         )
 
     def on_generation(self, name: str, process: int, age: int) -> None:
-        """Go by what node `name` has told of its directory from now on."""
+        """Record the directory generation that node `name` reports, if the report comes from its current process."""
         known = self._bindings.get(name)
         if known is not None and known.process == process and age > self._ages.get(name, 0):
             self._ages[name] = age
             self._unkept.add(name)
 
     def tick(self, now_s: float) -> None:
-        """Write down the ages that were told, durably; nobody waits for that.  At the end of a process: all of them."""
+        """Write the reported generations to disk if that is due, without waiting for the sync. Also
+        called at shutdown.
+        """
         self._now_s = now_s
         if self._unkept and now_s >= self._keep_s:
             self._keep_s = now_s + _KEEP_S
@@ -280,7 +295,7 @@ class Identities:
             self._unkept.clear()
 
     def bind(self, stats: dict[str, Any], then: Callable[[], None]) -> None:
-        """Bind the name to the id and incarnation shown, and call `then` once that is durable."""
+        """Bind a peer's name to the id and incarnation in its handshake, and call `callback` once that is durable."""
         other = ProcessIdentity(stats["name"], stats["node_id"], stats["incarnation"], stats["process"])
         is_ahead = stats["epoch"] > self._view.membership.number
         if self._durable.get(other.name) == other or other.name not in self._others or is_ahead:
@@ -307,7 +322,7 @@ def _age_meta(name: str) -> str:
 
 
 def _digest_of_before(config: Config) -> int:
-    """Return what nodes of earlier versions compare, so that a cluster can be upgraded node by node."""
+    """Return the configuration digest that older versions compare in handshakes, to allow a rolling upgrade."""
     nodes = [[node.id, node.zone, node.weight] for node in config.nodes]
     stores = [[name, store.replicas, store.q1, store.q2] for name, store in sorted(config.stores.items())]
     packed: bytes = msgpack.packb([config.partitions, nodes, stores])

@@ -1,10 +1,11 @@
-"""The other nodes as this one knows them: their links, who is silent, who is busy, and how far their clocks are off.
+"""The state of the other nodes: their links, failure-detector status, load and clock offsets.
 
-Decides: who is asked last, and that this node's own pauses are nobody's silence; what it tells of its own load.  Leaves
-to others: dialling and heartbeats (`kvnode.net`), suspicion and comparison (`core.detector`, `core.load`).
+This module orders replicas by preference, reports the local load, and ensures that a pause of the local process does
+not make other nodes look suspect. `kvnode.net` dials and sends heartbeats; `core.failure_detector` and `core.load` hold
+the algorithms.
 
-This node's own replica is reached over `HomeLink`, which has the interface of a network link and no network: so there
-is one path for all owners.  It delivers at once; `send` comes to it last, for its answer may arrive before `send`
+The local replica is reached through `LoopbackLink`, which has the interface of a network link, so that one code path
+serves all replicas. It delivers synchronously. `send` therefore addresses it last: its reply may arrive before `send`
 returns.
 """
 
@@ -24,50 +25,54 @@ from kvnode.core.load import Load, busy_nodes
 from kvnode.metrics import Statistics
 
 TICK_S: Final = 0.05
-"""Between two sweeps of a node: deadlines are swept together, not timed one by one."""
+"""Interval of a node's periodic tick. All deadlines are checked on the tick instead of having a timer each."""
 _SMOOTHING: Final = 0.05
-"""Weight of one sweep in the lateness of the loop: at 20 sweeps a second the average is over about a second."""
+"""Weight of one tick in the moving average of event-loop lag. At 20 ticks a second, the average covers
+about a second.
+"""
 _LATE_S_MAX: Final = 1.0
-"""A longer stop was no load: the process was paused."""
+"""Cap on one sample of event-loop lag. A longer delay means that the process was paused, not that it was loaded."""
 _COUNT_MAX: Final = 1 << 40
 _REFUSING_S: Final = 1.0
-"""How long a node that refused something is doubted."""
+"""How long a node counts as degraded after it has rejected a message."""
 
 _log: Final = logging.getLogger("kvnode")
 
 
 class Link(Protocol):
-    """What a node needs of a connection."""
+    """The interface through which a node sends messages on a connection."""
 
     index: int
-    """The other node's place; -1 for a client."""
+    """Index of the node at the other end, or -1 for a client."""
     requests: int
-    """Requests of this link that are in flight; the coordinator counts them."""
+    """Number of requests in flight on this link. The coordinator maintains it."""
 
     @property
     def is_open(self) -> bool:
-        """False once the connection has ended: nobody hears an answer."""
+        """False once the connection has closed and replies can no longer be delivered."""
 
     def send(self, message: Message) -> bool:
-        """Queue a message; False if the link is closed or its outbox is full (nothing was sent)."""
+        """Queue a message. Return False, and send nothing, if the link is closed or its outbox is full."""
 
     def send_short(self, message: Message) -> bool:
-        """Queue a short message in the place of one that the outbox did not take; False if the link is closed."""
+        """Queue a short substitute for a message that did not fit into the outbox. Return False if the
+        link is closed.
+        """
 
 
 class ClientLink(Link, Protocol):
     """A client's connection."""
 
     user: User | None
-    """Who it is; None: nobody who is asked, and he may do everything."""
+    """The authenticated user, or None if authentication is off and everything is allowed."""
 
     @property
     def address(self) -> str:
-        """From where it comes."""
+        """The client's network address."""
 
 
 class LoopbackLink:
-    """The link of a node to its own replica."""
+    """An in-process link from a node to its own replica."""
 
     def __init__(self, index: int, handlers: Mapping[type[Message], Callable[[Any, Any], None]]) -> None:
         self.index = index
@@ -76,46 +81,50 @@ class LoopbackLink:
         self._handlers = handlers
 
     def send(self, message: Message) -> bool:
-        """Deliver the message at once."""
+        """Call the message's handler synchronously."""
         self._handlers[type(message)](self, message)
         return True
 
     def send_short(self, message: Message) -> bool:
-        """Deliver the message at once."""
+        """Call the message's handler synchronously."""
         return self.send(message)
 
 
 class Measures(Protocol):
-    """What is measured of the links to the others, by their places; None: nothing yet."""
+    """Measurements of the links to other nodes, by node index. Each method returns None before the first
+    measurement.
+    """
 
     def offset_ms(self, index: int) -> tuple[int, int] | None:
-        """Return how far a node's clock was ahead of ours when last measured, and by how much that may be off."""
+        """Return how far the node's clock was ahead of the local one at the last measurement, and the measurement
+        error.
+        """
 
     def rtt_ms(self, index: int) -> float | None:
-        """Return the last round trip."""
+        """Return the last measured round-trip time to the node."""
 
 
 class Peer:
-    """One node of the view."""
+    """The connection state of one node."""
 
     __slots__ = ("epoch", "link", "load", "losses", "name", "refuses_until_s", "version")
 
     def __init__(self, name: str) -> None:
         self.name = name
         self.link: Link | None = None
-        """None: it cannot be reached."""
+        """None if the node is not connected."""
         self.losses = 0
-        """How often its link was lost."""
+        """Number of times that the link to this node was lost."""
         self.refuses_until_s = 0.0
-        """It has refused something of late."""
+        """Monotonic time until which the node counts as degraded because it rejected a message."""
         self.load: Load | None = None
         self.epoch: int | None = None
         self.version = VERSION
-        """What it understands."""
+        """The protocol version that the node supports."""
 
 
 class Peers:
-    """The nodes of the view, this one among them, by their places."""
+    """The connection state, health and load of all nodes in the view, including the local one, by node index."""
 
     def __init__(
         self, view: View, limits: Limits, statistics: Statistics, age: DirectoryGeneration, measures: Measures
@@ -123,13 +132,13 @@ class Peers:
         self.view = view
         self.nodes = [Peer(name) for name in view.names]
         self.up = 0
-        """Nodes with an open link, as bits."""
+        """Bitmask of the nodes with an open link."""
         self.suspected = 0
-        """Nodes that have been silent for longer than is usual, as bits: asked last."""
+        """Bitmask of the nodes that the failure detector suspects. They are contacted last."""
         self.busy = 0
-        """Nodes that say that they are busier than the rest by far, as bits: asked later for what others can answer."""
+        """Bitmask of the nodes that report far more load than the rest. Reads prefer other replicas."""
         self.degraded = 0
-        """Those under suspicion, and those that have refused something of late: they may miss what they are sent."""
+        """Bitmask of the nodes that may miss messages: suspected nodes, and nodes that recently rejected a message."""
         self.detector = FailureDetector(limits.heartbeat_s)
         self._pause_s = limits.heartbeat_s / 2
         self._statistics = statistics
@@ -139,13 +148,15 @@ class Peers:
         self._loop_s = 0.0
 
     def on_epoch(self) -> None:
-        """Know those who have come."""
+        """Add an entry for each node that the new epoch has added to the view."""
         self.nodes += [Peer(name) for name in self.view.names[len(self.nodes) :]]
 
     # -- sending
 
     def send(self, owners: Iterable[int], message: Message) -> int:
-        """Send `message` to the owners that can be reached, this node last; return them as bits."""
+        """Send `message` to the connected nodes among `owners`, the local one last. Return the bitmask of those sent
+        to.
+        """
         nodes, reached, home = self.nodes, 0, None
         for index in owners:
             link = nodes[index].link
@@ -161,24 +172,24 @@ class Peers:
         return reached
 
     def by_trust(self, owners: tuple[int, ...]) -> tuple[int, ...]:
-        """Return `owners` in their order, but those under suspicion last."""
+        """Return `owners` with suspected nodes moved to the end."""
         suspected = self.suspected
         return tuple(sorted(owners, key=lambda index: suspected >> index & 1)) if suspected else owners
 
     def by_ease(self, owners: tuple[int, ...]) -> tuple[int, ...]:
-        """Return `owners` in their order, but busy ones later and those under suspicion last."""
+        """Return `owners` with busy nodes moved back and suspected nodes moved to the end."""
         suspected, busy = self.suspected, self.busy
         return tuple(sorted(owners, key=lambda index: (suspected >> index & 1, busy >> index & 1)))
 
-    # -- what is heard of them
+    # -- events
 
     def on_up(self, index: int, link: Link) -> None:
-        """Use `link` for a node from now on."""
+        """Use `link` for messages to node `index`."""
         self.nodes[index].link = link
         self.up |= 1 << index
 
     def on_lost(self, index: int) -> None:
-        """Expect nothing of a node whose link has ended, and do not judge it by what it told before."""
+        """Mark node `index` as down after its link has closed, and discard its load and heartbeat history."""
         node = self.nodes[index]
         node.link = node.load = None
         node.losses += 1
@@ -187,11 +198,11 @@ class Peers:
         self.detector.lost(index)
 
     def on_refusal(self, index: int, now_s: float) -> None:
-        """Doubt a node for a while: it could not take something."""
+        """Mark node `index` as degraded for a short time, because it rejected a message."""
         self.nodes[index].refuses_until_s = now_s + _REFUSING_S
 
     def on_heartbeat_reply(self, index: int, epoch: int, load: Load) -> None:
-        """Take what a node tells of itself."""
+        """Record the epoch and load that node `index` reports in a heartbeat reply."""
         node = self.nodes[index]
         node.epoch = epoch
         node.load = load if min(load) >= 0 and max(load) < _COUNT_MAX else None
@@ -199,7 +210,9 @@ class Peers:
         self.busy = busy_nodes([each.load for each in self.nodes])
 
     def tick(self, now_s: float) -> None:
-        """Suspect those that are silent; after a time in which this node stood still itself, it blames nobody."""
+        """Measure event-loop lag and update the suspected nodes. Time in which this process was paused
+        is discounted.
+        """
         late_s = 0.0 if self._swept_s is None else now_s - self._swept_s - TICK_S
         self._swept_s = now_s
         self._statistics.on_tick(now_s, max(0.0, late_s))
@@ -212,17 +225,19 @@ class Peers:
                 self.degraded |= 1 << index
 
     def load(self) -> Load:
-        """Return how busy this node is."""
+        """Return the load of the local node."""
         return Load(self._statistics.in_flight, round(self._loop_s * 1e6), round(self._age.commit_s * 1e6))
 
     def offsets_ms(self) -> list[tuple[int, int]]:
-        """Return how far the clocks of the others were ahead of ours when last measured, each with its error."""
+        """Return how far each other node's clock was ahead of the local one at the last measurement, with the error."""
         return [offset for index in self.view.others if (offset := self._measures.offset_ms(index)) is not None]
 
-    # -- facts
+    # -- status
 
     def without_quorum(self) -> int:
-        """Return in how many partitions this node owns keys for whose rounds too few owners are linked and heard."""
+        """Return the number of partitions with a local replica in which too few replicas are healthy for
+        a Paxos round.
+        """
         view, heard = self.view, self.up & ~self.suspected
         short = {
             voters for voters in view.voters if voters.members & view.local_bit and not voters.can_complete_round(heard)
@@ -232,7 +247,7 @@ class Peers:
         return len({at for at in range(view.partitions) for each in view.placements(at) if each.voters in short})
 
     def stats(self, now_s: float) -> dict[str, Any]:
-        """Return what STATUS shows of every other node, as far as it is known, and of this node's load."""
+        """Return the STATUS fields for the links to other nodes and for the local load."""
         links = {self.nodes[index].name: self._link_facts(index, now_s) for index in self.view.others}
         states = {name: stats["state"] for name, stats in links.items()}
         return {"peers": states, "links": links, "load": _load_facts(self.load())}

@@ -1,11 +1,9 @@
-"""The durable ceiling up to which this node promises without a sync, and the ballots that it issues.
+"""The promise ceiling: a durable bound below which Paxos promises need no disk sync (R11). Also issues ballots.
 
-Decides: when the ceiling rises (R11).  Leaves to others: which time it is, what makes a ballot unique (`core.version`),
-and the disk.
-
-A promise at or below the ceiling needs no row of its own: after a restart every key's promise counts as at least the
-ceiling.  It lies half of `max_offset` ahead of the time and is renewed, once half of that is used up, with the next
-ballot that this node issues or promises, in a group that is written anyway.
+A promise at or below the ceiling is not written to disk, because after a restart every key is treated as having
+promised at least the ceiling. The ceiling lies half of `max_offset` ahead of the current time. Once half of that margin
+is used up, the next ballot that this node issues or promises raises it, in a group commit that is written anyway.
+`core.model.version` explains what makes ballots unique.
 """
 
 from __future__ import annotations
@@ -23,16 +21,16 @@ _META: Final = "ceiling"
 
 
 class Ceiling:
-    """Issues ballots, and knows which promises the disk vouches for already."""
+    """Issues ballots, and tracks the durable bound up to which this node can promise a ballot without a disk sync."""
 
     def __init__(
         self, engine: Engine, clock: Clock, issuer: BallotIssuer, max_offset_ms: int, age: DirectoryGeneration
     ) -> None:
         stored = engine.load_meta(_META)
         self.durable = int.from_bytes(stored, "big") if stored else 0
-        """The ceiling, as a stamp."""
+        """The ceiling that is on disk, as an HLC timestamp."""
         self.restart_promise = ballot_greatest_at(self.durable) if stored else Ballot(b"")
-        """Every promise of an earlier life counts as this one (R11)."""
+        """The ballot that stands in for all promises made before the last restart (R11)."""
         self._engine = engine
         self._clock = clock
         self._issuer = issuer
@@ -41,21 +39,22 @@ class Ceiling:
         self._renewing = False
 
     def ballot(self, seen: Ballot, now_ms: int) -> tuple[Ballot, Ballot]:
-        """Return a new ballot above `seen` and the one that follows it."""
+        """Return a new ballot above `seen`, and its successor for the following round."""
         if timestamp_to_ms(self.durable) - now_ms <= self._reserve_ms // 2:
             self.renew(now_ms)
         ballot = self._issuer.issue(timestamp_from_ms(now_ms), seen)
         return ballot, self._issuer.follow(ballot)
 
     def covers(self, ballot: Ballot) -> bool:
-        """Return whether a promise of `ballot` is safe without a sync of its own (R11)."""
+        """Return whether `ballot` is within the durable ceiling, so that promising it needs no disk sync (R11)."""
         return int.from_bytes(ballot[:8], "big") <= self.durable
 
     def renew(self, now_ms: int) -> None:
-        """Raise the ceiling with the group that is open, unless that is under way: what comes next needs no sync.
+        """Raise the ceiling in the open group commit, so that the next promises need no sync.
 
-        `now_ms`: the time of a ballot that was just issued or promised.  This node's own clock alone could raise it by
-        years, and after a restart every key would have promised that much.
+        Does nothing if a raise is already in progress. `now_ms` is the time of a ballot that was just issued or
+        promised. The local clock alone is not used: if it were years ahead, every key would count as promised that far
+        after a restart.
         """
         ceiling = timestamp_from_ms(min(now_ms, self._clock.wall_ms()) + self._reserve_ms)
         if self._renewing or ceiling <= self.durable:

@@ -1,6 +1,6 @@
-"""The repair budget of this node, on its clock: what hand-off, anti-entropy, resolver and purge ask before they send.
+"""The rate limit that hinted handoff, anti-entropy, proposal resolution and purging share on one node.
 
-Decides: how often the budget looks at the latency of clients' requests.  Leaves to others: the rule (`core.budget`).
+This module connects the algorithm in `core.rate_limiter` to the node's clock and to the latency of client requests.
 """
 
 from __future__ import annotations
@@ -14,14 +14,14 @@ from kvnode.runtime import Clock
 
 _OBSERVE_S: Final = 0.25
 _OBSERVE_S_MAX: Final = 1.0
-"""An observation ends between these, as soon as it has enough samples: the sooner the more clients there are."""
+"""Client latency is evaluated as soon as there are enough samples, but at intervals between `_OBSERVE_S` and this."""
 _RECEIVING_S: Final = 1.0
 _BEHIND: Final = 8.0
-"""So many times longer are the pauses of what can wait while a node is handed what it missed."""
+"""Factor by which low-priority background work slows down while this node is receiving hints."""
 
 
 class RepairBudget:
-    """One per node; ask `take` or `wait_s` before repairs, `charge` for those that came in."""
+    """A node's rate limit for repair traffic. Call `take` or `wait_s` before sending, and `charge` after receiving."""
 
     def __init__(self, limits: Limits, clock: Clock, statistics: Statistics) -> None:
         self._clock = clock
@@ -35,32 +35,35 @@ class RepairBudget:
         self._rates = (limits.repair_bytes_per_s, limits.repair_operations_per_s)
 
     def take(self, size_bytes: int, operations: int = 1) -> bool:
-        """Return whether a repair of this cost may be sent now."""
+        """Return whether a repair of this cost may be sent now, and if so, deduct the cost."""
         return self.budget.take(self._clock.monotonic_s(), size_bytes, operations)
 
     def charge(self, size_bytes: int, operations: int = 1) -> None:
-        """Count a repair that another node has sent."""
+        """Deduct the cost of a repair unconditionally, for example one that another node has sent."""
         self.budget.charge(self._clock.monotonic_s(), size_bytes, operations)
 
     def charge_incoming(self, size_bytes: int, operations: int) -> float:
-        """Count repairs that another node has sent, and return after how many seconds it should send more."""
+        """Deduct the cost of received hints, and return how many seconds the sender should wait before sending more."""
         self._taken_in_s = self._clock.monotonic_s()
         self.charge(size_bytes, operations)
         return self.wait_s()
 
     def wait_s(self) -> float:
-        """Return after how long `take` is allowed again; 0: now."""
+        """Return the seconds until `take` succeeds again, or 0 if it does now."""
         return self.budget.wait_s(self._clock.monotonic_s())
 
     @property
     def slowness(self) -> float:
-        """How many times longer than usual what can wait should pause between two pieces of work: the longer, the less
-        clients leave of the budget; and much longer while another node hands over what this one has missed."""
+        """The factor by which low-priority background work should lengthen its pauses.
+
+        It grows as client latency reduces the allowed share of the budget, and is much higher while this node receives
+        hints.
+        """
         is_receiving = self._clock.monotonic_s() - self._taken_in_s < _RECEIVING_S
         return (_BEHIND if is_receiving else 1.0) / self.budget.share
 
     def tick(self, now_s: float) -> None:
-        """Look at the latency of clients' requests, up to four times a second."""
+        """Adapt the budget to the latency of client requests, up to four times a second."""
         elapsed_s = now_s - self._observed_s
         if elapsed_s < _OBSERVE_S or (self._statistics.samples < SAMPLES_MIN and elapsed_s < _OBSERVE_S_MAX):
             return
@@ -73,7 +76,9 @@ class RepairBudget:
         self._used = used
 
     def stats(self) -> dict[str, Any]:
-        """Return what STATUS shows: what is used of the budget, and how much of it is allowed now."""
+        """Return the STATUS fields: the current repair rates, and the fractions of the budget that are used and
+        allowed.
+        """
         bytes_per_s, operations_per_s = self._in_use
         used = max(bytes_per_s / self._rates[0], operations_per_s / self._rates[1])
         return {

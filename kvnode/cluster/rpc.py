@@ -1,23 +1,22 @@
-"""Conversations: who asks other nodes does it in one function that reads from top to bottom.
+"""RPCs to other nodes, written as generator-based coroutines that read from top to bottom.
 
-Decides: that each node that is asked gives exactly one answer, and who hears it.  Leaves to others: what is said.
+An RPC is a generator that sends requests through its `Rpc` object and yields to receive the replies:
 
-A conversation is a generator that is given its `Conversation`, with which it asks:
-
-    talk.ask(owners, until_s, m.Read, key, m.READ_STATE)     # sends, and goes on
+    rpc.send(owners, until_s, m.Read, key, m.READ_STATE)     # send without waiting
     for _ in owners:
-        index, answer = yield                                # waits
-    yield 0.2                                                # pauses, in seconds
+        index, reply = yield                                 # wait for the next reply
+    yield 0.2                                                # sleep for 0.2 seconds
 
-An answer is the node's message or, in its place, a `Silence`.  What comes while the generator is at something else is
-kept for it.  To ask again ends what was asked before: a later answer to that reaches nobody.  Whoever else it waits for
-calls `talk.tell`.
+Each addressed node produces exactly one reply: its message, or a `NoReply` in its place. Replies that arrive while the
+generator is running or sleeping are buffered. Sending a new request cancels the previous one, and late replies to that
+are dropped. Any other event that the generator waits for is delivered with `rpc.notify`.
 
-A conversation belongs to the epoch in which it began: who goes on after a change finds that nobody answers him until he
-has looked up again where his key lives, with `place` (R40).
+An RPC belongs to the epoch in which it began. After a membership change, other nodes reject its requests until it looks
+up its key again with `place` (R40).
 
-It is no task, no future and no timer: one sweep serves all deadlines, and a stopped node never resumes it.  What it
-raises is its owner's defect (`defects`), and the node's if nobody owns it.
+An RPC uses no task, future or timer: one periodic tick checks all deadlines, and a stopped node never resumes it. An
+exception in the generator is an internal error of the RPC's owner (see `error_boundary`), or stops the node if there is
+no owner.
 """
 
 from __future__ import annotations
@@ -39,7 +38,7 @@ Fields = TypeVarTuple("Fields")
 
 
 class NoReply(Enum):
-    """What this side answers in the place of a node that does not."""
+    """The reason why a node did not reply. The RPC receives it in place of the reply."""
 
     UNSENT = "it could not be asked: nothing was sent"
     LOST = "it was asked, and its link was lost before it answered"
@@ -51,15 +50,17 @@ LOST: Final = NoReply.LOST
 EXPIRED: Final = NoReply.EXPIRED
 
 MOVED_S: Final = 0.01
-"""How long who met a later ring than this node has waits before he looks up again where his key lives."""
+"""Delay before an RPC that met a newer ring looks up its key's replicas again."""
 
 
 Steps = Generator[Any, Any, None]
-"""Of a conversation: it yields None, or seconds, and is sent (node, m.Message | Silence)."""
+"""The generator of an RPC. It yields None to wait or a number of seconds to sleep, and receives (node index, m.Message
+| NoReply).
+"""
 
 
 class Rpc:
-    """One conversation; its generator is given to `run`."""
+    """One multi-step exchange with other nodes, driven by the generator that is passed to `run`."""
 
     __slots__ = (
         "_answers",
@@ -81,19 +82,21 @@ class Rpc:
         self._answers: list[Any] = []
         self.owner = owner
         self.epoch = rpcs.peers.view.epoch
-        """What its messages carry."""
+        """The epoch that the RPC's requests carry."""
         self.number = 0
         self.pending = 0
-        """Nodes whose answers are missing, as bits."""
+        """Bitmask of the nodes whose replies are outstanding."""
         self.until_s = 0.0
-        """When these count as EXPIRED; monotonic time."""
+        """Monotonic time at which the outstanding replies count as EXPIRED."""
         self.protocol_error: m.MessageError | None = None
-        """Set it while an answer is worked on to end the link that it came over, and not the conversation."""
+        """Set by the generator while it handles a malformed reply. The link that delivered the reply is closed, and the
+        RPC continues.
+        """
 
-    # -- for the generator
+    # -- called by the generator
 
     def place(self, key: bytes) -> Placement:
-        """Return where a row key lives now, and go on in that epoch."""
+        """Return the current placement of a row key, and move this RPC to that placement's epoch."""
         placement = self._rpcs.peers.view.of_key(key)
         self.epoch = placement.epoch
         return placement
@@ -101,9 +104,10 @@ class Rpc:
     def send(
         self, nodes: tuple[int, ...], until_s: float, kind: Callable[[int, int, *Fields], m.Message], *fields: *Fields
     ) -> int:
-        """Send a message to some nodes, this one last, and return those that were reached as bits.
+        """Send a request to `nodes`, the local node last, and return the bitmask of the nodes that it was sent to.
 
-        `kind` makes it of a number, the epoch, and `fields`.
+        The message is `kind(number, epoch, *fields)`. Replies to any earlier request are dropped. `until_s` is the
+        monotonic deadline for the replies.
         """
         self.renew(until_s)
         peers = self._rpcs.peers
@@ -125,8 +129,11 @@ class Rpc:
         kind: Callable[[int, int, *Fields], m.Message],
         *fields: *Fields,
     ) -> int:
-        """Ask up to `count` other nodes more, in this order, and go on waiting for those that were asked before; return
-        those that were reached as bits."""
+        """Send a request to up to `count` more remote nodes, in the given order, without cancelling outstanding
+        requests.
+
+        Returns the bitmask of the nodes that it was sent to.
+        """
         peers = self._rpcs.peers
         message, reached = kind(self.number, self.epoch, *fields), 0
         for index in nodes:
@@ -140,7 +147,9 @@ class Rpc:
         return reached
 
     def renew(self, until_s: float) -> None:
-        """Hear no more of what was asked before; `ask_some` asks anew."""
+        """Start a new request with the deadline `until_s`, and drop replies to earlier ones. Sends nothing; see
+        `send_some`.
+        """
         rpcs = self._rpcs
         if self.number:
             del rpcs.open[self.number]
@@ -151,34 +160,37 @@ class Rpc:
         self.pending = 0
 
     def has_moved(self, answer: m.Message | NoReply) -> bool:
-        """Return whether a node has not done what it was asked because the ring is another: it says so, or its link has
-        ended with the ring that this conversation belongs to."""
+        """Return whether `reply` means that the request failed because the ring changed.
+
+        Either the node rejected the epoch, or its link is gone and this node has moved to another epoch since the RPC
+        began.
+        """
         if isinstance(answer, m.Refused):
             return answer.code == m.STALE_EPOCH
         return (answer is LOST or answer is UNSENT) and self.epoch != self._rpcs.peers.view.epoch
 
     def take_replies(self) -> list[Any]:
-        """Return what has come during a pause."""
+        """Return and clear the replies that were buffered while the generator slept."""
         answers, self._answers = self._answers, []
         return answers
 
-    # -- for who begins it, and who tells it something
+    # -- called by the RPC's creator and by callbacks
 
     def run(self, steps: Steps) -> None:
-        """Begin."""
+        """Start the generator and run it until it first waits."""
         self._steps = steps
         self._go_on(None)
 
     def notify(self, answer: Any) -> None:
-        """Send the generator something that it waits for."""
+        """Resume the generator with a value that it is waiting for, or buffer the value if it is not waiting yet."""
         if self._is_waiting:
             self._go_on(answer)
         else:
             self._answers.append(answer)
 
     def end(self) -> None:
-        """Ask nobody any more, and hear nobody."""
-        self._steps = self.owner = None  # so that nothing is left in a circle, for the garbage collector
+        """Cancel the RPC: the generator is not resumed again, and outstanding replies are dropped."""
+        self._steps = self.owner = None  # break the reference cycles, to spare the garbage collector
         self._is_waiting = False
         self.pending = 0
         if self.number:
@@ -186,7 +198,9 @@ class Rpc:
             self.number = 0
 
     def _go_on(self, answer: Any) -> None:
-        """Let the generator do what it can, until it waits for something that is not there."""
+        """Send `reply` into the generator, and run it until it sleeps, ends, or waits for a reply that
+        has not arrived.
+        """
         steps = self._steps
         if steps is None or self._rpcs.is_stopped:
             return
@@ -209,10 +223,10 @@ class Rpc:
             complaint, self.protocol_error = self.protocol_error, None
             raise complaint
 
-    # -- for the links
+    # -- called for network events
 
     def on_reply(self, index: int, reply: m.Message) -> None:
-        """Take the answer of a node that was asked."""
+        """Deliver the reply of node `index`, if one is outstanding."""
         bit = 1 << index
         if self.pending & bit:
             self.pending ^= bit
@@ -222,7 +236,7 @@ class Rpc:
                 self._answers.append((index, reply))
 
     def expire(self) -> None:
-        """Time is up for all that have not answered, or for what is waited for otherwise."""
+        """Time out: deliver EXPIRED for each outstanding reply, or once if the generator is waiting for a `notify`."""
         asked, number = self.pending, self.number
         self.until_s = math.inf
         if not asked and self._is_waiting:
@@ -233,7 +247,7 @@ class Rpc:
             self.on_silence(index, EXPIRED)
 
     def on_silence(self, index: int, silence: NoReply) -> None:
-        """A node that was asked will not answer."""
+        """Deliver `reason` in place of the outstanding reply of node `index`."""
         bit = 1 << index
         if self.pending & bit:
             self.pending ^= bit
@@ -241,30 +255,30 @@ class Rpc:
 
 
 class RpcTable:
-    """The conversations of one node."""
+    """The open RPCs of one node. Routes replies, lost links and timeouts to them."""
 
     def __init__(self, peers: Peers, runtime: Runtime) -> None:
         self.peers = peers
         self.errors = ErrorBoundary()
         self.open: dict[int, Rpc] = {}
-        """By the number that each request carries, and its reply."""
+        """Open RPCs by request number, which each request and its replies carry."""
         self.is_stopped = False
         self._timers = runtime.timers
         self.last_number = 0
 
     def begin(self, owner: ErrorOwner | None = None) -> Rpc:
-        """Return a new conversation, to be `run`.  `owner` answers for what it raises."""
+        """Return a new RPC, to be started with `run`. If its generator raises, `owner` fails instead of the node."""
         return Rpc(self, owner)
 
     def pause(self, go_on: Callable[[], None], delay_s: float) -> None:
-        """Call `go_on` after a pause, which may be as short as this turn of the loop."""
+        """Call `resume` after `delay_s` seconds, or in the next event-loop iteration if the delay is zero."""
         if delay_s > 0.0:
             self._timers.call_later(delay_s, go_on)
         else:
             self._timers.call_soon(go_on)
 
     def on_reply(self, link: Link, reply: Any) -> None:
-        """Hand a reply to the conversation that asked."""
+        """Validate a reply and deliver it to the RPC that sent the request. A reply to a finished RPC is dropped."""
         conversation = self.open.get(reply.number)
         if conversation is not None:
             check = CHECKS.get(type(reply))
@@ -273,16 +287,16 @@ class RpcTable:
             conversation.on_reply(link.index, reply)
 
     def on_lost(self, index: int, last_number: float = math.inf) -> None:
-        """Tell every conversation that a link to a node has ended; or only those that have asked up to a number."""
+        """Deliver LOST to the RPCs that await a reply from node `index`, up to request number `last_number`."""
         for conversation in list(self.open.values()):
             if conversation.number <= last_number:
                 conversation.on_silence(index, LOST)
 
     def tick(self, now_s: float) -> None:
-        """End the waiting of those that have waited long enough."""
+        """Time out the RPCs whose deadline has passed."""
         for conversation in [late for late in self.open.values() if late.until_s < now_s]:
             conversation.expire()
 
     def stop(self) -> None:
-        """Go on with nothing any more."""
+        """Stop resuming RPCs, permanently."""
         self.is_stopped = True

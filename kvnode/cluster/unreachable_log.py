@@ -1,7 +1,7 @@
-"""Whom this node cannot reach, said in the log for as long as that lasts.
+"""Log a warning about unreachable nodes, repeated at doubling intervals for as long as they stay unreachable.
 
-Decides: when it is said: not while a cluster starts, then ever less often.  Leaves to others: dialling, and what an
-attempt came to (`kvnode.net.dialer`).
+Nothing is logged during the first seconds, so that a normal cluster start is quiet. `kvnode.net.dialer` makes the
+connection attempts and supplies their errors.
 """
 
 from __future__ import annotations
@@ -14,30 +14,35 @@ from typing import Final
 from kvnode.cluster.view import View
 
 FIRST_S: Final = 3.0
-"""Nodes that are started together find each other sooner."""
+"""Delay before the first warning. Nodes that are started together connect sooner than this."""
 PAUSE_S_MAX: Final = 600.0
 
 _log: Final = logging.getLogger("kvnode")
 
 Unreachable = tuple[str, float, str]
-"""Why a node is not linked: where it is dialled, the monotonic time since which it is away, and what the last attempt
-came to."""
+"""Details of an unreachable node: its address, the monotonic time since which it has been unreachable, and the error of
+the last connection attempt.
+"""
 
 _NAMED_MAX: Final = 8
-"""Of a whole host, or of most nodes of a large cluster, no more are named in one line."""
+"""Maximum number of nodes named in one log line; a whole host or most of a large cluster may be down."""
 
 
 class UnreachableLog:
-    """Tells the log who is missing."""
+    """Logs which nodes this node cannot connect to."""
 
     def __init__(self, view: View, absence: Callable[[int], Unreachable | None]) -> None:
-        """`absence` says why a node is not linked, by its index."""
+        """Create the log. `get_unreachable` takes a node index and returns the details, or None if the node is
+        connected.
+        """
         self._view, self._absence = view, absence
         self._pause_s = FIRST_S
         self._said_s = 0.0
 
     def tick(self, now_s: float, *, serves: bool) -> None:
-        """Say it if it is time."""
+        """Log the unreachable nodes if the next warning is due. `serves` is whether this node is serving
+        clients yet.
+        """
         away = {
             self._view.names[index]: absence
             for index in self._view.others

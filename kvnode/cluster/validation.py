@@ -1,8 +1,7 @@
-"""A replica's state of a key in messages: the whole of it as a PROMISE, and back; and the sizes of what replicas send.
+"""Validate the fields of messages from other replicas, and convert replica state to and from Promise messages.
 
-Decides: which field stands where; both directions live here so that they cannot drift; which parts a register may be
-given at all.  Leaves to others: when a state may be shown (`replica`: only what is durable, R6) and what it means
-(`core.proposer`).
+Both directions of the conversion are in this module so that they stay consistent. The checks ensure that a malformed
+field never reaches a register. `core.paxos.proposer` interprets the state.
 """
 
 from __future__ import annotations
@@ -31,29 +30,34 @@ from kvnode.core.model.record import Entry, KeyState, Record
 from kvnode.core.paxos.proposer import ReplicaState
 
 KEY_BYTES_MIN: Final = 5
-"""Partition 2, a store's name of one byte, a zero byte, a key of one byte."""
+"""Size of the shortest row key: 2 bytes of partition, a 1-byte store name, a zero byte and a 1-byte key."""
 _FIRST_BYTE_MAX: Final = TIMESTAMP_MAX >> 56
 
 
 def is_ballot(ballot: bytes) -> bool:
-    """Return whether this has the size of a ballot, and a time that a clock can show: one must be found above it."""
+    """Return whether `ballot` has the right size and a timestamp in the valid range, so that a higher ballot exists."""
     return len(ballot) == BALLOT_BYTES and ballot[0] <= _FIRST_BYTE_MAX
 
 
 def is_body(body: bytes, at: int = 0) -> bool:
-    """Return the same of a body, which begins at `at`, and the two times of its version."""
+    """Return whether the body at offset `at` has a full header, and both timestamps of its version are in the valid
+    range.
+    """
     return len(body) >= at + BODY_HEADER_BYTES and body[at] | body[at + BALLOT_BYTES] <= _FIRST_BYTE_MAX
 
 
 def check_ballot(key: bytes, ballot: bytes) -> None:
-    """Raise MessageError unless key and ballot have the sizes that they must have."""
+    """Raise MessageError unless `key` and `ballot` have valid sizes."""
     if not is_ballot(ballot) or len(key) < KEY_BYTES_MIN:
         raise m.MessageError(f"a ballot of {len(ballot)} bytes, or of no clock's time, for a key of {len(key)} bytes")
 
 
 def check_parts(key: bytes, ballot: bytes, body: bytes, window: bytes, entry: bytes) -> None:
-    """Raise MessageError unless what another replica holds, a committed record and an entry, has the sizes that it must
-    have; either may be missing."""
+    """Raise MessageError unless a key, committed record and overlay entry received from another replica are well
+    formed.
+
+    The record and the entry may each be empty.
+    """
     check_record(ballot, body, window)
     if entry:
         check_entry(entry)
@@ -62,8 +66,10 @@ def check_parts(key: bytes, ballot: bytes, body: bytes, window: bytes, entry: by
 
 
 def check_entry(entry: bytes) -> None:
-    """Raise MessageError unless an overlay entry has the size that it must have, and a stamp that a clock can show: one
-    must be found above it."""
+    """Raise MessageError unless an overlay entry has a valid size, valid flags and a timestamp in the valid range.
+
+    The range check ensures that a later write can always get a higher timestamp.
+    """
     if not is_body(entry, 1):
         raise m.MessageError(f"an overlay entry of {len(entry)} bytes, or of a time that no clock shows")
     merges = is_crdt(entry, 1)
@@ -74,7 +80,7 @@ def check_entry(entry: bytes) -> None:
 
 
 def _check_state(body: bytes, at: int = 0) -> None:
-    """Raise MessageError if nobody can read the value that merges of a body, which begins at `at`."""
+    """Raise MessageError if the CRDT state in the body at offset `at` cannot be decoded."""
     try:
         decode(body[at + BODY_HEADER_BYTES :])
     except ValueError as error:
@@ -82,8 +88,11 @@ def _check_state(body: bytes, at: int = 0) -> None:
 
 
 def check_record(ballot: bytes, body: bytes, window: bytes) -> None:
-    """Raise MessageError unless ballot, body and window have the sizes of a record, or none at all.  In a row, or in a
-    round, one of another size would stop this node."""
+    """Raise MessageError unless the ballot, body and deduplication table (`window`) form a valid record or an empty
+    one.
+
+    A record with other sizes would crash this node once it reached a row or a Paxos round.
+    """
     is_record = is_ballot(ballot) and is_body(body)
     if not (is_record or not (ballot or body)):
         raise m.MessageError(
@@ -99,8 +108,10 @@ def check_record(ballot: bytes, body: bytes, window: bytes) -> None:
 
 
 def check_records(fields: list[bytes]) -> list[list[bytes]]:
-    """Return the records that these fields are (`messages.RECORD_FIELDS`).  Raises MessageError unless each has the
-    sizes that it must have."""
+    """Split a flat list of fields into records of `messages.RECORD_FIELDS` fields each.
+
+    Raises MessageError if any record is malformed.
+    """
     if len(fields) % m.RECORD_FIELDS:
         raise m.MessageError(f"{len(fields)} fields are no records of {m.RECORD_FIELDS} each")
     records = [fields[at : at + m.RECORD_FIELDS] for at in range(0, len(fields), m.RECORD_FIELDS)]
@@ -110,8 +121,10 @@ def check_records(fields: list[bytes]) -> list[list[bytes]]:
 
 
 def promise_message(number: int, image: KeyState, floor: Ballot, before: Ballot) -> m.Promise:
-    """Return the PROMISE that shows `image`; `before` is the promise that stood until now.  A floor is shown for an
-    absent key only (R37)."""
+    """Build the Promise message that reports `key_state`.
+
+    `before` is the ballot that was promised before this request. The floor is included only if the key is absent (R37).
+    """
     accepted, committed = image.accepted, image.committed
     return m.Promise(
         number,
@@ -153,11 +166,11 @@ CHECKS: Final[dict[type[m.Message], Callable[[Any], None]]] = {
     m.Promise: _check_promise,
     m.Nack: _check_nack,
 }
-"""What raises MessageError unless an answer to a round or a read has the sizes that it must have."""
+"""Validators for replies to Paxos rounds and reads, by message type. Each raises MessageError for a malformed reply."""
 
 
 def parse_promise(promise: m.Promise) -> ReplicaState:
-    """Return the state that a PROMISE shows."""
+    """Return the replica state that a Promise message reports."""
     return ReplicaState(
         promise.accepted_ballot,
         Record(promise.accepted_body, promise.accepted_window),
@@ -170,7 +183,7 @@ def parse_promise(promise: m.Promise) -> ReplicaState:
 
 
 def to_key_state(state: ReplicaState) -> KeyState:
-    """Return the image that a state shows."""
+    """Convert the state reported by a replica to a `KeyState`."""
     return KeyState(
         state.accepted_ballot,
         state.accepted_ballot,
@@ -183,6 +196,9 @@ def to_key_state(state: ReplicaState) -> KeyState:
 
 
 def spread_version(state: ReplicaState, shown: bytes) -> Version:
-    """Return the version of the body that a state shows, by which a replica is ahead of others or behind; that of a
-    settled tombstone is none (R38)."""
+    """Return the version by which read repair compares this replica with the others.
+
+    This is the version of `visible`, the body that the replica exposes. A settled tombstone counts as having no
+    version, so that it is never copied to other replicas (R38).
+    """
     return NO_VERSION if state.settled and shown == state.committed.body else body_version(shown)

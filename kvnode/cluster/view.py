@@ -1,16 +1,16 @@
-"""The cluster as one node sees it: which nodes there are, and where each key lives.
+"""The cluster as one node sees it: the list of nodes, and the replicas of each key.
 
-Decides: what a valid name is (lengths and UTF-8) and which placement it has.  Leaves to others: what an epoch is
-(`core.membership`), the ring's table (`core.ring`), and who of the owners is alive (`peers`).
+A view uses one epoch at a time; `adopt` switches to the next. The `Placement` of a key lists its replicas and quorums
+in one epoch, and is immutable. An operation keeps the placement that it started with, and its messages carry that
+placement's epoch (R40).
 
-A view goes by one epoch at a time, and by the next from `adopt` on.  What an epoch says of a key is its `Placement`,
-which never changes: whoever began with one goes on by it, and his messages carry its epoch (R40).
+A node is identified by its index in an append-only list, and a set of nodes is a bitmask. The placements of every store
+and partition are computed when an epoch begins, so routing a request costs one hash and two lookups. Stores that are
+not configured share the placements of "default". Store and key names are validated (length and UTF-8) during the
+lookup.
 
-Nodes are known by their indexes in a list that only grows, and a set of them is a number with one bit for each.  There
-is one placement for each store configuration and partition, made when an epoch begins, so a request costs one hash and
-two look-ups.  Stores that the configuration does not mention share those of "default".
-
-Which ring follows is decided under a key of its own (`ring_key`), which lives on all nodes and in its epoch only (R39).
+The next ring is chosen by Paxos on a special key (`ring_key`), which is replicated on all nodes and exists only in its
+own epoch (R39). See also `core.membership` and `core.ring`.
 """
 
 from __future__ import annotations
@@ -28,69 +28,75 @@ from kvnode.core.quorum import NO_QUORUMS, Quorums, Voters
 from kvnode.core.ring import RingNode, RingRecord, get_ring
 
 EPOCH: Final = 1
-"""That in which a cluster is founded."""
+"""Number of a cluster's initial epoch."""
 RING_PREFIX: Final = b"\xff\xfe"
-"""In the place of a partition's number, before keys under which the next ring is decided."""
+"""Replaces the partition number in the row keys on which the next ring is chosen."""
 _RINGS: Final = b"\0ring/"
 _DIGITS_MAX: Final = 18
 _STORE_FIELDS: Final = (
     "replicas", "q1", "q2", "r", "w", "consistency", "concurrency", "durability", "mix", "ttl_s", "type",
 )  # fmt: skip
 _FALLBACKS_TOLD: Final = 2
-"""Of each partition: a client may ask any node, but of 160 it would get a table of 800 KB, from each of them."""
+"""Number of fallback nodes per partition in the clients' routing table. A client may use any node, but with 160 nodes
+the full table would be 800 KB from each of them.
+"""
 _LIMITS: Final = (
     "value_bytes_max", "timeout_s", "timeout_s_max", "link_requests_max", "scan_page_max", "max_offset_ms",
 )  # fmt: skip
 
 
 class BadName(ValueError):
-    """A request's store or key name is outside its bounds; the text says which and how."""
+    """The store or key name in a request is invalid. The message says which, and why."""
 
 
 class Placement(NamedTuple):
-    """One partition of one store configuration."""
+    """The replicas and quorum sizes of one partition of one store in one epoch."""
 
     prefix: bytes
-    """First two bytes of the row key: the partition."""
+    """The partition number, as the first two bytes of the row key."""
     preference: tuple[int, ...]
-    """All nodes that answer clients, best first: the owners, then the fallbacks."""
+    """All nodes that serve clients, in preference order: the replicas, then the fallbacks."""
     owners: tuple[int, ...]
-    """In a joint ring the next ones, too, behind those of now."""
+    """The replicas. During a membership change, the future replicas follow the current ones."""
     members: int
-    """The owners as bits."""
+    """`owners` as a bitmask."""
     quorums: Quorums
     store: StoreConfig
     others: tuple[int, ...]
-    """The owners without this node."""
+    """`owners` without the local node."""
     is_local: bool
-    """True if this node is an owner that answers clients: not before the ring is its own alone."""
+    """True if the local node is a replica that serves clients. A future replica is not one until the
+    change completes.
+    """
     voters: Voters
     epoch: int
 
 
 class View:
-    """The nodes, and the placements of every store and partition."""
+    """The nodes of the cluster, and the placement of every store and partition in the current epoch."""
 
     def __init__(self, config: Config, home: int, epoch: Epoch | None = None) -> None:
-        """`home` is this node's own index; without an `epoch` it is the first, as the configuration has it."""
+        """Build the view of the node with index `local`. Without `epoch`, use the initial epoch from the
+        configuration.
+        """
         self.local = home
         self.local_bit = 1 << home
         self.names = [node.id for node in config.nodes]
-        """Of all nodes since this process began; the indexes of those that have left are not used again."""
+        """Names of all nodes known since this process started, by index. The index of a removed node is not reused."""
         self.others: list[int] = []
-        """The other nodes that there are."""
+        """Indexes of the other live nodes."""
         self.partitions = config.partitions
         self._stores = config.stores
         self._types = types_digest(config)
         self.unsynced = {name.encode() for name, store in config.stores.items() if store.durability == "os"}
-        """Stores whose rows nobody waits for."""
+        """Names of the stores whose writes are acknowledged without a disk sync."""
         self.grace_ms_min = 1000 * min(store.gc_grace_s for store in config.stores.values())
-        """The shortest gc_grace of any store: what is younger is stale in none (R37)."""
+        """The shortest gc_grace of any store. A write younger than this is stale in no store (R37)."""
         self.max_offset_ms = config.limits.max_offset_ms
         self.adopt(epoch or initial_epoch(config))
 
     def adopt(self, epoch: Epoch) -> None:
-        """Go by another epoch from now on."""
+        """Switch to `epoch` and recompute all placements."""
         self.membership = epoch
         self.epoch = epoch.number
         self.partitions = epoch.ring.partitions
@@ -99,10 +105,11 @@ class View:
         old = _Layout(epoch, epoch.ring, self.names)
         new = _Layout(epoch, epoch.next, self.names) if epoch.next is not None else old
         self.digest = old.table.digest(epoch.ring.stores) ^ self._types
-        """Equal at two nodes of one epoch iff they place and count every key alike, and agree on the types of stores
-        (R89)."""
+        """Equal on two nodes in the same epoch exactly if they agree on replicas, quorum sizes and store
+        types (R89).
+        """
         self.preference = old.preference
-        """For each partition all nodes that answer clients, best first."""
+        """For each partition, all nodes that serve clients, in preference order."""
         self.stores = dict(self._stores)
         for name in (*self._stores, *epoch.ring.stores):
             store = self._stores.get(name) or replace(self._stores[DEFAULT_STORE], name=name)
@@ -114,25 +121,32 @@ class View:
             numbers = old.ring.quorums(name), new.ring.quorums(name)
             if numbers not in models:
                 models[numbers] = [self._place(store, at, old, new, alike) for at in range(self.partitions)]
-            # made anew for each store they were half of the pause that a change is to a node with many partitions
+            # Stores with equal quorums share the computation. With many partitions, repeating it would double the pause
+            # that a membership change causes.
             self._tables[name.encode()] = [placement._replace(store=store) for placement in models[numbers]]
         self._default = self._tables[b"default"]
         self.ranges = [
             {store.replicas: self._tables[name.encode()][partition] for name, store in self.stores.items()}
             for partition in range(self.partitions)
         ]
-        """Of each partition, for every number of copies, who has them."""
+        """For each partition, the placement for each replication factor in use."""
         self.voters = list(alike.values())
-        """Those of all keys, each once."""
+        """The distinct voter sets of all placements."""
         self._rings = self._place_rings(epoch)
 
     @property
     def is_active(self) -> bool:
-        """False until this node has forgotten what it must not know in the present ring: it answers nobody (R42)."""
+        """Whether this node takes part in the current epoch.
+
+        False, and the node rejects other nodes' requests, until it has deleted the stale rows that it must not use in
+        the new ring (R42).
+        """
         return self.epoch == self.membership.number
 
     def index_of(self, name: str) -> int:
-        """Return the index of a node, which may have left long ago."""
+        """Return the index of the node `name`, assigning a new one if necessary (for example, to a node removed long
+        ago).
+        """
         if name not in self.names:
             self.names.append(name)
         return self.names.index(name)
@@ -169,7 +183,9 @@ class View:
         )
 
     def _place_rings(self, epoch: Epoch) -> Placement:
-        """Return who decides which ring follows: all of now, never those that are yet to come (R39)."""
+        """Return the placement of the ring key: all current members vote on the next ring, but no
+        joining node (R39).
+        """
         owners = tuple(self.names.index(node.id) for node in epoch.ring.nodes if node.node_id not in epoch.dead)
         half, members = len(owners) // 2 + 1, _bits(owners)
         quorums = Quorums(len(owners), half, half)
@@ -180,12 +196,14 @@ class View:
         )
 
     def placements(self, partition: int) -> list[Placement]:
-        """Return the placements that a partition has in all stores."""
+        """Return the placements of `partition` in all stores."""
         return [table[partition] for table in self._tables.values()]
 
     def of_key(self, key: bytes) -> Placement:
-        """Return the placement of a row key.  One under which an earlier or later ring is decided has that epoch: no
-        node answers a question about it.  Raises BadName."""
+        """Return the placement of a row key. Raises BadName.
+
+        The ring key of another epoch gets a placement with that epoch, so that every node rejects requests for it.
+        """
         if not key.startswith(RING_PREFIX):
             return self.of(key[2:])
         number = key[len(RING_PREFIX) + len(_RINGS) :]
@@ -194,7 +212,7 @@ class View:
         return self._rings if int(number) == self.epoch else self._rings._replace(epoch=int(number), is_local=False)
 
     def of(self, name: bytes) -> Placement:
-        """Return the placement of `store + 0x00 + key`.  Raises BadName."""
+        """Return the placement of the name `store + 0x00 + key`. Raises BadName."""
         store, separator, key = name.partition(b"\0")
         if not separator or not 0 < len(key) <= KEY_BYTES_MAX or not 0 < len(store) <= STORE_BYTES_MAX:
             raise BadName(_complaint(store, separator, key))
@@ -203,34 +221,38 @@ class View:
         return self._tables.get(store, self._default)[xxh3_64_intdigest(name) % self.partitions]
 
     def of_partition(self, store: str, partition: int) -> Placement:
-        """Return the placement of the keys that a store has in a partition."""
+        """Return the placement of one partition of a store."""
         return self._tables.get(store.encode(), self._default)[partition]
 
     def owns(self, key: bytes) -> bool:
-        """Return whether this node is an owner of a row key, or is to be one."""
+        """Return whether this node is a current or future replica of a row key."""
         placement = self.of_key(key)
         return placement.epoch == self.membership.number and bool(placement.members & self.local_bit)
 
     def is_row_key(self, key: bytes) -> bool:
-        """Return whether a row key is a name behind the number of its partition.  A key that is none would be read as
-        something else, or stop whoever meets its row."""
+        """Return whether `key` is a valid name prefixed with its correct partition number.
+
+        A row with any other key would be misinterpreted, or would crash the code that reads it.
+        """
         try:
             return self.of_key(key).prefix == key[:2]
         except BadName:
             return False
 
     def grace_ms(self, key: bytes) -> int:
-        """Return the age from which an eventual write that comes late may be older than a purge (R37)."""
+        """Return the gc_grace of the key's store. An older eventual write may predate a purged tombstone (R37)."""
         return 1000 * self.of_key(key).store.gc_grace_s
 
     def settle_after_ms(self, key: bytes) -> int:
-        """Return how long a tombstone is anchored before it is settled (R35): longer than `grace_ms` by what two clocks
-        may differ in judging that age."""
+        """Return how long a tombstone must be anchored before it can be settled (R35).
+
+        This is `grace_ms` plus the maximum difference between two clocks.
+        """
         return self.grace_ms(key) + 2 * self.max_offset_ms
 
 
 class _Layout:
-    """Who owns what in one ring, by the indexes of a view; the dead own nothing."""
+    """The replicas of each partition in one ring, as node indexes of a view. Nodes declared dead are left out."""
 
     def __init__(self, epoch: Epoch, ring: RingRecord, names: list[str]) -> None:
         self.ring = ring
@@ -240,7 +262,7 @@ class _Layout:
         self.preference = [tuple(at for at in order if at >= 0) for order in self._orders]
 
     def owners(self, store: str, partition: int) -> tuple[tuple[int, ...], Quorums]:
-        """Return the living owners of a partition, best first, and their numbers."""
+        """Return the live replicas of a partition in preference order, and the quorum sizes for them."""
         quorums = self.ring.quorums(store)
         order = self._orders[partition][: quorums.n]
         living = tuple(at for at in order if at >= 0)
@@ -252,17 +274,17 @@ def _bits(nodes: Iterable[int]) -> int:
 
 
 def ring_key(epoch: int) -> bytes:
-    """Return the row key under which it is decided which ring follows an epoch."""
+    """Return the row key on which Paxos chooses the ring that follows `epoch`."""
     return b"%b%b%d" % (RING_PREFIX, _RINGS, epoch)
 
 
 def initial_epoch(config: Config) -> Epoch:
-    """Return the first epoch of a cluster that is started with this configuration."""
+    """Return the initial epoch of a cluster that is started with `config`."""
     return Epoch(EPOCH, ring_record(config), None, {node.id: (node.host, node.port) for node in config.nodes})
 
 
 def ring_record(config: Config) -> RingRecord:
-    """Return what a configuration says of where keys live and how many copies count."""
+    """Return the ring that `config` describes: the nodes, the number of partitions and each store's quorum sizes."""
     nodes = tuple(RingNode(node.id, node.zone, node.weight) for node in config.nodes)
     numbers = {name: Quorums(store.replicas, store.q1, store.q2) for name, store in config.stores.items()}
     default = numbers[DEFAULT_STORE]
@@ -271,13 +293,15 @@ def ring_record(config: Config) -> RingRecord:
 
 
 def types_digest(config: Config) -> int:
-    """Return a number that is equal for two configurations iff their stores have the same types; 0: values in all."""
+    """Return a digest of the store types, equal for two configurations exactly if the types match; 0 without CRDT
+    stores.
+    """
     typed = sorted((name, store.type) for name, store in config.stores.items() if store.type != StoreConfig.type)
     return xxh3_64_intdigest(repr(typed).encode()) if typed else 0
 
 
 def table_for_clients(config: Config, view: View) -> dict[str, Any]:
-    """Return the fields that a WELCOME to a client has beside those to a node."""
+    """Return the routing table, store settings and limits that a client receives in WELCOME."""
     told = max(store.replicas for store in view.stores.values()) + _FALLBACKS_TOLD
     nodes = sorted({index for order in view.preference for index in order})
     numbers = {index: number for number, index in enumerate(nodes)}

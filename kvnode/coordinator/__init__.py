@@ -1,4 +1,4 @@
-"""Coordinator: a client's request, from its arrival to its answer, and what is owed to replicas after it.
+"""Coordinator layer: runs each client request from arrival to reply, and brings replicas up to date afterwards.
 
-It keeps the requests in flight, their deadlines and their bounds.  It creates no task, future or timer per request.
+It tracks the requests in flight with their deadlines and limits, and creates no task, future or timer per request.
 """

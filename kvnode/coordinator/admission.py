@@ -1,10 +1,10 @@
-"""Admission: takes a client's request, checks it, and gives it to those who carry it out.
+"""Admission control: validate each client request, then dispatch it or forward it to a replica.
 
-Decides: who is let in (bounds, validity, the store's policy), which path a request takes (protocol section 2), and
-forwarding.  Leaves to others: strong operations (`strong`), eventual ones (`eventual`), questions (`scan`, `explain`).
+This module enforces the request limits and the store's policy, and selects the strong, eventual, transactional or
+slow-request path (protocol section 2). An overloaded node rejects a request immediately, before anything is sent.
 
-A request for a key of which this node is no replica goes to the first owner that can be reached, one hop; an answer
-that is lost after sending is an unknown outcome (R66).  Overload is answered at once, before anything was sent.
+A request for a key that this node does not replicate is forwarded to the first reachable replica, for one hop only. If
+the reply is lost after forwarding, the outcome is unknown (R66).
 """
 
 from __future__ import annotations
@@ -45,24 +45,26 @@ Then = Callable[[Result], None]
 
 
 class Maintenance(Protocol):
-    """What is done about copies and nodes when somebody asks for it."""
+    """The administrative operations that clients can request: repair and membership changes."""
 
     def repair(self, store: str) -> None:
-        """Begin to compare one store, or all (empty), unless that is under way."""
+        """Start anti-entropy for `store`, or for all stores if it is empty, unless a repair is already running."""
 
     def repair_progress(self) -> dict[str, Any]:
-        """Return how far that is."""
+        """Return the progress of the requested repair."""
 
     def change(self, request: Request, change: m.ChangeMembership) -> None:
-        """Change the set of nodes, and answer."""
+        """Apply a membership change, and reply to `request`."""
 
 
 class SkewedRequest(Exception):
-    """A request of a time that is not this node's: its clock, or that of the node which told the client, is wrong."""
+    """A request's timestamp is far from this node's time: either this node or the client's time source has a wrong
+    clock.
+    """
 
 
 class Admission:
-    """The requests of all clients of this node, from their arrival until somebody works on them."""
+    """The entry point for client requests: authorizes, limits, validates and dispatches them."""
 
     def __init__(
         self,
@@ -81,7 +83,7 @@ class Admission:
         stats: Callable[[], dict[str, Any]],
         permission: Authorizer,
     ) -> None:
-        """`facts` returns what STATUS shows."""
+        """Connect the request paths. `stats` returns the fields of a STATUS reply."""
         self._rpcs = rpcs
         self._peers = rpcs.peers
         self._strong = strong
@@ -104,18 +106,18 @@ class Admission:
         self.is_serving = False
 
     def handlers(self) -> dict[type[Message], Callable[[Any, Any], None]]:
-        """Return the handler of each message kind that a client may send, and of what nodes forward."""
+        """Return the handlers for client requests and for requests forwarded by other nodes, by message type."""
         return {**dict.fromkeys(m.CLIENT_REQUESTS, self.on_request), m.Forward: self.on_forward}
 
     # -- admission
 
     @property
     def is_refusing(self) -> bool:
-        """True while whoever comes is refused."""
+        """True while load shedding rejects every new request."""
         return self._backlog.is_shut
 
     def on_request(self, link: ClientLink, message: Any) -> None:
-        """Take a client's request, if its user may ask that."""
+        """Handle a client request: reject it if the user is not authorized, and otherwise admit it."""
         if link.user is not None and (why_not := self._permission.refusal(link, link.user, message)):
             link.send(m.Failed(message.number, m.DENIED, "not applied", int(_is_only_attempt(message)), why_not))
             self._statistics.on_rejected(_kind_of(message), m.DENIED)
@@ -123,7 +125,9 @@ class Admission:
             self._admit(link, message, is_forwarded=False)
 
     def on_forward(self, link: Link, forward: m.Forward) -> None:
-        """Take a request that another node forwards; it is answered to that node, and never forwarded again."""
+        """Handle a request forwarded by another node. The reply goes to that node; the request is not
+        forwarded again.
+        """
         self._admit(ForwardLink(link, forward.number), forward.request, is_forwarded=True)
 
     def _admit(self, link: Link, message: Any, *, is_forwarded: bool) -> None:
@@ -186,14 +190,14 @@ class Admission:
         else:
             self._questions.ask(request, partial(self._compare, request, message))
 
-    # -- paths
+    # -- request paths
 
     def _status(self, request: Request) -> None:
         hot = [] if request.is_forwarded else self._hot_keys(cast(ClientLink, request.link).user)
         request.reply(m.Result(request.number, {**self._facts(), "hot": hot}))
 
     def _hot_keys(self, user: User | None) -> list[dict[str, Any]]:
-        """Return the keys that are asked for most, of those that a user may read (S6)."""
+        """Return the most requested keys, among those that `user` may read (S6)."""
         hot: list[dict[str, Any]] = []
         for name, per_s in self._statistics.hot.rates(self._clock.monotonic_s()):
             if len(hot) < _HOT_KEYS_MAX and (user is None or user.is_allowed(READ, name)):
@@ -236,7 +240,9 @@ class Admission:
         self._strong.submit(key, placement, operation)
 
     def _get_for_session(self, request: Request, placement: Placement, get: m.SessionGet) -> None:
-        """Answer from here if that contains what the session has seen, else as a strong read does (R49)."""
+        """Serve a session read from the local replica if that is recent enough, and otherwise as a
+        strong read (R49).
+        """
         self._check_timeout(get.timeout_ms)
         request.is_explained = get.explain != 0
         key = placement.prefix + get.name
@@ -316,7 +322,9 @@ class Admission:
         return EventualWrite(request, placement.prefix + message.name, placement, deadline_s, w, token)
 
     def _eventually(self, request: Request, placement: Placement, timeout_ms: int, w: int) -> tuple[float, int]:
-        """Return the deadline and W of an eventual operation, if its store takes such."""
+        """Validate an eventual write against its store's policy, and return its monotonic deadline and W. Raises
+        BadField.
+        """
         self._check_timeout(timeout_ms)
         if placement.store.mix == "strong-only":
             raise BadField(f'store {placement.store.name!r} takes strong writes only (mix = "strong-only")')
@@ -327,7 +335,7 @@ class Admission:
     def _explain(self, request: Request, placement: Placement, explain: m.Explain) -> None:
         self._questions.ask(request, partial(self._explanations.explain, request, placement, explain.name))
 
-    # -- checks
+    # -- validation
 
     def _check_timeout(self, timeout_ms: int) -> None:
         if not 0 < timeout_ms <= self._timeout_ms_max:
@@ -342,12 +350,14 @@ class Admission:
                 "not-connected", "this node holds no copy of the key, and forwards only once; the rings differ"
             )
             return
-        if isinstance(message, m.SessionGet):  # an owner would have been asked for its own word
+        # a session read is served only by a replica's own copy, so forward it as a strong read
+        if isinstance(message, m.SessionGet):
             message = m.Get(0, message.name, 1, 0, message.timeout_ms, message.explain)
         peers = self._peers
-        answering = tuple(index for index in placement.owners if placement.voters.members >> index & 1)  # not newcomers
+        # not joining nodes
+        answering = tuple(index for index in placement.owners if placement.voters.members >> index & 1)
         owners = peers.by_trust(answering)
-        if isinstance(message, m.Write) and message.w == 0 and not message.stamp:  # with w="any" a hint is enough
+        if isinstance(message, m.Write) and message.w == 0 and not message.stamp:  # with w="any", a hint is enough
             owners = tuple(index for index in answering if (peers.up & ~peers.suspected) >> index & 1)
             if not owners:
                 self._write(request, placement, message)
@@ -356,7 +366,7 @@ class Admission:
         rpc.run(self._forwarded(rpc, request, owners, message))
 
     def _forwarded(self, rpc: Rpc, request: Request, owners: tuple[int, ...], message: Any) -> Steps:
-        """Hand a request to the first owner that can be reached, and its answer to the client."""
+        """Forward a request to the first reachable replica, and relay the reply to the client."""
         timeout_s = _timeout_s(message, self._clock.wall_ms()) + _FORWARD_GRACE_S
         has_effect = isinstance(message, m.Mutate | m.Write | m.Merge)
         for target in owners:
@@ -378,7 +388,7 @@ class Admission:
 
 
 def _kind_of(message: Any) -> str:
-    """Return what a request is counted as that is not looked at any closer."""
+    """Return the operation label for the statistics of a request that is rejected or forwarded."""
     return "strong get" if isinstance(message, m.Get) and message.strong else _KINDS[type(message)]
 
 
@@ -389,7 +399,7 @@ def _answer_sent_on(request: Request, why: str, result: Result) -> None:
 
 
 def _forward(number: int, epoch: int, message: Any) -> m.Forward:
-    """Return what another node is sent: it looks for itself where the key lives."""
+    """Build a Forward message. It carries no epoch, because the receiver looks up the key's placement itself."""
     return m.Forward(number, message)
 
 
@@ -402,21 +412,28 @@ def _timeout_s(message: Any, now_ms: int) -> float:
 
 
 def _patience_s(message: Any, now_ms: int) -> float:
-    """Return how long a request may wait at the most.  A later attempt may come after its deadline, to find out what
-    became of the operation (R24)."""
+    """Return the maximum time that a request may be queued.
+
+    A retry may arrive after its deadline to learn the operation's outcome, so it gets at least `_RETRY_S` (R24).
+    """
     timeout_s = _timeout_s(message, now_ms)
     return max(timeout_s, _RETRY_S) if isinstance(message, m.Mutate) and message.attempt > 1 else timeout_s
 
 
 def _is_only_attempt(message: Any) -> bool:
-    """Return whether a refusal of this request speaks for every attempt.  Limits may differ between nodes, and in time:
-    an earlier attempt of the operation, or a write with the same stamp, may have been applied (R21)."""
+    """Return whether rejecting this request proves that no attempt of the operation was applied.
+
+    Limits can differ between nodes and over time, so an earlier attempt, or an eventual write with the same timestamp,
+    may have been applied (R21).
+    """
     return message.attempt == 1 if isinstance(message, m.Mutate) else not isinstance(message, m.Write)
 
 
 _RETRY_S: Final = 5.0
 _FUTURE_MS: Final = 3_600_000
-"""Times are server time, but of another server perhaps: clocks may differ, strong operations go on (R4)."""
+"""How far ahead an operation's issue time may be. The client may have taken it from another node, and strong operations
+must keep working when clocks differ (R4).
+"""
 _KINDS: dict[type[Message], str] = {
     m.Get: "eventual get",
     m.SessionGet: "session get",

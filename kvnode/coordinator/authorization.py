@@ -1,8 +1,7 @@
-"""What a client's request wants, whether its user may have that, and what is noted of it (S6, S12).
+"""Authorization: determine the permissions that a client request needs, check them, and write the audit log (S6, S12).
 
-Decides: for what each kind of request needs a permission.  Leaves to others: what a user's rules say (`core.access`).
-
-It is asked once, where a request arrives from a client; the node that a request is forwarded to does not ask again.
+`core.acl` evaluates the user's rules. A request is authorized once, at the node that receives it from the client; the
+target of a forwarded request does not check it again.
 """
 
 from __future__ import annotations
@@ -27,22 +26,24 @@ _WANTED: Final[dict[type[m.Message], str]] = {
     m.GetTimestamp: WRITE,
     m.Merge: WRITE,
 }
-"""What is not here is for those who may do everything."""
+"""The permission needed for each request type. Other types need ADMIN."""
 _OF_ONE_KEY: Final = (m.PUT, m.DELETE, m.TRANSACT, m.ADD, m.REMOVE)
 _NAME_BYTES_MAX: Final = STORE_BYTES_MAX + 1 + KEY_BYTES_MAX
-"""A longer one is refused, but only after it was noted."""
+"""Names in the audit log are truncated to this. A longer name is rejected, but only after it has been logged."""
 _NEXT_TOKEN: Final = operand_pack(1, INTEGER_MIN)
-"""Who could add anything else, or let the counter expire, would make the tokens of others' locks repeat (R81)."""
+"""The only operand that the COUNT permission allows. Any other amount, or a TTL on the counter, could make the fencing
+tokens of other users' locks repeat (R81).
+"""
 
 
 class Authorizer:
-    """Asked of each request of a user."""
+    """Checks each client request against the user's access rules, and records it in the audit log."""
 
     def __init__(self, audit: Audit) -> None:
         self._audit = audit
 
     def refusal(self, link: ClientLink, user: User, message: Any) -> str:
-        """Return why a user may not ask this, or ""."""
+        """Return the reason why `user` may not make this request, or "" if it is allowed."""
         needs = _needs(message)
         for wanted, name in needs:
             if why_not := refusal(user, wanted, name):
@@ -63,26 +64,28 @@ class Authorizer:
 
 
 def _needs(message: Any) -> list[tuple[str, bytes]]:
-    """Return what a request wants, and of which names, or of all that begin so; nothing: everybody may ask that."""
+    """Return the (permission, name or name prefix) pairs that a request needs. An empty list means that any user may
+    make it.
+    """
     match message:
         case m.Status() | m.ChangeMembership(what="") | m.AntiEntropyRequest(begin=0):
             return []
-        case m.Scan():  # of no store: the names of all, which is for whoever may read all
+        case m.Scan():  # a scan without a store lists all stores, which requires permission to read everything
             return [(READ, f"{message.store}\0{message.prefix}".encode() if message.store else b"")]
         case m.Mutate(action=m.ADD, ttl_ms=0) if message.content == _NEXT_TOKEN:
             return [(COUNT, message.name)]
         case m.Mutate(action=m.ATOMIC):
             return _of_each_key(message)
-        case m.Mutate() if message.action not in _OF_ONE_KEY:  # it may name others in its content
+        case m.Mutate() if message.action not in _OF_ONE_KEY:  # an unknown action may name other keys in its content
             return [(ADMIN, b"")]
     wanted = _WANTED.get(type(message), ADMIN)
     return [(wanted, b"" if wanted == ADMIN else message.name)]
 
 
 def _of_each_key(mutate: m.Mutate) -> list[tuple[str, bytes]]:
-    """Return what a transaction over several keys needs: to write each, or to read one that it only checks.
+    """Return the permissions for a multi-key transaction: WRITE for each key, or READ for a key that it only checks.
 
-    Of one that is malformed nothing can be said, and only an admin is told what is wrong with it.
+    A malformed transaction needs ADMIN, so that only an admin receives the validation error.
     """
     try:
         return [
@@ -94,7 +97,7 @@ def _of_each_key(mutate: m.Mutate) -> list[tuple[str, bytes]]:
 
 
 def refusal(user: User, wanted: str, name: bytes) -> str:
-    """Return why a user may not do something with a name, or with all that begin so; "" if he may."""
+    """Return the denial message if `user` lacks `permission` for a name or name prefix, and otherwise ""."""
     if user.is_allowed(wanted, name):
         return ""
     if not name:

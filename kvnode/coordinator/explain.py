@@ -1,7 +1,6 @@
-"""What each replica holds of a key, asked of all its owners.
+"""EXPLAIN: report the state of a key on each of its replicas, and what a strong read would do with it.
 
-Decides: which facts are shown.  Leaves to others: the table that people see (`cli`).  Nothing here changes anything: it
-shows what replicas have now, and what a strong read would make of it.
+The request modifies nothing. `cli.explain` formats the result.
 """
 
 from __future__ import annotations
@@ -36,16 +35,16 @@ from kvnode.core.quorum import Quorums
 from kvnode.runtime import Clock
 
 _EXPLAIN_S: Final = 1.0
-"""How long an explanation waits for a silent replica."""
+"""How long EXPLAIN waits for a replica's reply."""
 _EXPLAINED_MAX: Final = 8
-"""Explanations at a time: each holds what every owner has of its key."""
+"""Maximum number of concurrent EXPLAIN requests. Each holds the full state of every replica of its key."""
 _UTF8: Final = codecs.getincrementaldecoder("utf-8")
 _SHOWN_BYTES: Final = 60
-"""So much of a value is shown."""
+"""Length of the value prefix that is included in the report."""
 
 
 class Explanations:
-    """Answers EXPLAIN."""
+    """Handles EXPLAIN requests."""
 
     def __init__(self, rpcs: RpcTable, clock: Clock) -> None:
         self._rpcs = rpcs
@@ -54,7 +53,7 @@ class Explanations:
         self._open = 0
 
     def explain(self, request: Request, placement: Placement, name: bytes) -> None:
-        """Ask every owner for its whole state of a key; answered when all did, or after a second."""
+        """Read the key's full state from every replica, and reply once all have responded or after a second."""
         if self._open >= _EXPLAINED_MAX:
             request.fail("overloaded", f"this node explains {_EXPLAINED_MAX} keys already; ask again")
             return
@@ -96,7 +95,9 @@ class Explanations:
 
 
 def _transactions(request: Request, states: dict[int, ReplicaState], now_ms: int) -> dict[str, Any]:
-    """Return which transaction holds the key, and whose followers it may still owe the news (R54, R55)."""
+    """Return the report fields for the transaction that locks the key, and for the key's unresolved secondaries (R54,
+    R55).
+    """
     _, record = max((state.greatest for state in states.values()), key=itemgetter(0), default=(NO_BALLOT, NO_RECORD))
     window, told = DedupTable.decode(record.window), dict[str, Any]()
     if (intent := window.intent) is not None:
@@ -114,7 +115,10 @@ def _transactions(request: Request, states: dict[int, ReplicaState], now_ms: int
 
 
 def _shown_key(request: Request, key: bytes) -> str:
-    """Name a key only to somebody who may read it (S6); who has asked is not known behind a node that forwards."""
+    """Return a row key as "store/key" if the requesting user may read it, and otherwise a placeholder (S6).
+
+    The user of a forwarded request is not known, so such a request always gets the placeholder.
+    """
     if request.is_forwarded or ((user := cast(ClientLink, request.link).user) and not user.is_allowed(READ, key[2:])):
         return "another key"
     return key[2:].replace(b"\0", b"/", 1).decode(errors="replace")
@@ -140,10 +144,10 @@ def _part(ballot: bytes, body: bytes) -> dict[str, Any] | None:
         merged = {"operations": _operations(body)}
         body = body[:BODY_HEADER_BYTES] + _merged(body)
     size = len(body) - BODY_HEADER_BYTES - 1
-    content = body[BODY_HEADER_BYTES : BODY_HEADER_BYTES + _SHOWN_BYTES + 1]  # a copy of all of it would take long
+    content = body[BODY_HEADER_BYTES : BODY_HEADER_BYTES + _SHOWN_BYTES + 1]  # copying the whole value would be slow
     what = "deleted" if size < 0 else f"{size} byte{'' if size == 1 else 's'}"
     stats: dict[str, Any] = {"version": version_text(version), "etag": format_etag(version), "value": what, **merged}  # type: ignore[arg-type]
-    if size >= 0:  # the last character may be cut in the middle
+    if size >= 0:  # the prefix may end in the middle of a character
         begin = _UTF8("backslashreplace").decode(content[1:], final=size <= _SHOWN_BYTES)
         stats["begins"] = begin + ("..." if size > _SHOWN_BYTES else "")
     expires_ms = body_expires_ms(body)
@@ -153,8 +157,9 @@ def _part(ballot: bytes, body: bytes) -> dict[str, Any] | None:
 
 
 def _operations(body: bytes) -> dict[str, int]:
-    """Return how many operations of whom a value has: by the part of a node's id that its actors have (R85), or, of the
-    register, by "rounds"."""
+    """Return the number of operations in a CRDT by origin: a fragment of the node id (R85), or "rounds" for strong
+    ones.
+    """
     counts = Counter[str]()
     for actor, number in decode(body[BODY_HEADER_BYTES:]).seen.items():
         counts[actor[8:13].hex() if any(actor[8:]) else "rounds"] += number
@@ -162,13 +167,15 @@ def _operations(body: bytes) -> dict[str, int]:
 
 
 def _together(states: Iterable[ReplicaState]) -> dict[str, Any] | None:
-    """Return what a round would make of a value that merges (R87); None for others."""
+    """Describe the join of the replicas' CRDT states, as a Paxos round would compute it (R87); None for
+    a plain value.
+    """
     bodies = [visible_body(to_key_state(state)) for state in states]
     return _part(NO_BALLOT, reduce(join, bodies)) if any(map(is_crdt, bodies)) else None
 
 
 def _merged(body: bytes) -> bytes:
-    """Return what a value that merges shows, as the content of a plain value: of siblings the values side by side."""
+    """Return the value of a CRDT as plain content for display. Siblings are joined with " | "."""
     state = decode(body[BODY_HEADER_BYTES:])
     if not state.value:
         return b""
@@ -177,13 +184,13 @@ def _merged(body: bytes) -> bytes:
 
 
 def _digest(state: ReplicaState) -> str:
-    """Return the same for two replicas iff they hold the same."""
+    """Return a digest that is equal for two replicas exactly if they hold the same state."""
     ballot = NO_BALLOT if state.settled else max(state.accepted_ballot, state.committed_ballot)
     return f"{xxh3_64_intdigest(ballot + b'|' + entry_version(state.overlay)):016x}"
 
 
 def _strong_read(states: dict[int, ReplicaState], quorums: Quorums) -> str:
-    """Say what a strong read that got these answers would do."""
+    """Describe what a strong read would do if it received these replica states."""
     if len(states) < quorums.read:
         return "is refused: too few replicas answer"
     if any(has_write_intent(to_key_state(state)) for state in states.values()):
@@ -199,7 +206,7 @@ def _strong_read(states: dict[int, ReplicaState], quorums: Quorums) -> str:
 
 
 def _at_once(images: list[KeyState], ballot: Ballot) -> str:
-    """Say what one round trip shows."""
+    """Describe the result of a strong read that completes in one round trip."""
     if not ballot:
         return "answers at once: absent"
     words = f"answers at once with ballot {ballot_text(ballot)}"

@@ -1,18 +1,19 @@
-"""Requests that wait until this node has time for them, and those that would wait too long.
+"""Load shedding: queue requests while the node is busy, and reject those that would wait too long.
 
-Decides: how much of a turn of the event loop goes to new requests, and who is refused (NOT_APPLIED, nothing was sent):
-who would wait longer than half of his timeout; and, once somebody has waited at every moment of a second, who would
-wait longer than `WAIT_S_MAX`.  Leaves to others: what a request does (`admission`), and how many there may be at all.
+Only part of each event-loop iteration is spent on starting new requests. A request is rejected (NOT_APPLIED, nothing
+was sent) if its expected wait exceeds half of its timeout. Once the queue has been non-empty for a whole second, a
+request is also rejected if its expected wait exceeds `WAIT_S_MAX`.
 
-So a burst is worked off, however long it takes, and lasting overload costs nobody much time: what is begun is done in
-time, and what is not is refused at once.  What other nodes ask is never put off: they have begun it.  The requests of a
-turn share rounds (R14).
+A burst is therefore worked off however long it takes, while under sustained overload admitted requests finish in time
+and the others are rejected immediately. Messages from other nodes are never delayed, because they belong to work that
+has already started. Requests that start in the same iteration share Paxos rounds (R14).
 
-While nobody waits, the first request of every `SHARE_S` costs a callback of the event loop, and each further one a
-comparison.
+While the queue is empty, the first request in every `SHARE_S` costs one event-loop callback, and each further request
+costs one comparison.
 
-Source: Nichols and Jacobson, "Controlling Queue Delay" (2012): a queue is judged by how long it has stood, not by how
-long it is; here who comes is refused, not who is there, for he would have waited for nothing.
+The approach follows CoDel (Nichols and Jacobson, "Controlling Queue Delay", 2012): overload is detected by how long a
+queue persists, not by its length. Unlike CoDel, it rejects new arrivals rather than queued requests, whose wait would
+be wasted.
 """
 
 from __future__ import annotations
@@ -26,66 +27,73 @@ from kvnode.coordinator.request import Request
 from kvnode.runtime import Runtime
 
 SHARE_S: Final = 0.004
-"""Of a turn in which nobody waits: enough for `SHARE_MAX` writes in pure Python.  A frame that is cut makes two rounds
-of one (R14), and two syncs."""
+"""Time slice in which requests start without queueing; enough for `SHARE_MAX` writes in pure Python. Splitting a frame
+across slices turns one Paxos round into two (R14), with two syncs.
+"""
 SHARE_MIN: Final = 8.0
 SHARE_MAX: Final = 64.0
-"""Requests that begin in a turn in which some wait.  What was begun comes back, as answers and as what the others have
-begun, so it costs some ten times as much as to begin it: if all take much longer than usual, fewer begin.  Fewer also
-while others are refused, who hear of it once a turn: with 8 in place of 64 a turn is about half as long, and 4 to 20 %
-less was done in three pairs of runs."""
+"""Bounds on the number of queued requests that start in one event-loop iteration.
+
+Completing a request costs about ten times as much as starting it, so fewer start when rounds take much longer than
+usual. Fewer also start while requests are being rejected, because rejections are sent once per iteration. The minimum
+roughly halves the length of an iteration, and costs 4 to 20% of throughput.
+"""
 STANDING_S: Final = 1.0
 WAIT_S_MAX: Final = 1.0
-"""Some hundred clients that each wait for their answer make a queue that stands and harms nobody: on a slow machine it
-is half a second long."""
+"""Longest expected wait that is accepted once the queue is persistent. A few hundred closed-loop clients form a
+persistent but harmless queue, which is half a second long on a slow machine.
+"""
 WAIT_S: Final = 0.1
-"""By how much longer than usual requests may take."""
+"""How much longer than usual rounds may take before fewer requests are started."""
 TEXT: Final = "this node is asked for more than it can do; try again later, and less often"
 _SMOOTHING: Final = 0.1
 
 
 class Rounds(Protocol):
-    """What runs the requests that were begun."""
+    """The component that runs Paxos rounds for the started requests."""
 
     round_s: float
-    """How long they take lately from their beginning: one with less time left is not begun."""
+    """Recent average duration of a round. A request with less time left than this is not started."""
 
     def start_ready(self) -> None:
-        """Hear that these were all that can be begun now."""
+        """Start rounds for the requests submitted so far; no more will be submitted in this batch."""
 
 
 class Backlog:
-    """The requests of all clients that were admitted and not begun."""
+    """The queue of client requests that were admitted but have not started yet."""
 
     def __init__(self, runtime: Runtime, begin: Callable[[Request, Message], None], rounds: Rounds) -> None:
-        """`begin` works on a request."""
+        """Create an empty queue. `begin` is called to start a request."""
         self._rounds = rounds
         self.until_s = 0.0
-        """Before this a request may begin at once: nobody waits, and this share of time, which may reach over several
-        turns, is not used up."""
+        """Monotonic time before which a request may bypass the queue, because the queue is empty and the current time
+        slice is not used up. A slice may span several event-loop iterations.
+        """
         self.is_shut = False
-        """True: whoever comes now is refused, whatever his timeout is."""
+        """True while every new request is rejected, regardless of its timeout."""
         self._runtime = runtime
         self._begin = begin
         self._waiting: deque[tuple[Request, Message, float]] = deque()
         self._is_armed = False
         self._share = SHARE_MAX
         self._usual_s = 0.0
-        """How long requests take, from their beginning, while nobody waits."""
+        """Baseline duration of a round, measured while the queue is empty."""
         self._each_s = 0.0
-        """How long it takes until the next one begins, while some wait."""
+        """Average time between the starts of two queued requests."""
         self._began_s = self._begun = 0.0
-        """Since when some wait, and how many have begun since; of a long time the later half."""
+        """Start of the measurement for `_each_s`, and the number of requests started since. Both are halved
+        periodically.
+        """
         self._stands = False
-        """True: the queue has stood for a second, and not been gone for a second since."""
+        """True once the queue has persisted for a second, until it has been absent for a second."""
         self._since_s = 0.0
-        """When there was last a reason for that to stay as it is."""
+        """The last time at which an observation agreed with `_is_persistent`."""
 
     def __len__(self) -> int:
         return len(self._waiting)
 
     def take(self, request: Request, message: Message, timeout_s: float) -> None:
-        """Begin a request that comes after `until_s`, let it wait, or refuse it."""
+        """Start, queue or reject a request that arrived after `until_s`."""
         now_s = request.started_s
         if not self._is_armed:
             self._arm()
@@ -96,7 +104,7 @@ class Backlog:
         wait_s = len(self._waiting) * self._each_s
         self.is_shut = self._stands and wait_s > WAIT_S_MAX
         if self.is_shut:
-            self._since_s = now_s  # it is short only because of those who are refused
+            self._since_s = now_s  # the queue is short only because requests are being rejected
         if self.is_shut or wait_s > timeout_s / 2:
             request.fail("overloaded", TEXT)
         else:
@@ -107,13 +115,14 @@ class Backlog:
         self._runtime.timers.call_soon(self._next)
 
     def _next(self) -> None:
-        """Begin what has waited longest, for a part of this turn."""
+        """Start the oldest queued requests, up to the limit for one event-loop iteration."""
         self._is_armed = False
         waiting, clock, takes_s = self._waiting, self._runtime.clock, self._rounds.round_s
         now_s = began_s = clock.monotonic_s()
         self._judge(now_s, now_s - waiting[0][0].started_s if waiting else 0.0)
         if not waiting:
-            self._began_s = self._begun = self._each_s = 0.0  # a pause of the process says nothing of the next queue
+            # a process pause must not distort the estimate for the next queue
+            self._began_s = self._begun = self._each_s = 0.0
             self._usual_s += _SMOOTHING / 10 * (takes_s - self._usual_s)
             return
         self._usual_s = min(self._usual_s, takes_s)
@@ -140,7 +149,7 @@ class Backlog:
         self._arm()
 
     def _measure(self, now_s: float) -> None:
-        """Learn how long each waits for the one before it."""
+        """Update the estimate of the time between the starts of two queued requests."""
         self._began_s = self._began_s or now_s
         elapsed_s = now_s - self._began_s
         if elapsed_s > WAIT_S and self._begun:
@@ -150,7 +159,7 @@ class Backlog:
             self._begun /= 2
 
     def _judge(self, now_s: float, waited_s: float) -> None:
-        """Take how long the first in the queue has waited: does it stand?"""
+        """Update whether the queue is persistent, given how long its oldest request has waited."""
         if (waited_s > WAIT_S / 5) is self._stands:
             self._since_s = now_s
         elif now_s - self._since_s > STANDING_S:

@@ -1,7 +1,6 @@
-"""A client's request while this node works on it.
+"""The state of a client request in flight, and the encoding of its outcome on the wire (R21).
 
-Decides: that every admitted request is answered exactly once, and what its outcome is called on the wire (R21).  Leaves
-to others: the work (`strong`, `eventual`).
+Every admitted request gets exactly one reply.
 """
 
 from __future__ import annotations
@@ -42,7 +41,7 @@ TEXTS: Final = {
 
 
 class Request:
-    """One admitted request: whom to answer, under which number."""
+    """An admitted client request: the link and request number for its reply, and its statistics."""
 
     __slots__ = (
         "_value_bytes",
@@ -70,24 +69,26 @@ class Request:
         self.is_forwarded = is_forwarded
         self.store_class = NO_STORE
         self.stands_for = 0
-        """For how many requests this one is timed."""
+        """Sampling weight: the number of requests that this one's latency represents, or 0 if it is not sampled."""
         self.is_explained = False
         self.may_have_effect = False
-        """True once something was sent, or written, that may take effect."""
+        """True once something that may take effect has been sent or written."""
         self._value_bytes = 0
         self.is_open = True
 
     def weigh(self, content: bytes) -> None:
-        """Count a large value in; small ones are bounded by the number of requests."""
+        """Add a large value to the bytes in flight. Small values are bounded by the limit on the number of requests."""
         if len(content) > _LARGE_BYTES:
             self._value_bytes = len(content)
             self.statistics.value_bytes_in_flight += len(content)
 
     def reply(self, message: Message) -> None:
-        """Send the answer; a second one is dropped (the deadline sweep may have been first)."""
+        """Send the reply and update the statistics. A second reply is dropped, because a timeout may have replied
+        first.
+        """
         if not self.is_open:
             return
-        if not self.link.send(message):  # first: what cannot be packed is no answer
+        if not self.link.send(message):  # send first: if encoding raises, the request must stay open
             message = self._shortened(message)
             self.link.send_short(message)
         self.is_open = False
@@ -101,7 +102,10 @@ class Request:
         statistics.on_reply(self.kind, self.started_s, self.store_class, outcome)
 
     def _shortened(self, message: Message) -> Message:
-        """Return what a full link is told in place of an answer: after a GOODBYE, none would mean not applied (R21)."""
+        """Return a short reply to send when the client's outbox is full.
+
+        Some reply must be sent, because after GOODBYE a client takes a missing reply to mean "not applied" (R21).
+        """
         if isinstance(message, m.ItemReply | m.Page | m.Result) and not self.may_have_effect:
             return m.Failed(self.number, "overloaded", "not applied", 0, _UNREAD)
         if isinstance(message, m.Failed) or len(pack(message)) <= _SHORT_BYTES:
@@ -109,7 +113,7 @@ class Request:
         return m.Failed(self.number, "outcome-unknown", "unknown", 0, _UNREAD)
 
     def _setback(self, message: Message) -> str:
-        """Return the outcome of what has not succeeded, and count the reason of a refusal."""
+        """Return the outcome label of an unsuccessful reply, and count the error code of a rejection."""
         if not isinstance(message, m.Failed):
             return "conflict"
         if message.outcome != "not applied":
@@ -118,27 +122,29 @@ class Request:
         return "not applied"
 
     def fail(self, code: str, text: str = "", *, is_final: bool = False) -> None:
-        """Answer that nothing was applied, by this attempt or, with `is_final`, by any attempt of the operation."""
+        """Reply that this attempt was not applied, or with `is_final`, that no attempt of the operation was."""
         self.reply(m.Failed(self.number, code, "not applied", int(is_final), text or TEXTS[code]))
 
     def leave_unknown(self, why: str = "in doubt") -> None:
-        """Answer that the outcome is unknown; for ever, if asking again cannot find it out."""
+        """Reply that the outcome is unknown. For any `why` but the default, a retry cannot determine the outcome
+        either.
+        """
         self.reply(answer_of(self.number, Result(op.UNKNOWN, code=why)))
 
     def on_internal_error(self) -> None:
-        """Answer after an exception that nobody foresaw."""
+        """Reply after an internal error: unknown if the request may have taken effect, and otherwise not applied."""
         if self.may_have_effect:
             self.leave_unknown()
         else:
             self.fail("internal")
 
     def answer_result(self, result: Result) -> None:
-        """Answer with what a round or a read found."""
+        """Reply with the result of a Paxos round or a strong read."""
         self.reply(answer_of(self.number, result))
 
 
 def answer_of(number: int, result: Result) -> m.Applied | m.ItemReply | m.Conflict | m.Fenced | m.Failed:
-    """Return what says a result on the wire."""
+    """Convert an operation's result to the reply message for request `number`."""
     kind, code = result.kind, result.code
     if kind is op.APPLIED:
         return m.Applied(number, result.version, 0)
@@ -154,7 +160,7 @@ def answer_of(number: int, result: Result) -> m.Applied | m.ItemReply | m.Confli
 
 
 def result_of(answer: Message) -> Result:
-    """Return what another node has found at a key for a transaction."""
+    """Convert another node's reply to a transaction request back to a result."""
     if isinstance(answer, m.Applied):
         return Result(op.APPLIED, version=answer.version)
     if isinstance(answer, m.Conflict):
@@ -167,7 +173,7 @@ def result_of(answer: Message) -> Result:
 
 
 class ForwardLink:
-    """Stands in for the link of a request that another node forwarded: wraps the answer for the way back."""
+    """The link of a request that another node forwarded. It wraps each reply in a ForwardReply to that node."""
 
     __slots__ = ("_number", "_peer", "index", "requests")
 
@@ -179,13 +185,13 @@ class ForwardLink:
 
     @property
     def is_open(self) -> bool:
-        """False once the node that forwarded the request is out of reach."""
+        """False once the link to the forwarding node has closed."""
         return self._peer.is_open
 
     def send(self, answer: Any) -> bool:
-        """Send the answer back to the node that forwarded the request."""
+        """Send the reply to the forwarding node."""
         return self._peer.send(m.ForwardReply(self._number, answer))
 
     def send_short(self, answer: Any) -> bool:
-        """Send a short answer back."""
+        """Send a short substitute reply to the forwarding node."""
         return self._peer.send_short(m.ForwardReply(self._number, answer))

@@ -1,13 +1,12 @@
-"""Which keys a node holds, page by page, and which stores.
+"""SCAN: list the keys or the store names on this node, page by page.
 
-Decides: how a page is put together, and how stores are found.  Leaves to others: the pages of other nodes (the client
-asks each for the partitions that it is first for).  A page shows what this replica has now.
+A page reflects the current state of the local replica. The client sends each partition's scan to that partition's first
+replica, and merges the pages.
 
-Stores: nothing is kept for them, so nothing can be wrong, and a store whose last key is deleted or expires is gone at
-once.  Rows lie in the order of partition, store, key: a look behind the last possible key of a store finds the next
-one, whatever the stores hold.  That makes one look for each partition and store in it, some 40 us each; only a store of
-which nothing but deletes is left is walked through.  A few looks are taken in each turn of the event loop, for one
-question at a time.
+There is no catalogue of stores that could become stale, so a store disappears as soon as its last key is deleted or
+expires. Rows are ordered by partition, store and key, so a seek past the last possible key of a store finds the next
+store. Listing stores therefore costs one seek of about 40 us per partition and store; only a store that holds nothing
+but tombstones is read row by row. A few seeks run in each event-loop iteration, for one request at a time.
 """
 
 from __future__ import annotations
@@ -31,35 +30,43 @@ from kvnode.replica.register_cache import Registers, held_bytes
 from kvnode.runtime import Runtime
 
 _PAGE_BYTES: Final = 1 << 20
-"""A page with values ends after this much, so that a page always fits into a frame."""
+"""A page with values ends after this many bytes, so that it always fits into a frame."""
 _STEPS: Final = 1024
-"""Work on one page: one for each row that is looked at, and one for every `_STEP_BYTES` of it.  Over 256 partitions
-that is some 30 ms, a third of it for finding the beginnings."""
+"""Work limit for one page: one step for each row examined, plus one for every `_STEP_BYTES` of the row. Over 256
+partitions this takes about 30 ms, a third of it for the initial seeks.
+"""
 _STEP_BYTES: Final = 16 * 1024
 
 _CAUGHT_UP_PART: Final = 0.25
-"""Of its time a scan waits so long for what this node has missed, and as long again for the other owners."""
+"""Fraction of the timeout for which a scan waits for pending hints, and again for the other replicas to confirm the
+ring.
+"""
 _IN_DOUBT: Final = (
     "too few replicas answer to say whether this node has everything, and a complete scan was asked for; start the"
     " other nodes (kvnode status shows them) and try again"
 )
 _ELSEWHERE: Final = "other nodes own some of these partitions by now"
-"""Without rows of them a page would say that there are no keys."""
+"""Error text for partitions that this node no longer replicates. An empty page would wrongly say that they have no
+keys.
+"""
 _NO_KEYS: Final[list[bytes]] = []
 LOOKS: Final = 16
-"""Of one turn."""
+"""Seeks per event-loop iteration when listing stores."""
 ROWS: Final = 64
-"""Rows that one look may pass which show nothing."""
+"""Maximum number of deleted or expired rows skipped after one seek."""
 
 
 class Scans:
-    """Answers SCAN."""
+    """Handles SCAN requests."""
 
     def __init__(
         self, rpcs: RpcTable, registers: Registers, decisions: Recovery, questions: SlowRequestQueue,
         runtime: Runtime, limits: Limits, tell_ring: Callable[[Link], bool],
     ) -> None:  # fmt: skip
-        """`tell_ring` sends a client the present ring unless it has that; False if it cannot."""
+        """Connect the collaborators.
+
+        `send_ring` sends a client the current ring unless it has it already, and returns False if that fails.
+        """
         self._tell_ring = tell_ring
         self._rpcs = rpcs
         self._view = rpcs.peers.view
@@ -73,15 +80,17 @@ class Scans:
         self._stores = Stores(registers, runtime, self._defects)
 
     def scan(self, request: Request, scan: m.Scan) -> None:
-        """Answer with one page of keys, in order, over the partitions asked for; of no store: with names of stores.
+        """Reply with one sorted page of the keys in the requested partitions, or of store names if `scan.store` is
+        empty.
 
-        The page ends after `_STEPS`, whatever it has found, with the key that it has reached.  Who does not understand
-        that (SCAN_STEPS) is answered when something was found.  A restarted node gets first what it has missed (R65).
+        A page ends after `_STEPS` of work even if it is empty, and then carries the last key examined as a cursor. A
+        client that does not set SCAN_STEPS gets its reply only once a key is found or the scan ends. A restarted node
+        first waits for its hints (R65).
         """
         if not all(0 <= number < self._view.partitions for number in scan.partitions):
             request.fail("invalid-request", f"partitions are numbers from 0 to {self._view.partitions - 1}")
             return
-        if "\0" in scan.store:  # else it would be a part of another store
+        if "\0" in scan.store:  # it would match keys of another store
             request.fail("invalid-request", f"{scan.store!r:.80} is no name of a store")
             return
         if not 0 < scan.limit <= self._page_max:
@@ -99,7 +108,9 @@ class Scans:
             self._look(request, scan)
 
     def _confirm_ring(self, rpc: Rpc, request: Request, scan: m.Scan) -> Steps:
-        """Go on once so many owners say that they go by this node's ring that no later one has taken a write [J18]."""
+        """Continue the scan once enough replicas confirm this node's ring to prove that no newer ring has taken a write
+        [J18].
+        """
         view, until_s = self._view, self._clock.monotonic_s() + _CAUGHT_UP_PART * self._timeout_s
         while self._check_serves(request, scan):
             placements = [view.of_partition(scan.store, number) for number in set(scan.partitions)]
@@ -107,7 +118,7 @@ class Scans:
             lacking = {placement.voters for placement in placements}
             agreeing, silent, is_changing = view.local_bit, len(others), False
             rpc.epoch = view.membership.number
-            rpc.send(others, until_s, m.ReadMany, _NO_KEYS)  # answered in this epoch alone (R40)
+            rpc.send(others, until_s, m.ReadMany, _NO_KEYS)  # only nodes in this epoch reply (R40)
             while (lacking := {voters for voters in lacking if not voters.can_scan(agreeing)}) and silent:
                 index, answer = yield
                 silent -= 1
@@ -130,16 +141,19 @@ class Scans:
             self._stores.ask(request, scan)
 
     def _check_serves(self, request: Request, scan: m.Scan) -> bool:
-        """Return whether this node has the rows of all partitions that are asked for; refuse the request if not."""
-        is_told = self._tell_ring(request.link)  # the ring says how many replicas the client must read [J18]
+        """Return whether this node replicates all requested partitions. If it does not, fail the request."""
+        is_told = self._tell_ring(request.link)  # the client needs the ring to know how many replicas to read [J18]
         if is_told and all(self._view.of_partition(scan.store, number).is_local for number in scan.partitions):
             return True
         request.fail("quorum-unreachable", _ELSEWHERE)
         return False
 
     def _make_page(self, request: Request, scan: m.Scan, told: frozenset[bytes]) -> None:
-        """Make a page.  If keys in doubt are met the others are asked for them, and it is made anew; of what is `told`
-        nobody can say more (R65)."""
+        """Build a page and reply with it.
+
+        If the page includes keys that need recovery, recover them and build it again. The keys in `attempted` have
+        already been through recovery, and are not retried (R65).
+        """
         if not self._check_serves(request, scan):
             return
         with_values = scan.options & m.SCAN_VALUES
@@ -188,8 +202,11 @@ class Scans:
     def _keys(
         self, partition: int, scan: m.Scan, doubtful: list[bytes]
     ) -> Generator[tuple[bytes, bytes | None, int], None, None]:
-        """Yield the keys of one partition that a scan asks for, each with the body that it shows (None: it is absent;
-        empty: see SCAN_UNDECIDED) and the size of its row; note those in doubt."""
+        """Yield (key, visible body, row size) for each matching row of one partition.
+
+        The body is None for an absent key, and empty for an undecided one (see SCAN_UNDECIDED). Row keys that need
+        recovery are appended to `unrecovered`.
+        """
         prefix, after, with_undecided = scan.prefix.encode(), scan.after.encode(), scan.options & m.SCAN_UNDECIDED
         base = partition.to_bytes(2, "big") + scan.store.encode() + b"\0"
         start = base + (after + b"\0" if after >= prefix and after else prefix)
@@ -209,14 +226,14 @@ class Scans:
 
 
 class _Names:
-    """The first `limit` names after `after`, over some partitions; what it has found so far."""
+    """The progress of one request for store names: a k-way merge over partitions, up to `limit` names."""
 
     __slots__ = ("end", "heads", "known", "limit", "more", "names", "request", "todo", "with_undecided")
 
     def __init__(self, request: Request, scan: m.Scan) -> None:
         prefix, after = scan.prefix.encode(), scan.after.encode()
         self.request = request
-        self.end = prefix + b"\xff"  # a name is UTF-8, which has no such byte
+        self.end = prefix + b"\xff"  # names are UTF-8, which never contains this byte
         self.limit = scan.limit
         self.with_undecided = bool(scan.options & m.SCAN_UNDECIDED)
         self.names: list[bytes] = []
@@ -224,17 +241,17 @@ class _Names:
         self.more = 0
         start = max(prefix, _behind(after)) if after else prefix
         self.todo = [(number.to_bytes(2, "big"), start) for number in sorted(set(scan.partitions))]
-        """Partitions, and from where on each is to be looked through."""
+        """The partitions that need a seek, each with its start key."""
         self.heads: list[tuple[bytes, bytes]] = []
-        """The next name of the other partitions, each with its partition."""
+        """Heap of (next store name, partition) for the other partitions."""
 
     def answer(self) -> None:
-        """Answer with what was found."""
+        """Reply with the names found."""
         names = [(name.decode(), b"") for name in self.names]
         self.request.reply(m.Page(self.request.number, names, self.more))
 
     def take(self) -> bool:
-        """Take the least name of all partitions; return False if that was all."""
+        """Move the smallest name from the heap to the result. Return False if there is none, or if the page is full."""
         if not self.heads:
             return False
         name, partition = heapq.heappop(self.heads)
@@ -248,21 +265,23 @@ class _Names:
 
 
 def _behind(name: bytes) -> bytes:
-    """Return what no key of a store reaches, and every later store does: names end with a zero byte."""
+    """Return a seek position after all keys of store `name` and before every later store. (A zero byte ends a store
+    name.)
+    """
     return name + b"\x01"
 
 
 class Stores:
-    """Answers who asks for them."""
+    """Lists the stores that have keys on this node."""
 
     def __init__(self, registers: Registers, runtime: Runtime, defects: ErrorBoundary) -> None:
         self._registers = registers
         self._runtime = runtime
         self._defects = defects
-        self._open: deque[_Names] = deque()  # each is a request in flight, of which there is a greatest number
+        self._open: deque[_Names] = deque()  # bounded by the limit on requests in flight
 
     def ask(self, request: Request, scan: m.Scan) -> None:
-        """Answer with a PAGE of names, in order, of stores with a key in the partitions of a scan."""
+        """Reply with a sorted page of the names of the stores that have a key in the scan's partitions."""
         self._open.append(_Names(request, scan))
         if len(self._open) == 1:
             self._runtime.timers.call_soon(self._work)
@@ -284,7 +303,9 @@ class Stores:
                 return
 
     def _look(self, question: _Names, partition: bytes, start: bytes) -> None:
-        """Find the next store of a partition of which something can be read, or how far that was looked for."""
+        """Find the next store in `partition` with a readable key. After `ROWS` rows without one, save the position for
+        later.
+        """
         now_ms = self._runtime.clock.wall_ms()
         rows = self._registers.rows(partition + start, partition + question.end)
         key = b""
@@ -293,7 +314,7 @@ class Stores:
                 name = key[2 : key.index(b"\0", 2)]
                 is_there = name in question.known or self._registers.visible(key, image, now_ms)
                 may_be = question.with_undecided and self._registers.may_hide(key, image)
-                if is_there or may_be or self._registers.is_in_doubt(key, image):  # a scan will find out
+                if is_there or may_be or self._registers.is_in_doubt(key, image):  # a key scan will find out
                     question.known.add(name)
                     heapq.heappush(question.heads, (name, partition))
                     return

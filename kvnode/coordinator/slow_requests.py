@@ -1,10 +1,8 @@
-"""Questions that cost more than a moment (SCAN, STATUS, EXPLAIN, COMPARE): one in each turn of the event loop.
+"""Fair queue for expensive requests (SCAN, STATUS, EXPLAIN, repair): at most one runs per event-loop iteration.
 
-Decides: whose question is next: clients are asked after one another, each for its oldest.  Leaves to others: admission,
-which counts a question that waits like any other request (`admission`), and the answers (`scan`, `explain`).
-
-The first question is answered at once.  While others wait, each is followed by a pause as long as it took: half of the
-time is for everything else.  What a client had asked when it disconnected is forgotten.
+Clients are served round-robin, each in arrival order. If the queue is idle, a request runs immediately. While others
+are waiting, each request is followed by a pause as long as it took, which leaves half of the time for other work. The
+queued requests of a disconnected client are dropped.
 """
 
 from __future__ import annotations
@@ -22,18 +20,18 @@ Work = Callable[[], None]
 
 
 class SlowRequestQueue:
-    """The questions of one node; each is a request in flight, of which there is a greatest number."""
+    """Runs expensive requests one at a time. Queued requests count as in flight, so `admission` limits their number."""
 
     def __init__(self, runtime: Runtime, defects: ErrorBoundary) -> None:
         self._clock = runtime.clock
         self._timers = runtime.timers
         self._defects = defects
         self._waiting: dict[Link, deque[tuple[Request, Work]]] = {}
-        """Whose turn is next, first."""
+        """The queued requests of each link, in round-robin order."""
         self._is_busy = False
 
     def ask(self, request: Request, work: Work) -> None:
-        """Call `work`, which answers the request, now or when its turn has come."""
+        """Call `work`, which replies to `request`: immediately if the queue is idle, and otherwise once it is next."""
         if self._is_busy:
             self._waiting.setdefault(request.link, deque()).append((request, work))
             return
@@ -58,5 +56,5 @@ class SlowRequestQueue:
                 continue
             request, work = questions.popleft()
             if questions:
-                self._waiting[link] = questions  # behind the others
+                self._waiting[link] = questions  # move the client to the back of the queue
             self._defects.run(request, partial(self.ask, request, work))

@@ -1,6 +1,6 @@
-"""What a client wants done to a key, checked: from the fields of a message to the steps of an operation.
+"""Validate the fields of a client's write request, and convert them to the steps (`Edit`) of an operation.
 
-Decides: which values, times and steps this node takes.  Leaves to others: what they do (`core.key`).
+`core.paxos.key_state` applies the steps.
 """
 
 from __future__ import annotations
@@ -19,23 +19,23 @@ from kvnode.core.model.crdt import CrdtOp, parse_op
 from kvnode.core.model.operation import CHECK_ABSENT, CHECK_ETAG, CHECK_NONE, Edit
 
 STEPS_MAX: Final = 4096
-"""Of one operation, over all its keys: Dapr's workflows purge a whole history at once."""
+"""Maximum number of steps in one operation, over all its keys. Dapr workflows purge a whole history at once."""
 _CHECKS: Final = (CHECK_NONE, CHECK_ETAG, CHECK_ABSENT)
 _FIELDS: Final = (int, int, str, bytes, int)
 
 
 class BadField(ValueError):
-    """A field of a request is outside its bounds; the text names it, its value and the bound."""
+    """A request field is out of range. The message names the field, its value and the limit."""
 
 
 class Edits:
-    """What this node's limits allow."""
+    """Parses write requests into steps, and checks them against this node's limits."""
 
     def __init__(self, limits: Limits) -> None:
         self._limits = limits
 
     def of(self, placement: Placement, mutate: m.Mutate) -> tuple[Edit, ...]:
-        """Return the steps of a mutation of one key.  Raises BadField."""
+        """Return the steps of a single-key mutation. Raises BadField."""
         if mutate.action == m.TRANSACT:
             return self.of_steps(placement, mutate.content, mutate.issued_at_ms)
         step = self._one(
@@ -44,7 +44,7 @@ class Edits:
         return (step,)
 
     def of_steps(self, placement: Placement, packed: bytes, issued_at_ms: int) -> tuple[Edit, ...]:
-        """Return the steps that the content of a TRANSACT has.  Raises BadField."""
+        """Return the steps encoded in `packed`, the content of a TRANSACT request. Raises BadField."""
         steps = steps_in(packed)
         if len(steps) > 1 and placement.store.type in TYPES:
             raise BadField(f"the values of store {placement.store.name!r} merge: they take one step at a time")
@@ -81,10 +81,10 @@ class Edits:
     def act(
         self, placement: Placement, action: int, content: bytes, ttl_ms: int, expires_at_ms: int, read: bytes = b""
     ) -> CrdtOp:
-        """Return what an operation does to a value that merges.  Raises BadField."""
+        """Parse and validate an operation on a CRDT. Raises BadField."""
         store, bytes_max = placement.store, self._limits.merge_bytes_max
         self.check_content(content, ttl_ms)
-        if len(content) + len(read) > bytes_max:  # to take apart what could not be kept would stop the node for long
+        if len(content) + len(read) > bytes_max:  # parsing an operand too large to store would block the event loop
             raise BadField(
                 f"the operation has {len(content) + len(read)} bytes; where values merge it may have {bytes_max}"
                 " (merge_bytes_max): use one key for each part"
@@ -95,7 +95,7 @@ class Edits:
             raise BadField(f"the values of store {store.name!r} are of type {store.type!r}: {error}") from None
 
     def check_content(self, content: bytes, ttl_ms: int) -> None:
-        """Raise BadField unless a value and the time that it is to live are within their bounds."""
+        """Raise BadField unless the value's size, its content tag and the TTL are valid."""
         if len(content) > self._limits.value_bytes_max + 1:
             raise BadField(f"the value has {len(content) - 1} bytes; allowed: {self._limits.value_bytes_max}")
         if content and content[0] > 1:
@@ -105,10 +105,11 @@ class Edits:
 
 
 def parts_of(mutate: m.Mutate) -> tuple[int, list[tuple[bytes, int, bytes]]]:
-    """Take an ATOMIC apart: since when its caller tries, in milliseconds, and of each key, the decider first, its name,
-    its mark and its packed steps.  Raises BadField.
+    """Parse a multi-key transaction (ATOMIC). Raises BadField.
 
-    Permissions are judged by this and the work is done by this, so no content can mean different things to the two.
+    Returns the time of the client's first attempt in milliseconds, and one tuple of (name, first incomplete sequence
+    number, packed steps) per key, with the transaction's primary first. Authorization and execution both use this
+    function, so they cannot interpret the content differently.
     """
     try:
         since_ms, parts = msgpack.unpackb(mutate.content, max_array_len=STEPS_MAX)
@@ -123,7 +124,7 @@ def parts_of(mutate: m.Mutate) -> tuple[int, list[tuple[bytes, int, bytes]]]:
 
 
 def steps_in(packed: bytes) -> list[list[Any]]:
-    """Take the steps of one key apart: each is action, check, etag, content and ttl_ms.  Raises BadField."""
+    """Unpack the steps for one key, each as [action, check, etag, content, ttl_ms]. Raises BadField."""
     try:
         steps = msgpack.unpackb(packed, max_array_len=STEPS_MAX)
     except (ValueError, msgpack.exceptions.UnpackException) as error:
@@ -136,5 +137,5 @@ def steps_in(packed: bytes) -> list[list[Any]]:
 
 
 def _checked_version(check: int, etag: str) -> Version:
-    """Return the version that a check names: NO_VERSION if it names none."""
+    """Return the version that an ETag check requires, or NO_VERSION for another check or an invalid ETag."""
     return (parse_etag(etag) or NO_VERSION) if check == CHECK_ETAG else NO_VERSION

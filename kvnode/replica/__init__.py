@@ -1,5 +1,5 @@
-"""Replica: this node's copies, and how they answer whoever asks for them.
+"""Replica layer: this node's copies of keys, and the handlers for coordinators' requests.
 
-It shows nothing before it is durable (R6), and its rules are `core.register`'s.  It asks nobody: what a coordinator
-does with answers is above it.
+A replica exposes no state before it is durable (R6), and never initiates a request. The acceptor rules are in
+`core.paxos.register`.
 """

@@ -1,11 +1,9 @@
-"""The acceptor and overlay of every key that this node holds: answers prepares, accepts, commits, reads and entries.
+"""The replica's message handlers: the Paxos acceptor and the eventual-write overlay for every key on this node.
 
-Decides: when an answer may leave (R6: nothing is shown before it is durable; R45), and what is refused before a rule is
-asked (another epoch, a full disk).  Leaves to others: the rules (`core.register`), rows and syncs (the engine), links.
-
-Every handler takes the link that a message came over and the message, changes one register without waiting, and answers
-over the same link: at once if nothing had to be written, else when the row's group is on disk.  The coordinator of this
-node comes over a `HomeLink` and is served like any other.
+Each handler updates one register without blocking (see `core.paxos.register`), and replies on the link that the request
+came from: immediately if nothing had to be written, and otherwise once the row's group commit is durable (R6, R45).
+Requests for another epoch, and writes to a full disk, are rejected before they reach the register. The local
+coordinator uses a `LoopbackLink` and is served like any other.
 """
 
 from __future__ import annotations
@@ -48,14 +46,14 @@ from kvnode.runtime import Clock
 from kvnode.storage.engine import Engine
 
 _LEARN_S: Final = 1.0
-"""How long an answer waits for what became of a proposal of an earlier life (R65)."""
+"""How long a read waits for the recovery of its key after a restart (R65)."""
 _LATE_MS: Final = 1000
-"""An eventual write that is younger is not even asked whether it is stale."""
+"""An eventual write younger than this skips the staleness check."""
 
 Learn = Callable[[bytes, float, Callable[[], None]], None]
-"""Calls back when a key is not in doubt any more, or at a deadline by the monotonic clock (R65)."""
+"""Recovers a key, and calls back when that is done or at a monotonic deadline (R65)."""
 Reply = m.Promise | m.Accepted | m.Written | m.HintsReply | m.PurgeReply | m.CheckCommitsReply | m.RecordsReply
-"""What waits for the disk."""
+"""The replies that are sent only after a write is durable."""
 
 _DONE: Final = Verdict.DONE
 _REPEAT: Final = Verdict.REPEAT
@@ -64,7 +62,7 @@ _UNSEEN: Final = Verdict.UNSEEN
 
 
 class _Answer:
-    """A reply that waits for a row: called once the row is durable.  A request without a number is not answered."""
+    """The callback for a row write: marks the state durable and sends the reply, unless its request number is 0."""
 
     __slots__ = ("image", "link", "register", "reply")
 
@@ -81,7 +79,7 @@ class _Answer:
 
 
 class Acceptor:
-    """The acceptor and overlay of every key of this node."""
+    """Handles Paxos messages, reads, eventual writes and hints for all keys that this node replicates."""
 
     def __init__(
         self,
@@ -103,20 +101,20 @@ class Acceptor:
         self._ceiling = ceiling
         self._stamps = stamps
         self._age = age
-        """Must hear of whatever is put before an answer."""
+        """Must be notified before each write that a reply depends on."""
         self._budget = budget
         self._clock = clock
         self._learn = learn
         self._max_offset_ms = stamps.max_offset_ms
         self._horizon = b""
-        """Stamp of max_offset ahead, as bytes; renewed when an accept goes beyond it."""
+        """The HLC timestamp `max_offset` ahead of now, as bytes. It is recomputed when an Accept exceeds it."""
         self.superseded = 0
-        """Eventual entries that arrived and were no longer visible (protocol section 7: count them)."""
+        """Number of eventual writes that were already superseded when they arrived (protocol section 7)."""
         self.stale = 0
-        """Those that were refused for their age (R37)."""
+        """Number of eventual writes that were rejected as older than gc_grace (R37)."""
 
     def handlers(self) -> dict[type[Message], Any]:
-        """Return the handler of each message kind that a replica takes."""
+        """Return the replica's handlers, by message type."""
         return {
             m.Prepare: self.on_prepare,
             m.Accept: self.on_accept,
@@ -129,10 +127,13 @@ class Acceptor:
             m.Hints: self.on_hints,
         }
 
-    # -- the register
+    # -- Paxos
 
     def on_prepare(self, link: Link, prepare: m.Prepare) -> None:
-        """R9, R11: promise, and show everything durable; a promise below the ceiling needs no sync."""
+        """Handle Prepare: promise the ballot and reply with the durable state (R9).
+
+        A promise below the promise ceiling needs no sync (R11).
+        """
         number, epoch, key, ballot = prepare.number, prepare.epoch, prepare.key, prepare.ballot
         check_ballot(key, ballot)
         if epoch != self._view.epoch or (
@@ -149,14 +150,17 @@ class Acceptor:
             text = "the ballot is further ahead of this node's clock than max_offset"
             link.send(m.Refused(number, "clock-skew", text))
         elif register.pins or not self._ceiling.covers(ballot):
-            self._ceiling.renew(ballot_ms(ballot))  # in the same group, so that the next promises need none
+            self._ceiling.renew(ballot_ms(ballot))  # in the same group commit, so that later promises need no sync
             register.latest = image = register.latest._replace(promised=ballot)
             self._put(register, link, promise_message(number, image, register.floor, before))
         else:
             link.send(promise_message(number, register.latest, register.floor, before))
 
     def on_accept(self, link: Link, accept: m.Accept) -> None:
-        """R10: accept, and acknowledge once it is durable.  A commit that rides along is done first, and stands."""
+        """Handle Accept: accept the record and acknowledge it once it is durable (R10).
+
+        A piggybacked commit is applied first, even if the record is then rejected.
+        """
         number, epoch, key, ballot = accept.number, accept.epoch, accept.key, accept.ballot
         body, window, next_ballot = accept.body, accept.window, accept.next_ballot
         check_ballot(key, ballot)
@@ -195,14 +199,15 @@ class Acceptor:
         elif verdict is _UNSEEN:
             link.send(
                 m.UnseenOverlay(number, NO_ENTRY)
-            )  # the entry may not be durable yet, and the next prepare shows it
+            )  # the conflicting entry may not be durable yet; the next Prepare returns it
         else:
             self.answer(register, link, m.Accepted(number, NO_ENTRY))
 
     def on_commit(self, link: Link, commit: m.Commit) -> None:
-        """R12: mark a chosen ballot; needs no sync and no answer, unless it could not be done.
+        """Handle Commit: record that a ballot was chosen, without a sync, and reply only if that fails (R12).
 
-        A repair is dropped while the disk cannot take more, and asked for once it can: nobody waits for it.
+        A Commit that carries a record is a repair that no sender waits for. It is dropped while the disk is
+        write-stalled, and the node catches up once the disk accepts writes again.
         """
         key, ballot, body, window = commit.key, commit.ballot, commit.body, commit.window
         check_ballot(key, ballot)
@@ -217,7 +222,7 @@ class Acceptor:
         self._commit(link, key, ballot, record)
 
     def on_commits(self, link: Link, message: m.Commits) -> None:
-        """R12 for many keys: mark chosen ballots whose records this replica should hold."""
+        """Handle a batch of commit notifications for records that this replica should have accepted (R12)."""
         if message.epoch != self._view.epoch:
             return
         commits = message.commits
@@ -238,7 +243,9 @@ class Acceptor:
     # -- reads and the overlay
 
     def on_read(self, link: Link, read: m.Read) -> None:
-        """R6, R20: show the last durable state, as a digest or whole; a read never waits for a sync."""
+        """Handle Read: reply with the last durable state, in full or as a digest, without waiting for a
+        sync (R6, R20).
+        """
         number, epoch, key, what = read.number, read.epoch, read.key, read.what
         if epoch != self._view.epoch or len(key) < KEY_BYTES_MIN:
             self.refuse(link, number, epoch)
@@ -253,7 +260,7 @@ class Acceptor:
             link.send(promise_message(number, register.durable, register.floor, register.promise))
 
     def on_read_many(self, link: Link, read: m.ReadMany) -> None:
-        """R20, R65: show the digests of many keys, without keeping in memory what nobody else asks for."""
+        """Handle ReadMany: reply with the digests of many keys, without loading them into the cache (R20, R65)."""
         if read.epoch != self._view.epoch:
             self.refuse(link, read.number, read.epoch)
             return
@@ -264,7 +271,9 @@ class Acceptor:
         link.send(m.Digests(read.number, digests))
 
     def on_entry(self, link: Link, message: m.Entry | m.Repair) -> None:
-        """R29, R30: keep a newer eventual write; acknowledge it, or what supersedes it, once that is durable."""
+        """Handle an eventual write: store it if it is newer, and acknowledge once the resulting state is durable (R29,
+        R30).
+        """
         number, epoch, key, entry = message.number, message.epoch, message.key, Entry(message.entry)
         if not self.takes(link, number, epoch):
             return
@@ -290,7 +299,7 @@ class Acceptor:
         self.answer(register, link, m.Written(number, int(is_superseded)))
 
     def on_hints(self, link: Link, hints: m.Hints) -> None:
-        """Take what this replica may have missed; acknowledged together, once all of it is durable."""
+        """Handle a batch of hints: apply the records, and send one acknowledgement once all of them are durable."""
         records = check_records(hints.fields)
         if not self.takes(link, hints.number, hints.epoch):
             return
@@ -299,16 +308,18 @@ class Acceptor:
         reply = m.HintsReply(hints.number, wait_ms, outcomes)
         on_their_way = [register for key, *_ in records if (register := self._registers.get(key)).pins]
         if on_their_way:
-            self._put(on_their_way[-1], link, reply)  # the last row of all: groups complete in order
+            self._put(on_their_way[-1], link, reply)  # the last pending row; group commits complete in order
         else:
             link.send(reply)
 
     def take(self, link: Link, records: list[list[bytes]], *, is_hint: bool) -> tuple[bytes, int]:
-        """Take what another replica holds of some keys (`record_of`), by R12 and R29; return a HINT_* for each, and how
-        many have changed something here.
+        """Apply repair records from another replica (see `make_repair_record`) by R12 and R29.
 
-        `is_owed`: the sender forgets what was taken.  So it is made durable, which a commit need not be, and an entry
-        older than the store's gc_grace is refused: what it was superseded by may be purged (R37).
+        Returns a HINT_* outcome for each record, and the number of records that changed the local state.
+
+        With `is_hint`, the sender discards each record once it is acknowledged. Records are then made durable, which a
+        commit otherwise need not be. An entry older than the store's gc_grace is rejected, because the delete that
+        superseded it may have been purged (R37).
         """
         outcomes, changed, now_ms = bytearray(), 0, self._clock.wall_ms()
         for key, ballot, body, window, held in records:
@@ -316,7 +327,7 @@ class Acceptor:
             register, entry = self._registers.get(key), Entry(held)
             outcome, is_stored = m.HINT_TAKEN, False
             if is_hint and verdict is Verdict.FLOOR:
-                outcome = m.HINT_LATER  # the sender has the record accepted above the floor first
+                outcome = m.HINT_LATER  # the sender must first get the record accepted above the floor
             elif is_hint and entry and self._is_stale(key, register, entry_version(entry), now_ms):
                 outcome = m.HINT_STALE
                 self.stale += 1
@@ -337,17 +348,19 @@ class Acceptor:
         return verdict
 
     def is_old(self, key: bytes, entry: Entry) -> bool:
-        """Return whether the delete that an eventual write was superseded by may be purged (R37)."""
+        """Return whether an eventual write is older than gc_grace, so that a delete that superseded it may be purged
+        (R37).
+        """
         return self._clock.wall_ms() - timestamp_to_ms(version_timestamp(entry_version(entry))) > self._view.grace_ms(
             key
         )
 
     def _is_stale(self, key: bytes, register: Register, version: Version, now_ms: int) -> bool:
-        """Return whether an eventual write comes so late that it may be older than a purged delete (R37).
+        """Return whether an eventual write must be rejected because it may predate a purged delete (R37).
 
-        Nothing but a committed change is known to supersede it.  A proposal may be dead, a record that only keeps the
-        request window of an absent key supersedes nothing, and a change that lies below the write's base may be of the
-        key's next life.
+        A write older than gc_grace is safe only if a committed change is known to supersede it. A proposal may never be
+        chosen, a record that only holds the deduplication table of an absent key supersedes nothing, and a change below
+        the write's base may belong to a key that was recreated after the purge.
         """
         age_ms = now_ms - timestamp_to_ms(version_timestamp(version))
         if age_ms <= self._view.grace_ms_min:
@@ -357,11 +370,13 @@ class Acceptor:
             return False
         return age_ms > self._view.grace_ms(key)
 
-    # -- shared
+    # -- helpers
 
     def takes(self, link: Link, number: int, epoch: int, *, frees_space: bool = False) -> bool:
-        """Return whether a request may be done now; if not, it has been refused.  What frees space may be done in the
-        reserve of a full disk, too."""
+        """Return whether a write request can be served now. If it cannot, send the rejection.
+
+        A request that `frees_space` may also use the reserve of a full disk.
+        """
         has_room = self.disk.may_free if frees_space else not self.disk.is_write_stalled
         is_taken = has_room and epoch == self._view.epoch
         if not is_taken:
@@ -375,15 +390,19 @@ class Acceptor:
         return self.disk.may_end(self._registers.get(key).latest, record)
 
     def answer(self, register: CachedRegister, link: Link, reply: Reply, *, is_changed: bool = False) -> None:
-        """Answer once what the register holds is durable: at once, or with the group that follows it.  `is_changed`: it
-        is in no row yet."""
+        """Send `reply` once the register's state is durable: immediately, or after the next group commit.
+
+        `is_changed` means that the caller has modified the register and has not written it yet.
+        """
         if is_changed or register.pins:
             self._put(register, link, reply)
         elif reply.number:
             link.send(reply)
 
     def refuse(self, link: Link, number: int, epoch: int) -> None:
-        """Answer REFUSED: nothing was changed, and nothing will be."""
+        """Reject a request because of its epoch or a stalled disk. The request has had no effect, and
+        will have none.
+        """
         if epoch != self._view.epoch:
             reason = (m.STALE_EPOCH, f"the ring's epoch here is {self._view.epoch}, not {epoch}")
         else:
@@ -391,7 +410,7 @@ class Acceptor:
         link.send(m.Refused(number, *reason))
 
     def _put(self, register: CachedRegister, link: Link, reply: Reply) -> None:
-        """Write the register's row; `reply` leaves when it is durable."""
+        """Write the register's row, and send `reply` once it is durable."""
         key, image = register.key, register.latest
         self._registers.on_put(register)
         if not self._age.is_noted:
@@ -402,8 +421,10 @@ class Acceptor:
 
 
 def make_repair_record(key: bytes, image: KeyState) -> list[bytes]:
-    """Return what another replica gets of a key (`messages.RECORD_FIELDS`): the committed record and the overlay, never
-    a proposal (R13), and no settled tombstone (R38)."""
+    """Return the fields (`messages.RECORD_FIELDS`) that repair another replica's copy of a key.
+
+    They hold the committed record and the overlay, but never a proposal (R13) or a settled tombstone (R38).
+    """
     if image.settled or not image.committed_ballot:
         return [key, NO_BALLOT, b"", b"", image.overlay]
     return [key, image.committed_ballot, image.committed.body, image.committed.window, image.overlay]

@@ -1,13 +1,13 @@
-"""What the disk of this node still takes: everything, only what frees space, or nothing.
+"""Disk backpressure: determine whether the replica accepts all writes, only writes that free space, or none.
 
-Decides: when a replica refuses for its disk's sake, and what a full disk takes all the same.  Leaves to others: how
-much is free and how far the disk is behind (the engine), the refusal (`replica`).
+When free space is below the reserve, two kinds of writes are still accepted. The Paxos rounds and purge steps that
+remove a deleted or expired key (R35) are accepted because otherwise no space would ever be freed. Rounds that end a
+multi-key transaction are accepted because readers wait for them.
 
-Below the reserve nothing is taken but what removes a deleted or expired key (R35): the rounds of its tombstone, and the
-steps of its purge; else nothing would ever become free.  Nor is what ends a transaction over several keys refused, for
-readers wait for that.  That is safe: a replica may refuse any message, and take any that its rules allow.  And it is
-little: each writes a row, over one that is there, that is no longer than that, or than a tombstone and its request
-window.  Below half of the reserve that is refused as well: log and compaction need room to end in.
+This is safe, because a replica may reject any message and may accept any that the protocol allows. It also needs little
+space: each such write replaces an existing row with one that is no longer than that row, or than a tombstone with its
+deduplication table. Below half of the reserve these writes are rejected too, because the log and compaction need space
+to finish.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ from kvnode.core.paxos.register import visible_body
 from kvnode.storage.engine import Engine
 
 BACKLOG_BYTES_MAX: Final = 64 * 1024 * 1024
-"""Bytes waiting for the disk before writes are refused: at 100 MB/s, more than half a second of work."""
+"""Maximum bytes queued for the disk before writes are rejected. At 100 MB/s this is more than half a second of work."""
 
 
 class DiskSpace:
-    """The room on one node's disk."""
+    """Reports which writes the node's disk can accept, based on its free space and write backlog."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
@@ -33,26 +33,32 @@ class DiskSpace:
 
     @property
     def is_write_stalled(self) -> bool:
-        """True while the disk cannot take more: full up to its reserve, or too far behind."""
+        """Whether normal writes must be rejected, because free space is down to the reserve or the write backlog is too
+        long.
+        """
         groups = self._groups
         return groups.backlog_bytes > BACKLOG_BYTES_MAX or not (groups.has_space or self._engine.writable)
 
     @property
     def may_free(self) -> bool:
-        """True while the disk takes what frees space."""
+        """Whether the disk accepts writes that free space."""
         engine = self._engine
         return self._groups.backlog_bytes <= BACKLOG_BYTES_MAX and (engine.writable or engine.has_reserve)
 
     def may_bury(self, image: KeyState, now_ms: int) -> bool:
-        """Return whether a round of this key may go on, though others may not: it is deleted here, or has expired."""
+        """Return whether a Paxos round may use the disk reserve because its key is deleted or expired on
+        this replica.
+        """
         body = visible_body(image)
         if not body or not self.may_free:
             return False
         return body_is_absent(body) or 0 < body_expires_ms(body) <= now_ms
 
     def may_end(self, image: KeyState, record: Record = NO_RECORD) -> bool:
-        """Return whether a round of this key may go on because it may end a transaction that something waits for (R54).
-        Its record must be no longer than the one that tells of that transaction."""
+        """Return whether a Paxos round may use the disk reserve because it may end a transaction on its key (R54).
+
+        `record` must be no larger than the stored record that holds the transaction's state.
+        """
         size = len(record.body) + len(record.window)
         return self.may_free and any(
             len(held.window) % ENTRY_BYTES and size <= len(held.body) + len(held.window)
@@ -60,7 +66,7 @@ class DiskSpace:
         )
 
     def reason(self) -> str:
-        """Return why something was refused."""
+        """Return the message that explains why writes are being rejected."""
         if not self._engine.writable:
             return "the disk is full up to its reserve (disk_reserve_bytes)"
         return f"{BACKLOG_BYTES_MAX} bytes wait for the disk already"

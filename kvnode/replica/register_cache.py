@@ -1,15 +1,14 @@
-"""The registers in memory: a bounded cache over the engine's rows.
+"""The register cache: a bounded in-memory cache of the per-key Paxos state that the storage engine holds.
 
-Decides: which rows stay decoded, and what must be kept of one that leaves.  Leaves to others: the rules of a register.
+The cache holds at most `registers_max` rows and `register_bytes_max` bytes. Eviction uses the second-chance (CLOCK)
+algorithm, and skips registers with writes in flight. Eviction loses no state that matters:
 
-Bounds: `registers_max` rows and `register_bytes_max` bytes.  A row leaves by second chance (used again since it was
-loaded or last passed), never while it has rows on their way to disk.  What leaves takes nothing with it that matters:
-- a commit that is only in memory is written first (it need not be synced: R12).  Commits are written after
-  `_UNWRITTEN_S`, and from `_UNWRITTEN_MAX` on, oldest first and many at a time, so that it is writers who pay for them
-  and not whoever reads next; a key that is written again before that never needs it, for its next row carries the
-  commit.  What is not written when the node is killed is in doubt afterwards (R65);
-- a promise that no row carries is folded into `promise_base` of its partition, which every row loaded later starts
-  from; promising more than was asked can only refuse (R11).
+- A commit that is only in memory is written first, without a sync (R12). Such commits are also written after
+  `_UNWRITTEN_S`, or when there are more than `_UNWRITTEN_MAX`, oldest first and in batches, so that writers bear the
+  cost and not the next reader. If the key is written again before that, its next row includes the commit. A key whose
+  commit is lost in a crash needs recovery afterwards (R65).
+- A promise that is not on disk is merged into the partition's `promise_base`, which applies to every row loaded later.
+  Promising more than was requested is safe, because it can only cause rejections (R11).
 """
 
 from __future__ import annotations
@@ -40,37 +39,40 @@ from kvnode.core.paxos.register import Register, Verdict, make_digest, visible_b
 from kvnode.storage.engine import Engine
 
 MISSED: Final = Ballot(b"\xff" * BALLOT_BYTES)
-"""Above every ballot: stands for whatever may have been chosen while this node was down."""
+"""A ballot above all others. It stands for any value that may have been chosen while this node was down."""
 _NOTHING: Final = "nothing"
-"""A meta value that never is."""
+"""The name of a meta value that never exists. Removing it serves as a write barrier."""
 _FLOORS: Final = "floor/"
-"""Meta values: the floor of a partition, by its number."""
+"""Prefix of the meta values that store each partition's floor; the partition number follows."""
 _EVICT_STEPS_MAX: Final = 8
-"""Rows looked at per load: the cache may stand over its bound for a moment, but no request pays for a full pass."""
+"""Maximum number of eviction candidates examined per load. The cache may briefly exceed its limits, but no request
+incurs a full pass.
+"""
 _UNWRITTEN_MAX: Final = 16_384
-"""Commits that are only in memory: a row for each of them is what a shutdown has to write."""
+"""Maximum number of commits that are only in memory. A shutdown has to write one row for each."""
 _UNWRITTEN_S: Final = 2.0
-"""How long a commit may be in memory only."""
+"""How long a commit may stay only in memory."""
 _SWEPT_MAX: Final = 16
-"""Of these written in one sweep, if they are small: 300 a second, at 20 us of processor time each, so that a busy node
-hardly notices.  What is left when it is killed costs one question."""
+"""Maximum number of old commits written per tick, if they are small. That is about 300 a second at 20 us of CPU time
+each, which a busy node hardly notices. Commits that are still unwritten at a crash cost one recovery query.
+"""
 _SWEPT_BYTES: Final = 256 * 1024
 _WRITTEN_TOGETHER: Final = 64
-"""Rows written when there are more: half a millisecond of one turn."""
+"""Rows written at once when there are too many unwritten commits; about half a millisecond of work."""
 _ROW_OVERHEAD_BYTES: Final = 600
-"""Python objects of one decoded row, measured with `sys.getsizeof` over an accepted and a committed record."""
+"""Memory overhead of one decoded row, measured with `sys.getsizeof` for an accepted and a committed record."""
 
 
 OnChange = Callable[[bytes, KeyState, KeyState], None]
-"""Is called with a row key, and what this node knew and knows of it."""
+"""A change listener. It receives the row key, the previous state and the new state."""
 
 
 class Undecided:
-    """The proposals that this node has accepted and does not know to be chosen: row key -> since when the latest is
-    here, in the order in which the keys came.
+    """The keys with a proposal that this node has accepted but does not know to be chosen.
 
-    One dictionary operation per accept and one per commit is all that requests pay for it.  Beyond `keys_max` keys an
-    accept is not noted, and the walk over all rows finds it if it stays undecided.
+    Maps each row key to the time of its latest Accept, in insertion order. Requests incur one dictionary operation per
+    Accept and one per commit. Beyond `keys_max` keys, new proposals are not tracked; the background row scan finds
+    those that stay undecided.
     """
 
     __slots__ = ("_keys_max", "_since_s", "now_s", "overflowed")
@@ -79,35 +81,37 @@ class Undecided:
         self._keys_max = keys_max
         self._since_s: dict[bytes, float] = {}
         self.now_s = 0.0
-        """The monotonic clock as of the last sweep: precise enough, and costs requests nothing."""
+        """The monotonic clock as of the last tick. It is precise enough, and saves a clock read per request."""
         self.overflowed = 0
-        """Accepts that were not noted."""
+        """Number of accepted proposals that were not tracked because the table was full."""
 
     def __len__(self) -> int:
         return len(self._since_s)
 
     def __contains__(self, key: bytes) -> bool:
-        """Return whether a key's proposal is young."""
+        """Return whether the key's proposal was accepted recently: it is tracked, and not because of `hurry`."""
         return self._since_s.get(key, -inf) > -inf
 
     def note(self, key: bytes) -> None:
-        """Note that a proposal was accepted."""
+        """Record that a proposal for `key` was accepted."""
         if len(self._since_s) < self._keys_max:
             self._since_s[key] = self.now_s
         else:
             self.overflowed += 1
 
     def hurry(self, key: bytes) -> None:
-        """Let a proposal that stands in somebody's way be the next that is looked into, unless it is young."""
+        """Make the key's proposal due for resolution because it blocks other work, unless it is already tracked."""
         if key not in self._since_s and len(self._since_s) < self._keys_max:
             self._since_s[key] = -inf
 
     def forget(self, key: bytes) -> None:
-        """Note that the key's proposal is decided."""
+        """Stop tracking `key`, because its proposal is decided."""
         self._since_s.pop(key, None)
 
     def oldest(self, before_s: float, count: int) -> list[bytes]:
-        """Take out and return the keys, of the `count` noted first, whose proposal was accepted before `before_s`."""
+        """Among the first `count` tracked keys, remove and return those whose proposal was accepted
+        before `before_s`.
+        """
         first = list(islice(self._since_s.items(), count))
         old = [key for key, since_s in first if since_s < before_s]
         for key in old:
@@ -116,7 +120,7 @@ class Undecided:
 
 
 class CachedRegister(Register):
-    """A register with what the cache notes of it."""
+    """A register with the cache's bookkeeping fields."""
 
     __slots__ = ("dirty_s", "is_dirty", "is_used", "key", "needs_recovery", "size_bytes")
 
@@ -125,17 +129,20 @@ class CachedRegister(Register):
         self.key = key
         self.is_used = False
         self.is_dirty = False
-        """True while it has a commit that no row carries."""
+        """True while the register has a commit that has not been written to disk."""
         self.dirty_s = 0.0
-        """Since when."""
+        """Monotonic time at which the register became dirty."""
         self.needs_recovery = image.accepted_ballot
-        """Unless this is empty the key is in doubt (R65): a proposal that its row held when it was read, which may have
-        been chosen, and shown, before this node was killed; or MISSED."""
+        """Non-empty if the key needs recovery (R65).
+
+        It is either MISSED, or the ballot of the proposal that the row held when it was loaded. That proposal may have
+        been chosen and served before this node was killed.
+        """
         self.size_bytes = _size_bytes(image)
 
 
 class Registers:
-    """Row key -> Register, loaded on demand."""
+    """A bounded cache from row key to `Register`, which loads rows from the storage engine on demand."""
 
     def __init__(
         self,
@@ -144,34 +151,40 @@ class Registers:
         limits: Limits,
         restart_promise: Ballot,
     ) -> None:
-        """`is_row_key` says whether a key may name a row: another node may send anything."""
+        """Create an empty cache. `is_row_key` validates each key before it is loaded, because keys come from other
+        nodes.
+        """
         self._engine = engine
         self.is_row_key = is_row_key
         self.owns: Callable[[bytes], bool] = lambda key: True
-        """Whether this node is an owner of a key, or is to be one."""
+        """Returns whether this node is a current or future replica of a key."""
         self._registers_max = limits.registers_max
         self._register_bytes_max = limits.register_bytes_max
-        self._cache: OrderedDict[bytes, CachedRegister] = OrderedDict()  # a plain dict finds its first key in O(n)
+        # a plain dict can take O(n) to find its first key
+        self._cache: OrderedDict[bytes, CachedRegister] = OrderedDict()
         self._total_bytes = 0
         self._dirty: OrderedDict[bytes, CachedRegister] = OrderedDict()
-        """Those with a commit that no row carries, the oldest such commit first."""
+        """The registers with an unwritten commit, oldest commit first."""
         self._rowless: dict[bytes, set[bytes]] = {}
-        """By partition, keys that became known to be chosen before this node's disk had any row of them."""
+        """By partition, the keys that were committed before their first row reached the local disk."""
         self._restart_promise = restart_promise
         self.promise_base: dict[bytes, Ballot] = {}
         self.listeners: list[OnChange] = []
-        """Hear of every change of a committed record, an overlay or `settled`, at once: its row may not be on disk yet.
-        That a purged key is removed is no change (R38)."""
+        """Called synchronously for each change of a committed record, an overlay or `settled`, possibly before the row
+        is on disk. The removal of a purged key is not a change (R38).
+        """
         self.floors = {_partition_of(name): Ballot(floor) for name, floor in engine.scan_meta(_FLOORS)}
-        """The floor of each partition that has one (R36), as it is on disk or on its way there."""
+        """The floor of each partition that has one (R36), including floors that are still being written."""
         self.behind = 0
-        """Nodes, as bits, that may still owe this one what it missed before it was started."""
+        """Bitmask of the nodes that may still hold hints for writes that this node missed before it started."""
         self.has_missed = False
-        """True: there was no room here for something that nobody will send again by himself."""
+        """True if this node has rejected or dropped an update that no other node will resend unprompted."""
         self.undecided = Undecided(limits.undecided_max)
 
     def get(self, key: bytes) -> CachedRegister:
-        """Return the register of a row key.  Raises DamagedRow, and MessageError for what is no row key."""
+        """Return the register of a row key, loading it if necessary. Raises DamagedRow, or MessageError for an invalid
+        key.
+        """
         register = self._cache.get(key)
         if register is None:
             return self._load(key)
@@ -179,28 +192,33 @@ class Registers:
         return register
 
     def peek(self, key: bytes) -> CachedRegister | None:
-        """Return the register if it is in memory, without using it."""
+        """Return the key's register if it is cached, without marking it as used."""
         return self._cache.get(key)
 
     def known(self, key: bytes) -> KeyState:
-        """Return what this node knows of a key, without keeping it in memory.  Raises DamagedRow."""
+        """Return the key's latest state, which may not be durable yet, without caching it. Raises DamagedRow."""
         register = self._cache.get(key)
         return register.latest if register is not None else self._engine.load(key) or EMPTY_KEY_STATE
 
     def durable(self, key: bytes) -> KeyState:
-        """Return what this node shows of a key (R6), without keeping it in memory.  Raises DamagedRow."""
+        """Return the key's durable state, which this node may expose (R6), without caching it. Raises DamagedRow."""
         register = self._cache.get(key)
         return register.durable if register is not None else self._engine.load(key) or EMPTY_KEY_STATE
 
     def is_in_doubt(self, key: bytes, stored: KeyState) -> bool:
-        """Return whether a key whose row holds `stored` may have shown something else before this node was killed
-        (R65)."""
+        """Return whether a key needs recovery, because this node may have served a newer value before a crash (R65).
+
+        `stored` is the key's row on disk.
+        """
         register = self._cache.get(key)
         return bool(stored.accepted_ballot if register is None else register.needs_recovery)
 
     def may_hide(self, key: bytes, stored: KeyState) -> bool:
-        """Return whether a key whose row holds `stored` may have an acknowledged write that it does not show (R71): in
-        a proposal, in an intent, or among operations that merge and add up to nothing here."""
+        """Return whether a key may have an acknowledged write that its visible value does not reflect (R71).
+
+        The write may be in a proposal, in a transaction intent, or among CRDT operations that cancel out on this
+        replica. `stored` is the key's row on disk.
+        """
         register = self._cache.get(key)
         image = stored if register is None else register.durable
         overlay, tag_at = image.overlay, 1 + BODY_HEADER_BYTES
@@ -209,9 +227,9 @@ class Registers:
         return len(overlay) > tag_at and overlay[tag_at] >= EMPTY_CRDT
 
     def visible(self, key: bytes, stored: KeyState, now_ms: int) -> bytes:
-        """Return the body that a reader sees of a key (R8) whose row holds `stored`; empty if it is absent.
+        """Return the body that a reader sees for a key (R8), or empty bytes if the key is absent or expired.
 
-        Memory is ahead of the rows on disk.
+        `stored` is the key's row on disk. A cached register takes precedence, because it may be newer.
         """
         register = self._cache.get(key)
         body = visible_body(stored if register is None else register.durable)
@@ -220,10 +238,10 @@ class Registers:
         return body
 
     def rows(self, start: bytes, end: bytes) -> Generator[tuple[bytes, KeyState], None, None]:
-        """Yield the rows with start <= key < end, all of one partition, in key order, like `Engine.scan`.
+        """Yield the rows of one partition with start <= key < end, in key order, like `Engine.scan`.
 
-        A key that two other disks have made chosen before this one had its first row is among them, with an empty
-        image: who lists keys sees what he has just written, as who reads it does.
+        A key that other replicas have committed before its first row reached the local disk is included with an empty
+        state. A client's scan, like its reads, therefore sees the keys that it has just written.
         """
         scan = self._engine.scan(start, end)
         rowless = self._rowless.get(start[:2])
@@ -232,17 +250,17 @@ class Registers:
     def some_rows(
         self, start: bytes, end: bytes, rows_max: int, bytes_max: int, *, durable_only: bool = False
     ) -> tuple[list[tuple[bytes, KeyState]], bool]:
-        """Return the next rows with start <= key < end, and whether they are the last: so many at most, and none after
-        so many bytes of records and entries.
+        """Return a batch of rows with start <= key < end, and whether the range is exhausted. Raises DamagedRow.
 
-        Each is what this node knows, or shows (R6): memory is ahead of the rows on disk.  A key without a row there is
-        not met.  Raises DamagedRow.
+        The batch ends after `rows_max` rows, or once their records and entries exceed `bytes_max`. For a cached key,
+        the state in memory replaces the row: the latest state, or the durable one with `durable_only` (R6). Keys
+        without a row on disk are not included.
         """
         rows: list[tuple[bytes, KeyState]] = []
         size_bytes = 0
         with closing(self._engine.scan(start, end)) as scan:
             for key, image in scan:
-                size_bytes += held_bytes(image)  # a killed node has values that were accepted only
+                size_bytes += held_bytes(image)  # after a crash, values may be only accepted and not committed
                 register = self._cache.get(key)
                 if register is not None:
                     image = register.durable if durable_only else register.latest
@@ -262,15 +280,16 @@ class Registers:
         if self.behind:
             register.needs_recovery = MISSED
         self._total_bytes += register.size_bytes
-        self._evict()  # before it is in the cache itself: its caller is about to use it
+        self._evict()  # before inserting the new register, which the caller is about to use
         self._cache[key] = register
         return register
 
     def commit(self, key: bytes, ballot: Ballot, record: Record) -> tuple[Register, Verdict]:
-        """Mark a chosen ballot, in memory: no row need carry it before the key's next one (R12).
+        """Record in memory that `ballot` was chosen for `key`. The commit can wait for the key's next row write (R12).
 
-        A record that this replica did not hold is written, unsynced: scans go over rows, and a repair should last.
-        Of a key that this node owns no more it takes none: nobody would ever remove it (R43).
+        A record that this replica had not accepted is written immediately, without a sync, because scans read rows and
+        a repair should persist. It is ignored if this node no longer replicates the key, because nothing would remove
+        it again (R43).
         """
         register = self.get(key)
         before = register.latest
@@ -296,18 +315,18 @@ class Registers:
         return register, verdict
 
     def notify(self, key: bytes, before: KeyState, after: KeyState) -> None:
-        """Tell the listeners of a change."""
+        """Call the change listeners."""
         for listener in self.listeners:
             listener(key, before, after)
 
     def digest(self, register: Register) -> bytes:
-        """Return the digest of what a register shows, from its cache."""
+        """Return the digest of a register's durable state, and cache it in the register."""
         if not register.digest:
             register.digest = make_digest(register.durable, register.floor)
         return register.digest
 
     def on_put(self, register: CachedRegister) -> None:
-        """Note that a row with everything that the register has is on its way."""
+        """Record that the register's full state is being written: pin it, mark it clean, and update the cache size."""
         register.pins += 1
         if register.is_dirty:
             register.is_dirty = False
@@ -317,18 +336,18 @@ class Registers:
         register.size_bytes = size_bytes
 
     def promise_all(self, base: Ballot) -> None:
-        """Count every key as promised up to `base` (R42)."""
+        """Treat every key as having promised at least the ballot `base` (R42)."""
         self._restart_promise = max(self._restart_promise, base)
         for register in self._cache.values():
             register.promised = max(register.promised, base)
 
     def promised(self) -> Ballot:
-        """Return a ballot that is not below any promise which no row carries."""
+        """Return an upper bound on all promises that exist only in memory."""
         cached = max([register.promised for register in self._cache.values()], default=NO_BALLOT)
         return max(self._restart_promise, cached, *self.promise_base.values())
 
     def drop(self, key: bytes) -> None:
-        """Forget a key that this node does not own any more, and its row."""
+        """Remove a key that this node no longer replicates from the cache and from disk."""
         register = self._cache.pop(key, None)
         if register is not None:
             self._total_bytes -= register.size_bytes
@@ -338,7 +357,10 @@ class Registers:
         self._engine.remove(key, sync=False, callback=None)
 
     def remove(self, register: CachedRegister, then: Callable[[], None]) -> None:
-        """Remove the row of a purged key, after its floor, in one order for every crash (R36)."""
+        """Remove the row of a purged key, and call `callback` once that is durable.
+
+        The partition's floor is written first, so that no crash can lose the row without keeping the floor (R36).
+        """
         prefix = register.key[:2]
         self.floors[prefix] = floor = max(register.floor, self.floors.get(prefix, NO_BALLOT))
         self._engine.put_meta(_floor_name(prefix), floor, sync=True, callback=None)
@@ -351,7 +373,9 @@ class Registers:
         self._engine.remove(register.key, sync=True, callback=on_durable)
 
     def tick(self, now_s: float) -> None:
-        """Write commits that have been in memory only for long: a node that is killed then knows them still."""
+        """Write some commits that have been only in memory for longer than `_UNWRITTEN_S`, so that they survive a
+        crash.
+        """
         if self._rowless:
             self._forget_rowless()
         before_s, left_bytes = now_s - _UNWRITTEN_S, _SWEPT_BYTES
@@ -362,18 +386,18 @@ class Registers:
             self._write(register)
 
     def _forget_rowless(self) -> None:
-        """Keep those whose rows are still on their way; rows are written in the order in which they were put."""
+        """Remove the keys whose rows have reached the disk from `_rowless`. Rows are written in submission order."""
         for partition, keys in list(self._rowless.items()):
             keys -= {key for key in keys if (register := self._cache.get(key)) is None or not register.pins}
             if not keys:
                 del self._rowless[partition]
 
     def when_written(self, then: Callable[[], None]) -> None:
-        """Call `then` once every row that was put until now is on disk: groups complete in order."""
+        """Call `callback` once all rows submitted so far are on disk. Group commits complete in order."""
         self._engine.remove_meta(_NOTHING, sync=False, callback=then)
 
     def flush(self) -> None:
-        """Write every commit that is only in memory."""
+        """Write all commits that are only in memory."""
         self._write_oldest(len(self._dirty))
 
     def _write_oldest(self, count: int) -> None:
@@ -392,7 +416,7 @@ class Registers:
                 return
             key, register = cache.popitem(last=False)
             if register.pins or register.is_used or register.is_dirty:
-                cache[key] = register  # the last one now
+                cache[key] = register  # second chance: move it to the back
                 register.is_used = False
                 if register.is_dirty:
                     self._write(register)
@@ -410,7 +434,7 @@ class Registers:
 def _with(
     scan: Generator[tuple[bytes, KeyState], None, None], keys: list[bytes]
 ) -> Generator[tuple[bytes, KeyState], None, None]:
-    """Yield the rows of a scan, and an empty one for each of these keys that it lacks."""
+    """Merge the sorted `keys` into a row scan, with an empty state for each key that has no row."""
     last = b""
     try:
         for key, image in heapq.merge(scan, ((key, EMPTY_KEY_STATE) for key in keys), key=itemgetter(0)):
@@ -422,7 +446,7 @@ def _with(
 
 
 def is_expiring(body: bytes, at: int = 0) -> bool:
-    """Return whether a body, which begins at `at`, is a tombstone or will expire."""
+    """Return whether the body at offset `at` is a tombstone, an empty CRDT or a value with an expiry time."""
     tag_at = at + BODY_HEADER_BYTES
     return len(body) <= tag_at or body[tag_at] >= EMPTY_CRDT or body_expires_ms(body, at) > 0
 
@@ -436,12 +460,12 @@ def _partition_of(floor_name: str) -> bytes:
 
 
 def held_bytes(image: KeyState) -> int:
-    """Return the size of what an image holds: its records, with their windows, and its entry."""
+    """Return the payload size of a key's state: both records with their deduplication tables, and the overlay entry."""
     accepted, committed = image.accepted, image.committed
     records_bytes = len(accepted.body) + len(accepted.window) + len(committed.body) + len(committed.window)
     return records_bytes + len(image.overlay)
 
 
 def _size_bytes(image: KeyState) -> int:
-    """Return the size of a row in memory."""
+    """Return the estimated size of a row in memory."""
     return _ROW_OVERHEAD_BYTES + held_bytes(image)

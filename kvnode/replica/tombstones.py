@@ -1,12 +1,10 @@
-"""Purge, the replica's side: anchor, settle and remove a tombstone, each durable before it is acknowledged (R35).
+"""The replica's side of tombstone purging: anchor, settle and remove, each durable before it is acknowledged (R35).
 
-Also what is left of a key that was only ever asked for: a promise, which its floor keeps as well (R6).
+This module also removes rows that hold only a promise, which the partition's floor then covers (R6). `repair.purge`
+drives the steps, and `core.paxos.register` holds their rules.
 
-Decides: when an acknowledgement may leave, and that a floor is written before the row that it stands for goes (R36).
-Leaves to others: the rules of each step (`core.register`), and who asks for them (`purge`).
-
-Crashes: anchor and settle are one row each, all or none.  A removal is a floor and then a row's deletion, in the order
-of the log: what survives of them is nothing, the floor alone, or both.
+Anchoring and settling each write one row atomically. A removal writes the floor and then deletes the row, in log order
+(R36), so a crash leaves neither change, only the floor, or both.
 """
 
 from __future__ import annotations
@@ -36,11 +34,11 @@ _ANSWERS: Final = {
 }
 
 _STEP_BYTES: Final = 200
-"""What a step costs the replica, about: a small row."""
+"""Approximate cost of one purge step for the repair budget: one small row."""
 
 
 class Tombstones:
-    """The tombstones of every key of this node, as a purge finds them."""
+    """Handles the three steps of a tombstone purge on this replica."""
 
     def __init__(
         self,
@@ -59,11 +57,11 @@ class Tombstones:
         self._clock = clock
 
     def handlers(self) -> dict[type[m.Message], Any]:
-        """Return the handler of each message kind of a purge."""
+        """Return the handlers for the purge messages, by message type."""
         return {m.Anchor: self.on_anchor, m.Settle: self.on_settle, m.Remove: self.on_remove}
 
     def on_anchor(self, link: Link, step: m.Anchor) -> None:
-        """Step 1: commit the identity round, drop what the tombstone supersedes, and note since when."""
+        """Purge step 1: commit the tombstone's identity round, drop what it supersedes, and record the anchor time."""
         if not self._takes(link, step):
             return
         key, ballot = step.key, step.ballot
@@ -72,7 +70,7 @@ class Tombstones:
         self._answer(link, step.number, register, register.anchor(ballot, self._clock.wall_ms()))
 
     def on_settle(self, link: Link, step: m.Settle) -> None:
-        """Step 2: mark it settled, unless it is too soon by this node's clock."""
+        """Purge step 2: mark the tombstone as settled, if it has been anchored for long enough by this node's clock."""
         if not self._takes(link, step):
             return
         key, ballot = step.key, step.ballot
@@ -84,7 +82,7 @@ class Tombstones:
         self._answer(link, step.number, register, verdict)
 
     def on_remove(self, link: Link, step: m.Remove) -> None:
-        """Step 3: raise the floor and remove the row."""
+        """Purge step 3: raise the partition's floor and remove the row."""
         if not self._takes(link, step):
             return
         key, ballot = step.key, step.ballot
@@ -101,20 +99,22 @@ class Tombstones:
         self._age.note()
         self._registers.remove(register, on_durable)
 
-    # -- rows that hold nothing but a promise
+    # -- rows that hold only a promise
 
     @property
     def has_room(self) -> bool:
-        """True: a row is dealt with at once."""
+        """Always true: `on_row` handles each row immediately, so the background row scan never has to wait."""
         return True
 
     def on_row(self, key: bytes, image: KeyState) -> None:
-        """Leave a promise that is older than gc_grace to the floor: reads and deletes of keys that never were would
-        fill the disk with such rows (R6)."""
+        """Remove a row that holds only a promise older than gc_grace, and raise the floor to cover the promise (R6).
+
+        Otherwise, reads and deletes of keys that never existed would fill the disk with such rows.
+        """
         if not image.promised or image.accepted_ballot or image.committed_ballot or image.overlay:
             return
         if not self._acceptor.disk.may_free:
-            return  # the next walk meets it again
+            return  # the next row scan retries it
         old_ms = self._clock.wall_ms() - self._view.settle_after_ms(key)
         if ballot_ms(image.promised) < old_ms:
             register = self._registers.get(key)
@@ -122,7 +122,7 @@ class Tombstones:
                 self._age.note()
                 self._registers.remove(register, lambda: None)
 
-    # -- shared
+    # -- helpers
 
     def _takes(self, link: Link, step: m.PurgeStep) -> bool:
         check_ballot(step.key, step.ballot)

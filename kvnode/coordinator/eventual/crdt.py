@@ -1,10 +1,10 @@
-"""Eventual operations on values that merge: any owner does them, also alone, and each of them counts (R88).
+"""Eventual operations on CRDTs. Any replica can apply one, even when isolated, and no operation is lost (R88).
 
-Decides: what an operation is done to, and when the other owners may hear of it.  Leaves to others: what it does
-(`core.merging`), operations that only the register may do (`strong`), the wire.
+The coordinator applies the operation to its own replica, and then sends the resulting state to the others.
+`core.model.crdt` implements the operations; strong CRDT operations go through `strong.rounds`.
 
-An operation is sent once, by the client and by the node: repeated it would count twice.  Who must have an answer asks
-the register.
+Neither the client nor the node retries an operation, because it would be applied twice. A caller that needs a definite
+outcome uses a strong operation.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from kvnode.runtime import Runtime
 
 
 class CrdtWrites:
-    """The eventual operations on values that merge, of one coordinator."""
+    """Coordinates eventual operations on CRDTs (counters, sets and siblings)."""
 
     def __init__(
         self,
@@ -45,7 +45,9 @@ class CrdtWrites:
         hints: Hints,
         runtime: Runtime,
     ) -> None:
-        """`since`: the first writer of this node that has forgotten nothing (R85)."""
+        """Connect the collaborators. `since` is the earliest writer id of this node after which it has lost no writes
+        (R85).
+        """
         self._rpcs = rpcs
         self._peers = rpcs.peers
         self._home = self._peers.view.local
@@ -57,11 +59,13 @@ class CrdtWrites:
         self._hints = hints
         self._clock = runtime.clock
         self.bytes_max = 0
-        """Of the largest value that was made here, with what it keeps of those who changed it."""
+        """Size of the largest CRDT state produced here, including its causal metadata."""
         self.siblings_max = 0
 
     def merge(self, request: Request, key: bytes, placement: Placement, w: int, deadline_s: float, act: CrdtOp) -> None:
-        """Do an operation here, and answer with the item that it makes once W owners have it, this one among them."""
+        """Apply `crdt_op` locally, and reply with the new item once `w` replicas, including this one,
+        have stored it.
+        """
         rpc = self._rpcs.begin(request)
         rpc.run(self._merge(rpc, request, key, placement, w, deadline_s, act))
 
@@ -80,19 +84,22 @@ class CrdtWrites:
             return
         if self._registers.get(
             key
-        ).needs_recovery:  # else a removal may pass over what this node itself had shown (R65)
+        ).needs_recovery:  # or a removal could miss elements that this node served before a restart (R65)
             self._decisions.learn(key, deadline_s, partial(rpc.notify, None))
             yield
         if has_write_intent(
             self._registers.get(key).latest
-        ):  # else a removal may pass over what its client knows to be there
+        ):  # or a removal could miss elements that a committed transaction added
             yield from self._strong.until_free(rpc, key, deadline_s)
-        if self._has_expired(key):  # only the register can end it for all: what it had not seen then counts anew
+        # only a Paxos round can expire the value on all replicas; operations that it missed then count towards a new
+        # value
+        if self._has_expired(key):
             now_ms, left_s = self._clock.wall_ms(), deadline_s - self._clock.monotonic_s()
             self._strong.submit(key, placement, read_operation(now_ms, max(0, int(left_s * 1000)), rpc.notify))
             self._strong.start_ready()
             result = yield
-            if result.code or self._has_expired(key):  # it may not be on disk yet, and then no round sees it
+            # the expired value may not be durable yet, so the round may have missed it
+            if result.code or self._has_expired(key):
                 request.fail(result.code or "overloaded")
                 return
 
@@ -101,8 +108,8 @@ class CrdtWrites:
             if not placement.is_local:
                 request.fail("quorum-unreachable")
                 return
-        # No other operation may come between this look and the store: both would get one name.  And it starts from
-        # what is applied, durable or not, for the same reason.
+        # No other operation may run between this read and the write below, or both would get the same operation number.
+        # For the same reason, start from the latest state, even if it is not durable yet.
         register = self._registers.get(key)
         before = visible_body(register.latest)
         stamp = self._stamps.issue(self._clock.wall_ms(), version_timestamp(body_version(before)))
@@ -111,16 +118,18 @@ class CrdtWrites:
         except LimitExceeded:
             request.reply(m.Conflict(request.number, visible_body(register.durable)))
             return
-        if body == before and not register.latest.overlay:  # else what stands may be on no disk, or on this one alone
+        # with an overlay, the current value may not be durable, or only on this node
+        if body == before and not register.latest.overlay:
             request.reply(m.ItemReply(request.number, visible_body(register.durable), {}))
             return
         self._measure(body_content(body), act)
         entry = make_overlay_entry(body)
         self._hints.on_send(key, placement.members)
         rpc.send((self._home,), deadline_s, m.Entry, key, entry)
-        if entry_version(register.latest.overlay) != body_version(body):  # others must not have what this node has not
+        # rejected locally; other replicas must not get an operation that this node lacks
+        if entry_version(register.latest.overlay) != body_version(body):
             _, refusal = yield
-            is_elsewhere = rpc.has_moved(refusal)  # this node takes no part in the present one yet
+            is_elsewhere = rpc.has_moved(refusal)  # this node is not active in the current ring yet
             code = refusal.code if isinstance(refusal, m.Refused) else "overloaded"
             request.fail("quorum-unreachable" if is_elsewhere else code)
             return
@@ -142,7 +151,7 @@ class CrdtWrites:
         entry: Entry,
         body: bytes,
     ) -> Steps:
-        """Answer once W owners have what was made here, which was sent to them."""
+        """Wait until `w` replicas, including this one, have acknowledged the entry that was sent to them, and reply."""
         kept, deadline_s, has_moved = 0, rpc.until_s, False
         while not placement.voters.includes_at_least(kept, w) or not kept >> self._home & 1:
             index, answer = yield
@@ -154,7 +163,7 @@ class CrdtWrites:
             if answer is EXPIRED or not has_moved or self._clock.monotonic_s() >= deadline_s:
                 request.leave_unknown("sent once")
                 return
-            yield MOVED_S  # what was made stays the same, and who has it already joins nothing new
+            yield MOVED_S  # resending is safe, because joining the same state twice changes nothing
             placement, kept, has_moved = rpc.place(key), 0, False
             rpc.send(placement.owners, deadline_s, m.Entry, key, entry)
         request.reply(m.ItemReply(request.number, body, {}))

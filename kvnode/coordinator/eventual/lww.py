@@ -1,12 +1,12 @@
-"""Eventual writes and reads: R and W replicas, last write wins, and never over a strong write that it had not seen.
+"""Eventual reads and writes: Dynamo-style R and W quorums with last-write-wins and read repair (R27, R29, R31).
 
-Decides: the version of an eventual write (R7, R29), how many acknowledgements and replies are enough (R27, R31), and
-the repair of replicas that were behind.  Leaves to others: the overlay's rules (`core.register`), strong reads
-(`strong`), the wire.
+An eventual write is stored in the key's overlay, next to the Paxos register (see `core.paxos.register`). Its version
+consists of a base, which is the latest strong write that it has seen, and an HLC timestamp, so it never overrides a
+strong write that it has not seen (R7).
 
-A write is stamped once, at an owner, and never again (R25): sent twice under two stamps it would be two writes (C2).
-Its base is a *chosen* change: an undecided proposal for the key is given a moment to be committed first, and a stamp or
-token that a client brings counts once its base is known to be chosen (R7).
+A write gets its timestamp once, at a replica (R25); sent twice with two timestamps, it would be two writes (C2). The
+base must be a *chosen* change. An undecided proposal for the key is given a moment to commit first, and a timestamp or
+token supplied by a client is used only once its base is known to be chosen (R7).
 """
 
 from __future__ import annotations
@@ -52,17 +52,19 @@ from kvnode.replica.register_cache import Registers, held_bytes
 from kvnode.runtime import Runtime
 
 _UNDECIDED_WAIT_S: Final = 0.05
-"""What a write waits for the news of an undecided proposal before the others are asked (R7)."""
+"""How long a write waits for the commit notification of an undecided proposal before querying the other
+replicas (R7).
+"""
 _UNDECIDED_STEP_S: Final = 0.005
 _KNOWN_S: Final = 1.0
-"""What a watch waits for the news of what became of a proposal of an earlier life (R65)."""
+"""How long a watch waits for the recovery of its key after a restart (R65)."""
 _REFUSALS: Final = ("clock-skew", "overloaded")
 _STATES_BYTES_MAX: Final = 64 << 20
-"""What reads of several replicas may hold together of those that have answered, while the others have not."""
+"""Limit on the total size of the replies that quorum reads hold in memory while they wait for more replies."""
 
 
 class EventualWrite:
-    """What a client wants written, before it has its version."""
+    """The parameters of an eventual write that has not been assigned a version yet."""
 
     __slots__ = ("content", "deadline_s", "key", "placement", "request", "token", "ttl_ms", "w")
 
@@ -79,14 +81,16 @@ class EventualWrite:
         self.ttl_ms = 0
 
     def entry(self, version: Version, *, is_absent: bool) -> Entry:
-        """Return the entry that replicas keep."""
+        """Build the overlay entry that replicas store for this write. `is_absent` is whether its base is
+        an absent key.
+        """
         created_ms = timestamp_to_ms(version_timestamp(version))
         expires_ms = created_ms + self.ttl_ms if self.ttl_ms and self.content else 0
         return entry_make(body_pack(version, expires_ms, created_ms, self.content), absent=is_absent)
 
 
 class Eventual:
-    """The eventual operations of a coordinator."""
+    """Coordinates eventual (last-write-wins) reads and writes."""
 
     def __init__(
         self,
@@ -119,13 +123,15 @@ class Eventual:
     # -- writes
 
     def write(self, write: EventualWrite, stamp: bytes) -> None:
-        """Send a write to all owners; answered after W of them have it on disk (R29).  `stamp` is the one that it was
-        given before, or empty."""
+        """Send a write to all replicas, and reply once W of them have it on disk (R29).
+
+        `timestamp` is the version that `get_timestamp` assigned to the write earlier, or empty to assign one now.
+        """
         rpc = self._rpcs.begin(write.request)
         rpc.run(self._write(rpc, write, stamp))
 
     def stamp(self, write: EventualWrite) -> None:
-        """Answer with the stamp that a write would get, and send nothing (R25)."""
+        """Reply with the version that the write would get, without writing anything (R25)."""
         if write.placement.voters.includes_at_least(self._peers.up, 1) and self._is_clear(write.key, write.token):
             self._tell_stamp(write)
             return
@@ -141,7 +147,7 @@ class Eventual:
         write.request.reply(m.TimestampReply(write.request.number, bytes([is_absent]) + version))
 
     def _write(self, rpc: Rpc, write: EventualWrite, stamp: bytes) -> Steps:
-        """An eventual write from its stamp to its answer."""
+        """Run an eventual write: assign or validate its version, send it to the replicas, and reply."""
         request, placement, peers = write.request, write.placement, self._peers
         if not self._can_reach(rpc, write):
             return
@@ -158,10 +164,11 @@ class Eventual:
         key, placement, entry = write.key, write.placement, write.entry(version, is_absent=is_absent)
         request.may_have_effect = True
         self._hints.on_send(key, placement.members)
-        if write.w > 1 or self._disk.is_write_stalled:  # who knows that he will refuse asks the others for their word
+        # if the local disk will reject the write, other replicas must acknowledge it
+        if write.w > 1 or self._disk.is_write_stalled:
             yield from self._gather_acks(rpc, write, version, entry, "")
             return
-        # This node's word is enough, and who asks here next sees the write: the others get it and do not answer
+        # The local acknowledgement is enough, and the next read here sees the write. The other replicas do not reply.
         may_be_kept = peers.send(placement.others, m.Entry(0, placement.epoch, key, entry)) != 0
         rpc.send(self._local_only, write.deadline_s, m.Entry, key, entry)
         _, answer = yield
@@ -181,11 +188,14 @@ class Eventual:
         refusal: str,
         may_be_kept: bool = False,
     ) -> Steps:
-        """Answer once W owners have an entry, this node among them unless it has refused.
+        """Send `entry` to the replicas, and reply once W have stored it, including the local one unless it rejects the
+        write.
 
-        `refusal`: the code with which it has, or "".  `may_be_kept`: others were sent the entry before, and do not
-        answer for it.  If too few are left who go by the ring of the write, the same entry goes to the owners by the
-        present one (R40).
+        If the ring changes and too few replicas remain in the write's epoch, the same entry is sent to the new replicas
+        (R40).
+
+        `refusal` is the code with which the local replica has already rejected the entry, or "". `may_be_kept` is true
+        if the entry was already sent to other replicas without requesting an acknowledgement.
         """
         request, home, w = write.request, self._peers.view.local_bit, max(1, write.w)
         left = write.placement.members & ~(home if refusal else 0)
@@ -227,13 +237,16 @@ class Eventual:
             if answer is EXPIRED or (not voters.includes_at_least(kept | left, w) and (kept or may_be_kept)):
                 request.leave_unknown()
                 return
-        request.fail(refusal if refusal in _REFUSALS else "quorum-unreachable")  # nobody has it
+        request.fail(refusal if refusal in _REFUSALS else "quorum-unreachable")  # no replica has stored the write
 
-    # -- stamps
+    # -- timestamps
 
     def _is_clear(self, key: bytes, token: Version) -> bool:
-        """Return whether a write may be stamped now: its base is a chosen change, known here, and no transaction is
-        about to replace it (R7, R56)."""
+        """Return whether a write can be assigned its version now.
+
+        Its base must be a chosen change that this replica knows, and no transaction may be about to replace it (R7,
+        R56).
+        """
         register = self._registers.get(key)
         latest = register.latest
         return not (
@@ -244,7 +257,7 @@ class Eventual:
         )
 
     def _clear_the_way(self, rpc: Rpc, write: EventualWrite) -> Generator[Any, Any, bool]:
-        """Wait until a write may be stamped; False if its request has ended."""
+        """Wait until the write can be assigned its version. Return False if the request has failed meanwhile."""
         key, request = write.key, write.request
         if not self._can_reach(rpc, write):
             return False
@@ -254,12 +267,13 @@ class Eventual:
         if request.is_open and _is_unconfirmed(write.token, self._registers.get(key).latest):
             yield from self._read_strongly(rpc, write)
             if _is_unconfirmed(write.token, self._registers.get(key).latest):
-                write.token = NO_VERSION  # not a chosen change of this cluster: never a base
+                write.token = NO_VERSION  # not a chosen change of this cluster, so it must not be a base
         return request.is_open and self._can_reach(rpc, write)
 
     def _can_reach(self, rpc: Rpc, write: EventualWrite) -> bool:
-        """Return whether W owners are there, by the present ring; if not, nothing was sent, and the request is answered
-        (R67)."""
+        """Return whether W replicas in the current ring are connected. If not, fail the request as not
+        applied (R67).
+        """
         if write.placement.epoch != self._peers.view.epoch:
             write.placement = rpc.place(write.key)
         is_possible = write.placement.is_local and write.placement.voters.includes_at_least(
@@ -270,19 +284,22 @@ class Eventual:
         return is_possible
 
     def _stamp(self, write: EventualWrite, image: KeyState) -> tuple[Version, bool]:
-        """Return the version of a write over what is here, and whether that is "no such key"."""
+        """Return a new version for a write over `key_state`, and whether its base is an absent key."""
         committed, overlay = image.committed.version, image.overlay
         base, is_absent = committed, version_is_absent(committed) or image.settled
         held = entry_version(overlay)
         if version_base_ballot(held) > (version_base_ballot(committed) or NO_BASE_BALLOT):
-            base, is_absent = held, entry_is_absent_based(overlay)  # the overlay has seen a later chosen change
+            base, is_absent = held, entry_is_absent_based(overlay)  # the overlay is based on a later chosen change
         above = max(map(version_timestamp, (held, write.token, committed, image.accepted.version)))
         stamp = self._stamps.issue(self._clock.wall_ms(), above)
         return version_eventual(version_base_ballot(base), stamp, self._stamps.writer), is_absent
 
     def _until_decided(self, rpc: Rpc, write: EventualWrite) -> Steps:
-        """Wait until the proposal that stands here is decided.  The news mostly comes in a moment; after that, and at
-        once if it is of an earlier life, the others are asked (R7, R65)."""
+        """Wait until the key's accepted proposal is decided (R7, R65).
+
+        The commit notification usually arrives within moments. If it does not, or if the proposal predates a restart,
+        query the other replicas.
+        """
         register, now_s = self._registers.get(write.key), self._clock.monotonic_s()
         awaited = max(register.latest.accepted_ballot, register.needs_recovery)
         patient_until_s = now_s + _UNDECIDED_WAIT_S
@@ -299,7 +316,10 @@ class Eventual:
                 return
 
     def _read_strongly(self, rpc: Rpc, write: EventualWrite) -> Generator[Any, Any, bytes | None]:
-        """Read the key strongly, which brings the chosen record here, and return its body; None if that fails."""
+        """Read the key strongly, which also commits the chosen record locally, and return its body.
+
+        If the read fails, fail the request and return None.
+        """
         now_ms = self._clock.wall_ms()
         remaining_ms = max(0, int((write.deadline_s - self._clock.monotonic_s()) * 1000))
         read = read_operation(now_ms, remaining_ms, rpc.notify)
@@ -312,8 +332,11 @@ class Eventual:
         return bytes(result.body)
 
     def _is_acceptable(self, rpc: Rpc, write: EventualWrite, version: Version) -> Generator[Any, Any, bool]:
-        """Return whether a write may be sent with the version that it brings: unchanged, as often as the client asks
-        (R25).  One that no coordinator gave is refused: its base would stand above every ballot for ever (R7)."""
+        """Return whether the client-supplied `version` is valid; if it is not, fail the request.
+
+        A client may resend a write with the same version any number of times (R25). A version that no coordinator
+        issued is rejected, because its base could outrank every future ballot (R7).
+        """
         request, stamp, now_ms = write.request, version_timestamp(version), self._clock.wall_ms()
         if now_ms - timestamp_to_ms(stamp) > 1000 * write.placement.store.gc_grace_s:
             request.fail("invalid-request", "the stamp is older than gc_grace: the key may have been purged since")
@@ -326,16 +349,19 @@ class Eventual:
                 request.fail("invalid-request", "the stamp names a strong change that no replica knows")
         return request.is_open
 
-    # -- writes of no owner
+    # -- writes at a node that is not a replica
 
     def keep(self, write: EventualWrite) -> None:
-        """Keep a write with w="any" for owners none of which can be reached: a durable hint is enough (R28, R29)."""
+        """Store a w="any" write as durable hints, because none of the key's replicas is reachable (R28, R29)."""
         rpc = self._rpcs.begin(write.request)
         rpc.run(self._keep(rpc, write))
 
     def _keep(self, rpc: Rpc, write: EventualWrite) -> Steps:
-        """This node knows of no strong change, so the base is "no such key": whoever has a record of one keeps it, and
-        the write is then superseded.  A token that names one would have to be confirmed by a read."""
+        """Store the write as hints, with an absent key as its base, and reply once they are durable.
+
+        This node knows of no strong write to the key, so any replica that has one keeps it and the hinted write is
+        superseded. A token that names a strong write is rejected, because only a read could confirm it.
+        """
         request, placement = write.request, write.placement
         if version_base_ballot(write.token) > NO_BASE_BALLOT:
             request.fail("quorum-unreachable")
@@ -355,7 +381,9 @@ class Eventual:
     # -- reads
 
     def try_local_read(self, request: Request, key: bytes, seen: Version) -> str:
-        """Answer a session from here, or return why only a strong read can (R49)."""
+        """Serve a session read from the local replica and return "", or return the reason why it needs a strong read
+        (R49).
+        """
         image = self._registers.get(key).durable
         if self._registers.behind:
             return "it is being sent what it missed while it was down"
@@ -364,7 +392,7 @@ class Eventual:
         return reason
 
     def read(self, request: Request, key: bytes, placement: Placement, r: int, deadline_s: float) -> None:
-        """Return the greatest visible version among `r` owners, and repair those that showed less (R31)."""
+        """Reply with the newest visible version among `r` replicas, and read-repair those that are behind (R31)."""
         if r <= 1:
             register = self._registers.get(key)
             if register.needs_recovery or has_write_intent(register.latest):
@@ -379,8 +407,11 @@ class Eventual:
             rpc.run(self._read(rpc, request, key, placement, r, deadline_s))
 
     def watch(self, request: Request, key: bytes, placement: Placement, seen: Version, wait_s: float) -> None:
-        """Answer like `read` from home, once something later than `seen` is shown there or after `wait_s` (R80).  While
-        it waits it is no request in flight: it needs nothing, and a node that stops does not wait for it."""
+        """Reply like a local `read` once the key has a version newer than `seen`, or after `wait_s` seconds (R80).
+
+        A waiting watch does not count as a request in flight: it uses no resources, and a shutdown does not wait for
+        it.
+        """
         statistics, defects = self._statistics, self._rpcs.errors
 
         def answer() -> None:
@@ -464,7 +495,7 @@ class Eventual:
         self._reply(request, bodies[newest], tuple(bodies), tuple(repaired))
 
     def _answer_all(self, request: Request, key: bytes, bodies: dict[int, bytes]) -> None:
-        """Return what all have together, and send it to those that lack some of it (R87)."""
+        """Reply with the join of the replicas' CRDT states, and send it to the replicas that lack part of it (R87)."""
         body = reduce(join, bodies.values())
         self._statistics.joined += body not in bodies.values()
         repaired = [
@@ -477,7 +508,9 @@ class Eventual:
         self._reply(request, body, tuple(bodies), tuple(repaired))
 
     def _repair(self, index: int, key: bytes, state: ReplicaState) -> bool:
-        """Send a replica what it lacks, the committed record and the overlay entry over it, if the budget allows."""
+        """Send replica `index` the committed record and overlay entry in `state`. Return False if they could not be
+        sent.
+        """
         ballot = NO_BALLOT if state.settled else state.committed_ballot
         if not self._commits.repair(index, key, ballot, state.committed, state.overlay):
             return False
@@ -486,7 +519,8 @@ class Eventual:
 
     def _reply(self, request: Request, body: bytes, answered: tuple[int, ...], repaired: tuple[int, ...]) -> None:
         if body and 0 < body_expires_ms(body) <= self._clock.wall_ms():
-            body = body[:BODY_HEADER_BYTES]  # absent; its version still is the reader's token
+            # expired: the key is absent, but the reader still gets its version as a token
+            body = body[:BODY_HEADER_BYTES]
         explanation = {}
         if request.is_explained:
             names = self._peers.view.names
@@ -499,7 +533,7 @@ class Eventual:
 
 
 def _is_unconfirmed(seen: Version, image: KeyState) -> bool:
-    """Return whether a version is based on a strong change that this replica does not know to be chosen (R7)."""
+    """Return whether `seen` is based on a strong write that this replica does not know to be chosen (R7)."""
     sballot = version_base_ballot(seen)
     if sballot <= NO_BASE_BALLOT:
         return False

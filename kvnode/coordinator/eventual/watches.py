@@ -1,10 +1,8 @@
-"""Who waits for a key to change: a get that waits (R80).
+"""Watches: long-polling reads that wait for a key to change (R80).
 
-Decides: when a change is news for whom: once this replica *shows* something later (R6), which an eventual write is only
-when it is on disk.  Leaves to others: how many may wait, and what they are answered (`eventual`).
-
-A change of a key that nobody waits for costs a look at a dictionary.  Many who wait for one key are answered in several
-turns of the event loop.
+A watch fires once the local replica exposes a newer version, which for an eventual write means that it is on disk (R6).
+A change to an unwatched key costs one dictionary lookup. If many watches wait for one key, they are completed over
+several event-loop iterations.
 """
 
 from __future__ import annotations
@@ -20,7 +18,7 @@ from kvnode.replica.register_cache import Registers
 from kvnode.runtime import TimerHandle, Timers
 
 ANSWERS_A_TURN: Final = 256
-"""A few milliseconds."""
+"""Watches completed in one event-loop iteration; a few milliseconds of work."""
 _TURN_S: Final = 0.01
 
 
@@ -31,7 +29,7 @@ class _Wait(NamedTuple):
 
 
 class Watches:
-    """Those who wait, by row key."""
+    """The pending watches of one node, by row key."""
 
     def __init__(self, registers: Registers, timers: Timers) -> None:
         self.count = 0
@@ -40,13 +38,15 @@ class Watches:
         self._waits: dict[bytes, dict[int, _Wait]] = {}
         self._last = 0
         self._soon: set[bytes] = set()
-        """Keys at which it looks in the next turn."""
+        """Keys to check in the next event-loop iteration."""
         self._unwritten: set[bytes] = set()
-        """Keys at which it looks again once what was put before is on disk."""
+        """Keys to check again once their pending writes are on disk."""
         registers.listeners.append(self._on_change)
 
     def add(self, key: bytes, seen: Version, wait_s: float, then: Callable[[], None]) -> None:
-        """Call `then` once the key shows a version above `seen`, or after `wait_s`.  Raises DamagedRow."""
+        """Call `callback` once the key has a visible version above `seen`, or after `wait_s` seconds. Raises
+        DamagedRow.
+        """
         self._last = number = self._last + 1
         timer = self._timers.call_later(wait_s, partial(self._end, key, number))
         self._waits.setdefault(key, {})[number] = _Wait(seen, timer, then)
@@ -54,7 +54,9 @@ class Watches:
         self._look(key)
 
     def leave(self, is_home: Callable[[bytes], bool]) -> None:
-        """End the waits for keys of which this node hears no more: who waits asks an owner of now."""
+        """End the watches of keys that this node no longer replicates, so that the clients retry at a
+        current replica.
+        """
         gone = [key for key in self._waits if not is_home(key)]
         for number, key in enumerate(gone):
             self._timers.call_later(number // ANSWERS_A_TURN * _TURN_S, partial(self._leave, key))
@@ -68,13 +70,17 @@ class Watches:
             self._look_soon(key)
 
     def _look_soon(self, key: bytes) -> None:
-        """Look in a turn of its own: of what is written together only the last is ever to be seen."""
+        """Check the key in a later event-loop iteration, so that only the last of several batched writes
+        is reported.
+        """
         if key not in self._soon:
             self._soon.add(key)
             self._timers.call_soon(partial(self._look, key))
 
     def _look(self, key: bytes) -> None:
-        """Tell those for whom there is news; look again when what is on its way to the disk has arrived."""
+        """Complete the key's watches that have a newer visible version, and check again after any pending write is
+        durable.
+        """
         self._soon.discard(key)
         waits = self._waits.get(key)
         if waits is None:

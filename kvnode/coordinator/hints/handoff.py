@@ -1,23 +1,22 @@
-"""Hinted hand-off: what a replica may have missed is noted on disk here, and sent when the replica is back (R32).
+"""Hinted handoff: record on disk which keys a replica may have missed, and send them when it is back (R32).
 
-Decides: what makes a hint, when hints are paid, and what becomes of one that cannot be.  Leaves to others: the ledger
-(`core.hints`), what was sent of late (`unconfirmed`), what the receiver makes of it (`replica`: R12, R29, R37), pace
-(the repair budget).
+A hint is created in three cases:
 
-A hint arises when an entry, a proposal or a mark is sent, and an owner is not connected or under suspicion; when an
-owner falls silent, is lost, or refuses, for all that it has not vouched for (`unconfirmed`); and at a node that is no
-replica, which keeps a whole entry for each owner (w="any").
+- An overlay entry, proposal or commit notification is sent while a replica is disconnected or suspected.
+- A replica becomes suspected, loses its link or rejects a message. It gets a hint for every recently sent key that it
+  has not acknowledged (see `unacked`).
+- A node that is not a replica accepts a w="any" write. It stores the whole entry for each replica.
 
-A hint counts for nothing: not for a strong operation, not for an eventual one with a number (R28).  It is paid with
-what this node holds when it is sent, and only with what is committed and the overlay over it, never with a proposal
-(R13): while one is undecided the hint waits.  So a deleted or purged key is never brought back by one.
+A hint never counts towards a strong quorum or a numeric W (R28). On delivery, the node sends its current state of the
+key: the committed record and the overlay, never a proposal (R13). The hint waits while a proposal is undecided. A hint
+therefore cannot resurrect a deleted or purged key. The receiver applies it by R12, R29 and R37.
 
-The row of a hint (`hint_rows`) is put before the row of what is owed, into the same group or an earlier one.  So it is
-on disk when the write is acknowledged, and costs no sync.
+The hint's row (see `store`) is written before the key's row, in the same group commit or an earlier one. It is
+therefore durable when the write is acknowledged, and needs no sync of its own.
 
-Hints go in batches, one batch at a time to each node: the target takes it in one turn of its loop, writes it in one
-group and answers once; then, after what its budget and ours ask for, comes the next.  So neither side is ever held for
-more than about a millisecond, and a target whose disk or loop is busy slows the sender by being late.
+Hints are sent in batches, one batch at a time per node. The target applies a batch in one event-loop iteration and one
+group commit, and replies once. The next batch follows when the repair budgets of both nodes allow it. Neither side
+blocks for more than about a millisecond, and a slow target throttles the sender.
 """
 
 from __future__ import annotations
@@ -43,24 +42,26 @@ from kvnode.runtime import Runtime
 from kvnode.storage.engine import Engine
 
 BATCH_HINTS: Final = 32
-"""Hints sent together: some half a millisecond of work at either side."""
+"""Hints per batch; about half a millisecond of work on each side."""
 _BATCH_BYTES: Final = 32 * 1024
 _ANSWER_S: Final = 30.0
-"""How long an answer is waited for: the other may have had no room for it in its outbox."""
+"""Timeout for the reply to a batch. The target may have dropped the reply because its outbox was full."""
 _LOOKED_AT_MAX: Final = 64
-"""Hints looked at for one batch: some may have to wait, or stand for nothing any more."""
+"""Maximum number of hints examined for one batch. Some may have to wait or may be obsolete."""
 _CLAIMS_MAX: Final = 256
-"""Generations of recent keys that wait to be looked through."""
+"""Maximum number of generations of unacknowledged keys that wait to be converted to hints."""
 _CLAIMED_TOGETHER: Final = 256
-"""Keys looked at in one sweep: a millisecond."""
+"""Keys processed per tick; about a millisecond of work."""
 _REFUSED_S: Final = 0.25
-"""How often it is looked up at most what was refused: before the next heartbeat vouches for it."""
+"""Minimum interval between two backfills for nodes that rejected a stale epoch. It must be short enough that the
+backfill precedes the heartbeat that would acknowledge the rejected keys.
+"""
 _LATER_S: Final = 1.0
-"""How long a node that refused a hint for now is sent no others."""
+"""Pause before the next batch after the target has deferred a hint."""
 
 
 class Hints:
-    """The hints of one node."""
+    """Creates, stores and delivers the hints of one node."""
 
     def __init__(
         self,
@@ -86,33 +87,36 @@ class Hints:
         self._losses: defaultdict[int, int] = defaultdict(int)
         self._doubted = 0
         self._refusing = 0
-        """Nodes, as bits, that have refused something for its ring."""
+        """Bitmask of the nodes that have rejected an entry because of its epoch."""
         self._ask_s = 0.0
-        """When it is next looked up what that may have been."""
+        """Earliest time of the next backfill for those nodes."""
         self._paid: set[int] = set()
-        """Nodes that are being sent what they are owed."""
+        """Nodes to which hints are being delivered."""
         self._payable = 0
         self._told: dict[int, tuple[int, bool]] = {}
-        """Whether each node was told, on its present link, that it is owed something."""
+        """The last PendingHints report to each node: the link's loss count, and whether any hints were pending."""
         if self.is_on:
             self._rows.begin_loading()
 
     def on_epoch(self) -> None:
-        """Keep a ledger for everybody."""
+        """Create a hint queue for each new node."""
         for index in self._view.others:
             self.queues.by_node.setdefault(index, HintQueue())
 
-    # -- hints arise
+    # -- creating hints
 
     def on_send(self, key: bytes, members: int) -> None:
-        """Hear that something under `key` is about to be sent to its owners (bits); call before its row is put."""
+        """Record that an update of `key` is about to be sent to the replicas in the bitmask `members`.
+
+        Unavailable replicas get a hint. Call this before writing the key's row.
+        """
         missing = members & (~self._peers.up | self._peers.degraded)
-        self.unconfirmed.keys[key] = members & ~missing  # who is owed it need not be asked whether it has arrived
+        self.unconfirmed.keys[key] = members & ~missing  # a replica that gets a hint needs no acknowledgement tracking
         if missing:
             self.note(key, missing)
 
     def note(self, key: bytes, missing: int) -> None:
-        """Note that these nodes (bits) may lack what is, or is about to be, under `key`; call before its row is put."""
+        """Create a hint for `key` for each node in the bitmask `missing`. Call this before writing the key's row."""
         missing &= ~self._view.local_bit
         if not self.is_on:
             return
@@ -124,9 +128,9 @@ class Hints:
                 self._rows.put(target, key, now_ms)
 
     def keep(self, key: bytes, owners: tuple[int, ...], entry: Entry, *, sync: bool, then: Callable[[], None]) -> bool:
-        """Keep a new entry for owners none of which can be reached; `then` runs once it is durable.
+        """Store a w="any" entry as hints for unreachable replicas, and call `callback` once they are durable.
 
-        Returns False, and keeps nothing, if there is no room.
+        Returns False, and stores nothing, if hints are disabled or the hint queues are full.
         """
         if not self.is_on:
             return False
@@ -136,26 +140,30 @@ class Hints:
             self._rows.put(target, key, now_ms, entry, sync=sync, callback=then if target == rows[-1] else None)
         return bool(rows)
 
-    # -- what is heard of the others
+    # -- events
 
     def on_heartbeat(self, index: int, sent_s: float) -> None:
-        """Node `index` has answered a heartbeat: what was sent before it has arrived, unless a link was lost meanwhile;
-        what was on that is claimed first."""
+        """Treat the keys sent to node `index` before the heartbeat at `sent_s` as delivered, now that it has replied.
+
+        The reply is ignored if a link was lost since the last tick: the keys sent on that link must become hints first.
+        """
         if self._peers.nodes[index].losses == self._losses[index]:
             self.unconfirmed.vouch(index, sent_s)
 
     def on_refused(self, link: Link, refused: m.Refused) -> None:
-        """A node could not take something: it is owed what it may have missed, and whoever waits for it is told."""
-        if refused.code == m.STALE_EPOCH and not refused.number:  # an entry for which nobody waits
+        """Handle a rejection: arrange hints for the updates that the node may have missed, and pass the reply to its
+        RPC.
+        """
+        if refused.code == m.STALE_EPOCH and not refused.number:  # an entry that no RPC waits for
             self._refusing |= 1 << link.index
         if refused.code in ("overloaded", "clock-skew"):
             self._peers.on_refusal(link.index, self._clock.monotonic_s())
             if link.index == self._view.local:
-                self._registers.has_missed = True  # it cannot owe itself
+                self._registers.has_missed = True  # a node cannot store hints for itself
         self._rpcs.on_reply(link, refused)
 
     def tick(self, now_s: float) -> None:
-        """Note new hints of nodes that were lost, give up old ones, and pay what can be paid."""
+        """Create hints for nodes that were lost or became degraded, expire old hints, and start deliveries."""
         peers = self._peers
         if not self.is_on:
             self.unconfirmed.keys.clear()
@@ -175,7 +183,7 @@ class Hints:
         self.unconfirmed.tick(now_s, peers.up & ~self._view.local_bit)
         self._look_through_claims()
         self._payable = peers.up & ~peers.degraded
-        for target, _ in self._claims:  # what is paid before it is claimed would be owed, and sent, twice
+        for target, _ in self._claims:  # a key delivered before the backfill would get a second hint, and be sent twice
             self._payable &= ~(1 << target)
         for target, ledger in self.queues.by_node.items():
             if ledger.waiting:
@@ -189,8 +197,10 @@ class Hints:
         self._tell_debts()
 
     def _tell_debts(self) -> None:
-        """Tell who is back whether it lacks something, and when it does not any more: a restarted node asks before it
-        uses a key until then (R65)."""
+        """Report to each available node whether hints are pending for it, once per link and whenever that changes.
+
+        A restarted node recovers each key before using it until all nodes have reported none (R65).
+        """
         if self._rows.is_loading:
             return
         for target, ledger in self.queues.by_node.items():
@@ -202,11 +212,13 @@ class Hints:
                 self._told[target] = told
 
     def on_compared(self, target: int) -> None:
-        """Hear that a node holds what this one holds, whatever hints were given up."""
+        """Record that anti-entropy has brought node `target` up to date, which makes up for any dropped hints."""
         self.queues.by_node[target].mark_repaired()
 
     def _claim(self, target: int, now_s: float) -> None:
-        """Owe a node what was sent of late and it has not vouched for, a little at a time."""
+        """Schedule hints for the recently sent keys that node `target` has not acknowledged. Later ticks
+        create them.
+        """
         self.unconfirmed.close(now_s)
         for keys in self.unconfirmed.unvouched(target):
             if len(self._claims) < _CLAIMS_MAX:
@@ -226,7 +238,7 @@ class Hints:
                 self._claims.popleft()
             left -= len(some)
 
-    # -- hints end
+    # -- delivering and expiring hints
 
     def _expire(self, target: int, ledger: HintQueue) -> None:
         before_ms = self._clock.wall_ms() - self._age_ms
@@ -241,10 +253,10 @@ class Hints:
         return bool(is_payable and self.queues.by_node[target].waiting)
 
     def _pay(self, rpc: Rpc, target: int) -> Steps:
-        """Send a node what it is owed, a batch at a time, for as long as it can be paid."""
+        """Deliver hints to node `target` in batches, until none is ready or the node becomes unavailable."""
         ledger = self.queues.by_node[target]
         while self._may_pay(target):
-            rpc.epoch = self._view.epoch  # what is sent was looked up just before
+            rpc.epoch = self._view.epoch  # each batch is built from the current placements
             wait_s = self._budget.wait_s()
             if wait_s <= 0.0:
                 records, size_bytes = self._gather(target, ledger)
@@ -260,8 +272,10 @@ class Hints:
         self._paid.discard(target)
 
     def _on_reply(self, target: int, keys: list[bytes], answer: m.Message | NoReply) -> float:
-        """Take what became of each hint of a batch, and return how long to wait before the next.  Without an answer, or
-        with a refusal, all of them wait again."""
+        """Process the outcome of each hint in a batch, and return the seconds to wait before the next batch.
+
+        If the batch was rejected or got no reply, all its hints are requeued.
+        """
         ledger = self.queues.by_node[target]
         if not isinstance(answer, m.HintsReply) or len(answer.outcomes) != len(keys) or answer.wait_ms < 0:
             for key in reversed(keys):
@@ -284,8 +298,9 @@ class Hints:
         return max(min(answer.wait_ms / 1000, DEFICIT_MAX_S), self._budget.wait_s(), _LATER_S if is_refused else 0.0)
 
     def _gather(self, target: int, ledger: HintQueue) -> tuple[list[list[bytes]], int]:
-        """Take the oldest hints that can be paid, a batch at most; return the records that they stand for, and what
-        these cost."""
+        """Dequeue up to one batch of the oldest deliverable hints. Return the records to send and their
+        size in bytes.
+        """
         now_ms, view = self._clock.wall_ms(), self._view
         records: list[list[bytes]] = []
         size_bytes = 0
@@ -304,7 +319,7 @@ class Hints:
                 continue
             age_ms = now_ms - hint.since_ms
             if age_ms > view.grace_ms_min and age_ms > view.grace_ms(key):
-                ledger.expired += 1  # it may bring back what was deleted since (R37)
+                ledger.expired += 1  # it could resurrect a key that was deleted since (R37)
                 self._complete(target, ledger, key)
                 continue
             record = self._kept(target, key, hint) if hint.version else self._local_record(key)
@@ -314,21 +329,21 @@ class Hints:
                 self._complete(target, ledger, key)
             else:
                 records.append(record)
-                size_bytes += HINT_BYTES + sum(map(len, record)) - len(record[1])  # they stand for the ballot, too
+                size_bytes += HINT_BYTES + sum(map(len, record)) - len(record[1])  # HINT_BYTES covers the ballot
         return records, size_bytes
 
     def _redirect(self, key: bytes, entry: Entry) -> None:
-        """What was kept for a node that does not own the key any more is for those who do (R43)."""
+        """Redirect a hinted entry whose target no longer replicates the key to the current replicas (R43)."""
         placement = self._view.of_key(key)
         if placement.members & self._view.local_bit:
             self._peers.send((self._view.local,), m.Entry(0, placement.epoch, key, entry))
         self.keep(key, placement.others, entry, sync=False, then=lambda: None)
 
     def _local_record(self, key: bytes) -> list[bytes] | None:
-        """Return the record of what this replica holds; None: not yet."""
+        """Return the local replica's state of `key` as a repair record, or None if it cannot be sent yet."""
         register = self._registers.peek(key)
         if register is not None and register.pins:
-            return None  # what is newer is not durable yet, and must not be shown (R6)
+            return None  # the latest state is not durable yet, and must not be exposed (R6)
         image = self._registers.durable(key)
         if image.accepted_ballot:
             self._registers.undecided.hurry(key)
@@ -336,7 +351,7 @@ class Hints:
         return make_repair_record(key, image)
 
     def _kept(self, target: int, key: bytes, hint: Hint) -> list[bytes] | None:
-        """Return the record of the entry that was kept for a node; None: its row is not written yet."""
+        """Return the entry stored in a w="any" hint as a repair record, or None if its row has not been written yet."""
         entry = self._rows.entry(target, key)
         if not entry or entry_version(entry) != hint.version:
             return None
@@ -346,19 +361,21 @@ class Hints:
         if ledger.acknowledge(key):
             self._rows.remove(target, key)
 
-    # -- facts
+    # -- status
 
     def has_pending_for(self, target: int) -> bool:
-        """Return whether anything waits to be sent to a node: what is owed is paid before trees are compared."""
+        """Return whether hints are pending for node `target`. Anti-entropy waits until they are delivered."""
         return target in self.queues.by_node and len(self.queues.by_node[target]) > 0
 
     @property
     def has_pending(self) -> bool:
-        """True while this node owes anything, or may yet find that it does."""
+        """Whether any hints are pending, or stored hints are still being loaded."""
         return self._rows.is_loading or self.queues.total > 0
 
     def stats(self) -> dict[str, Any]:
-        """Return what STATUS shows: hints in all and by node, and what became of those that ended, since start."""
+        """Return the STATUS fields: pending hints in total and by node, and the hints delivered or dropped since
+        startup.
+        """
         ledgers = self.queues.by_node
         return {
             "hints": self.queues.total,

@@ -1,10 +1,7 @@
-"""The rows that make hints survive a restart: one for each key and node that is owed it.
+"""On-disk storage for hints, so that they survive a restart: one row for each target node and key.
 
-Decides: how such a row is named, what it says, and when one that is no longer needed goes.  Leaves to others: what is
-owed (`core.hints`), when it is noted and when it is paid (`hints`).
-
-A row says since when something is owed; only where a node keeps an entry that it has nowhere else (w="any") the row
-carries it.  A row goes without a sync: a crash may bring back hints that were paid, and to hand something over twice is
+A row holds the time at which the hint was created. It also holds the overlay entry if this node has no other copy of it
+(w="any"). Rows are removed without a sync: a crash may bring back delivered hints, but delivering a hint twice is
 harmless (R12, R29).
 """
 
@@ -21,27 +18,27 @@ from kvnode.storage.engine import Engine
 
 PREFIX: Final = "hint/"
 _TOGETHER: Final = 256
-"""Rows taken up after a start in one sweep: a millisecond."""
+"""Rows loaded per tick after a restart; about a millisecond of work."""
 _TIME_BYTES: Final = 8
 
 Rows = Generator[tuple[str, bytes], None, None]
 
 
 def keeps_entries(engine: Engine, store: str) -> bool:
-    """Return whether this node keeps writes of a store that it owns no copy of."""
+    """Return whether this node holds hinted w="any" writes for `store`."""
     rows = engine.scan_meta(PREFIX)
     return any(len(row) > _TIME_BYTES and name.split("/", 3)[3].startswith(f"{store}\0") for name, row in rows)
 
 
 class HintStore:
-    """The rows of hints of one node."""
+    """Reads and writes the on-disk hints of one node."""
 
     def __init__(self, names: list[str], engine: Engine) -> None:
         self._names = names
         self._engine = engine
         self._left: Rows | None = None
         self._gone: set[tuple[int, bytes]] = set()
-        """Those removed while older rows are taken up: they may stand among these yet."""
+        """Hints that were removed during loading. The scan may still return their rows."""
 
     def put(
         self,
@@ -53,39 +50,41 @@ class HintStore:
         sync: bool = False,
         callback: Callable[[], None] | None = None,
     ) -> None:
-        """Write that something is owed; `then` runs once that is durable."""
+        """Write a hint for node `target`, and call `callback` once it is durable."""
         row = since_ms.to_bytes(_TIME_BYTES, "big") + entry
         self._engine.put_meta(self._name(target, key), row, sync=sync, callback=callback)
 
     def remove(self, target: int, key: bytes) -> None:
-        """Remove a row that is not needed any more."""
+        """Remove the hint's row, without a sync."""
         if self._left is not None:
             self._gone.add((target, key))
         self._engine.remove_meta(self._name(target, key), sync=False, callback=None)
 
     def entry(self, target: int, key: bytes) -> Entry:
-        """Return the entry that is kept for a node; empty if there is none, or its row is not written yet."""
+        """Return the overlay entry stored in a hint; empty if it has none or its row has not been written yet."""
         row = self._engine.load_meta(self._name(target, key))
         return Entry(row[_TIME_BYTES:]) if row else NO_ENTRY
 
     def _name(self, target: int, key: bytes) -> str:
         return f"{PREFIX}{self._names[target]}/{key[:2].hex()}/{key[2:].decode()}"
 
-    # -- after a start
+    # -- loading after a restart
 
     def begin_loading(self) -> None:
-        """Take up, with the next calls of `load`, what an earlier process has left."""
+        """Start a scan of the hints that an earlier process stored. Calls of `load` advance it."""
         self._left = self._engine.scan_meta(PREFIX)
 
     @property
     def is_loading(self) -> bool:
-        """True until all that an earlier process has left is taken up."""
+        """True until all hints stored by an earlier process have been loaded."""
         return self._left is not None
 
     def load(
         self, ledgers: HintQueues, is_row_key: Callable[[bytes], bool], pass_on: Callable[[bytes, Entry], None]
     ) -> None:
-        """Take up hints from their rows, a little at a time; `pass_on` gets what is kept for a node that has left."""
+        """Load the next batch of stored hints into `queues`. `redirect` receives the entries of hints for removed
+        nodes.
+        """
         if self._left is None:
             return
         some = list(islice(self._left, _TOGETHER))
@@ -97,7 +96,7 @@ class HintStore:
             target = targets.get(node, -1)
             ledger = ledgers.by_node.get(target)
             is_possible = ledgers.has_room and is_row_key(key)
-            if ledger is None or not is_possible:  # there is no such node any more, or other bounds
+            if ledger is None or not is_possible:  # the node was removed, or the limits have changed
                 if ledger is None and is_possible and len(row) > _TIME_BYTES:
                     pass_on(key, Entry(row[_TIME_BYTES:]))
                 self._engine.remove_meta(name, sync=False, callback=None)

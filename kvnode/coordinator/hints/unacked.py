@@ -1,13 +1,11 @@
-"""What was sent to replicas and may not have arrived: the keys of the last seconds, until heartbeats vouch for them.
+"""Track recently sent keys until a heartbeat acknowledges them, so that lost updates can be turned into hints.
 
-Decides: from when on something that was sent counts as arrived.  Leaves to others: what is done about the rest
-(`hints`).
+Overlay entries and commit notifications are sent without waiting for a reply. A link delivers in order, so a heartbeat
+reply proves that everything sent before the heartbeat was received. It is assumed to be on disk a second later;
+anti-entropy covers slower disks. Keys are therefore grouped into generations of about a second, and a request costs one
+dictionary operation.
 
-Entries and marks are sent without waiting for an answer.  A link delivers in order, so an answered heartbeat says that
-everything sent before it was received; a second more, and the disk has it too (a disk that takes longer is left to
-anti-entropy).  Keys are therefore noted in generations of about a second; a request costs one dict operation.
-
-Bound: `keys_max` keys in all generations; beyond it the oldest generation is forgotten early, and counted.
+At most `keys_max` keys are tracked. Beyond that, the oldest generation is dropped early and counted.
 """
 
 from __future__ import annotations
@@ -17,32 +15,33 @@ from typing import Final
 
 GENERATION_S: Final = 1.0
 _SYNC_S: Final = 1.0
-"""What a replica's disk may take before what it has received counts as kept."""
+"""Time that a replica is assumed to need to make a received update durable."""
 
 
 class Unconfirmed:
-    """The keys that were sent of late, with the nodes that own them as bits."""
+    """The recently sent keys that not all replicas have acknowledged, each with the bitmask of its recipients."""
 
     def __init__(self, keys_max: int) -> None:
         self.keys: dict[bytes, int] = {}
-        """The present generation; whoever sends something notes it here."""
+        """The current generation. Senders add their keys directly."""
         self.forgotten = 0
-        """Keys forgotten before all nodes had vouched for them."""
+        """Number of keys dropped before all nodes had acknowledged them."""
         self._keys_max = keys_max
         self._since_s = 0.0
         self._closed: deque[tuple[float, dict[bytes, int]]] = deque()
         """Earlier generations, each with the time at which it was closed."""
         self._vouched_s: defaultdict[int, float] = defaultdict(float)
-        """By node: until when what it was sent has arrived."""
+        """By node index, the time up to which everything sent to the node counts as stored."""
 
     def vouch(self, index: int, sent_s: float) -> None:
-        """Note that node `index` has answered a heartbeat that was sent at that time."""
+        """Record that node `index` has replied to the heartbeat sent at `sent_s`."""
         self._vouched_s[index] = max(self._vouched_s[index], sent_s - _SYNC_S)
 
     def tick(self, now_s: float, up: int) -> None:
-        """Close the present generation if it is time, and forget those for which all vouch that are up.
+        """Close the current generation if it is due, and drop the generations that all connected nodes have
+        acknowledged.
 
-        `up` are the other nodes with a link, as bits: nobody else can vouch.
+        `up` is the bitmask of the other nodes that are connected; no other node can acknowledge anything.
         """
         if now_s - self._since_s >= GENERATION_S:
             self.close(now_s)
@@ -60,7 +59,7 @@ class Unconfirmed:
             self.keys = {}
 
     def close(self, now_s: float) -> None:
-        """Begin a new generation."""
+        """Close the current generation and start a new one."""
         self._since_s = now_s
         if self.keys:
             self._closed.append((now_s, self.keys))
@@ -68,10 +67,10 @@ class Unconfirmed:
 
     @property
     def held(self) -> int:
-        """Keys in all generations."""
+        """Number of keys in all generations."""
         return len(self.keys) + sum(len(keys) for _, keys in self._closed)
 
     def unvouched(self, index: int) -> list[dict[bytes, int]]:
-        """Return the closed generations for which node `index` has not vouched; they do not change any more."""
+        """Return the closed generations that node `index` has not acknowledged. They are no longer modified."""
         since_s = self._vouched_s[index]
         return [keys for closed_s, keys in self._closed if closed_s >= since_s]

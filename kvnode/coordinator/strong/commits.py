@@ -1,9 +1,10 @@
-"""Commits: the marks that tell replicas what is chosen, and the repair of those that have missed it.
+"""Commit notifications: inform replicas which ballots were chosen, and repair replicas that lack the record.
 
-Decides: when a mark is sent (R16: lazily, on the next accept of the key if one comes in time) and what follows when a
-replica does not hold what is marked (R12).  Leaves to others: what is chosen (`strong`, `strong_reads`).
+A notification is sent lazily: it is piggybacked on the key's next Accept if one follows in time, and otherwise sent in
+a batch (R16). A replica that does not hold the chosen record is sent the record (R12).
 
-Bounds: at most `PENDING_MAX` marks wait, each about `commit_delay_s`; beyond that the oldest is sent at once.
+At most `PENDING_MAX` notifications are pending, each for about `commit_delay_s`. Beyond that, the oldest are sent
+immediately.
 """
 
 from __future__ import annotations
@@ -25,11 +26,11 @@ from kvnode.runtime import Timers
 
 PENDING_MAX: Final = 16_384
 _BATCH: Final = 512
-"""Marks sent in one turn of the loop: about a millisecond of work."""
+"""Notifications sent in one event-loop iteration; about a millisecond of work."""
 
 
 class Commits:
-    """The marks that this coordinator still owes to the other owners."""
+    """The commit notifications that this coordinator has yet to send to other replicas."""
 
     def __init__(
         self, peers: Peers, registers: Registers, hints: Hints, budget: RepairBudget, timers: Timers, limits: Limits
@@ -44,7 +45,7 @@ class Commits:
         self._is_armed = False
 
     def add(self, key: bytes, ballot: Ballot, placement: Placement) -> None:
-        """Owe the mark of `ballot`; it replaces an older one of the key."""
+        """Schedule the notification that `ballot` was chosen for `key`, replacing any pending one for the key."""
         self._pending[key] = (ballot, placement)
         if not self._is_armed:
             self._arm(self._delay_s)
@@ -52,25 +53,29 @@ class Commits:
             self._send(_BATCH)
 
     def remind(self, key: bytes, ballot: Ballot, placement: Placement) -> None:
-        """Owe the mark of a ballot that a read has proved to be chosen, and that some owner only accepted (R20)."""
+        """Schedule a notification for a ballot that a read proved chosen but that some replica has only
+        accepted (R20).
+        """
         owed = self._pending.get(key)
         if owed is None or owed[0] < ballot:
             self.add(key, ballot, placement)
 
     def take(self, key: bytes) -> Ballot:
-        """Return the mark owed for `key`, to ride on its next accept, or an empty ballot."""
+        """Remove and return the key's pending commit ballot, to piggyback it on an Accept; NO_BALLOT if
+        there is none.
+        """
         owed = self._pending.pop(key, None)
         return owed[0] if owed else NO_BALLOT
 
     def flush(self) -> None:
-        """Send every mark now."""
+        """Send all pending notifications now."""
         self._send(len(self._pending))
 
     def repair(self, index: int, key: bytes, ballot: Ballot, record: Record, overlay: bytes = b"") -> bool:
-        """Send a replica what it was seen to lack: a chosen record, an overlay entry (R12, R20, R31); nobody waits.
+        """Send replica `index` a chosen record, an overlay entry or both, without waiting for a reply (R12, R20, R31).
 
-        Returns whether it was sent: when the repair budget is spent, or the link takes no more, it is left to the next
-        read, or to what heals without one.
+        Returns whether the repair was sent. If the repair budget is spent or the link is full, the replica is left to a
+        later read or to background repair.
         """
         link = self._peers.nodes[index].link
         size_bytes = len(key) + len(record.body) + len(record.window) + len(overlay)
@@ -80,12 +85,14 @@ class Commits:
         return is_sent and (not overlay or link.send(m.Repair(0, self._peers.view.epoch, key, overlay)))
 
     def on_unknown_ballot(self, link: Link, unknown: m.UnknownBallot) -> None:
-        """A replica does not hold what it was told to mark: send it the record that is committed here by now (R12), or
-        owe it that when it cannot be sent now."""
+        """Send the committed record to a replica that was notified of a ballot that it does not hold (R12).
+
+        If the record cannot be sent now, store a hint instead.
+        """
         key = unknown.key
         image = self._registers.get(key).durable
         if image.committed_ballot < unknown.ballot or not self._registers.owns(key):
-            return  # who owns a key no more may not know that it was deleted since (R43)
+            return  # a former replica may not know that the key was deleted since (R43)
         if not self.repair(link.index, key, image.committed_ballot, image.committed):
             self._hints.note(key, 1 << link.index)
 
@@ -100,12 +107,12 @@ class Commits:
             self._arm(self._delay_s / 4)
 
     def _send(self, count: int) -> None:
-        """Send the oldest marks, in one message per owner; who is away is owed them."""
+        """Send the `count` oldest notifications, in one message per replica. Unavailable replicas get a hint."""
         marks: dict[int, list[bytes]] = {}
         view = self._peers.view
         for key in list(islice(self._pending, count)):
             ballot, placement = self._pending.pop(key)
-            if placement.epoch != view.epoch:  # who has just let the key go would keep a row of it
+            if placement.epoch != view.epoch:  # a node that has just dropped the key would be left with a row for it
                 placement = view.of_key(key)
             self._hints.on_send(key, placement.members)
             for index in placement.others:

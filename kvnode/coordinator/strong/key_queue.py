@@ -1,8 +1,10 @@
-"""What waits for one key at its coordinator, and who goes first.
+"""The queue of strong operations for one key at its coordinator: batching, and ordering around transactions.
 
-Decides: which operations share what comes next (R14), and who waits for a transaction that holds the key (R54): it goes
-first itself, then what ends one; of those that want to hold the key the oldest, once the others have had their turn.
-Leaves to others: rounds and reads (`strong`), and how a transaction ends (`holds`).
+Queued operations share the next Paxos round or read (R14). While a transaction's intent locks the key (R54), only that
+transaction and the steps that end a transaction may run. Of the transactions that wait to lock the key, the oldest goes
+first, after the plain operations of the same batch.
+
+`rounds` runs the batches, and `txn.intent_resolver` resolves intents.
 """
 
 from __future__ import annotations
@@ -18,7 +20,9 @@ from kvnode.core.model.operation import FENCED, NOT_APPLIED, UNKNOWN, Operation,
 from kvnode.core.txn.participant import CheckTxnStatus, CommitPrimary, Prewrite, ResolveIntent
 
 BATCH_MAX: Final = 256
-"""Operations of one round: bounds the record's window growth and the time of one turn."""
+"""Maximum number of operations in one round. Limits the growth of the deduplication table and the time for which one
+round blocks the event loop.
+"""
 FOR_EVER_MS: Final = 1 << 62
 _UNKNOWN: Final = Result(UNKNOWN, code="in doubt")
 
@@ -34,7 +38,7 @@ class QueueOwner(Protocol):
 
 
 class KeyQueue:
-    """The operations that wait for a key, and those that are worked on."""
+    """The strong operations that wait for one key, and the batch that is currently running."""
 
     __slots__ = (
         "attempts",
@@ -64,50 +68,51 @@ class KeyQueue:
         self.rpc: Rpc
         self.waiting: list[Operation] = []
         self.intends: dict[TxnId, Operation] = {}
-        """Transactions that want to hold the key, each with its latest run."""
+        """The prewrite of each transaction that waits to lock the key; only its latest run is kept."""
         self.endings: list[Operation] = []
-        """What ends a transaction, here or elsewhere: it never waits for one."""
+        """Status checks and intent resolutions. They end transactions, so they never wait for one."""
         self.is_held = False
-        """True: nothing runs, and all that waits waits for a transaction."""
+        """True if no batch is running and all queued operations are blocked by a transaction's intent."""
         self.holder: Intent | None = None
-        """Whose intent a round has met, until something has ended one."""
+        """The intent that a round found on the key, until a step that ends a transaction has run."""
         self.batch: list[Operation] = []
-        """What the round or read that runs is for."""
+        """The operations of the running round or read."""
         self.since_s: float
         self.until_s = inf
-        """When the round that runs is given up.  Answers that come later may still clear its operations of doubt."""
+        """Monotonic time at which the running round times out. Later replies may still prove that it had no effect."""
         self.is_starting = False
         self.reached = placement.members
-        """Acceptors that were sent the round's record, as bits."""
+        """Bitmask of the acceptors to which the round's Accept was sent."""
         self.attempts = 0
-        """Rounds that have failed since the last that did not."""
+        """Number of consecutive failed rounds."""
         self.seen: Ballot = NO_BALLOT
-        """The greatest ballot that they have met."""
+        """The highest ballot encountered by the failed rounds."""
         self.complaint = ""
-        """Code with which a replica refused to take part in the round, if one did."""
+        """The code with which a replica rejected the round, or ""."""
         self.refusers = 0
-        """Those that did, as bits."""
+        """Bitmask of the replicas that rejected the round."""
 
     def forget_failures(self) -> None:
-        """Begin the next round as if there had been none."""
+        """Reset the retry state, so that the next round starts afresh."""
         self.attempts, self.seen, self.complaint, self.refusers = 0, NO_BALLOT, "", 0
 
     def on_internal_error(self) -> None:
-        """Let the operations that are worked on answer for what was raised."""
+        """Fail or retry the running batch after an internal error."""
         self.strong.on_internal_error(self)
 
-    # -- what comes
+    # -- enqueueing
 
     @property
     def is_idle(self) -> bool:
-        """True if nothing waits."""
+        """True if no operation is queued."""
         return not (self.waiting or self.intends or self.endings)
 
     def add_part(self, operation: Operation, intends_max: int) -> None:
-        """Take what a transaction wants of the key.
+        """Queue a step of a multi-key transaction.
 
-        Of one transaction only the latest run waits to hold it: another would do so in the end, and nobody would work
-        on it.  One that holds it already is never refused for a full queue: it is full of those who wait for that one.
+        Only the latest run of a transaction may wait to lock the key: an earlier run would eventually get the lock with
+        no coordinator to release it. A transaction that already holds the lock is exempt from `prewrites_max`, because
+        the queued prewrites are waiting for it.
         """
         part, name = operation.part, operation.name
         if isinstance(part, Prewrite):
@@ -131,14 +136,14 @@ class KeyQueue:
         return intent is not None and intent.name == name
 
     def _fence(self, name: TxnId, run: int) -> None:
-        """Answer a transaction that waits to hold the key with a run up to this one."""
+        """Reply FENCED to the transaction's queued prewrite, if its run number is at most `run`."""
         waiting = self.intends.get(name)
         if waiting is not None and isinstance(waiting.part, Prewrite) and waiting.part.run <= run:
             del self.intends[name]
             waiting.complete(Result(FENCED, run=waiting.part.run))
 
     def put_back(self, operations: list[Operation]) -> None:
-        """Let operations wait again, before the others."""
+        """Requeue `operations`; plain operations go to the front of the queue."""
         plain = [operation for operation in operations if operation.part is None]
         if len(plain) < len(operations):
             for operation in operations:
@@ -146,10 +151,10 @@ class KeyQueue:
                     self.add_part(operation, len(self.intends) + 1)
         self.waiting[:0] = plain
 
-    # -- who goes first
+    # -- batching
 
     def take_all(self) -> None:
-        """Take what shares a round; one that wants to hold the key comes last in it, and the oldest of them first."""
+        """Move the next operations into `batch`, followed by the prewrite of the oldest waiting transaction."""
         self.batch, self.waiting = self.waiting, []
         if len(self.batch) > 1:
             count = batch_size(self.batch)
@@ -158,7 +163,11 @@ class KeyQueue:
             self.batch.append(self.intends.pop(min(self.intends, key=lambda name: _age(self.intends[name]))))
 
     def take_while_locked(self, intent: Intent) -> None:
-        """Take what a transaction that holds the key lets pass: itself, and readers if it only checks."""
+        """Move the operations that may run despite `intent` into `batch`.
+
+        These are a prewrite of the same transaction, or else reads if the intent only checks the key and does not write
+        it.
+        """
         own = self.intends.pop(intent.name, None)
         self.batch = [own] if own is not None else []
         if own is None and not intent.body and self.holder is None:
@@ -166,15 +175,17 @@ class KeyQueue:
             self.waiting = [each for each in self.waiting if not each.is_read or each.min_replies]
 
     def has_older(self, intent: Intent) -> bool:
-        """Return whether an older transaction waits for the one that holds the key."""
+        """Return whether a transaction older than the owner of `intent` is waiting for the key."""
         return any(
             _age(each) < intent.priority for each in (*self.waiting, *self.intends.values()) if each.part is not None
         )
 
-    # -- who has waited for too long
+    # -- timeouts
 
     def give_up(self, code: str, before_ms: int = FOR_EVER_MS) -> None:
-        """Answer what waits for a transaction, if its deadline is past."""
+        """Fail the operations that are blocked by a transaction and whose deadline is before `before_ms` (by default,
+        all).
+        """
         for operation in (*self.intends.values(), *(self.waiting if self.is_held else ())):
             if operation.deadline_ms < before_ms:
                 fail(operation, code)
@@ -183,8 +194,11 @@ class KeyQueue:
 
 
 def batch_size(waiting: list[Operation]) -> int:
-    """Return how many operations share what comes next.  One that asks for more replicas than a quorum goes alone: the
-    others must not wait for those, nor fail without them."""
+    """Return how many operations at the front of `waiting` share the next round or read.
+
+    An operation that requires more replicas than a quorum runs alone, so that the others neither wait for those
+    replicas nor fail without them.
+    """
     if waiting and waiting[0].min_replies:
         return 1
     for index, operation in enumerate(waiting):
@@ -194,13 +208,17 @@ def batch_size(waiting: list[Operation]) -> int:
 
 
 def _age(operation: Operation) -> tuple[int, bytes, int]:
-    """Return what orders transactions, as `Intent.age` does."""
+    """Return the wound-wait priority of an operation's transaction, comparable with `Intent.priority`;
+    lower is older.
+    """
     since_ms = operation.part.since_ms if isinstance(operation.part, Prewrite | CommitPrimary) else FOR_EVER_MS
     return since_ms, operation.series, operation.sequence
 
 
 def fail(operation: Operation, code: str, *, is_final: bool = False) -> None:
-    """Give an operation up: unknown if an accept of it may still be chosen, else not applied (R21)."""
+    """Fail an operation: with an unknown outcome if its Accept may still be chosen, and otherwise as not
+    applied (R21).
+    """
     if operation.may_be_chosen and not operation.is_read:
         operation.complete(_UNKNOWN)
     else:

@@ -1,4 +1,4 @@
-"""Promises that chosen rounds have left behind, kept for the next round of their keys."""
+"""Cache of the promises left by successful Paxos rounds, which let a key's next round skip the prepare phase."""
 
 from __future__ import annotations
 
@@ -8,25 +8,26 @@ from typing import Final
 from kvnode.core.paxos.proposer import CachedPromise
 
 _PROMISE_BYTES: Final = 300
-"""Python objects of one cached promise beside its record."""
+"""Estimated memory overhead of one cached promise, excluding its record."""
 
 
 class PromiseCache:
-    """The promises that chosen rounds have left behind, by row key: leave to begin the next round in phase 2 (R19).
+    """An LRU cache of promises by row key. A cached promise lets the key's next round start in phase 2 (R19).
 
-    One is safe at any age (P3), so the cache needs no expiry; losing one costs a prepare.  It lives in memory only: a
-    restart forgets all of them, as R19 demands.  Beyond `promises_max` of them, or `bytes_max` of the records that they
-    carry, the one used longest ago goes.
+    A promise is safe at any age (P3), so entries do not expire, and losing one only costs a prepare. The cache is not
+    persisted, because R19 requires a restart to discard it. It holds at most `promises_max` promises and `bytes_max`
+    bytes.
     """
 
     def __init__(self, promises_max: int, bytes_max: int) -> None:
         self._promises_max = promises_max
         self._bytes_max = bytes_max
-        self._held: OrderedDict[bytes, tuple[CachedPromise, int]] = OrderedDict()  # a dict finds its first key in O(n)
+        # a plain dict can take O(n) to find its first key
+        self._held: OrderedDict[bytes, tuple[CachedPromise, int]] = OrderedDict()
         self._bytes = 0
 
     def take(self, key: bytes) -> CachedPromise | None:
-        """Return and forget the promise of a key: one use only."""
+        """Remove and return the key's promise, or None. A promise may be used only once."""
         held = self._held.pop(key, None)
         if held is None:
             return None
@@ -34,12 +35,14 @@ class PromiseCache:
         return held[0]
 
     def clear(self) -> None:
-        """Forget all of them."""
+        """Discard all promises."""
         self._held.clear()
         self._bytes = 0
 
     def keep(self, key: bytes, cached: CachedPromise) -> None:
-        """Keep the promise that a chosen round left behind, as the most recent one."""
+        """Store the promise from a successful round, and evict the least recently used ones if the cache is over its
+        limits.
+        """
         self.take(key)
         record = cached.record
         size_bytes = len(record.body) + len(record.window) + len(cached.overlay) + _PROMISE_BYTES

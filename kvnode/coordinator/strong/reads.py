@@ -1,14 +1,12 @@
-"""Strong reads: the digests of a quorum, hedged, and a round only if they prove nothing.
+"""Strong reads: compare the digests of a quorum, with hedging, and fall back to Paxos if they prove nothing (R20).
 
-Decides: whom to ask, when to ask more (hedging), and what follows where digests prove nothing (R20).  Leaves to others:
-what digests prove (`core.reading`), rounds (`strong`), the news sent to replicas that lag (`commits`).
+A read first queries the local replica and just enough others for a quorum. It queries the rest only if a reply takes
+longer than the observed p95, or if the digests disagree. A node that has caused several hedges is queried last for a
+while, as is one that reports far more load than the rest. A dead or slow replica therefore costs an occasional hedge,
+but does not determine the latency. Only reads are hedged, because they have no side effects.
 
-First this node and as many others as a quorum needs are asked; the rest only if an answer is not there after the
-observed p95, or does not agree.  A node that made several hedges necessary is asked last for a while, and so is one
-that says that it is busier than the rest by far.  So a dead or slow replica costs a hedge now and then, and never sets
-the latency.  Only reads are hedged: they have no effect.
-
-Reads of a key that wait together share what is asked; one that comes after the first question was sent never joins.
+Reads that are queued together for a key share one quorum read. A read never joins one whose requests were already sent.
+`core.paxos.quorum_read` evaluates the digests.
 """
 
 from __future__ import annotations
@@ -36,15 +34,17 @@ from kvnode.replica.register_cache import Registers
 from kvnode.runtime import Runtime
 
 _SILENT_HEDGES: Final = 8
-"""Hedges that a node makes necessary, with no answer in between, before it is asked last: a few are normal (p95)."""
+"""Number of hedges that a node may cause without replying before it is queried last. A few are normal
+with a p95 delay.
+"""
 _AVOID_S: Final = 0.5
-"""How long a node that made a hedge necessary is asked last."""
+"""How long such a node is queried last."""
 _SWEEP_MAX: Final = 256
 _SAMPLES: Final = 128
 
 
 class _Step(Enum):
-    """What a read does next, unless it has its result or failed with a code."""
+    """The next action of a read that has neither a result nor an error yet."""
 
     WAIT = "wait for another answer"
     AGAIN = "ask all once more"
@@ -60,7 +60,7 @@ _Found = Result | str | _Step
 
 
 class _Reading:
-    """One quorum read of one key."""
+    """The state of one quorum read of one key."""
 
     __slots__ = (
         "asked",
@@ -89,28 +89,30 @@ class _Reading:
         self.needed = max(placement.quorums.read, operations[0].min_replies)
         self.started_s = self.hedged_s = 0.0
         self.home = b""
-        """This node's own digest."""
+        """The digest of the local replica."""
         self.asked = 0
-        """Other owners that were asked and were not lost, as bits."""
+        """Bitmask of the remote replicas that were queried and have not failed."""
         self.first = 0
-        """Those of them that were asked before the read was hedged."""
+        """Bitmask of the replicas that were queried before the read was hedged."""
         self.latest = 0
-        """Who has answered last."""
+        """Index of the replica that replied last."""
         self.proof: FastRead | None = None
         self.is_second = False
         self.is_hedged = False
         self.repaired: list[int] = []
         self.missing: Ballot = NO_BALLOT
-        """The chosen ballot, while its record is fetched from another replica."""
+        """The chosen ballot whose record is being fetched from another replica, or NO_BALLOT."""
 
     @property
     def waits_in_vain(self) -> bool:
-        """True if a quorum has answered, and what is missing (a vote, or the record) may never come."""
+        """Whether a quorum has replied, but the read still needs a deciding digest or a record that may
+        never arrive.
+        """
         return bool(self.missing) or (self.proof is not None and self.proof.is_inconclusive)
 
 
 class StrongReads:
-    """The strong reads of a coordinator."""
+    """Runs linearizable reads that need no Paxos round."""
 
     def __init__(
         self,
@@ -130,10 +132,10 @@ class StrongReads:
         self._limits = limits
         self.hedge = Hedge(limits.hedge_min_s, limits.hedge_max_s)
         self._open: dict[Rpc, _Reading] = {}
-        """Those that are not hedged yet, oldest first."""
+        """The reads that have not been hedged yet, oldest first."""
         self._hedged: dict[Rpc, _Reading] = {}
         self._unanswered: defaultdict[int, int] = defaultdict(int)
-        """Hedges since a node last answered, by its place."""
+        """By node index, the number of hedges that the node has caused since its last reply."""
         self._avoid_until_s: dict[int, float] = {}
         self._is_armed = False
         self._turn = 0
@@ -141,8 +143,10 @@ class StrongReads:
     def read(
         self, rpc: Rpc, key: bytes, placement: Placement, operations: list[Operation]
     ) -> Generator[Any, Any, Result | str]:
-        """Read a key for operations that wait together; return the result, the code of a failure, or "" if only a round
-        can tell (R20)."""
+        """Read `key` for a batch of operations (R20).
+
+        Returns the result, an error code, or "" if the read needs a Paxos round.
+        """
         reading = _Reading(rpc, key, placement, operations)
         try:
             found = self._begin(reading)
@@ -155,11 +159,11 @@ class StrongReads:
                         found = self._hear(reading, index, answer)
                 elif reading.is_second:
                     found = _ROUND
-                else:  # everybody answered and nothing is proved: let the writer finish
+                else:  # all replicas replied but prove nothing; give the concurrent write time to finish
                     self._forget(rpc)
                     yield self._limits.hedge_min_s
                     if placement.epoch != self._peers.view.membership.number:
-                        return ""  # this node's own copy is of another ring by now, and may be gone (R40)
+                        return ""  # the ring has changed, and the local copy may have been dropped (R40)
                     reading.asked, reading.proof, reading.missing = 0, None, NO_BALLOT
                     reading.is_second = reading.is_hedged = True
                     found = self._begin(reading)
@@ -172,7 +176,7 @@ class StrongReads:
             self._hedged.pop(rpc, None)
 
     def _begin(self, reading: _Reading) -> _Found:
-        """Ask a quorum, or all owners the second time."""
+        """Send digest requests to a quorum, or to all replicas on the second try."""
         now_s, rpc = self._clock.monotonic_s(), reading.rpc
         reading.home = self._registers.digest(self._registers.get(reading.key))
         if reading.is_second:
@@ -184,7 +188,7 @@ class StrongReads:
         if not self._is_armed:
             self._is_armed = True
             self._timers.call_later(self.hedge.delay_s, self._sweep_hedges)
-        rpc.renew(inf)  # until the last of the operations is answered, which `strong` tells
+        rpc.renew(inf)  # no deadline: `rounds` ends the read when its last operation expires
         count = len(reading.placement.others) if reading.is_second else reading.needed - 1
         if self._ask(reading, count) + 1 < reading.needed:
             return "quorum-unreachable"
@@ -193,18 +197,20 @@ class StrongReads:
         return _WAIT
 
     def _hear(self, reading: _Reading, index: int, answer: m.Message | NoReply | _Step) -> _Found:
-        """Take anything but a digest."""
+        """Handle any event of a read other than a digest: a full state, a hedge timer, a rejection or a
+        missing reply.
+        """
         if isinstance(answer, m.Promise):
             return self._on_state(reading, parse_promise(answer))
         if answer is _HEDGE:
             self._hedge(reading)
             return _WAIT
         if answer is _ROUND or (isinstance(answer, m.Refused) and reading.rpc.has_moved(answer)):
-            return _ROUND  # which tries again until this node has the ring that the other has
+            return _ROUND  # a round retries until this node has the newer ring
         return "deadline-exceeded" if answer is EXPIRED else self._without(reading, index)
 
     def _ask(self, reading: _Reading, count: int) -> int:
-        """Ask up to `count` more owners, those that answer fast first; return how many were asked."""
+        """Request digests from up to `count` more replicas, fastest first. Return the number of requests sent."""
         others, peers = reading.placement.others, self._peers
         if count < len(others):
             self._turn += 1
@@ -224,16 +230,18 @@ class StrongReads:
         quick = tuple(sorted(others, key=lambda index: self._avoid_until_s.get(index, 0.0)))
         return self._peers.by_ease(quick)
 
-    # -- what answers prove
+    # -- evaluating replies
 
     def _on_digest(self, reading: _Reading, index: int, digest: bytes) -> _Found:
-        """Take a digest; two that agree settle a read of two replies without being parsed."""
+        """Handle a replica's digest. If two replies suffice and it matches the local digest, the read ends without
+        parsing it.
+        """
         self._unanswered[index] = 0
         reading.latest = index
         if reading.proof is None:
             if reading.needed == 2 and digest and digests_agree(reading.home, digest):
                 ballot = Ballot(digest[1:29])
-                if digest[0] != reading.home[0]:  # the other has only accepted it
+                if digest[0] != reading.home[0]:  # one of the two replicas has only accepted it
                     self._commits.remind(reading.key, ballot, reading.placement)
                 return self._record(reading, ballot)
             self._begin_proof(reading)
@@ -268,21 +276,23 @@ class StrongReads:
         return _WAIT
 
     def _without(self, reading: _Reading, index: int) -> _Found:
-        """Ask somebody else instead of a replica that is lost or refuses."""
+        """Query another replica in place of node `index`, which was lost or rejected the request."""
         reading.asked &= ~(1 << index)
         return _WAIT if self._ask(reading, 1) else self._if_nobody_is_left(reading)
 
     def _if_nobody_is_left(self, reading: _Reading) -> _Found:
-        """Nobody else can be asked.  Wait for those who were, if they can still decide it; else ask again, or end."""
+        """Choose the next step when no replica is left to query: wait for outstanding replies, try again, or fail."""
         asked = reading.asked.bit_count()
         if asked + 1 < reading.needed:
             return "quorum-unreachable"
         return _AGAIN if reading.proof is not None and reading.proof.replies > asked else _WAIT
 
-    # -- the record
+    # -- fetching the record
 
     def _record(self, reading: _Reading, ballot: Ballot) -> _Found:
-        """Return the record of a chosen ballot, from here if it is here; else ask the others for it."""
+        """Return the result for the chosen `ballot` if its record is stored locally; otherwise request it from the
+        other replicas.
+        """
         key = reading.key
         if not ballot:
             return self._result(reading, b"")
@@ -290,7 +300,7 @@ class StrongReads:
         if image.committed_ballot >= ballot:
             return self._result(reading, image.committed.body)
         if image.accepted_ballot == ballot:
-            self._registers.commit(key, ballot, image.accepted)  # it is proved to be chosen
+            self._registers.commit(key, ballot, image.accepted)  # the digests proved it chosen
             return self._result(reading, image.accepted.body)
         if not reading.missing:
             reading.missing, rpc, others = ballot, reading.rpc, reading.placement.others
@@ -299,8 +309,9 @@ class StrongReads:
         return _WAIT
 
     def _on_state(self, reading: _Reading, state: ReplicaState) -> _Found:
-        """Take a whole state: if it holds the wanted record, or a later committed one, that is the result, and is kept
-        here too."""
+        """Handle a replica's full state. If it has the missing record or a later committed one, commit that locally and
+        return it.
+        """
         wanted = reading.missing
         if state.committed_ballot >= wanted:
             ballot, record = state.committed_ballot, state.committed
@@ -314,7 +325,7 @@ class StrongReads:
 
     def _result(self, reading: _Reading, body: bytes) -> _Found:
         if body and 0 < body_expires_ms(body) <= self._clock.wall_ms() and not body_is_absent(body):
-            return _ROUND  # expired by this clock; the round decides by its ballot's (R63)
+            return _ROUND  # expired by the local clock; a round decides by its ballot's time (R63)
         if not reading.rpc.number & 7 and not reading.is_second:
             was_first = not reading.is_hedged or reading.first >> reading.latest & 1
             self.hedge.observe(self._clock.monotonic_s() - (reading.started_s if was_first else reading.hedged_s))
@@ -325,7 +336,7 @@ class StrongReads:
         return Result(VALUE, NO_VERSION, body, "", False, explanation)
 
     def _explain(self, reading: _Reading) -> dict[str, Any]:
-        names, asked = self._peers.view.names, reading.asked & ~reading.rpc.pending  # who has answered
+        names, asked = self._peers.view.names, reading.asked & ~reading.rpc.pending  # the replicas that have replied
         if reading.proof is not None:
             answered = reading.proof.responders
         else:
@@ -344,7 +355,7 @@ class StrongReads:
         elif image.accepted_ballot == ballot:
             record = image.accepted
         else:
-            return  # this replica lags itself; it is repaired when the record has been fetched
+            return  # the local replica is behind too; it is repaired once the record has been fetched
         if self._commits.repair(laggard, reading.key, ballot, record):
             self._statistics.repairs += 1
             reading.repaired.append(laggard)
@@ -352,8 +363,10 @@ class StrongReads:
     # -- hedging
 
     def _sweep_hedges(self) -> None:
-        """Remind the reads that are older than the hedge delay; oldest first, so the sweep is short.  Those that have a
-        quorum of answers, and only a silent replica could still decide, go to a round."""
+        """Hedge the reads that are older than the hedge delay, oldest first.
+
+        Hedged reads that have a quorum of replies but still depend on a silent replica fall back to a Paxos round.
+        """
         now_s = self._clock.monotonic_s()
         for rpc, reading in list(islice(self._open.items(), _SWEEP_MAX)):
             if now_s - reading.started_s < self.hedge.delay_s:
@@ -367,7 +380,7 @@ class StrongReads:
             self._timers.call_later(self.hedge.delay_s, self._sweep_hedges)
 
     def _hedge(self, reading: _Reading) -> None:
-        """Ask all others, and remember who made that necessary."""
+        """Query all remaining replicas, and count the hedge against those that were queried first."""
         now_s, others = self._clock.monotonic_s(), reading.placement.others
         reading.is_hedged, reading.hedged_s, reading.first = True, now_s, reading.asked
         self._hedged[reading.rpc] = self._open.pop(reading.rpc)
@@ -380,9 +393,10 @@ class StrongReads:
 
 
 class Hedge:
-    """The delay after which more replicas are asked: the p95 of how long replicas take to answer, within its bounds.
+    """Tracks the hedge delay: the p95 of replica response times, clamped to a range.
 
-    Hedged reads count, too: without them the slow answers would be missing, and where all are slow all would be hedged.
+    Hedged reads are sampled too. Otherwise slow replies would be missing from the samples, and if all replicas were
+    slow, every read would be hedged.
     """
 
     def __init__(self, shortest_s: float, longest_s: float) -> None:
@@ -392,7 +406,7 @@ class Hedge:
         self._samples: list[float] = []
 
     def observe(self, latency_s: float) -> None:
-        """Take how long the last answer of a read has taken."""
+        """Record the response time of the reply that completed a read."""
         self._samples.append(latency_s)
         if len(self._samples) == _SAMPLES:
             self._samples.sort()

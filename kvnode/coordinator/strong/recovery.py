@@ -1,22 +1,20 @@
-"""What became of proposals: this replica asks the others, hundreds of keys at a time (R65).
+"""Recovery after a restart: query the other replicas for the outcome of undecided proposals, in batches (R65).
 
-Decides: when a key that is *in doubt* is known again, and how long a request waits for that.  Leaves to others: what
-digests prove (`core.reading`), the round that a proposal needs which nobody finished (`strong`), which keys nobody asks
-for (`repair.resolver`).
+Commits are kept in memory for a while (R12), so a node that was killed holds accepted proposals without knowing that
+they were chosen, although it may have served them. A key with such a proposal *needs recovery* from the moment its row
+is loaded, until the other replicas' digests or a commit notification reveal the chosen value. No eventual operation
+reads or builds on the key before that. All keys requested in one event-loop iteration are queried together, hundreds
+per message. If the digests prove nothing (see `core.paxos.quorum_read`), a Paxos round decides.
 
-A node that was killed holds proposals of which it has lost the news that they are chosen, for that was in memory (R12).
-It may have shown them.  So a key with such a proposal is in doubt from the moment its row is read, until a question to
-the other owners, or a mark, has told what is chosen; no eventual operation reads or builds on the key before.  All that
-one turn of the loop asks for goes in one message to each owner.  What the answers do not prove takes a round.
+A node that was down has also missed writes, which the other nodes replay from their hints. Until each of them has
+reported that no hints are pending, every key needs recovery on first use, and scans wait.
 
-A node that was down has also missed what was written meanwhile.  The others owe it that, and hand it over; until each
-has said that nothing is left (OWED), every key is in doubt when it is first used, and a scan waits.
+Recovery needs a quorum. For `STARTUP_GRACE_S` after startup a node expects the others to come up, and a request for a
+key with an undecided proposal waits for up to 90% of its timeout. Other requests, and all requests after that period,
+are served immediately from the state that is known to be chosen.
 
-Without a quorum nobody can tell.  For `PATIENCE_S` after its start a node expects the others to come; requests wait
-for up to nine tenths of their time if it holds a proposal.  Others, and afterwards all, are answered at once, by what
-is known to be chosen.
-
-Bounds: requests that wait are among those in flight; for others at most `ASKED_MAX` keys are asked for together.
+Waiting requests count against the limit on requests in flight. Background queries, which come from
+`repair.proposal_resolver`, are limited to `KEYS_MAX` keys at a time.
 """
 
 from __future__ import annotations
@@ -39,19 +37,19 @@ from kvnode.replica.register_cache import MISSED, Registers
 from kvnode.runtime import Runtime
 
 STARTUP_GRACE_S: Final = 10.0
-"""How long after its start a node waits for others to be there: all may have been killed, and start one by one."""
+"""How long after startup a node waits for the other nodes. All may have been killed, and may start one by one."""
 ASKED_MAX: Final = 4096
 _ANSWER_S: Final = 0.25
 _ANSWER_MAX_S: Final = 1.0
-"""How long an answer is waited for that may not be needed, and one that is."""
+"""Reply timeouts: `_REPLY_S` once a quorum has replied, and `_REPLY_MAX_S` before that."""
 _WAITED: Final = 0.9
-"""Of its time a request waits at most so much for a decision."""
+"""Maximum fraction of a request's remaining timeout spent waiting for its key to be recovered."""
 
 Then = Callable[[bool], None]
 
 
 class Recovery:
-    """The questions of one node."""
+    """Finds out from the other replicas which value is chosen for keys whose local state may be out of date."""
 
     def __init__(self, rpcs: RpcTable, registers: Registers, strong: Strong, runtime: Runtime) -> None:
         self._rpcs = rpcs
@@ -61,31 +59,33 @@ class Recovery:
         self._clock, self._timers = runtime.clock, runtime.timers
         self._patient_until_s = runtime.clock.monotonic_s() + STARTUP_GRACE_S
         self._waiting: dict[bytes, list[tuple[float, Then]]] = {}
-        """Who waits for each key, and until when; 0: for no more than the answers to one question."""
+        """The waiters for each key, each with its monotonic deadline. A deadline of 0 waits for one query only."""
         self._next: list[bytes] = []
-        """Keys of the next question; it is asked when this turn of the loop is over."""
+        """Keys for the next query, which is sent at the end of this event-loop iteration."""
         self._later: list[bytes] = []
-        """Keys to be asked for again with the next sweep: too few could answer."""
+        """Keys to query again on the next tick, because too few replicas replied."""
         self._catching_up: list[tuple[float, Callable[[], None]]] = []
 
     @property
     def has_room(self) -> bool:
-        """True while keys that no request waits for may be asked for."""
+        """Whether more background queries, which no request waits for, may be submitted."""
         return len(self._waiting) < ASKED_MAX
 
     @property
     def is_patient(self) -> bool:
-        """True for the first seconds of this node's life, in which the others may have to start, too."""
+        """Whether this node started so recently that the other nodes may still be starting too."""
         return self._clock.monotonic_s() < self._patient_until_s
 
-    # -- who asks
+    # -- entry points
 
     def learn(self, key: bytes, deadline_s: float, then: Callable[[], None]) -> None:
-        """Call `then` once the key is not in doubt any more, or a request with this deadline can wait no longer."""
+        """Recover `key`, and call `callback` when that is done or a request with this deadline can wait no longer."""
         self.learn_all((key,), deadline_s, lambda are_known: then())
 
     def learn_all(self, keys: Collection[bytes], deadline_s: float, then: Then) -> None:
-        """Call `then` like `learn`, once for all of these different keys, with whether none of them is in doubt."""
+        """Recover the distinct `keys` like `learn`, and call `callback` once with whether all of them
+        were recovered.
+        """
         now_s = self._clock.monotonic_s()
         until_s = now_s + _WAITED * (deadline_s - now_s)
         left, are_known = len(keys), True
@@ -101,11 +101,15 @@ class Recovery:
             self._ask_for(key, until_s, on_key)
 
     def check_status(self, key: bytes, then: Then) -> None:
-        """Ask what became of a proposal that no request waits for; `then` hears whether the answers tell it."""
+        """Query the outcome of the key's proposal in the background. `callback` receives whether the replies revealed
+        it.
+        """
         self._ask_for(key, 0.0, then)
 
     def when_caught_up(self, deadline_s: float, then: Callable[[], None]) -> None:
-        """Call `then` once this node has been handed what it missed, or `deadline_s` or its patience is over."""
+        """Call `callback` once this node has received all its hints, or `deadline_s` or the startup grace period has
+        passed.
+        """
         if self._registers.behind and self.is_patient:
             self._catching_up.append((deadline_s, then))
         else:
@@ -121,7 +125,7 @@ class Recovery:
             self._timers.call_soon(self._ask_next)
         self._next.append(key)
 
-    # -- questions
+    # -- queries
 
     def _ask_next(self) -> None:
         keys, self._next = self._next, []
@@ -135,7 +139,7 @@ class Recovery:
                 rpc.run(self._question(rpc, placement, group[start : start + m.READ_MANY_MAX]))
 
     def _question(self, rpc: Rpc, placement: Placement, keys: list[bytes]) -> Steps:
-        """Ask the other owners of some keys what they have, and judge by every answer what is not known yet."""
+        """Read the digests of `keys` from the other replicas, and re-evaluate the unresolved keys after each reply."""
         left = {key: at for at, key in enumerate(keys)}
         lacking: set[bytes] = set()
         answers: dict[int, list[Digest]] = {}
@@ -168,8 +172,12 @@ class Recovery:
         voters: Voters,
         may_owe: int,
     ) -> None:
-        """Take out of `left` what the answers tell; note in `lacking` of what another owner has something chosen, or an
-        entry, that is not here.  `may_owe`: who has not answered, and may have an eventual write alone."""
+        """Finish, and remove from `left`, each key whose chosen value the replies prove and this node holds.
+
+        A key for which another replica has a newer chosen record or overlay entry is added to `lacking`.
+        `may_have_hints` is the bitmask of the replicas that have not replied and may hold the only copy of an eventual
+        write.
+        """
         for key, at in list(left.items()):
             if may_owe and self._registers.get(key).needs_recovery == MISSED:
                 continue
@@ -185,14 +193,16 @@ class Recovery:
                 self._finish(key, is_known=True)
 
     def _lacks_entry(self, key: bytes, home: Digest, others: Collection[Digest]) -> bool:
-        """Return whether an eventual write was missed while this node was down."""
+        """Return whether another replica has an eventual write that this node missed while it was down."""
         shown = max(home.overlay_version, home.committed_version)
         return self._registers.get(key).needs_recovery == MISSED and any(
             other.overlay_version > shown for other in others
         )
 
     def _take(self, key: bytes, ballot: Ballot) -> bool:
-        """Note that a ballot is the latest chosen one; False if its record is not here."""
+        """Commit `ballot` locally as the latest chosen one and mark the key recovered. Return False if its record is
+        missing.
+        """
         register = self._registers.get(key)
         if ballot > register.latest.committed_ballot:
             if register.latest.accepted_ballot != ballot:
@@ -202,11 +212,11 @@ class Recovery:
         return True
 
     def _decide(self, key: bytes, copies: int) -> None:
-        """Take the way that always tells, if a request waits.
+        """Recover a key with a Paxos round or a strong read, if a request is still waiting for it.
 
-        A proposal that may never have been chosen is decided by a round at a ballot of its own: left as it is it could
-        be chosen later, and undo what is written now.  Where another owner has more, a strong read of as many `copies`
-        as have answered brings it: of an eventual write there may be only that one.  0: none has more.
+        With `copies` 0, no other replica has newer data, and a round at a new ballot decides the local proposal. If it
+        stayed undecided, it could be chosen later and undo a write made now. Otherwise a strong read of `copies`
+        replicas, as many as replied, fetches the newer data; an eventual write may exist on only one of them.
         """
         remaining_ms = int(1000 * (self._until_s(key) - self._clock.monotonic_s()))
         if remaining_ms <= 0:
@@ -229,7 +239,7 @@ class Recovery:
             self._finish(key, is_known=True)
 
     def _ask_later(self, key: bytes) -> None:
-        """Ask again with the next sweep, if a request waits and enough owners are there, or may still come."""
+        """Query the key again on the next tick if a request is waiting and a quorum is, or may soon be, available."""
         placement, now_s = self._peers.view.of_key(key), self._clock.monotonic_s()
         is_quorum = placement.voters.can_read(self._peers.up)
         may_come = self.is_patient and bool(self._registers.get(key).latest.accepted_ballot)
@@ -246,14 +256,16 @@ class Recovery:
             then(is_known)
 
     def on_pending_hints(self, index: int, count: int) -> None:
-        """Hear from another node how much of what this one has missed it has still to hand over."""
+        """Handle a report from node `index` that it has `count` hints left to deliver to this node."""
         if not count:
             self._registers.behind &= ~(1 << index)
 
-    # -- time
+    # -- periodic work
 
     def tick(self, now_s: float) -> None:
-        """Expect nothing more of nodes that are away, let go who can wait no longer, and ask again."""
+        """Stop expecting hints from nodes that are down, release waiters whose deadline has passed, and
+        retry queries.
+        """
         if self._registers.behind and not self.is_patient:
             self._registers.behind &= self._peers.up
         catching_up, self._catching_up = self._catching_up, []
@@ -274,7 +286,7 @@ class Recovery:
 
 
 def _parsed(rpc: Rpc, answer: m.Digests, count: int) -> list[Digest]:
-    """Return the digests of `count` keys; none, and a complaint, if they cannot be read."""
+    """Parse a reply with `count` digests. If it is malformed, set the RPC's protocol error and return an empty list."""
     try:
         if len(answer.digests) == count:
             return [digest_parse(encoded) for encoded in answer.digests]

@@ -1,15 +1,14 @@
-"""Strong operations: what waits for a key shares a round, and a round is one conversation with the key's owners.
+"""Strong operations: batch the operations that wait for a key, and run each batch as one Paxos round.
 
-Decides: what waits for what (R14), when a round begins, is given up, and is tried again (R18, R24), and what a cached
-promise is used for (R19).  Leaves to others: every rule of a round (`core.proposer`), reads that need no round
-(`strong_reads`), and the answer's form (`requests`).
+`Strong._work` serves a key for as long as operations are queued for it, one batch at a time: either a quorum read (see
+`reads`) or a round over all operations that were queued when it began (R14). A coordinator therefore never competes
+with itself, and a hot key gets larger batches instead of a longer queue.
 
-`Strong._work` serves one key for as long as something waits for it, one thing at a time: a read, or a round over all
-operations that waited when it began.  So a coordinator never competes with itself, and a hot key gets larger batches
-instead of a longer queue.
+This module handles timeouts, retries with backoff (R18, R24) and the use of cached promises (R19). The Paxos rules
+themselves are in `core.paxos.proposer`.
 
-Bounds: `key_queue_max` operations wait for a key, and there are at most `requests_in_flight_max` keys; who comes then
-is refused as overloaded.  Cached promises: `PromiseCache`.
+At most `key_queue_max` operations wait for one key, and at most `requests_in_flight_max` keys have a queue. Further
+operations are rejected as overloaded.
 """
 
 from __future__ import annotations
@@ -51,19 +50,20 @@ from kvnode.replica.register_cache import Registers
 from kvnode.runtime import Runtime
 
 _LATE_ROUNDS: Final = 4
-"""Rounds that a retry past its deadline may take to find out what became of the operation (R24)."""
+"""Number of rounds that a retry may use after its deadline to determine the operation's outcome (R24)."""
 _LAST_REFUSAL_S: Final = 0.1
-"""How long operations in doubt wait, when full disks have refused them, for the refusals that are still on their way:
-if every replica has refused, nothing was applied (R21)."""
+"""After full disks have rejected an Accept, how long to wait for the remaining replies. If every replica rejects it,
+the outcome is "not applied" instead of unknown (R21).
+"""
 _HELD_S: Final = 1.0
-"""How long an eventual operation waits for a transaction."""
+"""Maximum time for which an eventual operation waits for a transaction's intent to be resolved."""
 _SMOOTHING: Final = 0.05
 _SLACK: Final = 4.0
-"""How many times as long as others a round may take."""
+"""A round times out no sooner than this multiple of the recent average round duration."""
 
 
 class Strong:
-    """The strong operations of a coordinator, by key."""
+    """Queues strong (linearizable) operations by key, and runs their Paxos rounds and quorum reads."""
 
     def __init__(
         self,
@@ -88,17 +88,19 @@ class Strong:
         self._queues: dict[bytes, KeyQueue] = {}
         self._promises = PromiseCache(limits.cached_promises_max, limits.register_bytes_max // 2)
         self.on_held: Callable[[bytes, Intent, bool], None] = lambda key, intent, is_older: None
-        """Called when operations wait for a transaction; the last argument: one of them is of an older one."""
+        """Called with (key, intent, is_older) when an intent blocks a key; `is_older` is whether an older transaction
+        is waiting.
+        """
         self.riders: dict[bytes, Operation] = {}
-        """What a key's next round is to take along, and is worth none of its own."""
+        """Low-priority operations to piggyback on each key's next round; they do not justify a round of their own."""
         self.ready: list[KeyQueue] = []
-        """Keys whose first operation waits for `start_ready`."""
+        """The queues that `start_ready` will start."""
         self.round_s = 0.0
-        """How long rounds have taken lately."""
+        """Moving average of the round duration."""
         self._begun = self._retried = self._prepares_avoided = 0
 
     def stats(self) -> dict[str, Any]:
-        """Return what STATUS shows of rounds, since start."""
+        """Return the STATUS fields for Paxos rounds since startup."""
         return {
             "begun": self._begun,
             "retried": self._retried,
@@ -106,12 +108,12 @@ class Strong:
             "takes_ms": round(self.round_s * 1e3, 3),
         }
 
-    # -- what comes
+    # -- submitting operations
 
     def submit(self, key: bytes, placement: Placement, operation: Operation) -> None:
-        """Queue an operation; what arrives before `start_ready`, or while the key is busy, shares what comes next.
+        """Queue an operation for `key`. The caller must call `start_ready` after submitting all that it has.
 
-        The caller calls `start_ready` when it has submitted all that it has at hand.
+        Operations that are submitted before `start_ready`, or while the key is busy, share the next round.
         """
         queue = self._queues.get(key) or self._open(key, placement, operation)
         if queue is None:
@@ -124,15 +126,16 @@ class Strong:
             self._look_again(queue)
 
     def submit_part(self, key: bytes, placement: Placement, operation: Operation) -> None:
-        """Queue what a transaction over several keys wants of one; else as `submit`."""
+        """Queue a step of a multi-key transaction for `key`. The caller must call `start_ready` afterwards."""
         queue = self._queues.get(key) or self._open(key, placement, operation)
         if queue is not None:
             queue.add_part(operation, self._limits.key_queue_max)
             self._look_again(queue)
 
     def _open(self, key: bytes, placement: Placement, operation: Operation) -> KeyQueue | None:
-        """Return a new queue; None if this node has too many already, and `operation` is refused."""
-        if len(self._queues) >= self._limits.requests_in_flight_max:  # a stuck disk keeps keys past deadlines
+        """Create the key's queue. If the node has too many queues, reject `operation` and return None."""
+        # a stalled disk keeps queues alive past their deadlines
+        if len(self._queues) >= self._limits.requests_in_flight_max:
             operation.complete(Result(NOT_APPLIED, code="overloaded"))
             return None
         queue = self._queues[key] = KeyQueue(self, key, placement)
@@ -140,7 +143,9 @@ class Strong:
         return queue
 
     def on_ended(self, key: bytes, code: str = "") -> None:
-        """Go on with a key that was held; with a `code`, answer what waits for a transaction that cannot be ended."""
+        """Resume a key after an attempt to resolve its intent. A non-empty `code` fails the blocked operations with
+        that error.
+        """
         queue = self._queues.get(key)
         if queue is not None:
             queue.holder = None
@@ -149,8 +154,11 @@ class Strong:
             self._look_again(queue)
 
     def until_free(self, rpc: Rpc, key: bytes, deadline_s: float) -> Steps:
-        """Let an eventual operation wait for a transaction that is about to change its key, and that its client may
-        know already: a strong read does.  Without a quorum, or after a second, what is committed counts (R56)."""
+        """Make an eventual operation wait until the intent on its key is resolved, by running a strong read (R56).
+
+        The client may already know that the transaction has committed. Without a quorum, or after a second, the
+        operation continues with the locally committed value.
+        """
         rpc.renew(inf)
         left_s = min(_HELD_S, deadline_s - self._clock.monotonic_s())
         read = read_operation(self._clock.wall_ms(), max(1, int(left_s * 1000)), rpc.notify)
@@ -164,32 +172,32 @@ class Strong:
             self.ready.append(queue)
 
     def start_ready(self) -> None:
-        """Start what was submitted since the last call."""
+        """Start the queues that have become ready since the last call."""
         ready, self.ready = self.ready, []
         for queue in ready:
             self._start(queue)
 
     def on_epoch(self) -> None:
-        """Forget what replicas had promised in the epoch before (R40)."""
+        """Discard the cached promises, which were made in the previous epoch (R40)."""
         self._promises.clear()
 
     def resolve(
         self, key: bytes, placement: Placement, identity: int = RESOLVE, then: Callable[[Result], None] | None = None
     ) -> bool:
-        """Run an identity round for a key, for nobody: what is accepted there becomes decided.
+        """Run a background identity round on `key`, which decides any accepted proposal without changing the value.
 
-        False, and nothing is done, if the key is busy or this node has too much to do already.
+        Returns False, and does nothing, if the key is busy or the node has too many active keys.
         """
         queue = self._queues.get(key)
         if queue is None and len(self._queues) < self._limits.requests_in_flight_max // 2:
             queue = self._queues[key] = KeyQueue(self, key, placement)
         elif queue is None or not queue.is_held:
             return False
-        queue.is_held = False  # what settles a proposal does not wait for a transaction
+        queue.is_held = False  # resolving a proposal does not wait for a transaction
         copies = 0
         if identity == ANCHOR:
             copies = placement.quorums.n
-            self._promises.take(key)  # the round is to see every replica's overlay, at a ballot of its own time
+            self._promises.take(key)  # the round must see every replica's overlay, at a fresh ballot
         now_ms, timeout_s = self._clock.wall_ms(), self._limits.timeout_s
         queue.batch = [identity_read(identity, copies, now_ms, timeout_s, then or (lambda result: None))]
         self._start(queue)
@@ -201,15 +209,15 @@ class Strong:
         rpc.epoch = queue.placement.epoch
         rpc.run(self._work(queue))
 
-    # -- one key
+    # -- serving one key
 
     def _work(self, queue: KeyQueue) -> Steps:
-        """Serve a key until nothing waits for it (R14)."""
+        """Run batches for one key until its queue is empty or blocked by a transaction (R14)."""
         if queue.batch:
             yield from self._round(queue)
         while self._take_batch(queue):
             if queue.placement.epoch != self._peers.view.epoch and not self._follow(queue):
-                yield from self._give_up(queue, "quorum-unreachable")  # the client asks who has it
+                yield from self._give_up(queue, "quorum-unreachable")  # the client retries at one of the new replicas
                 continue
             if queue.attempts or queue.placement.voters.joining or not _are_reads(queue.batch):
                 yield from self._round(queue)
@@ -227,7 +235,7 @@ class Strong:
             del self._queues[queue.key]
 
     def _take_batch(self, queue: KeyQueue) -> bool:
-        """Take what waits and shares what comes next; False if nothing does, or all of it waits for a transaction."""
+        """Select the next batch. Return False if the queue is empty or everything in it is blocked by a transaction."""
         if queue.is_idle:
             return False
         if queue.endings:
@@ -248,39 +256,46 @@ class Strong:
             if (op.deadline_ms >= now_ms and op.on_result) or not self._end_if_late(queue, op)
         ]
         queue.take_all()
-        return bool(queue.batch) or self._take_batch(queue)  # whoever was answered may have asked for more
+        # the callback of an expired operation may have submitted more
+        return bool(queue.batch) or self._take_batch(queue)
 
     def current_intent(self, queue: KeyQueue) -> Intent | None:
-        """Return the intent of the transaction that holds a key, as far as this node knows."""
+        """Return the transaction intent that locks the queue's key, as far as this node knows, or None."""
         return latest_intent(self._registers.get(queue.key).latest) or queue.holder
 
     def _follow(self, queue: KeyQueue) -> bool:
-        """Go on where the key lives since the ring has changed; False if that is elsewhere (R40)."""
+        """Look up the key's placement in the new ring. Return False if this node is no longer a replica (R40)."""
         queue.placement = queue.rpc.place(queue.key)
         return queue.placement.is_local
 
     def _take_more(self, queue: KeyQueue) -> None:
-        """Let reads that digests could not answer share their round with what has come meanwhile (R20)."""
+        """Add newly queued operations to a batch of reads that needs a Paxos round because its digests were
+        inconclusive (R20).
+        """
         if not queue.batch[0].min_replies:
             count = min(BATCH_MAX - len(queue.batch), batch_size(queue.waiting))
             queue.batch, queue.waiting = queue.batch + queue.waiting[:count], queue.waiting[count:]
 
     def _end_if_late(self, queue: KeyQueue, operation: Operation) -> bool:
-        """Answer an operation that waited past its deadline, unless a round must still find out what became of it."""
+        """Fail a queued operation whose deadline has passed, and return whether it can be removed from the queue.
+
+        A retry is kept, because a round must still determine the outcome of its earlier attempts.
+        """
         if operation.on_result is None:
             return True
         if operation.deadline_ms >= self._clock.wall_ms():
             return False
         if operation.attempt > 1:
-            self._promises.take(queue.key)  # its ballot's time may lie before the deadline, and then it settles nothing
+            # a cached ballot may predate the deadline, and then cannot prove the outcome
+            self._promises.take(queue.key)
             return False
-        fail(operation, "deadline-exceeded", is_final=True)  # it is the only attempt
+        fail(operation, "deadline-exceeded", is_final=True)  # there was no earlier attempt
         return True
 
-    # -- one round
+    # -- running one round
 
     def _round(self, queue: KeyQueue) -> Steps:
-        """Run a round over the batch: leave to propose, unless a cached promise gives it, and a proposal (R14-R19)."""
+        """Run one Paxos round for the batch: prepare, then accept. A cached promise skips the prepare (R14-R19)."""
         voters, wanted = queue.placement.voters, queue.batch[0].min_replies
         if not voters.can_complete_round(self._peers.up, wanted):
             if voters.lacks_only_joining(self._peers.up, wanted):
@@ -313,7 +328,7 @@ class Strong:
             self._finish(queue, round_, step)
 
     def _make_round(self, queue: KeyQueue) -> Round:
-        """Return a new round; it is in phase 2 already if the key's cached promise allows that."""
+        """Create a round for the batch. It starts in phase 2 if the key has a usable cached promise."""
         placement, cached = queue.placement, self._promises.take(queue.key)
         if self.riders and not queue.batch[0].min_replies and (rider := self.riders.pop(queue.key, None)) is not None:
             queue.batch.append(rider)
@@ -327,7 +342,7 @@ class Strong:
         return Round(ballot, next_ballot, queue.batch, placement.voters)
 
     def _propose(self, queue: KeyQueue, round_: Round) -> None:
-        """Ask all owners to accept the record, and let the news of the one before ride along (R12)."""
+        """Send Accept to all replicas, piggybacking the commit notification of the previous round (R12)."""
         key, placement, record = queue.key, queue.placement, round_.record
         commit = self._commits.take(key)
         self._hints.on_send(key, placement.members)
@@ -337,13 +352,15 @@ class Strong:
         )  # fmt: skip
 
     def _until_s(self, queue: KeyQueue) -> float:
-        """Return how long a round is waited for (R18).  Where rounds take long because all are busy, it is longer: to
-        begin again would make them busier."""
+        """Return the monotonic time at which the round times out (R18).
+
+        The timeout grows when rounds are slow, because retrying under load would add more load.
+        """
         timeout_s = self._limits.round_timeout_s
         return queue.since_s + max(timeout_s, _SLACK * min(self.round_s, timeout_s))
 
     def _hear(self, queue: KeyQueue, round_: Round, index: int, answer: m.Message | NoReply) -> Next:
-        """Tell a round what an owner has answered."""
+        """Pass a replica's reply to the round, and return the next step."""
         if isinstance(answer, m.Accepted):
             return round_.on_accepted(index, Entry(answer.overlay))
         if isinstance(answer, m.Promise):
@@ -358,24 +375,26 @@ class Strong:
         return round_.on_refused(index)
 
     def _finish(self, queue: KeyQueue, round_: Round, step: Next) -> None:
-        """Tell the outcome of a round (R16, R17), and owe the owners the news."""
+        """Complete the round's operations (R16, R17), and schedule the commit notification if its record was chosen."""
         key, placement = queue.key, queue.placement
-        took_s = min(self._clock.monotonic_s() - queue.since_s, self._limits.round_timeout_s)  # not a pause
+        # cap the effect of a process pause
+        took_s = min(self._clock.monotonic_s() - queue.since_s, self._limits.round_timeout_s)
         self.round_s += _SMOOTHING * (took_s - self.round_s)
         identity = round_.operations[0].identity
         if step is Next.CHOSEN:
             self._registers.commit(key, round_.ballot, round_.record)
             self._commits.add(key, round_.ballot, placement)
-            if identity != ANCHOR and queue.placement.epoch == self._peers.view.epoch:  # else others have promised it
+            # after a ring change, the promise is from the wrong replicas
+            if identity != ANCHOR and queue.placement.epoch == self._peers.view.epoch:
                 self._promises.keep(key, round_.cached_promise())
-        elif round_.base_ballot:  # proved to be chosen: this replica may lag behind what was just told
+        elif round_.base_ballot:  # proved chosen; commit it, so that this replica is not behind the reply to the client
             self._registers.commit(key, round_.base_ballot, round_.base)
             if identity:
                 self._commits.remind(key, round_.base_ballot, placement)
         held = []
         for operation, result in zip(round_.operations, round_.results, strict=True):
             if result is LOCKED:
-                if step is Next.CHOSEN:  # whatever was proposed with it before is dead by now
+                if step is Next.CHOSEN:  # an earlier proposal that included it can no longer be chosen
                     operation.may_be_chosen = False
                 held.append(operation)
                 continue
@@ -390,10 +409,13 @@ class Strong:
             queue.put_back(held)
         queue.forget_failures()
 
-    # -- rounds that fail
+    # -- failed rounds
 
     def _retry(self, queue: KeyQueue, round_: Round) -> Steps:
-        """Let the operations wait again, for a round above everything seen, after a random, growing pause (R18)."""
+        """Requeue the batch for a round at a higher ballot, after a randomized exponential backoff (R18).
+
+        If no retry can succeed, fail the batch instead.
+        """
         queue.seen = max(queue.seen, round_.seen)
         queue.attempts += 1
         self._retried += 1
@@ -410,43 +432,46 @@ class Strong:
         for index, answer in queue.rpc.take_replies():
             if not isinstance(answer, m.Accepted | NoReply):
                 round_.on_refused(index)
-        round_.clear_if_refused(queue.reached)  # if by now all have refused its record, it had no effect (R21)
+        round_.clear_if_refused(queue.reached)  # if every acceptor has rejected the record, it had no effect (R21)
         if code:
             yield from self._give_up(queue, code)
 
     def _why_hopeless(self, queue: KeyQueue, round_: Round) -> str:
-        """Return why no other round can succeed now, as an error code; empty if one may."""
+        """Return the error code with which to fail the batch if no retry can succeed now, and otherwise ""."""
         voters = queue.placement.voters
         if not (voters.can_complete_round(self._peers.up) or voters.lacks_only_joining(self._peers.up)):
             return "quorum-unreachable"
         if round_.operations[0].identity == ANCHOR and round_.seen == round_.ballot:
-            return "quorum-unreachable"  # one of all N is silent: who waits for the key must not wait for that
+            # anchoring needs all N replicas; other operations must not wait for a silent one
+            return "quorum-unreachable"
         if voters.can_complete_round(~queue.refusers):
             return ""
         horizon_ms = self._clock.wall_ms() + self._limits.max_offset_ms
         if queue.complaint == "clock-skew" and ballot_ms(round_.ballot) > horizon_ms:
-            queue.seen = NO_BALLOT  # it was another's ballot, from a clock far ahead, that we had outbid (R5)
+            # the ballot had outbid one from a clock that is far ahead; return to local time (R5)
+            queue.seen = NO_BALLOT
             return ""
         return queue.complaint if queue.complaint in ("overloaded", "clock-skew") else ""
 
     def _give_up(self, queue: KeyQueue, code: str) -> Steps:
-        """Answer a batch that cannot be run now: not applied, or unknown where an accept may still be chosen (R21)."""
+        """Fail the batch with `code`: as not applied, or as unknown if an Accept may still be chosen (R21)."""
         for operation in queue.batch:
             fail(operation, code)
         queue.forget_failures()
         if queue.waiting:
-            yield 0.0  # what waits may have to be given up just as fast
+            yield 0.0  # yield to the event loop, because the next batches may fail just as fast
 
     def on_internal_error(self, queue: KeyQueue) -> None:
-        """Give up what the key works on; operations that shared it try again one by one, so that the one which is to
-        blame fails alone."""
+        """Abort the key's running batch after an internal error.
+
+        If the batch has several operations, they are retried one by one, so that only the one that caused the error
+        fails.
+        """
         queue.rpc.end()
         operations, queue.batch = [op for op in queue.batch if op.on_result is not None], []
         if len(operations) > 1:
             for operation in operations:
-                operation.min_replies = (
-                    operation.min_replies or 1
-                )  # it goes alone, and asks for nothing beyond the quorum
+                operation.min_replies = operation.min_replies or 1  # runs alone, but needs no more than a quorum
             queue.put_back(operations)
         else:
             for operation in operations:
@@ -456,10 +481,10 @@ class Strong:
             queue.is_starting = True
             self._timers.call_soon(partial(self._start, queue))
 
-    # -- time
+    # -- periodic work
 
     def tick(self, now_s: float) -> None:
-        """Answer what is past its deadline, and give up rounds that are silent (R18)."""
+        """Fail the operations whose deadline has passed, and time out rounds that lack replies (R18)."""
         now_ms = self._clock.wall_ms()
         for queue in list(self._queues.values()):
             try:
@@ -472,7 +497,7 @@ class Strong:
                         del self._queues[queue.key]
                         continue
                 for operation in queue.batch:
-                    # a later attempt may have come long after its deadline, to find out what became of it
+                    # A retry may arrive long after its deadline, to learn the operation's outcome.
                     is_patient = operation.attempt > 1 and queue.attempts < _LATE_ROUNDS
                     if operation.deadline_ms < now_ms and not is_patient:
                         _expire(operation)
@@ -484,14 +509,14 @@ class Strong:
                 self._rpcs.errors.take(defect, queue)
 
     def fail_all(self) -> None:
-        """Answer everything that is still open; called when a drain has taken too long."""
+        """Fail all queued and running operations. Called when draining the node has taken too long."""
         for queue in list(self._queues.values()):
             for operation in (*queue.waiting, *queue.intends.values(), *queue.endings, *queue.batch):
                 _expire(operation)
 
 
 def _are_reads(operations: list[Operation]) -> bool:
-    """Return whether all of them can be answered without a round: reads that ask for no identity round."""
+    """Return whether all operations are reads that do not require an identity round."""
     for operation in operations:  # noqa: SIM110 - a generator costs more than one read
         if not operation.is_read or operation.identity >= ACCEPT_AGAIN:
             return False
@@ -499,8 +524,7 @@ def _are_reads(operations: list[Operation]) -> bool:
 
 
 def _expire(operation: Operation) -> None:
-    """Answer an operation that is worked on at its deadline; the round, which may still run it, finds nobody
-    waiting."""
+    """Fail an operation at its deadline. A round that includes it continues, but its result is discarded."""
     if operation.is_read or not operation.may_be_chosen:
-        operation.deadline_ms = 0  # the change function must not run it any more
+        operation.deadline_ms = 0  # prevents the round from applying it
     fail(operation, "deadline-exceeded")

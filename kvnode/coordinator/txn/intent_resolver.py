@@ -1,11 +1,14 @@
-"""Keys that a transaction holds: who waits for it makes sure that it ends (R54, R55).
+"""Intent resolution: a request that is blocked by a transaction's intent ensures that the transaction ends (R54, R55).
 
-Decides: when the decider is asked what became of a transaction, and by whom.  Leaves to others: what follows there
-(`core.parts`), and what waits (`key_queue`).
+The blocked node queries the transaction's primary. If the node that it queries is still coordinating the transaction,
+it is told to wait. Any other reply determines the outcome, and the intent is then resolved.
 
-A node that is at work on a transaction says so, and is given time; any other answer settles the matter, and the intent
-with it.  An older transaction is not asked for patience: so waiting only ever goes from younger to older, nobody waits
-in a circle, and the oldest always gets through.  Who is dead leaves nothing for longer than it takes to notice.
+Deadlocks are prevented by wound-wait: an older transaction does not wait for a younger one, but fences it. Waits only
+go from younger to older, so there are no cycles and the oldest transaction always completes. The intents of a failed
+coordinator block keys only until the failure is noticed.
+
+This module also sends and handles the messages of two-phase commit. `core.txn.participant` implements their effect on a
+key, and `strong.key_queue` holds the blocked operations.
 """
 
 from __future__ import annotations
@@ -31,39 +34,44 @@ from kvnode.replica.register_cache import Registers
 from kvnode.runtime import Runtime
 
 _LOOK_S: Final = 0.005
-"""How often somebody who waits looks whether the intent is gone: mostly another node has ended it."""
+"""Interval at which a blocked node checks whether the intent is gone. Usually another node resolves it."""
 _PATIENCE_S: Final = 0.02
-"""How long he looks before he asks: twice as long for each time that the transaction had to begin again.  The node that
-is asked may not be the one that works on it, and would refuse again and again what takes longer than that."""
+"""How long a blocked node polls before it queries the primary; doubled for each restart of the transaction. The queried
+node may not be the coordinator, and would otherwise repeatedly fence a transaction that takes longer than this.
+"""
 _DOUBLINGS_MAX: Final = 5
-"""Eventual operations wait for a second at most, and must see the end of what its coordinator has left."""
+"""Limits that wait. Eventual operations wait for at most a second, and must see an abandoned intent
+resolved by then.
+"""
 _SILENT_S: Final = 0.5
-"""How long a node is waited for, before it is asked again; or the next, if it is suspected by then."""
+"""Reply timeout, after which the request is sent again: to the same replica, or to the next if that one
+is suspected.
+"""
 _ASKED_S: Final = 2.0
-"""How long somebody is looked for who can tell."""
+"""Total time allowed for querying a transaction's status."""
 _AT_ONCE_MAX: Final = 256
-"""Keys that one transaction asks at the same time."""
+"""Maximum number of concurrent participant requests of one transaction."""
 
 Errand = tuple[bytes, Callable[[Result], None], Any, tuple[Any, ...]]
-"""What is asked of a key: the key, who takes the result, the kind of message and its fields."""
+"""A request to one key of a transaction: the row key, the result callback, the message type and its fields."""
 
 
 class Errands:
-    """What is asked of the keys of one transaction, so many at a time."""
+    """A set of requests to the keys of one transaction, of which a limited number run concurrently."""
 
     def __init__(self, left: list[Errand]) -> None:
         self.left = left
         self.rpcs: list[Rpc] = []
 
     def end(self) -> None:
-        """Ask nobody any more, and hear nobody."""
+        """Cancel the requests that are unsent or in flight. Their callbacks are not called."""
         self.left.clear()
         for rpc in self.rpcs:
             rpc.end()
 
 
 class IntentResolver:
-    """The keys of this node that transactions hold."""
+    """Resolves the transaction intents that block keys on this node, and exchanges two-phase-commit messages."""
 
     def __init__(self, rpcs: RpcTable, registers: Registers, strong: Strong, runtime: Runtime, limits: Limits) -> None:
         self._rpcs = rpcs
@@ -73,16 +81,20 @@ class IntentResolver:
         self._clock, self._timers = runtime.clock, runtime.timers
         self._edits = Edits(limits)
         self.at_work: dict[TxnId, int] = {}
-        """Transactions that this node coordinates, and the run of each that it is at."""
+        """The current run number of each transaction that this node is coordinating."""
         self._looked: dict[bytes, float] = {}
-        """Keys that something waits for, and since when."""
+        """Blocked keys that are being polled, each with the monotonic time at which polling began."""
         self._asking: set[bytes] = set()
         strong.on_held = self.resolve
 
-    # -- who waits
+    # -- blocked keys
 
     def resolve(self, key: bytes, intent: Intent, is_older: bool) -> None:
-        """See to it that a transaction lets go of a key; `is_older`: an older one waits for it."""
+        """Ensure that the intent on `key` gets resolved.
+
+        If `is_older` is true, an older transaction is waiting, and the primary is queried immediately instead of after
+        a grace period.
+        """
         if key in self._asking:
             return
         if is_older:
@@ -112,7 +124,7 @@ class IntentResolver:
         rpc.run(self._end(rpc, key, intent, is_older=is_older))
 
     def _end(self, rpc: Rpc, key: bytes, intent: Intent, *, is_older: bool) -> Steps:
-        """Ask what became of a transaction, and end its intent here."""
+        """Query the transaction's status at its primary, and resolve its intent on `key` if the outcome is known."""
         until_s = self._clock.monotonic_s() + _ASKED_S
         fields = (*intent.name, intent.run, intent.issued_ms, intent.deadline_ms, int(is_older))
         fate = yield from self._ask(rpc, intent.txn_primary, until_s, m.CheckTxnStatus, *fields)
@@ -132,10 +144,12 @@ class IntentResolver:
         self._strong.on_ended(key, code)
         self._strong.start_ready()
 
-    # -- what transactions want of a key
+    # -- outgoing participant requests
 
     def ask_all(self, errands: list[Errand], until_s: float) -> Errands:
-        """Ask an owner of each key for its part of a transaction."""
+        """Send each call to a replica of its key, with the monotonic deadline `until_s`. Return a handle to cancel
+        them.
+        """
         asked = Errands(errands)
         while errands and len(asked.rpcs) < _AT_ONCE_MAX:
             rpc = self._rpcs.begin()
@@ -149,9 +163,13 @@ class IntentResolver:
             then((yield from self._ask(rpc, key, until_s, kind, *fields)))
 
     def _ask(self, rpc: Rpc, key: bytes, until_s: float, kind: Any, *fields: Any) -> Generator[Any, Any, Result]:
-        """Let an owner of a key do a part of a transaction, which may be done again at will, and return its result; if
-        nobody answers in time, that nobody can tell."""
-        if not self._peers.view.is_row_key(key):  # an intent or a debt names it, which another node has made
+        """Send an idempotent transaction request to a replica of `key`, retrying until `until_s`, and return its
+        result.
+
+        Without a quorum or a timely reply, the result is NOT_APPLIED with an error code.
+        """
+        # the key comes from an intent or commit record that another node wrote
+        if not self._peers.view.is_row_key(key):
             return Result(NOT_APPLIED, code="quorum-unreachable")
         refusals = 0
         while (now_s := self._clock.monotonic_s()) < until_s:
@@ -171,10 +189,10 @@ class IntentResolver:
                 yield MOVED_S
         return Result(NOT_APPLIED, code="deadline-exceeded")
 
-    # -- for other nodes
+    # -- incoming participant requests
 
     def handlers(self) -> dict[type[Message], Any]:
-        """Return the handler of each part that another node may send."""
+        """Return the handlers for the transaction messages of other nodes, by message type."""
         return {m.Prewrite: self._on_intend, m.CheckTxnStatus: self._on_ask, m.ResolveIntent: self._on_finish}
 
     def _on_intend(self, link: Link, intend: m.Prewrite) -> None:
@@ -194,7 +212,7 @@ class IntentResolver:
     def _take(
         self, link: Link, message: m.TxnRequest, part: TxnStep, deadline_ms: int = FOR_EVER_MS, packed: bytes = b""
     ) -> None:
-        """Queue a part for a key of this node."""
+        """Validate a transaction message, and queue its step on the local key."""
         view, key, number = self._peers.view, message.key, message.number
         if not view.is_row_key(key):
             raise m.MessageError("a part of a transaction for what is no key")
@@ -206,7 +224,7 @@ class IntentResolver:
             return
         try:
             steps = self._edits.of_steps(placement, packed, message.issued_at_ms) if packed else ()
-        except BadField:  # this node's limits are others than the coordinator's
+        except BadField:  # this node's limits differ from the coordinator's
             _answer(link, number, Result(NOT_APPLIED, code="other limits"))
             return
         first_incomplete = message.first_incomplete if isinstance(message, m.Prewrite) else 0

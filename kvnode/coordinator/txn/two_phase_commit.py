@@ -1,14 +1,16 @@
-"""Transactions over several keys: a client's request, from its arrival until no intent of it is left.
+"""The coordinator of multi-key transactions: Percolator-style two-phase commit over per-key Paxos.
 
-Decides: where messages go, how long is waited, and when the client is answered.  Leaves to others: what follows from an
-answer (`core.transaction`), what happens at a key (`core.parts`), and who waits for whom (`holds`).
+One key is the transaction's *primary*, and the others are its *secondaries*:
 
-    client -- ATOMIC --> an owner of the decider
-                           INTEND  to an owner of each follower, all at once
-                           DECIDE  here                                           the commit point
-           <-- answer --
-                           FINISH  to an owner of each follower
-                           FORGET  here, with the key's next round, or after a while
+    client -- ATOMIC --> a replica of the primary, which coordinates
+                           Prewrite           to a replica of each secondary, in parallel
+                           CommitPrimary      locally; this is the commit point
+           <-- reply --
+                           ResolveIntent      to a replica of each secondary
+                           DropCommitRecords  locally, with the key's next round or after a delay
+
+This module sends the messages and handles timing. The state machine is in `core.txn.coordinator`, the effect on each
+key in `core.txn.participant`, and conflict handling in `intent_resolver`.
 """
 
 from __future__ import annotations
@@ -51,45 +53,48 @@ from kvnode.runtime import Runtime
 
 _SETTING: Final = (m.PUT, m.DELETE)
 _LAST_MS: Final = 1000
-"""How long after its deadline a decider may still be asked what became of a transaction."""
+"""How long after a transaction's deadline its status may still be queried at the primary."""
 _PAUSE_S: Final = 0.004
-"""The longest pause before another run: whoever was let through needs a moment."""
+"""Maximum random pause before another run, which gives the conflicting transaction time to finish."""
 _RESTARTS_AT_ONCE: Final = 4
-"""Runs that begin so soon.  Then each pause is twice as long: two nodes that work on one attempt, because two callers
-have asked with its id, would refuse each other's runs for as long as a follower is held."""
+"""Number of restarts before the pause starts to double. If two callers use the same operation id, two nodes coordinate
+the same attempt, and would fence each other's runs for as long as a secondary is locked.
+"""
 _DOUBLINGS_MAX: Final = 5
 _FORGET_S: Final = 2.0
-"""How long a debt that is paid waits for a round of its key that takes this along."""
+"""How long the removal of a resolved commit record waits to be piggybacked on another round of its key."""
 _FINISH_S: Final = 5.0
-"""How long a coordinator tries to end what followers hold; then whoever meets it does."""
+"""How long the coordinator tries to resolve the secondaries. After that, any request that meets an
+intent resolves it.
+"""
 
 
 class _Work:
-    """One transaction, as it was asked for."""
+    """A parsed multi-key transaction request."""
 
     __slots__ = ("deadline_s", "digest", "keys", "marks", "mutate", "packed", "since_ms", "steps")
 
     def __init__(self, mutate: m.Mutate, deadline_s: float) -> None:
         self.mutate = mutate
         self.deadline_s = deadline_s
-        """Monotonic."""
+        """The deadline on the monotonic clock."""
         self.keys: list[bytes] = []
-        """Row keys, the decider's first."""
+        """The row keys, with the primary first."""
         self.marks: list[int] = []
         self.packed: list[bytes] = []
         self.steps: tuple[Edit, ...] = ()
-        """Of the decider."""
+        """The steps to apply to the primary."""
         self.since_ms = 0
         self.digest = b""
 
     @property
     def name(self) -> TxnId:
-        """Series and sequence."""
+        """The transaction id: the series and sequence number of the operation id."""
         return self.mutate.series, self.mutate.sequence
 
 
 class Transactions:
-    """The transactions that this node coordinates: it owns their deciders."""
+    """Coordinates two-phase commit for the transactions whose primary key this node replicates."""
 
     def __init__(
         self,
@@ -110,7 +115,7 @@ class Transactions:
         self._bytes_max = limits.value_bytes_max // 2
 
     def begin(self, request: Request, mutate: m.Mutate) -> None:
-        """Carry out an ATOMIC request.  Raises BadField and BadName."""
+        """Validate and start a multi-key transaction (ATOMIC). Raises BadField or BadName."""
         left_s = (mutate.deadline_ms - self._clock.wall_ms()) / 1000
         work = _Work(mutate, self._clock.monotonic_s() + left_s)
         self._read(work)
@@ -120,9 +125,9 @@ class Transactions:
         rpc.run(self._coordinate(rpc, request, work))
 
     def _read(self, work: _Work) -> None:
-        """Take apart what is asked for, and check all of it."""
+        """Parse and validate the request, and fill in `work`."""
         mutate, view = work.mutate, self._peers.view
-        if mutate.attempt > ATTEMPT_MAX:  # else its runs would have no number that fits into a message
+        if mutate.attempt > ATTEMPT_MAX:  # its run numbers would not fit into a message
             raise BadField(f"attempt {mutate.attempt} of a transaction; allowed: up to {ATTEMPT_MAX}")
         if len(mutate.content) > self._bytes_max:
             raise BadField(f"a transaction has at most {self._bytes_max} bytes, not {len(mutate.content)}")
@@ -143,10 +148,10 @@ class Transactions:
         work.since_ms = min(since_ms, mutate.issued_at_ms) if since_ms > 0 else mutate.issued_at_ms
         work.digest = xxh3_64_digest(msgpack.packb([[name for name, _, _ in parts], work.packed]))
 
-    # -- the conversation
+    # -- coordination
 
     def _coordinate(self, rpc: Rpc, request: Request, work: _Work) -> Steps:
-        """A transaction from INTEND to FORGET.  What `talk` is told is what its `Course` is to be told."""
+        """Run a transaction from the prewrites to the resolution of its intents, and reply to the client."""
         if work.mutate.attempt == 1 and (body := (yield from self._sure_conflict(rpc, work))) is not None:
             request.reply(m.ConflictAt(request.number, 0, body))
             return
@@ -169,7 +174,10 @@ class Transactions:
             self.intent_resolver.ask_all(finishes, self._now_s() + _FINISH_S)
 
     def _run(self, rpc: Rpc, work: _Work, course: TxnStateMachine) -> Generator[Any, Any, Next]:
-        """Do what `course` says until it has ended, and return how."""
+        """Drive the state machine `txn` until the transaction ends, and return its final step.
+
+        Each value sent to `rpc.notify` is a callable that feeds one result into `txn` and returns the next step.
+        """
         step, errands = Next.PREWRITE, Errands([])
         while step < Next.APPLIED:
             if step is not Next.WAIT:
@@ -188,15 +196,18 @@ class Transactions:
                 doublings = min(max(0, restarts(course.run) - _RESTARTS_AT_ONCE), _DOUBLINGS_MAX)
                 yield _PAUSE_S * 2**doublings * self._rng.random()
         errands.end()
-        rpc.take_replies()  # of followers that were not waited for
+        rpc.take_replies()  # discard late replies from secondaries
         return step
 
     def _now_s(self) -> float:
         return self._clock.monotonic_s()
 
     def _sure_conflict(self, rpc: Rpc, work: _Work) -> Generator[Any, Any, bytes | None]:
-        """Return what stands at the decider if its own check fails: then nobody else need be asked.  It is read only if
-        the check fails at this node already."""
+        """Return the primary's current body if its precondition fails, and otherwise None.
+
+        This avoids prewriting the secondaries of a transaction that cannot commit. The strong read is made only if the
+        precondition already fails on the local replica.
+        """
         key = work.keys[0]
         if not precondition_fails(work.steps, visible_body(self._registers.get(key).durable)):
             return None
@@ -210,7 +221,9 @@ class Transactions:
     def _submit(
         self, rpc: Rpc, work: _Work, steps: tuple[Edit, ...], part: TxnStep, on_result: Callable[[Result], Next]
     ) -> None:
-        """Let the decider do something, and tell `talk` that `on_result` is to hear of it."""
+        """Submit a transaction step to the primary, and notify `rpc` with a callable that passes the result to
+        `on_result`.
+        """
         mutate, key = work.mutate, work.keys[0]
         operation = Operation(
             steps, *work.name, mutate.attempt, work.marks[0], mutate.issued_at_ms,
@@ -219,20 +232,25 @@ class Transactions:
         self._strong.submit_part(key, self._peers.view.of_key(key), operation)
         self._strong.start_ready()
 
-    # -- what followers are owed
+    # -- resolving secondaries
 
     @property
     def resolved_primaries(self) -> Container[bytes]:
-        """Deciders whose debts need only be forgotten."""
+        """The primary keys with commit records whose secondaries are resolved, and that only remain to be dropped."""
         return self._strong.riders
 
     def resolve_secondaries(self, key: bytes, debt: CommitRecord) -> None:
-        """End what the followers of a decided transaction may still hold, whoever has coordinated it."""
+        """Resolve the remaining intents of a transaction committed on the primary `key`, whichever node
+        coordinated it.
+        """
         rpc = self._rpcs.begin()
         rpc.run(self._pay(rpc, key, (debt.series, debt.sequence), debt.keys, []))
 
     def _pay(self, rpc: Rpc, key: bytes, name: TxnId, followers: list[bytes], versions: list[Version]) -> Steps:
-        """Finish all followers; `versions`, if it is not empty, gets what each has become."""
+        """Commit the intents on all secondaries, and then schedule the removal of the commit record.
+
+        If `versions` is not empty, the new version of each secondary is stored in it.
+        """
         finishes = _resolve_calls(followers, name, 0, lambda at, result: rpc.notify((at, result)))
         self.intent_resolver.ask_all(finishes, self._now_s() + _FINISH_S)
         is_done = True
@@ -251,7 +269,9 @@ class Transactions:
             rider.part.names.append(name)
 
     def _forget(self, key: bytes, rider: Operation) -> None:
-        """Drop the debts of a decider that are paid, if none of its rounds has taken that along."""
+        """Drop the primary's resolved commit records in a round of their own, unless another round has
+        already done so.
+        """
         if self._strong.riders.get(key) is rider:
             del self._strong.riders[key]
             self._strong.submit_part(key, self._peers.view.of_key(key), rider)
@@ -259,7 +279,7 @@ class Transactions:
 
 
 def _intends(rpc: Rpc, work: _Work, course: TxnStateMachine) -> list[Errand]:
-    """Return what each follower is asked: to be ready for a run."""
+    """Build the Prewrite request to each secondary for the current run."""
     mutate, run = work.mutate, course.run
 
     def then(at: int, result: Result) -> None:
@@ -278,19 +298,23 @@ def _intends(rpc: Rpc, work: _Work, course: TxnStateMachine) -> list[Errand]:
 def _resolve_calls(
     followers: list[bytes], name: TxnId, refused_up_to: int, then: Callable[[int, Result], None]
 ) -> list[Errand]:
-    """Return what ends the intent of each follower: applied (0), or refused up to a run.  `then` takes its position and
-    what came of it."""
+    """Build the ResolveIntent request to each secondary.
+
+    With `refused_up_to` 0 the intents are committed; otherwise runs up to that number are aborted. `callback` receives
+    the key's position in the transaction and the result.
+    """
     fields = (*name, refused_up_to, 0, 0, int(not refused_up_to))
     return [(key, partial(then, at), m.ResolveIntent, fields) for at, key in enumerate(followers, 1)]
 
 
 def _answer(number: int, course: TxnStateMachine, step: Next) -> m.Message:
-    """Return what the client is told."""
+    """Build the reply to the client for a transaction that ended with `step`."""
     if step is Next.APPLIED:
         return m.Committed(number, course.versions)
     position, result = course.failure or (0, Result(UNKNOWN, code="in doubt"))
     if result.kind is CONFLICT:
         return m.ConflictAt(number, position, result.body)
-    if step is Next.REFUSED and result.kind is UNKNOWN:  # of a follower: and no run will ever be decided
+    # a prewrite's outcome is unknown, but no run can commit any more
+    if step is Next.REFUSED and result.kind is UNKNOWN:
         result = Result(NOT_APPLIED, code="quorum-unreachable")
     return answer_of(number, result)

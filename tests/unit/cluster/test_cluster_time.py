@@ -1,4 +1,4 @@
-"""The time that a node goes by (R2-R5, R24): what a majority shows, never back, whatever single clocks do."""
+"""Cluster time follows the majority of clocks and never goes back, whatever single clocks do (R2-R5, R24)."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ HOUR_MS = 3_600_000
 
 
 class Machine:
-    """Clocks that a test sets."""
+    """A wall clock and a monotonic clock that the test controls."""
 
     def __init__(self, ahead_ms: int = 0) -> None:
         self.now_ms, self.now_s = 1_700_000_000_000 + ahead_ms, 50.0
         self.stop_s = 0.0
-        """For how long the process is stopped right after it has read either clock for the next time."""
+        """Length of a simulated process pause right after the next reading of either clock."""
 
     def wall_ms(self) -> int:
         return self._read()[0]
@@ -47,11 +47,11 @@ def steady(machine: Machine) -> ClusterClock:
     return ClusterClock(machine, 500)
 
 
-# -- one node by itself
+# -- a single node
 
 
 @pytest.mark.parametrize("pause_s", [0.0, 0.01, 0.6, 30.0, 86_400.0])
-def test_a_clock_that_runs_is_followed_however_seldom_it_is_read(
+def test_a_steady_clock_is_followed_however_rarely_it_is_read(
     machine: Machine, steady: ClusterClock, pause_s: float
 ) -> None:
     for _ in range(5):
@@ -59,7 +59,7 @@ def test_a_clock_that_runs_is_followed_however_seldom_it_is_read(
         assert steady.wall_ms() == machine.now_ms
 
 
-def test_a_process_that_is_stopped_between_two_readings_follows_its_clock_when_it_goes_on(machine: Machine) -> None:
+def test_a_process_paused_between_two_readings_follows_its_clock_afterwards(machine: Machine) -> None:
     machine.stop_s = 60.0
     steady = ClusterClock(machine, 500)
     machine.elapse(1.0)
@@ -76,7 +76,7 @@ def test_a_process_that_is_stopped_between_two_readings_follows_its_clock_when_i
 
 
 @pytest.mark.parametrize("read_before", [True, False])
-def test_after_a_leap_ahead_the_node_goes_on_from_the_time_before(
+def test_after_a_forward_jump_time_continues_from_before_the_jump(
     machine: Machine, steady: ClusterClock, read_before: bool
 ) -> None:
     steady.wall_ms()
@@ -93,36 +93,36 @@ def test_after_a_leap_ahead_the_node_goes_on_from_the_time_before(
     assert steady.wall_ms() == machine.now_ms
 
 
-def test_a_leap_within_the_offset_that_is_allowed_is_followed(machine: Machine, steady: ClusterClock) -> None:
+def test_a_jump_within_max_offset_is_followed(machine: Machine, steady: ClusterClock) -> None:
     machine.elapse(0.1, leap_ms=400)
     assert steady.wall_ms() == machine.now_ms
 
 
-def test_a_clock_that_goes_back_is_followed_and_watched_from_there(machine: Machine, steady: ClusterClock) -> None:
-    """No majority has shown the later time, so nobody else goes by it."""
+def test_a_backward_jump_is_followed_and_becomes_the_new_reference(machine: Machine, steady: ClusterClock) -> None:
+    """No majority has reached the later time, so no other node depends on it."""
     steady.wall_ms()
     machine.elapse(1.0, leap_ms=-300_000)
     assert steady.wall_ms() == machine.now_ms
     right = machine.now_ms
-    machine.elapse(0.0, leap_ms=200_000)  # still below what it once showed
+    machine.elapse(0.0, leap_ms=200_000)  # still below its earlier reading
     assert steady.wall_ms() == right
 
 
 @pytest.mark.parametrize(
     ("offsets_ms", "nodes", "is_followed"),
     [
-        ([], 1, True),  # nobody else has a say
+        ([], 1, True),  # a single-node cluster
         ([300_000, 300_100], 3, True),
-        ([299_800, 0], 3, True),  # two of three, this one among them
+        ([299_800, 0], 3, True),  # two of three, including this one
         ([0, 0], 3, False),
-        ([240_000, 0], 3, False),  # another that is wrong in its own way
+        ([240_000, 0], 3, False),  # another clock that is wrong by a different amount
         ([], 3, False),
         ([300_000], 2, True),
         ([300_000, 0, 0, 0], 5, False),
         ([300_000, 300_000, 0, 0], 5, True),
     ],
 )
-def test_a_leap_is_followed_once_most_machines_show_the_same(
+def test_a_jump_is_followed_once_a_majority_of_clocks_agrees(
     machine: Machine, steady: ClusterClock, offsets_ms: list[int], nodes: int, is_followed: bool
 ) -> None:
     steady.wall_ms()
@@ -135,7 +135,7 @@ def test_a_leap_is_followed_once_most_machines_show_the_same(
     ("offset_ms", "error_ms", "is_followed"),
     [(300_000, 250, True), (300_000, 251, False), (299_900, 150, True), (300_200, 30_000, False), (0, 200, False)],
 )
-def test_a_leap_is_followed_over_a_long_way_if_the_others_bear_it_out_at_their_worst(
+def test_a_jump_is_followed_only_if_confirmed_despite_the_measurement_error(
     machine: Machine, steady: ClusterClock, offset_ms: int, error_ms: int, is_followed: bool
 ) -> None:
     steady.wall_ms()
@@ -144,11 +144,11 @@ def test_a_leap_is_followed_over_a_long_way_if_the_others_bear_it_out_at_their_w
     assert (steady.wall_ms() == machine.now_ms) == is_followed
 
 
-# -- several, which hear each other
+# -- several nodes that exchange heartbeats
 
 
 class Cluster:
-    """Nodes whose clocks a test sets; every `pass_s` they hear all others that are up."""
+    """Nodes whose clocks the test controls. In `pass_s`, the running nodes exchange heartbeats once a second."""
 
     def __init__(self, *aheads_ms: int) -> None:
         self.machines = [Machine(ahead_ms) for ahead_ms in aheads_ms]
@@ -192,7 +192,7 @@ class Cluster:
 
     @property
     def aheads_ms(self) -> list[int]:
-        """How far each node's time is ahead of the right one.  They must agree."""
+        """How far each node's time is ahead of the true time. Asserts that the nodes agree."""
         right = Machine()
         right_ms = right.now_ms + round((self.machines[0].now_s - right.now_s) * 1000)
         aheads_ms = [node.wall_ms() - right_ms for node in self.up]
@@ -204,7 +204,7 @@ class Cluster:
 
 
 @pytest.mark.parametrize("wrong_ms", [2 * HOUR_MS, 600, -600, -50 * 365 * 24 * HOUR_MS])
-def test_one_clock_that_is_wrong_from_the_start_on_moves_nobody_nor_its_own_node(wrong_ms: int) -> None:
+def test_one_clock_that_is_wrong_from_the_start_affects_no_node(wrong_ms: int) -> None:
     """R4."""
     cluster = Cluster(wrong_ms, 0, 0)
     assert cluster.is_at(0)
@@ -215,7 +215,7 @@ def test_one_clock_that_is_wrong_from_the_start_on_moves_nobody_nor_its_own_node
 
 
 @pytest.mark.parametrize("aheads_ms", [(2 * HOUR_MS,) * 3, (2 * HOUR_MS, 2 * HOUR_MS, 0)])
-def test_clocks_of_a_majority_that_are_set_right_one_by_one_do_not_set_time_back(aheads_ms: tuple[int, ...]) -> None:
+def test_correcting_a_majority_of_clocks_one_by_one_does_not_set_time_back(aheads_ms: tuple[int, ...]) -> None:
     """R24."""
     cluster = Cluster(*aheads_ms)
     assert cluster.is_at(2 * HOUR_MS)
@@ -226,15 +226,15 @@ def test_clocks_of_a_majority_that_are_set_right_one_by_one_do_not_set_time_back
     assert 10_000 < caught_up_ms < 20_000, "a tenth of the time since most were right"
 
 
-def test_time_is_right_again_once_the_clocks_have_caught_up() -> None:
+def test_time_is_correct_again_once_the_clocks_have_caught_up() -> None:
     cluster = Cluster(60_000, 60_000, 60_000)
     cluster.set_right(0, 1, 2)
     cluster.pass_s(700)
     assert cluster.aheads_ms == [0, 0, 0]
 
 
-def test_clocks_that_are_set_right_while_all_nodes_are_down_do_not_set_time_back() -> None:
-    """R24: also if one of them had stopped long before."""
+def test_correcting_the_clocks_while_all_nodes_are_down_does_not_set_time_back() -> None:
+    """R24: this holds even if one node had stopped long before."""
     cluster = Cluster(*[HOUR_MS] * 3)
     cluster.stop(2)
     cluster.pass_s(600)
@@ -248,7 +248,7 @@ def test_clocks_that_are_set_right_while_all_nodes_are_down_do_not_set_time_back
     assert cluster.is_at(HOUR_MS)
 
 
-def test_clocks_that_are_set_ahead_again_are_followed_and_again_not_back() -> None:
+def test_a_second_forward_jump_is_followed_and_is_not_undone_either() -> None:
     cluster = Cluster(*[HOUR_MS] * 3)
     cluster.set_right(0, 1, 2)
     for machine in cluster.machines:
@@ -260,8 +260,8 @@ def test_clocks_that_are_set_ahead_again_are_followed_and_again_not_back() -> No
     assert cluster.is_at(3 * HOUR_MS)
 
 
-def test_a_node_that_was_ahead_alone_carries_nobody_along_when_it_meets_the_others() -> None:
-    """R4: it had nobody to ask; what it has shown was borne out by nobody."""
+def test_an_isolated_node_that_was_ahead_does_not_advance_the_others() -> None:
+    """R4: no other node has confirmed its time."""
     cluster = Cluster(2 * HOUR_MS, 0, 0)
     cluster.stop(1)
     cluster.stop(2)
@@ -273,8 +273,8 @@ def test_a_node_that_was_ahead_alone_carries_nobody_along_when_it_meets_the_othe
 
 
 @pytest.mark.parametrize("wrong_ms", [2 * HOUR_MS, 2000, -2000, -50 * 365 * 24 * HOUR_MS])
-def test_two_of_three_whose_clocks_differ_go_by_one_time_that_is_not_ahead(wrong_ms: int) -> None:
-    """R4: ahead of the third they would promise what stands in everybody's way until then."""
+def test_two_of_three_nodes_with_different_clocks_agree_on_a_time_that_is_not_ahead(wrong_ms: int) -> None:
+    """R4: if they were ahead of the third node, their promises would block it until that time."""
     cluster = Cluster(0, 0, 0)
     cluster.stop(2)
     cluster.pass_s(60)

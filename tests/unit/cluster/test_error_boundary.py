@@ -1,4 +1,4 @@
-"""What a client sends can fail its own request only; a node ends where its own state is in doubt (R10, R21, R45)."""
+"""An internal error fails only its own request, but stops the node if replica state may be corrupt (R10, R21, R45)."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ POISON = b"poison"
 
 
 class PlantedError(Exception):
-    """Nobody foresaw this one."""
+    """An unexpected exception that a test injects."""
 
 
 @pytest.fixture
 def world() -> World:
-    """Three nodes that survive defects, as outside of tests."""
+    """Three nodes that survive internal errors, as they do in production."""
     world = World(3)
     for host in world.hosts:
         host.node.rpcs.errors.on_internal_error = lambda defect: None
@@ -36,7 +36,7 @@ def world() -> World:
 
 @pytest.fixture
 def poisoned(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Let the change function raise for one content."""
+    """Make the change function raise for any value that contains `POISON`."""
     execute: Callable[[Any, Operation], Any] = change._execute
 
     def raising(key: Any, operation: Operation) -> Any:
@@ -48,7 +48,7 @@ def poisoned(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def failed_alone(world: World, call: Call, outcome: str = "not applied") -> None:
-    """Check how a request failed, and that every node goes on without a trace of it."""
+    """Check the request's failure code and outcome, and that all nodes keep working with nothing left in flight."""
     world.run(6.0)
     assert (call.code, call.outcome) == ("internal" if outcome == "not applied" else "outcome-unknown", outcome)
     world.invariants()
@@ -71,7 +71,7 @@ def test_a_change_function_that_raises_fails_its_operation(world: World, is_know
 
 
 @pytest.mark.usefixtures("poisoned")
-def test_operations_of_the_same_round_do_not_fail_with_it(world: World) -> None:
+def test_other_operations_in_the_same_round_still_succeed(world: World) -> None:
     first = world.put("k", b"0")
     calls = [world.put("k", POISON if index == 2 else b"%d" % index) for index in range(1, 5)]
     world.run(6.0)
@@ -80,8 +80,8 @@ def test_operations_of_the_same_round_do_not_fail_with_it(world: World) -> None:
     assert world.read("k") == b"4"
 
 
-def test_what_was_sent_before_is_unknown(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    """R21: never "not applied" once something has left."""
+def test_an_error_after_sending_gives_an_unknown_outcome(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    """R21: the outcome is never "not applied" once the write has been sent."""
 
     def raising(*arguments: Any) -> None:
         raise PlantedError("after the entry was sent to the others")
@@ -90,7 +90,9 @@ def test_what_was_sent_before_is_unknown(world: World, monkeypatch: pytest.Monke
     failed_alone(world, world.write("k", b"v", w=2), "unknown")
 
 
-def test_a_reply_that_raises_fails_the_request_that_waits_for_it(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_error_while_handling_a_reply_fails_the_waiting_request(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def raising(*arguments: Any) -> None:
         raise PlantedError("when all replicas had answered")
 
@@ -98,7 +100,7 @@ def test_a_reply_that_raises_fails_the_request_that_waits_for_it(world: World, m
     failed_alone(world, world.request(0, m.Explain, name_of("k")))
 
 
-def test_a_forwarded_request_fails_at_the_node_that_works_on_it(poisoned: None) -> None:
+def test_an_error_in_a_forwarded_request_fails_only_that_request(poisoned: None) -> None:
     world = World(4)
     for host in world.hosts:
         host.node.rpcs.errors.on_internal_error = lambda defect: None
@@ -107,7 +109,7 @@ def test_a_forwarded_request_fails_at_the_node_that_works_on_it(poisoned: None) 
 
 
 @pytest.mark.usefixtures("poisoned")
-def test_a_defect_is_logged_once_with_its_traceback(world: World, caplog: pytest.LogCaptureFixture) -> None:
+def test_an_internal_error_is_logged_once_with_its_traceback(world: World, caplog: pytest.LogCaptureFixture) -> None:
     with caplog.at_level(logging.ERROR):
         for _ in range(5):
             world.put("k", POISON)
@@ -120,10 +122,10 @@ def test_a_defect_is_logged_once_with_its_traceback(world: World, caplog: pytest
 @pytest.mark.parametrize(
     "error", [InvariantViolation("two records"), DamagedRow("a row"), AssertionError(), PlantedError("half changed")]
 )
-def test_a_node_does_not_survive_doubt_of_its_own_copies(
+def test_an_error_in_replica_state_stops_the_node(
     world: World, monkeypatch: pytest.MonkeyPatch, error: Exception
 ) -> None:
-    """R10, R45-R47: the same request, but it is this node's register that fails."""
+    """R10, R45-R47: the request is the same, but the exception comes from the local register."""
 
     def raising(*arguments: Any) -> None:
         raise error

@@ -1,8 +1,9 @@
-"""Whole nodes at work are sent well-formed messages with extreme values, and live; also when they start again.
+"""Busy nodes survive well-formed messages with extreme field values, and can restart afterwards.
 
-Whatever a client sends, it gets an answer or loses its link, and others are served as before.  A node that lies can
-ruin values, since consensus here is not Byzantine, but the worst that it does to a process is to end a link.  There is
-one exception, on purpose: who is shown two records of one ballot knows that consensus is broken, and stops.
+Whatever a client sends, it gets a reply or loses its connection, and other clients are served as before. A faulty node
+can corrupt values, because the consensus protocol is not Byzantine fault tolerant, but at worst it makes another node
+close the link. There is one deliberate exception: a node that sees two records with the same ballot knows that
+consensus is broken, and stops.
 """
 
 from __future__ import annotations
@@ -28,12 +29,12 @@ MERGING = {"counter": (m.ADD, b"\x015"), "set": (m.ADD, b'\x01["a"]'), "siblings
 
 @pytest.fixture(autouse=True)
 def same_operation_ids(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A seed gives the same run, whichever tests came before."""
+    """Make each seed give the same run, regardless of the tests that ran before."""
     monkeypatch.setattr("world._sequences", itertools.count(1))
 
 
 class Fuzzed(World):
-    """Four nodes, so that some requests are forwarded, and honest work of every sort for them."""
+    """Four nodes, so that some requests are forwarded, with a workload of valid requests of every type."""
 
     def __init__(self, seed: int) -> None:
         self.fuzzer, self.is_hostile = Fuzzer(seed), False
@@ -41,7 +42,7 @@ class Fuzzed(World):
         start_anti_entropy(self)
 
     def attack(self) -> None:
-        """Mix work with invented messages, and with absences that leave something to repair."""
+        """Mix the valid workload with generated messages, and with partitions that leave replicas to repair."""
         self.is_hostile = True
         for step in range(STEPS):
             if step % 50 == 10:
@@ -100,7 +101,7 @@ class Fuzzed(World):
 
 
 class HostileClients(Fuzzed):
-    """Nodes are honest, so no link between them may end."""
+    """Fuzzes client requests. The nodes behave correctly, so no link between them may close."""
 
     def request(self, index: int, kind: type[m.Message], *fields: Any) -> Call:
         request = kind(1, *fields)
@@ -114,18 +115,18 @@ class HostileClients(Fuzzed):
 
     def _send(self, index: int, request: Any) -> None:
         if type(request) is m.ChangeMembership:
-            request.options |= m.CHANGE_DRY_RUN  # to take a node out is no attack
+            request.options |= m.CHANGE_DRY_RUN  # removing a node is a valid request, and would spoil the test
         self.hosts[index].node.on_batch(Call(request.number), [request])
 
 
 class HostileNodes(Fuzzed):
-    """Messages are spoilt on their way, so false answers meet rounds that wait for them."""
+    """Mutates messages between nodes in transit, so that wrong replies reach the rounds that wait for them."""
 
     ended = 0
 
     def _start(self, *arguments: Any) -> Any:
         host = super()._start(*arguments)
-        host.node.rpcs.errors.on_internal_error = lambda defect: None  # a request may fail of a ruined value
+        host.node.rpcs.errors.on_internal_error = lambda defect: None  # a corrupted value may fail a request
         return host
 
     def post(self, source: int, target: int, message: Any) -> bool:
@@ -155,7 +156,7 @@ class HostileNodes(Fuzzed):
 
 @pytest.mark.sampled(5)
 @pytest.mark.parametrize("seed", SEEDS)
-def test_no_request_of_a_client_harms_a_node_or_a_link_between_nodes(seed: int) -> None:
+def test_no_client_request_harms_a_node_or_a_link_between_nodes(seed: int) -> None:
     world = HostileClients(seed)
     world.attack()
     for key in "abcdef":
@@ -167,7 +168,7 @@ def test_no_request_of_a_client_harms_a_node_or_a_link_between_nodes(seed: int) 
 
 @pytest.mark.sampled(5)
 @pytest.mark.parametrize("seed", SEEDS)
-def test_no_message_of_a_node_stops_another(seed: int) -> None:
+def test_no_message_from_a_node_stops_another_node(seed: int) -> None:
     world = HostileNodes(seed)
     world.attack()
     assert world.ended, "else nothing was malformed"

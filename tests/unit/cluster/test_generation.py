@@ -1,4 +1,4 @@
-"""The age of a data directory: when it grows, and that nobody is told of one that is not durable (R1, R44)."""
+"""The generation of a data directory: when it grows, and that it is reported only once it is durable (R1, R44)."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from kvnode.storage.memory import MemoryDisk, MemoryEngine
 
 
 class House:
-    """One directory's age over a disk that writes when told to."""
+    """A directory generation on an in-memory disk whose writes complete when the test runs them."""
 
     def __init__(self) -> None:
         self.soon: deque[Callable[[], object]] = deque()
@@ -43,7 +43,7 @@ class House:
         self.turn()
 
 
-def test_the_first_row_after_a_quiet_time_carries_the_next_age_in_its_own_group() -> None:
+def test_the_first_row_after_an_idle_period_shares_a_sync_with_the_next_generation() -> None:
     house = House()
     house.put()
     house.turn()
@@ -56,7 +56,7 @@ def test_the_first_row_after_a_quiet_time_carries_the_next_age_in_its_own_group(
     assert house.told == [1, 2]
 
 
-def test_an_age_that_is_not_durable_is_told_to_nobody_and_counts_for_nothing() -> None:
+def test_a_generation_is_not_reported_before_it_is_durable() -> None:
     house = House()
     house.put()
     assert (house.told, house.age.durable) == ([], 0)
@@ -65,7 +65,7 @@ def test_an_age_that_is_not_durable_is_told_to_nobody_and_counts_for_nothing() -
     assert house.age.found == 0
 
 
-def test_what_was_told_is_found_after_any_crash() -> None:
+def test_a_reported_generation_survives_a_crash() -> None:
     house = House()
     for _ in range(5):
         house.put()
@@ -78,7 +78,7 @@ def test_what_was_told_is_found_after_any_crash() -> None:
         assert house.age.found >= max(told)
 
 
-def test_while_rows_keep_coming_the_age_grows_once_a_period() -> None:
+def test_under_continuous_writes_the_generation_grows_once_per_period() -> None:
     house = House()
     for _ in range(100):
         house.put()
@@ -86,7 +86,7 @@ def test_while_rows_keep_coming_the_age_grows_once_a_period() -> None:
     assert 10 <= len(house.told) <= 11
 
 
-def test_every_row_is_followed_by_a_new_age_within_a_period() -> None:
+def test_every_row_is_followed_by_a_new_generation_within_a_period() -> None:
     house = House()
     house.put()
     house.turn()
@@ -97,7 +97,7 @@ def test_every_row_is_followed_by_a_new_age_within_a_period() -> None:
     assert house.told == [1, 2]
 
 
-def test_a_node_that_is_not_written_to_writes_nothing() -> None:
+def test_an_idle_node_writes_no_generations() -> None:
     house = House()
     house.put()
     house.turn()
@@ -107,8 +107,8 @@ def test_a_node_that_is_not_written_to_writes_nothing() -> None:
     assert house.engine.syncs == 1
 
 
-def test_a_clock_that_goes_back_does_not_hold_the_age_still() -> None:
-    """R1: it counts changes, not time."""
+def test_the_generation_keeps_growing_when_the_clock_goes_back() -> None:
+    """R1: the generation counts changes, not time."""
     house = House()
     house.clock.offset_ms = 3_600_000
     house.put()

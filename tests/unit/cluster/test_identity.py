@@ -1,4 +1,4 @@
-"""Who may join: clones, emptied directories, old backups, strangers, and new directories (R1, R44)."""
+"""Handshake checks for clones, wiped directories, old backups, non-members and new directories (R1, R44)."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from kvnode.storage.memory import MemoryDisk, MemoryEngine
 
 
 class House:
-    """One node's membership over a disk that writes when told to."""
+    """One node's `Identities` on an in-memory disk whose writes complete when the test runs them."""
 
     def __init__(self, nodes: int = 3, *, is_new: bool = False) -> None:
         self.config = local(nodes)
@@ -46,8 +46,8 @@ class House:
         return told
 
 
-def test_a_second_meeting_waits_for_the_disk_of_the_first() -> None:
-    """R1: both handshakes of a pair may be under way; neither WELCOME leaves before the binding is on disk."""
+def test_a_second_handshake_waits_until_the_first_binding_is_durable() -> None:
+    """R1: both handshakes of a pair may be in progress, and neither WELCOME is sent before the binding is on disk."""
     house = House()
     stats = house.stats()
     assert house.members.check_handshake(stats) is None
@@ -111,10 +111,10 @@ NEXT = {"incarnation": 6, "process": 10}
     ],
     ids=repr,
 )
-def test_a_directory_that_is_younger_than_what_was_heard_of_it_is_refused(
+def test_a_directory_with_a_lower_generation_than_reported_is_rejected(
     changes: dict[str, int], is_refused: bool
 ) -> None:
-    """R1, R44: a backup of the present incarnation, or a machine that went back to a snapshot of itself."""
+    """R1, R44: it is a backup of the current incarnation, or its machine was rolled back to a snapshot."""
     house = House()
     house.bound(house.stats())
     house.members.on_generation("n2", 9, 8)
@@ -127,11 +127,11 @@ def test_a_directory_that_is_younger_than_what_was_heard_of_it_is_refused(
             assert refusal[0] == "identity"
             assert "but 'n1' has heard from it at age 8" in refusal[1]
         house.engine.crash()
-        house.start()  # what was heard is remembered
+        house.start()  # the reported generation survives a restart
 
 
-def test_the_ages_of_all_nodes_are_written_down_together() -> None:
-    """A sync for each would be as many in a second as there are pairs of nodes."""
+def test_the_generations_of_all_nodes_are_written_in_one_batch() -> None:
+    """One sync for each report would cost as many syncs per second as there are pairs of nodes."""
     house = House(33)
     for number in range(2, 34):
         house.bound(house.stats(f"n{number}"))
@@ -145,8 +145,8 @@ def test_the_ages_of_all_nodes_are_written_down_together() -> None:
     assert house.engine.syncs == syncs + 2
 
 
-def test_an_answer_that_was_overtaken_by_a_later_age_of_the_same_process_is_not_refused() -> None:
-    """Its WELCOME and what it tells come over two links."""
+def test_a_welcome_overtaken_by_a_later_generation_of_the_same_process_is_accepted() -> None:
+    """The WELCOME and the generation reports arrive over different links."""
     house = House()
     house.bound(house.stats())
     house.members.on_generation("n2", 9, 8)
@@ -154,7 +154,7 @@ def test_an_answer_that_was_overtaken_by_a_later_age_of_the_same_process_is_not_
     assert house.members.check_handshake(house.stats(age=7, found=0, **NEXT), "n2") is not None
 
 
-def test_what_an_earlier_process_told_late_is_not_held_against_the_present_one() -> None:
+def test_a_late_report_from_an_earlier_process_is_ignored() -> None:
     house = House()
     house.bound(house.stats())
     house.bound(house.stats(found=4, **NEXT))
@@ -162,8 +162,8 @@ def test_what_an_earlier_process_told_late_is_not_held_against_the_present_one()
     assert house.members.check_handshake(house.stats(found=4, age=4, **NEXT)) is None
 
 
-def test_a_directory_that_was_never_heard_of_may_have_any_age() -> None:
-    """Also at a node that has lost what it remembered, or was put back itself."""
+def test_an_unknown_directory_may_have_any_generation() -> None:
+    """This also applies at a node that has lost its records or was itself restored."""
     house = House()
     house.members.on_generation("n2", 9, 8)
     assert house.members.check_handshake(house.stats(found=0, age=0)) is None
@@ -177,7 +177,9 @@ def test_a_directory_that_was_never_heard_of_may_have_any_age() -> None:
         ({"placing": 1}, "different cluster files"),
     ],
 )
-def test_strangers_are_refused_and_bind_nothing(changes: dict[str, Any], expected: str) -> None:
+def test_a_node_with_the_wrong_cluster_name_or_configuration_is_rejected(
+    changes: dict[str, Any], expected: str
+) -> None:
     house = House()
     refusal = house.members.check_handshake(house.stats(**changes))
     assert refusal is not None
@@ -185,8 +187,8 @@ def test_strangers_are_refused_and_bind_nothing(changes: dict[str, Any], expecte
     assert expected in refusal[1]
 
 
-def test_who_is_no_member_is_turned_away_for_now_and_remembered() -> None:
-    """R44: somebody may let it in."""
+def test_a_non_member_is_rejected_and_remembered_as_a_candidate() -> None:
+    """R44: an operator may admit it."""
     house = House()
     refusal = house.members.check_handshake(house.stats("n2") | {"name": "n9", "node_id": 900})
     assert refusal is not None
@@ -197,14 +199,14 @@ def test_who_is_no_member_is_turned_away_for_now_and_remembered() -> None:
     assert not house.members.candidates(), "it has not asked for long"
 
 
-def test_the_answer_to_a_dial_must_come_from_the_node_that_was_dialled() -> None:
+def test_a_welcome_must_come_from_the_node_that_was_dialled() -> None:
     house = House()
     assert house.members.check_handshake(house.stats("n2"), "n2") is None
     assert house.members.check_handshake(house.stats("n2"), "n3") is not None
 
 
 @pytest.mark.parametrize(("nodes", "needed"), [(1, 0), (2, 1), (3, 2), (4, 2), (5, 3), (7, 4)])
-def test_a_new_directory_serves_once_more_than_half_of_the_others_know_it(nodes: int, needed: int) -> None:
+def test_a_new_directory_serves_once_more_than_half_of_the_others_have_bound_it(nodes: int, needed: int) -> None:
     house = House(nodes, is_new=True)
     for number in range(needed):
         assert not house.members.may_serve
@@ -213,8 +215,8 @@ def test_a_new_directory_serves_once_more_than_half_of_the_others_know_it(nodes:
     assert house.members.may_serve
 
 
-def test_a_known_directory_serves_once_nobody_who_can_be_reached_has_refused_it() -> None:
-    """R1: its directory may be a backup, and any of the others may know."""
+def test_an_existing_directory_serves_once_all_reachable_nodes_have_accepted_it() -> None:
+    """R1: the directory may be a backup, and any other node may be able to detect that."""
     members = House(4).members
     members.on_bound_by("n2")
     members.on_unreachable("n3")
@@ -223,23 +225,25 @@ def test_a_known_directory_serves_once_nobody_who_can_be_reached_has_refused_it(
     assert members.may_serve
 
 
-def test_a_known_directory_does_not_wait_for_ever_for_who_does_not_answer() -> None:
+def test_an_existing_directory_does_not_wait_indefinitely_for_a_silent_node() -> None:
     members = House(3).members
     members.on_bound_by("n2")
     members.stop_waiting()
     assert members.may_serve
 
 
-def test_a_node_of_an_earlier_version_is_judged_by_what_it_compares_itself() -> None:
-    """A cluster is upgraded node by node: such a node shows no digest of placements, and looks at "ring" only."""
+def test_a_node_of_an_older_version_is_checked_with_the_legacy_digest() -> None:
+    """In a rolling upgrade, an older node sends no placement digest and compares only the "ring" field."""
     house = House()
     before = {name: fact for name, fact in house.stats().items() if name != "placing"}
     assert house.members.check_handshake(before) is None
     assert house.members.check_handshake({**before, "ring": 1}) is not None
 
 
-def test_a_directory_that_was_replaced_must_not_come_back_under_its_name() -> None:
-    """R44: its ring still has it, so it would take eventual writes that nobody else gets."""
+def test_a_replaced_directory_cannot_rejoin_under_its_name() -> None:
+    """R44: it is still a member of its own outdated ring, so it would accept eventual writes that no
+    other node gets.
+    """
     house = House()
     view = house.members._view
     view.adopt(view.membership._replace(number=3, former=(200,)))

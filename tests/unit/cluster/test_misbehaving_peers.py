@@ -1,6 +1,6 @@
-"""What another node sends is checked before it is believed: the worst that a malformed message does is to end its link.
+"""Messages from other nodes are validated: at worst, a malformed message closes its link.
 
-A node that crashes instead, or keeps a row at which it crashes later, could be stopped for good by one message.
+If a node crashed instead, or stored a row that crashes it later, one message could take it down permanently.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ NO_ROW_KEYS = {
 
 
 def about(key: bytes) -> list[m.Message]:
-    """Return every message of one replica to another that names a key."""
+    """Return one message of each replica-to-replica type that names `key`."""
     return [
         m.Prepare(1, EPOCH, key, BALLOT),
         m.Accept(1, EPOCH, key, BALLOT, BODY, b"", b"", FOLLOWING, b""),
@@ -53,7 +53,7 @@ def about(key: bytes) -> list[m.Message]:
 
 
 def send(world: World, message: m.Message, *, target: int = 0, source: int = 1) -> bool:
-    """Let node `target` take a message; False if that ends the link."""
+    """Deliver a message to node `target`. Return False if the node closes the link."""
     try:
         world.hosts[target].node.on_batch(WorldLink(world, target, source), [message])
     except m.MessageError:
@@ -62,7 +62,7 @@ def send(world: World, message: m.Message, *, target: int = 0, source: int = 1) 
 
 
 @pytest.mark.parametrize("key", NO_ROW_KEYS.values(), ids=NO_ROW_KEYS)
-def test_a_key_that_can_have_no_row_gets_none(key: bytes) -> None:
+def test_an_invalid_row_key_is_never_stored(key: bytes) -> None:
     world = World(3)
     start_anti_entropy(world)
     before = set(world.hosts[0].engine.disk.rows)
@@ -78,8 +78,8 @@ def test_a_key_that_can_have_no_row_gets_none(key: bytes) -> None:
 
 
 @pytest.mark.parametrize("short", [b"\1", b"\xff" * 78])
-def test_a_part_of_the_wrong_size_reaches_no_row(short: bytes) -> None:
-    """Its row would pass for damaged (R46), or stop every round of the key."""
+def test_a_field_of_the_wrong_size_is_never_stored(short: bytes) -> None:
+    """The row would be reported as damaged (R46), or would break every round on the key."""
     world = World(3)
     key, v = world.row_key("k"), (BALLOT, BODY)
     for message in [
@@ -92,7 +92,7 @@ def test_a_part_of_the_wrong_size_reaches_no_row(short: bytes) -> None:
         m.Hints(1, EPOCH, [key, *v, short, b""]),
         m.Records(1, EPOCH, [key, *v, short, b""]),
         m.Entry(1, EPOCH, key, b"\1"),
-        m.Entry(1, EPOCH, key, b"\3" + ENTRY[1:]),  # it merges, says the flag, but a plain value does not
+        m.Entry(1, EPOCH, key, b"\3" + ENTRY[1:]),  # the CRDT flag on a plain value
     ]:
         assert not send(world, message), message
     world.run()
@@ -100,8 +100,8 @@ def test_a_part_of_the_wrong_size_reaches_no_row(short: bytes) -> None:
 
 
 @pytest.mark.parametrize("short", [b"\1", b"\xff" * 28, b"\xff" * 29])
-def test_a_malformed_answer_ends_its_link_and_no_node(short: bytes) -> None:
-    """The third replica is held back, so each malformed answer meets a round that waits for it."""
+def test_a_malformed_reply_closes_its_link_and_stops_no_node(short: bytes) -> None:
+    """The third replica is delayed, so each malformed reply reaches a round that is waiting for it."""
     world = World(3)
     a, b, c = world.owners("k")
     ended: set[int] = set()
@@ -136,7 +136,7 @@ def test_a_malformed_answer_ends_its_link_and_no_node(short: bytes) -> None:
         m.TreeKeys(1, EPOCH, 3, -1, 6, 1, 0, "", b"\0\0", b""),
     ],
 )
-def test_questions_about_trees_that_cannot_be_harm_nobody(message: m.Message) -> None:
+def test_invalid_merkle_tree_requests_do_no_harm(message: m.Message) -> None:
     world = World(3)
     start_anti_entropy(world)
     send(world, message)
@@ -146,8 +146,8 @@ def test_questions_about_trees_that_cannot_be_harm_nobody(message: m.Message) ->
 
 @pytest.mark.parametrize("at", [0, 1, 2, 3])
 @pytest.mark.parametrize("answer", [(-5, b"\0\0"), (1 << 62, b"\0\0"), (12, b"\xff\xff"), (12, b"\0")])
-def test_a_malformed_answer_ends_a_comparison_and_not_all_of_them(answer: tuple[int, bytes], at: int) -> None:
-    """Of one comparison the answer number `at` is malformed; the next comparison is as good as any."""
+def test_a_malformed_reply_ends_only_one_anti_entropy_session(answer: tuple[int, bytes], at: int) -> None:
+    """In one session the replies from number `at` on are malformed; the next session works normally."""
     world = World(3)
     start_anti_entropy(world)
     for host in world.hosts:

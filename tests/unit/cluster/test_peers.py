@@ -1,4 +1,4 @@
-"""What a node makes of heartbeats: load, epochs, what STATUS shows of every other node."""
+"""How a node uses heartbeat replies: load, epochs, and the STATUS fields for other nodes."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ LATE = Load(40, 50_000, 0)
 
 
 class Measured:
-    """What is measured of every link."""
+    """Fixed link measurements; node 2 has none yet."""
 
     def offset_ms(self, index: int) -> tuple[int, int] | None:
         return None if index == 2 else (-3, 0)
@@ -36,7 +36,7 @@ def peers_of_one() -> Peers:
     return Peers(View(config, 0), config.limits, Statistics(clock), age, Measured())
 
 
-def test_a_node_that_is_far_busier_than_the_rest_is_noted_until_it_is_not() -> None:
+def test_a_node_is_marked_busy_while_its_load_is_far_above_the_rest() -> None:
     one = peers_of_one()
     one.on_heartbeat_reply(1, 1, QUIET)
     one.on_heartbeat_reply(2, 1, LATE)
@@ -45,7 +45,7 @@ def test_a_node_that_is_far_busier_than_the_rest_is_noted_until_it_is_not() -> N
     assert one.busy == 0
 
 
-def test_what_a_node_told_does_not_outlive_its_link() -> None:
+def test_a_reported_load_is_discarded_when_the_link_is_lost() -> None:
     one = peers_of_one()
     one.on_heartbeat_reply(1, 1, QUIET)
     one.on_heartbeat_reply(2, 1, LATE)
@@ -56,14 +56,14 @@ def test_what_a_node_told_does_not_outlive_its_link() -> None:
 
 
 @pytest.mark.parametrize("load", [Load(-1, 50_000, 0), Load(0, -1, 0), Load(0, 1 << 62, 0)])
-def test_an_impossible_load_is_not_believed(load: Load) -> None:
+def test_an_impossible_load_is_ignored(load: Load) -> None:
     one = peers_of_one()
     one.on_heartbeat_reply(1, 1, QUIET)
     one.on_heartbeat_reply(2, 1, load)
     assert one.busy == 0
 
 
-def test_the_loop_counts_as_late_by_how_late_sweeps_are_but_a_pause_is_no_load() -> None:
+def test_loop_lag_is_measured_from_late_ticks_and_a_pause_is_capped() -> None:
     one = peers_of_one()
     now_s = 0.0
     for _ in range(200):
@@ -75,7 +75,7 @@ def test_the_loop_counts_as_late_by_how_late_sweeps_are_but_a_pause_is_no_load()
     assert one.load().loop_us < 100_000
 
 
-def test_status_shows_what_is_known_of_every_other_node() -> None:
+def test_status_reports_the_link_state_of_every_other_node() -> None:
     one = peers_of_one()
     one.detector.record_heartbeat(1, 10.0)
     one.on_heartbeat_reply(1, 1, Load(7, 1500, 2250))
@@ -116,8 +116,8 @@ def asked_by(world: World, home: int) -> list[int]:
     return asked
 
 
-def test_a_strong_read_asks_a_busy_replica_only_if_the_others_do_not_settle_it() -> None:
-    """The order changes, never how many answers a read needs (R20)."""
+def test_a_strong_read_queries_a_busy_replica_only_if_the_others_do_not_suffice() -> None:
+    """Load changes the order of the replicas, never the number of replies that a read needs (R20)."""
     world, a, b, c = trio()
     put(world, b"v", a)
     settle(world)

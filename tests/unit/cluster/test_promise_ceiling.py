@@ -1,4 +1,4 @@
-"""The durable ceiling: a promise below it needs no sync, and none is forgotten (R11)."""
+"""The promise ceiling: a promise below it needs no sync, and still survives a restart (R11)."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from kvnode.core.model.hlc import timestamp_to_ms
 from kvnode.core.model.version import ballot_greatest_at
 
 
-def test_every_promise_counts_as_the_ceiling_after_a_restart() -> None:
+def test_after_a_restart_every_key_has_promised_the_ceiling() -> None:
     """R11."""
     world, a, b, _ = trio()
     put(world, b"v", a)
@@ -35,7 +35,7 @@ def test_the_stored_ceiling_never_falls() -> None:
             last = stored
 
 
-def test_nothing_is_covered_before_the_ceiling_is_on_disk() -> None:
+def test_no_ballot_is_covered_before_the_ceiling_is_durable() -> None:
     """R11."""
     world, a, _, _ = trio()
     ceilings = world.hosts[a].node.ceiling
@@ -49,8 +49,8 @@ def test_nothing_is_covered_before_the_ceiling_is_on_disk() -> None:
     assert ceilings.covers(ballot)
 
 
-def test_a_follower_promises_without_a_sync_after_one_that_needed_it() -> None:
-    """R11: the first prepare above the ceiling takes a new ceiling into its group."""
+def test_an_acceptor_rarely_needs_a_sync_for_a_promise() -> None:
+    """R11: the first Prepare above the ceiling raises the ceiling in the same group commit."""
     world, a, b, _ = trio()
     world.run(5.0)
     syncs = world.hosts[b].engine.syncs
@@ -60,8 +60,8 @@ def test_a_follower_promises_without_a_sync_after_one_that_needed_it() -> None:
     assert world.hosts[b].engine.syncs - syncs <= 20 + 4, "one for each accept, and now and then one for a promise"
 
 
-def test_a_clock_that_is_far_ahead_raises_no_ceiling_by_what_others_ask() -> None:
-    """R11, R4: after a restart every key would have promised ballots of years to come."""
+def test_a_local_clock_far_ahead_does_not_raise_the_ceiling() -> None:
+    """R11, R4: otherwise, after a restart, every key would have promised ballots far in the future."""
     world, a, b, _ = trio()
     world.set_clock(b, 3_600_000)
     world.run(2.0)

@@ -1,4 +1,4 @@
-"""The budget on a node's clock: it hears of the latency of the last moments, not of all time."""
+"""The repair budget adapts to recent client latency, not to the latency since startup."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ def _answer(statistics: Statistics, clock: ManualClock, count: int, latency_s: f
         statistics.on_reply("strong put", clock.now_s - latency_s)
 
 
-def test_recent_latencies_are_those_since_the_last_look() -> None:
+def test_recent_latencies_cover_only_the_time_since_the_last_call() -> None:
     clock = ManualClock(0.0)
     statistics = Statistics(clock)
     _answer(statistics, clock, 800, 0.001)
@@ -32,7 +32,7 @@ def test_recent_latencies_are_those_since_the_last_look() -> None:
     assert (round(p99_ms, 6), samples) == (4.0, 100)
 
 
-def test_repair_slows_while_clients_wait_longer_and_recovers() -> None:
+def test_repair_slows_down_while_client_latency_is_high() -> None:
     clock = ManualClock(0.0)
     statistics = Statistics(clock)
     pace = RepairBudget(Limits(), clock, statistics)
@@ -48,8 +48,10 @@ def test_repair_slows_while_clients_wait_longer_and_recovers() -> None:
     assert pace.wait_s() > 1
 
 
-def test_few_clients_are_observed_for_longer_and_many_sooner() -> None:
-    """Every eighth request is timed; an observation ends once there are twenty, after a quarter of a second to one."""
+def test_latency_is_evaluated_sooner_when_there_are_more_requests() -> None:
+    """Every eighth request is timed. An observation ends at twenty samples, after between a quarter of a second and one
+    second.
+    """
     clock = ManualClock(0.0)
     statistics = Statistics(clock)
     pace = RepairBudget(Limits(), clock, statistics)
@@ -65,7 +67,7 @@ def test_few_clients_are_observed_for_longer_and_many_sooner() -> None:
     assert pace.stats()["allowed"] > 0.25, "nobody is there to be hurt"
 
 
-def test_what_can_wait_is_slow_while_hints_come_in() -> None:
+def test_background_work_slows_down_while_hints_arrive() -> None:
     clock = ManualClock(0.0)
     pace = RepairBudget(Limits(), clock, Statistics(clock))
     assert pace.slowness == 1.0

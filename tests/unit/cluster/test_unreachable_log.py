@@ -1,4 +1,4 @@
-"""Whom a node cannot reach is said in the log: for whom it waits, where, since when, and why."""
+"""A node logs which nodes it cannot reach, with their addresses, the duration and the last error."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def sweep(away: dict[int, Unreachable], *, until_s: int, begin_s: int = 100, ser
         absences.tick(float(now_s), serves=serves)
 
 
-def test_a_node_that_waits_says_for_whom_and_why(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_starting_node_logs_which_nodes_it_waits_for_and_why(caplog: pytest.LogCaptureFixture) -> None:
     sweep({0: REFUSED, 2: ("db3:7401", 100.0, "")}, until_s=100 + int(FIRST_S) + 1)
     assert caplog.messages == [
         "this node does not serve yet; it waits for: n1 at db1:7401 for 3 s (connection refused);"
@@ -32,20 +32,20 @@ def test_a_node_that_waits_says_for_whom_and_why(caplog: pytest.LogCaptureFixtur
     ]
 
 
-def test_a_node_that_serves_says_whom_it_cannot_reach(caplog: pytest.LogCaptureFixture) -> None:
-    """Never itself."""
+def test_a_serving_node_logs_the_nodes_that_it_cannot_reach(caplog: pytest.LogCaptureFixture) -> None:
+    """It never lists itself."""
     sweep({1: REFUSED, 2: ("db3:7401", 90.0, "no answer")}, until_s=101, serves=True)
     assert caplog.messages == ["cannot reach: n3 at db3:7401 for 10 s (no answer)"]
 
 
-def test_of_many_nodes_some_are_named_and_the_others_counted(caplog: pytest.LogCaptureFixture) -> None:
+def test_only_eight_unreachable_nodes_are_named_and_the_rest_are_counted(caplog: pytest.LogCaptureFixture) -> None:
     UnreachableLog(View(local(33), 0), lambda _: REFUSED).tick(110.0, serves=True)
     (said,) = caplog.messages
     assert said.count("connection refused") == 8
     assert said.endswith("; and 24 more")
 
 
-def test_it_is_said_less_and_less_often_but_for_as_long_as_it_lasts(caplog: pytest.LogCaptureFixture) -> None:
+def test_the_warning_repeats_at_growing_intervals(caplog: pytest.LogCaptureFixture) -> None:
     sweep({0: REFUSED}, until_s=100 + 3600)
     assert 8 < len(caplog.messages) < 16
     caplog.clear()
@@ -53,6 +53,6 @@ def test_it_is_said_less_and_less_often_but_for_as_long_as_it_lasts(caplog: pyte
     assert caplog.messages
 
 
-def test_a_short_absence_is_not_worth_a_word(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_short_outage_is_not_logged(caplog: pytest.LogCaptureFixture) -> None:
     sweep({0: REFUSED}, until_s=100 + int(FIRST_S))
     assert caplog.messages == []

@@ -1,4 +1,4 @@
-"""What a node tells clients about the cluster."""
+"""The routing table that a node sends to clients."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from kvnode.cluster.view import View, table_for_clients
 from kvnode.config import local
 
 
-def test_the_table_for_clients_holds_the_owners_and_stays_small_in_a_large_cluster() -> None:
-    """Each client gets it from each node: with all nodes in every list it would be 800 KB here."""
+def test_the_routing_table_lists_the_replicas_and_stays_small_in_a_large_cluster() -> None:
+    """Each client gets the table from each node. With all nodes in every preference list it would be 800 KB here."""
     config = replace(local(160), partitions=4096)
     view = View(config, 0)
     table = table_for_clients(config, view)

@@ -1,4 +1,4 @@
-"""Admission: every field out of its bounds is refused before anything is sent; forwarding is one hop (R66)."""
+"""Admission: an invalid field is rejected before anything is sent, and a request is forwarded at most once (R66)."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ SMALL = Limits(value_bytes_max=KIB)
 
 
 def spied() -> tuple[World, list[Any]]:
-    """Return a world, and what is sent between its nodes from now on."""
+    """Return a world, and a list that records all further messages between its nodes."""
     world = World(3, limits=SMALL)
     return world, watch(world, *m.BETWEEN_NODES)
 
@@ -49,7 +49,7 @@ def refused(call: Call, world: World, sent: list[int]) -> None:
     ],
 )
 @pytest.mark.parametrize("kind", ["get", "put", "write", "stamp", "explain"])
-def test_a_bad_name_is_refused(kind: str, name: bytes) -> None:
+def test_an_invalid_name_is_rejected(kind: str, name: bytes) -> None:
     world, sent = spied()
     now = world.now_ms()
     request: tuple[Any, ...] = {
@@ -69,7 +69,7 @@ def test_a_bad_name_is_refused(kind: str, name: bytes) -> None:
 @pytest.mark.parametrize(
     ("r", "timeout_ms"), [(-1, 1000), (4, 1000), (1 << 40, 1000), (1, 0), (1, -5), (1, 3_600_001), (1, 1 << 62)]
 )
-def test_a_get_out_of_bounds_is_refused(strong: int, r: int, timeout_ms: int) -> None:
+def test_a_get_with_an_invalid_field_is_rejected(strong: int, r: int, timeout_ms: int) -> None:
     world, sent = spied()
     refused(world.request(world.owners("k")[0], m.Get, NAME, strong, r, timeout_ms, 0), world, sent)
 
@@ -81,7 +81,7 @@ GOOD: dict[str, Any] = {
 
 
 def mutated(world: World, **fields: Any) -> Call:
-    """Send a mutation that is good but for these fields; "issued" counts from now, "deadline" from there."""
+    """Send a valid mutation with `fields` overridden. "issued" is relative to now, and "deadline" to "issued"."""
     mutation = GOOD | fields
     mutation["issued"] += world.now_ms()
     mutation["deadline"] += mutation["issued"]
@@ -105,14 +105,16 @@ def mutated(world: World, **fields: Any) -> Call:
         *[("ttl", -1), ("ttl", TTL_MS_MAX + 1), ("ttl", 1 << 62), ("w", -1), ("w", 4)],
     ],
 )
-def test_a_mutation_out_of_bounds_is_refused(field: str, value: Any) -> None:
+def test_a_mutation_with_an_invalid_field_is_rejected(field: str, value: Any) -> None:
     world, sent = spied()
     refused(mutated(world, **{field: value}), world, sent)
 
 
 @pytest.mark.parametrize(("ahead_ms", "code"), [(0, ""), (3_600_000, ""), (3_600_001, "clock-skew")])
-def test_a_mutation_of_another_time_is_no_fault_of_its_client(ahead_ms: int, code: str) -> None:
-    """R4: it has the time from another node, and one of the two clocks is wrong; the client asks elsewhere."""
+def test_a_mutation_issued_far_in_the_future_fails_with_clock_skew(ahead_ms: int, code: str) -> None:
+    """R4: the client got its time from another node, so one of the two nodes' clocks is wrong; the client retries
+    elsewhere.
+    """
     world, _ = spied()
     call = mutated(world, issued=ahead_ms)
     world.run()
@@ -145,7 +147,7 @@ def test_a_mutation_of_another_time_is_no_fault_of_its_client(ahead_ms: int, cod
         msgpack.packb({1: {2: 3}}) * 3,
     ],
 )
-def test_a_malformed_transaction_is_refused(packed: bytes) -> None:
+def test_a_malformed_transaction_is_rejected(packed: bytes) -> None:
     world, sent = spied()
     refused(world.mutate("k", m.TRANSACT, packed), world, sent)
 
@@ -168,7 +170,7 @@ def test_a_malformed_transaction_is_refused(packed: bytes) -> None:
         (1, 1000, b"\0v", 0, b"", bytes(46)),
     ],
 )
-def test_an_eventual_write_out_of_bounds_is_refused(
+def test_an_eventual_write_with_an_invalid_field_is_rejected(
     w: int, timeout_ms: int, content: bytes, ttl_ms: int, token: bytes, stamp: bytes
 ) -> None:
     world, sent = spied()
@@ -180,7 +182,7 @@ def test_an_eventual_write_out_of_bounds_is_refused(
 @pytest.mark.parametrize(
     ("prefix", "partitions", "limit"), [("", [16], 10), ("", [-1], 10), ("", [0], 0), ("", [0], 1001)]
 )
-def test_a_scan_out_of_bounds_is_refused(prefix: str, partitions: list[int], limit: int) -> None:
+def test_a_scan_with_an_invalid_field_is_rejected(prefix: str, partitions: list[int], limit: int) -> None:
     world, sent = spied()
     refused(world.request(0, m.Scan, "default", prefix, partitions, "", limit, 1), world, sent)
 
@@ -189,13 +191,13 @@ def test_a_scan_out_of_bounds_is_refused(prefix: str, partitions: list[int], lim
 
 
 def outsider() -> tuple[World, int, tuple[int, ...]]:
-    """Return a world of five whose keys have three owners, one node that owns nothing of "k", and the owners."""
+    """Return a five-node world with three replicas per key, a node that is not a replica of "k", and the replicas."""
     world = World(5, store=StoreConfig("default", replicas=3))
     owners = world.owners("k")
     return world, next(index for index in range(5) if index not in owners), owners
 
 
-def test_any_node_takes_any_request_one_hop_away() -> None:
+def test_a_non_replica_forwards_every_type_of_request() -> None:
     world, outside, owners = outsider()
     assert put(world, b"v", outside).kind is m.Applied
     assert world.read("k", outside) == b"v"
@@ -215,7 +217,7 @@ def test_any_node_takes_any_request_one_hop_away() -> None:
     assert owners
 
 
-def test_a_forwarded_request_goes_to_the_first_owner_that_is_up() -> None:
+def test_a_request_is_forwarded_to_the_first_replica_that_is_up() -> None:
     world, outside, owners = outsider()
     world.crash(owners[0])
     forwards = catch(world, m.Forward)
@@ -223,7 +225,7 @@ def test_a_forwarded_request_goes_to_the_first_owner_that_is_up() -> None:
     assert [target for _, target, _ in forwards.messages] == [owners[1]]
 
 
-def test_no_owner_that_is_up_is_refused_at_once() -> None:
+def test_a_request_fails_immediately_if_no_replica_is_up() -> None:
     world, outside, owners = outsider()
     for index in owners:
         world.crash(index)
@@ -232,7 +234,7 @@ def test_no_owner_that_is_up_is_refused_at_once() -> None:
 
 
 @pytest.mark.parametrize("kind", ["put", "write", "get"])
-def test_a_link_lost_after_forwarding_is_unknown_for_what_has_effects(kind: str) -> None:
+def test_a_link_lost_after_forwarding_makes_a_write_unknown_but_not_a_read(kind: str) -> None:
     world, outside, owners = outsider()
     catch(world, m.ForwardReply)
     ask = {"put": lambda: world.put("k", b"v", outside), "write": lambda: world.write("k", b"v", outside)}
@@ -243,7 +245,7 @@ def test_a_link_lost_after_forwarding_is_unknown_for_what_has_effects(kind: str)
 
 
 @pytest.mark.parametrize("kind", ["put", "get"])
-def test_a_silent_owner_ends_a_forwarded_request_soon_after_its_deadline(kind: str) -> None:
+def test_a_request_forwarded_to_a_silent_replica_fails_soon_after_its_deadline(kind: str) -> None:
     world, outside, owners = outsider()
     with world.silenced(owners[0]):
         call = (
@@ -254,8 +256,8 @@ def test_a_silent_owner_ends_a_forwarded_request_soon_after_its_deadline(kind: s
 
 
 @pytest.mark.parametrize(("are_cut_off", "code"), [(False, ""), (True, "quorum-unreachable")])
-def test_a_newcomer_forwards_to_old_owners_only_however_they_are(are_cut_off: bool, code: str) -> None:
-    """R41: clients are answered by the old ones; another newcomer, or itself, would say that it holds no copy."""
+def test_a_joining_node_forwards_only_to_current_replicas_even_if_suspected(are_cut_off: bool, code: str) -> None:
+    """R41: the current replicas serve clients. A joining node would reply that it has no copy."""
     world = World(4)
     record = world.hosts[0].node.view.membership
     joint = record._replace(number=2, ring=record.ring._replace(nodes=record.ring.nodes[:3]), next=record.ring)
@@ -270,7 +272,7 @@ def test_a_newcomer_forwards_to_old_owners_only_however_they_are(are_cut_off: bo
     assert call.code == code
 
 
-def test_a_request_is_forwarded_once_only() -> None:
+def test_a_request_is_forwarded_only_once() -> None:
     world, outside, _ = outsider()
     other = next(index for index in range(5) if index not in (*world.owners("k"), outside))
     answers = watch(world, m.ForwardReply)
@@ -280,10 +282,10 @@ def test_a_request_is_forwarded_once_only() -> None:
     assert (forwarded.number, forwarded.reply.code) == (9, "not-connected")
 
 
-# -- bounds and states
+# -- limits and node states
 
 
-def test_a_full_node_refuses_at_once() -> None:
+def test_a_node_at_its_request_limit_rejects_immediately() -> None:
     world = World(3, limits=Limits(requests_in_flight_max=16))
     a = world.owners("k")[0]
     catch(world, m.Prepare)
@@ -293,7 +295,7 @@ def test_a_full_node_refuses_at_once() -> None:
     assert all(call.reply is None for call in open_)
 
 
-def test_a_node_that_does_not_serve_says_so() -> None:
+def test_a_node_that_is_not_serving_rejects_requests() -> None:
     world, a, _, _ = trio()
     world.hosts[a].node.admission.is_serving = False
     for call in (world.put("k", b"v", a), world.get("k", a), world.write("k", b"v", a), world.request(a, m.Status)):
@@ -302,7 +304,7 @@ def test_a_node_that_does_not_serve_says_so() -> None:
     assert put(world, b"v", a).kind is m.Applied
 
 
-def test_nothing_stays_in_flight() -> None:
+def test_no_request_stays_in_flight_after_partitions() -> None:
     world, a, b, c = trio()
     for number in range(30):
         world.put("k", b"%d" % number, number % 3, timeout_ms=500)
@@ -319,24 +321,24 @@ def test_nothing_stays_in_flight() -> None:
 
 
 @pytest.mark.parametrize(("attempt", "is_settled"), [(1, 1), (2, 0)])
-def test_only_a_first_attempt_that_is_refused_settles_a_mutation(attempt: int, is_settled: int) -> None:
-    """R21: limits differ between nodes and in time, so an earlier attempt may have been applied elsewhere."""
+def test_a_rejection_is_final_only_for_the_first_attempt(attempt: int, is_settled: int) -> None:
+    """R21: limits differ between nodes and over time, so an earlier attempt may have been applied elsewhere."""
     world, _ = spied()
     call = world.put("k", bytes(KIB + 1), attempt=attempt)
     world.run()
     assert call.refusal == ("invalid-request", "not applied", is_settled)
 
 
-def test_a_refused_write_with_a_stamp_settles_nothing() -> None:
-    """R25: the same version may have been applied when it was sent before."""
+def test_the_rejection_of_a_write_with_a_timestamp_is_not_final() -> None:
+    """R25: the same version may have been applied when it was sent earlier."""
     world, _ = spied()
     call = world.write("k", bytes(KIB + 1), stamp=bytes(45))
     world.run()
     assert call.refusal == ("invalid-request", "not applied", 0)
 
 
-def test_large_values_in_flight_are_bounded_by_their_bytes() -> None:
-    """Each goes to every owner, so together they must fit into the outboxes; small ones pass all the same."""
+def test_large_values_in_flight_are_limited_by_their_total_size() -> None:
+    """Each value is sent to every replica, so together they must fit into the outboxes."""
     world = World(3, limits=Limits(outbox_bytes_max=1 << 20))
     a = world.owners("k")[0]
     calls = [world.put(f"k{number}", b"v" * 100_000, a) for number in range(8)]
@@ -351,7 +353,7 @@ def test_large_values_in_flight_are_bounded_by_their_bytes() -> None:
 
 
 @pytest.mark.patches
-def test_who_is_refused_hears_of_it_before_the_work_of_the_turn() -> None:
+def test_overload_rejections_are_flushed_before_other_work() -> None:
     world = World(3)
     node, flushed = world.hosts[0].node, []
 

@@ -1,4 +1,4 @@
-"""Every kind of request needs a permission (S6)."""
+"""Every type of request is authorized (S6)."""
 
 from __future__ import annotations
 
@@ -34,18 +34,18 @@ ADMINS = {m.AntiEntropyRequest, m.ChangeMembership}
 
 
 def asked(world: World, user: User | None, request: Any) -> str:
-    """Return the code of the refusal of a request, or ""."""
+    """Send a request as `user`, and return its error code, or "" if it has not failed."""
     call = Call(1, user=user)
     world.hosts[0].node.on_batch(call, [request])
     return call.code if call.reply else ""
 
 
-def test_no_kind_is_forgotten() -> None:
+def test_the_sample_requests_cover_every_request_type() -> None:
     assert {type(request) for request in REQUESTS} == set(m.CLIENT_REQUESTS)
 
 
 @pytest.mark.parametrize("request_", REQUESTS, ids=lambda request: type(request).__name__)
-def test_who_has_no_rule_gets_nothing_but_the_status(request_: Any) -> None:
+def test_each_request_type_needs_its_permission_and_status_needs_none(request_: Any) -> None:
     world = World()
     assert (asked(world, make_user("nobody", []), request_) == m.DENIED) == (type(request_) is not m.Status)
     reader = make_user("reader", [("read", "orders", "")])
@@ -56,7 +56,7 @@ def test_who_has_no_rule_gets_nothing_but_the_status(request_: Any) -> None:
 
 
 def atomic(*parts: tuple[bytes, int]) -> m.Mutate:
-    """Return a transaction over several keys: each with what is done to it."""
+    """Return a multi-key transaction with one (name, action) pair per key."""
     packed = [[name, 1, msgpack.packb([[action, 0, "", b"\0x", 0]])] for name, action in parts]
     content = msgpack.packb([0, packed])
     return m.Mutate(1, parts[0][0], b"session1", 1, 1, 1, 1, 5001, m.ATOMIC, 0, "", content, 0, 0)
@@ -73,26 +73,26 @@ def atomic(*parts: tuple[bytes, int]) -> m.Mutate:
         (((b"users\0ada", m.KEEP), (NAME, m.PUT)), True),
     ],
 )
-def test_of_a_transaction_each_key_needs_a_permission(parts: tuple[tuple[bytes, int], ...], may: bool) -> None:
+def test_a_transaction_needs_a_permission_for_each_key(parts: tuple[tuple[bytes, int], ...], may: bool) -> None:
     user = make_user("shop", [("write", "orders", "eu-"), ("read", "users", "")])
     assert (asked(World(), user, atomic(*parts)) != m.DENIED) == may
 
 
 @pytest.mark.parametrize("content", [b"", b"\xc1", b"\x90", b"\x92\x00\x90", msgpack.packb([0, [[5, 1, b"\x90"]]])])
-def test_a_transaction_that_cannot_be_read_is_refused(content: bytes) -> None:
+def test_a_malformed_transaction_is_denied(content: bytes) -> None:
     mutate = m.Mutate(1, NAME, b"session1", 1, 1, 1, 1, 5001, m.ATOMIC, 0, "", content, 0, 0)
     assert asked(World(), make_user("writer", [("write", "orders", "")]), mutate) == m.DENIED
 
 
-def test_an_action_that_nobody_has_thought_of_needs_an_admin() -> None:
-    """It may name more keys than the one that is looked at."""
+def test_an_unknown_action_requires_admin() -> None:
+    """It may affect more keys than the one that is checked."""
     mutate = m.Mutate(1, NAME, b"session1", 1, 1, 1, 1, 5001, 99, 0, "", b"", 0, 0)
     assert asked(World(), make_user("writer", [("write", "orders", "")]), mutate) == m.DENIED
     assert asked(World(), make_user("admin", [("admin", "", "")]), mutate) == "invalid-request"
 
 
-def test_a_refusal_says_nothing_of_earlier_attempts() -> None:
-    """R21: they may have come before the rule was taken away."""
+def test_a_denial_is_final_only_for_the_first_attempt() -> None:
+    """R21: earlier attempts may have arrived before the permission was revoked."""
     world = World()
     for attempt in (1, 2):
         call = Call(1, user=make_user("nobody", []))
@@ -103,14 +103,14 @@ def test_a_refusal_says_nothing_of_earlier_attempts() -> None:
 
 
 @pytest.mark.parametrize(("amount", "ttl_ms", "may"), [(1, 0, True), (-1, 0, False), (2**62, 0, False), (1, 5, False)])
-def test_who_may_lock_takes_the_next_token_and_cannot_spoil_the_counter(amount: int, ttl_ms: int, may: bool) -> None:
-    """R81: the locks of other users count there too."""
+def test_a_lock_user_may_only_increment_the_token_counter_by_one(amount: int, ttl_ms: int, may: bool) -> None:
+    """R81: the locks of other users share the counter."""
     operand = operand_pack(amount, INTEGER_MIN)
     add = m.Mutate(1, b"orders\0lock-tokens", b"session1", 1, 1, 1, 1, 5001, m.ADD, 0, "", operand, ttl_ms, 0)
     assert (asked(World(), make_user("shop", [("write", "orders", "eu-")]), add) != m.DENIED) == may
 
 
-def test_the_audit_log_says_what_was_asked_of_the_cluster_but_not_what_was_only_tried(
+def test_the_audit_log_records_admin_requests_but_not_dry_runs(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     """S12"""

@@ -1,4 +1,4 @@
-"""Scans, explanations, status: what people see of a node."""
+"""The SCAN, EXPLAIN and STATUS requests."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ KEYS = ["", "a", "a/1", "a/2", "ab", "b", "é", "éa", "ê", "z", "\U0001f600", 
 
 
 def scanned(world: World, prefix: str = "", *, at: int = 0, after: str = "", limit: int = 1000) -> list[str]:
-    """Return the keys of all pages of a scan at one node, over all partitions."""
+    """Scan all partitions at one node, and return the keys of all pages."""
     keys: list[str] = []
     while True:
         page = page_of(world, prefix, at=at, after=after, limit=limit)
@@ -58,20 +58,20 @@ def test_pages_merge_the_partitions_in_key_order(prefix: str, limit: int) -> Non
         assert scanned(world, prefix, at=at, limit=limit) == expected
 
 
-def test_a_scan_goes_on_after_a_key_that_need_not_exist() -> None:
+def test_a_scan_resumes_after_a_key_that_need_not_exist() -> None:
     world = filled()
     assert scanned(world, after="a/15") == sorted((k for k in KEYS[1:] if k.encode() > b"a/15"), key=str.encode)
     assert scanned(world, "a", after="0") == ["a", "a/1", "a/2", "ab"]
     assert scanned(world, "a", after="zz") == []
 
 
-def test_a_scan_shows_values_only_if_asked() -> None:
+def test_a_scan_returns_values_only_on_request() -> None:
     world = filled()
     assert all(body_content(body) for _, body in page_of(world).reply.rows)  # type: ignore[index]
     assert not any(body for _, body in page_of(world, values=0).reply.rows)  # type: ignore[index]
 
 
-def test_a_scan_keeps_to_its_store() -> None:
+def test_a_scan_returns_only_keys_of_its_store() -> None:
     world = World(3)
     for store in ("default", "defaul", "default2"):
         now = world.now_ms()
@@ -93,7 +93,7 @@ def test_deleted_and_expired_keys_are_hidden() -> None:
     assert "short" not in scanned(world)
 
 
-def test_a_scan_shows_the_overlay_and_commits_that_no_row_has() -> None:
+def test_a_scan_includes_the_overlay_and_commits_that_are_only_in_memory() -> None:
     world = filled()
     world.write("e", b"eventual", 0, w=3)
     put(world, b"new", 0, "a")
@@ -103,7 +103,7 @@ def test_a_scan_shows_the_overlay_and_commits_that_no_row_has() -> None:
     assert body_content(rows["a"]) == b"\0new"
 
 
-def test_a_scan_never_shows_an_undecided_proposal() -> None:
+def test_a_scan_never_returns_an_undecided_proposal() -> None:
     world = filled()
     propose_and_die(world, 1, lambda: world.put("fresh", b"v", 1))
     with isolated(world, 1):
@@ -111,7 +111,7 @@ def test_a_scan_never_shows_an_undecided_proposal() -> None:
         assert "fresh" not in scanned(world, at=1)
 
 
-def test_a_scan_shows_what_a_repair_brought() -> None:
+def test_a_scan_includes_a_key_stored_by_read_repair() -> None:
     world, a, _, c = trio()
     with isolated(world, c):
         put(world, b"v", a)
@@ -122,7 +122,7 @@ def test_a_scan_shows_what_a_repair_brought() -> None:
     assert scanned(world, at=c) == ["k"]
 
 
-def test_a_page_of_large_values_ends_early_and_goes_on() -> None:
+def test_a_page_of_large_values_ends_early_and_the_scan_continues() -> None:
     world = World(3)
     for number in range(8):
         put(world, bytes(300_000), 0, f"k{number}")
@@ -135,10 +135,10 @@ def test_a_page_of_large_values_ends_early_and_goes_on() -> None:
 
 @pytest.mark.patches
 @pytest.mark.parametrize("understands_steps", [True, False])
-def test_a_scan_over_deleted_keys_ends_pages_with_how_far_it_has_come(
+def test_a_scan_over_tombstones_ends_pages_with_a_cursor(
     monkeypatch: pytest.MonkeyPatch, understands_steps: bool
 ) -> None:
-    """Its work in one turn is bounded, whatever it finds; who knows only full pages is answered when there is a key."""
+    """The work per page is bounded. A client that does not support cursors gets its reply once a key is found."""
     monkeypatch.setattr(scan, "_STEPS", 5)
     world = World(3)
     keys = [f"k{number:02}" for number in range(40)]
@@ -162,10 +162,10 @@ def test_a_scan_over_deleted_keys_ends_pages_with_how_far_it_has_come(
     assert pages >= 8 if understands_steps else pages < 6
 
 
-# -- turns
+# -- fairness
 
 
-def test_costly_questions_are_answered_one_in_a_turn_and_clients_take_turns() -> None:
+def test_slow_requests_run_one_per_iteration_and_round_robin_by_client() -> None:
     world = World(3)
     order: list[str] = []
 
@@ -206,7 +206,7 @@ def explained(world: World, at: int = 0) -> dict[str, Any]:
     return stats
 
 
-def test_an_explanation_shows_every_replica_and_whether_they_agree() -> None:
+def test_explain_reports_every_replica_and_whether_they_agree() -> None:
     world, a, _, _ = trio()
     stats = explained(world)
     assert (stats["key"], stats["store"], stats["agree"]) == ("k", "default", True)
@@ -224,7 +224,7 @@ def test_an_explanation_shows_every_replica_and_whether_they_agree() -> None:
     assert explained(world)["strong_read"].endswith(": deleted")
 
 
-def test_an_explanation_names_who_does_not_answer() -> None:
+def test_explain_names_the_replicas_that_do_not_reply() -> None:
     world, a, b, c = trio()
     put(world, b"v", a)
     world.crash(b)
@@ -238,7 +238,7 @@ def test_an_explanation_names_who_does_not_answer() -> None:
     assert "too few" in stats["strong_read"]
 
 
-def test_an_explanation_tells_of_an_overlay_and_of_undecided_proposals() -> None:
+def test_explain_reports_an_overlay_and_undecided_proposals() -> None:
     world, a, _, c = trio(old=b"old")
     world.write("k", b"w", a, w=3)
     world.run()
@@ -249,7 +249,7 @@ def test_an_explanation_tells_of_an_overlay_and_of_undecided_proposals() -> None
     assert sum(replica["accepted"] is not None for replica in stats["replicas"]) == 1
 
 
-def test_an_explanation_tells_how_large_a_value_is_and_when_it_expires() -> None:
+def test_explain_reports_the_size_and_expiry_of_a_value() -> None:
     world, a, _, _ = trio()
     world.write("k", b"v", a, w=3, ttl_ms=5000)
     world.run()
@@ -263,9 +263,9 @@ def test_an_explanation_tells_how_large_a_value_is_and_when_it_expires() -> None
     assert (committed["value"], "expires_ms" in committed) == ("3 bytes", False)
 
 
-def test_an_explanation_changes_nothing() -> None:
+def test_explain_modifies_nothing() -> None:
     world, _a, _, _ = trio(old=b"v")
-    world.run(PERIOD_S + 3.0)  # its mark is on the disks
+    world.run(PERIOD_S + 3.0)  # the commit has reached the disks
     before = [host.engine.disk.rows.copy() for host in world.hosts]
     explained(world)
     assert [host.engine.disk.rows for host in world.hosts] == before
@@ -274,7 +274,7 @@ def test_an_explanation_changes_nothing() -> None:
 # -- status
 
 
-def test_status_counts_what_was_done() -> None:
+def test_status_counts_operations() -> None:
     world = World(3, store=StoreConfig("default", replicas=3))
     a = world.owners("k")[0]
     put(world, b"v", a)
@@ -290,7 +290,7 @@ def test_status_counts_what_was_done() -> None:
     assert stats["in_flight"] == 1  # this request
 
 
-def test_questions_for_the_status_are_no_operations() -> None:
+def test_status_requests_are_not_counted_as_operations() -> None:
     world = World(3)
     for _ in range(20):
         call = world.request(0, m.Status)

@@ -1,5 +1,4 @@
-"""Requests that wait for this node's time: a burst is worked off, lasting overload is refused before anything is sent
-(R21)."""
+"""Load shedding: a burst is worked off, and sustained overload is rejected before anything is sent (R21)."""
 
 from __future__ import annotations
 
@@ -17,12 +16,12 @@ from kvnode.coordinator.request import Request, Statistics
 from kvnode.runtime import Runtime
 
 EACH_S = 0.005
-"""What a request costs the node that begins it: more than `SHARE_S`, so that the next one waits."""
+"""Time that the node needs to start one request. It exceeds `SHARE_S`, so that the next request is queued."""
 CAPACITY = 1 / EACH_S
 
 
 class Turns:
-    """An event loop that runs a turn when it is told."""
+    """An event loop that runs one iteration at a time, on demand."""
 
     def __init__(self) -> None:
         self.soon: list[Callable[[], object]] = []
@@ -37,7 +36,7 @@ class Turns:
 
 
 class Busy:
-    """A node that can begin `CAPACITY` requests a second, and the clients that ask it."""
+    """A node that can start `CAPACITY` requests a second, and its clients."""
 
     def __init__(self) -> None:
         self.clock = ManualClock()
@@ -47,7 +46,7 @@ class Busy:
         self.backlog = Backlog(Runtime(self.clock, None, self.turns), self._begin, self)  # type: ignore[arg-type]
         self.calls: list[Call] = []
         self.begun: list[float] = []
-        """How long each request that was begun had waited."""
+        """The queueing time of each started request."""
 
     def _begin(self, request: Request, message: Any) -> None:
         self.begun.append(self.clock.now_s - request.started_s)
@@ -55,10 +54,10 @@ class Busy:
         request.reply(m.Applied(request.number, b"", 0))
 
     def start_ready(self) -> None:
-        """All that can be begun now was begun."""
+        """Do nothing: this fake runs no rounds."""
 
     def ask(self, timeout_s: float = 5.0) -> Call:
-        """Bring one request, as the coordinator does."""
+        """Submit one request in the same way as `Admission`."""
         self.calls.append(call := Call(len(self.calls)))
         self.statistics.in_flight += 1
         request = Request(call, call.number, "put", self.clock.now_s, self.statistics, is_forwarded=False)
@@ -69,7 +68,7 @@ class Busy:
         return call
 
     def pass_s(self, seconds: float, rate: float) -> Counter[str]:
-        """Let clients ask at this rate, and turn after turn go by; return what became of what they asked."""
+        """Submit `rate` requests a second for `seconds` while running the loop. Return the number of each outcome."""
         first, begin_s, asked = len(self.calls), self.clock.now_s, 0
         while (elapsed_s := self.clock.now_s - begin_s) < seconds:
             while asked < rate * elapsed_s:
@@ -81,8 +80,8 @@ class Busy:
         return Counter(call.code or "begun" for call in self.calls[first:] if call.reply)
 
 
-def test_a_burst_is_worked_off_and_nobody_is_refused() -> None:
-    """Although it takes two seconds, for which somebody always waits."""
+def test_a_burst_is_worked_off_without_rejections() -> None:
+    """This holds although the queue is non-empty for seconds."""
     node = Busy()
     calls = [node.ask() for _ in range(1000)]
     while not all(call.reply for call in calls):
@@ -91,7 +90,7 @@ def test_a_burst_is_worked_off_and_nobody_is_refused() -> None:
 
 
 @pytest.mark.parametrize("times", [2, 10])
-def test_lasting_overload_costs_nothing_of_what_can_be_done_and_who_is_taken_waits_a_moment(times: int) -> None:
+def test_sustained_overload_keeps_throughput_high_and_queueing_time_bounded(times: int) -> None:
     node = Busy()
     node.pass_s(5.0, times * CAPACITY)
     node.begun.clear()
@@ -101,14 +100,14 @@ def test_lasting_overload_costs_nothing_of_what_can_be_done_and_who_is_taken_wai
     assert max(node.begun) < 1.3
 
 
-def test_after_an_overload_nobody_is_refused() -> None:
+def test_rejections_stop_after_an_overload() -> None:
     node = Busy()
     node.pass_s(4.0, 10 * CAPACITY)
     node.pass_s(1.0, 0.5 * CAPACITY)
     assert set(node.pass_s(2.0, 0.8 * CAPACITY)) == {"begun"}
 
 
-def test_who_would_wait_longer_than_half_of_his_timeout_is_refused_at_once() -> None:
+def test_a_request_that_would_wait_over_half_its_timeout_is_rejected_immediately() -> None:
     node = Busy()
     node.pass_s(0.9, 3 * CAPACITY)
     assert len(node.backlog) > 0.5 * CAPACITY
@@ -116,7 +115,7 @@ def test_who_would_wait_longer_than_half_of_his_timeout_is_refused_at_once() -> 
     assert node.ask(timeout_s=5.0).reply is None
 
 
-def test_nothing_is_begun_for_who_has_gone_or_whose_time_is_up() -> None:
+def test_expired_requests_and_those_of_disconnected_clients_are_not_started() -> None:
     node = Busy()
     first, late, gone, last = node.ask(), node.ask(timeout_s=0.01), node.ask(), node.ask()
     gone.is_open = False
@@ -127,8 +126,8 @@ def test_nothing_is_begun_for_who_has_gone_or_whose_time_is_up() -> None:
     assert len(node.begun) == 2
 
 
-def test_what_could_not_be_done_in_time_is_not_begun() -> None:
-    """It would end as an unknown outcome, and cost as much as one that is done."""
+def test_a_request_that_cannot_finish_in_time_is_not_started() -> None:
+    """It would end with an unknown outcome, and cost as much as one that succeeds."""
     node = Busy()
     node.round_s = 0.5
     _, short, long = node.ask(), node.ask(timeout_s=0.4), node.ask(timeout_s=0.6)
@@ -137,8 +136,8 @@ def test_what_could_not_be_done_in_time_is_not_begun() -> None:
     assert long.kind is m.Applied
 
 
-def test_fewer_begin_while_what_was_begun_takes_long_but_some_always() -> None:
-    """Else the queue would stand between the nodes, where nobody can refuse."""
+def test_fewer_requests_start_while_rounds_are_slow_but_never_none() -> None:
+    """Otherwise the queue would build up between the nodes, where requests can no longer be rejected."""
     node = Busy()
     calls = [node.ask(timeout_s=100.0) for _ in range(2000)]
     node.round_s = 1.0
@@ -156,7 +155,7 @@ def test_fewer_begin_while_what_was_begun_takes_long_but_some_always() -> None:
     assert {call.kind for call in calls} == {m.Applied}
 
 
-def test_a_node_that_is_not_busy_lets_nobody_wait() -> None:
+def test_an_idle_node_queues_nothing() -> None:
     node = Busy()
     for _ in range(100):
         assert node.ask().kind is m.Applied
@@ -166,7 +165,7 @@ def test_a_node_that_is_not_busy_lets_nobody_wait() -> None:
     assert max(node.begun) == 0.0
 
 
-def test_a_pause_of_the_process_says_nothing_of_later_bursts() -> None:
+def test_a_process_pause_does_not_cause_rejections_in_a_later_burst() -> None:
     node = Busy()
     for _ in range(80):
         node.ask()
@@ -179,12 +178,12 @@ def test_a_pause_of_the_process_says_nothing_of_later_bursts() -> None:
     assert {call.code for call in calls} == {""}
 
 
-def test_fewer_begin_while_others_are_refused_for_these_hear_of_it_once_a_turn() -> None:
+def test_fewer_requests_start_per_iteration_while_others_are_rejected() -> None:
     node = Busy()
     node.pass_s(5.0, 10 * CAPACITY)
     counts = []
     for _ in range(30):
-        while node.ask().reply is None:  # until the queue is as long as may be
+        while node.ask().reply is None:  # until the queue is at its limit
             pass
         before = len(node.begun)
         node.turns.turn()

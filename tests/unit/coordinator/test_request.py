@@ -1,4 +1,4 @@
-"""R21: a client whose link is full gets an answer all the same, and a true one."""
+"""A client whose outbox is full still gets a reply, with the correct outcome (R21)."""
 
 from __future__ import annotations
 
@@ -22,15 +22,15 @@ def reply(world: World, call: Call) -> Any:
     return call.reply
 
 
-@pytest.mark.parametrize("at", range(4))  # one of them forwards
-def test_an_add_that_counts_is_never_called_not_applied(monkeypatch: pytest.MonkeyPatch, at: int) -> None:
+@pytest.mark.parametrize("at", range(4))  # one of the four nodes forwards
+def test_an_applied_add_is_never_reported_as_not_applied(monkeypatch: pytest.MonkeyPatch, at: int) -> None:
     world = World(4, store=StoreConfig("default", type="counter", replicas=3))
     fill_links(monkeypatch)
     call = world.request(at, m.Merge, name_of("k"), 3, 5000, m.ADD, b"\x017", 0, b"")
     assert isinstance(reply(world, call), m.ItemReply)
 
 
-def test_short_answers_are_sent_and_long_ones_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_short_replies_are_sent_and_long_ones_are_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
     world = World()
     fill_links(monkeypatch)
     assert isinstance(reply(world, world.put("k", b"v")), m.Applied)

@@ -1,4 +1,4 @@
-"""R49: what one replica answers to a session by itself, and what it sends on as a strong read."""
+"""Session reads: when one replica serves them alone, and when they become strong reads (R49)."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from kvclient.wire.values import NO_VERSION, Version, body_version
 
 
 def session_get(world: World, at: int, seen: bytes = NO_VERSION, key: str = "k") -> Call:
-    """Read for a session to the end; the answer is explained."""
+    """Run a session read with an explanation to completion."""
     return finished(world, world.request(at, m.SessionGet, name_of(key), seen, 5000, 1))
 
 
-def test_a_replica_that_has_what_the_session_saw_answers_without_asking_anybody() -> None:
+def test_an_up_to_date_replica_serves_a_session_read_locally() -> None:
     world, a, b, _ = trio()
     version = put(world, b"new", a).reply.version
     settle(world)
@@ -27,8 +27,10 @@ def test_a_replica_that_has_what_the_session_saw_answers_without_asking_anybody(
     assert reply.reply.explanation["path"] == "session"
 
 
-def test_a_replica_that_lags_behind_the_session_asks_the_others() -> None:
-    """The news that a write is chosen is on its way: whoever made it sees it, who did not may see the value before."""
+def test_a_replica_that_is_behind_the_session_reads_strongly() -> None:
+    """The commit notification is delayed. The writer's session sees the write; another session may see
+    the old value.
+    """
     world, a, b, _ = trio(old=b"old")
     marks = catch(world, m.Commits, m.Commit)
     version = put(world, b"new", a).reply.version
@@ -54,7 +56,7 @@ def delete(world: World, at: int) -> None:
     ],
     ids=["absent", "overlay only", "overlay", "expired", "deleted"],
 )
-def test_only_a_chosen_record_with_nothing_over_it_is_answered_alone(
+def test_only_a_chosen_record_without_an_overlay_is_served_locally(
     prepare: Callable[[World, int], object], reason: str, value: bytes | None
 ) -> None:
     world, a, _, _ = trio()
@@ -65,7 +67,7 @@ def test_only_a_chosen_record_with_nothing_over_it_is_answered_alone(
     assert bool(reason) == ("session" in reply.reply.explanation)
 
 
-def test_a_session_that_saw_a_delete_is_not_shown_the_value_before() -> None:
+def test_a_session_that_saw_a_delete_does_not_read_the_old_value() -> None:
     world, a, b, _ = trio(old=b"old")
     marks = catch(world, m.Commits, m.Commit)
     delete(world, a)
@@ -75,8 +77,8 @@ def test_a_session_that_saw_a_delete_is_not_shown_the_value_before() -> None:
     marks.release()
 
 
-def test_a_session_that_deleted_what_others_had_deleted_is_not_shown_the_value_before() -> None:
-    """Its delete changed nothing, and tells all the same what stands there."""
+def test_a_session_that_deleted_an_already_deleted_key_does_not_read_the_old_value() -> None:
+    """Its delete changed nothing, but still returns the current version."""
     world, a, b, _ = trio(old=b"old")
     with world.silenced(b):
         delete(world, a)
@@ -85,14 +87,14 @@ def test_a_session_that_deleted_what_others_had_deleted_is_not_shown_the_value_b
     assert session_get(world, b, again.reply.version).value is None
 
 
-def test_whatever_a_token_claims_costs_a_strong_read_and_no_more() -> None:
+def test_a_forged_session_version_only_causes_a_strong_read() -> None:
     world, a, _, _ = trio(old=b"v")
     for claimed in (b"\xff" * 44, b"\xff" * 1000, b"x"):
         assert session_get(world, a, Version(claimed)).value == b"v"
 
 
-def test_a_restarted_replica_answers_alone_again_once_it_was_sent_what_it_missed() -> None:
-    """R65: until then it would show sessions less than an eventual read."""
+def test_a_restarted_replica_serves_locally_again_once_its_hints_are_delivered() -> None:
+    """R65: until then, a session read could return older data than an eventual read."""
     world, a, _, _ = trio(old=b"v")
     restart_all(world)
     world.hosts[a].node.registers.behind = 2
@@ -101,7 +103,7 @@ def test_a_restarted_replica_answers_alone_again_once_it_was_sent_what_it_missed
     assert "session" not in session_get(world, a).reply.explanation
 
 
-def test_a_node_without_a_copy_has_an_owner_read_strongly() -> None:
+def test_a_non_replica_forwards_a_session_read_as_a_strong_read() -> None:
     world = World(5)
     owners = world.owners("k")
     put(world, b"v", owners[0])

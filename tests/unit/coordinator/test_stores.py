@@ -1,4 +1,4 @@
-"""The list of stores: every one with a key that can be read, none without, found in few looks."""
+"""Listing stores returns exactly those with a readable key, using few seeks."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ NAMES = ["a", "a\x01", "ab", "default", "statestore", "é"]
 
 
 def write(world: World, name: str, content: bytes = b"\0v", ttl_ms: int = 0) -> None:
-    """Write one key, or delete it (no content); `name` is store, NUL, key."""
+    """Write one key, or delete it if `content` is empty. `name` is the store, a zero byte and the key."""
     call = world.request(0, m.Write, name.encode(), 1, 5000, content, ttl_ms, b"", b"")
     world.run()
     assert call.kind is m.Applied
 
 
 def listed(world: World, *, at: int = 0, prefix: str = "", after: str = "", limit: int = 1000) -> list[str]:
-    """Return the names on all pages."""
+    """List the stores, and return the names from all pages."""
     names: list[str] = []
     while True:
         call = world.request(at, m.Scan, "", prefix, list(range(16)), after, limit, 0)
@@ -44,20 +44,20 @@ def filled() -> World:
 
 
 @pytest.mark.parametrize("limit", [1, 4, 1000])
-def test_every_node_names_every_store_once_and_in_order(limit: int) -> None:
+def test_every_node_lists_every_store_once_and_in_order(limit: int) -> None:
     world = filled()
     for at in range(3):
         assert listed(world, at=at, limit=limit) == NAMES
 
 
-def test_names_can_be_asked_for_by_prefix_and_from_a_name_on() -> None:
+def test_stores_can_be_listed_by_prefix_and_after_a_name() -> None:
     world = filled()
     assert listed(world, prefix="a") == ["a", "a\x01", "ab"]
     assert listed(world, after="ab") == ["default", "statestore", "é"]
     assert listed(world, prefix="s", after="statestore") == []
 
 
-def test_a_store_of_which_everything_is_deleted_or_has_expired_is_not_there() -> None:
+def test_a_store_with_only_deleted_or_expired_keys_is_not_listed() -> None:
     world = filled()
     for number in range(5):
         write(world, f"default\0key{number}", b"")
@@ -68,7 +68,7 @@ def test_a_store_of_which_everything_is_deleted_or_has_expired_is_not_there() ->
     assert "short" not in listed(world)
 
 
-def test_many_deletes_are_passed_over_in_several_looks(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_many_tombstones_are_skipped_in_several_seeks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(scan, "ROWS", 2)
     world = World(3)
     for number in range(100):
@@ -79,7 +79,7 @@ def test_many_deletes_are_passed_over_in_several_looks(monkeypatch: pytest.Monke
     assert listed(world) == ["grave", "later"]
 
 
-def test_questions_that_come_together_are_answered_one_after_the_other() -> None:
+def test_concurrent_listings_all_complete() -> None:
     world = filled()
     calls = [world.request(0, m.Scan, "", "", list(range(16)), "", limit, 0) for limit in (1, 2, 1000)]
     world.run()

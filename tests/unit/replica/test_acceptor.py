@@ -1,4 +1,4 @@
-"""The replica's door: what it refuses or drops before a rule is asked, and what it shows (R6, R10, R12)."""
+"""The acceptor's message handlers: which messages they reject or drop, and which state they expose (R6, R10, R12)."""
 
 from __future__ import annotations
 
@@ -10,15 +10,15 @@ from kvclient.wire import messages as m
 from kvnode.replica import disk_space
 
 
-def test_every_kind_that_a_link_lets_through_has_a_handler() -> None:
-    """A kind without one would stop the node."""
+def test_every_message_type_that_a_link_accepts_has_a_handler() -> None:
+    """A message without a handler would stop the node."""
     handled = set(World(1).hosts[0].node._table)
     assert handled == {*m.BETWEEN_NODES, *m.CLIENT_REQUESTS}
 
 
 @pytest.mark.patches
-def test_a_repair_is_dropped_while_the_disk_is_too_far_behind(monkeypatch: pytest.MonkeyPatch) -> None:
-    """R12: nobody waits for it, so it must not fill the memory."""
+def test_a_repair_is_dropped_while_the_disk_backlog_is_too_long(monkeypatch: pytest.MonkeyPatch) -> None:
+    """R12: no sender waits for a repair, so queued repairs could fill the memory."""
     world, a, _, c = trio()
     with isolated(world, c):
         put(world, bytes(2000), a)
@@ -35,14 +35,14 @@ def test_a_repair_is_dropped_while_the_disk_is_too_far_behind(monkeypatch: pytes
     assert not world.register(c, "k").latest.committed_ballot
     world.release_disk(c)
     world.run()
-    for _ in range(2):  # one of two reads asks c
+    for _ in range(2):  # every second read queries c
         assert world.read("k", a) == bytes(2000)
         settle(world)
     assert world.register(c, "k").latest.committed_ballot
 
 
-def test_unseen_shows_no_entry() -> None:
-    """R6: the entry in the way may not be durable yet; the next prepare shows it once it is."""
+def test_an_unseen_overlay_reply_does_not_expose_the_entry() -> None:
+    """R6: the conflicting entry may not be durable yet. The next Prepare returns it once it is."""
     world, a, b, _ = trio(old=b"v")
     unseen = catch(world, m.UnseenOverlay, source=b)
     world.hold_disk(b)

@@ -1,4 +1,4 @@
-"""What a replica makes of a hint: R12 and R29, acknowledged when durable, refused when too old (R13, R37)."""
+"""A replica applies hints by R12 and R29, acknowledges them once durable, and rejects old ones (R13, R37)."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from kvnode.core.model.version import ballot_make, version_eventual, version_str
 
 
 class Sender:
-    """The link of a node that hands something over."""
+    """A fake link from a node that delivers hints. It records the replies."""
 
     index = 1
     requests = 0
@@ -36,7 +36,7 @@ def hand(world: World, at: int, *parts: Any, epoch: int = EPOCH, key: str = "k")
 
 
 def taken(*outcomes: int, wait_ms: int = 0) -> tuple[Any, ...]:
-    """Return the answer that says these outcomes."""
+    """Return the expected reply with these outcomes."""
     return m.HintsReply(7, wait_ms, bytes(outcomes))
 
 
@@ -62,7 +62,7 @@ def test_a_record_is_committed_and_never_accepted() -> None:
     assert (image.committed_ballot, image.accepted_ballot) == (ballot, b"")
 
 
-def test_record_and_entry_go_together() -> None:
+def test_a_record_and_an_entry_are_applied_together() -> None:
     world, a, _, _ = trio()
     ballot, record = record_of(world)
     answers = hand(world, a, ballot, record, b"", entry_of(world, sballot=ballot))
@@ -73,8 +73,8 @@ def test_record_and_entry_go_together() -> None:
 
 
 @pytest.mark.parametrize("what", ["record", "entry", "nothing"])
-def test_what_is_acknowledged_survives_a_crash(what: str) -> None:
-    """A commit need not be durable (R12); a hint is forgotten by its sender, so what it brought must be."""
+def test_an_acknowledged_hint_survives_a_crash(what: str) -> None:
+    """A commit need not be durable (R12), but a hinted record must be, because its sender discards the hint."""
     world, a, _, _ = trio()
     ballot, record = record_of(world) if what == "record" else (b"", b"")
     answers = hand(world, a, ballot, record, b"", entry_of(world) if what == "entry" else b"")
@@ -85,7 +85,7 @@ def test_what_is_acknowledged_survives_a_crash(what: str) -> None:
     assert read_local(world, a) == {"record": b"r", "entry": b"e", "nothing": None}[what]
 
 
-def test_what_is_older_than_what_is_here_changes_nothing_and_is_acknowledged() -> None:
+def test_an_outdated_hint_changes_nothing_and_is_acknowledged() -> None:
     world, a, _, _ = trio()
     ballot, record = record_of(world)
     world.run(1.0)
@@ -98,8 +98,8 @@ def test_what_is_older_than_what_is_here_changes_nothing_and_is_acknowledged() -
 
 
 @pytest.mark.parametrize(("age_ms", "is_taken"), [(59_000, True), (61_000, False)])
-def test_an_entry_older_than_gc_grace_is_refused(age_ms: int, *, is_taken: bool) -> None:
-    """R37: what superseded it may be purged here."""
+def test_an_entry_older_than_gc_grace_is_rejected(age_ms: int, *, is_taken: bool) -> None:
+    """R37: the delete that superseded it may have been purged on this replica."""
     world = World(3, store=StoreConfig("default", replicas=3, gc_grace_s=60))
     answers = hand(world, 0, b"", b"", b"", entry_of(world, age_ms))
     world.run()
@@ -107,7 +107,7 @@ def test_an_entry_older_than_gc_grace_is_refused(age_ms: int, *, is_taken: bool)
     assert read_local(world, 0) == (b"e" if is_taken else None)
 
 
-def test_an_entry_from_a_clock_far_ahead_is_taken_and_moves_no_clock() -> None:
+def test_an_entry_from_a_clock_far_ahead_is_stored_without_advancing_the_hlc() -> None:
     """R2."""
     world, a, _, _ = trio()
     hand(world, a, b"", b"", b"", entry_of(world, -5000))
@@ -116,7 +116,7 @@ def test_an_entry_from_a_clock_far_ahead_is_taken_and_moves_no_clock() -> None:
     assert timestamp_to_ms(world.hosts[a].node.hlc.last) <= world.now_ms(a)
 
 
-def test_a_record_at_or_below_the_floor_is_settled_above_it_first() -> None:
+def test_a_record_at_or_below_the_floor_is_deferred() -> None:
     """R12, R36."""
     world, a, _, _ = trio()
     ballot, record = record_of(world)
@@ -127,7 +127,7 @@ def test_a_record_at_or_below_the_floor_is_settled_above_it_first() -> None:
     assert world.register(a, "k").is_absent
 
 
-def test_a_full_disk_refuses() -> None:
+def test_a_full_disk_rejects_hints() -> None:
     world, a, _, _ = trio()
     world.hosts[a].engine.writable = False
     ballot, record = record_of(world)
@@ -135,7 +135,7 @@ def test_a_full_disk_refuses() -> None:
     assert world.register(a, "k").is_absent
 
 
-def test_another_epoch_is_refused() -> None:
+def test_hints_from_another_epoch_are_rejected() -> None:
     """R40."""
     world, a, _, _ = trio()
     assert hand(world, a, b"", b"", b"", entry_of(world), epoch=EPOCH + 1)[0].code == "stale-epoch"
@@ -145,7 +145,7 @@ def test_another_epoch_is_refused() -> None:
     "parts", [(b"short", b"x" * 80, b"", b""), (bytes(28), b"short", b"", b""), (b"", b"x" * 80, b"", b""),
               (b"", b"", b"", b"short")]
 )  # fmt: skip
-def test_a_malformed_hint_ends_the_link(parts: tuple[bytes, ...]) -> None:
+def test_a_malformed_hint_closes_the_link(parts: tuple[bytes, ...]) -> None:
     world, a, _, _ = trio()
     with pytest.raises(m.MessageError):
         hand(world, a, *parts)
@@ -169,8 +169,8 @@ def test_hints_count_against_the_repair_budget_of_the_receiver() -> None:
     assert answers == [taken(m.HINT_TAKEN, wait_ms=250)], "and the sender is asked to wait"
 
 
-def test_the_hints_of_a_batch_are_acknowledged_together_each_for_itself() -> None:
-    """One answer, one write: what is refused does not hold up the rest."""
+def test_a_batch_gets_one_reply_with_an_outcome_for_each_hint() -> None:
+    """The batch needs one sync, and a rejected hint does not affect the rest."""
     world = World(3, store=StoreConfig("default", replicas=3, gc_grace_s=60))
     sender, syncs = Sender(), world.hosts[0].engine.syncs
     fields: list[bytes] = []
@@ -186,8 +186,8 @@ def test_the_hints_of_a_batch_are_acknowledged_together_each_for_itself() -> Non
     assert [read_local(world, 0, f"key{number}") for number in range(3)] == [b"e", None, b"e"]
 
 
-def test_a_batch_that_brings_nothing_new_is_acknowledged_at_once() -> None:
-    """A hint delivered twice is harmless (R12, R29); and costs no write."""
+def test_a_batch_with_nothing_new_is_acknowledged_immediately() -> None:
+    """A hint that is delivered twice is harmless (R12, R29), and costs no write."""
     world, a, _, _ = trio()
     entry = entry_of(world)
     hand(world, a, b"", b"", b"", entry)
@@ -197,7 +197,7 @@ def test_a_batch_that_brings_nothing_new_is_acknowledged_at_once() -> None:
     assert world.hosts[a].engine.syncs == syncs
 
 
-def test_what_is_on_its_way_to_the_disk_is_acknowledged_when_it_is_there() -> None:
+def test_a_duplicate_hint_is_acknowledged_only_once_the_first_is_durable() -> None:
     world, a, _, _ = trio()
     entry = entry_of(world)
     hand(world, a, b"", b"", b"", entry)

@@ -1,4 +1,4 @@
-"""The cache of registers: what eviction must keep (R6, R11, R12), and that a key never has two registers."""
+"""The register cache: eviction preserves commits and promises (R6, R11, R12), and a key never has two registers."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ KEYS = [f"key{number}" for number in range(40)]
 
 
 def small(registers_max: int = 2, **limits: int) -> World:
-    """Return a world with a tiny cache, in which a test chooses partitions as it likes."""
+    """Return a world with a tiny cache that accepts any partition prefix in a row key."""
     world = World(3, limits=Limits(registers_max=registers_max, cached_promises_max=0, **limits))
     for host in world.hosts:
         host.node.registers.is_row_key = lambda key: True
@@ -47,7 +47,7 @@ def test_a_tiny_cache_loses_nothing() -> None:
     world.invariants()
 
 
-def test_a_tiny_cache_stays_within_its_bytes() -> None:
+def test_a_tiny_cache_stays_within_its_byte_limit() -> None:
     world = small(65536, register_bytes_max=20_000)
     for number, key in enumerate(KEYS):
         put(world, bytes(3000), number % 3, key)
@@ -57,12 +57,12 @@ def test_a_tiny_cache_stays_within_its_bytes() -> None:
         assert host.node.registers._total_bytes < 60_000
 
 
-def test_rows_of_which_only_the_promise_changes_count_with_all_their_bytes() -> None:
-    """A failing compare-and-set writes no value; the row that it leaves in memory is as large as before."""
+def test_a_row_whose_promise_changes_still_counts_with_its_full_size() -> None:
+    """A failed compare-and-set writes no value, but the row that it leaves in memory is as large as before."""
     world = small(65536, register_bytes_max=200_000)
     for key in KEYS:
         put(world, bytes(20_000), 1, key)
-        world.run(1.0)  # past the ceilings, so that the promise is a row of its own
+        world.run(1.0)  # pass the promise ceiling, so that the promise needs its own row write
         assert world.put(key, b"", 0, etag="garbage").reply is None
         world.run()
     for host in world.hosts:
@@ -73,8 +73,8 @@ def test_rows_of_which_only_the_promise_changes_count_with_all_their_bytes() -> 
         assert held_bytes < 400_000
 
 
-def test_an_evicted_promise_still_refuses() -> None:
-    """R11: what no row carries is folded into the promise of its partition."""
+def test_an_evicted_promise_still_rejects_lower_ballots() -> None:
+    """R11: a promise that is not on disk is merged into its partition's promise base."""
     world = small(1)
     host = world.hosts[0]
     registers = host.node.registers
@@ -99,8 +99,8 @@ def test_an_evicted_promise_does_not_bind_other_partitions() -> None:
     assert registers.get(b"\0\2default\0k").prepare(lower, now_ms, 500) is Verdict.DONE
 
 
-def test_a_row_on_its_way_to_the_disk_keeps_its_register() -> None:
-    """Else the key would have two registers, and the older one would answer."""
+def test_a_register_with_a_write_in_flight_is_not_evicted() -> None:
+    """Otherwise the key would have two registers, and the outdated one would serve requests."""
     world = small(1)
     a = world.owners("k")[0]
     world.hold_disk(a)
@@ -116,7 +116,7 @@ def test_a_row_on_its_way_to_the_disk_keeps_its_register() -> None:
 
 
 def test_an_evicted_commit_is_written() -> None:
-    """R12: a commit that is only in memory leaves with its register, to the disk."""
+    """R12: a commit that is only in memory is written when its register is evicted."""
     world = small(1)
     a, b, _ = world.owners("k")
     put(world, b"v", a)
@@ -150,14 +150,14 @@ BALLOTS = [Ballot(ballot_make(stamp << 16, 9, 1, stamp)) for stamp in range(5)]
 
 
 def bare() -> tuple[Registers, MemoryEngine, list[Callable[[], None]]]:
-    """Return registers, their disk, and what it has yet to do."""
+    """Return a register cache, its storage engine, and the engine's pending callbacks."""
     turns: list[Callable[[], None]] = []
     engine = MemoryEngine(turns.append, pytest.fail)
     return Registers(engine, lambda key: True, Limits(), NO_BALLOT), engine, turns
 
 
 def committed_in_memory(count: int) -> tuple[Registers, MemoryEngine, list[Callable[[], None]]]:
-    """Return registers in which so many keys have a commit that they learnt by its mark, oldest first."""
+    """Return a cache in which `count` keys, oldest first, have a commit that is only in memory."""
     registers, engine, turns = bare()
     for number in range(count):
         register = registers.get(row_key(number))
@@ -175,8 +175,8 @@ def run(turns: list[Callable[[], None]]) -> None:
         turns.pop(0)()
 
 
-def test_commits_that_only_memory_has_are_bounded_and_the_oldest_are_written() -> None:
-    """R12: else the readers of other keys write them, one by one, as the rows leave."""
+def test_unwritten_commits_are_bounded_and_the_oldest_are_written() -> None:
+    """R12: otherwise readers of other keys would have to write them, one by one, on eviction."""
     registers, engine, turns = committed_in_memory(20_000)
     assert len(registers._dirty) <= 16_384
     run(turns)
@@ -187,7 +187,7 @@ def test_commits_that_only_memory_has_are_bounded_and_the_oldest_are_written() -
     assert not any(register.pins for register in registers._cache.values())
 
 
-def test_a_commit_that_its_keys_next_row_carries_is_not_written_again() -> None:
+def test_a_commit_included_in_the_next_row_of_its_key_is_not_written_again() -> None:
     registers, _, turns = committed_in_memory(3)
     registers.on_put(registers.get(row_key(1)))
     registers.flush()
@@ -197,8 +197,8 @@ def test_a_commit_that_its_keys_next_row_carries_is_not_written_again() -> None:
     assert [register.pins for register in registers._cache.values()] == [0, 1, 0]
 
 
-def test_a_commit_that_comes_with_the_record_held_here_already_is_not_written() -> None:
-    """R20: a read that proves a proposal to be chosen commits it here with its own record."""
+def test_a_commit_of_an_already_accepted_record_is_not_written_immediately() -> None:
+    """R20: a read that proves a proposal chosen commits it locally with the accepted record."""
     registers, _, _ = committed_in_memory(1)
     register = registers.get(row_key(0))
     assert register.accept(BALLOTS[3], register.latest.committed, NO_VERSION, BALLOTS[4]) is Verdict.DONE
@@ -207,15 +207,15 @@ def test_a_commit_that_comes_with_the_record_held_here_already_is_not_written() 
     assert not register.pins
 
 
-def test_flush_writes_every_commit_that_only_memory_has() -> None:
+def test_flush_writes_every_unwritten_commit() -> None:
     registers, engine, turns = committed_in_memory(500)
     registers.flush()
     run(turns)
     assert sum(1 for _ in engine.scan(b"", b"\xff\xff")) == 500
 
 
-def test_a_key_that_others_have_made_chosen_is_listed_before_its_first_row_is_on_disk() -> None:
-    """Two fast disks acknowledge a write, and this node's is the third: who lists keys sees what he has written."""
+def test_a_committed_key_is_listed_before_its_first_row_is_on_disk() -> None:
+    """Two faster disks acknowledge a write before the local one. The client's next scan must still include the key."""
     registers, engine, turns = bare()
     for number in (1, 3):
         register = registers.get(row_key(number))
@@ -234,7 +234,7 @@ def test_a_key_that_others_have_made_chosen_is_listed_before_its_first_row_is_on
     assert not registers._rowless
 
 
-def test_a_key_that_a_repair_has_brought_is_listed_before_its_row_is_on_disk() -> None:
+def test_a_repaired_key_is_listed_before_its_row_is_on_disk() -> None:
     registers, _, turns = bare()
     registers.commit(row_key(1), BALLOTS[1], RECORD)
     assert listed(registers) == [row_key(1)]

@@ -1,4 +1,4 @@
-"""R84-R89: operations on values that merge, through whole nodes: each counts once, wherever it was done."""
+"""CRDT operations on whole nodes: each is applied exactly once, whichever replica coordinated it (R84-R89)."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ def test_adds_on_both_sides_of_a_partition_all_count() -> None:
     assert values(world) == values(world, strong=True) == [21, 21, 21]
 
 
-def test_the_status_tells_how_many_merges_there_are_and_how_large_values_get() -> None:
+def test_status_reports_the_crdt_operation_rate_and_value_sizes() -> None:
     world = a_world("siblings")
     for _ in range(3):
         merge(world, 0, m.PUT, "x" * 100, read=encode(State(TAG_SIBLINGS, {}, {})))
@@ -72,7 +72,7 @@ def test_the_status_tells_how_many_merges_there_are_and_how_large_values_get() -
     assert 300 < stats["merging"]["bytes_max"] < 500
 
 
-def test_an_explanation_and_a_read_show_what_replicas_have_together() -> None:
+def test_explain_and_a_quorum_read_return_the_join_of_the_replicas() -> None:
     """R87."""
     world = a_world()
     catch(world, m.Entry)
@@ -88,8 +88,8 @@ def test_an_explanation_and_a_read_show_what_replicas_have_together() -> None:
     assert (shown(call), world.hosts[2].node.stats()["merging"]["joined_by_reads"]) == (12, 1)
 
 
-def test_a_strong_operation_acts_on_what_it_sees_and_the_rest_counts_after_it() -> None:
-    """R87: a counter that is set to 5 while 2 arrive elsewhere ends at 7."""
+def test_a_concurrent_eventual_operation_is_applied_on_top_of_a_strong_one() -> None:
+    """R87: a counter that is set to 5 while 2 is added elsewhere ends at 7."""
     world = a_world()
     add(world, 0, 100, w=3)
     world.cut(0, 1)
@@ -105,7 +105,9 @@ def test_a_strong_operation_acts_on_what_it_sees_and_the_rest_counts_after_it() 
 
 
 def read_after_two_replicas_have_more() -> Any:
-    """Read at a coordinator that has a cached promise, while the others have an add of a clock that is behind."""
+    """Read at a coordinator with a cached promise, while the other replicas hold an add from a node with
+    a slow clock.
+    """
     world = a_world(commit_delay_s=5.0)
     world.set_clock(1, -400)
     strong_add(world, 1)
@@ -114,7 +116,7 @@ def read_after_two_replicas_have_more() -> Any:
     strong_add(world, 2)
     add(world, 1, 10, w=2)
     world.reconnect(0, 1)
-    world.cut(0, 2)  # the one that is left lacks the last record, too: its entry has the smaller version
+    world.cut(0, 2)  # the remaining replica also lacks the last record, so its entry has the lower version
     call = world.get("k", 0)
     world.run(1.0)
     return shown(call)
@@ -125,18 +127,18 @@ def strong_add(world: World, amount: int) -> None:
     world.run()
 
 
-def test_a_strong_read_has_what_two_replicas_hold_though_its_coordinator_has_a_promise() -> None:
+def test_a_strong_read_with_a_cached_promise_includes_an_add_on_two_replicas() -> None:
     """R87, R10."""
     assert read_after_two_replicas_have_more() == 13
 
 
 @pytest.mark.patches
-def test_it_misses_that_where_accepts_go_by_versions(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_read_misses_that_add_if_acceptors_compare_crdts_by_version(monkeypatch: pytest.MonkeyPatch) -> None:
     accept_ignores_unmerged_crdt_overlay(monkeypatch)
     assert read_after_two_replicas_have_more() == 3
 
 
-def test_a_retry_of_a_strong_add_counts_once_and_is_told_what_stands() -> None:
+def test_a_retried_strong_add_is_applied_once_and_returns_the_current_value() -> None:
     """R23."""
     world = a_world()
     for attempt in (1, 2):
@@ -146,12 +148,12 @@ def test_a_retry_of_a_strong_add_counts_once_and_is_told_what_stands() -> None:
 
 
 @pytest.mark.parametrize("is_clean", [True, False])
-def test_a_node_goes_on_as_the_actor_that_it_was_unless_it_may_have_forgotten_something(*, is_clean: bool) -> None:
+def test_a_restarted_node_keeps_its_actor_id_unless_it_may_have_lost_writes(*, is_clean: bool) -> None:
     """R85."""
     world = a_world()
     add(world, 0, 1)
     world.hold_disk(0)
-    merge(world, 0, m.ADD, 10)  # the others have it, and this node forgets it
+    merge(world, 0, m.ADD, 10)  # the other replicas store it, and this node loses it
     world.run()
     if is_clean:
         world.release_disk(0)
@@ -166,8 +168,8 @@ def test_a_node_goes_on_as_the_actor_that_it_was_unless_it_may_have_forgotten_so
     assert values(world) == [111, 111, 111], "and who lacked some of it was sent that"
 
 
-def test_two_operations_of_one_turn_have_two_names() -> None:
-    """R88: an operation begins with what is applied, not with what is durable."""
+def test_two_operations_in_one_iteration_get_distinct_operation_numbers() -> None:
+    """R88: an operation starts from the latest state, not from the durable state."""
     world = a_world()
     world.hold_disk(0)
     calls = [merge(world, 0, m.ADD, amount) for amount in (1, 10)]
@@ -176,8 +178,8 @@ def test_two_operations_of_one_turn_have_two_names() -> None:
     assert [shown(call) for call in calls] == [1, 11]
 
 
-def test_who_removes_what_another_has_just_removed_is_answered_when_that_is_durable() -> None:
-    """R6, R88: a crash would bring it back."""
+def test_a_duplicate_removal_is_acknowledged_only_once_the_first_is_durable() -> None:
+    """R6, R88: a crash would bring the element back."""
     world = a_world("set")
     merge(world, 0, m.ADD, ["a"], w=3)
     world.run()
@@ -190,7 +192,7 @@ def test_who_removes_what_another_has_just_removed_is_answered_when_that_is_dura
     assert [shown(call) for call in calls] == [[], []]
 
 
-def test_what_changes_nothing_is_answered_once_w_owners_have_what_stands() -> None:
+def test_a_no_op_is_acknowledged_once_w_replicas_have_the_current_value() -> None:
     """R88."""
     world = a_world("set")
     merge(world, 0, m.ADD, ["a"], w=3)
@@ -204,8 +206,8 @@ def test_what_changes_nothing_is_answered_once_w_owners_have_what_stands() -> No
     assert values(world) == [[]] * 3
 
 
-def test_a_full_disk_refuses_and_nobody_else_hears_of_it() -> None:
-    """R88: others must not hold what this node would forget."""
+def test_an_operation_rejected_by_a_full_disk_is_not_sent_to_other_replicas() -> None:
+    """R88: other replicas must not hold an operation that its coordinator lacks."""
     world = a_world()
     world.hosts[0].engine.writable = False
     call = merge(world, 0, m.ADD, 1)
@@ -214,7 +216,7 @@ def test_a_full_disk_refuses_and_nobody_else_hears_of_it() -> None:
     assert world.register(1, "k").latest.overlay == b""
 
 
-def test_sets_keep_what_a_removal_had_not_seen() -> None:
+def test_a_set_keeps_elements_that_a_removal_has_not_observed() -> None:
     """R84."""
     world = a_world("set")
     merge(world, 0, m.ADD, ["a", "b"], w=3)
@@ -231,7 +233,9 @@ def test_sets_keep_what_a_removal_had_not_seen() -> None:
 
 
 def test_siblings_are_kept_until_a_put_has_read_them() -> None:
-    """R84, R88: what a client has read counts as seen, also where it has not come yet."""
+    """R84, R88: a put replaces the siblings that its client has read, even at a replica that has not
+    received them yet.
+    """
     world = a_world("siblings")
     world.cut(0, 1)
     world.cut(0, 2)
@@ -245,7 +249,7 @@ def test_siblings_are_kept_until_a_put_has_read_them() -> None:
     assert values(world) == [[b"\0other", b"\0next"]] * 3
 
 
-def test_what_has_expired_ends_for_all_before_it_is_changed() -> None:
+def test_an_expired_value_is_deleted_on_all_replicas_before_it_is_modified() -> None:
     """R63, R88."""
     world = a_world()
     add(world, 0, 5, ttl_ms=100)
@@ -253,8 +257,8 @@ def test_what_has_expired_ends_for_all_before_it_is_changed() -> None:
     assert add(world, 1, 1) == 1
 
 
-def test_an_add_that_an_expiry_had_not_seen_does_not_live_for_ever() -> None:
-    """R86: it keeps the expiry that it found."""
+def test_an_add_concurrent_with_an_expiry_still_expires() -> None:
+    """R86: the add keeps the expiry time that it found."""
     world = a_world()
     add(world, 0, 5, ttl_ms=1000, w=3)
     world.cut(0, 1)
@@ -273,8 +277,8 @@ def test_an_add_that_an_expiry_had_not_seen_does_not_live_for_ever() -> None:
 
 
 @pytest.mark.parametrize("ttl_ms", [0, 1000])
-def test_a_counter_that_is_at_zero_or_has_expired_is_purged_and_begins_anew(ttl_ms: int) -> None:
-    """R35, R85: also where no operation of it was strong."""
+def test_a_zero_or_expired_counter_is_purged_and_starts_again_from_zero(ttl_ms: int) -> None:
+    """R35, R85: this holds even if the counter never had a strong operation."""
     world = World(3, store=StoreConfig("default", type="counter", gc_grace_s=GRACE_S))
     add(world, 0, 5, w=3, ttl_ms=ttl_ms)
     if not ttl_ms:
@@ -301,26 +305,26 @@ def test_a_counter_that_is_at_zero_or_has_expired_is_purged_and_begins_anew(ttl_
         ("value", m.ADD, 5),
     ],
 )
-def test_what_is_no_operation_of_a_type_is_refused(type_: str, action: int, what: Any) -> None:
+def test_an_operation_that_the_crdt_type_does_not_support_is_rejected(type_: str, action: int, what: Any) -> None:
     """R89."""
     call = merge(a_world(type_), 0, action, what)
     assert call.refusal[:2] == ("invalid-request", "not applied")
 
 
 def claim(actors: range, number: int) -> bytes:
-    """What a client says that it has read, though nobody has written it."""
+    """Return a forged causal context, which claims to have read operations that were never made."""
     return encode(State(TAG_SIBLINGS, {Actor(b"%016d" % actor): number for actor in actors}, {}))
 
 
 @pytest.mark.parametrize(("type_", "action", "number"), [("siblings", m.PUT, 1 << 40), ("set", m.REMOVE, 1)])
-def test_what_nobody_can_have_read_is_refused(type_: str, action: int, number: int) -> None:
-    """R88: it would hide the operations to come, and of a set or a counter nothing is replaced as it was read."""
+def test_an_impossible_causal_context_is_rejected(type_: str, action: int, number: int) -> None:
+    """R88: it would hide future operations, and sets and counters take no context at all."""
     operand = b"\0a" if type_ == "siblings" else ["a"]
     call = merge(a_world(type_), 0, action, operand, read=claim(range(1), number))
     assert call.refusal[:2] == ("invalid-request", "not applied")
 
 
-def test_a_check_that_this_version_does_not_know_is_not_passed_over() -> None:
+def test_an_unknown_precondition_type_is_rejected() -> None:
     world = a_world()
     now_ms = world.now_ms()
     call = world.request(
@@ -329,8 +333,8 @@ def test_a_check_that_this_version_does_not_know_is_not_passed_over() -> None:
     assert call.refusal[:2] == ("invalid-request", "not applied")
 
 
-def test_what_clients_make_up_ends_no_node() -> None:
-    """R88: each of these claims could be true; together they are more operations than a version can count."""
+def test_forged_causal_contexts_stop_no_node() -> None:
+    """R88: each context is plausible alone, but together they claim more operations than a version can count."""
     world = a_world("siblings")
     for first in (0, 200, 400):
         merge(world, first // 200, m.PUT, b"\0%d" % first, read=claim(range(first, first + 200), 1 << 32))
@@ -339,7 +343,7 @@ def test_what_clients_make_up_ends_no_node() -> None:
 
 
 @pytest.mark.parametrize("was_away", [True, False])
-def test_a_node_that_was_killed_removes_what_it_has_missed_or_does_not_know_to_be_chosen(*, was_away: bool) -> None:
+def test_a_removal_after_a_restart_covers_missed_and_uncommitted_elements(*, was_away: bool) -> None:
     """R65, R88."""
     world = a_world("set", commit_delay_s=5.0)
     if was_away:
@@ -355,8 +359,8 @@ def test_a_node_that_was_killed_removes_what_it_has_missed_or_does_not_know_to_b
     assert values(world) == [["a"]] * 3
 
 
-def test_a_retry_of_a_strong_put_is_told_the_etag_that_stands() -> None:
-    """R23: of the version the window keeps all but the stamp."""
+def test_a_retried_strong_put_returns_the_current_etag() -> None:
+    """R23: the deduplication table stores the whole version except its timestamp."""
     world = a_world()
     add(world, 0, 5, w=3)
     calls = []
@@ -369,13 +373,13 @@ def test_a_retry_of_a_strong_put_is_told_the_etag_that_stands() -> None:
     assert isinstance(call.reply, m.Applied)
 
 
-def test_an_operation_too_large_to_be_kept_is_not_even_read() -> None:
-    """R89: to take eight megabytes of elements apart would stop a node for seconds."""
+def test_an_oversized_operation_is_rejected_before_it_is_parsed() -> None:
+    """R89: parsing eight megabytes of elements would block the node for seconds."""
     call = merge(a_world("set"), 0, m.ADD, ["x" * 900] * 80)
     assert call.refusal[:2] == ("invalid-request", "not applied")
 
 
-def test_an_operation_that_would_outgrow_its_bounds_is_refused_and_a_removal_never_is() -> None:
+def test_an_add_beyond_the_size_limit_is_rejected_but_a_removal_never_is() -> None:
     """R89."""
     world = a_world("set", merge_bytes_max=1024)
     merge(world, 0, m.ADD, ["x" * 900])

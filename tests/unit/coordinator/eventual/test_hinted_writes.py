@@ -1,4 +1,4 @@
-"""w="any" at a node that owns no copy: a durable hint is enough, and for nothing else (R28, R29)."""
+"""At a node that is not a replica, a durable hint acknowledges a write with w="any", and no other write (R28, R29)."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ ANY = 0
 
 
 def four(**options: Any) -> tuple[World, int, tuple[int, ...]]:
-    """Return a world of four nodes, the one that owns no copy of "k", and the three that do."""
+    """Return a four-node world, the node that is not a replica of "k", and the three replicas."""
     world = World(4, store=StoreConfig("default", replicas=3), **options)
     owners = world.owners("k")
     return world, next(index for index in range(4) if index not in owners), owners
@@ -29,7 +29,7 @@ def written(world: World, at: int, value: bytes | None, **options: Any) -> Call:
     return call
 
 
-def test_a_write_is_kept_for_all_owners_and_handed_over() -> None:
+def test_a_write_is_hinted_for_all_replicas_and_delivered() -> None:
     world, outsider, owners = four()
     with isolated(world, outsider):
         assert written(world, outsider, b"v").kind is m.Applied
@@ -41,7 +41,7 @@ def test_a_write_is_kept_for_all_owners_and_handed_over() -> None:
     assert world.read("k") == b"v", "and a strong read folds it in"
 
 
-def test_a_kept_write_is_durable_when_it_is_acknowledged() -> None:
+def test_a_hinted_write_is_durable_when_it_is_acknowledged() -> None:
     world, outsider, owners = four()
     with isolated(world, outsider):
         world.hold_disk(outsider)
@@ -57,7 +57,7 @@ def test_a_kept_write_is_durable_when_it_is_acknowledged() -> None:
     assert read_local(world, owners[2]) == b"v"
 
 
-def test_a_disk_that_is_stuck_leaves_the_outcome_unknown() -> None:
+def test_a_stalled_disk_makes_the_outcome_unknown() -> None:
     world, outsider, _ = four()
     with isolated(world, outsider):
         world.hold_disk(outsider)
@@ -78,8 +78,8 @@ def test_the_newest_entry_of_a_key_is_kept() -> None:
     assert {read_local(world, index) for index in owners} == {b"4"}
 
 
-def test_a_kept_write_never_beats_a_strong_one_that_it_had_not_seen() -> None:
-    """R7: its base is "no such key"."""
+def test_a_hinted_write_never_overrides_a_strong_write_that_it_has_not_seen() -> None:
+    """R7: its base is an absent key."""
     world, outsider, owners = four()
     with isolated(world, outsider):
         written(world, outsider, b"weak")
@@ -92,7 +92,7 @@ def test_a_kept_write_never_beats_a_strong_one_that_it_had_not_seen() -> None:
     assert world.hosts[outsider].node.stats()["hints"] == 0
 
 
-def test_a_token_that_names_a_strong_change_is_refused_where_it_cannot_be_confirmed() -> None:
+def test_a_token_of_a_strong_write_is_rejected_if_it_cannot_be_confirmed() -> None:
     """R28."""
     world, outsider, owners = four()
     token = parse_etag(put(world, b"strong", owners[0]).etag)
@@ -100,8 +100,8 @@ def test_a_token_that_names_a_strong_change_is_refused_where_it_cannot_be_confir
         assert written(world, outsider, b"v", token=token).code == "quorum-unreachable"
 
 
-def test_a_token_of_an_eventual_write_is_outbid() -> None:
-    """R29: the stamp is above the token's."""
+def test_a_hinted_write_supersedes_the_eventual_write_in_its_token() -> None:
+    """R29: its timestamp is above the token's."""
     world, outsider, owners = four()
     call = world.write("k", b"v", owners[0])
     world.run()
@@ -113,8 +113,8 @@ def test_a_token_of_an_eventual_write_is_outbid() -> None:
 
 
 @pytest.mark.parametrize("w", [1, 2, None])
-def test_a_write_that_asks_for_replicas_is_not_kept(w: int | None) -> None:
-    """R28, C10: hints count with "any" only, and never for a strong write."""
+def test_a_write_that_requires_replicas_is_not_hinted(w: int | None) -> None:
+    """R28, C10: hints count only for w="any", and never for a strong write."""
     world, outsider, _ = four()
     with isolated(world, outsider):
         call = world.put("k", b"v", outsider) if w is None else world.write("k", b"v", outsider, w=w)
@@ -123,14 +123,14 @@ def test_a_write_that_asks_for_replicas_is_not_kept(w: int | None) -> None:
         assert world.hosts[outsider].node.stats()["hints"] == 0
 
 
-def test_with_an_owner_in_reach_the_write_goes_there() -> None:
+def test_the_write_is_forwarded_if_a_replica_is_reachable() -> None:
     world, outsider, owners = four()
     assert written(world, outsider, b"v").kind is m.Applied
     assert read_local(world, owners[0]) == b"v"
     assert world.hosts[outsider].node.stats()["hints"] == 0
 
 
-def test_owners_under_suspicion_are_not_waited_for() -> None:
+def test_the_write_is_hinted_if_all_replicas_are_suspected() -> None:
     world, outsider, owners = four()
     node = world.hosts[outsider].node
     for index in owners:
@@ -142,13 +142,13 @@ def test_owners_under_suspicion_are_not_waited_for() -> None:
     assert set(node.stats()["peers"].values()) == {"silent"}
 
 
-def test_without_room_nothing_is_kept() -> None:
+def test_the_write_fails_if_hints_are_disabled() -> None:
     world, outsider, _ = four(limits=Limits(hint_bytes_max=0))
     with isolated(world, outsider):
         assert written(world, outsider, b"v").code == "quorum-unreachable"
 
 
-def test_a_kept_write_older_than_gc_grace_is_given_up() -> None:
+def test_a_hinted_write_older_than_gc_grace_is_dropped() -> None:
     """R37: the key may have been deleted and purged since."""
     world = World(4, store=StoreConfig("default", replicas=3, gc_grace_s=60))
     outsider = next(index for index in range(4) if index not in world.owners("k"))

@@ -1,4 +1,4 @@
-"""Eventual writes and reads: W and R counted, repairs, clocks, policies (R2-R4, R25, R27-R33, R37)."""
+"""Eventual reads and writes: R and W, read repair, clock skew and store policies (R2-R4, R25, R27-R33, R37)."""
 
 from __future__ import annotations
 
@@ -16,20 +16,22 @@ from kvnode.core.model.hlc import TIMESTAMP_MAX, timestamp_to_ms
 
 
 def token_at(world: World, offset_ms: int) -> bytes:
-    """Return the token of a client that saw a write stamped this far from the world's time."""
+    """Return the token of a client that has seen a write with a timestamp `offset_ms` from the current time."""
     return bytes(28) + ((world.now_ms() + offset_ms) << 16).to_bytes(8, "big") + bytes(8)
 
 
 def written(world: World, value: bytes, at: int, **options: Any) -> Call:
-    """Write eventually to its end."""
+    """Run an eventual write until nothing is left to deliver, and return the call."""
     call = world.write("k", value, at, **options)
     world.run()
     return call
 
 
 @pytest.mark.parametrize("field", ["token", "stamp"])
-def test_no_stamp_of_a_client_leaves_later_writes_without_one(field: str) -> None:
-    """R2, R25: a write must lie above what is there, so nobody may bring the last stamp that there is."""
+def test_a_client_cannot_exhaust_the_timestamp_range(field: str) -> None:
+    """R2, R25: a write needs a timestamp above the current one, so a client must not supply the highest
+    possible one.
+    """
     world, a, _, _ = trio()
     last = bytes(28) + (TIMESTAMP_MAX - 1).to_bytes(8, "big") + bytes(8)
     made_up = written(world, b"made up", a, **{field: last if field == "token" else b"\1" + last})
@@ -55,15 +57,17 @@ def test_a_write_is_acknowledged_by_w_disks(w: int) -> None:
     assert call.kind is m.Applied
 
 
-def test_an_acknowledged_write_survives_the_crash_of_its_w_holders() -> None:
+def test_an_acknowledged_write_survives_a_crash_of_all_replicas() -> None:
     world, a, _b, c = trio()
     write(world, b"v", a, w=2)
     restart_all(world)
     assert world.read("k", c) == b"v"
 
 
-def test_stored_on_fewer_than_w_is_unknown() -> None:
-    """R21: stored on at least one but fewer than W: it converges, so nobody may call it failed."""
+def test_a_write_stored_on_fewer_than_w_replicas_is_unknown() -> None:
+    """R21: a write that is stored on at least one replica spreads to the others, so it must not be
+    reported as failed.
+    """
     world, a, b, c = trio()
     lost = catch(world, m.Entry, target=b), catch(world, m.Entry, target=c)
     call = world.write("k", b"v", a, w=2)
@@ -83,7 +87,7 @@ def test_a_silent_replica_makes_a_write_unknown_at_its_deadline() -> None:
         assert call.outcome == "unknown"
 
 
-def test_one_of_three_nodes_takes_writes_and_reads() -> None:
+def test_one_of_three_nodes_serves_writes_and_reads() -> None:
     world, a, b, c = trio(old=b"old")
     world.crash(b)
     world.crash(c)
@@ -91,7 +95,7 @@ def test_one_of_three_nodes_takes_writes_and_reads() -> None:
     assert read_local(world, a) == b"v"
 
 
-def test_a_read_takes_the_greatest_of_r_and_repairs_the_others() -> None:
+def test_a_read_returns_the_newest_of_r_versions_and_repairs_the_others() -> None:
     """R31."""
     world, a, _b, c = trio()
     with isolated(world, c):
@@ -103,7 +107,7 @@ def test_a_read_takes_the_greatest_of_r_and_repairs_the_others() -> None:
     assert read_local(world, c) == b"v"
 
 
-def test_a_read_names_only_those_that_the_budget_let_it_repair() -> None:
+def test_a_read_reports_only_the_repairs_that_the_budget_allowed() -> None:
     world, a, _b, c = trio()
     with isolated(world, c):
         world.write("k", b"v", a, w=2)
@@ -118,8 +122,8 @@ def test_a_read_names_only_those_that_the_budget_let_it_repair() -> None:
 
 
 @pytest.mark.parametrize("is_asked", [False, True])
-def test_a_read_that_lacks_a_replica_ends_at_once(is_asked: bool) -> None:
-    """One was down before the read; the other goes before it, or during it."""
+def test_a_read_with_too_few_replicas_fails_immediately(is_asked: bool) -> None:
+    """One replica is down before the read; the other is lost before or during it."""
     world, a, b, c = trio()
     world.cut(a, c)
     catch(world, m.Read)
@@ -136,7 +140,7 @@ def test_a_read_that_lacks_a_replica_ends_at_once(is_asked: bool) -> None:
 
 
 @pytest.mark.parametrize("offset_ms", [300, 499, 501, 10_000, 10**12])
-def test_a_write_goes_above_the_token_of_any_clock_and_no_clock_follows_it(offset_ms: int) -> None:
+def test_a_write_exceeds_any_token_without_advancing_the_hlc(offset_ms: int) -> None:
     """R2, R29."""
     world, a, _, _ = trio()
     token = token_at(world, offset_ms)
@@ -145,8 +149,8 @@ def test_a_write_goes_above_the_token_of_any_clock_and_no_clock_follows_it(offse
     assert timestamp_to_ms(world.hosts[a].node.hlc.last) <= world.now_ms(a) + 500
 
 
-def test_what_a_clock_far_ahead_has_stamped_is_taken_and_a_later_write_wins_over_it() -> None:
-    """R2, R29: at once, on every node, and when that clock is right again."""
+def test_a_write_from_a_clock_far_ahead_is_accepted_and_a_later_write_wins() -> None:
+    """R2, R29: the later write wins immediately, on every node, and also after the clock is corrected."""
     world, a, b, c = trio()
     world.set_clock(a, 7_200_000)
     assert written(world, b"ahead", a, w=3).kind is m.Applied
@@ -157,7 +161,7 @@ def test_what_a_clock_far_ahead_has_stamped_is_taken_and_a_later_write_wins_over
     assert [read_local(world, index) for index in (a, b, c)] == [b"last"] * 3
 
 
-def test_a_node_whose_clock_went_back_while_it_was_down_writes_at_once() -> None:
+def test_a_node_whose_clock_went_back_while_it_was_down_can_write_immediately() -> None:
     """R3."""
     world, a, _, c = trio()
     assert written(world, b"before", a).kind is m.Applied
@@ -168,10 +172,10 @@ def test_a_node_whose_clock_went_back_while_it_was_down_writes_at_once() -> None
     assert read_local(world, c) == b"after"
 
 
-# -- policies and forms
+# -- policies and special cases
 
 
-def test_a_strong_only_store_refuses_eventual_writes_and_serves_eventual_reads() -> None:
+def test_a_strong_only_store_rejects_eventual_writes_and_serves_eventual_reads() -> None:
     """R33."""
     world = World(3, store=StoreConfig("default", replicas=3, mix="strong-only"))
     put(world, b"v", world.owners("k")[0])
@@ -203,7 +207,7 @@ def test_a_later_write_wins_whichever_arrives_first() -> None:
     assert [read_local(world, index) for index in (a, b, c)] == [b"second"] * 3
 
 
-def test_expiry_runs_from_the_stamp() -> None:
+def test_the_ttl_starts_at_the_timestamp_of_the_write() -> None:
     """R63."""
     world, a, b, _ = trio()
     world.write("k", b"v", a, ttl_ms=1000, w=3)
@@ -214,8 +218,8 @@ def test_expiry_runs_from_the_stamp() -> None:
     assert world.read("k", a) is None
 
 
-def test_with_w_of_one_the_others_get_the_entry_and_do_not_answer() -> None:
-    """R29: the write reaches every owner; only the coordinator's own disk is waited for."""
+def test_with_w_1_the_other_replicas_store_the_entry_without_replying() -> None:
+    """R29: the write reaches every replica, but the coordinator waits only for its own disk."""
     world, a, b, c = trio()
     answers = catch(world, m.Written)
     write(world, b"v", a)
@@ -223,8 +227,8 @@ def test_with_w_of_one_the_others_get_the_entry_and_do_not_answer() -> None:
     assert [read_local(world, index) for index in (b, c)] == [b"v", b"v"]
 
 
-def test_a_full_disk_at_the_coordinator_leaves_the_write_to_the_others() -> None:
-    """R68: another owner's disk serves as well for W = 1."""
+def test_other_replicas_acknowledge_a_write_if_the_coordinators_disk_is_full() -> None:
+    """R68: any replica's disk satisfies W = 1."""
     world, a, b, _c = trio()
     world.hosts[a].engine.writable = False
     write(world, b"v", a)
@@ -232,8 +236,10 @@ def test_a_full_disk_at_the_coordinator_leaves_the_write_to_the_others() -> None
 
 
 @pytest.mark.parametrize("w", [1, 2, 3])
-def test_where_no_disk_has_room_a_write_is_not_applied(w: int) -> None:
-    """R21, R68: who knows that it will refuse asks the others for their word, so nothing is in doubt."""
+def test_a_write_is_not_applied_if_all_disks_are_full(w: int) -> None:
+    """R21, R68: a coordinator with a full disk requests acknowledgements from the others, so the outcome
+    is definite.
+    """
     world, a, b, c = trio()
     for index in (a, b, c):
         world.hosts[index].engine.writable = False
@@ -243,8 +249,8 @@ def test_where_no_disk_has_room_a_write_is_not_applied(w: int) -> None:
     assert [read_local(world, index) for index in (a, b, c)] == [None] * 3
 
 
-def test_a_write_that_another_owner_may_have_stored_is_not_called_not_applied() -> None:
-    """R21: the coordinator's disk is full, and the links to those that were sent the entry are lost."""
+def test_a_write_that_another_replica_may_have_stored_is_unknown() -> None:
+    """R21: the coordinator's disk is full, and the links to the other replicas are lost after the entry was sent."""
     world, a, b, c = trio()
     world.hosts[a].engine.writable = False
     call = world.write("k", b"v", a)
@@ -261,8 +267,8 @@ def stamp_with(world: World, sballot: bytes) -> bytes:
     return b"\0" + sballot + (world.now_ms() << 16).to_bytes(8, "big") + bytes(8)
 
 
-def test_a_stamp_that_nobody_issued_is_refused_and_sent_to_nobody() -> None:
-    """R7: as the base of an entry it would stand above every ballot for ever."""
+def test_a_forged_timestamp_is_rejected_before_anything_is_sent() -> None:
+    """R7: as the base of an entry, it would outrank every future ballot."""
     world, a, b, _ = trio()
     put(world, b"old", a)
     sent = catch(world, m.Entry)
@@ -277,8 +283,8 @@ def test_a_stamp_that_nobody_issued_is_refused_and_sent_to_nobody() -> None:
 
 
 @pytest.mark.parametrize("value", [b"new", None])
-def test_a_stamp_is_taken_by_a_replica_that_missed_its_base(value: bytes | None) -> None:
-    """R25: the same version goes to any coordinator; one that has missed the base learns of it first."""
+def test_a_replica_that_missed_the_base_of_a_timestamp_still_accepts_it(value: bytes | None) -> None:
+    """R25: a client may send the same version to any coordinator; one that lacks the base reads it first."""
     world, a, b, c = trio(old=b"old")
     with isolated(world, c):
         put(world, b"base", a)
@@ -292,7 +298,7 @@ def test_a_stamp_is_taken_by_a_replica_that_missed_its_base(value: bytes | None)
     assert world.read("k", b) == value
 
 
-def test_what_waits_for_a_decision_fails_at_its_deadline() -> None:
+def test_a_write_waiting_for_an_undecided_proposal_fails_at_its_deadline() -> None:
     """R7: the wait for an undecided proposal does not outlast the request."""
     world, a, _, _ = trio()
     acks = catch(world, m.Accepted)
@@ -307,8 +313,10 @@ def test_what_waits_for_a_decision_fails_at_its_deadline() -> None:
 
 
 @pytest.mark.parametrize("strong", [True, False])
-def test_a_write_of_who_saw_the_key_deleted_is_not_superseded_by_that_delete(strong: bool) -> None:
-    """R7, section 3: "absent" has a version, too; a client that saw it must not lose to it on a replica that lags."""
+def test_a_write_is_not_superseded_by_a_delete_that_its_client_has_seen(strong: bool) -> None:
+    """R7, section 3: an absent key has a version too. A client that has read it must not lose to it on a lagging
+    replica.
+    """
     world, a, b, c = trio()
     put(world, b"old", b)
     settle(world)
@@ -325,8 +333,8 @@ def test_a_write_of_who_saw_the_key_deleted_is_not_superseded_by_that_delete(str
     assert world.read("k", b) == b"mine"
 
 
-def test_an_expired_value_is_shown_without_its_content() -> None:
-    """R63: what is absent for a reader still is a version that it has seen."""
+def test_a_read_of_an_expired_value_returns_its_version_without_content() -> None:
+    """R63: the key is absent for the reader, but the reader has still seen its version."""
     world, a, _, _ = trio()
     call = world.write("k", b"secret", a, ttl_ms=100)
     world.run(1.0)
@@ -338,8 +346,8 @@ def test_an_expired_value_is_shown_without_its_content() -> None:
 
 
 @pytest.mark.patches
-def test_reads_that_wait_for_a_silent_replica_hold_a_bounded_amount(monkeypatch: pytest.MonkeyPatch) -> None:
-    """One large value, asked for often enough, could fill the memory until the reads' deadline, an hour later."""
+def test_reads_waiting_for_a_silent_replica_use_bounded_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise many reads of one large value could fill the memory until their deadline, an hour later."""
     monkeypatch.setattr(lww, "_STATES_BYTES_MAX", 100_000)
     world = World(3)
     put(world, bytes(10_000), 0)
@@ -355,8 +363,8 @@ def test_reads_that_wait_for_a_silent_replica_hold_a_bounded_amount(monkeypatch:
     assert world.hosts[0].node.eventual._states_bytes == 0
 
 
-def test_a_write_that_has_waited_is_not_sent_where_too_few_owners_are_left() -> None:
-    """R67: it waits for an undecided proposal, and meanwhile the last other owner goes."""
+def test_a_delayed_write_is_not_sent_if_too_few_replicas_remain() -> None:
+    """R67: the last other replica is lost while the write waits for an undecided proposal."""
     world, a, b, c = trio(old=b"old")
     world.put("k", b"undecided", b)
     world.run()

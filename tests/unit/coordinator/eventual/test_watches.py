@@ -1,4 +1,4 @@
-"""A get that waits: answered once its node shows something later than its client has seen (R80)."""
+"""A watch returns once its node has a newer version than the client has seen (R80)."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from kvnode.config import Limits
 
 
 def watch(world: World, at: int, after: Call | None = None, timeout_ms: int = 30_000, key: str = "k") -> Call:
-    """Watch a key at a node, having seen what an earlier answer told."""
+    """Watch a key at node `at`, starting from the version that the call `after` returned."""
     seen = NO_VERSION
     if after is not None:
         seen = after.reply.version if after.kind is m.Applied else body_version(after.reply.body)
@@ -24,7 +24,7 @@ def watch(world: World, at: int, after: Call | None = None, timeout_ms: int = 30
 
 
 @pytest.mark.parametrize("is_strong", [True, False])
-def test_a_watch_is_answered_by_the_next_change_and_at_once_by_one_that_was_missed(is_strong: bool) -> None:
+def test_a_watch_returns_on_the_next_change_or_immediately_for_a_missed_one(is_strong: bool) -> None:
     world, a, b, _ = trio()
     write: Any = world.put if is_strong else world.write
     first = watch(world, b)
@@ -40,8 +40,8 @@ def test_a_watch_is_answered_by_the_next_change_and_at_once_by_one_that_was_miss
     assert watch(world, b, first).value == b"2"
 
 
-def test_a_watch_that_hears_of_nothing_later_ends_with_what_is_there() -> None:
-    """A replica that lags keeps silent until then, whatever it learns."""
+def test_a_watch_without_a_newer_version_times_out_with_the_current_value() -> None:
+    """A lagging replica does not reply before the timeout with a version older than the client's."""
     world, a, b, c = trio()
     old = put(world, b"old", a)
     settle(world)
@@ -56,8 +56,8 @@ def test_a_watch_that_hears_of_nothing_later_ends_with_what_is_there() -> None:
 
 
 @pytest.mark.parametrize("is_there_before", [True, False])
-def test_an_eventual_write_is_told_when_it_is_on_disk(is_there_before: bool) -> None:
-    """R6: what a crash could take back was never shown."""
+def test_an_eventual_write_is_reported_only_once_it_is_durable(is_there_before: bool) -> None:
+    """R6: a value that a crash could undo is never exposed."""
     world, a, b, _ = trio()
     waiting = None if is_there_before else watch(world, b)
     world.hold_disk(b)
@@ -70,7 +70,7 @@ def test_an_eventual_write_is_told_when_it_is_on_disk(is_there_before: bool) -> 
     assert waiting.value == b"v"
 
 
-def test_a_delete_is_news_for_who_saw_the_value_and_not_for_who_saw_nothing() -> None:
+def test_a_delete_wakes_only_the_watches_that_saw_the_value() -> None:
     world, a, _, _ = trio()
     value = put(world, b"v", a)
     nobody, somebody = watch(world, a, key="other"), watch(world, a, value)
@@ -81,7 +81,7 @@ def test_a_delete_is_news_for_who_saw_the_value_and_not_for_who_saw_nothing() ->
     assert nobody.reply is None
 
 
-def test_who_waits_is_no_request_in_flight_and_finds_a_limit() -> None:
+def test_watches_do_not_count_as_in_flight_and_have_their_own_limit() -> None:
     world = World(3, limits=Limits(watchers_max=2))
     a = world.owners("k")[0]
     waiting = [watch(world, a) for _ in range(2)]
@@ -93,7 +93,7 @@ def test_who_waits_is_no_request_in_flight_and_finds_a_limit() -> None:
     assert (node.statistics.in_flight, node.stats()["watchers"]) == (0, 0)
 
 
-def test_many_who_watch_one_key_are_all_told_though_not_in_one_turn() -> None:
+def test_many_watches_of_one_key_all_complete() -> None:
     world, a, _, _ = trio()
     waiting = [watch(world, a) for _ in range(600)]
     put(world, b"v", a)
@@ -101,8 +101,8 @@ def test_many_who_watch_one_key_are_all_told_though_not_in_one_turn() -> None:
 
 
 @pytest.mark.patches
-def test_a_key_that_is_always_being_written_is_looked_at_once_a_turn(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Who waits for more than it shows costs no more with each write."""
+def test_a_continuously_written_key_is_checked_once_per_iteration(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A watch that waits for a much later version does not get more expensive with each write."""
     world, a, _, _ = trio()
     registers, looks = world.hosts[a].node.registers, 0
     look_again = registers.when_written
@@ -121,21 +121,21 @@ def test_a_key_that_is_always_being_written_is_looked_at_once_a_turn(monkeypatch
     assert 0 < looks <= 100
 
 
-def test_only_an_owner_can_be_watched() -> None:
+def test_a_key_can_be_watched_only_at_a_replica() -> None:
     world = World(5)
     outside = next(index for index in range(5) if index not in world.owners("k"))
     assert watch(world, outside).refusal == ("not-connected", "not applied", 0)
 
 
 @pytest.mark.parametrize(("seen", "timeout_ms"), [(b"x", 1000), (b"", 0), (b"", 3_600_001)])
-def test_a_watch_out_of_bounds_is_refused(seen: bytes, timeout_ms: int) -> None:
+def test_a_watch_with_an_invalid_field_is_rejected(seen: bytes, timeout_ms: int) -> None:
     world = World(3)
     assert world.request(0, m.Watch, name_of("k"), seen, timeout_ms).code == "invalid-request"
     assert world.hosts[0].node.statistics.in_flight == 0
 
 
-def test_who_waits_for_a_key_that_has_moved_asks_an_owner_of_now() -> None:
-    """R39: here he would hear of nothing any more."""
+def test_a_watch_ends_when_its_key_moves_to_other_replicas() -> None:
+    """R39: this node would see no further changes."""
     world, a, _, _ = trio()
     value = put(world, b"v", a)
     moved, stays = watch(world, a, value), watch(world, a, key="other")

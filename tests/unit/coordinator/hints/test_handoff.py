@@ -1,5 +1,7 @@
-"""Hinted hand-off: what a replica missed is noted durably, sent when it is back, and counts for nothing (R12, R13, R28,
-R29, R32, R37)."""
+"""Hinted handoff: hints are durable, are delivered when the replica returns, and never count towards a quorum.
+
+See R12, R13, R28, R29, R32 and R37.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +20,7 @@ from kvnode.storage.memory import MemoryEngine
 
 
 def hints(world: World, index: int) -> list[str]:
-    """Return the names of the rows of hints on a node's disk."""
+    """Return the names of the hint rows on a node's disk."""
     return [name for name, _ in world.hosts[index].engine.scan_meta(store.PREFIX)]
 
 
@@ -27,7 +29,7 @@ def owed(world: World, index: int) -> int:
 
 
 def owing(keys: int, value: bytes = b"v") -> tuple[World, int, int]:
-    """Return a world, and two nodes of which the first owes the second some keys, which it can pay now."""
+    """Return a world, a node with `keys` pending hints, and their target, which has just become reachable again."""
     world, a, _, c = trio()
     with isolated(world, c):
         for number in range(keys):
@@ -36,14 +38,14 @@ def owing(keys: int, value: bytes = b"v") -> tuple[World, int, int]:
 
 
 def beat(world: World, at: int, *others: int) -> None:
-    """Let node `at` hear an answer to a heartbeat that it sends these others now."""
+    """Give node `at` a reply from each of `others` to a heartbeat sent now."""
     for other in others:
         world.hosts[at].node.on_heartbeat(other, m.HeartbeatReply(int(world.scheduler.now_s * 1e9), 0, 1, 0, 0, 0, 0))
 
 
 @pytest.mark.parametrize("w", [1, 2])
-def test_a_write_whose_replica_is_away_is_handed_over_when_it_is_back(w: int) -> None:
-    """R32, without any read."""
+def test_a_missed_write_is_delivered_when_the_replica_returns(w: int) -> None:
+    """R32: no read is needed."""
     world, a, _, c = trio()
     with isolated(world, c):
         write(world, b"v", a, w=w)
@@ -55,8 +57,8 @@ def test_a_write_whose_replica_is_away_is_handed_over_when_it_is_back(w: int) ->
     assert hints(world, a) == []
 
 
-def test_a_commit_that_a_replica_missed_is_handed_over() -> None:
-    """R32: the record goes as committed, by R12."""
+def test_a_missed_strong_write_is_delivered() -> None:
+    """R32: the record is sent as committed (R12)."""
     world, a, _, c = trio()
     with isolated(world, c):
         put(world, b"v", a)
@@ -68,8 +70,8 @@ def test_a_commit_that_a_replica_missed_is_handed_over() -> None:
     assert owed(world, a) == 0
 
 
-def test_a_mark_that_was_lost_is_handed_over() -> None:
-    """The replica has accepted the record and never hears that it is chosen."""
+def test_a_lost_commit_notification_is_delivered() -> None:
+    """The replica has accepted the record but was never notified that it is chosen."""
     world, a, _, c = trio()
     world.run(1.0)
     beat(world, a, *(index for index in range(3) if index != a))
@@ -84,7 +86,7 @@ def test_a_mark_that_was_lost_is_handed_over() -> None:
     assert world.register(c, "k").latest.committed.content == b"\0v"
 
 
-def test_a_thousand_writes_of_a_key_make_one_hint() -> None:
+def test_many_writes_of_one_key_create_one_hint() -> None:
     world, a, _, c = trio()
     with isolated(world, c):
         for number in range(50):
@@ -97,8 +99,8 @@ def test_a_thousand_writes_of_a_key_make_one_hint() -> None:
     assert read_local(world, c) == b"49"
 
 
-def test_hints_survive_the_crash_of_their_holder() -> None:
-    """A crash loses what was not synced: the hint was synced with the write that it is about."""
+def test_hints_survive_a_crash_of_the_node_that_holds_them() -> None:
+    """A crash loses unsynced writes, but the hint was synced together with its write."""
     world, a, b, c = trio()
     with isolated(world, c):
         for number in range(5):
@@ -115,8 +117,8 @@ def test_hints_survive_the_crash_of_their_holder() -> None:
     assert b not in (a, c)
 
 
-def test_what_was_on_its_way_when_a_replica_was_lost_is_owed() -> None:
-    """Nobody acknowledges an entry with w = 1: a heartbeat after it does."""
+def test_writes_in_flight_when_a_link_is_lost_become_hints() -> None:
+    """With w = 1, only a later heartbeat acknowledges an entry."""
     world, a, b, c = trio()
     world.run(3.0)
     beat(world, a, b, c)
@@ -133,7 +135,7 @@ def test_what_was_on_its_way_when_a_replica_was_lost_is_owed() -> None:
     assert read_local(world, c) == b"v"
 
 
-def test_what_a_replica_has_vouched_for_is_not_owed_when_it_is_lost() -> None:
+def test_acknowledged_writes_do_not_become_hints_when_a_link_is_lost() -> None:
     world, a, b, c = trio()
     write(world, b"v", a)
     for _ in range(5):
@@ -146,8 +148,8 @@ def test_what_a_replica_has_vouched_for_is_not_owed_when_it_is_lost() -> None:
     assert owed(world, a) == 0
 
 
-def test_what_was_owed_and_is_paid_is_not_owed_again_when_the_replica_is_lost() -> None:
-    """It was written a moment before the replica came back, and no heartbeat has vouched for it since."""
+def test_a_delivered_hint_is_not_recreated_when_the_link_is_lost() -> None:
+    """The key was written just before the replica returned, and no heartbeat has acknowledged it since."""
     world, a, _, c = trio()
     with isolated(world, c):
         write(world, b"v", a)
@@ -159,13 +161,13 @@ def test_what_was_owed_and_is_paid_is_not_owed_again_when_the_replica_is_lost() 
 
 
 @pytest.mark.patches
-def test_nothing_is_paid_before_all_claims_are_made(monkeypatch: pytest.MonkeyPatch) -> None:
-    """What is paid before it is claimed would be sent twice."""
+def test_no_hint_is_delivered_before_the_backfill_is_complete(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A key that is delivered before the backfill reaches it would be sent twice."""
     monkeypatch.setattr(handoff, "_CLAIMED_TOGETHER", 2)
     world, a, _, c = trio()
     for number in range(20):
         write(world, b"old", a, f"key{number}")
-    world.run(1.2)  # so that these are of an earlier generation
+    world.run(1.2)  # so that these keys are in an earlier generation
     with isolated(world, c):
         world.run(0.05)
         for number in range(20):
@@ -174,8 +176,8 @@ def test_nothing_is_paid_before_all_claims_are_made(monkeypatch: pytest.MonkeyPa
     assert world.hosts[a].node.hints.stats()["hints_delivered"] == 20
 
 
-def test_a_silent_replica_is_owed_what_is_sent_to_it() -> None:
-    """Suspicion, not only a lost link: what waits in a dead socket is lost with it."""
+def test_writes_to_a_suspected_replica_create_hints() -> None:
+    """Suspicion creates hints even while the link is open, because data in a dead socket is lost."""
     world, a, b, c = trio()
     for _ in range(10):
         world.run(1.0)
@@ -198,7 +200,7 @@ def test_a_silent_replica_is_owed_what_is_sent_to_it() -> None:
     assert read_local(world, c, "early") == b"early"
 
 
-def test_a_replica_whose_disk_was_full_is_handed_what_it_refused() -> None:
+def test_a_replica_whose_disk_was_full_later_receives_the_rejected_write() -> None:
     world, a, b, c = trio()
     world.run(3.0)
     beat(world, a, b, c)
@@ -217,8 +219,8 @@ def test_a_replica_whose_disk_was_full_is_handed_what_it_refused() -> None:
     assert owed(world, a) == 0
 
 
-def test_a_proposal_is_never_handed_over() -> None:
-    """R13: the hint waits until it is decided, which its holder brings about, and then carries what is committed."""
+def test_a_hint_never_carries_a_proposal() -> None:
+    """R13: the hint waits until its node has resolved the proposal, and then carries the committed record."""
     world, a, b, c = trio()
     with isolated(world, c):
         propose_and_die(world, a, lambda: world.put("k", b"v", a))
@@ -242,7 +244,7 @@ def test_a_proposal_is_never_handed_over() -> None:
     assert owed(world, a) == 0
 
 
-def test_an_eventual_write_with_a_number_is_not_acknowledged_by_hints() -> None:
+def test_hints_do_not_count_towards_a_numeric_w() -> None:
     """R28."""
     world, a, _, c = trio()
     with isolated(world, c):
@@ -251,8 +253,8 @@ def test_an_eventual_write_with_a_number_is_not_acknowledged_by_hints() -> None:
         assert call.code == "quorum-unreachable"
 
 
-def test_a_deleted_key_is_not_brought_back_by_an_old_hint() -> None:
-    """The hint says only that there is something; what there is, is looked up when it is sent."""
+def test_an_old_hint_does_not_resurrect_a_deleted_key() -> None:
+    """A hint stores only the key. The value is looked up when the hint is delivered."""
     world, a, b, c = trio()
     with isolated(world, c):
         write(world, b"v", a)
@@ -280,7 +282,7 @@ def test_hints_are_bounded_and_dropped_ones_are_counted() -> None:
     assert len(hints(world, a)) == 5
 
 
-def test_without_room_for_hints_there_are_none() -> None:
+def test_hint_bytes_max_0_disables_hints() -> None:
     world = World(3, limits=Limits(hint_bytes_max=0))
     a, _, c = world.owners("k")
     with isolated(world, c):
@@ -293,7 +295,7 @@ def test_without_room_for_hints_there_are_none() -> None:
     assert read_local(world, c) is None
 
 
-def test_a_hint_is_given_up_at_its_age() -> None:
+def test_a_hint_expires_after_hint_age_s() -> None:
     world = World(3, limits=Limits(hint_age_s=60.0))
     a, _, c = world.owners("k")
     with isolated(world, c):
@@ -306,8 +308,8 @@ def test_a_hint_is_given_up_at_its_age() -> None:
     assert world.hosts[a].node.stats()["hints_dropped"]["expired"] == 1
 
 
-def test_a_hint_is_given_up_after_the_stores_gc_grace() -> None:
-    """R37: what it carries may have been deleted since, and the tombstone purged."""
+def test_a_hint_expires_after_the_gc_grace_of_its_store() -> None:
+    """R37: the key may have been deleted since, and its tombstone purged."""
     world = World(3, store=StoreConfig("default", replicas=3, gc_grace_s=60))
     a, _, c = world.owners("k")
     with isolated(world, c):
@@ -319,7 +321,7 @@ def test_a_hint_is_given_up_after_the_stores_gc_grace() -> None:
     assert read_local(world, c) is None
 
 
-def test_a_key_written_while_its_hint_is_on_the_way_stays_owed() -> None:
+def test_a_key_written_while_its_hint_is_in_flight_stays_pending() -> None:
     world, a, _, c = trio()
     with isolated(world, c):
         write(world, b"old", a)
@@ -338,7 +340,7 @@ def test_a_key_written_while_its_hint_is_on_the_way_stays_owed() -> None:
     assert owed(world, a) == 0
 
 
-def test_an_expired_link_puts_back_what_was_sent() -> None:
+def test_hints_in_flight_are_requeued_when_the_link_is_lost() -> None:
     world, a, c = owing(3)
     lost = catch(world, m.Hints, target=c)
     world.run(0.1)
@@ -352,9 +354,8 @@ def test_an_expired_link_puts_back_what_was_sent() -> None:
     assert read_local(world, c, "key2") == b"v"
 
 
-def test_a_debt_whose_answer_is_lost_is_sent_again() -> None:
-    """The receiver had no room for its answer: without a limit the hint would wait for it until the link ends, and all
-    other hints to that node behind a few such."""
+def test_a_hint_is_resent_if_its_acknowledgement_is_lost() -> None:
+    """The receiver's outbox was full. Without a timeout, all hints for that node would wait until the link closes."""
     world, a, _, c = trio()
     with isolated(world, c):
         write(world, b"v", a)
@@ -366,13 +367,13 @@ def test_a_debt_whose_answer_is_lost_is_sent_again() -> None:
     assert owed(world, a) == 1
     world.run(20.0)
     assert owed(world, a) == 0
-    answers.release()  # a late one pays nothing twice
+    answers.release()  # a late acknowledgement is not counted again
     world.run()
     assert world.hosts[a].node.hints.stats()["hints_delivered"] == 1
 
 
 @pytest.mark.patches
-def test_the_repair_budget_sets_the_pace(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_repair_budget_limits_the_delivery_rate(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(handoff, "BATCH_HINTS", 2)
     world, a, _c = owing(6)
     asked: list[int] = []
@@ -394,8 +395,8 @@ def test_the_repair_budget_sets_the_pace(monkeypatch: pytest.MonkeyPatch) -> Non
 
 
 @pytest.mark.patches
-def test_a_receiver_may_ask_for_a_pause() -> None:
-    """The receiving side has a budget, too."""
+def test_a_receiver_can_request_a_pause() -> None:
+    """The receiver has a repair budget too."""
     world, a, c = owing(150)
     world.hosts[c].node.budget.charge_incoming = lambda size_bytes, operations: 1.0
     world.run(0.9)
@@ -405,7 +406,7 @@ def test_a_receiver_may_ask_for_a_pause() -> None:
 
 
 @pytest.mark.patches
-def test_a_receiver_cannot_ask_for_a_pause_without_end() -> None:
+def test_the_pause_that_a_receiver_can_request_is_capped() -> None:
     world, a, c = owing(40)
     world.hosts[c].node.budget.charge_incoming = lambda size_bytes, operations: 1e6
     world.run(0.5)
@@ -415,7 +416,7 @@ def test_a_receiver_cannot_ask_for_a_pause_without_end() -> None:
 
 
 @pytest.mark.patches
-def test_one_batch_is_on_the_way_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_one_batch_is_in_flight_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(handoff, "BATCH_HINTS", 3)
     world, a, c = owing(10)
     held = catch(world, m.Hints, target=c)
@@ -427,15 +428,15 @@ def test_one_batch_is_on_the_way_at_once(monkeypatch: pytest.MonkeyPatch) -> Non
     assert all(read_local(world, c, f"key{number}") == b"v" for number in range(10))
 
 
-def test_a_batch_is_bounded_by_its_bytes_as_well() -> None:
+def test_a_batch_is_also_limited_by_its_size_in_bytes() -> None:
     world, _a, c = owing(8, bytes(20_000))
     held = catch(world, m.Hints, target=c)
     world.run(0.2)
     assert [len(message.fields) for _, _, message in held.messages] == [2 * m.RECORD_FIELDS]
 
 
-def test_what_is_refused_for_now_is_sent_again_a_moment_later() -> None:
-    """The rest of its batch is paid."""
+def test_a_deferred_hint_is_resent_shortly_afterwards() -> None:
+    """The other hints of its batch count as delivered."""
     world, a, c = owing(3)
     answers = catch(world, m.HintsReply, source=c, target=a)
     world.run(0.1)
@@ -449,7 +450,9 @@ def test_what_is_refused_for_now_is_sent_again_a_moment_later() -> None:
 
 
 @pytest.mark.parametrize(("wait_ms", "outcomes"), [(0, b""), (0, bytes(4)), (-1, bytes(3))])
-def test_an_answer_that_fits_no_batch_ends_the_link_and_pays_nothing(wait_ms: int, outcomes: bytes) -> None:
+def test_a_reply_that_does_not_match_its_batch_closes_the_link_and_keeps_the_hints(
+    wait_ms: int, outcomes: bytes
+) -> None:
     world, a, c = owing(3)
     answers = catch(world, m.HintsReply, source=c, target=a)
     world.run(0.1)
@@ -460,8 +463,8 @@ def test_an_answer_that_fits_no_batch_ends_the_link_and_pays_nothing(wait_ms: in
     assert len(hints(world, a)) == 3
 
 
-def test_a_key_that_is_owed_again_keeps_its_row() -> None:
-    """Also if it was paid a moment before."""
+def test_a_recreated_hint_keeps_its_row() -> None:
+    """This holds even if the previous hint was removed just before."""
     world, a, _, c = trio()
     rows = world.hosts[a].node.hints._rows
     with isolated(world, c):
@@ -475,8 +478,8 @@ def test_a_key_that_is_owed_again_keeps_its_row() -> None:
         assert hints(world, a) == []
 
 
-def test_a_hint_that_is_paid_while_rows_are_taken_up_is_not_taken_up() -> None:
-    """Its row stands among those that are still read: known without a row, it would get none when it is owed anew."""
+def test_a_hint_removed_during_loading_is_not_loaded() -> None:
+    """The scan still returns its row. If it were queued without a row, a new hint for the key would not write one."""
     engine = MemoryEngine(lambda then: then(), pytest.fail)
     rows, ledgers = store.HintStore(["a", "b"], engine), HintQueues([1], 1 << 20, 1 << 10)
     keys = [b"\0\0default\0%03d" % number for number in range(300)]
@@ -502,8 +505,8 @@ def test_hints_for_a_node_that_is_no_longer_configured_are_removed() -> None:
     assert hints(world, a) == []
 
 
-def test_what_was_lost_with_a_link_is_owed_though_the_next_link_answers_at_once() -> None:
-    """A heartbeat vouches for what was sent on its own link, not on the one before."""
+def test_writes_lost_with_a_link_become_hints_despite_an_immediate_reconnect() -> None:
+    """A heartbeat acknowledges only what was sent on its own link, not on the previous one."""
     world, a, b, c = trio()
     lost = catch(world, m.Entry, target=c)
     write(world, b"v", a)
@@ -517,7 +520,7 @@ def test_what_was_lost_with_a_link_is_owed_though_the_next_link_answers_at_once(
     assert read_local(world, c) == b"v"
 
 
-def test_a_restarted_node_trusts_nothing_that_debts_were_given_up_for_until_it_was_compared() -> None:
+def test_after_hints_expired_a_restarted_node_recovers_keys_until_anti_entropy_ran() -> None:
     """R65."""
     world = World(3, limits=Limits(hint_age_s=60))
     a, b, c = world.owners("k")

@@ -1,4 +1,4 @@
-"""Keys that were sent and may not have arrived: kept until heartbeats vouch for them, and bounded."""
+"""Recently sent keys are tracked until a heartbeat acknowledges them, and their number is bounded."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ def keys_of(recent: Unconfirmed, index: int) -> list[bytes]:
     return [key for keys in recent.unvouched(index) for key in keys]
 
 
-def test_what_no_heartbeat_has_vouched_for_may_be_lacking() -> None:
+def test_keys_are_unacknowledged_until_a_heartbeat_reply() -> None:
     recent = Unconfirmed(100)
     recent.keys[b"a"] = 0b111
     recent.close(10.0)
@@ -20,8 +20,8 @@ def test_what_no_heartbeat_has_vouched_for_may_be_lacking() -> None:
     assert keys_of(recent, 1) == [b"a", b"b"]
 
 
-def test_a_heartbeat_vouches_for_what_was_sent_a_second_before_it() -> None:
-    """Received is not yet on disk."""
+def test_a_heartbeat_acknowledges_keys_sent_a_second_before_it() -> None:
+    """A received update needs time to reach the disk."""
     recent = Unconfirmed(100)
     for second in (10.0, 11.0, 12.0):
         recent.keys[b"%d" % second] = 0b111
@@ -33,7 +33,7 @@ def test_a_heartbeat_vouches_for_what_was_sent_a_second_before_it() -> None:
     assert len(keys_of(recent, 2)) == 3
 
 
-def test_what_all_vouch_for_is_forgotten() -> None:
+def test_keys_acknowledged_by_all_nodes_are_dropped() -> None:
     recent = Unconfirmed(100)
     recent.keys[b"a"] = 0b111
     recent.tick(10.0, ALL_UP)
@@ -46,8 +46,8 @@ def test_what_all_vouch_for_is_forgotten() -> None:
     assert recent.forgotten == 0
 
 
-def test_a_node_that_is_down_holds_nothing_back() -> None:
-    """It is owed what is sent while it is away, key by key."""
+def test_a_node_that_is_down_does_not_delay_the_cleanup() -> None:
+    """It gets a hint for each key that is sent while it is down."""
     recent = Unconfirmed(100)
     recent.keys[b"a"] = 0b111
     recent.tick(10.0, ALL_UP)
@@ -66,7 +66,7 @@ def test_a_generation_lasts_a_second() -> None:
     assert recent.keys == {}
 
 
-def test_the_keys_are_bounded_and_those_forgotten_early_are_counted() -> None:
+def test_the_keys_are_bounded_and_those_dropped_early_are_counted() -> None:
     recent = Unconfirmed(10)
     for second in range(5):
         for number in range(4):

@@ -1,4 +1,4 @@
-"""Marks: lazy, riding on the next accept, bounded, and repeated with the record where it is not known (R12, R16)."""
+"""Commit notifications are lazy, piggybacked and bounded; a replica that lacks the record is sent it (R12, R16)."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from kvclient.wire import messages as m
 from kvnode.coordinator.strong import commits
 
 
-def test_marks_wait_a_little_and_travel_together() -> None:
+def test_notifications_are_delayed_and_batched() -> None:
     world, a, _, _ = trio()
     marks = catch(world, m.Commits)
     for number in range(10):
@@ -24,7 +24,7 @@ def test_marks_wait_a_little_and_travel_together() -> None:
     assert all(len(message.commits) == 20 for _, _, message in marks.messages)
 
 
-def test_a_mark_rides_on_the_next_accept_of_its_key() -> None:
+def test_a_notification_is_piggybacked_on_the_next_accept_of_its_key() -> None:
     world, a, b, c = trio()
     put(world, b"1", a)
     chosen = world.register(a, "k").latest.committed_ballot
@@ -38,7 +38,7 @@ def test_a_mark_rides_on_the_next_accept_of_its_key() -> None:
     assert all(world.register(index, "k").latest.committed_ballot == chosen for index in (b, c))
 
 
-def test_the_coordinator_marks_its_own_at_once() -> None:
+def test_the_coordinator_commits_locally_without_delay() -> None:
     """R12."""
     world, a, _, _ = trio()
     put(world, b"v", a)
@@ -46,7 +46,7 @@ def test_the_coordinator_marks_its_own_at_once() -> None:
 
 
 def test_a_replica_that_missed_the_accept_gets_the_record() -> None:
-    """R12: Unknown, then the record."""
+    """R12: the replica replies UnknownBallot, and is then sent the record."""
     world, a, _, c = trio()
     lost = catch(world, m.Accept, target=c)
     put(world, b"v", a)
@@ -56,7 +56,7 @@ def test_a_replica_that_missed_the_accept_gets_the_record() -> None:
     assert world.register(c, "k").latest.committed.content == b"\0v"
 
 
-def test_an_unknown_ballot_that_is_no_longer_the_latest_gets_the_latest() -> None:
+def test_an_unknown_ballot_is_repaired_with_the_latest_record() -> None:
     world, a, _, c = trio()
     lost = catch(world, m.Accept, target=c)
     put(world, b"1", a)
@@ -69,7 +69,7 @@ def test_an_unknown_ballot_that_is_no_longer_the_latest_gets_the_latest() -> Non
     assert world.register(c, "k").latest.committed.content == b"\0002"
 
 
-def test_what_a_replica_missed_is_owed_to_it_while_the_repair_budget_is_spent() -> None:
+def test_a_repair_becomes_a_hint_while_the_repair_budget_is_spent() -> None:
     world, a, _, c = trio()
     lost, records = catch(world, m.Accept, target=c), catch(world, m.Commit)
     put(world, b"v", a)
@@ -84,7 +84,7 @@ def test_what_a_replica_missed_is_owed_to_it_while_the_repair_budget_is_spent() 
     assert world.register(c, "k").latest.committed.content == b"\0v"
 
 
-def test_what_a_full_link_does_not_take_is_owed() -> None:
+def test_a_repair_that_a_full_link_drops_becomes_a_hint() -> None:
     world, a, _, c = trio()
     lost = catch(world, m.Accept, target=c)
     put(world, b"v", a)
@@ -98,7 +98,7 @@ def test_what_a_full_link_does_not_take_is_owed() -> None:
     assert world.register(c, "k").latest.committed.content == b"\0v"
 
 
-def test_a_node_that_was_away_is_not_owed_marks_for_ever() -> None:
+def test_notifications_for_an_unreachable_node_do_not_stay_pending() -> None:
     world, a, _, c = trio()
     with isolated(world, c):
         for number in range(50):
@@ -108,7 +108,7 @@ def test_a_node_that_was_away_is_not_owed_marks_for_ever() -> None:
 
 
 @pytest.mark.patches
-def test_owed_marks_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_pending_notifications_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(commits, "PENDING_MAX", 20)
     world, a, _, _ = trio()
     marks = catch(world, m.Commits)
@@ -118,7 +118,7 @@ def test_owed_marks_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     assert marks.messages
 
 
-def test_a_flush_sends_what_is_owed_at_once() -> None:
+def test_flush_sends_pending_notifications_immediately() -> None:
     world, a, b, c = trio()
     put(world, b"v", a)
     world.hosts[a].node.commits.flush()
@@ -127,13 +127,13 @@ def test_a_flush_sends_what_is_owed_at_once() -> None:
 
 
 @pytest.mark.parametrize("marks", [[b"k"], [b"\0\0s\0k", b"short"], [b"", bytes(28)]])
-def test_malformed_marks_end_the_link(marks: list[Any]) -> None:
+def test_malformed_notifications_close_the_link(marks: list[Any]) -> None:
     world, a, b, _ = trio()
     with pytest.raises(m.MessageError):
         world.hosts[a].node.on_batch(WorldLink(world, a, b), [m.Commits(1, marks)])
 
 
-def test_marks_of_another_epoch_are_ignored() -> None:
+def test_notifications_from_another_epoch_are_ignored() -> None:
     """R40."""
     world, a, b, _ = trio()
     held = catch(world, m.Commits, target=b)

@@ -1,4 +1,4 @@
-"""Strong reads: sharing, hedging, a record that is not here, repair, and what a silent replica may cost (R20, R27)."""
+"""Strong reads: batching, hedging, fetching a missing record, read repair and silent replicas (R20, R27)."""
 
 from __future__ import annotations
 
@@ -10,17 +10,17 @@ from kvclient.wire import messages as m
 from kvnode.config import Limits, StoreConfig
 
 
-def test_reads_that_wait_together_share_one_gathering() -> None:
+def test_reads_that_wait_together_share_one_quorum_read() -> None:
     world, a, _, _ = trio(old=b"v")
     asked = watch(world, m.Read)
     calls = [world.get("k", a) for _ in range(20)]
     world.run()
     assert {call.value for call in calls} == {b"v"}
-    assert len(asked) == 2  # the first alone, then one gathering for all that came meanwhile
+    assert len(asked) == 2  # one quorum read for the first get, and one for the rest
 
 
-def test_reads_that_arrive_later_share_the_next_gathering() -> None:
-    """R14: a read never joins a gathering that was already sent."""
+def test_reads_that_arrive_later_share_the_next_quorum_read() -> None:
+    """R14: a read never joins a quorum read whose requests were already sent."""
     world, a, _, _ = trio(old=b"v")
     asked = watch(world, m.Read)
     digests = catch(world, m.Digest)
@@ -35,10 +35,10 @@ def test_reads_that_arrive_later_share_the_next_gathering() -> None:
     assert len(asked) == 2
 
 
-def test_a_silent_replica_costs_a_few_hedges_and_is_then_asked_last() -> None:
+def test_a_silent_replica_costs_a_few_hedges_and_is_then_queried_last() -> None:
     world, a, b, c = trio(old=b"v")
     with world.silenced(c):
-        for _ in range(16):  # one of two reads asks c first
+        for _ in range(16):  # every second read queries c first
             call = world.get("k", a)
             world.run(0.25)
             assert call.value == b"v"
@@ -48,7 +48,7 @@ def test_a_silent_replica_costs_a_few_hedges_and_is_then_asked_last() -> None:
         assert [ends for *ends, _ in asked] == [[a, b]] * 5
 
 
-def test_a_replica_under_suspicion_is_asked_last() -> None:
+def test_a_suspected_replica_is_queried_last() -> None:
     world, a, b, c = trio(old=b"v")
     world.hosts[a].node.peers.suspected = 1 << c
     asked = watch(world, m.Read)
@@ -58,11 +58,11 @@ def test_a_replica_under_suspicion_is_asked_last() -> None:
 
 
 @pytest.mark.parametrize("silent", [0, 1])
-def test_a_silent_replica_does_not_keep_an_undecided_key_from_being_read(silent: int) -> None:
-    """R20: two of three answer and disagree; the third, which could decide, says nothing: a round must."""
+def test_an_undecided_key_is_readable_despite_a_silent_replica(silent: int) -> None:
+    """R20: two of three replicas reply and disagree, and the third is silent, so a round must decide."""
     world, a, b, c = trio(old=b"old")
     propose_and_die(world, c, lambda: world.put("k", b"maybe", c))
-    world.run(0.3)  # what the restarted node may have promised has passed (R11)
+    world.run(0.3)  # wait out the restarted node's promise ceiling (R11)
     reader, mute = ((a, b), (b, a))[silent]
     with world.silenced(mute):
         call = world.get("k", reader)
@@ -70,7 +70,7 @@ def test_a_silent_replica_does_not_keep_an_undecided_key_from_being_read(silent:
         assert call.value in (b"old", b"maybe")
 
 
-def test_a_record_that_is_not_here_is_fetched_and_kept() -> None:
+def test_a_record_that_is_missing_locally_is_fetched_and_stored() -> None:
     world, a, _b, c = trio()
     with isolated(world, c):
         put(world, b"v", a)
@@ -82,13 +82,15 @@ def test_a_record_that_is_not_here_is_fetched_and_kept() -> None:
     assert world.register(c, "k").latest.committed.content == b"\0v"
 
 
-def test_a_holder_that_falls_silent_during_the_fetch_does_not_stop_the_read() -> None:
-    """The digest that proves the ballot comes from b; then b pauses, and the others hold it under later proposals."""
+def test_a_read_completes_if_a_replica_goes_silent_during_the_fetch() -> None:
+    """The digest that proves the ballot comes from b. Then b pauses, and the others hold the record under later
+    proposals.
+    """
     world, a, b, c = trio()
     with isolated(world, c):
         put(world, b"v", a)
         settle(world)
-    catch(world, m.Promise, m.Digest, source=a, target=c)  # a is slow, too, at first
+    catch(world, m.Promise, m.Digest, source=a, target=c)  # a is slow at first, too
     call = world.get("k", c)
     assert call.reply is None
     world.run()
@@ -101,35 +103,35 @@ def test_a_holder_that_falls_silent_during_the_fetch_does_not_stop_the_read() ->
     assert call.value == b"v"
 
 
-def test_a_read_repairs_nobody_while_the_budget_is_spent() -> None:
-    """R20: it never waits or fails for that; the next read, or what heals without one, does it."""
+def test_a_read_repairs_no_replica_while_the_budget_is_spent() -> None:
+    """R20: the read neither waits nor fails for that. A later read or background repair does the work."""
     world, a, _b, c = trio()
     with isolated(world, c):
         put(world, b"v", a)
         settle(world)
     for host in world.hosts:
         host.node.budget.charge(1 << 40)
-    for _ in range(2):  # one of two reads asks c
+    for _ in range(2):  # every second read queries c
         assert world.read("k", a) == b"v"
     assert world.hosts[a].node.statistics.repairs == 0
     assert world.register(c, "k").latest.committed.content != b"\0v"
 
 
-def test_laggards_are_repaired_by_every_read_that_saw_them() -> None:
+def test_a_read_repairs_the_lagging_replicas_that_it_queried() -> None:
     """R20, R31."""
     world, a, _b, c = trio()
     with isolated(world, c):
         put(world, b"v", a)
         settle(world)
-    for _ in range(2):  # one of two reads asks c
+    for _ in range(2):  # every second read queries c
         assert world.read("k", a) == b"v"
         settle(world)
     assert world.register(c, "k").latest.committed.content == b"\0v"
     assert world.hosts[a].node.statistics.repairs >= 1
 
 
-def test_a_read_that_proves_a_proposal_chosen_marks_it_here() -> None:
-    """P2: two replicas accepted it, so it is chosen, though its coordinator never said so."""
+def test_a_read_that_proves_a_proposal_chosen_commits_it_locally() -> None:
+    """P2: two replicas accepted it, so it is chosen, although its coordinator sent no commit notification."""
     world, a, b, _c = trio(old=b"old")
     catch(world, m.Commits, m.Commit, source=a)
     put(world, b"new", a)
@@ -140,8 +142,8 @@ def test_a_read_that_proves_a_proposal_chosen_marks_it_here() -> None:
 
 
 @pytest.mark.parametrize("r", [1, 3])
-def test_a_replica_that_missed_the_mark_gets_it_from_a_read(r: int) -> None:
-    """R20: it answers eventual reads, and would show the older value for ever."""
+def test_a_read_resends_a_missed_commit_notification(r: int) -> None:
+    """R20: otherwise the replica would serve the older value to eventual reads indefinitely."""
     world, a, b, c = trio(old=b"old")
     lost = catch(world, m.Commits, m.Commit, target=c)
     put(world, b"new", a)
@@ -149,14 +151,14 @@ def test_a_replica_that_missed_the_mark_gets_it_from_a_read(r: int) -> None:
     lost.stop()
     assert lost.messages
     assert world.get("k", c, strong=False).value == b"old"
-    for _ in range(2):  # one of two reads asks c
+    for _ in range(2):  # every second read queries c
         assert world.read("k", b, r=r) == b"new"
         settle(world)
     assert world.get("k", c, strong=False).value == b"new"
 
 
-def test_reads_of_an_owed_mark_send_it_once() -> None:
-    """R16, R20: the mark waits for the others of its time, however often the key is read."""
+def test_reads_do_not_duplicate_a_pending_commit_notification() -> None:
+    """R16, R20: the notification waits for its batch, however often the key is read."""
     world, a, _, _ = trio(old=b"old")
     sent = watch(world, m.Commits)
     put(world, b"new", a)
@@ -166,7 +168,7 @@ def test_reads_of_an_owed_mark_send_it_once() -> None:
     assert len(sent) == 2
 
 
-def test_each_read_of_a_gathering_is_answered_at_its_own_deadline() -> None:
+def test_each_read_in_a_batch_times_out_at_its_own_deadline() -> None:
     world, a, _, _ = trio(old=b"v")
     digests = catch(world, m.Digest)
     first = world.get("k", a)
@@ -183,8 +185,8 @@ def test_each_read_of_a_gathering_is_answered_at_its_own_deadline() -> None:
     assert patient.value == b"v"
 
 
-def test_an_expired_value_is_settled_by_a_round() -> None:
-    """R63: a read past expires_at by its own clock makes the tombstone."""
+def test_an_expired_value_is_deleted_by_a_round() -> None:
+    """R63: a read that finds the value expired by the local clock writes the tombstone."""
     world, a, b, _ = trio()
     put(world, b"v", a, ttl_ms=1000)
     settle(world)
@@ -195,7 +197,7 @@ def test_an_expired_value_is_settled_by_a_round() -> None:
 
 
 @pytest.mark.parametrize("is_asked", [False, True])
-def test_a_read_without_a_quorum_of_links_ends_at_once(is_asked: bool) -> None:
+def test_a_read_without_a_connected_quorum_fails_immediately(is_asked: bool) -> None:
     world, a, b, c = trio(old=b"v")
     world.cut(a, c)
     catch(world, m.Read)
@@ -208,7 +210,7 @@ def test_a_read_without_a_quorum_of_links_ends_at_once(is_asked: bool) -> None:
     assert (call.code, call.outcome) == ("quorum-unreachable", "not applied")
 
 
-def test_a_silent_majority_ends_a_read_at_its_deadline() -> None:
+def test_with_a_silent_majority_a_read_fails_at_its_deadline() -> None:
     world, a, b, c = trio(old=b"v")
     with world.silenced(b, c):
         call = world.get("k", a, timeout_ms=700)
@@ -225,7 +227,7 @@ def test_a_silent_majority_ends_a_read_at_its_deadline() -> None:
         *[(4, 4, 2, 3), (5, 5, 2, 4), (7, 7, 0, 0), (7, 3, 0, 0)],
     ],
 )
-def test_every_quorum_shape_reads_what_it_wrote(nodes: int, replicas: int, q1: int, q2: int) -> None:
+def test_every_quorum_configuration_reads_its_writes(nodes: int, replicas: int, q1: int, q2: int) -> None:
     """R26."""
     world = World(nodes, store=StoreConfig("default", replicas=replicas, q1=q1, q2=q2))
     for number in range(5):
@@ -239,8 +241,8 @@ def test_every_quorum_shape_reads_what_it_wrote(nodes: int, replicas: int, q1: i
 
 
 @pytest.mark.parametrize("full", ["nobody", "the coordinator", "who has it"])
-def test_a_coordinator_that_lags_has_the_record_at_once_though_another_owner_is_away(full: str) -> None:
-    """Whom it cannot ask has not refused; and a full disk stops no read (R68)."""
+def test_a_lagging_coordinator_fetches_the_record_promptly_with_a_replica_down(full: str) -> None:
+    """An unreachable replica does not count as a rejection, and a full disk does not block reads (R68)."""
     world = World(3, limits=Limits(hint_bytes_max=0))
     a, b, c = world.owners("k")
     put(world, b"old", a)

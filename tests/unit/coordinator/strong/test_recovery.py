@@ -1,5 +1,4 @@
-"""What a killed node had shown it shows again: keys in doubt are asked for before anything is read or built on them
-(R65)."""
+"""A restarted node recovers a key before reading or writing it, so it never serves an older value than before (R65)."""
 
 from __future__ import annotations
 
@@ -15,7 +14,7 @@ KEYS = [f"k{number}" for number in range(300)]
 
 
 def killed(world: World, *indexes: int) -> None:
-    """Kill nodes at once, losing what was not synced, and start them again one by one."""
+    """Crash the nodes together, losing unsynced writes, and restart them one by one."""
     for index in indexes:
         world.crash(index)
     for index in indexes:
@@ -23,7 +22,7 @@ def killed(world: World, *indexes: int) -> None:
 
 
 def many_killed() -> World:
-    """Return a world that held `KEYS` when all of its nodes were killed."""
+    """Return a world in which `KEYS` were written and all nodes were then crashed and restarted."""
     world = World(3)
     for key in KEYS:
         put(world, b"v", 0, key)
@@ -33,7 +32,7 @@ def many_killed() -> World:
 
 
 @pytest.mark.parametrize("count", [1, 2, 3])
-def test_a_value_that_was_shown_is_shown_after_a_kill(count: int) -> None:
+def test_a_value_that_was_readable_is_still_readable_after_a_crash(count: int) -> None:
     world, *owners = trio()
     put(world, b"v", owners[0])
     settle(world)
@@ -41,7 +40,7 @@ def test_a_value_that_was_shown_is_shown_after_a_kill(count: int) -> None:
     assert [read_local(world, index) for index in owners] == [b"v"] * 3
 
 
-def test_a_read_of_two_replicas_waits_for_both_to_know() -> None:
+def test_a_quorum_read_waits_for_the_recovery_of_the_other_replicas() -> None:
     world, a, b, c = trio()
     with isolated(world, c):
         put(world, b"v", a)
@@ -51,17 +50,17 @@ def test_a_read_of_two_replicas_waits_for_both_to_know() -> None:
     assert finished(world, call).value == b"v"
 
 
-def test_a_deleted_key_stays_deleted_after_a_kill() -> None:
+def test_a_deleted_key_stays_deleted_after_a_crash() -> None:
     world, a, b, c = trio()
     put(world, b"old", a)
-    settle(world, 5.0)  # its mark is on the disks
+    settle(world, 5.0)  # the commit has reached the disks
     assert finished(world, world.delete("k", a)).kind is m.Applied
     settle(world)
     killed(world, a, b, c)
     assert [read_local(world, index) for index in (a, b, c)] == [None] * 3
 
 
-def test_an_eventual_write_over_which_a_strong_one_stood_does_not_come_back() -> None:
+def test_an_eventual_write_superseded_by_a_strong_one_does_not_reappear() -> None:
     world, a, b, c = trio()
     finished(world, world.write("k", b"eventual", a, w=3))
     put(world, b"strong", a)
@@ -71,8 +70,8 @@ def test_an_eventual_write_over_which_a_strong_one_stood_does_not_come_back() ->
 
 
 @pytest.mark.parametrize("stamped", [False, True])
-def test_an_eventual_write_after_a_kill_is_not_undone(stamped: bool) -> None:
-    """R7: it is based on what was acknowledged before, not on "no such key"."""
+def test_an_eventual_write_after_a_crash_is_not_undone(stamped: bool) -> None:
+    """R7: its base is the write acknowledged before the crash, not an absent key."""
     world, a, b, c = trio(old=b"old")
     killed(world, a)
     stamp = b""
@@ -84,8 +83,10 @@ def test_an_eventual_write_after_a_kill_is_not_undone(stamped: bool) -> None:
     assert [read_local(world, index) for index in (a, b, c)] == [b"new"] * 3
 
 
-def test_an_eventual_write_after_its_strong_ones_coordinator_died_is_not_undone() -> None:
-    """The others hold the acknowledged record and never heard that it is chosen; they ask each other."""
+def test_an_eventual_write_is_not_undone_after_the_previous_coordinator_crashed() -> None:
+    """The other replicas have accepted the acknowledged record but got no commit notification, so they query each
+    other.
+    """
     world, a, b, c = trio(old=b"older")
     catch(world, m.Commits, m.Commit, source=a)
     put(world, b"old", a)
@@ -94,7 +95,7 @@ def test_an_eventual_write_after_its_strong_ones_coordinator_died_is_not_undone(
     assert world.read("k", c) == b"new"
 
 
-def test_hundreds_of_keys_take_one_question_to_each_owner() -> None:
+def test_hundreds_of_keys_are_recovered_in_one_query_per_replica() -> None:
     world = many_killed()
     questions, others = watch(world, m.ReadMany), watch(world, m.Read, m.Prepare, m.Accept)
     calls = [world.get(key, 0, strong=False) for key in KEYS]
@@ -104,7 +105,7 @@ def test_hundreds_of_keys_take_one_question_to_each_owner() -> None:
     assert not others
 
 
-def test_what_is_known_is_not_asked_for_again() -> None:
+def test_a_recovered_key_is_not_queried_again() -> None:
     world, a, b, c = trio(old=b"v")
     killed(world, a, b, c)
     read_local(world, a)
@@ -113,21 +114,22 @@ def test_what_is_known_is_not_asked_for_again() -> None:
     assert not questions
 
 
-def test_marks_reach_the_disk_of_a_node_that_rests() -> None:
-    """R12: after seconds, however few they are; then nothing is in doubt after a kill."""
+def test_commits_reach_the_disk_of_an_idle_node() -> None:
+    """R12: commits are written within seconds, however few there are, so no key needs recovery after a crash."""
     world, a, b, c = trio()
     put(world, b"v", a)
     settle(world, 5.0)
     for index in (a, b, c):
-        world.hosts[index].engine.disk.lose(len(world.hosts[index].engine.disk.unsynced))  # written is enough
+        # written is enough; no sync is needed
+        world.hosts[index].engine.disk.lose(len(world.hosts[index].engine.disk.unsynced))
     killed(world, a, b, c)
-    world.run(0.2)  # nobody owes anybody anything
+    world.run(0.2)  # all nodes report that no hints are pending
     questions = watch(world, m.ReadMany)
     assert [read_local(world, index) for index in (a, b, c)] == [b"v"] * 3
     assert not questions
 
 
-def test_a_scan_shows_what_was_shown_before_a_kill() -> None:
+def test_a_scan_after_a_crash_returns_the_same_keys_and_values() -> None:
     world = many_killed()
     for index in range(3):
         call = world.request(index, m.Scan, "default", "", list(range(16)), "", 1000, m.SCAN_VALUES)
@@ -136,8 +138,8 @@ def test_a_scan_shows_what_was_shown_before_a_kill() -> None:
         assert {body_content(body) for _, body in page.rows} == {b"\0v"}
 
 
-def test_a_proposal_that_nobody_chose_is_not_shown_as_long_as_nobody_can_choose_it() -> None:
-    """No dirty reads: without a quorum the restarted node goes by what it knows to be chosen."""
+def test_an_undecided_proposal_is_not_served_without_a_quorum() -> None:
+    """No dirty reads: without a quorum, the restarted node serves the value that it knows to be chosen."""
     world, a, b, c = trio()
     put(world, b"old", a)
     settle(world, 5.0)
@@ -150,8 +152,8 @@ def test_a_proposal_that_nobody_chose_is_not_shown_as_long_as_nobody_can_choose_
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_a_proposal_that_nobody_chose_is_decided_before_it_is_shown_or_written_over(seed: int) -> None:
-    """Else it could be chosen later, and undo what was acknowledged meanwhile."""
+def test_an_undecided_proposal_is_decided_before_it_is_read_or_overwritten(seed: int) -> None:
+    """Otherwise it could be chosen later, and undo a write that was acknowledged meanwhile."""
     world, a, b, c = trio(seed)
     put(world, b"old", a)
     settle(world, 5.0)
@@ -176,7 +178,7 @@ def test_a_node_that_starts_first_waits_for_the_others() -> None:
     assert call.value == b"v"
 
 
-def test_without_a_quorum_a_complete_scan_fails_and_any_other_goes_by_what_is_known() -> None:
+def test_without_a_quorum_a_complete_scan_fails_and_a_normal_scan_uses_local_state() -> None:
     world, a, b, c = trio()
     put(world, b"v", a, "known")
     settle(world, 5.0)
@@ -193,8 +195,8 @@ def test_without_a_quorum_a_complete_scan_fails_and_any_other_goes_by_what_is_kn
 
 
 @pytest.mark.parametrize(("n", "q1", "q2"), [(1, 1, 1), (3, 1, 3), (3, 3, 1), (5, 2, 4), (5, 4, 2)])
-def test_any_quorums_will_do(n: int, q1: int, q2: int) -> None:
-    """R26: what Q2 replicas accepted at one ballot is chosen, however many that are."""
+def test_recovery_works_with_any_quorum_sizes(n: int, q1: int, q2: int) -> None:
+    """R26: a record that Q2 replicas accepted at one ballot is chosen, whatever Q2 is."""
     world = World(n, store=StoreConfig("default", replicas=n, q1=q1, q2=q2))
     owners = world.owners("k")
     put(world, b"v", owners[0])
@@ -203,8 +205,8 @@ def test_any_quorums_will_do(n: int, q1: int, q2: int) -> None:
     assert [read_local(world, index) for index in owners] == [b"v"] * n
 
 
-def test_what_was_written_while_a_node_was_down_is_shown_by_it_at_once() -> None:
-    """Until the others have handed over what it missed it asks them for each key."""
+def test_a_restarted_node_immediately_serves_writes_that_it_missed() -> None:
+    """Until its hints have been delivered, it queries the other replicas for each key."""
     world, a, b, _c = trio()
     put(world, b"old", a, "strong")
     finished(world, world.write("eventual", b"old", a, w=3))
@@ -217,8 +219,8 @@ def test_what_was_written_while_a_node_was_down_is_shown_by_it_at_once() -> None
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_what_one_other_replica_alone_has_is_shown_too(seed: int) -> None:
-    """It was acknowledged by one disk (w = 1), and waits there to be handed over."""
+def test_a_restarted_node_finds_a_write_that_only_one_other_replica_has(seed: int) -> None:
+    """The write was acknowledged by one disk (w = 1), and its hint has not been delivered."""
     world, a, b, c = trio(seed, old=b"old")
     world.crash(a)
     with isolated(world, c):
@@ -228,7 +230,7 @@ def test_what_one_other_replica_alone_has_is_shown_too(seed: int) -> None:
     assert finished(world, world.get("k", a, strong=False), 0.1).value == b"new"
 
 
-def test_an_eventual_write_does_not_miss_what_was_written_while_its_node_was_down() -> None:
+def test_an_eventual_write_after_a_restart_supersedes_the_missed_writes() -> None:
     world, a, b, c = trio()
     put(world, b"old", a)
     world.crash(a)
@@ -240,7 +242,7 @@ def test_an_eventual_write_does_not_miss_what_was_written_while_its_node_was_dow
     assert world.read("k", c) == b"new"
 
 
-def test_once_it_has_everything_a_restarted_node_asks_nobody() -> None:
+def test_a_restarted_node_stops_querying_once_its_hints_are_delivered() -> None:
     world, a, b, _c = trio()
     world.crash(a)
     for key in KEYS:
@@ -256,8 +258,8 @@ def test_once_it_has_everything_a_restarted_node_asks_nobody() -> None:
     assert not questions
 
 
-def test_a_node_whose_others_stay_away_serves_what_it_has() -> None:
-    """Eventual operations go on in a minority, after a restart too."""
+def test_a_restarted_node_serves_local_data_while_the_others_stay_down() -> None:
+    """Eventual operations stay available in a minority, even after a restart."""
     world, a, b, c = trio()
     put(world, b"v", a)
     settle(world, 5.0)

@@ -1,5 +1,4 @@
-"""Rounds of a key: what shares one, what bounds the queue, retries, and what is said when it ends badly (R14-R19,
-R21-R24)."""
+"""Paxos rounds on one key: batching, queue limits, retries, and the outcomes reported on failure (R14-R19, R21-R24)."""
 
 from __future__ import annotations
 
@@ -16,17 +15,17 @@ from kvnode.core.model.dedup import ENTRIES_MAX
 
 
 def test_operations_that_wait_for_a_key_share_a_round() -> None:
-    """R14: each has its own version, in order."""
+    """R14: each gets its own version, in order."""
     world, a, _, _ = trio()
     accepts = watch(world, m.Accept)
     calls = [world.put("k", b"%d" % number, a) for number in range(50)]
     world.run()
     assert len({call.etag for call in calls}) == 50
-    assert len(accepts) == 4  # the first alone, then one round for all that came meanwhile; each to the two others
+    assert len(accepts) == 4  # one round for the first put and one for the rest, each to two other replicas
     assert world.read("k", a) == b"49"
 
 
-def test_one_etag_of_a_batch_wins_once() -> None:
+def test_only_one_put_with_the_same_etag_succeeds_in_a_batch() -> None:
     world, a, _, _ = trio()
     etag = put(world, b"0", a).etag
     calls = [world.put("k", b"%d" % number, a, etag=etag) for number in range(20)]
@@ -35,7 +34,7 @@ def test_one_etag_of_a_batch_wins_once() -> None:
     assert {call.value for call in calls[1:]} == {b"0"}
 
 
-def test_a_batch_is_bounded_and_the_rest_follows() -> None:
+def test_a_batch_is_bounded_and_the_rest_runs_in_later_rounds() -> None:
     world, a, _, _ = trio()
     accepts = watch(world, m.Accept)
     calls = [world.put("k", b"%d" % number, a) for number in range(600)]
@@ -44,7 +43,7 @@ def test_a_batch_is_bounded_and_the_rest_follows() -> None:
     assert len(accepts) == 8  # 1, 256, 256, 87
 
 
-def test_a_full_queue_refuses_at_once_and_nothing_of_it_is_applied() -> None:
+def test_a_full_queue_rejects_immediately_and_the_operation_is_not_applied() -> None:
     world = World(3, limits=Limits(key_queue_max=4))
     a = world.owners("k")[0]
     accepts = catch(world, m.Accept, m.Prepare)
@@ -60,7 +59,7 @@ def test_a_full_queue_refuses_at_once_and_nothing_of_it_is_applied() -> None:
 
 
 def test_a_repeated_write_needs_one_round_trip() -> None:
-    """R19: also after a pause."""
+    """R19: this holds even after a pause."""
     world, a, _, _ = trio()
     put(world, b"1", a)
     prepares, accepts = watch(world, m.Prepare), watch(world, m.Accept)
@@ -73,7 +72,7 @@ def test_a_repeated_write_needs_one_round_trip() -> None:
 
 @pytest.mark.parametrize("seed", range(5))
 def test_dueling_coordinators_make_progress(seed: int) -> None:
-    """R18: backoff with jitter; every increment of every coordinator is counted once."""
+    """R18: rounds back off with jitter, and every increment of every coordinator is applied once."""
     world, *owners = trio(seed)
     put(world, b"0", owners[0])
     rng = random.Random(seed)
@@ -99,8 +98,10 @@ def test_dueling_coordinators_make_progress(seed: int) -> None:
 @pytest.mark.parametrize(
     ("last", "refusal"), [(0, ("outcome-unknown", "unknown")), (1, ("deadline-exceeded", "not applied"))]
 )
-def test_a_silent_majority_leaves_in_doubt_only_what_was_in_an_accept(last: int, refusal: tuple[str, str]) -> None:
-    """R21: who wrote the key last has a cached promise and sends an accept at once, anybody else a prepare."""
+def test_with_a_silent_majority_a_write_is_unknown_only_if_an_accept_was_sent(
+    last: int, refusal: tuple[str, str]
+) -> None:
+    """R21: the key's last coordinator has a cached promise and starts with Accept; any other starts with Prepare."""
     world, *owners = trio()
     put(world, b"old", owners[last])
     settle(world)
@@ -116,8 +117,10 @@ def test_a_silent_majority_leaves_in_doubt_only_what_was_in_an_accept(last: int,
     ("last", "kind", "refusal"),
     [(0, m.Accepted, ("outcome-unknown", "unknown")), (1, m.Promise, ("quorum-unreachable", "not applied"))],
 )
-def test_peers_that_are_lost_end_a_write_at_once(last: int, kind: type[m.Message], refusal: tuple[str, str]) -> None:
-    """R21: in doubt after the accept, not applied before it."""
+def test_a_write_fails_immediately_when_the_other_replicas_are_lost(
+    last: int, kind: type[m.Message], refusal: tuple[str, str]
+) -> None:
+    """R21: the outcome is unknown after the Accept, and not applied before it."""
     world, *owners = trio()
     put(world, b"old", owners[last])
     settle(world)
@@ -131,8 +134,8 @@ def test_peers_that_are_lost_end_a_write_at_once(last: int, kind: type[m.Message
 
 
 @pytest.mark.parametrize(("comes", "outcome"), [(True, "not applied"), (False, "unknown")])
-def test_a_refusal_that_comes_late_still_clears_the_doubt(comes: bool, outcome: str) -> None:
-    """R21: the round is lost with the second refusal; the third proves that it had no effect."""
+def test_a_late_rejection_still_proves_that_a_write_was_not_applied(comes: bool, outcome: str) -> None:
+    """R21: the round fails with the second rejection, and the third proves that it had no effect."""
     world, a, b, c = trio(old=b"old")
     catch(world, m.Accept, source=c)
     world.put("k", b"other", c)
@@ -145,20 +148,20 @@ def test_a_refusal_that_comes_late_still_clears_the_doubt(comes: bool, outcome: 
     assert call.outcome == outcome
 
 
-def test_one_full_disk_does_not_fail_a_write_that_others_can_take() -> None:
-    """A minority that refuses is outvoted, whatever else delays the round."""
+def test_one_full_disk_does_not_fail_a_write_that_the_others_can_store() -> None:
+    """A minority that rejects the write is outvoted, whatever else delays the round."""
     world, a, b, c = trio(old=b"old")
     world.hosts[c].engine.writable = False
     catch(world, m.Accept, source=b)
     rival = world.put("k", b"rival", b)
     world.run(0.001)
     assert rival.reply is None
-    call = world.put("k", b"new", a)  # its first round is nacked by b and refused by c
+    call = world.put("k", b"new", a)  # its first round gets a Nack from b and a rejection from c
     world.run(0.5)
     assert call.kind is m.Applied
 
 
-def test_full_disks_of_a_majority_refuse_at_once() -> None:
+def test_full_disks_on_a_majority_reject_a_write_immediately() -> None:
     """R21, R68."""
     world, a, b, c = trio()
     put(world, b"old", b)
@@ -172,9 +175,10 @@ def test_full_disks_of_a_majority_refuse_at_once() -> None:
 
 
 @pytest.mark.parametrize("full", [2, 3])
-def test_full_disks_refuse_an_accept_as_not_applied_only_if_all_do(full: int) -> None:
-    """R21, R68: the key's cached promise saves the prepare, so the accept itself is refused; what one replica may have
-    taken stays in doubt."""
+def test_an_accept_rejected_by_full_disks_is_not_applied_only_if_all_reject_it(full: int) -> None:
+    """R21, R68: the cached promise skips the Prepare, so the Accept itself is rejected. If one replica may have
+    accepted it, the outcome is unknown.
+    """
     world, a, b, c = trio(old=b"old")
     for index in (c, b, a)[:full]:
         world.hosts[index].engine.writable = False
@@ -190,8 +194,8 @@ def test_full_disks_refuse_an_accept_as_not_applied_only_if_all_do(full: int) ->
     assert world.read("k", a) == b"newer"
 
 
-def test_a_clock_far_ahead_costs_its_own_coordinator_only() -> None:
-    """R5: the others' rounds meet its promise, outbid it once, are refused for it, and go on with their own time."""
+def test_a_clock_far_ahead_affects_only_its_own_coordinator() -> None:
+    """R5: other coordinators meet its promise, outbid it once, are rejected for skew, and return to their own time."""
     world, a, b, c = trio()
     put(world, b"old", b)
     settle(world)
@@ -207,8 +211,8 @@ def test_a_clock_far_ahead_costs_its_own_coordinator_only() -> None:
     assert call.kind is m.Applied
 
 
-def test_a_clock_that_was_far_ahead_and_is_set_back_is_admitted_at_once() -> None:
-    """R5: a ballot's time is the node's, and what makes it unique is no clock."""
+def test_a_node_can_write_immediately_after_its_clock_is_corrected() -> None:
+    """R5: a ballot uses the node's current time, and its uniqueness does not depend on the clock."""
     world, a, b, _ = trio()
     put(world, b"old", b)
     settle(world)
@@ -220,8 +224,10 @@ def test_a_clock_that_was_far_ahead_and_is_set_back_is_admitted_at_once() -> Non
     assert world.read("k", b) == b"set back"
 
 
-def test_a_late_retry_finds_out_what_became_of_it() -> None:
-    """R24: after its deadline an operation never runs; its retry answers from the window, undisturbed by the sweep."""
+def test_a_late_retry_learns_the_outcome_of_the_first_attempt() -> None:
+    """R24: an operation never runs after its deadline. Its retry is served from the deduplication table, and the tick
+    does not time it out.
+    """
     world, a, b, _ = trio()
     issued = world.now_ms()
     first = put(world, b"v", a, sequence=77)
@@ -236,7 +242,7 @@ def test_a_late_retry_finds_out_what_became_of_it() -> None:
         assert retry.etag == first.etag
 
 
-def test_a_late_retry_of_what_never_ran_is_settled_as_not_applied() -> None:
+def test_a_late_retry_of_an_operation_that_never_ran_is_finally_not_applied() -> None:
     """R24."""
     world, a, _, _ = trio()
     put(world, b"old", a)
@@ -249,8 +255,10 @@ def test_a_late_retry_of_what_never_ran_is_settled_as_not_applied() -> None:
 
 
 @pytest.mark.parametrize("timeout_ms", [5000, 3_600_000])
-def test_no_number_of_clients_with_one_write_each_locks_a_key(timeout_ms: int) -> None:
-    """R24: nobody is refused; who asks for an outcome that is forgotten is never told "not applied", nor run again."""
+def test_many_clients_with_one_write_each_cannot_block_a_key(timeout_ms: int) -> None:
+    """R24: no write is rejected. A retry whose outcome was evicted is neither reported as "not applied"
+    nor run again.
+    """
     world, a, b, _ = trio()
     issued = world.now_ms()
     for first in range(0, ENTRIES_MAX + 200, 8):
@@ -280,10 +288,10 @@ def test_no_number_of_clients_with_one_write_each_locks_a_key(timeout_ms: int) -
         (7, 7, 0, 0, 3),
     ],
 )
-def test_each_shape_writes_with_as_many_nodes_down_as_it_can_spare(
+def test_each_quorum_configuration_tolerates_its_maximum_number_of_failures(
     nodes: int, replicas: int, q1: int, q2: int, down: int
 ) -> None:
-    """R26: and with one more it refuses at once."""
+    """R26: with one more node down, the write is rejected immediately."""
     world = World(nodes, store=StoreConfig("default", replicas=replicas, q1=q1, q2=q2))
     owners = world.owners("k")
     for index in owners[1 : 1 + down]:
@@ -296,7 +304,7 @@ def test_each_shape_writes_with_as_many_nodes_down_as_it_can_spare(
     assert (call.code, call.outcome) == ("quorum-unreachable", "not applied")
 
 
-def test_a_coordinator_that_returns_carries_on_where_others_are() -> None:
+def test_a_coordinator_can_write_again_after_a_partition() -> None:
     world, a, b, _ = trio()
     put(world, b"1", a)
     with isolated(world, a):
@@ -307,8 +315,8 @@ def test_a_coordinator_that_returns_carries_on_where_others_are() -> None:
 
 
 @pytest.mark.parametrize("is_read", [True, False])
-def test_any_number_of_operations_that_ask_for_a_dead_replica_are_refused(is_read: bool) -> None:
-    """R27: each goes alone; one refusal after the other must not nest, however many wait."""
+def test_many_operations_that_require_a_dead_replica_are_all_rejected(is_read: bool) -> None:
+    """R27: each runs alone, and the consecutive rejections must not recurse, however many are queued."""
     world, a, b, _c = trio()
     world.crash(b)
     calls = [world.get("k", a, r=3) if is_read else world.put("k", b"v", a, w=3) for _ in range(900)]
@@ -316,8 +324,8 @@ def test_any_number_of_operations_that_ask_for_a_dead_replica_are_refused(is_rea
     assert {call.code for call in calls} == {"quorum-unreachable"}
 
 
-def test_a_coordinator_whose_clock_jumps_ahead_does_not_poison_a_key_by_the_next_of_an_accept() -> None:
-    """R5, R19: a promise an hour ahead would make every ballot of the key an hour late, at every node."""
+def test_a_clock_jump_does_not_poison_a_key_through_the_next_ballot_of_an_accept() -> None:
+    """R5, R19: a promise an hour ahead would block the key's ballots for an hour, on every node."""
     world, a, b, _c = trio()
     put(world, b"1", a)  # leaves a cached promise
     world.set_clock(a, 3_600_000)
@@ -331,8 +339,8 @@ def test_a_coordinator_whose_clock_jumps_ahead_does_not_poison_a_key_by_the_next
     assert world.read("k", b) == b"3"
 
 
-def test_a_round_that_only_answers_brings_the_proved_record_home() -> None:
-    """R7, R20: a token that such a round confirmed is then a base that this replica knows."""
+def test_a_round_that_changes_nothing_commits_the_chosen_record_locally() -> None:
+    """R7, R20: a token that such a round has confirmed is then a base that this replica knows."""
     world, a, b, c = trio()
     with isolated(world, a):
         seen = put(world, b"strong", b)
@@ -347,8 +355,8 @@ def test_a_round_that_only_answers_brings_the_proved_record_home() -> None:
     assert {world.read("k", index) for index in (a, b, c)} == {b"eventual"}
 
 
-def test_a_refused_retry_does_not_hide_an_eventual_write_that_it_had_not_seen() -> None:
-    """Section 3: only a strong *write* supersedes; a refusal that is recorded changes nothing (R7, R23)."""
+def test_a_failed_retry_does_not_hide_an_eventual_write_that_it_has_not_seen() -> None:
+    """Section 3: only a strong *write* supersedes; recording a failed precondition changes nothing (R7, R23)."""
     world, a, b, c = trio()
     with isolated(world, c):
         write(world, b"eventual", c)
@@ -360,8 +368,10 @@ def test_a_refused_retry_does_not_hide_an_eventual_write_that_it_had_not_seen() 
     assert read_local(world, c) == b"eventual"
 
 
-def test_stuck_disks_do_not_let_slots_pile_up() -> None:
-    """Operations of ever new keys wait for disks that never answer; they end in time, and no more is kept."""
+def test_stalled_disks_do_not_let_key_queues_pile_up() -> None:
+    """Operations on many different keys wait for disks that never complete. They time out, and the
+    queues stay bounded.
+    """
     world = World(3, limits=Limits(requests_in_flight_max=16))
     a, b, _ = world.owners("k")
     for index in (a, b):
@@ -379,8 +389,8 @@ def test_stuck_disks_do_not_let_slots_pile_up() -> None:
     assert not world.hosts[a].node.strong._queues
 
 
-def test_a_first_attempt_that_comes_too_late_is_definite() -> None:
-    """A client that slept has old times: no other attempt exists, so nothing is in doubt."""
+def test_a_first_attempt_after_its_deadline_is_finally_not_applied() -> None:
+    """A client that was suspended sends old times. There is no other attempt, so the outcome is definite."""
     world, a, _, _ = trio()
     issued = world.now_ms()
     world.run(20.0)
@@ -390,8 +400,8 @@ def test_a_first_attempt_that_comes_too_late_is_definite() -> None:
     assert world.read("k", a) is None
 
 
-def test_a_pause_of_the_process_is_not_how_long_rounds_take() -> None:
-    """Or whoever comes next would be refused for lack of time."""
+def test_a_process_pause_does_not_inflate_the_average_round_time() -> None:
+    """Otherwise later requests would be rejected for lack of time."""
     world, a, _, _ = trio()
     world.put("k", b"v", a)
     world.scheduler.now_s += 60.0
@@ -399,7 +409,7 @@ def test_a_pause_of_the_process_is_not_how_long_rounds_take() -> None:
     assert world.hosts[a].node.strong.round_s <= Limits().round_timeout_s
 
 
-def test_two_defects_of_a_key_in_one_turn_start_one_worker() -> None:
+def test_two_internal_errors_on_a_key_in_one_iteration_start_one_worker() -> None:
     world, a, _, _ = trio()
     calls = [world.put("k", b"%d" % number, a) for number in range(3)]
     strong = world.hosts[a].node.strong

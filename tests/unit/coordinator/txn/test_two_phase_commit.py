@@ -1,4 +1,4 @@
-"""R53-R58 on whole nodes: transactions over several keys, their conflicts, who waits for them, and what is left."""
+"""Multi-key transactions on whole nodes: commit, conflicts, blocked operations and cleanup (R53-R58)."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ from kvnode.core.model.dedup import DedupTable, latest_intent
 
 
 def key_at(world: World, primary: int, number: int = 0) -> str:
-    """Return a key whose primary is a node."""
+    """Return a key whose first replica is node `primary`."""
     return [key for key in map("k{}".format, range(200)) if world.owners(key)[0] == primary][number]
 
 
 def tails(world: World) -> list[tuple[int, str]]:
-    """Return where an intent or a debt is left, on the nodes that are up."""
+    """Return (node, key) for each intent or commit record that remains on a running node."""
     left = []
     for index, host in enumerate(world.hosts):
         for key, register in host.node.registers._cache.items():
@@ -50,7 +50,7 @@ def test_a_transaction_changes_all_of_its_keys_and_leaves_nothing_behind(world: 
     assert not tails(world)
 
 
-def test_the_versions_told_are_those_that_stand(world: World) -> None:
+def test_the_returned_versions_are_the_current_versions(world: World) -> None:
     call = world.transact({"a": b"1", "b": b"2"})
     world.run()
     found = [world.get(key) for key in ("a", "b")]
@@ -59,7 +59,9 @@ def test_the_versions_told_are_those_that_stand(world: World) -> None:
 
 
 @pytest.mark.parametrize(("checked", "position"), [("a", 0), ("b", 1), ("c", 2)])
-def test_one_failed_check_ends_all_and_says_where(world: World, checked: str, position: int) -> None:
+def test_one_failed_check_aborts_the_transaction_and_reports_its_position(
+    world: World, checked: str, position: int
+) -> None:
     first = world.put(checked, b"old")
     world.run()
     world.put(checked, b"new")
@@ -74,8 +76,8 @@ def test_one_failed_check_ends_all_and_says_where(world: World, checked: str, po
     assert not tails(world)
 
 
-def test_two_that_cross_are_both_applied_one_after_the_other(world: World) -> None:
-    """R54: the older one goes first, and the other begins again."""
+def test_two_conflicting_transactions_commit_one_after_the_other(world: World) -> None:
+    """R54: the older one goes first, and the other restarts."""
     one, other = key_at(world, 0), key_at(world, 1)
     calls = [world.transact({one: b"1", other: b"1"}), world.transact({other: b"2", one: b"2"})]
     world.run(1.0)
@@ -83,7 +85,7 @@ def test_two_that_cross_are_both_applied_one_after_the_other(world: World) -> No
     assert world.read(one) == world.read(other)
 
 
-def test_many_that_cross_are_all_applied_and_the_key_shows_the_last(world: World) -> None:
+def test_many_conflicting_transactions_all_commit(world: World) -> None:
     keys = [key_at(world, index, number) for index in range(3) for number in range(2)]
     calls = [
         world.transact(dict.fromkeys((*keys[number % 6 :], *keys[: number % 6])[:3], b"%d" % number))
@@ -94,7 +96,7 @@ def test_many_that_cross_are_all_applied_and_the_key_shows_the_last(world: World
     assert not tails(world)
 
 
-def test_explain_names_the_decider_only_to_who_may_read_it(world: World) -> None:
+def test_explain_names_the_primary_only_to_users_who_may_read_it(world: World) -> None:
     """S6."""
     decider, follower = key_at(world, 0), key_at(world, 1)
     world.on_post = lambda source, target, message: not isinstance(message, m.ForwardReply)
@@ -107,8 +109,8 @@ def test_explain_names_the_decider_only_to_who_may_read_it(world: World) -> None
         assert call.reply.stats["held_by"]["decided_at"] == shown
 
 
-def test_who_dies_before_the_decision_leaves_nothing(world: World) -> None:
-    """R54: whoever meets the intent asks, and is told that it is refused for ever."""
+def test_a_coordinator_crash_before_the_commit_point_changes_no_key(world: World) -> None:
+    """R54: a read that meets the intent queries the primary, which fences the transaction permanently."""
     decider, follower = key_at(world, 0), key_at(world, 1)
     world.put(follower, b"old")
     world.run()
@@ -122,8 +124,8 @@ def test_who_dies_before_the_decision_leaves_nothing(world: World) -> None:
     assert call.reply is None
 
 
-def test_who_dies_after_the_decision_has_changed_all_keys(world: World) -> None:
-    """R55: the decider's record says so, wherever it is asked for."""
+def test_a_coordinator_crash_after_the_commit_point_changes_all_keys(world: World) -> None:
+    """R55: every replica of the primary finds the commit record."""
     decider, follower = key_at(world, 0), key_at(world, 1)
     world.on_post = lambda source, target, message: not isinstance(message, m.ResolveIntent)
     call = world.transact({decider: b"1", follower: b"1"})
@@ -134,7 +136,7 @@ def test_who_dies_after_the_decision_has_changed_all_keys(world: World) -> None:
     assert [world.read(follower, 1), world.read(decider, 1)] == [b"1", b"1"]
 
 
-def test_a_strong_write_waits_for_the_transaction_that_holds_the_key(world: World) -> None:
+def test_a_strong_write_waits_for_the_transaction_that_locks_the_key(world: World) -> None:
     """R54."""
     decider, follower = key_at(world, 0), key_at(world, 1)
     world.hold(1, 0)
@@ -150,8 +152,8 @@ def test_a_strong_write_waits_for_the_transaction_that_holds_the_key(world: Worl
 
 
 @pytest.mark.parametrize("r", [1, 2])
-def test_an_eventual_read_after_the_answer_shows_what_was_changed(world: World, r: int) -> None:
-    """R56: although the follower still has the intent."""
+def test_an_eventual_read_after_the_commit_sees_the_new_value(world: World, r: int) -> None:
+    """R56: this holds although the secondary still has the intent."""
     decider, follower = key_at(world, 0), key_at(world, 1)
     world.put(follower, b"old")
     world.run()
@@ -164,8 +166,8 @@ def test_an_eventual_read_after_the_answer_shows_what_was_changed(world: World, 
     assert [read.value for read in reads] == [b"1"] * 3
 
 
-def test_a_session_that_was_told_no_version_sees_what_was_changed(world: World) -> None:
-    """R49, R56: who asks for a transaction once more may hear that it was applied, and no versions."""
+def test_a_session_that_received_no_version_sees_the_new_value(world: World) -> None:
+    """R49, R56: a client that retries a transaction may learn that it was applied without getting the versions."""
     decider, follower = key_at(world, 0), key_at(world, 1)
     world.put(follower, b"old")
     world.run(0.2)
@@ -176,8 +178,8 @@ def test_a_session_that_was_told_no_version_sees_what_was_changed(world: World) 
     assert [read.value for read in reads] == [b"1"] * 3
 
 
-def test_an_eventual_write_after_the_answer_stands(world: World) -> None:
-    """R56: it would lose to the transaction's version if it were based on what the follower still has."""
+def test_an_eventual_write_after_the_commit_is_not_superseded(world: World) -> None:
+    """R56: it would lose to the transaction's version if it were based on the secondary's old value."""
     decider, follower = key_at(world, 0), key_at(world, 1)
     world.put(follower, b"old")
     world.run()
@@ -190,8 +192,8 @@ def test_an_eventual_write_after_the_answer_stands(world: World) -> None:
     assert world.read(follower) == b"later"
 
 
-def test_readers_pass_a_key_that_is_only_checked(world: World) -> None:
-    """R54: it holds off writers only."""
+def test_an_intent_that_only_checks_a_key_does_not_block_reads(world: World) -> None:
+    """R54: it blocks only writes."""
     decider, checked = key_at(world, 0), key_at(world, 1)
     put = world.put(checked, b"old")
     world.run()
@@ -206,7 +208,7 @@ def test_readers_pass_a_key_that_is_only_checked(world: World) -> None:
     assert other.kind is m.Applied
 
 
-def test_the_same_operation_asked_for_again_is_told_the_same(world: World) -> None:
+def test_a_retried_transaction_returns_the_same_versions(world: World) -> None:
     """R55."""
     fields = {"sequence": 77, "issued_at_ms": world.now_ms()}
     first = world.transact({"a": b"1", "b": b"2"}, **fields)
@@ -218,8 +220,8 @@ def test_the_same_operation_asked_for_again_is_told_the_same(world: World) -> No
     assert not tails(world)
 
 
-def test_what_takes_long_gets_through_although_those_who_wait_ask_another_node(world: World) -> None:
-    """R54: 100 ms between the nodes, and a client that does not reach the decider's primary."""
+def test_a_slow_transaction_commits_although_waiters_query_another_node(world: World) -> None:
+    """R54: the round-trip time is 100 ms, and the coordinator is not the primary key's first replica."""
     _, *followers = keys = key_at(world, 0), key_at(world, 1), key_at(world, 2)
     for key in keys:
         world.put(key, b"0")
@@ -255,8 +257,8 @@ def test_without_a_quorum_for_one_key_nothing_is_changed() -> None:
     assert world.read(decider) is None
 
 
-def test_values_that_merge_take_part_and_keep_what_a_transaction_had_not_seen() -> None:
-    """R56, R87: an add that comes while the intent stands counts after it."""
+def test_a_crdt_in_a_transaction_keeps_concurrent_operations() -> None:
+    """R56, R87: an add that arrives while the intent exists is applied after the transaction."""
     world = World(merging=("counter",))
     keys = [f"k{number}" for number in range(100)]
     decider = next(key for key in keys if world.hosts[0].node.view.of(name_of(key, "counter")).owners[0] == 0)
@@ -276,8 +278,8 @@ def test_values_that_merge_take_part_and_keep_what_a_transaction_had_not_seen() 
 
 
 @pytest.mark.parametrize("attempt", [1, 2])
-def test_two_nodes_that_work_on_one_transaction_do_not_chase_each_other(world: World, attempt: int) -> None:
-    """R53, R54: each run refuses the other's that waits for a key; then the next begins."""
+def test_two_coordinators_of_one_transaction_do_not_livelock(world: World, attempt: int) -> None:
+    """R53, R54: each run fences the other coordinator's waiting run, which then restarts."""
     decider, follower = key_at(world, 0), key_at(world, 1)
     runs = set()
 
@@ -296,8 +298,8 @@ def test_two_nodes_that_work_on_one_transaction_do_not_chase_each_other(world: W
     assert 0 < len(runs) < 20
 
 
-def test_full_disks_keep_no_key_held(world: World) -> None:
-    """R54, R68: reads are answered, and a transaction that is not decided yet is refused."""
+def test_full_disks_leave_no_key_locked(world: World) -> None:
+    """R54, R68: reads succeed, and an undecided transaction is aborted."""
     decider, follower, other = key_at(world, 0), key_at(world, 1), key_at(world, 2)
     for key in (follower, other):
         world.put(key, b"old")
@@ -318,8 +320,8 @@ def test_full_disks_keep_no_key_held(world: World) -> None:
     ]
 
 
-def test_a_removal_after_the_answer_removes_what_the_transaction_had_put() -> None:
-    """R56: although the follower still shows what was there before."""
+def test_a_removal_after_the_commit_removes_elements_that_the_transaction_added() -> None:
+    """R56: this holds although the secondary still exposes the old value."""
     world = World(merging=("set",))
     decider, follower = (
         next(
@@ -337,15 +339,15 @@ def test_a_removal_after_the_answer_removes_what_the_transaction_had_put() -> No
 
 
 @pytest.mark.parametrize("attempt", [1 << 31, 1 << 32, (1 << 64) - 1])
-def test_an_attempt_that_no_client_reaches_is_refused_before_anybody_is_asked(world: World, attempt: int) -> None:
-    """R53: its runs would have numbers that no message carries, and that ended the node."""
+def test_an_excessive_attempt_number_is_rejected_before_anything_is_sent(world: World, attempt: int) -> None:
+    """R53: its run numbers would not fit into a message, which would stop the node."""
     call = world.transact({key_at(world, 0): b"1", key_at(world, 1): b"1"}, attempt=attempt)
     assert call.code == "invalid-request"
 
 
 @pytest.mark.parametrize("attempt", [1, 2])
-def test_a_node_that_is_alone_says_that_nothing_was_applied(world: World, attempt: int) -> None:
-    """R55: of a later attempt it speaks for itself alone."""
+def test_an_isolated_coordinator_reports_that_nothing_was_applied(world: World, attempt: int) -> None:
+    """R55: the rejection covers only this attempt."""
     world.crash(1)
     world.crash(2)
     call = world.transact({"a": b"1", "b": b"2"}, at=0, attempt=attempt)
@@ -353,8 +355,8 @@ def test_a_node_that_is_alone_says_that_nothing_was_applied(world: World, attemp
     assert call.refusal == ("quorum-unreachable", "not applied", 0)
 
 
-def test_an_eventual_read_shows_what_was_changed_also_while_that_is_being_finished(world: World) -> None:
-    """R56: the intent is gone from the latest record, and the one before is still shown."""
+def test_an_eventual_read_sees_the_new_value_while_the_intent_is_being_resolved(world: World) -> None:
+    """R56: the accepted record no longer has the intent, but the committed record that reads use still does."""
     decider, follower = key_at(world, 0), key_at(world, 1)
     world.put(follower, b"old")
     world.run(1.0)
