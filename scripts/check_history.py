@@ -40,12 +40,12 @@ STYLES = {"violated": "bold red", "holds": "green", "unknown": "yellow"}
 
 @click.command(help=__doc__)
 @click.argument("file", type=click.Path(path_type=Path))
-@click.option("--key", "keys", multiple=True, help="Judge only this key; may be given several times.")
+@click.option("--key", "keys", multiple=True, help="Check only this key. May be repeated.")
 @click.option("--json", "as_json", is_flag=True, help="Print the report as JSON.")
 @click.option(
-    "--html", type=click.Path(path_type=Path, dir_okay=False), help="Write a page with a timeline of each violation."
+    "--html", type=click.Path(path_type=Path, dir_okay=False), help="Write an HTML timeline of each violation."
 )
-@click.option("--steps", default=STEPS_MAX, show_default=True, help="How far to search for an explanation of one key.")
+@click.option("--steps", default=STEPS_MAX, show_default=True, help="Linearizability search budget per key.")
 def main(file: Path, keys: tuple[str, ...], as_json: bool, html: Path | None, steps: int) -> None:
     """Load a history, check it, and print the report."""
     console = Console(stderr=as_json)
@@ -60,10 +60,10 @@ def main(file: Path, keys: tuple[str, ...], as_json: bool, html: Path | None, st
     if keys:
         missing = set(keys) - {operation.key for operation in operations}
         if missing:
-            raise click.BadParameter(f"{file} has no operation on {', '.join(sorted(missing))}", param_hint="--key")
+            raise click.BadParameter(f"{file} has no operations on {', '.join(sorted(missing))}", param_hint="--key")
         operations = [operation for operation in operations if operation.key in keys]
     if not operations:
-        console.print(f"[red]{escape(str(file))} holds no operation: there is nothing to judge", highlight=False)
+        console.print(f"[red]{escape(str(file))} contains no operations: nothing to check", highlight=False)
         sys.exit(2)
     report = check_history(operations, steps_max=steps)
     if html is not None:
@@ -84,10 +84,10 @@ def show(console: Console, report: Report, file: Path, html: Path | None) -> Non
         console.print(f"\n[bold red]{finding.checker}[/] key [bold]{escape(finding.key)}[/]: {escape(finding.message)}")
         console.print(evidence(finding))
     if len(report.findings) > SHOWN_MAX:
-        console.print(f"\n... and {len(report.findings) - SHOWN_MAX} more: --json or --html shows all of them")
+        console.print(f"\n... and {len(report.findings) - SHOWN_MAX} more; use --json or --html to see all")
     for checker, key in report.unknown[:SHOWN_MAX]:
         console.print(
-            f"[yellow]{checker}[/] key [bold]{escape(key)}[/]: unknown: too many unknown outcomes (see --steps)"
+            f"[yellow]{checker}[/] key [bold]{escape(key)}[/]: unknown: too many unknown outcomes (raise --steps)"
         )
     if html is not None:
         console.print(f"\ntimelines: {html}", highlight=False)
@@ -95,7 +95,7 @@ def show(console: Console, report: Report, file: Path, html: Path | None) -> Non
 
 def verdicts(report: Report) -> Table:
     """Return a table with one row per checker."""
-    table = Table("checker", "promise", "keys", "seconds", "verdict", box=None, padding=(0, 2, 0, 0))
+    table = Table("checker", "guarantee", "keys", "seconds", "verdict", box=None, padding=(0, 2, 0, 0))
     for column in table.columns[2:4]:
         column.justify = "right"
     for checker in report.checkers:
@@ -110,7 +110,7 @@ def verdicts(report: Report) -> Table:
 
 def evidence(finding: Finding) -> Table:
     """Return a table of the operations that demonstrate a finding, with times relative to the first call."""
-    table = Table("#", "process", "node", "call ms", "answer ms", "operation", box=None, padding=(0, 2, 0, 0))
+    table = Table("#", "process", "node", "call ms", "return ms", "operation", box=None, padding=(0, 2, 0, 0))
     for column in (table.columns[0], *table.columns[3:5]):
         column.justify = "right"
     begin_ns = min(operation.call_ns for operation in finding.evidence)

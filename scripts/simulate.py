@@ -52,17 +52,17 @@ console = Console(highlight=False)
 
 
 @click.command(help=__doc__, context_settings={"help_option_names": ["-h", "--help"]})
-@click.option("--seeds", default="200", show_default=True, metavar="N|A:B", help="How many seeds, or from A up to B.")
-@click.option("--seconds", type=float, help="Run seeds for so long instead.")
+@click.option("--seeds", default="200", show_default=True, metavar="N|A:B", help="Run seeds 0 to N-1, or A to B-1.")
+@click.option("--seconds", type=float, help="Run for this many seconds instead of a fixed number of seeds.")
 @click.option(
-    "--jobs", type=click.IntRange(1), default=max(1, (os.cpu_count() or 2) - 1), show_default=True, help="Processes."
+    "--jobs", type=click.IntRange(1), default=max(1, (os.cpu_count() or 2) - 1), show_default=True, help="Number of worker processes."
 )
-@click.option("--seed", type=int, help="Run one seed again.")
-@click.option("--scenario", type=click.Path(exists=True, dir_okay=False, path_type=Path), help="Run a file.")
-@click.option("--shrink", "is_shrunk", is_flag=True, help="Make a failing scenario small; writes it to --out.")
-@click.option("--explain", "key", metavar="KEY|auto", help="Show the timeline of one key.")
-@click.option("--mutant", default="", metavar="NAME|list", help="Plant a mistake.")
-@click.option("--out", type=click.Path(path_type=Path), help="Where to write a scenario (default: by its seed).")
+@click.option("--seed", type=int, help="Replay one seed.")
+@click.option("--scenario", type=click.Path(exists=True, dir_okay=False, path_type=Path), help="Run a scenario file.")
+@click.option("--shrink", "is_shrunk", is_flag=True, help="Shrink a failing scenario and write it to --out.")
+@click.option("--explain", "key", metavar="KEY|auto", help="Print the timeline of one key.")
+@click.option("--mutant", default="", metavar="NAME|list", help="Inject a known bug, or list all mutants.")
+@click.option("--out", type=click.Path(path_type=Path), help="File for the shrunk scenario (default: seed-N.json).")
 @click.option("--json", "is_json", is_flag=True, help="Print results as JSON lines.")
 def main(
     seeds: str,
@@ -81,7 +81,7 @@ def main(
         list_mutants()
         return
     if mutant and mutant not in BY_NAME:
-        raise click.BadParameter(f"there is no mutant {mutant!r}; --mutant list shows all", param_hint="--mutant")
+        raise click.BadParameter(f"unknown mutant {mutant!r}; see --mutant list", param_hint="--mutant")
     if seed is not None or scenario is not None:
         chosen = draw(seed or 0, bias_of(mutant)) if scenario is None else scenario_of(scenario)
         source = f"--seed {seed}" if scenario is None else f"--scenario {scenario}"
@@ -99,7 +99,7 @@ def scenario_of(path: Path) -> Scenario:
     except (ValueError, TypeError, KeyError, AttributeError) as error:
         why = f"{type(error).__name__}: {error}"
         raise click.BadParameter(
-            f"{path} holds no scenario ({why}); --shrink writes one", param_hint="--scenario"
+            f"{path} is not a valid scenario file ({why}); use --shrink to create one", param_hint="--scenario"
         ) from error
 
 
@@ -111,13 +111,13 @@ def range_of(text: str, *, endless: bool) -> range:
     except ValueError:
         raise click.BadParameter(f"{text!r} is neither a number nor A:B", param_hint="--seeds") from None
     if not endless and start >= stop:
-        raise click.BadParameter(f"{text!r} is no seed at all, which would prove nothing", param_hint="--seeds")
+        raise click.BadParameter(f"{text!r} is an empty range; specify at least one seed", param_hint="--seeds")
     return range(start, start + SEEDS_MAX) if endless else range(start, stop)
 
 
 def list_mutants() -> None:
     """Print a table of all mutants."""
-    table = Table("mutant", "rule", "what would be seen", "seeds", box=None, header_style="bold")
+    table = Table("mutant", "rule", "symptom", "seeds", box=None, header_style="bold")
     for mutant in MUTANTS:
         table.add_row(mutant.name, mutant.rule, mutant.breaks, str(mutant.seeds))
     console.print(table)
@@ -152,7 +152,7 @@ class Run:
                 self.take(outcome)
                 elapsed_s = time.monotonic() - started_s
                 rate = self.totals["seeds"] / elapsed_s
-                bar.update(task, advance=1, text=f"{rate:.0f} a second, {len(self.failures)} failed")
+                bar.update(task, advance=1, text=f"{rate:.0f} seeds/s, {len(self.failures)} failed")
                 if (self.mutant and self.failures) or (self.seconds is not None and elapsed_s >= self.seconds):
                     break
         return self.conclude(time.monotonic() - started_s)
@@ -179,18 +179,18 @@ class Run:
         if not self.is_json:
             seeds, rate = self.totals["seeds"], self.totals["seeds"] / elapsed_s
             console.print(
-                f"{seeds} seeds in {elapsed_s:.1f} s ({rate:.1f} a second, {rate / self.jobs:.1f} per process): "
+                f"{seeds} seeds in {elapsed_s:.1f} s ({rate:.1f} seeds/s, {rate / self.jobs:.1f} per process): "
                 f"{self.totals['operations']} operations, {self.totals['steps']} steps, "
                 f"{self.totals['purged']} tombstones purged, "
-                f"{self.totals['unjudged']} keys too hard to judge",
+                f"{self.totals['unjudged']} keys unchecked (search budget exhausted)",
                 soft_wrap=True,
             )
             for check, count in Counter(each.problem.check for each in self.failures if each.problem).most_common():
                 console.print(f"  [red]{count:5d}[/]  {escape(check)}")
             if not self.failures:
-                console.print("[bold red]the mistake was not found[/]" if self.mutant else "[bold green]all held[/]")
+                console.print("[bold red]the mutant was not caught[/]" if self.mutant else "[bold green]all checks passed[/]")
             elif self.mutant and not any(each.is_mistake_found for each in self.failures):
-                console.print("[bold red]an exception finds no mistake: the patch may not fit the product any more[/]")
+                console.print("[bold red]the mutant only raised an exception; its patch may be out of date[/]")
         return int(not any(each.is_mistake_found for each in self.failures) if self.mutant else bool(self.failures))
 
 
@@ -231,7 +231,7 @@ def shrunk(verdict: Verdict, source: str, mutant: str, out: Path | None) -> Verd
         verdict = shrink(verdict, on_progress=on_progress)
     path = out or Path(f"seed-{verdict.scenario.seed}.json")
     path.write_text(verdict.scenario.to_json())
-    console.print(f"{source} made smaller: {replay(f'--scenario {path}', mutant)}")
+    console.print(f"{source} was shrunk; replay: {replay(f'--scenario {path}', mutant)}")
     return verdict
 
 
@@ -262,7 +262,7 @@ def show(verdict: Verdict) -> None:
     table.add_row("run", f"{verdict.steps} steps, {verdict.virtual_s:.2f} s, {counts}, digest {verdict.digest}")
     console.print(table)
     if verdict.problem is None:
-        console.print("[bold green]all held[/]")
+        console.print("[bold green]all checks passed[/]")
     else:
         console.print(f"[bold red]{escape(verdict.problem.text)}[/]")
         for line in verdict.problem.evidence:
@@ -275,7 +275,7 @@ def _call(f: str, keys: Iterable[str], is_strong: bool) -> str:
 
 def timeline(key: str, lines: list[Line]) -> None:
     """Print the timeline of one key."""
-    console.rule(f"the timeline of {key}")
+    console.rule(f"timeline of {key}")
     for line in lines:
         style, text = STYLES[line.sort], escape(f"{line.at_ms:10.3f}  {line.who:12s} {line.what}")
         console.print(f"[{style}]{text}[/]" if style else text, soft_wrap=True)

@@ -190,7 +190,7 @@ class SimEngine(MemoryEngine):
         is_lost = disk.rng.random() < 0.5
         if is_lost and disk.on_durable is not None:  # with durability "os", every written row counts as durable
             disk.lose(len(disk.unsynced) - 1)
-        error = StorageError("writing to the simulated disk failed, so this node stops: input/output error")
+        error = StorageError("write to the simulated disk failed, stopping the node: input/output error")
         error.__cause__ = OSError(errno.EIO, "input/output error")
         self.groups.failed(error)
 

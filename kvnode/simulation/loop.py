@@ -128,7 +128,7 @@ class SimLoop(asyncio.AbstractEventLoop):
     def fail(self, life: Life, error: BaseException) -> None:
         """End the run because `process` raised an unhandled exception. Only the first failure is kept."""
         if self.failure is None:
-            self.failure = SimDefect(f"nobody caught or awaited this exception in {life.name}: {error!r}")
+            self.failure = SimDefect(f"unhandled exception in {life.name}: {error!r}")
             self.failure.__cause__ = error
         self._is_over = True
 
@@ -315,7 +315,7 @@ class SimLoop(asyncio.AbstractEventLoop):
                 if when_s > self.end_s:
                     self._check_limits()
             return handle
-        raise SimStuck(f"nothing can happen any more; pending are {self.pending()}")
+        raise SimStuck(f"deadlock: no callback or timer is scheduled; pending tasks: {self.pending()}")
 
     def _look(self) -> None:
         """Check the run's limits, and collect garbage at deterministic step counts."""
@@ -326,7 +326,7 @@ class SimLoop(asyncio.AbstractEventLoop):
     def _check_limits(self) -> None:
         if self.steps > self.step_max or self.now_s > self.end_s:
             passed_s = self.now_s - EPOCH_S
-            raise SimStuck(f"no end after {self.steps} calls and {passed_s:.1f} s; pending are {self.pending()}")
+            raise SimStuck(f"still running after {self.steps} steps and {passed_s:.1f} s; pending tasks: {self.pending()}")
 
     def pending(self) -> str:
         """Return a readable list of up to 40 pending tasks and where each one is waiting."""
@@ -378,7 +378,7 @@ class SimLoop(asyncio.AbstractEventLoop):
             life.on_defect(life, error)
 
     def run_in_executor(self, *_: Any) -> Any:  # type: ignore[override]
-        raise NotImplementedError("a simulation has no threads, for no seed decides their order: call it directly")
+        raise NotImplementedError("threads cannot be simulated deterministically; call the function directly")
 
     async def getaddrinfo(self, host: Any, port: Any, **_: Any) -> Any:
         """Return the host name unresolved, because the simulated network addresses hosts by name."""

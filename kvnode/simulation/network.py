@@ -117,7 +117,7 @@ class SimNetwork:
     def listen(self, life: Life, factory: Factory, address: Address) -> SimServer:
         """Start listening on `address`. Raises OSError if the address is in use."""
         if address in self._listeners:
-            raise OSError(errno.EADDRINUSE, "the address is in use")
+            raise OSError(errno.EADDRINUSE, "address already in use")
         server = self._listeners[address] = SimServer(self, life, factory, address)
         return server
 
@@ -186,4 +186,4 @@ class SimNetwork:
 def refuse(waiter: asyncio.Future[Any]) -> None:
     """Fail a pending connection attempt with ConnectionRefusedError."""
     if not waiter.done():
-        waiter.set_exception(ConnectionRefusedError(errno.ECONNREFUSED, "nobody listens there"))
+        waiter.set_exception(ConnectionRefusedError(errno.ECONNREFUSED, "connection refused"))

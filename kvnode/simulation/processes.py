@@ -59,7 +59,7 @@ class SimHandle(asyncio.TimerHandle):
         return self.is_cancelled
 
     def __repr__(self) -> str:
-        return f"<call of {self.callback!r:.120} by {self.life.name}>"
+        return f"<SimHandle {self.callback!r:.120} in {self.life.name}>"
 
 
 class SimTask(asyncio.Task[T]):

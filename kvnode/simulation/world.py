@@ -132,9 +132,10 @@ class SimHost:
 
         Raises StorageError if the disk may have lost acknowledged rows and `accept_data_loss` is false (R48).
         """
-        assert self.life is None, f"{self.name} runs already"
+        assert self.life is None, f"{self.name} is already running"
         if self.has_lost and not accept_data_loss:
-            raise StorageError(f"{self.name} has lost rows of a store with durability os (docs/protocol.md R48)")
+            raise StorageError(f'{self.name} may have lost acknowledged writes to a store with durability "os"; '
+                "pass accept_data_loss=True to start it anyway")
         self.has_lost, self.has_run = False, True
         self.incarnation += 1
         self.death = None
@@ -154,7 +155,7 @@ class SimHost:
 
     def exchange_disk(self) -> None:
         """Replace the disk with an empty one, so that the next process has a new node id. The node must be down."""
-        assert self.life is None, f"{self.name} runs"
+        assert self.life is None, f"{self.name} is running; stop it first"
         world, before = self.world, self.disk
         world.on_disk_lost(self.replica)
         self.replica = world.replicas
@@ -171,7 +172,7 @@ class SimHost:
 
     def restore(self, backup: Backup) -> None:
         """Replace the data directory with `backup`. The node must be down."""
-        assert self.life is None, f"{self.name} runs"
+        assert self.life is None, f"{self.name} is running; stop it first"
         self.disk.rows, self.disk.keys = dict(backup.rows), sorted(backup.rows)
         self.incarnation, self.is_bound = backup.incarnation, backup.is_bound
         self.is_restored = True
@@ -233,7 +234,7 @@ class SimHost:
 
     def _on_refusal(self, life: Life, text: str) -> None:
         """End a process whose identity the other nodes rejected (R1). Unless a backup was restored, fail the run."""
-        error = SimError(f"{self.name} was refused: {text}")
+        error = SimError(f"{self.name} was rejected by the cluster: {text}")
         if not self.is_restored:
             self.world.loop.fail(life, error)
         self._die(life, error)
@@ -476,7 +477,7 @@ class SimWorld:
 
     def spawn(self, name: str, client: Callable[[], Coroutine[Any, Any, T]]) -> SimTask[T]:
         """Start `client` on a separate host called `name`, and return its task."""
-        assert name not in self.clients, f"{name} runs already"
+        assert name not in self.clients, f"client {name} is already running"
         life = self.clients[name] = self.loop.new_process(name, self.stream(f"client {name}"))
         return self.loop.start_task(life, client(), name)
 

@@ -182,7 +182,7 @@ async def test_power_failure_with_os_durability_requires_accept_data_loss(world:
         while not world.hosts[0].disk.unsynced:
             await kv.put("k", "v", consistency="strong")
     world.crash(0, keep_unsynced=0)
-    with pytest.raises(StorageError, match="R48"):
+    with pytest.raises(StorageError, match="may have lost acknowledged writes"):
         world.start(0)
     world.start(0, accept_data_loss=True)
     await world.serving()

@@ -136,7 +136,7 @@ def test_deadlock_error_lists_the_pending_tasks() -> None:
     async def main() -> None:
         await bench.loop.create_future()
 
-    with pytest.raises(SimStuck, match=r"nothing can happen any more; pending are main: .*main"):
+    with pytest.raises(SimStuck, match=r"deadlock: .*; pending tasks: main: .*main"):
         run(bench, main())
 
 
@@ -149,7 +149,7 @@ def test_endless_run_is_stopped(pause_s: float) -> None:
         while True:
             await asyncio.sleep(pause_s)
 
-    with pytest.raises(SimStuck, match="no end after"):
+    with pytest.raises(SimStuck, match="still running after"):
         run(bench, main())
 
 

@@ -38,7 +38,7 @@ async def fenced(store: kvclient.Store, token: int, text: str) -> None:
 
     def newer(held: Any) -> Any:
         if held["token"] > token:
-            raise PermissionError(f"{token} is over")
+            raise PermissionError(f"token {token} is stale")
         return {"token": token, "text": text}
 
     await store.update("report", newer, default={"token": 0})

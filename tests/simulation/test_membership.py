@@ -30,11 +30,11 @@ async def test_node_killed_while_leaving_resumes_leaving_after_restart(world: Si
         while leaver.node.state != "leaving":
             await asyncio.sleep(0.001)
         world.crash(leaver.index)
-    assert [key for key in leaver.disk.keys if key < RING_PREFIX], "it had nothing left"
+    assert [key for key in leaver.disk.keys if key < RING_PREFIX], "the node had dropped all its rows before the crash"
     world.start(leaver.index)
     await leaver.ended
     assert leaver.has_left
-    assert not [key for key in leaver.disk.keys if key < RING_PREFIX], "it has kept something to itself"
+    assert not [key for key in leaver.disk.keys if key < RING_PREFIX], "the node kept rows after leaving"
 
 
 async def _change_quorums(world: SimWorld, quorums: Quorums, *, until_epoch: int = 3) -> None:

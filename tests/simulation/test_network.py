@@ -154,7 +154,7 @@ async def test_blocked_bytes_are_never_delivered_on_a_later_connection(pair: Pai
     dialled.transport.write(b"first")
     accepted.transport.write(b"back")
     await asyncio.sleep(1)
-    assert dialled.received == b"back", "the other direction is blocked, too"
+    assert dialled.received == b"back", "the reverse direction must not be blocked"
     dialled.transport.abort()
     await asyncio.sleep(1)
     assert (accepted.received, accepted.events) == (b"", [])

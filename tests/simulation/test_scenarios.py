@@ -130,7 +130,7 @@ def test_replica_is_permanently_bound_by_its_promises() -> None:
     oracle.on_promised(0, KEY, high)
     with pytest.raises(Violation, match="accepted below a promise"):
         oracle.on_durable(0, KEY, EMPTY_KEY_STATE._replace(promised=low, accepted_ballot=low, accepted=record))
-    with pytest.raises(Violation, match="a promise was forgotten"):
+    with pytest.raises(Violation, match="promise was lost"):
         oracle.on_start(0, low)
     oracle.on_start(0, high)
 

@@ -24,7 +24,7 @@ def test_no_seed_violates_a_guarantee(start: int) -> None:
         if outcome.problem is not None
     ]
     assert not failed, "\n".join(failed)
-    assert sum(outcome.answered for outcome in outcomes) > 20 * CHUNK, "the runs get too little done to show anything"
+    assert sum(outcome.answered for outcome in outcomes) > 20 * CHUNK, "too few operations completed to test anything"
 
 
 def test_no_call_fails_without_faults() -> None:

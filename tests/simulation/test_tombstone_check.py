@@ -68,7 +68,7 @@ def test_tombstone_settled_on_all_replicas_may_be_removed() -> None:
 
 def test_settling_requires_all_replicas_to_have_anchored() -> None:
     cemetery = Cemetery()
-    with pytest.raises(Violation, match="settled before all had it"):
+    with pytest.raises(Violation, match="settled before all replicas anchored it"):
         cemetery.bury(anchored=2)
 
 
@@ -81,7 +81,7 @@ def test_settling_requires_gc_grace_to_have_passed() -> None:
 def test_removal_requires_all_replicas_to_have_settled() -> None:
     cemetery = Cemetery()
     cemetery.bury(settled=2)
-    with pytest.raises(Violation, match="removed before all had settled it"):
+    with pytest.raises(Violation, match="removed before all replicas settled it"):
         cemetery.write(0, EMPTY_KEY_STATE)
 
 
@@ -90,7 +90,7 @@ def test_purged_tombstone_and_older_values_must_not_reappear(what: str) -> None:
     cemetery = Cemetery()
     cemetery.bury()
     cemetery.write(0, EMPTY_KEY_STATE)
-    with pytest.raises(Violation, match="what was purged came back"):
+    with pytest.raises(Violation, match="purged data reappeared"):
         cemetery.write(0, getattr(cemetery, what))
 
 
@@ -107,9 +107,9 @@ def test_floor_must_cover_earlier_promises() -> None:
     cemetery.write(0, EMPTY_KEY_STATE)
     tombstone, later = cemetery.tombstone.committed_ballot, committed(3, b"").committed_ballot
     cemetery.oracle.on_removed(0, KEY, later, later)
-    with pytest.raises(Violation, match="a floor lies too low"):
+    with pytest.raises(Violation, match="floor is too low"):
         cemetery.oracle.on_removed(0, KEY, later, tombstone)
-    with pytest.raises(Violation, match="a floor lies too low"):
+    with pytest.raises(Violation, match="floor is too low"):
         cemetery.oracle.on_start(0, later, {})
 
 

@@ -118,11 +118,11 @@ def test_unretrieved_client_exception_ends_the_run() -> None:
     world = start_world()
 
     async def client() -> None:
-        raise LookupError("the client's own")
+        raise LookupError("client error")
 
     async def main() -> None:
         world.spawn("c1", client)
         await asyncio.sleep(1)
 
-    with pytest.raises(SimDefect, match="the client's own"):
+    with pytest.raises(SimDefect, match="client error"):
         run(world, main())

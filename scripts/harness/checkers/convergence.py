@@ -31,8 +31,8 @@ def check(history: KeyHistory) -> Finding | None:
         first = reads[0]
         etags = {etag for etag in (first.saw_etag, read.saw_etag) if etag is not None}
         if read.saw != first.saw or len(etags) > 1:
-            what = f"at rest {_where(first)} shows {first.saw!r} and {_where(read)} shows {read.saw!r}"
-            what += "" if read.saw != first.saw else " under another ETag"
+            what = f"final reads differ: {_where(first)} returned {first.saw!r}, {_where(read)} returned {read.saw!r}"
+            what += "" if read.saw != first.saw else " with a different ETag"
             return Finding(NAME, history.key, what, [first, read])
     return None
 

@@ -66,8 +66,8 @@ def _out_of_bounds(history: KeyHistory) -> Finding | None:
         low, high = up_sure + down_asked, up_asked + down_sure
         count = 0 if read.saw is None else read.saw
         if not isinstance(count, int) or not low <= count <= high:
-            what = f"operation {read.index}, {describe(read)}, is not between {low}, acknowledged before, and {high}, "
-            what += "asked for by then"
+            what = f"operation {read.index}, {describe(read)}, is not between {low} (acknowledged earlier) "
+            what += f"and {high} (invoked by then)"
             return Finding(NAME, history.key, what, [*_around(history, read), read])
     return None
 
@@ -84,7 +84,7 @@ def _miscounted(history: KeyHistory) -> Finding | None:
             times = shown.saw // amount % 4
             is_sure = increment.is_ok and (increment is shown or returned_ns(increment) < shown.call_ns)
             if not (is_sure and increment.may_change) <= times <= increment.may_change:
-                what = f"operation {shown.index}, {describe(shown)}, has counted {times} times what operation "
+                what = f"operation {shown.index}, {describe(shown)}, includes {times} applications of operation "
                 return Finding(NAME, history.key, f"{what}{increment.index}, {describe(increment)}", [increment, shown])
     return None
 
@@ -102,6 +102,6 @@ def _given_twice(history: KeyHistory) -> Finding | None:
         if change.is_ok and change.saw is not None:
             first = given.setdefault(change.saw, change)
             if first is not change:
-                what = f"operations {first.index} and {change.index} both counted to {change.saw}: one of them is lost"
+                what = f"operations {first.index} and {change.index} both returned {change.saw}: an increment was lost"
                 return Finding(NAME, history.key, what, [first, change])
     return None

@@ -51,11 +51,11 @@ def finding(history: KeyHistory, steps_max: int = SHRINK_STEPS_MAX) -> Finding:
         return found is Verdict.CONTRADICTED, looked
 
     core, last = _shortest(history, judge) or smallest_bad_part(history, judge, steps_max)
-    message = "no order of these operations gives every answer"
+    message = "these operations are not linearizable"
     if last is not None:
-        message = f"the answer of operation {last.index}, {describe(last)}, cannot be explained"
+        message = f"operation {last.index}, {describe(last)}, cannot be linearized"
     if len(core) > EVIDENCE_MAX:
-        message += f" (the last {EVIDENCE_MAX} of {len(core)} operations that may matter)"
+        message += f" (showing the last {EVIDENCE_MAX} of {len(core)} possibly relevant operations)"
     return Finding(MIXED if is_mixed else LINEAR, history.key, message, core[-EVIDENCE_MAX:])
 
 

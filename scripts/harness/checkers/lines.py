@@ -82,28 +82,28 @@ class Reader:
                 return
             raise self._wrong(f"is not JSON ({error}): write one object per line") from error
         if not isinstance(line, dict):
-            raise self._wrong(f"is {line!r:.80}: write a JSON object")
+            raise self._wrong(f"is {line!r:.80}: expected a JSON object")
         process, kind = self._integer(line, "process"), line.get("type")
         if kind == "invoke":
             self._invoke(process, line)
         elif kind in ("ok", "fail", "info"):
             self._complete(process, cast(Status, kind), line)
         else:
-            raise self._wrong(f'has "type" {kind!r}: invoke, ok, fail or info')
+            raise self._wrong(f'has "type" {kind!r}: expected invoke, ok, fail or info')
 
     def _invoke(self, process: int, line: dict[str, Any]) -> None:
         if process in self._open:
-            raise self._wrong(f"invokes while process {process} still waits: a process does one thing at a time")
+            raise self._wrong(f"invokes on process {process}, which has an operation in flight: use another process")
         if process in self._retired:
             line_number = self._retired[process]
-            raise self._wrong(f"uses process {process}, retired by the info of line {line_number}: take a new one")
+            raise self._wrong(f"uses process {process}, retired by the info on line {line_number}: use a new process")
         f, mode, key = line.get("f"), line.get("mode", "strong"), line.get("key")
         if f not in FUNCTIONS:
-            raise self._wrong(f'has "f" {f!r}: one of {", ".join(sorted(FUNCTIONS))}')
+            raise self._wrong(f'has "f" {f!r}: expected one of {", ".join(sorted(FUNCTIONS))}')
         if mode not in MODES:
-            raise self._wrong(f'has "mode" {mode!r}: strong or eventual')
+            raise self._wrong(f'has "mode" {mode!r}: expected strong or eventual')
         if not isinstance(key, str):
-            raise self._wrong(f'has "key" {key!r}: a string')
+            raise self._wrong(f'has "key" {key!r}: expected a string')
         self._open[process] = len(self.operations)
         self.operations.append(
             Operation(
@@ -127,7 +127,7 @@ class Reader:
 
     def _complete(self, process: int, status: Status, line: dict[str, Any]) -> None:
         if process not in self._open:
-            raise self._wrong(f"completes process {process}, which has invoked nothing: the invoke line comes first")
+            raise self._wrong(f"completes process {process}, which has no operation in flight: write the invoke first")
         at = self._open.pop(process)
         invoked = self.operations[at]
         at_ns = self._integer(line, "time")
@@ -151,19 +151,19 @@ class Reader:
     def _integer(self, line: dict[str, Any], name: str) -> int:
         number = line.get(name)
         if not isinstance(number, int) or isinstance(number, bool):
-            raise self._wrong(f'has "{name}" {number!r}: an integer')
+            raise self._wrong(f'has "{name}" {number!r}: expected an integer')
         return number
 
     def _value(self, line: dict[str, Any]) -> Value:
         value = line.get("value")
         if value is not None and (not isinstance(value, str | int) or isinstance(value, bool)):
-            raise self._wrong(f'has "value" {value!r:.80}: a string, an integer or null')
+            raise self._wrong(f'has "value" {value!r:.80}: expected a string, an integer or null')
         return value
 
     def _text(self, line: dict[str, Any], name: str) -> str:
         text = line.get(name) or ""
         if not isinstance(text, str):
-            raise self._wrong(f'has "{name}" {text!r:.80}: a string or null')
+            raise self._wrong(f'has "{name}" {text!r:.80}: expected a string or null')
         return text
 
     def _wrong(self, what: str) -> HistoryError:

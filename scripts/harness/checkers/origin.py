@@ -27,13 +27,13 @@ def check(history: KeyHistory) -> Finding | None:
 
 def _finding(history: KeyHistory, shown: Operation) -> Finding:
     suspects = [operation for operation in history.operations if _asked_for(operation, shown.saw)]
-    what = f"operation {shown.index}, {describe(shown)}, shows a value that "
+    what = f"operation {shown.index}, {describe(shown)}, returned a value that "
     if not suspects:
-        what += "nobody ever wrote"
+        what += "was never written"
     elif suspects[0].may_change:
-        what += f"was asked for only afterwards, by operation {suspects[0].index}"
+        what += f"was written only later, by operation {suspects[0].index}"
     else:
-        what += f"operation {suspects[0].index}, {describe(suspects[0])}, was told not to have written"
+        what += f"operation {suspects[0].index}, {describe(suspects[0])}, reportedly did not write"
     return Finding(NAME, history.key, what, [*suspects[:1], shown])
 
 

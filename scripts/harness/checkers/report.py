@@ -13,6 +13,10 @@ from typing import Any
 from scripts.harness.checkers.operation import Operation, describe
 
 
+NOTHING_TO_CHECK = "nothing to check"
+"""The verdict of a checker that applied to no key."""
+
+
 @dataclass(frozen=True)
 class Finding:
     """A violated guarantee: a one-line message and the operations that demonstrate it."""
@@ -48,7 +52,7 @@ class CheckerResult:
             return "violated"
         if self.unknown:
             return "unknown"
-        return "holds" if self.keys else "nothing to judge"
+        return "holds" if self.keys else NOTHING_TO_CHECK
 
 
 @dataclass

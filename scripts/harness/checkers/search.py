@@ -51,7 +51,7 @@ class Verdict(Enum):
 
 
 class _Nobody(Enum):
-    VALUE = "a value that nobody needs"
+    VALUE = "a value that no step needs"
 
 
 _State = Value | _Nobody

@@ -62,14 +62,14 @@ def check(transactions: Sequence[Transaction], final: Lists) -> str | None:
         return None
     circle = min(filter(None, order.circles(reach=None)), key=len)
     steps = zip(circle, circle[1:] + circle[:1], strict=True)
-    return "no order explains all this: " + "; ".join(order.why(*step) for step in steps)
+    return "no serial order exists: " + "; ".join(order.why(*step) for step in steps)
 
 
 def check_total(snapshots: Iterable[Mapping[str, int]], total: int) -> str | None:
     """Return a message about the first snapshot whose account balances do not add up to `total`, or None."""
     for number, accounts in enumerate(snapshots):
         if (shown := sum(accounts.values())) != total:
-            return f"snapshot {number} shows {shown} in all accounts together, not {total}: {dict(accounts)}"
+            return f"the accounts in snapshot {number} add up to {shown}, not {total}: {dict(accounts)}"
     return None
 
 
@@ -85,7 +85,7 @@ def _wrong_lists(transactions: Sequence[Transaction], final: Lists, places: _Pla
             if places[key, one] != place:
                 yield f"{key} holds id {one} twice"
             if (key, one) not in writers:
-                yield f"{key} holds id {one}, which nobody appended"
+                yield f"{key} holds id {one}, which no transaction appended"
 
 
 def _wrong_transactions(transactions: Sequence[Transaction], places: _Places) -> Iterator[str]:
@@ -98,14 +98,14 @@ def _wrong_transactions(transactions: Sequence[Transaction], places: _Places) ->
             if key in there and transaction.outcome == "not applied":
                 yield f"{key} holds id {one} of transaction {number}, which was not applied"
             if key not in there and (there or transaction.outcome == "applied"):
-                why = f"{there[0]} holds id {transaction.appends[there[0]]} of it" if there else "it was applied"
+                why = f"{there[0]} holds its id {transaction.appends[there[0]]}" if there else "it was applied"
                 yield f"{key} lacks id {one} of transaction {number}, but {why}"
             if one in transaction.reads.get(key, ()):
-                yield f"transaction {number} saw its own id {one} in {key} before it appended that"
+                yield f"transaction {number} saw its own id {one} in {key} before appending it"
         for key, seen in transaction.reads.items():
             for place, one in enumerate(seen):
                 if places.get((key, one)) != place:
-                    yield f"transaction {number} saw id {one} at place {place} of {key}, where it is not at rest"
+                    yield f"transaction {number} saw id {one} at index {place} of {key}, unlike the final list"
 
 
 class _Order:
@@ -166,7 +166,7 @@ class _Order:
                 if at % 2 == 0:
                     return f"{one} did not see id {new} in {key}, which {other} {'appended' if later % 2 else 'saw'}"
                 return f"{one} appended id {old} to {key}, " + (
-                    f"and {other} id {new} after it" if later % 2 else f"which {other} saw"
+                    f"before {other} appended id {new}" if later % 2 else f"which {other} saw"
                 )
         end_s, start_s = self._transactions[first].end_s, self._transactions[second].start_s
         return f"{one} ended at {end_s:g} s, before {other} began at {start_s:g} s"

@@ -61,8 +61,8 @@ def _goes_back(history: KeyHistory, own: Iterable[Operation]) -> Finding | None:
                 is_past = returned_ns(earlier) < answer.call_ns and before > version
                 made = replace(earlier, call_ns=_made_ns(history, earlier))
                 if is_past and not absences.may_lie_between(made, ended):
-                    what = f"operation {answer.index}, {describe(answer)}, does not contain what its session was told "
-                    what += f"by operation {earlier.index}, {describe(earlier)}"
+                    what = f"operation {answer.index}, {describe(answer)}, is older than its session's earlier "
+                    what += f"operation {earlier.index}, {describe(earlier)}"
                     return Finding(NAME, history.key, what, [earlier, answer])
         if version:
             told.append((version, answer))

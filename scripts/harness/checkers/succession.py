@@ -51,8 +51,6 @@ def _is_stamped(change: Operation) -> bool:
 
 
 def _finding(history: KeyHistory, read: Operation, writer: Operation, later: Operation) -> Finding:
-    what = (
-        f"operation {read.index}, {describe(read)}, shows at rest what operation {writer.index}, {describe(writer)}, "
-    )
-    what += f"had left, though {later.node} acknowledged operation {later.index}, {describe(later)}, after it"
+    what = f"final read {read.index}, {describe(read)}, returned the value of operation {writer.index}, "
+    what += f"{describe(writer)}, although {later.node} later acknowledged operation {later.index}, {describe(later)}"
     return Finding(NAME, history.key, what, [writer, later, read])

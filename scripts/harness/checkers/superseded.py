@@ -116,8 +116,8 @@ class _Judge:
 
     def _finding(self, shown: Operation, evidence: list[Operation]) -> Finding:
         change = evidence[-1]
-        what = f"operation {shown.index}, {describe(shown)}, does not know operation {change.index}, {describe(change)}"
-        what += ", which had been acknowledged before"
+        what = f"operation {shown.index}, {describe(shown)}, misses operation {change.index}, {describe(change)}"
+        what += ", which was acknowledged earlier"
         if len(evidence) > 1:
-            what += f" and came after operation {evidence[0].index}, {describe(evidence[0])}"
+            what += f" and followed operation {evidence[0].index}, {describe(evidence[0])}"
         return Finding(NAME, self._history.key, what, [*evidence, shown])

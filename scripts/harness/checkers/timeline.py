@@ -79,7 +79,7 @@ document.addEventListener("mousemove", (event) => {
 
 HEADINGS: Final = (
     # header row of the verdict table
-    '<tr><th>Checker<th>Promise<th class="number">Keys<th class="number">Seconds<th>Verdict</tr>'
+    '<tr><th>Checker<th>Guarantee<th class="number">Keys<th class="number">Seconds<th>Verdict</tr>'
 )
 
 
@@ -108,10 +108,10 @@ def page(report: Report, operations: Sequence[Operation], title: str) -> str:
 
 
 LEGEND: Final = (
-    '<p class="faint">A bar is an operation from its call to its answer; from left to right in the order in which that '
-    "happened, not to scale. Blue reads, green writes, orange deletes, grey was refused, dashed is eventual. A bar "
-    "that fades has no answer: nobody knows whether and when it took effect. A red frame marks the answer that "
-    "completes the contradiction.</p>"
+    '<p class="faint">Each bar is an operation from call to response. Events are in order from left to right, but not '
+    "to scale. Reads are blue, writes green, deletes orange and failed conditions grey; eventual operations are "
+    "dashed. A fading bar has an unknown outcome: it may have taken effect at any time, or never. A red frame marks "
+    "the response that completes the violation.</p>"
 )
 
 
@@ -143,7 +143,7 @@ def figures(finding: Finding, operations: Iterable[Operation]) -> str:
     text = f'<div class="timeline">{picture(evidence, evidence)}</div>'
     if len(around) > len(evidence):
         others = len(around) - len(evidence)
-        text += f"<details><summary>with {others} others on this key around it</summary>"
+        text += f"<details><summary>with {others} surrounding operations on this key</summary>"
         text += f'<div class="timeline">{picture(around, evidence)}</div></details>'
     return text + _table(evidence)
 
@@ -192,7 +192,7 @@ def picture(operations: Sequence[Operation], evidence: Sequence[Operation]) -> s
     drawn += _scale(places, height)
     return (
         f'<svg xmlns="http://www.w3.org/2000/svg" width="{width}" height="{height}" viewBox="0 0 {width} {height}"'
-        f' role="img" aria-label="{len(operations)} operations in time">{_FADE}{"".join(drawn)}</svg>'
+        f' role="img" aria-label="{len(operations)} operations on a timeline">{_FADE}{"".join(drawn)}</svg>'
     )
 
 
@@ -292,7 +292,7 @@ def _tip(operation: Operation) -> str:
     if operation.node:
         lines[-1] += f", {operation.node}"
     took = (
-        "no answer" if operation.return_ns is None else f"answered after {_ms(operation.return_ns - operation.call_ns)}"
+        "no response" if operation.return_ns is None else f"returned after {_ms(operation.return_ns - operation.call_ns)}"
     )
     lines.append(took + (f" ({operation.error})" if operation.error else ""))
     if operation.saw_etag:
@@ -310,6 +310,6 @@ def _table(evidence: Sequence[Operation]) -> str:
         for operation in evidence
     )
     head = (
-        '<tr><th class="number">#<th>Process<th>Node<th class="number">Call<th class="number">Answer<th>Operation</tr>'
+        '<tr><th class="number">#<th>Process<th>Node<th class="number">Call<th class="number">Return<th>Operation</tr>'
     )
     return f"<table>{head}{rows}</table>"

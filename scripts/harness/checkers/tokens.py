@@ -36,4 +36,4 @@ def miscounts(value: Any, outcomes: Sequence[str], sure: Collection[int]) -> Ite
     for token, outcome in enumerate(outcomes):
         count = times(value, token)
         if not (token in sure) <= count <= (outcome not in ("not applied", "deleted")):
-            yield f"operation {token} ({outcome}) counts {count} times in {value!r}"
+            yield f"operation {token} ({outcome}) is counted {count} times in {value!r}"

@@ -24,7 +24,7 @@ def check(history: KeyHistory) -> Finding | None:
         if change.etag is not None:
             first = winners.setdefault(change.etag, change)
             if first is not change:
-                what = f"operations {first.index} and {change.index} both succeeded over the ETag {change.etag}"
+                what = f"operations {first.index} and {change.index} both succeeded against ETag {change.etag}"
                 return Finding(NAME, history.key, what, [first, change])
     ends = history.writers.get(ABSENT, [])
     if len(creates) > 1 + len(ends):

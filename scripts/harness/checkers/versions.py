@@ -39,14 +39,14 @@ def _two_values(history: KeyHistory) -> Iterator[Finding]:
             first = named.setdefault(operation.saw_etag, operation)
             one, other = value_shown(first), value_shown(operation)
             if one != other:
-                what = f"the ETag {operation.saw_etag} names two values, {one!r} and {other!r}"
+                what = f"ETag {operation.saw_etag} identifies two values, {one!r} and {other!r}"
                 yield Finding(NAME, history.key, what, [first, operation])
 
 
 def _never_shown(history: KeyHistory) -> Iterator[Finding]:
     for change in history.changes:
         if change.is_ok and change.etag is not None and change.etag not in history.etags:
-            what = f"operation {change.index}, {describe(change)}, succeeded over an ETag that nobody was ever shown"
+            what = f"operation {change.index}, {describe(change)}, succeeded against an ETag that was never returned"
             yield Finding(NAME, history.key, what, [change])
 
 
@@ -64,8 +64,8 @@ def _not_rising(history: KeyHistory) -> Iterator[Finding]:
             continue
         if absences.may_lie_between(greatest[1], operation):
             continue
-        what = f"operation {operation.index}, {describe(operation)}, shows a version that is not above the one that "
-        what += f"operation {greatest[1].index}, {describe(greatest[1])}, had shown before"
+        what = f"operation {operation.index}, {describe(operation)}, returned a version no greater than the one that "
+        what += f"operation {greatest[1].index}, {describe(greatest[1])}, returned earlier"
         yield Finding(NAME, history.key, what, [greatest[1], operation])
 
 

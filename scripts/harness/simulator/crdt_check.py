@@ -59,7 +59,7 @@ class Joined:
             return
         known[token] = "applied"
         if times(item.value, token) != 1:
-            broken("an operation is not in its own answer", f"{key}: {token} in {item.value!r}")
+            broken("CRDT operation is missing from its own response", f"{key}: {token} in {item.value!r}")
         settings = store._settings
         is_met = act.copies > settings.replicas - min(settings.q1, settings.q2)  # a round may skip phase 1 (R19)
         if is_met and not act.strong and store.type != "siblings":
@@ -99,7 +99,7 @@ class Joined:
         except KvError:
             return
         if times(item and item.value, token) != 1:
-            broken("a strong read misses what a quorum has", f"{key}: {token} in {item!r}")
+            broken("strong read misses a CRDT operation that a quorum has", f"{key}: {token} in {item!r}")
 
     # -- after quiescence
 
@@ -113,14 +113,14 @@ class Joined:
         for key, outcomes in self.outcomes.items():
             while len(held := self._held(key, whole)) > 1:
                 if self._world.loop.now_s > end_s:
-                    broken("replicas do not heal", f"{key}: {held}")
+                    broken("replicas do not converge", f"{key}: {held}")
                 await asyncio.sleep(0.25)
             item = item_from_body(key, held.pop()) if held else None
             value = union(item.siblings) if item and store_of(key) == "siblings" else item and item.value
             if not is_kept:  # a removed element may have reappeared
                 outcomes = ["unknown" if outcome == "deleted" else outcome for outcome in outcomes]
             for words in miscounts(value, outcomes, applied(outcomes) if is_kept else ()):
-                broken("an operation was miscounted", f"{key}: {words}")
+                broken("CRDT operation was miscounted", f"{key}: {words}")
 
     def _held(self, key: str, whole: set[int]) -> set[bytes]:
         """Return the distinct visible bodies of `key` on its replicas among the nodes `whole`."""

@@ -92,7 +92,7 @@ class _Telling:
                 continue
             who = f"process {operation.process}"
             asked = describe(operation).partition(" -> ")[0]
-            self.lines.append(Line(operation.call_ns / 1e6 - EPOCH_S * 1000, "client", who, f"asks: {asked}"))
+            self.lines.append(Line(operation.call_ns / 1e6 - EPOCH_S * 1000, "client", who, f"calls {asked}"))
             if operation.return_ns is not None:
                 at_ms = operation.return_ns / 1e6 - EPOCH_S * 1000
                 self.lines.append(Line(at_ms, "client", who, describe(operation)))
@@ -137,7 +137,7 @@ class _Telling:
         if isinstance(message, m.Commits):
             for key, ballot in zip(message.commits[::2], message.commits[1::2], strict=True):
                 if key[2:] == self._name:
-                    self.tell("message", f"{source} > {target}", f"mark {self._ballot(ballot)}")
+                    self.tell("message", f"{source} > {target}", f"commit {self._ballot(ballot)}")
             return
         number = getattr(message, "number", 0)
         if self._name in (getattr(message, "name", b""), getattr(message, "key", b"")[2:]):
@@ -155,11 +155,11 @@ class _Telling:
         parts = [f"accepted {self._ballot(accepted)} {self._body(promise.accepted_body)}"] if accepted else []
         parts += [f"committed {self._ballot(committed)} {self._body(promise.committed_body)}"] if committed else []
         parts += [f"overlay {self._body(promise.overlay[1:])}"] if promise.overlay else []
-        return "; ".join([*parts, f"before {self._ballot(promise.promised)}"])
+        return "; ".join([*parts, f"previous promise {self._ballot(promise.promised)}"])
 
     def _accept(self, accept: m.Accept) -> str:
         cached = " without a prepare" if accept.base else ""
-        mark = f", mark {self._ballot(accept.commit)}" if accept.commit else ""
+        mark = f", commit {self._ballot(accept.commit)}" if accept.commit else ""
         record = f"{self._ballot(accept.ballot)} {self._body(accept.body)}"
         return f"{record}{cached}, next {self._ballot(accept.next_ballot)}{mark}"
 
@@ -205,12 +205,12 @@ _TELL: Final[dict[type[m.Message], Callable[[_Telling, Any], str]]] = {
     m.Promise: _Telling._promise,
     m.Accept: _Telling._accept,
     m.Accepted: lambda telling, message: (
-        f"shows overlay {telling._body(message.overlay[1:])}" if message.overlay else ""
+        f"with overlay {telling._body(message.overlay[1:])}" if message.overlay else ""
     ),
     m.Nack: lambda telling, message: telling._ballot(message.promised),
     m.Commit: lambda telling, message: f"{telling._ballot(message.ballot)} {telling._body(message.body)}",
     m.UnknownBallot: lambda telling, message: telling._ballot(message.ballot),
-    m.Read: lambda telling, message: "of the whole state" if message.what else "of the digest",
+    m.Read: lambda telling, message: "full state" if message.what else "digest",
     m.Digest: _Telling._digest,
     m.Entry: lambda telling, message: telling._body(message.entry[1:]),
     m.Written: lambda telling, message: "superseded" if message.superseded else "",
@@ -222,5 +222,5 @@ _TELL: Final[dict[type[m.Message], Callable[[_Telling, Any], str]]] = {
     m.TimestampReply: lambda telling, message: telling._version(message.stamp[1:]),
     m.Mutate: lambda telling, message: f"attempt {message.attempt}",
     m.Get: lambda telling, message: "strong" if message.strong else f"eventual r={message.r}",
-    m.Write: lambda telling, message: f"w={message.w}" + (" stamped" if message.stamp else ""),
+    m.Write: lambda telling, message: f"w={message.w}" + (" with timestamp" if message.stamp else ""),
 }

@@ -62,9 +62,9 @@ def excuse(world: SimWorld, scenario: Scenario, operations: list[Operation]) -> 
                 return f"the process of {name} ended {at_s - begun_s:.1f} s after operation {operation.index} began"
     for host in world.hosts:
         if host.has_missed or host.node.registers.has_missed:
-            return f"{host.name} had no room for what it coordinated, and would have compared"
+            return f"{host.name} could not store a write that it coordinated, and relies on anti-entropy for it"
         if not host.is_serving:
-            return f"{host.name} stays out, with what it owes"
+            return f"{host.name} is down and keeps its pending hints"
         dropped = [hints.stats()["hints_dropped"] for hints in host.hints]
         if any(count for each in dropped for count in each.values()):
             return f"{host.name} has dropped hints: {dropped}"

@@ -26,9 +26,9 @@ class Holders:
         leases = self._leases.setdefault(key, [])
         for other, held in leases:
             if held.token >= lease.token:
-                broken("a token does not rise", f"{key}: {name} has {lease.token} after {other} had {held.token}")
+                broken("fencing token did not increase", f"{key}: {name} has {lease.token} after {other} had {held.token}")
             if not (held.lost or lease.lost or self.clocks_differ):
-                broken("two hold a lock", f"{key}: {name} with token {lease.token}, {other} with {held.token}")
+                broken("two clients hold a lock", f"{key}: {name} with token {lease.token}, {other} with {held.token}")
         leases.append((name, lease))
 
     def check_key(self, key: str, name: str, lease: Lease, until_ms: float, item: Item | None) -> None:
@@ -40,6 +40,6 @@ class Holders:
         if lease.lost or self.clocks_differ:
             return
         if item is None or item.value["token"] != lease.token:
-            broken("a lock is held of which its key does not tell", f"{key}: {name} with token {lease.token}, {item}")
+            broken("lock key lacks the holder's token", f"{key}: {name} with token {lease.token}, {item}")
         elif item.expires_at is not None and (late_ms := until_ms - item.expires_at.timestamp() * 1000) > 0:
-            broken("a lock ends before its holder knows", f"{key}: {name} believes in it {late_ms:.0f} ms more")
+            broken("lease outlasts the lock key", f"{key}: the lease of {name} ends {late_ms:.0f} ms later")

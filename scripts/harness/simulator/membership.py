@@ -52,22 +52,22 @@ class Rings:
         end_s = self._world.loop.now_s + END_S
         while left := self._unfinished():
             if self._world.loop.now_s > end_s:
-                broken("a change never ends", f"{left}; the operator was told {self.said}")
+                broken("membership change never finishes", f"{left}; last response: {self.said}")
             await asyncio.sleep(ASK_S)
 
     def _unfinished(self) -> str:
         nodes = [host.node for host in self._world.members if host.is_serving]
         epochs = {node.view.membership.number for node in nodes}
         if len(epochs) > 1 or any(node.view.epoch not in epochs for node in nodes):
-            return f"the nodes go by rings {sorted(epochs)}"
+            return f"the nodes use epochs {sorted(epochs)}"
         if any(node.view.membership.is_joint for node in nodes):
-            return "a ring is joint"
+            return "the ring is still joint"
         if going := [
             host.name for host in self._world.members if host.is_up and host.node.state in ("leaving", "left")
         ]:
-            return f"{going} have not ended"
+            return f"{going} have not shut down"
         leaving = [node.identities.own.name for node in nodes if node.repair.streaming.leaving]
-        return f"{leaving} let go what they owned" if leaving else ""
+        return f"{leaving} are still dropping keys" if leaving else ""
 
     # -- the changes
 
@@ -121,7 +121,7 @@ class Rings:
             link = self._world.loop.current.rng.choice(links)
             question = m.ChangeMembership(0, what, host.name, "", 0, ring)
             answer = await link.send_request(question, self._world.loop.now_s + ANSWER_S)
-            self.said = answer.stats if isinstance(answer, m.Result) else {"answer": repr(answer)}
+            self.said = answer.stats if isinstance(answer, m.Result) else {"reply": repr(answer)}
 
 
 def _latest(world: SimWorld) -> Epoch:

@@ -115,7 +115,7 @@ class Nemesis:
         """
         for fault in self._active:
             if fault.kind == "last copy" and fault not in self._cuts:
-                self.world.tell("fault", "cuts off the last copy", self._names[node])
+                self.world.tell("fault", "isolates the last copy", self._names[node])
                 self._cuts[fault] = cut = Fault("partition", fault.at_ms, fault.for_ms, (node,), fault.amount)
                 self._active.append(cut)
                 self._weather = self._weather_now()

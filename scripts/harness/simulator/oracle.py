@@ -224,10 +224,10 @@ class Oracle:
         if image.committed_ballot not in known.windows and not self._is_chosen_since(
             key, known, image.committed_ballot
         ):
-            broken("committed and never chosen", f"{_name(key)}: {_record(image.committed)}")
+            broken("committed record was never chosen", f"{_name(key)}: {_record(image.committed)}")
         held = known.records[image.committed_ballot]
         if held != image.committed:
-            broken("committed is not what was chosen", f"{_name(key)}: {_record(held)}, {_record(image.committed)}")
+            broken("committed record differs from the chosen one", f"{_name(key)}: {_record(held)}, {_record(image.committed)}")
 
     def on_start(self, replica: int, restart_promise: Ballot, floors: Mapping[bytes, Ballot] = NO_FLOORS) -> None:
         """Check that a starting replica still honours every promise that it ever sent (R9, R11).
@@ -240,13 +240,13 @@ class Oracle:
             if not (image.accepted_ballot or image.committed_ballot):
                 self.graves.check_floor(replica, key, _name(key), NO_BALLOT, floor)
             if given > max(restart_promise, image.promised, floor):
-                broken("a promise was forgotten", f"{_name(key)} at replica {replica}: {ballot_text(given)}")
+                broken("promise was lost", f"{_name(key)} at replica {replica}: {ballot_text(given)}")
 
     @staticmethod
     def _check_kept(replica: int, key: bytes, before: KeyState, after: KeyState) -> None:
         held = max(before.accepted_ballot, before.committed_ballot)
         if max(after.accepted_ballot, after.committed_ballot) < held or after.promised < before.promised:
-            broken("a durable row fell back", f"{_name(key)} at replica {replica}, from {ballot_text(held)}")
+            broken("durable row regressed", f"{_name(key)} at replica {replica}, from {ballot_text(held)}")
 
     @staticmethod
     def _check_promise(replica: int, key: bytes, known: _Key, ballot: Ballot) -> None:
@@ -263,7 +263,7 @@ class Oracle:
                 f"{_name(key)}, {ballot_text(ballot)}: {_record(first)}, {_record(record)}",
             )
         if self._ballots.setdefault(ballot, key) != key:
-            broken("a ballot was used for two keys", f"{ballot_text(ballot)}: {_name(key)}")
+            broken("ballot was used for two keys", f"{ballot_text(ballot)}: {_name(key)}")
         votes = known.votes.get(ballot, 0)
         if votes >> replica & 1:
             return
@@ -297,7 +297,7 @@ class Oracle:
                 continue  # a later run may still be applied
             ended = known.outcomes.setdefault(operation, (outcome.result, outcome.version))
             if ended != (outcome.result, outcome.version):
-                broken("an operation ended twice", f"{_name(key)}, {operation[0].hex()}/{operation[1]}")
+                broken("operation has two outcomes", f"{_name(key)}, {operation[0].hex()}/{operation[1]}")
             if outcome.result == _APPLIED:
                 self._note(known, outcome.version)
         self._note(known, record.version)
@@ -317,11 +317,11 @@ class Oracle:
             return
         below, above = known.records[earlier], known.records[later]
         if below.version > above.version:
-            broken("a chosen record was passed over", f"{_name(key)}: {_record(above)} over {_record(below)}, unseen")
+            broken("chosen record was skipped", f"{_name(key)}: {_record(above)} follows {_record(below)}")
         if below.version == above.version and below.body != above.body:
-            broken("one version names two values", f"{_name(key)}: {_record(below)}, {_record(above)}")
+            broken("one version has two values", f"{_name(key)}: {_record(below)}, {_record(above)}")
         if version_base_ballot(above.version) > later:
-            broken("a version is younger than its ballot", f"{_name(key)}: {_record(above)}")
+            broken("version is newer than its ballot", f"{_name(key)}: {_record(above)}")
         kept = known.windows[later]
         marks: dict[bytes, int] = {}
         for (session, _), outcome in kept.outcomes.items():
@@ -330,7 +330,7 @@ class Oracle:
             if (session, sequence) in kept.outcomes or sequence < marks.get(session, 0):
                 continue
             if not outcome.may_be_forgotten(later, kept, self._kept_ms):
-                broken("a request window was lost", f"{_name(key)}: {session.hex()}/{sequence} at {ballot_text(later)}")
+                broken("deduplication entry was lost", f"{_name(key)}: {session.hex()}/{sequence} at {ballot_text(later)}")
 
     def _take_entry(self, replica: int, key: bytes, known: _Key, entry: Entry) -> None:
         version = Version(entry[1:45])
@@ -343,11 +343,11 @@ class Oracle:
         known.entries[version] = entry
         content = entry[1 + BODY_HEADER_BYTES :]
         if content and known.written.setdefault(content, version) != version:
-            broken("an eventual write was stamped twice", f"{_name(key)}: {content[1:41]!r}")
+            broken("eventual write was timestamped twice", f"{_name(key)}: {content[1:41]!r}")
         if version_base_ballot(version) not in known.bases:
-            broken("an eventual write is based on what was never chosen", f"{_name(key)}: {version_text(version)}")
+            broken("eventual write has an unchosen base", f"{_name(key)}: {version_text(version)}")
         if self._stamps.setdefault(version[BALLOT_BYTES:], (key, entry)) != (key, entry):
-            broken("a stamp was issued twice", f"{_name(key)}: {version_text(version)}")
+            broken("timestamp was issued twice", f"{_name(key)}: {version_text(version)}")
 
     def on_entry(self, key: bytes, entry: Entry) -> None:
         """Record an eventual write that reaches a replica.
@@ -413,7 +413,7 @@ class Oracle:
         is_buried = self.graves.purged(key) or known.disks.get(replica, EMPTY_KEY_STATE).settled
         if version < before and is_vouched and not is_buried:
             text = f"{version_text(version)} after {version_text(before)}"
-            broken("a replica shows less than it had shown", f"{_name(key)} at replica {replica}: {text}")
+            broken("replica's visible version went backwards", f"{_name(key)} at replica {replica}: {text}")
         known.shown[replica] = max(version, before)
 
     # -- checks of client responses
@@ -425,7 +425,7 @@ class Oracle:
             for ballot in sorted(known.votes.keys() - known.windows.keys()):
                 self._is_chosen_since(key, known, ballot)
         if version not in known.changes:
-            broken("acknowledged and not chosen", f"{_name(key)}: {version_text(version)}")
+            broken("acknowledged write is not chosen", f"{_name(key)}: {version_text(version)}")
 
     def answered_written(self, key: bytes, version: Version, copies: int) -> None:
         """Check that an acknowledged eventual write, or a newer version, is on `copies` disks (R29)."""
@@ -438,7 +438,7 @@ class Oracle:
         copies = min(copies, self.living(key))
         if holders + (known.holders.get(version, 0) & self._lost).bit_count() < copies:
             broken(
-                "acknowledged and not durable", f"{_name(key)}: {version_text(version)} on {holders} of {copies} disks"
+                "acknowledged write is not durable", f"{_name(key)}: {version_text(version)} on {holders} of {copies} disks"
             )
 
     def answered_shown(self, key: bytes, version: Version, *, is_strong: bool | None) -> None:
@@ -459,7 +459,7 @@ class Oracle:
         if is_strong is not False and is_folded:
             return
         broken(
-            "a dirty read" if not is_strong else "a strong read of what is not chosen",
+            "dirty read" if not is_strong else "strong read returned a value that is not chosen",
             f"{_name(key)}: {version_text(version)}",
         )
 

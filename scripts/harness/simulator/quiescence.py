@@ -72,14 +72,14 @@ class Rest:
         if not self._scenario.cluster.compares:
             await self._hints_heal()
         if differing := await self._disagreement(HEAL_S):
-            broken("replicas do not heal", differing)
+            broken("replicas do not converge", differing)
         whole = {host.index for host in self._world.hosts if host.is_serving} - self._nemesis.damaged
         is_kept = len(whole) == len(self._world.members) and self._scenario.cluster.durability == "fsync"
         is_kept = is_kept and not any(change.what == "replace" for change in self._scenario.changes)
         await self._watch.joined.check(HEAL_S, whole, is_kept=is_kept)
         await self._world.let("reader", self._read_all)
         if differing := await self._disagreement(AGREEMENT_S):
-            broken("replicas do not agree", differing)
+            broken("replicas differ after read repair", differing)
         self._check_registers()
         await self._transactions_end()
         ttls_ms = [act.ttl_ms for acts in self._scenario.clients for act in acts]
@@ -103,7 +103,7 @@ class Rest:
         """Check that hints alone make the replicas converge, unless the run is exempt. Then enable anti-entropy."""
         differing = await self._disagreement(HEAL_S)
         if differing and not excuse(self._world, self._scenario, self._watch.recorder.operations):
-            broken("a hint was lost", differing)
+            broken("hint was lost", differing)
         compare_again(self._world)
 
     async def _operations_end(self) -> None:
@@ -115,7 +115,7 @@ class Rest:
         end_s = self._world.loop.now_s + READ_TIMEOUT_S + self._ahead_s + clock_behind_s(self._scenario)
         while busy := [host.name for host in self._world.hosts if host.is_serving and host.node.statistics.in_flight]:
             if self._world.loop.now_s > end_s:
-                broken("an operation never ends", ", ".join(busy))
+                broken("operation never finishes", ", ".join(busy))
             await asyncio.sleep(POLL_S)
 
     async def _transactions_end(self) -> None:
@@ -129,7 +129,7 @@ class Rest:
             if len(_latest(host, key, row).committed.window) % ENTRY_BYTES
         ]:
             if self._world.loop.now_s > end_s:
-                broken("something of a transaction is left", ", ".join(left))
+                broken("transaction is never resolved", ", ".join(left))
             await asyncio.sleep(POLL_S)
 
     async def _purges(self) -> None:
@@ -143,14 +143,14 @@ class Rest:
         end_s = self._world.loop.now_s + self._scenario.cluster.gc_grace_s + PURGE_S + 2 * self._ahead_s
         while left := self._tombstones():
             if self._world.loop.now_s > end_s:
-                broken("a tombstone is never purged", left)
+                broken("tombstone is never purged", left)
             await asyncio.sleep(POLL_S)
         for host in self._world.members:
             self._world.crash(host.index)
             self._nemesis.start(host.index)
         await self._world.serving()
         if differing := await self._disagreement(HEAL_S):
-            broken("replicas do not agree after a restart", differing)
+            broken("replicas differ after a restart", differing)
 
     def _tombstones(self) -> str:
         """Return a readable list of the tombstones and expired values that remain on any node, or ""."""
@@ -192,7 +192,7 @@ class Rest:
             except KvError as error:
                 recorder.fail(index, error.code)
                 if not error.retryable or self._world.loop.now_s > end_s:
-                    broken("no read after all faults have ended", f"{consistency} read of {key}, r={r()}: {error}")
+                    broken("read fails after all faults have ended", f"{consistency} read of {key}, r={r()}: {error}")
             else:
                 self._watch.check_shown(key, item, is_strong=consistency == "strong")
                 shown = self._watch.shown(item)
@@ -207,7 +207,7 @@ class Rest:
         scanned = {item.key: self._watch.shown(item) async for item in kv.scan("")}
         for key, shown in stands.items():
             if not key.startswith("t") and scanned.get(key) != shown:
-                broken("a scan shows something else", f"{key}: {scanned.get(key)!r}, and a read {shown!r}")
+                broken("scan differs from read", f"{key}: scan returned {scanned.get(key)!r}, read returned {shown!r}")
 
     async def _check_watchers(self, stands: dict[str, Shown]) -> None:
         """Check that every live watcher eventually receives its key's final value."""
@@ -217,8 +217,8 @@ class Rest:
                 continue
             while self._watch.shown(watcher.last) != stands[watcher.key]:
                 if self._world.loop.now_s > end_s:
-                    text = f"{watcher.key}: {watcher.last!r}, and a read {stands[watcher.key]!r}"
-                    broken("a watch leaves out the last state", f"{watcher.name}, {text}")
+                    text = f"{watcher.key}: watch returned {watcher.last!r}, read returned {stands[watcher.key]!r}"
+                    broken("watch misses the final state", f"{watcher.name}, {text}")
                 await asyncio.sleep(POLL_S)
 
     # -- writes
@@ -259,7 +259,7 @@ class Rest:
                 self._watch.last_writes.info(index, error.code)
                 if self._world.loop.now_s > end_s:
                     text = f"{consistency} write of {key} at {host.name}, w={w}: {error}"
-                    broken("no write after all faults have ended", text)
+                    broken("write fails after all faults have ended", text)
             else:
                 self._watch.last_writes.ok(index, etag=item.etag)
                 self._watch.check_acknowledged(key, item, 0 if is_strong else w or 1)
@@ -271,7 +271,7 @@ class Rest:
     def _check_damaged(self, host: SimHost) -> None:
         """Check that a node that is not serving has a corrupted disk, which is the only valid reason."""
         if host.index not in self._nemesis.damaged:
-            broken("a node does not serve after all faults have ended", f"{host.name}: {host.death}")
+            broken("node does not serve after all faults have ended", f"{host.name}: {host.death}")
 
     # -- convergence
 
@@ -294,7 +294,7 @@ class Rest:
                     body = b"" if image.settled and not image.overlay else visible_body(image)
                     shown[host.name] = version_text(body_version(body))
                     if image.accepted_ballot:
-                        texts.append(f"{key}: {host.name} does not know whether its proposal is chosen")
+                        texts.append(f"{key}: {host.name} has an undecided proposal")
             if len(set(shown.values())) > 1:
                 texts.append(f"{key}: {', '.join(f'{name} {version}' for name, version in shown.items())}")
         return "; ".join(texts)
@@ -312,7 +312,7 @@ class Rest:
                 for register in host.node.registers._cache.values():
                     register.invariants()
                 if drifted := host.node.repair.trees.drifted:
-                    broken("a hash tree is not what its rows say", f"{drifted} of {host.name}")
+                    broken("Merkle tree does not match its rows", f"{drifted} on {host.name}")
 
 
 def own_key(node: int) -> str:

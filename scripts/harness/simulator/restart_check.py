@@ -40,7 +40,7 @@ class Revival:
         try:
             await self._come()
         except KvError as error:
-            broken("no answer after a restart", str(error))
+            broken("request fails after a restart", str(error))
 
     async def _come(self) -> None:
         hosts = self._world.members
@@ -72,7 +72,7 @@ class Revival:
         for key, is_deleted in _KEYS.items():
             shown = await self._shown(kv, key, "eventual")
             if shown != (None if is_deleted else b"before the kill"):
-                broken("a restarted node does not show what it had shown", f"{key} at {host.name}: {shown!r}")
+                broken("restarted node returns a stale value", f"{key} at {host.name}: {shown!r}")
 
     async def _write_at(self, kv: kvclient.Kv) -> None:
         for key in _KEYS:
@@ -82,7 +82,7 @@ class Revival:
         for key in _KEYS:
             shown = await self._shown(kv, key, "strong")
             if shown != b"after the kill":
-                broken("a write after a restart is undone", f"{key}: {shown!r}")
+                broken("write after a restart was lost", f"{key}: {shown!r}")
 
     async def _shown(self, kv: kvclient.Kv, key: str, consistency: Any) -> Shown:
         item = await kv.get(key, consistency=consistency, timeout=TIMEOUT_S)

@@ -36,7 +36,7 @@ from scripts.harness.simulator.witness import witness
 from scripts.harness.simulator.workload import Watch, Worker
 
 PARTITIONS: Final = 8
-EXCEPTION: Final = "an exception"
+EXCEPTION: Final = "unexpected exception"
 """Prefix of the check name when a run fails with an unexpected exception."""
 HEALING: Final[dict[str, Any]] = {"repair_interval_s": 3.0, "tree_rebuild_s": 24.0, "tree_leaves_max": 1 << 12}
 """Limits that make repair run in seconds instead of minutes or days. A scenario's own limits take precedence."""
@@ -103,16 +103,16 @@ def problems() -> Iterator[None]:
     try:
         yield
     except SimStuck as stuck:
-        raise Violation("the run does not end", str(stuck)) from stuck
+        raise Violation("run does not finish", str(stuck)) from stuck
     except SimDefect as defect:
         cause = defect.__cause__
         if isinstance(cause, Violation):
             raise cause from defect
         if isinstance(cause, InvariantViolation):
-            raise Violation("an invariant", str(cause)) from defect
+            raise Violation("invariant violated", str(cause)) from defect
         raise Violation(f"{EXCEPTION}: {type(cause).__name__}", f"{defect}: {cause!r}") from defect
     except InvariantViolation as violation:
-        raise Violation("an invariant", str(violation)) from violation
+        raise Violation("invariant violated", str(violation)) from violation
 
 
 def config_of(cluster: Cluster) -> Config:
@@ -197,7 +197,7 @@ class Trial:
         if operator is not None:
             await asyncio.wait((operator,), timeout=END_S)
             if not operator.done():
-                broken("a change is never taken", f"the operator was told {self.rings.said}")
+                broken("membership change is never accepted", f"last response: {self.rings.said}")
             operator.result()
             await self.rings.end()
         await Rest(self.scenario, self.watch, self.nemesis).come()
@@ -218,7 +218,7 @@ class Trial:
         while working := self._working():
             if self.world.loop.now_s > end_s:
                 names = ", ".join(task.get_name() for task in working)
-                broken("a client never ends", f"{names} {bound_s:.0f} s after all faults have ended")
+                broken("client never finishes", f"{names} still running {bound_s:.0f} s after all faults ended")
             await asyncio.wait(working, timeout=1.0)
 
     def _judge(self) -> None:
@@ -238,7 +238,7 @@ class Trial:
         out = (1 << self.world.replicas) - 1 - sum(1 << host.replica for host in self.world.hosts if host.is_serving)
         if not self.oracle.is_lost(self.watch.row_key(operation.key), version, out):
             return operation
-        return replace(operation, status="info", return_ns=None, error="all its disks stay out")
+        return replace(operation, status="info", return_ns=None, error="all its disks were lost")
 
 
 def _line(operation: Operation) -> str:

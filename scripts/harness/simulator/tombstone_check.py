@@ -49,15 +49,15 @@ class Grave:
             return None  # the row held only a promise, which the floor preserves
         if not before.settled or before.accepted_ballot or before.overlay or not before.committed.is_tombstone:
             text = f"{name} at replica {replica}: {version_text(before.committed.version)}"
-            broken("removed and not settled", text)
+            broken("removed a row that is not a settled tombstone", text)
         for other, image in disks.items():
             if NO_BALLOT < max(image.accepted_ballot, image.committed_ballot) < ballot:
-                broken("removed before all had it", f"{name} at {replica}, and not at {other}")
+                broken("tombstone removed before all replicas had it", f"{name} at {replica}, and not at {other}")
             if image.committed_ballot == ballot and not (image.settled or image.accepted_ballot):
-                broken("removed before all had settled it", f"{name} at {replica}, and not at {other}")
+                broken("tombstone removed before all replicas settled it", f"{name} at {replica}, and not at {other}")
         above = sum(1 << other for other, image in disks.items() if image.accepted_ballot > ballot)
         if replicas and (self.settled.get(ballot, 0) | above).bit_count() < replicas:
-            broken("removed before all had settled it", f"{name} at {replica}, {ballot_text(ballot)}")
+            broken("tombstone removed before all replicas settled it", f"{name} at {replica}, {ballot_text(ballot)}")
         self.removed[replica] = ballot
         if ballot > self.purged:
             self.purged, self.version = ballot, before.committed.version
@@ -120,9 +120,9 @@ class Graves:
         above = {other for other, held in disks.items() if held.accepted_ballot > ballot}
         if len(anchored.keys() | above) < self._replicas:
             text = f"{name}, {ballot_text(ballot)} at replica {replica}; anchored at {sorted(anchored)}"
-            broken("settled before all had it", text)
+            broken("tombstone settled before all replicas anchored it", text)
         if self._grace_ms and now_ms - max(anchored.values(), default=now_ms) < self._grace_ms:
-            broken("settled before gc_grace", f"{name}, {ballot_text(ballot)} at replica {replica}")
+            broken("tombstone settled before gc_grace", f"{name}, {ballot_text(ballot)} at replica {replica}")
 
     def check_alive(self, replica: int, key: bytes, name: str, before: KeyState, image: KeyState) -> None:
         """Check that a row written after a purge contains nothing older than the purged tombstone (R36-R38)."""
@@ -152,9 +152,9 @@ class Graves:
         grave = self._graves.get(key)
         removed = NO_BALLOT if grave is None else grave.removed.get(replica, NO_BALLOT)
         if floor < max(promised, removed):
-            text = f"{name} at replica {replica}: {ballot_text(floor)} under {ballot_text(max(promised, removed))}"
-            broken("a floor lies too low", text)
+            text = f"{name} at replica {replica}: {ballot_text(floor)} is below {ballot_text(max(promised, removed))}"
+            broken("floor is too low", text)
 
 
 def _back(name: str, replica: int, what: str, grave: Grave) -> NoReturn:
-    broken("what was purged came back", f"{name} at replica {replica}: {what}, purged at {ballot_text(grave.purged)}")
+    broken("purged data reappeared", f"{name} at replica {replica}: {what}, purged at {ballot_text(grave.purged)}")

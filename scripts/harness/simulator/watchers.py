@@ -62,7 +62,7 @@ class Watcher:
         is_again = item.version == self._latest and (is_first or self.key.startswith("t"))
         if item.version <= self._latest and not is_again and not self._may_come_back(item.version):
             text = f"{version_text(item.version)} after {version_text(self._latest)}"
-            broken("a watch goes back", f"{self.name}, {self.key}: {text}")
+            broken("watch went backwards", f"{self.name}, {self.key}: {text}")
         self._latest = max(item.version, self._latest)
 
     def _may_come_back(self, version: Version) -> bool:

@@ -161,7 +161,7 @@ class Worker:
         calls = len(act.keys) + (SETTLE_MAX if settles else 0) + (act.f == "cas")
         took_s = self._loop.time() - begun_s
         if took_s > calls * (act.timeout_ms / 1000 + SLACK_S):
-            broken("a call outlived its timeout", f"{self._name}: {act.f} of {act.keys[0]} took {took_s:.1f} s")
+            broken("call exceeded its timeout", f"{self._name}: {act.f} of {act.keys[0]} took {took_s:.1f} s")
 
     def _store(self, act: Act) -> kvclient.Session:
         return self._session if act.in_session and self._session is not None else self._kv
@@ -238,7 +238,7 @@ class Worker:
         """
         if item.version <= seen and self._watch.oracle.graves.version(self._watch.row_key(key)) < seen:
             text = f"{version_text(item.version)} after {version_text(seen)}"
-            broken("a write below what its client had seen", f"{self._name}, {key}: {text}")
+            broken("write is older than a version its client had seen", f"{self._name}, {key}: {text}")
 
     def _note(self, key: str, item: Answer) -> None:
         if item is not None:

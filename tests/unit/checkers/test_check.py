@@ -47,23 +47,23 @@ PLANTED = {
     "a stale read": (["linear", "superseded"], [wrote("a", 0, 1), wrote("b", 2, 3), read("a", 4, 5)]),
     "a lost write": (["linear", "superseded"], [wrote("a", 0, 1), read(None, 2, 3)]),
     "a resurrection": (["linear", "superseded"], [wrote("a", 0, 1), deleted(2, 3), read("a", 4, 5)]),
-    "a resurrection at rest": (["superseded"], [wrote("a", 0, 1), deleted(2, 3), at_rest("a", 9, "n1")]),
-    "a lost write at rest": (["superseded"], [wrote("a", 0, 1), at_rest(None, 9, "n1")]),
-    "an old write at rest": (["superseded"], [wrote("a", 0, 1), wrote("b", 2, 3), at_rest("a", 9, "n1")]),
+    "a resurrection in a final read": (["superseded"], [wrote("a", 0, 1), deleted(2, 3), at_rest("a", 9, "n1")]),
+    "a lost write in a final read": (["superseded"], [wrote("a", 0, 1), at_rest(None, 9, "n1")]),
+    "an old write in a final read": (["superseded"], [wrote("a", 0, 1), wrote("b", 2, 3), at_rest("a", 9, "n1")]),
     "a lost eventual write": (["superseded"], [weak_wrote("a", 0, 1), at_rest(None, 9, "n1")]),
-    "an eventual write that overrides": (
+    "an eventual write that overrides a later strong write": (
         ["mixed", "superseded"],
         [weak_wrote("w", 0, 1), wrote("a", 2, 3), read("w", 4, 5)],
     ),
-    "an eventual delete undone at rest": (
+    "an eventual delete undone in a final read": (
         ["succession"],
         [weak_wrote("a", 0, 1, node="n1"), weak_deleted(2, 3, node="n1"), at_rest("a", 9, "n2")],
     ),
-    "an eventual write undone at rest": (
+    "an eventual write undone in a final read": (
         ["succession"],
         [weak_wrote("a", 0, 1, node="n1"), weak_wrote("b", 2, 3, node="n1"), at_rest("a", 9, "n2")],
     ),
-    "an old delete that wins at rest": (
+    "an old delete that wins": (
         ["succession"],
         [
             weak_wrote("a", 0, 1),
@@ -80,7 +80,7 @@ PLANTED = {
         ["linear", "origin"],
         [wrote("a", 0, 1), refused("create", "b", 2, 3, "a"), read("b", 4, 5)],
     ),
-    "an unchosen value that was shown": (
+    "an unchosen value that was read": (
         ["linear"],
         [wrote("a", 0, 1), wrote("b", 2, None), weak_read("b", 3, 4), read("a", 5, 6)],
     ),
@@ -93,11 +93,11 @@ PLANTED = {
         ["linear", "unique"],
         [created("a", 0, 9), created("b", 0, 9), created("c", 0, 9), deleted(0, 9)],
     ),
-    "an ETag of two values": (["versions"], [wrote("a", 0, 1, "A"), wrote("b", 2, 3, "A")]),
-    "an ETag from nowhere": (["versions"], [wrote("a", 0, 1, "A"), swapped("X", "b", 2, 3, "B")]),
-    "a version that falls": (["versions"], [etagged(wrote("a", 0, 1), 9), etagged(wrote("b", 2, 3), 8)]),
-    "a version given twice": (["versions"], [etagged(wrote("a", 0, 1), 9), etagged(wrote("a", 2, 3), 9)]),
-    "a read that shows an older version": (
+    "an ETag with two values": (["versions"], [wrote("a", 0, 1, "A"), wrote("b", 2, 3, "A")]),
+    "an ETag that was never returned": (["versions"], [wrote("a", 0, 1, "A"), swapped("X", "b", 2, 3, "B")]),
+    "a decreasing version": (["versions"], [etagged(wrote("a", 0, 1), 9), etagged(wrote("b", 2, 3), 8)]),
+    "a reused version": (["versions"], [etagged(wrote("a", 0, 1), 9), etagged(wrote("a", 2, 3), 9)]),
+    "a read of an older version": (
         ["versions"],
         [
             etagged(wrote("a", 0, 3), 8),
@@ -106,23 +106,23 @@ PLANTED = {
             etagged(read("a", 6, 7), 8),
         ],
     ),
-    "a session that is shown an older version": (
+    "a session that reads an older version": (
         ["sessions"],
         [etagged(wrote("a", 0, 1), 1), etagged(wrote("b", 2, 3), 2), told("b", 4, 5, 2), told("a", 6, 7, 1)],
     ),
-    "a session that does not find what it was shown": (
+    "a session that misses a value it had read": (
         ["sessions"],
         [etagged(wrote("a", 0, 1), 1), told("a", 2, 3, 1), told(None, 4, 5)],
     ),
-    "a session that does not know its own delete": (
+    "a session that misses its own delete": (
         ["sessions"],
         [etagged(wrote("a", 0, 1), 1), deleted(2, 3, session="s1"), told("a", 4, 5, 1)],
     ),
-    "a memory that is too old": (
+    "a cached read that is too stale": (
         ["cached"],
         [wrote("a", 0, 1), wrote("b", 2, 3), weak_read("a", 1_000_004, 1_000_005, max_age_ms=1)],
     ),
-    "a memory that does not know its client's write": (
+    "a cached read that misses its client's write": (
         ["cached"],
         [wrote("a", 0, 1), wrote("b", 2, 3, client="c"), weak_read("a", 4, 5, client="c", max_age_ms=9)],
     ),
@@ -140,7 +140,7 @@ PLANTED = {
         ["linear", "counters"],
         [counted(1, 0, 1), refused("incr", 4, 2, 3, 1), counted(None, 4, None, by=16), read(5, 5, 6)],
     ),
-    "a counter at rest that forgot": (
+    "a final read that misses an increment": (
         ["counters", "convergence"],
         [counted(1, 0, 1), counted(2, 2, 3), at_rest(1, 9, "n1"), at_rest(2, 9, "n2")],
     ),
@@ -215,30 +215,30 @@ def test_violation_is_found_among_valid_operations(name: str) -> None:
         pytest.param([wrote("a", 0, 1), weak_read(None, 2, 3)], id="a stale eventual read"),
         pytest.param(
             [etagged(wrote("a", 0, 1), 1), etagged(wrote("b", 2, 3, session="s2"), 2), told("a", 4, 5, 1)],
-            id="a session that was never told",
+            id="a session that had not seen the newer write",
         ),
         pytest.param(
             [etagged(wrote("a", 0, 1), 2), told("a", 2, 3, 2), deleted(4, 9), told(None, 4, 5), told("a", 4, 5, 1)],
-            id="a session that meets a delete",
+            id="a session that encounters a delete",
         ),
         pytest.param(
             [etagged(wrote("a", 0, 1, ttl_ms=9), 2), told("a", 2, 3, 2), told(None, 10_000_000, 10_000_001)],
-            id="a session that meets an expiry",
+            id="a session that encounters an expiry",
         ),
         pytest.param(
             [etagged(wrote("a", 0, 1, client="d"), 1), deleted(2, 3), told("a", 4, 5, 1), told(None, 6, 7)],
-            id="a session that was shown by a replica that lags what had been deleted",
+            id="a session that reads a deleted value from a lagging replica",
         ),
         pytest.param(
             [wrote("a", 0, 1), wrote("b", 2, 3, client="d"), weak_read("a", 4, 5, client="c", max_age_ms=9)],
-            id="a memory that is not too old",
+            id="a cached read within max_age",
         ),
         pytest.param([weak_wrote("a", 0, 1), read(None, 2, 3), at_rest("a", 9, "n1")], id="C1"),
         pytest.param([counted(1, 0, 1), counted(None, 2, None), at_rest(1, 9, "n1")], id="an unknown increment"),
         pytest.param([etagged(wrote("a", 0, 3), 9), etagged(wrote("b", 2, 5), 8)], id="concurrent versions"),
         pytest.param(
             [etagged(wrote("a", 0, 1), 9), deleted(2, 3), etagged(wrote("b", 4, 5), 8)],
-            id="the versions of a new life after a purge",
+            id="a lower version after a purge",
         ),
         pytest.param(
             [
@@ -246,7 +246,7 @@ def test_violation_is_found_among_valid_operations(name: str) -> None:
                 etagged(read("a", 3_000_000_000, 3_000_000_001), 9),
                 etagged(wrote("b", 4_000_000_000, 4_000_000_001), 8),
             ],
-            id="a new life after an expiry by a clock that was behind",
+            id="a lower version after an expiry delayed by a slow clock",
         ),
         pytest.param([weak_wrote("a", 0, 1), weak_wrote("a", 0, 1), at_rest("a", 9, "n1")], id="a value written twice"),
         pytest.param(
@@ -255,7 +255,7 @@ def test_violation_is_found_among_valid_operations(name: str) -> None:
         ),
         pytest.param(
             [wrote("a", 0, 1, "A"), refused("cas", "b", 2, 3, "c", etag="A"), swapped("A", "c", 2, None)],
-            id="a refusal that tells of an unknown swap",
+            id="a failed condition that reveals an unknown swap",
         ),
     ],
 )
@@ -297,7 +297,7 @@ def test_hard_keys_share_the_total_search_budget() -> None:
 def test_empty_history_has_nothing_to_check() -> None:
     report = check_history([])
     assert report.is_ok
-    assert {checker.verdict for checker in report.checkers} == {"nothing to judge"}
+    assert {checker.verdict for checker in report.checkers} == {"nothing to check"}
 
 
 def test_report_converts_to_json() -> None:

@@ -89,7 +89,7 @@ def test_finding_names_the_response_that_cannot_be_linearized() -> None:
     )
     found = finding(history)
     assert found.checker == LINEAR
-    assert found.message == "the answer of operation 4, read -> a, cannot be explained"
+    assert found.message == "operation 4, read -> a, cannot be linearized"
     assert [operation.index for operation in found.evidence] == [0, 2, 4]
 
 

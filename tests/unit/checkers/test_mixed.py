@@ -35,10 +35,10 @@ MODEL = Path(__file__).parents[3] / "docs" / "model" / "regmodel.py"
 @pytest.mark.parametrize(
     ("is_good", "history"),
     [
-        pytest.param(True, of_key(weak_wrote("w", 0, 1), read(None, 2, 3)), id="C1: an acknowledged one is not seen"),
-        pytest.param(True, of_key(weak_wrote("w", 0, 1), read(None, 2, 3), read("w", 4, 5)), id="and then it is"),
-        pytest.param(False, of_key(weak_wrote("w", 0, 1), read("w", 2, 3), read(None, 4, 5)), id="M8d: it flickers"),
-        pytest.param(False, of_key(read("w", 0, 1), weak_wrote("w", 2, 3)), id="it is seen before it was asked for"),
+        pytest.param(True, of_key(weak_wrote("w", 0, 1), read(None, 2, 3)), id="C1: an acknowledged write is not yet visible"),
+        pytest.param(True, of_key(weak_wrote("w", 0, 1), read(None, 2, 3), read("w", 4, 5)), id="it becomes visible later"),
+        pytest.param(False, of_key(weak_wrote("w", 0, 1), read("w", 2, 3), read(None, 4, 5)), id="M8d: it appears and disappears"),
+        pytest.param(False, of_key(read("w", 0, 1), weak_wrote("w", 2, 3)), id="it is seen before it was invoked"),
         pytest.param(
             False,
             of_key(weak_wrote("w", 0, 1), wrote("u", 2, 3), read("w", 4, 5)),
@@ -47,7 +47,7 @@ MODEL = Path(__file__).parents[3] / "docs" / "model" / "regmodel.py"
         pytest.param(
             True,
             of_key(weak_wrote("w", 0, 5), wrote("u", 2, 3), read("w", 6, 7)),
-            id="it overrides a strong write that was asked for before its acknowledgement",
+            id="it overrides a strong write that was invoked before its acknowledgement",
         ),
         pytest.param(
             True,
@@ -69,7 +69,7 @@ MODEL = Path(__file__).parents[3] / "docs" / "model" / "regmodel.py"
         pytest.param(
             True,
             of_key(deleted(0, 1), weak_wrote("w", 2, 3), deleted(4, 5), read("w", 6, 7)),
-            id="nor does one that found what another had left",
+            id="a repeated delete supersedes nothing",
         ),
         pytest.param(
             False,

@@ -88,17 +88,17 @@ def test_serializable_history_passes(transactions: list[Transaction], final: Fin
             [did(2, 3, {"x": 1}), did(0, 1, {"x": 2})],
             {"x": (1, 2)},
             [
-                "transaction 0 appended id 1 to x, and transaction 1 id 2 after it",
+                "transaction 0 appended id 1 to x, before transaction 1 appended id 2",
                 "transaction 1 ended at 1 s, before transaction 0 began at 2 s",
             ],
-            id="appends against time",
+            id="appends against real time",
         ),
         pytest.param(
             [did(0, 9, {"x": 1, "y": 1}), did(0, 9, {"x": 2, "y": 2})],
             {"x": (1, 2), "y": (2, 1)},
             [
-                "transaction 0 appended id 1 to x, and transaction 1 id 2 after it",
-                "transaction 1 appended id 2 to y, and transaction 0 id 1 after it",
+                "transaction 0 appended id 1 to x, before transaction 1 appended id 2",
+                "transaction 1 appended id 2 to y, before transaction 0 appended id 1",
             ],
             id="appends crossed",
         ),
@@ -110,7 +110,7 @@ def test_serializable_history_passes(transactions: list[Transaction], final: Fin
                 "transaction 1 appended id 2 to y, which transaction 2 saw",
                 "transaction 2 appended id 3 to z, which transaction 0 saw",
             ],
-            id="circle of three",
+            id="cycle of three",
         ),
         pytest.param(
             [unknown(0, appends={"x": 1}), did(1, 2, x=(1,)), did(3, 4, x=())],
@@ -138,7 +138,7 @@ def test_dependency_cycle_is_reported_with_every_edge(
     found = check(transactions, final)
     assert found is not None
     start, _, reasons = found.partition(": ")
-    assert start == "no order explains all this"
+    assert start == "no serial order exists"
     assert sorted(reasons.split("; ")) == words
 
 
@@ -155,25 +155,25 @@ def test_shortest_cycle_is_reported() -> None:
     ("transactions", "final", "words"),
     [
         ([did(0, 1, {"x": 1})], {"x": (1, 1)}, "x holds id 1 twice"),
-        ([did(0, 1, {"x": 1})], {"x": (1, 2)}, "x holds id 2, which nobody appended"),
+        ([did(0, 1, {"x": 1})], {"x": (1, 2)}, "x holds id 2, which no transaction appended"),
         ([did(0, 1, {"x": 1}), did(0, 1, {"x": 1})], {"x": (1,)}, "transactions 0 and 1 both appended id 1 to x"),
         ([did(0, 1, {"x": 1})], {}, "x lacks id 1 of transaction 0, but it was applied"),
-        ([did(0, 1, {"x": 1, "y": 1})], {"x": (1,)}, "y lacks id 1 of transaction 0, but x holds id 1 of it"),
-        ([unknown(0, appends={"x": 1, "y": 1})], {"y": (1,)}, "x lacks id 1 of transaction 0, but y holds id 1 of it"),
+        ([did(0, 1, {"x": 1, "y": 1})], {"x": (1,)}, "y lacks id 1 of transaction 0, but x holds its id 1"),
+        ([unknown(0, appends={"x": 1, "y": 1})], {"y": (1,)}, "x lacks id 1 of transaction 0, but y holds its id 1"),
         ([refused(0, appends={"x": 1})], {"x": (1,)}, "x holds id 1 of transaction 0, which was not applied"),
-        ([did(0, 1, {"x": 1}, x=(1,))], {"x": (1,)}, "transaction 0 saw its own id 1 in x before it appended that"),
+        ([did(0, 1, {"x": 1}, x=(1,))], {"x": (1,)}, "transaction 0 saw its own id 1 in x before appending it"),
         (
             [did(0, 9, {"x": 1}), did(0, 9, {"x": 2}), did(0, 9, x=(2,))],
             {"x": (1, 2)},
-            "transaction 2 saw id 2 at place 0 of x, where it is not at rest",
+            "transaction 2 saw id 2 at index 0 of x, unlike the final list",
         ),
         (
             [refused(0, appends={"x": 1}), refused(0, reads={"x": (1,)})],
             {"x": ()},
-            "transaction 1 saw id 1 at place 0 of x, where it is not at rest",
+            "transaction 1 saw id 1 at index 0 of x, unlike the final list",
         ),
     ],
-    ids=["twice", "nobody's", "two", "lost", "torn", "torn, unknown", "refused", "its own", "another order", "dirty"],
+    ids=["twice", "never appended", "two", "lost", "torn", "torn, unknown", "refused", "its own", "another order", "dirty"],
 )
 def test_invalid_list_or_transaction_is_reported_without_a_cycle(
     transactions: list[Transaction], final: Final, words: str
@@ -184,7 +184,7 @@ def test_invalid_list_or_transaction_is_reported_without_a_cycle(
 def test_account_total_must_stay_constant() -> None:
     assert check_total([{"a": 5, "b": 5}, {"a": 2, "b": 8}], 10) is None
     found = check_total([{"a": 5, "b": 5}, {"a": 2, "b": 5}], 10)
-    assert found == "snapshot 1 shows 7 in all accounts together, not 10: {'a': 2, 'b': 5}"
+    assert found == "the accounts in snapshot 1 add up to 7, not 10: {'a': 2, 'b': 5}"
 
 
 # -- cross-check with brute force
@@ -256,6 +256,6 @@ def test_verdict_agrees_with_brute_force(seed: int) -> None:
             transactions, final = spoilt(rng, transactions, final)
             found = check(transactions, final)
             assert (found is None) is has_an_order(transactions, final), (found, transactions, final)
-            verdicts["good" if found is None else "no order" if found.startswith("no order") else "by itself"] += 1
+            verdicts["good" if found is None else "no order" if found.startswith("no serial order") else "by itself"] += 1
     assert len(verdicts) == 3
     assert min(verdicts.values()) > 100

@@ -105,7 +105,7 @@ def ring_change_waits_for_all_cleanup(patch: Patcher) -> None:
 
     def wait(change: Any, epoch: Any, reports: Any, wish: Any) -> Any:
         if any(report["leaving"] for report in reports.values()):
-            raise membership.ChangeRejected("somebody still lets go")
+            raise membership.ChangeRejected("a node is still dropping keys")
         return follow(change, epoch, reports, wish)
 
     patch.setattr(Reconfiguration, "_next", wait)

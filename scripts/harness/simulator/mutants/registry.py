@@ -71,17 +71,17 @@ def together(*plants: Plant) -> Plant:
 LOST: Final = "an acknowledged write is lost"
 STALE: Final = "a strong read is stale"
 TWICE: Final = "an operation takes effect twice"
-FLICKER: Final = "a value is shown, and then never was"
-REVIVED: Final = "a dead proposal comes back"
-LIED: Final = "what was called not applied takes effect"
+FLICKER: Final = "a read returns a value that never takes effect"
+REVIVED: Final = "an abandoned proposal is revived"
+LIED: Final = "a write reported as not applied takes effect"
 BEATEN: Final = "a write loses to one that its client had seen"
-REFUSED: Final = "a node takes no writes although nothing is wrong"
-BASELESS: Final = "an entry rests on what was never chosen"
-RISEN: Final = "a deleted value comes back"
+REFUSED: Final = "a healthy node rejects writes"
+BASELESS: Final = "an eventual write is based on an unchosen record"
+RISEN: Final = "a deleted value reappears"
 LOST_HINT: Final = "a hint is lost"
-BACK: Final = "a session goes back"
-TORN: Final = "half of a transaction has happened"
-UNHEALED: Final = "replicas differ until somebody reads"
+BACK: Final = "a session read goes backwards"
+TORN: Final = "a transaction is partly applied"
+UNHEALED: Final = "replicas diverge until read repair"
 
 NO_CACHE: Final[dict[str, float]] = {"cached_promises_max": 0}
 SLOW_MARKS: Final[dict[str, float]] = {"commit_delay_s": 0.3}
@@ -162,7 +162,7 @@ MUTANTS: Final = (
     Mutant(
         together(durability.restart_reuses_incarnation, rounds.prepare_is_granted_at_equal_ballot),
         "R3, R5, R9, M5",
-        "a stamp or a ballot is issued twice",
+        "a timestamp or ballot is issued twice",
         bias=replace(CRASHES, limits=NO_CACHE, faults=("crash", "one-way", "clock")),
     ),
     Mutant(durability.restart_ignores_promise_ceiling, "R11, M2", LOST, bias=replace(CRASHES, limits=NO_CACHE)),
@@ -195,10 +195,10 @@ MUTANTS: Final = (
     Mutant(
         rounds.read_repair_commits_accepted_record,
         "R13, M9a",
-        "a proposal is chosen by copies",
+        "repair commits an unchosen proposal",
         bias=replace(SLOW, fs=("put", "weak get"), limits=SLOW_MARKS, sync_ms=8.0),
     ),
-    Mutant(hints.hints_carry_proposals, "R13, C9", "a proposal is chosen by copies", bias=CUTS),
+    Mutant(hints.hints_carry_proposals, "R13, C9", "repair commits an unchosen proposal", bias=CUTS),
     Mutant(hints.hints_count_toward_accept_quorum, "R28, C10", LOST, bias=CUTS),
     Mutant(rounds.read_quorum_is_one, "R20", STALE, bias=CUTS),
     Mutant(
@@ -214,7 +214,7 @@ MUTANTS: Final = (
     Mutant(
         outcomes.expiry_uses_reader_clock,
         "R63",
-        "an expired value comes back",
+        "an expired value reappears",
         bias=replace(
             DUELS, key_kinds=("ttl",), operations=60, fs=("put", "get"), offsets_ms=(0, 60, -60, 400), fault_count=0
         ),
@@ -236,7 +236,7 @@ MUTANTS: Final = (
     ),
     Mutant(overlay.strong_read_returns_unfolded_overlay, "R20, M8d", FLICKER),
     Mutant(overlay.overlays_are_never_folded, "R15, M8d", LOST),
-    Mutant(overlay.superseded_overlay_is_visible, "R8, R29, R30", "a superseded write is shown"),
+    Mutant(overlay.superseded_overlay_is_visible, "R8, R29, R30", "a superseded write is returned"),
     Mutant(
         overlay.eventual_write_builds_on_unchosen_proposal,
         "R7",
@@ -265,7 +265,7 @@ MUTANTS: Final = (
     Mutant(retries.write_drops_dedup_table, "R24, R34, C14", TWICE),
     Mutant(retries.dedup_lookup_always_misses, "R18, R23, M1b", TWICE, bias=RETRIED),
     Mutant(retries.adds_are_not_deduplicated, "R23, R72", TWICE, seeds=100, bias=ADDS),
-    Mutant(retries.retried_add_returns_current_value, "R72", "two adds are told one sum", seeds=100, bias=ADDS),
+    Mutant(retries.retried_add_returns_current_value, "R72", "two adds return the same sum", seeds=100, bias=ADDS),
     Mutant(retries.dedup_entries_expire_early, "R24", TWICE, bias=RETRIED),
     Mutant(retries.dedup_evictions_are_not_tracked, "R24", TWICE, bias=replace(RETRIED, outcomes=2)),
     Mutant(
@@ -292,7 +292,7 @@ MUTANTS: Final = (
     Mutant(
         recovery.restart_skips_key_recovery,
         "R65",
-        "a replica shows less than it had shown",
+        "a replica's visible version goes backwards",
         bias=replace(MIXED, fs=("put", "weak get"), faults=("crash", "one-way"), fault_count=14),
     ),
     Mutant(repair.anti_entropy_never_runs, "R32", UNHEALED, bias=NO_HINTS),
@@ -302,7 +302,7 @@ MUTANTS: Final = (
     Mutant(
         repair.anti_entropy_carries_proposals,
         "R13, C9, M9a",
-        "a proposal is chosen by copies",
+        "repair commits an unchosen proposal",
         bias=replace(
             CUTS,
             shapes=((3, 3, 1, 3),),
@@ -336,7 +336,7 @@ MUTANTS: Final = (
     Mutant(
         purge.fold_assumes_purge_only_for_absent_keys,
         "R15",
-        "a key loses every strong operation for good",
+        "all strong operations on a key fail permanently",
         bias=replace(
             PURGES,
             shapes=((3, 3, 2, 2),),
@@ -413,15 +413,15 @@ MUTANTS: Final = (
     Mutant(
         locks.lock_is_granted_before_first_renewal,
         "R81",
-        "a lock is held of which its key does not tell",
+        "a held lock's key lacks the holder's token",
         seeds=100,
         bias=LOCKED,
     ),
-    Mutant(locks.lease_is_timed_from_the_reply, "R81", "a lock ends before its holder knows", seeds=100, bias=LOCKED),
+    Mutant(locks.lease_is_timed_from_the_reply, "R81", "a lease outlasts the lock's key", seeds=100, bias=LOCKED),
     Mutant(transactions.status_check_leaves_no_fence, "R55", TORN, 100, TRANSACTED),
     Mutant(transactions.commit_after_first_prewrite, "R55", TORN, 100, TRANSACTED),
     Mutant(transactions.abort_rolls_back_every_run, "R55", TORN, 300, TRANSACTED),
-    Mutant(watches.watch_polls_random_replica, "R80", "a watch goes back", seeds=100, bias=WATCHED),
+    Mutant(watches.watch_polls_random_replica, "R80", "a watch goes backwards", seeds=100, bias=WATCHED),
     Mutant(sessions.stale_replica_serves_session_read, "R49", BACK, 100, SESSIONS),
     Mutant(sessions.session_token_is_single_timestamp, "R51", BACK, 100, replace(SESSIONS, keys=3)),
     Mutant(sessions.session_read_returns_overlay, "R49", FLICKER, 100, replace(SESSIONS, key_kinds=("mixed",), fs=())),
