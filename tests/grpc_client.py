@@ -45,7 +45,7 @@ class RpcFailure:
         return str(self.info.reason)
 
     @property
-    def stats(self) -> dict[str, str]:
+    def metadata(self) -> dict[str, str]:
         assert self.info is not None, self.message
         return dict(self.info.metadata)
 
@@ -68,15 +68,17 @@ class Client:
         if request is None:
             request = pool.request_class(method)()
         raw = request if isinstance(request, bytes) else request.SerializeToString()
-        answer = await self.raw(f"/{self.service}/{name}", raw, timeout)
-        return message_factory.GetMessageClass(method.output_type).FromString(answer)
+        response = await self.raw(f"/{self.service}/{name}", raw, timeout)
+        return message_factory.GetMessageClass(method.output_type).FromString(response)
 
     async def raw(self, path: str, raw: bytes, timeout: float | None = 20) -> bytes:
         call = self.channel.unary_unary(path)
-        answer: bytes = await call(raw, timeout=timeout, metadata=tuple(self.metadata.items()))
-        return answer
+        response: bytes = await call(raw, timeout=timeout, metadata=tuple(self.metadata.items()))
+        return response
 
-    async def refused(self, name: str, request: Message | bytes | None = None, timeout: float | None = 20) -> RpcFailure:
+    async def refused(
+        self, name: str, request: Message | bytes | None = None, timeout: float | None = 20
+    ) -> RpcFailure:
         with pytest.raises(grpc.aio.AioRpcError) as caught:
             await self.call(name, request, timeout)
         return RpcFailure(caught.value)

@@ -91,14 +91,14 @@ def send(gateway: Gateway, request: bytes) -> Response:
         return read_response(connection)
 
 
-def status_and_code(answer: Response) -> tuple[int, str]:
+def status_and_code(response: Response) -> tuple[int, str]:
     """Check the invariants of every error response, and return the status and `errorCode`."""
-    if answer.status >= 400:
-        assert answer.headers["content-type"] == "application/json"
-        assert len(answer.body) < ERROR_BYTES_MAX, "an error response echoes too much of the request"
-        if answer.status != 404:
-            assert answer.headers["x-outcome"] == "not-applied"
-    return answer.status, answer.code
+    if response.status >= 400:
+        assert response.headers["content-type"] == "application/json"
+        assert len(response.body) < ERROR_BYTES_MAX, "an error response echoes too much of the request"
+        if response.status != 404:
+            assert response.headers["x-outcome"] == "not-applied"
+    return response.status, response.code
 
 
 def check_key_is_absent(gateway: Gateway, key: str) -> None:

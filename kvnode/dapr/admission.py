@@ -63,7 +63,7 @@ class Reservation:
         self._admission.bytes_held += size
         self._size += size
 
-    def let_go(self) -> None:
+    def release(self) -> None:
         """Release the in-flight slot and all reserved bytes."""
         self._admission.calls -= self._calls
         self._admission.bytes_held -= self._size

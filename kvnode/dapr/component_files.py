@@ -36,13 +36,13 @@ _ACTORS = "actorStateStore"
 _CONSISTENCIES: tuple[Consistency, ...] = ("eventual", "quorum", "strong")
 
 
-def key_prefix(word: str, name: str, app_id: str, namespace: str) -> str:
+def key_prefix(setting: str, name: str, app_id: str, namespace: str) -> str:
     """Return the key prefix, including its separator, for Dapr's `keyPrefix` setting. Raises ConfigError if it is
     invalid.
     """
-    if SEPARATOR in word:
-        raise ConfigError(f'keyPrefix "{word:.80}" must not contain "{SEPARATOR}", which separates it from the key')
-    match word.lower():
+    if SEPARATOR in setting:
+        raise ConfigError(f'keyPrefix "{setting:.80}" must not contain "{SEPARATOR}", which separates it from the key')
+    match setting.lower():
         case "" | "appid":
             chosen = app_id
         case "name":
@@ -55,9 +55,7 @@ def key_prefix(word: str, name: str, app_id: str, namespace: str) -> str:
             chosen = own
     if SEPARATOR in chosen or chosen.endswith(SEPARATOR[0]):
         # Otherwise key "|k" of app "a" would collide with key "k" of app "a|".
-        raise ConfigError(
-            f'the key prefix "{chosen:.80}" must not contain "{SEPARATOR}" or end in "{SEPARATOR[0]}"'
-        )
+        raise ConfigError(f'the key prefix "{chosen:.80}" must not contain "{SEPARATOR}" or end in "{SEPARATOR[0]}"')
     return f"{chosen}{SEPARATOR}" if chosen else ""
 
 
@@ -154,10 +152,10 @@ def _properties(raw: object) -> dict[str, str]:
     known = {name.lower(): name for name in (*_PROPERTIES, _ACTORS)}
     for number, item in enumerate(raw or [], 1):  # type: ignore[arg-type, var-annotated]
         entry = _mapping(item, f"entry {number} of spec.metadata")
-        said = _text(entry.get("name"), f"the name of entry {number} of spec.metadata")
-        name = known.get(said.lower())
+        given = _text(entry.get("name"), f"the name of entry {number} of spec.metadata")
+        name = known.get(given.lower())
         if name is None:
-            raise ConfigError(f'"{said:.80}" is not supported; supported names are {", ".join(_PROPERTIES)}')
+            raise ConfigError(f'"{given:.80}" is not supported; supported names are {", ".join(_PROPERTIES)}')
         for reference in ("secretKeyRef", "envRef"):
             if reference in entry:
                 raise ConfigError(f"{name} uses {reference}, which is not supported: give a literal value")
@@ -177,7 +175,7 @@ def _make_store(name: str, properties: Mapping[str, str], app_id: str, namespace
     if not 1 <= len(store.encode()) <= STORE_BYTES_MAX or "\0" in store:
         raise ConfigError(f"store must be 1 to {STORE_BYTES_MAX} bytes of UTF-8 without NUL, not {store!r:.80}")
     consistency = properties.get("consistency")
-    chosen = next((word for word in _CONSISTENCIES if word == consistency), None)
+    chosen = next((setting for setting in _CONSISTENCIES if setting == consistency), None)
     if consistency is not None and chosen is None:
         raise ConfigError(f'consistency must be one of {", ".join(_CONSISTENCIES)}, not "{consistency:.80}"')
     prefix = key_prefix(properties.get("keyPrefix", ""), name, app_id, namespace)

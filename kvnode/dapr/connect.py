@@ -17,14 +17,14 @@ _log = logging.getLogger("kvnode.dapr")
 
 async def connect_with_retry(seeds: Iterable[str], cluster: str, stopped: asyncio.Event) -> kvclient.Kv | None:
     """Retry until a connection to the cluster succeeds and return the client. Return None if `stopped` is set first."""
-    told = ""
+    last_error = ""
     while not stopped.is_set():
         try:
             return await kvclient.connect(seeds, cluster=cluster, connect_timeout=CONNECT_TIMEOUT_S).once()
         except kvclient.NotConnected as error:
-            if str(error) != told:
-                told = str(error)
-                _log.warning("cannot reach the cluster yet, retrying: %s", told)
+            if str(error) != last_error:
+                last_error = str(error)
+                _log.warning("cannot reach the cluster yet, retrying: %s", last_error)
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(stopped.wait(), RECONNECT_S)
     return None

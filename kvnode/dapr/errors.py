@@ -24,7 +24,7 @@ FAILURES_LISTED_MAX = 8
 _TYPE = "type.googleapis.com/google.rpc."
 
 Outcome = Literal["not applied", "unknown", "applied", "partial"]
-Result = TypeVar("Done")
+Result = TypeVar("Result")
 
 
 class Call(Enum):
@@ -155,11 +155,11 @@ class StateError(Exception):
 # -- constructors for each kind of error
 
 
-def no_store(store: str, app_id: str = "", *, is_any_served: bool = False) -> StateError:
+def no_store(store: str, app_id: str = "", *, has_stores: bool = False) -> StateError:
     """Return the error for an unknown store: NOT_FOUND if the gateway serves any store, otherwise NOT_CONFIGURED."""
-    kind, wanted = (Kind.NOT_FOUND, "found") if is_any_served else (Kind.NOT_CONFIGURED, "configured")
+    kind, adjective = (Kind.NOT_FOUND, "found") if has_stores else (Kind.NOT_CONFIGURED, "configured")
     store = store[:KEY_QUOTED_MAX]
-    return StateError(kind, f"state store {store} is not {wanted}", store=store, metadata={"appID": app_id})
+    return StateError(kind, f"state store {store} is not {adjective}", store=store, metadata={"appID": app_id})
 
 
 def illegal_key(store: str, key: str) -> StateError:
@@ -174,11 +174,11 @@ def malformed(message: str) -> StateError:
     return StateError(Kind.MALFORMED, message)
 
 
-def too_many_operations(store: str, count: int, most: int) -> StateError:
+def too_many_operations(store: str, count: int, limit: int) -> StateError:
     """Return the error for a transaction with more operations than the store allows."""
-    text = f"the transaction contains {count} operations, which is more than what the state store supports: {most}"
-    stats = {"currentOpsTransaction": str(count), "maxOpsPerTransaction": str(most)}
-    return StateError(Kind.TOO_MANY_OPERATIONS, text, store=store, call=Call.TRANSACTION, metadata=stats)
+    text = f"the transaction contains {count} operations, which is more than what the state store supports: {limit}"
+    metadata = {"currentOpsTransaction": str(count), "maxOpsPerTransaction": str(limit)}
+    return StateError(Kind.TOO_MANY_OPERATIONS, text, store=store, call=Call.TRANSACTION, metadata=metadata)
 
 
 def unknown_operation(operation: str) -> StateError:
@@ -205,9 +205,9 @@ def no_shutdown() -> StateError:
     )
 
 
-def cross_site_request(why: str) -> StateError:
+def cross_site_request(reason: str) -> StateError:
     """Return the error for a request sent by a web page from another site."""
-    return StateError(Kind.DENIED, why)
+    return StateError(Kind.DENIED, reason)
 
 
 def failed(call: Call, store: str, key: str, error: KvError) -> StateError:
@@ -244,7 +244,9 @@ def classify(error: KvError) -> Kind:
     return Kind.UNAVAILABLE if error.retryable else Kind.FAILED
 
 
-def combine_failures(call: Call, store: str, keys: Sequence[str], results: Sequence[Result | StateError]) -> StateError | None:
+def combine_failures(
+    call: Call, store: str, keys: Sequence[str], results: Sequence[Result | StateError]
+) -> StateError | None:
     """Combine the per-item `results` of a bulk call into one error. Return None if every item was applied."""
     failures = [(key, result) for key, result in zip(keys, results, strict=True) if isinstance(result, StateError)]
     if len(failures) == len(results) == 1:
@@ -281,11 +283,11 @@ def format_outcome(outcome: Outcome) -> str:
 def _detail(key: str, error: KvError) -> str:
     """Describe `error` without mentioning key prefixes or operation ids, which a Dapr caller does not know."""
     if isinstance(error, EtagMismatch):
-        stands = "does not exist" if error.current is None else f"has the ETag {error.current.etag}"
-        return f"{key!r:.80} {stands}, so the write's condition failed: read the key again before retrying"
+        current = "does not exist" if error.current is None else f"has the ETag {error.current.etag}"
+        return f"{key!r:.80} {current}, so the write's condition failed: read the key again before retrying"
     if isinstance(error, OutcomeUnknown):
-        why = f" ({error.__cause__})" if isinstance(error.__cause__, KvError) else ""
-        return f"the outcome of the write is unknown{why}: read the key to check its current value"
+        reason = f" ({error.__cause__})" if isinstance(error.__cause__, KvError) else ""
+        return f"the outcome of the write is unknown{reason}: read the key to check its current value"
     return str(error)
 
 
@@ -293,8 +295,8 @@ def _message(kind: Kind, call: Call, store: str, key: str, detail: str) -> str:
     if kind is Kind.MALFORMED:
         return detail
     is_mismatch = kind is Kind.ETAG_MISMATCH and call is not Call.TRANSACTION
-    words = "possible etag mismatch. error from state store: " if is_mismatch else ""
-    beginnings = {
+    mismatch_prefix = "possible etag mismatch. error from state store: " if is_mismatch else ""
+    prefixes = {
         Call.GET: f"fail to get {key} from state store {store}: ",
         Call.SAVE: f"failed saving state in state store {store}: ",
         Call.DELETE: f"failed deleting state with key {key}: ",
@@ -303,4 +305,4 @@ def _message(kind: Kind, call: Call, store: str, key: str, detail: str) -> str:
         Call.TRANSACTION: "error while executing state transaction: ",
         Call.LIST: f"failed to list keys of state store {store}: ",
     }
-    return beginnings[call] + words + detail
+    return prefixes[call] + mismatch_prefix + detail

@@ -27,7 +27,7 @@ class Location:
 
     title: str
     names: frozenset[str]
-    answered: Mapping[str, str] = field(default_factory=dict)
+    response_aliases: Mapping[str, str] = field(default_factory=dict)
     """Maps a field name used in responses to the name that requests use for the same field."""
 
 
@@ -70,23 +70,25 @@ _PREFIXES = ("metadata", "options")
 _no_letters = re.compile(r"[^a-z0-9]+")
 
 
-def check(place: Location, names: Iterable[str]) -> None:
+def check(location: Location, names: Iterable[str]) -> None:
     """Raise StateError if any of `names` is a misspelled field name or belongs in another part of the request."""
     for name in names:
-        if name not in place.names and len(name) <= _NAME_CHARS_MAX and (complaint := _diagnose(place, name)):
-            raise errors.malformed(complaint)
+        if name not in location.names and len(name) <= _NAME_CHARS_MAX and (problem := _diagnose(location, name)):
+            raise errors.malformed(problem)
 
 
 @lru_cache(maxsize=1024)  # An SDK sends the same unknown names with every request.
-def _diagnose(place: Location, name: str) -> str:
+def _diagnose(location: Location, name: str) -> str:
     """Return the error message for a name that is unknown in `location`, or "" if it resembles no known name."""
-    said = _normalize(name)
-    near = place.answered.get(said) or next((word for word in sorted(place.names) if _resembles(said, word)), "")
+    given = _normalize(name)
+    near = location.response_aliases.get(given) or next(
+        (known for known in sorted(location.names) if _resembles(given, known)), ""
+    )
     if near:
-        return f'unknown name "{name}" in {place.title}: did you mean {near}?'
-    for word, home in _CORRECT_LOCATIONS.items():
-        if _resembles(said, word):
-            return f'"{name}" is not supported in {place.title}: use {home}'
+        return f'unknown name "{name}" in {location.title}: did you mean {near}?'
+    for known, correct_location in _CORRECT_LOCATIONS.items():
+        if _resembles(given, known):
+            return f'"{name}" is not supported in {location.title}: use {correct_location}'
     return ""
 
 
@@ -99,18 +101,18 @@ def _normalize(name: str) -> str:
     return letters
 
 
-def _resembles(said: str, word: str) -> bool:
+def _resembles(given: str, known: str) -> bool:
     """Return whether the normalized name `given` is a likely misspelling of `known`.
 
     The edit distance may be 2. For a name of up to five letters it may be 1, and the first letter must match. A name
     that starts with "ttl" is taken to mean `ttlInSeconds`.
     """
-    meant = _normalize(word)
-    if word == TTL_NAME and said.startswith("ttl") and said != "ttlexpiretime":
+    meant = _normalize(known)
+    if known == TTL_NAME and given.startswith("ttl") and given != "ttlexpiretime":
         return True
     if len(meant) <= 5:
-        return said[:1] == meant[0] and _edit_distance(said, meant) <= 1
-    return _edit_distance(said, meant) <= 2
+        return given[:1] == meant[0] and _edit_distance(given, meant) <= 1
+    return _edit_distance(given, meant) <= 2
 
 
 def _edit_distance(one: str, other: str) -> int:
@@ -119,9 +121,9 @@ def _edit_distance(one: str, other: str) -> int:
     last = list(range(len(other) + 1))
     for i, letter in enumerate(one, 1):
         now = [i]
-        for j, wanted in enumerate(other, 1):
-            cost = min(last[j] + 1, now[j - 1] + 1, last[j - 1] + (letter != wanted))
-            if i > 1 and j > 1 and letter == other[j - 2] and one[i - 2] == wanted:
+        for j, other_letter in enumerate(other, 1):
+            cost = min(last[j] + 1, now[j - 1] + 1, last[j - 1] + (letter != other_letter))
+            if i > 1 and j > 1 and letter == other[j - 2] and one[i - 2] == other_letter:
                 cost = min(cost, before[j - 2] + 1)
             now.append(cost)
         before, last = last, now

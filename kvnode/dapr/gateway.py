@@ -78,26 +78,26 @@ async def serve(
         stopped.set()
 
     certificate = ServerCertificate(*settings.tls) if settings.tls else None
-    about = GatewayMetadata(settings)
+    gateway_metadata = GatewayMetadata(settings)
     document = openapi.document(settings.stores, has_token=bool(settings.token))
     admission = Admission(settings.bounds)
-    live = Dashboard(settings, console, admission) if console else None
-    api = Api(settings, about, stop, pages.make_app(document, NO_ROUTE, live), admission)
-    calls = Runtime(about, stop)
+    dashboard = Dashboard(settings, console, admission) if console else None
+    api = Api(settings, gateway_metadata, stop, pages.make_app(document, NO_ROUTE, dashboard), admission)
+    calls = Runtime(gateway_metadata, stop)
     async with (
-        contextlib.AsyncExitStack() as last,
+        contextlib.AsyncExitStack() as cleanup,
         _http(api, settings, ConnectionLimiter(admission, certificate), stopped) as (http, http_address),
         serving(calls, settings, admission, certificate) as grpc_address,
     ):
         kv = await connect_with_retry(settings.seeds, settings.cluster, stopped)
         if kv is not None:
             # Close the client after the servers have stopped, because in-flight requests need it.
-            last.push_async_callback(kv.close)
+            cleanup.push_async_callback(kv.close)
             states = States(kv, settings)
             api.begin(states, QuorumHealth(kv, (store.store for store in settings.stores.values())))
             calls.begin(states)
             announce(http_address, grpc_address)
-            async with live.watching(kv) if live else contextlib.nullcontext():
+            async with dashboard.watching(kv) if dashboard else contextlib.nullcontext():
                 await stopped.wait()
             _log.info("draining")
             api.end()
@@ -118,7 +118,7 @@ class _Server(uvicorn.Server):
 
 @contextlib.asynccontextmanager
 async def _http(
-    api: Api, settings: GatewaySettings, guard: ConnectionLimiter, stopped: asyncio.Event
+    api: Api, settings: GatewaySettings, limiter: ConnectionLimiter, stopped: asyncio.Event
 ) -> AsyncIterator[tuple[uvicorn.Server, str]]:
     """Run the HTTP server for the duration of the block, and yield it with its address.
 
@@ -128,7 +128,7 @@ async def _http(
     server = _Server(
         uvicorn.Config(
             api,
-            http=guard.protocol,  # type: ignore[arg-type]  # uvicorn accepts any protocol factory.
+            http=limiter.protocol,  # type: ignore[arg-type]  # uvicorn accepts any protocol factory.
             ws="none",
             loop="none",
             lifespan="off",
@@ -146,7 +146,7 @@ async def _http(
     serving.add_done_callback(lambda _: stopped.set())
     host, port = sockets[0].getsockname()[:2]
     try:
-        with guard:
+        with limiter:
             yield server, f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
     finally:
         server.should_exit = True

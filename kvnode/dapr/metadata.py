@@ -47,7 +47,7 @@ class GatewayMetadata:
             raise errors.malformed(f"the limit of {ATTRIBUTES_MAX} attributes is reached: overwrite an existing one")
         self._attributes[name] = text
 
-    def stats(self) -> dict[str, Any]:
+    def to_json(self) -> dict[str, Any]:
         """Return the JSON body of a `GET /v1.0/metadata` response."""
         return {
             "id": self.app_id,

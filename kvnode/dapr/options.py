@@ -64,14 +64,14 @@ class Delete(NamedTuple):
 Operation = Save | Delete
 
 
-def parse_consistency(*words: str | None) -> Consistency | None:
+def parse_consistency(*values: str | None) -> Consistency | None:
     """Return the first non-empty consistency value, or None. Raises StateError if any of the values is unknown."""
     chosen: Consistency | None = None
-    for word in words:
-        if word:
-            if word not in _CONSISTENCIES:
-                raise errors.malformed(f"consistency must be one of {', '.join(_CONSISTENCIES)}, not {word!r:.80}")
-            chosen = chosen or _CONSISTENCIES[word]
+    for value in values:
+        if value:
+            if value not in _CONSISTENCIES:
+                raise errors.malformed(f"consistency must be one of {', '.join(_CONSISTENCIES)}, not {value!r:.80}")
+            chosen = chosen or _CONSISTENCIES[value]
     return chosen
 
 
@@ -86,14 +86,14 @@ def get_session_token(metadata: Mapping[str, str], consistency: str = "") -> str
     return metadata.get(SESSION_NAME, "" if is_new else None)
 
 
-def parse_concurrency(*words: str | None) -> Concurrency | None:
+def parse_concurrency(*values: str | None) -> Concurrency | None:
     """Return the first non-empty concurrency value, or None. Raises StateError if any of the values is unknown."""
     chosen: Concurrency | None = None
-    for word in words:
-        if word:
-            if word not in _CONCURRENCIES:
-                raise errors.malformed(f"concurrency must be 'first-write' or 'last-write', not {word!r:.80}")
-            chosen = chosen or _CONCURRENCIES[word]
+    for value in values:
+        if value:
+            if value not in _CONCURRENCIES:
+                raise errors.malformed(f"concurrency must be 'first-write' or 'last-write', not {value!r:.80}")
+            chosen = chosen or _CONCURRENCIES[value]
     return chosen
 
 
@@ -119,26 +119,26 @@ def parse_ttl(metadata: Mapping[str, str], call: Call, store: str, key: str) -> 
 
 def wants_siblings(metadata: Mapping[str, str]) -> bool:
     """Return whether a read asks for all siblings of a value. Raises StateError if the option is invalid."""
-    word = metadata.get(SIBLINGS_NAME, "false")
-    if word not in ("true", "false"):
-        raise errors.malformed(f"metadata.{SIBLINGS_NAME} must be 'true' or 'false', not {word!r:.80}")
-    return word == "true"
+    value = metadata.get(SIBLINGS_NAME, "false")
+    if value not in ("true", "false"):
+        raise errors.malformed(f"metadata.{SIBLINGS_NAME} must be 'true' or 'false', not {value!r:.80}")
+    return value == "true"
 
 
 def with_operation(save: Save, metadata: Mapping[str, str]) -> Save:
     """Turn `save` into an add or a remove if `metadata.operation` requests one. Raises StateError if it is invalid."""
-    word, least = metadata.get("operation", ""), metadata.get("least", "")
-    if not word and not least:
+    value, least = metadata.get("operation", ""), metadata.get("least", "")
+    if not value and not least:
         return save
-    if word not in ("add", "remove") or (least and word == "remove"):
+    if value not in ("add", "remove") or (least and value == "remove"):
         raise errors.malformed(
-            f"metadata.operation must be 'add' or 'remove', and 'add' if metadata.least is set; got {word!r:.80}"
+            f"metadata.operation must be 'add' or 'remove', and 'add' if metadata.least is set; got {value!r:.80}"
         )
     if save.etag or save.concurrency == "first-write":
         raise errors.malformed("an add or remove cannot use an ETag or first-write: use metadata.least to bound a sum")
     amount = save.value if isinstance(save.value, str) else save.value.decode(errors="replace")
-    if word == "remove" or amount.lstrip().startswith("["):
-        return save._replace(amount=_elements(amount), removes=word == "remove")
+    if value == "remove" or amount.lstrip().startswith("["):
+        return save._replace(amount=_elements(amount), removes=value == "remove")
     return save._replace(amount=_integer("value", amount), least=_integer("metadata.least", least) if least else None)
 
 
@@ -175,7 +175,9 @@ def parse_value(data: bytes, content_type: str) -> bytes | RawJson:
 def check_count(items: int) -> None:
     """Raise StateError if a call has too many items."""
     if items > ITEMS_MAX:
-        raise errors.malformed(f"the request has {items} items, but the limit is {ITEMS_MAX} items: send several requests")
+        raise errors.malformed(
+            f"the request has {items} items, but the limit is {ITEMS_MAX} items: send several requests"
+        )
 
 
 def check_key(store: str, prefix: str, key: str, *, has_prefix: bool = False) -> str:
@@ -187,16 +189,16 @@ def check_key(store: str, prefix: str, key: str, *, has_prefix: bool = False) ->
         raise errors.malformed('"key" is a required field')
     if not has_prefix and SEPARATOR in key:
         raise errors.illegal_key(store, key)
-    whole = prefix + key
-    if not whole.isascii() or len(whole) > KEY_BYTES_MAX:
+    full_key = prefix + key
+    if not full_key.isascii() or len(full_key) > KEY_BYTES_MAX:
         try:
             key_bytes(key)
         except InvalidRequest as error:
             raise errors.malformed(str(error)) from error
-        if len(whole.encode()) > KEY_BYTES_MAX:
-            room = KEY_BYTES_MAX - len(prefix.encode())
-            raise errors.malformed(f"key too long: this store allows at most {room} bytes of UTF-8: {key!r:.80}")
-    return whole
+        if len(full_key.encode()) > KEY_BYTES_MAX:
+            limit = KEY_BYTES_MAX - len(prefix.encode())
+            raise errors.malformed(f"key too long: this store allows at most {limit} bytes of UTF-8: {key!r:.80}")
+    return full_key
 
 
 class RequestOptions(NamedTuple):
@@ -212,17 +214,17 @@ class RequestOptions(NamedTuple):
     header_concurrency: str = ""
     metadata: Mapping[str, str] = {}
 
-    def over(self, metadata: Mapping[str, str]) -> Mapping[str, str]:
+    def merge_metadata(self, metadata: Mapping[str, str]) -> Mapping[str, str]:
         """Merge an item's metadata with the request's. The request's values take precedence."""
         return {**metadata, **self.metadata} if self.metadata else metadata
 
-    def consistency_of(self, metadata: Mapping[str, str], option: str = "") -> Consistency | None:
+    def get_consistency(self, metadata: Mapping[str, str], option: str = "") -> Consistency | None:
         """Return the effective consistency of an item with this metadata and `option`. Raises StateError if it is
         invalid.
         """
         return parse_consistency(self.consistency, option, self.header_consistency, metadata_consistency(metadata))
 
-    def concurrency_of(self, metadata: Mapping[str, str], option: str = "") -> Concurrency | None:
+    def get_concurrency(self, metadata: Mapping[str, str], option: str = "") -> Concurrency | None:
         """Return the effective concurrency of an item with this metadata and `option`. Raises StateError if it is
         invalid.
         """

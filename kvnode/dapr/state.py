@@ -48,7 +48,7 @@ _NULL = RawJson("null")
 _LAST = "\U0010ffff"
 
 Request = TypeVar("Request", Save, Delete)
-Result = TypeVar("Done")
+Result = TypeVar("Result")
 Reserve = Callable[[int, Call], None]
 """A callback that reserves a number of bytes for a call, and raises StateError at the admission byte limit."""
 
@@ -76,7 +76,7 @@ class States:
         """Return the store with the Dapr name `name`. Raises StateError if there is none."""
         store = self._stores.get(name)
         if store is None:
-            raise errors.no_store(name, self._app_id, is_any_served=bool(self._stores))
+            raise errors.no_store(name, self._app_id, has_stores=bool(self._stores))
         return store
 
 
@@ -92,14 +92,14 @@ class StateStore:
         self.settings = settings
         self._kv = kv
         self._session: kvclient.Session | None = None
-        self._store = self._store_of(kv)
+        self._store = self._open_store(kv)
         self._prefix = settings.key_prefix
         self._has_prefixed_keys = has_prefixed_keys
-        self._shows_siblings = False
+        self._returns_siblings = False
         self._ends_at_s: float | None = None
         self._begins_until_s: float | None = None
 
-    def _store_of(self, session: kvclient.Session) -> kvclient.Store:
+    def _open_store(self, session: kvclient.Session) -> kvclient.Store:
         settings = self.settings
         ttl: kvclient.Ttl | None = "never" if settings.ttl_s == 0 else settings.ttl_s
         return session.store(settings.store, consistency=settings.consistency, ttl=ttl)
@@ -108,18 +108,18 @@ class StateStore:
         """Return a view of this store that continues the session `token`. "" starts a session, and None uses none."""
         if token is None:
             return self
-        own = copy.copy(self)
-        own._session = session = self._kv.session(token)
-        own._store = self._store_of(session)
-        return own
+        view = copy.copy(self)
+        view._session = session = self._kv.session(token)
+        view._store = self._open_store(session)
+        return view
 
     def with_siblings(self, metadata: Mapping[str, str]) -> StateStore:
         """Return a view of this store whose reads return all siblings as a JSON array, if `metadata` asks for that."""
         if not wants_siblings(metadata):
             return self
-        own = copy.copy(self)
-        own._shows_siblings = True
-        return own
+        view = copy.copy(self)
+        view._returns_siblings = True
+        return view
 
     @property
     def session_token(self) -> str:
@@ -156,7 +156,7 @@ class StateStore:
         keys: Sequence[str],
         parallelism: int = 0,
         consistency: Consistency | None = None,
-        hold: Reserve | None = None,
+        reserve: Reserve | None = None,
     ) -> list[Entry | StateError | None]:
         """Read several keys. Return, in order, each key's entry, None if it is missing, or the error of its read.
 
@@ -167,7 +167,7 @@ class StateStore:
         check_count(len(keys))
         names = {key: self._name(key) for key in keys}
         limited = self._limited()
-        read = _ResponseSize(hold)
+        read = _ResponseSize(reserve)
 
         async def one(key: str) -> Entry | None:
             read.add(0)
@@ -180,11 +180,13 @@ class StateStore:
 
         in_flight_max = parallelism if parallelism > 0 else IN_FLIGHT_MAX
         found = await each(names, one, in_flight_max)
-        read.repeat(found, keys)
-        if read.refusal is not None:
-            raise read.refusal
-        answered = _ResponseSize()  # Count again, because a key that was requested several times appears several times.
-        return [self._told(Call.GET, key, answered.fitting(found[key])) for key in keys]
+        read.add_duplicates(found, keys)
+        if read.rejection is not None:
+            raise read.rejection
+        response_size = (
+            _ResponseSize()
+        )  # Count again, because a key that was requested several times appears several times.
+        return [self._convert_error(Call.GET, key, response_size.fit(found[key])) for key in keys]
 
     async def keys(self, prefix: str = "", limit: int = PAGE_LIMIT, token: str = "") -> tuple[list[str], str]:
         """Return one sorted page of the keys that start with `prefix`, and the next page's token ("" after the last
@@ -200,17 +202,17 @@ class StateStore:
         keys: list[str] = []
         try:
             while len(keys) <= limit:
-                wanted, seen = limit + 1 - len(keys), 0
-                async for item in self._store.scan(self._prefix + prefix, after=after, values=False, limit=wanted):
-                    after, seen = item.key, seen + 1
+                requested, scanned = limit + 1 - len(keys), 0
+                async for item in self._store.scan(self._prefix + prefix, after=after, values=False, limit=requested):
+                    after, scanned = item.key, scanned + 1
                     key = after[len(self._prefix) :]
                     if self._has_prefixed_keys or SEPARATOR not in key:
                         keys.append(key)
                     elif (end := _end_of_prefix(after, len(self._prefix))) is not None:
                         # Skip the other app's keys in one step, because there may be millions.
-                        after, seen = end, wanted
+                        after, scanned = end, requested
                         break
-                if seen < wanted:
+                if scanned < requested:
                     return keys, ""
         except KvError as error:
             raise errors.failed(Call.LIST, self.name, prefix, error) from error
@@ -281,11 +283,11 @@ class StateStore:
     def _check_value(self, save: Save) -> None:
         """Raise StateError if the value cannot be encoded or exceeds the cluster's size limit."""
         try:
-            size, most = len(encode(save.value)) - 1, self._store.value_bytes_max
+            size, limit = len(encode(save.value)) - 1, self._store.value_bytes_max
         except kvclient.InvalidRequest as error:
             raise errors.malformed(f"the value of {save.key!r:.80} cannot be stored: {error}") from error
-        if size > most:
-            raise errors.malformed(f"the value of {save.key!r:.80} has {size} bytes, but the limit is {most}")
+        if size > limit:
+            raise errors.malformed(f"the value of {save.key!r:.80} has {size} bytes, but the limit is {limit}")
 
     async def _put(self, name: str, save: Save) -> str:
         if save.amount is not None:
@@ -333,13 +335,15 @@ class StateStore:
             return await one(names[number], requests[number])
 
         results: dict[int, Result | KvError] = {}
-        for wave in _split_into_batches(names):
-            results |= await each(wave, numbered)
-        return [self._told(call, request.key, results[number]) for number, request in enumerate(requests)]
+        for batch in _split_into_batches(names):
+            results |= await each(batch, numbered)
+        return [self._convert_error(call, request.key, results[number]) for number, request in enumerate(requests)]
 
     def _check_all(self, call: Call, requests: Sequence[Request], results: Sequence[Result | StateError]) -> None:
         """Raise a combined StateError if any item of a bulk call failed."""
-        if (error := errors.combine_failures(call, self.name, [request.key for request in requests], results)) is not None:
+        if (
+            error := errors.combine_failures(call, self.name, [request.key for request in requests], results)
+        ) is not None:
             raise error
 
     def _limited(self) -> StateStore:
@@ -352,7 +356,7 @@ class StateStore:
 
     def _entry(self, item: Item) -> Entry:
         expires = "" if item.expires_at is None else item.expires_at.strftime("%Y-%m-%dT%H:%M:%SZ")
-        if self._shows_siblings:
+        if self._returns_siblings:
             return Entry(_array(item), True, item.etag, expires)
         return Entry(item.raw, item.is_json, item.etag, expires)
 
@@ -370,7 +374,7 @@ class StateStore:
             raise kvclient.DeadlineExceeded("the deadline passed before the operation started; nothing was sent")
         return min(left_s, self._store.timeout_max)
 
-    def _told(self, call: Call, key: str, result: Result | KvError) -> Result | StateError:
+    def _convert_error(self, call: Call, key: str, result: Result | KvError) -> Result | StateError:
         return errors.failed(call, self.name, key, result) if isinstance(result, KvError) else result
 
     def _name(self, key: str) -> str:
@@ -380,28 +384,28 @@ class StateStore:
 class _ResponseSize:
     """Tracks the size of a bulk get response against `BULK_BYTES_MAX` and the admission byte limit."""
 
-    def __init__(self, hold: Reserve | None = None) -> None:
+    def __init__(self, reserve: Reserve | None = None) -> None:
         self._count = 0
-        self._hold = hold
-        self.refusal: StateError | None = None
+        self._reserve = reserve
+        self.rejection: StateError | None = None
         """The admission error that aborts the whole call, if the byte limit was reached."""
 
     def add(self, size: int) -> None:
         """Count `size` more bytes. Raises kvclient.InvalidRequest if the response is too large."""
         self._count += size
-        if self._count > BULK_BYTES_MAX or self.refusal is not None:
+        if self._count > BULK_BYTES_MAX or self.rejection is not None:
             text = f"the values exceed the bulk response limit of {BULK_BYTES_MAX} bytes: get this key separately"
             raise kvclient.InvalidRequest(text)
-        self._held(size)
+        self._try_reserve(size)
 
-    def repeat(self, found: Mapping[str, Entry | KvError | None], keys: Sequence[str]) -> None:
+    def add_duplicates(self, found: Mapping[str, Entry | KvError | None], keys: Sequence[str]) -> None:
         """Reserve the extra bytes for keys that were requested more than once."""
         if len(found) < len(keys):
             sizes = {key: len(entry.data) for key, entry in found.items() if isinstance(entry, Entry)}
             every, once = sum(sizes.get(key, 0) for key in keys), sum(sizes.values())
-            self._held(min(every, BULK_BYTES_MAX) - once)
+            self._try_reserve(min(every, BULK_BYTES_MAX) - once)
 
-    def fitting(self, found: Entry | KvError | None) -> Entry | KvError | None:
+    def fit(self, found: Entry | KvError | None) -> Entry | KvError | None:
         """Count `found` and return it, or return an error instead if it makes the response too large."""
         if isinstance(found, Entry):
             try:
@@ -410,22 +414,22 @@ class _ResponseSize:
                 return error
         return found
 
-    def _held(self, size: int) -> None:
-        if self._hold is not None and self.refusal is None:
+    def _try_reserve(self, size: int) -> None:
+        if self._reserve is not None and self.rejection is None:
             try:
-                self._hold(size, Call.BULK_GET)
+                self._reserve(size, Call.BULK_GET)
             except StateError as error:
-                self.refusal = error
+                self.rejection = error
 
 
 def _split_into_batches(names: Iterable[str]) -> list[list[int]]:
     """Split the indexes of `names` into the fewest batches in which no name occurs twice, keeping each name's order."""
-    waves: defaultdict[int, list[int]] = defaultdict(list)
+    batches: defaultdict[int, list[int]] = defaultdict(list)
     times = Counter[str]()
     for number, name in enumerate(names):
-        waves[times[name]].append(number)
+        batches[times[name]].append(number)
         times[name] += 1
-    return list(waves.values())
+    return list(batches.values())
 
 
 def _steps(operation: Operation) -> Iterable[kvclient.Put | kvclient.Delete | kvclient.Add]:
@@ -433,7 +437,9 @@ def _steps(operation: Operation) -> Iterable[kvclient.Put | kvclient.Delete | kv
     etag = operation.etag or None
     is_first = operation.concurrency == "first-write" and etag is None
     if isinstance(operation, Save) and isinstance(operation.amount, list):
-        raise errors.malformed("a transaction cannot change a set, which is a CRDT: send the operation as a separate save")
+        raise errors.malformed(
+            "a transaction cannot change a set, which is a CRDT: send the operation as a separate save"
+        )
     if isinstance(operation, Save) and isinstance(operation.amount, int):
         return [kvclient.Add(operation.amount, operation.least, operation.ttl)]
     if isinstance(operation, Save):

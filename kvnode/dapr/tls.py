@@ -47,9 +47,9 @@ class ServerCertificate:
         """Load the certificate and its key. Raises ConfigError if the files cannot be used."""
         self._cert, self._key = cert, key
         self._loaded = self._load(None)
-        self._complaint = ""
+        self._last_error = ""
 
-    def before(self, protocol: asyncio.Protocol) -> asyncio.Protocol:
+    def wrap(self, protocol: asyncio.Protocol) -> asyncio.Protocol:
         """Wrap the protocol of a new HTTP connection in TLS."""
         return _Https(protocol, self._current().context, is_server=True)
 
@@ -67,18 +67,18 @@ class ServerCertificate:
         Reading two small files costs far less than a handshake, so no reload timer or signal is needed.
         """
         try:
-            self._loaded, self._complaint = self._load(self._loaded), ""
+            self._loaded, self._last_error = self._load(self._loaded), ""
         except ConfigError as error:
-            if str(error) != self._complaint:
-                self._complaint = str(error)
+            if str(error) != self._last_error:
+                self._last_error = str(error)
                 _log.error("certificate reload failed, keeping the previous certificate: %s", error)
         return self._loaded
 
-    def _load(self, before: _Loaded | None) -> _Loaded:
+    def _load(self, previous: _Loaded | None) -> _Loaded:
         try:
             pems = files.read_key(self._key), self._cert.read_bytes()
-            if before and before.pems == pems:
-                return before
+            if previous and previous.pems == pems:
+                return previous
             context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
             context.minimum_version = ssl.TLSVersion.TLSv1_3
             # Without a password, OpenSSL would prompt on the terminal.
@@ -93,7 +93,9 @@ class ServerCertificate:
                 ' or set tls = "off" if a proxy terminates TLS'
             ) from error
         except (OSError, ValueError) as error:
-            raise ConfigError(f"{self._cert} and {self._key.name} are not a matching certificate and key: {error}") from error
+            raise ConfigError(
+                f"{self._cert} and {self._key.name} are not a matching certificate and key: {error}"
+            ) from error
         if ends <= datetime.now(UTC):
             raise ConfigError(f"{self._cert} expired on {ends:%Y-%m-%d}: renew it with `kvnode certs`")
         return _Loaded(pems, context)

@@ -68,7 +68,7 @@ def key() -> str:
 
 
 @pytest.fixture
-def nothing_unforeseen(caplog: pytest.LogCaptureFixture) -> Iterator[None]:
+def no_logged_errors(caplog: pytest.LogCaptureFixture) -> Iterator[None]:
     """Fail the test if the gateway logs an error or an exception during it."""
     yield
     assert [record for record in caplog.records if record.levelno >= logging.ERROR or record.exc_info] == []

@@ -68,14 +68,14 @@ def test_a_workflow_completes_while_nodes_fail(
     run_app: Callable[..., Any], cluster: RealCluster, host_dies: bool
 ) -> None:
     program = "workflow_with_dapr.py"
-    with run_app(program, "monday") as (sidecar, said):
-        assert all(said.readline().endswith("responded\n") for _ in range(10))
+    with run_app(program, "monday") as (sidecar, stdout):
+        assert all(stdout.readline().endswith("responded\n") for _ in range(10))
         lose_the_quorum(cluster, sidecar)
         if not host_dies:
-            *_, result = said
+            *_, result = stdout
     if host_dies:
-        with run_app(program, "monday") as (_, said):
-            *_, result = said
+        with run_app(program, "monday") as (_, stdout):
+            *_, result = stdout
     name, status, output = result.split(maxsplit=2)
     assert (name, status) == ("monday", "COMPLETED")
     assert ast.literal_eval(output) == [shop * shop for shop in range(SHOPS)]
@@ -93,14 +93,14 @@ def test_an_actor_counts_each_coin_once_while_nodes_and_its_host_fail(
             while not call(sidecar, "pay", number=coin, minutes=1).is_success:
                 pass
 
-    with run_app("actor_with_dapr.py", has_port=True) as (sidecar, said):
+    with run_app("actor_with_dapr.py", has_port=True) as (sidecar, stdout):
         pay(sidecar, range(1, 6))
-        assert said.readline().startswith("harbour ")  # Printed by the timer.
+        assert stdout.readline().startswith("harbour ")  # Printed by the timer.
         lose_the_quorum(cluster, sidecar)
         pay(sidecar, range(6, 11))
-    with run_app("actor_with_dapr.py", has_port=True) as (sidecar, said):
+    with run_app("actor_with_dapr.py", has_port=True) as (sidecar, stdout):
         pay(sidecar, range(11, 16))
-        assert said.readline().startswith("harbour ")
+        assert stdout.readline().startswith("harbour ")
         while (meter := call(sidecar, "read").json())["used"] < 15:  # Advanced by the reminder.
             pass
     assert meter == {"coins": 15, "paid": 15, "used": 15}

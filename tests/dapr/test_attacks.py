@@ -20,9 +20,9 @@ from wire_http import (
     OCTETS,
     STORE,
     TRANSACTION,
-    send,
     check_key_is_absent,
     request,
+    send,
     status_and_code,
 )  # fmt: skip
 
@@ -31,7 +31,7 @@ WRONG_TTL = (500, "ERR_STATE_SAVE")
 NO_OPERATION = (400, "ERR_NOT_SUPPORTED_STATE_OPERATION")
 NO_TRANSACTION = (500, "ERR_STATE_TRANSACTION")
 
-pytestmark = pytest.mark.usefixtures("nothing_unforeseen")
+pytestmark = pytest.mark.usefixtures("no_logged_errors")
 
 
 # -- paths
@@ -86,8 +86,8 @@ def test_a_malformed_or_malicious_path_is_rejected(gateway: Gateway, path: bytes
     [b"v1.0/state/statestore/k", b"", b"http://x", b"http://", b"//", b"*", b"/%", b"/docs/..%2f..%2fetc/passwd"],
 )
 def test_a_path_outside_the_api_is_rejected(gateway: Gateway, path: bytes) -> None:
-    answer = send(gateway, request("GET", path))
-    assert answer.status in (307, 400, 404), answer
+    response = send(gateway, request("GET", path))
+    assert response.status in (307, 400, 404), response
 
 
 @pytest.mark.parametrize(
@@ -114,12 +114,12 @@ def test_a_path_outside_the_api_is_rejected(gateway: Gateway, path: bytes) -> No
 def test_a_valid_key_is_found_under_any_path_encoding(gateway: Gateway, http: Http, sent: str, key: str) -> None:
     name = uuid.uuid4().hex
     assert http.save({"key": key.format(name), "value": name}).status_code == 204
-    answer = send(gateway, request("GET", STORE + sent.format(name)))
-    assert (answer.status, answer.json) == (200, name)
-    answer = send(gateway, request("PUT", STORE + sent.format(name), b"\r\n\0", OCTETS))
-    assert set(answer.headers) == {"date", "etag"}
-    answer = send(gateway, request("GET", STORE + sent.format(name)))
-    assert (answer.body, set(answer.headers)) == (b"\r\n\0", {"date", "content-type", "content-length", "etag"})
+    response = send(gateway, request("GET", STORE + sent.format(name)))
+    assert (response.status, response.json) == (200, name)
+    response = send(gateway, request("PUT", STORE + sent.format(name), b"\r\n\0", OCTETS))
+    assert set(response.headers) == {"date", "etag"}
+    response = send(gateway, request("GET", STORE + sent.format(name)))
+    assert (response.body, set(response.headers)) == (b"\r\n\0", {"date", "content-type", "content-length", "etag"})
 
 
 @pytest.mark.parametrize("key", ["k" * 1024, "é" * 512, "\U0001f600" * 256, "\0" * 1024, "."])
@@ -265,9 +265,13 @@ WRONG_BULK_GETS = [
 
 
 @pytest.mark.parametrize(("path", "body", "expected"), [*WRONG_SAVES, *WRONG_TRANSACTIONS, *WRONG_BULK_GETS])
-def test_an_invalid_body_is_rejected(gateway: Gateway, key: str, path: str, body: bytes, expected: tuple[int, str]) -> None:
-    answer = send(gateway, request("POST", path, body.replace(b"KEY", key.encode()), b"content-type: application/json"))
-    assert status_and_code(answer) == expected, answer.body
+def test_an_invalid_body_is_rejected(
+    gateway: Gateway, key: str, path: str, body: bytes, expected: tuple[int, str]
+) -> None:
+    response = send(
+        gateway, request("POST", path, body.replace(b"KEY", key.encode()), b"content-type: application/json")
+    )
+    assert status_and_code(response) == expected, response.body
     check_key_is_absent(gateway, key)
 
 
@@ -288,6 +292,8 @@ def test_an_invalid_body_is_rejected(gateway: Gateway, key: str, path: str, body
         ('[{"key":"@","value":1,"metadata":{"\\ud800":"\\ud800"}}]', b"1"),
     ],
 )  # fmt: skip
-def test_an_unusual_but_valid_body_stores_the_expected_value(gateway: Gateway, key: str, body: str, value: bytes) -> None:
+def test_an_unusual_but_valid_body_stores_the_expected_value(
+    gateway: Gateway, key: str, body: str, value: bytes
+) -> None:
     assert status_and_code(send(gateway, request("POST", STORE, body.replace("@", key).encode()))) == ABSENT
     assert send(gateway, request("GET", f"{STORE}/{key}")).body == value

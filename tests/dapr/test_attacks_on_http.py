@@ -17,14 +17,14 @@ from wire_http import (
     NO_ROUTE,
     OCTETS,
     STORE,
-    send,
     check_key_is_absent,
     connect,
     request,
+    send,
     status_and_code,
 )  # fmt: skip
 
-pytestmark = pytest.mark.usefixtures("nothing_unforeseen")
+pytestmark = pytest.mark.usefixtures("no_logged_errors")
 
 
 def post(key: str, *lines: bytes, body: bytes | None = None, version: bytes = b"1.1") -> bytes:
@@ -182,8 +182,8 @@ def test_a_garbage_etag_is_a_mismatch(gateway: Gateway, http: Http, key: str, et
 def test_an_attribute_name_cannot_inject_a_header(new_gateway: Any) -> None:
     with new_gateway() as gateway:
         assert send(gateway, request("PUT", "/v1.0/metadata/a%0D%0Ab%00", b"x\r\ny\0")).status == 204
-        answer = send(gateway, request("GET", "/v1.0/metadata"))
-        assert answer.json["extended"]["a\r\nb\0"] == "x\r\ny\0"
+        response = send(gateway, request("GET", "/v1.0/metadata"))
+        assert response.json["extended"]["a\r\nb\0"] == "x\r\ny\0"
         for path in ("/v1.0/metadata/%FF", "/v1.0/metadata/%ED%A0%80", "/v1.0/metadata/%"):
             assert status_and_code(send(gateway, request("PUT", path, b"x"))) == MALFORMED
 
@@ -201,10 +201,10 @@ def test_a_cross_site_page_cannot_read_write_or_delete(http: Http, key: str, pag
     """S10"""
     http.save({"key": key, "value": "safe"}, store="strong")
     delete = {"operations": [{"operation": "delete", "request": {"key": key}}]}
-    answers = (
+    responses = (
         http.read(key, "strong", headers=page),
         http.save({"key": key, "value": "changed"}, store="strong", headers=page),
         http.post("/v1.0/state/strong/transaction", json=delete, headers=page),
     )
-    assert [answer.status_code for answer in answers] == [403] * 3
+    assert [response.status_code for response in responses] == [403] * 3
     assert http.read(key, "strong").json() == "safe"

@@ -30,8 +30,8 @@ def until_refused(http: httpx.Client, path: str, more: Callable[[], object]) -> 
     while True:
         more()
         time.sleep(0.01)
-        if (answer := http.get(path)).status_code == 503:
-            return answer
+        if (response := http.get(path)).status_code == 503:
+            return response
 
 
 def until_served(http: httpx.Client) -> None:
@@ -44,7 +44,7 @@ def until_served(http: httpx.Client) -> None:
 
 
 @pytest.fixture
-def crowded(new_gateway: Any) -> Iterator[tuple[Gateway, httpx.Client]]:
+def saturated(new_gateway: Any) -> Iterator[tuple[Gateway, httpx.Client]]:
     """A gateway at its limit of three in-flight requests, each of which is waiting for its body."""
     with (
         new_gateway(bounds=Bounds(requests_in_flight_max=3)) as gateway,
@@ -57,8 +57,8 @@ def crowded(new_gateway: Any) -> Iterator[tuple[Gateway, httpx.Client]]:
         until_served(http)
 
 
-def test_requests_beyond_the_limit_are_rejected_and_write_nothing(crowded: Any, key: str) -> None:
-    _, http = crowded
+def test_requests_beyond_the_limit_are_rejected_and_write_nothing(saturated: Any, key: str) -> None:
+    _, http = saturated
     operation = {"operation": "upsert", "request": {"key": key, "value": 1}}
     octets = {"content-type": "application/octet-stream"}
     for code, refused in (
@@ -75,8 +75,8 @@ def test_requests_beyond_the_limit_are_rejected_and_write_nothing(crowded: Any, 
         assert "3 requests are in flight" in refused.json()["message"]
 
 
-def test_http_and_grpc_share_the_in_flight_limit(crowded: Any) -> None:
-    gateway, _ = crowded
+def test_http_and_grpc_share_the_in_flight_limit(saturated: Any) -> None:
+    gateway, _ = saturated
     with grpc.insecure_channel(gateway.grpc_address) as channel, pytest.raises(grpc.RpcError) as caught:
         channel.unary_unary("/dapr.proto.runtime.v1.Dapr/GetMetadata")(b"", timeout=20)
     error: Any = caught.value
@@ -84,14 +84,14 @@ def test_http_and_grpc_share_the_in_flight_limit(crowded: Any) -> None:
     assert "3 requests are in flight" in error.details()
 
 
-def test_health_checks_are_served_under_overload(crowded: Any) -> None:
-    _, http = crowded
+def test_health_checks_are_served_under_overload(saturated: Any) -> None:
+    _, http = saturated
     for path in ("/v1.0/healthz", "/v1.0/healthz/outbound"):
         assert http.get(path).status_code == 204
 
 
-def test_rejected_and_abandoned_requests_release_their_slots(crowded: Any, key: str) -> None:
-    gateway, http = crowded
+def test_rejected_and_abandoned_requests_release_their_slots(saturated: Any, key: str) -> None:
+    gateway, http = saturated
     for _ in range(20):
         assert http.post(STORE, json=[{"key": key, "value": 1}]).status_code == 503
     assert http.get(f"{gateway.url}/v1.0/metadata").status_code == 503  # Only the three waiting requests still count.
@@ -145,7 +145,9 @@ def test_announced_but_unsent_bytes_do_not_block_other_clients(new_gateway: Any,
 
 
 @pytest.mark.parametrize("has_tls", [False, True])
-def test_unread_responses_count_against_the_byte_limit(new_gateway: Any, key: str, certified: Any, has_tls: bool) -> None:
+def test_unread_responses_count_against_the_byte_limit(
+    new_gateway: Any, key: str, certified: Any, has_tls: bool
+) -> None:
     tls = certified.gateway_pair if has_tls else None
     with (
         new_gateway(bounds=Bounds(bodies_bytes_max=8 * MIB), tls=tls) as gateway,

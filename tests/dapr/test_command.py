@@ -20,10 +20,10 @@ def refused(directory: Path, *options: str) -> tuple[int, str]:
     """
     done = kvnode("gateway", "--config", str(directory / "cluster.toml"), *options)
     assert not done.stdout
-    *before, sentence = done.stderr.splitlines()
-    assert sentence.startswith("kvnode: ") or " CRITICAL gateway " in sentence
+    *before, message = done.stderr.splitlines()
+    assert message.startswith("kvnode: ") or " CRITICAL gateway " in message
     assert all(" INFO " in line for line in before), done.stderr
-    return done.returncode, sentence
+    return done.returncode, message
 
 
 @pytest.fixture
@@ -37,7 +37,7 @@ def directory(tmp_path: Path) -> Path:
 
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize(
-    ("options", "said"),
+    ("options", "expected"),
     [
         (["--app-id", "a||b"], 'the key prefix "a||b" must not contain "||"'),
         (["--app-id", "a" * 65], "the option app_id = "),
@@ -52,16 +52,16 @@ def directory(tmp_path: Path) -> Path:
         (["--http-port", "65536"], "Invalid value for '--http-port'"),
     ],
 )
-def test_an_invalid_option_is_a_usage_error(directory: Path, options: list[str], said: str) -> None:
-    code, sentence = refused(directory, *(option.replace("HERE", str(directory)) for option in options))
+def test_an_invalid_option_is_a_usage_error(directory: Path, options: list[str], expected: str) -> None:
+    code, message = refused(directory, *(option.replace("HERE", str(directory)) for option in options))
     assert code == USAGE
-    assert said in sentence
+    assert expected in message
 
 
 @pytest.mark.parametrize("option", ["--http-port", "--grpc-port"])
 def test_a_port_in_use_exits_with_the_failure_code(directory: Path, option: str) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
-        code, sentence = refused(directory, "--http-port", "0", "--grpc-port", "0", option, str(port))
+        code, message = refused(directory, "--http-port", "0", "--grpc-port", "0", option, str(port))
     assert code == FAILED
-    assert f"cannot listen on 127.0.0.1:{port}: address already in use; " in sentence
+    assert f"cannot listen on 127.0.0.1:{port}: address already in use; " in message

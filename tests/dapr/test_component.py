@@ -50,11 +50,13 @@ def settings(real_cluster: RealCluster, tmp_path_factory: pytest.TempPathFactory
         yield chosen
 
 
-async def test_the_component_serves_a_sidecars_full_call_sequence(settings: ComponentSettings, real_cluster: RealCluster, key: str) -> None:
+async def test_the_component_serves_a_sidecars_full_call_sequence(
+    settings: ComponentSettings, real_cluster: RealCluster, key: str
+) -> None:
     async with connected(settings) as client:
         stub = reflection_pb2_grpc.ServerReflectionStub(client.channel)
-        asked = reflection_pb2.ServerReflectionRequest(list_services="")
-        [listed] = [answer async for answer in stub.ServerReflectionInfo(iter([asked]))]
+        requested = reflection_pb2.ServerReflectionRequest(list_services="")
+        [listed] = [response async for response in stub.ServerReflectionInfo(iter([requested]))]
         assert SERVICE in [service.name for service in listed.list_services_response.service]
         await init(client, store="carts", consistency="strong", keyPrefix="appid", actorStateStore="true")
         assert list((await client.call("Features")).features) == ["ETAG", "TRANSACTIONAL", "TTL"]
@@ -71,9 +73,9 @@ async def test_the_component_serves_a_sidecars_full_call_sequence(settings: Comp
 
         names = [f"app||{key}||{number}" for number in range(10)]
         await client.call("BulkSet", BulkSetRequest(items=[SetRequest(key=name, value=b"x") for name in names]))
-        wanted = [*reversed(names), "app||missing"]
-        bulk = components_pb2.BulkGetRequest(items=[GetRequest(key=name) for name in wanted])
-        assert [item.key for item in (await client.call("BulkGet", bulk)).items] == wanted
+        expected = [*reversed(names), "app||missing"]
+        bulk = components_pb2.BulkGetRequest(items=[GetRequest(key=name) for name in expected])
+        assert [item.key for item in (await client.call("BulkGet", bulk)).items] == expected
         deletes = components_pb2.BulkDeleteRequest(items=[DeleteRequest(key=name) for name in names])
         await client.call("BulkDelete", deletes)
         assert [item.data for item in (await client.call("BulkGet", bulk)).items] == [b""] * 11

@@ -39,8 +39,8 @@ def need(*programs: str) -> None:
 
 @pytest.mark.parametrize("name", ["requests", "httpx", "dapr_sdk"])
 def test_the_python_examples_run(gateway: Gateway, name: str) -> None:
-    shown = run(gateway, sys.executable, str(EXAMPLES / f"state_with_{name}.py"))
-    assert "4 writers added 5 each" in shown
+    output = run(gateway, sys.executable, str(EXAMPLES / f"state_with_{name}.py"))
+    assert "4 writers added 5 each" in output
 
 
 def test_the_curl_example_runs(gateway: Gateway) -> None:
@@ -87,9 +87,9 @@ def test_the_javascript_sdk_example_runs_over_http_and_grpc(
 ) -> None:
     shutil.copy(EXAMPLES / "state_with_dapr_sdk.mjs", tmp_path)
     (tmp_path / "node_modules").symlink_to(node_packages / "node_modules")
-    shown = run(gateway, "node", "state_with_dapr_sdk.mjs", cwd=tmp_path)
+    output = run(gateway, "node", "state_with_dapr_sdk.mjs", cwd=tmp_path)
     for way in ("HTTP", "gRPC"):
-        assert "likes is 12" in shown.partition(f"{way}: 3 writers")[2].splitlines()[0], shown
+        assert "likes is 12" in output.partition(f"{way}: 3 writers")[2].splitlines()[0], output
 
 
 def test_every_gateway_example_has_a_test() -> None:

@@ -29,7 +29,7 @@ OPERATIONS = {
 }
 CHECKS = [status_code_conformance, content_type_conformance, response_schema_conformance]
 
-pytestmark = pytest.mark.usefixtures("nothing_unforeseen")
+pytestmark = pytest.mark.usefixtures("no_logged_errors")
 
 
 @pytest.fixture(scope="module")

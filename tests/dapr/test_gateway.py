@@ -33,13 +33,13 @@ def test_a_gateway_is_healthy(http: Any) -> None:
 
 
 def test_metadata_lists_the_stores_and_accepts_attributes(http: Any) -> None:
-    stats = http.get("/v1.0/metadata").json()
-    assert stats["id"] == "app"
-    assert [component["name"] for component in stats["components"]] == ["statestore", "strong", "short"]
+    metadata = http.get("/v1.0/metadata").json()
+    assert metadata["id"] == "app"
+    assert [component["name"] for component in metadata["components"]] == ["statestore", "strong", "short"]
     component = {"name": "strong", "type": "state.kvnode", "version": "v1", "capabilities": list(CAPABILITIES)}
-    assert component in stats["components"]
-    assert stats["actorRuntime"]["runtimeStatus"] == "DISABLED"
-    assert stats["extended"]["daprRuntimeVersion"]
+    assert component in metadata["components"]
+    assert metadata["actorRuntime"]["runtimeStatus"] == "DISABLED"
+    assert metadata["extended"]["daprRuntimeVersion"]
     assert http.put("/v1.0/metadata/a%2Fb", content="é").status_code == 204
     assert http.get("/v1.0/metadata").json()["extended"]["a/b"] == "é"
     assert http.put("/v1.0/metadata/daprRuntimeVersion", content="0").status_code == 204
@@ -84,8 +84,8 @@ def test_a_shutdown_request_is_forbidden_unless_enabled(http: Any, new_gateway: 
 
 
 def test_the_gateway_is_not_ready_until_it_connects_to_the_cluster(settings: Any) -> None:
-    with socket.create_server(("127.0.0.1", 0)) as nobody:
-        port = nobody.getsockname()[1]
+    with socket.create_server(("127.0.0.1", 0)) as placeholder:
+        port = placeholder.getsockname()[1]
     stopped = asyncio.Event()
     changed = {"seeds": ("127.0.0.1:1",), "http_port": port}
 
@@ -197,8 +197,8 @@ def test_the_gateway_survives_a_cluster_restart_and_stops_without_losing_writes(
             writers.start(gateway.url)
         writers.join()  # The gateway has stopped while they were writing.
         with run_gateway(make_settings(cluster)) as gateway, httpx.Client(base_url=gateway.url, timeout=30) as http:
-            for answered, refused_ones in zip(writers.answered, writers.refused, strict=True):
-                assert http.get(f"/v1.0/state/strong/{answered}").status_code == 200
+            for last_saved, refused_ones in zip(writers.last_saved, writers.refused, strict=True):
+                assert http.get(f"/v1.0/state/strong/{last_saved}").status_code == 200
                 for key in refused_ones:
                     assert http.get(f"/v1.0/state/strong/{key}").status_code == 204
 
@@ -207,7 +207,7 @@ class Writers:
     """Threads that each save a sequence of keys until the gateway becomes unreachable."""
 
     def __init__(self) -> None:
-        self.answered: list[str] = [""] * 8
+        self.last_saved: list[str] = [""] * 8
         """The last key that each thread saved successfully."""
         self.refused: list[list[str]] = [[] for _ in range(8)]
         """For each thread, the keys whose connection was refused, so that they never reached the gateway."""
@@ -219,8 +219,8 @@ class Writers:
         for thread in self._threads:
             thread.start()
         deadline_s = time.monotonic() + 60
-        while not all(key > f"{number}-0003" for number, key in enumerate(self.answered)):
-            assert time.monotonic() < deadline_s, self.answered
+        while not all(key > f"{number}-0003" for number, key in enumerate(self.last_saved)):
+            assert time.monotonic() < deadline_s, self.last_saved
             time.sleep(0.01)
 
     def join(self) -> None:
@@ -239,4 +239,4 @@ class Writers:
                     return
                 except httpx.TransportError:  # The connection closed during the request, so the outcome is unknown.
                     return
-                self.answered[number] = key
+                self.last_saved[number] = key

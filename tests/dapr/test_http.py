@@ -366,12 +366,12 @@ def listed(http: Any, store: str = "statestore", **params: str) -> list[str]:
             return found
 
 
-def until(look: Callable[[], Any], wanted: Any, within_s: float = 20.0) -> Any:
+def until(poll: Callable[[], Any], expected: Any, within_s: float = 20.0) -> Any:
     """Call `poll` until it returns `expected` or the time is up, and return its last result. Listings are eventually
     consistent.
     """
     give_up = time.monotonic() + within_s
-    while (found := look()) != wanted and time.monotonic() < give_up:
+    while (found := poll()) != expected and time.monotonic() < give_up:
         time.sleep(0.02)
     return found
 

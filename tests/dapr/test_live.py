@@ -80,11 +80,13 @@ def test_nothing_is_served_without_the_token_or_to_other_sites(playground: RealC
         ("POST", "faults/kill?node=gateway", 400, "the nodes are n1, n2, n3"),
     ],
 )
-def test_invalid_requests_are_rejected(playground: RealCluster, method: str, path: str, status: int, words: str) -> None:
+def test_invalid_requests_are_rejected(
+    playground: RealCluster, method: str, path: str, status: int, words: str
+) -> None:
     with caller(playground) as http:
-        answer = http.request(method, f"/live/{path}")
-    assert answer.status_code == status
-    assert words in answer.json()["message"]
+        response = http.request(method, f"/live/{path}")
+    assert response.status_code == status
+    assert words in response.json()["message"]
 
 
 @pytest.mark.parametrize("is_admin", [True, False])

@@ -44,24 +44,24 @@ class Race:
         self.in_doubt: set[int] = set()
         """The key numbers for which a create had an unknown outcome."""
         self.lock = threading.Lock()
-        self.defects: list[str] = []
+        self.violations: list[str] = []
 
-    def ask(self, call: Callable[[], httpx.Response]) -> httpx.Response:
+    def send(self, call: Callable[[], httpx.Response]) -> httpx.Response:
         """Send a request, and record a violation if its status or `x-outcome` header is not allowed."""
-        answer = call()
-        if answer.status_code not in OUTCOMES or answer.headers.get("x-outcome") != OUTCOMES[answer.status_code]:
-            self.defects.append(f"{answer.status_code} {dict(answer.headers)} {answer.text}")
-        return answer
+        response = call()
+        if response.status_code not in OUTCOMES or response.headers.get("x-outcome") != OUTCOMES[response.status_code]:
+            self.violations.append(f"{response.status_code} {dict(response.headers)} {response.text}")
+        return response
 
     def read(self, http: httpx.Client) -> tuple[str, Any] | None:
         """Return the ETag and value of the contended key, or None if the read fails."""
-        answer = self.ask(lambda: http.get(f"{PATH}/chain"))
-        if answer.status_code != 200:
+        response = self.send(lambda: http.get(f"{PATH}/chain"))
+        if response.status_code != 200:
             return None
-        etag, value = answer.headers["etag"], answer.json()
+        etag, value = response.headers["etag"], response.json()
         with self.lock:
             if self.seen.setdefault(etag, value["by"]) != value["by"]:
-                self.defects.append(f"{etag} was read with both {value['by']} and {self.seen[etag]}")
+                self.violations.append(f"{etag} was read with both {value['by']} and {self.seen[etag]}")
         return etag, value
 
     def write(self, http: httpx.Client, writer: str) -> None:
@@ -74,11 +74,11 @@ class Race:
             etag, value = found
             by = f"{writer}/{number}"
             item = {"key": "chain", "value": {"length": value["length"] + 1, "over": etag, "by": by}, "etag": etag}
-            answer = self.ask(lambda item=item: http.post(PATH, json=[item]))  # type: ignore[misc]
+            response = self.send(lambda item=item: http.post(PATH, json=[item]))  # type: ignore[misc]
             with self.lock:
-                if answer.status_code == 204:
-                    self.wins.append((etag, answer.headers["etag"]))
-                elif answer.status_code == 504:
+                if response.status_code == 204:
+                    self.wins.append((etag, response.headers["etag"]))
+                elif response.status_code == 504:
                     self.unknown.append(etag)
                 else:
                     self.refused.add(by)
@@ -89,11 +89,11 @@ class Race:
         while not self.over.is_set():
             number += 1
             item = {"key": f"new{number}", "value": creator, "options": {"concurrency": "first-write"}}
-            answer = self.ask(lambda item=item: http.post(PATH, json=[item]))  # type: ignore[misc]
+            response = self.send(lambda item=item: http.post(PATH, json=[item]))  # type: ignore[misc]
             with self.lock:
-                if answer.status_code == 204:
+                if response.status_code == 204:
                     self.creators.setdefault(number, []).append(creator)
-                elif answer.status_code == 504:
+                elif response.status_code == 504:
                     self.in_doubt.add(number)
 
     def run(self, what: Callable[[httpx.Client, str], None], url: str, name: str) -> None:
@@ -102,7 +102,7 @@ class Race:
             with httpx.Client(base_url=url, timeout=30) as http:
                 what(http, name)
         except Exception as error:
-            self.defects.append(f"{name}: {error!r}")
+            self.violations.append(f"{name}: {error!r}")
 
     def wait_for_more(self) -> None:
         """Wait for `WINS` more successful writes and `WINS` more created keys."""
@@ -110,7 +110,7 @@ class Race:
         deadline_s = time.monotonic() + LIMIT_S
         while len(self.wins) < wins or len(self.creators) < created:
             assert time.monotonic() < deadline_s, f"{len(self.wins)} of {wins}, {len(self.creators)} of {created}"
-            assert not self.defects, self.defects[:5]
+            assert not self.violations, self.violations[:5]
             time.sleep(0.02)
 
 
@@ -141,7 +141,7 @@ def test_each_race_has_one_winner_while_a_node_is_killed_and_restarted(tmp_path:
             last = race.read(http)
             keys = [f"new{number}" for number in range(1, max(race.creators) + 1)]
             created = http.post(f"{PATH}/bulk", json={"keys": keys}).json()
-    assert race.defects == []
+    assert race.violations == []
     assert last is not None
     check_chain(race, first, *last)
     check_creators(race, {item["key"]: item.get("data") for item in created})
@@ -158,8 +158,8 @@ def check_chain(race: Race, first: str, etag: str, value: Any) -> None:
     assert not race.refused & set(race.seen.values()), "a write reported as not applied was read"
 
 
-def check_creators(race: Race, stands: dict[str, Any]) -> None:
-    for key, value in stands.items():
+def check_creators(race: Race, stored: dict[str, Any]) -> None:
+    for key, value in stored.items():
         number = int(key.removeprefix("new"))
         creators = race.creators.get(number, [])
         assert len(creators) <= 1, (key, creators)

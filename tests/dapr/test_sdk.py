@@ -113,9 +113,9 @@ def test_an_etag_mismatch_is_aborted(client: DaprClient, key: str) -> None:
 def test_bulk_calls_keep_their_order_and_report_partial_failure(client: DaprClient, key: str) -> None:
     names = [f"{key}-{number}" for number in range(20)]
     client.save_bulk_state("strong", [StateItem(key=name, value=name) for name in names])
-    asked = [*reversed(names), f"{key}-missing", names[0]]
-    found = client.get_bulk_state("strong", asked, parallelism=3).items
-    assert [item.key for item in found] == asked
+    requested = [*reversed(names), f"{key}-missing", names[0]]
+    found = client.get_bulk_state("strong", requested, parallelism=3).items
+    assert [item.key for item in found] == requested
     assert [item.text() for item in found] == [*reversed(names), "", names[0]]
     mixed = [StateItem(key=f"{key}-new", value="x"), StateItem(key=names[0], value="x", etag="wrong")]
     lost = refused(lambda: client.save_bulk_state("strong", mixed))
@@ -175,10 +175,10 @@ def test_invalid_and_unsupported_calls_get_daprs_errors(client: DaprClient) -> N
 
 def test_the_sdk_reads_and_sets_gateway_metadata(client: DaprClient, process: Gateway) -> None:
     client.set_metadata("team", "blue")
-    told = client.get_metadata()
-    assert told.application_id == "app"
-    assert told.extended_metadata["team"] == "blue"
-    assert {component.name: list(component.capabilities) for component in told.registered_components} == {
+    metadata = client.get_metadata()
+    assert metadata.application_id == "app"
+    assert metadata.extended_metadata["team"] == "blue"
+    assert {component.name: list(component.capabilities) for component in metadata.registered_components} == {
         name: ["ETAG", "TRANSACTIONAL", "TTL"] for name in process.settings.stores
     }
     assert httpx.get(f"{process.url}/v1.0/metadata").json()["extended"]["team"] == "blue"
@@ -199,7 +199,7 @@ async def test_the_async_client_saves_gets_and_deletes(aio_client: AioClient, ke
     assert isinstance(caught.value.__cause__, grpc.aio.AioRpcError)
     lost = RpcFailure(caught.value.__cause__)
     assert (lost.code, lost.reason) == (grpc.StatusCode.ABORTED, "ERR_STATE_SAVE")
-    assert lost.stats["outcome"] == "not-applied"
+    assert lost.metadata["outcome"] == "not-applied"
     await aio_client.save_bulk_state("strong", [StateItem(key=key + each, value=each) for each in "abc"])
     bulk = await aio_client.get_bulk_state("strong", [key + each for each in "cba"])
     assert [item.text() for item in bulk.items] == ["c", "b", "a"]

@@ -21,7 +21,7 @@ from kvnode.security import certificates
 
 
 @pytest.fixture
-def sealed(new_gateway: Any, certified: Config) -> Iterator[Gateway]:
+def tls_gateway(new_gateway: Any, certified: Config) -> Iterator[Gateway]:
     with new_gateway(tls=certified.gateway_pair) as running:
         yield running
 
@@ -37,36 +37,39 @@ def check_both_serve(gateway: Gateway, config: Config) -> None:
         assert b"statestore" in channel.unary_unary(f"/{SERVICE}/GetMetadata")(b"", timeout=30)
 
 
-def test_a_plaintext_client_gets_an_error_and_changes_nothing(sealed: Gateway, key: str) -> None:
-    answer = httpx.post(f"http://{sealed.address}/v1.0/state/statestore", json=[{"key": key, "value": 1}])
-    assert (answer.status_code, answer.text) == (400, "this gateway requires TLS: use https://\n")
-    with grpc.insecure_channel(sealed.grpc_address) as channel, pytest.raises(grpc.RpcError):
+def test_a_plaintext_client_gets_an_error_and_changes_nothing(tls_gateway: Gateway, key: str) -> None:
+    response = httpx.post(f"http://{tls_gateway.address}/v1.0/state/statestore", json=[{"key": key, "value": 1}])
+    assert (response.status_code, response.text) == (400, "this gateway requires TLS: use https://\n")
+    with grpc.insecure_channel(tls_gateway.grpc_address) as channel, pytest.raises(grpc.RpcError):
         channel.unary_unary(f"/{SERVICE}/GetMetadata")(b"", timeout=30)
-    with Http(sealed) as http:
+    with Http(tls_gateway) as http:
         assert http.read(key).status_code == 204
 
 
-def test_the_certificate_is_valid_only_for_the_gateways_names(sealed: Gateway) -> None:
+def test_the_certificate_is_valid_only_for_the_gateways_names(tls_gateway: Gateway) -> None:
     for name in ("localhost", "shop.example"):
-        sealed.trust.wrap_socket(dial(sealed), server_hostname=name).close()
+        tls_gateway.trust.wrap_socket(dial(tls_gateway), server_hostname=name).close()
     with pytest.raises(ssl.SSLCertVerificationError):
-        sealed.trust.wrap_socket(dial(sealed), server_hostname="bank.example")
+        tls_gateway.trust.wrap_socket(dial(tls_gateway), server_hostname="bank.example")
 
 
 def test_a_new_certificate_is_reloaded_and_a_broken_one_is_ignored(
-    sealed: Gateway, certified: Config, caplog: pytest.LogCaptureFixture
+    tls_gateway: Gateway, certified: Config, caplog: pytest.LogCaptureFixture
 ) -> None:
     certified.gateway_pair[0].write_text("broken")
-    check_both_serve(sealed, certified)
+    check_both_serve(tls_gateway, certified)
     assert caplog.text.count("keeping the previous certificate") == 1
     certificates.create_ca(certified)
     certificates.make(certified)
     certificates.remove_old_cas(certified)
-    check_both_serve(sealed, certified)
+    check_both_serve(tls_gateway, certified)
 
 
 def test_a_stalled_handshake_is_closed(new_gateway: Any, certified: Config) -> None:
-    with new_gateway(tls=certified.gateway_pair, bounds=Bounds(request_timeout_s=0.1)) as sealed, dial(sealed) as slow:
+    with (
+        new_gateway(tls=certified.gateway_pair, bounds=Bounds(request_timeout_s=0.1)) as tls_gateway,
+        dial(tls_gateway) as slow,
+    ):
         slow.sendall(b"\x16\x03")
         assert slow.recv(1) == b""
 

@@ -58,7 +58,9 @@ def select_properties(properties: Mapping[str, str]) -> dict[str, str]:
         name = known.get(given.lower())
         if name is None:
             near = difflib.get_close_matches(given.lower(), known, n=1)
-            hint = f"; did you mean {known[near[0]]}?" if near else f"; supported names are {', '.join(USED_PROPERTIES)}"
+            hint = (
+                f"; did you mean {known[near[0]]}?" if near else f"; supported names are {', '.join(USED_PROPERTIES)}"
+            )
             raise ConfigError(f"the component's metadata has an unknown name {given!r:.80}{hint}")
         if name in USED_PROPERTIES:
             if len(text) > TEXT_CHARS_MAX:
@@ -94,13 +96,13 @@ class Instances:
         except OSError as error:
             raise ConfigError(f"cannot use {directory} to save the component's instances: {error.strerror}") from error
         try:
-            self._take()
+            self._acquire_lock()
             self._used = self._read()
         except BaseException:
             os.close(self._lock)
             raise
 
-    def _take(self) -> None:
+    def _acquire_lock(self) -> None:
         try:
             fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError as error:
@@ -116,7 +118,7 @@ class Instances:
         """Return the store settings of every instance, by instance name."""
         return {name: make_store(name, used) for name, used in self._used.items()}
 
-    def keep(self, instance: str, used: Mapping[str, str]) -> None:
+    def save(self, instance: str, used: Mapping[str, str]) -> None:
         """Durably replace the properties of `instance`. Raises ConfigError at a limit, and OSError if
         the write fails.
         """
@@ -136,10 +138,10 @@ class Instances:
     def _read(self) -> dict[str, dict[str, str]]:
         path = self._directory / FILE_NAME
         try:
-            kept = json.loads(path.read_bytes())
-            if kept["format"] != FORMAT:
-                raise ConfigError(f"{path} has format {kept['format']}, but this version supports only {FORMAT}")
-            used = {str(name): select_properties(properties) for name, properties in kept["instances"].items()}
+            saved = json.loads(path.read_bytes())
+            if saved["format"] != FORMAT:
+                raise ConfigError(f"{path} has format {saved['format']}, but this version supports only {FORMAT}")
+            used = {str(name): select_properties(properties) for name, properties in saved["instances"].items()}
             for name, properties in used.items():
                 make_store(name, properties)
         except FileNotFoundError:

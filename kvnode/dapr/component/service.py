@@ -30,8 +30,7 @@ from kvnode.dapr.connect import connect_with_retry
 from kvnode.dapr.errors import Call, Kind, StateError
 from kvnode.dapr.field_names import SIBLINGS_NAME
 from kvnode.dapr.grpc import convert
-from kvnode.dapr.grpc import server as rpc
-from kvnode.dapr.grpc.server import Caller, Fault, Route, Service, truncate, error_info, error_metadata
+from kvnode.dapr.grpc.server import Caller, Fault, Route, Service, error_info, error_metadata, make_server, truncate
 from kvnode.dapr.metadata import CAPABILITIES
 from kvnode.dapr.protos import components_pb2
 from kvnode.dapr.protos.pool import POOL
@@ -116,13 +115,13 @@ class Component:
         instance = _instance(caller)
         try:
             used = select_properties(request.metadata.properties)
-            described = make_store(instance, used)
+            store_settings = make_store(instance, used)
             await asyncio.wait((self._kv,), timeout=INIT_TIMEOUT_S if caller.timeout_s is None else caller.timeout_s)
             if not self._kv.done():
                 raise errors.not_connected()
-            store = StateStore(self._kv.result(), described, has_prefixed_keys=True)
+            store = StateStore(self._kv.result(), store_settings, has_prefixed_keys=True)
             # Finish even if the caller cancels, so that the saved settings match the ones being served.
-            await asyncio.shield(asyncio.ensure_future(self._keep(instance, used, store)))
+            await asyncio.shield(asyncio.ensure_future(self._save_instance(instance, used, store)))
         except (ConfigError, InvalidRequest) as error:
             raise errors.malformed(f"component {instance}: {error}") from error
         except OSError as error:
@@ -131,11 +130,13 @@ class Component:
         log.info("instance %r uses store %r", instance, store.settings.store)
         return components_pb2.InitResponse()
 
-    async def _keep(self, instance: str, used: Mapping[str, str], store: StateStore) -> None:
+    async def _save_instance(self, instance: str, used: Mapping[str, str], store: StateStore) -> None:
         async with self._initializing:
-            await asyncio.to_thread(self._instances.keep, instance, used)
+            await asyncio.to_thread(self._instances.save, instance, used)
             if (before := self._stores.get(instance)) is not None and before.settings != store.settings:
-                log.warning("instance %r was reconfigured to %r; this affects every sidecar that uses it", instance, used)
+                log.warning(
+                    "instance %r was reconfigured to %r; this affects every sidecar that uses it", instance, used
+                )
             self._stores[instance] = store
 
     async def get(self, request: components_pb2.GetRequest, caller: Caller) -> components_pb2.GetResponse:
@@ -175,17 +176,20 @@ class Component:
         reads = [
             (
                 item.key,
-                (convert.parse_consistency(item, _default_consistency(item.metadata)), item.metadata.get(SIBLINGS_NAME, "false")),
+                (
+                    convert.parse_consistency(item, _default_consistency(item.metadata)),
+                    item.metadata.get(SIBLINGS_NAME, "false"),
+                ),
             )
             for item in request.items
         ]
         found: dict[int, Entry | StateError | None] = {}
-        for how in {said for _, said in reads}:
-            numbers = [number for number, (_, said) in enumerate(reads) if said == how]
+        for read_options in {item_options for _, item_options in reads}:
+            numbers = [number for number, (_, item_options) in enumerate(reads) if item_options == read_options]
             keys = [reads[number][0] for number in numbers]
-            consistency, siblings = how
-            asked = store.with_siblings({SIBLINGS_NAME: siblings})
-            entries = await asked.get_many(keys, request.options.parallelism, consistency, caller.read.add)
+            consistency, siblings = read_options
+            view = store.with_siblings({SIBLINGS_NAME: siblings})
+            entries = await view.get_many(keys, request.options.parallelism, consistency, caller.read_reservation.add)
             found |= zip(numbers, entries, strict=True)
         items = []
         for number, (key, _) in enumerate(reads):
@@ -212,7 +216,9 @@ class Component:
     ) -> components_pb2.BulkDeleteResponse:
         """Delete several keys independently. The call is not atomic."""
         options.check_count(len(request.items))
-        deletes = [convert.parse_delete(item, consistency=_default_consistency(item.metadata)) for item in request.items]
+        deletes = [
+            convert.parse_delete(item, consistency=_default_consistency(item.metadata)) for item in request.items
+        ]
         await self._store(caller).delete_all(deletes)
         return components_pb2.BulkDeleteResponse()
 
@@ -235,29 +241,29 @@ class Component:
         return store.within(caller.timeout_s)
 
 
-def _constant_route(answer: Message) -> Route:
+def _constant_route(response: Message) -> Route:
     """Return a route that always returns the same response."""
 
-    async def behaviour(request: Message, caller: Caller) -> Message:
-        return answer
+    async def handler(request: Message, caller: Caller) -> Message:
+        return response
 
-    return Route(behaviour)
+    return Route(handler)
 
 
 def _fit_to_limit(items: list[components_pb2.BulkStateItem]) -> list[components_pb2.BulkStateItem]:
     """Replace the items that do not fit into `RESPONSE_BYTES_MAX` with errors. Raises StateError if even the errors do
     not fit.
     """
-    marked = [components_pb2.BulkStateItem(key=item.key, error=TOO_LARGE) for item in items]
-    room = RESPONSE_BYTES_MAX - components_pb2.BulkGetResponse(items=marked).ByteSize()
+    result = [components_pb2.BulkStateItem(key=item.key, error=TOO_LARGE) for item in items]
+    remaining = RESPONSE_BYTES_MAX - components_pb2.BulkGetResponse(items=result).ByteSize()
     for number, item in enumerate(items):
-        more = item.ByteSize() - marked[number].ByteSize()
-        if more + _LENGTH_BYTES <= room:
-            marked[number] = item
-            room -= more + _LENGTH_BYTES
-    if room < 0:
+        more = item.ByteSize() - result[number].ByteSize()
+        if more + _LENGTH_BYTES <= remaining:
+            result[number] = item
+            remaining -= more + _LENGTH_BYTES
+    if remaining < 0:
         raise errors.malformed(f"the {len(items)} keys alone exceed the sidecar's response limit: request fewer keys")
-    return marked
+    return result
 
 
 def _instance(caller: Caller) -> str:
@@ -305,12 +311,12 @@ async def serve(settings: ComponentSettings, stopped: asyncio.Event, announce: C
     path = (settings.socket or unix_socket.default_path(os.environ)).absolute()
     with closing(Instances(settings.directory)) as instances:
         component = Component(instances)
-        async with AsyncExitStack() as last, _serving(component, path, settings):
+        async with AsyncExitStack() as cleanup, _serving(component, path, settings):
             kv = await connect_with_retry(settings.seeds, settings.cluster, stopped)
             if kv is None:
                 return
             # Close the client after the server has stopped, because in-flight calls need it.
-            last.push_async_callback(kv.close)
+            cleanup.push_async_callback(kv.close)
             component.begin(kv)
             announce(path)
             await stopped.wait()
@@ -321,14 +327,14 @@ async def serve(settings: ComponentSettings, stopped: asyncio.Event, announce: C
 async def _serving(component: Component, path: Path, settings: ComponentSettings) -> AsyncIterator[None]:
     """Run the gRPC server for the duration of the block. On exit, wait for in-flight calls."""
     unix_socket.prepare_path(path)
-    server = rpc.server(component.services(Admission(settings.bounds)), settings.bounds)
+    server = make_server(component.services(Admission(settings.bounds)), settings.bounds)
     offered = STATE_STORE, TRANSACTIONS, MULTI_MAX_SIZE, reflection.SERVICE_NAME
     reflection.enable_server_reflection(offered, server, POOL)
-    made = await _listen(server, path, settings.socket_mode)
+    identity = await _listen(server, path, settings.socket_mode)
     try:
         yield
     finally:
-        unix_socket.remove(path, made)
+        unix_socket.remove(path, identity)
         await server.stop(settings.drain_s)
 
 

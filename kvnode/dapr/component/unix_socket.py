@@ -76,14 +76,14 @@ def publish(private: Path, path: Path, mode: int) -> Identity:
     ConfigError.
     """
     private.chmod(mode)
-    made = _identity(private)
+    identity = _identity(private)
     try:
         os.link(private, path)
     except FileExistsError as error:
         raise ConfigError(f"another process has just created {path}: stop it or choose another path") from error
     except OSError:  # The file system does not support hard links to sockets.
         private.rename(path)
-    return made
+    return identity
 
 
 def remove_private_path(private: Path) -> None:
@@ -92,10 +92,10 @@ def remove_private_path(private: Path) -> None:
     private.parent.rmdir()
 
 
-def remove(path: Path, made: Identity) -> None:
+def remove(path: Path, identity: Identity) -> None:
     """Unlink the socket at `path`, unless another process has replaced it with its own."""
     try:
-        if _identity(path) == made:
+        if _identity(path) == identity:
             path.unlink()
     except FileNotFoundError:
         return
@@ -103,8 +103,8 @@ def remove(path: Path, made: Identity) -> None:
 
 def _identity(path: Path) -> Identity:
     """Return the device and inode numbers, which distinguish this socket from a later one at the same path."""
-    told = path.lstat()
-    return told.st_dev, told.st_ino
+    info = path.lstat()
+    return info.st_dev, info.st_ino
 
 
 def _has_listener(path: Path) -> bool:

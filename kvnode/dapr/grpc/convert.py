@@ -25,10 +25,10 @@ def get_metadata(message: Any) -> Mapping[str, str]:
     return metadata
 
 
-def parse_consistency(request: Any, unsaid: str = "") -> Consistency | None:
+def parse_consistency(request: Any, default: str = "") -> Consistency | None:
     """Return the consistency that a read request specifies, or `default`. Raises StateError if it is invalid."""
-    word = _enum_name(_CONSISTENCIES, "consistency", request.consistency)
-    return options.parse_consistency(word, options.metadata_consistency(get_metadata(request)), unsaid)
+    name = _enum_name(_CONSISTENCIES, "consistency", request.consistency)
+    return options.parse_consistency(name, options.metadata_consistency(get_metadata(request)), default)
 
 
 def parse_save(item: Any, call: Call, store: str, *, content_type: str = "", consistency: str = "") -> Save:
@@ -38,8 +38,8 @@ def parse_save(item: Any, call: Call, store: str, *, content_type: str = "", con
     """
     metadata = get_metadata(item)
     value = options.parse_value(item.value, metadata.get("contentType", "") or content_type)
-    how = _parse_options(item, metadata, consistency)
-    save = Save(item.key, value, item.etag.value, *how, options.parse_ttl(metadata, call, store, item.key))
+    write_options = _parse_options(item, metadata, consistency)
+    save = Save(item.key, value, item.etag.value, *write_options, options.parse_ttl(metadata, call, store, item.key))
     return options.with_operation(save, metadata)
 
 
@@ -50,21 +50,23 @@ def parse_delete(item: Any, *, consistency: str = "") -> Delete:
 
 def make_metadata(entry: Entry | None, session: str = "") -> dict[str, str]:
     """Return the metadata of a read response: the value's expiry time and the session token, if there are any."""
-    told = {"ttlExpireTime": entry.expires} if entry and entry.expires else {}
-    return told | ({field_names.SESSION_NAME: session} if session else {})
+    metadata = {"ttlExpireTime": entry.expires} if entry and entry.expires else {}
+    return metadata | ({field_names.SESSION_NAME: session} if session else {})
 
 
 def _parse_options(
     item: Any, metadata: Mapping[str, str], consistency: str
 ) -> tuple[Concurrency | None, Consistency | None]:
-    concurrency_word = _enum_name(_CONCURRENCIES, "concurrency", item.options.concurrency)
-    concurrency = options.parse_concurrency(concurrency_word, metadata.get("concurrency"))
-    consistency_word = _enum_name(_CONSISTENCIES, "consistency", item.options.consistency)
-    return concurrency, options.parse_consistency(consistency_word, options.metadata_consistency(metadata), consistency)
+    concurrency_name = _enum_name(_CONCURRENCIES, "concurrency", item.options.concurrency)
+    concurrency = options.parse_concurrency(concurrency_name, metadata.get("concurrency"))
+    consistency_name = _enum_name(_CONSISTENCIES, "consistency", item.options.consistency)
+    return concurrency, options.parse_consistency(consistency_name, options.metadata_consistency(metadata), consistency)
 
 
-def _enum_name(words: Mapping[int, str], what: str, number: int) -> str:
-    word = words.get(number)
-    if word is None:
-        raise errors.malformed(f"invalid {what} {number}: use one of {', '.join(f'{n} {w}' for n, w in words.items() if w)}")
-    return word
+def _enum_name(names: Mapping[int, str], what: str, number: int) -> str:
+    name = names.get(number)
+    if name is None:
+        raise errors.malformed(
+            f"invalid {what} {number}: use one of {', '.join(f'{n} {w}' for n, w in names.items() if w)}"
+        )
+    return name

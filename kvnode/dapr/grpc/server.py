@@ -68,7 +68,7 @@ class Caller(NamedTuple):
     """Seconds available for the cluster operation, or None if the caller set no deadline."""
     metadata: Mapping[str, str]
     """The call's gRPC metadata. If a name is repeated, the first value wins."""
-    read: Reservation
+    read_reservation: Reservation
     """The reservation for the values that were read from the cluster to build the response."""
 
 
@@ -78,7 +78,7 @@ Handler = Callable[[Any, Caller], Awaitable[Message]]
 class Route(NamedTuple):
     """The handler of one gRPC method, and the `Call` to report for errors that do not name one."""
 
-    behaviour: Handler
+    handler: Handler
     call: Call | None = None
 
 
@@ -93,10 +93,10 @@ class Service(grpc.GenericRpcHandler):
         name: str,
         routes: Mapping[str, Route],
         admission: Admission,
-        fault_of: FaultFactory,
+        make_fault: FaultFactory,
         *,
         token: str = "",
-        elsewhere: str = "",
+        unimplemented_message: str = "",
     ) -> None:
         """Create the service. `routes` is keyed by method name; other methods fail with `unimplemented_message` if it
         is set.
@@ -104,9 +104,9 @@ class Service(grpc.GenericRpcHandler):
         self._prefix = f"/{name}/"
         methods = pool.get_methods(name)
         self._admission = admission
-        self._fault_of = fault_of
+        self._make_fault = make_fault
         self._token = token.encode()
-        self._elsewhere = elsewhere
+        self._unimplemented_message = unimplemented_message
         self._handlers = {
             self._prefix + call: self._handler(pool.request_class(methods[call]), route)
             for call, route in routes.items()
@@ -115,9 +115,9 @@ class Service(grpc.GenericRpcHandler):
     def service(self, handler_call_details: grpc.HandlerCallDetails) -> grpc.RpcMethodHandler[Any, Any] | None:
         """Return the handler for a call, or None to let another service handle it."""
         handler = self._handlers.get(handler_call_details.method)
-        if handler is None and self._elsewhere and handler_call_details.method.startswith(self._prefix):
+        if handler is None and self._unimplemented_message and handler_call_details.method.startswith(self._prefix):
             call = handler_call_details.method.removeprefix(self._prefix)
-            return grpc.stream_stream_rpc_method_handler(self._refusing(call))
+            return grpc.stream_stream_rpc_method_handler(self._unimplemented(call))
         return handler
 
     def _handler(self, request_class: type[Message], route: Route) -> grpc.RpcMethodHandler[Any, Any]:
@@ -126,41 +126,41 @@ class Service(grpc.GenericRpcHandler):
             if not self._has_token(caller):
                 return await _abort(context, _no_token())
             try:
-                held = Reservation(self._admission)
-                held.admit(len(raw), route.call)
+                reservation = Reservation(self._admission)
+                reservation.admit(len(raw), route.call)
                 try:
-                    answer = (await route.behaviour(_parse_request(request_class, raw), caller)).SerializeToString()
-                    caller.read.let_go()
-                    self._hold(len(answer), route, context)
-                    return answer
+                    response = (await route.handler(_parse_request(request_class, raw), caller)).SerializeToString()
+                    caller.read_reservation.release()
+                    self._reserve_response(len(response), route, context)
+                    return response
                 finally:
-                    caller.read.let_go()
-                    held.let_go()
+                    caller.read_reservation.release()
+                    reservation.release()
             except StateError as error:
                 error.call = error.call or route.call
-                fault = self._fault_of(error)
+                fault = self._make_fault(error)
             except Exception:
                 log.exception("internal error while handling a gRPC call")
-                fault = self._fault_of(_internal_error(route.call))
+                fault = self._make_fault(_internal_error(route.call))
             return await _abort(context, fault)
 
         return grpc.unary_unary_rpc_method_handler(run)
 
-    def _hold(self, size: int, route: Route, context: grpc.aio.ServicerContext[bytes, bytes]) -> None:
+    def _reserve_response(self, size: int, route: Route, context: grpc.aio.ServicerContext[bytes, bytes]) -> None:
         """Reserve the size of a large response until the call ends. Raises StateError at the admission byte limit.
 
         Only reads have large responses, so this never fails an applied write.
         """
         if size <= RESPONSE_BYTES_UNCOUNTED:
             return
-        held = Reservation(self._admission)
-        held.add(size, route.call)
-        context.add_done_callback(lambda _: held.let_go())  # type: ignore[arg-type]  # The type stub expects a class.
+        reservation = Reservation(self._admission)
+        reservation.add(size, route.call)
+        context.add_done_callback(lambda _: reservation.release())  # type: ignore[arg-type]  # The type stub expects a class.
 
-    def _refusing(self, call: str) -> Any:
+    def _unimplemented(self, call: str) -> Any:
         async def run(_: Any, context: grpc.aio.ServicerContext[bytes, bytes]) -> None:
             info = error_info("UNIMPLEMENTED", {})
-            fault = Fault(grpc.StatusCode.UNIMPLEMENTED, truncate(f"{call:.200}: {self._elsewhere}"), info)
+            fault = Fault(grpc.StatusCode.UNIMPLEMENTED, truncate(f"{call:.200}: {self._unimplemented_message}"), info)
             await _abort(context, fault if self._has_token(_caller(context, self._admission)) else _no_token())
 
         return run
@@ -169,7 +169,7 @@ class Service(grpc.GenericRpcHandler):
         return not self._token or hmac.compare_digest(caller.metadata.get(TOKEN_NAME, "").encode(), self._token)
 
 
-def server(services: Iterable[grpc.GenericRpcHandler], bounds: Bounds) -> grpc.aio.Server:
+def make_server(services: Iterable[grpc.GenericRpcHandler], bounds: Bounds) -> grpc.aio.Server:
     """Return a gRPC server for `services` that is not listening yet."""
     options = [
         ("grpc.max_receive_message_length", bounds.body_bytes_max),
@@ -180,9 +180,9 @@ def server(services: Iterable[grpc.GenericRpcHandler], bounds: Bounds) -> grpc.a
         ("grpc.server_handshake_timeout_ms", int(bounds.request_timeout_s * 1000)),
         ("grpc.so_reuseport", 0),  # Make a second server on the same port fail instead of sharing the port.
     ]
-    made = grpc.aio.server(options=options, maximum_concurrent_rpcs=RPCS_PER_REQUEST * bounds.requests_in_flight_max)
-    made.add_generic_rpc_handlers(tuple(services))
-    return made
+    server = grpc.aio.server(options=options, maximum_concurrent_rpcs=RPCS_PER_REQUEST * bounds.requests_in_flight_max)
+    server.add_generic_rpc_handlers(tuple(services))
+    return server
 
 
 def error_info(reason: str, metadata: Mapping[str, str]) -> error_details_pb2.ErrorInfo:
@@ -192,26 +192,30 @@ def error_info(reason: str, metadata: Mapping[str, str]) -> error_details_pb2.Er
 
 def error_metadata(error: StateError) -> dict[str, str]:
     """Return the ErrorInfo metadata for `error`: always `outcome`, plus `failures` and `failed` for a bulk call."""
-    stats = {name: truncate(text) for name, text in error.metadata.items()} | {"outcome": errors.format_outcome(error.outcome)}
-    failures = [(at, errors.format_outcome(cause.outcome)) for at, (_, cause) in enumerate(error.items) if cause is not None]
+    metadata = {name: truncate(text) for name, text in error.metadata.items()} | {
+        "outcome": errors.format_outcome(error.outcome)
+    }
+    failures = [
+        (at, errors.format_outcome(cause.outcome)) for at, (_, cause) in enumerate(error.items) if cause is not None
+    ]
     if failures:
-        stats["failures"] = str(len(failures))
-        stats["failed"] = _encode_failures(failures)
-    return stats
+        metadata["failures"] = str(len(failures))
+        metadata["failed"] = _encode_failures(failures)
+    return metadata
 
 
 def _encode_failures(failures: Iterable[tuple[int, str]]) -> str:
     """Encode failed items as a JSON object (outcome -> indexes in the request), omitting those beyond
     `TEXT_BYTES_MAX`.
     """
-    places: dict[str, list[int]] = {}
-    room = TEXT_BYTES_MAX - len('{"not-applied":[],"unknown":[]}')
+    indexes: dict[str, list[int]] = {}
+    remaining = TEXT_BYTES_MAX - len('{"not-applied":[],"unknown":[]}')
     for number, outcome in failures:
-        room -= len(f"{number},")
-        if room < 0:
+        remaining -= len(f"{number},")
+        if remaining < 0:
             break
-        places.setdefault(outcome, []).append(number)
-    return json.dumps(places, separators=(",", ":"))
+        indexes.setdefault(outcome, []).append(number)
+    return json.dumps(indexes, separators=(",", ":"))
 
 
 def truncate(text: str) -> str:

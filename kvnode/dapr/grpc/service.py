@@ -19,8 +19,7 @@ from kvnode.dapr import errors, field_names, options
 from kvnode.dapr.admission import Admission
 from kvnode.dapr.errors import Call, StateError
 from kvnode.dapr.grpc import convert
-from kvnode.dapr.grpc import server as rpc
-from kvnode.dapr.grpc.server import Caller, Fault, Route, Service, truncate, error_info, error_metadata
+from kvnode.dapr.grpc.server import Caller, Fault, Route, Service, error_info, error_metadata, make_server, truncate
 from kvnode.dapr.listen import AddressError, check
 from kvnode.dapr.metadata import DAPR_VERSION, GatewayMetadata
 from kvnode.dapr.options import Operation
@@ -46,11 +45,11 @@ class Runtime:
     called.
     """
 
-    def __init__(self, about: GatewayMetadata, stop: Callable[[], None]) -> None:
+    def __init__(self, gateway_metadata: GatewayMetadata, stop: Callable[[], None]) -> None:
         """Create the handlers. `stop` starts the gateway's shutdown, or raises StateError if requests
         may not do that.
         """
-        self._about = about
+        self._metadata = gateway_metadata
         self._stop = stop
         self._states: States | None = None
 
@@ -88,7 +87,7 @@ class Runtime:
         """Read several keys, in request order. An item that cannot be read carries an error instead of data."""
         store = self._store(request.store_name, caller).with_siblings(request.metadata)
         consistency = options.parse_consistency(options.metadata_consistency(convert.get_metadata(request)))
-        found = await store.get_many(request.keys, request.parallelism, consistency, caller.read.add)
+        found = await store.get_many(request.keys, request.parallelism, consistency, caller.read_reservation.add)
         items = []
         for key, entry in zip(request.keys, found, strict=True):
             item = runtime_pb2.BulkStateItem(key=key)
@@ -140,18 +139,18 @@ class Runtime:
     ) -> runtime_pb2.GetMetadataResponse:
         """Return the app id, the served stores, the attributes and the runtime version."""
         return runtime_pb2.GetMetadataResponse(
-            id=self._about.app_id,
+            id=self._metadata.app_id,
             registered_components=[
-                runtime_pb2.RegisteredComponents(**component) for component in self._about.components
+                runtime_pb2.RegisteredComponents(**component) for component in self._metadata.components
             ],
-            extended_metadata=self._about.attributes,
+            extended_metadata=self._metadata.attributes,
             runtime_version=DAPR_VERSION,
             actor_runtime=runtime_pb2.ActorRuntime(runtime_status=runtime_pb2.ActorRuntime.DISABLED),
         )
 
     async def set_metadata(self, request: runtime_pb2.SetMetadataRequest, caller: Caller) -> Empty:
         """Set an attribute that GetMetadata returns until the gateway stops."""
-        self._about.set(request.key, request.value)
+        self._metadata.set(request.key, request.value)
         return Empty()
 
     async def shutdown(self, request: runtime_pb2.ShutdownRequest, caller: Caller) -> Empty:
@@ -181,8 +180,15 @@ async def serving(
 
     `admission` is shared with the other servers of the process. Raises AddressError if the address is unavailable.
     """
-    service = Service(SERVICE, runtime.routes(), admission, make_fault, token=settings.token, elsewhere=UNIMPLEMENTED_MESSAGE)
-    server = rpc.server([service], settings.bounds)
+    service = Service(
+        SERVICE,
+        runtime.routes(),
+        admission,
+        make_fault,
+        token=settings.token,
+        unimplemented_message=UNIMPLEMENTED_MESSAGE,
+    )
+    server = make_server([service], settings.bounds)
     # Check first, because the gRPC library writes its own log lines when a bind fails.
     check(settings.host, settings.grpc_port, "grpc_port")
     host = f"[{settings.host}]" if ":" in settings.host else settings.host

@@ -25,7 +25,7 @@ from kvnode.dapr.http import bodies, responses
 from kvnode.dapr.http.bodies import StateItem
 from kvnode.dapr.http.health import QuorumHealth
 from kvnode.dapr.http.origin_check import OriginCheck
-from kvnode.dapr.http.paths import decode_segment, split_path, parse_query
+from kvnode.dapr.http.paths import decode_segment, parse_query, split_path
 from kvnode.dapr.http.request import MISPLACED_HEADERS, NO_OPTIONS, ClientGone, Request, TooLarge
 from kvnode.dapr.http.responses import NO_CONTENT, HttpResponse
 from kvnode.dapr.metadata import GatewayMetadata
@@ -65,7 +65,7 @@ class Api:
     def __init__(
         self,
         settings: GatewaySettings,
-        about: GatewayMetadata,
+        gateway_metadata: GatewayMetadata,
         stop: Callable[[], None],
         pages: ASGIApp,
         admission: Admission,
@@ -80,19 +80,19 @@ class Api:
             admission: The limits shared with the other servers of the process.
         """
         self._admission = admission
-        self._about = about
+        self._metadata = gateway_metadata
         self._stop = stop
         self._pages = pages
-        self._browsers = OriginCheck(settings.host, settings.allowed_hosts, is_local=settings.is_local)
+        self._origin_check = OriginCheck(settings.host, settings.allowed_hosts, is_local=settings.is_local)
         self._token = settings.token.encode()
         self._states: States | None = None
         self._quorums: QuorumHealth | None = None
         save = _Route(self._save, Call.SAVE)
         self._save_bytes_route = _Route(self._save_bytes, Call.SAVE)
         self._query_route = _Route(self._query, None)
-        self._of_store = {"POST": save, "PUT": save, "GET": _Route(self._list, Call.LIST)}
-        self._of_key = {"GET": _Route(self._get, Call.GET), "DELETE": _Route(self._delete, Call.DELETE)}
-        self._of_word = {
+        self._store_routes = {"POST": save, "PUT": save, "GET": _Route(self._list, Call.LIST)}
+        self._key_routes = {"GET": _Route(self._get, Call.GET), "DELETE": _Route(self._delete, Call.DELETE)}
+        self._bulk_routes = {
             "bulk": _Route(self._bulk_get, Call.BULK_GET),
             "transaction": _Route(self._transact, Call.TRANSACTION),
         }
@@ -112,8 +112,8 @@ class Api:
         parts = split_path(scope["raw_path"].decode("latin-1"))
         if not (parts and parts[0].startswith("v1.0")):
             headers = _parse_headers(scope)
-            if complaint := self._browsers.complaint(scope["method"], headers):
-                await _send(responses.error_response(errors.cross_site_request(complaint)), send)
+            if reason := self._origin_check.rejection_reason(scope["method"], headers):
+                await _send(responses.error_response(errors.cross_site_request(reason)), send)
             elif not self._is_token(headers.get(b"dapr-api-token") or _basic_auth_password(headers)):
                 await _send(_unauthorized(), send)
             else:
@@ -121,28 +121,30 @@ class Api:
             return
         request = Request(scope, receive, self._admission)
         try:
-            answer = await self._told(request, parts)
-            if answer is not None:
-                await _send(answer, send)
+            response = await self._handle(request, parts)
+            if response is not None:
+                await _send(response, send)
         finally:
-            request.held.let_go()
-            request.read.let_go()
+            request.reservation.release()
+            request.read_reservation.release()
 
-    async def _told(self, request: Request, parts: list[str]) -> HttpResponse | None:
+    async def _handle(self, request: Request, parts: list[str]) -> HttpResponse | None:
         """Handle the request and convert any exception to an error response. Return None if the client has
         disconnected.
         """
         try:
-            answer = await self._answer(request, parts)
-            if len(answer.body) > RESPONSE_BYTES_UNCOUNTED and answer.status == 200:
-                request.held.add(len(answer.body), request.call)
-            return answer
+            response = await self._dispatch(request, parts)
+            if len(response.body) > RESPONSE_BYTES_UNCOUNTED and response.status == 200:
+                request.reservation.add(len(response.body), request.call)
+            return response
         except StateError as error:
             return responses.error_response(error)
         except TooLarge:
             # Keep the connection open and let the server discard the rest of the body. A client that is disconnected
             # while sending would not see the response.
-            text = f"the request body exceeds the limit of {self._admission.bounds.body_bytes_max} bytes: send less data"
+            text = (
+                f"the request body exceeds the limit of {self._admission.bounds.body_bytes_max} bytes: send less data"
+            )
             return responses.error_response(errors.malformed(text))
         except ClientGone:
             return None
@@ -151,11 +153,11 @@ class Api:
             _log.exception("internal error while handling a request: %s %.200r", method, path)
             return _internal_error()
 
-    async def _answer(self, request: Request, parts: list[str]) -> HttpResponse:
+    async def _dispatch(self, request: Request, parts: list[str]) -> HttpResponse:
         request.headers = headers = _parse_headers(request.scope)
         is_health = parts[1:2] == ["healthz"]
-        if not is_health and (complaint := self._browsers.complaint(request.scope["method"], headers)):
-            raise errors.cross_site_request(complaint)
+        if not is_health and (reason := self._origin_check.rejection_reason(request.scope["method"], headers)):
+            raise errors.cross_site_request(reason)
         if not is_health and not self._is_token(headers.get(b"dapr-api-token", b"")):
             return responses.text_response(401, "invalid api token")
         method: str = request.scope["method"]
@@ -164,7 +166,7 @@ class Api:
         if is_health:
             return await self._other(method, parts, request)
         request.call = route.call if route else None
-        request.held.admit(0, request.call)
+        request.reservation.admit(0, request.call)
         if route is None:
             return await self._other(method, parts, request)
         if method not in _WRITES and (b"content-length" in headers or b"transfer-encoding" in headers):
@@ -173,30 +175,34 @@ class Api:
             raise errors.not_connected(route.call)
         store = self._states.store(decode_segment(parts[2]))
         if request.query:
-            said = request.said()
-            store = store.in_session(get_session_token(said.metadata, said.consistency)).with_siblings(said.metadata)
-        answer = await route.handler(request, store, decode_segment(parts[3]) if len(parts) == 4 else "")
+            options = request.options()
+            store = store.in_session(get_session_token(options.metadata, options.consistency)).with_siblings(
+                options.metadata
+            )
+        response = await route.handler(request, store, decode_segment(parts[3]) if len(parts) == 4 else "")
         token = store.session_token
-        return answer._replace(headers=[*answer.headers, (_SESSION, token.encode())]) if token else answer
+        return response._replace(headers=[*response.headers, (_SESSION, token.encode())]) if token else response
 
-    def _is_token(self, shown: bytes) -> bool:
-        return not self._token or hmac.compare_digest(shown, self._token)
+    def _is_token(self, token: bytes) -> bool:
+        return not self._token or hmac.compare_digest(token, self._token)
 
     def _route(self, method: str, parts: list[str], headers: Mapping[bytes, bytes]) -> _Route | None:
         """Return the route of a state request, or None if the method and path are not part of the state API."""
         match parts:
             case ["v1.0", "state", _]:
-                return self._of_store.get(method)
+                return self._store_routes.get(method)
             case ["v1.0", "state", _, _] if method not in _WRITES:
-                return self._of_key.get(method)
-            case ["v1.0", "state", _, word]:
+                return self._key_routes.get(method)
+            case ["v1.0", "state", _, segment]:
                 is_binary = headers.get(b"content-type", b"").partition(b";")[0].strip().lower() == BINARY
-                if word not in self._of_word:
+                if segment not in self._bulk_routes:
                     return self._save_bytes_route if is_binary else None
                 # Ambiguous: a value for a key with this name, or a bulk call with a generic content type.
                 if is_binary:
-                    raise errors.malformed(f"/{word} expects JSON; to write bytes to this key, percent-encode its first letter")
-                return self._of_word[word]
+                    raise errors.malformed(
+                        f"/{segment} expects JSON; to write bytes to this key, percent-encode its first letter"
+                    )
+                return self._bulk_routes[segment]
             case ["v1.0-alpha1", "state", _, "query"] if method in _WRITES:
                 return self._query_route
         return None
@@ -204,22 +210,24 @@ class Api:
     # -- state
 
     async def _get(self, request: Request, store: StateStore, key: str) -> HttpResponse:
-        said = request.said()
-        return responses.entry_response(await store.get(key, said.consistency_of(said.metadata), request.max_age_s()))
+        options = request.options()
+        return responses.entry_response(
+            await store.get(key, options.get_consistency(options.metadata), request.max_age_s())
+        )
 
     async def _bulk_get(self, request: Request, store: StateStore, key: str) -> HttpResponse:
-        said, asked = request.said(), bodies.parse_bulk_get(await request.body())
-        consistency = said.consistency_of(said.over(asked.metadata))
-        entries = await store.with_siblings(asked.metadata).get_many(
-            asked.keys, asked.parallelism, consistency, request.read.add
+        options, bulk = request.options(), bodies.parse_bulk_get(await request.body())
+        consistency = options.get_consistency(options.merge_metadata(bulk.metadata))
+        entries = await store.with_siblings(bulk.metadata).get_many(
+            bulk.keys, bulk.parallelism, consistency, request.read_reservation.add
         )
-        answer = responses.bulk_get_response(asked.keys, entries)
-        request.read.let_go()  # `_handle` reserves the size of the response instead.
-        return answer
+        response = responses.bulk_get_response(bulk.keys, entries)
+        request.read_reservation.release()  # `_handle` reserves the size of the response instead.
+        return response
 
     async def _list(self, request: Request, store: StateStore, key: str) -> HttpResponse:
-        query, said = request.query, request.said()
-        if said.consistency_of(said.metadata) not in (None, "eventual"):
+        query, options = request.query, request.options()
+        if options.get_consistency(options.metadata) not in (None, "eventual"):
             raise errors.malformed("key listings support only eventual consistency: omit the consistency option")
         limit = query.get("page_limit", "")
         if limit and not (limit.isascii() and limit.isdecimal() and len(limit) < 10):
@@ -229,31 +237,31 @@ class Api:
         return responses.json_response(200, {"keys": keys, "next_page_token": token})
 
     async def _save(self, request: Request, store: StateStore, key: str) -> HttpResponse:
-        said = request.said()
+        options = request.options()
         request.check_conditions()
-        saves = [_make_save(item, said, store.name, Call.SAVE) for item in bodies.parse_items(await request.body())]
+        saves = [_make_save(item, options, store.name, Call.SAVE) for item in bodies.parse_items(await request.body())]
         etag = await store.save_all(saves)
         return responses.etag_response(etag) if etag else NO_CONTENT
 
     async def _save_bytes(self, request: Request, store: StateStore, key: str) -> HttpResponse:
-        said = request.said()
+        options = request.options()
         request.check_conditions(may_match=True)
         item = StateItem(key, await request.body(), request.etag())
-        return responses.etag_response(await store.save(_make_save(item, said, store.name, Call.SAVE)))
+        return responses.etag_response(await store.save(_make_save(item, options, store.name, Call.SAVE)))
 
     async def _delete(self, request: Request, store: StateStore, key: str) -> HttpResponse:
-        said = request.said()
-        metadata = said.metadata
+        options = request.options()
+        metadata = options.metadata
         request.check_conditions(may_match=True)
-        etag, concurrency = request.etag(), said.concurrency_of(metadata)
-        await store.delete(Delete(key, etag, concurrency, said.consistency_of(metadata)))
+        etag, concurrency = request.etag(), options.get_concurrency(metadata)
+        await store.delete(Delete(key, etag, concurrency, options.get_consistency(metadata)))
         return NO_CONTENT
 
     async def _transact(self, request: Request, store: StateStore, key: str) -> HttpResponse:
-        said = request.said()
+        options = request.options()
         request.check_conditions()
         steps = bodies.parse_transaction(await request.body())
-        await store.transact([_make_operation(step, said, store.name) for step in steps])
+        await store.transact([_make_operation(step, options, store.name) for step in steps])
         return NO_CONTENT
 
     async def _query(self, request: Request, store: StateStore, key: str) -> HttpResponse:
@@ -270,9 +278,9 @@ class Api:
             case "GET", ["healthz", "outbound"]:
                 return await self._outbound()
             case "GET", ["metadata"]:
-                return responses.json_response(200, self._about.stats())
+                return responses.json_response(200, self._metadata.to_json())
             case "PUT", ["metadata", name]:
-                self._about.set(decode_segment(name), _utf8(await request.body()))
+                self._metadata.set(decode_segment(name), _utf8(await request.body()))
                 return NO_CONTENT
             case "POST", ["shutdown"]:
                 self._stop()
@@ -282,14 +290,14 @@ class Api:
     def _health(self, request: Request) -> HttpResponse:
         if self._quorums is None:
             return responses.plain_error_response(500, "ERR_HEALTH_NOT_READY", "dapr is not ready")
-        if request.query.get("appid", self._about.app_id) != self._about.app_id:
+        if request.query.get("appid", self._metadata.app_id) != self._metadata.app_id:
             return responses.plain_error_response(500, "ERR_HEALTH_APPID_NOT_MATCH", "dapr app-id does not match")
         return NO_CONTENT
 
     async def _outbound(self) -> HttpResponse:
-        missing = "the gateway is starting or shutting down" if self._quorums is None else await self._quorums.missing()
-        if missing:
-            text = f"dapr outbound is not ready: {missing}"
+        problem = "the gateway is starting or shutting down" if self._quorums is None else await self._quorums.check()
+        if problem:
+            text = f"dapr outbound is not ready: {problem}"
             return responses.plain_error_response(500, "ERR_OUTBOUND_HEALTH_NOT_READY", text)
         return NO_CONTENT
 
@@ -309,33 +317,37 @@ def _basic_auth_password(headers: Mapping[bytes, bytes]) -> bytes:
 
 
 def _unauthorized() -> HttpResponse:
-    answer = responses.text_response(401, "invalid api token: send it in the dapr-api-token header, or as the Basic auth password with any user name")
-    return answer._replace(headers=[*answer.headers, (b"www-authenticate", b'Basic realm="kvnode", charset="UTF-8"')])
+    response = responses.text_response(
+        401, "invalid api token: send it in the dapr-api-token header, or as the Basic auth password with any user name"
+    )
+    return response._replace(
+        headers=[*response.headers, (b"www-authenticate", b'Basic realm="kvnode", charset="UTF-8"')]
+    )
 
 
-async def _send(answer: HttpResponse, send: Send) -> None:
-    await send({"type": "http.response.start", "status": answer.status, "headers": answer.headers})
-    await send({"type": "http.response.body", "body": answer.body})
+async def _send(response: HttpResponse, send: Send) -> None:
+    await send({"type": "http.response.start", "status": response.status, "headers": response.headers})
+    await send({"type": "http.response.body", "body": response.body})
 
 
-def _make_save(item: StateItem, said: RequestOptions, store: str, call: Call) -> Save:
+def _make_save(item: StateItem, options: RequestOptions, store: str, call: Call) -> Save:
     key, value, etag, metadata, concurrency, consistency = item
-    if said is NO_OPTIONS and not metadata and not concurrency and not consistency:
+    if options is NO_OPTIONS and not metadata and not concurrency and not consistency:
         return Save(key, value, etag)
-    metadata = said.over(metadata)
+    metadata = options.merge_metadata(metadata)
     save = Save(
         key,
         value,
         etag,
-        said.concurrency_of(metadata, concurrency),
-        said.consistency_of(metadata, consistency),
+        options.get_concurrency(metadata, concurrency),
+        options.get_consistency(metadata, consistency),
         parse_ttl(metadata, call, store, key),
     )
     return with_operation(save, metadata)
 
 
-def _make_operation(step: bodies.Step, said: RequestOptions, store: str) -> Operation:
-    save = _make_save(step.request, said, store, Call.TRANSACTION)
+def _make_operation(step: bodies.Step, options: RequestOptions, store: str) -> Operation:
+    save = _make_save(step.request, options, store, Call.TRANSACTION)
     if step.operation == "upsert":
         return save
     if step.operation == "delete":

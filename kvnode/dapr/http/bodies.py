@@ -104,12 +104,12 @@ def _item(fields: dict[str, Any]) -> StateItem:
     )
 
 
-def _metadata(fields: Mapping[str, Any], place: Location = field_names.METADATA) -> Mapping[str, str]:
+def _metadata(fields: Mapping[str, Any], location: Location = field_names.METADATA) -> Mapping[str, str]:
     metadata = _field(fields, "metadata", dict, "an object of strings")
     for name, text in metadata.items():
         if not isinstance(text, str | None):
             raise errors.malformed(f"metadata values must be strings, but {name!r:.80} is {text!r:.80}")
-    field_names.check(place, metadata)
+    field_names.check(location, metadata)
     return {name: text or "" for name, text in metadata.items()}
 
 
@@ -117,20 +117,20 @@ def _text(fields: Mapping[str, Any], name: str) -> str:
     return _field(fields, name, str, "a string")
 
 
-def _field(fields: Mapping[str, Any], name: str, kind: type[Field], wanted: str) -> Field:
+def _field(fields: Mapping[str, Any], name: str, kind: type[Field], expected: str) -> Field:
     """Return the field `name`, which must have type `kind`, or that type's empty value if it is missing or null."""
     value = fields.get(name)
     if value is None:
         return kind()
     if type(value) is not kind:
-        raise errors.malformed(f"{name} must be {wanted}, not {value!r:.80}")
+        raise errors.malformed(f"{name} must be {expected}, not {value!r:.80}")
     return value
 
 
 # -- JSON
 
 
-def _read(body: bytes, read: Reader, wanted: str) -> Any:
+def _read(body: bytes, read: Reader, expected: str) -> Any:
     """Parse the first JSON value of `body` with `read`. `expected` describes the value in error messages."""
     try:
         text = body.decode()
@@ -140,7 +140,7 @@ def _read(body: bytes, read: Reader, wanted: str) -> Any:
     if text[at : at + 1] == '"':
         text, at = _unwrap_string(text, at)
     if at == len(text):
-        raise errors.malformed(f"the body is empty: send {wanted}")
+        raise errors.malformed(f"the body is empty: send {expected}")
     return read(text, at)[0]
 
 
@@ -159,9 +159,9 @@ def _skip(text: str, at: int) -> int:
     return match.end() if match else at
 
 
-def _syntax_error(text: str, at: int, wanted: str) -> StateError:
+def _syntax_error(text: str, at: int, expected: str) -> StateError:
     found = repr(text[at : at + 20]) if at < len(text) else "the end of the body"
-    return errors.malformed(f"invalid JSON body: expected {wanted} at character {at}, found {found}")
+    return errors.malformed(f"invalid JSON body: expected {expected} at character {at}, found {found}")
 
 
 def _string(text: str, at: int) -> tuple[str, int]:
@@ -206,15 +206,15 @@ def _array(text: str, at: int, element: Reader) -> tuple[list[Any] | None, int]:
         elements.append(read)
         if len(elements) > ITEMS_MAX:
             raise errors.malformed(f"the body has more than {ITEMS_MAX} items: send several requests")
-        mark = _delimiter(text, at)
-        if mark is None or mark[1] == "}":
+        delimiter = _delimiter(text, at)
+        if delimiter is None or delimiter[1] == "}":
             raise _syntax_error(text, at, "',' or ']'")
-        at = mark.end()
-        if mark[1] == "]":
+        at = delimiter.end()
+        if delimiter[1] == "]":
             return elements, at
 
 
-def _object(text: str, at: int, place: Location, fields: Mapping[str, Reader]) -> tuple[dict[str, Any], int]:
+def _object(text: str, at: int, location: Location, fields: Mapping[str, Reader]) -> tuple[dict[str, Any], int]:
     """Parse a JSON object. Return the members listed in `fields`, keyed by lower-case name, and the end offset."""
     if text.startswith("null", at):
         return {}, at + 4
@@ -226,21 +226,21 @@ def _object(text: str, at: int, place: Location, fields: Mapping[str, Reader]) -
         return members, at + 1
     while True:
         plain = _plain_name(text, at)
-        said, at = _name(text, at) if plain is None else (plain[1], plain.end())
-        name, read = said, fields.get(said)
+        given, at = _name(text, at) if plain is None else (plain[1], plain.end())
+        name, read = given, fields.get(given)
         if read is None:
-            name = said.casefold()
+            name = given.casefold()
             read = fields.get(name)
         if read is None:
-            field_names.check(place, (said,))
+            field_names.check(location, (given,))
             _, at = _any(text, at, _skip_decoder)
         else:
             members[name], at = read(text, at)
-        mark = _delimiter(text, at)
-        if mark is None or mark[1] == "]":
+        delimiter = _delimiter(text, at)
+        if delimiter is None or delimiter[1] == "]":
             raise _syntax_error(text, at, "',' or '}'")
-        at = mark.end()
-        if mark[1] == "}":
+        at = delimiter.end()
+        if delimiter[1] == "}":
             return members, at
 
 
@@ -255,14 +255,14 @@ def _name(text: str, at: int) -> tuple[str, int]:
 
 _ITEM: Reader = partial(
     _object,
-    place=field_names.ITEM,
+    location=field_names.ITEM,
     fields={"key": _any, "value": _value, "etag": _any, "metadata": _any, "options": _any, "contenttype": _any},
 )
 _ITEMS: Reader = partial(_array, element=_ITEM)
-_STEP: Reader = partial(_object, place=field_names.STEP, fields={"operation": _any, "request": _ITEM})
+_STEP: Reader = partial(_object, location=field_names.STEP, fields={"operation": _any, "request": _ITEM})
 _TRANSACTION: Reader = partial(
-    _object, place=field_names.TRANSACTION, fields={"operations": partial(_array, element=_STEP), "metadata": _any}
+    _object, location=field_names.TRANSACTION, fields={"operations": partial(_array, element=_STEP), "metadata": _any}
 )
 _BULK_GET: Reader = partial(
-    _object, place=field_names.KEYS, fields={"keys": _any, "parallelism": _any, "metadata": _any}
+    _object, location=field_names.KEYS, fields={"keys": _any, "parallelism": _any, "metadata": _any}
 )

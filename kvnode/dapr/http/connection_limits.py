@@ -53,15 +53,15 @@ class ConnectionLimiter:
         self.bounds = admission.bounds
         self.admission = admission
         self.connections: set[LimitedProtocol] = set()
-        self._sweep: asyncio.TimerHandle | None = None
+        self._tick_timer: asyncio.TimerHandle | None = None
 
     def __enter__(self) -> ConnectionLimiter:
-        self._sweep = asyncio.get_running_loop().call_later(TICK_S, self._swept)
+        self._tick_timer = asyncio.get_running_loop().call_later(TICK_S, self._tick)
         return self
 
     def __exit__(self, *_: object) -> None:
-        if self._sweep is not None:
-            self._sweep.cancel()
+        if self._tick_timer is not None:
+            self._tick_timer.cancel()
 
     def protocol(
         self,
@@ -72,9 +72,9 @@ class ConnectionLimiter:
     ) -> asyncio.Protocol:
         """Create the protocol for a new connection. Use it as `uvicorn.Config(http=limiter.protocol)`."""
         protocol = LimitedProtocol(self, config, server_state, app_state)
-        return self._certificate.before(protocol) if self._certificate else protocol
+        return self._certificate.wrap(protocol) if self._certificate else protocol
 
-    def make_room(self) -> bool:
+    def close_idle_connection(self) -> bool:
         """Close the connection that has been idle longest. Return False if none has been idle for
         `IDLE_S_MIN` seconds.
         """
@@ -86,27 +86,27 @@ class ConnectionLimiter:
         idle.transport.close()
         return True
 
-    def _swept(self) -> None:
+    def _tick(self) -> None:
         loop = asyncio.get_running_loop()
-        self._sweep = loop.call_later(TICK_S, self._swept)
+        self._tick_timer = loop.call_later(TICK_S, self._tick)
         for connection in tuple(self.connections):
-            connection.end_if_slow(loop.time())
+            connection.close_if_slow(loop.time())
 
 
 class LimitedProtocol(HttpToolsProtocol):
     """uvicorn's HTTP protocol for one connection, extended with the limits of a `ConnectionLimiter`."""
 
     def __init__(
-        self, guard: ConnectionLimiter, config: uvicorn.Config, server_state: ServerState, app_state: dict[str, Any]
+        self, limiter: ConnectionLimiter, config: uvicorn.Config, server_state: ServerState, app_state: dict[str, Any]
     ) -> None:
         super().__init__(config, server_state, app_state)
-        self._guard = guard
-        self._refusal: tuple[int, str] | None = None
-        self._last_refusal: tuple[int, str] | None = None
+        self._limiter = limiter
+        self._rejection: tuple[int, str] | None = None
+        self._deferred_rejection: tuple[int, str] | None = None
         """The status and message to send once all earlier requests have their responses. The connection then closes."""
-        self._asks_to_upgrade = False
+        self._wants_upgrade = False
         self._head_bytes = 0
-        self._named_bytes = 0
+        self._header_bytes = 0
         self._is_in_head = True
         self._unread_bytes = 0
         """Response bytes that count against the admission limit because the client is not reading them."""
@@ -120,22 +120,22 @@ class LimitedProtocol(HttpToolsProtocol):
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         """Register the connection, or reject it with 503 if the connection limit is reached."""
         super().connection_made(transport)
-        connections = self._guard.connections
-        if len(connections) >= self._guard.bounds.connections_max and not self._guard.make_room():
-            self._refuse(503, f"the gateway has {len(connections)} connections, which is the limit: retry later")
+        connections = self._limiter.connections
+        if len(connections) >= self._limiter.bounds.connections_max and not self._limiter.close_idle_connection():
+            self._reject(503, f"the gateway has {len(connections)} connections, which is the limit: retry later")
             return
         connections.add(self)
         self._since_s = self.idle_since_s = self.loop.time()
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Unregister the connection and release its buffered bytes."""
-        self._guard.connections.discard(self)
-        self._let_go()
+        self._limiter.connections.discard(self)
+        self._release_unread()
         super().connection_lost(exc)
 
     def data_received(self, data: bytes) -> None:
         """Parse received bytes, and reject the request if it is malformed or its headers are too large."""
-        if self.transport.is_closing() or self._last_refusal is not None:
+        if self.transport.is_closing() or self._deferred_rejection is not None:
             return
         self._unset_keepalive_if_required()
         self._head_bytes += len(data)
@@ -143,8 +143,8 @@ class LimitedProtocol(HttpToolsProtocol):
             self._feed(data)
         except httptools.HttpParserError:
             self.send_400_response("malformed HTTP request: send valid HTTP/1.1")
-        if self._is_in_head and self._head_bytes > self._guard.bounds.header_bytes_max and not self._is_closing():
-            self._refuse(431, self._head_text())
+        if self._is_in_head and self._head_bytes > self._limiter.bounds.header_bytes_max and not self._is_closing():
+            self._reject(431, self._header_limit_message())
 
     def _feed(self, data: bytes) -> None:
         """Feed `data` to the parser. An upgrade request is parsed again without `Upgrade`, or its body
@@ -158,7 +158,7 @@ class LimitedProtocol(HttpToolsProtocol):
                 self.scope["method"].encode(), self.url, self.scope["http_version"].encode(),
             )  # fmt: skip
             lines = [first, *(b"%s: %s" % header for header in self.headers if header[0] != b"upgrade"), b"\r\n"]
-            self._asks_to_upgrade = False
+            self._wants_upgrade = False
             self.parser = httptools.HttpRequestParser(self)
             self.parser.set_dangerous_leniencies(lenient_data_after_close=True)
             self.parser.feed_data(b"\r\n".join(lines))
@@ -169,21 +169,21 @@ class LimitedProtocol(HttpToolsProtocol):
         super().on_message_begin()
         self._since_s = self.loop.time()
         self.idle_since_s = inf
-        self._is_in_head, self._head_bytes, self._named_bytes = True, 0, 0
+        self._is_in_head, self._head_bytes, self._header_bytes = True, 0, 0
 
     def on_header(self, name: bytes, value: bytes) -> None:
         """Count one header toward the size limit and pass it to uvicorn."""
-        self._named_bytes += len(name) + len(value) + _HEADER_EXTRA
+        self._header_bytes += len(name) + len(value) + _HEADER_EXTRA
         super().on_header(name, value)
 
     def on_headers_complete(self) -> None:
         """Dispatch the request to the application, unless it exceeds the header or pipelining limit."""
         self._is_in_head = False
-        if len(self.url) + self._named_bytes > self._guard.bounds.header_bytes_max:
-            self._refusal = 431, self._head_text()
-            raise ValueError(self._refusal[1])
+        if len(self.url) + self._header_bytes > self._limiter.bounds.header_bytes_max:
+            self._rejection = 431, self._header_limit_message()
+            raise ValueError(self._rejection[1])
         if self.parser.should_upgrade():
-            self._ask_to_upgrade()
+            self._begin_upgrade()
             return
         # An error response cannot be sent before the earlier responses, so abort the connection.
         if len(self.pipeline) >= PIPELINE_MAX:
@@ -191,17 +191,17 @@ class LimitedProtocol(HttpToolsProtocol):
             return
         super().on_headers_complete()
 
-    def _ask_to_upgrade(self) -> None:
+    def _begin_upgrade(self) -> None:
         if self.parser.get_method() == b"CONNECT":
-            self._refusal = 400, "CONNECT is not supported: the gateway is not a proxy"
-            raise ValueError(self._refusal[1])
-        self._asks_to_upgrade = True
+            self._rejection = 400, "CONNECT is not supported: the gateway is not a proxy"
+            raise ValueError(self._rejection[1])
+        self._wants_upgrade = True
         self.scope["method"] = self.parser.get_method().decode("ascii")
         self.scope["http_version"] = self.parser.get_http_version()
 
     def on_message_complete(self) -> None:
         """Stop the request timeout, because the whole request has arrived."""
-        if self._asks_to_upgrade:
+        if self._wants_upgrade:
             return
         super().on_message_complete()
         self._since_s = None
@@ -209,16 +209,21 @@ class LimitedProtocol(HttpToolsProtocol):
 
     def send_400_response(self, msg: str) -> None:
         """Reject a request that is malformed or exceeds a limit, and close the connection."""
-        status, text = self._refusal or (400, msg)
-        self._refuse(status, text)
+        status, text = self._rejection or (400, msg)
+        self._reject(status, text)
 
     def on_response_complete(self) -> None:
         """After a response, continue with the next pipelined request or send the deferred rejection."""
         super().on_response_complete()
-        if self._since_s is None and not self.pipeline and self._is_answered():
+        if self._since_s is None and not self.pipeline and self._is_response_complete():
             self.idle_since_s = self.loop.time()
-        if self._last_refusal is not None and not self.pipeline and not self._is_closing() and self._is_answered():
-            self._say(*self._last_refusal)
+        if (
+            self._deferred_rejection is not None
+            and not self.pipeline
+            and not self._is_closing()
+            and self._is_response_complete()
+        ):
+            self._send_error(*self._deferred_rejection)
 
     def pause_writing(self) -> None:
         """Start the timeout for a client that reads too slowly, and count its unread bytes against the
@@ -226,15 +231,15 @@ class LimitedProtocol(HttpToolsProtocol):
         """
         super().pause_writing()
         self._since_s = self.loop.time()
-        self._let_go()
+        self._release_unread()
         self._unread_bytes = self.transport.get_write_buffer_size()
-        self._guard.admission.bytes_held += self._unread_bytes
+        self._limiter.admission.bytes_held += self._unread_bytes
 
     def resume_writing(self) -> None:
         """Stop the timeout and release the unread bytes, because the client has caught up."""
         super().resume_writing()
         self._since_s = None
-        self._let_go()
+        self._release_unread()
 
     def shutdown(self) -> None:
         """Shut the connection down gracefully, but abort a stream whose client has stopped reading."""
@@ -244,48 +249,55 @@ class LimitedProtocol(HttpToolsProtocol):
         else:
             super().shutdown()
 
-    def end_if_slow(self, now_s: float) -> None:
+    def close_if_slow(self, now_s: float) -> None:
         """Close the connection if the client has exceeded the timeout for sending a request or reading a response."""
-        if self._since_s is None or now_s - self._since_s <= self._guard.bounds.request_timeout_s:
+        if self._since_s is None or now_s - self._since_s <= self._limiter.bounds.request_timeout_s:
             return
-        if self._is_closing() or self.flow.write_paused or self._last_refusal is not None or not self._may_speak():
+        if (
+            self._is_closing()
+            or self.flow.write_paused
+            or self._deferred_rejection is not None
+            or not self._can_send_error()
+        ):
             self.transport.abort()  # A response is pending or partly written, so a 408 cannot be inserted.
         else:
-            self._refuse(408, f"the request did not arrive within {self._guard.bounds.request_timeout_s:g} s")
+            self._reject(408, f"the request did not arrive within {self._limiter.bounds.request_timeout_s:g} s")
 
-    def _let_go(self) -> None:
-        self._guard.admission.bytes_held -= self._unread_bytes
+    def _release_unread(self) -> None:
+        self._limiter.admission.bytes_held -= self._unread_bytes
         self._unread_bytes = 0
 
     def _is_closing(self) -> bool:
         return self.transport.is_closing()
 
-    def _head_text(self) -> str:
-        return f"the request line and headers exceed the limit of {self._guard.bounds.header_bytes_max} bytes"
+    def _header_limit_message(self) -> str:
+        return f"the request line and headers exceed the limit of {self._limiter.bounds.header_bytes_max} bytes"
 
-    def _is_answered(self) -> bool:
+    def _is_response_complete(self) -> bool:
         cycle: RequestResponseCycle | None = self.cycle
         return cycle is None or cycle.response_complete
 
-    def _may_speak(self) -> bool:
+    def _can_send_error(self) -> bool:
         """Return whether an error can be sent now, which requires that no earlier response is pending or
         partly sent.
         """
-        return not self.pipeline and (self._is_answered() or (self.cycle.more_body and not self.cycle.response_started))
+        return not self.pipeline and (
+            self._is_response_complete() or (self.cycle.more_body and not self.cycle.response_started)
+        )
 
-    def _refuse(self, status: int, text: str) -> None:
+    def _reject(self, status: int, text: str) -> None:
         """Reject the request that is being read, either now or after the responses to earlier requests."""
-        if self._may_speak():
-            self._say(status, text)
+        if self._can_send_error():
+            self._send_error(status, text)
             return
         # The newest queued request is the rejected one, and it has not started.
         if self.pipeline and self.cycle.more_body:
             self.pipeline.popleft()
             self.cycle = self.pipeline[0][0] if self.pipeline else None  # type: ignore[assignment]
-        self._last_refusal = status, text
+        self._deferred_rejection = status, text
         self.flow.pause_reading()
 
-    def _say(self, status: int, text: str) -> None:
+    def _send_error(self, status: int, text: str) -> None:
         """Send an error response, unless the request already has a response, and close the connection."""
         cycle: RequestResponseCycle | None = self.cycle
         if cycle is not None and cycle.more_body and cycle.response_complete:

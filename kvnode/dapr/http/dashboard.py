@@ -57,7 +57,7 @@ class Console(Protocol):
     async def describe(self, kv: kvclient.Kv, nodes: Sequence[Stats]) -> Stats:
         """Summarize the nodes' status reports for the page. The result contains no key or store names."""
 
-    def explain(self, stats: Stats) -> Stats:
+    def explain(self, explanation: Stats) -> Stats:
         """Format the result of `Store.explain` for display."""
 
     async def inject_fault(self, kv: kvclient.Kv, what: str, node: str) -> None:
@@ -71,10 +71,10 @@ class Dashboard:
         self._settings, self._console, self._admission = settings, console, admission
         self._kv: kvclient.Kv | None = None
         self._history: deque[tuple[float, float, float | None]] = deque(maxlen=POINTS_MAX)
-        self._told: Mapping[str, Stats] = {}
+        self._statuses: Mapping[str, Stats] = {}
         self._state = b""
         self._streams: set[asyncio.Event] = set()
-        self._wanted = asyncio.Event()
+        self._poll_requested = asyncio.Event()
 
     @contextlib.asynccontextmanager
     async def watching(self, kv: kvclient.Kv) -> AsyncIterator[None]:
@@ -90,76 +90,80 @@ class Dashboard:
     async def _watch(self, kv: kvclient.Kv) -> None:
         while True:
             try:
-                await self._look(kv)
+                await self._poll(kv)
             except kvclient.KvError as error:
                 self._publish(_event("trouble", str(error)))
             except Exception:  # A bug in the live page must not stop the API.
                 _log.exception("internal error while updating the live page")
                 self._publish(_event("trouble", "internal error (see the gateway's log)"))
-            await asyncio.sleep(PAUSE_PER_NODE_S * max(1, len(self._told)))
+            await asyncio.sleep(PAUSE_PER_NODE_S * max(1, len(self._statuses)))
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(WATCHED_S if self._streams else UNWATCHED_S):
-                    await self._wanted.wait()
-            self._wanted.clear()
+                    await self._poll_requested.wait()
+            self._poll_requested.clear()
 
-    async def _look(self, kv: kvclient.Kv) -> None:
-        before, self._told = self._told, await kv.status(timeout=STATUS_TIMEOUT_S)
-        timed = {name: latency_delta(before.get(name, {}), node) for name, node in self._told.items()}
-        nodes = [{**node, "p99_ms": p99_ms(timed[name])} for name, node in self._told.items()]
-        per_s = round(sum(node.get("ops_per_s", 0) for node in self._told.values()), 1)
-        self._history.append(point := (round(time.time(), 1), per_s, p99_ms(sum(timed.values(), Buckets()))))
+    async def _poll(self, kv: kvclient.Kv) -> None:
+        before, self._statuses = self._statuses, await kv.status(timeout=STATUS_TIMEOUT_S)
+        latencies = {name: latency_delta(before.get(name, {}), node) for name, node in self._statuses.items()}
+        nodes = [{**node, "p99_ms": p99_ms(latencies[name])} for name, node in self._statuses.items()]
+        per_s = round(sum(node.get("ops_per_s", 0) for node in self._statuses.values()), 1)
+        self._history.append(point := (round(time.time(), 1), per_s, p99_ms(sum(latencies.values(), Buckets()))))
         if self._streams:
-            own = {"point": point, "hot": visible_hot_keys(nodes, self._settings), "stores": list(self._settings.stores)}
+            own = {
+                "point": point,
+                "hot": visible_hot_keys(nodes, self._settings),
+                "stores": list(self._settings.stores),
+            }
             self._publish(_event("state", {**await self._console.describe(kv, nodes), **own}))
 
     def _publish(self, state: bytes) -> None:
         self._state = state
-        for news in self._streams:
-            news.set()
+        for updated in self._streams:
+            updated.set()
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Stream server-sent events: `history` once, then `state` or `trouble` after each poll."""
         self._connected()
-        if len(self._streams) >= (most := self._settings.bounds.live_pages_max):
-            text = f"{most} live pages are open, which is the limit: close one, or raise [gateway] live_pages_max"
+        if len(self._streams) >= (limit := self._settings.bounds.live_pages_max):
+            text = f"{limit} live pages are open, which is the limit: close one, or raise [gateway] live_pages_max"
             raise errors.StateError(errors.Kind.UNAVAILABLE, text, retry_after_s=errors.RETRY_AFTER_S)
         scope[IS_STREAM] = True
-        self._streams.add(news := asyncio.Event())
-        self._wanted.set()
+        self._streams.add(updated := asyncio.Event())
+        self._poll_requested.set()
         try:
-            await StreamingResponse(self._events(news), 200, _PRIVATE, "text/event-stream")(scope, receive, send)
+            await StreamingResponse(self._events(updated), 200, _PRIVATE, "text/event-stream")(scope, receive, send)
         finally:
-            self._streams.discard(news)
+            self._streams.discard(updated)
 
-    async def _events(self, news: asyncio.Event) -> AsyncIterator[bytes]:
+    async def _events(self, updated: asyncio.Event) -> AsyncIterator[bytes]:
         yield b"retry: 500\n" + _event("history", list(self._history))
         until_s = time.monotonic() + STREAM_S
         while self._kv is not None and time.monotonic() < until_s:
-            await news.wait()
-            news.clear()
+            await updated.wait()
+            updated.clear()
             yield self._state
 
     async def explain(self, request: Request) -> Response:
         """Return each replica's copy of the query's `key` in `store`. Raises StateError or kvclient.KvError."""
         name, key = request.query_params.get("store", ""), request.query_params.get("key", "")
         if (store := self._settings.stores.get(name)) is None:
-            raise errors.no_store(name, self._settings.app_id, is_any_served=bool(self._settings.stores))
-        held = Reservation(self._admission)
-        held.admit(0, None)
+            raise errors.no_store(name, self._settings.app_id, has_stores=bool(self._settings.stores))
+        reservation = Reservation(self._admission)
+        reservation.admit(0, None)
         try:
-            stats = await self._connected().store(store.store).explain(check_key(name, store.key_prefix, key))
+            explanation = await self._connected().store(store.store).explain(check_key(name, store.key_prefix, key))
         finally:
-            held.let_go()
+            reservation.release()
         # Omit the transaction fields. They name other keys, which the caller may not be allowed to see.
-        shown = {**stats, "store": name, "key": key, "held_by": None, "owes": None}
-        return JSONResponse(self._console.explain(shown), headers=_PRIVATE)
+        redacted = {**explanation, "store": name, "key": key, "held_by": None, "owes": None}
+        return JSONResponse(self._console.explain(redacted), headers=_PRIVATE)
 
     async def inject_fault(self, request: Request) -> Response:
         """Inject the fault named in the path on the query's `node`. Raises StateError or kvclient.KvError."""
         await self._console.inject_fault(
             self._connected(), request.path_params["what"], request.query_params.get("node", "")
         )
-        self._wanted.set()
+        self._poll_requested.set()
         return Response(status_code=204)
 
     def _connected(self) -> kvclient.Kv:

@@ -19,22 +19,22 @@ class QuorumHealth:
     def __init__(self, kv: kvclient.Kv, stores: Iterable[str]) -> None:
         self._kv = kv
         self._stores = sorted(set(stores))
-        self._asking = asyncio.Lock()
+        self._lock = asyncio.Lock()
         self._reason = ""
-        self._known_until_s = float("-inf")
+        self._cached_until_s = float("-inf")
 
-    async def missing(self) -> str:
+    async def check(self) -> str:
         """Return "" if every key has a read and write quorum, and otherwise a description of the problem."""
         loop = asyncio.get_running_loop()
-        if loop.time() >= self._known_until_s:
-            async with self._asking:
+        if loop.time() >= self._cached_until_s:
+            async with self._lock:
                 # No other task refreshed the result while this one waited for the lock.
-                if loop.time() >= self._known_until_s:
-                    self._reason = await self._ask()
-                    self._known_until_s = loop.time() + CACHE_S
+                if loop.time() >= self._cached_until_s:
+                    self._reason = await self._query()
+                    self._cached_until_s = loop.time() + CACHE_S
         return self._reason
 
-    async def _ask(self) -> str:
+    async def _query(self) -> str:
         try:
             return (await self._kv.health(self._stores)).reason
         except kvclient.KvError as error:

@@ -89,7 +89,7 @@ _SCHEMAS: Json = {
 
 def document(stores: Iterable[str] = (), *, has_token: bool = False) -> Json:
     """Return the OpenAPI document for a gateway that serves `stores`. It uses version 3.0, which all tools support."""
-    whole: Json = {
+    spec: Json = {
         "openapi": "3.0.3",
         "info": {
             "title": "kvnode: Dapr's state API",
@@ -107,33 +107,39 @@ def document(stores: Iterable[str] = (), *, has_token: bool = False) -> Json:
     }
     if has_token:
         scheme = {"type": "apiKey", "in": "header", "name": "dapr-api-token"}
-        whole["components"]["securitySchemes"] = {"token": scheme}
-        whole["security"] = [{"token": []}]
+        spec["components"]["securitySchemes"] = {"token": scheme}
+        spec["security"] = [{"token": []}]
         refused = {"description": "The token is missing or wrong", "content": {"text/plain": {}}}
-        for path, operations in whole["paths"].items():
+        for path, operations in spec["paths"].items():
             for operation in (operations[method] for method in operations.keys() & {"get", "put", "post", "delete"}):
                 if path.startswith("/v1.0/healthz"):
                     operation["security"] = []
                 else:
                     operation["responses"]["401"] = refused
-    return whole
+    return spec
 
 
 def _state_paths(stores: list[str]) -> Json:
     names: Json = {"enum": stores} if stores else {"minLength": 1}
     store, key = _parameter("path", "store", {"type": "string", **names}), _parameter("path", "key", _KEY)
-    consistency = _parameter("query", "consistency", {"type": "string", "enum": ["eventual", "quorum", "session", "strong"]})
+    consistency = _parameter(
+        "query", "consistency", {"type": "string", "enum": ["eventual", "quorum", "session", "strong"]}
+    )
     concurrency = _parameter("query", "concurrency", {"type": "string", "enum": ["first-write", "last-write"]})
     ttl = _parameter("query", "metadata.ttlInSeconds", {"type": "string", "pattern": "^(-1|[0-9]{1,9})?$"})
     session = _parameter("query", "metadata.sessionToken", {"type": "string", "maxLength": 2500})
     siblings = _parameter("query", "metadata.siblings", {"type": "string", "enum": ["true", "false"]})
     if_match = _parameter("header", "If-Match", {"type": "string", "pattern": "^[!-~]*$"})
-    save = _operation("Save one or more values", [session, ttl], {204: "The values were saved"}, 400, 409, 500, 503, 504)
+    save = _operation(
+        "Save one or more values", [session, ttl], {204: "The values were saved"}, 400, 409, 500, 503, 504
+    )
     save["requestBody"] = _body({"type": "array", "items": _ref("SaveItem")})
     save["responses"]["204"]["headers"] = _headers("ETag", "The new ETag, if the request had one item")
     page = [
         _parameter("query", "prefix", {"type": "string"}),
-        _parameter("query", "page_limit", {"type": "integer", "minimum": 1, "maximum": PAGE_LIMIT_MAX, "default": PAGE_LIMIT}),
+        _parameter(
+            "query", "page_limit", {"type": "integer", "minimum": 1, "maximum": PAGE_LIMIT_MAX, "default": PAGE_LIMIT}
+        ),
         _parameter("query", "page_token", {"type": "string", "description": "The previous page's `next_page_token`"}),
     ]
     listing = _operation("List keys (eventually consistent)", page, {}, 400, 500, 503)
@@ -145,19 +151,30 @@ def _state_paths(stores: list[str]) -> Json:
         "headers": _headers("ETag", "The value's ETag") | _headers("metadata.ttlExpireTime", "The expiry time, if any"),
     }
     delete = _operation(
-        "Delete a key", [consistency, session, concurrency, if_match], {204: "The key was deleted or did not exist"}, 400, 409, 500, 503, 504
+        "Delete a key",
+        [consistency, session, concurrency, if_match],
+        {204: "The key was deleted or did not exist"},
+        400,
+        409,
+        500,
+        503,
+        504,
     )
     parameters = [consistency, session, concurrency, ttl, if_match]
-    save_bytes = _operation("Save a binary value", parameters, {204: "The value was saved"}, 400, 404, 409, 500, 503, 504)
+    save_bytes = _operation(
+        "Save a binary value", parameters, {204: "The value was saved"}, 400, 404, 409, 500, 503, 504
+    )
     save_bytes["requestBody"] = {"required": True, "content": {"application/octet-stream": {}}}
     save_bytes["responses"]["204"]["headers"] = _headers("ETag", "The new ETag")
     bulk = _operation("Get several values", [], {}, 400, 500, 503)
-    asked = {"keys": {"type": "array", "items": _KEY}, "parallelism": {"type": "integer"}, "metadata": _METADATA}
-    bulk["requestBody"] = _body({"type": "object", "properties": asked})
+    properties = {"keys": {"type": "array", "items": _KEY}, "parallelism": {"type": "integer"}, "metadata": _METADATA}
+    bulk["requestBody"] = _body({"type": "object", "properties": properties})
     bulk["responses"]["200"] = _json_response(
         "One item per key, in request order", {"type": "array", "items": _ref("BulkItem")}
     )
-    transact = _operation("Apply several operations atomically", [ttl], {204: "All operations were applied"}, 400, 500, 503, 504)
+    transact = _operation(
+        "Apply several operations atomically", [ttl], {204: "All operations were applied"}, 400, 500, 503, 504
+    )
     operations = {"type": "array", "nullable": True, "items": _ref("Operation")}
     transact["requestBody"] = _body(
         {"type": "object", "properties": {"operations": operations, "metadata": {"type": "object", "nullable": True}}}
@@ -196,8 +213,8 @@ def _writes(operation: Json) -> Json:
     return {"post": operation, "put": operation}
 
 
-def _operation(summary: str, parameters: list[Json], answers: dict[int, str], *failures: int) -> Json:
-    responses: Json = {str(status): {"description": text} for status, text in answers.items()}
+def _operation(summary: str, parameters: list[Json], successes: dict[int, str], *failures: int) -> Json:
+    responses: Json = {str(status): {"description": text} for status, text in successes.items()}
     responses |= {str(status): _error_response(status) for status in (*failures, 431)}
     return {"summary": summary, "parameters": parameters, "responses": responses}
 
@@ -215,9 +232,9 @@ _FAILURES = {
 
 
 def _error_response(status: int) -> Json:
-    answer = _json_response(_FAILURES[status], _ref("Error"))
-    answer["headers"] = _headers("x-outcome", "Whether the write was applied: not-applied, unknown or partial")
-    return answer
+    response = _json_response(_FAILURES[status], _ref("Error"))
+    response["headers"] = _headers("x-outcome", "Whether the write was applied: not-applied, unknown or partial")
+    return response
 
 
 def _json_response(text: str, schema: Json) -> Json:

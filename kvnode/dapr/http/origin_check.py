@@ -48,7 +48,7 @@ class OriginCheck:
         self._known_host = b""
         """The last `Host` header that passed the check. It is cached because nearly all requests send the same one."""
 
-    def complaint(self, method: str, headers: Mapping[bytes, bytes]) -> str:
+    def rejection_reason(self, method: str, headers: Mapping[bytes, bytes]) -> str:
         """Return an error message if the request comes from another site's page, or "" if it is allowed."""
         site = headers.get(b"sec-fetch-site")
         if site is not None and site not in _OWN_SITES and not _is_navigation(method, headers):
@@ -74,19 +74,19 @@ class OriginCheck:
 
     def _is_own(self, origin: bytes, host: bytes) -> bool:
         """Return whether `origin` matches the request's `Host` header or one of the configured host names."""
-        page, called = _split(origin.decode("latin-1")), _split("//" + host.decode("latin-1"))
-        if page is None or called is None or page.scheme not in _PORTS or not page.hostname:
+        page, target = _split(origin.decode("latin-1")), _split("//" + host.decode("latin-1"))
+        if page is None or target is None or page.scheme not in _PORTS or not page.hostname:
             return False
-        usual = _PORTS[page.scheme]
-        is_same = (page.hostname, page.port or usual) == (called.hostname, called.port or usual)
+        default_port = _PORTS[page.scheme]
+        is_same = (page.hostname, page.port or default_port) == (target.hostname, target.port or default_port)
         return is_same or self._is_named(page)
 
     def _is_known(self, host: bytes) -> bool:
-        called = _split("//" + host.decode("latin-1"))
-        if called is None or not called.hostname:
+        target = _split("//" + host.decode("latin-1"))
+        if target is None or not target.hostname:
             return False
-        name = called.hostname.rstrip(".")
-        return "." not in name or name.endswith(_LOCAL_SUFFIXES) or _is_address(name) or self._is_named(called)
+        name = target.hostname.rstrip(".")
+        return "." not in name or name.endswith(_LOCAL_SUFFIXES) or _is_address(name) or self._is_named(target)
 
     def _is_named(self, where: SplitResult) -> bool:
         return where.hostname in self._names or where.netloc.lower() in self._names
@@ -94,8 +94,8 @@ class OriginCheck:
 
 def _is_navigation(method: str, headers: Mapping[bytes, bytes]) -> bool:
     """Return whether the request is a top-level GET navigation, whose response the linking page cannot read."""
-    is_visit = headers.get(b"sec-fetch-mode") == b"navigate" and headers.get(b"sec-fetch-dest") in _DOCUMENT
-    return method == "GET" and is_visit
+    is_navigation = headers.get(b"sec-fetch-mode") == b"navigate" and headers.get(b"sec-fetch-dest") in _DOCUMENT
+    return method == "GET" and is_navigation
 
 
 def _split(url: str) -> SplitResult | None:

@@ -57,7 +57,7 @@ _LIVE_POLICY = (
 _LIVE_HEADERS = {**_HEADERS, "content-security-policy": _LIVE_POLICY, "cache-control": "no-cache"}
 
 
-def make_app(document: dict[str, Any], not_found: HttpResponse, live: Dashboard | None = None) -> Starlette:
+def make_app(document: dict[str, Any], not_found: HttpResponse, dashboard: Dashboard | None = None) -> Starlette:
     """Return the Starlette application that serves the pages. Any other path gets the response `not_found`."""
 
     async def other(request: Request, error: Exception) -> Response:
@@ -78,11 +78,11 @@ def make_app(document: dict[str, Any], not_found: HttpResponse, live: Dashboard 
     async def openapi(request: Request) -> Response:
         return JSONResponse(document)
 
-    async def home(request: Request) -> Response:
+    async def root(request: Request) -> Response:
         return RedirectResponse("/docs")
 
     routes = [
-        *(_live_routes(live) if live else [Route("/", home)]),
+        *(_live_routes(dashboard) if dashboard else [Route("/", root)]),
         Route("/docs", docs),
         Route("/docs/start.js", start),
         Route("/docs/{name}", asset),
@@ -93,15 +93,15 @@ def make_app(document: dict[str, Any], not_found: HttpResponse, live: Dashboard 
     )
 
 
-def _live_routes(live: Dashboard) -> list[Route]:
+def _live_routes(dashboard: Dashboard) -> list[Route]:
     async def file(name: str, media_type: str, request: Request) -> Response:
         return FileResponse(Path(__file__).with_name("static") / name, media_type=media_type, headers=_LIVE_HEADERS)
 
     return [
         *(Route(path, partial(file, *which)) for path, which in _LIVE_FILES.items()),
-        Route("/live/events", live, methods=["GET"]),
-        Route("/live/explain", live.explain),
-        Route("/live/faults/{what}", live.inject_fault, methods=["POST"]),
+        Route("/live/events", dashboard, methods=["GET"]),
+        Route("/live/explain", dashboard.explain),
+        Route("/live/faults/{what}", dashboard.inject_fault, methods=["POST"]),
     ]
 
 
@@ -112,9 +112,9 @@ async def _handle_error(request: Request, error: Exception) -> Response:
     return _response(json_response(status, {"message": str(error)}))
 
 
-def _response(answer: HttpResponse) -> Response:
-    response = Response(answer.body, answer.status)
-    response.raw_headers = list(answer.headers)
+def _response(source: HttpResponse) -> Response:
+    response = Response(source.body, source.status)
+    response.raw_headers = list(source.headers)
     return response
 
 

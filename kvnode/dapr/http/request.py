@@ -31,7 +31,7 @@ class TooLarge(Exception):
 class Request:
     """One HTTP request, with its reservations against the admission limits."""
 
-    __slots__ = ("_most", "_receive", "call", "headers", "held", "query", "read", "scope")
+    __slots__ = ("_body_bytes_max", "_receive", "call", "headers", "query", "read_reservation", "reservation", "scope")
 
     def __init__(self, scope: Scope, receive: Receive, admission: Admission) -> None:
         self.scope = scope
@@ -40,9 +40,9 @@ class Request:
         self.call: Call | None = None
         """The operation under which failures of this request are reported."""
         self._receive = receive
-        self._most = admission.bounds.body_bytes_max
-        self.held = Reservation(admission)
-        self.read = Reservation(admission)
+        self._body_bytes_max = admission.bounds.body_bytes_max
+        self.reservation = Reservation(admission)
+        self.read_reservation = Reservation(admission)
         """The reservation for the values that were read from the cluster to build the response."""
 
     def header(self, name: bytes) -> str:
@@ -67,7 +67,7 @@ class Request:
         for name in MISPLACED_HEADERS & self.headers.keys():
             field_names.check(field_names.HEADERS, (name.decode(),))
 
-    def said(self) -> RequestOptions:
+    def options(self) -> RequestOptions:
         """Return the request-wide options. Raises StateError if a name looks like a misspelled or misplaced option."""
         query, headers = self.query, self.headers
         if not query and b"consistency" not in headers and b"concurrency" not in headers:
@@ -90,18 +90,18 @@ class Request:
 
     async def body(self) -> bytes:
         """Read and return the whole body. Raises TooLarge, ClientGone, or StateError at the admission byte limit."""
-        if int(self.headers.get(b"content-length", b"0")) > self._most:
+        if int(self.headers.get(b"content-length", b"0")) > self._body_bytes_max:
             raise TooLarge
         chunks: list[bytes] = []
-        size, is_whole = 0, False
-        while not is_whole:
+        size, is_complete = 0, False
+        while not is_complete:
             message = await self._receive()
             if message["type"] != "http.request":
                 raise ClientGone
             chunks.append(message.get("body", b""))
             size += len(chunks[-1])
-            self.held.add(len(chunks[-1]), self.call)
-            if size > self._most:
+            self.reservation.add(len(chunks[-1]), self.call)
+            if size > self._body_bytes_max:
                 raise TooLarge
-            is_whole = not message.get("more_body")
+            is_complete = not message.get("more_body")
         return b"".join(chunks)

@@ -49,7 +49,9 @@ def text_response(status: int, text: str) -> HttpResponse:
     return HttpResponse(status, [_TEXT, _length(body)], body)
 
 
-def plain_error_response(status: int, code: str, message: str, headers: Sequence[tuple[bytes, bytes]] = ()) -> HttpResponse:
+def plain_error_response(
+    status: int, code: str, message: str, headers: Sequence[tuple[bytes, bytes]] = ()
+) -> HttpResponse:
     """Return an error response that has only `errorCode` and `message`."""
     return json_response(status, {"errorCode": code, "message": message}, headers)
 
@@ -88,7 +90,12 @@ def error_response(error: StateError) -> HttpResponse:
         body["items"] = [
             {"key": key, "outcome": "applied"}
             if cause is None
-            else {"key": key, "outcome": format_outcome(cause.outcome), "errorCode": cause.code, "message": cause.detail}
+            else {
+                "key": key,
+                "outcome": format_outcome(cause.outcome),
+                "errorCode": cause.code,
+                "message": cause.detail,
+            }
             for key, cause in error.items
         ]
     headers = [(b"x-outcome", format_outcome(error.outcome).encode())]

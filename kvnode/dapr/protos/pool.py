@@ -21,8 +21,8 @@ POOL.AddSerializedFile(empty_pb2.DESCRIPTOR.serialized_pb)
 def define(serialized: bytes, module: dict[str, Any]) -> None:
     """Add a serialized `FileDescriptorProto` to the pool, and define its message classes in the namespace `module`."""
     POOL.AddSerializedFile(serialized)
-    said = descriptor_pb2.FileDescriptorProto.FromString(serialized)
-    file = POOL.FindFileByName(said.name)
+    descriptor = descriptor_pb2.FileDescriptorProto.FromString(serialized)
+    file = POOL.FindFileByName(descriptor.name)
     module["DESCRIPTOR"] = file
     for name, message in file.message_types_by_name.items():
         module[name] = message_factory.GetMessageClass(message)

@@ -53,9 +53,7 @@ def test_component_metadata_configures_the_store(tmp_path: Path) -> None:
         ("SHARED", "app", "", "shared||"),
     ],
 )
-def test_key_prefixes_follow_daprs_rules(
-    tmp_path: Path, word: str, app_id: str, namespace: str, prefix: str
-) -> None:
+def test_key_prefixes_follow_daprs_rules(tmp_path: Path, word: str, app_id: str, namespace: str, prefix: str) -> None:
     stores = load(tmp_path, f"[{{name: keyPrefix, value: {word}}}]", app_id=app_id, namespace=namespace)
     assert stores == {"orders": DaprStore("orders", "orders", prefix)}
 
@@ -71,8 +69,10 @@ def test_a_default_ttl_may_be_never(tmp_path: Path, text: str, ttl_s: float | No
     ("word", "app_id", "namespace"),
     [("mine|", "app", ""), ("appid", "app|", ""), ("appid", "a||b", ""), ("namespace", "app|", "prod")],
 )
-def test_a_prefix_that_could_collide_with_another_is_rejected(tmp_path: Path, word: str, app_id: str, namespace: str) -> None:
-    with pytest.raises(ConfigError, match="the key prefix .* must not contain"):
+def test_a_prefix_that_could_collide_with_another_is_rejected(
+    tmp_path: Path, word: str, app_id: str, namespace: str
+) -> None:
+    with pytest.raises(ConfigError, match=r"the key prefix .* must not contain"):
         load(tmp_path, f"[{{name: keyPrefix, value: '{word}'}}]", app_id=app_id, namespace=namespace)
 
 
@@ -82,7 +82,9 @@ def test_a_store_is_loaded_only_for_apps_in_its_scopes(tmp_path: Path) -> None:
     assert load(tmp_path, more="scopes: []", app_id="three") != {}
 
 
-def test_a_scoped_store_logs_a_warning_if_the_gateway_has_no_app_id(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_scoped_store_logs_a_warning_if_the_gateway_has_no_app_id(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     assert load(tmp_path, more="scopes: [one, two]", app_id="three") == {}
     assert not caplog.records
     assert load(tmp_path, more="scopes: [one, two]") == {}
@@ -97,14 +99,14 @@ def test_documents_for_other_programs_are_skipped(tmp_path: Path) -> None:
     assert load(tmp_path) == {"orders": DaprStore("orders", "orders")}
 
 
-@pytest.mark.parametrize("said", ["'false'", "'true'", "true"])
-def test_the_gateway_ignores_actor_state_store(tmp_path: Path, said: str) -> None:
-    entries = f"[{{name: actorStateStore, value: {said}}}]"
+@pytest.mark.parametrize("expected", ["'false'", "'true'", "true"])
+def test_the_gateway_ignores_actor_state_store(tmp_path: Path, expected: str) -> None:
+    entries = f"[{{name: actorStateStore, value: {expected}}}]"
     assert load(tmp_path, entries) == {"orders": DaprStore("orders", "orders")}
 
 
 @pytest.mark.parametrize(
-    ("entries", "more", "said"),
+    ("entries", "more", "expected"),
     [
         ("[{name: redisHost, value: x}]", "", '"redisHost" is not supported; supported names are store, keyPrefix'),
         ("[{name: store, secretKeyRef: {name: a, key: b}}]", "", "secretKeyRef, which is not supported"),
@@ -114,7 +116,11 @@ def test_the_gateway_ignores_actor_state_store(tmp_path: Path, said: str) -> Non
         ("[{name: store, value: a}, {name: Store, value: b}]", "", "store is given twice"),
         ("[{name: store, value: ''}]", "", "store must be 1 to 128 bytes"),
         ("[{name: ttlInSeconds, value: soon}]", "", 'must be an integer from -1 (never) to 2147483647, not "soon"'),
-        ("[{name: ttlInSeconds, value: -2}]", "", 'ttlInSeconds must be an integer from -1 (never) to 2147483647, not "-2"'),
+        (
+            "[{name: ttlInSeconds, value: -2}]",
+            "",
+            'ttlInSeconds must be an integer from -1 (never) to 2147483647, not "-2"',
+        ),
         ("[{name: ttlInSeconds, value: 2147483648}]", "", "to 2147483647"),
         ("[{name: consistency, value: weak}]", "", 'consistency must be one of eventual, quorum, strong, not "weak"'),
         ("[{name: keyPrefix, value: 'a||b'}]", "", 'keyPrefix "a||b" must not contain "||"'),
@@ -125,35 +131,38 @@ def test_the_gateway_ignores_actor_state_store(tmp_path: Path, said: str) -> Non
     ],
 )
 def test_an_invalid_setting_is_rejected_with_its_file_component_and_value(
-    tmp_path: Path, entries: str, more: str, said: str
+    tmp_path: Path, entries: str, more: str, expected: str
 ) -> None:
     with pytest.raises(ConfigError) as refused:
         load(tmp_path, entries, more)
     assert str(refused.value).startswith(f'{tmp_path / "orders.yaml"}: component "orders"')
-    assert said in str(refused.value)
+    assert expected in str(refused.value)
 
 
 @pytest.mark.parametrize(
-    ("text", "said"),
+    ("text", "expected"),
     [
         ("kind: [", "not valid YAML"),
         ("- a\n", "the document must be a mapping, not ['a']"),
         ("kind: Component\n", "spec must be a mapping, not None"),
         ("kind: Componet\nspec: {type: state.kvnode}\n", "is 'Componet': set it to Component"),
         ("kind: Component\nspec: {type: 5}\n", "spec.type must be a non-empty string, not 5"),
-        ("kind: Component\nmetadata: {}\nspec: {type: state.kvnode}\n", "metadata.name must be a non-empty string, not None"),
+        (
+            "kind: Component\nmetadata: {}\nspec: {type: state.kvnode}\n",
+            "metadata.name must be a non-empty string, not None",
+        ),
         ("kind: Component\nmetadata: {name: a}\nspec: {type: state.redis}\n", "set it to state.kvnode"),
         ("kind: Component\nmetadata: {name: a}\nspec: {type: state.kvnode, version: v2}\n", 'only "v1" is supported'),
         ("a: !!python/object:os.system {}\n", "not valid YAML"),
         ("&a [*a]\n", "the document must be a mapping"),
     ],
 )
-def test_a_malformed_file_is_rejected(tmp_path: Path, text: str, said: str) -> None:
+def test_a_malformed_file_is_rejected(tmp_path: Path, text: str, expected: str) -> None:
     (tmp_path / "bad.yaml").write_text(text)
     with pytest.raises(ConfigError) as refused:
         component_files.load(tmp_path, "", namespace="")
     assert str(tmp_path / "bad.yaml") in str(refused.value)
-    assert said in str(refused.value)
+    assert expected in str(refused.value)
 
 
 def test_duplicate_component_names_are_rejected(tmp_path: Path) -> None:

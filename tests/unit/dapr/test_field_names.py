@@ -10,7 +10,7 @@ from kvnode.dapr.field_names import Location
 
 
 @pytest.mark.parametrize(
-    ("place", "name", "right"),
+    ("location", "name", "right"),
     [
         (field_names.ITEM, "concurrency", "options.concurrency of an item"),
         (field_names.ITEM, "concurency", "options.concurrency of an item"),
@@ -45,17 +45,17 @@ from kvnode.dapr.field_names import Location
     ],
 )
 def test_a_misspelled_or_misplaced_name_is_rejected_with_a_suggestion(
-    place: Location, name: str, right: str
+    location: Location, name: str, right: str
 ) -> None:
     with pytest.raises(StateError) as refused:
-        field_names.check(place, ("unlike", name))
+        field_names.check(location, ("unlike", name))
     assert refused.value.kind is Kind.MALFORMED
     assert f'"{name}"' in refused.value.message
     assert right in refused.value.message
 
 
 @pytest.mark.parametrize(
-    ("place", "names"),
+    ("location", "names"),
     [
         (
             field_names.ITEM,
@@ -73,5 +73,5 @@ def test_a_misspelled_or_misplaced_name_is_rejected_with_a_suggestion(
         (field_names.QUERY, ("consistency", "_", "api_key", "token", "limit", "trace")),
     ],
 )
-def test_unrelated_names_are_accepted(place: Location, names: tuple[str, ...]) -> None:
-    field_names.check(place, names)
+def test_unrelated_names_are_accepted(location: Location, names: tuple[str, ...]) -> None:
+    field_names.check(location, names)

@@ -21,7 +21,7 @@ from kvnode.dapr.component import service
 from kvnode.dapr.component.instances import Instances
 from kvnode.dapr.component.service import Component
 from kvnode.dapr.grpc import service as runtime
-from kvnode.dapr.grpc.server import server
+from kvnode.dapr.grpc.server import make_server
 from kvnode.dapr.metadata import GatewayMetadata
 from kvnode.dapr.protos import pool
 from kvnode.dapr.settings import Bounds, DaprStore, GatewaySettings
@@ -102,11 +102,13 @@ async def attack(client: Client, seed: int) -> None:
                 assert refused.code in REFUSALS, (name, raw, refused.message)
                 assert refused.info is not None or refused.request is not None, (name, raw, refused.message)
                 if refused.info is not None:
-                    assert refused.stats["outcome"] in ("not-applied", "partial"), (name, raw, refused.message)
+                    assert refused.metadata["outcome"] in ("not-applied", "partial"), (name, raw, refused.message)
 
 
 @pytest.mark.parametrize("seed", range(3))
-async def test_the_runtime_service_handles_random_messages(kv: kvclient.Kv, caplog: pytest.LogCaptureFixture, seed: int) -> None:
+async def test_the_runtime_service_handles_random_messages(
+    kv: kvclient.Kv, caplog: pytest.LogCaptureFixture, seed: int
+) -> None:
     settings = GatewaySettings((), "test", {"s": DaprStore("s", "users")}, grpc_port=0)
     made = runtime.Runtime(GatewayMetadata(settings), lambda: None)
     made.begin(States(kv, settings))
@@ -124,7 +126,7 @@ async def test_the_component_service_handles_random_messages(
 ) -> None:
     made = Component(Instances(tmp_path / "state"))
     made.begin(kv)
-    served = server(made.services(Admission(Bounds())), Bounds())
+    served = make_server(made.services(Admission(Bounds())), Bounds())
     served.add_insecure_port(f"unix:{tmp_path}/s")
     await served.start()
     async with grpc.aio.insecure_channel(f"unix:{tmp_path}/s") as channel:

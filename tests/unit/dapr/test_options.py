@@ -117,13 +117,13 @@ ADD = {"operation": "add"}
 def test_a_value_may_be_a_number_to_add() -> None:
     """R72."""
     for value in (b"-3", RawJson("-3")):
-        asked = options.with_operation(options.Save("k", value), {**ADD, "least": "0"})
-        assert (asked.amount, asked.least) == (-3, 0)
+        parsed = options.with_operation(options.Save("k", value), {**ADD, "least": "0"})
+        assert (parsed.amount, parsed.least) == (-3, 0)
     assert options.with_operation(options.Save("k", b"1"), {"operation": ""}).amount is None
 
 
 @pytest.mark.parametrize(
-    ("save", "metadata", "complaint"),
+    ("save", "metadata", "expected"),
     [
         (options.Save("k", b"1"), {"operation": "incr"}, "metadata.operation must be 'add' or .* got 'incr'"),
         (options.Save("k", b"1"), {"least": "0"}, "must be 'add'"),
@@ -134,8 +134,8 @@ def test_a_value_may_be_a_number_to_add() -> None:
         (options.Save("k", b"1"), {**ADD, "least": "none"}, "the metadata.least of an add"),
     ],
 )
-def test_an_invalid_integer_add_is_rejected(save: options.Save, metadata: dict[str, str], complaint: str) -> None:
-    with pytest.raises(StateError, match=complaint) as refused:
+def test_an_invalid_integer_add_is_rejected(save: options.Save, metadata: dict[str, str], expected: str) -> None:
+    with pytest.raises(StateError, match=expected) as refused:
         options.with_operation(save, metadata)
     assert refused.value.kind is Kind.MALFORMED
 

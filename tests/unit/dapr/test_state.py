@@ -215,20 +215,18 @@ async def test_a_bulk_get_stops_reading_at_the_admission_byte_limit(cluster: Any
     await store.save_many([Save(f"k{number}", b"x" * 1000) for number in range(100)])
     held: list[int] = []
 
-    def hold(size: int, call: Call) -> None:
+    def reserve(size: int, call: Call) -> None:
         if sum(held) + size > 10_000:
             raise errors.make_error(Kind.UNAVAILABLE, call, "dapr", "", "overloaded")
         held.append(size)
 
-    error = await refused(store.get_many([f"k{number}" for number in range(100)], 2, None, hold), Kind.UNAVAILABLE)
+    error = await refused(store.get_many([f"k{number}" for number in range(100)], 2, None, reserve), Kind.UNAVAILABLE)
     assert error.code == "ERR_STATE_BULK_GET"
     assert len(cluster.requests(m.Get)) < 15
     held.clear()
-    await refused(
-        store.get_many(["k0"] * 11, hold=hold), Kind.UNAVAILABLE
-    )  # A repeated key counts each time.
+    await refused(store.get_many(["k0"] * 11, reserve=reserve), Kind.UNAVAILABLE)  # A repeated key counts each time.
     held.clear()
-    assert await store.get_many(["k0"] * 10, hold=hold)
+    assert await store.get_many(["k0"] * 10, reserve=reserve)
 
 
 async def test_a_bulk_call_ends_at_its_time_limit_even_if_every_item_is_slow(
@@ -291,9 +289,7 @@ async def test_a_transaction_can_delete_a_missing_key(store: StateStore) -> None
     assert await store.get("k") is None
 
 
-async def test_a_multi_key_transaction_is_atomic_and_ordered_per_key(
-    cluster: Any, store: StateStore
-) -> None:
+async def test_a_multi_key_transaction_is_atomic_and_ordered_per_key(cluster: Any, store: StateStore) -> None:
     etag = await store.save(Save("c", b"1", concurrency="first-write"))
     changes = [Save("a", b"1"), Save("b", b"1"), Delete("a"), Save("b", b"2"), Save("c", b"", etag), Delete("none")]
     await store.transact(changes)

@@ -99,8 +99,8 @@ def set_request(key: str, value: bytes = b"1", etag: str | None = None, first: b
 
 
 async def get(client: Client, key: str, **fields: Any) -> components_pb2.GetResponse:
-    answer: components_pb2.GetResponse = await client.call("Get", GetRequest(key=key, **fields))
-    return answer
+    response: components_pb2.GetResponse = await client.call("Get", GetRequest(key=key, **fields))
+    return response
 
 
 async def test_a_refused_add_is_reported_as_an_etag_mismatch(client: Client) -> None:
@@ -116,11 +116,11 @@ async def test_a_refused_add_is_reported_as_an_etag_mismatch(client: Client) -> 
 
 async def test_reflection_lists_every_service(client: Client) -> None:
     stub = reflection_pb2_grpc.ServerReflectionStub(client.channel)  # Sidecars use v1alpha.
-    asked = [
+    requested = [
         reflection_pb2.ServerReflectionRequest(list_services=""),
         reflection_pb2.ServerReflectionRequest(file_containing_symbol=component.STATE_STORE),
     ]
-    listed, file = [answer async for answer in stub.ServerReflectionInfo(iter(asked))]
+    listed, file = [response async for response in stub.ServerReflectionInfo(iter(requested))]
     names = {service.name for service in listed.list_services_response.service}
     assert {component.STATE_STORE, component.TRANSACTIONS, component.MULTI_MAX_SIZE} <= names
     described = descriptor_pb2.FileDescriptorProto.FromString(file.file_descriptor_response.file_descriptor_proto[0])
@@ -142,11 +142,15 @@ def workflow(*rows: SetRequest | DeleteRequest) -> components_pb2.TransactionalS
     return components_pb2.TransactionalStateRequest(operations=operations, metadata={"partitionKey": "app||wf||1"})
 
 
-async def test_a_workflow_step_is_one_transaction_whose_primary_is_the_metadata_key(cluster: Any, client: Client) -> None:
+async def test_a_workflow_step_is_one_transaction_whose_primary_is_the_metadata_key(
+    cluster: Any, client: Client
+) -> None:
     """This is what a Dapr 1.18 sidecar sends. If the ETag were ignored, two hosts would overwrite each other."""
     rows = "app||dapr.internal.default.app.workflow||1||"
     transactions = Client(client.channel, component.TRANSACTIONS, client.metadata)
-    await transactions.call("Transact", workflow(set_request(f"{rows}inbox-000000"), set_request(f"{rows}metadata", b"1")))
+    await transactions.call(
+        "Transact", workflow(set_request(f"{rows}inbox-000000"), set_request(f"{rows}metadata", b"1"))
+    )
     metadata = await get(client, f"{rows}metadata")
     step = workflow(
         DeleteRequest(key=f"{rows}inbox-000000"),
@@ -156,8 +160,8 @@ async def test_a_workflow_step_is_one_transaction_whose_primary_is_the_metadata_
         set_request(f"{rows}metadata", b"2", metadata.etag.value),
     )
     await transactions.call("Transact", step)
-    deciders = {request.name for request in cluster.requests(m.Mutate)}
-    assert deciders == {f"users\0{rows}{key}".encode() for key in ("inbox-000000", "metadata")}
+    primaries = {request.name for request in cluster.requests(m.Mutate)}
+    assert primaries == {f"users\0{rows}{key}".encode() for key in ("inbox-000000", "metadata")}
     assert [(await get(client, rows + key)).data for key in ("inbox-000000", "history-000609")] == [b"", b"h"]
     refused = await transactions.refused("Transact", step)
     assert refused.code is grpc.StatusCode.FAILED_PRECONDITION
@@ -241,7 +245,7 @@ async def test_an_instance_without_an_init_is_not_configured(process: Process, c
                     grpc.StatusCode.FAILED_PRECONDITION,
                     "DAPR_STATE_NOT_CONFIGURED",
                 )
-                assert refused.stats["http_code"] == "500"
+                assert refused.metadata["http_code"] == "500"
     assert not cluster.requests()
 
 
@@ -279,7 +283,7 @@ async def test_an_invalid_init_is_rejected_and_changes_nothing(
     refused = await refused_init(client, properties)
     assert (refused.code, refused.reason) == (grpc.StatusCode.INVALID_ARGUMENT, "ERR_MALFORMED_REQUEST")
     assert text in refused.message
-    assert refused.stats["kit_error"] == "true"
+    assert refused.metadata["kit_error"] == "true"
     await client.call("Set", set_request("k"))
     assert (process.settings.directory / "instances.json").read_bytes() == before
 
@@ -296,17 +300,17 @@ async def test_instances_are_bounded(process: Process, monkeypatch: pytest.Monke
 async def test_a_cancelled_init_leaves_saved_and_served_settings_equal(
     process: Process, kv: kvclient.Kv, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    keep, begun, may_end = Instances.keep, threading.Event(), threading.Event()
+    save, begun, may_end = Instances.save, threading.Event(), threading.Event()
 
     def slow(instances: Instances, instance: str, used: Mapping[str, str]) -> None:
         begun.set()
         assert may_end.wait(10)
-        keep(instances, instance, used)
+        save(instances, instance, used)
 
     async with process.running() as client:
         orders = client.using(x_component_instance="orders")
         await init(orders, store="old")
-        monkeypatch.setattr(Instances, "keep", slow)
+        monkeypatch.setattr(Instances, "save", slow)
         giving_up = asyncio.ensure_future(init(orders, store="new"))
         assert await asyncio.to_thread(begun.wait, 10)
         giving_up.cancel()
@@ -392,12 +396,14 @@ async def test_actor_requests_default_to_strong_consistency(client: Client, clus
     assert len(cluster.requests(m.Mutate)) == 2
     bulk = components_pb2.BulkGetRequest(items=[GetRequest(key="a", metadata=partition), GetRequest(key="b")])
     await client.call("BulkGet", bulk)
-    asked = {request.name.partition(b"\0")[2]: request.strong for request in cluster.requests(m.Get)}
-    assert (asked[b"a"], asked[b"b"]) == (1, 0)
+    requested = {request.name.partition(b"\0")[2]: request.strong for request in cluster.requests(m.Get)}
+    assert (requested[b"a"], requested[b"b"]) == (1, 0)
 
 
 async def test_a_bulk_get_returns_items_in_request_order(client: Client, cluster: Any) -> None:
-    await client.call("BulkSet", BulkSetRequest(items=[set_request("a", b"1"), set_request("b", b"2"), set_request("c", b"3")]))
+    await client.call(
+        "BulkSet", BulkSetRequest(items=[set_request("a", b"1"), set_request("b", b"2"), set_request("c", b"3")])
+    )
 
     def rule(message: list[Any]) -> Any:
         is_b = type(message) is m.Get and message.name.endswith(b"\0b")
@@ -420,10 +426,10 @@ async def test_an_oversized_bulk_get_replaces_the_excess_items_with_errors(clien
     for key, value in values.items():
         await client.call("Set", set_request(key, value))
     items = [GetRequest(key=key) for key in (*values, "none")]
-    answer = await client.call("BulkGet", components_pb2.BulkGetRequest(items=items))
-    assert answer.ByteSize() <= component.RESPONSE_BYTES_MAX
-    assert [(item.key, item.data) for item in answer.items[:4]] == list(values.items())[:4]
-    assert [(item.data, item.error) for item in answer.items[4:]] == [(b"", component.TOO_LARGE)] * 2 + [(b"", "")]
+    response = await client.call("BulkGet", components_pb2.BulkGetRequest(items=items))
+    assert response.ByteSize() <= component.RESPONSE_BYTES_MAX
+    assert [(item.key, item.data) for item in response.items[:4]] == list(values.items())[:4]
+    assert [(item.data, item.error) for item in response.items[4:]] == [(b"", component.TOO_LARGE)] * 2 + [(b"", "")]
     keys = [GetRequest(key=f"{number:01000}") for number in range(5000)]
     refused = await client.refused("BulkGet", components_pb2.BulkGetRequest(items=keys))
     assert refused.code is grpc.StatusCode.INVALID_ARGUMENT
@@ -431,12 +437,12 @@ async def test_an_oversized_bulk_get_replaces_the_excess_items_with_errors(clien
 
 async def test_a_misspelled_metadata_name_is_rejected(client: Client, cluster: Any) -> None:
     wrong = {"ttlInSecond": "1"}
-    asked = components_pb2.BulkGetRequest(items=[GetRequest(key="k", metadata=wrong)])
+    requested = components_pb2.BulkGetRequest(items=[GetRequest(key="k", metadata=wrong)])
     for call, request in {
         "Get": GetRequest(key="k", metadata=wrong),
         "Set": set_request("k", metadata=wrong),
         "Delete": DeleteRequest(key="k", metadata=wrong),
-        "BulkGet": asked,
+        "BulkGet": requested,
         "BulkSet": BulkSetRequest(items=[set_request("a"), set_request("k", metadata=wrong)]),
     }.items():
         refused = await client.refused(call, request)
@@ -463,7 +469,7 @@ def assert_etag(refused: RpcFailure, code: grpc.StatusCode) -> None:
 
 def assert_kit(refused: RpcFailure, code: grpc.StatusCode, http_code: int, tag: str) -> None:
     assert refused.code is code
-    assert (refused.stats["kit_error"], refused.stats["http_code"], refused.stats["tag"]) == (
+    assert (refused.metadata["kit_error"], refused.metadata["http_code"], refused.metadata["tag"]) == (
         "true", str(http_code), tag,
     )  # fmt: skip
     assert refused.info is not None
@@ -498,19 +504,19 @@ async def test_without_a_quorum_a_call_is_503_and_not_applied(client: Client, cl
     ):
         refused = await client.refused(call, request)
         assert_kit(refused, grpc.StatusCode.UNAVAILABLE, 503, tag)
-        assert refused.stats["outcome"] == "not-applied"
+        assert refused.metadata["outcome"] == "not-applied"
 
 
 async def test_messages_omit_the_prefix_that_the_sidecar_adds(client: Client, cluster: Any) -> None:
     await client.call("Set", set_request("k"))
-    said = [
+    failures = [
         await client.refused("Set", set_request("k", etag="x")),
         await client.refused("Set", set_request("k", metadata={"ttlInSeconds": "-5"})),
         await client.refused("Delete", DeleteRequest(key="k", etag=components_pb2.Etag(value="x"))),
     ]
     cluster.everywhere(lambda message: cluster.nodes[0].failed(message, "quorum-unreachable"))
-    said.append(await client.refused("Get", GetRequest(key="k")))
-    for refused in said:
+    failures.append(await client.refused("Get", GetRequest(key="k")))
+    for refused in failures:
         assert "fail to" not in refused.message
         assert "failed" not in refused.message
         assert "error from state store" not in refused.message
@@ -520,7 +526,7 @@ async def test_a_write_whose_reply_is_lost_is_504_and_unknown(client: Client, cl
     cluster.everywhere(lambda message: cluster.nodes[0].DROP if type(message) is m.Write else None)
     refused = await client.refused("Set", set_request("k"))
     assert_kit(refused, grpc.StatusCode.DEADLINE_EXCEEDED, 504, "ERR_STATE_SAVE")
-    assert refused.stats["outcome"] == "unknown"
+    assert refused.metadata["outcome"] == "unknown"
 
 
 async def test_other_failures_keep_their_status_for_the_caller(client: Client, cluster: Any) -> None:
@@ -562,9 +568,7 @@ async def test_in_flight_calls_finish_when_the_component_stops(process: Process,
         await held
 
 
-async def test_before_the_cluster_connects_init_waits_and_other_calls_are_503(
-    process: Process, cluster: Any
-) -> None:
+async def test_before_the_cluster_connects_init_waits_and_other_calls_are_503(process: Process, cluster: Any) -> None:
     for node in cluster.nodes:
         await node.stop()
     stopped = asyncio.Event()
@@ -574,8 +578,8 @@ async def test_before_the_cluster_connects_init_waits_and_other_calls_are_503(
     async with process.connected() as client:
         await client.call("Ping")
         for call in ("Get", "Set", "Delete", "BulkGet", "BulkSet", "BulkDelete"):
-            assert (await client.refused(call)).stats["http_code"] == "503"
-        assert (await refused_init(client, {}, timeout=0.5)).stats["http_code"] == "503"
+            assert (await client.refused(call)).metadata["http_code"] == "503"
+        assert (await refused_init(client, {}, timeout=0.5)).metadata["http_code"] == "503"
         waiting = asyncio.ensure_future(init(client, store="users"))
         await cluster.start()
         await waiting

@@ -88,8 +88,8 @@ def item(key: str, value: bytes = b"1", etag: str | None = None, first: bool = F
 
 async def get(client: Client, key: str, store: str = "s", **fields: Any) -> runtime_pb2.GetStateResponse:
     request = runtime_pb2.GetStateRequest(store_name=store, key=key, **fields)
-    answer: runtime_pb2.GetStateResponse = await client.call("GetState", request)
-    return answer
+    response: runtime_pb2.GetStateResponse = await client.call("GetState", request)
+    return response
 
 
 # -- successful calls
@@ -112,10 +112,10 @@ async def test_an_item_may_add_to_a_number(client: Client) -> None:
 async def test_a_ttl_is_stored_and_its_expiry_time_returned(client: Client, cluster: Any) -> None:
     await client.call("SaveState", save_request(item("k", ttlInSeconds="100")))
     assert cluster.requests(m.Write)[-1].ttl_ms == 100_000
-    told = (await get(client, "k")).metadata["ttlExpireTime"]
-    assert len(told) == len("2026-01-01T00:00:00Z")
+    reported = (await get(client, "k")).metadata["ttlExpireTime"]
+    assert len(reported) == len("2026-01-01T00:00:00Z")
     bulk = await client.call("GetBulkState", runtime_pb2.GetBulkStateRequest(store_name="s", keys=["k"]))
-    assert bulk.items[0].metadata["ttlExpireTime"] == told
+    assert bulk.items[0].metadata["ttlExpireTime"] == reported
 
 
 @pytest.mark.parametrize(
@@ -204,7 +204,7 @@ async def test_a_first_write_without_an_etag_creates(client: Client, empty: str 
     lost = await client.refused("SaveState", save_request(item("k", etag=empty, first=True)))
     assert (lost.code, lost.reason) == (grpc.StatusCode.ABORTED, "ERR_STATE_SAVE")
     assert "possible etag mismatch" in lost.message
-    assert lost.stats["outcome"] == "not-applied"
+    assert lost.metadata["outcome"] == "not-applied"
 
 
 async def test_an_etag_is_checked_regardless_of_concurrency(client: Client) -> None:
@@ -273,7 +273,7 @@ async def test_illegal_keys_are_rejected_before_reaching_the_cluster(
 async def test_the_too_many_operations_error_reports_the_limit(client: Client) -> None:
     refused = await client.refused("ExecuteStateTransaction", transaction(*[("upsert", item("a"))] * 4097))
     assert (refused.code, refused.reason) == (grpc.StatusCode.INVALID_ARGUMENT, "DAPR_STATE_TOO_MANY_TRANSACTIONS")
-    assert (refused.stats["currentOpsTransaction"], refused.stats["maxOpsPerTransaction"]) == ("4097", "4096")
+    assert (refused.metadata["currentOpsTransaction"], refused.metadata["maxOpsPerTransaction"]) == ("4097", "4096")
 
 
 async def test_an_unknown_operation_is_unimplemented(client: Client) -> None:
@@ -282,9 +282,7 @@ async def test_an_unknown_operation_is_unimplemented(client: Client) -> None:
 
 
 @pytest.mark.parametrize("field", ["concurrency", "consistency"])
-async def test_an_unknown_enum_number_or_option_value_is_rejected(
-    client: Client, cluster: Any, field: str
-) -> None:
+async def test_an_unknown_enum_number_or_option_value_is_rejected(client: Client, cluster: Any, field: str) -> None:
     numbered = item("k")
     setattr(numbered.options, field, 7)
     for wrong in (numbered, item("k", **{field: "sometimes"})):
@@ -318,7 +316,7 @@ async def test_without_a_quorum_a_call_is_unavailable_and_not_applied(
     cluster.everywhere(lambda message: cluster.nodes[0].failed(message, "quorum-unreachable"))
     refused = await client.refused(call, request_)
     assert (refused.code, refused.reason) == (grpc.StatusCode.UNAVAILABLE, reason)
-    assert refused.stats["outcome"] == "not-applied"
+    assert refused.metadata["outcome"] == "not-applied"
 
 
 async def test_a_write_whose_reply_is_lost_is_unknown(client: Client, cluster: Any) -> None:
@@ -329,7 +327,7 @@ async def test_a_write_whose_reply_is_lost_is_unknown(client: Client, cluster: A
     ):
         refused = await client.refused(call, request)
         assert refused.code is grpc.StatusCode.DEADLINE_EXCEEDED
-        assert refused.stats["outcome"] == "unknown"
+        assert refused.metadata["outcome"] == "unknown"
 
 
 async def test_an_overload_error_has_a_retry_pushback(client: Client, cluster: Any) -> None:
@@ -345,7 +343,7 @@ async def test_the_callers_deadline_is_passed_to_the_cluster(client: Client, clu
     assert cluster.requests(m.Get)[0].timeout_ms < 1000
     assert refused.code in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED)
     # The detail shows that the gateway replied before the channel timed out.
-    assert refused.stats["outcome"] == "not-applied"
+    assert refused.metadata["outcome"] == "not-applied"
     cluster.everywhere(None)
     await get(client, "k")
     assert cluster.requests(m.Get)[-1].timeout_ms > 10_000
@@ -363,9 +361,9 @@ async def test_a_partly_failed_bulk_save_lists_the_failed_items(client: Client) 
     await client.call("SaveState", save_request(item("there")))
     refused = await client.refused("SaveState", save_request(item("a"), item("there", first=True), item("b")))
     assert (refused.code, refused.reason) == (grpc.StatusCode.ABORTED, "ERR_STATE_SAVE")
-    assert refused.stats["outcome"] == "partial"
-    assert json.loads(refused.stats["failed"]) == {"not-applied": [1]}
-    assert refused.stats["failures"] == "1"
+    assert refused.metadata["outcome"] == "partial"
+    assert json.loads(refused.metadata["failed"]) == {"not-applied": [1]}
+    assert refused.metadata["failures"] == "1"
     assert "there" in refused.message
     bulk = await client.call("GetBulkState", runtime_pb2.GetBulkStateRequest(store_name="s", keys=["a", "b"]))
     assert [each.data for each in bulk.items] == [b"1", b"1"]
@@ -376,10 +374,10 @@ async def test_an_error_about_long_keys_fits_the_trailer_limit(client: Client) -
     await client.call("SaveState", save_request(*(item(key) for key in keys)))
     refused = await client.refused("SaveState", save_request(*(item(key, first=True) for key in keys)))
     assert refused.code is grpc.StatusCode.ABORTED
-    assert refused.stats["failures"] == "50"
-    assert json.loads(refused.stats["failed"]) == {"not-applied": list(range(50))}
+    assert refused.metadata["failures"] == "50"
+    assert json.loads(refused.metadata["failed"]) == {"not-applied": list(range(50))}
     lone = await client.refused("SaveState", save_request(item(keys[0], first=True)))
-    assert lone.stats["outcome"] == "not-applied"
+    assert lone.metadata["outcome"] == "not-applied"
     assert (await client.refused("GetState", runtime_pb2.GetStateRequest(store_name="€" * 30_000))).info is not None
 
 
@@ -431,7 +429,9 @@ async def test_an_oversized_message_is_rejected_and_not_applied(client: Client, 
 
 
 @pytest.mark.parametrize("bounds", [Bounds(requests_in_flight_max=1), Bounds(bodies_bytes_max=100)])
-async def test_a_call_beyond_the_admission_limits_is_rejected_immediately(gateway: Gateway, cluster: Any, bounds: Bounds) -> None:
+async def test_a_call_beyond_the_admission_limits_is_rejected_immediately(
+    gateway: Gateway, cluster: Any, bounds: Bounds
+) -> None:
     client = await gateway.start(replace(SETTINGS, bounds=bounds))
     cluster.everywhere(lambda message: cluster.nodes[0].HOLD if type(message) is m.Write else None)
     async with asyncio.TaskGroup() as group:
@@ -440,7 +440,7 @@ async def test_a_call_beyond_the_admission_limits_is_rejected_immediately(gatewa
             await asyncio.sleep(0)
         refused = await (await gateway.connect()).refused("SaveState", save_request(item("l", bytes(60))))
         assert (refused.code, refused.reason) == (grpc.StatusCode.UNAVAILABLE, "ERR_STATE_SAVE")
-        assert refused.stats["outcome"] == "not-applied"
+        assert refused.metadata["outcome"] == "not-applied"
         cluster.everywhere(None)
         for node in cluster.nodes:
             node.release()
@@ -457,7 +457,7 @@ async def test_an_internal_error_is_logged_and_its_outcome_is_unknown(
 
     monkeypatch.setattr(runtime.messages, "save_of", broken)
     refused = await client.refused("SaveState", save_request(item("k")))
-    assert (refused.code, refused.stats["outcome"]) == (grpc.StatusCode.INTERNAL, "unknown")
+    assert (refused.code, refused.metadata["outcome"]) == (grpc.StatusCode.INTERNAL, "unknown")
     assert "a simulated bug" in caplog.text
     assert "a simulated bug" not in refused.message
 
@@ -469,25 +469,27 @@ async def test_before_the_cluster_connects_a_call_is_unavailable_and_not_applied
     client = await gateway.start(begun=False)
     for call in ("GetState", "SaveState", "DeleteState", "GetBulkState", "DeleteBulkState", "ExecuteStateTransaction"):
         refused = await client.refused(call)
-        assert (refused.code, refused.stats["outcome"]) == (grpc.StatusCode.UNAVAILABLE, "not-applied")
+        assert (refused.code, refused.metadata["outcome"]) == (grpc.StatusCode.UNAVAILABLE, "not-applied")
     assert (await client.call("GetMetadata")).id == "app"
 
 
 async def test_get_metadata_lists_the_stores_and_attributes(client: Client) -> None:
     await client.call("SetMetadata", runtime_pb2.SetMetadataRequest(key="team", value="blue"))
-    told = await client.call("GetMetadata")
-    assert told.id == "app"
-    assert told.runtime_version
-    assert told.extended_metadata["team"] == "blue"
-    assert {(each.name, each.type, tuple(each.capabilities)) for each in told.registered_components} == {
+    reported = await client.call("GetMetadata")
+    assert reported.id == "app"
+    assert reported.runtime_version
+    assert reported.extended_metadata["team"] == "blue"
+    assert {(each.name, each.type, tuple(each.capabilities)) for each in reported.registered_components} == {
         ("s", "state.kvnode", CAPABILITIES), ("app", "state.kvnode", CAPABILITIES),
     }  # fmt: skip
-    assert told.actor_runtime.runtime_status == runtime_pb2.ActorRuntime.DISABLED
+    assert reported.actor_runtime.runtime_status == runtime_pb2.ActorRuntime.DISABLED
 
 
 def test_the_largest_error_fits_into_eight_kibibytes_of_trailers() -> None:
-    stats = {"failed": "x" * server.TEXT_BYTES_MAX, "outcome": "partial", "failures": "1000"}
-    fault = server.Fault(grpc.StatusCode.ABORTED, server.truncate("€" * 5000), server.error_info("ERR_STATE_SAVE", stats))
+    metadata = {"failed": "x" * server.TEXT_BYTES_MAX, "outcome": "partial", "failures": "1000"}
+    fault = server.Fault(
+        grpc.StatusCode.ABORTED, server.truncate("€" * 5000), server.error_info("ERR_STATE_SAVE", metadata)
+    )
     percent_encoded = 3 * len(fault.message.encode())
     in_base64 = 4 * len(fault.trailers()[0][1]) // 3
     assert percent_encoded + in_base64 < 7 * 1024
@@ -496,12 +498,12 @@ def test_the_largest_error_fits_into_eight_kibibytes_of_trailers() -> None:
 def test_the_list_of_failed_items_is_truncated() -> None:
     lost, refused = (errors.StateError(errors.Kind.UNKNOWN, "x", outcome=word) for word in ("unknown", "not applied"))
     items = [("k", lost if number % 2 else refused) for number in range(10_000)]
-    stats = server.error_metadata(errors.StateError(errors.Kind.UNKNOWN, "x", outcome="unknown", items=items))
-    assert len(stats["failed"]) <= server.TEXT_BYTES_MAX
-    told = json.loads(stats["failed"])
-    assert told["not-applied"][:3] == [0, 2, 4]
-    assert told["unknown"][:3] == [1, 3, 5]
-    assert stats["failures"] == "10000"
+    metadata = server.error_metadata(errors.StateError(errors.Kind.UNKNOWN, "x", outcome="unknown", items=items))
+    assert len(metadata["failed"]) <= server.TEXT_BYTES_MAX
+    reported = json.loads(metadata["failed"])
+    assert reported["not-applied"][:3] == [0, 2, 4]
+    assert reported["unknown"][:3] == [1, 3, 5]
+    assert metadata["failures"] == "10000"
 
 
 def test_text_is_truncated_at_a_character_boundary() -> None:

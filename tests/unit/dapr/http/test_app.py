@@ -63,8 +63,8 @@ async def test_an_add_works_in_saves_binary_writes_and_transactions(http: httpx.
     binary = {"content-type": "application/octet-stream"}
     await http.post("/v1.0/state/s/n?metadata.operation=add", content=b"2", headers=binary)
     await http.post("/v1.0/state/s/transaction", json={"operations": [{"operation": "upsert", "request": added}] * 2})
-    stands = await http.get("/v1.0/state/s/n?consistency=strong")
-    assert (saved.status_code, stands.text) == (204, "17")
+    current = await http.get("/v1.0/state/s/n?consistency=strong")
+    assert (saved.status_code, current.text) == (204, "17")
     refused = await http.post("/v1.0/state/s", json=[{**added, "value": -18}])
     assert (refused.status_code, refused.headers["x-outcome"]) == (409, "not-applied")
     assert "-18 was not added: 17 stands there" in refused.json()["message"]
@@ -75,7 +75,9 @@ UNAVAILABLE = ("quorum-unreachable", "overloaded", "deadline-exceeded", "clock-s
 
 
 @pytest.mark.parametrize("reason", UNAVAILABLE)
-async def test_a_request_that_the_cluster_rejects_is_503_and_not_applied(cluster: Any, http: httpx.AsyncClient, reason: str) -> None:
+async def test_a_request_that_the_cluster_rejects_is_503_and_not_applied(
+    cluster: Any, http: httpx.AsyncClient, reason: str
+) -> None:
     cluster.everywhere(lambda message: cluster.nodes[0].failed(message, reason))
     for code, call in calls(http).items():
         response = await call()
@@ -237,9 +239,7 @@ async def test_the_number_of_items_per_request_is_limited(cluster: Any, http: ht
 OCTETS = {"content-type": "application/octet-stream"}
 
 
-async def test_an_unsupported_conditional_header_is_rejected_not_ignored(
-    cluster: Any, http: httpx.AsyncClient
-) -> None:
+async def test_an_unsupported_conditional_header_is_rejected_not_ignored(cluster: Any, http: httpx.AsyncClient) -> None:
     operation = {"operation": "upsert", "request": {"key": "k", "value": 1}}
     for header, call in (
         ("if-match", lambda **_: http.post("/v1.0/state/s", json=[{"key": "k", "value": 1}], **_)),
@@ -262,9 +262,7 @@ async def test_an_empty_quoted_etag_is_a_condition_that_never_matches(http: http
     assert (await http.get("/v1.0/state/s/k")).json() == 1
 
 
-async def test_a_binary_write_to_a_key_named_like_a_route_is_rejected(
-    cluster: Any, http: httpx.AsyncClient
-) -> None:
+async def test_a_binary_write_to_a_key_named_like_a_route_is_rejected(cluster: Any, http: httpx.AsyncClient) -> None:
     for word in ("bulk", "transaction"):
         response = await http.put(f"/v1.0/state/s/{word}", content=b"{}", headers=OCTETS)
         assert (response.status_code, response.json()["errorCode"]) == (400, "ERR_MALFORMED_REQUEST")

@@ -121,19 +121,23 @@ def test_a_body_wrapped_in_a_json_string_is_unwrapped() -> None:
 
 
 @pytest.mark.parametrize(
-    ("read", "body", "said"),
+    ("read", "body", "expected"),
     [
         (bodies.parse_items, '[{"key":"good"},{"key":1}]', "key must be a string, not 1"),
         (bodies.parse_items, '[{"options":[]}]', "options must be an object, not []"),
         (bodies.parse_items, '[{"metadata":"x"}]', "metadata must be an object of strings, not 'x'"),
-        (bodies.parse_items, '[{"metadata":{"ttlInSeconds":5}}]', "metadata values must be strings, but 'ttlInSeconds' is 5"),
+        (
+            bodies.parse_items,
+            '[{"metadata":{"ttlInSeconds":5}}]',
+            "metadata values must be strings, but 'ttlInSeconds' is 5",
+        ),
         (bodies.parse_bulk_get, '{"keys":"k"}', "keys must be an array of strings, not 'k'"),
         (bodies.parse_bulk_get, '{"keys":["k",1]}', "keys must be an array of strings, not ['k', 1]"),
         (bodies.parse_bulk_get, '{"parallelism":true}', "parallelism must be an integer, not True"),
     ],
 )
-def test_a_type_error_names_the_field_and_its_value(read: Any, body: str, said: str) -> None:
-    assert malformed(read, body) == said
+def test_a_type_error_names_the_field_and_its_value(read: Any, body: str, expected: str) -> None:
+    assert malformed(read, body) == expected
 
 
 # -- bulk get, transactions

@@ -15,7 +15,7 @@ import pytest
 import uvicorn
 
 from kvnode.dapr.admission import Admission
-from kvnode.dapr.http import connection_limits as guarding
+from kvnode.dapr.http import connection_limits
 from kvnode.dapr.http.connection_limits import PIPELINE_MAX, ConnectionLimiter
 from kvnode.dapr.settings import Bounds
 
@@ -51,9 +51,9 @@ class Echo:
 
 
 class Served:
-    def __init__(self, app: Echo, guard: ConnectionLimiter, port: int) -> None:
+    def __init__(self, app: Echo, limiter: ConnectionLimiter, port: int) -> None:
         self.app = app
-        self.guard = guard
+        self.limiter = limiter
         self._port = port
         self._writers: list[asyncio.StreamWriter] = []
 
@@ -62,7 +62,7 @@ class Served:
         self._writers.append(writer)
         return reader, writer
 
-    async def ask(self, request: bytes) -> tuple[int, dict[str, str], bytes]:
+    async def send(self, request: bytes) -> tuple[int, dict[str, str], bytes]:
         """Send a request on a new connection, read until it closes, and return the status, headers and body."""
         reader, writer = await self.connect()
         writer.write(request)
@@ -92,13 +92,13 @@ async def read_rest(reader: asyncio.StreamReader) -> bytes:
 @asynccontextmanager
 async def served(**bounds: Any) -> AsyncIterator[Served]:
     app = Echo()
-    with ConnectionLimiter(Admission(Bounds(**bounds))) as guard:
-        config = uvicorn.Config(app, port=0, http=guard.protocol, lifespan="off", log_config=None)  # type: ignore[arg-type]
+    with ConnectionLimiter(Admission(Bounds(**bounds))) as limiter:
+        config = uvicorn.Config(app, port=0, http=limiter.protocol, lifespan="off", log_config=None)  # type: ignore[arg-type]
         config.load()
         server = uvicorn.Server(config)
         server.lifespan = config.lifespan_class(config)
         await server.startup()
-        running = Served(app, guard, server.servers[0].sockets[0].getsockname()[1])
+        running = Served(app, limiter, server.servers[0].sockets[0].getsockname()[1])
         try:
             yield running
         finally:
@@ -108,12 +108,12 @@ async def served(**bounds: Any) -> AsyncIterator[Served]:
 
 @pytest.fixture(autouse=True)
 def _quick_ticks(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(guarding, "TICK_S", 0.02)
+    monkeypatch.setattr(connection_limits, "TICK_S", 0.02)
 
 
 async def test_a_request_within_the_limits_is_served() -> None:
     async with served() as server:
-        status, _, body = await server.ask(b"POST /a HTTP/1.1\r\ncontent-length: 2\r\nconnection: close\r\n\r\nhi")
+        status, _, body = await server.send(b"POST /a HTTP/1.1\r\ncontent-length: 2\r\nconnection: close\r\n\r\nhi")
         assert (status, body, server.app.calls) == (200, b"hi", 1)
 
 
@@ -127,7 +127,7 @@ async def test_a_request_within_the_limits_is_served() -> None:
 )
 async def test_oversized_headers_are_rejected(head: bytes) -> None:
     async with served(header_bytes_max=1024) as server:
-        status, headers, body = await server.ask(head)
+        status, headers, body = await server.send(head)
         assert (status, headers["x-outcome"], server.app.calls) == (431, "not-applied", 0)
         assert json.loads(body)["errorCode"] == "ERR_MALFORMED_REQUEST"
         assert "1024 bytes" in json.loads(body)["message"]
@@ -136,11 +136,11 @@ async def test_oversized_headers_are_rejected(head: bytes) -> None:
 async def test_endless_headers_are_rejected_without_being_buffered() -> None:
     async with served(header_bytes_max=1024) as server:
         _, writer = await server.connect()
-        while not server.guard.connections:
+        while not server.limiter.connections:
             await asyncio.sleep(0)
         writer.write(b"GET / HTTP/1.1\r\nx: ")
         sent = 0
-        while server.guard.connections:
+        while server.limiter.connections:
             writer.write(b"y" * 100)
             sent += 100
             await asyncio.sleep(0)
@@ -151,9 +151,9 @@ async def test_endless_headers_are_rejected_without_being_buffered() -> None:
 @pytest.mark.parametrize("part", [b"", b"GET / HT", b"GET / HTTP/1.1\r\nx: y\r\n"])
 async def test_a_request_that_does_not_arrive_in_time_is_rejected(part: bytes) -> None:
     async with served(request_timeout_s=0.1) as server:
-        status, _, _ = await server.ask(part)
+        status, _, _ = await server.send(part)
         assert (status, server.app.calls) == (408, 0)
-        assert not server.guard.connections
+        assert not server.limiter.connections
 
 
 async def test_a_body_that_does_not_arrive_in_time_ends_the_connection() -> None:
@@ -169,7 +169,7 @@ async def test_a_client_that_does_not_read_its_response_is_disconnected() -> Non
         reader, writer = await server.connect()
         reader._transport.pause_reading()  # type: ignore[attr-defined]
         writer.write(b"GET /100000000 HTTP/1.1\r\n\r\n")
-        while not server.app.calls or server.guard.connections:
+        while not server.app.calls or server.limiter.connections:
             await asyncio.sleep(0.01)
 
 
@@ -188,13 +188,13 @@ async def test_a_connection_beyond_the_limit_gets_503() -> None:
             reader, writer = await server.connect()
             writer.write(b"GET / HTTP/1.1\r\n\r\n")
             await reader.readuntil(b"\r\n\r\n")
-        status, _, body = await server.ask(b"")
+        status, _, body = await server.send(b"")
         assert (status, server.app.calls) == (503, 2)
         assert "2 connections" in json.loads(body)["message"]
 
 
 async def test_an_idle_connection_is_closed_to_admit_a_new_one(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(guarding, "IDLE_S_MIN", 0.0)
+    monkeypatch.setattr(connection_limits, "IDLE_S_MIN", 0.0)
     async with served(connections_max=2) as server:
         server.app.hold = asyncio.Event()
         _, busy = await server.connect()
@@ -251,8 +251,8 @@ async def test_a_malformed_request_is_rejected_after_the_earlier_responses(rest:
             await asyncio.sleep(0)
         await asyncio.sleep(0.05)
         server.app.hold.set()
-        *answers, last = (await reader.read()).split(b"HTTP/1.1 ")[1:]
-        assert [answer[:3] + answer[-2:] for answer in answers] == [b"200hi"] * whole
+        *responses, last = (await reader.read()).split(b"HTTP/1.1 ")[1:]
+        assert [response[:3] + response[-2:] for response in responses] == [b"200hi"] * whole
         assert last.startswith(b"400")
         assert b"x-outcome: not-applied" in last
         assert server.app.calls == whole
@@ -262,17 +262,17 @@ async def test_a_malformed_request_is_rejected_after_the_earlier_responses(rest:
 @pytest.mark.parametrize("size", [1, 7, 1000])
 async def test_an_upgrade_request_is_served_as_plain_http(protocol: bytes, size: int) -> None:
     """Java's HTTP client asks for an upgrade with its first request of any kind."""
-    ask = b"connection: Upgrade, HTTP2-Settings\r\nupgrade: " + protocol + b"\r\nhttp2-settings: AAMAAABk\r\n"
-    chunked = b"POST / HTTP/1.1\r\ntransfer-encoding: chunked\r\n" + ask + b"\r\n2\r\nyo\r\n0\r\n\r\n"
+    send = b"connection: Upgrade, HTTP2-Settings\r\nupgrade: " + protocol + b"\r\nhttp2-settings: AAMAAABk\r\n"
+    chunked = b"POST / HTTP/1.1\r\ntransfer-encoding: chunked\r\n" + send + b"\r\n2\r\nyo\r\n0\r\n\r\n"
     last = b"GET / HTTP/1.1\r\nconnection: close\r\n\r\n"
-    request = post(b"hi").replace(b"\r\n", b"\r\n" + ask, 1) + chunked + last
+    request = post(b"hi").replace(b"\r\n", b"\r\n" + send, 1) + chunked + last
     async with served() as server:
         reader, writer = await server.connect()
         for at in range(0, len(request), size):
             writer.write(request[at : at + size])
             await asyncio.sleep(0)
-        answers = (await reader.read()).split(b"HTTP/1.1 ")[1:]
-        assert [(answer[:3], answer.partition(b"\r\n\r\n")[2]) for answer in answers] == [
+        responses = (await reader.read()).split(b"HTTP/1.1 ")[1:]
+        assert [(response[:3], response.partition(b"\r\n\r\n")[2]) for response in responses] == [
             (b"200", b"hi"),
             (b"200", b"yo"),
             (b"200", b""),
@@ -282,6 +282,6 @@ async def test_an_upgrade_request_is_served_as_plain_http(protocol: bytes, size:
 @pytest.mark.parametrize("target", [b"example.org:80", b"/a"])
 async def test_connect_requests_are_rejected(target: bytes) -> None:
     async with served() as server:
-        status, _, body = await server.ask(b"CONNECT " + target + b" HTTP/1.1\r\nhost: x\r\n\r\n" + post(b"hi"))
+        status, _, body = await server.send(b"CONNECT " + target + b" HTTP/1.1\r\nhost: x\r\n\r\n" + post(b"hi"))
         assert (status, server.app.calls) == (400, 0)
         assert json.loads(body)["errorCode"] == "ERR_MALFORMED_REQUEST"

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvnode.dapr.http.dashboard import visible_hot_keys, p99_ms, latency_delta
+from kvnode.dapr.http.dashboard import latency_delta, p99_ms, visible_hot_keys
 from kvnode.dapr.settings import DaprStore, GatewaySettings
 
 SETTINGS = GatewaySettings((), "c", {"shop": DaprStore("shop", "a", "app||"), "bare": DaprStore("bare", "b")})

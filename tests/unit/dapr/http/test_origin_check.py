@@ -9,9 +9,9 @@ from kvnode.dapr.http.origin_check import OriginCheck
 HERE = "localhost:3500"
 
 
-def rejection_reason(browsers: OriginCheck, method: str = "POST", **headers: str) -> str:
+def rejection_reason(origin_check: OriginCheck, method: str = "POST", **headers: str) -> str:
     """Return the rejection reason for a request with these headers, or "" if it is allowed."""
-    return browsers.complaint(
+    return origin_check.rejection_reason(
         method, {name.replace("_", "-").encode(): text.encode() for name, text in headers.items()}
     )
 
@@ -25,9 +25,9 @@ def rejection_reason(browsers: OriginCheck, method: str = "POST", **headers: str
     ],
 )  # fmt: skip
 def test_a_host_that_an_attacker_cannot_rebind_is_accepted(host: str) -> None:
-    browsers = OriginCheck("127.0.0.1", ["shop.example", "dev.example:5173"])
+    origin_check = OriginCheck("127.0.0.1", ["shop.example", "dev.example:5173"])
     for _ in range(2):
-        assert not rejection_reason(browsers, host=host)
+        assert not rejection_reason(origin_check, host=host)
 
 
 @pytest.mark.parametrize(
@@ -35,12 +35,12 @@ def test_a_host_that_an_attacker_cannot_rebind_is_accepted(host: str) -> None:
 )
 def test_a_rebound_host_name_is_rejected(host: str) -> None:
     """With DNS rebinding, the browser considers the request same-origin."""
-    browsers = OriginCheck("127.0.0.1", ["dev.example:5173"])
-    assert not rejection_reason(browsers, host=HERE)
+    origin_check = OriginCheck("127.0.0.1", ["dev.example:5173"])
+    assert not rejection_reason(origin_check, host=HERE)
     for method in ("GET", "POST"):
-        said = rejection_reason(browsers, method, host=host, sec_fetch_site="same-origin")
-        assert "is not allowed (DNS rebinding protection)" in said
-        assert "allowed_hosts" in said
+        reason = rejection_reason(origin_check, method, host=host, sec_fetch_site="same-origin")
+        assert "is not allowed (DNS rebinding protection)" in reason
+        assert "allowed_hosts" in reason
 
 
 def test_a_public_gateway_does_not_check_the_host() -> None:
@@ -49,13 +49,15 @@ def test_a_public_gateway_does_not_check_the_host() -> None:
 
 @pytest.mark.parametrize("site", ["cross-site", "same-site", "", "x"])
 def test_even_a_simple_cross_site_request_is_rejected(site: str) -> None:
-    browsers = OriginCheck("127.0.0.1")
+    origin_check = OriginCheck("127.0.0.1")
     for method, mode, dest in (
         ("POST", "no-cors", "empty"), ("POST", "navigate", "document"), ("GET", "no-cors", "image"),
         ("GET", "no-cors", "script"), ("GET", "navigate", "iframe"), ("OPTIONS", "cors", "empty"),
     ):  # fmt: skip
-        said = rejection_reason(browsers, method, host=HERE, sec_fetch_site=site, sec_fetch_mode=mode, sec_fetch_dest=dest)
-        assert "cross-site request rejected" in said
+        reason = rejection_reason(
+            origin_check, method, host=HERE, sec_fetch_site=site, sec_fetch_mode=mode, sec_fetch_dest=dest
+        )
+        assert "cross-site request rejected" in reason
 
 
 def test_a_top_level_navigation_from_another_site_is_allowed() -> None:
@@ -73,8 +75,8 @@ def test_a_top_level_navigation_from_another_site_is_allowed() -> None:
     ],
 )  # fmt: skip
 def test_the_gateways_own_origin_and_allowed_proxies_may_write(origin: str, host: str) -> None:
-    browsers = OriginCheck("127.0.0.1", ["shop.example", "dev.example:5173"])
-    assert not rejection_reason(browsers, host=host, origin=origin, sec_fetch_site="same-origin")
+    origin_check = OriginCheck("127.0.0.1", ["shop.example", "dev.example:5173"])
+    assert not rejection_reason(origin_check, host=host, origin=origin, sec_fetch_site="same-origin")
 
 
 @pytest.mark.parametrize(
@@ -85,6 +87,6 @@ def test_the_gateways_own_origin_and_allowed_proxies_may_write(origin: str, host
     ],
 )  # fmt: skip
 def test_another_origin_is_rejected_without_sec_fetch_headers(origin: str) -> None:
-    said = rejection_reason(OriginCheck("127.0.0.1", ["dev.example:5173"]), host=HERE, origin=origin)
-    assert f"cross-origin request rejected: Origin {origin!r}" in said
-    assert "allowed_hosts" in said
+    reason = rejection_reason(OriginCheck("127.0.0.1", ["dev.example:5173"]), host=HERE, origin=origin)
+    assert f"cross-origin request rejected: Origin {origin!r}" in reason
+    assert "allowed_hosts" in reason

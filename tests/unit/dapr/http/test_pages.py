@@ -20,9 +20,9 @@ async def test_the_docs_page_loads_all_assets_from_the_gateway(client: httpx.Asy
     assert "http" not in page.replace("<!DOCTYPE html>", "").replace('lang="en"', "")
     for name in ("swagger-ui.css", "swagger-ui-bundle.js", "favicon-32x32.png", "start.js"):
         assert f"docs/{name}" in page
-        answer = await client.get(f"/docs/{name}")
-        assert answer.status_code == 200
-        assert answer.content
+        response = await client.get(f"/docs/{name}")
+        assert response.status_code == 200
+        assert response.content
 
 
 async def test_the_document_describes_the_api(client: httpx.AsyncClient) -> None:
@@ -32,16 +32,16 @@ async def test_the_document_describes_the_api(client: httpx.AsyncClient) -> None
 
 
 async def test_without_a_live_page_the_root_redirects_to_the_docs(client: httpx.AsyncClient) -> None:
-    answer = await client.get("/")
-    assert (answer.status_code, answer.headers["location"]) == (307, "/docs")
+    response = await client.get("/")
+    assert (response.status_code, response.headers["location"]) == (307, "/docs")
 
 
 @pytest.mark.parametrize("path", ["/nothing", "/docs/..%2f..%2fetc%2fpasswd", "/docs/swagger-ui.js.map", "/docs/"])
 async def test_other_paths_get_daprs_not_found_error(client: httpx.AsyncClient, path: str) -> None:
-    answer = await client.get(path)
-    assert answer.status_code in (404, 307)
-    if answer.status_code == 404:
-        assert answer.json()["errorCode"] == "ERR_DIRECT_INVOKE"
+    response = await client.get(path)
+    assert response.status_code in (404, 307)
+    if response.status_code == 404:
+        assert response.json()["errorCode"] == "ERR_DIRECT_INVOKE"
 
 
 def test_the_document_declares_token_authentication() -> None:

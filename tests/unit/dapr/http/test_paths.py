@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvnode.dapr.http.paths import decode_segment, split_path, parse_query
+from kvnode.dapr.http.paths import decode_segment, parse_query, split_path
 
 
 @pytest.mark.parametrize(

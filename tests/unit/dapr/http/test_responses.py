@@ -19,9 +19,9 @@ def entry(data: bytes, is_json: bool = True, expires: str = "") -> Entry:
 def test_a_bulk_get_response_embeds_values_unchanged() -> None:
     failed = errors.make_error(Kind.UNAVAILABLE, Call.GET, "s", "d", 'why "so"')
     entries = [entry(b"1e5", expires="2026-01-02T03:04:05Z"), None, entry(b"\xff", is_json=False), failed]
-    answer = responses.bulk_get_response(['a"é', "b", "c", "d"], entries)
-    assert b'"data":1e5,' in answer.body
-    a, b, c, d = json.loads(answer.body)
+    response = responses.bulk_get_response(['a"é', "b", "c", "d"], entries)
+    assert b'"data":1e5,' in response.body
+    a, b, c, d = json.loads(response.body)
     assert a == {"key": 'a"é', "data": 1e5, "etag": "etag-1", "metadata": {"ttlExpireTime": "2026-01-02T03:04:05Z"}}
     assert b == {"key": "b"}
     assert c == {"key": "c", "etag": "etag-1", "error": responses.NOT_JSON}
@@ -40,16 +40,18 @@ def test_invalid_stored_json_cannot_inject_an_item_for_another_key() -> None:
     ("outcome", "header"), [("not applied", b"not-applied"), ("unknown", b"unknown"), ("partial", b"partial")]
 )
 def test_an_error_response_reports_the_outcome(outcome: errors.Outcome, header: bytes) -> None:
-    answer = responses.error_response(StateError(Kind.FAILED, "why", call=Call.SAVE, outcome=outcome))
-    assert dict(answer.headers)[b"x-outcome"] == header
-    assert b"retry-after" not in dict(answer.headers)
+    response = responses.error_response(StateError(Kind.FAILED, "why", call=Call.SAVE, outcome=outcome))
+    assert dict(response.headers)[b"x-outcome"] == header
+    assert b"retry-after" not in dict(response.headers)
 
 
 def test_an_overload_response_has_retry_after() -> None:
-    answer = responses.error_response(errors.make_error(Kind.UNAVAILABLE, Call.SAVE, "s", "k", "why", retry_after_s=1))
-    assert dict(answer.headers)[b"retry-after"] == b"1"
+    response = responses.error_response(
+        errors.make_error(Kind.UNAVAILABLE, Call.SAVE, "s", "k", "why", retry_after_s=1)
+    )
+    assert dict(response.headers)[b"retry-after"] == b"1"
 
 
 def test_a_message_with_a_lone_surrogate_is_valid_json() -> None:
-    answer = responses.error_response(errors.malformed("\ud800"))
-    assert json.loads(answer.body)["message"] == "\ud800"
+    response = responses.error_response(errors.malformed("\ud800"))
+    assert json.loads(response.body)["message"] == "\ud800"
