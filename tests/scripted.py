@@ -48,7 +48,7 @@ class Node:
         self.held: list[tuple[Peer, m.Message]] = []
         self.peers: set[Peer] = set()
         self._server: asyncio.Server | None = None
-        self._news = asyncio.Event()
+        self._arrived = asyncio.Event()
 
     async def start(self) -> None:
         loop = asyncio.get_running_loop()
@@ -89,19 +89,19 @@ class Node:
                 peer.send(m.Pong(message.sent_ns, self.cluster.now_ms()))
         elif type(message) is not m.Goodbye:
             self.requests.append(message)
-            self._answer(peer, message)
-            self._news.set()
+            self._reply(peer, message)
+            self._arrived.set()
 
-    def _answer(self, peer: Peer, message: m.Message) -> None:
-        answer = self.rule(message) if self.rule is not None else None
-        if answer is None:
-            answer = self.cluster.answer(message, self.index)
-        if answer == DROP:
+    def _reply(self, peer: Peer, message: m.Message) -> None:
+        reply = self.rule(message) if self.rule is not None else None
+        if reply is None:
+            reply = self.cluster.answer(message, self.index)
+        if reply == DROP:
             peer.transport.abort()
-        elif answer == HOLD:
+        elif reply == HOLD:
             self.held.append((peer, message))
         else:
-            peer.send(answer)
+            peer.send(reply)
 
     def release(self) -> None:
         """Remove the rule and reply normally to all held requests."""
@@ -114,8 +114,8 @@ class Node:
         """Wait until `count` requests of these types (any if none are given) have arrived."""
         async with asyncio.timeout(10):
             while len(self.kinds(*kinds)) < count:
-                self._news.clear()
-                await self._news.wait()
+                self._arrived.clear()
+                await self._arrived.wait()
 
     @staticmethod
     def failed(
@@ -210,10 +210,10 @@ class ScriptedCluster:
         self._set_clocks()
         call = Call(message.number)
         self.world.hosts[at].node.on_batch(call, [received(message)])
-        answer = finished(self.world, call).answer
-        if type(answer) is m.Applied:
-            self.versions.add(answer.version)
-        return answer
+        reply = finished(self.world, call).answer
+        if type(reply) is m.Applied:
+            self.versions.add(reply.version)
+        return reply
 
     def _set_clocks(self) -> None:
         for index, host in enumerate(self.world.hosts):

@@ -21,7 +21,7 @@ from kvclient.net.credentials import Credentials, File
 from kvclient.net.pool import ConnectionPool
 from kvclient.operation_ids import SERIES_BYTES, OperationId
 from kvclient.ops import scan as scans
-from kvclient.ops.explain import ask_each
+from kvclient.ops.explain import query_nodes
 from kvclient.ops.update_queue import UpdateQueue
 from kvclient.options import Concurrency, Consistency, Copies, Options, Ttl, seconds, utf8
 from kvclient.state.read_cache import BYTES_MAX
@@ -103,23 +103,23 @@ def connect(
     seeds = parse_seeds(where)
     connect_timeout_s = seconds("connect_timeout", connect_timeout, CONNECT_TIMEOUT_S_MAX)
     utf8("the name of a cluster", cluster)
-    shown = credentials.find(ca, cert, key, token, known_ca=seeds.ca)
+    identity = credentials.find(ca, cert, key, token, known_ca=seeds.ca)
     seeds = seeds._replace(cluster=cluster or seeds.cluster)
-    return Connecting(seeds, shown, options, connect_timeout_s, cache_bytes_max)
+    return Connecting(seeds, identity, options, connect_timeout_s, cache_bytes_max)
 
 
 class Connecting:
     """A pending connection, returned by `connect`. Await it, or enter it with `async with`, to get the `Kv`."""
 
     def __init__(
-        self, seeds: Seeds, shown: Credentials, options: Options, connect_timeout_s: float, cache_bytes_max: int
+        self, seeds: Seeds, identity: Credentials, options: Options, connect_timeout_s: float, cache_bytes_max: int
     ) -> None:
-        self._seeds, self._shown = seeds, shown
+        self._seeds, self._credentials = seeds, identity
         self._options = options
         self._connect_timeout_s = connect_timeout_s
         self._cache_bytes_max = cache_bytes_max
         self._client: Kv | None = None
-        self._is_patient = True
+        self._keep_trying = True
 
     def once(self) -> Connecting:
         """Fail as soon as every address has failed once, instead of retrying until `connect_timeout`.
@@ -129,7 +129,7 @@ class Connecting:
         Returns:
             This pending connection.
         """
-        self._is_patient = False
+        self._keep_trying = False
         return self
 
     def __getattr__(self, name: str) -> NoReturn:
@@ -148,9 +148,9 @@ class Connecting:
 
     async def _open(self) -> Kv:
         cluster = await ConnectionPool.open(
-            self._seeds, self._connect_timeout_s, self._shown, is_patient=self._is_patient
+            self._seeds, self._connect_timeout_s, self._credentials, keep_trying=self._keep_trying
         )
-        cluster.memory.bytes_max, cluster.options = self._cache_bytes_max, self._options
+        cluster.cache.bytes_max, cluster.options = self._cache_bytes_max, self._options
         try:
             return Kv(cluster, self._options)
         except BaseException:
@@ -167,8 +167,8 @@ class Session(Store):
     outside a session. Sessions are cheap and do not need to be closed.
     """
 
-    def __init__(self, cluster: ConnectionPool, turns: UpdateQueue, options: Options, seen: SessionVersions) -> None:
-        super().__init__(cluster, turns, DEFAULT_STORE, options, seen)
+    def __init__(self, cluster: ConnectionPool, updates: UpdateQueue, options: Options, seen: SessionVersions) -> None:
+        super().__init__(cluster, updates, DEFAULT_STORE, options, seen)
 
     @property
     def token(self) -> str:
@@ -230,10 +230,10 @@ class Session(Store):
         )
         options = options.over(self._options)
         if self._cluster.table.settings(name).type != "value":
-            return MergingStore(self._cluster, self._turns, name, options, self._seen, merge)
+            return MergingStore(self._cluster, self._updates, name, options, self._seen, merge)
         if merge is not None:
             raise InvalidRequest(f"store {name!r} has no siblings to merge: its type is set in the cluster file")
-        return Store(self._cluster, self._turns, name, options, self._seen)
+        return Store(self._cluster, self._updates, name, options, self._seen)
 
 
 class Kv(Session):
@@ -259,7 +259,7 @@ class Kv(Session):
             InvalidRequest: `token` is not a string.
         """
         options = Options(consistency="session").over(self._options)
-        return Session(self._cluster, self._turns, options, SessionVersions(token, self._cluster.seen))
+        return Session(self._cluster, self._updates, options, SessionVersions(token, self._cluster.seen))
 
     def new_operation_id(self, *, timeout: float | None = None) -> OperationId:
         """Create an idempotency key for a write that may have to be retried, possibly by another process.
@@ -284,7 +284,7 @@ class Kv(Session):
             InvalidRequest: `timeout` is invalid.
         """
         timeout_s = self._timeout_s if timeout is None else self._checked_timeout(timeout)
-        link = next(iter((self._cluster.links or self._cluster.resting).values()), None)
+        link = next(iter((self._cluster.links or self._cluster.idle_closed).values()), None)
         if link is None:
             raise NotConnected(
                 "no node of the cluster is connected, so the time of the cluster is not known: try again"
@@ -335,13 +335,13 @@ class Kv(Session):
         """
         self._cluster.check_loop()
         deadline_s = self._loop.time() + (self._timeout_s if timeout is None else self._checked_timeout(timeout))
-        await self._cluster.gather()
+        await self._cluster.reconnect_idle()
         table = self._cluster.table
-        told, silent = await ask_each(self._cluster, table.names, lambda: Status(0), deadline_s)
+        replies, failures = await query_nodes(self._cluster, table.names, lambda: Status(0), deadline_s)
         return {
-            name: told[name]
-            if name in told
-            else {"node": name, "address": str(address), "state": "unreachable", "error": silent[name]}
+            name: replies[name]
+            if name in replies
+            else {"node": name, "address": str(address), "state": "unreachable", "error": failures[name]}
             for name, address in zip(table.names, table.addresses, strict=True)
         }
 

@@ -78,14 +78,14 @@ def decode(content: bytes) -> Any:
     try:
         return _from_json(raw.decode())
     except (json.JSONDecodeError, UnicodeDecodeError, RecursionError) as error:
-        raise _no_json(raw, error) from error
+        raise _invalid_json(raw, error) from error
     except ValueError as error:
         raise KvError(
             f"the value holds an integer that Python does not read ({error}); the item has its text"
         ) from error
 
 
-def _no_json(raw: bytes, error: Exception) -> KvError:
+def _invalid_json(raw: bytes, error: Exception) -> KvError:
     return KvError(f"the value is marked as JSON and is none ({error}): {raw[:60]!r}; the item has its bytes as `raw`")
 
 
@@ -111,7 +111,7 @@ def json_text(content: bytes) -> str | None:
     try:
         return content[1:].decode()
     except UnicodeDecodeError as error:
-        raise _no_json(content[1:], error) from error
+        raise _invalid_json(content[1:], error) from error
 
 
 def checked_json(raw: bytes) -> RawJson | None:
@@ -174,12 +174,12 @@ def _finite(text: str) -> float:
 
 
 # This decoder only validates. It does not convert integers, so they may have any size.
-_looking = json.JSONDecoder(parse_int=len, parse_float=_finite, parse_constant=_refuse_constant)
+_validator = json.JSONDecoder(parse_int=len, parse_float=_finite, parse_constant=_refuse_constant)
 
 
 def _checked_text(text: RawJson) -> bytes:
     try:
-        _check(_looking.decode(text), 0)
+        _check(_validator.decode(text), 0)
     except json.JSONDecodeError as error:
         raise InvalidRequest(f"RawJson is not JSON: {error}") from error
     except RecursionError as error:
@@ -194,7 +194,7 @@ def raw_json_at(text: str, at: int) -> tuple[RawJson, int]:
     stored. Raises InvalidRequest.
     """
     try:
-        value, end = _looking.raw_decode(text, at)
+        value, end = _validator.raw_decode(text, at)
     except json.JSONDecodeError as error:
         raise InvalidRequest(f"it is not JSON: {error}") from error
     except RecursionError as error:

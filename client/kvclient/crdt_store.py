@@ -30,8 +30,12 @@ READ_AGE_S_MAX: Final = 30.0
 
 A later write could resurrect data that a purge has removed (R88).
 """
-_TAKES: Final = {"counter": (PUT, DELETE, ADD), "set": (PUT, DELETE, ADD, REMOVE), "siblings": (PUT, DELETE)}
-_WORDS: Final = {PUT: "put", DELETE: "delete", ADD: "add", REMOVE: "remove"}
+_SUPPORTED_ACTIONS: Final = {
+    "counter": (PUT, DELETE, ADD),
+    "set": (PUT, DELETE, ADD, REMOVE),
+    "siblings": (PUT, DELETE),
+}
+_ACTION_NAMES: Final = {PUT: "put", DELETE: "delete", ADD: "add", REMOVE: "remove"}
 
 
 class MergingStore(Store):
@@ -54,13 +58,13 @@ class MergingStore(Store):
     def __init__(
         self,
         cluster: ConnectionPool,
-        turns: UpdateQueue,
+        updates: UpdateQueue,
         name: str,
         options: Options,
         seen: SessionVersions,
         merge: Callable[[list[Any]], Any] | None = None,
     ) -> None:
-        super().__init__(cluster, turns, name, options, seen)
+        super().__init__(cluster, updates, name, options, seen)
         self._merge_function = merge
         if merge is not None and self._settings.type != "siblings":
             raise InvalidRequest(
@@ -316,22 +320,22 @@ class MergingStore(Store):
         if exactly_once:
             raise InvalidRequest('exactly_once needs consistency="strong" where values merge')
         name = self._row_name(key)
-        if action not in _TAKES[self._settings.type]:
-            takes = ", ".join(_WORDS[each] for each in _TAKES[self._settings.type])
+        if action not in _SUPPORTED_ACTIONS[self._settings.type]:
+            takes = ", ".join(_ACTION_NAMES[each] for each in _SUPPORTED_ACTIONS[self._settings.type])
             raise InvalidRequest(f"store {self._name!r} is of type {self._settings.type!r}, which takes {takes}")
         content = b"" if action == DELETE else self._encode(what)
         ttl_ms = self._ttl_ms if ttl is None else parse_ttl_ms(ttl)
         timeout_s = self._timeout_s if timeout is None else self._checked_timeout(timeout)
         self._plans.check_r(r)
-        plan = self._plans.write_of(consistency, concurrency, w)
+        plan = self._plans.for_write(consistency, concurrency, w)
         if plan.strong or operation_id is not None:
             change = Mutation(name, action, CHECK_NONE, "", content, ttl_ms, plan.strong_w)
-            answer: Any = (await write.mutate(self._cluster, change, timeout_s, operation_id))[0]
+            reply: Any = (await write.mutate(self._cluster, change, timeout_s, operation_id))[0]
         else:
             message = Merge(0, name, plan.w, int(timeout_s * 1000) or 1, action, content, ttl_ms, read)
-            answer = await write.merge(self._cluster, message, timeout_s)
-        body: bytes = answer.version if isinstance(answer, Applied) else answer.body
-        if isinstance(answer, Conflict):
+            reply = await write.merge(self._cluster, message, timeout_s)
+        body: bytes = reply.version if isinstance(reply, Applied) else reply.body
+        if isinstance(reply, Conflict):
             raise OperationRefused(
                 f"{key!r:.80} in store {self._name!r} would outgrow its bounds: use one key for each part, and scan()",
                 item_from_body(key, body),
@@ -354,7 +358,7 @@ class MergingStore(Store):
         """Return whether a put or delete with these options must take the strong path; `others` are ignored."""
         is_checked = create or etag is not None or operation_id is not None
         return (
-            is_checked or self._settings.type == "counter" or self._plans.write_of(consistency, concurrency, w).strong
+            is_checked or self._settings.type == "counter" or self._plans.for_write(consistency, concurrency, w).strong
         )
 
 

@@ -184,7 +184,7 @@ def item_from_body(key: str, body: bytes, explain: Mapping[str, Any] | None = No
 def merged_item(key: str, body: bytes, explain: Mapping[str, Any] | None = None) -> Item:
     """Build an item from the body of a CRDT. An empty CRDT gives the value 0 or no elements."""
     state = body[BODY_HEADER_BYTES:]
-    shown = decode(state).value
+    value = decode(state).value
     is_one_of_many = state[0] & ~EMPTY_CRDT == TAG_SIBLINGS
-    content = b"".join(shown[-1:]) if is_one_of_many else contents.encode(shown)
+    content = b"".join(value[-1:]) if is_one_of_many else contents.encode(value)
     return Item(key, Version(body[:VERSION_BYTES]), content, *body_times(body), explain, state)

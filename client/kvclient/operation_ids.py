@@ -88,23 +88,23 @@ class OperationId(NamedTuple):
         Raises:
             InvalidRequest: `sequence` is out of range.
         """
-        return operation_id_check(self._replace(sequence=sequence))
+        return check_operation_id(self._replace(sequence=sequence))
 
 
-def operation_id_of(given: str | OperationId) -> OperationId:
+def parse_operation_id(given: str | OperationId) -> OperationId:
     """Parse and validate an operation id, given as a string or an object. Raises InvalidRequest."""
     if isinstance(given, OperationId):
-        return operation_id_check(given)
+        return check_operation_id(given)
     try:
         series, *numbers = given.split("/")
-        return operation_id_check(OperationId(bytes.fromhex(series), *map(int, numbers)))
+        return check_operation_id(OperationId(bytes.fromhex(series), *map(int, numbers)))
     except (AttributeError, TypeError, ValueError) as error:
         raise InvalidRequest(
             f"{given!r:.100} is not an operation id: take it from new_operation_id() or an error"
         ) from error
 
 
-def operation_id_check(operation: OperationId) -> OperationId:
+def check_operation_id(operation: OperationId) -> OperationId:
     """Return `operation` if all of its fields are valid, otherwise raise InvalidRequest."""
     series, *numbers = operation
     if type(series) is not bytes or len(series) != SERIES_BYTES:

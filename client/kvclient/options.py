@@ -73,8 +73,8 @@ class Options:
 
     def over(self, wider: Options) -> Options:
         """Return these options, with unset ones filled in from `wider`."""
-        said = {field.name: getattr(self, field.name) for field in fields(self)}
-        return replace(wider, **{name: value for name, value in said.items() if value is not None})
+        given = {field.name: getattr(self, field.name) for field in fields(self)}
+        return replace(wider, **{name: value for name, value in given.items() if value is not None})
 
 
 class ReadPlan(NamedTuple):
@@ -149,8 +149,8 @@ def _consistency(settings: StoreSettings, options: Options) -> str:
 
 def _check_copies(name: str, copies: object, replicas: int) -> None:
     if type(copies) is not int:
-        wanted = "int or 'any'" if name == "w" else "int"
-        raise InvalidRequest(f"{name} must be {wanted}, not {copies!r:.80}")
+        expected = "int or 'any'" if name == "w" else "int"
+        raise InvalidRequest(f"{name} must be {expected}, not {copies!r:.80}")
     if not 1 <= copies <= replicas:
         raise InvalidRequest(f"{name}={copies} must be 1 to {replicas}, the number of replicas of this store")
 
@@ -172,7 +172,7 @@ class Plans:
         if r is not None:
             plan_read(self._settings, Options(r=r))
 
-    def read_of(self, consistency: Consistency | None, r: int | None) -> ReadPlan:
+    def for_read(self, consistency: Consistency | None, r: int | None) -> ReadPlan:
         """Return the plan for a read with these call options. Raises InvalidRequest."""
         if r is not None or not isinstance(consistency, str):
             return plan_read(self._settings, Options(consistency=consistency, r=r).over(self._options))
@@ -182,13 +182,15 @@ class Plans:
             self._reads[consistency] = plan
         return plan
 
-    def write_of(self, consistency: Consistency | None, concurrency: Concurrency | None, w: Copies | None) -> WritePlan:
+    def for_write(
+        self, consistency: Consistency | None, concurrency: Concurrency | None, w: Copies | None
+    ) -> WritePlan:
         """Return the plan for a write with these call options. Raises InvalidRequest."""
         if consistency is None and concurrency is None and w is None:
             return self.write
         if concurrency is not None or w is not None or not isinstance(consistency, str):
-            said = Options(consistency=consistency, concurrency=concurrency, w=w)
-            return plan_write(self._settings, said.over(self._options))
+            given = Options(consistency=consistency, concurrency=concurrency, w=w)
+            return plan_write(self._settings, given.over(self._options))
         plan = self._writes.get(consistency)
         if plan is None:
             plan = plan_write(self._settings, Options(consistency=consistency).over(self._options))
@@ -222,7 +224,7 @@ def parse_ttl_ms(ttl: Ttl) -> int:
     return max(1, round(ms))
 
 
-def max_age_s_of(max_age: float | None) -> float:
+def parse_max_age_s(max_age: float | None) -> float:
     """Validate `max_age` and return it in seconds; 0 disables the cache. Raises InvalidRequest."""
     return 0.0 if max_age is None or max_age == 0 else seconds("max_age", max_age, MAX_AGE_S_MAX)
 
@@ -264,7 +266,7 @@ def key_bytes(key: object) -> bytes:
     return raw
 
 
-def prefix_check(what: str, prefix: object) -> None:
+def check_prefix(what: str, prefix: object) -> None:
     """Raise InvalidRequest unless `prefix` is a valid key or empty; `what` names the argument."""
     if len(utf8(what, prefix)) > KEY_BYTES_MAX:
         raise InvalidRequest(f"{what} must have at most {KEY_BYTES_MAX} bytes of UTF-8: {prefix!r:.80}")

@@ -23,7 +23,7 @@ from kvclient.ops import read as reading
 from kvclient.ops import scan as scans
 from kvclient.ops import transact as transactions
 from kvclient.ops.atomically import Transaction, TxnRetryLoop
-from kvclient.ops.batch import each, several
+from kvclient.ops.batch import each, unique_keys
 from kvclient.ops.update import Update
 from kvclient.ops.update_queue import UpdateQueue
 from kvclient.ops.write import Mutation
@@ -38,7 +38,7 @@ from kvclient.options import (
     Ttl,
     etag_on_wire,
     key_bytes,
-    max_age_s_of,
+    parse_max_age_s,
     parse_ttl_ms,
     seconds,
     select_check,
@@ -83,10 +83,10 @@ class Store:
     """
 
     def __init__(
-        self, cluster: ConnectionPool, turns: UpdateQueue, name: str, options: Options, seen: SessionVersions
+        self, cluster: ConnectionPool, updates: UpdateQueue, name: str, options: Options, seen: SessionVersions
     ) -> None:
         self._cluster = cluster
-        self._turns = turns
+        self._updates = updates
         self._seen = seen
         self._name = name
         self._options = options
@@ -102,7 +102,7 @@ class Store:
         self._settings: StoreSettings = self._table.settings(self._name)
         self._plans = Plans(self._settings, options)
         self._timeout_s = self._table.timeout_s if options.timeout is None else self._checked_timeout(options.timeout)
-        self._max_age_s = max_age_s_of(options.max_age)
+        self._max_age_s = parse_max_age_s(options.max_age)
         self._ttl_ms = round(self._settings.ttl_s * 1000) if options.ttl is None else parse_ttl_ms(options.ttl)
 
     def __repr__(self) -> str:
@@ -167,20 +167,20 @@ class Store:
             KvError: The read failed, for example with `QuorumUnreachable` or `DeadlineExceeded`.
         """
         name = self._row_name(key)
-        plan = self._plans.read if consistency is None and r is None else self._plans.read_of(consistency, r)
+        plan = self._plans.read if consistency is None and r is None else self._plans.for_read(consistency, r)
         timeout_s = self._timeout_s if timeout is None else self._checked_timeout(timeout)
         deadline_s = self._loop.time() + timeout_s
         message = Get(0, name, plan.strong, plan.r, int(timeout_s * 1000) or 1, 1 if explain else 0)
-        max_age_s = self._max_age_s if max_age is None else max_age_s_of(max_age)
+        max_age_s = self._max_age_s if max_age is None else parse_max_age_s(max_age)
         if max_age_s or plan is SESSION_READ:
             max_age_s = 0.0 if explain else max_age_s
-            answer = await reading.known(self._cluster, self._seen, message, plan, max_age_s, deadline_s)
+            reply = await reading.cached_or_session(self._cluster, self._seen, message, plan, max_age_s, deadline_s)
         else:
-            answer = await retry.get(self._cluster, message, deadline_s)
-        body = answer.body
+            reply = await retry.get(self._cluster, message, deadline_s)
+        body = reply.body
         if body:  # includes tombstones: a later eventual write must be ordered after an observed delete
             self._seen.note(name, body_version(body))
-        return item_from_body(key, body, answer.explanation if explain else None)
+        return item_from_body(key, body, reply.explanation if explain else None)
 
     async def get_many(
         self,
@@ -217,7 +217,7 @@ class Store:
         async def one(key: str) -> Item | None:
             return await self.get(key, consistency=consistency, r=r, timeout=next_timeout(), max_age=max_age)
 
-        return await each(several(keys), one)
+        return await each(unique_keys(keys), one)
 
     def scan(
         self,
@@ -361,18 +361,18 @@ class Store:
         ttl_ms = self._ttl_ms if ttl is None else parse_ttl_ms(ttl)
         timeout_s = self._timeout_s if timeout is None else self._checked_timeout(timeout)
         self._plans.check_r(r)
-        plan = self._plans.write_of(consistency, concurrency, w)
+        plan = self._plans.for_write(consistency, concurrency, w)
         once = plan.exactly_once if exactly_once is None else exactly_once
         if plan.strong or create or etag is not None or operation_id is not None:
             check = select_check(plan, etag, create)
             change = Mutation(name, PUT, check, etag_on_wire(etag), content, ttl_ms, plan.strong_w)
-            answer, issued_at_ms = await write.mutate(self._cluster, change, timeout_s, operation_id)
-            return results.item_applied(self._seen, key, change, answer, issued_at_ms)
-        answer = await write.write(self._cluster, name, plan.w, content, ttl_ms, timeout_s, exactly_once=once)
-        version = answer.version
+            reply, issued_at_ms = await write.mutate(self._cluster, change, timeout_s, operation_id)
+            return results.item_applied(self._seen, key, change, reply, issued_at_ms)
+        reply = await write.write(self._cluster, name, plan.w, content, ttl_ms, timeout_s, exactly_once=once)
+        version = reply.version
         self._seen.note(name, version)
         stamp_ms = version_stamp_ms(version)
-        explanation = {"superseded": True} if answer.superseded else None
+        explanation = {"superseded": True} if reply.superseded else None
         return Item(key, version, content, stamp_ms + ttl_ms if ttl_ms else 0, stamp_ms, explanation)
 
     async def put_many(
@@ -471,7 +471,7 @@ class Store:
         name = self._row_name(key)
         timeout_s = self._timeout_s if timeout is None else self._checked_timeout(timeout)
         self._plans.check_r(r)
-        plan = self._plans.write_of(consistency, concurrency, w)
+        plan = self._plans.for_write(consistency, concurrency, w)
         once = plan.exactly_once if exactly_once is None else exactly_once
         if concurrency == "first-write" and etag is None:
             raise InvalidRequest("delete with concurrency='first-write' needs etag=: which version is to be deleted?")
@@ -481,8 +481,8 @@ class Store:
             return
         check = CHECK_NONE if etag is None else select_check(plan, etag, create=False)
         change = Mutation(name, DELETE, check, etag_on_wire(etag), b"", 0, plan.strong_w)
-        answer, _ = await write.mutate(self._cluster, change, timeout_s, operation_id)
-        results.version_applied(self._seen, key, change, answer)
+        reply, _ = await write.mutate(self._cluster, change, timeout_s, operation_id)
+        results.version_applied(self._seen, key, change, reply)
 
     async def add(
         self,
@@ -523,15 +523,15 @@ class Store:
             KvError: The write was not applied, for example because of `QuorumUnreachable` or `DeadlineExceeded`.
         """
         name = self._row_name(key)
-        operand = add.operand_of(amount, least)
+        operand = add.make_operand(amount, least)
         ttl_ms = self._ttl_ms if ttl is None else parse_ttl_ms(ttl)
         timeout_s = self._timeout_s if timeout is None else self._checked_timeout(timeout)
-        strong_w = self._plans.write_of(None, None, w).strong_w
+        strong_w = self._plans.for_write(None, None, w).strong_w
         change = Mutation(name, ADD, CHECK_NONE, "", operand, ttl_ms, strong_w, add.VERSION)
-        answer, issued_at_ms = await write.mutate(self._cluster, change, timeout_s, operation_id)
-        if isinstance(answer, Conflict):
-            raise add.refusal(amount, least, results.standing(self._seen, key, change, answer))
-        return results.item_applied(self._seen, key, change, answer, issued_at_ms)
+        reply, issued_at_ms = await write.mutate(self._cluster, change, timeout_s, operation_id)
+        if isinstance(reply, Conflict):
+            raise add.make_error(amount, least, results.current_item(self._seen, key, change, reply))
+        return results.item_applied(self._seen, key, change, reply, issued_at_ms)
 
     async def remove(
         self,
@@ -654,7 +654,7 @@ class Store:
 
         call = Update(key, self._row_name(key), function, default, self._encode, read, r, ttl_ms, timeout_s)
         try:
-            return await update.run(self._cluster, self._turns.take, call, operation_id)
+            return await update.run(self._cluster, self._updates.take, call, operation_id)
         finally:  # updates are batched across sessions, so take the observed version from the client
             if version := self._cluster.seen.version(call.name):
                 self._seen.note(call.name, version)
@@ -749,19 +749,19 @@ class Store:
                 need to find out later, have `function` also write a marker key.
             KvError: A read or the commit failed. Nothing was changed.
         """
-        tries = self._tries(timeout)
+        retry_loop = self._txn_retry_loop(timeout)
         try:
             while True:
-                transaction = tries.begin()
+                transaction = retry_loop.begin()
                 try:
                     result = await function(transaction)
                 except Exception as error:
-                    await tries.judge(error)
+                    await retry_loop.handle_error(error)
                 else:
-                    if await tries.commit():
+                    if await retry_loop.commit():
                         return result
         finally:
-            tries.end()
+            retry_loop.end()
 
     async def snapshot(self, keys: Iterable[Key], *, timeout: float | None = None) -> dict[Key, Item | None]:  # noqa: ASYNC109
         """Read several keys as of a single point in time, with strong consistency.
@@ -778,26 +778,26 @@ class Store:
             InvalidRequest: `keys` is a single string, or an argument is invalid.
             KvError: A read failed, for example with `QuorumUnreachable`.
         """
-        listed = several(keys)
+        listed = unique_keys(keys)
         return await self.atomically(lambda transaction: transaction.get_many(listed), timeout=timeout)
 
     # -- helpers
 
-    def _tries(self, timeout: float | None) -> TxnRetryLoop:
+    def _txn_retry_loop(self, timeout: float | None) -> TxnRetryLoop:
         timeout_s = self._timeout_s if timeout is None else self._checked_timeout(timeout)
         return TxnRetryLoop(self._cluster, self._seen, self._part, timeout_s)
 
-    def _part(self, said: Any, operations: Operations = ()) -> transactions.KeySteps:
+    def _part(self, label: Any, operations: Operations = ()) -> transactions.KeySteps:
         """Build a transaction's steps for one key, given as a string or as `(store, key)`. Raises InvalidRequest."""
-        store, key = said if isinstance(said, tuple) and len(said) == 2 else (self._name, said)
+        store, key = label if isinstance(label, tuple) and len(label) == 2 else (self._name, label)
         if store != self._name:
-            other = Store(self._cluster, self._turns, store, self._cluster.options, self._seen)
-            return other._part(key, operations)._replace(said=said)
+            other = Store(self._cluster, self._updates, store, self._cluster.options, self._seen)
+            return other._part(key, operations)._replace(label=label)
         name = self._row_name(key)
-        steps = transactions.steps_of(operations, self._ttl_ms, is_first_write=self._plans.write.first_write)
+        steps = transactions.make_steps(operations, self._ttl_ms, is_first_write=self._plans.write.first_write)
         if self.type != "value" and len(steps) > 1:
             raise InvalidRequest(f"store {store!r} takes one operation at a time, for its values merge")
-        return transactions.KeySteps(said, key, name, steps)
+        return transactions.KeySteps(label, key, name, steps)
 
     def _row_name(self, key: str) -> bytes:
         if get_running_loop() is not self._loop:

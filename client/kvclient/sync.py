@@ -26,7 +26,7 @@ from kvclient.item import Item
 from kvclient.net.credentials import File
 from kvclient.operation_ids import OperationId
 from kvclient.ops.atomically import Transaction as AsyncTransaction
-from kvclient.ops.batch import several
+from kvclient.ops.batch import unique_keys
 from kvclient.ops.lock import Lease
 from kvclient.ops.scan import CHUNK, next_chunk
 from kvclient.options import Concurrency, Consistency, Copies, Ttl
@@ -115,7 +115,7 @@ def connect(
     return Kv(Shared(connecting), lambda kv: kv)
 
 
-def _waiting(
+def _blocking(
     call: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]], doc: str, *, has_effect: bool = False
 ) -> Callable[Concatenate[Any, P], T]:
     """Return a blocking method that wraps the async method `call`, and has its signature and docstring."""
@@ -166,7 +166,7 @@ class Store:
         """The longest `timeout` that the cluster accepts, in seconds."""
         return self._here()[1].timeout_max
 
-    get = _waiting(AsyncStore.get, "Return the item of `key`, or None if it is absent, deleted or expired.")
+    get = _blocking(AsyncStore.get, "Return the item of `key`, or None if it is absent, deleted or expired.")
 
     def get_many(
         self,
@@ -198,7 +198,7 @@ class Store:
         Raises:
             InvalidRequest: `keys` is a single string, or `total_timeout` is invalid.
         """
-        listed = several(keys)  # a generator must run on the caller's thread
+        listed = unique_keys(keys)  # a generator must run on the caller's thread
         thread, store = self._here()
         found = store.get_many(
             listed, consistency=consistency, r=r, timeout=timeout, total_timeout=total_timeout, max_age=max_age
@@ -276,21 +276,21 @@ class Store:
         while chunk := thread.run(next_chunk(items, count)):
             yield from chunk
 
-    explain = _waiting(
+    explain = _blocking(
         AsyncStore.explain, "Return where `key` lives, what each replica holds of it, and what a strong read would do."
     )
-    put = _waiting(AsyncStore.put, "Write `value` and return the item that it became.", has_effect=True)
-    put_many = _waiting(
+    put = _blocking(AsyncStore.put, "Write `value` and return the item that it became.", has_effect=True)
+    put_many = _blocking(
         AsyncStore.put_many, "Put each key with its value, and return for each its item or its error.", has_effect=True
     )
-    delete = _waiting(AsyncStore.delete, "Delete `key`.  That it is absent already is no error.", has_effect=True)
-    add = _waiting(
+    delete = _blocking(AsyncStore.delete, "Delete `key`.  That it is absent already is no error.", has_effect=True)
+    add = _blocking(
         AsyncStore.add, "Add `amount` to the integer under `key`, and return the item with the sum.", has_effect=True
     )
-    remove = _waiting(
+    remove = _blocking(
         AsyncStore.remove, "Remove elements of a set, and return the item with the others.", has_effect=True
     )
-    update = _waiting(
+    update = _blocking(
         AsyncStore.update,
         "Replace the value of `key` by `function(value)`; it runs on the client's thread and must not block.",
         has_effect=True,
@@ -379,20 +379,20 @@ class Store:
         if iscoroutinefunction(function):  # its body would silently never run
             raise InvalidRequest("atomically() of kvclient.sync takes a plain function: write def, and no await")
         thread, store = self._here()
-        tries = thread.call(lambda: store._tries(timeout))
+        retry_loop = thread.call(lambda: store._txn_retry_loop(timeout))
         try:
             while True:
-                transaction = Transaction(thread, thread.call(tries.begin))
+                transaction = Transaction(thread, thread.call(retry_loop.begin))
                 try:
                     result = function(transaction)
                 except Exception as error:
-                    thread.run(tries.judge(error), timeout)
+                    thread.run(retry_loop.handle_error(error), timeout)
                 else:
-                    if thread.run(tries.commit(), timeout, has_effect=True):
+                    if thread.run(retry_loop.commit(), timeout, has_effect=True):
                         return result
         finally:
             with suppress(NotConnected):  # a closed client holds no locks, and the original error matters more
-                thread.call(tries.end)
+                thread.call(retry_loop.end)
 
     def snapshot(self, keys: Iterable[Key], *, timeout: float | None = None) -> dict[Key, Item | None]:
         """Read several keys as of a single point in time, with strong consistency.
@@ -409,7 +409,7 @@ class Store:
             InvalidRequest: `keys` is a single string, or an argument is invalid.
             KvError: A read failed, for example with `QuorumUnreachable`.
         """
-        listed = several(keys)  # a generator must run on the caller's thread
+        listed = unique_keys(keys)  # a generator must run on the caller's thread
         thread, store = self._here()
         return thread.run(store.snapshot(listed, timeout=timeout), timeout)
 
@@ -453,7 +453,7 @@ class Transaction:
 
     def __init__(self, thread: Thread, transaction: AsyncTransaction) -> None:
         self._thread = thread
-        self._there = transaction
+        self._async = transaction
 
     def store(self, name: str) -> Transaction:
         """Return a view of this transaction that accesses another store.
@@ -464,7 +464,7 @@ class Transaction:
         Returns:
             A `Transaction` whose reads and writes are committed together with those of this one.
         """
-        return Transaction(self._thread, self._there.store(name))
+        return Transaction(self._thread, self._async.store(name))
 
     def get(self, key: str, *, check: bool = True) -> Item | None:
         """Read `key` with strong consistency.
@@ -484,7 +484,7 @@ class Transaction:
             InvalidRequest: An argument is invalid, or the transaction has ended.
             KvError: The read failed. Let the error propagate out of the transaction function.
         """
-        return self._thread.run(self._there.get(key, check=check))
+        return self._thread.run(self._async.get(key, check=check))
 
     def get_many(self, keys: Iterable[Key], *, check: bool = True) -> dict[Key, Item | None]:
         """Read several keys concurrently, as `get` does.
@@ -500,7 +500,7 @@ class Transaction:
             InvalidRequest: An argument is invalid, or the transaction has ended.
             KvError: One of the reads failed. Let the error propagate out of the transaction function.
         """
-        return self._thread.run(self._there.get_many(several(keys), check=check))
+        return self._thread.run(self._async.get_many(unique_keys(keys), check=check))
 
     def put(self, key: str, value: Any, *, ttl: Ttl | None = None) -> None:
         """Buffer a write of `value` to `key`, to be applied at commit.
@@ -516,7 +516,7 @@ class Transaction:
         Raises:
             InvalidRequest: An argument is invalid, or the transaction has ended.
         """
-        self._thread.call(lambda: self._there.put(key, value, ttl=ttl))
+        self._thread.call(lambda: self._async.put(key, value, ttl=ttl))
 
     def delete(self, key: str) -> None:
         """Buffer a deletion of `key`, to be applied at commit. Deleting a missing key is not an error.
@@ -527,7 +527,7 @@ class Transaction:
         Raises:
             InvalidRequest: An argument is invalid, or the transaction has ended.
         """
-        self._thread.call(lambda: self._there.delete(key))
+        self._thread.call(lambda: self._async.delete(key))
 
 
 async def _entered(context: AbstractAsyncContextManager[T]) -> T:
@@ -642,8 +642,8 @@ class Kv(Session):
         thread = self._shared.here()
         return thread.call(lambda: thread.kv.new_operation_id(timeout=timeout))
 
-    stores = _waiting(aio.Kv.stores, "Return for each store, by name, its settings and whether it holds a key.")
-    status = _waiting(aio.Kv.status, "Return for each node, by name, what it says about itself.")
+    stores = _blocking(aio.Kv.stores, "Return for each store, by name, its settings and whether it holds a key.")
+    status = _blocking(aio.Kv.status, "Return for each node, by name, what it says about itself.")
 
     def health(self, stores: Iterable[str] = (aio.DEFAULT_STORE,), *, timeout: float = aio.HEALTH_TIMEOUT_S) -> Health:
         """Check whether every key of the given stores currently has a quorum for reads and writes.

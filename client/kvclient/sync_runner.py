@@ -24,7 +24,7 @@ from typing import Any, Final, TypeVar
 from kvclient.client import Connecting, Kv
 from kvclient.errors import ConfigError, DeadlineExceeded, InvalidRequest, NotConnected, OutcomeUnknown
 
-PATIENCE_S: Final = 5.0
+DEFAULT_WAIT_S: Final = 5.0
 HELD_S: Final = 1.0
 CLOSE_S: Final = 5.0
 
@@ -117,19 +117,19 @@ class Thread:
             raise NotConnected("the interpreter is ending, and the client's thread has ended: call it earlier")
 
     def _wait(self, future: concurrent.futures.Future[T], timeout: object, *, has_effect: bool) -> T:
-        patience_s = timeout if isinstance(timeout, int | float) and 0 < timeout < threading.TIMEOUT_MAX else PATIENCE_S
+        wait_s = timeout if isinstance(timeout, int | float) and 0 < timeout < threading.TIMEOUT_MAX else DEFAULT_WAIT_S
         while True:
             try:
-                return future.result(patience_s + HELD_S)
+                return future.result(wait_s + HELD_S)
             except TimeoutError:
                 if future.done():  # the work itself raised TimeoutError, or has just finished
                     return future.result()
-            turned = threading.Event()
-            self._loop.call_soon_threadsafe(turned.set)
-            if not turned.wait(HELD_S) and not future.done():
+            responsive = threading.Event()
+            self._loop.call_soon_threadsafe(responsive.set)
+            if not responsive.wait(HELD_S) and not future.done():
                 text = "the client's thread did not answer: does a function of update() hold it? It must only compute"
                 raise OutcomeUnknown(text) if has_effect else DeadlineExceeded(text)
-            patience_s = 0
+            wait_s = 0
 
     async def _end(self) -> None:
         if hasattr(self, "kv"):

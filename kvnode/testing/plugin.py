@@ -42,7 +42,7 @@ def kv_config() -> Config:
 
 @pytest.fixture(scope="session")
 def _kv_processes(kv_config: Config, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Processes]:
-    with closing(Processes(_likeness(kv_config), tmp_path_factory.mktemp("kvnode"))) as processes:
+    with closing(Processes(_local_copy(kv_config), tmp_path_factory.mktemp("kvnode"))) as processes:
         yield processes
 
 
@@ -71,10 +71,10 @@ def simulated(kv_config: Config, request: pytest.FixtureRequest, _kv_anonymous: 
     seed, count = request.config.getoption("kv_seed"), request.config.getoption("kv_seeds")
     file = os.path.relpath(request.path, request.config.invocation_params.dir)
     command = shlex.join(["pytest", f"{file}::{request.node.nodeid.partition('::')[2]}"])
-    return Simulator(_likeness(kv_config), command, range(count or 0) if seed is None else [seed])
+    return Simulator(_local_copy(kv_config), command, range(count or 0) if seed is None else [seed])
 
 
-def _likeness(config: object) -> Config:
+def _local_copy(config: object) -> Config:
     """Copy the node count, stores and limits of `config`, but not its possibly production hosts, paths and users."""
     if not isinstance(config, Config):
         raise TypeError(f"kv_config must return kvnode.config.load(PATH) or kvnode.config.local(NODES), not {config!r}")

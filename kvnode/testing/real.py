@@ -69,13 +69,13 @@ class Processes:
         self.is_reusable = False
         self._running.close()
 
-    def ask(self, **request: Any) -> dict[str, Any]:
+    def request(self, **request: Any) -> dict[str, Any]:
         """Send a request to the cluster's supervisor and return the reply. Raises LocalError."""
         return statefile.send_request(self._config.data_dir, daemon.START_TIMEOUT_S, **request)
 
     def states(self) -> dict[str, str]:
         """Return the state ("serving", "paused", ...) of each node that has a running process."""
-        return {node.id: node.state for node in statefile.parse_children(self.ask(do="status")) if node.pid}
+        return {node.id: node.state for node in statefile.parse_children(self.request(do="status")) if node.pid}
 
     def _empty(self) -> bool:
         with ThreadPoolExecutor(1) as aside:  # this thread's event loop belongs to the tests
@@ -118,7 +118,7 @@ class RealFaults(Faults):
 
     def heal(self) -> None:
         """Remove all faults. Raises LocalError, with the node's last log lines, if a node fails to restart."""
-        self._processes.ask(do="heal")
+        self._processes.request(do="heal")
         states = self._processes.states()
         for node, state in states.items():
             if state == "paused":
@@ -129,14 +129,14 @@ class RealFaults(Faults):
 
     def _act(self, action: Action, node: str) -> None:
         if action == "restart" or node in self._processes.states():
-            self._hurt(do=action, node=node)
+            self._inject(do=action, node=node)
 
     def _cut(self, links: set[Pair]) -> None:
-        self._hurt(do="cut", links=sorted(links))
+        self._inject(do="cut", links=sorted(links))
 
     def _delay(self, links: set[Pair], delay_s: float) -> None:
-        self._hurt(do="slow", links=sorted(links), delay_ms=delay_s * 1000, jitter_ms=0, bytes_per_s=0)
+        self._inject(do="slow", links=sorted(links), delay_ms=delay_s * 1000, jitter_ms=0, bytes_per_s=0)
 
-    def _hurt(self, **request: Any) -> None:
+    def _inject(self, **request: Any) -> None:
         self._processes.is_reusable = False
-        self._processes.ask(**request)
+        self._processes.request(**request)

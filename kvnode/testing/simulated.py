@@ -25,7 +25,7 @@ EVENTS_MAX = 40
 """Number of recent events that a failure report includes."""
 CALM_S = (0.001, 1.0)
 """Range of the pause between faults in `chaos`: from less than one call to hundreds of calls."""
-TROUBLE_S = (0.1, 30.0)
+FAULT_S = (0.1, 30.0)
 """Range of a fault's duration: from short enough for the client to mask it, to several client timeouts."""
 RECOVERY_S = 5.0
 """Time allowed after `chaos` for reconnecting and delivering hints."""
@@ -220,13 +220,13 @@ class Simulation:
             Exception: Any exception that `program` raised before it was killed.
         """
         loop = self._world.loop
-        life = loop.new_process(MAIN, self._world.stream(f"process {len(loop.processes)}"))
-        task = loop.start_task(life, program)
+        process = loop.new_process(MAIN, self._world.stream(f"process {len(loop.processes)}"))
+        task = loop.start_task(process, program)
         try:
             await asyncio.wait((task,), timeout=after)
         finally:
-            loop.kill(life)
-            self._world.network.on_process_exit(life, silently=False)
+            loop.kill(process)
+            self._world.network.on_process_exit(process, silently=False)
         if task.done():
             task.result()
             return False
@@ -242,18 +242,18 @@ class Simulation:
         Returns:
             A context manager that, on exit, removes all faults and waits for the cluster to recover.
         """
-        troubles = asyncio.create_task(self._make_trouble())
+        injector = asyncio.create_task(self._inject_random_faults())
         try:
             yield
         finally:
-            troubles.cancel()
+            injector.cancel()
             if not self._world.loop.is_closed():  # closed if the scenario hung and is being torn down
                 self.note("chaos ends")
                 self.faults.heal()
         await self._world.serving()
         await asyncio.sleep(RECOVERY_S)
 
-    async def _make_trouble(self) -> None:
+    async def _inject_random_faults(self) -> None:
         faults, rng = self.faults, self._rng
         kinds: list[Callable[..., None]] = [
             faults.kill,
@@ -273,7 +273,7 @@ class Simulation:
             await asyncio.sleep(self._draw_s(*CALM_S))
             for kind in rng.sample(kinds, rng.randint(1, 2)):
                 kind(*rng.sample(self.nodes, rng.randint(1, len(self.nodes))))
-            await asyncio.sleep(self._draw_s(*TROUBLE_S))
+            await asyncio.sleep(self._draw_s(*FAULT_S))
             faults.heal()
 
     def _draw_s(self, least_s: float, most_s: float) -> float:

@@ -113,12 +113,12 @@ def test_a_simulation_only_fault_points_to_the_simulated_fixture(processes: Proc
 def test_each_fault_takes_effect_is_healed_and_does_not_leak_into_the_next_test(processes: Processes) -> None:
     cluster, faults = processes.fresh(), RealFaults(processes)
     with kvclient.sync.connect(cluster.address, consistency="strong", timeout=30) as kv:
-        for hurt in (
+        for inject in (
             lambda: faults.slow("n1", "n2", delay=2),
             lambda: faults.partition("n1/n2/n3"),
             lambda: (faults.kill("n1"), faults.pause("n1", "n2")),
         ):
-            hurt()
+            inject()
             with pytest.raises(kvclient.KvError):
                 kv.put("k", 1, timeout=0.5)
             faults.heal()

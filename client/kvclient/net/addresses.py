@@ -43,7 +43,7 @@ def parse_seeds(where: str | os.PathLike[str] | Iterable[str]) -> Seeds:
         ConfigError: The file is unreadable or invalid.
     """
     if isinstance(where, os.PathLike) or (isinstance(where, str) and where.endswith(".toml")):
-        return _seeds_of_file(Path(where))
+        return _read_cluster_file(Path(where))
     if isinstance(where, str):
         where = where.split(",")
     try:
@@ -71,7 +71,7 @@ def _is_port(text: str) -> bool:
     return len(text) <= 5 and text.isascii() and text.isdigit() and 0 < int(text) <= _PORT_MAX
 
 
-def _seeds_of_file(path: Path) -> Seeds:
+def _read_cluster_file(path: Path) -> Seeds:
     try:
         table = tomllib.loads(path.read_text(encoding="utf-8"))
     except OSError as error:
@@ -85,10 +85,10 @@ def _seeds_of_file(path: Path) -> Seeds:
     name = cluster.get("name", "") if isinstance(cluster, dict) else None
     if not isinstance(name, str):
         raise ConfigError(f"{path}: [cluster] name must be a string, not {name!r:.80}")
-    return Seeds(tuple(_address_of_node(path, node) for node in nodes), name, _ca_of(path, table))
+    return Seeds(tuple(_node_address(path, node) for node in nodes), name, _ca_path(path, table))
 
 
-def _ca_of(path: Path, table: dict[str, Any]) -> str:
+def _ca_path(path: Path, table: dict[str, Any]) -> str:
     """Return the path of the CA file if the cluster file requires clients to authenticate, otherwise ""."""
     security, cluster = table.get("security"), table.get("cluster", {})
     if not isinstance(security, dict) or security.get("clients") != "users":
@@ -97,7 +97,7 @@ def _ca_of(path: Path, table: dict[str, Any]) -> str:
     return str(path.parent / certs / str(security.get("ca", "ca.pem")))
 
 
-def _address_of_node(path: Path, node: Any) -> Address:
+def _node_address(path: Path, node: Any) -> Address:
     host, port = (node.get("host"), node.get("port")) if isinstance(node, dict) else (None, None)
     if not isinstance(host, str) or not host or type(port) is not int or not 0 < port <= _PORT_MAX:
         raise ConfigError(f"{path}: [[nodes]] with host {host!r:.80} and port {port!r:.80} is no address")

@@ -80,17 +80,17 @@ SUSPECT_TICKS: Final = 5
 DEAD_TICKS: Final = 24
 _IDLE_TICKS: Final = 20
 _CLOCK_TICKS: Final = 240
-_LATELY_TICKS: Final = 40
+_OVERLOAD_PERIOD_TICKS: Final = 40
 BURST: Final = 4096
 """Number of overload rejections that are retried regardless of the rejection rate: one full set of
 in-flight requests.
 """
-_SWEEP_MIN_S: Final = 0.005
+_EXPIRY_INTERVAL_MIN_S: Final = 0.005
 _read: Final = m.reader(m.HANDSHAKES, m.HEARTBEATS, m.CLIENT_REPLIES)
 _NOTHING: Final = frozenset[type[m.Message]]()
-_LAST_ANSWERS: Final = frozenset(m.CLIENT_REPLIES) - {m.TimestampReply}
+_FINAL_REPLIES: Final = frozenset(m.CLIENT_REPLIES) - {m.TimestampReply}
 """Reply types that complete a request. A `TimestampReply` does not: the write follows it (see `send_request`)."""
-_NOBODY: Final[Mapping[str, str]] = {}
+_NO_CREDENTIALS: Final[Mapping[str, str]] = {}
 _FULL: Final = f"{OUTBOX_BYTES_MAX} bytes wait to be sent to the node: send less at once"
 
 
@@ -98,7 +98,11 @@ class NodeConnection(asyncio.Protocol):
     """A connection to one node, from the handshake until it closes. Created by `dial.dial`."""
 
     def __init__(
-        self, address: Address, cluster: str, on_change: Callable[[], None], greeting: Mapping[str, str] = _NOBODY
+        self,
+        address: Address,
+        cluster: str,
+        on_change: Callable[[], None],
+        hello_fields: Mapping[str, str] = _NO_CREDENTIALS,
     ) -> None:
         """Create the protocol; `hello_fields` are the credentials to include in HELLO."""
         self.address = address
@@ -124,15 +128,15 @@ class NodeConnection(asyncio.Protocol):
         self.welcomed: asyncio.Future[dict[str, Any]] = self.loop.create_future()
         self.lost: asyncio.Future[str] = self.loop.create_future()
         """Resolves to the reason when the connection has closed."""
-        self.on_news: Callable[[dict[str, Any]], None] = lambda stats: None
+        self.on_welcome: Callable[[dict[str, Any]], None] = lambda stats: None
         """Called with each later WELCOME, which announces a membership change. May raise NotConnected if
         it is invalid.
         """
-        self._has_all_answers = False
+        self._has_all_replies = False
         self.was_idle = False
         """True if the node closed the connection because it was idle."""
         self._cluster = cluster
-        self._greeting = greeting
+        self._hello_fields = hello_fields
         self._on_change = on_change
         self._decoder = frames.Decoder(WELCOME_BYTES_MAX, _read)
         self._frame_bytes_max = WELCOME_BYTES_MAX
@@ -140,15 +144,15 @@ class NodeConnection(asyncio.Protocol):
         self._pending: dict[int, tuple[asyncio.Future[Reply], float, bool, m.Write | None]] = {}
         self._large: dict[int, int] = {}  # request number -> size, for large contents only
         self._out: list[ClientRequest] = []
-        self._last_id = self._asked_before = 0
+        self._last_id = self._period_start_id = 0
         self._is_full = False
-        self._sweep_at = inf
-        self._sweeper: asyncio.TimerHandle | None = None
+        self._expiry_at = inf
+        self._expiry_timer: asyncio.TimerHandle | None = None
         self._reason = ""
-        self._is_dismissed = False
+        self._closed_deliberately = False
         """True once either side has closed the connection deliberately."""
         self._hello_at = 0.0
-        self._was_heard = False
+        self._received_since_tick = False
         self._silent_ticks = 0
         self._ping_ticks = 0
         self._ticks = 0
@@ -162,7 +166,7 @@ class NodeConnection(asyncio.Protocol):
         deadline_s: float,
         size: int = 0,
         *,
-        patient: bool = False,
+        wait_for_reply: bool = False,
         write: m.Write | None = None,
     ) -> asyncio.Future[Reply]:
         """Assign a number to a request, send it, and return a future for its reply.
@@ -192,9 +196,9 @@ class NodeConnection(asyncio.Protocol):
         if size > FLUSH_BYTES:
             self._admit_large(size)
         self._last_id = message.number = number = self._last_id + 1
-        pending[number] = (future, deadline_s, patient, write)
-        if deadline_s < self._sweep_at:
-            self._sweep_later(deadline_s)
+        pending[number] = (future, deadline_s, wait_for_reply, write)
+        if deadline_s < self._expiry_at:
+            self._schedule_expiry(deadline_s)
         out = self._out
         if not out:
             self.loop.call_soon(self._flush)
@@ -205,9 +209,9 @@ class NodeConnection(asyncio.Protocol):
         return future
 
     def _admit_large(self, size: int) -> None:
-        held = sum(self._large.values())
-        if held and held + size > LARGE_BYTES_MAX:
-            raise Overloaded(f"values of {held} bytes are in flight to {self.name}: send fewer large values at once")
+        entry = sum(self._large.values())
+        if entry and entry + size > LARGE_BYTES_MAX:
+            raise Overloaded(f"values of {entry} bytes are in flight to {self.name}: send fewer large values at once")
 
     @property
     def is_accepted(self) -> bool:
@@ -217,7 +221,7 @@ class NodeConnection(asyncio.Protocol):
     @property
     def has_died(self) -> bool:
         """True if the connection ended without either side closing it deliberately, so the node may have crashed."""
-        return self.lost.done() and not self._is_dismissed
+        return self.lost.done() and not self._closed_deliberately
 
     @property
     def in_flight(self) -> int:
@@ -225,7 +229,7 @@ class NodeConnection(asyncio.Protocol):
         return len(self._pending)
 
     @property
-    def is_asked(self) -> bool:
+    def has_requests(self) -> bool:
         """True while a request other than a watch is pending."""
         return len(self._pending) > self.watchers
 
@@ -238,16 +242,16 @@ class NodeConnection(asyncio.Protocol):
         """Return the estimated node time at loop time `now_s`, in milliseconds since 1970."""
         return int(now_s * 1000 + self.offset_ms)
 
-    def ask_time(self) -> None:
+    def resync_clock(self) -> None:
         """Send a PING to measure the node's clock again, because the current estimate appears to be wrong."""
         if self.is_open and not self._ping_ticks:
             self._rtt_s = inf
             self._ping()
 
     @property
-    def is_swamped(self) -> bool:
+    def is_overloaded(self) -> bool:
         """True if the node recently rejected more than half of the requests, after an allowance of `BURST`."""
-        return self.overloads > BURST + (self._last_id - self._asked_before) // 2
+        return self.overloads > BURST + (self._last_id - self._period_start_id) // 2
 
     def note_serving(self, is_serving: bool) -> None:
         """Record whether the node is serving. Routing skips it while it is not."""
@@ -258,7 +262,7 @@ class NodeConnection(asyncio.Protocol):
     def close(self, reason: str) -> None:
         """Close the connection. Pending requests complete with LOST or UNSENT."""
         self._reason = self._reason or reason
-        self._is_dismissed = self._is_dismissed or not self.lost.done()
+        self._closed_deliberately = self._closed_deliberately or not self.lost.done()
         if self._transport is not None:
             self._transport.close()
         self._end()
@@ -276,7 +280,7 @@ class NodeConnection(asyncio.Protocol):
         transport.set_write_buffer_limits(high=OUTBOX_BYTES_MAX, low=OUTBOX_BYTES_MAX // 4)
         self._hello_at = self.loop.time()
         hello = {"protocol": m.PROTOCOL_VERSION, "cluster": self._cluster, "role": "client", "version": m.VERSION}
-        transport.write(frames.encode([m.Hello({**hello, **self._greeting})], WELCOME_BYTES_MAX))
+        transport.write(frames.encode([m.Hello({**hello, **self._hello_fields})], WELCOME_BYTES_MAX))
 
     def pause_writing(self) -> None:
         """Reject new requests, because the node is reading too slowly."""
@@ -288,7 +292,7 @@ class NodeConnection(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         """Decode the received bytes and dispatch all complete messages."""
-        self._was_heard = True
+        self._received_since_tick = True
         if self.is_suspect:
             self.is_suspect = False
             self._on_change()
@@ -297,7 +301,7 @@ class NodeConnection(asyncio.Protocol):
             while (batch := self._decoder.next()) is not None:
                 self._receive(batch)
         except frames.FrameError as error:
-            self._refuse(str(error))
+            self._reject(str(error))
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Record why the connection ended and complete the pending requests."""
@@ -309,54 +313,54 @@ class NodeConnection(asyncio.Protocol):
     def _receive(self, batch: list[Any]) -> None:
         """Resolve the future of each reply. This handles 100,000 messages a second, so it avoids extra calls."""
         pending = self._pending
-        answers = _LAST_ANSWERS if self.is_open else _NOTHING
+        replies = _FINAL_REPLIES if self.is_open else _NOTHING
         for message in batch:
-            if type(message) in answers:
-                held = pending.pop(message.number, None)
+            if type(message) in replies:
+                entry = pending.pop(message.number, None)
                 if self._large:
                     self._large.pop(message.number, None)
-                if held is not None and not held[0].done():
-                    held[0].set_result(message)
+                if entry is not None and not entry[0].done():
+                    entry[0].set_result(message)
             elif not self._receive_other(message):
                 return
 
     def _receive_other(self, message: m.Message) -> bool:
         """Handle a message that does not complete a request. Return False if the connection was closed."""
         if isinstance(message, m.TimestampReply) and self.is_open:
-            self._on_stamp(message)
+            self._on_timestamp(message)
         elif isinstance(message, m.Pong):
             self._learn_time(message.sent_ns / 1e9, message.time_ms)
         elif isinstance(message, m.Ping):
             self._write(m.Pong(message.sent_ns, self.server_ms(self.loop.time())))
         elif isinstance(message, m.Welcome) and self.is_open:
-            self._hear_news(message.fields)
+            self._on_later_welcome(message.fields)
         elif isinstance(message, m.Welcome) and not self.welcomed.done():
             self._welcome(message.fields)
         elif isinstance(message, m.Goodbye):
             self.is_refused = message.code in ("protocol", m.DENIED)
             self.was_idle = message.code == m.IDLE
-            self._has_all_answers = message.code in (m.IDLE, m.DRAINED)
+            self._has_all_replies = message.code in (m.IDLE, m.DRAINED)
             self.close(f"it said goodbye ({message.code}): {message.reason}")
             return False
         else:
-            self._refuse(f"{type(message).__name__.upper()} is not for a client, or not yet")
+            self._reject(f"{type(message).__name__.upper()} is not for a client, or not yet")
             return False
         return True
 
-    def _on_stamp(self, stamped: m.TimestampReply) -> None:
+    def _on_timestamp(self, reply: m.TimestampReply) -> None:
         """Send the write that was waiting for this timestamp. If its caller has given up, the write is never sent."""
-        number = stamped.number
-        held = self._pending.pop(number, None)
-        if held is None or held[0].done():
+        number = reply.number
+        entry = self._pending.pop(number, None)
+        if entry is None or entry[0].done():
             self._large.pop(number, None)
             return
-        future, deadline_s, patient, write = held
+        future, deadline_s, wait_for_reply, write = entry
         if write is None or self._is_full:
             self._large.pop(number, None)
-            future.set_result(stamped if write is None else m.Failed(number, "overloaded", "not applied", 0, _FULL))
+            future.set_result(reply if write is None else m.Failed(number, "overloaded", "not applied", 0, _FULL))
             return
-        self._pending[number] = (future, deadline_s, patient, None)
-        write.number, write.stamp = number, stamped.stamp
+        self._pending[number] = (future, deadline_s, wait_for_reply, None)
+        write.number, write.stamp = number, reply.stamp
         write.timeout_ms = max(1, int((deadline_s - self.loop.time()) * 1000))
         if not self._out:
             self.loop.call_soon(self._flush)
@@ -366,7 +370,7 @@ class NodeConnection(asyncio.Protocol):
         try:
             self._check_welcome(stats)
         except (KeyError, TypeError) as error:
-            return self._refuse(f"its WELCOME has no usable {error}")
+            return self._reject(f"its WELCOME has no usable {error}")
         limits = stats["limits"]
         self.name = stats["name"]
         self.version = stats.get("version", 1)
@@ -379,16 +383,16 @@ class NodeConnection(asyncio.Protocol):
         self.welcomed.set_result(stats)
         return None
 
-    def _hear_news(self, stats: dict[str, Any]) -> None:
+    def _on_later_welcome(self, stats: dict[str, Any]) -> None:
         try:
             self._check_welcome(stats)
             self.is_serving = stats["serving"]
-            self.on_news(stats)
+            self.on_welcome(stats)
         except (KeyError, TypeError, NotConnected) as error:
-            self._refuse(f"its second WELCOME cannot be used: {error}")
+            self._reject(f"its second WELCOME cannot be used: {error}")
 
     def _check_welcome(self, stats: dict[str, Any]) -> None:
-        wanted = {
+        expected = {
             **m.WELCOME_FIELDS,
             "nodes": list,
             "partitions": int,
@@ -397,7 +401,7 @@ class NodeConnection(asyncio.Protocol):
             "limits": dict,
             "serving": bool,
         }
-        for name, kind in wanted.items():
+        for name, kind in expected.items():
             if type(stats.get(name)) is not kind:
                 raise KeyError(name)
         if type(stats.get("version", 1)) is not int:
@@ -420,7 +424,7 @@ class NodeConnection(asyncio.Protocol):
 
     # -- closing and expiry
 
-    def _refuse(self, reason: str) -> None:
+    def _reject(self, reason: str) -> None:
         """Close the connection because of a protocol error."""
         self.is_refused = True
         self._write(m.Goodbye("protocol", reason))
@@ -434,9 +438,9 @@ class NodeConnection(asyncio.Protocol):
         if self.lost.done():
             return
         self.is_open = self.is_serving = False
-        if self._sweeper is not None:
-            self._sweeper.cancel()
-        unsent = set(self._pending) if self._has_all_answers else {message.number for message in self._out}
+        if self._expiry_timer is not None:
+            self._expiry_timer.cancel()
+        unsent = set(self._pending) if self._has_all_replies else {message.number for message in self._out}
         self._out = []
         pending, self._pending = self._pending, {}
         for number, (future, *_) in pending.items():
@@ -445,13 +449,13 @@ class NodeConnection(asyncio.Protocol):
         self.lost.set_result(self._reason)
         self._on_change()
 
-    def _sweep_later(self, at_s: float) -> None:
-        if self._sweeper is not None:
-            self._sweeper.cancel()
-        self._sweep_at = at_s
-        self._sweeper = self.loop.call_at(at_s, self._sweep)
+    def _schedule_expiry(self, at_s: float) -> None:
+        if self._expiry_timer is not None:
+            self._expiry_timer.cancel()
+        self._expiry_at = at_s
+        self._expiry_timer = self.loop.call_at(at_s, self._expire)
 
-    def _sweep(self) -> None:
+    def _expire(self) -> None:
         now = self.loop.time()
         next_at = inf
         for number, (future, deadline_s, *_) in list(self._pending.items()):
@@ -462,19 +466,19 @@ class NodeConnection(asyncio.Protocol):
                     future.set_result(EXPIRED)
             elif deadline_s < next_at:
                 next_at = deadline_s
-        self._sweep_at, self._sweeper = inf, None
+        self._expiry_at, self._expiry_timer = inf, None
         if next_at < inf:
-            self._sweep_later(max(next_at, now + _SWEEP_MIN_S))
+            self._schedule_expiry(max(next_at, now + _EXPIRY_INTERVAL_MIN_S))
 
     # -- failure detection
 
     def tick(self) -> None:
         """Send a PING if one is due, and suspect or disconnect an unresponsive node. Called every `TICK_S`."""
         self._ticks += 1
-        if self._ticks % _LATELY_TICKS == 0:
-            self.overloads, self._asked_before = 0, self._last_id
-        if self._was_heard:
-            self._was_heard = False
+        if self._ticks % _OVERLOAD_PERIOD_TICKS == 0:
+            self.overloads, self._period_start_id = 0, self._last_id
+        if self._received_since_tick:
+            self._received_since_tick = False
             self._silent_ticks = self._ping_ticks = 0
             if self._ticks % _CLOCK_TICKS == 0:
                 self._rtt_s = inf
@@ -483,15 +487,15 @@ class NodeConnection(asyncio.Protocol):
         self._silent_ticks += 1
         if self._ping_ticks:
             self._ping_ticks += 1
-            self._judge_silence()
-        elif self.is_asked or self._silent_ticks >= _IDLE_TICKS:
+            self._check_liveness()
+        elif self.has_requests or self._silent_ticks >= _IDLE_TICKS:
             self._ping()
 
     def _ping(self) -> None:
         self._ping_ticks = 1
         self._write(m.Ping(int(self.loop.time() * 1e9)))
 
-    def _judge_silence(self) -> None:
+    def _check_liveness(self) -> None:
         if self._ping_ticks > DEAD_TICKS:
             self._reason = f"it was silent for {DEAD_TICKS * TICK_S:g} seconds"
             if self._transport is not None:
@@ -499,7 +503,7 @@ class NodeConnection(asyncio.Protocol):
             self._end()
         elif self._ping_ticks > SUSPECT_TICKS and not self.is_suspect:
             self.is_suspect = True
-            for future, _, patient, _ in self._pending.values():
-                if not patient and not future.done():
+            for future, _, wait_for_reply, _ in self._pending.values():
+                if not wait_for_reply and not future.done():
                     future.set_result(LOST)
             self._on_change()

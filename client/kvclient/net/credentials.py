@@ -41,7 +41,7 @@ class Credentials(NamedTuple):
             why = _PEM_EXPECTED if isinstance(error, ssl.SSLError) else error.strerror
             raise ConfigError(f"no TLS can be made of {files}: {why}") from error
 
-    def behind(self, inner: asyncio.Protocol) -> asyncio.Protocol:
+    def wrap_tls(self, inner: asyncio.Protocol) -> asyncio.Protocol:
         """Return `inner` wrapped in TLS, or unchanged if no CA is set. Raises ConfigError."""
         context = self.context()
         return inner if context is None else Channel(inner, context, check_node_uri)

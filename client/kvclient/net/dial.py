@@ -24,7 +24,7 @@ STAGGER_S = 0.25
 
 
 async def dial(
-    address: Address, cluster: str, shown: Credentials, timeout_s: float, on_change: Callable[[], None]
+    address: Address, cluster: str, credentials: Credentials, timeout_s: float, on_change: Callable[[], None]
 ) -> NodeConnection:
     """Connect, perform the handshake, and return the connection; `link.welcomed` holds the node's WELCOME fields.
 
@@ -35,8 +35,8 @@ async def dial(
     async def attempt(host: str) -> NodeConnection | NotConnected:
         left_s = max(0.0, deadline_s - asyncio.get_running_loop().time())
         try:
-            link = NodeConnection(address, cluster, on_change, shown.hello_fields)
-            return await _shake_hands(link, shown, host, left_s, timeout_s)
+            link = NodeConnection(address, cluster, on_change, credentials.hello_fields)
+            return await _handshake(link, credentials, host, left_s, timeout_s)
         except NotConnected as error:
             return error
 
@@ -90,18 +90,18 @@ async def _race(
     return links[0] if links else outcomes[-1]
 
 
-async def _shake_hands(
-    link: NodeConnection, shown: Credentials, host: str, left_s: float, timeout_s: float
+async def _handshake(
+    link: NodeConnection, credentials: Credentials, host: str, left_s: float, timeout_s: float
 ) -> NodeConnection:
     """Connect `link` to one IP address within `left_s`. `timeout_s` is the overall limit, for error messages."""
-    address, is_through = link.address, False
+    address, succeeded = link.address, False
     try:
         async with asyncio.timeout(left_s):
-            behind = shown.behind(link)
-            await link.loop.create_connection(lambda: behind, host, address.port)
+            protocol = credentials.wrap_tls(link)
+            await link.loop.create_connection(lambda: protocol, host, address.port)
             await asyncio.wait((link.welcomed, link.lost), return_when=asyncio.FIRST_COMPLETED)
         if link.is_open:
-            is_through = True
+            succeeded = True
             return link
         unusable = NotConnected(f"{address} is not a usable node: {link.lost.result()}")
         unusable.retryable = not link.is_refused
@@ -117,5 +117,5 @@ async def _shake_hands(
         reason = os.strerror(error.errno) if error.errno else error
         raise NotConnected(f"{address} cannot be reached: {reason} (is the node up?)") from error
     finally:
-        if not is_through:
+        if not succeeded:
             link.close("the handshake failed")

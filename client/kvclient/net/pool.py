@@ -51,29 +51,29 @@ _log = logging.getLogger(__name__)
 class ConnectionPool:
     """One client's connections, routing table and shared state. Create it with `await ConnectionPool.open(...)`."""
 
-    def __init__(self, seeds: Seeds, connect_timeout_s: float, shown: Credentials) -> None:
-        self.seeds, self._shown = seeds, shown
+    def __init__(self, seeds: Seeds, connect_timeout_s: float, credentials: Credentials) -> None:
+        self.seeds, self._credentials = seeds, credentials
         self.loop = asyncio.get_running_loop()
         self.series = Series()
         self.seen = SessionVersions()
-        self.memory = ReadCache(self.loop)
+        self.cache = ReadCache(self.loop)
         self.issued = IssuedIds()
         self.options = Options()
         """The client's default options, for stores that do not override them."""
         self._router: Router | None = None
         self.is_closed = False
-        self.resting: dict[str, NodeConnection] = {}
+        self.idle_closed: dict[str, NodeConnection] = {}
         """Connections that a node closed as idle, by node name. They are reopened when there is a request to send."""
-        self.turns: WeakValueDictionary[bytes, asyncio.Lock] = WeakValueDictionary()
+        self.key_locks: WeakValueDictionary[bytes, asyncio.Lock] = WeakValueDictionary()
         """Local locks for keys on which this client's transactions have conflicted, by wire name (see `atomically`)."""
         self._woken: asyncio.Future[None] = self.loop.create_future()
-        self._seekers = 0
+        self._waiters = 0
         """Number of calls that are waiting for a connection."""
         self._connect_timeout_s = connect_timeout_s
         self._dial_s = min(connect_timeout_s, DIAL_S)
         self._group: asyncio.TaskGroup | None = None
         self._root: asyncio.Task[None] | None = None
-        self._keepers: dict[Address, asyncio.Task[None]] = {}
+        self._reconnect_tasks: dict[Address, asyncio.Task[None]] = {}
         self.leases: dict[asyncio.Task[None], Callable[[], None]] = {}
         """Tasks that hold a lock, each with its release callback. They must finish before the connections close."""
         self._failures: dict[Address, NotConnected | None] = {}
@@ -82,19 +82,19 @@ class ConnectionPool:
 
     @classmethod
     async def open(
-        cls, seeds: Seeds, connect_timeout_s: float, shown: Credentials = ANONYMOUS, *, is_patient: bool = True
+        cls, seeds: Seeds, connect_timeout_s: float, credentials: Credentials = ANONYMOUS, *, keep_trying: bool = True
     ) -> ConnectionPool:
         """Connect to the first seed that responds, then to all nodes that it lists, with the given credentials.
 
         Raises NotConnected, with the last error of each seed, if no seed is usable in time. It is raised as soon as all
         seeds have failed if no error is retryable or `keep_trying` is False.
         """
-        cluster = cls(seeds, connect_timeout_s, shown)
+        cluster = cls(seeds, connect_timeout_s, credentials)
         ready: asyncio.Future[None] = cluster.loop.create_future()
         cluster._root = cluster.loop.create_task(cluster._run(ready), name="kvclient")
         try:
             await ready
-            await cluster._first_answer(is_patient=is_patient)
+            await cluster._wait_for_first_node(keep_trying=keep_trying)
         except BaseException:
             await cluster.close()
             raise
@@ -125,8 +125,8 @@ class ConnectionPool:
         self._group = None  # prevents new locks from being acquired
         try:
             if self.leases:
-                for give_back in self.leases.values():
-                    give_back()
+                for release in self.leases.values():
+                    release()
                 await asyncio.wait(self.leases)
         finally:
             await self._end()
@@ -140,8 +140,8 @@ class ConnectionPool:
         if root is not None:
             root.cancel()
             await asyncio.wait((root,))
-            if not root.cancelled() and (defect := root.exception()) is not None:
-                raise defect
+            if not root.cancelled() and (error := root.exception()) is not None:
+                raise error
 
     def check_loop(self) -> None:
         """Raise InvalidRequest if called from another event loop than the client's, where replies would
@@ -169,9 +169,9 @@ class ConnectionPool:
         """Refresh the routes and wake waiters after a connection has opened, closed or changed state."""
         if self._router is not None:
             self._router.refresh()
-        self._tell()
+        self._notify_waiters()
 
-    def _tell(self) -> None:
+    def _notify_waiters(self) -> None:
         if not self._changed.done():
             self._changed.set_result(None)
 
@@ -180,20 +180,20 @@ class ConnectionPool:
         self.wake()
         if self._changed.done():
             self._changed = self.loop.create_future()
-        self._seekers += 1
+        self._waiters += 1
         try:
             await asyncio.wait((self._changed,), timeout=timeout_s)
         finally:
-            self._seekers -= 1
+            self._waiters -= 1
 
     def wake(self) -> None:
         """Reconnect to the nodes that closed an idle connection, because there is a request to send."""
         if not self._woken.done():
             self._woken.set_result(None)
 
-    async def gather(self) -> None:
+    async def reconnect_idle(self) -> None:
         """Reconnect to the nodes that closed an idle connection, and wait up to `WARM_UP_S` for them."""
-        missing, end_s = set(self.resting), self.loop.time() + WARM_UP_S
+        missing, end_s = set(self.idle_closed), self.loop.time() + WARM_UP_S
         while missing - set(self.links) and (left_s := end_s - self.loop.time()) > 0:
             await self.wait_for_change(left_s)
 
@@ -204,76 +204,76 @@ class ConnectionPool:
             self._group = group
             for address in self.seeds.addresses:
                 self._maintain(address)
-            group.create_task(self._tend())
+            group.create_task(self._monitor())
             if not ready.done():
                 ready.set_result(None)
 
-    async def _first_answer(self, *, is_patient: bool) -> None:
+    async def _wait_for_first_node(self, *, keep_trying: bool) -> None:
         """Wait until one seed has completed the handshake, and then briefly for the other nodes."""
         seeds = self.seeds.addresses
         until_s = self.loop.time() + self._connect_timeout_s + LATE_S
         while self._router is None and (left_s := until_s - self.loop.time()) > 0:
             failures = [self._failures.get(address) for address in seeds]
-            if all(failure is not None and not (is_patient and failure.retryable) for failure in failures):
+            if all(failure is not None and not (keep_trying and failure.retryable) for failure in failures):
                 break
             await self.wait_for_change(left_s)
         if self._router is None:
             raise NotConnected("; ".join(str(self._failures.get(address, f"{address} is silent")) for address in seeds))
         until_s = self.loop.time() + min(WARM_UP_S, self._connect_timeout_s)
-        others = {address for address in self.table.addresses if address in self._keepers}
+        others = {address for address in self.table.addresses if address in self._reconnect_tasks}
         while others - set(self._failures) and (left_s := until_s - self.loop.time()) > 0:
             await self.wait_for_change(left_s)
 
     def _maintain(self, address: Address) -> None:
         """Start a task that keeps a connection to `address` open, unless there already is one."""
-        if address not in self._keepers and self._group is not None:
-            self._keepers[address] = self._group.create_task(self._keeper(address))
+        if address not in self._reconnect_tasks and self._group is not None:
+            self._reconnect_tasks[address] = self._group.create_task(self._reconnect_loop(address))
 
-    async def _keeper(self, address: Address) -> None:
+    async def _reconnect_loop(self, address: Address) -> None:
         backoff_s = RECONNECT_MIN_S
         while self._router is None or address in self.seeds.addresses or address in self.table.addresses:
             connected_at = self.loop.time()
             ended = await self._stay_connected(address)
             if ended is not None and ended.was_idle and not self.is_closed:
-                await self._rest(ended)
+                await self._wait_for_demand(ended)
                 backoff_s = RECONNECT_MIN_S
                 continue
             if self.loop.time() - connected_at >= STEADY_S + self._dial_s:
                 backoff_s = RECONNECT_MIN_S
             await asyncio.sleep(backoff_s * (0.5 + runtime.fraction() / 2))
             backoff_s = min(2 * backoff_s, RECONNECT_MAX_S if self._router is not None else OPENING_MAX_S)
-        del self._keepers[address]  # the node has left the cluster
+        del self._reconnect_tasks[address]  # the node has left the cluster
 
-    async def _rest(self, ended: NodeConnection) -> None:
+    async def _wait_for_demand(self, ended: NodeConnection) -> None:
         """Wait until the client has a request to send."""
-        if self._seekers:
+        if self._waiters:
             return
         if self._woken.done():
             self._woken = self.loop.create_future()
-        self.resting[ended.name] = ended
+        self.idle_closed[ended.name] = ended
         try:
             await asyncio.wait((self._woken,))
         finally:
-            self.resting.pop(ended.name, None)
+            self.idle_closed.pop(ended.name, None)
 
     async def _stay_connected(self, address: Address) -> NodeConnection | None:
         """Connect, and return the connection once it has closed. Return None if the node is unreachable."""
         cluster_name = self.seeds.cluster if self._router is None else self.table.cluster
         try:
-            link = await dial(address, cluster_name, self._shown, self._dial_s, self.on_change)
+            link = await dial(address, cluster_name, self._credentials, self._dial_s, self.on_change)
         except NotConnected as error:
             self._report(address, error)
             return None
         try:
             self._adopt(link)
             self._report(address, None)
-            stands = self.links[link.name]
-            if stands is not link:  # already connected to this node through another address
+            active = self.links[link.name]
+            if active is not link:  # already connected to this node through another address
                 link.close("this client is connected already")
             _log.info("connected to %s at %s", link.name, address)
-            await asyncio.wait((stands.lost,))
-            _log.info("the connection to %s at %s has ended: %r", link.name, address, stands.lost.result())
-            return stands
+            await asyncio.wait((active.lost,))
+            _log.info("the connection to %s at %s has ended: %r", link.name, address, active.lost.result())
+            return active
         except NotConnected as error:  # its routing table is invalid
             error.retryable = False
             self._report(address, error)
@@ -289,17 +289,17 @@ class ConnectionPool:
         self._failures[address] = failure
         if failure is not None:
             _log.debug("%r; trying again", str(failure))
-        self._tell()
+        self._notify_waiters()
 
     def _adopt(self, link: NodeConnection) -> None:
         """Start using a new connection and its node's routing table. Raises NotConnected if the table is invalid."""
         if self._router is None:
             self._router = Router(Table(link.welcomed.result()))
         self.links.setdefault(link.name, link)
-        link.on_news = self._follow
-        self._follow(link.welcomed.result())
+        link.on_welcome = self._adopt_table
+        self._adopt_table(link.welcomed.result())
 
-    def _follow(self, stats: dict[str, Any]) -> None:
+    def _adopt_table(self, stats: dict[str, Any]) -> None:
         """Adopt the routing table of a WELCOME unless its epoch is older. Raises NotConnected if it is invalid.
 
         The connection to a node that has left stays open until its pending requests have completed.
@@ -312,7 +312,7 @@ class ConnectionPool:
             if name not in self.links:
                 self._maintain(address)
 
-    async def _tend(self) -> None:
+    async def _monitor(self) -> None:
         """Periodically check the liveness of each connection, and probe nodes that are not serving."""
         ticks = 0
         while True:
@@ -320,16 +320,16 @@ class ConnectionPool:
             ticks += 1
             for link in list(self.links.values()):
                 link.tick()
-                if self.resting and link.is_asked:
+                if self.idle_closed and link.has_requests:
                     self.wake()
                 if ticks % PROBE_TICKS == 0 and link.is_open and not link.is_serving:
                     self._probe(link)
 
     def _probe(self, link: NodeConnection) -> None:
-        def judge(future: asyncio.Future[Reply]) -> None:
-            answer = None if future.cancelled() else future.result()
-            if isinstance(answer, Result) and answer.stats.get("state") == "serving":
+        def on_status(future: asyncio.Future[Reply]) -> None:
+            reply = None if future.cancelled() else future.result()
+            if isinstance(reply, Result) and reply.stats.get("state") == "serving":
                 link.note_serving(True)
 
         if link.in_flight < link.in_flight_max:
-            link.send_request(Status(0), self.loop.time() + PROBE_TICKS * TICK_S).add_done_callback(judge)
+            link.send_request(Status(0), self.loop.time() + PROBE_TICKS * TICK_S).add_done_callback(on_status)

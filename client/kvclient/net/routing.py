@@ -56,13 +56,13 @@ class Table:
 
     def copies(self, name: bytes) -> int:
         """Return the number of replicas of the key with this wire name."""
-        return self._settings_of(name).replicas
+        return self._settings_for(name).replicas
 
-    def type_of(self, name: bytes) -> str:
+    def store_type(self, name: bytes) -> str:
         """Return the type of the store that a wire name belongs to: "value", "counter", "set" or "siblings"."""
-        return self._settings_of(name).type
+        return self._settings_for(name).type
 
-    def _settings_of(self, name: bytes) -> StoreSettings:
+    def _settings_for(self, name: bytes) -> StoreSettings:
         return self.settings(name.partition(b"\0")[0].decode())
 
     def partition(self, name: bytes) -> int:
@@ -116,7 +116,7 @@ class Router:
         """Return whether there is a usable connection to a replica of `name`."""
         return bool(self.owners(self.table.partition(name), self.table.copies(name)))
 
-    def idlest(self, name: bytes) -> NodeConnection | None:
+    def least_loaded(self, name: bytes) -> NodeConnection | None:
         """Return the connection to the replica of `name` that has the fewest requests from this client in flight."""
         owners = self.owners(self.table.partition(name), self.table.copies(name))
         return min(owners, key=lambda link: link.in_flight, default=None)

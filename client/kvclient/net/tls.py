@@ -62,7 +62,7 @@ class Channel(asyncio.Protocol):
         self,
         protocol: asyncio.Protocol,
         context: ssl.SSLContext,
-        judge: Callable[[str], str] = lambda uri: "",
+        check_peer: Callable[[str], str] = lambda uri: "",
         *,
         is_server: bool = False,
     ) -> None:
@@ -72,10 +72,10 @@ class Channel(asyncio.Protocol):
         the reason to reject the peer, or "" to accept it.
         """
         self._protocol = protocol
-        self._judge = judge
+        self._check_peer = check_peer
         self._in, self._out = ssl.MemoryBIO(), ssl.MemoryBIO()
         self._tls = context.wrap_bio(self._in, self._out, server_side=is_server)
-        self._is_through = self._has_ended = self._is_shut = False
+        self._is_established = self._has_ended = self._is_shut = False
         self._early: list[bytes] = []
         self._error: TlsError | None = None
         self._transport: asyncio.Transport
@@ -84,7 +84,7 @@ class Channel(asyncio.Protocol):
         """Attach to the transport and start the handshake."""
         self.attach(transport)
         self._protocol.connection_made(cast(asyncio.Transport, self))
-        self._shake_hands()
+        self._handshake()
 
     def attach(self, transport: asyncio.BaseTransport) -> None:
         """Attach to `transport`, and delegate flow control and closing, which do not involve TLS."""
@@ -99,12 +99,12 @@ class Channel(asyncio.Protocol):
     def get_extra_info(self, name: str, default: Any = None) -> Any:
         """Return `peercert` (once verified) and `ssl_object` as asyncio's TLS does; delegate other names."""
         if name == "peercert":
-            return self._tls.getpeercert() if self._is_through else default
+            return self._tls.getpeercert() if self._is_established else default
         return self._tls if name == "ssl_object" else self._transport.get_extra_info(name, default)
 
     def write(self, data: bytes) -> None:
         """Encrypt and send `data`, or buffer it until the peer has been verified."""
-        if self._is_through:
+        if self._is_established:
             self._tls.write(data)
             self._transport.write(self._out.read())
         else:
@@ -113,23 +113,23 @@ class Channel(asyncio.Protocol):
     def write_eof(self) -> None:
         """Close the write side after everything written so far has been sent."""
         self._has_ended = True
-        if self._is_through:
+        if self._is_established:
             self._is_shut = True
             self._transport.write_eof()
 
     def data_received(self, data: bytes) -> None:
         """Advance the handshake, or decrypt the received bytes and pass them to the protocol."""
         self._in.write(data)
-        if not self._is_through:
-            self._shake_hands()
-        if self._is_through and (plain := self._unsealed()):
+        if not self._is_established:
+            self._handshake()
+        if self._is_established and (plain := self._decrypt()):
             self._protocol.data_received(plain)
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Notify the protocol, with the TLS error as the cause if there was one."""
         self._protocol.connection_lost(self._error or exc)
 
-    def _unsealed(self) -> bytes:
+    def _decrypt(self) -> bytes:
         parts = []
         try:
             while self._in.pending:
@@ -143,10 +143,10 @@ class Channel(asyncio.Protocol):
             self._transport.close()
         except ssl.SSLError as error:
             self._fail(describe_error(error))
-        self._send_own()
+        self._flush_records()
         return parts[0] if len(parts) == 1 else b"".join(parts)
 
-    def _shake_hands(self) -> None:
+    def _handshake(self) -> None:
         try:
             self._tls.do_handshake()
         except ssl.SSLWantReadError:
@@ -154,12 +154,12 @@ class Channel(asyncio.Protocol):
         except ssl.SSLError as error:
             self._fail(describe_error(error))
         else:
-            complaint = self._judge(certificate_uri(self._tls.getpeercert()))
-            self._is_through = not complaint
-            if complaint:
-                self._fail(complaint)
-        self._send_own()
-        if self._is_through:
+            rejection = self._check_peer(certificate_uri(self._tls.getpeercert()))
+            self._is_established = not rejection
+            if rejection:
+                self._fail(rejection)
+        self._flush_records()
+        if self._is_established:
             early, self._early = self._early, []
             for data in early:
                 self.write(data)
@@ -167,7 +167,7 @@ class Channel(asyncio.Protocol):
                 with suppress(OSError):  # the peer has reset the connection, which the transport will report
                     self.write_eof()
 
-    def _send_own(self) -> None:
+    def _flush_records(self) -> None:
         """Send pending handshake and alert records.
 
         The peer can trigger these at any time. They are dropped after `write_eof`, when the transport would raise.
@@ -177,8 +177,8 @@ class Channel(asyncio.Protocol):
 
     def _fail(self, text: str) -> None:
         """Send any pending TLS alert, and close the connection without sending further data."""
-        self._error, self._is_through = TlsError(text), False
-        self._send_own()
+        self._error, self._is_established = TlsError(text), False
+        self._flush_records()
         self._transport.close()
 
 

@@ -12,7 +12,7 @@ VERSION: Final = 2
 """Minimum node version (`messages.VERSION`) that supports ADD."""
 
 
-def operand_of(amount: object, least: int | None) -> bytes:
+def make_operand(amount: object, least: int | None) -> bytes:
     """Validate `amount` and `least` and encode them as the operand of an add. Raises InvalidRequest."""
     for name, number in (("amount", amount), ("least", INTEGER_MIN if least is None else least)):
         if type(number) is not int:
@@ -22,7 +22,7 @@ def operand_of(amount: object, least: int | None) -> bytes:
     return operand_pack(cast(int, amount), INTEGER_MIN if least is None else least)
 
 
-def refusal(amount: Any, least: int | None, current: Item | None) -> OperationRefused:
+def make_error(amount: Any, least: int | None, current: Item | None) -> OperationRefused:
     """Build the error for an add that the cluster rejected; `current` is the key's current item."""
     stands = "nothing" if current is None else (current.text or repr(current.raw))[:80]
     number = parse_integer(item_content(current))

@@ -23,7 +23,7 @@ from kvclient.item import Item, item_from_body
 from kvclient.net.pool import ConnectionPool
 from kvclient.ops import retry
 from kvclient.ops import transact as transactions
-from kvclient.ops.batch import each, several
+from kvclient.ops.batch import each, unique_keys
 from kvclient.ops.transact import KeySteps, Step
 from kvclient.ops.update import RACE_PAUSE_S
 from kvclient.options import Ttl
@@ -34,7 +34,7 @@ from kvclient.wire.values import NO_VERSION, body_version
 
 Key = TypeVar("Key")
 Found = TypeVar("Found")
-PartOf = Callable[[Any, Sequence[Operation]], KeySteps]
+MakeSteps = Callable[[Any, Sequence[Operation]], KeySteps]
 """Builds the `KeySteps` for a key, named as the caller names it, and a list of operations."""
 Read = Callable[[bytes], Awaitable[bytes]]
 _NO_STEP: Final[Step] = KEEP, CHECK_NONE, "", b"", 0
@@ -56,7 +56,7 @@ class _Touched:
     @property
     def item(self) -> Item | None:
         """The item that the function sees: its own write if there is one, otherwise the value read."""
-        written = self.part.stands
+        written = self.part.last_write
         if written is None:
             return item_from_body(self.part.key, self.body or b"")
         return Item(self.part.key, NO_VERSION, written.content, 0, 0) if written.content else None
@@ -84,9 +84,9 @@ class Transaction:
     function should let them propagate.
     """
 
-    def __init__(self, run: _Run, part_of: PartOf, read: Read, store: str | None = None) -> None:
+    def __init__(self, run: _Run, make_steps: MakeSteps, read: Read, store: str | None = None) -> None:
         self._run = run
-        self._part_of = part_of
+        self._make_steps = make_steps
         self._read = read
         self._store = store
 
@@ -99,7 +99,7 @@ class Transaction:
         Returns:
             A `Transaction` whose reads and writes are committed together with those of this one.
         """
-        return Transaction(self._run, self._part_of, self._read, name)
+        return Transaction(self._run, self._make_steps, self._read, name)
 
     async def get(self, key: str, *, check: bool = True) -> Item | None:
         """Read `key` with strong consistency.
@@ -141,7 +141,7 @@ class Transaction:
             InvalidRequest: An argument is invalid, or the transaction has ended.
             KvError: One of the reads failed. Let the error propagate out of the transaction function.
         """
-        return _found(await each(several(keys), partial(self.get, check=check)))
+        return _unwrap(await each(unique_keys(keys), partial(self.get, check=check)))
 
     def put(self, key: str, value: Any, *, ttl: Ttl | None = None) -> None:
         """Buffer a write of `value` to `key`, to be applied at commit.
@@ -177,7 +177,7 @@ class Transaction:
     def _part(self, key: Any, *operations: Operation) -> KeySteps:
         if self._run.is_over:
             raise InvalidRequest("this transaction has ended: read and write only while its function runs")
-        return self._part_of(key if self._store is None else (self._store, key), operations)
+        return self._make_steps(key if self._store is None else (self._store, key), operations)
 
 
 class TxnRetryLoop:
@@ -186,31 +186,31 @@ class TxnRetryLoop:
     For each run, call `begin`, run the function, and then call `commit`, or `handle_error` if the function raised.
     """
 
-    def __init__(self, cluster: ConnectionPool, seen: SessionVersions, part_of: PartOf, timeout_s: float) -> None:
+    def __init__(self, cluster: ConnectionPool, seen: SessionVersions, make_steps: MakeSteps, timeout_s: float) -> None:
         self._cluster = cluster
         self._seen = seen
-        self._part_of = part_of
+        self._make_steps = make_steps
         self._timeout_s = timeout_s
         self._began_s = cluster.loop.time()
         self._run = _Run()
-        self._shown: dict[bytes, bytes] = {}
+        self._reread: dict[bytes, bytes] = {}
         """Bodies from the previous run's validation reads, which the next run reuses."""
-        self._races = 0
-        self._lost: EtagMismatch | None = None
+        self._conflicts = 0
+        self._last_conflict: EtagMismatch | None = None
         self._took_s = 0.0
         """Duration of the last commit that conflicted. A commit with less time left would end with an
         unknown outcome.
         """
-        self._turn: asyncio.Lock | None = None
+        self._key_lock: asyncio.Lock | None = None
         """The local lock of a contended key. A call holds at most one, which rules out deadlock."""
-        self._has_turn = False
+        self._holds_key_lock = False
 
     def begin(self) -> Transaction:
         """Start a run and return the handle to pass to the function. Raises DeadlineExceeded."""
-        if self._races and self._left_s() <= 0:
-            raise self._late() from self._lost
+        if self._conflicts and self._left_s() <= 0:
+            raise self._deadline_error() from self._last_conflict
         self._run = _Run()
-        return Transaction(self._run, self._part_of, self._read)
+        return Transaction(self._run, self._make_steps, self._read)
 
     async def commit(self) -> bool:
         """Commit the run, or validate its reads if it wrote nothing. Return False if it conflicted and must be retried.
@@ -218,102 +218,102 @@ class TxnRetryLoop:
         Raises the same errors as a strong write.
         """
         if not any(touched.part.steps for touched in self._run.values()):
-            return await self._stood()
+            return await self._validate_reads()
         self._run.is_over = True
         parts = [touched.sent for touched in self._run.values() if touched.is_checked or touched.part.steps]
         left_s = self._left_s()
         if left_s <= self._took_s:
-            raise self._late() from self._lost
+            raise self._deadline_error() from self._last_conflict
         try:
             await transactions.run(self._cluster, self._seen, parts, left_s, since_s=self._began_s)
         except EtagMismatch as lost:
-            self._lost, self._races, self._took_s = lost, self._races + 1, left_s - self._left_s()
-            name = next(part.name for part in parts if part.said == lost.key)
-            if not await self._line_up(self._cluster.turns.setdefault(name, asyncio.Lock())):
-                await asyncio.sleep(runtime.fraction() * RACE_PAUSE_S / self._races)
+            self._last_conflict, self._conflicts, self._took_s = lost, self._conflicts + 1, left_s - self._left_s()
+            name = next(part.name for part in parts if part.label == lost.key)
+            if not await self._acquire_key_lock(self._cluster.key_locks.setdefault(name, asyncio.Lock())):
+                await asyncio.sleep(runtime.fraction() * RACE_PAUSE_S / self._conflicts)
             return False
         except OutcomeUnknown as error:
             text = f"the transaction may or may not take effect ({error.__cause__ or error}): read its keys to see"
             raise OutcomeUnknown(text, retryable=False) from error
         return True
 
-    async def judge(self, error: Exception) -> None:
+    async def handle_error(self, error: Exception) -> None:
         """Re-raise the function's exception, unless its reads were inconsistent, in which case the caller retries."""
         try:
-            counts = await self._stood()
-        except KvError as unsure:
-            raise unsure from error
-        if counts:
+            is_consistent = await self._validate_reads()
+        except KvError as read_error:
+            raise read_error from error
+        if is_consistent:
             raise error
 
-    async def _stood(self) -> bool:
+    async def _validate_reads(self) -> bool:
         """Read the run's keys again and return whether they are unchanged, which proves a consistent snapshot."""
         self._run.is_over = True
         read = {name: touched.body for name, touched in self._run.items() if touched.is_checked}
         if len(read) < 2:
             return True
-        self._shown = _found(await each(read, self._ask))
-        self._races += self._shown != read
-        return self._shown == read
+        self._reread = _unwrap(await each(read, self._fetch))
+        self._conflicts += self._reread != read
+        return self._reread == read
 
     async def _read(self, name: bytes) -> bytes:
-        shown = self._shown.pop(name, None)
-        if shown is not None:
-            return shown
-        turn = self._cluster.turns.get(name)
-        if turn is not None and turn.locked() and self._turn is None:
-            await self._line_up(turn)
-        return await self._ask(name)
+        reread = self._reread.pop(name, None)
+        if reread is not None:
+            return reread
+        lock = self._cluster.key_locks.get(name)
+        if lock is not None and lock.locked() and self._key_lock is None:
+            await self._acquire_key_lock(lock)
+        return await self._fetch(name)
 
-    async def _line_up(self, turn: asyncio.Lock) -> bool:
+    async def _acquire_key_lock(self, lock: asyncio.Lock) -> bool:
         """Wait for a key's local lock, at most until the deadline. Return False if this call already requested it."""
-        if self._turn is turn:
+        if self._key_lock is lock:
             return False
         self.end()
-        self._turn = turn
+        self._key_lock = lock
         with suppress(TimeoutError):
             async with asyncio.timeout(max(0.0, self._left_s())):
-                await turn.acquire()
-            if self._turn is turn:
-                self._has_turn = True
+                await lock.acquire()
+            if self._key_lock is lock:
+                self._holds_key_lock = True
             else:  # the call ended while this read was still waiting
-                turn.release()
+                lock.release()
         return True
 
     def end(self) -> None:
         """Release the local key lock, if this call holds one."""
-        if self._turn is not None and self._has_turn:
-            self._turn.release()
-        self._turn, self._has_turn = None, False
+        if self._key_lock is not None and self._holds_key_lock:
+            self._key_lock.release()
+        self._key_lock, self._holds_key_lock = None, False
 
-    async def _ask(self, name: bytes) -> bytes:
+    async def _fetch(self, name: bytes) -> bytes:
         """Read a key strongly and return its body, which may be that of a tombstone."""
         message = Get(0, name, 1, 0, max(1, int(self._left_s() * 1000)), 0)
         try:
             body = (await retry.get(self._cluster, message, self._began_s + self._timeout_s)).body
         except DeadlineExceeded as error:
-            if self._races:
-                raise self._late() from error
+            if self._conflicts:
+                raise self._deadline_error() from error
             raise
         if body:
             self._seen.note(name, body_version(body))
         return body
 
-    def _late(self) -> DeadlineExceeded:
-        if not self._races:
+    def _deadline_error(self) -> DeadlineExceeded:
+        if not self._conflicts:
             return DeadlineExceeded(f"the function took more than {self._timeout_s:g} s: give it a longer timeout")
-        text = f"others changed what this transaction had read, {self._races} times within {self._timeout_s:g} s"
+        text = f"others changed what this transaction had read, {self._conflicts} times within {self._timeout_s:g} s"
         return DeadlineExceeded(text)
 
     def _left_s(self) -> float:
         return self._began_s + self._timeout_s - self._cluster.loop.time()
 
 
-def _found(answers: dict[Key, Found | KvError]) -> dict[Key, Found]:
+def _unwrap(replies: dict[Key, Found | KvError]) -> dict[Key, Found]:
     """Return the results of a batch of reads, or raise the first error among them."""
     found: dict[Key, Found] = {}
-    for key, answer in answers.items():
-        if isinstance(answer, KvError):
-            raise answer
-        found[key] = answer
+    for key, reply in replies.items():
+        if isinstance(reply, KvError):
+            raise reply
+        found[key] = reply
     return found

@@ -19,7 +19,7 @@ Key = TypeVar("Key", bound=Hashable)
 Result = TypeVar("Result")
 
 
-def several(keys: Iterable[Key]) -> list[Key]:
+def unique_keys(keys: Iterable[Key]) -> list[Key]:
     """Return the keys without duplicates. Raises InvalidRequest if `keys` is a single string."""
     if isinstance(keys, str | bytes):
         raise InvalidRequest(f"several keys are expected, not {keys!r:.80}: give a list, or call get")
@@ -71,13 +71,13 @@ class _Batch(Generic[Key, Result]):
         return True
 
     async def _progress(self) -> None:
-        turn: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._waiting.append(turn)
-        await turn
+        waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._waiting.append(waiter)
+        await waiter
 
     def _wake(self) -> None:
         while self._waiting:
-            turn = self._waiting.popleft()
-            if not turn.done():
-                turn.set_result(None)
+            waiter = self._waiting.popleft()
+            if not waiter.done():
+                waiter.set_result(None)
                 return

@@ -12,17 +12,17 @@ from typing import Any
 from kvclient.errors import AccessDenied
 from kvclient.net.connection import ClientRequest
 from kvclient.net.pool import ConnectionPool
-from kvclient.ops.retry import error_of
+from kvclient.ops.retry import make_error
 from kvclient.wire.messages import Explain, Result
 
-ANSWER_S = 2.0
+REPLY_TIMEOUT_S = 2.0
 """Time limit for an EXPLAIN reply. A node itself waits up to one second for the other replicas."""
 _REFUSED = "is refused"
 
 Stats = dict[str, Any]
 
 
-async def ask_each(
+async def query_nodes(
     cluster: ConnectionPool, names: Iterable[str], request: Callable[[], ClientRequest], deadline_s: float
 ) -> tuple[dict[str, Stats], dict[str, str]]:
     """Send a request to the named nodes concurrently.
@@ -30,19 +30,19 @@ async def ask_each(
     Return two dictionaries by node name: the replies, and the reasons why the other nodes did not reply. Raises
     AccessDenied.
     """
-    asked = {
+    pending = {
         name: (link, link.send_request(request(), deadline_s)) for name in names if (link := cluster.links.get(name))
     }
-    told: dict[str, Stats] = {}
-    silent = {name: "no connection" for name in names if name not in asked}
-    for name, (link, answer) in asked.items():
-        if isinstance(got := await answer, Result):
-            told[name] = got.stats
-        elif isinstance(error := error_of(link, got), AccessDenied):
+    replies: dict[str, Stats] = {}
+    failures = {name: "no connection" for name in names if name not in pending}
+    for name, (link, reply) in pending.items():
+        if isinstance(got := await reply, Result):
+            replies[name] = got.stats
+        elif isinstance(error := make_error(link, got), AccessDenied):
             raise error
         else:
-            silent[name] = str(error)
-    return told, silent
+            failures[name] = str(error)
+    return replies, failures
 
 
 async def explain(cluster: ConnectionPool, store: str, key: str, name: bytes, deadline_s: float) -> Stats:
@@ -50,9 +50,9 @@ async def explain(cluster: ConnectionPool, store: str, key: str, name: bytes, de
     table, links = cluster.table, cluster.links
     partition = table.partition(name)
     owners = [table.names[index] for index in table.preference[partition]][: table.settings(store).replicas]
-    until_s = min(deadline_s, cluster.loop.time() + ANSWER_S)
-    told, silent = await ask_each(cluster, owners, lambda: Explain(0, name), until_s)
-    usable = [owner for owner in owners if owner in told and (link := links.get(owner)) and link.is_usable]
+    until_s = min(deadline_s, cluster.loop.time() + REPLY_TIMEOUT_S)
+    replies, failures = await query_nodes(cluster, owners, lambda: Explain(0, name), until_s)
+    usable = [owner for owner in owners if owner in replies and (link := links.get(owner)) and link.is_usable]
     return {
         "key": key,
         "store": store,
@@ -60,33 +60,33 @@ async def explain(cluster: ConnectionPool, store: str, key: str, name: bytes, de
         "partition": partition,
         "preference": [table.names[index] for index in table.preference[partition]],
         "node_ids": {name: f"{link.welcomed.result()['node_id']:016x}" for name, link in links.items()},
-        **_together(owners, told, silent),
-        **_reads(usable, told),
+        **_combine(owners, replies, failures),
+        **_reads(usable, replies),
     }
 
 
-def _together(owners: Iterable[str], told: Mapping[str, Stats], silent: Mapping[str, str]) -> Stats:
+def _combine(owners: Iterable[str], replies: Mapping[str, Stats], failures: Mapping[str, str]) -> Stats:
     """Return each replica's state, from its own reply if there is one, otherwise as another replica reports it."""
     replicas = []
     for owner in owners:
-        words = [*([told[owner]] if owner in told else []), *told.values()]
-        heard = (replica for stats in words for replica in stats["replicas"] if replica["node"] == owner)
-        found = next((replica for replica in heard if "error" not in replica), None)
-        replicas.append(found or {"node": owner, "error": silent.get(owner, "no answer")})
+        sources = [*([replies[owner]] if owner in replies else []), *replies.values()]
+        reports = (replica for stats in sources for replica in stats["replicas"] if replica["node"] == owner)
+        found = next((replica for replica in reports if "error" not in replica), None)
+        replicas.append(found or {"node": owner, "error": failures.get(owner, "no answer")})
     known = [replica for replica in replicas if "error" not in replica]
     differ = len({replica.get("digest") for replica in known}) > 1
     return {"replicas": replicas, "agree": not differ and len(known) == len(replicas), "differ": differ}
 
 
-def _reads(usable: list[str], told: Mapping[str, Stats]) -> Stats:
+def _reads(usable: list[str], replies: Mapping[str, Stats]) -> Stats:
     """Return which node would serve a strong and an eventual read now: the first able one in routing order."""
-    verdicts = [(owner, str(told[owner]["strong_read"])) for owner in usable]
+    verdicts = [(owner, str(replies[owner]["strong_read"])) for owner in usable]
     able = [found for found in verdicts if not found[1].startswith(_REFUSED)]
     by, strong = (able or verdicts or [("", f"{_REFUSED}: no replica answers")])[0]
     return {
         "strong_read": strong,
         "strong_read_by": by if able else "",
         "eventual_read_by": usable[0] if usable else "",
-        "together": told[by].get("together") if by else None,
-        **{name: told[by][name] for name in ("held_by", "owes") if by and name in told[by]},
+        "together": replies[by].get("together") if by else None,
+        **{name: replies[by][name] for name in ("held_by", "owes") if by and name in replies[by]},
     }

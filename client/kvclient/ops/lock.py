@@ -53,12 +53,12 @@ class Loss:
         self.at_s = 0.0
         """When the lease expires, on the `runtime.now_s` clock."""
         self._is_over = False
-        self._is_told = asyncio.Event()
+        self._event = asyncio.Event()
 
-    def tell(self) -> None:
+    def notify(self) -> None:
         """Mark the lock as permanently lost and wake all waiters."""
         self._is_over = True
-        self._is_told.set()
+        self._event.set()
 
     def __bool__(self) -> bool:
         if runtime.now_s() >= self.at_s:  # a stalled process has not been notified yet
@@ -66,7 +66,7 @@ class Loss:
         return self._is_over
 
     def __await__(self) -> Generator[Any, None, bool]:
-        return self._is_told.wait().__await__()
+        return self._event.wait().__await__()
 
 
 class Lease:
@@ -86,13 +86,13 @@ class Lease:
         self._ttl_s, self._timeout_s, self._spare_s = ttl_s, timeout_s, spare_s
         self._slept_s = runtime.slept_s()
         self._etag: str | None = None
-        self._returned = asyncio.Event()
+        self._released = asyncio.Event()
         self.taken: asyncio.Future[KvError | None] = asyncio.get_running_loop().create_future()
         """Internal: resolves to None when the lock is acquired, or to the error that prevented it."""
 
     def give_back(self) -> None:
         """Start releasing the lock, without waiting. Leaving the `Store.lock` block does this for you."""
-        self._returned.set()
+        self._released.set()
 
     async def keep(self) -> None:
         """Acquire the lock, renew it until it is lost or released, and then delete its key.
@@ -110,7 +110,7 @@ class Lease:
             error = failure
         finally:
             is_held = not self.lost
-            self.lost.tell()
+            self.lost.notify()
             if is_held:
                 with suppress(KvError):  # the key will expire instead
                     await self._delete()
@@ -120,7 +120,7 @@ class Lease:
     async def _write(self, timeout_s: float) -> None:
         """Create or renew the key with a conditional write. The lease is measured from before the request is sent."""
         began_s, is_first, ttl_s = runtime.now_s(), self._etag is None, self._ttl_s + self._spare_s
-        value = self._mark()
+        value = self._record()
         item = await self._store.put(self._key, value, create=is_first, etag=self._etag, ttl=ttl_s, timeout=timeout_s)
         self._etag, self.lost.at_s = item.etag, began_s + self._ttl_s
 
@@ -131,7 +131,7 @@ class Lease:
             if self._adopts(mismatch):
                 await self._store.delete(self._key, etag=self._etag)
 
-    def _mark(self) -> dict[str, Any]:
+    def _record(self) -> dict[str, Any]:
         return {"token": self.token, "holder": self._value}
 
     def _adopts(self, mismatch: EtagMismatch) -> bool:
@@ -140,7 +140,7 @@ class Lease:
         Return whether it was adopted.
         """
         current = mismatch.current
-        if not self.token or current is None or current.value != self._mark():
+        if not self.token or current is None or current.value != self._record():
             return False
         self._etag = current.etag
         return True
@@ -154,7 +154,7 @@ class Lease:
         pause_s = self._ttl_s / 3
         while not self.lost:
             with suppress(TimeoutError):
-                await asyncio.wait_for(self._returned.wait(), min(pause_s, self.lost.at_s - runtime.now_s()))
+                await asyncio.wait_for(self._released.wait(), min(pause_s, self.lost.at_s - runtime.now_s()))
                 return
             if runtime.slept_s() - self._slept_s > SLEEP_S:
                 return

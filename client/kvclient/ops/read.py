@@ -12,22 +12,22 @@ from kvclient.wire.messages import Get, ItemReply, SessionGet
 from kvclient.wire.values import NO_VERSION, Version
 
 
-async def known(
+async def cached_or_session(
     cluster: ConnectionPool, own: SessionVersions, message: Get, plan: ReadPlan, max_age_s: float, deadline_s: float
 ) -> ItemReply:
     """Read a key through the cache, as a session read, or both. `own` holds the versions the caller has observed."""
     name, seen = message.name, NO_VERSION
-    ask = partial(retry.get, cluster, message, deadline_s)
+    fetch = partial(retry.get, cluster, message, deadline_s)
     message.r = max(0, plan.r)
     if plan is SESSION_READ or own is not cluster.seen:
-        if own.is_forgotten(name) or cluster.table.type_of(name) != "value":  # CRDT versions are not ordered
-            return await ask()
+        if own.is_forgotten(name) or cluster.table.store_type(name) != "value":  # CRDT versions are not ordered
+            return await fetch()
         seen = own.version(name)
     if plan is SESSION_READ:
-        ask = partial(_for_session, cluster, message, seen, deadline_s)
+        fetch = partial(_for_session, cluster, message, seen, deadline_s)
     if not max_age_s:
-        return await ask()
-    return await cluster.memory.read(name, plan, seen, max_age_s, deadline_s, ask)
+        return await fetch()
+    return await cluster.cache.read(name, plan, seen, max_age_s, deadline_s, fetch)
 
 
 async def _for_session(cluster: ConnectionPool, message: Get, seen: Version, deadline_s: float) -> ItemReply:
@@ -35,11 +35,11 @@ async def _for_session(cluster: ConnectionPool, message: Get, seen: Version, dea
 
     Fall back to a strong read if that fails or the node does not support sessions.
     """
-    link = cluster.router.idlest(message.name)
+    link = cluster.router.least_loaded(message.name)
     if link is not None and link.version > 1:
         request = SessionGet(0, message.name, seen, message.timeout_ms, message.explain)
-        answer = await link.send_request(request, deadline_s)
-        if isinstance(answer, ItemReply):
-            return answer
-        return await retry.read(cluster, message, deadline_s, link, answer)
+        reply = await link.send_request(request, deadline_s)
+        if isinstance(reply, ItemReply):
+            return reply
+        return await retry.read(cluster, message, deadline_s, link, reply)
     return await retry.get(cluster, message, deadline_s)

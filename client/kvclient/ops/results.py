@@ -15,30 +15,30 @@ from kvclient.wire.values import VERSION_BYTES, Version
 
 
 def item_applied(
-    seen: SessionVersions, key: str, change: Mutation, answer: Applied | Conflict, issued_at_ms: int
+    seen: SessionVersions, key: str, change: Mutation, reply: Applied | Conflict, issued_at_ms: int
 ) -> Item:
     """Return the item that a strong put or add produced, with the same times that the replicas compute (R63).
 
     The reply to an add does not include the expiry (R72). Raises EtagMismatch.
     """
-    if change.action == ADD and isinstance(answer, Applied):
-        version, total = split_sum(answer.version)
-        answer, change = Applied(0, version, 0), change._replace(content=integer_content(total), ttl_ms=0)
-    version = version_applied(seen, key, change, answer)
+    if change.action == ADD and isinstance(reply, Applied):
+        version, total = split_sum(reply.version)
+        reply, change = Applied(0, version, 0), change._replace(content=integer_content(total), ttl_ms=0)
+    version = version_applied(seen, key, change, reply)
     expires_ms = issued_at_ms + change.ttl_ms if change.ttl_ms else 0
     return Item(key, version, change.content, expires_ms, issued_at_ms)
 
 
-def version_applied(seen: SessionVersions, key: str, change: Mutation, answer: Applied | Conflict) -> Version:
+def version_applied(seen: SessionVersions, key: str, change: Mutation, reply: Applied | Conflict) -> Version:
     """Return the version that a strong write produced; empty if nothing changed. Raises EtagMismatch."""
-    if isinstance(answer, Conflict):
-        raise mismatch(seen, key, change, answer)
-    if answer.version:
-        seen.note(change.name, answer.version)
-    return answer.version
+    if isinstance(reply, Conflict):
+        raise mismatch(seen, key, change, reply)
+    if reply.version:
+        seen.note(change.name, reply.version)
+    return reply.version
 
 
-def standing(seen: SessionVersions, key: str, change: Mutation, conflict: Conflict) -> Item | None:
+def current_item(seen: SessionVersions, key: str, change: Mutation, conflict: Conflict) -> Item | None:
     """Return the current item from a `Conflict`, and record its version."""
     if conflict.body:
         seen.note(change.name, Version(conflict.body[:VERSION_BYTES]))
@@ -47,11 +47,11 @@ def standing(seen: SessionVersions, key: str, change: Mutation, conflict: Confli
 
 def mismatch(seen: SessionVersions, key: str, change: Mutation, conflict: Conflict) -> EtagMismatch:
     """Build the EtagMismatch for a `Conflict`, including the key's current item."""
-    current = standing(seen, key, change, conflict)
+    current = current_item(seen, key, change, conflict)
     store = change.name.partition(b"\0")[0].decode()
     if change.check == CHECK_ABSENT and current is not None:
         text = f"{key!r:.80} in store {store!r} exists already (ETag {current.etag}): read it and decide again"
         return EtagMismatch(text, current, key)
     stands = "is absent" if current is None else f"has the ETag {current.etag}"
-    wanted = f"not {change.etag}" if change.etag else "which fails a check of this write"
-    return EtagMismatch(f"{key!r:.80} in store {store!r} {stands}, {wanted}: read it and decide again", current, key)
+    expected = f"not {change.etag}" if change.etag else "which fails a check of this write"
+    return EtagMismatch(f"{key!r:.80} in store {store!r} {stands}, {expected}: read it and decide again", current, key)

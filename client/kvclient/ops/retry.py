@@ -55,17 +55,17 @@ Kind = TypeVar("Kind", bound=Message)
 AnyRequest = TypeVar("AnyRequest", Get, Mutate | Write | Merge)
 
 
-def error_of(link: NodeConnection | None, answer: Reply) -> KvError:
+def make_error(link: NodeConnection | None, reply: Reply) -> KvError:
     """Convert an unsuccessful reply, or the lack of a reply, into an exception."""
-    if isinstance(answer, Failed):
-        error = BY_CODE.get(answer.code, KvError)(answer.text)
-        error.outcome = answer.outcome
+    if isinstance(reply, Failed):
+        error = BY_CODE.get(reply.code, KvError)(reply.text)
+        error.outcome = reply.outcome
         return error
     if link is None:
         return NotConnected("no node of the cluster is connected: are the nodes up?")
-    if answer is EXPIRED:
+    if reply is EXPIRED:
         return DeadlineExceeded(f"{link.name} did not answer in time")
-    when = "before the request left" if answer is UNSENT else "while the request waited for its answer"
+    when = "before the request left" if reply is UNSENT else "while the request waited for its answer"
     return NotConnected(f"the connection to {link.name} was lost {when}")
 
 
@@ -85,12 +85,12 @@ class Failover:
         """Nodes whose connection broke while the request was pending."""
         self._again: NodeConnection | None = None
         self._last: KvError | None = None
-        self.is_stubborn = False
+        self.retry_until_deadline = False
         """If True, keep retrying until the deadline regardless of rejections."""
 
-    def note(self, link: NodeConnection | None, answer: Reply) -> KvError:
+    def note(self, link: NodeConnection | None, reply: Reply) -> KvError:
         """Record a failed attempt and return it as an exception."""
-        self._last = error = error_of(link, answer)
+        self._last = error = make_error(link, reply)
         if _log.isEnabledFor(logging.DEBUG):
             _log.debug("a request for %r did not succeed: %r", self._name.replace(b"\0", b"/").decode(), str(error))
         self._again = None
@@ -101,12 +101,12 @@ class Failover:
                 self._again = link
             else:
                 self._refusals[link.name] = self._refusals.get(link.name, 0) + 1
-            if answer is LOST and link.has_died:
+            if reply is LOST and link.has_died:
                 self._deaths.append(link.name)
-            if isinstance(answer, Failed) and isinstance(error, NotConnected):
+            if isinstance(reply, Failed) and isinstance(error, NotConnected):
                 link.note_serving(False)
-            if isinstance(answer, Failed) and isinstance(error, DeadlineExceeded | ClockSkew):
-                link.ask_time()  # the deadline has not passed locally, so the node's clock may have jumped
+            if isinstance(reply, Failed) and isinstance(error, DeadlineExceeded | ClockSkew):
+                link.resync_clock()  # the deadline has not passed locally, so the node's clock may have jumped
         return error
 
     async def next(self) -> NodeConnection:
@@ -123,11 +123,11 @@ class Failover:
             if cluster.is_closed:
                 raise NotConnected("the client is closed: connect again")
             if left_s <= 0:
-                raise self._late()
+                raise self._deadline_error()
             if (again := self._overloaded()) is not None:
                 pause_s = min(OVERLOAD_PAUSE_S_MAX, OVERLOAD_PAUSE_S * 4 ** min(self._overloads, OVERLOADS_MAX))
                 pause_s *= 0.5 + runtime.fraction()
-                if 2 * pause_s > left_s and not self.is_stubborn and self._last is not None:
+                if 2 * pause_s > left_s and not self.retry_until_deadline and self._last is not None:
                     raise self._last  # a retry this close to the deadline would risk an unknown outcome
                 await asyncio.sleep(min(left_s, pause_s))
                 self._again = None
@@ -139,7 +139,7 @@ class Failover:
                 await cluster.wait_for_change(left_s)
             elif refusals == 0 or paused:
                 return link
-            elif refusals >= REFUSALS_MAX and not self.is_stubborn and self._last is not None:
+            elif refusals >= REFUSALS_MAX and not self.retry_until_deadline and self._last is not None:
                 raise self._last
             else:
                 await asyncio.sleep(min(left_s, PAUSE_S * (0.5 + runtime.fraction() / 2)))
@@ -147,9 +147,9 @@ class Failover:
 
     def _overloaded(self) -> NodeConnection | None:
         again = self._again
-        if again is None or self.is_stubborn or self._last is None:
+        if again is None or self.retry_until_deadline or self._last is None:
             return again
-        if self._overloads > OVERLOADS_MAX or again.is_swamped:
+        if self._overloads > OVERLOADS_MAX or again.is_overloaded:
             raise self._last
         return self._again
 
@@ -161,9 +161,9 @@ class Failover:
         link = min(links, key=lambda link: self._refusals.get(link.name, 0))
         return link, self._refusals.get(link.name, 0)
 
-    def _late(self) -> KvError:
+    def _deadline_error(self) -> KvError:
         if self._last is None:
-            return error_of(None, UNSENT)
+            return make_error(None, UNSENT)
         if isinstance(self._last, NotConnected | DeadlineExceeded):
             return self._last
         error = DeadlineExceeded(f"the time was up; the last refusal was: {self._last}")
@@ -174,26 +174,26 @@ class Failover:
 async def get(cluster: ConnectionPool, message: Get, deadline_s: float) -> ItemReply:
     """Read a key from its preferred node, and fail over to others if necessary."""
     link = cluster.router.pick(message.name)
-    answer = UNSENT if link is None else await link.send_request(message, deadline_s)
-    return answer if isinstance(answer, ItemReply) else await read(cluster, message, deadline_s, link, answer)
+    reply = UNSENT if link is None else await link.send_request(message, deadline_s)
+    return reply if isinstance(reply, ItemReply) else await read(cluster, message, deadline_s, link, reply)
 
 
 async def read(
-    cluster: ConnectionPool, message: Get, deadline_s: float, link: NodeConnection | None, answer: Reply
+    cluster: ConnectionPool, message: Get, deadline_s: float, link: NodeConnection | None, reply: Reply
 ) -> ItemReply:
     """Retry a read whose first attempt ended with `answer`, until a node returns an item."""
-    tour = Failover(cluster, message.name, deadline_s)
-    while not isinstance(answer, ItemReply):
-        error = tour.note(link, answer)
+    failover = Failover(cluster, message.name, deadline_s)
+    while not isinstance(reply, ItemReply):
+        error = failover.note(link, reply)
         if isinstance(error, InvalidRequest):
             raise error
-        link = await tour.next()
-        message = again(message, cluster, deadline_s)
-        answer = await link.send_request(message, deadline_s)
-    return answer
+        link = await failover.next()
+        message = copy_for_retry(message, cluster, deadline_s)
+        reply = await link.send_request(message, deadline_s)
+    return reply
 
 
-def again(message: AnyRequest, cluster: ConnectionPool, deadline_s: float) -> AnyRequest:
+def copy_for_retry(message: AnyRequest, cluster: ConnectionPool, deadline_s: float) -> AnyRequest:
     """Copy a request for a retry and update its timeout. The original may still be in a send queue."""
     message = copy(message)
     if not isinstance(message, Mutate):
@@ -201,7 +201,7 @@ def again(message: AnyRequest, cluster: ConnectionPool, deadline_s: float) -> An
     return message
 
 
-def can_stamp(cluster: ConnectionPool, name: bytes, w: int) -> bool:
+def can_get_timestamp(cluster: ConnectionPool, name: bytes, w: int) -> bool:
     """Return whether an eventual write can obtain its timestamp first; only replicas of the key assign one.
 
     With w="any" (0) and no reachable replica, the write is sent once without a timestamp.
@@ -221,7 +221,7 @@ def send(
     if may_repeat and isinstance(message, Write) and not message.stamp:
         stamp = GetTimestamp(0, message.name, message.timeout_ms, message.token)
         return link.send_request(stamp, deadline_s, size, write=message)
-    return link.send_request(message, deadline_s, size, patient=not may_repeat)
+    return link.send_request(message, deadline_s, size, wait_for_reply=not may_repeat)
 
 
 @dataclass
@@ -239,63 +239,65 @@ class WriteRetryLoop:
     series: Series | None = None
     is_named: bool = False
     """Whether earlier calls may have sent the same operation id."""
-    maybe: bool = field(default=False, init=False)
+    maybe_applied: bool = field(default=False, init=False)
     """Whether any attempt may have been applied."""
 
-    async def run(self, link: NodeConnection | None, answer: Reply, *wanted: type[Kind]) -> Kind:
+    async def run(self, link: NodeConnection | None, reply: Reply, *expected: type[Kind]) -> Kind:
         """Retry until the reply has one of the `expected` types, and return it.
 
         Raises OutcomeUnknown, or another KvError if the write was definitely not applied.
         """
-        tour = Failover(self.cluster, self.message.name, self.deadline_s)
-        while not isinstance(answer, wanted):
-            error = tour.note(link, answer)
-            self._judge(answer, error)
-            tour.is_stubborn = self.maybe
+        failover = Failover(self.cluster, self.message.name, self.deadline_s)
+        while not isinstance(reply, expected):
+            error = failover.note(link, reply)
+            self._classify_failure(reply, error)
+            failover.retry_until_deadline = self.maybe_applied
             try:
-                if isinstance(answer, Failed) and self.maybe:
+                if isinstance(reply, Failed) and self.maybe_applied:
                     await asyncio.sleep(PAUSE_S / 5 * runtime.fraction())
-                link = await tour.next()
+                link = await failover.next()
                 message = self._next_attempt()
-                answer = await send(link, message, self.deadline_s, may_repeat=self.may_repeat)
+                reply = await send(link, message, self.deadline_s, may_repeat=self.may_repeat)
             except KvError as error:
-                if self.maybe or self.is_named:
+                if self.maybe_applied or self.is_named:
                     raise self.unknown(error) from error
                 raise
-        return answer
+        return reply
 
-    def _judge(self, answer: Reply, error: KvError) -> None:
+    def _classify_failure(self, reply: Reply, error: KvError) -> None:
         """Raise if this failure is final. Otherwise record whether the attempt may have been applied."""
-        is_failed = isinstance(answer, Failed)
-        is_unknown = not self._is_unstamped() and (
-            error.outcome != "not applied" if is_failed else answer is not UNSENT
+        is_failed = isinstance(reply, Failed)
+        is_unknown = not self._lacks_timestamp() and (
+            error.outcome != "not applied" if is_failed else reply is not UNSENT
         )
         is_invalid = isinstance(error, InvalidRequest)
         # A node validates a request against its own limits, so another node may have applied it all the same.
-        is_final = isinstance(answer, Failed) and answer.is_final and not (is_invalid and (self.maybe or self.is_named))
+        is_final = (
+            isinstance(reply, Failed) and reply.is_final and not (is_invalid and (self.maybe_applied or self.is_named))
+        )
         if is_final:  # the outcome covers all attempts
             if is_unknown:
-                raise self._unknown_for_ever(error) from error
+                raise self._permanently_unknown(error) from error
             raise error
-        self.maybe = self.maybe or is_unknown
-        if self.maybe and not self.may_repeat:
+        self.maybe_applied = self.maybe_applied or is_unknown
+        if self.maybe_applied and not self.may_repeat:
             raise self.unknown(error) from error
-        if is_invalid and not self.maybe:
+        if is_invalid and not self.maybe_applied:
             if self.is_named:
                 raise self.unknown(error) from error
             raise error
 
     def _next_attempt(self) -> Mutate | Write | Merge:
-        self.message = message = again(self.message, self.cluster, self.deadline_s)
+        self.message = message = copy_for_retry(self.message, self.cluster, self.deadline_s)
         if isinstance(message, Mutate):
             message.attempt += 1
             if self.series is not None:
                 message.first_incomplete = self.series.first_incomplete(message.name)
-        elif self._is_unstamped():
-            self.may_repeat = can_stamp(self.cluster, message.name, message.w)
+        elif self._lacks_timestamp():
+            self.may_repeat = can_get_timestamp(self.cluster, message.name, message.w)
         return message
 
-    def _is_unstamped(self) -> bool:
+    def _lacks_timestamp(self) -> bool:
         """Return whether the latest attempt got no further than requesting a timestamp."""
         return self.may_repeat and isinstance(self.message, Write) and not self.message.stamp
 
@@ -304,13 +306,13 @@ class WriteRetryLoop:
         """The latest attempt number of a strong write; 1 for other writes."""
         return self.message.attempt if isinstance(self.message, Mutate) else 1
 
-    def _unknown_for_ever(self, error: KvError) -> OutcomeUnknown:
+    def _permanently_unknown(self, error: KvError) -> OutcomeUnknown:
         text = f"the write may or may not have taken effect, and no node can tell any more ({error})"
         return OutcomeUnknown(f"{text}: read the key to see what stands there", self.operation_id, retryable=False)
 
     def unknown(self, error: KvError) -> OutcomeUnknown:
         """Build the OutcomeUnknown to raise when `error` ends a write that may have been applied."""
-        mend = "ask again with its operation id" if self.operation_id else "read the key to see what stands there"
+        remedy = "ask again with its operation id" if self.operation_id else "read the key to see what stands there"
         is_once = isinstance(self.message, Merge)  # a repeated CRDT operation would be applied twice
-        text = f"the write may or may not take effect ({error}): {mend}"
+        text = f"the write may or may not take effect ({error}): {remedy}"
         return OutcomeUnknown(text, self.operation_id, retryable=not is_once)

@@ -26,8 +26,8 @@ from kvclient.errors import InternalError, InvalidRequest, KvError, NotConnected
 from kvclient.item import Item, item_from_body
 from kvclient.net.connection import LOST, NodeConnection, Reply
 from kvclient.net.pool import ConnectionPool
-from kvclient.ops.retry import DEATHS_MAX, PAUSE_S, REFUSALS_MAX, error_of
-from kvclient.options import prefix_check
+from kvclient.ops.retry import DEATHS_MAX, PAUSE_S, REFUSALS_MAX, make_error
+from kvclient.options import check_prefix
 from kvclient.wire.messages import (
     MIN_VERSION_UNDECIDED,
     MORE_AFTER_CURSOR,
@@ -66,8 +66,8 @@ def scan(
     """
     if limit is not None and (type(limit) is not int or limit < 0):
         raise InvalidRequest(f"limit must be a number of items, 0 or more, not {limit!r:.80}")
-    prefix_check("a prefix", prefix)
-    prefix_check("after", after)
+    check_prefix("a prefix", prefix)
+    check_prefix("after", after)
     if read is None:
         return _Scan(cluster, store, prefix, SCAN_VALUES if values else 0, limit, timeout_s).items(after)
     return _first(limit, pages(cluster, store, read, timeout_s, prefix=prefix, after=after))
@@ -231,32 +231,32 @@ class _Scan:
         read = []
         deaths: Counter[int] = Counter()
         while todo:
-            streams = await self._share_out(after, todo, deadline_s)
+            streams = await self._assign(after, todo, deadline_s)
             if any(stream.link.name in self._refusals for stream in streams):
                 await asyncio.sleep(PAUSE_S)  # the node may be about to adopt the new ring
-            asked = [(stream, self._ask(stream, deadline_s)) for stream in streams]
+            pending = [(stream, self._request_page(stream, deadline_s)) for stream in streams]
             todo, last = [], None
-            for stream, future in asked:
-                answer = await future
-                if isinstance(answer, Page):
-                    stream.take(answer)
+            for stream, future in pending:
+                reply = await future
+                if isinstance(reply, Page):
+                    stream.take(reply)
                     self._refusals.pop(stream.link.name, None)
                     deadline_s = self.cluster.loop.time() + self.timeout_s  # progress resets the deadline
                     read.append(stream)
                 else:
                     self._leave(stream)
-                    last = self._refused(stream, answer)
+                    last = self._refused(stream, reply)
                     todo += stream.partitions
-                    if answer is LOST and stream.link.has_died:
+                    if reply is LOST and stream.link.has_died:
                         deaths.update(stream.partitions)
             if deaths and max(deaths.values()) >= DEATHS_MAX:
                 raise InternalError(f"{DEATHS_MAX} connections died while this scan waited there: see the nodes' logs")
             self._check_ring()  # a node announces a new ring before it replies
-            if last is not None and self._is_hopeless(todo):
+            if last is not None and self._all_replicas_failed(todo):
                 raise last
         return read
 
-    def _ask(self, stream: _Stream, deadline_s: float) -> Any:
+    def _request_page(self, stream: _Stream, deadline_s: float) -> Any:
         limit = self.cluster.table.scan_page_max
         if self.limit is not None:
             limit = min(limit, self.limit)
@@ -266,17 +266,17 @@ class _Scan:
         message = Scan(0, self.store, self.prefix, stream.partitions, stream.after, limit, options)
         return stream.link.send_request(message, deadline_s)
 
-    def _refused(self, stream: _Stream, answer: Reply) -> KvError:
+    def _refused(self, stream: _Stream, reply: Reply) -> KvError:
         name = stream.link.name
         self._refusals[name] = self._refusals.get(name, 0) + 1
-        error = error_of(stream.link, answer)
+        error = make_error(stream.link, reply)
         if isinstance(error, InvalidRequest):
             raise error
-        if isinstance(answer, Failed) and isinstance(error, NotConnected):
+        if isinstance(reply, Failed) and isinstance(error, NotConnected):
             stream.link.note_serving(False)
         return error
 
-    def _is_hopeless(self, partitions: list[int]) -> bool:
+    def _all_replicas_failed(self, partitions: list[int]) -> bool:
         owners = {link.name for partition in partitions for link in self._owners(partition)}
         return bool(owners) and all(self._refusals.get(name, 0) >= REFUSALS_MAX for name in owners)
 
@@ -285,7 +285,7 @@ class _Scan:
         links = self.cluster.router.owners(partition, self._replicas)
         return [link for link in links if link.name not in self._read_at[partition]]
 
-    async def _share_out(self, after: str, partitions: list[int], deadline_s: float) -> list[_Stream]:
+    async def _assign(self, after: str, partitions: list[int], deadline_s: float) -> list[_Stream]:
         """Assign each partition to the available replica with the fewest failures, and return one stream per node."""
         shares: dict[str, _Stream] = {}
         for partition in partitions:

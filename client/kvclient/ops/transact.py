@@ -44,14 +44,14 @@ Step = tuple[int, int, str, bytes, int]
 class KeySteps(NamedTuple):
     """The steps that a transaction applies to one key."""
 
-    said: Any
+    label: Any
     """The key in the form in which the caller gave it: a string or `(store, key)`."""
     key: str
     name: bytes
     steps: Sequence[Step]
 
     @property
-    def stands(self) -> Mutation | None:
+    def last_write(self) -> Mutation | None:
         """The last step that changes the key, as an unconditional write; None if all steps are checks."""
         for action, _, _, content, ttl_ms in reversed(self.steps):
             if action != KEEP:
@@ -64,10 +64,10 @@ class KeySteps(NamedTuple):
 
         The primary is not locked, so a key that is only checked, and probably read by many, is the best choice.
         """
-        return 0 if self.stands is None else 2 - any(check != CHECK_NONE for _, check, *_ in self.steps)
+        return 0 if self.last_write is None else 2 - any(check != CHECK_NONE for _, check, *_ in self.steps)
 
 
-def steps_of(operations: Operations, ttl_ms: int, *, is_first_write: bool) -> list[Step]:
+def make_steps(operations: Operations, ttl_ms: int, *, is_first_write: bool) -> list[Step]:
     """Validate one key's operations and convert them to wire steps. Raises InvalidRequest.
 
     `ttl_ms` is the default TTL. With `is_first_write`, a `Put` that specifies no condition requires a missing key.
@@ -93,31 +93,31 @@ async def run(
     packed = [(part.name, msgpack.packb(part.steps)) for part in sent]
     _check(parts, sum(len(name) + len(steps) for name, steps in packed), cluster.table.value_bytes_max)
     (name, steps), *others = packed
-    told: Committed | ConflictAt
+    outcome: Committed | ConflictAt
     if others:
         change = Mutation(name, ATOMIC, CHECK_NONE, "", b"", 0, 0, MIN_VERSION_ATOMIC, packed, since_s)
-        told, issued_at_ms = await write.commit(cluster, change, timeout_s, operation_id)
+        outcome, issued_at_ms = await write.commit(cluster, change, timeout_s, operation_id)
     else:
         actions = {action for action, *_ in sent[0].steps}
         version = MIN_VERSION_ATOMIC if KEEP in actions else add.VERSION if ADD in actions else 1
         change = Mutation(name, TRANSACT, CHECK_NONE, "", steps, 0, version=version)
-        answer, issued_at_ms = await write.mutate(cluster, change, timeout_s, operation_id)
-        told = ConflictAt(0, 0, answer.body) if isinstance(answer, Conflict) else Committed(0, [answer.version])
-    if isinstance(told, ConflictAt):
-        lost = sent[told.position]
+        reply, issued_at_ms = await write.mutate(cluster, change, timeout_s, operation_id)
+        outcome = ConflictAt(0, 0, reply.body) if isinstance(reply, Conflict) else Committed(0, [reply.version])
+    if isinstance(outcome, ConflictAt):
+        lost = sent[outcome.position]
         # With several steps, the reply does not identify the one that failed.
         check, etag = lost.steps[0][1:3] if len(lost.steps) == 1 else (CHECK_NONE, "")
-        asked = change._replace(name=lost.name, check=check, etag=etag)
-        mismatch = results.mismatch(seen, lost.key, asked, Conflict(0, told.body))
-        mismatch.key = lost.said
+        pending = change._replace(name=lost.name, check=check, etag=etag)
+        mismatch = results.mismatch(seen, lost.key, pending, Conflict(0, outcome.body))
+        mismatch.key = lost.label
         raise mismatch
-    versions = {part.name: version for part, version in zip(sent, told.versions, strict=True)}
+    versions = {part.name: version for part, version in zip(sent, outcome.versions, strict=True)}
     made: dict[Any, Item | None] = {}
     for part in parts:
-        if (stands := part.stands) is not None:
+        if (last_write := part.last_write) is not None:
             applied = Applied(0, versions[part.name], 0)
-            item = results.item_applied(seen, part.key, stands, applied, issued_at_ms)
-            made[part.said] = item if stands.content else None
+            item = results.item_applied(seen, part.key, last_write, applied, issued_at_ms)
+            made[part.label] = item if last_write.content else None
     return made
 
 
@@ -141,20 +141,20 @@ def _check(parts: Sequence[KeySteps], size: int, value_bytes_max: int) -> None:
 
 def _step(operation: Operation, ttl_ms: int, is_first_write: bool) -> Step:
     if isinstance(operation, Check):
-        return KEEP, _check_of(operation.etag, create=operation.etag is None), etag_on_wire(operation.etag), b"", 0
+        return KEEP, _select_check(operation.etag, create=operation.etag is None), etag_on_wire(operation.etag), b"", 0
     if isinstance(operation, Delete):
-        return DELETE, _check_of(operation.etag, create=False), etag_on_wire(operation.etag), b"", 0
+        return DELETE, _select_check(operation.etag, create=False), etag_on_wire(operation.etag), b"", 0
     if not isinstance(operation, Put | Add):
         raise InvalidRequest(f"a transaction is made of kvclient.Put, Delete, Add and Check, not {operation!r:.80}")
     ttl_ms = ttl_ms if operation.ttl is None else parse_ttl_ms(operation.ttl)
     if isinstance(operation, Add):
-        return ADD, CHECK_NONE, "", add.operand_of(operation.amount, operation.least), ttl_ms
+        return ADD, CHECK_NONE, "", add.make_operand(operation.amount, operation.least), ttl_ms
     create = is_first_write and operation.etag is None if operation.create is None else operation.create
-    check = _check_of(operation.etag, create=create)
+    check = _select_check(operation.etag, create=create)
     return PUT, check, etag_on_wire(operation.etag), contents.encode(operation.value), ttl_ms
 
 
-def _check_of(etag: str | None, *, create: bool) -> int:
+def _select_check(etag: str | None, *, create: bool) -> int:
     if etag is None:
         return CHECK_ABSENT if create else CHECK_NONE
     if create or not isinstance(etag, str):

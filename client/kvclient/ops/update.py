@@ -24,7 +24,7 @@ from kvclient import runtime
 from kvclient.errors import DeadlineExceeded, EtagMismatch, InvalidRequest, KvError, NotConnected, OutcomeUnknown
 from kvclient.item import Item, item_content
 from kvclient.net.pool import ConnectionPool
-from kvclient.operation_ids import OperationId, operation_id_of
+from kvclient.operation_ids import OperationId, parse_operation_id
 from kvclient.ops import results
 from kvclient.ops import write as mutations
 from kvclient.ops.write import Mutation
@@ -140,14 +140,14 @@ async def run(
 ) -> Item:
     """Run an update and return its item. If `operation_id` was already applied, return the key's current item."""
     if operation_id is not None:
-        operation = operation_id_of(operation_id)
+        operation = parse_operation_id(operation_id)
         if operation.part:
             version = await _settle(cluster, call, operation)
         else:
             is_new = not isinstance(operation_id, str) and cluster.issued.claim(operation)
             version = await _run_named(cluster, call, operation, is_new=is_new)
         if version:
-            return await _standing(call, operation, version)
+            return await _current_item(call, operation, version)
     return await submit(call)
 
 
@@ -160,12 +160,12 @@ async def _settle(cluster: ConnectionPool, call: Update, operation: OperationId)
     # This ETag never matches, so the write only uses up the operation id.
     never = Mutation(call.name, DELETE, CHECK_ETAG, "?", b"", 0)
     try:
-        answer, _ = await mutations.mutate(cluster, never, call.left_s(), str(write))
+        reply, _ = await mutations.mutate(cluster, never, call.left_s(), str(write))
     except DeadlineExceeded:  # definite: the write was not applied before its deadline
         return None
     except OutcomeUnknown as error:
         raise _unknown(operation, error, is_retryable=error.retryable) from error
-    return answer.version if isinstance(answer, Applied) else None
+    return reply.version if isinstance(reply, Applied) else None
 
 
 async def _run_named(cluster: ConnectionPool, call: Update, operation: OperationId, *, is_new: bool) -> Version:
@@ -189,17 +189,17 @@ async def _run_named(cluster: ConnectionPool, call: Update, operation: Operation
             raise _unknown(operation, error) from error
         change = call.change(base)
         # The id is passed as a string, because other clients may have sent it.
-        answer, _ = await mutations.mutate(cluster, change, call.left_s(), str(name))
-        if isinstance(answer, Applied):
-            return answer.version
-        lost = results.mismatch(cluster.seen, call.key, change, answer)
+        reply, _ = await mutations.mutate(cluster, change, call.left_s(), str(name))
+        if isinstance(reply, Applied):
+            return reply.version
+        lost = results.mismatch(cluster.seen, call.key, change, reply)
         call.lose(lost)
         base, name = lost.current, name.next()
         await asyncio.sleep(runtime.fraction() * RACE_PAUSE_S / call.races)
     raise call.late() if is_new else _unknown(operation, call.late())
 
 
-async def _standing(call: Update, operation: OperationId, version: Version) -> Item:
+async def _current_item(call: Update, operation: OperationId, version: Version) -> Item:
     """Return the key's current item, which may be newer than the `version` that the update produced."""
     try:
         item = await call.read(call.r, call.left_s())

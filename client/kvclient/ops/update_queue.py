@@ -190,7 +190,7 @@ class _Key:
         self._sent += 1
         began_s = self._loop.time()
         try:
-            answer, issued_at_ms = await write.mutate(
+            reply, issued_at_ms = await write.mutate(
                 self._cluster, change, max(call.left_s() for call in made), named=partial(_name, made)
             )
         except KvError as error:
@@ -198,12 +198,12 @@ class _Key:
                 call.fail(error)
             self._again([call for call in calls if call.raised is not None])
             return
-        if isinstance(answer, Applied):
-            version = results.version_applied(self._cluster.seen, made[-1].key, change, answer)
+        if isinstance(reply, Applied):
+            version = results.version_applied(self._cluster.seen, made[-1].key, change, reply)
             self._win(calls, version, issued_at_ms)
-            self._give_way(self._loop.time() - began_s)
+            self._yield_to_others(self._loop.time() - began_s)
         else:
-            self._lose(calls, results.mismatch(self._cluster.seen, made[-1].key, change, answer))
+            self._lose(calls, results.mismatch(self._cluster.seen, made[-1].key, change, reply))
 
     def _raise(self, calls: list[Update]) -> None:
         """Finish a batch in which every function raised. Calls that started after the read are retried instead."""
@@ -237,7 +237,7 @@ class _Key:
         self._know(lost.current)
         self._wins, self._wins_max = 0, 1
 
-    def _give_way(self, took_s: float) -> None:
+    def _yield_to_others(self, took_s: float) -> None:
         """Count a successful write, and schedule a pause for other clients if one is due."""
         self._wins += 1
         if self._wins >= self._wins_max:

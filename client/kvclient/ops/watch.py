@@ -64,27 +64,27 @@ async def _wait_for_change(cluster: ConnectionPool, name: bytes, body: bytes) ->
     """Poll a replica for a body newer than `body`. Return None if a strong read is due."""
     router, now_s = cluster.router, cluster.loop.time()
     table, seen = router.table, body_version(body)
-    owners = [link for link in router.owners(table.partition(name), table.copies(name)) if _has_room(link)]
+    owners = [link for link in router.owners(table.partition(name), table.copies(name)) if _can_watch(link)]
     if owners:
         wait_s = min(WAIT_S, table.timeout_s_max)
         if not body_is_absent(body) and (expires_ms := body_expires_ms(body)):
             wait_s = min(wait_s, max(WAIT_S_MIN, (expires_ms - owners[0].server_ms(now_s)) / 1000))
         owners[0].watchers += 1
         try:
-            question = Watch(0, name, seen, int(wait_s * 1000))
-            answer = await owners[0].send_request(question, now_s + wait_s + PAUSE_S)
+            request = Watch(0, name, seen, int(wait_s * 1000))
+            reply = await owners[0].send_request(request, now_s + wait_s + PAUSE_S)
         except Overloaded as error:  # one of the client's own limits
-            answer = Failed(0, error.code, "not applied", 0, str(error))
+            reply = Failed(0, error.code, "not applied", 0, str(error))
         finally:
             owners[0].watchers -= 1
-        if isinstance(answer, ItemMessage):
-            return answer.body if body_version(answer.body) > seen else None
-        if isinstance(answer, NoReply):  # if the connection was lost, the next poll goes to another replica
-            return None if answer is EXPIRED else body
+        if isinstance(reply, ItemMessage):
+            return reply.body if body_version(reply.body) > seen else None
+        if isinstance(reply, NoReply):  # if the connection was lost, the next poll goes to another replica
+            return None if reply is EXPIRED else body
     await asyncio.sleep(PAUSE_S * (0.5 + runtime.fraction() / 2))
     return None
 
 
-def _has_room(link: NodeConnection) -> bool:
+def _can_watch(link: NodeConnection) -> bool:
     """Return whether a node supports watches and less than half of its connection's request limit is in use."""
     return link.version >= VERSION and 2 * link.in_flight < link.in_flight_max

@@ -16,7 +16,7 @@ import msgpack  # type: ignore[import-untyped]
 from kvclient.errors import InvalidRequest, KvError, OutcomeUnknown
 from kvclient.net.connection import UNSENT
 from kvclient.net.pool import ConnectionPool
-from kvclient.operation_ids import OperationId, operation_id_of
+from kvclient.operation_ids import OperationId, parse_operation_id
 from kvclient.ops import retry
 from kvclient.options import ReadPlan
 from kvclient.wire.messages import (
@@ -75,15 +75,15 @@ async def mutate(
     and passed to the callback `named` before the request is sent.
     """
     began_s, body = cluster.loop.time(), b""
-    answer: Applied | Conflict
+    reply: Applied | Conflict
     try:
-        answer, issued_at_ms = await _mutate(cluster, change, timeout_s, operation_id, named, Applied, Conflict)
+        reply, issued_at_ms = await _mutate(cluster, change, timeout_s, operation_id, named, Applied, Conflict)
         is_plain = change.action in (PUT, DELETE) and operation_id is None
-        if is_plain and change.name in cluster.memory and cluster.table.type_of(change.name) == "value":
-            body = _body_made(answer, change.content, issued_at_ms, change.ttl_ms)
-        return answer, issued_at_ms
+        if is_plain and change.name in cluster.cache and cluster.table.store_type(change.name) == "value":
+            body = _written_body(reply, change.content, issued_at_ms, change.ttl_ms)
+        return reply, issued_at_ms
     finally:
-        cluster.memory.on_written(change.name, began_s, ReadPlan(1, 0), body)
+        cluster.cache.on_written(change.name, began_s, ReadPlan(1, 0), body)
 
 
 async def commit(
@@ -95,14 +95,14 @@ async def commit(
         return await _mutate(cluster, change, timeout_s, operation_id, None, Committed, ConflictAt)
     finally:
         for name in change.names:
-            cluster.memory.on_written(name, began_s, ReadPlan(1, 0), b"")
+            cluster.cache.on_written(name, began_s, ReadPlan(1, 0), b"")
 
 
-def _body_made(answer: Applied | Conflict, content: bytes, created_ms: int, ttl_ms: int) -> bytes:
+def _written_body(reply: Applied | Conflict, content: bytes, created_ms: int, ttl_ms: int) -> bytes:
     """Reconstruct the body that a write stored; empty if the reply does not determine it."""
-    if isinstance(answer, Conflict) or answer.superseded or not answer.version:
+    if isinstance(reply, Conflict) or reply.superseded or not reply.version:
         return b""
-    return body_pack(answer.version, created_ms + ttl_ms if ttl_ms else 0, created_ms, content)
+    return body_pack(reply.version, created_ms + ttl_ms if ttl_ms else 0, created_ms, content)
 
 
 async def _mutate(
@@ -111,14 +111,14 @@ async def _mutate(
     timeout_s: float,
     operation_id: str | OperationId | None,
     named: Callable[[OperationId], None] | None,
-    *wanted: type[Kind],
+    *expected: type[Kind],
 ) -> tuple[Kind, int]:
-    operation = None if operation_id is None else operation_id_of(operation_id)
+    operation = None if operation_id is None else parse_operation_id(operation_id)
     deadline_s = cluster.loop.time() + timeout_s
     if operation is not None:
         is_text = isinstance(operation_id, str)
-        answer = await _mutate_named(cluster, change, deadline_s, operation, *wanted, is_text=is_text)
-        return answer, operation.issued_at_ms
+        reply = await _mutate_named(cluster, change, deadline_s, operation, *expected, is_text=is_text)
+        return reply, operation.issued_at_ms
     name, action, check, etag, content, ttl_ms, w, version, *_ = change
     cluster.router.check_version(version)
     link = cluster.router.pick(name) or await retry.Failover(cluster, name, deadline_s).next()
@@ -140,14 +140,14 @@ async def _mutate(
         named(OperationId(series.id, sequence, issued_at_ms, deadline_ms))
     try:
         first = await link.send_request(message, deadline_s, len(content))
-        if isinstance(first, wanted):
-            answer = first
+        if isinstance(first, expected):
+            reply = first
         else:
             text = str(OperationId(series.id, sequence, issued_at_ms, deadline_ms))
             again = retry.WriteRetryLoop(
                 cluster, message, deadline_s, may_repeat=True, operation_id=text, series=series
             )
-            answer = await again.run(link, first, *wanted)
+            reply = await again.run(link, first, *expected)
     except BaseException as error:
         if isinstance(error, KvError) and error.outcome == "not applied":
             series.end(sequence, *names)
@@ -157,7 +157,7 @@ async def _mutate(
     # in a retired series another caller may still query this operation (see `update_queue`)
     if series is cluster.series:
         series.end(sequence, *names)
-    return answer, issued_at_ms
+    return reply, issued_at_ms
 
 
 def _parts_packed(change: Mutation, first_incomplete: Callable[[bytes], int], since_ms: int) -> bytes:
@@ -175,7 +175,7 @@ async def _mutate_named(
     change: Mutation,
     deadline_s: float,
     operation: OperationId,
-    *wanted: type[Kind],
+    *expected: type[Kind],
     is_text: bool,
 ) -> Kind:
     """Run an operation with a caller-supplied id, or fetch its outcome.
@@ -186,7 +186,7 @@ async def _mutate_named(
     """
     if operation.part:
         raise InvalidRequest(f"the operation id {operation} is that of an update: only update() can ask with it")
-    await _wait_for_the_first(cluster, operation, deadline_s)
+    await _wait_for_first_call(cluster, operation, deadline_s)
     attempt = cluster.issued.begin(operation, is_text=is_text)
     name, action, check, etag, content, ttl_ms, w, version, *_ = change
     if change.parts:
@@ -203,12 +203,12 @@ async def _mutate_named(
         try:
             cluster.router.check_version(version)
             link = cluster.router.pick(name) or await retry.Failover(cluster, name, deadline_s).next()
-            answer = await link.send_request(message, deadline_s, len(content))
+            reply = await link.send_request(message, deadline_s, len(content))
         except KvError as error:
             if attempt:
                 raise
             raise again.unknown(error) from error
-        return await again.run(link, answer, *wanted)
+        return await again.run(link, reply, *expected)
     except KvError as error:
         if error.outcome == "not applied":
             next_attempt = again.attempt + 1
@@ -218,7 +218,7 @@ async def _mutate_named(
             cluster.issued.end(operation, next_attempt)
 
 
-async def _wait_for_the_first(cluster: ConnectionPool, operation: OperationId, deadline_s: float) -> None:
+async def _wait_for_first_call(cluster: ConnectionPool, operation: OperationId, deadline_s: float) -> None:
     """Wait for another call of this client that is so far the only sender of this id. Raises OutcomeUnknown."""
     while (ending := cluster.issued.in_flight(operation)) is not None:
         await asyncio.wait((ending,), timeout=max(0.0, deadline_s - cluster.loop.time()))
@@ -234,12 +234,12 @@ async def merge(cluster: ConnectionPool, message: Merge, timeout_s: float) -> It
     deadline_s = began_s + timeout_s
     link = cluster.router.pick(message.name)
     try:
-        answer = UNSENT if link is None else await retry.send(link, message, deadline_s, may_repeat=False)
+        reply = UNSENT if link is None else await retry.send(link, message, deadline_s, may_repeat=False)
         return await retry.WriteRetryLoop(cluster, message, deadline_s, may_repeat=False).run(
-            link, answer, ItemReply, Conflict
+            link, reply, ItemReply, Conflict
         )
     finally:  # the new value includes concurrent operations, so drop the cache entry
-        cluster.memory.on_written(message.name, began_s, ReadPlan(0, message.w), b"")
+        cluster.cache.on_written(message.name, began_s, ReadPlan(0, message.w), b"")
 
 
 async def write(
@@ -252,23 +252,23 @@ async def write(
     """
     began_s, body = cluster.loop.time(), b""
     try:
-        answer = await _write(cluster, name, w, content, ttl_ms, began_s + timeout_s, exactly_once=exactly_once)
-        if name in cluster.memory:
-            body = _body_made(answer, content, version_stamp_ms(answer.version), ttl_ms)
-        return answer
+        reply = await _write(cluster, name, w, content, ttl_ms, began_s + timeout_s, exactly_once=exactly_once)
+        if name in cluster.cache:
+            body = _written_body(reply, content, version_stamp_ms(reply.version), ttl_ms)
+        return reply
     finally:
-        cluster.memory.on_written(name, began_s, ReadPlan(0, w), body)
+        cluster.cache.on_written(name, began_s, ReadPlan(0, w), body)
 
 
 async def _write(
     cluster: ConnectionPool, name: bytes, w: int, content: bytes, ttl_ms: int, deadline_s: float, *, exactly_once: bool
 ) -> Applied:
-    may_repeat = exactly_once and retry.can_stamp(cluster, name, w)
+    may_repeat = exactly_once and retry.can_get_timestamp(cluster, name, w)
     timeout_ms = max(1, int((deadline_s - cluster.loop.time()) * 1000))
     message = Write(0, name, w, timeout_ms, content, ttl_ms, cluster.seen.version(name), b"")
     link = cluster.router.pick(name)
-    answer = UNSENT if link is None else await retry.send(link, message, deadline_s, may_repeat=may_repeat)
-    if isinstance(answer, Applied):
-        return answer
+    reply = UNSENT if link is None else await retry.send(link, message, deadline_s, may_repeat=may_repeat)
+    if isinstance(reply, Applied):
+        return reply
     again = retry.WriteRetryLoop(cluster, message, deadline_s, may_repeat=may_repeat)
-    return await again.run(link, answer, Applied)
+    return await again.run(link, reply, Applied)

@@ -29,16 +29,16 @@ _OVERHEAD_BYTES: Final = 600
 """Estimated size of the Python objects of one entry."""
 
 
-class _Known:
+class _Entry:
     """A cache entry: a completed read, or one that is still in flight."""
 
     __slots__ = ("answer", "began_s", "plan", "size_bytes")
 
-    def __init__(self, began_s: float, plan: ReadPlan, answer: asyncio.Future[ItemReply | KvError | None]) -> None:
+    def __init__(self, began_s: float, plan: ReadPlan, reply: asyncio.Future[ItemReply | KvError | None]) -> None:
         self.began_s = began_s
         self.plan = plan
         """The consistency of the read. The entry can serve reads that require the same or less."""
-        self.answer = answer
+        self.answer = reply
         """Resolves to None if the caller that sent the request gave up; the other callers then retry."""
         self.size_bytes = 0
 
@@ -54,7 +54,7 @@ class ReadCache:
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.bytes_max = BYTES_MAX
         self._loop = loop
-        self._known: OrderedDict[bytes, _Known] = OrderedDict()
+        self._known: OrderedDict[bytes, _Entry] = OrderedDict()
         self._bytes = 0
 
     def __contains__(self, name: bytes) -> bool:
@@ -67,7 +67,7 @@ class ReadCache:
         seen: Version,
         max_age_s: float,
         deadline_s: float,
-        ask: Callable[[], Awaitable[ItemReply]],
+        fetch: Callable[[], Awaitable[ItemReply]],
     ) -> ItemReply:
         """Return a cached reply at most `max_age_s` old with at least version `seen`, or call `fetch` for a new one."""
         while (known := self._find(name, plan, seen, max_age_s)) is not None:
@@ -75,14 +75,14 @@ class ReadCache:
                 await asyncio.wait((known.answer,), timeout=max(0.0, deadline_s - self._loop.time()))
                 if not known.answer.done():
                     raise DeadlineExceeded("the request that this call shares with others was not answered in its time")
-            answer = known.answer.result()
-            if isinstance(answer, KvError):
-                raise copy.copy(answer) from answer.__cause__
-            if answer is not None and not known.is_before(seen):
-                return answer
-        return await self._ask(name, _Known(self._loop.time(), plan, self._loop.create_future()), deadline_s, ask)
+            reply = known.answer.result()
+            if isinstance(reply, KvError):
+                raise copy.copy(reply) from reply.__cause__
+            if reply is not None and not known.is_before(seen):
+                return reply
+        return await self._fetch(name, _Entry(self._loop.time(), plan, self._loop.create_future()), deadline_s, fetch)
 
-    def _find(self, name: bytes, plan: ReadPlan, seen: Version, max_age_s: float) -> _Known | None:
+    def _find(self, name: bytes, plan: ReadPlan, seen: Version, max_age_s: float) -> _Entry | None:
         known = self._known.get(name)
         if known is None or not known.plan.serves(plan):
             return None
@@ -91,15 +91,15 @@ class ReadCache:
         self._known.move_to_end(name)
         return known
 
-    async def _ask(
-        self, name: bytes, known: _Known, deadline_s: float, ask: Callable[[], Awaitable[ItemReply]]
+    async def _fetch(
+        self, name: bytes, known: _Entry, deadline_s: float, fetch: Callable[[], Awaitable[ItemReply]]
     ) -> ItemReply:
         self._forget(name)
         self._known[name] = known
         outcome: ItemReply | KvError | None = None
         try:
-            outcome = answer = await ask()
-            return answer
+            outcome = reply = await fetch()
+            return reply
         except KvError as error:
             if self._loop.time() < deadline_s:  # otherwise only this caller ran out of time, so the error is not shared
                 outcome = error
@@ -114,13 +114,13 @@ class ReadCache:
         before = self._forget(name)
         if before is None or not body:
             return
-        made = _Known(began_s, plan, self._loop.create_future())
+        made = _Entry(began_s, plan, self._loop.create_future())
         made.answer.set_result(ItemReply(0, body, {}))
         is_later = before.answer.done() and not before.is_before(body_version(body))  # a newer write finished first
         self._known[name] = known = before if is_later else made
         self._keep(name, known)
 
-    def _keep(self, name: bytes, known: _Known) -> None:
+    def _keep(self, name: bytes, known: _Entry) -> None:
         """Account for a completed entry and evict others to make room, or drop it if its read failed."""
         found = known.answer.result()
         if not isinstance(found, ItemReply):
@@ -131,7 +131,7 @@ class ReadCache:
         while self._bytes > self.bytes_max:
             self._forget(next(iter(self._known)))
 
-    def _forget(self, name: bytes) -> _Known | None:
+    def _forget(self, name: bytes) -> _Entry | None:
         known = self._known.pop(name, None)
         if known is not None:
             self._bytes -= known.size_bytes

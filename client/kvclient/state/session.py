@@ -62,8 +62,8 @@ class SessionVersions:
         """The versions of the most recently used keys, encoded as a session token."""
         latest = islice(reversed(self._versions.items()), TOKEN_KEYS_MAX)
         is_all = len(self._versions) <= TOKEN_KEYS_MAX and not self._is_partial
-        told = (_COMPLETE if is_all else _PARTIAL) + b"".join(key + version for key, version in reversed([*latest]))
-        return urlsafe_b64encode(xxh3_64_digest(told) + told).rstrip(b"=").decode("ascii")
+        payload = (_COMPLETE if is_all else _PARTIAL) + b"".join(key + version for key, version in reversed([*latest]))
+        return urlsafe_b64encode(xxh3_64_digest(payload) + payload).rstrip(b"=").decode("ascii")
 
 
 def _parse(token: str) -> tuple[dict[bytes, Version], bool]:
@@ -74,8 +74,8 @@ def _parse(token: str) -> tuple[dict[bytes, Version], bool]:
         raw = urlsafe_b64decode(token.encode("ascii") + b"==")
     except ValueError:
         raw = b""
-    told, size = raw[_HASH_BYTES:], _HASH_BYTES + VERSION_BYTES
-    if xxh3_64_digest(told) != raw[:_HASH_BYTES] or len(told) > 1 + size * TOKEN_KEYS_MAX:
+    payload, size = raw[_HASH_BYTES:], _HASH_BYTES + VERSION_BYTES
+    if xxh3_64_digest(payload) != raw[:_HASH_BYTES] or len(payload) > 1 + size * TOKEN_KEYS_MAX:
         return {}, True
-    entries = [told[at : at + size] for at in range(1, len(told), size)]
-    return {each[:_HASH_BYTES]: Version(each[_HASH_BYTES:]) for each in entries}, told[:1] != _COMPLETE
+    entries = [payload[at : at + size] for at in range(1, len(payload), size)]
+    return {each[:_HASH_BYTES]: Version(each[_HASH_BYTES:]) for each in entries}, payload[:1] != _COMPLETE

@@ -64,19 +64,19 @@ class State(NamedTuple):
     @property
     def value(self) -> Any:
         """The visible value: an integer, sorted strings, or the contents of the siblings with the latest last."""
-        shown = self.dots.values()
+        live = self.dots.values()
         if self.tag == TAG_COUNTER:
-            return sum([subtotal for _, subtotal in shown])
+            return sum([subtotal for _, subtotal in live])
         if self.tag == TAG_SET:
-            return sorted({element for element, _ in shown})
-        return [content for _, content in sorted([sibling for _, sibling in shown])]
+            return sorted({element for element, _ in live})
+        return [content for _, content in sorted([sibling for _, sibling in live])]
 
 
 def encode(state: State) -> bytes:
     """Encode a CRDT state as stored content."""
     actors = sorted(state.seen)
     places = {actor: place for place, actor in enumerate(actors)}
-    dots = [(element, places[actor], number, shown) for (actor, number), (element, shown) in state.dots.items()]
+    dots = [(element, places[actor], number, payload) for (actor, number), (element, payload) in state.dots.items()]
     dots.sort(key=lambda dot: dot[:3])
     tag = state.tag if state.value else state.tag | EMPTY_CRDT
     return bytes([tag]) + _pack(([(actor, state.seen[actor]) for actor in actors], dots))
@@ -91,12 +91,12 @@ def decode(content: bytes) -> State:
         raise ValueError(f"a value that merges is damaged: {error}") from None
     actors, payload = [Actor(actor) for actor, _ in seen], _PAYLOADS.get(tag)
     are_actors = payload and all(len(actor) == ACTOR_BYTES for actor in actors)
-    if not are_actors or any(not 0 <= at < len(actors) or type(shown) is not payload for _, at, _, shown in dots):
+    if not are_actors or any(not 0 <= at < len(actors) or type(value) is not payload for _, at, _, value in dots):
         raise ValueError(f"a value that merges, with tag {tag}, has an actor or a payload that none can have")
     return State(
         tag,
         dict(seen),  # type: ignore[arg-type]
-        {(actors[place], number): (element, shown) for element, place, number, shown in dots},
+        {(actors[place], number): (element, value) for element, place, number, value in dots},
     )
 
 
@@ -119,5 +119,7 @@ def parse_operand(tag: int, content: bytes) -> Any:
         return _amount(content[1:]) if tag == TAG_COUNTER else tuple(sorted(set(_elements(content[1:]))))
     except ValueError:
         given = content[1:81].decode(errors="replace")
-        wanted = f"an integer of at most {AMOUNT_MAX.bit_length()} bits" if tag == TAG_COUNTER else "a list of strings"
-        raise ValueError(f"{wanted} was expected, not {given}") from None
+        expected = (
+            f"an integer of at most {AMOUNT_MAX.bit_length()} bits" if tag == TAG_COUNTER else "a list of strings"
+        )
+        raise ValueError(f"{expected} was expected, not {given}") from None

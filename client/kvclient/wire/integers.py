@@ -52,7 +52,7 @@ def with_sum(version: Version, total: int) -> Version:
     return Version(version[:BALLOT_BYTES] + _SUM.pack(total) + version[_SUM_END:])
 
 
-def split_sum(answer: Version) -> tuple[Version, int]:
+def split_sum(reply: Version) -> tuple[Version, int]:
     """Split the reply to an add into the version and the sum; the inverse of `with_sum`."""
-    (total,) = _SUM.unpack_from(answer, BALLOT_BYTES)
-    return Version(answer[:BALLOT_BYTES] + bytes(_SUM.size) + answer[_SUM_END:]), total
+    (total,) = _SUM.unpack_from(reply, BALLOT_BYTES)
+    return Version(reply[:BALLOT_BYTES] + bytes(_SUM.size) + reply[_SUM_END:]), total

@@ -13,11 +13,11 @@ from kvclient.operation_ids import (
     IssuedIds,
     OperationId,
     Series,
-    operation_id_of,
+    parse_operation_id,
 )
 
 
-class Marks(RuleBasedStateMachine):
+class SeriesModel(RuleBasedStateMachine):
     """Compares `Series` with a simple model: the set of incomplete sequences of each key."""
 
     def __init__(self) -> None:
@@ -41,7 +41,7 @@ class Marks(RuleBasedStateMachine):
             self.series.end(sequence, name)
 
     @invariant()
-    def the_mark_is_the_least_open_sequence(self) -> None:
+    def first_incomplete_is_the_lowest_incomplete_sequence(self) -> None:
         for name, sequences in self.open.items():
             assert self.series.first_incomplete(name) == min(sequences, default=0)
 
@@ -50,7 +50,7 @@ class Marks(RuleBasedStateMachine):
         assert len(self.series._open) == sum(map(bool, self.open.values()))
 
 
-TestMarks = Marks.TestCase
+TestSeriesModel = SeriesModel.TestCase
 
 
 @given(
@@ -60,7 +60,7 @@ def test_an_operation_id_round_trips_through_its_string(
     series: bytes, sequence: int, issued: int, timeout: int
 ) -> None:
     operation = OperationId(series, sequence, issued, issued + timeout)
-    assert operation_id_of(str(operation)) == operation == operation_id_of(operation)
+    assert parse_operation_id(str(operation)) == operation == parse_operation_id(operation)
 
 
 @pytest.mark.parametrize(
@@ -87,7 +87,7 @@ def test_an_operation_id_round_trips_through_its_string(
 )
 def test_a_malformed_operation_id_is_rejected(given: object) -> None:
     with pytest.raises(kvclient.InvalidRequest):
-        operation_id_of(given)  # type: ignore[arg-type]
+        parse_operation_id(given)  # type: ignore[arg-type]
 
 
 def test_with_sequence_changes_only_the_sequence() -> None:

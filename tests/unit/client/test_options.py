@@ -16,13 +16,13 @@ from kvclient.options import (
     ReadPlan,
     StoreSettings,
     WritePlan,
+    check_prefix,
     etag_on_wire,
     key_bytes,
     parse_settings,
     parse_ttl_ms,
     plan_read,
     plan_write,
-    prefix_check,
     seconds,
     store_prefix,
 )
@@ -107,7 +107,7 @@ def test_valid_ttls_are_converted_to_milliseconds() -> None:
     [
         (key_bytes, ["", "k" * 1025, "é" * 513]),
         (store_prefix, ["", "s" * 129, "a\0b"]),
-        (partial(prefix_check, "a prefix"), ["p" * 1025]),
+        (partial(check_prefix, "a prefix"), ["p" * 1025]),
     ],
 )
 def test_invalid_names_are_rejected_and_never_coerced(check: Any, beyond: list[str]) -> None:

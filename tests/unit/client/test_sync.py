@@ -223,16 +223,16 @@ def in_a_child(work: Callable[[], object]) -> str:
     child = os.fork()
     if not child:
         try:
-            told = repr(work())
+            output = repr(work())
         except BaseException as error:
-            told = f"{type(error).__name__}: {error}"
-        os.write(writing, told.encode())
+            output = f"{type(error).__name__}: {error}"
+        os.write(writing, output.encode())
         os._exit(0)
     os.close(writing)
     with open(reading) as pipe:
-        told = pipe.read()
+        output = pipe.read()
     os.waitpid(child, 0)
-    return told
+    return output
 
 
 def test_a_forked_child_opens_its_own_connections(served: Any) -> None:

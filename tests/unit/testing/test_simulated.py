@@ -15,9 +15,9 @@ from kvnode.config import local
 from kvnode.simulation.loop import SimStuck
 
 simulated = Simulator(local(3))
-Hurt = Callable[[SimulatedFaults], None]
+Inject = Callable[[SimulatedFaults], None]
 ALL = ("n1", "n2", "n3")
-OUTAGES: dict[str, Hurt] = {
+OUTAGES: dict[str, Inject] = {
     "kill": lambda faults: faults.kill("n1", "n2"),
     "pause": lambda faults: faults.pause("n1", "n2"),
     "partition": lambda faults: faults.partition("n1/n2/n3"),
@@ -89,7 +89,7 @@ def test_a_scenario_that_never_ends_fails_with_its_seed() -> None:
 
 
 @pytest.mark.parametrize(
-    ("hurt", "words"),
+    ("inject", "words"),
     [
         (lambda faults: faults.kill("n4"), "no node 'n4'; the nodes are n1, n2, n3"),
         (lambda faults: faults.cut_power(), "at least one node"),
@@ -97,9 +97,9 @@ def test_a_scenario_that_never_ends_fails_with_its_seed() -> None:
         (lambda faults: faults.slow("n1", delay=200), "seconds, not 200"),
     ],
 )
-def test_invalid_fault_arguments_are_rejected(hurt: Hurt, words: str) -> None:
+def test_invalid_fault_arguments_are_rejected(inject: Inject, words: str) -> None:
     async def scenario(sim: Simulation) -> None:
-        hurt(sim.faults)
+        inject(sim.faults)
 
     with pytest.raises(ValueError, match=words):
         simulated(scenario)

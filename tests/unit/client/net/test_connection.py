@@ -16,19 +16,19 @@ from kvclient.wire import frames
 from kvclient.wire import messages as m
 
 
-async def talker(greeting: bytes) -> asyncio.Server:
+async def fake_server(greeting: bytes) -> asyncio.Server:
     """Start a server that responds to any input with `greeting` and then sends nothing more."""
 
-    async def talk(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.read(1)
         writer.write(greeting)
         await reader.read()
         writer.close()
 
-    return await asyncio.start_server(talk, "127.0.0.1", 0)
+    return await asyncio.start_server(serve, "127.0.0.1", 0)
 
 
-def port_of(server: asyncio.Server) -> int:
+def get_port(server: asyncio.Server) -> int:
     return int(server.sockets[0].getsockname()[1])
 
 
@@ -50,22 +50,22 @@ def framed(message: Any) -> bytes:
     ],
 )
 async def test_a_server_that_is_not_a_node_raises_not_connected_with_the_reason(greeting: bytes, reason: str) -> None:
-    server = await talker(greeting)
-    with pytest.raises(kvclient.NotConnected, match=f"127.0.0.1:{port_of(server)} is not a usable node: .*{reason}"):
-        await kvclient.connect(f"127.0.0.1:{port_of(server)}")
+    server = await fake_server(greeting)
+    with pytest.raises(kvclient.NotConnected, match=f"127.0.0.1:{get_port(server)} is not a usable node: .*{reason}"):
+        await kvclient.connect(f"127.0.0.1:{get_port(server)}")
     server.close()
 
 
 async def test_a_server_that_never_responds_raises_not_connected() -> None:
-    server = await talker(b"")
+    server = await fake_server(b"")
     with pytest.raises(kvclient.NotConnected, match=r"did not say it is a kvnode node within 0\.05 seconds"):
-        await kvclient.connect(f"127.0.0.1:{port_of(server)}", connect_timeout=0.05)
+        await kvclient.connect(f"127.0.0.1:{get_port(server)}", connect_timeout=0.05)
     server.close()
 
 
 async def test_the_connection_refused_error_names_every_address() -> None:
-    server = await talker(b"")
-    port = port_of(server)
+    server = await fake_server(b"")
+    port = get_port(server)
     server.close()
     await server.wait_closed()
     with pytest.raises(kvclient.NotConnected, match=rf"127\.0\.0\.1:{port}.*localhost:{port}"):
@@ -168,10 +168,10 @@ async def test_a_down_node_is_skipped_and_reconnected_and_both_are_logged(
     before = len(node.requests)
     assert (await kv.get("k")).value == 1
     assert len(node.requests) == before + 1
-    said = [(record.levelname, record.getMessage()) for record in caplog.records]
-    assert any(level == "INFO" and f"connection to {node.name}" in text for level, text in said)
-    assert any(level == "DEBUG" and "request for 'default/k' did not succeed" in text for level, text in said)
-    assert any(level == "INFO" and f"connected to {node.name}" in text for level, text in said)
+    logged = [(record.levelname, record.getMessage()) for record in caplog.records]
+    assert any(level == "INFO" and f"connection to {node.name}" in text for level, text in logged)
+    assert any(level == "DEBUG" and "request for 'default/k' did not succeed" in text for level, text in logged)
+    assert any(level == "INFO" and f"connected to {node.name}" in text for level, text in logged)
 
 
 async def test_calls_raise_not_connected_when_all_nodes_are_down(cluster: Any, kv: kvclient.Kv) -> None:
@@ -262,8 +262,8 @@ async def test_garbage_closes_the_connection_and_the_client_recovers(cluster: An
 async def test_an_unexpected_reply_type_makes_the_outcome_of_a_write_unknown(
     cluster: Any, kv: kvclient.Kv, kind: type[m.Message]
 ) -> None:
-    answer: tuple[Any, ...] = {m.Page: ([], 0), m.TimestampReply: (bytes(45),)}[kind]
-    cluster.everywhere(lambda message: kind(message.number, *answer) if type(message) is m.Write else None)
+    reply: tuple[Any, ...] = {m.Page: ([], 0), m.TimestampReply: (bytes(45),)}[kind]
+    cluster.everywhere(lambda message: kind(message.number, *reply) if type(message) is m.Write else None)
     with pytest.raises(kvclient.OutcomeUnknown):
         await kv.put("k", 1, exactly_once=False)
 
@@ -361,7 +361,7 @@ async def test_an_idle_client_reconnects_only_when_it_has_a_request(cluster: Any
     for node in cluster.nodes:
         for peer in list(node.peers):
             peer.send(m.Goodbye(m.IDLE, "somebody else"))
-    while len(kv._cluster.resting) < 3:
+    while len(kv._cluster.idle_closed) < 3:
         await asyncio.sleep(0.01)
     assert [len(node.hellos) for node in cluster.nodes] == greetings
     kv.new_operation_id()
@@ -377,7 +377,7 @@ async def test_server_time_is_never_underestimated() -> None:
     assert link.server_ms(link.loop.time()) >= 1_006_000
 
 
-async def news(cluster: Any, kv: kvclient.Kv, **changes: Any) -> None:
+async def send_welcome(cluster: Any, kv: kvclient.Kv, **changes: Any) -> None:
     """Send a new WELCOME from the first node, and wait until the client has processed it."""
     (peer,) = cluster.nodes[0].peers
     peer.send(m.Welcome({**cluster.nodes[0].welcome(), **changes}))
@@ -388,9 +388,9 @@ async def test_a_later_welcome_updates_the_membership(cluster: Any, kv: kvclient
     """R39: a membership change is transparent to the application."""
     assert cluster.nodes[0].hellos[0]["version"] == m.VERSION
     two = {"nodes": cluster.nodes[0].welcome()["nodes"][:2], "preference": [[1, 0]] * len(cluster.preference)}
-    await news(cluster, kv, epoch=5, **two)
+    await send_welcome(cluster, kv, epoch=5, **two)
     assert kv._cluster.table.names == ("n1", "n2")
-    await news(cluster, kv, epoch=4)
+    await send_welcome(cluster, kv, epoch=4)
     assert kv._cluster.table.names == ("n1", "n2")
     await kv.put("k", 1, consistency="strong")
     assert cluster.nodes[1].kinds(m.Mutate)
@@ -401,6 +401,6 @@ async def test_an_invalid_later_welcome_closes_the_connection_and_is_ignored(
     cluster: Any, kv: kvclient.Kv, changes: dict[str, Any]
 ) -> None:
     link, before = kv._cluster.links["n1"], kv._cluster.table
-    await news(cluster, kv, epoch=5, **changes)
+    await send_welcome(cluster, kv, epoch=5, **changes)
     assert "its second WELCOME cannot be used" in await link.lost
     assert kv._cluster.table.names == before.names

@@ -40,9 +40,9 @@ def test_arguments_override_the_environment_which_overrides_the_cluster_file(
 
 
 def test_credentials_require_tls(config: Config) -> None:
-    for shown in ({"token": "abc"}, {"cert": config.pair("shop")[0]}):
+    for given in ({"token": "abc"}, {"cert": config.pair("shop")[0]}):
         with pytest.raises(InvalidRequest, match="over TLS only: give ca="):
-            credentials.find(**shown)  # type: ignore[arg-type]
+            credentials.find(**given)  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize("cluster", ["local", "node", "a/node/b"])

@@ -41,11 +41,11 @@ async def test_ttl_applies_to_a_new_key_and_an_existing_key_keeps_its_expiry(kv:
 async def test_a_rejected_add_reports_the_reason_and_the_current_item(
     kv: kvclient.Kv, value: Any, options: dict[str, Any], why: str
 ) -> None:
-    stands = None if value is None else await kv.put("k", value)
+    current = None if value is None else await kv.put("k", value)
     with pytest.raises(kvclient.OperationRefused, match=why) as refused:
         await kv.add("k", -5, **options)
-    assert (refused.value.current, refused.value.outcome, refused.value.retryable) == (stands, "not applied", False)
-    assert await kv.get("k") == stands
+    assert (refused.value.current, refused.value.outcome, refused.value.retryable) == (current, "not applied", False)
+    assert await kv.get("k") == current
 
 
 @pytest.mark.parametrize("amount", [True, 1.0, "1", None, 1 << 63, -(1 << 63) - 1])

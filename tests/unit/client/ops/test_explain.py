@@ -13,7 +13,7 @@ OWNERS = ["n1", "n2", "n3"]
 REFUSED, AT_ONCE = "is refused: too few replicas answer", "answers at once"
 
 
-def said(strong_read: str, **digests: str) -> dict[str, Any]:
+def explain_reply(strong_read: str, **digests: str) -> dict[str, Any]:
     """Build one node's EXPLAIN reply from the digest that it has of each replica; "" means not connected."""
     replicas = [
         {"node": name, "digest": digest} if digest else {"node": name, "error": "not connected"}
@@ -22,15 +22,15 @@ def said(strong_read: str, **digests: str) -> dict[str, Any]:
     return {"strong_read": strong_read, "replicas": replicas}
 
 
-CUT = {"n1": said(REFUSED, n1="old", n2="", n3=""), "n2": said(AT_ONCE, n1="", n2="new", n3="new")}
+CUT = {"n1": explain_reply(REFUSED, n1="old", n2="", n3=""), "n2": explain_reply(AT_ONCE, n1="", n2="new", n3="new")}
 
 
 def test_a_partitioned_primary_contributes_only_its_own_state() -> None:
-    told = {**CUT, "n3": said(AT_ONCE, n1="", n2="new", n3="new")}
-    together = explain._together(OWNERS, told, {})
+    replies = {**CUT, "n3": explain_reply(AT_ONCE, n1="", n2="new", n3="new")}
+    together = explain._combine(OWNERS, replies, {})
     assert [replica["digest"] for replica in together["replicas"]] == ["old", "new", "new"]
     assert (together["differ"], together["agree"]) == (True, False)
-    assert explain._reads(OWNERS, told) == {
+    assert explain._reads(OWNERS, replies) == {
         "strong_read": AT_ONCE,
         "strong_read_by": "n2",
         "eventual_read_by": "n1",
@@ -39,17 +39,17 @@ def test_a_partitioned_primary_contributes_only_its_own_state() -> None:
 
 
 def test_the_state_of_an_unreachable_replica_is_taken_from_another_replica() -> None:
-    together = explain._together(OWNERS, CUT, {"n3": "no connection"})
+    together = explain._combine(OWNERS, CUT, {"n3": "no connection"})
     assert together["replicas"][2]["digest"] == "new"
-    alone = explain._together(OWNERS, {"n1": CUT["n1"]}, {"n2": "no connection"})
+    alone = explain._combine(OWNERS, {"n1": CUT["n1"]}, {"n2": "no connection"})
     assert [replica.get("error") for replica in alone["replicas"]] == [None, "no connection", "no answer"]
     assert (alone["differ"], alone["agree"]) == (False, False)
 
 
 def test_a_strong_read_is_refused_only_if_every_replica_would_refuse_it() -> None:
-    told = {name: said(REFUSED, n1="x", n2="x", n3="x") for name in OWNERS[:2]}
-    assert explain._reads(OWNERS[:2], told)["strong_read"] == REFUSED
-    assert explain._reads(OWNERS[:2], told)["strong_read_by"] == ""
+    replies = {name: explain_reply(REFUSED, n1="x", n2="x", n3="x") for name in OWNERS[:2]}
+    assert explain._reads(OWNERS[:2], replies)["strong_read"] == REFUSED
+    assert explain._reads(OWNERS[:2], replies)["strong_read_by"] == ""
     assert explain._reads([], {})["strong_read"].startswith("is refused")
 
 
@@ -66,5 +66,5 @@ async def test_a_node_lost_while_awaiting_another_gets_its_own_error(cluster: An
 
 
 def test_transaction_details_from_a_node_are_included() -> None:
-    news = {"held_by": {"decided_at": "users/ada"}, "owes": ["users/bob"]}
-    assert explain._reads(["n2"], {"n2": CUT["n2"] | news}).items() >= news.items()
+    details = {"held_by": {"decided_at": "users/ada"}, "owes": ["users/bob"]}
+    assert explain._reads(["n2"], {"n2": CUT["n2"] | details}).items() >= details.items()

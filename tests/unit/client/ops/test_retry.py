@@ -16,7 +16,7 @@ from kvclient.wire import messages as m
 OLD = "0011223344556677/1/1700000000000/1700000005000"
 
 
-def once(node: Any, kind: type[m.Message], answer: Any) -> None:
+def once(node: Any, kind: type[m.Message], reply: Any) -> None:
     """Override a node's next reply to a request of type `kind` with HOLD, DROP, an error code or a function."""
     before = node.rule
 
@@ -24,9 +24,9 @@ def once(node: Any, kind: type[m.Message], answer: Any) -> None:
         if type(message) is not kind:
             return before and before(message)
         node.rule = before
-        if callable(answer):
-            return answer(message)
-        return answer if answer in (node.HOLD, node.DROP) else node.failed(message, answer)
+        if callable(reply):
+            return reply(message)
+        return reply if reply in (node.HOLD, node.DROP) else node.failed(message, reply)
 
     node.rule = rule
 
@@ -213,9 +213,9 @@ async def test_an_invalid_request_is_not_retried(cluster: Any, kv: kvclient.Kv) 
     assert len(cluster.requests()) == 3
 
 
-@pytest.mark.parametrize(("leap_ms", "code"), [(60_000, "deadline-exceeded"), (-7_200_000, "clock-skew")])
+@pytest.mark.parametrize(("jump_ms", "code"), [(60_000, "deadline-exceeded"), (-7_200_000, "clock-skew")])
 async def test_the_client_resynchronizes_after_a_clock_jump_on_a_node(
-    cluster: Any, kv: kvclient.Kv, leap_ms: int, code: str
+    cluster: Any, kv: kvclient.Kv, jump_ms: int, code: str
 ) -> None:
     """R24: requests use server time, so a clock jump must not make all later writes too late or too early."""
 
@@ -232,7 +232,7 @@ async def test_the_client_resynchronizes_after_a_clock_jump_on_a_node(
     for node in cluster.nodes:
         node.rule = refuse(node)
     await kv.put("k", 0, consistency="strong")
-    cluster.clock_ahead_ms += leap_ms
+    cluster.clock_ahead_ms += jump_ms
     with pytest.raises(kvclient.KvError) as refused:
         await kv.put("k", 1, consistency="strong")
     assert refused.value.outcome == "not applied"
@@ -299,8 +299,8 @@ async def test_first_incomplete_stays_at_the_oldest_operation_in_flight(cluster:
     node.release()
     await held
     await kv.put("k", 4, consistency="strong")
-    marks = [(request.sequence, request.first_incomplete) for request in node.kinds(m.Mutate)]
-    assert marks == [(1, 1), (2, 1), (3, 1), (4, 4)]
+    sequences = [(request.sequence, request.first_incomplete) for request in node.kinds(m.Mutate)]
+    assert sequences == [(1, 1), (2, 1), (3, 1), (4, 4)]
 
 
 async def test_first_incomplete_never_passes_an_unknown_outcome(cluster: Any, kv: kvclient.Kv) -> None:

@@ -94,18 +94,18 @@ async def test_a_complete_scan_includes_writes_that_one_replica_missed(
         await kv.delete(f"k{number:04}", consistency="strong")
         await kv.put(f"k{number + 1:04}", "new", consistency="strong")
         await kv.put(f"l{number:04}", "new", consistency="strong")
-    wanted = {
+    expected = {
         item.key: item.value
-        for item in (await kv.get_many(keys_of(60), consistency="strong")).values()
+        for item in (await kv.get_many(make_keys(60), consistency="strong")).values()
         if item is not None
     }
     found = {item.key: item.value async for item in kv.scan(complete=True)}
-    assert found == wanted
-    assert {item.key: item.value async for item in kv.scan()} != wanted
-    assert [item.key async for item in kv.scan("k", complete=True, limit=5)] == list(wanted)[:5]
+    assert found == expected
+    assert {item.key: item.value async for item in kv.scan()} != expected
+    assert [item.key async for item in kv.scan("k", complete=True, limit=5)] == list(expected)[:5]
 
 
-def keys_of(count: int) -> list[str]:
+def make_keys(count: int) -> list[str]:
     return [f"{letter}{number:04}" for letter in "kl" for number in range(count)]
 
 
@@ -155,9 +155,9 @@ async def test_a_scan_continues_over_pages_that_contain_only_a_cursor(cluster: A
     keys = await fill(kv, 20)
 
     def rule(message: list[Any]) -> Any:
-        answer = cluster.answer(message)
+        reply = cluster.answer(message)
         if type(message) is not m.Scan or len(message.after) > 40:
-            return answer
+            return reply
         return m.Page(message.number, [[message.after + " ", b""]], m.MORE_AFTER_CURSOR)
 
     cluster.everywhere(rule)

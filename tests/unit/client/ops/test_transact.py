@@ -27,7 +27,7 @@ async def stored(kv: kvclient.Store, **values: Any) -> dict[str, kvclient.Item]:
     return {key: await kv.put(key, value, consistency="strong") for key, value in values.items()}
 
 
-async def value_of(kv: kvclient.Store, key: str) -> Any:
+async def read_value(kv: kvclient.Store, key: str) -> Any:
     item = await kv.get(key, consistency="strong")
     return item and item.value
 
@@ -84,7 +84,7 @@ async def test_a_failed_check_names_its_key_and_changes_nothing(kv: kvclient.Kv)
     with pytest.raises(kvclient.EtagMismatch) as lost:
         await kv.transact({("other", "bob"): Check("x"), "ada": Put(0)})
     assert (lost.value.key, lost.value.current) == (("other", "bob"), None)
-    assert [await value_of(kv, key) for key in ("ada", "bob", "new")] == [1, 2, None]
+    assert [await read_value(kv, key) for key in ("ada", "bob", "new")] == [1, 2, None]
 
 
 async def test_a_mapping_with_one_key_is_a_single_key_transaction(cluster: Any, kv: kvclient.Kv) -> None:
@@ -272,7 +272,7 @@ async def move(tx: Transaction) -> int:
     return int(bob.value + 10)
 
 
-def meddling(work: Any, *changes: Any) -> Any:
+def with_conflicts(work: Any, *changes: Any) -> Any:
     """Wrap `work` so that each of its first runs is followed by one of the conflicting `changes`."""
     left = list(changes)
 
@@ -288,13 +288,13 @@ def meddling(work: Any, *changes: Any) -> Any:
 async def test_atomically_commits_a_transfer_and_returns_the_function_result(cluster: Any, kv: kvclient.Kv) -> None:
     before = await stored(kv, ada=15, bob=0)
     assert await kv.atomically(move) == 10
-    assert [await value_of(kv, key) for key in ("ada", "bob")] == [5, 10]
+    assert [await read_value(kv, key) for key in ("ada", "bob")] == [5, 10]
     request = next(filter(is_atomic, cluster.requests()))
     etags = {key: rows[0][:3] for key, rows in parts(request).items()}
     assert etags == {f"default/{key}": [m.PUT, m.CHECK_ETAG, item.etag] for key, item in before.items()}
     with pytest.raises(LookupError):
         await kv.atomically(move)
-    assert await value_of(kv, "ada") == 5
+    assert await read_value(kv, "ada") == 5
 
 
 async def test_a_conflict_reruns_the_function_and_keeps_the_start_time(cluster: Any, kv: kvclient.Kv) -> None:
@@ -302,8 +302,8 @@ async def test_a_conflict_reruns_the_function_and_keeps_the_start_time(cluster: 
     await stored(kv, ada=15, bob=0)
     other = await cluster.connect()
     changes = [lambda: other.put("bob", 100), lambda: other.put("ada", 20, consistency="strong")]
-    assert await kv.atomically(meddling(move, *changes)) == 110
-    assert [await value_of(kv, key) for key in ("ada", "bob")] == [10, 110]
+    assert await kv.atomically(with_conflicts(move, *changes)) == 110
+    assert [await read_value(kv, key) for key in ("ada", "bob")] == [10, 110]
     tries = [request for request in cluster.requests() if is_atomic(request)]
     ages = [msgpack.unpackb(request.content)[0] for request in tries]
     assert len(ages) == 3
@@ -331,7 +331,7 @@ async def test_keys_that_were_only_read_are_validated_at_commit(cluster: Any, kv
 async def test_the_function_has_repeatable_reads_and_sees_its_own_writes(cluster: Any, kv: kvclient.Kv) -> None:
     await stored(kv, a=[1], b=2)
 
-    async def look(tx: Transaction) -> None:
+    async def work(tx: Transaction) -> None:
         first = await tx.get("a")
         assert first is not None
         first.value.append(2)
@@ -347,7 +347,7 @@ async def test_the_function_has_repeatable_reads_and_sees_its_own_writes(cluster
         assert (await tx.store("other").get("b")).value == 4  # type: ignore[union-attr]
         assert await tx.get("a") == first
 
-    await kv.atomically(look)
+    await kv.atomically(work)
     assert len(cluster.requests(m.Get)) == 1, "each key is read once, and none that was written before"
     request = next(filter(is_atomic, cluster.requests()))
     assert {key: rows[0][:2] for key, rows in parts(request).items()} == {
@@ -367,8 +367,8 @@ async def test_absent_keys_that_were_read_must_still_be_absent(cluster: Any, kv:
         tx.put("owner", 1)
         return True
 
-    assert not await kv.atomically(meddling(claim, lambda: kv.put("name", "theirs", consistency="strong")))
-    assert (await value_of(kv, "name"), await value_of(kv, "owner")) == ("theirs", None)
+    assert not await kv.atomically(with_conflicts(claim, lambda: kv.put("name", "theirs", consistency="strong")))
+    assert (await read_value(kv, "name"), await read_value(kv, "owner")) == ("theirs", None)
     await kv.delete("name")
     assert await kv.atomically(claim)
 
@@ -383,8 +383,8 @@ async def test_an_unchecked_read_causes_no_conflict(cluster: Any, kv: kvclient.K
         tx.put("a", a.value * rate.value)
         tx.put("b", 0)
 
-    await kv.atomically(meddling(price, lambda: kv.put("rate", 3, consistency="strong")))
-    assert await value_of(kv, "a") == 2
+    await kv.atomically(with_conflicts(price, lambda: kv.put("rate", 3, consistency="strong")))
+    assert await read_value(kv, "a") == 2
 
 
 async def test_an_exception_caused_by_inconsistent_reads_is_retried(cluster: Any, kv: kvclient.Kv) -> None:
@@ -428,7 +428,7 @@ async def test_a_transaction_that_always_conflicts_raises_deadline_exceeded(clus
 
     with pytest.raises(kvclient.DeadlineExceeded, match=r"others changed .*, \d+ times within 0.3 s"):
         await kv.atomically(lose, timeout=0.3)
-    assert await value_of(kv, "bob") == 0
+    assert await read_value(kv, "bob") == 0
 
 
 async def test_nothing_is_sent_if_the_function_uses_up_the_timeout(cluster: Any, kv: kvclient.Kv) -> None:
@@ -443,7 +443,7 @@ async def test_nothing_is_sent_if_the_function_uses_up_the_timeout(cluster: Any,
 
 async def test_a_key_lock_acquired_after_its_call_ended_is_released(kv: kvclient.Kv) -> None:
     """A function that fails may leave reads running, as `asyncio.gather` does."""
-    kv._cluster.turns[b"default\0a"] = turn = asyncio.Lock()
+    kv._cluster.key_locks[b"default\0a"] = turn = asyncio.Lock()
     await turn.acquire()
     left: list[Any] = []
 

@@ -16,7 +16,7 @@ from kvclient.wire import messages as m
 
 
 @pytest.fixture(autouse=True)
-def patient(monkeypatch: pytest.MonkeyPatch) -> None:
+def generous_time_budget(monkeypatch: pytest.MonkeyPatch) -> None:
     """Raise the time budget of a batch, so that batching does not depend on how fast the functions run."""
     monkeypatch.setattr(update_queue, "APPLYING_S", 60)
 
@@ -83,16 +83,16 @@ async def test_an_exception_caused_by_a_stale_value_is_retried(cluster: Any, kv:
     """The client's cached balance may predate a deposit, so the withdrawal must be tried on the current value."""
     other = await cluster.connect()
 
-    def pay(balance: int) -> int:
+    def withdraw(balance: int) -> int:
         if balance < 10:
             raise LookupError(balance)
         return balance - 10
 
     await kv.update("balance", lambda _: 0)
     await other.put("balance", 15, consistency="strong")
-    assert (await kv.update("balance", pay)).value == 5
+    assert (await kv.update("balance", withdraw)).value == 5
     with pytest.raises(LookupError):
-        await kv.update("balance", pay)
+        await kv.update("balance", withdraw)
 
 
 async def test_an_exception_caused_by_an_uncommitted_value_is_retried(cluster: Any, kv: kvclient.Kv) -> None:
@@ -163,15 +163,15 @@ async def test_a_short_timeout_ends_only_its_own_call(cluster: Any, kv: kvclient
     await kv.update("n", lambda _: 0)
     node = cluster.primary("n")
     node.rule = lambda message: node.HOLD if type(message) is m.Mutate else None
-    hasty, patient = await started(kv.update("n", plus_one, timeout=0.5), kv.update("n", plus_one, timeout=60))
+    short_call, long_call = await started(kv.update("n", plus_one, timeout=0.5), kv.update("n", plus_one, timeout=60))
     await node.received(2, m.Mutate)
     (late,) = await started(kv.update("n", plus_one, timeout=0.05))
     with pytest.raises(kvclient.OutcomeUnknown) as unknown:
-        await hasty
+        await short_call
     with pytest.raises(kvclient.DeadlineExceeded):
         await late
     node.release()
-    assert (await patient).value == 2
+    assert (await long_call).value == 2
     assert (await kv.update("n", plus_one)).value == 3
     assert (await kv.update("n", plus_one, operation_id=unknown.value.operation_id)).value == 3
 
@@ -181,15 +181,15 @@ async def test_the_outcome_of_a_shared_write_is_kept_for_a_call_that_timed_out(c
     await kv.update("n", lambda _: 0)
     node = cluster.primary("n")
     node.rule = lambda message: node.HOLD if type(message) is m.Mutate else None
-    hasty, patient = await started(kv.update("n", plus_one, timeout=0.5), kv.update("n", plus_one, timeout=60))
+    short_call, long_call = await started(kv.update("n", plus_one, timeout=0.5), kv.update("n", plus_one, timeout=60))
     await node.received(2, m.Mutate)
     (put,) = await started(kv.put("n", 10, consistency="strong", timeout=60))
     await node.received(3, m.Mutate)
     with pytest.raises(kvclient.OutcomeUnknown) as unknown:
-        await hasty
+        await short_call
     (peer, shared), _ = node.held
     peer.send(cluster.answer(shared))
-    assert (await patient).value == 2
+    assert (await long_call).value == 2
     node.rule = None
     peer.transport.abort()
     assert (await put).value == 10
@@ -214,7 +214,7 @@ async def test_idle_keys_are_evicted(kv: kvclient.Kv, monkeypatch: pytest.Monkey
     monkeypatch.setattr(update_queue, "IDLE_MAX", 2)
     for number in range(5):
         await kv.update(f"k{number}", lambda _: 1)
-    assert (len(kv._turns._idle), kv._turns._busy) == (2, {})
+    assert (len(kv._updates._idle), kv._updates._busy) == (2, {})
 
 
 async def test_close_reports_the_outcome_of_each_call(cluster: Any, kv: kvclient.Kv) -> None:
@@ -274,14 +274,14 @@ async def test_update_of_a_missing_key_passes_a_copy_of_the_default(cluster: Any
 
 async def test_an_update_that_always_conflicts_ends_as_not_applied(cluster: Any, kv: kvclient.Kv) -> None:
     await kv.put("k", 1)
-    stands = cluster.body(b"default\0k")
+    current = cluster.body(b"default\0k")
 
     def lose(message: list[Any]) -> Any:
         if type(message) is not m.Mutate:
             return None
         if len(cluster.requests(m.Mutate)) == 3:
-            kv._turns._busy[message.name]._not_before_s = math.inf  # the next attempt does not start in time
-        return m.Conflict(message.number, stands)
+            kv._updates._busy[message.name]._not_before_s = math.inf  # the next attempt does not start in time
+        return m.Conflict(message.number, current)
 
     cluster.everywhere(lose)
     with pytest.raises(kvclient.DeadlineExceeded, match="changed by others 3 times") as late:

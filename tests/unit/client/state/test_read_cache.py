@@ -30,7 +30,7 @@ def clock(kv: kvclient.Kv, monkeypatch: pytest.MonkeyPatch) -> Any:
             return self.now_s
 
     clock = Clock()
-    monkeypatch.setattr(kv._cluster.memory, "_loop", clock)
+    monkeypatch.setattr(kv._cluster.cache, "_loop", clock)
     return clock
 
 
@@ -79,19 +79,19 @@ async def test_concurrent_reads_of_a_key_share_a_request_and_its_error(cluster: 
 async def test_each_caller_of_a_shared_request_keeps_its_own_timeout(cluster: Any, kv: kvclient.Kv) -> None:
     primary = cluster.primary("k")
     primary.rule = lambda message: primary.HOLD
-    patient = asyncio.create_task(kv.get("k", max_age=LONG))
+    long_call = asyncio.create_task(kv.get("k", max_age=LONG))
     await primary.received(1, m.Get)
     with pytest.raises(DeadlineExceeded, match="shares with others"):
         await kv.get("k", max_age=LONG, timeout=0.01)
     cluster.everywhere(primary.rule)
-    hasty = asyncio.create_task(kv.get("late", max_age=LONG, timeout=0.01))
+    short_call = asyncio.create_task(kv.get("late", max_age=LONG, timeout=0.01))
     await asyncio.sleep(0)
     other = asyncio.create_task(kv.get("late", max_age=LONG))
     with pytest.raises(kvclient.KvError):
-        await hasty
+        await short_call
     cluster.everywhere(None)
     primary.release()
-    assert await patient is await other is None
+    assert await long_call is await other is None
 
 
 async def test_a_stronger_read_bypasses_and_replaces_a_weaker_entry(cluster: Any, kv: kvclient.Kv) -> None:
@@ -120,8 +120,8 @@ async def test_a_session_ignores_entries_older_than_what_it_observed(
     other = await cluster.connect()
     await other.put("k", 2, consistency="strong")
     assert (await kv.session().get("k", max_age=LONG, **options)).value == 1
-    told = other.session(other.token)
-    assert (await kv.session(told.token).get("k", max_age=LONG, **options)).value == 2
+    writer = other.session(other.token)
+    assert (await kv.session(writer.token).get("k", max_age=LONG, **options)).value == 2
     assert reads(cluster) == 2
 
 
@@ -171,7 +171,7 @@ async def test_the_cache_is_bounded_and_evicts_the_least_recently_used(cluster: 
     assert reads(cluster) == 3
     await kv.get("b")
     assert reads(cluster) == 4
-    assert kv._cluster.memory._bytes <= 10_000
+    assert kv._cluster.cache._bytes <= 10_000
     assert (await kv.store("default", max_age=0).get("b")).value
     assert reads(cluster) == 5
 
@@ -185,4 +185,4 @@ async def test_an_invalid_max_age_is_rejected(kv: kvclient.Kv, max_age: Any) -> 
 async def test_nothing_is_cached_without_max_age(kv: kvclient.Kv) -> None:
     await kv.put("k", 1)
     await kv.get("k")
-    assert not kv._cluster.memory._known
+    assert not kv._cluster.cache._known

@@ -28,7 +28,7 @@ def decode(data: bytes, limit: int = LIMIT) -> list[Any]:
 
 
 INTEGERS = st.integers(-(1 << 63), (1 << 64) - 1)
-FACTS = st.dictionaries(
+DICTS = st.dictionaries(
     st.text(max_size=9),
     st.recursive(
         INTEGERS
@@ -42,7 +42,7 @@ FACTS = st.dictionaries(
     ),
 )
 MESSAGES = st.lists(
-    st.builds(m.Result, INTEGERS, FACTS)
+    st.builds(m.Result, INTEGERS, DICTS)
     | st.builds(m.Entry, INTEGERS, INTEGERS, st.binary(max_size=50), st.binary(max_size=400))
     | st.builds(m.Status, INTEGERS),
     min_size=1,
