@@ -55,8 +55,7 @@ import kvclient
 from kvclient.errors import KvError
 from kvnode import config as configuration
 from kvnode import is_compiled
-from kvnode.admin import output as show
-from kvnode.admin import probe
+from kvnode.admin import output, probe
 from kvnode.local import daemon, plan
 from kvnode.local.statefile import State
 from scripts.benchmarks import cpu_profile, gateway, membership, overload, repair, transactions
@@ -65,15 +64,15 @@ from scripts.benchmarks.common import (
     closed_loop,
     cpu_s,
     fill,
+    load_json,
     machine,
     markdown,
-    printed,
     quantile_ms,
     write_into,
 )
 
 FLOOR = Path(__file__).with_name("floor.py")
-UNSEALED = Path(__file__).resolve().parent / "benchmarks" / "no_tls"
+NO_TLS_DIR = Path(__file__).resolve().parent / "benchmarks" / "no_tls"
 WITHOUT_TLS = " without TLS"
 """Suffix added to the name of a workload that runs without TLS."""
 FLOOR_LINE = re.compile(r"floor (put|get): +(\d+) ops/s +p50 +([\d.]+) ms +p99 +([\d.]+) ms")
@@ -198,8 +197,8 @@ class Bench:
         return {name: cpu_s(process) for name, process in self.processes.items()}
 
     async def _syncs(self) -> int:
-        answers = await probe.statuses(self.addresses)
-        return sum(answer.get("syncs", 0) for answer in answers if isinstance(answer, dict))
+        statuses = await probe.statuses(self.addresses)
+        return sum(status.get("syncs", 0) for status in statuses if isinstance(status, dict))
 
     def rss_mib(self) -> float:
         """Return the largest resident set size of any node, in MiB."""
@@ -224,12 +223,12 @@ def run_floor(arguments: argparse.Namespace, concurrency: int) -> dict[str, Resu
     command = [sys.executable, str(FLOOR), "--concurrency", str(concurrency), "--seconds", str(arguments.seconds)]
     command += ["--value-bytes", str(arguments.value_bytes), "--keys", str(arguments.keys)]
     environment = {**os.environ, "FLOOR_PORT": str(ports)}
-    output = subprocess.run(command, env=environment, stdout=subprocess.PIPE, text=True, check=True).stdout
-    return {name: Result(float(ops), float(p50), float(p99)) for name, ops, p50, p99 in FLOOR_LINE.findall(output)}
+    stdout = subprocess.run(command, env=environment, stdout=subprocess.PIPE, text=True, check=True).stdout
+    return {name: Result(float(ops), float(p50), float(p99)) for name, ops, p50, p99 in FLOOR_LINE.findall(stdout)}
 
 
 @contextmanager
-def cluster_of(nodes: int) -> Iterator[State]:
+def running_cluster(nodes: int) -> Iterator[State]:
     """Run a cluster on free ports in a temporary directory for the duration of the block."""
     with tempfile.TemporaryDirectory(prefix="kvnode-bench-") as directory:
         config = replace(configuration.local(nodes, directory), partitions=configuration.partitions_for(nodes))
@@ -238,16 +237,16 @@ def cluster_of(nodes: int) -> Iterator[State]:
 
 
 @contextmanager
-def unsealed_cluster_of(nodes: int) -> Iterator[State]:
+def running_plaintext_cluster(nodes: int) -> Iterator[State]:
     """Run a cluster whose nodes do not use TLS. Exit if they still do, because the comparison would be meaningless."""
-    path = os.pathsep.join(filter(None, [str(UNSEALED), os.environ.get("PYTHONPATH")]))
+    path = os.pathsep.join(filter(None, [str(NO_TLS_DIR), os.environ.get("PYTHONPATH")]))
     with ExitStack() as stack:
         with patch.dict(os.environ, PYTHONPATH=path):
-            state = stack.enter_context(cluster_of(nodes))
+            state = stack.enter_context(running_cluster(nodes))
         host, _, port = state.nodes[0].address.rpartition(":")
         with suppress(ssl.SSLError):
             ssl.get_server_certificate((host, int(port)), timeout=30)
-            raise SystemExit(f"nodes still use TLS; update the patches in {UNSEALED} to match kvnode/security/")
+            raise SystemExit(f"nodes still use TLS; update the patches in {NO_TLS_DIR} to match kvnode/security/")
         yield state
 
 
@@ -271,12 +270,12 @@ async def measure_all(
                 for suffix, bench in benches:
                     result = await bench.workload(name)
                     ours[name + suffix].append(result)
-                    say(f"{repetition + 1}/{arguments.repeat} {name}{suffix}: {result.ops_per_s:,.0f} ops/s")
+                    progress(f"{repetition + 1}/{arguments.repeat} {name}{suffix}: {result.ops_per_s:,.0f} ops/s")
             benches.reverse()  # alternate which cluster runs first
             if arguments.floor:
                 for name, result in (await asyncio.to_thread(floors, arguments)).items():
                     floor.setdefault(name, []).append(result)
-                    say(f"{repetition + 1}/{arguments.repeat} floor {name}: {result.ops_per_s:,.0f} ops/s")
+                    progress(f"{repetition + 1}/{arguments.repeat} floor {name}: {result.ops_per_s:,.0f} ops/s")
     return {name: median(r) for name, r in ours.items()}, {name: median(r) for name, r in floor.items()}
 
 
@@ -320,7 +319,7 @@ async def measure_memory(arguments: argparse.Namespace, state: State) -> dict[st
         before = {name: await bench.workload(name) for name in ("strong-put", "strong-get")}
         stats["warm_rss_mib"] = bench.rss_mib()
         started = time.perf_counter()
-        say(f"loading {arguments.memory_keys:,} keys")
+        progress(f"loading {arguments.memory_keys:,} keys")
         await bench.fill("key", arguments.memory_keys)
         stats["load_s"] = time.perf_counter() - started
         stats["loaded_rss_mib"] = bench.rss_mib()
@@ -336,10 +335,10 @@ async def measure_memory(arguments: argparse.Namespace, state: State) -> dict[st
 # -- output
 
 
-def say(sentence: str) -> None:
+def progress(message: str) -> None:
     """Print a progress message to stderr if stderr is a terminal."""
-    if show.is_terminal(sys.stderr):
-        print(sentence, file=sys.stderr)
+    if output.is_terminal(sys.stderr):
+        print(message, file=sys.stderr)
 
 
 HEADERS = ("workload", "ops/s", "p50 ms", "p99 ms", "p99.9", "syncs/s", "CPU µs/op client", "nodes", "each", "vs floor")
@@ -354,10 +353,10 @@ def rows(ours: dict[str, Result], floor: dict[str, Result]) -> list[tuple[object
         nodes = f"{sum(used):.0f}", " ".join(f"{one:.0f}" for one in used)
         part = ratio(name, result, floor)
         label = name + (f" ({result.errors} errors)" if result.errors else "")
-        shown = "-" if part is None else f"{part:.2f}" + (" x p50" if name.startswith("latency") else "")
+        formatted = "-" if part is None else f"{part:.2f}" + (" x p50" if name.startswith("latency") else "")
         times = (f"{ms:.2f}" for ms in (result.p50_ms, result.p99_ms, result.p999_ms))
         ops, syncs = f"{result.ops_per_s:,.0f}", f"{result.fsyncs_per_s:,.0f}"
-        made.append((label, ops, *times, syncs, f"{cpu.get('client', 0):.0f}", *nodes, shown))
+        made.append((label, ops, *times, syncs, f"{cpu.get('client', 0):.0f}", *nodes, formatted))
     for name, result in floor.items():
         p50, p99 = f"{result.p50_ms:.2f}", f"{result.p99_ms:.2f}"
         label = "floor put, one at a time" if name == "latency" else f"floor {name}"
@@ -373,7 +372,7 @@ def print_notes(ours: Mapping[str, Result]) -> None:
     print(f"kvnode runs {'compiled' if is_compiled() else 'as pure Python'}; the floor is always pure Python")
 
 
-def facts_of(arguments: argparse.Namespace, ours: dict[str, Result], floor: dict[str, Result]) -> dict[str, Any]:
+def json_report(arguments: argparse.Namespace, ours: dict[str, Result], floor: dict[str, Result]) -> dict[str, Any]:
     """Return the document that --json prints."""
     names = ("nodes", "concurrency", "value_bytes", "seconds", "keys", "repeat")
     return {
@@ -408,7 +407,7 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--transactions", action="store_true", help="measure multi-key transactions")
     parser.add_argument("--parts", action="store_true", help="profile the CPU time of puts and gets with perf")
     parser.add_argument(
-        "--before", type=printed, metavar="FILE", default={}, help="with --parts: compare with earlier --json output"
+        "--before", type=load_json, metavar="FILE", default={}, help="with --parts: compare with earlier --json output"
     )
     parser.add_argument("--page", type=Path, metavar="FILE", help="with --parts: write the table into a Markdown page")
     parser.add_argument("--json", action="store_true", help="print JSON")
@@ -429,46 +428,48 @@ def main() -> None:
     """Run the benchmark selected on the command line."""
     arguments = parse()
 
-    def tell(stats: Any, headers: tuple[str, ...], rows: Sequence[tuple[object, ...]]) -> None:
-        print(show.as_json(stats) if arguments.json else show.table(headers, rows))
+    def print_result(stats: Any, headers: tuple[str, ...], rows: Sequence[tuple[object, ...]]) -> None:
+        print(output.as_json(stats) if arguments.json else output.table(headers, rows))
 
     if arguments.healing:
         found = uvloop.run(repair.measure(arguments))
-        tell(found, ("measure", "what", "value"), repair.rows(found))
+        print_result(found, ("measure", "what", "value"), repair.rows(found))
         return
     if arguments.membership:
         found = uvloop.run(membership.measure(arguments))
-        tell({"machine": machine(), **found}, ("change", "what", "value"), repair.rows(found))
+        print_result({"machine": machine(), **found}, ("change", "what", "value"), repair.rows(found))
         return
     if arguments.gateway:
-        ways = uvloop.run(gateway.measure(arguments, say))
-        tell(gateway.stats(ways), gateway.HEADERS, gateway.rows(ways))
+        ways = uvloop.run(gateway.measure(arguments, progress))
+        print_result(gateway.json_report(ways), gateway.HEADERS, gateway.rows(ways))
         return
-    with cluster_of(arguments.nodes) as state, ExitStack() as stack:
+    with running_cluster(arguments.nodes) as state, ExitStack() as stack:
         if arguments.memory:
             stats = uvloop.run(measure_memory(arguments, state))
-            tell(stats, ("memory and speed", "value"), [(name, f"{value:,.2f}") for name, value in stats.items()])
+            print_result(
+                stats, ("memory and speed", "value"), [(name, f"{value:,.2f}") for name, value in stats.items()]
+            )
             return
         if arguments.overload:
             stats = uvloop.run(overload.measure(arguments, state))
-            tell(stats, ("overload", ""), overload.rows(stats))
+            print_result(stats, ("overload", ""), overload.rows(stats))
             return
         if arguments.transactions:
             stats = uvloop.run(transactions.measure(arguments, state))
-            tell(stats, ("transactions", ""), transactions.rows(stats))
+            print_result(stats, ("transactions", ""), transactions.rows(stats))
             return
         if arguments.parts:
             parts = uvloop.run(cpu_profile.measure(arguments, state))
-            headers, shown = cpu_profile.headers(arguments.before), cpu_profile.rows(parts, arguments.before)
-            tell(parts, headers, shown)
+            headers, formatted = cpu_profile.headers(arguments.before), cpu_profile.rows(parts, arguments.before)
+            print_result(parts, headers, formatted)
             if arguments.page:
-                write_into(arguments.page, "bench.py --parts", markdown(headers, shown))
+                write_into(arguments.page, "bench.py --parts", markdown(headers, formatted))
             return
         states = {"": state}
         if arguments.tls:
-            states[WITHOUT_TLS] = stack.enter_context(unsealed_cluster_of(arguments.nodes))
+            states[WITHOUT_TLS] = stack.enter_context(running_plaintext_cluster(arguments.nodes))
         ours, floor = uvloop.run(measure_all(arguments, states))
-    tell(facts_of(arguments, ours, floor), HEADERS, rows(ours, floor))
+    print_result(json_report(arguments, ours, floor), HEADERS, rows(ours, floor))
     if not arguments.json:
         print_notes(ours)
 

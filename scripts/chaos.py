@@ -36,7 +36,7 @@ from scripts.harness.checkers.history import Recorder
 from scripts.harness.checkers.operation import describe
 
 HEADERS = ("fault", "ok", "failed", "unknown", "p50 ms", "p99 ms", "longest gap s", "longest strong gap s")
-HEALING_HEADERS = (
+CONVERGENCE_HEADERS = (
     "convergence", "keys", "converged after", "hints", "anti-entropy", "read repair", "resolved", "purged",
 )  # fmt: skip
 
@@ -53,7 +53,7 @@ EVIDENCE_MAX = 10
 @click.option(
     "--heal-within",
     type=click.FloatRange(1),
-    default=convergence.HEAL_S,
+    default=convergence.CONVERGE_S,
     show_default=True,
     help="Seconds within which replicas must converge, or make progress, without reads.",
 )
@@ -78,7 +78,9 @@ def main(
     """Run the chaos test selected on the command line."""
     if is_list:
         print(
-            output.table(("fault", "description", "guarantee"), [(n.name, n.what, n.promise) for n in NEMESES.values()])
+            output.table(
+                ("fault", "description", "guarantee"), [(n.name, n.what, n.guarantee) for n in NEMESES.values()]
+            )
         )
         return
     names = tuple(fault.strip() for fault in faults.split(",") if fault.strip())
@@ -93,58 +95,69 @@ def main(
         directory = keep or Path(scratch)
         if is_perseus:
             sys.exit(0 if perseus.main(directory, seconds) else 1)
-        course = _run(plan, directory, nodes, clients, heal_within, history)
-    judged = verdict.of(course)
+        run_log = _run(plan, directory, nodes, clients, heal_within, history)
+    result = verdict.check_run(run_log)
     if page is not None:
-        page.write_text(report.page(course, judged), encoding="utf-8")
-    _tell(course, judged, page)
-    sys.exit(0 if judged.is_ok else 1)
+        page.write_text(report.page(run_log, result), encoding="utf-8")
+    _print_results(run_log, result, page)
+    sys.exit(0 if result.is_ok else 1)
 
 
 def _run(
-    plan: schedule.Plan, directory: Path, nodes: int, clients: int, heal_s: float, history: Path | None
-) -> run.Course:
-    say = _timed()
+    plan: schedule.Plan, directory: Path, nodes: int, clients: int, converge_s: float, history: Path | None
+) -> run.RunLog:
+    log = _timed()
     out: TextIO | None = history.open("w", encoding="utf-8") if history else None
-    with cluster.running(directory, nodes, small_disk=disks.is_in_namespace()) as hurt:
-        disk = "a tmpfs in a user namespace" if hurt.small_disk else "simulated"
-        course = run.Course(plan, nodes, disk, heal_s=heal_s)
-        say(f"seed {plan.seed}: {nodes} nodes, {len(plan.windows)} fault windows, about {plan.seconds:.0f} s")
-        asyncio.run(run.run(hurt, course, Recorder(time.monotonic_ns, out), clients, say))
+    with cluster.running(directory, nodes, small_disk=disks.is_in_namespace()) as chaos_cluster:
+        disk = "a tmpfs in a user namespace" if chaos_cluster.small_disk else "simulated"
+        run_log = run.RunLog(plan, nodes, disk, converge_s=converge_s)
+        log(f"seed {plan.seed}: {nodes} nodes, {len(plan.windows)} fault windows, about {plan.seconds:.0f} s")
+        asyncio.run(run.run(chaos_cluster, run_log, Recorder(time.monotonic_ns, out), clients, log))
     if out is not None:
         out.close()
-    return course
+    return run_log
 
 
 def _timed() -> Callable[[str], None]:
     began_s = time.monotonic()
-    return lambda words: print(f"{time.monotonic() - began_s:6.1f} s  {words}", flush=True)
+    return lambda message: print(f"{time.monotonic() - began_s:6.1f} s  {message}", flush=True)
 
 
-def _tell(course: run.Course, judged: verdict.Verdict, page: Path | None) -> None:
+def _print_results(run_log: run.RunLog, result: verdict.Verdict, page: Path | None) -> None:
     """Print the client statistics, the repair statistics and the checker results."""
-    rows = [_row(w.name, client_stats.summary(course.operations, w.begin_ns, w.end_ns)) for w in course.windows]
-    moments_ns = course.begin_ns, course.hold_ns, course.rest_ns, course.end_ns
-    rows.append(_row("whole run", client_stats.whole(course.operations, *moments_ns)))
+    rows = [_row(w.name, client_stats.summary(run_log.operations, w.begin_ns, w.end_ns)) for w in run_log.windows]
+    moments_ns = run_log.begin_ns, run_log.hold_ns, run_log.rest_ns, run_log.end_ns
+    rows.append(_row("whole run", client_stats.whole(run_log.operations, *moments_ns)))
     print(output.table(HEADERS, rows))
-    healing = [(name, healed.keys, healed.after, *counts) for name, healed, counts in course.healing]
-    print(output.table(HEALING_HEADERS, healing))
-    print(output.table(("checker", "verdict", "checked"), [(j.name, j.verdict, j.judged) for j in judged.judgements]))
-    for judgement in judged.judgements:
-        for violation in judgement.violations:
-            print(f"VIOLATION {judgement.name}: {violation.key}: {violation.words}")
+    convergence_rows = [
+        (name, converged.keys, converged.after, *counts) for name, converged, counts in run_log.convergence_rows
+    ]
+    print(output.table(CONVERGENCE_HEADERS, convergence_rows))
+    print(output.table(("checker", "verdict", "checked"), [(j.name, j.verdict, j.checked) for j in result.checks]))
+    for check in result.checks:
+        for violation in check.violations:
+            print(f"VIOLATION {check.name}: {violation.key}: {violation.message}")
             for operation in violation.finding.evidence[:EVIDENCE_MAX] if violation.finding else ():
-                asked_s = (operation.call_ns - course.begin_ns) / 1e9
-                print(f"  at {asked_s:.3f} s  process {operation.process} {operation.node}: {describe(operation)}")
-    print(f"the full disk was {course.disk}")
+                called_s = (operation.call_ns - run_log.begin_ns) / 1e9
+                print(f"  at {called_s:.3f} s  process {operation.process} {operation.node}: {describe(operation)}")
+    print(f"the full disk was {run_log.disk}")
     if page is not None:
         print(f"report written to {page}")
-    print(f"seed {course.plan.seed}: {judged}")
+    print(f"seed {run_log.plan.seed}: {result}")
 
 
-def _row(name: str, seen: client_stats.Summary) -> tuple[object, ...]:
-    p50, p99 = (f"{ms:.1f}" if ms is not None else "-" for ms in (seen.p50_ms, seen.p99_ms))
-    return name, seen.ok, seen.failed, seen.unknown, p50, p99, f"{seen.gap_s:.1f}", f"{seen.strong_gap_s:.1f}"
+def _row(name: str, summary: client_stats.Summary) -> tuple[object, ...]:
+    p50, p99 = (f"{ms:.1f}" if ms is not None else "-" for ms in (summary.p50_ms, summary.p99_ms))
+    return (
+        name,
+        summary.ok,
+        summary.failed,
+        summary.unknown,
+        p50,
+        p99,
+        f"{summary.gap_s:.1f}",
+        f"{summary.strong_gap_s:.1f}",
+    )
 
 
 if __name__ == "__main__":

@@ -30,9 +30,18 @@ import uvloop
 sys.path.append(str(Path(__file__).resolve().parents[1]))  # `scripts` is imported from the clone; it is not installed
 
 from kvnode.admin import output
-from scripts.bench import say
+from scripts.bench import progress
 from scripts.benchmarks import chart
-from scripts.benchmarks.common import WARM_UP_S, closed_loop, fill, machine, markdown, printed, quantile_ms, write_into
+from scripts.benchmarks.common import (
+    WARM_UP_S,
+    closed_loop,
+    fill,
+    load_json,
+    machine,
+    markdown,
+    quantile_ms,
+    write_into,
+)
 from scripts.benchmarks.other_stores import PEERS, Peer
 
 MEASURES = {
@@ -77,7 +86,7 @@ async def compare(names: Sequence[str], arguments: argparse.Namespace) -> dict[s
             found = await measure(PEERS[name], arguments)
             for what, figure in found.items():
                 rounds[name][what].append(figure)
-            say(f"{number + 1}/{arguments.rounds} {name}: {found['put_per_s']:,.0f} puts/s")
+            progress(f"{number + 1}/{arguments.rounds} {name}: {found['put_per_s']:,.0f} puts/s")
     described = {name: {key: getattr(PEERS[name], key) for key in ("title", "put", "get")} for name in names}
     return {
         "machine": machine(),
@@ -143,7 +152,9 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--value-bytes", type=int, default=100, help="value size in bytes (default: 100)")
     parser.add_argument("--keys", type=int, default=10_000, help="number of keys (default: 10,000)")
     parser.add_argument("--json", action="store_true", help="print JSON, with the figures of every round")
-    parser.add_argument("--figures", type=printed, metavar="FILE", help="load saved --json output instead of measuring")
+    parser.add_argument(
+        "--figures", type=load_json, metavar="FILE", help="load saved --json output instead of measuring"
+    )
     parser.add_argument("--svg", type=Path, metavar="FILE", help="write a bar chart as SVG")
     parser.add_argument(
         "--page", type=Path, metavar="FILE", help="write the table into a Markdown page, between its markers"
@@ -160,9 +171,9 @@ def main() -> None:
     if arguments.figures:
         figures = arguments.figures
     else:
-        missing = {name: sentence for name in arguments.only or PEERS if (sentence := PEERS[name].missing())}
-        for sentence in missing.values():
-            output.notice(sentence)
+        missing = {name: message for name in arguments.only or PEERS if (message := PEERS[name].missing())}
+        for message in missing.values():
+            output.notice(message)
         names = [name for name in arguments.only or PEERS if name not in missing]
         if not names:
             raise SystemExit(1)

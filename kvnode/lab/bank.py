@@ -12,7 +12,7 @@ AMOUNT = 30
 Account = dict[str, int]
 
 
-def booked(account: Account, name: str, amount: int) -> Account:
+def with_entry(account: Account, name: str, amount: int) -> Account:
     """Return the account with the entry added, unless it already has one with that name. This makes every step
     idempotent.
     """
@@ -21,17 +21,17 @@ def booked(account: Account, name: str, amount: int) -> Account:
 
 async def two_writes(kv: kvclient.Kv, name: str) -> None:
     """Debit Ada and then credit Bob, in two separate writes."""
-    await kv.update("ada", lambda account: booked(account, name, -AMOUNT))
-    await _stand_still()
-    await kv.update("bob", lambda account: booked(account, name, AMOUNT))
+    await kv.update("ada", lambda account: with_entry(account, name, -AMOUNT))
+    await _pause_halfway()
+    await kv.update("bob", lambda account: with_entry(account, name, AMOUNT))
 
 
 async def compensate(kv: kvclient.Kv, name: str) -> None:
     """Refund Ada for the transfer `name`, unless the money has already reached Bob."""
     # An entry of 0 reserves the name, so a program that was only slow cannot credit Bob after the refund.
-    bob = await kv.update("bob", lambda account: booked(account, name, 0))
+    bob = await kv.update("bob", lambda account: with_entry(account, name, 0))
     if not bob.value[name]:
-        await kv.update("ada", lambda account: booked(account, f"undo {name}", -account[name]))
+        await kv.update("ada", lambda account: with_entry(account, f"undo {name}", -account[name]))
 
 
 async def transaction(kv: kvclient.Kv, name: str) -> None:
@@ -39,23 +39,23 @@ async def transaction(kv: kvclient.Kv, name: str) -> None:
 
     async def move(tx: kvclient.Transaction) -> None:
         accounts = {who: item.value if item else {} for who, item in (await tx.get_many(["ada", "bob"])).items()}
-        tx.put("ada", booked(accounts["ada"], name, -AMOUNT))
-        await _stand_still()
-        tx.put("bob", booked(accounts["bob"], name, AMOUNT))
+        tx.put("ada", with_entry(accounts["ada"], name, -AMOUNT))
+        await _pause_halfway()
+        tx.put("bob", with_entry(accounts["bob"], name, AMOUNT))
 
     await kv.atomically(move)
 
 
-async def _stand_still() -> None:
+async def _pause_halfway() -> None:
     """Print "halfway" so that the lab can kill this process between the two writes, then wait until stdin is closed."""
     sys.stdout.write("halfway\n")
     sys.stdout.flush()
     await asyncio.to_thread(sys.stdin.read)
 
 
-async def _main(addresses: str, way: str, name: str) -> None:
+async def _main(addresses: str, method: str, name: str) -> None:
     async with kvclient.connect(addresses, connect_timeout=60) as kv:
-        await {"two-writes": two_writes, "transaction": transaction}[way](kv, name)
+        await {"two-writes": two_writes, "transaction": transaction}[method](kv, name)
 
 
 if __name__ == "__main__":

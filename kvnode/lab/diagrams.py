@@ -51,7 +51,7 @@ def text(lanes: list[str], arrows: list[Arrow], width: int = 120) -> list[str]:
             continue
         left, right = sorted((columns[arrow.source], columns[arrow.target]))
         *above, label = wrap(arrow.label, right - left - 6)
-        shaft = f" {label} ".center(right - left - 2, "." if arrow.is_answer else "-")
+        shaft = f" {label} ".center(right - left - 2, "." if arrow.is_reply else "-")
         tips = "<>" if arrow.has_arrived else "xx"
         drawn = shaft + tips[1] if columns[arrow.source] == left else tips[0] + shaft
         rows = (empty[: left + 1] + row.center(len(drawn)) + empty[right:] for row in (*above, drawn))
@@ -81,12 +81,12 @@ def svg(lanes: list[str], arrows: list[Arrow], title: str) -> str:
             continue
         start, end = xs[arrow.source], xs[arrow.target]
         back = 8 if end < start else -8
-        colour, tip = "#1a7f37" if arrow.is_answer else "#0550ae", f"m{back} -4l{-back} 4l{back} 4"
+        colour, tip = "#1a7f37" if arrow.is_reply else "#0550ae", f"m{back} -4l{-back} 4l{back} 4"
         if not arrow.has_arrived:
             colour, tip, end = "#cf222e", "m-5 -5l10 10m0 -10l-10 10", end + 2 * back
         parts.append(
             f'<g stroke="{colour}" stroke-width="1.5" fill="none"><path d="M{end} {y}{tip}"/>'
-            f'<path d="M{start} {y}H{end}" stroke-dasharray="{4 if arrow.is_answer else 0}"/></g>'
+            f'<path d="M{start} {y}H{end}" stroke-dasharray="{4 if arrow.is_reply else 0}"/></g>'
             f'<text x="{(start + end) // 2}" y="{y - 6}" fill="{colour}" stroke="#fff" stroke-width="4"'
             f' paint-order="stroke">{label}</text>'
         )

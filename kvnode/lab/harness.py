@@ -16,24 +16,23 @@ from itertools import islice
 from pathlib import Path
 from typing import Any, TypeVar
 
-from kvclient import DeadlineExceeded, KvError, OutcomeUnknown, QuorumUnreachable
-from kvclient.client import Kv, Partitions
+from kvclient import DeadlineExceeded, Kv, KvError, OutcomeUnknown, QuorumUnreachable, Store
+from kvclient.client import Partitions
 from kvclient.net.addresses import Address, parse_seeds
 from kvclient.net.credentials import Credentials
 from kvclient.net.pool import ConnectionPool
 from kvclient.options import Options
-from kvclient.store import Store
 from kvclient.wire.messages import Kinds
 from kvnode import config as configuration
 from kvnode.config import StoreConfig
-from kvnode.lab.message_flow import USUAL, Arrow, arrows_of
-from kvnode.lab.narrator import ClaimError, Reader, Teller
+from kvnode.lab.message_flow import DEFAULT_KINDS, Arrow, parse_trace
+from kvnode.lab.narrator import ClaimError, Narrator, Reader
 from kvnode.local import fault_cluster, plan
 from kvnode.local.partition import describe, links_to_cut, parse_sides
 from kvnode.server import message_trace
 from kvnode.server.process import TRACE_VARIABLE
 
-PATIENCE_S = 60.0
+WAIT_TIMEOUT_S = 60.0
 """Timeout for events that are certain to happen. It is long enough for a heavily loaded machine."""
 POLL_S = 0.05
 STRAGGLERS_S = 0.5
@@ -56,7 +55,7 @@ class Setup:
     limits: Mapping[str, Any] = field(default_factory=dict)
 
 
-class _Pinned(ConnectionPool):
+class _PinnedPool(ConnectionPool):
     """A client connection pool that connects only to its seed nodes and ignores the other nodes that it discovers."""
 
     def _maintain(self, address: Address) -> None:
@@ -64,7 +63,7 @@ class _Pinned(ConnectionPool):
             super()._maintain(address)
 
 
-class Lab(Teller):
+class Lab(Narrator):
     """One run of an experiment, with methods to create clients, inject faults and draw diagrams.
 
     `random` is a seeded generator. `cluster` offers further faults, such as `slow`, which add no note to diagrams.
@@ -76,7 +75,7 @@ class Lab(Teller):
         super().__init__(reader)
         self.random = random.Random(seed)
         self._clients = AsyncExitStack()
-        self._homes: dict[str, Sequence[str]] = {}
+        self._client_nodes: dict[str, Sequence[str]] = {}
         self._dead: set[str] = set()
         self._cut = ""
 
@@ -87,7 +86,7 @@ class Lab(Teller):
         KvError if a call fails unexpectedly.
         """
 
-        async def attended() -> None:
+        async def run_with_clients() -> None:
             async with self._clients:
                 self._observer = await self.client("lab")
                 await self.ready()
@@ -97,7 +96,7 @@ class Lab(Teller):
                     raise group.exceptions[0] from group
 
         with tempfile.TemporaryDirectory(prefix="kvnode-lab-") as directory:
-            self._tape = Path(directory, "trace")
+            self._trace_path = Path(directory, "trace")
             config = configuration.local(setup.nodes, Path(directory, "cluster"))
             stores = {**config.stores, **{store.name: store for store in setup.stores}}
             limits: dict[str, Any] = {
@@ -107,8 +106,8 @@ class Lab(Teller):
                 **setup.limits,
             }
             config = plan.on_free_ports(replace(config, stores=stores, limits=replace(config.limits, **limits)))
-            with fault_cluster.running(config, {TRACE_VARIABLE: str(self._tape)}) as self.cluster:
-                asyncio.run(attended())
+            with fault_cluster.running(config, {TRACE_VARIABLE: str(self._trace_path)}) as self.cluster:
+                asyncio.run(run_with_clients())
 
     async def client(self, name: str, *nodes: str, **options: Any) -> Kv:
         """Return a client that appears as `name` in diagrams and connects only to `nodes` (all nodes if none are
@@ -123,8 +122,8 @@ class Lab(Teller):
             def hello_fields(self) -> dict[str, str]:
                 return {"name": name}
 
-        self._homes[name] = nodes = nodes or tuple(self.cluster.names)
-        links = await _Pinned.open(parse_seeds(map(self.cluster.address, nodes)), PATIENCE_S, Named())
+        self._client_nodes[name] = nodes = nodes or tuple(self.cluster.names)
+        links = await _PinnedPool.open(parse_seeds(map(self.cluster.address, nodes)), WAIT_TIMEOUT_S, Named())
         links.options = Options(**options)
         return await self._clients.enter_async_context(Kv(links, links.options))
 
@@ -163,11 +162,11 @@ class Lab(Teller):
 
         Raises ClaimError after `WAIT_TIMEOUT_S`.
         """
-        deadline_s = time.monotonic() + PATIENCE_S
+        deadline_s = time.monotonic() + WAIT_TIMEOUT_S
         while isinstance(found := await self.attempt(condition(), (KvError,)), KvError) or not found:
             if time.monotonic() > deadline_s:
                 raise ClaimError(
-                    f"timed out after {PATIENCE_S:g} s waiting until {what}; the last result was {found!r}"
+                    f"timed out after {WAIT_TIMEOUT_S:g} s waiting until {what}; the last result was {found!r}"
                 )
             await asyncio.sleep(POLL_S)
         return found
@@ -184,7 +183,7 @@ class Lab(Teller):
 
         await self.until(are_linked, "the nodes are connected to each other")
 
-    async def agreed(self, key: str, store: str = "default") -> None:
+    async def converged(self, key: str, store: str = "default") -> None:
         """Wait until all replicas of a key hold the same state."""
 
         async def agree() -> object:
@@ -238,17 +237,19 @@ class Lab(Teller):
 
     def note(self, text: str) -> None:
         """Add a note to the diagram being recorded, if there is one."""
-        message_trace.append(self._tape, message_trace.TraceRecord("", "", True, text.encode()))
+        message_trace.append(self._trace_path, message_trace.TraceRecord("", "", True, text.encode()))
 
     @asynccontextmanager
-    async def diagram(self, title: str, kinds: Kinds = USUAL, *, rows_max: int = 36) -> AsyncIterator[list[Arrow]]:
+    async def diagram(
+        self, title: str, kinds: Kinds = DEFAULT_KINDS, *, rows_max: int = 36
+    ) -> AsyncIterator[list[Arrow]]:
         """Record the messages sent during the block, then draw the requests of the given types and their replies.
 
         After the block, the yielded list contains every arrow, including those omitted because of `rows_max`. Blocks
         cannot be nested.
         """
         arrows: list[Arrow] = []
-        self._tape.touch(exist_ok=False)
+        self._trace_path.touch(exist_ok=False)
         try:
             if self._cut:
                 self.note(self._cut)
@@ -256,16 +257,16 @@ class Lab(Teller):
             deadline_s = time.monotonic() + STRAGGLERS_S
             while True:
                 await asyncio.sleep(POLL_S)
-                sent = arrows_of(self._tape.read_bytes(), self.cluster.names, kinds)
+                sent = parse_trace(self._trace_path.read_bytes(), self.cluster.names, kinds)
                 arrows[:] = [arrow for arrow in sent if "lab" not in (arrow.source, arrow.target)]
                 if all(arrow.has_arrived for arrow in arrows) or time.monotonic() > deadline_s:
                     break
         finally:
-            self._tape.unlink()
-        shown, half = arrows, rows_max // 2
+            self._trace_path.unlink()
+        visible, half = arrows, rows_max // 2
         if len(arrows) > rows_max:
-            shown = [*arrows[:half], Arrow("", "", f"{len(arrows) - 2 * half:,} rows omitted"), *arrows[-half:]]
-        self.draw(title, self._lanes(shown), shown)
+            visible = [*arrows[:half], Arrow("", "", f"{len(arrows) - 2 * half:,} rows omitted"), *arrows[-half:]]
+        self.draw(title, self._lanes(visible), visible)
 
     def _lanes(self, arrows: list[Arrow]) -> list[str]:
         """Return the lanes of a diagram in order: the clients connected to the first node, the nodes, the other
@@ -273,5 +274,5 @@ class Lab(Teller):
         """
         nodes = self.cluster.names
         clients = sorted({end for arrow in arrows for end in (arrow.source, arrow.target)} - {"", *nodes})
-        left = [name for name in clients if nodes[0] in self._homes.get(name, nodes)]
+        left = [name for name in clients if nodes[0] in self._client_nodes.get(name, nodes)]
         return [*left, *nodes, *(name for name in clients if name not in left)]

@@ -27,13 +27,13 @@ class Replica:
 
     def __init__(self) -> None:
         self.trees = [MerkleTree(BITS_MAX) for _ in range(RANGES)]
-        self.keys_of = [array("H", bytes(2 << BITS_MAX)) for _ in range(RANGES)]
+        self.leaf_sizes = [array("H", bytes(2 << BITS_MAX)) for _ in range(RANGES)]
 
     def change(self, key: int, old: int, new: int) -> None:
         """Update the trees for a key whose state changes from `old` to `new`. State 0 means that the key is absent."""
         position = _position(key)
         self.trees[key % RANGES].replace(position, _item(key, old), _item(key, new))
-        self.keys_of[key % RANGES][position >> (64 - BITS_MAX)] += not old
+        self.leaf_sizes[key % RANGES][position >> (64 - BITS_MAX)] += not old
 
 
 def _position(key: int) -> int:
@@ -68,18 +68,18 @@ def _compare(one: Replica, other: Replica, changed: list[int]) -> dict[str, int]
     roots = codec.pack_roots((1, number, tree.root) for number, tree in enumerate(one.trees))
     messages, size, nodes, listed = 1, len(roots), 0, 0
     reached: set[tuple[int, int]] = set()
-    for at, (mine, theirs, keys_of) in enumerate(zip(one.trees, other.trees, one.keys_of, strict=True)):
+    for at, (mine, theirs, leaf_sizes) in enumerate(zip(one.trees, other.trees, one.leaf_sizes, strict=True)):
         if mine.root == theirs.root:
             continue
         level, numbers = 0, [0]
         for deeper in comparison_levels(BITS_MAX, mine.count):
-            asked = children(level, deeper, numbers)
-            sent = [shorten(node, _SALT) for node in mine.nodes(deeper, asked)]
-            numbers, level = theirs.differing(deeper, asked, sent, _SALT), deeper
+            requested = children(level, deeper, numbers)
+            sent = [shorten(node, _SALT) for node in mine.nodes(deeper, requested)]
+            numbers, level = theirs.differing(deeper, requested, sent, _SALT), deeper
             messages, nodes = messages + 2, nodes + len(sent)
             size += len(codec.pack_nodes(sent)) + len(codec.pack_numbers(numbers))
         keys = children(level, BITS_MAX, numbers)
-        messages, listed = messages + 2, listed + sum(keys_of[leaf] for leaf in keys)
+        messages, listed = messages + 2, listed + sum(leaf_sizes[leaf] for leaf in keys)
         reached.update((at, leaf) for leaf in keys)
     found = sum((key % RANGES, _position(key) >> (64 - BITS_MAX)) in reached for key in changed)
     size += listed * KEY_BYTES

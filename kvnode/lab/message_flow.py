@@ -16,9 +16,9 @@ from kvclient.wire.frames import pack
 from kvclient.wire.integers import OPERAND_BYTES, operand_unpack
 from kvnode.server.message_trace import TraceRecord
 
-OF_CLIENTS: m.Kinds = (m.Get, m.SessionGet, m.Write, m.Mutate, m.Merge)
-USUAL: m.Kinds = (
-    *OF_CLIENTS,
+CLIENT_REQUESTS: m.Kinds = (m.Get, m.SessionGet, m.Write, m.Mutate, m.Merge)
+DEFAULT_KINDS: m.Kinds = (
+    *CLIENT_REQUESTS,
     m.Forward,
     m.Read,
     m.Entry,
@@ -29,12 +29,13 @@ USUAL: m.Kinds = (
     m.ResolveIntent,
 )
 """The request types drawn by default. Heartbeats, timestamps, commits and repair traffic would clutter the diagram."""
-_ANSWERS: m.Kinds = (
-    *m.CLIENT_REPLIES, m.Promise, m.Accepted, m.Nack, m.UnseenOverlay, m.Refused, m.Digest, m.Digests, m.Written, m.ForwardReply,
-    m.PurgeReply, m.HintsReply, m.TreeDiff, m.TreeKeysReply, m.RecordsReply, m.CheckCommitsReply, m.ProgressReply,
+_REPLIES: m.Kinds = (
+    *m.CLIENT_REPLIES, m.Promise, m.Accepted, m.Nack, m.UnseenOverlay, m.Refused, m.Digest, m.Digests, m.Written,
+    m.ForwardReply, m.PurgeReply, m.HintsReply, m.TreeDiff, m.TreeKeysReply, m.RecordsReply, m.CheckCommitsReply,
+    m.ProgressReply,
 )  # fmt: skip
 _CHECKS = {m.CHECK_NONE: "(strong)", m.CHECK_ETAG: "if unchanged", m.CHECK_ABSENT: "if absent"}
-_WORDS: dict[type, str] = {m.Applied: "ok", m.Promise: "key state"}  # Promise is also the reply to a Read
+_LABELS: dict[type, str] = {m.Applied: "ok", m.Promise: "key state"}  # Promise is also the reply to a Read
 _read = m.reader(m.HANDSHAKES, m.HEARTBEATS, m.CLIENT_REQUESTS, m.CLIENT_REPLIES, m.BETWEEN_NODES)
 
 
@@ -48,29 +49,29 @@ class Arrow(NamedTuple):
     message: Any = None
 
     @property
-    def is_answer(self) -> bool:
+    def is_reply(self) -> bool:
         """Whether the message is a reply to a request."""
-        return isinstance(self.message, _ANSWERS)
+        return isinstance(self.message, _REPLIES)
 
 
-def arrows_of(tape: bytes, nodes: list[str], kinds: m.Kinds) -> list[Arrow]:
+def parse_trace(trace: bytes, nodes: list[str], kinds: m.Kinds) -> list[Arrow]:
     """Return the notes in a message trace, the requests of the given types, and the replies to those requests.
 
     A message is ordered by its arrival, or by the time it was sent if it never arrived.
     """
     arrows: list[Arrow | None] = []
-    asked: set[tuple[str, str, int]] = set()
-    under_way: dict[tuple[str, str, bytes], list[int]] = {}
-    for source, target, has_arrived, payload in map(TraceRecord._make, msgpack.Unpacker(BytesIO(tape))):
+    requests: set[tuple[str, str, int]] = set()
+    in_flight: dict[tuple[str, str, bytes], list[int]] = {}
+    for source, target, has_arrived, payload in map(TraceRecord._make, msgpack.Unpacker(BytesIO(trace))):
         if not source:
             arrows.append(Arrow("", "", payload.decode()))
             continue
         for message in _read(payload):
             number = getattr(message, "number", 0)
-            is_awaited = isinstance(message, _ANSWERS) and (target, source, number) in asked
+            is_awaited = isinstance(message, _REPLIES) and (target, source, number) in requests
             if not (is_awaited or isinstance(message, kinds)):
                 continue
-            sent = under_way.setdefault((source, target, pack(message)), [])
+            sent = in_flight.setdefault((source, target, pack(message)), [])
             if not has_arrived:
                 sent.append(len(arrows))
             elif sent:
@@ -78,12 +79,12 @@ def arrows_of(tape: bytes, nodes: list[str], kinds: m.Kinds) -> list[Arrow]:
             elif source in nodes:  # sent before the recording started
                 continue
             if not is_awaited:
-                asked.add((source, target, number))
-            arrows.append(Arrow(source, target, label_of(message), has_arrived or target not in nodes, message))
+                requests.add((source, target, number))
+            arrows.append(Arrow(source, target, format_label(message), has_arrived or target not in nodes, message))
     return [arrow for arrow in arrows if arrow]
 
 
-def label_of(message: m.Message) -> str:
+def format_label(message: m.Message) -> str:
     """Return a short description of a message, for use as an arrow label."""
     match message:
         case m.Get():
@@ -98,7 +99,7 @@ def label_of(message: m.Message) -> str:
         case m.Mutate():
             return f"{_change(message.action, message)} {_CHECKS[message.check]}"
         case m.Forward(request=inner) | m.ForwardReply(answer=inner):
-            return label_of(inner)
+            return format_label(inner)
         case m.ItemReply():
             return _value(message.body)
         case m.Conflict() | m.ConflictAt():
@@ -109,7 +110,7 @@ def label_of(message: m.Message) -> str:
             return f"replicate {_value(message.entry[1:])}"
         case m.Accept():
             return f"accept {_value(message.body)}"
-    return _WORDS.get(type(message)) or re.sub(r"\B(?=[A-Z])", " ", type(message).__name__).lower()
+    return _LABELS.get(type(message)) or re.sub(r"\B(?=[A-Z])", " ", type(message).__name__).lower()
 
 
 def _change(action: int, message: m.Write | m.Merge | m.Mutate) -> str:

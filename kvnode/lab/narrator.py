@@ -35,7 +35,7 @@ def _width() -> int:
     return shutil.get_terminal_size((120, 0)).columns
 
 
-class Teller:
+class Narrator:
     """Writes an experiment's output to a `Reader`, and collects the fragments of its HTML report in `html`."""
 
     def __init__(self, reader: Reader) -> None:
@@ -43,7 +43,7 @@ class Teller:
         self._reader = reader
         self._solution, self._legend = "", diagrams.LEGEND
 
-    def _tell(self, text: str, style: str = "", tag: str = "p") -> None:
+    def _emit(self, text: str, style: str = "", tag: str = "p") -> None:
         width = min(100, _width())
         lines = (textwrap.fill(line, width, break_on_hyphens=False) for line in text.splitlines())
         self._reader.show("\n".join([*lines, ""]), style)
@@ -52,12 +52,12 @@ class Teller:
 
     def heading(self, text: str) -> None:
         """Start a new section. The first heading becomes the title of the report."""
-        self._tell(text, "heading", "h2" if self.html else "h1")
+        self._emit(text, "heading", "h2" if self.html else "h1")
 
-    def say(self, text: str) -> None:
+    def narrate(self, text: str) -> None:
         """Print paragraphs separated by blank lines. Other line breaks and indentation are ignored."""
         for paragraph in re.split(r"\n\s*\n", text.strip()):
-            self._tell(" ".join(paragraph.split()))
+            self._emit(" ".join(paragraph.split()))
 
     async def guess(self, question: str, *options: str, answer: str) -> None:
         """Prompt the user to predict a result, which may take minutes.
@@ -66,19 +66,19 @@ class Teller:
         """
         right = options.index(answer)
         listed = "".join(f"\n  {number}. {option}" for number, option in enumerate(options, 1))
-        self._tell(f"Guess: {question}{listed}", "guess")
-        taken = await self._reader.choose(len(options))
-        verdict = "" if taken is None else "You were right. " if taken == right else f"You guessed {taken + 1}. "
+        self._emit(f"Guess: {question}{listed}", "guess")
+        choice = await self._reader.choose(len(options))
+        verdict = "" if choice is None else "You were right. " if choice == right else f"You guessed {choice + 1}. "
         self._solution = f"{verdict}The answer is {right + 1}: {answer}"
 
     def claim(self, holds: object, text: str) -> None:
         """Report an observation. Raises ClaimError if `holds` is false."""
         if not holds:
-            self._tell(f"NOT observed: {text}", "failed")
+            self._emit(f"NOT observed: {text}", "failed")
             raise ClaimError(f"the experiment's claim does not hold: {text}")
-        self._tell(f"Observed: {text}", "seen")
+        self._emit(f"Observed: {text}", "seen")
         if self._solution:
-            self._tell(self._solution, "guess")
+            self._emit(self._solution, "guess")
             self._solution = ""
 
     def table(self, headers: Sequence[str], rows: Iterable[Sequence[Any]]) -> None:
@@ -89,7 +89,7 @@ class Teller:
         cells = ("".join(f"<{tag}>{escape(str(cell))}</{tag}>" for cell in line) for tag, line in lines)
         self.html.append(f"<table><tr>{'</tr><tr>'.join(cells)}</tr></table>")
 
-    def copy(self, *lines: str) -> None:
+    def example(self, *lines: str) -> None:
         """Print the closing section, with example code that the user can copy."""
         self.heading("Example code")
         code = "\n".join(lines)
@@ -100,7 +100,7 @@ class Teller:
 
     def draw(self, title: str, lanes: list[str], arrows: list[Arrow]) -> None:
         """Print a sequence diagram and add it to the report. The first diagram includes the legend."""
-        self._tell(f"{title}. {self._legend}".strip(), "aside")
+        self._emit(f"{title}. {self._legend}".strip(), "aside")
         self._legend = ""
         styles = ("guess" if not arrow.source else "" if arrow.has_arrived else "failed" for arrow in arrows)
         for line, style in zip(diagrams.text(lanes, arrows, _width()), ["heading", *styles], strict=True):

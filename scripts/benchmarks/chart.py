@@ -28,7 +28,8 @@ def draw(stores: Mapping[str, Mapping[str, Any]], footnote: str) -> str:
     """
     height = TOP + ROW * len(stores) + 34
     label = "; ".join(
-        f"{store['title']}: " + ", ".join(f"{shown(store['rounds'][measure])} {what}" for measure, what in PANELS)
+        f"{store['title']}: "
+        + ", ".join(f"{format_median(store['rounds'][measure])} {what}" for measure, what in PANELS)
         for store in stores.values()
     )
     return "\n".join(
@@ -46,7 +47,7 @@ def draw(stores: Mapping[str, Mapping[str, Any]], footnote: str) -> str:
     )
 
 
-def shown(figures: Sequence[float]) -> str:
+def format_median(figures: Sequence[float]) -> str:
     """Format the median of the figures."""
     middle = statistics.median(figures)
     return f"{middle:,.0f}" if middle >= 100 else f"{middle:.2f}"
@@ -69,4 +70,4 @@ def _panel(stores: Mapping[str, Mapping[str, Any]], measure: str, what: str, num
         end, low, high = (scale * figure for figure in (statistics.median(figures), min(figures), max(figures)))
         yield f'<rect x="{x}" y="{y}" width="{end:.1f}" height="22" rx="3" fill="{COLOURS.get(name, OTHERS)}"/>'
         yield f'<path d="M{x + low:.1f} {y + 11}H{x + high:.1f}" stroke="#222" stroke-width="1.5"/>'
-        yield f'<text x="{x + max(end, high) + 6:.1f}" y="{y + 16}" fill="#222">{shown(figures)}</text>'
+        yield f'<text x="{x + max(end, high) + 6:.1f}" y="{y + 16}" fill="#222">{format_median(figures)}</text>'

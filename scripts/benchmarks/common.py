@@ -108,7 +108,7 @@ def _sync_ms() -> float:
     return statistics.median(times_s) * 1e3
 
 
-def printed(file: str) -> Any:
+def load_json(file: str) -> Any:
     """Load a file written with `--json`. For use as the `type` of an argparse option."""
     try:
         return json.loads(Path(file).read_text(encoding="utf-8"))

@@ -40,7 +40,7 @@ LIBRARIES: Final = (
 """Patterns that map a stack frame's symbol and library to a component. The first match wins."""
 OURS: Final = re.compile(r"\bCPy(?:Def|Py)_(\w+?)___")
 """Matches a mypyc-compiled function and captures its module, or its package if two modules have the same name."""
-ROOMS: Final = {
+PACKAGES: Final = {
     module.name.partition(".")[0]: module.parent.name
     for module in Path(kvnode.__path__[0]).parent.glob("kv*/**/*.so")  # the installed kvnode and kvclient packages
 }
@@ -62,13 +62,13 @@ async def measure(arguments: argparse.Namespace, state: State) -> Parts:
             "get": lambda _, key: store.get(key),
         }
         for name, operation in operations.items():
-            looks, used_s, (latencies, _) = await asyncio.gather(
-                _look(nodes, arguments.seconds),
+            samples, used_s, (latencies, _) = await asyncio.gather(
+                _sample(nodes, arguments.seconds),
                 _used_s(nodes, arguments.seconds),
                 closed_loop(operation, arguments.concurrency, arguments.keys, arguments.seconds, KvError),
             )
-            look_us = used_s / looks.total() / len(latencies) * 1e6
-            found[name] = {part: count * look_us for part, count in looks.most_common()}
+            sample_us = used_s / samples.total() / len(latencies) * 1e6
+            found[name] = {part: count * sample_us for part, count in samples.most_common()}
     return found
 
 
@@ -79,27 +79,35 @@ async def _used_s(nodes: Iterable[psutil.Process], seconds: float) -> float:
     return sum(map(cpu_s, nodes)) - before_s
 
 
-async def _look(nodes: Iterable[psutil.Process], seconds: float) -> Counter[str]:
+async def _sample(nodes: Iterable[psutil.Process], seconds: float) -> Counter[str]:
     await asyncio.sleep(WARM_UP_S)
     with tempfile.NamedTemporaryFile(prefix="kvnode-perf-") as file:
         record = ("record", "--quiet", "--event", "cpu-clock", "--count", str(EVERY_NS), "--call-graph", "dwarf")
-        whom = ("--output", file.name, "--pid", ",".join(str(node.pid) for node in nodes), "--", "sleep", str(seconds))
-        recorder = await asyncio.create_subprocess_exec("perf", *record, *whom)
+        targets = (
+            "--output",
+            file.name,
+            "--pid",
+            ",".join(str(node.pid) for node in nodes),
+            "--",
+            "sleep",
+            str(seconds),
+        )
+        recorder = await asyncio.create_subprocess_exec("perf", *record, *targets)
         if await recorder.wait():
             raise SystemExit("perf could not profile the nodes; see its output above")
         script = ("perf", "script", "--force", "--no-inline", "--fields", "pid,ip,sym,dso", "--input", file.name)
-        told = await asyncio.to_thread(subprocess.run, script, capture_output=True, text=True, check=True)
-    return Counter(part_of(stack.splitlines()[1:]) for stack in told.stdout.split("\n\n") if stack.strip())
+        output = await asyncio.to_thread(subprocess.run, script, capture_output=True, text=True, check=True)
+    return Counter(classify_stack(stack.splitlines()[1:]) for stack in output.stdout.split("\n\n") if stack.strip())
 
 
-def part_of(stack: Iterable[str]) -> str:
+def classify_stack(stack: Iterable[str]) -> str:
     """Return the component that a sampled stack is attributed to.
 
     `stack` has one line per frame, with symbol and library, innermost first.
     """
     for function in stack:
         if ours := OURS.search(function):
-            return f"kvnode: {ROOMS.get(ours[1], ours[1])}"
+            return f"kvnode: {PACKAGES.get(ours[1], ours[1])}"
         for pattern, part in LIBRARIES:
             if pattern.search(function):
                 return part

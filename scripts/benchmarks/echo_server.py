@@ -42,12 +42,12 @@ async def serve_http(port: int) -> None:
 async def serve_grpc(port: int) -> None:
     """Run the gRPC echo server until the process is killed."""
 
-    async def say(request: bytes, context: grpc.aio.ServicerContext[bytes, bytes]) -> bytes:
+    async def handle(request: bytes, context: grpc.aio.ServicerContext[bytes, bytes]) -> bytes:
         return request
 
     server = grpc.aio.server()
     service, _, method = METHOD[1:].partition("/")
-    handlers: dict[str, Any] = {method: grpc.unary_unary_rpc_method_handler(say)}
+    handlers: dict[str, Any] = {method: grpc.unary_unary_rpc_method_handler(handle)}
     server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(service, handlers),))
     server.add_insecure_port(f"127.0.0.1:{port}")
     await server.start()

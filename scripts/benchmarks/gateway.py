@@ -47,7 +47,7 @@ SERVICE = "/dapr.proto.runtime.v1.Dapr/"
 METHODS = {"get": "GetState", "save": "SaveState"}
 WORKLOADS = ("save strong", "save eventual", "get strong", "get eventual")
 
-Once = Callable[[int], Awaitable[bool]]
+SendRequest = Callable[[int], Awaitable[bool]]
 """Sends the request with the given sequence number and returns whether it succeeded."""
 
 
@@ -74,18 +74,18 @@ class Connection(asyncio.Protocol):
 
     def __init__(self) -> None:
         self._buffer = b""
-        self._answer: asyncio.Future[int] | None = None
+        self._response: asyncio.Future[int] | None = None
         self._transport: Any = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Store the transport."""
         self._transport = transport
 
-    def ask(self, request: bytes) -> asyncio.Future[int]:
+    def send(self, request: bytes) -> asyncio.Future[int]:
         """Send a request and return a future for the response's status code."""
-        self._answer = asyncio.get_running_loop().create_future()
+        self._response = asyncio.get_running_loop().create_future()
         self._transport.write(request)
-        return self._answer
+        return self._response
 
     def data_received(self, data: bytes) -> None:
         """Buffer response data, and resolve the pending future once the response is complete."""
@@ -96,22 +96,22 @@ class Connection(asyncio.Protocol):
             length = int(buffer[at + 16 : buffer.index(b"\r", at)]) if at >= 0 else 0
             if len(buffer) >= end + 4 + length:
                 self._buffer = b""
-                if self._answer is not None and not self._answer.done():
-                    self._answer.set_result(int(buffer[9:12]))
+                if self._response is not None and not self._response.done():
+                    self._response.set_result(int(buffer[9:12]))
                 return
         self._buffer = buffer
 
     def connection_lost(self, error: Exception | None) -> None:
         """Fail the pending request, if any."""
-        if self._answer is not None and not self._answer.done():
-            self._answer.set_exception(error or ConnectionResetError("the server closed the connection"))
+        if self._response is not None and not self._response.done():
+            self._response.set_exception(error or ConnectionResetError("the server closed the connection"))
 
     def close(self) -> None:
         """Close the connection."""
         self._transport.close()
 
 
-class Ways:
+class Interfaces:
     """Builds and runs the requests of each workload for HTTP, gRPC, their echo servers, and kvclient."""
 
     def __init__(self, arguments: argparse.Namespace, http_port: int, grpc_port: int, gateway: psutil.Process) -> None:
@@ -157,14 +157,14 @@ class Ways:
         return runtime_pb2.SaveStateRequest(store_name=STORE, states=[item]).SerializeToString()
 
     @asynccontextmanager
-    async def http(self, port: int, request: Callable[[int], bytes]) -> AsyncIterator[list[Once]]:
+    async def http(self, port: int, request: Callable[[int], bytes]) -> AsyncIterator[list[SendRequest]]:
         """Open one HTTP connection per worker, and yield a request function for each."""
         loop = asyncio.get_running_loop()
         made = [await loop.create_connection(Connection, "127.0.0.1", port) for _ in range(self.arguments.concurrency)]
 
-        def worker(connection: Connection) -> Once:
+        def worker(connection: Connection) -> SendRequest:
             async def once(number: int) -> bool:
-                return await connection.ask(request(number)) < 300
+                return await connection.send(request(number)) < 300
 
             return once
 
@@ -175,12 +175,12 @@ class Ways:
                 connection.close()
 
     @asynccontextmanager
-    async def grpc(self, port: int, method: str, request: Callable[[int], bytes]) -> AsyncIterator[list[Once]]:
+    async def grpc(self, port: int, method: str, request: Callable[[int], bytes]) -> AsyncIterator[list[SendRequest]]:
         """Yield one gRPC request function per worker. The workers share `CHANNELS` channels."""
         options = [("grpc.use_local_subchannel_pool", 1)]
         channels = [grpc.aio.insecure_channel(f"127.0.0.1:{port}", options) for _ in range(CHANNELS)]
 
-        def worker(number: int) -> Once:
+        def worker(number: int) -> SendRequest:
             call: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = channels[number % CHANNELS].unary_unary(method)
 
             async def once(number: int) -> bool:
@@ -199,7 +199,7 @@ class Ways:
                 await channel.close()
 
     @asynccontextmanager
-    async def direct(self, kv: kvclient.Kv, workload: str) -> AsyncIterator[list[Once]]:
+    async def direct(self, kv: kvclient.Kv, workload: str) -> AsyncIterator[list[SendRequest]]:
         """Yield one request function per worker that calls kvclient directly."""
         what, consistency = workload.split()
         store, value = kv.store(STORE), self.value
@@ -223,26 +223,26 @@ class Ways:
                 "HTTP": (Server(self._ports["HTTP"], self._gateway), self.http_request),
                 "HTTP echo": (echoes["http"], self.http_echo),
             }
-            for way, (server, make) in http.items():
+            for interface, (server, make) in http.items():
                 async with self.http(server.port, partial(make, workload)) as workers:
-                    found[workload, way] = await self._run(workers, server.process)
+                    found[workload, interface] = await self._run(workers, server.process)
             calls = {
                 "gRPC": (Server(self._ports["gRPC"], self._gateway), SERVICE + METHODS[workload.split()[0]]),
                 "gRPC echo": (echoes["grpc"], echo_server.METHOD),
             }
-            for way, (server, method) in calls.items():
+            for interface, (server, method) in calls.items():
                 async with self.grpc(server.port, method, partial(self.grpc_request, workload)) as workers:
-                    found[workload, way] = await self._run(workers, server.process)
+                    found[workload, interface] = await self._run(workers, server.process)
         return found
 
-    async def _run(self, workers: list[Once], server: psutil.Process | None) -> Result:
+    async def _run(self, workers: list[SendRequest], server: psutil.Process | None) -> Result:
         """Run the workers in a closed loop and return the result, excluding the warm-up."""
         latencies: list[float] = []
         failed, number = 0, 0
         start = time.perf_counter() + WARM_UP_S
         stop = start + self.arguments.seconds
 
-        async def work(once: Once) -> None:
+        async def work(once: SendRequest) -> None:
             nonlocal failed, number
             while (begin := time.perf_counter()) < stop:
                 number += 7919  # a prime stride visits every key in a cache-unfriendly order
@@ -296,7 +296,7 @@ def _is_taken(port: int) -> bool:
     return False
 
 
-async def measure(arguments: argparse.Namespace, say: Callable[[str], None]) -> dict[tuple[str, str], Result]:
+async def measure(arguments: argparse.Namespace, progress: Callable[[str], None]) -> dict[tuple[str, str], Result]:
     """Return the median result for each pair of workload and interface."""
     found: dict[tuple[str, str], list[Result]] = {}
     with tempfile.TemporaryDirectory(prefix="kvnode-bench-") as directory, echoes() as ports:
@@ -304,16 +304,16 @@ async def measure(arguments: argparse.Namespace, say: Callable[[str], None]) -> 
         with daemon.cluster(config, with_gateway=True) as state:
             assert state.gateway is not None
             gateway = psutil.Process(state.gateway.pid)
-            ways = Ways(arguments, config.gateway.http_port, config.gateway.grpc_port, gateway)
+            interfaces = Interfaces(arguments, config.gateway.http_port, config.gateway.grpc_port, gateway)
             async with kvclient.connect([node.address for node in state.nodes], timeout=10) as kv:
                 store = kv.store(STORE)
                 for level in ("strong", "eventual"):
-                    keys = (ways.key(number, level) for number in range(arguments.keys))
-                    await fill(keys, partial(store.put, value=ways.value, consistency=level))
+                    keys = (interfaces.key(number, level) for number in range(arguments.keys))
+                    await fill(keys, partial(store.put, value=interfaces.value, consistency=level))
                 for repetition in range(arguments.repeat):
-                    for name, result in (await ways.measure(kv, ports)).items():
+                    for name, result in (await interfaces.measure(kv, ports)).items():
                         found.setdefault(name, []).append(result)
-                    say(f"{repetition + 1}/{arguments.repeat}")
+                    progress(f"{repetition + 1}/{arguments.repeat}")
     return {name: _median(results) for name, results in found.items()}
 
 
@@ -324,34 +324,34 @@ def _median(results: list[Result]) -> Result:
     return Result(ops_per_s, p50_ms, p99_ms, cpu_us, sum(result.failed for result in results))
 
 
-def ratios(found: dict[tuple[str, str], Result], workload: str, way: str) -> tuple[float | None, ...]:
+def ratios(found: dict[tuple[str, str], Result], workload: str, interface: str) -> tuple[float | None, ...]:
     """Return an API's throughput and CPU ratios to its echo server, and its throughput ratio to kvclient.
 
     A ratio is None if there is nothing to compare with.
     """
-    if way not in ("HTTP", "gRPC"):
+    if interface not in ("HTTP", "gRPC"):
         return None, None, None
-    ours, least = found[workload, way], found[workload, f"{way} echo"]
-    by_cpu = least.cpu_us / ours.cpu_us if ours.cpu_us else None
-    return ours.ops_per_s / least.ops_per_s, by_cpu, ours.ops_per_s / found[workload, "kvclient"].ops_per_s
+    ours, baseline = found[workload, interface], found[workload, f"{interface} echo"]
+    by_cpu = baseline.cpu_us / ours.cpu_us if ours.cpu_us else None
+    return ours.ops_per_s / baseline.ops_per_s, by_cpu, ours.ops_per_s / found[workload, "kvclient"].ops_per_s
 
 
 def rows(found: dict[tuple[str, str], Result]) -> list[tuple[object, ...]]:
     """Return the rows of the result table."""
     made: list[tuple[object, ...]] = []
-    for (workload, way), result in found.items():
-        parts = ("-" if part is None else f"{part:.2f}" for part in ratios(found, workload, way))
+    for (workload, interface), result in found.items():
+        parts = ("-" if part is None else f"{part:.2f}" for part in ratios(found, workload, interface))
         times = (f"{ms:.2f}" for ms in (result.p50_ms, result.p99_ms))
         cpu = f"{result.cpu_us:.0f}" if result.cpu_us else "-"
-        made.append((workload, way, f"{result.ops_per_s:,.0f}", *times, result.failed, cpu, *parts))
+        made.append((workload, interface, f"{result.ops_per_s:,.0f}", *times, result.failed, cpu, *parts))
     return made
 
 
-def stats(found: dict[tuple[str, str], Result]) -> list[dict[str, Any]]:
+def json_report(found: dict[tuple[str, str], Result]) -> list[dict[str, Any]]:
     """Return the document that --json prints."""
     names = ("ratio_to_echo", "ratio_to_echo_by_cpu", "ratio_to_kvclient")
     made = []
-    for (workload, way), result in found.items():
-        parts = dict(zip(names, ratios(found, workload, way), strict=True))
-        made.append({"workload": workload, "way": way, **result._asdict(), **parts})
+    for (workload, interface), result in found.items():
+        parts = dict(zip(names, ratios(found, workload, interface), strict=True))
+        made.append({"workload": workload, "way": interface, **result._asdict(), **parts})
     return made

@@ -34,9 +34,9 @@ from kvclient.wire import messages as m
 from kvnode.admin import probe
 from kvnode.local import statefile
 from scripts.benchmarks.common import closed_loop, quantile_ms
-from scripts.benchmarks.repair import Cluster, Load, Watch, offered, put_all, running
+from scripts.benchmarks.repair import BenchCluster, LatencyRecorder, OpenLoad, offered, put_all, running
 
-PARTS: Final = ("before", "starting", "during", "after")
+PHASES: Final = ("before", "starting", "during", "after")
 WORKERS: Final = 64
 FIND_S: Final = 5.0
 WARM_S: Final = 3.0
@@ -47,16 +47,16 @@ POLL_S: Final = 0.25
 Stats = dict[str, Any]
 
 
-class Change:
+class MembershipChange:
     """Runs one membership change and records its progress."""
 
-    def __init__(self, cluster: Cluster, what: str, node: str) -> None:
+    def __init__(self, cluster: BenchCluster, what: str, node: str) -> None:
         self._cluster, self._what, self._node = cluster, what, node
-        self.gets = 0
+        self.moved_partitions = 0
         """Number of partition replicas that are streamed to a new owner."""
         self.partitions = 1
         """Total number of partitions."""
-        self.joint_s = self.let_go_s = 0.0
+        self.joint_s = self.cleanup_s = 0.0
         """Seconds spent in the joint configuration, and further seconds until the old owners had dropped the moved
         data.
         """
@@ -71,7 +71,7 @@ class Change:
             statefile.send_request, self._cluster.directory, START_S, do="start", node=self._node, like=""
         )
         while True:
-            if probe.has_requested_join(await self._ask(""), self._node, time.monotonic() - began_s):
+            if probe.has_requested_join(await self._request(""), self._node, time.monotonic() - began_s):
                 return
             await asyncio.sleep(POLL_S)
 
@@ -80,35 +80,35 @@ class Change:
         addresses = [child.address.rpartition(":") for child in statefile.running(self._cluster.directory).nodes]
         nodes = [(host, int(port)) for host, _, port in addresses]
         began_s = time.perf_counter()
-        stats = await self._ask(self._what)
-        self.gets, self.partitions = sum(stats["gets"].values()), stats["partitions"]
-        while stats["is_joint"] or stats["waits_for"]:
-            if stats["is_joint"]:
+        ring = await self._request(self._what)
+        self.moved_partitions, self.partitions = sum(ring["gets"].values()), ring["partitions"]
+        while ring["is_joint"] or ring["waits_for"]:
+            if ring["is_joint"]:
                 self.joint_s = time.perf_counter() - began_s
                 self._note(await probe.statuses(nodes))
             await asyncio.sleep(POLL_S)
-            stats = await self._ask("")
-        self.let_go_s = time.perf_counter() - began_s - self.joint_s
+            ring = await self._request("")
+        self.cleanup_s = time.perf_counter() - began_s - self.joint_s
 
-    def _note(self, answers: list[Stats | probe.ProbeError]) -> None:
-        for answer in answers:
-            if isinstance(answer, dict) and answer["node"] == self._node:
-                self.used.append(answer["repair_budget"]["used"])
-            elif isinstance(answer, dict):
-                self.allowed.append(answer["repair_budget"]["allowed"])
+    def _note(self, statuses: list[Stats | probe.ProbeError]) -> None:
+        for status in statuses:
+            if isinstance(status, dict) and status["node"] == self._node:
+                self.used.append(status["repair_budget"]["used"])
+            elif isinstance(status, dict):
+                self.allowed.append(status["repair_budget"]["allowed"])
 
-    async def _ask(self, what: str) -> Stats:
-        wish = m.ChangeMembership(1, what, self._node if what else "", "", 0, b"")
-        stats = await probe.change(self._cluster.addresses, "", wish)
-        if "refused" in stats:
-            raise SystemExit(f"the membership change was rejected: {stats['refused']}")
-        return stats
+    async def _request(self, what: str) -> Stats:
+        request = m.ChangeMembership(1, what, self._node if what else "", "", 0, b"")
+        ring = await probe.change(self._cluster.addresses, "", request)
+        if "refused" in ring:
+            raise SystemExit(f"the membership change was rejected: {ring['refused']}")
+        return ring
 
 
-async def measure_change(what: str, keys: int, value: bytes, cluster: Cluster) -> Stats:
+async def measure_change(what: str, keys: int, value: bytes, cluster: BenchCluster) -> Stats:
     """Measure a "join" or "replace" under load."""
-    change = Change(cluster, what, "n4" if what == "join" else "n3")
-    async with kvclient.connect(cluster.texts, timeout=30) as kv:
+    change = MembershipChange(cluster, what, "n4" if what == "join" else "n3")
+    async with kvclient.connect(cluster.seeds, timeout=30) as kv:
         await put_all(kv, range(keys), value, consistency="strong")
 
         async def one(rng: random.Random, key: str) -> None:
@@ -118,60 +118,67 @@ async def measure_change(what: str, keys: int, value: bytes, cluster: Cluster) -
 
         latencies_s, _ = await closed_loop(one, WORKERS, keys, FIND_S, KvError)
         per_s, rng = len(latencies_s) / FIND_S, random.Random(2)
-        load = Load(kv, keys, value)
-        load.watch.begin("warm")
+        load = OpenLoad(kv, keys, value)
+        load.recorder.begin("warm")
         request = lambda: one(rng, f"key{rng.randrange(keys):08}")  # noqa: E731
         async with offered(load, "strong", request, max(1, round(per_s / 2))):
             await asyncio.sleep(WARM_S)
-            await _course(change, load.watch, cluster, is_lost=what == "replace")
-    return {"keys": keys, "sustainable_per_s": round(per_s), **_seen(load.watch), **_pace(change, keys)}
+            await _run_phases(change, load.recorder, cluster, is_lost=what == "replace")
+    return {
+        "keys": keys,
+        "sustainable_per_s": round(per_s),
+        **_client_stats(load.recorder),
+        **_streaming_stats(change, keys),
+    }
 
 
-async def _course(change: Change, watch: Watch, cluster: Cluster, *, is_lost: bool) -> None:
+async def _run_phases(
+    change: MembershipChange, recorder: LatencyRecorder, cluster: BenchCluster, *, is_lost: bool
+) -> None:
     if not is_lost:
-        watch.begin("starting")
+        recorder.begin("starting")
         await change.start()
         await asyncio.sleep(WARM_S)
-    watch.begin("before")
+    recorder.begin("before")
     await asyncio.sleep(CALM_S)
     if is_lost:
-        watch.begin("starting")
-        await cluster.ask("kill", "n3")
+        recorder.begin("starting")
+        await cluster.control("kill", "n3")
         await asyncio.to_thread(shutil.rmtree, cluster.directory / "n3")
         await change.start()
-    watch.begin("during")
+    recorder.begin("during")
     await change.run()
-    watch.begin("after")
+    recorder.begin("after")
     await asyncio.sleep(CALM_S)
-    watch.begin("")
+    recorder.begin("")
 
 
-def _seen(watch: Watch) -> Stats:
+def _client_stats(recorder: LatencyRecorder) -> Stats:
     """Return the request counts, failures and latencies of each phase."""
 
     def each(of: Callable[[list[float]], float]) -> dict[str, float]:
-        return {part: of([*chain(*watch.parts.get((part, "strong"), {}).values())]) for part in PARTS}
+        return {phase: of([*chain(*recorder.phases.get((phase, "strong"), {}).values())]) for phase in PHASES}
 
     p99_ms = each(lambda took_s: round(quantile_ms(took_s, 0.99), 1))
     return {
         "requests": each(len),
-        "failed": {part: watch.errors[part] for part in PARTS},
+        "failed": {phase: recorder.errors[phase] for phase in PHASES},
         "p50_ms": each(lambda took_s: round(quantile_ms(took_s, 0.5), 1)),
         "p99_ms": p99_ms,
         "p99_rises": round(p99_ms["during"] / max(p99_ms["before"], 0.001), 2),
         "longest_without_success_s": each(lambda took_s: round(max(took_s, default=0.0), 3)),
-        "busy_percent": {part: round(watch.busy[part]) for part in PARTS},
+        "busy_percent": {phase: round(recorder.busy[phase]) for phase in PHASES},
     }
 
 
-def _pace(change: Change, keys: int) -> Stats:
+def _streaming_stats(change: MembershipChange, keys: int) -> Stats:
     """Return the duration and streaming rate of a membership change."""
     mean = statistics.fmean
     return {
-        "partitions_handed_over": change.gets,
+        "partitions_handed_over": change.moved_partitions,
         "handed_over_s": round(change.joint_s, 1),
-        "let_go_s": round(change.let_go_s, 1),
-        "keys_per_s": round(keys * change.gets / change.partitions / max(change.joint_s, POLL_S)),
+        "let_go_s": round(change.cleanup_s, 1),
+        "keys_per_s": round(keys * change.moved_partitions / change.partitions / max(change.joint_s, POLL_S)),
         "repair_budget": {"used": round(mean(change.used or [0]), 2), "allowed": round(mean(change.allowed or [0]), 2)},
     }
 

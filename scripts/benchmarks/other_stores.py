@@ -62,19 +62,19 @@ class Peer(NamedTuple):
 
     def missing(self) -> str:
         """Return a message that lists the missing dependencies and how to install them, or "" if none are missing."""
-        wanted = []
+        problems = []
         if self.program and not find(self.program):
-            wanted.append(f"{self.program} is not on PATH ({self.get_program})")
+            problems.append(f"{self.program} is not on PATH ({self.get_program})")
         if self.module and not importlib.util.find_spec(self.module):
-            wanted.append(f"the Python module {self.module} is not installed (pip install '{self.client}')")
-        return f"Skipping {self.title}: {', and '.join(wanted)}." if wanted else ""
+            problems.append(f"the Python module {self.module} is not installed (pip install '{self.client}')")
+        return f"Skipping {self.title}: {', and '.join(problems)}." if problems else ""
 
     def versions(self) -> str:
         """Return the server and client versions as text."""
         if not self.program:
             return kvclient.__version__
-        said = subprocess.run([find(self.program), "--version"], stdout=subprocess.PIPE, text=True, check=True).stdout
-        server = re.search(r"\d+(\.\d+)+", said)
+        output = subprocess.run([find(self.program), "--version"], stdout=subprocess.PIPE, text=True, check=True).stdout
+        server = re.search(r"\d+(\.\d+)+", output)
         client = self.client.partition("[")[0]
         return f"{server[0] if server else '?'}, {client} {metadata.version(client)}"
 
@@ -115,12 +115,12 @@ async def when_ready(directory: Path, attempt: Callable[[], Awaitable[T]]) -> T:
             return await asyncio.wait_for(attempt(), START_TIMEOUT_S)
         except Exception as error:
             if time.monotonic() > give_up:
-                words = _last_words(directory)
-                raise TimeoutError(f"servers not ready after {START_TIMEOUT_S:g} s: {error!r}\n{words}") from error
+                logs = _log_tails(directory)
+                raise TimeoutError(f"servers not ready after {START_TIMEOUT_S:g} s: {error!r}\n{logs}") from error
             await asyncio.sleep(0.2)
 
 
-def _last_words(directory: Path) -> str:
+def _log_tails(directory: Path) -> str:
     return "\n".join(log.read_text(errors="replace")[-500:] for log in sorted(directory.glob("*.log")))
 
 
@@ -133,7 +133,7 @@ async def kvnode(directory: Path) -> AsyncIterator[Calls]:
             yield Calls(store.put, store.get)
 
 
-def _free_in_a_row() -> int:
+def _consecutive_free_ports() -> int:
     """Return the first of `COPIES` consecutive free ports. The nodes of `floor.py` find each other by port offset."""
     while True:
         first = plan.free_ports(1)[0]
@@ -148,29 +148,29 @@ async def floor(directory: Path) -> AsyncIterator[Calls]:
     """Run the three nodes of the baseline `floor.py`, and connect with its own client."""
     import scripts.floor
 
-    yardstick: Any = scripts.floor
-    port = _free_in_a_row()
+    baseline: Any = scripts.floor
+    port = _consecutive_free_ports()
     commands = [[sys.executable, str(FLOOR), "--node", str(number), str(directory)] for number in range(COPIES)]
     with servers(directory, commands, FLOOR_PORT=str(port)):
-        clients = [yardstick.Client(None) for _ in commands]
+        clients = [baseline.Client(None) for _ in commands]
         loop = asyncio.get_running_loop()
         for number, client in enumerate(clients):
-            connect = partial(loop.create_connection, partial(yardstick.Link, client.on_message), HOST, port + number)
+            connect = partial(loop.create_connection, partial(baseline.Link, client.on_message), HOST, port + number)
             _, client.link = await when_ready(directory, connect)
 
-        async def answer(client: Any) -> None:
+        async def check_ready(client: Any) -> None:
             """Check that a node serves requests. It does not reply until it is connected to both other nodes."""
-            for kind in (yardstick.PUT, yardstick.GET, yardstick.GET):
-                await asyncio.wait_for(client.call(kind, "ready", *[b""][kind != yardstick.PUT :]), 1.0)
+            for kind in (baseline.PUT, baseline.GET, baseline.GET):
+                await asyncio.wait_for(client.call(kind, "ready", *[b""][kind != baseline.PUT :]), 1.0)
 
         for client in clients:
-            await when_ready(directory, partial(answer, client))
+            await when_ready(directory, partial(check_ready, client))
 
         def call(kind: int, key: str, *value: bytes) -> Awaitable[object]:
-            answer: Awaitable[object] = clients[zlib.crc32(key.encode()) % COPIES].call(kind, key, *value)
-            return answer
+            reply: Awaitable[object] = clients[zlib.crc32(key.encode()) % COPIES].call(kind, key, *value)
+            return reply
 
-        yield Calls(partial(call, yardstick.PUT), partial(call, yardstick.GET))
+        yield Calls(partial(call, baseline.PUT), partial(call, baseline.GET))
 
 
 @asynccontextmanager

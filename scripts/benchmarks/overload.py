@@ -31,7 +31,7 @@ from scripts.benchmarks.common import quantile_ms
 TIMES = 10
 IN_FLIGHT = 512
 TICK_S = 0.002
-WITNESS_HZ = 100
+OBSERVER_HZ = 100
 _FRAME_BYTES_MAX = 1 << 24
 
 Stats = dict[str, Any]
@@ -54,7 +54,7 @@ class _Wire(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         for batch in self._decoder.feed(data):
             if self.welcome.done():
-                self._sender.take(batch)
+                self._sender.on_replies(batch)
             else:
                 self.welcome.set_result(batch[0].fields)
 
@@ -117,19 +117,19 @@ class Sender:
         for wire in self._wires:
             wire.flush()
 
-    def take(self, batch: list[Any]) -> None:
+    def on_replies(self, batch: list[Any]) -> None:
         """Record the outcome and latency of each reply in a batch."""
         now_s, outcomes = time.perf_counter(), self.outcomes
-        for answer in batch:
-            if isinstance(answer, m.Pong):
-                self.pinged_s.append(now_s - answer.sent_ns / 1e9)
+        for reply in batch:
+            if isinstance(reply, m.Pong):
+                self.pinged_s.append(now_s - reply.sent_ns / 1e9)
                 continue
-            sent_s = self._sent_s.pop(answer.number, None)
+            sent_s = self._sent_s.pop(reply.number, None)
             if sent_s is None:  # sent before the last `reset`
                 continue
             took_s = now_s - sent_s
-            if not isinstance(answer, m.Applied):
-                outcomes[answer.code] += 1
+            if not isinstance(reply, m.Applied):
+                outcomes[reply.code] += 1
                 self.refused_s.append(took_s)
             elif took_s > self._timeout_s:
                 outcomes["late"] += 1
@@ -155,15 +155,15 @@ class Sender:
             sent = due
             await asyncio.sleep(TICK_S)
 
-    async def witness(self, seconds: float) -> None:
+    async def observe(self, seconds: float) -> None:
         """Send one put, and a Ping to every node, `OBSERVER_HZ` times per second."""
-        for _ in range(int(seconds * WITNESS_HZ)):
+        for _ in range(int(seconds * OBSERVER_HZ)):
             for wire in self._wires:
                 wire.out.append(m.Ping(int(time.perf_counter() * 1e9)))
             self.put(1)
-            await asyncio.sleep(1 / WITNESS_HZ)
+            await asyncio.sleep(1 / OBSERVER_HZ)
 
-    def forget(self) -> None:
+    def reset(self) -> None:
         """Reset the counters and ignore the replies to requests still in flight."""
         self._sent_s.clear()
         self.clear()
@@ -177,14 +177,14 @@ class Sender:
 
 async def measure(arguments: argparse.Namespace, state: State) -> Stats:
     """Measure the cluster at its sustainable rate, at `TIMES` that rate, and again immediately afterwards."""
-    sender, witness = (Sender(arguments.keys, arguments.value_bytes, timeout_s=5.0) for _ in range(2))
-    for each in (sender, witness):
+    sender, observer = (Sender(arguments.keys, arguments.value_bytes, timeout_s=5.0) for _ in range(2))
+    for each in (sender, observer):
         await each.connect([node.address for node in state.nodes])
     await sender.closed(2.0)
     sustainable = await sender.closed(arguments.seconds)
     await sender.open(TIMES * sustainable, arguments.seconds)
     sender.clear()
-    await asyncio.gather(sender.open(TIMES * sustainable, arguments.seconds), witness.witness(arguments.seconds))
+    await asyncio.gather(sender.open(TIMES * sustainable, arguments.seconds), observer.observe(arguments.seconds))
     done = sender.outcomes["done"]
     stats = {
         "sustainable_per_s": sustainable,
@@ -195,12 +195,12 @@ async def measure(arguments: argparse.Namespace, state: State) -> Stats:
         "done_p99_ms": quantile_ms(sender.done_s, 0.99),
         "refused_p50_ms": quantile_ms(sender.refused_s, 0.5),
         "refused_p99_ms": quantile_ms(sender.refused_s, 0.99),
-        "witness_refused_p50_ms": quantile_ms(witness.refused_s, 0.5),
-        "witness_pinged_p50_ms": quantile_ms(witness.pinged_s, 0.5),
+        "witness_refused_p50_ms": quantile_ms(observer.refused_s, 0.5),
+        "witness_pinged_p50_ms": quantile_ms(observer.pinged_s, 0.5),
         "unanswered": sender.in_flight,
         "outcomes": dict(sender.outcomes),
     }
-    sender.forget()
+    sender.reset()
     stats["afterwards_per_s"] = await sender.closed(arguments.seconds)
     return stats
 

@@ -58,20 +58,20 @@ ENTRY_OVERHEAD_BYTES = 62
 Stats = dict[str, Any]
 
 
-class Cluster:
+class BenchCluster:
     """A running three-node cluster, with helpers to query and control its nodes."""
 
     def __init__(self, config: Config, state: State) -> None:
         self.directory = config.data_dir
         self.addresses = [(host, int(port)) for host, _, port in (n.address.rpartition(":") for n in state.nodes)]
-        self.texts = [node.address for node in state.nodes]
+        self.seeds = [node.address for node in state.nodes]
 
     async def stats(self) -> list[Stats]:
         """Return the status of every node that responds."""
-        answers = await probe.statuses(self.addresses)
-        return [answer for answer in answers if isinstance(answer, dict)]
+        statuses = await probe.statuses(self.addresses)
+        return [status for status in statuses if isinstance(status, dict)]
 
-    async def ask(self, what: str, node: str) -> None:
+    async def control(self, what: str, node: str) -> None:
         """Kill or restart a node."""
         await asyncio.to_thread(statefile.send_request, self.directory, 700.0, do=what, node=node)
 
@@ -87,21 +87,21 @@ class Cluster:
             await asyncio.sleep(0.1)
         raise SystemExit(f"the replicas did not converge within {EQUAL_TIMEOUT_S:g} s")
 
-    async def counted(self) -> dict[str, int]:
+    async def repair_counters(self) -> dict[str, int]:
         """Return the anti-entropy counters, summed over all nodes."""
         trees = [one["anti_entropy"] for one in await self.stats()]
         return {name: sum(tree[name] for tree in trees) for name in ("sent_bytes", "sent_messages", "sent", "repaired")}
 
 
 @contextmanager
-def running(**limits: Any) -> Iterator[Cluster]:
+def running(**limits: Any) -> Iterator[BenchCluster]:
     """Run three nodes with two stores: "default" with three replicas and "watched" with two."""
     with tempfile.TemporaryDirectory(prefix="kvnode-bench-") as directory:
         config = plan.on_free_ports(configuration.local(3, Path(directory)))
         stores = {**config.stores, "watched": StoreConfig("watched", replicas=2)}
         config = replace(config, stores=stores, limits=replace(config.limits, **limits))
         with daemon.cluster(config) as state:
-            yield Cluster(config, state)
+            yield BenchCluster(config, state)
 
 
 async def put_all(kv: kvclient.Kv, numbers: range, value: bytes, **options: Any) -> None:
@@ -109,43 +109,45 @@ async def put_all(kv: kvclient.Kv, numbers: range, value: bytes, **options: Any)
     await fill((f"key{number:08}" for number in numbers), lambda key: kv.put(key, value, **options))
 
 
-class Watch:
+class LatencyRecorder:
     """Records request latencies by benchmark phase, request kind and second."""
 
     def __init__(self) -> None:
-        self.parts: dict[tuple[str, str], dict[int, list[float]]] = {}
+        self.phases: dict[tuple[str, str], dict[int, list[float]]] = {}
         self.errors: dict[str, int] = {}
         self.busy: dict[str, float] = {}
-        self.part = ""
+        self.phase = ""
 
-    def begin(self, part: str) -> None:
+    def begin(self, phase: str) -> None:
         """Start a new phase with the given name."""
-        self.busy[self.part] = psutil.cpu_percent()
-        self.part = part
-        self.errors[part] = 0
+        self.busy[self.phase] = psutil.cpu_percent()
+        self.phase = phase
+        self.errors[phase] = 0
 
-    def note(self, part: str, kind: str, due_s: float) -> None:
+    def note(self, phase: str, kind: str, due_s: float) -> None:
         """Record the latency of a request that was scheduled for `due_s` and has just completed."""
         now_s = time.perf_counter()
-        self.parts.setdefault((part, kind), {}).setdefault(int(now_s), []).append(now_s - due_s)
+        self.phases.setdefault((phase, kind), {}).setdefault(int(now_s), []).append(now_s - due_s)
 
-    def p99_ms(self, part: str, kind: str) -> float:
+    def p99_ms(self, phase: str, kind: str) -> float:
         """Return the p99 latency of a phase, in milliseconds."""
-        return quantile_ms(chain(*self.parts.get((part, kind), {}).values()), 0.99)
+        return quantile_ms(chain(*self.phases.get((phase, kind), {}).values()), 0.99)
 
-    def p99_of_seconds_ms(self, part: str, kind: str) -> float:
+    def p99_of_seconds_ms(self, phase: str, kind: str) -> float:
         """Return the 90th percentile of a phase's per-second p99 latencies, in milliseconds."""
-        return quantile(sorted(quantile_ms(one, 0.99) for one in self.parts.get((part, kind), {}).values()), 0.9) or 0.0
+        return (
+            quantile(sorted(quantile_ms(one, 0.99) for one in self.phases.get((phase, kind), {}).values()), 0.9) or 0.0
+        )
 
 
-class Load:
+class OpenLoad:
     """An open-loop load generator for strong gets, strong puts and eventual writes."""
 
     def __init__(self, kv: kvclient.Kv, keys: int, value: bytes) -> None:
-        self.watch = Watch()
+        self.recorder = LatencyRecorder()
         self.written: set[int] = set()
         """Keys of the measured data set that were written while the node was down."""
-        self.is_away = False
+        self.is_node_down = False
         self._kv = kv
         self._watched = kv.store("watched")
         self._keys = keys
@@ -154,7 +156,7 @@ class Load:
 
     async def strong(self) -> None:
         """Send one strong get or put."""
-        store = self._kv if self.is_away else self._watched
+        store = self._kv if self.is_node_down else self._watched
         key = f"w{self._rng.randrange(2000)}"
         if self._rng.random() < 0.5:
             await store.get(key, consistency="strong")
@@ -163,7 +165,7 @@ class Load:
 
     async def eventual(self) -> None:
         """Send one eventual write."""
-        store = self._kv if self.is_away else self._watched
+        store = self._kv if self.is_node_down else self._watched
         await store.put(f"w{self._rng.randrange(2000, 10_000)}", self._value, consistency="eventual")
 
     async def write(self) -> None:
@@ -188,20 +190,20 @@ class Load:
             await asyncio.gather(*open_)
 
     async def _one(self, kind: str, request: Callable[[], Awaitable[None]], due_s: float) -> None:
-        part = self.watch.part
+        phase = self.recorder.phase
         try:
             await request()
         except KvError:
-            self.watch.errors[part] += 1
+            self.recorder.errors[phase] += 1
         else:
-            self.watch.note(part, kind, due_s)
+            self.recorder.note(phase, kind, due_s)
 
 
 @asynccontextmanager
-async def loaded(kv: kvclient.Kv, keys: int, value: bytes) -> AsyncIterator[Load]:
+async def loaded(kv: kvclient.Kv, keys: int, value: bytes) -> AsyncIterator[OpenLoad]:
     """Run the strong and eventual load for the duration of the block."""
-    load = Load(kv, keys, value)
-    load.watch.begin("warm")
+    load = OpenLoad(kv, keys, value)
+    load.recorder.begin("warm")
     async with (
         offered(load, "strong", load.strong, STRONG_PER_S),
         offered(load, "eventual", load.eventual, EVENTUAL_PER_S),
@@ -210,7 +212,7 @@ async def loaded(kv: kvclient.Kv, keys: int, value: bytes) -> AsyncIterator[Load
 
 
 @asynccontextmanager
-async def offered(load: Load, kind: str, request: Callable[[], Awaitable[None]], per_s: int) -> AsyncIterator[None]:
+async def offered(load: OpenLoad, kind: str, request: Callable[[], Awaitable[None]], per_s: int) -> AsyncIterator[None]:
     """Send `per_s` requests of one kind per second for the duration of the block."""
     task = asyncio.create_task(load.offer(kind, request, per_s))
     try:
@@ -220,68 +222,68 @@ async def offered(load: Load, kind: str, request: Callable[[], Awaitable[None]],
         await asyncio.gather(task, return_exceptions=True)
 
 
-async def measure_return(keys: int, down_s: float, cluster: Cluster, value_bytes: int) -> Stats:
+async def measure_return(keys: int, down_s: float, cluster: BenchCluster, value_bytes: int) -> Stats:
     """Measure convergence time and client latency when a node returns after missing writes."""
     value, quiet_s = b"v" * value_bytes, min(10.0, down_s)
-    async with kvclient.connect(cluster.texts, timeout=30) as kv:
+    async with kvclient.connect(cluster.seeds, timeout=30) as kv:
         await put_all(kv, range(keys), value, consistency="eventual")
         await cluster.until_equal()
         async with loaded(kv, keys, value) as load:
-            watch = load.watch
+            recorder = load.recorder
             await asyncio.sleep(WARM_S)
-            watch.begin("before")
+            recorder.begin("before")
             await asyncio.sleep(quiet_s)
-            load.is_away = True
+            load.is_node_down = True
             await asyncio.sleep(1.0)
-            await cluster.ask("kill", "n3")
-            watch.begin("down")
+            await cluster.control("kill", "n3")
+            recorder.begin("down")
             async with offered(load, "write", load.write, WRITES_PER_S):
                 await asyncio.sleep(down_s)
-            watch.begin("starting")
-            before = await cluster.counted()
-            await cluster.ask("restart", "n3")
-            load.is_away = False
-            watch.begin("healing")
+            recorder.begin("starting")
+            before = await cluster.repair_counters()
+            await cluster.control("restart", "n3")
+            load.is_node_down = False
+            recorder.begin("healing")
             took_s = await cluster.until_equal()
-            after = await cluster.counted()
-            watch.begin("after")
+            after = await cluster.repair_counters()
+            recorder.begin("after")
             await asyncio.sleep(quiet_s)
-            watch.begin("")
-    parts = ("before", "down", "starting", "healing", "after")
+            recorder.begin("")
+    phases = ("before", "down", "starting", "healing", "after")
     found = {
         "keys": keys,
         "down_s": down_s,
         "keys_written_while_down": len(load.written),
         "equal_after_s": round(took_s, 1),
         "keys_repaired_by_trees": after["repaired"] - before["repaired"],
-        "failed_while_healing": watch.errors["healing"],
-        "busy_percent": {part: round(watch.busy[part]) for part in parts},
+        "failed_while_healing": recorder.errors["healing"],
+        "busy_percent": {phase: round(recorder.busy[phase]) for phase in phases},
     }
     for kind in ("strong", "eventual"):
-        p99 = {part: watch.p99_ms(part, kind) for part in parts}
-        seconds = {part: watch.p99_of_seconds_ms(part, kind) for part in parts}
-        found[f"{kind}_p99_ms"] = {part: round(ms, 1) for part, ms in p99.items()}
-        found[f"{kind}_p99_s_ms"] = {part: round(ms, 1) for part, ms in seconds.items()}
+        p99 = {phase: recorder.p99_ms(phase, kind) for phase in phases}
+        seconds = {phase: recorder.p99_of_seconds_ms(phase, kind) for phase in phases}
+        found[f"{kind}_p99_ms"] = {phase: round(ms, 1) for phase, ms in p99.items()}
+        found[f"{kind}_p99_s_ms"] = {phase: round(ms, 1) for phase, ms in seconds.items()}
         found[f"{kind}_p99_rises"] = round(p99["healing"] / max(p99["before"], 0.001), 2)
     return found
 
 
-async def measure_stale(keys: int, cluster: Cluster, value_bytes: int) -> Stats:
+async def measure_stale(keys: int, cluster: BenchCluster, value_bytes: int) -> Stats:
     """Measure how anti-entropy alone repairs a node on which 5% of the keys are stale or missing."""
     old, new, stale = b"o" * value_bytes, b"n" * value_bytes, keys // 20
-    async with kvclient.connect(cluster.texts, timeout=30) as kv:
+    async with kvclient.connect(cluster.seeds, timeout=30) as kv:
         await put_all(kv, range(keys), old, consistency="eventual", w=3)
         await cluster.until_equal()
-        await cluster.ask("kill", "n3")
+        await cluster.control("kill", "n3")
         await asyncio.sleep(1.0)
         begin = keys - stale // 2  # half of these keys will be stale and half missing
         await put_all(kv, range(begin, begin + stale), new, consistency="eventual", w=2)
-        before = await cluster.counted()
+        before = await cluster.repair_counters()
         began = time.perf_counter()
-        await cluster.ask("restart", "n3")
+        await cluster.control("restart", "n3")
         start_s = time.perf_counter() - began
         took_s = await cluster.until_equal()
-        after = await cluster.counted()
+        after = await cluster.repair_counters()
     spent = {name: after[name] - before[name] for name in before}
     differing_bytes = stale * (len("??default?key00000000") + ENTRY_OVERHEAD_BYTES + value_bytes)
     return {
@@ -298,25 +300,25 @@ async def measure_stale(keys: int, cluster: Cluster, value_bytes: int) -> Stats:
     }
 
 
-async def measure_idle(keys: int, cluster: Cluster, value_bytes: int) -> Stats:
+async def measure_idle(keys: int, cluster: BenchCluster, value_bytes: int) -> Stats:
     """Measure the CPU and network use of an idle cluster, and of one full anti-entropy pass."""
-    async with kvclient.connect(cluster.texts, timeout=30) as kv:
+    async with kvclient.connect(cluster.seeds, timeout=30) as kv:
         await put_all(kv, range(keys), b"v" * value_bytes, consistency="eventual")
     await cluster.until_equal()
     await asyncio.sleep(10.0)
     stats = await cluster.stats()
     idle = await _spent(stats, IDLE_S)
-    before = await cluster.counted()
+    before = await cluster.repair_counters()
     cpu_s = _cpu_s(stats)
     for host, port in cluster.addresses:
         await probe.repair(host, port, "", 1, "")
     is_running = True
     while is_running:
         await asyncio.sleep(0.2)
-        asked = [await probe.repair(host, port, "", 0, "") for host, port in cluster.addresses]
-        is_running = any(one["running"] for one in asked)
-    comparison_s = max(after - then for after, then in zip(_cpu_s(stats), cpu_s, strict=True))
-    after = await cluster.counted()
+        replies = [await probe.repair(host, port, "", 0, "") for host, port in cluster.addresses]
+        is_running = any(one["running"] for one in replies)
+    comparison_s = max(after - earlier for after, earlier in zip(_cpu_s(stats), cpu_s, strict=True))
+    after = await cluster.repair_counters()
     interval_s = configuration.Limits().repair_interval_s
     comparison_bytes = after["sent_bytes"] - before["sent_bytes"]
     rss_mib = max(stats["rss_bytes"] for stats in await cluster.stats()) / 2**20
@@ -387,8 +389,8 @@ def rows(found: dict[str, Stats]) -> list[tuple[str, str, str]]:
     lines = []
     for measure, stats in found.items():
         for name, value in stats.items():
-            shown = (
-                ", ".join(f"{part} {ms:,}" for part, ms in value.items()) if isinstance(value, dict) else f"{value:,}"
+            formatted = (
+                ", ".join(f"{phase} {ms:,}" for phase, ms in value.items()) if isinstance(value, dict) else f"{value:,}"
             )
-            lines.append((measure, name.replace("_", " "), shown))
+            lines.append((measure, name.replace("_", " "), formatted))
     return lines

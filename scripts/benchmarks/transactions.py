@@ -31,7 +31,7 @@ from scripts.benchmarks.common import WARM_UP_S, quantile_ms
 
 ACCOUNTS: Final = 1000
 HOT: Final = "account-hot"
-_TURNS: Final = 200
+_REPEATS: Final = 200
 
 Stats = dict[str, Any]
 Move = Callable[[str, str], Awaitable[object]]
@@ -45,9 +45,9 @@ async def measure(arguments: argparse.Namespace, state: State) -> Stats:
 
         async def move(source: str, target: str) -> None:
             async def transfer(transaction: kvclient.Transaction) -> None:
-                held = await transaction.get_many([source, target])
-                transaction.put(source, _balance(held[source]) - 1)
-                transaction.put(target, _balance(held[target]) + 1)
+                items = await transaction.get_many([source, target])
+                transaction.put(source, _balance(items[source]) - 1)
+                transaction.put(target, _balance(items[target]) + 1)
 
             await kv.atomically(transfer)
 
@@ -67,7 +67,7 @@ def _balance(item: kvclient.Item | None) -> int:
 async def _latency(kv: kvclient.Kv) -> Stats:
     """Measure strong puts and two-key transactions alternately, one at a time and on separate keys."""
     puts, transactions = [], []
-    for number in range(_TURNS):
+    for number in range(_REPEATS):
         begun_s = time.perf_counter()
         await kv.put(f"one-{number % 50}", b"v" * 100, consistency="strong")
         between_s = time.perf_counter()
@@ -88,7 +88,7 @@ async def _moves(move: Move, arguments: argparse.Namespace, *, is_hot: bool = Fa
     async def client(number: int) -> None:
         nonlocal failed
         rng = random.Random(number)
-        while (asked_s := time.perf_counter()) < ends_s:
+        while (start_s := time.perf_counter()) < ends_s:
             source, target = (f"account-{at}" for at in rng.sample(range(ACCOUNTS), 2))
             try:
                 await move(HOT if is_hot else source, target)
@@ -97,7 +97,7 @@ async def _moves(move: Move, arguments: argparse.Namespace, *, is_hot: bool = Fa
                 continue
             if begins_s <= time.perf_counter() < ends_s:
                 done[number] += 1
-                times_s.append(time.perf_counter() - asked_s)
+                times_s.append(time.perf_counter() - start_s)
 
     await asyncio.gather(*map(client, range(arguments.concurrency)))
     counts = [done[number] for number in range(arguments.concurrency)]
@@ -118,9 +118,9 @@ async def _etcd(arguments: argparse.Namespace) -> Stats:
 
             async def move(source: str, target: str) -> None:
                 while True:
-                    held = [await client.get(key.encode()) for key in (source, target)]
-                    revisions = [0 if one is None else one.mod_revision for one in held]
-                    amounts = [0 if one is None else int(one.value) for one in held]
+                    items = [await client.get(key.encode()) for key in (source, target)]
+                    revisions = [0 if one is None else one.mod_revision for one in items]
+                    amounts = [0 if one is None else int(one.value) for one in items]
                     keys = [source.encode(), target.encode()]
                     is_done, _ = await client.transaction(
                         compare=[txn.mod(key) == revision for key, revision in zip(keys, revisions, strict=True)],

@@ -33,7 +33,7 @@ from kvnode.server.process import RELOADED
 from scripts.deploy.containers import Container, Image, build, make_hosts, run
 
 HERE = Path(__file__).resolve().parent
-PATIENCE_S = 90
+TIMEOUT_S = 90
 NODES = 3
 
 
@@ -144,10 +144,10 @@ def _project(files: Iterable[Path], volume: Path, group: int, mode: int) -> None
 
 def expect(claim: str, holds: Callable[[], bool]) -> None:
     """Wait until `holds()` is true, then print `claim`. Raises ClickException on timeout."""
-    deadline_s = time.monotonic() + PATIENCE_S
+    deadline_s = time.monotonic() + TIMEOUT_S
     while not holds():
         if time.monotonic() > deadline_s:
-            raise click.ClickException(f"check did not pass within {PATIENCE_S} s: {claim}")
+            raise click.ClickException(f"check did not pass within {TIMEOUT_S} s: {claim}")
         time.sleep(0.5)
     click.echo(f"  {click.style('ok', fg='green')}  {claim}")
 

@@ -29,9 +29,9 @@ from kvnode.admin import output, probe
 from kvnode.config import Config
 from kvnode.local import daemon, plan, statefile
 from kvnode.local.statefile import LocalError
-from scripts.walkthrough.assertions import Failed, expect, mismatch, reason
+from scripts.walkthrough.assertions import StepFailed, expect, expect_mismatch, reason
 from scripts.walkthrough.counter import CLIENTS, Counter, racing
-from scripts.walkthrough.gateway import save_and_lose
+from scripts.walkthrough.gateway import check_http_api
 
 IMPORTS_IN_FLIGHT = 32
 KILL_AFTER = 0.25
@@ -102,10 +102,10 @@ class Demo:
         process = await asyncio.create_subprocess_exec(
             *command, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.STDOUT
         )
-        said, _ = await process.communicate()
+        stdout, _ = await process.communicate()
         if process.returncode:
-            raise Failed(
-                f"`kvnode {' '.join(arguments)}` exited with code {process.returncode}: {said.decode().strip()}"
+            raise StepFailed(
+                f"`kvnode {' '.join(arguments)}` exited with code {process.returncode}: {stdout.decode().strip()}"
             )
 
 
@@ -122,7 +122,7 @@ def records() -> dict[str, Any]:
 # -- steps
 
 
-async def import_with_a_death(demo: Demo) -> None:
+async def import_and_kill(demo: Demo) -> None:
     """Import all records, and kill a node partway through."""
     victim = demo.config.nodes[1].id
     demo.begin(
@@ -136,7 +136,7 @@ async def import_with_a_death(demo: Demo) -> None:
     started = time.monotonic()
     importer = await asyncio.create_subprocess_exec(*command)
     try:
-        await written(demo, KILL_AFTER * len(demo.records))
+        await wait_for_writes(demo, KILL_AFTER * len(demo.records))
         expect(importer.returncode is None, "the import finished before the node could be killed")
         await demo.kvnode("kill", victim)
         in_the_middle = importer.returncode is None
@@ -156,16 +156,16 @@ async def import_with_a_death(demo: Demo) -> None:
     )
 
 
-async def written(demo: Demo, count: float) -> None:
+async def wait_for_writes(demo: Demo, count: float) -> None:
     """Wait until the nodes have served `count` strong puts in total."""
     addresses = [(node.host, node.port) for node in demo.config.nodes]
     give_up = time.monotonic() + 120
     while time.monotonic() < give_up:
-        answers = await probe.statuses(addresses)
-        if sum(a.get("ops", {}).get("strong put", 0) for a in answers if isinstance(a, dict)) >= count:
+        statuses = await probe.statuses(addresses)
+        if sum(a.get("ops", {}).get("strong put", 0) for a in statuses if isinstance(a, dict)) >= count:
             return
         await asyncio.sleep(0.02)
-    raise Failed(f"fewer than {count:.0f} records were written within two minutes")
+    raise StepFailed(f"fewer than {count:.0f} records were written within two minutes")
 
 
 async def restart(demo: Demo) -> None:
@@ -217,19 +217,19 @@ async def count(demo: Demo, kv: Kv) -> None:
     )
     item = await kv.get("counter", consistency="strong")
     value = item.value if item else None
-    told = f"{counter.applied} acknowledged increments, {counter.settled} of them after an unknown outcome"
-    expect(value == counter.applied, f"the counter is {value}, but there were {told}")
+    summary = f"{counter.applied} acknowledged increments, {counter.settled} of them after an unknown outcome"
+    expect(value == counter.applied, f"the counter is {value}, but there were {summary}")
     demo.prove(
         "the counter is exact",
         "only one of several conditional writes wins, and a retry with the same id never applies twice",
-        f"counter {value} = {told}",
+        f"counter {value} = {summary}",
     )
 
 
 async def second_create(demo: Demo, kv: Kv) -> None:
     """Check that creating an existing key fails."""
     demo.begin("create an existing key", "put country/DE with create=True although it already exists")
-    lost = await mismatch(kv.put("country/DE", {"name": "another country"}, create=True))
+    lost = await expect_mismatch(kv.put("country/DE", {"name": "another country"}, create=True))
     expect(
         lost.current is not None and lost.current.value == demo.records["country/DE"],
         "the error lacks the current item",
@@ -246,7 +246,7 @@ async def stale_etag(demo: Demo, kv: Kv) -> None:
     )
     first = await kv.put("note", "first", consistency="strong")
     second = await kv.put("note", "second", etag=first.etag)
-    lost = await mismatch(kv.put("note", "third", etag=first.etag))
+    lost = await expect_mismatch(kv.put("note", "third", etag=first.etag))
     expect(lost.current == second and lost.current is not None, "the error does not carry the current item")
     current = lost.current.value if lost.current else None
     expect(current == "second", f"the error's item holds {current!r}")
@@ -261,11 +261,11 @@ async def other_languages(demo: Demo, kv: Kv) -> None:
     """Use the same cluster through the Dapr state API."""
     demo.begin("the gateway", "Dapr's state API for programs in any language; `kvnode up` starts it")
     gateway = demo.config.gateway
-    measured = await save_and_lose(f"http://{gateway.host}:{gateway.http_port}", kv)
+    measured = await check_http_api(f"http://{gateway.host}:{gateway.http_port}", kv)
     demo.prove("access over HTTP", "HTTP and kvclient see the same values, and ETags work over HTTP", measured)
 
 
-async def heal(demo: Demo, kv: Kv) -> None:
+async def catch_up(demo: Demo, kv: Kv) -> None:
     """Kill a node, write some keys, restart the node, and wait until it catches up without any reads."""
     victim = demo.config.nodes[2].id
     demo.begin(
@@ -273,22 +273,22 @@ async def heal(demo: Demo, kv: Kv) -> None:
         "the node is killed and restarted, and no client reads; hinted handoff delivers the missed writes, and"
         "\n     anti-entropy repairs the rest, such as commit notifications that the node held only in memory",
     )
-    before, _ = await equal(demo)
+    before, _ = await wait_for_convergence(demo)
     await demo.kvnode("kill", victim)
     for number in range(HEALED_KEYS):
         await kv.put(f"healed/{number}", number, consistency="strong" if number % 2 else "eventual")
     await demo.kvnode("restart", victim)
     started = time.monotonic()
-    owed, found = await equal(demo)
+    delivered, found = await wait_for_convergence(demo)
     demo.prove(
         "a node catches up without reads",
         "missed writes reach a replica automatically, even if no client reads them",
         f"all Merkle roots equal {time.monotonic() - started:.1f} s after {victim} restarted:"
-        f" {owed - before} hints delivered, {found:,} keys repaired by anti-entropy",
+        f" {delivered - before} hints delivered, {found:,} keys repaired by anti-entropy",
     )
 
 
-async def equal(demo: Demo) -> tuple[int, int]:
+async def wait_for_convergence(demo: Demo) -> tuple[int, int]:
     """Wait until the Merkle roots of all nodes are equal.
 
     Returns the number of hints delivered by the first two nodes, and the number of keys that anti-entropy repaired on
@@ -297,13 +297,13 @@ async def equal(demo: Demo) -> tuple[int, int]:
     addresses = [(node.host, node.port) for node in demo.config.nodes]
     give_up = time.monotonic() + HEALED_WITHIN_S
     while time.monotonic() < give_up:
-        answers = [answer for answer in await probe.statuses(addresses) if isinstance(answer, dict)]
-        trees = [answer["anti_entropy"] for answer in answers]
+        statuses = [status for status in await probe.statuses(addresses) if isinstance(status, dict)]
+        trees = [status["anti_entropy"] for status in statuses]
         is_built = len(trees) == len(addresses) and all(tree["trees"] == 1 for tree in trees)
         if is_built and all(tree["roots"] == trees[0]["roots"] for tree in trees):
-            return sum(answer["hints_delivered"] for answer in answers[:2]), int(trees[2]["repaired"])
+            return sum(status["hints_delivered"] for status in statuses[:2]), int(trees[2]["repaired"])
         await asyncio.sleep(0.1)
-    raise Failed(f"the replicas did not converge within {HEALED_WITHIN_S:g} s")
+    raise StepFailed(f"the replicas did not converge within {HEALED_WITHIN_S:g} s")
 
 
 async def lost_disk(demo: Demo, _kv: Kv) -> None:
@@ -318,7 +318,7 @@ async def lost_disk(demo: Demo, _kv: Kv) -> None:
     started = time.monotonic()
     await demo.kvnode("replace", victim)
     took = time.monotonic() - started
-    await equal(demo)
+    await wait_for_convergence(demo)
     count = await read_back(demo, "eventual")
     demo.prove(
         "a lost disk is replaced",
@@ -334,7 +334,7 @@ async def two_dead(demo: Demo) -> None:
         f"two of three nodes down: {' and '.join(dead)}", "eventual requests succeed; strong requests are rejected"
     )
     await asyncio.gather(*(demo.kvnode("kill", name) for name in dead))
-    await unlinked(demo)
+    await wait_for_peers_down(demo)
     async with kvclient.connect(demo.addresses) as kv:
         await kv.put("eventual", "written with one node", consistency="eventual")
         item = await kv.get("eventual", consistency="eventual")
@@ -351,7 +351,7 @@ async def two_dead(demo: Demo) -> None:
         except KvError as error:
             took, refusal = time.monotonic() - started, error
         else:
-            raise Failed("a strong write was applied by one node of three")
+            raise StepFailed("a strong write was applied by one node of three")
     expect(refusal.outcome == "not applied", f"the outcome is {refusal.outcome}, not 'not applied': {refusal}")
     expect(took < REFUSED_WITHIN_S, f"the rejection took {took:.2f} s")
     demo.prove(
@@ -361,7 +361,7 @@ async def two_dead(demo: Demo) -> None:
     )
 
 
-async def unlinked(demo: Demo) -> None:
+async def wait_for_peers_down(demo: Demo) -> None:
     """Wait until the surviving node reports both peers as down."""
     node = demo.config.nodes[0]
     for _ in range(200):
@@ -369,16 +369,16 @@ async def unlinked(demo: Demo) -> None:
         if set(stats["peers"].values()) == {"down"}:
             return
         await asyncio.sleep(0.02)
-    raise Failed(f"{node.id} still reports a killed peer as up")
+    raise StepFailed(f"{node.id} still reports a killed peer as up")
 
 
 async def walk(demo: Demo) -> None:
     """Run all steps that follow the start of the cluster."""
     async with racing(demo.addresses, demo.counter):
-        await import_with_a_death(demo)
+        await import_and_kill(demo)
         await restart(demo)
     async with kvclient.connect(demo.addresses) as kv:
-        for step in (compare, count, second_create, stale_etag, other_languages, heal, lost_disk):
+        for step in (compare, count, second_create, stale_etag, other_languages, catch_up, lost_disk):
             await step(demo, kv)
     await two_dead(demo)
 
@@ -395,14 +395,14 @@ def run(demo: Demo) -> bool:
                 demo.console.print(f"     {node.id} on {node.address}, pid {node.pid}", highlight=False)
             demo.prove("the cluster starts", "`kvnode up` is the only setup needed", f"{', '.join(names)} are serving")
             asyncio.run(walk(demo))
-    except (Failed, KvError, LocalError, probe.ProbeError, TimeoutError, ExceptionGroup) as error:
+    except (StepFailed, KvError, LocalError, probe.ProbeError, TimeoutError, ExceptionGroup) as error:
         demo.console.print(f"\n[bold red]FAILED[/bold red] in step {len(demo.proofs) + 1} of {STEPS}: {reason(error)}")
-        tell_logs(demo)
+        print_logs(demo)
         return False
     return len(demo.proofs) == STEPS
 
 
-def tell_logs(demo: Demo) -> None:
+def print_logs(demo: Demo) -> None:
     """Print the last lines of each log."""
     for log in sorted((demo.directory / statefile.LOGS).glob("*.log")):
         for line in statefile.tail(log, 5):
@@ -417,13 +417,13 @@ def main() -> None:
     config = plan.on_free_ports(configuration.local(3, scratch / "cluster"))
     demo = Demo(config, scratch, console, records())
     started = time.monotonic()
-    held = run(demo)
+    passed = run(demo)
     rows = [(number, proof.title, proof.measured, proof.proves) for number, proof in enumerate(demo.proofs, 1)]
     print("\n" + output.table(("", "step", "result", "shows"), rows))
-    if held:
+    if passed:
         took = f"in {time.monotonic() - started:.0f} s; nothing is left running"
         console.print(f"[bold green]all {STEPS} steps passed[/bold green], {took}")
-    sys.exit(0 if held else 1)
+    sys.exit(0 if passed else 1)
 
 
 if __name__ == "__main__":

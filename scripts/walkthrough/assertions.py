@@ -9,17 +9,17 @@ from rich.markup import escape
 from kvclient import EtagMismatch
 
 
-class Failed(Exception):
+class StepFailed(Exception):
     """A step of the walk-through failed. The message gives the expected and the actual result."""
 
 
-def expect(holds: bool, sentence: str) -> None:
+def expect(holds: bool, message: str) -> None:
     """Raise StepFailed with `message` if `holds` is false."""
     if not holds:
-        raise Failed(sentence)
+        raise StepFailed(message)
 
 
-async def mismatch(write: Awaitable[object]) -> EtagMismatch:
+async def expect_mismatch(write: Awaitable[object]) -> EtagMismatch:
     """Await a conditional write that must fail, and return its EtagMismatch."""
     try:
         await write
@@ -28,7 +28,7 @@ async def mismatch(write: Awaitable[object]) -> EtagMismatch:
             lost.outcome == "not applied", f"a failed condition has the outcome {lost.outcome}, expected 'not applied'"
         )
         return lost
-    raise Failed("the write was applied, but its condition should have failed")
+    raise StepFailed("the write was applied, but its condition should have failed")
 
 
 def reason(error: BaseException) -> str:

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 
 import kvclient
 from kvclient import Kv, KvError, OutcomeUnknown
-from scripts.walkthrough.assertions import Failed, expect
+from scripts.walkthrough.assertions import StepFailed, expect
 
 CLIENTS = 8
 SETTLE_WITHIN_S = 60.0
@@ -27,7 +27,7 @@ class Counter:
     applied: int = 0
     settled: int = 0
     """How many of the applied increments first had an unknown outcome and were resolved by a retry with the same id."""
-    is_over: bool = False
+    is_done: bool = False
 
 
 @asynccontextmanager
@@ -39,13 +39,13 @@ async def racing(addresses: list[str], counter: Counter) -> AsyncIterator[None]:
         try:
             yield
         finally:
-            counter.is_over = True
+            counter.is_done = True
 
 
 async def race(addresses: list[str], counter: Counter) -> None:
     """Increment the counter in a loop, and count the acknowledged increments."""
     async with kvclient.connect(addresses) as kv:
-        while not counter.is_over:
+        while not counter.is_done:
             try:
                 await kv.update("counter", increment, default=0)
             except OutcomeUnknown as error:
@@ -74,4 +74,4 @@ async def settle(kv: Kv, operation_id: str) -> None:
             await asyncio.sleep(0.1)  # this call applied nothing, so the original outcome is still unknown
         else:
             return
-    raise Failed(f"the outcome of increment {operation_id} is still unknown after {SETTLE_WITHIN_S:g} s")
+    raise StepFailed(f"the outcome of increment {operation_id} is still unknown after {SETTLE_WITHIN_S:g} s")

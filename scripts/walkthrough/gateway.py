@@ -12,7 +12,7 @@ NUMBER = "12345678901234567890"
 """An integer with more digits than a float can hold. It must be returned unchanged."""
 
 
-async def save_and_lose(url: str, kv: Kv) -> str:
+async def check_http_api(url: str, kv: Kv) -> str:
     """Save a value over HTTP, read it with kvclient, and check that a save with a stale ETag fails.
 
     Returns a summary of the results. Raises StepFailed if a check fails.

@@ -14,9 +14,9 @@ HERE = Path(__file__).parent
 CHAOS = HERE.parents[1] / "scripts" / "chaos.py"
 
 
-def chaos(*arguments: str, planted: Path | None = None) -> subprocess.CompletedProcess[str]:
+def chaos(*arguments: str, mutant: Path | None = None) -> subprocess.CompletedProcess[str]:
     """Run `scripts/chaos.py`. `mutant` is a directory with a `sitecustomize.py` that the nodes import."""
-    places = [*([str(planted)] if planted else []), os.environ.get("PYTHONPATH", "")]
+    places = [*([str(mutant)] if mutant else []), os.environ.get("PYTHONPATH", "")]
     environment = {**os.environ, "PYTHONPATH": os.pathsep.join(filter(None, places))}
     command = [sys.executable, CHAOS, "--seconds", "20", *arguments]
     return subprocess.run(command, capture_output=True, text=True, check=False, env=environment, timeout=180)
@@ -26,7 +26,7 @@ def chaos(*arguments: str, planted: Path | None = None) -> subprocess.CompletedP
 @pytest.mark.patches
 def test_replicas_that_do_not_converge_without_reads_are_a_violation() -> None:
     """R32: read repair would hide the divergence, so the final reads run after the convergence check."""
-    done = chaos("--seed", "3", "--faults", "kill-one", "--heal-within", "3", planted=HERE / "no_repair")
+    done = chaos("--seed", "3", "--faults", "kill-one", "--heal-within", "3", mutant=HERE / "no_repair")
     assert done.returncode == 1, done.stdout + done.stderr
     held = r"n\d holds .+; n\d holds .+; n\d holds .+"
     violation = rf"VIOLATION convergence: \S+: after the last fault, its replicas did not converge: {held}\n"

@@ -60,13 +60,13 @@ def test_interrupted_interactive_run_leaves_no_processes_or_files(number: int, t
         open(ours, encoding="utf-8") as screen,
     ):
         os.close(theirs)
-        for shown, typed in (
+        for expected, typed in (
             ("Your guess", b"7\n"),
             ("Your guess", b"2\n"),
             ("You were right", b""),
             ("Your guess", b""),
         ):
-            assert any(shown in line for line in screen)
+            assert any(expected in line for line in screen)
             os.write(ours, typed)
         nodes = statefile.running(next(tmp_path.glob("*/cluster"))).nodes
         process.send_signal(number)

@@ -16,7 +16,7 @@ async def run(lab: Lab) -> None:
     """Write through a node with a fast clock and then through another node, first in a toy store, then
     in the cluster.
     """
-    lab.say("""
+    lab.narrate("""
         Many stores attach a timestamp to each write and keep the write with the highest one. We start with a small toy
         store that does exactly that (`kvnode/lab/lww_store.py`). It has three replicas, and n3's clock is an hour
         ahead. Bob sets a valve to "open" through n3. Then Ada sets it to "shut" through n1. No message is lost.
@@ -25,8 +25,10 @@ async def run(lab: Lab) -> None:
     n1, n2, n3 = Replica(), Replica(), Replica(ahead_s=HOUR_S)
     writes = n3.put("valve", "open", [n1, n2]), n1.put("valve", "shut", [n2, n3])
     _show(lab, *writes)
-    lab.claim(all(replica.get("valve") == "open" for replica in (n1, n2, n3)), 'All hold "open". Ada\'s later write is lost.')
-    lab.say("For an hour, every write to this key at n1 or n2 will appear to succeed but have no effect.")
+    lab.claim(
+        all(replica.get("valve") == "open" for replica in (n1, n2, n3)), 'All hold "open". Ada\'s later write is lost.'
+    )
+    lab.narrate("For an hour, every write to this key at n1 or n2 will appear to succeed but have no effect.")
 
     lab.heading("The same writes on a real cluster")
     ada, bob = await lab.client("Ada", "n1"), await lab.client("Bob", "n3")
@@ -37,7 +39,7 @@ async def run(lab: Lab) -> None:
     is_outvoted = _stamped(first)[0] < time.time() + HOUR_S / 2
     valve = await lab.value(bob, "valve")
     lab.claim(is_outvoted and valve == "shut", f'n3 ignored its incorrect clock, and the valve is "{valve}".')
-    lab.say("The nodes compare their clocks. A node whose clock is far off uses the majority's time instead.")
+    lab.narrate("The nodes compare their clocks. A node whose clock is far off uses the majority's time instead.")
 
     await _slightly_ahead(lab, ada, bob)
 
@@ -50,16 +52,16 @@ async def run(lab: Lab) -> None:
             ("a majority (strong)", "never", "locks, permissions, money"),
         ],
     )
-    lab.copy(
+    lab.example(
         'await kv.put("valve", "shut")  # overrides writes that the node holds or this client has just seen',
         'await kv.put("valve", "shut", consistency="strong")  # overrides every earlier strong write',
-        '(await kv.status())["n3"]["clock_offset_ms"]  # the node's clock offset',
+        '(await kv.status())["n3"]["clock_offset_ms"]  # clock offset of that node',
     )
 
 
 async def _slightly_ahead(lab: Lab, ada: Kv, bob: Kv) -> None:
     lab.heading("A clock error too small to detect")
-    lab.say(f"""
+    lab.narrate(f"""
         Clocks never agree exactly, so a node trusts its own clock within a quarter of a second. For this experiment we
         raised that limit to 30 seconds (`max_offset_ms`), and we now set n3's clock {SLIGHTLY_S} seconds ahead. We also
         isolate n3, so n1 does not receive the write when Bob opens a gate. Then Ada shuts the gate, and we heal the
@@ -70,12 +72,12 @@ async def _slightly_ahead(lab: Lab, ada: Kv, bob: Kv) -> None:
     await lab.partition("n3")
     first, second = await bob.put("gate", "open"), await ada.put("gate", "shut")
     await lab.heal()
-    await lab.agreed("gate")
+    await lab.converged("gate")
     lab.claim(await lab.value(ada, "gate") == "open", "Neither write saw the other, so the fast clock won.")
     third = await ada.put("gate", "shut", w=3)
     _show(lab, *map(_stamped, (first, second, third)))
     lab.claim(await lab.value(bob, "gate") == "shut", "Ada wrote again, and this time her write won.")
-    lab.say("""
+    lab.narrate("""
         The toy store would have dropped that write too. But n1 had received Bob's write by then, and a node always
         assigns a timestamp above those it has seen, by incrementing a counter that follows the physical time. This is a
         hybrid logical clock. A strong write goes further: it first contacts a majority, so it always learns of the
@@ -104,6 +106,6 @@ def _stamped(item: Item) -> tuple[float, str]:
 
 
 def _show(lab: Lab, *writes: tuple[float, str]) -> None:
-    turns = zip(("first Bob, at n3", "then Ada, at n1", "Ada again"), writes, strict=False)
-    rows = [(who, value, time.strftime("%H:%M:%S", time.localtime(at_s))) for who, (at_s, value) in turns]
+    labelled = zip(("first Bob, at n3", "then Ada, at n1", "Ada again"), writes, strict=False)
+    rows = [(who, value, time.strftime("%H:%M:%S", time.localtime(at_s))) for who, (at_s, value) in labelled]
     lab.table(("client", "value", "timestamp"), rows)

@@ -14,7 +14,7 @@ MILLION, KEYS, MISSED = 1_000_000, 5_000, 5
 
 async def run(lab: Lab) -> None:
     """Compare Merkle trees over a million keys in this process, then repair two real nodes that hold fewer keys."""
-    lab.say(f"""
+    lab.narrate(f"""
         Two replicas of a million keys differ in a thousand unknown keys. A list of all keys and their versions would
         take {MILLION * merkle_cost.KEY_BYTES / 1e6:.0f} MB. Instead, each replica keeps one Merkle tree (hash tree) for
         each of {merkle_cost.RANGES} key ranges. A leaf is a hash of a few keys and their versions, an inner node
@@ -45,7 +45,7 @@ async def run(lab: Lab) -> None:
             ("kvnode repair", "the same as anti-entropy", "on demand, such as before removing a disk"),
         ],
     )
-    lab.copy(
+    lab.example(
         "kvnode explain item-7  # show each replica's state for one key",
         "kvnode repair  # compare all replicas now and repair the differences",
         "kvnode status  # show pending hints and repair counts",
@@ -55,22 +55,22 @@ async def run(lab: Lab) -> None:
 async def repair(lab: Lab) -> None:
     """Make a real node miss some writes, then run `kvnode repair`."""
     lab.heading(f"The same comparison on two real nodes, with {KEYS:,} keys")
-    lab.say(f"""
+    lab.narrate(f"""
         n1 and n2 hold the same keys. Then n2's disk is briefly full, and it misses {MISSED} writes: again one key in a
         thousand. Normally n1 would store a hint for each missed write and deliver it later. We have disabled hints, as
         if they had expired.
     """)
     n1, n2 = await lab.client("Ada", "n1"), await lab.client("Bob", "n2")
 
-    async def is_calm(*, is_full: bool) -> bool:
+    async def is_idle(*, is_full: bool) -> bool:
         """Return whether anti-entropy is idle and n2's disk is in the expected state.
 
         Nodes run one anti-entropy session when they connect. It must have finished, or it would do the repair.
         """
-        healing, disk = (await n1.status())["n1"]["anti_entropy"], (await n2.status())["n2"]["disk"]
-        return bool(healing["comparisons"] and not healing["comparing"] and disk["is_full"] == is_full)
+        anti_entropy, disk = (await n1.status())["n1"]["anti_entropy"], (await n2.status())["n2"]["disk"]
+        return bool(anti_entropy["comparisons"] and not anti_entropy["comparing"] and disk["is_full"] == is_full)
 
-    await lab.until(lambda: is_calm(is_full=False), "the initial anti-entropy session has finished")
+    await lab.until(lambda: is_idle(is_full=False), "the initial anti-entropy session has finished")
     keys = [f"item-{number}" for number in range(KEYS)]
     for at in range(0, KEYS, 250):
         await asyncio.gather(*(n1.put(key, "old", w=2) for key in keys[at : at + 250]))
@@ -78,7 +78,7 @@ async def repair(lab: Lab) -> None:
 
     async def has_noticed() -> bool:
         await n1.put(missed[0], "old")  # a node checks its free space only when it writes
-        return await is_calm(is_full=True)
+        return await is_idle(is_full=True)
 
     lab.cluster.set_disk("n2", is_full=True)
     await lab.until(has_noticed, "the disk is full")
@@ -86,21 +86,21 @@ async def repair(lab: Lab) -> None:
     # Connections preserve order, so once n2 replies to this read, it has already rejected the writes.
     await n1.get("another", r=2)
     lab.cluster.set_disk("n2")
-    await lab.until(lambda: is_calm(is_full=False), "the disk has free space")
+    await lab.until(lambda: is_idle(is_full=False), "the disk has free space")
     values = [await lab.value(n2, key) for key in missed]
     lab.claim(values == ["old"] * MISSED, f"n2 has free space again but still holds {MISSED} stale values.")
 
     async with lab.diagram("`kvnode repair`", (m.TreeRoots, m.TreeNodes, m.TreeKeys, m.Records), rows_max=20):
         words = "-m", "kvnode", "repair", "--json", "--address", lab.cluster.address("n1")
         command = await asyncio.create_subprocess_exec(sys.executable, *words, stdout=asyncio.subprocess.PIPE)
-        told = json.loads((await command.communicate())[0])["nodes"][0]
-    lab.say("""
+        result = json.loads((await command.communicate())[0])["nodes"][0]
+    lab.narrate("""
         n1 first sends its roots, twice, because a write may still be in flight. For each range that differs, it sends
         the hashes below the root (tree nodes), then the keys under the differing hashes (tree keys), then the records
         that n2 lacks. Finally it compares the roots again.
     """)
     values = [await lab.value(n2, key) for key in missed]
     lab.claim(
-        values == ["new"] * MISSED and told.get("sent") == MISSED,
-        f"n1 sent {told.get('sent')} of its {KEYS:,} records, and n2 has every new value.",
+        values == ["new"] * MISSED and result.get("sent") == MISSED,
+        f"n1 sent {result.get('sent')} of its {KEYS:,} records, and n2 has every new value.",
     )

@@ -16,7 +16,7 @@ async def run(lab: Lab) -> None:
     """Kill both backups one after the other, and compare a store that writes all replicas with one that writes a
     majority.
     """
-    lab.say("""
+    lab.narrate("""
         In primary-backup replication, one node, the primary, receives each write and acknowledges it only when all its
         backups have it. Here Ada connects to n1, so n1 acts as the primary, and n2 and n3 are the backups. Her store is
         configured to write all three replicas (`q2 = 3`). In return, one replica is enough to read the latest value
@@ -41,14 +41,14 @@ async def run(lab: Lab) -> None:
     lab.claim(
         isinstance(refused, QuorumUnreachable) and stock == 9, f"Every write attempt was rejected. Ada read {stock}."
     )
-    lab.say("""
+    lab.narrate("""
         n1 cannot tell whether n3 has crashed or is only partitioned. If n1 wrote without n3, then n3 could keep serving
         the old value. Each backup therefore makes the data safer, but is also one more machine that can block all
         writes. To continue, an operator or a majority-based service must remove the failed node from the group.
     """)
 
     lab.heading("A majority instead")
-    lab.say("""
+    lab.narrate("""
         A second store on the same nodes writes two of the three replicas and reads two (`q1 = 2`, `q2 = 2`, the
         default). Any two pairs have a node in common, so a read still sees the latest write. n3 stays down.
     """)
@@ -65,7 +65,7 @@ async def run(lab: Lab) -> None:
         stock == 9 and isinstance(refused_read, QuorumUnreachable),
         f"The store that writes all replicas returned {stock}. The majority store rejected the read.",
     )
-    lab.say("""
+    lab.narrate("""
         In the first store, no write can succeed without n1, so n1 knows that it has missed none. In the second, n2 and
         n3 could have written without n1. The more replicas a write waits for, the fewer a read needs.
 
@@ -82,7 +82,7 @@ async def run(lab: Lab) -> None:
             ("a majority", "reads and writes", "nothing", "orders, accounts: data that must stay writable"),
         ],
     )
-    lab.copy(
+    lab.example(
         "[stores.settings]  # in cluster.toml, before the first start; the default is a majority",
         'q1 = 1  # with consistency="strong", a read needs one replica',
         "q2 = 3  # and a strong write needs all three",

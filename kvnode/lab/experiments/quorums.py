@@ -7,22 +7,22 @@ from typing import Any
 
 from kvclient import KvError, Store
 from kvnode.config import StoreConfig
-from kvnode.lab.harness import PATIENCE_S, Lab, Setup
-from kvnode.lab.message_flow import OF_CLIENTS
+from kvnode.lab.harness import WAIT_TIMEOUT_S, Lab, Setup
+from kvnode.lab.message_flow import CLIENT_REQUESTS
 
 SETUP = Setup(5, [StoreConfig(f"copies-{n}", replicas=n) for n in (1, 3, 5)], {"link_silence_s": 600.0})
 N_R_W = [(1, 1, 1), (3, 1, 1), (3, 1, 2), (3, 2, 1), (3, 2, 2), (3, 1, 3), (3, 3, 1), (5, 1, 1), (5, 3, 3)]
 SETTINGS: list[tuple[int, int, int, Any]] = [*((*each, "eventual") for each in N_R_W), (3, 2, 2, "strong")]
-KEYS, TURNS = 20, 12
+KEYS, REPEATS = 20, 12
 
 
 async def run(lab: Lab) -> None:
     """Measure each quorum setting, make a quorum read go back in time, and then kill the nodes one by one."""
-    lab.say(f"""
+    lab.narrate(f"""
         There are five nodes, and each key has N replicas, here on the first N nodes. A write goes to all replicas and
         waits for W of them. A read waits for R replicas and returns the newest value. R and W are called quorums.
 
-        For each setting, Ada writes {KEYS * TURNS} times through n1, and after each write Bob reads through the last
+        For each setting, Ada writes {KEYS * REPEATS} times through n1, and after each write Bob reads through the last
         replica. A read is stale if it misses that write. Messages from n1 to n3 and n5 are delayed by 40 ms.
     """)
     await lab.guess("With N=3, which setting is never stale?", "R=1, W=2", "R=2, W=1", "R=2, W=2", answer="R=2, W=2")
@@ -30,15 +30,18 @@ async def run(lab: Lab) -> None:
     await lab.cluster.slow([("n1", "n3"), ("n1", "n5")], 40)
     rows, used = [], []
     for n, r, w, how in SETTINGS:
-        hers, his = (kv.store(f"copies-{n}", consistency=how, r=r, w=w) for kv in (ada, bobs[n]))
-        keys = lab.keys_at(lab.cluster.names[:n], KEYS, f"{how}-{r}-{w}", hers.name)
-        turns = [await asyncio.gather(*(write_and_read(hers, his, key, turn) for key in keys)) for turn in range(TURNS)]
-        write_ms, read_ms, stale = zip(*(each for turn in turns for each in turn), strict=True)
+        writer, reader = (kv.store(f"copies-{n}", consistency=how, r=r, w=w) for kv in (ada, bobs[n]))
+        keys = lab.keys_at(lab.cluster.names[:n], KEYS, f"{how}-{r}-{w}", writer.name)
+        batches = [
+            await asyncio.gather(*(write_and_read(writer, reader, key, repeat) for key in keys))
+            for repeat in range(REPEATS)
+        ]
+        write_ms, read_ms, stale = zip(*(each for repeat in batches for each in repeat), strict=True)
         rows.append((n, r, w, how, round(median(write_ms), 1), round(median(read_ms), 1), sum(stale)))
-        used.append((n, hers, keys[0]))
+        used.append((n, writer, keys[0]))
     lab.table(("N", "R", "W", "consistency", "median write ms", "median read ms", "stale reads"), rows)
     lab.claim(not any(row[-1] for row in rows if row[1] + row[2] > row[0]), "With R + W > N no read was stale.")
-    lab.say("""
+    lab.narrate("""
         If R + W > N, at least one of the R replicas is among the W. In the other rows, a 0 only means that the write
         won a race. A call takes 40 ms or more whenever it waits for one of the delayed messages.
     """)
@@ -46,25 +49,25 @@ async def run(lab: Lab) -> None:
     await back_in_time(lab)
 
     lab.heading("How many replicas can fail?")
-    lab.say("We kill n5, n4, n3 and n2 one at a time. How many failed replicas does each setting tolerate?")
+    lab.narrate("We kill n5, n4, n3 and n2 one at a time. How many failed replicas does each setting tolerate?")
     survived = [[0, 0] for _ in SETTINGS]
     for alive in (4, 3, 2, 1):
         await lab.kill(f"n{alive + 1}")
         calls = [call for _, store, key in used for call in (store.get(key), store.put(key, 0))]
-        for at, answer in enumerate(await asyncio.gather(*map(lab.attempt, calls))):
-            if not isinstance(answer, KvError):
+        for at, result in enumerate(await asyncio.gather(*map(lab.attempt, calls))):
+            if not isinstance(result, KvError):
                 survived[at // 2][at % 2] = max(0, used[at // 2][0] - alive)
     found = [(*setting, *dead) for setting, dead in zip(SETTINGS, survived, strict=True)]
     lab.table(("N", "R", "W", "consistency", "reads survive", "writes survive"), found)
     lab.claim(survived == [[n - r, n - w] for n, r, w, _ in SETTINGS], "Reads survive N - R failures, writes N - W.")
 
     lab.heading("When to use which")
-    lab.say("""
+    lab.narrate("""
         Use R = W = 1 when any result is better than none, as in a feed. Use majorities when a completed write must be
         visible and must survive a lost disk. Use `strong` when a decision depends on the value, as with stock or money;
         it needs no more nodes than majorities do. Use N = 5 if two nodes may be down at once.
     """)
-    lab.copy(
+    lab.example(
         'await kv.put("price", 12, w=2)  # on two disks when it returns',
         'await kv.get("price", r=2)  # with N=3, sees that write once it has finished',
         'await kv.get("price", consistency="strong")  # and never goes back in time',
@@ -83,14 +86,14 @@ async def write_and_read(writer: Store, reader: Store, key: str, value: int) -> 
 async def back_in_time(lab: Lab) -> None:
     """Show that the second of two quorum reads can return an older value while a slow quorum write is in progress."""
     lab.heading("R + W > N is not enough")
-    lab.say("""
+    lab.narrate("""
         A common claim is that R + W > N gives strong consistency, meaning that the replicas behave like a single copy
         (linearizability). Consider N=5, R=3, W=3. Ada changes a price from 10 to 12, and her write is delayed on its
         way to the other replicas.
     """)
     await lab.guess("Meanwhile Bob reads 12. Can Bob's next read return 10?", "yes", "no", answer="yes")
     places = ("Ada", "n1"), ("Bob", "n2"), ("Bob", "n5"), ("lab", "n1"), ("lab", "n2")
-    clients = [await lab.client(*place, r=3, w=3, timeout=PATIENCE_S) for place in places]
+    clients = [await lab.client(*place, r=3, w=3, timeout=WAIT_TIMEOUT_S) for place in places]
     ada, bob, bob_again, n1, n2 = (kv.store("copies-5") for kv in clients)
     await ada.put("price", 10, w=5)
 
@@ -98,7 +101,7 @@ async def back_in_time(lab: Lab) -> None:
         return bool(await lab.value(n1, "price", r=1) == 12)
 
     async with asyncio.TaskGroup() as calls:
-        async with lab.diagram("Client requests and replies", OF_CLIENTS):
+        async with lab.diagram("Client requests and replies", CLIENT_REQUESTS):
             await lab.partition("n1/n2,n3/n4,n5")
             calls.create_task(ada.put("price", 12))
             await lab.until(has_reached_n1, "n1 has the new price")
@@ -115,7 +118,7 @@ async def back_in_time(lab: Lab) -> None:
     lab.claim(
         (first, second) == (12, 10), f"Bob read {first} and then {second}, each time from three of five replicas."
     )
-    lab.say("""
+    lab.narrate("""
         The first read got replies from n2, n3 and then n1, which had 12. The second got replies from n3, n4 and n5. R +
         W > N guarantees nothing about an unfinished write. A strong read returns a value only once a majority has
         stored it.

@@ -11,7 +11,7 @@ TICKETS = 30
 
 async def run(lab: Lab) -> None:
     """Kill a node during a stream of increments, then kill one at the moment when a naive retry would count twice."""
-    lab.say("""
+    lab.narrate("""
         Replicas that start in the same state and apply the same commands in the same order stay identical. This is a
         replicated state machine. Ours issues tickets: its state is a number stored on three nodes, and its command is
         "add 1 and return the sum". Ada, Bob and Cy take tickets concurrently while we kill the node that serves them.
@@ -20,14 +20,14 @@ async def run(lab: Lab) -> None:
         "What happens to the numbers?", "some are skipped", "some are duplicated", "neither", answer="neither"
     )
     await _draw_tickets(lab)
-    lab.say("""
+    lab.narrate("""
         A step is committed once a majority has accepted it, and a node that takes over first queries a majority. It
         therefore continues from the last committed step. Raft agrees on a log of commands, which each replica replays.
         These nodes agree on each successive state of a key (CASPaxos), so a replica that was down needs only the latest
         state.
     """)
 
-    await _lose_answers(lab)
+    await _lose_replies(lab)
 
     lab.heading("When to use which")
     lab.table(
@@ -38,8 +38,10 @@ async def run(lab: Lab) -> None:
             ("send it with the same id", "exactly once", "tickets, stock, payments"),
         ],
     )
-    lab.say("A total order needs a majority for each step. If only the sum matters, see the counter in `split-brain`.")
-    lab.copy(
+    lab.narrate(
+        "A total order needs a majority for each step. If only the sum matters, see the counter in `split-brain`."
+    )
+    lab.example(
         'ticket = (await kv.add("tickets", 1)).value  # the client retries with the same id automatically',
         "saved = str(kv.new_operation_id())  # store this first if your own process may crash",
         'await kv.add("tickets", 1, operation_id=saved)  # applies once; retry within a minute',
@@ -81,9 +83,9 @@ async def _draw_tickets(lab: Lab) -> None:
     lab.claim(await have_caught_up(), f"{serving} was restarted, and all three replicas hold {len(numbers)}.")
 
 
-async def _lose_answers(lab: Lab) -> None:
+async def _lose_replies(lab: Lab) -> None:
     lab.heading("A total order is not enough")
-    lab.say("""
+    lab.narrate("""
         Now consider a crash at the worst moment. Two numbers, a and b, are both 0. Ada asks n1 to add 1 to each. The
         other nodes accept both commands, but we hold back their replies and kill n1. Ada cannot know whether her
         commands were applied, so Bob retries them through n3: a as a new command, and b with Ada's original operation
@@ -96,8 +98,8 @@ async def _lose_answers(lab: Lab) -> None:
     operation_id = ada.new_operation_id()
 
     async def are_accepted() -> bool:
-        told = await asyncio.gather(*map(bob.explain, "ab"))
-        copies = [copy for stats in told for copy in stats["replicas"] if copy["node"] != "n1"]
+        explanations = await asyncio.gather(*map(bob.explain, "ab"))
+        copies = [copy for explanation in explanations for copy in explanation["replicas"] if copy["node"] != "n1"]
         return all((copy.get("accepted") or copy.get("committed") or {}).get("begins") == "1" for copy in copies)
 
     async with lab.diagram("Both commands are applied, but Ada gets no reply", (Mutate, Accept)):
@@ -113,7 +115,7 @@ async def _lose_answers(lab: Lab) -> None:
         lab.note("with Ada's operation id")
         b = (await bob.add("b", 1, operation_id=str(operation_id))).value
     lab.claim((a, b) == (2, 1), f"a is {a}: its increment was applied twice. b is {b}.")
-    lab.say("""
+    lab.narrate("""
         The ids and results of recent commands are part of the replicated state, so n3 recognized the id and returned
         the stored result. That is what "exactly once" means: sent as often as needed, but applied once. The client does
         this automatically, as it did for the tickets. An id is kept until about a minute after its call's deadline,

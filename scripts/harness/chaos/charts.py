@@ -41,15 +41,15 @@ def availability(seconds: Sequence[Second], bands: Iterable[Band] = (), *, heigh
 
 def _bar(number: int, second: Second, step: float, height: int, top: int) -> str:
     x, y = number * step, float(height)
-    shown = (
+    counts = (
         ("strong", second.strong),
         ("eventual", second.eventual),
         ("failed", second.failed),
         ("unknown", second.unknown),
     )
-    words = f"second {number}: " + ", ".join(f"{count} {name}" for name, count in shown)
+    message = f"second {number}: " + ", ".join(f"{count} {name}" for name, count in counts)
     rectangles = []
-    for name, count in shown:
+    for name, count in counts:
         tall = count / top * (height - 12)
         y -= tall
         if count:
@@ -60,7 +60,7 @@ def _bar(number: int, second: Second, step: float, height: int, top: int) -> str
         rectangles.append(
             f'<rect class="outage" x="{x:.1f}" y="{height - 4}" width="{max(step - 0.5, 0.5):.1f}" height="4"/>'
         )
-    return f"<g><title>{words}</title>{_hover(x, step, height)}{''.join(rectangles)}</g>"
+    return f"<g><title>{message}</title>{_hover(x, step, height)}{''.join(rectangles)}</g>"
 
 
 def _hover(x: float, step: float, height: int) -> str:
@@ -73,19 +73,19 @@ def latency(seconds: Sequence[Second], bands: Iterable[Band] = (), *, height: in
     step = WIDTH / max(1, len(seconds))
     parts = _bands(bands, step, height, is_named=False)
     for ms in (10.0, 100.0, 1000.0):
-        y = _height_of(ms, height)
+        y = _latency_y(ms, height)
         parts.append(f'<line class="grid" x1="0" x2="{WIDTH}" y1="{y:.1f}" y2="{y:.1f}"/>')
         parts.append(f'<text class="tick" x="2" y="{y - 2:.1f}">{ms:g} ms</text>')
     for number, second in enumerate(seconds):
         if second.p99_ms is not None:
-            x, y = number * step, _height_of(second.p99_ms, height)
+            x, y = number * step, _latency_y(second.p99_ms, height)
             title = f"<title>second {number}: p99 {second.p99_ms:.1f} ms</title>"
             dot = f'<line class="p99" x1="{x:.1f}" x2="{x + step:.1f}" y1="{y:.1f}" y2="{y:.1f}"/>'
             parts.append(f"<g>{title}{_hover(x, step, height)}{dot}</g>")
     return _svg("latency: 99th percentile, second by second", height, parts)
 
 
-def _height_of(ms: float, height: int) -> float:
+def _latency_y(ms: float, height: int) -> float:
     low, high = (math.log10(end) for end in LATENCY_MS)
     part = (math.log10(min(max(ms, LATENCY_MS[0]), LATENCY_MS[1])) - low) / (high - low)
     return height - 2 - part * (height - 6)

@@ -25,7 +25,7 @@ class Second:
     eventual: int = 0
     failed: int = 0
     unknown: int = 0
-    is_asked: bool = False
+    has_requests: bool = False
     """Whether any operation was in flight during this second."""
     p99_ms: float | None = None
 
@@ -37,7 +37,7 @@ class Second:
     @property
     def is_outage(self) -> bool:
         """Whether operations were in flight during this second but none succeeded."""
-        return self.is_asked and not self.ok
+        return self.has_requests and not self.ok
 
 
 @dataclass(frozen=True)
@@ -68,17 +68,17 @@ def within(operations: Iterable[Operation], begin_ns: int, end_ns: int) -> list[
 
 def summary(operations: Sequence[Operation], begin_ns: int, end_ns: int) -> Summary:
     """Summarize the operations between `begin_ns` and `end_ns`."""
-    seen = within(operations, begin_ns, end_ns)
-    took = sorted(_took_ms(operation) for operation in seen if operation.status == "ok")
+    selected = within(operations, begin_ns, end_ns)
+    took = sorted(_took_ms(operation) for operation in selected if operation.status == "ok")
     return Summary(
         ok=len(took),
-        failed=sum(operation.status == "fail" for operation in seen),
-        unknown=sum(operation.status == "info" for operation in seen),
+        failed=sum(operation.status == "fail" for operation in selected),
+        unknown=sum(operation.status == "info" for operation in selected),
         p50_ms=quantile(took, 0.5),
         p99_ms=quantile(took, 0.99),
-        gap_s=_gap_s(seen, begin_ns, end_ns, lambda operation: True),
-        strong_gap_s=_gap_s(seen, begin_ns, end_ns, lambda operation: operation.is_strong),
-        seconds=by_second(seen, begin_ns, end_ns),
+        gap_s=_gap_s(selected, begin_ns, end_ns, lambda operation: True),
+        strong_gap_s=_gap_s(selected, begin_ns, end_ns, lambda operation: operation.is_strong),
+        seconds=by_second(selected, begin_ns, end_ns),
     )
 
 
@@ -101,7 +101,7 @@ def by_second(operations: Iterable[Operation], begin_ns: int, end_ns: int) -> li
         number = (moment_ns(operation) - begin_ns) // SECOND_NS
         second = seconds[number]
         for waited in seconds[max(0, operation.call_ns - begin_ns) // SECOND_NS : number + 1]:
-            waited.is_asked = True
+            waited.has_requests = True
         if operation.status == "fail":
             second.failed += 1
         elif operation.status == "info":

@@ -24,21 +24,21 @@ from kvnode.util import logs
 from scripts.harness.chaos.convergence import REPAIR_INTERVAL_S
 from scripts.harness.chaos.disks import SmallDisk
 
-COPIES_MAX = 5
+REPLICAS_MAX = 5
 """Maximum replication factor, regardless of the number of nodes."""
 GC_GRACE_S = 60
 """The smallest tombstone grace period that the configuration accepts."""
-_DEATH = re.compile(r"^node (\S+) \(pid \d+\) (?:exited|was killed|did not stop)")
+_EXIT_MESSAGE = re.compile(r"^node (\S+) \(pid \d+\) (?:exited|was killed|did not stop)")
 
 
-class Death(NamedTuple):
+class NodeExit(NamedTuple):
     """A node process that exited without being stopped by the harness, and the supervisor's log message about it."""
 
     node: str
-    words: str
+    message: str
 
 
-class Lost(NamedTuple):
+class LostDisk(NamedTuple):
     """A permanently lost disk, and the period in which it may have held the only copy of an eventual write."""
 
     node: str
@@ -48,21 +48,21 @@ class Lost(NamedTuple):
     until_ns: int
 
 
-class Cluster(fault_cluster.FaultCluster):
+class ChaosCluster(fault_cluster.FaultCluster):
     """A running cluster with fault injection for chaos tests. Create it with `running`."""
 
     def __init__(self, config: Config, small_disk: SmallDisk | None) -> None:
         super().__init__(config)
         self.moving: set[str] = set()
         """Nodes that are joining or leaving, and so are not required to be serving."""
-        self.lost: list[Lost] = []
+        self.lost: list[LostDisk] = []
         self.small_disk = small_disk
         """The first node's dedicated tmpfs, or None if one could not be mounted."""
-        self._excuses: list[Death] = []
+        self._expected_exits: list[NodeExit] = []
         """Expected exits: the node, and the text that the log message must contain."""
-        self._deaths: list[Death] = []
+        self._unexpected_exits: list[NodeExit] = []
         """The unexpected exits among the first `_checked` exits in the log."""
-        self._judged = 0
+        self._checked = 0
 
     @property
     def majority(self) -> int:
@@ -79,13 +79,13 @@ class Cluster(fault_cluster.FaultCluster):
         """The addresses of the current nodes, as (host, port) pairs."""
         return [(host, int(port)) for host, _, port in (address.rpartition(":") for address in self.addresses)]
 
-    def follow(self, addresses: Mapping[str, str]) -> None:
+    def update_members(self, addresses: Mapping[str, str]) -> None:
         """Update the current node names and their addresses after a membership change."""
         self.names = sorted(addresses)
         self._addresses |= addresses
 
     @property
-    def filled(self) -> str:
+    def tmpfs_node(self) -> str:
         """The node that has a dedicated tmpfs, which can really be filled, or "" if there is none."""
         first = self.config.nodes[0].id
         return first if self.small_disk is not None and first in self.names else ""
@@ -116,12 +116,12 @@ class Cluster(fault_cluster.FaultCluster):
         await self.control("kill", name)
         for path in (self.directory / name).glob("*"):  # the directory itself may be a mount point
             shutil.rmtree(path) if path.is_dir() else path.unlink()
-        answer = await self._request(do="start", node=name, like=like)
-        state = next(node["state"] for node in answer["nodes"] if node["id"] == name)
+        reply = await self._request(do="start", node=name, like=like)
+        state = next(node["state"] for node in reply["nodes"] if node["id"] == name)
         if state != "waiting":
             raise LocalError(
                 f"{name} was started with an empty disk and is {state} instead of "
-                f"waiting{answer['last_words'].get(name, '')}"
+                f"waiting{reply['last_words'].get(name, '')}"
             )
 
     async def reload(self) -> None:
@@ -134,30 +134,33 @@ class Cluster(fault_cluster.FaultCluster):
             self.small_disk.free()
         await super().restore()
 
-    def excuse(self, node: str, words: str) -> None:
+    def expect_exit(self, node: str, message: str) -> None:
         """Allow `node` to exit from now on, provided that the log message about the exit contains `message`."""
-        self.deaths()
-        self._excuses.append(Death(node, words))
+        self.unexpected_exits()
+        self._expected_exits.append(NodeExit(node, message))
 
-    def end_excuses(self) -> None:
+    def clear_expected_exits(self) -> None:
         """Treat all further node exits as unexpected."""
-        self.deaths()
-        self._excuses.clear()
+        self.unexpected_exits()
+        self._expected_exits.clear()
 
-    def deaths(self) -> list[Death]:
+    def unexpected_exits(self) -> list[NodeExit]:
         """Return all unexpected node exits so far, each with the node's last output."""
-        new = self._all_deaths()[self._judged :]
-        self._judged += len(new)
-        for death in new:
-            if not any(excuse.node == death.node and excuse.words in death.words for excuse in self._excuses):
-                self._deaths.append(death)
-        return self._deaths
+        new = self._all_exits()[self._checked :]
+        self._checked += len(new)
+        for node_exit in new:
+            if not any(
+                expected.node == node_exit.node and expected.message in node_exit.message
+                for expected in self._expected_exits
+            ):
+                self._unexpected_exits.append(node_exit)
+        return self._unexpected_exits
 
-    def _all_deaths(self) -> list[Death]:
+    def _all_exits(self) -> list[NodeExit]:
         log = self.directory / statefile.LOGS / daemon.LOG_NAME
         whole, _, _ = log.read_text("utf-8", "replace").rpartition("\n")  # the last line may be incomplete
-        said = map(logs.parse_message, whole.splitlines())
-        return [Death(match[1], words) for words in said if (match := _DEATH.match(words))]
+        messages = map(logs.parse_message, whole.splitlines())
+        return [NodeExit(match[1], message) for message in messages if (match := _EXIT_MESSAGE.match(message))]
 
 
 def plan_cluster(directory: Path, nodes: int) -> Config:
@@ -167,7 +170,7 @@ def plan_cluster(directory: Path, nodes: int) -> Config:
     any run longer than a minute.
     """
     config = configuration.local(nodes, directory / "cluster")
-    copies = min(nodes, COPIES_MAX)
+    copies = min(nodes, REPLICAS_MAX)
     stores = {
         name: replace(store, replicas=copies, q1=0, q2=0, gc_grace_s=GC_GRACE_S)
         for name, store in config.stores.items()
@@ -183,7 +186,7 @@ def plan_cluster(directory: Path, nodes: int) -> Config:
 
 
 @contextmanager
-def running(directory: Path, nodes: int, *, small_disk: bool) -> Iterator[Cluster]:
+def running(directory: Path, nodes: int, *, small_disk: bool) -> Iterator[ChaosCluster]:
     """Run a chaos cluster for the duration of the block.
 
     With `small_disk`, the first node gets a dedicated tmpfs that can be filled.
@@ -193,10 +196,10 @@ def running(directory: Path, nodes: int, *, small_disk: bool) -> Iterator[Cluste
     disk = SmallDisk.mount(config.data_dir / config.nodes[0].id) if small_disk else None
     try:
         with fault_cluster.running(config):
-            yield Cluster(config, disk)
+            yield ChaosCluster(config, disk)
     finally:
         if disk is not None:
             disk.unmount()
 
 
-__all__ = ["Cluster", "Death", "LocalError", "Lost", "plan_cluster", "running"]
+__all__ = ["ChaosCluster", "LocalError", "LostDisk", "NodeExit", "plan_cluster", "running"]

@@ -18,47 +18,47 @@ from typing import Any, Final, NamedTuple
 from kvclient import Kv, KvError
 from kvnode.admin import probe
 from kvnode.admin.probe import ProbeError
-from scripts.harness.chaos.keys import store_of
+from scripts.harness.chaos.keys import store_for_key
 
 REPAIR_INTERVAL_S: Final = 5.0
 """Anti-entropy interval of a chaos cluster. The default of ten minutes is longer than a typical run."""
-HEAL_S: Final = 30.0
+CONVERGE_S: Final = 30.0
 """Time within which the replicas must converge or make progress: twice what hinted handoff and anti-entropy need.
 
 A node is reconnected within 2 s and its hints arrive within 3 s more. The next anti-entropy session starts within 5 s
 and takes up to 5 s on a busy machine. Working repair makes progress however slow the machine is; broken repair never
 does.
 """
-PATIENCE: Final = 5
+TIMEOUT_FACTOR_MAX: Final = 5
 """Limit on the total wait, as a multiple of the time allowed without progress."""
 POLL_S: Final = 0.25
-ASK_TIMEOUT_S: Final = 5.0
+EXPLAIN_TIMEOUT_S: Final = 5.0
 _IN_FLIGHT: Final = 4
 """Concurrent Explain requests. A node serves at most 8 at a time."""
 
 
-class Held(NamedTuple):
+class ReplicaState(NamedTuple):
     """One replica's state for a key."""
 
     node: str
     versions: tuple[str, str]
     """The committed version and the overlay version. Each is "" if absent; a settled tombstone counts as absent."""
-    words: str
+    message: str
 
     def __str__(self) -> str:
-        return f"{self.node} holds {self.words}"
+        return f"{self.node} holds {self.message}"
 
 
-class State(NamedTuple):
+class KeyReplicas(NamedTuple):
     """The states of all replicas of one key."""
 
     key: str
-    replicas: tuple[Held, ...]
+    replicas: tuple[ReplicaState, ...]
     error: str = ""
     """The error if a replica did not respond, otherwise ""."""
 
     @property
-    def is_agreed(self) -> bool:
+    def is_converged(self) -> bool:
         """Whether every replica responded and all hold the same versions."""
         return not self.error and len({held.versions for held in self.replicas}) == 1
 
@@ -66,14 +66,14 @@ class State(NamedTuple):
         return "; ".join([*map(str, self.replicas), *([self.error] if self.error else [])])
 
 
-class Healed(NamedTuple):
+class Convergence(NamedTuple):
     """The result of waiting for the replicas of a set of keys to converge."""
 
     keys: int
     after_s: float | None
     """Seconds until all replicas converged, or None if they did not."""
-    differing: Sequence[State] = ()
-    unpaid: Sequence[str] = ()
+    differing: Sequence[KeyReplicas] = ()
+    pending: Sequence[str] = ()
     """Descriptions of the hints, proposals and transactions that were still pending."""
 
     @property
@@ -84,30 +84,30 @@ class Healed(NamedTuple):
         return f"{len(self.differing)} differ" if self.after_s is None else f"{self.after_s:.1f} s"
 
 
-def state_of(stats: dict[str, Any]) -> State:
+def parse_explain(explanation: dict[str, Any]) -> KeyReplicas:
     """Parse the result of an Explain request into the states of the key's replicas."""
-    held = [_held(replica) for replica in stats["replicas"] if "error" not in replica]
-    silent = [f"{replica['node']}: {replica['error']}" for replica in stats["replicas"] if "error" in replica]
-    return State(stats["key"], tuple(held), ", ".join(silent))
+    held = [_parse_replica(replica) for replica in explanation["replicas"] if "error" not in replica]
+    errors = [f"{replica['node']}: {replica['error']}" for replica in explanation["replicas"] if "error" in replica]
+    return KeyReplicas(explanation["key"], tuple(held), ", ".join(errors))
 
 
-def _held(replica: dict[str, Any]) -> Held:
+def _parse_replica(replica: dict[str, Any]) -> ReplicaState:
     committed, overlay, accepted = (replica[part] for part in ("committed", "overlay", "accepted"))
-    words = []
+    message = []
     if committed:
-        words.append(f"{committed['value']} ({'settled, ' if replica['settled'] else ''}{committed['version']})")
+        message.append(f"{committed['value']} ({'settled, ' if replica['settled'] else ''}{committed['version']})")
     if overlay:
-        words.append(f"overlay {overlay['value']} ({overlay['version']})")
+        message.append(f"overlay {overlay['value']} ({overlay['version']})")
     if accepted:
-        words.append(f"undecided {accepted['value']} ({accepted['version']})")
+        message.append(f"undecided {accepted['value']} ({accepted['version']})")
     versions = (
         "" if replica["settled"] or not committed else committed["version"],
         overlay["version"] if overlay else "",
     )
-    return Held(replica["node"], versions, ", ".join(words) or "nothing")
+    return ReplicaState(replica["node"], versions, ", ".join(message) or "nothing")
 
 
-def unpaid_of(statuses: Iterable[dict[str, Any] | ProbeError]) -> dict[str, int]:
+def pending_work(statuses: Iterable[dict[str, Any] | ProbeError]) -> dict[str, int]:
     """Return the pending hints, undecided proposals, open transactions and unreachable nodes in the node statuses.
 
     The result maps a description of each problem to its count.
@@ -127,21 +127,23 @@ def unpaid_of(statuses: Iterable[dict[str, Any] | ProbeError]) -> dict[str, int]
     return found
 
 
-async def differing(kv: Kv, keys: Iterable[str]) -> list[State]:
+async def differing(kv: Kv, keys: Iterable[str]) -> list[KeyReplicas]:
     """Query all replicas of the given keys, and return the states of the keys whose replicas differ."""
     limit = asyncio.Semaphore(_IN_FLIGHT)
 
-    async def one(key: str) -> State:
+    async def one(key: str) -> KeyReplicas:
         async with limit:
             try:
-                return state_of(await kv.store(store_of(key)).explain(key, timeout=ASK_TIMEOUT_S))
+                return parse_explain(await kv.store(store_for_key(key)).explain(key, timeout=EXPLAIN_TIMEOUT_S))
             except KvError as error:
-                return State(key, (), str(error))
+                return KeyReplicas(key, (), str(error))
 
-    return [state for state in await asyncio.gather(*map(one, keys)) if not state.is_agreed]
+    return [state for state in await asyncio.gather(*map(one, keys)) if not state.is_converged]
 
 
-async def until_agreed(kv: Kv, keys: Sequence[str], within_s: float, nodes: Sequence[tuple[str, int]] = ()) -> Healed:
+async def wait_for_convergence(
+    kv: Kv, keys: Sequence[str], within_s: float, nodes: Sequence[tuple[str, int]] = ()
+) -> Convergence:
     """Poll until the replicas of all `keys` have converged, or until `within_s` seconds have passed.
 
     If the addresses of `nodes` are given, those nodes must also have no pending hints, proposals or transactions. All
@@ -152,18 +154,18 @@ async def until_agreed(kv: Kv, keys: Sequence[str], within_s: float, nodes: Sequ
     until_s, fewest = within_s, math.inf
     left = list(keys)
     while True:
-        unpaid = unpaid_of(await probe.statuses(nodes))
+        pending = pending_work(await probe.statuses(nodes))
         states = await differing(kv, left)
         after_s = monotonic() - began_s
-        amiss = len(states) + sum(unpaid.values())
-        if nodes and amiss < fewest:
-            until_s, fewest = min(after_s + within_s, PATIENCE * within_s), amiss
-        if not amiss:
+        problems = len(states) + sum(pending.values())
+        if nodes and problems < fewest:
+            until_s, fewest = min(after_s + within_s, TIMEOUT_FACTOR_MAX * within_s), problems
+        if not problems:
             if not nodes or len(left) == len(keys):
-                return Healed(len(keys), after_s)
+                return Convergence(len(keys), after_s)
             left = list(keys)
         elif after_s >= until_s:
-            return Healed(len(keys), None, states, list(unpaid))
+            return Convergence(len(keys), None, states, list(pending))
         else:
             left = [state.key for state in states]
             await asyncio.sleep(POLL_S)

@@ -20,7 +20,7 @@ class Cpu(NamedTuple):
     waited_ns: int = 0
     """Time spent runnable but waiting for a CPU."""
 
-    def slowness(self, before: Cpu) -> float:
+    def slowdown(self, before: Cpu) -> float:
         """Return the factor by which CPU contention has slowed this process since `before`; 1.0 means no slowdown."""
         ran_ns = self.ran_ns - before.ran_ns
         return 1 + (self.waited_ns - before.waited_ns) / ran_ns if ran_ns else 1.0

@@ -60,8 +60,8 @@ class SmallDisk:
 
     def fill(self, leave_bytes: int) -> None:
         """Allocate all free space except `leave_bytes`."""
-        stats = os.statvfs(self.path)
-        taken = stats.f_bavail * stats.f_frsize - leave_bytes
+        usage = os.statvfs(self.path)
+        taken = usage.f_bavail * usage.f_frsize - leave_bytes
         if taken > 0:
             with open(self.path / _BALLAST, "ab") as ballast:
                 os.posix_fallocate(ballast.fileno(), ballast.tell(), taken)
@@ -86,7 +86,7 @@ class Flip:
         (path,) = rng.choices(files, [path.stat().st_size for path in files])
         return cls(path, rng.randrange(path.stat().st_size), rng.randrange(8))
 
-    def turn(self) -> None:
+    def apply(self) -> None:
         """Flip the bit; a second call restores it. Does nothing if the file no longer exists."""
         if not self.path.exists():
             return

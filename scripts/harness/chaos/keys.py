@@ -11,12 +11,12 @@ import random
 from dataclasses import dataclass
 from typing import Final, Literal, get_args
 
-from scripts.harness.chaos.crdt_check import Added
+from scripts.harness.chaos.crdt_check import CrdtHistory
 from scripts.harness.checkers.tokens import TOKENS_MAX
 
 Kind = Literal["register", "counter", "mixed", "eventual", "counters", "sets"]
 KINDS: Final[tuple[Kind, ...]] = get_args(Kind)
-MERGING: Final = ("counters", "sets")
+CRDT_KINDS: Final = ("counters", "sets")
 """The key kinds that are CRDTs. Each uses the store of the same name."""
 KEYS_PER_KIND: Final = 8
 IN_FLIGHT_MAX: Final = 6
@@ -38,16 +38,16 @@ class Key:
     in_flight: int = 0
 
     @property
-    def is_worn(self) -> bool:
+    def is_exhausted(self) -> bool:
         """Whether the key has reached a usage limit and should be retired."""
-        operations_max = TOKENS_MAX if self.kind in MERGING else OPERATIONS_MAX
+        operations_max = TOKENS_MAX if self.kind in CRDT_KINDS else OPERATIONS_MAX
         return self.operations >= operations_max or self.unknown >= UNKNOWN_MAX
 
 
-def store_of(name: str) -> str:
+def store_for_key(name: str) -> str:
     """Return the name of the store that holds the key `name`."""
     kind = name.partition("-")[0]
-    return kind if kind in MERGING else "default"
+    return kind if kind in CRDT_KINDS else "default"
 
 
 class Keys:
@@ -55,10 +55,10 @@ class Keys:
 
     def __init__(self) -> None:
         self.names: dict[str, Kind] = {}
-        self.added: dict[str, Added] = {}
+        self.crdt_history: dict[str, CrdtHistory] = {}
         """The operations on each CRDT key. They are not part of the recorded history."""
         self._in_use: dict[Kind, list[Key]] = {kind: [] for kind in KINDS}
-        self._worn: list[Key] = []
+        self._retired: list[Key] = []
         self._used: set[str] = set()
         self._in_flight = 0
         self.idle = asyncio.Event()
@@ -75,9 +75,9 @@ class Keys:
         """
         keys = self._in_use[kind]
         key = rng.choice(keys)
-        if key.is_worn:
+        if key.is_exhausted:
             keys.remove(key)
-            self._worn.append(key)
+            self._retired.append(key)
             key = self._add(kind)
         if key.in_flight >= IN_FLIGHT_MAX:
             return None
@@ -98,12 +98,12 @@ class Keys:
     @property
     def recorded(self) -> list[str]:
         """The keys whose operations are in the recorded history, which excludes CRDT keys."""
-        return [name for name in self.names if name not in self.added]
+        return [name for name in self.names if name not in self.crdt_history]
 
-    def take_quiet(self) -> list[str]:
+    def take_retired(self) -> list[str]:
         """Return the retired keys with no operation in flight. Each key is returned only once."""
-        quiet = [key for key in self._worn if not key.in_flight]
-        self._worn = [key for key in self._worn if key.in_flight]
+        quiet = [key for key in self._retired if not key.in_flight]
+        self._retired = [key for key in self._retired if key.in_flight]
         return [key.name for key in quiet]
 
     def take_used(self) -> list[str]:
@@ -114,7 +114,7 @@ class Keys:
     def _add(self, kind: Kind) -> Key:
         key = Key(f"{kind}-{len(self.names)}", kind)
         self.names[key.name] = kind
-        if kind in MERGING:
-            self.added[key.name] = Added()
+        if kind in CRDT_KINDS:
+            self.crdt_history[key.name] = CrdtHistory()
         self._in_use[kind].append(key)
         return key

@@ -24,7 +24,7 @@ from kvclient import Kv, KvError
 from kvnode.admin import output
 from kvnode.lab.availability import PUBLISHED, longest_gap_s
 from scripts.harness.chaos import cluster as clusters
-from scripts.harness.chaos.cluster import Cluster
+from scripts.harness.chaos.cluster import ChaosCluster
 from scripts.harness.chaos.workload import connect_to
 
 KINDS: Final = ("read", "write", "first-write")
@@ -90,7 +90,7 @@ def _spans(measured: Measurement) -> tuple[tuple[float, float], tuple[float, flo
     return (measured.isolated_s, measured.rejoined_s), (measured.rejoined_s, measured.end_s)
 
 
-async def _measure(cluster: Cluster, victim: str, seconds: float) -> Measurement:
+async def _measure(cluster: ChaosCluster, victim: str, seconds: float) -> Measurement:
     """Run the clients for `seconds`, with `victim` isolated during the middle half of that time."""
     measured = Measurement(cluster.names, victim)
     began_s = time.monotonic()

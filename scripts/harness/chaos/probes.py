@@ -13,12 +13,12 @@ from itertools import count
 from typing import Any, Final, NamedTuple
 
 from kvclient import Kv, KvError
-from scripts.harness.chaos.cluster import Cluster
+from scripts.harness.chaos.cluster import ChaosCluster
 from scripts.harness.chaos.workload import connect_to
 
 VALUE: Final = "before"
 AFTER: Final = "after"
-COME_BACK_S: Final = 5.0
+RESUME_S: Final = 5.0
 """Time within which writes must succeed once disk space is available again."""
 WRITE_TIMEOUT_S: Final = 1.0
 
@@ -27,14 +27,14 @@ class Probe(NamedTuple):
     """The result of one request to one node, and whether it was the expected result."""
 
     node: str
-    words: str
-    is_right: bool
+    message: str
+    is_ok: bool
 
 
-Show = Callable[[Probe], None]
+RecordProbe = Callable[[Probe], None]
 
 
-async def prepare(cluster: Cluster, names: list[str]) -> dict[str, str]:
+async def prepare(cluster: ChaosCluster, names: list[str]) -> dict[str, str]:
     """For each node, write a key that the node replicates to all its replicas. Return the keys by node name.
 
     A node is omitted if the write fails; other checks cover availability.
@@ -57,7 +57,7 @@ async def _key_at(kv: Kv, name: str) -> str:
     raise AssertionError("unreachable")
 
 
-async def read(cluster: Cluster, keys: dict[str, str], show: Show) -> None:
+async def read(cluster: ChaosCluster, keys: dict[str, str], record_probe: RecordProbe) -> None:
     """Check that strong and eventual reads still return the probe value on each node."""
     for name, key in keys.items():
         async with await connect_to(cluster.address(name)) as kv:
@@ -66,10 +66,10 @@ async def read(cluster: Cluster, keys: dict[str, str], show: Show) -> None:
                 try:
                     item = await kv.get(key, consistency=consistency)
                 except KvError as error:
-                    show(Probe(name, f"{what} fails: {error}", is_right=False))
+                    record_probe(Probe(name, f"{what} fails: {error}", is_ok=False))
                 else:
-                    shown = None if item is None else item.value
-                    show(Probe(name, f"{what} returns {shown!r}", shown == VALUE))
+                    value = None if item is None else item.value
+                    record_probe(Probe(name, f"{what} returns {value!r}", value == VALUE))
 
 
 def _writes(kv: Kv, key: str) -> dict[str, Callable[[], Awaitable[Any]]]:
@@ -82,7 +82,7 @@ def _writes(kv: Kv, key: str) -> dict[str, Callable[[], Awaitable[Any]]]:
     }
 
 
-async def be_refused(cluster: Cluster, keys: dict[str, str], show: Show) -> None:
+async def expect_rejected(cluster: ChaosCluster, keys: dict[str, str], record_probe: RecordProbe) -> None:
     """Check that every kind of write is rejected as "not applied" while all disks are full."""
     for name, key in keys.items():
         async with await connect_to(cluster.address(name)) as kv:
@@ -90,40 +90,36 @@ async def be_refused(cluster: Cluster, keys: dict[str, str], show: Show) -> None
                 try:
                     await write()
                 except KvError as error:
-                    words = f"{what} on a full disk: {error.outcome}: {error}"
-                    show(Probe(name, words, error.outcome == "not applied"))
+                    message = f"{what} on a full disk: {error.outcome}: {error}"
+                    record_probe(Probe(name, message, error.outcome == "not applied"))
                 else:
-                    show(Probe(name, f"{what} on a full disk is acknowledged", is_right=False))
+                    record_probe(Probe(name, f"{what} on a full disk is acknowledged", is_ok=False))
 
 
-async def write(cluster: Cluster, keys: dict[str, str], show: Show) -> None:
+async def write(cluster: ChaosCluster, keys: dict[str, str], record_probe: RecordProbe) -> None:
     """Check that no rejected write is visible and that all replicas accept writes again."""
     for name, key in keys.items():
         async with await connect_to(cluster.address(name)) as kv:
-            show(await _come_back(kv, name, key, cluster.replicas))
+            record_probe(await _probe_resumed(kv, name, key, cluster.replicas))
 
 
-async def _come_back(kv: Kv, name: str, key: str, replicas: int) -> Probe:
-    until_s = time.monotonic() + COME_BACK_S
+async def _probe_resumed(kv: Kv, name: str, key: str, replicas: int) -> Probe:
+    until_s = time.monotonic() + RESUME_S
     right = {VALUE}
     while True:
         may_write = False
         try:
             item = await kv.get(key, consistency="strong", timeout=WRITE_TIMEOUT_S)
-            shown = None if item is None else item.value
-            if shown not in right:
-                return Probe(
-                    name, f"after freeing space, a read returns the unexpected value {shown!r}", is_right=False
-                )
+            value = None if item is None else item.value
+            if value not in right:
+                return Probe(name, f"after freeing space, a read returns the unexpected value {value!r}", is_ok=False)
             may_write = True
             await kv.put(key, AFTER, w=replicas, timeout=WRITE_TIMEOUT_S)
         except KvError as error:
             if may_write and error.outcome != "not applied":
                 right.add(AFTER)  # a replica that is still full can fail the `w` quorum although the write was applied
             if time.monotonic() > until_s:
-                return Probe(
-                    name, f"after freeing space, no write succeeded for {COME_BACK_S:g} s: {error}", is_right=False
-                )
+                return Probe(name, f"after freeing space, no write succeeded for {RESUME_S:g} s: {error}", is_ok=False)
             await asyncio.sleep(0.1)
         else:
-            return Probe(name, f"after freeing space, a read returns {shown!r} and a write succeeds", is_right=True)
+            return Probe(name, f"after freeing space, a read returns {value!r} and a write succeeds", is_ok=True)

@@ -15,7 +15,7 @@ from kvnode.admin.probe import ProbeError
 POLL_S: Final = 0.5
 
 
-class Counts(NamedTuple):
+class RepairCounts(NamedTuple):
     """Repair counters, by mechanism."""
 
     hints: int = 0
@@ -29,20 +29,20 @@ class Counts(NamedTuple):
     purged: int = 0
     """Tombstones purged."""
 
-    def since(self, before: Counts) -> Counts:
+    def since(self, before: RepairCounts) -> RepairCounts:
         """Return the increase in each counter since `before`."""
-        return Counts(*(now - then for now, then in zip(self, before, strict=True)))
+        return RepairCounts(*(now - earlier for now, earlier in zip(self, before, strict=True)))
 
     def __str__(self) -> str:
-        told = ((self.hints, "hints"), (self.comparisons, "records by anti-entropy"), (self.reads, "read repairs"),
+        labelled = ((self.hints, "hints"), (self.comparisons, "records by anti-entropy"), (self.reads, "read repairs"),
                 (self.resolved, "proposals resolved"), (self.purged, "tombstones purged"))  # fmt: skip
-        return ", ".join(f"{count} {what}" for count, what in told)
+        return ", ".join(f"{count} {what}" for count, what in labelled)
 
 
-def counts_of(stats: dict[str, Any]) -> Counts:
+def parse_counts(stats: dict[str, Any]) -> RepairCounts:
     """Extract the repair counters from a node's status. They count from the start of the process."""
     compared = stats["anti_entropy"]["repaired"]
-    return Counts(
+    return RepairCounts(
         hints=stats["hints_delivered"],
         comparisons=compared,
         reads=stats["repairs"] - compared,
@@ -51,28 +51,28 @@ def counts_of(stats: dict[str, Any]) -> Counts:
     )
 
 
-class Tally:
+class RepairTracker:
     """Sums the repair counters of all nodes across restarts."""
 
     def __init__(self, nodes: Callable[[], Sequence[tuple[str, int]]]) -> None:
         """Create a tracker. `nodes` returns the addresses of the current nodes."""
         self._nodes = nodes
-        self._last: dict[tuple[str, int], Counts] = {}
+        self._last: dict[tuple[str, int], RepairCounts] = {}
         """The latest counters, by node name and process id."""
 
     @property
-    def counts(self) -> Counts:
+    def counts(self) -> RepairCounts:
         """The totals over all nodes and processes so far."""
-        return Counts(*map(sum, zip(*self._last.values(), strict=True))) if self._last else Counts()
+        return RepairCounts(*map(sum, zip(*self._last.values(), strict=True))) if self._last else RepairCounts()
 
-    def look(self, statuses: Iterable[dict[str, Any] | ProbeError]) -> None:
+    def record(self, statuses: Iterable[dict[str, Any] | ProbeError]) -> None:
         """Record the counters in the given node statuses, ignoring unreachable nodes."""
         for stats in statuses:
             if not isinstance(stats, ProbeError):
-                self._last[stats["node"], stats["pid"]] = counts_of(stats)
+                self._last[stats["node"], stats["pid"]] = parse_counts(stats)
 
     async def run(self, stop: asyncio.Event) -> None:
         """Poll the nodes every `POLL_S` seconds until `stop` is set."""
         while not stop.is_set():
-            self.look(await probe.statuses(self._nodes()))
+            self.record(await probe.statuses(self._nodes()))
             await asyncio.sleep(POLL_S)

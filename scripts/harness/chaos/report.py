@@ -10,8 +10,8 @@ from html import escape
 import kvnode
 from scripts.harness.chaos import charts, client_stats
 from scripts.harness.chaos.client_stats import SECOND_NS, Summary
-from scripts.harness.chaos.run import Course, Window
-from scripts.harness.chaos.verdict import Judgement, Verdict, Violation
+from scripts.harness.chaos.run import RunLog, Window
+from scripts.harness.chaos.verdict import CheckResult, Verdict, Violation
 from scripts.harness.checkers import timeline
 
 STYLE = """
@@ -72,22 +72,22 @@ LEGEND = (
 )
 
 
-def page(course: Course, judged: Verdict) -> str:
+def page(run_log: RunLog, result: Verdict) -> str:
     """Return the complete HTML report."""
-    whole = client_stats.whole(course.operations, course.begin_ns, course.hold_ns, course.rest_ns, course.end_ns)
+    whole = client_stats.whole(run_log.operations, run_log.begin_ns, run_log.hold_ns, run_log.rest_ns, run_log.end_ns)
     body = [
-        _head(course, judged, whole),
-        _violations(course, judged),
-        _run_chart(course, whole),
-        _table(course),
+        _head(run_log, result, whole),
+        _violations(run_log, result),
+        _run_chart(run_log, whole),
+        _table(run_log),
         "<h2>Each fault</h2>",
-        *(_article(course, window) for window in course.windows),
-        _healing(course),
-        _verdicts(judged.judgements),
-        _how(course),
+        *(_article(run_log, window) for window in run_log.windows),
+        _convergence(run_log),
+        _verdicts(result.checks),
+        _how(run_log),
     ]
-    title = f"kvnode under chaos, seed {course.plan.seed}"
-    style = STYLE if judged.is_ok else timeline.STYLE + STYLE
+    title = f"kvnode under chaos, seed {run_log.plan.seed}"
+    style = STYLE if result.is_ok else timeline.STYLE + STYLE
     return (
         f'<!doctype html>\n<html lang="en"><head><meta charset="utf-8"><title>{title}</title>'
         f'<meta name="viewport" content="width=device-width, initial-scale=1"><style>{style}</style></head>'
@@ -95,55 +95,59 @@ def page(course: Course, judged: Verdict) -> str:
     )
 
 
-def _head(course: Course, judged: Verdict, whole: Summary) -> str:
-    count = len(judged.violations)
-    word = "No violation" if judged.is_ok else f"{count} violation{'s' if count > 1 else ''}"
-    unjudged = len(judged.unjudged)
-    stats = (
+def _head(run_log: RunLog, result: Verdict, whole: Summary) -> str:
+    count = len(result.violations)
+    word = "No violation" if result.is_ok else f"{count} violation{'s' if count > 1 else ''}"
+    unchecked = len(result.unchecked)
+    headlines = (
         (word, "of any guarantee"),
-        (f"{len(course.windows)}", "fault windows"),
-        (f"{len(course.operations):,}", f"operations, {f'{unjudged} keys not checked' if unjudged else 'all checked'}"),
+        (f"{len(run_log.windows)}", "fault windows"),
+        (
+            f"{len(run_log.operations):,}",
+            f"operations, {f'{unchecked} keys not checked' if unchecked else 'all checked'}",
+        ),
         (f"{whole.unknown:,}", "unknown outcomes"),
         (f"{whole.gap_s:.1f} s", "longest time without a success"),
     )
-    cells = "".join(f"<div><b>{fact}</b><span>{what}</span></div>" for fact, what in stats)
-    minutes = (course.end_ns - course.begin_ns) / 60 / SECOND_NS
+    cells = "".join(f"<div><b>{figure}</b><span>{what}</span></div>" for figure, what in headlines)
+    minutes = (run_log.end_ns - run_log.begin_ns) / 60 / SECOND_NS
     return (
         "<h1>kvnode under chaos</h1>"
-        f'<p class="faint">{course.nodes} real node processes ran under client load and injected faults for '
+        f'<p class="faint">{run_log.nodes} real node processes ran under client load and injected faults for '
         f"{minutes:.1f} minutes. This report shows the results that clients received in each second, and whether every "
         "guarantee held.</p>"
-        f'<div class="banner{"" if judged.is_ok else " bad"}">{cells}</div>'
+        f'<div class="banner{"" if result.is_ok else " bad"}">{cells}</div>'
     )
 
 
-def _violations(course: Course, judged: Verdict) -> str:
-    found = [(judgement, violation) for judgement in judged.judgements for violation in judgement.violations]
+def _violations(run_log: RunLog, result: Verdict) -> str:
+    found = [(check, violation) for check in result.checks for violation in check.violations]
     if not found:
         return ""
-    articles = "".join(_violation(course, judgement, violation) for judgement, violation in found)
+    articles = "".join(_violation(run_log, check, violation) for check, violation in found)
     return f"<h2>Violations</h2>{articles}{timeline.LEGEND}"
 
 
-def _violation(course: Course, judgement: Judgement, violation: Violation) -> str:
+def _violation(run_log: RunLog, check: CheckResult, violation: Violation) -> str:
     """Render one violation: the guarantee, the observed behaviour, and a timeline of the operations involved."""
     picture = ""
     if violation.finding is not None:
-        others = [operation for operation in course.operations if operation.key == violation.key]
+        others = [operation for operation in run_log.operations if operation.key == violation.key]
         is_open = " open" if len(violation.finding.evidence) <= SHOWN_MAX else ""
         drawn = timeline.figures(violation.finding, others)
         picture = f"<details{is_open}><summary>operations involved</summary>{drawn}</details>"
     return (
-        f'<article><h3 class="violated">{escape(judgement.name)}: {escape(violation.key)}</h3>'
-        f'<p>{escape(violation.words)}</p><p class="faint">Guarantee: {escape(judgement.promise)}</p>{picture}</article>'
+        f'<article><h3 class="violated">{escape(check.name)}: {escape(violation.key)}</h3>'
+        f"<p>{escape(violation.message)}</p>"
+        f'<p class="faint">Guarantee: {escape(check.guarantee)}</p>{picture}</article>'
     )
 
 
-def _run_chart(course: Course, whole: Summary) -> str:
-    bands = [_band(window, course.begin_ns) for window in course.windows]
-    hold_s, go_s = ((moment_ns - course.begin_ns) / SECOND_NS for moment_ns in (course.hold_ns, course.rest_ns))
+def _run_chart(run_log: RunLog, whole: Summary) -> str:
+    bands = [_band(window, run_log.begin_ns) for window in run_log.windows]
+    hold_s, go_s = ((moment_ns - run_log.begin_ns) / SECOND_NS for moment_ns in (run_log.hold_ns, run_log.rest_ns))
     bands.append(charts.Band(hold_s, go_s, "clients paused while replicas converge"))
-    colours = "".join(f'<span><i style="background:var(--{name})"></i>{words}</span>' for name, words in LEGEND)
+    colours = "".join(f'<span><i style="background:var(--{name})"></i>{message}</span>' for name, message in LEGEND)
     return (
         f'<h2>The whole run</h2><div class="legend">{colours}</div>'
         f"<figure>{charts.availability(whole.seconds, bands)}</figure>"
@@ -156,12 +160,12 @@ def _band(window: Window, begin_ns: int) -> charts.Band:
     return charts.Band((window.begin_ns - begin_ns) / SECOND_NS, (window.end_ns - begin_ns) / SECOND_NS, window.name)
 
 
-def _table(course: Course) -> str:
-    spans = [(window.name, window.begin_ns, window.end_ns) for window in course.windows]
-    if course.windows:
-        spans.insert(0, ("(before the first fault)", course.begin_ns, course.windows[0].begin_ns))
+def _table(run_log: RunLog) -> str:
+    spans = [(window.name, window.begin_ns, window.end_ns) for window in run_log.windows]
+    if run_log.windows:
+        spans.insert(0, ("(before the first fault)", run_log.begin_ns, run_log.windows[0].begin_ns))
     heads = ("ok", "not applied", "unknown", "p50 ms", "p99 ms", "longest gap", "longest strong gap")
-    rows = [(name, *_numbers(client_stats.summary(course.operations, begin, end))) for name, begin, end in spans]
+    rows = [(name, *_numbers(client_stats.summary(run_log.operations, begin, end))) for name, begin, end in spans]
     return "<h2>Summary by fault</h2>" + _grid(heads, rows)
 
 
@@ -175,21 +179,21 @@ def _grid(heads: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
     return f'<div class="scroll"><table><thead><tr><th>fault</th>{head}</tr></thead><tbody>{body}</tbody></table></div>'
 
 
-def _numbers(seen: Summary) -> tuple[str, ...]:
-    counts = (f"{count:,}" for count in (seen.ok, seen.failed, seen.unknown))
-    return *counts, _ms(seen.p50_ms), _ms(seen.p99_ms), f"{seen.gap_s:.1f} s", f"{seen.strong_gap_s:.1f} s"
+def _numbers(summary: Summary) -> tuple[str, ...]:
+    counts = (f"{count:,}" for count in (summary.ok, summary.failed, summary.unknown))
+    return *counts, _ms(summary.p50_ms), _ms(summary.p99_ms), f"{summary.gap_s:.1f} s", f"{summary.strong_gap_s:.1f} s"
 
 
-def _healing(course: Course) -> str:
+def _convergence(run_log: RunLog) -> str:
     """Render the section that shows how quickly replicas converged without reads, and which mechanisms
     repaired them.
     """
-    if not course.healing:
+    if not run_log.convergence_rows:
         return ""
     heads = ("keys", "converged after", "hints", "anti-entropy", "read repair", "proposals resolved", "purged")
     rows = [
-        (name, f"{healed.keys:,}", healed.after, *(f"{count:,}" for count in counts))
-        for name, healed, counts in course.healing
+        (name, f"{converged.keys:,}", converged.after, *(f"{count:,}" for count in counts))
+        for name, converged, counts in run_log.convergence_rows
     ]
     return (
         "<h2>Replica convergence</h2><p>Replicas are inspected without triggering read repair. After each fault, the "
@@ -203,38 +207,38 @@ def _ms(ms: float | None) -> str:
     return "-" if ms is None else f"{ms:.1f}" if ms < 100 else f"{ms:,.0f}"
 
 
-def _article(course: Course, window: Window) -> str:
+def _article(run_log: RunLog, window: Window) -> str:
     """Render one fault window: its events, its guarantee, and client outcomes from shortly before it until recovery."""
     begin_ns = window.begin_ns - 2 * SECOND_NS
-    end_ns = window.end_ns + int(course.plan.mend_s * SECOND_NS)
-    seen = client_stats.summary(course.operations, window.begin_ns, window.end_ns)
-    seconds = client_stats.by_second(course.operations, begin_ns, end_ns)
-    words = "".join(
-        f"<p>{escape(nemesis.what)} <span class=faint>{escape(nemesis.promise)}</span></p>"
+    end_ns = window.end_ns + int(run_log.plan.recovery_s * SECOND_NS)
+    summary = client_stats.summary(run_log.operations, window.begin_ns, window.end_ns)
+    seconds = client_stats.by_second(run_log.operations, begin_ns, end_ns)
+    message = "".join(
+        f"<p>{escape(nemesis.what)} <span class=faint>{escape(nemesis.guarantee)}</span></p>"
         for nemesis in window.nemeses
     )
     events = "".join(
-        f"<li><time>{(at_ns - course.begin_ns) / SECOND_NS:.1f} s</time>{escape(said)}</li>"
-        for at_ns, said in window.events
+        f"<li><time>{(at_ns - run_log.begin_ns) / SECOND_NS:.1f} s</time>{escape(event)}</li>"
+        for at_ns, event in window.events
     )
     numbers = (
-        f"{seen.ok:,} ok · {seen.failed:,} not applied · {seen.unknown:,} unknown · p50 {_ms(seen.p50_ms)} ms · p99"
-        f" {_ms(seen.p99_ms)} ms · longest gap {seen.gap_s:.1f} s"
+        f"{summary.ok:,} ok · {summary.failed:,} not applied · {summary.unknown:,} unknown"
+        f" · p50 {_ms(summary.p50_ms)} ms · p99 {_ms(summary.p99_ms)} ms · longest gap {summary.gap_s:.1f} s"
     )
     chart = charts.availability(seconds, [_band(window, begin_ns)], height=64)
     return (
-        f'<article><header><h3>{escape(window.name)}</h3><span class="numbers">{numbers}</span></header>{words}'
+        f'<article><header><h3>{escape(window.name)}</h3><span class="numbers">{numbers}</span></header>{message}'
         f"<figure>{chart}</figure><details><summary>event log</summary>"
         f'<ul class="events">{events}</ul></details></article>'
     )
 
 
-def _verdicts(judgements: Sequence[Judgement]) -> str:
+def _verdicts(checks: Sequence[CheckResult]) -> str:
     rows = "".join(
-        f"<tr><td>{escape(judgement.name)}</td><td>{escape(judgement.promise)}</td>"
-        f'<td class="{_class(judgement.verdict)}">{escape(judgement.verdict)}</td>'
-        f"<td>{escape(judgement.judged)}</td></tr>"
-        for judgement in judgements
+        f"<tr><td>{escape(check.name)}</td><td>{escape(check.guarantee)}</td>"
+        f'<td class="{_class(check.verdict)}">{escape(check.verdict)}</td>'
+        f"<td>{escape(check.checked)}</td></tr>"
+        for check in checks
     )
     return (
         "<h2>What was checked</h2><p>A run without violations does not prove that none are possible. The test suite "
@@ -248,17 +252,19 @@ def _class(verdict: str) -> str:
     return {"holds": "holds", "violated": "violated", "unknown": "unknown-verdict"}.get(verdict, "faint")
 
 
-def _how(course: Course) -> str:
+def _how(run_log: RunLog) -> str:
     when = datetime.now(UTC).strftime("%Y-%m-%d %H:%M UTC")
-    command = f"scripts/chaos.py --seed {course.plan.seed} --seconds {course.plan.asked_s:g} --nodes {course.nodes}"
-    if course.plan.faults:
-        command += f" --faults {','.join(course.plan.faults)}"
+    command = (
+        f"scripts/chaos.py --seed {run_log.plan.seed} --seconds {run_log.plan.requested_s:g} --nodes {run_log.nodes}"
+    )
+    if run_log.plan.faults:
+        command += f" --faults {','.join(run_log.plan.faults)}"
     return (
         "<h2>How it was run</h2>"
         "<p>Each node is a separate process that uses RocksDB and calls fsync before each acknowledgement. A TCP proxy "
         "between every pair of nodes blocks, delays, throttles or resets each direction independently. Half of the "
         "clients connect to a single node, so isolated nodes also receive requests. Each key is retired after at most "
-        f"a few hundred operations. The full disk is {escape(course.disk)}; fsync failures, fsync delays and clock "
+        f"a few hundred operations. The full disk is {escape(run_log.disk)}; fsync failures, fsync delays and clock "
         "offsets are injected inside the node process. SIGKILL preserves the page cache, so power loss is tested in "
         "the simulator instead.</p>"
         f"<pre>{escape(command)}</pre>"

@@ -14,21 +14,21 @@ import kvclient
 from kvclient import Kv
 from kvnode.admin import probe
 from scripts.harness.chaos import membership
-from scripts.harness.chaos.cluster import Cluster, Death, LocalError, Lost
-from scripts.harness.chaos.convergence import HEAL_S, Healed, until_agreed
+from scripts.harness.chaos.cluster import ChaosCluster, LocalError, LostDisk, NodeExit
+from scripts.harness.chaos.convergence import CONVERGE_S, Convergence, wait_for_convergence
 from scripts.harness.chaos.cpu_pressure import cpu
-from scripts.harness.chaos.crdt_check import Added
-from scripts.harness.chaos.nemeses.base import Attack, Nemesis
+from scripts.harness.chaos.crdt_check import CrdtHistory
+from scripts.harness.chaos.nemeses.base import FaultContext, Nemesis
 from scripts.harness.chaos.probes import Probe
-from scripts.harness.chaos.repair_stats import Counts, Tally
+from scripts.harness.chaos.repair_stats import RepairCounts, RepairTracker
 from scripts.harness.chaos.schedule import Plan
-from scripts.harness.chaos.workload import Complaint, Load, Unread
+from scripts.harness.chaos.workload import FailedOperation, FailedRead, Load
 from scripts.harness.checkers.history import Recorder
 from scripts.harness.checkers.operation import Operation
 
-Say = Callable[[str], None]
+Log = Callable[[str], None]
 AFTER_FAULTS: Final = "after the last fault"
-AT_REST: Final = "at the end"
+AT_END: Final = "at the end"
 
 
 @dataclass
@@ -40,11 +40,11 @@ class Window:
     end_ns: int = 0
     """The time at which all faults of the window had been removed."""
     events: list[tuple[int, str]] = field(default_factory=list)
-    healed: Healed | None = None
+    converged: Convergence | None = None
     """Whether the retired keys converged before the next window."""
-    repairs: Counts = field(default_factory=Counts)
+    repairs: RepairCounts = field(default_factory=RepairCounts)
     """Repair activity during the window and the recovery period after it."""
-    slowness: float = 1.0
+    slowdown: float = 1.0
     """The factor by which CPU contention slowed the machine, relative to an idle machine."""
 
     @property
@@ -54,14 +54,14 @@ class Window:
 
 
 @dataclass
-class Course:
+class RunLog:
     """Everything recorded during a chaos run, as input for the checkers and the report."""
 
     plan: Plan
     nodes: int
     disk: str
     """How full disks were produced: with a real tmpfs or by simulation."""
-    heal_s: float = field(default=HEAL_S, kw_only=True)
+    converge_s: float = field(default=CONVERGE_S, kw_only=True)
     """Time within which replicas must converge or make progress."""
     begin_ns: int = 0
     hold_ns: int = 0
@@ -71,112 +71,119 @@ class Course:
     end_ns: int = 0
     windows: list[Window] = field(default_factory=list)
     operations: list[Operation] = field(default_factory=list)
-    added: dict[str, Added] = field(default_factory=dict)
+    crdt_history: dict[str, CrdtHistory] = field(default_factory=dict)
     """The operations on each CRDT key."""
     transactions: int = 0
     """Number of multi-key transactions."""
-    disorder: str = ""
+    txn_violation: str = ""
     """Why the multi-key transactions are not serializable, or "" if they are."""
-    deaths: list[Death] = field(default_factory=list)
-    unread: list[Unread] = field(default_factory=list)
-    healed: dict[str, Healed] = field(default_factory=dict)
+    unexpected_exits: list[NodeExit] = field(default_factory=list)
+    failed_reads: list[FailedRead] = field(default_factory=list)
+    converged: dict[str, Convergence] = field(default_factory=dict)
     """The convergence results for all keys, by checkpoint name. The clients are paused during each check."""
-    repairs: Counts = field(default_factory=Counts)
+    repairs: RepairCounts = field(default_factory=RepairCounts)
     """Total repair activity over the run."""
     probes: list[Probe] = field(default_factory=list)
     """The results of probing nodes with full disks."""
-    alone: set[int] = field(default_factory=set)
+    single_copy: set[int] = field(default_factory=set)
     """History indexes of the eventual writes that waited for only one replica."""
-    lost: list[Lost] = field(default_factory=list)
-    complaints: list[Complaint] = field(default_factory=list)
+    lost: list[LostDisk] = field(default_factory=list)
+    failures: list[FailedOperation] = field(default_factory=list)
     unsettled: list[str] | None = None
     """The reasons why a membership change was incomplete at the end, or None if the run had no membership changes."""
-    troubles: list[str] = field(default_factory=list)
+    errors: list[str] = field(default_factory=list)
     """Messages about nodes that did not recover and nemeses that failed."""
 
     @property
     def has_changes(self) -> bool:
         """Whether the run included a membership change."""
-        return any("ring" in nemesis.means for window in self.windows for nemesis in window.nemeses)
+        return any("ring" in nemesis.resources for window in self.windows for nemesis in window.nemeses)
 
     @property
-    def healing(self) -> list[tuple[str, Healed, Counts]]:
+    def convergence_rows(self) -> list[tuple[str, Convergence, RepairCounts]]:
         """Rows of (name, convergence result, repair counters) for each fault window and each checkpoint."""
-        found = [(window.name, window.healed, window.repairs) for window in self.windows if window.healed is not None]
-        return found + [(moment, healed, self.repairs) for moment, healed in self.healed.items()]
+        found = [
+            (window.name, window.converged, window.repairs) for window in self.windows if window.converged is not None
+        ]
+        return found + [(moment, converged, self.repairs) for moment, converged in self.converged.items()]
 
 
-async def run(cluster: Cluster, course: Course, recorder: Recorder, clients: int, say: Say) -> None:
+async def run(cluster: ChaosCluster, run_log: RunLog, recorder: Recorder, clients: int, log: Log) -> None:
     """Execute the plan in `run_log` against the cluster, and record the results in `run_log`."""
-    rng = random.Random(course.plan.seed)
+    rng = random.Random(run_log.plan.seed)
     load = Load(cluster, recorder, random.Random(rng.getrandbits(64)))
-    tally = Tally(lambda: cluster.hosts)
-    course.begin_ns = time.monotonic_ns()
+    tracker = RepairTracker(lambda: cluster.hosts)
+    run_log.begin_ns = time.monotonic_ns()
     async with asyncio.TaskGroup() as group, await kvclient.connect(cluster.addresses) as kv:
         group.create_task(load.run(clients))
-        group.create_task(tally.run(load.stop))
-        await asyncio.sleep(course.plan.calm_s)
+        group.create_task(tracker.run(load.stop))
+        await asyncio.sleep(run_log.plan.calm_s)
         quiet: list[str] = []
-        for number, nemeses in enumerate(course.plan.windows, 1):
-            before = tally.counts
-            window = await _window(load, course, nemeses, random.Random(rng.getrandbits(64)), say)
-            left_s = course.plan.window_s - (window.end_ns - window.begin_ns) / 1e9
-            if number < len(course.plan.windows):
-                quiet = await _mend(kv, window, quiet + load.keys.take_quiet(), course.plan.mend_s + max(0.0, left_s))
+        for number, nemeses in enumerate(run_log.plan.windows, 1):
+            before = tracker.counts
+            window = await _window(load, run_log, nemeses, random.Random(rng.getrandbits(64)), log)
+            left_s = run_log.plan.window_s - (window.end_ns - window.begin_ns) / 1e9
+            if number < len(run_log.plan.windows):
+                quiet = await _recover(
+                    kv, window, quiet + load.keys.take_retired(), run_log.plan.recovery_s + max(0.0, left_s)
+                )
             else:
-                course.hold_ns = time.monotonic_ns()
-                await _come_to_agree(cluster, course, load, AFTER_FAULTS, say)
-            window.repairs = tally.counts.since(before)
-            cluster.end_excuses()
-        course.rest_ns = time.monotonic_ns()
-        say("all faults removed; running without faults")
+                run_log.hold_ns = time.monotonic_ns()
+                await _check_convergence(cluster, run_log, load, AFTER_FAULTS, log)
+            window.repairs = tracker.counts.since(before)
+            cluster.clear_expected_exits()
+        run_log.rest_ns = time.monotonic_ns()
+        log("all faults removed; running without faults")
         load.go.set()
-        await asyncio.sleep(course.plan.quiesce_s)
+        await asyncio.sleep(run_log.plan.quiesce_s)
         load.stop.set()
-    course.end_ns = time.monotonic_ns()
-    await _come_to_agree(cluster, course, load, AT_REST, say)
-    tally.look(await probe.statuses(cluster.hosts))
-    course.repairs = tally.counts
-    say(f"reading all {len(load.keys.names)} keys from every node")
-    await load.read_quietly()
+    run_log.end_ns = time.monotonic_ns()
+    await _check_convergence(cluster, run_log, load, AT_END, log)
+    tracker.record(await probe.statuses(cluster.hosts))
+    run_log.repairs = tracker.counts
+    log(f"reading all {len(load.keys.names)} keys from every node")
+    await load.read_without_repair()
     await load.read_finally()
-    course.operations = recorder.operations
-    course.added = load.keys.added
-    course.unread = load.unread
-    course.disorder, course.transactions = load.disorder, len(load.ledger.transactions) + len(load.ledger.balances)
-    course.deaths = cluster.deaths()
-    course.alone, course.lost, course.complaints = load.alone, cluster.lost, load.complaints
-    course.complaints += [
-        Complaint(round(at_s * 1e9), f"a transaction: {words}", needs_majority_only=False)
-        for at_s, words in load.ledger.failures
+    run_log.operations = recorder.operations
+    run_log.crdt_history = load.keys.crdt_history
+    run_log.failed_reads = load.failed_reads
+    run_log.txn_violation, run_log.transactions = (
+        load.txn_violation,
+        len(load.ledger.transactions) + len(load.ledger.balances),
+    )
+    run_log.unexpected_exits = cluster.unexpected_exits()
+    run_log.single_copy, run_log.lost, run_log.failures = load.single_copy, cluster.lost, load.failures
+    run_log.failures += [
+        FailedOperation(round(at_s * 1e9), f"a transaction: {message}", needs_majority_only=False)
+        for at_s, message in load.ledger.failures
     ]
-    if course.has_changes:
-        course.unsettled = membership.unsettled(await membership.look(cluster))
+    if run_log.has_changes:
+        run_log.unsettled = membership.unsettled(await membership.fetch_ring(cluster))
 
 
-async def _mend(kv: Kv, window: Window, keys: list[str], seconds: float) -> list[str]:
+async def _recover(kv: Kv, window: Window, keys: list[str], seconds: float) -> list[str]:
     """Wait `seconds` without faults, and record how quickly the replicas of the retired `keys` converge.
 
     Returns the keys that did not converge. The clients use other keys meanwhile, so these get no read repair.
     """
     began_s = time.monotonic()
-    window.healed = await until_agreed(kv, keys, seconds)
+    window.converged = await wait_for_convergence(kv, keys, seconds)
     await asyncio.sleep(max(0.0, began_s + seconds - time.monotonic()))
-    return [state.key for state in window.healed.differing]
+    return [state.key for state in window.converged.differing]
 
 
-async def _come_to_agree(cluster: Cluster, course: Course, load: Load, moment: str, say: Say) -> None:
+async def _check_convergence(cluster: ChaosCluster, run_log: RunLog, load: Load, moment: str, log: Log) -> None:
     """Pause the clients, wait until the replicas of every key have converged, and record the result."""
     await load.hold()
     names = [*load.keys.names, *load.ledger.keys]
-    say(f"{moment}: clients paused; the replicas of {len(names)} keys must converge within {course.heal_s:g} s")
+    log(f"{moment}: clients paused; the replicas of {len(names)} keys must converge within {run_log.converge_s:g} s")
     async with await kvclient.connect(cluster.addresses) as kv:
-        healed = await until_agreed(kv, names, course.heal_s, cluster.hosts)
-    course.healed[moment] = healed
-    say("  did not converge" if healed.after_s is None else f"  converged after {healed.after_s:.1f} s")
+        converged = await wait_for_convergence(kv, names, run_log.converge_s, cluster.hosts)
+    run_log.converged[moment] = converged
+    log("  did not converge" if converged.after_s is None else f"  converged after {converged.after_s:.1f} s")
 
 
-async def _spread(load: Load, within_s: float) -> int:
+async def _wait_replicated(load: Load, within_s: float) -> int:
     """Return a recent monotonic time (ns) such that all writes acknowledged before it are confirmed on all replicas.
 
     Replication has no time bound: after a connection drops, a write waits for the reconnect and for hint delivery.
@@ -185,7 +192,7 @@ async def _spread(load: Load, within_s: float) -> int:
 
     async def see_used(kv: Kv) -> int:
         since_ns = time.monotonic_ns()
-        if states := (await until_agreed(kv, load.keys.take_used(), within_s)).differing:
+        if states := (await wait_for_convergence(kv, load.keys.take_used(), within_s)).differing:
             raise LocalError(f"the replicas of {states[0].key} did not converge within {within_s:g} s: {states[0]}")
         return since_ns
 
@@ -194,29 +201,29 @@ async def _spread(load: Load, within_s: float) -> int:
         return await see_used(kv)  # the few keys used during the first pass
 
 
-async def _window(load: Load, course: Course, nemeses: tuple[Nemesis, ...], rng: random.Random, say: Say) -> Window:
+async def _window(load: Load, run_log: RunLog, nemeses: tuple[Nemesis, ...], rng: random.Random, log: Log) -> Window:
     """Run the nemeses concurrently, then remove any remaining faults."""
-    cluster, spread = load.cluster, partial(_spread, load, course.heal_s)
+    cluster, wait_replicated = load.cluster, partial(_wait_replicated, load, run_log.converge_s)
     window, before = Window(nemeses, time.monotonic_ns()), cpu()
-    course.windows.append(window)
-    say(f"{window.name}")
+    run_log.windows.append(window)
+    log(f"{window.name}")
 
-    def note(words: str) -> None:
-        window.events.append((time.monotonic_ns(), words))
-        say(f"  {words}")
+    def note(message: str) -> None:
+        window.events.append((time.monotonic_ns(), message))
+        log(f"  {message}")
 
     begun = asyncio.Event()
-    if not any("ring" in nemesis.means for nemesis in nemeses):
+    if not any("ring" in nemesis.resources for nemesis in nemeses):
         begun.set()
 
     async def run_one(nemesis: Nemesis, own: random.Random) -> None:
-        attack = Attack(
-            cluster, own, course.plan.window_s, note, course.probes.append, spread, len(nemeses) == 1, begun
+        ctx = FaultContext(
+            cluster, own, run_log.plan.window_s, note, run_log.probes.append, wait_replicated, len(nemeses) == 1, begun
         )
-        if "ring" not in nemesis.means:
+        if "ring" not in nemesis.resources:
             await begun.wait()
         try:
-            await nemesis.run(attack)
+            await nemesis.run(ctx)
         finally:
             begun.set()
 
@@ -224,11 +231,11 @@ async def _window(load: Load, course: Course, nemeses: tuple[Nemesis, ...], rng:
     for nemesis, outcome in zip(nemeses, await asyncio.gather(*attacks, return_exceptions=True), strict=True):
         if isinstance(outcome, BaseException):
             note(f"{nemesis.name} failed: {outcome}")
-            course.troubles.append(f"{window.name}: {nemesis.name} failed: {outcome!r}")
+            run_log.errors.append(f"{window.name}: {nemesis.name} failed: {outcome!r}")
     try:
         await cluster.restore()
     except Exception as error:
         note(f"could not remove all faults: {error}")
-        course.troubles.append(f"{window.name}: could not remove all faults: {error}")
-    window.end_ns, window.slowness = time.monotonic_ns(), cpu().slowness(before)
+        run_log.errors.append(f"{window.name}: could not remove all faults: {error}")
+    window.end_ns, window.slowdown = time.monotonic_ns(), cpu().slowdown(before)
     return window

@@ -14,7 +14,7 @@ from typing import NamedTuple
 from scripts.harness.chaos.nemeses.base import Nemesis
 from scripts.harness.chaos.nemeses.registry import NEMESES
 
-FAMOUS_PAIRS = (
+PRIORITY_PAIRS = (
     ("kill-one", "partition"),
     ("join", "kill-one"),
     ("replace", "partition"),
@@ -30,13 +30,13 @@ class Plan(NamedTuple):
     """The schedule of a chaos run."""
 
     seed: int
-    asked_s: float
+    requested_s: float
     faults: tuple[str, ...]
     """The faults requested on the command line; empty means all."""
     calm_s: float
     window_s: float
     """Duration of each fault window."""
-    mend_s: float
+    recovery_s: float
     """Duration of the fault-free period after each window."""
     quiesce_s: float
     windows: tuple[tuple[Nemesis, ...], ...]
@@ -44,7 +44,7 @@ class Plan(NamedTuple):
     @property
     def seconds(self) -> float:
         """The planned duration of the run, excluding start-up and checking."""
-        return self.calm_s + len(self.windows) * (self.window_s + self.mend_s) + self.quiesce_s
+        return self.calm_s + len(self.windows) * (self.window_s + self.recovery_s) + self.quiesce_s
 
 
 def make(seconds: float, seed: int, faults: tuple[str, ...] = ()) -> Plan:
@@ -53,10 +53,10 @@ def make(seconds: float, seed: int, faults: tuple[str, ...] = ()) -> Plan:
     A fault is a nemesis name, or several names joined with "+" to run together. Raises ValueError for an unknown name
     or an incompatible combination.
     """
-    calm_s, window_s, mend_s, quiesce_s = (10.0, 10.0, 6.0, 30.0) if seconds >= 300 else (4.0, 5.0, 3.0, 6.0)
-    count = max(1, int((seconds - calm_s - quiesce_s) / (window_s + mend_s)))
+    calm_s, window_s, recovery_s, quiesce_s = (10.0, 10.0, 6.0, 30.0) if seconds >= 300 else (4.0, 5.0, 3.0, 6.0)
+    count = max(1, int((seconds - calm_s - quiesce_s) / (window_s + recovery_s)))
     windows = _windows(count, random.Random(seed), [_together(fault) for fault in faults or _SHORT])
-    return Plan(seed, seconds, faults, calm_s, window_s, mend_s, quiesce_s, tuple(windows))
+    return Plan(seed, seconds, faults, calm_s, window_s, recovery_s, quiesce_s, tuple(windows))
 
 
 def _together(fault: str) -> tuple[Nemesis, ...]:
@@ -66,7 +66,7 @@ def _together(fault: str) -> tuple[Nemesis, ...]:
             raise ValueError(f'unknown fault "{name}"; choose from: {", ".join(NEMESES)}')
     nemeses = tuple(NEMESES[name] for name in names)
     for one, other in combinations(nemeses, 2):
-        if both := one.means & other.means:
+        if both := one.resources & other.resources:
             raise ValueError(f"{one.name} and {other.name} cannot run together: both inject {min(both)} faults")
     return nemeses
 
@@ -83,11 +83,11 @@ def _windows(count: int, rng: random.Random, faults: list[tuple[Nemesis, ...]]) 
 
 
 def _pairs(rng: random.Random, nemeses: list[Nemesis]) -> list[tuple[Nemesis, ...]]:
-    possible = [pair for pair in combinations(nemeses, 2) if not pair[0].means & pair[1].means]
+    possible = [pair for pair in combinations(nemeses, 2) if not pair[0].resources & pair[1].resources]
     rng.shuffle(possible)
-    return sorted(possible, key=lambda pair: not _is_famous(pair))
+    return sorted(possible, key=lambda pair: not _is_priority(pair))
 
 
-def _is_famous(pair: tuple[Nemesis, ...]) -> bool:
+def _is_priority(pair: tuple[Nemesis, ...]) -> bool:
     names = {nemesis.name for nemesis in pair}
-    return any(names == set(famous) for famous in FAMOUS_PAIRS)
+    return any(names == set(famous) for famous in PRIORITY_PAIRS)

@@ -22,11 +22,11 @@ from dataclasses import replace
 from typing import Final, NamedTuple
 
 from scripts.harness.chaos import client_stats
-from scripts.harness.chaos.cluster import COPIES_MAX
-from scripts.harness.chaos.convergence import State
-from scripts.harness.chaos.nemeses.base import MAJORITY_SERVES, NOBODY_NOTICES, NOTHING_FAILS
-from scripts.harness.chaos.run import Course, Window
-from scripts.harness.chaos.workload import TIMEOUT_S, Complaint, Unread
+from scripts.harness.chaos.cluster import REPLICAS_MAX
+from scripts.harness.chaos.convergence import KeyReplicas
+from scripts.harness.chaos.nemeses.base import MAJORITY_SERVES, NO_FAILURES, NO_STRONG_FAILURES
+from scripts.harness.chaos.run import RunLog, Window
+from scripts.harness.chaos.workload import TIMEOUT_S, FailedOperation, FailedRead
 from scripts.harness.checkers.check import check_history
 from scripts.harness.checkers.operation import Operation
 from scripts.harness.checkers.report import Finding
@@ -36,13 +36,13 @@ WORK_S_MAX: Final = 2.0
 
 This is the value for an idle machine. It is multiplied by the measured CPU slowdown.
 """
-UNJUDGED_SHARE_MAX: Final = 0.01
+UNCHECKED_SHARE_MAX: Final = 0.01
 """Fraction of keys (but at least one key) that a checker may leave unchecked. With more, the run proves too little."""
 EVIDENCE_MAX: Final = 12
 """Number of most recent operations shown for a key whose replicas differ."""
 DIFFERING_MAX: Final = 20
 """Maximum number of divergent keys that are reported individually."""
-ASKED_MIN: Final = 3
+WRITES_MIN: Final = 3
 """Minimum number of attempted writes before "no write succeeded" counts as a violation."""
 
 
@@ -51,37 +51,37 @@ class Violation(NamedTuple):
 
     key: str
     """The key, node or fault that the violation concerns."""
-    words: str
+    message: str
     finding: Finding | None = None
     """The history checker's finding, with the operations involved, if there is one."""
 
 
-class Judgement(NamedTuple):
+class CheckResult(NamedTuple):
     """The result of one checker."""
 
     name: str
-    promise: str
+    guarantee: str
     verdict: str
     """One of "violated", "holds", "unknown" or "nothing to check"."""
-    judged: str
+    checked: str
     """A description of what was checked, such as "40 keys"."""
     violations: Sequence[Violation] = ()
-    unjudged: Sequence[str] = ()
+    unchecked: Sequence[str] = ()
     """The keys that the checker could not decide."""
 
 
 class Verdict(NamedTuple):
     """The results of all checkers for one run."""
 
-    judgements: list[Judgement]
+    checks: list[CheckResult]
 
     @property
     def violations(self) -> list[str]:
         """A one-line message for each violation."""
         return [
-            f"{judgement.name}: {violation.key}: {violation.words}"
-            for judgement in self.judgements
-            for violation in judgement.violations
+            f"{check.name}: {violation.key}: {violation.message}"
+            for check in self.checks
+            for violation in check.violations
         ]
 
     @property
@@ -90,45 +90,45 @@ class Verdict(NamedTuple):
         return not self.violations
 
     @property
-    def unjudged(self) -> list[tuple[str, str]]:
+    def unchecked(self) -> list[tuple[str, str]]:
         """A (checker, key) pair for each key that a checker could not decide."""
-        return [(judgement.name, key) for judgement in self.judgements for key in judgement.unjudged]
+        return [(check.name, key) for check in self.checks for key in check.unchecked]
 
     def __str__(self) -> str:
-        count, unjudged = len(self.violations), self.unjudged
-        words = "no violation" if self.is_ok else f"{count} violation{'s' if count > 1 else ''}"
-        if unjudged:
-            some = ", ".join(f"{key} by {checker}" for checker, key in unjudged[:3])
-            words += f"; NOT CHECKED: {len(unjudged)} keys ({some}{', ...' if len(unjudged) > 3 else ''})"
-        return words
+        count, unchecked = len(self.violations), self.unchecked
+        message = "no violation" if self.is_ok else f"{count} violation{'s' if count > 1 else ''}"
+        if unchecked:
+            some = ", ".join(f"{key} by {checker}" for checker, key in unchecked[:3])
+            message += f"; NOT CHECKED: {len(unchecked)} keys ({some}{', ...' if len(unchecked) > 3 else ''})"
+        return message
 
 
-def of(course: Course) -> Verdict:
+def check_run(run_log: RunLog) -> Verdict:
     """Run all checkers on a chaos run and return their results."""
-    deaths = [Violation(death.node, death.words) for death in course.deaths]
-    troubles = [Violation("cluster", words) for words in course.troubles]
-    nodes = f"{course.nodes} nodes"
-    excused = _excused(course)
+    unexpected_exits = [Violation(node_exit.node, node_exit.message) for node_exit in run_log.unexpected_exits]
+    errors = [Violation("cluster", message) for message in run_log.errors]
+    nodes = f"{run_log.nodes} nodes"
+    excused = _excused(run_log)
     return Verdict(
         [
-            *_of_history([_forgiven(operation, excused) for operation in _coordinated(course)]),
-            _merging(course),
-            _transactions(course),
-            _agreement(course),
-            _debts(course),
-            _judgement("no crash", "No node exits unexpectedly, unless its own disk fails.", nodes, deaths),
-            _judgement("recovery", "Every node resumes serving after its fault has ended.", nodes, troubles),
-            _judgement(
+            *_check_history([_unknown_if_lost(operation, excused) for operation in _coordinated(run_log)]),
+            _crdts(run_log),
+            _transactions(run_log),
+            _convergence(run_log),
+            _pending_work(run_log),
+            _result("no crash", "No node exits unexpectedly, unless its own disk fails.", nodes, unexpected_exits),
+            _result("recovery", "Every node resumes serving after its fault has ended.", nodes, errors),
+            _result(
                 "liveness",
                 "After all faults are removed, every node accepts writes and serves every key in both read modes.",
                 nodes,
-                [*_unread(course.unread), *_unwritten(course)],
+                [*_failed_reads(run_log.failed_reads), *_failed_writes(run_log)],
             ),
-            _reserve(course),
-            _availability(course),
-            _unnoticed(course),
-            _rotation(course),
-            _ring(course, len(excused)),
+            _reserve(run_log),
+            _availability(run_log),
+            _membership_changes(run_log),
+            _rotation(run_log),
+            _ring(run_log, len(excused)),
         ]
     )
 
@@ -136,125 +136,125 @@ def of(course: Course) -> Verdict:
 # -- membership changes
 
 
-def _excused(course: Course) -> set[int]:
+def _excused(run_log: RunLog) -> set[int]:
     """Return the history indexes of the eventual writes whose only copy may have been on a lost disk."""
     return {
         operation.index
-        for operation in course.operations
-        if operation.index in course.alone
+        for operation in run_log.operations
+        if operation.index in run_log.single_copy
         and operation.is_ok
-        and _is_lost(course, operation.node, operation.call_ns, operation.return_ns or 0)
+        and _is_lost(run_log, operation.node, operation.call_ns, operation.return_ns or 0)
     }
 
 
-def _is_lost(course: Course, node: str, call_ns: int, return_ns: int) -> bool:
+def _is_lost(run_log: RunLog, node: str, call_ns: int, return_ns: int) -> bool:
     """Return whether a write's only copy may have been on a lost disk.
 
     The write may have been stored at any time between `call_ns` and `return_ns`.
     """
     return any(
         lost.since_ns <= return_ns and call_ns < lost.until_ns and (not (node and lost.node) or node == lost.node)
-        for lost in course.lost
+        for lost in run_log.lost
     )
 
 
-def _forgiven(operation: Operation, excused: set[int]) -> Operation:
+def _unknown_if_lost(operation: Operation, excused: set[int]) -> Operation:
     """Return the operation, with its outcome changed to unknown if it may have been lost with a disk."""
     return replace(operation, status="info", return_ns=None) if operation.index in excused else operation
 
 
-def _unnoticed(course: Course) -> Judgement:
+def _membership_changes(run_log: RunLog) -> CheckResult:
     """Check that no strong operation failed in the windows whose only fault was a membership change."""
-    windows = [window for window in course.windows if all(NOBODY_NOTICES in n.promise for n in window.nemeses)]
-    complaints = [complaint for complaint in course.complaints if complaint.needs_majority_only]
-    found = _failed("strong operations", complaints, [(w.name, w.begin_ns, w.end_ns) for w in windows])
-    promise = f"During a membership change, no strong operation with a {TIMEOUT_S:g} s timeout fails."
-    return _judgement("changes", promise, f"{len(windows)} windows" if windows else "", found)
+    windows = [window for window in run_log.windows if all(NO_STRONG_FAILURES in n.guarantee for n in window.nemeses)]
+    failures = [failure for failure in run_log.failures if failure.needs_majority_only]
+    found = _failed("strong operations", failures, [(w.name, w.begin_ns, w.end_ns) for w in windows])
+    guarantee = f"During a membership change, no strong operation with a {TIMEOUT_S:g} s timeout fails."
+    return _result("changes", guarantee, f"{len(windows)} windows" if windows else "", found)
 
 
-def _rotation(course: Course) -> Judgement:
+def _rotation(run_log: RunLog) -> CheckResult:
     """Check that no operation failed in the windows whose only fault was a certificate rotation.
 
     Each span extends to the start of the next fault, because old connections close after the window ends.
     """
-    ends_ns = [*(window.begin_ns for window in course.windows), course.end_ns][1:]
+    ends_ns = [*(window.begin_ns for window in run_log.windows), run_log.end_ns][1:]
     spans = [
         (window.name, window.begin_ns, end_ns)
-        for window, end_ns in zip(course.windows, ends_ns, strict=True)
-        if all(NOTHING_FAILS in nemesis.promise for nemesis in window.nemeses)
+        for window, end_ns in zip(run_log.windows, ends_ns, strict=True)
+        if all(NO_FAILURES in nemesis.guarantee for nemesis in window.nemeses)
     ]
-    found = _failed("operations", course.complaints, spans)
-    promise = f"During certificate or CA rotation, no operation with a {TIMEOUT_S:g} s timeout fails."
-    return _judgement("rotation", promise, f"{len(spans)} windows" if spans else "", found)
+    found = _failed("operations", run_log.failures, spans)
+    guarantee = f"During certificate or CA rotation, no operation with a {TIMEOUT_S:g} s timeout fails."
+    return _result("rotation", guarantee, f"{len(spans)} windows" if spans else "", found)
 
 
-def _failed(what: str, complaints: Sequence[Complaint], spans: Iterable[tuple[str, int, int]]) -> list[Violation]:
+def _failed(what: str, failures: Sequence[FailedOperation], spans: Iterable[tuple[str, int, int]]) -> list[Violation]:
     """Return one violation per group of operations that failed with the same error during the same fault.
 
     Each span is (fault name, begin_ns, end_ns).
     """
     alike: dict[tuple[str, str], list[str]] = defaultdict(list)
     for name, begin_ns, end_ns in spans:
-        for at_ns, words, _ in complaints:
+        for at_ns, message, _ in failures:
             if begin_ns <= at_ns < end_ns:
-                alike[name, words.partition(": ")[2]].append(words)
+                alike[name, message.partition(": ")[2]].append(message)
     return [
-        Violation(name, f"{len(failed)} {what} failed ({failed[0].partition(': ')[0]}, ...): {words}")
-        for (name, words), failed in alike.items()
+        Violation(name, f"{len(failed)} {what} failed ({failed[0].partition(': ')[0]}, ...): {message}")
+        for (name, message), failed in alike.items()
     ]
 
 
-def _ring(course: Course, excused: int) -> Judgement:
+def _ring(run_log: RunLog, excused: int) -> CheckResult:
     """Check that all membership changes have completed."""
-    judged = "" if course.unsettled is None else f"{len(course.lost)} disks lost, {excused} eventual writes excused"
-    found = [Violation("ring", words) for words in course.unsettled or ()]
-    return _judgement("ring", "At the end, no node is joining or leaving, and all use the same ring.", judged, found)
+    checked = "" if run_log.unsettled is None else f"{len(run_log.lost)} disks lost, {excused} eventual writes excused"
+    found = [Violation("ring", message) for message in run_log.unsettled or ()]
+    return _result("ring", "At the end, no node is joining or leaving, and all use the same ring.", checked, found)
 
 
 # -- other checks
 
 
-def _availability(course: Course) -> Judgement:
+def _availability(run_log: RunLog) -> CheckResult:
     """Check that the cluster stayed available while a majority was healthy.
 
     The result includes the measured CPU slowdown, because the allowed gap depends on it.
     """
-    spared = _spared(course)
-    slowness = max((window.slowness for window in spared), default=1.0)
-    judged = f"{len(spared)} windows, machine up to {slowness:.1f} times slower than idle" if spared else ""
-    return _judgement("availability", "A healthy majority stays available.", judged, _outages(course))
+    spared = _majority_windows(run_log)
+    slowdown = max((window.slowdown for window in spared), default=1.0)
+    checked = f"{len(spared)} windows, machine up to {slowdown:.1f} times slower than idle" if spared else ""
+    return _result("availability", "A healthy majority stays available.", checked, _outages(run_log))
 
 
-def _spared(course: Course) -> list[Window]:
+def _majority_windows(run_log: RunLog) -> list[Window]:
     """Return the windows with a single fault that leaves a majority healthy. A pair of such faults may not."""
-    return [window for window in course.windows if [MAJORITY_SERVES in n.promise for n in window.nemeses] == [True]]
+    return [window for window in run_log.windows if [MAJORITY_SERVES in n.guarantee for n in window.nemeses] == [True]]
 
 
-def _outages(course: Course) -> list[Violation]:
+def _outages(run_log: RunLog) -> list[Violation]:
     """Return a violation for each window in which a healthy majority served no strong operation for too long."""
     found = []
-    for window in _spared(course):
-        gap_s = client_stats.summary(course.operations, window.begin_ns, window.end_ns).strong_gap_s
-        if gap_s > (allowed_s := TIMEOUT_S + WORK_S_MAX * window.slowness):
-            words = f"no strong operation succeeded for {gap_s:.1f} s; the limit is {allowed_s:.1f} s on a machine "
-            found.append(Violation(window.name, f"{words}{window.slowness:.1f} times slower than idle"))
+    for window in _majority_windows(run_log):
+        gap_s = client_stats.summary(run_log.operations, window.begin_ns, window.end_ns).strong_gap_s
+        if gap_s > (allowed_s := TIMEOUT_S + WORK_S_MAX * window.slowdown):
+            message = f"no strong operation succeeded for {gap_s:.1f} s; the limit is {allowed_s:.1f} s on a machine "
+            found.append(Violation(window.name, f"{message}{window.slowdown:.1f} times slower than idle"))
     return found
 
 
-def _unwritten(course: Course) -> list[Violation]:
+def _failed_writes(run_log: RunLog) -> list[Violation]:
     """Return a violation for each node on which no write succeeded after all faults were removed."""
-    asked: dict[tuple[str, str], list[Operation]] = defaultdict(list)
-    for operation in client_stats.within(course.operations, course.rest_ns, course.end_ns):
+    attempts: dict[tuple[str, str], list[Operation]] = defaultdict(list)
+    for operation in client_stats.within(run_log.operations, run_log.rest_ns, run_log.end_ns):
         if operation.node and not operation.is_read:
-            asked["strong" if operation.is_strong else "eventual", operation.node].append(operation)
+            attempts["strong" if operation.is_strong else "eventual", operation.node].append(operation)
     return [
         Violation(node, f"after recovery, none of {len(writes)} {mode} writes succeeded: {writes[-1].error}")
-        for (mode, node), writes in asked.items()
-        if len(writes) >= ASKED_MIN and not any(write.is_ok for write in writes)
+        for (mode, node), writes in attempts.items()
+        if len(writes) >= WRITES_MIN and not any(write.is_ok for write in writes)
     ]
 
 
-def _unread(reads: Iterable[Unread]) -> list[Violation]:
+def _failed_reads(reads: Iterable[FailedRead]) -> list[Violation]:
     """Return one violation per group of final reads that failed with the same mode, node and error."""
     alike: dict[tuple[str, str, str], list[str]] = defaultdict(list)
     for key, mode, node, error in reads:
@@ -265,87 +265,95 @@ def _unread(reads: Iterable[Unread]) -> list[Violation]:
     ]
 
 
-def _coordinated(course: Course) -> list[Operation]:
+def _coordinated(run_log: RunLog) -> list[Operation]:
     """Return the history, keeping each operation's node only if that node is certain to have been the coordinator.
 
     That is the case when every node is a replica of every key.
     """
-    if course.nodes <= COPIES_MAX and not course.has_changes:
-        return course.operations
-    return [replace(operation, node="") for operation in course.operations]
+    if run_log.nodes <= REPLICAS_MAX and not run_log.has_changes:
+        return run_log.operations
+    return [replace(operation, node="") for operation in run_log.operations]
 
 
-def _of_history(operations: Sequence[Operation]) -> list[Judgement]:
-    judgements = []
+def _check_history(operations: Sequence[Operation]) -> list[CheckResult]:
+    checks = []
     for result in check_history(operations).checkers:
         found = [Violation(finding.key, finding.message, finding) for finding in result.findings]
-        judged = f"{result.keys} keys" + (f", {len(result.unknown)} NOT CHECKED" if result.unknown else "")
-        if len(result.unknown) > max(1, UNJUDGED_SHARE_MAX * result.keys):
-            words = (
-                f"{len(result.unknown)} of {result.keys} keys were not checked; the limit is {UNJUDGED_SHARE_MAX:.0%}"
+        checked = f"{result.keys} keys" + (f", {len(result.unknown)} NOT CHECKED" if result.unknown else "")
+        if len(result.unknown) > max(1, UNCHECKED_SHARE_MAX * result.keys):
+            message = (
+                f"{len(result.unknown)} of {result.keys} keys were not checked; the limit is {UNCHECKED_SHARE_MAX:.0%}"
             )
-            found.append(Violation(", ".join(result.unknown[:3]), words))
-        judgements.append(Judgement(result.name, result.promise, result.verdict, judged, found, result.unknown))
-    return judgements
+            found.append(Violation(", ".join(result.unknown[:3]), message))
+        checks.append(CheckResult(result.name, result.promise, result.verdict, checked, found, result.unknown))
+    return checks
 
 
-def _merging(course: Course) -> Judgement:
+def _crdts(run_log: RunLog) -> CheckResult:
     """Check that CRDT values count each operation consistently with the outcome that its client received."""
-    promise = "A CRDT add on any side of a partition counts once, or at most once if its outcome is unknown."
-    for added in course.added.values():
-        added.forgive(token for token, asked in added.alone.items() if _is_lost(course, *asked))
-    found = [Violation(key, words) for key, added in course.added.items() for words in added.violations()]
-    count = sum(len(added.outcomes) for added in course.added.values())
-    judged = f"{count} operations on {len(course.added)} keys" if count else ""
-    return _judgement("CRDTs", promise, judged, found)
-
-
-def _transactions(course: Course) -> Judgement:
-    """Check that the multi-key transactions are serializable."""
-    promise = "Transactions are atomic and serializable; the total balance is preserved."
-    judged = f"{course.transactions} transactions" if course.transactions else ""
-    found = [Violation("ledger", course.disorder)] if course.disorder else []
-    return _judgement("transactions", promise, judged, found)
-
-
-def _agreement(course: Course) -> Judgement:
-    """Check that the replicas of every key converged without reads."""
-    promise = "After the last fault, and again at the end, the replicas of every key converge without reads,"
-    promise += f" and never stop making progress for {course.heal_s:g} s."
-    found: list[Violation] = []
-    for moment, healed in course.healed.items():
-        found += [_differing(course.operations, moment, state) for state in healed.differing[:DIFFERING_MAX]]
-        if more := healed.differing[DIFFERING_MAX:]:
-            found.append(Violation(f"{more[0].key}, ...", f"{moment}, the replicas of {len(more)} more keys differ"))
-    judged = ", ".join(f"{healed.keys} keys {moment}: {healed.after}" for moment, healed in course.healed.items())
-    return _judgement("convergence", promise, judged, found)
-
-
-def _differing(operations: Sequence[Operation], moment: str, state: State) -> Violation:
-    """Return the violation for a divergent key, with its replica states and its most recent operations."""
-    words = f"{moment}, its replicas did not converge: {state}"
-    last = [operation for operation in operations if operation.key == state.key and not operation.is_final]
-    return Violation(state.key, words, Finding("convergence", state.key, words, last[-EVIDENCE_MAX:]))
-
-
-def _debts(course: Course) -> Judgement:
-    """Check that no hints, proposals or transactions remained pending."""
-    promise = "After recovery, no hints, proposals or transactions remain pending."
+    guarantee = "A CRDT add on any side of a partition counts once, or at most once if its outcome is unknown."
+    for crdt_history in run_log.crdt_history.values():
+        crdt_history.mark_unknown(
+            token for token, attempts in crdt_history.single_copy.items() if _is_lost(run_log, *attempts)
+        )
     found = [
-        Violation(words.partition(" ")[0], f"{moment}, {words}")
-        for moment, healed in course.healed.items()
-        for words in healed.unpaid
+        Violation(key, message)
+        for key, crdt_history in run_log.crdt_history.items()
+        for message in crdt_history.violations()
     ]
-    return _judgement("pending work", promise, f"{course.nodes} nodes" if course.healed else "", found)
+    count = sum(len(crdt_history.outcomes) for crdt_history in run_log.crdt_history.values())
+    checked = f"{count} operations on {len(run_log.crdt_history)} keys" if count else ""
+    return _result("CRDTs", guarantee, checked, found)
 
 
-def _reserve(course: Course) -> Judgement:
+def _transactions(run_log: RunLog) -> CheckResult:
+    """Check that the multi-key transactions are serializable."""
+    guarantee = "Transactions are atomic and serializable; the total balance is preserved."
+    checked = f"{run_log.transactions} transactions" if run_log.transactions else ""
+    found = [Violation("ledger", run_log.txn_violation)] if run_log.txn_violation else []
+    return _result("transactions", guarantee, checked, found)
+
+
+def _convergence(run_log: RunLog) -> CheckResult:
+    """Check that the replicas of every key converged without reads."""
+    guarantee = "After the last fault, and again at the end, the replicas of every key converge without reads,"
+    guarantee += f" and never stop making progress for {run_log.converge_s:g} s."
+    found: list[Violation] = []
+    for moment, converged in run_log.converged.items():
+        found += [_differing(run_log.operations, moment, state) for state in converged.differing[:DIFFERING_MAX]]
+        if more := converged.differing[DIFFERING_MAX:]:
+            found.append(Violation(f"{more[0].key}, ...", f"{moment}, the replicas of {len(more)} more keys differ"))
+    checked = ", ".join(
+        f"{converged.keys} keys {moment}: {converged.after}" for moment, converged in run_log.converged.items()
+    )
+    return _result("convergence", guarantee, checked, found)
+
+
+def _differing(operations: Sequence[Operation], moment: str, state: KeyReplicas) -> Violation:
+    """Return the violation for a divergent key, with its replica states and its most recent operations."""
+    message = f"{moment}, its replicas did not converge: {state}"
+    last = [operation for operation in operations if operation.key == state.key and not operation.is_final]
+    return Violation(state.key, message, Finding("convergence", state.key, message, last[-EVIDENCE_MAX:]))
+
+
+def _pending_work(run_log: RunLog) -> CheckResult:
+    """Check that no hints, proposals or transactions remained pending."""
+    guarantee = "After recovery, no hints, proposals or transactions remain pending."
+    found = [
+        Violation(message.partition(" ")[0], f"{moment}, {message}")
+        for moment, converged in run_log.converged.items()
+        for message in converged.pending
+    ]
+    return _result("pending work", guarantee, f"{run_log.nodes} nodes" if run_log.converged else "", found)
+
+
+def _reserve(run_log: RunLog) -> CheckResult:
     """Check the results of the probes of nodes with full disks."""
-    promise = "A node with a full disk rejects writes but serves reads, and accepts writes once space is freed."
-    wrong = [Violation(probe.node, probe.words) for probe in course.probes if not probe.is_right]
-    return _judgement("disk reserve", promise, f"{len(course.probes)} probes" if course.probes else "", wrong)
+    guarantee = "A node with a full disk rejects writes but serves reads, and accepts writes once space is freed."
+    wrong = [Violation(probe.node, probe.message) for probe in run_log.probes if not probe.is_ok]
+    return _result("disk reserve", guarantee, f"{len(run_log.probes)} probes" if run_log.probes else "", wrong)
 
 
-def _judgement(name: str, promise: str, judged: str, violations: list[Violation]) -> Judgement:
-    verdict = "violated" if violations else "holds" if judged else "nothing to check"
-    return Judgement(name, promise, verdict, judged, violations)
+def _result(name: str, guarantee: str, checked: str, violations: list[Violation]) -> CheckResult:
+    verdict = "violated" if violations else "holds" if checked else "nothing to check"
+    return CheckResult(name, guarantee, verdict, checked, violations)

@@ -20,15 +20,14 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 import kvclient
-from kvclient import Item, Kv, KvError
-from kvclient.errors import EtagMismatch, OutcomeUnknown
+from kvclient import EtagMismatch, Item, Kv, KvError, OutcomeUnknown
 from kvclient.net.addresses import parse_seeds
-from kvclient.net.pool import ConnectionPool as Links
+from kvclient.net.pool import ConnectionPool
 from kvclient.options import Options
-from scripts.harness.chaos.cluster import Cluster
+from scripts.harness.chaos.cluster import ChaosCluster
 from scripts.harness.chaos.cpu_pressure import Cpu, cpu
-from scripts.harness.chaos.crdt_check import Shown
-from scripts.harness.chaos.keys import Key, Keys, Kind, store_of
+from scripts.harness.chaos.crdt_check import Observation
+from scripts.harness.chaos.keys import Key, Keys, Kind, store_for_key
 from scripts.harness.checkers.history import Recorder
 from scripts.harness.checkers.operation import Function, Mode
 from scripts.harness.checkers.tokens import operand
@@ -37,14 +36,14 @@ from scripts.harness.txn_workload import ACCOUNTS, CALLS, TxnWorkload
 Mix = dict[Kind, dict[str, int]]
 """Relative weights of the operations, for each kind of key."""
 TIMEOUT_S: Final = 3.0
-IMPATIENT_S: Final = 0.25
+SHORT_TIMEOUT_S: Final = 0.25
 """Timeout for one in `SHORT_TIMEOUT_ONE_IN` operations, so that faults shorter than `TIMEOUT_S` cause
 unknown outcomes.
 """
-IMPATIENT_ONE_IN: Final = 10
+SHORT_TIMEOUT_ONE_IN: Final = 10
 SETTLE_TIMEOUT_S: Final = 2.0
 PAUSE_S: Final = 0.1
-TRADERS: Final = 3
+TXN_CLIENTS: Final = 3
 """Number of clients that run multi-key transactions."""
 LISTS_AGE: Final = 300
 """Number of transactions after which the transaction clients switch to new list keys."""
@@ -64,18 +63,18 @@ _timeout: ContextVar[float] = ContextVar("timeout", default=TIMEOUT_S)
 """The timeout of the current operation."""
 
 
-class Complaint(NamedTuple):
+class FailedOperation(NamedTuple):
     """An operation that failed or had an unknown outcome although it ran with the full timeout."""
 
     at_ns: int
-    words: str
+    message: str
     needs_majority_only: bool = True
     """Whether it was a strong single-key operation from a client connected to all nodes, which needs
     only a majority.
     """
 
 
-class Temper(NamedTuple):
+class ClientProfile(NamedTuple):
     """The operation mix and the eventual quorum sizes that a client uses."""
 
     mix: Mix
@@ -94,11 +93,11 @@ _EVENTUAL: Final[Mix] = {
     "counters": {"eventual add": 69, "add": 30, "clear": 1},
     "sets": {"eventual add": 69, "add": 30, "clear": 1},
 }
-STRONG: Final = Temper(_STRONG)
-TEMPERS: Final = (STRONG, Temper(_EVENTUAL), STRONG, Temper(_EVENTUAL, (1, 1, 1, 2, 2, 3)))
+STRONG: Final = ClientProfile(_STRONG)
+PROFILES: Final = (STRONG, ClientProfile(_EVENTUAL), STRONG, ClientProfile(_EVENTUAL, (1, 1, 1, 2, 2, 3)))
 
 
-class OneNode(Links):
+class SingleNodePool(ConnectionPool):
     """A client connection pool that connects only to its seed node and ignores the other nodes that it discovers."""
 
     def _maintain(self, address: Any) -> None:
@@ -108,25 +107,33 @@ class OneNode(Links):
 
 async def connect_to(address: str) -> Kv:
     """Return a client that connects only to the node at `address`."""
-    return Kv(await OneNode.open(parse_seeds([address]), TIMEOUT_S), Options(timeout=TIMEOUT_S))
+    return Kv(await SingleNodePool.open(parse_seeds([address]), TIMEOUT_S), Options(timeout=TIMEOUT_S))
 
 
 class Client:
     """A closed-loop client that runs one operation or a burst of operations, pauses briefly, and repeats."""
 
     def __init__(
-        self, name: str, kv: Kv, keys: Keys, recorder: Recorder, rng: random.Random, *, temper: Temper, node: str = ""
+        self,
+        name: str,
+        kv: Kv,
+        keys: Keys,
+        recorder: Recorder,
+        rng: random.Random,
+        *,
+        profile: ClientProfile,
+        node: str = "",
     ) -> None:
         self.name = name
-        self._mix, self._copies = temper
+        self._mix, self._copies = profile
         self._kv = kv
         self._keys = keys
         self._recorder = recorder
         self._rng = rng
         self._node = node
-        self.alone: set[int] = set()
+        self.single_copy: set[int] = set()
         """History indexes of the eventual writes that waited for only one replica."""
-        self.complaints: list[Complaint] = []
+        self.failures: list[FailedOperation] = []
         self._written = 0
         self._etags: dict[str, str] = {}
 
@@ -141,7 +148,7 @@ class Client:
             await asyncio.sleep(PAUSE_S * self._rng.random() * 2)
 
     async def _one(self) -> None:
-        _timeout.set(TIMEOUT_S if self._rng.randrange(IMPATIENT_ONE_IN) else IMPATIENT_S)
+        _timeout.set(TIMEOUT_S if self._rng.randrange(SHORT_TIMEOUT_ONE_IN) else SHORT_TIMEOUT_S)
         kind = self._rng.choice(list(self._mix))
         shares = self._mix[kind]
         (what,) = self._rng.choices(list(shares), list(shares.values()))
@@ -190,14 +197,14 @@ class Client:
             if mode == "eventual":
                 record.made(await self._kv.put(key.name, value, consistency=mode, **options))
             else:
-                record.made(await self._settled(lambda **id: self._kv.put(key.name, value, consistency=mode, **id)))
+                record.made(await self._with_retry(lambda **id: self._kv.put(key.name, value, consistency=mode, **id)))
 
     async def _first_write(self, key: Key) -> None:
         etag = self._etags.get(key.name)
         value = self._value()
         checks: dict[str, Any] = {"etag": etag} if etag else {"create": True}
         with self._recorded(key, "cas" if etag else "create", value, etag=etag) as record:
-            record.made(await self._settled(lambda **id: self._kv.put(key.name, value, **checks, **id)))
+            record.made(await self._with_retry(lambda **id: self._kv.put(key.name, value, **checks, **id)))
 
     async def _delete(self, key: Key, mode: Mode) -> None:
         options = self._eventually()
@@ -205,7 +212,7 @@ class Client:
             if mode == "eventual":
                 await self._kv.delete(key.name, consistency=mode, **options)
             else:
-                await self._settled(lambda **id: self._kv.delete(key.name, consistency=mode, **id))
+                await self._with_retry(lambda **id: self._kv.delete(key.name, consistency=mode, **id))
             record.done()
 
     async def _increment(self, key: Key) -> None:
@@ -213,47 +220,47 @@ class Client:
         step = self._rng.randrange(1, 4)
         with self._recorded(key, "incr", step) as record:
             if self._rng.random() < 0.5:
-                record.item(await self._settled(lambda **id: self._kv.add(key.name, step, **id)))
+                record.item(await self._with_retry(lambda **id: self._kv.add(key.name, step, **id)))
                 return
             record.item(await self._kv.update(key.name, lambda count: count + step, default=0, timeout=_timeout.get()))
 
     async def _add(self, key: Key, mode: Mode) -> None:
         """Add a unique token to a CRDT key, and record the outcome and the returned value."""
-        store, added = self._kv.store(store_of(key.name)), self._keys.added[key.name]
-        token, sure = added.begin(), added.chosen
+        store, crdt_history = self._kv.store(store_for_key(key.name)), self._keys.crdt_history[key.name]
+        token, required = crdt_history.begin(), crdt_history.chosen
         what, options = operand(store.type, token), self._eventually()
         call_ns = time.monotonic_ns()
         try:
             if mode == "eventual":
                 item = await store.add(key.name, what, **options)
             else:
-                item = await self._settled(lambda **id: store.add(key.name, what, consistency=mode, **id))
+                item = await self._with_retry(lambda **id: store.add(key.name, what, consistency=mode, **id))
         except KvError as error:
-            self._complain(f"add to {key.name}", error)
-            added.outcomes[token] = error.outcome
+            self._record_failure(f"add to {key.name}", error)
+            crdt_history.outcomes[token] = error.outcome
             return
-        added.outcomes[token] = "applied"
+        crdt_history.outcomes[token] = "applied"
         if mode == "eventual" and options["w"] == 1:
-            added.alone[token] = self._node, call_ns, time.monotonic_ns()
+            crdt_history.single_copy[token] = self._node, call_ns, time.monotonic_ns()
         must = {token}
         if mode == "strong":
-            must |= sure
-            added.chosen |= {token}
-        added.answers.append(Shown(f"the reply to operation {token}", item.value, frozenset(must)))
+            must |= required
+            crdt_history.chosen |= {token}
+        crdt_history.observations.append(Observation(f"the reply to operation {token}", item.value, frozenset(must)))
 
     async def _clear(self, key: Key) -> None:
         """Delete a CRDT key with a strong delete."""
-        store, added = self._kv.store(store_of(key.name)), self._keys.added[key.name]
-        met = added.chosen
+        store, crdt_history = self._kv.store(store_for_key(key.name)), self._keys.crdt_history[key.name]
+        observed = crdt_history.chosen
         try:
-            await self._settled(lambda **id: store.delete(key.name, consistency="strong", **id))
+            await self._with_retry(lambda **id: store.delete(key.name, consistency="strong", **id))
         except KvError as error:
-            self._complain(f"delete of {key.name}", error)
-            added.on_delete(met, error.outcome)
+            self._record_failure(f"delete of {key.name}", error)
+            crdt_history.on_delete(observed, error.outcome)
         else:
-            added.on_delete(met, "applied")
+            crdt_history.on_delete(observed, "applied")
 
-    async def _settled(self, call: Callable[..., Awaitable[Any]]) -> Any:
+    async def _with_retry(self, call: Callable[..., Awaitable[Any]]) -> Any:
         """Run `call`. If its outcome is unknown, retry it once with the same operation id in half of the cases."""
         try:
             return await call(timeout=_timeout.get())
@@ -267,10 +274,10 @@ class Client:
 
     # -- recording
 
-    def _complain(self, what: str, error: KvError, *, needs_majority_only: bool = False) -> None:
+    def _record_failure(self, what: str, error: KvError, *, needs_majority_only: bool = False) -> None:
         if _timeout.get() == TIMEOUT_S:
-            words = f"{what}: {error.outcome}: {error}"
-            self.complaints.append(Complaint(time.monotonic_ns(), words, needs_majority_only))
+            message = f"{what}: {error.outcome}: {error}"
+            self.failures.append(FailedOperation(time.monotonic_ns(), message, needs_majority_only))
 
     @contextmanager
     def _recorded(
@@ -286,14 +293,14 @@ class Client:
         """Record an operation's invocation in the history, and record its failure if the block raises KvError."""
         index = self._recorder.invoke(self.name, f, key.name, value, etag=etag, mode=mode, node=self._node)
         if mode == "eventual" and copies == 1:
-            self.alone.add(index)
+            self.single_copy.add(index)
         record = _Record(self._recorder, index)
         try:
             yield record
         except EtagMismatch as lost:
             record.lost(lost.current)
         except KvError as error:
-            self._complain(f"{f} of {key.name}", error, needs_majority_only=mode == "strong" and not self._node)
+            self._record_failure(f"{f} of {key.name}", error, needs_majority_only=mode == "strong" and not self._node)
             if error.outcome == "unknown" and f != "read":
                 key.unknown += 1
                 self._recorder.info(index, str(error))
@@ -316,17 +323,17 @@ class _Record:
 
     def item(self, item: Item | None) -> None:
         """Record the item returned by a read or an increment."""
-        self._look_at(item)
+        self._remember(item)
         self._recorder.ok(self._index, None if item is None else item.value, self.etag or None)
 
     def made(self, item: Item) -> None:
         """Record the item stored by a successful write."""
-        self._look_at(item)
+        self._remember(item)
         self._recorder.ok(self._index, etag=item.etag)
 
     def lost(self, current: Item | None) -> None:
         """Record a failed condition, with the key's current item."""
-        self._look_at(current)
+        self._remember(current)
         self._recorder.refused(self._index, None if current is None else current.value, self.etag or None)
 
     def done(self) -> None:
@@ -334,16 +341,16 @@ class _Record:
         self.is_absent = True
         self._recorder.ok(self._index)
 
-    def _look_at(self, item: Item | None) -> None:
+    def _remember(self, item: Item | None) -> None:
         self.etag = "" if item is None else item.etag
         self.is_absent = item is None
 
 
-def _patience_s() -> float:
-    return min(FINAL_TIMEOUT_S * cpu().slowness(Cpu()), FINAL_TIMEOUT_S_MAX)
+def _final_timeout_s() -> float:
+    return min(FINAL_TIMEOUT_S * cpu().slowdown(Cpu()), FINAL_TIMEOUT_S_MAX)
 
 
-class Unread(NamedTuple):
+class FailedRead(NamedTuple):
     """A read that failed after all faults had been removed."""
 
     key: str
@@ -357,21 +364,21 @@ class Unread(NamedTuple):
 class Load:
     """Runs all clients of a chaos run and collects their results."""
 
-    cluster: Cluster
+    cluster: ChaosCluster
     recorder: Recorder
     rng: random.Random
     keys: Keys = field(default_factory=Keys)
     stop: asyncio.Event = field(default_factory=asyncio.Event)
     go: asyncio.Event = field(default_factory=asyncio.Event)
-    unread: list[Unread] = field(default_factory=list)
+    failed_reads: list[FailedRead] = field(default_factory=list)
     """The reads that failed after all faults had been removed."""
-    alone: set[int] = field(default_factory=set)
-    complaints: list[Complaint] = field(default_factory=list)
+    single_copy: set[int] = field(default_factory=set)
+    failures: list[FailedOperation] = field(default_factory=list)
     ledger: TxnWorkload = field(default_factory=lambda: TxnWorkload(time.monotonic))
-    disorder: str = ""
+    txn_violation: str = ""
     """Why the multi-key transactions are not serializable, or "" if they are."""
-    _trading: int = 0
-    _traded: asyncio.Event = field(default_factory=asyncio.Event)
+    _txns_in_flight: int = 0
+    _txns_idle: asyncio.Event = field(default_factory=asyncio.Event)
     """Set while no multi-key transaction is in flight."""
 
     async def run(self, clients: int) -> None:
@@ -380,8 +387,8 @@ class Load:
         async with asyncio.TaskGroup() as group:
             for number in range(clients):
                 group.create_task(self._client(number))
-            for _ in range(TRADERS):
-                group.create_task(self._trader(random.Random(self.rng.getrandbits(64))))
+            for _ in range(TXN_CLIENTS):
+                group.create_task(self._txn_client(random.Random(self.rng.getrandbits(64))))
 
     async def _client(self, number: int) -> None:
         """Run one client. Odd-numbered clients are pinned to one node, and move to another if that node leaves.
@@ -389,37 +396,37 @@ class Load:
         Clients are spread over the nodes round-robin, and each pass over the nodes uses the next profile.
         """
         count = len(self.cluster.names)
-        temper = TEMPERS[number // 2 // count % len(TEMPERS)]
+        profile = PROFILES[number // 2 // count % len(PROFILES)]
         rng = random.Random(self.rng.getrandbits(64))
-        lives = itertools.count()
+        generations = itertools.count()
         while not self.stop.is_set():
-            names, life = self.cluster.names, next(lives)
+            names, generation = self.cluster.names, next(generations)
             node = names[number // 2 % len(names)] if number % 2 else ""
-            name = f"c{number}.{life}" if life else f"c{number}"
+            name = f"c{number}.{generation}" if generation else f"c{number}"
             try:
                 kv = await self._connected(node)
             except KvError:
                 await asyncio.sleep(PAUSE_S)
                 continue
             async with kv:
-                client = Client(name, kv, self.keys, self.recorder, rng, temper=temper, node=node)
-                client.alone, client.complaints = self.alone, self.complaints
+                client = Client(name, kv, self.keys, self.recorder, rng, profile=profile, node=node)
+                client.single_copy, client.failures = self.single_copy, self.failures
                 await client.run(self.stop, self.go, partial(self._is_there, node))
 
-    async def _trader(self, rng: random.Random) -> None:
+    async def _txn_client(self, rng: random.Random) -> None:
         """Run multi-key transactions until stopped, switching to new list keys before the lists grow too long."""
         async with await self._connected("") as kv:
             while not self.stop.is_set():
                 await self.go.wait()
-                self._trading += 1
-                self._traded.clear()
+                self._txns_in_flight += 1
+                self._txns_idle.clear()
                 what, epoch = rng.choice(CALLS), len(self.ledger.transactions) // LISTS_AGE
                 lists = [f"ledger/{epoch}/{number}" for number in range(4)]
                 keys = rng.sample(ACCOUNTS, 2) if what in ("move", "balance") else rng.sample(lists, rng.randint(2, 3))
                 await self.ledger.operate(kv, what, tuple(keys), TIMEOUT_S)
-                self._trading -= 1
-                if not self._trading:
-                    self._traded.set()
+                self._txns_in_flight -= 1
+                if not self._txns_in_flight:
+                    self._txns_idle.set()
                 await asyncio.sleep(PAUSE_S * rng.random() * 2)
 
     def _is_there(self, node: str) -> bool:
@@ -429,14 +436,14 @@ class Load:
         """Pause all clients and wait for their operations to finish. Setting `go` resumes them."""
         self.go.clear()
         await self.keys.idle.wait()
-        await self._traded.wait()
+        await self._txns_idle.wait()
 
     async def _connected(self, node: str) -> Kv:
         if node:
             return await connect_to(self.cluster.address(node))
         return await kvclient.connect([self.cluster.address(name) for name in self.cluster.names], timeout=TIMEOUT_S)
 
-    async def read_quietly(self) -> None:
+    async def read_without_repair(self) -> None:
         """Read every key from each node with r=1, which contacts no other replica and so triggers no read repair."""
         for name in self.cluster.names:
             async with await self._connected(name) as kv:
@@ -450,23 +457,27 @@ class Load:
         """
         keys = self.keys.recorded
         async with await self._connected("") as kv:
-            self.disorder = await self.ledger.verify(partial(kv.get, consistency="strong", timeout=_patience_s()))
+            self.txn_violation = await self.ledger.verify(
+                partial(kv.get, consistency="strong", timeout=_final_timeout_s())
+            )
             await self._read_all(kv, keys, "", [("strong", None), ("eventual", self.cluster.replicas)])
         await asyncio.sleep(REPAIR_S)
-        failed = {unread.key for unread in self.unread}
+        failed = {failed_reads.key for failed_reads in self.failed_reads}
         for name in self.cluster.names:
             async with await self._connected(name) as kv:
                 repaired = [key for key in keys if key not in failed]
                 await self._read_all(kv, repaired, name, [("strong", None), ("eventual", 1)])
 
     async def _read_added(self, kv: Kv, node: str) -> None:
-        for key, added in self.keys.added.items():
+        for key, crdt_history in self.keys.crdt_history.items():
             try:
-                item = await kv.store(store_of(key)).get(key, consistency="eventual", r=1, timeout=_patience_s())
+                item = await kv.store(store_for_key(key)).get(
+                    key, consistency="eventual", r=1, timeout=_final_timeout_s()
+                )
             except KvError as error:
-                self.unread.append(Unread(key, "eventual", node, str(error)))
+                self.failed_reads.append(FailedRead(key, "eventual", node, str(error)))
             else:
-                added.at_rest[node] = item and item.value
+                crdt_history.final_values[node] = item and item.value
 
     async def _read_all(self, kv: Kv, keys: list[str], node: str, ways: list[tuple[Mode, int | None]]) -> None:
         client = f"final {node}"
@@ -477,12 +488,12 @@ class Load:
                 for mode, r in ways:
                     index = self.recorder.invoke(client, "read", key, mode=mode, node=node, is_final=bool(node))
                     try:
-                        item = await kv.get(key, consistency=mode, r=r, timeout=_patience_s())
+                        item = await kv.get(key, consistency=mode, r=r, timeout=_final_timeout_s())
                     except KvError as error:
                         self.recorder.fail(index, str(error))
-                        self.unread.append(Unread(key, mode, node, str(error)))
+                        self.failed_reads.append(FailedRead(key, mode, node, str(error)))
                     else:
-                        shown, etag = (None, None) if item is None else (item.value, item.etag)
-                        self.recorder.ok(index, shown, etag)
+                        value, etag = (None, None) if item is None else (item.value, item.etag)
+                        self.recorder.ok(index, value, etag)
 
         await asyncio.gather(*map(one, keys))

@@ -84,4 +84,4 @@ def test_missing_dependencies_are_listed_with_install_commands(monkeypatch: pyte
     ],
 )
 def test_sample_is_attributed_to_the_innermost_recognized_function(stack: list[str], part: str) -> None:
-    assert cpu_profile.part_of(stack) == part
+    assert cpu_profile.classify_stack(stack) == part

@@ -36,14 +36,14 @@ def test_longest_gap_includes_the_start_and_end_of_the_span() -> None:
 
 def test_failures_and_unknown_outcomes_do_not_end_a_gap() -> None:
     operations = [done(1.0), done(2.0, status="fail"), done(3.0, status="info"), done(5.0)]
-    seen = client_stats.summary(operations, 0, 5 * SECOND_NS + 1)
-    assert (seen.ok, seen.failed, seen.unknown, seen.gap_s) == (2, 1, 1, 4.0)
+    summary = client_stats.summary(operations, 0, 5 * SECOND_NS + 1)
+    assert (summary.ok, summary.failed, summary.unknown, summary.gap_s) == (2, 1, 1, 4.0)
 
 
 def test_eventual_successes_do_not_end_a_strong_gap() -> None:
     operations = [done(1.0), done(2.0, mode="eventual"), done(3.0)]
-    seen = client_stats.summary(operations, 0, 4 * SECOND_NS)
-    assert (seen.gap_s, seen.strong_gap_s) == (1.0, 2.0)
+    summary = client_stats.summary(operations, 0, 4 * SECOND_NS)
+    assert (summary.gap_s, summary.strong_gap_s) == (1.0, 2.0)
 
 
 def test_operations_are_counted_per_second() -> None:
@@ -56,15 +56,15 @@ def test_operations_are_counted_per_second() -> None:
 
 @given(st.lists(st.floats(0, 20), max_size=30), st.integers(1, 20))
 def test_seconds_add_up_to_the_summary(moments: list[float], end_s: int) -> None:
-    seen = client_stats.summary([done(at_s) for at_s in moments], 0, end_s * SECOND_NS)
-    assert sum(second.ok for second in seen.seconds) == seen.ok
-    assert 0 <= seen.gap_s <= end_s
+    summary = client_stats.summary([done(at_s) for at_s in moments], 0, end_s * SECOND_NS)
+    assert sum(second.ok for second in summary.seconds) == summary.ok
+    assert 0 <= summary.gap_s <= end_s
 
 
 def test_client_pause_is_not_a_gap() -> None:
     operations = [done(1), done(2), done(9)]
-    seen = client_stats.whole(operations, 0, 2 * SECOND_NS + 1, 8 * SECOND_NS, 10 * SECOND_NS)
-    assert (seen.ok, seen.gap_s, len(seen.seconds)) == (3, 1, 10)
+    summary = client_stats.whole(operations, 0, 2 * SECOND_NS + 1, 8 * SECOND_NS, 10 * SECOND_NS)
+    assert (summary.ok, summary.gap_s, len(summary.seconds)) == (3, 1, 10)
 
 
 def test_outage_requires_an_operation_in_flight_and_no_success() -> None:

@@ -10,7 +10,13 @@ import pytest
 from kvnode.admin import probe
 from kvnode.admin.probe import ProbeError
 from scripts.harness.chaos import convergence
-from scripts.harness.chaos.convergence import Healed, State, state_of, unpaid_of, until_agreed
+from scripts.harness.chaos.convergence import (
+    Convergence,
+    KeyReplicas,
+    parse_explain,
+    pending_work,
+    wait_for_convergence,
+)
 
 
 def part(version: str, value: str = "3 bytes") -> dict[str, Any]:
@@ -22,21 +28,21 @@ def replica(node: str, committed: str = "", overlay: str = "", **more: Any) -> d
     return {"node": node, "accepted": None, "settled": False, **stats, **more}
 
 
-def state(*replicas: dict[str, Any]) -> State:
-    return state_of({"key": "k", "replicas": list(replicas)})
+def state(*replicas: dict[str, Any]) -> KeyReplicas:
+    return parse_explain({"key": "k", "replicas": list(replicas)})
 
 
-def stats(node: str, owed: dict[str, int] | None = None, undecided: int = 0) -> dict[str, Any]:
+def stats(node: str, scripted_statuses: dict[str, int] | None = None, undecided: int = 0) -> dict[str, Any]:
     return {
         "node": node,
-        "hints_owed": owed or {},
+        "hints_owed": scripted_statuses or {},
         "proposals": {"undecided": undecided},
         "transactions": {"open": 0},
     }
 
 
 @pytest.mark.parametrize(
-    ("one", "other", "is_agreed"),
+    ("one", "other", "is_converged"),
     [
         (replica("n1"), replica("n2"), True),
         (replica("n1", "5"), replica("n2", "5"), True),
@@ -52,105 +58,114 @@ def stats(node: str, owed: dict[str, int] | None = None, undecided: int = 0) -> 
     ],
 )
 def test_replicas_have_converged_if_anti_entropy_would_exchange_nothing(
-    one: dict[str, Any], other: dict[str, Any], is_agreed: bool
+    one: dict[str, Any], other: dict[str, Any], is_converged: bool
 ) -> None:
     """R32, R38: a settled tombstone equals an absent key, and an undecided proposal is not data."""
-    assert state(one, other).is_agreed == is_agreed
+    assert state(one, other).is_converged == is_converged
 
 
 def test_state_describes_each_replica_and_names_unreachable_ones() -> None:
-    shown = state(
+    result = state(
         replica("n1", "5", "6", accepted=part("7", "deleted")), replica("n2"), {"node": "n3", "error": "not connected"}
     )
-    assert str(shown) == (
+    assert str(result) == (
         "n1 holds 3 bytes (5), overlay 3 bytes (6), undecided deleted (7); n2 holds nothing; n3: not connected"
     )
 
 
 def test_pending_hints_proposals_and_unreachable_nodes_are_reported() -> None:
     silent = ProbeError("cannot connect to n3")
-    assert unpaid_of([stats("n1", {"n2": 3}), stats("n2", undecided=1), silent]) == {
+    assert pending_work([stats("n1", {"n2": 3}), stats("n2", undecided=1), silent]) == {
         "n1 has 3 pending hints for n2": 3,
         "n2 has 1 undecided proposals": 1,
         "cannot connect to n3": 1,
     }
-    assert unpaid_of([stats("n1")]) == {}
+    assert pending_work([stats("n1")]) == {}
 
 
 class ScriptedKv:
     """A fake client that returns scripted Explain results for each key in order, repeating the last one."""
 
-    def __init__(self, **answers: list[State]) -> None:
-        self.answers = answers
-        self.asked: list[str] = []
+    def __init__(self, **replies: list[KeyReplicas]) -> None:
+        self.replies = replies
+        self.explained: list[str] = []
 
     def store(self, name: str) -> ScriptedKv:
         return self
 
     async def explain(self, key: str, *, timeout: float) -> dict[str, Any]:
-        self.asked.append(key)
-        answers = self.answers[key]
-        shown = answers.pop(0) if len(answers) > 1 else answers[0]
-        return {"key": key, "replicas": [replica(held.node, held.versions[0]) for held in shown.replicas]}
+        self.explained.append(key)
+        replies = self.replies[key]
+        result = replies.pop(0) if len(replies) > 1 else replies[0]
+        return {"key": key, "replicas": [replica(held.node, held.versions[0]) for held in result.replicas]}
 
 
 SAME, OTHER = state(replica("n1", "5"), replica("n2", "5")), state(replica("n1", "5"), replica("n2", "4"))
 
 
 @pytest.fixture
-def owed(monkeypatch: pytest.MonkeyPatch) -> list[list[dict[str, Any]]]:
+def scripted_statuses(monkeypatch: pytest.MonkeyPatch) -> list[list[dict[str, Any]]]:
     """The scripted node statuses, one list per poll. The last list is repeated."""
-    answers = [[stats("n1")]]
+    replies = [[stats("n1")]]
 
     async def statuses(nodes: Any) -> list[dict[str, Any]]:
-        return [] if not nodes else answers.pop(0) if len(answers) > 1 else answers[0]
+        return [] if not nodes else replies.pop(0) if len(replies) > 1 else replies[0]
 
     monkeypatch.setattr(convergence, "POLL_S", 0)
     monkeypatch.setattr(probe, "statuses", statuses)
-    return answers
+    return replies
 
 
-async def test_converged_key_is_not_polled_again(owed: Any) -> None:
+async def test_converged_key_is_not_polled_again(scripted_statuses: Any) -> None:
     kv: Any = ScriptedKv(a=[SAME], b=[OTHER, OTHER, SAME])
-    healed = await until_agreed(kv, ["a", "b"], 60)
-    assert (healed.keys, healed.differing) == (2, ())
-    assert healed.after_s is not None
-    assert kv.asked == ["a", "b", "b", "b"]
+    converged = await wait_for_convergence(kv, ["a", "b"], 60)
+    assert (converged.keys, converged.differing) == (2, ())
+    assert converged.after_s is not None
+    assert kv.explained == ["a", "b", "b", "b"]
 
 
-async def test_all_keys_are_rechecked_once_nothing_is_pending(owed: list[list[dict[str, Any]]]) -> None:
+async def test_all_keys_are_rechecked_once_nothing_is_pending(scripted_statuses: list[list[dict[str, Any]]]) -> None:
     """A late decision may change a key that had already converged."""
-    owed[:] = [[stats("n1", undecided=1)], [stats("n1")]]
+    scripted_statuses[:] = [[stats("n1", undecided=1)], [stats("n1")]]
     kv: Any = ScriptedKv(a=[SAME, OTHER, SAME], b=[SAME])
-    healed = await until_agreed(kv, ["a", "b"], 60, [("127.0.0.1", 1)])
-    assert healed.after_s is not None
-    assert kv.asked == ["a", "b", "a", "b", "a", "a", "b"][: len(kv.asked)]
-    assert kv.asked.count("b") >= 2
+    converged = await wait_for_convergence(kv, ["a", "b"], 60, [("127.0.0.1", 1)])
+    assert converged.after_s is not None
+    assert kv.explained == ["a", "b", "a", "b", "a", "a", "b"][: len(kv.explained)]
+    assert kv.explained.count("b") >= 2
 
 
-async def test_divergent_keys_and_pending_hints_are_returned_on_timeout(owed: list[list[dict[str, Any]]]) -> None:
-    owed[:] = [[stats("n1", {"n2": 1})]]
+async def test_divergent_keys_and_pending_hints_are_returned_on_timeout(
+    scripted_statuses: list[list[dict[str, Any]]],
+) -> None:
+    scripted_statuses[:] = [[stats("n1", {"n2": 1})]]
     kv: Any = ScriptedKv(a=[SAME], b=[OTHER])
-    healed = await until_agreed(kv, ["a", "b"], 0, [("127.0.0.1", 1)])
-    assert healed.after_s is None
-    assert [state.key for state in healed.differing] == ["b"]
-    assert healed.unpaid == ["n1 has 1 pending hints for n2"]
+    converged = await wait_for_convergence(kv, ["a", "b"], 0, [("127.0.0.1", 1)])
+    assert converged.after_s is None
+    assert [state.key for state in converged.differing] == ["b"]
+    assert converged.pending == ["n1 has 1 pending hints for n2"]
 
 
 @pytest.mark.parametrize(
-    ("owing", "is_healed"),
+    ("pending_counts", "is_converged"),
     [([5, 4, 3, 2, 1, 0], True), ([3, 3, 3, 0], False), ([3, 4, 5, 0], False), ([*range(20, -1, -1)], False)],
 )
 async def test_progress_extends_the_timeout_up_to_a_limit(
-    owed: list[list[dict[str, Any]]], monkeypatch: pytest.MonkeyPatch, owing: list[int], is_healed: bool
+    scripted_statuses: list[list[dict[str, Any]]],
+    monkeypatch: pytest.MonkeyPatch,
+    pending_counts: list[int],
+    is_converged: bool,
 ) -> None:
     """Each poll takes one second here, and the timeout without progress is two seconds."""
-    owed[:] = [[stats("n1", {"n2": hints} if hints else {})] for hints in owing]
+    scripted_statuses[:] = [[stats("n1", {"n2": hints} if hints else {})] for hints in pending_counts]
     monkeypatch.setattr(convergence, "monotonic", count().__next__)
     kv: Any = ScriptedKv(a=[SAME])
-    healed = await until_agreed(kv, ["a"], 2, [("127.0.0.1", 1)])
-    assert (healed.after_s is not None) == is_healed
+    converged = await wait_for_convergence(kv, ["a"], 2, [("127.0.0.1", 1)])
+    assert (converged.after_s is not None) == is_converged
 
 
 def test_convergence_result_is_formatted_for_a_table() -> None:
-    assert [Healed(0, 0.1).after, Healed(3, 0.14).after, Healed(3, None, [OTHER]).after] == ["-", "0.1 s", "1 differ"]
+    assert [Convergence(0, 0.1).after, Convergence(3, 0.14).after, Convergence(3, None, [OTHER]).after] == [
+        "-",
+        "0.1 s",
+        "1 differ",
+    ]

@@ -53,12 +53,12 @@ async def test_flipping_a_bit_twice_restores_the_file(tmp_path: Path) -> None:
     for seed in range(20):
         flip = disks.Flip.draw(rows, random.Random(seed))
         before = flip.path.read_bytes()
-        flip.turn()
+        flip.apply()
         assert sum((one ^ other).bit_count() for one, other in zip(before, flip.path.read_bytes(), strict=True)) == 1
-        flip.turn()
+        flip.apply()
         assert flip.path.read_bytes() == before
 
 
 def test_flipping_a_bit_of_a_deleted_file_does_nothing(tmp_path: Path) -> None:
-    disks.Flip(tmp_path / "gone.sst", 0, 0).turn()
+    disks.Flip(tmp_path / "gone.sst", 0, 0).apply()
     assert not (tmp_path / "gone.sst").exists()

@@ -14,16 +14,16 @@ STATES = {"n1": "serving", "n2": "leaving", "n3": "dead", "n4": "joining"}
 
 def ring(epoch: int = 5, nodes: dict[str, str] | None = None, **more: Any) -> dict[str, Any]:
     """Return a ring status like that of `kvnode ring --json`. `nodes` maps node names to ids."""
-    shown = {"n1": "a1", "n2": "a2"} if nodes is None else nodes
+    entries = {"n1": "a1", "n2": "a2"} if nodes is None else nodes
     return {
         "epoch": epoch,
         "is_joint": False,
         "what": "n4 joins",
         "nodes": [
             {"name": name, "id": node_id, "address": f"{name}:1", "state": STATES[name]}
-            for name, node_id in shown.items()
+            for name, node_id in entries.items()
         ],
-        "progress": {name: {"epoch": epoch} for name in shown},
+        "progress": {name: {"epoch": epoch} for name in entries},
         "waits_for": [],
         **more,
     }
@@ -32,11 +32,11 @@ def ring(epoch: int = 5, nodes: dict[str, str] | None = None, **more: Any) -> di
 @pytest.mark.parametrize(
     ("change", "nodes", "has_happened"),
     [
-        (Change("join", "n4", comes="a4"), {"n1": "a1", "n4": "a4"}, True),
-        (Change("join", "n4", comes="a4"), {"n1": "a1"}, False),
-        (Change("join", "n4", comes="a4"), {"n1": "a1", "n4": "b4"}, False),
-        (Change("replace", "n2", comes="b2"), {"n1": "a1", "n2": "a2"}, False),
-        (Change("replace", "n2", comes="b2"), {"n1": "a1", "n2": "b2"}, True),
+        (Change("join", "n4", new_id="a4"), {"n1": "a1", "n4": "a4"}, True),
+        (Change("join", "n4", new_id="a4"), {"n1": "a1"}, False),
+        (Change("join", "n4", new_id="a4"), {"n1": "a1", "n4": "b4"}, False),
+        (Change("replace", "n2", new_id="b2"), {"n1": "a1", "n2": "a2"}, False),
+        (Change("replace", "n2", new_id="b2"), {"n1": "a1", "n2": "b2"}, True),
         (Change("leave", "n2"), {"n1": "a1", "n2": "a2"}, False),
         (Change("leave", "n2"), {"n1": "a1"}, True),
     ],
@@ -64,8 +64,8 @@ def test_ring_with_the_highest_epoch_is_used() -> None:
 
 
 def test_members_include_joining_and_leaving_nodes_but_not_dead_ones() -> None:
-    shown = ring(nodes=dict.fromkeys(STATES, ""))
-    assert membership.members(shown) == {"n1": "n1:1", "n2": "n2:1", "n4": "n4:1"}
+    entries = ring(nodes=dict.fromkeys(STATES, ""))
+    assert membership.members(entries) == {"n1": "n1:1", "n2": "n2:1", "n4": "n4:1"}
 
 
 def test_joining_node_gets_the_first_free_name() -> None:

@@ -41,55 +41,53 @@ CLUSTER: Any = SimpleNamespace(address=lambda name: name, replicas=3)
 
 
 @pytest.fixture
-def asked(monkeypatch: pytest.MonkeyPatch) -> Any:
+def run_probe(monkeypatch: pytest.MonkeyPatch) -> Any:
     """A function that runs a probe against a scripted client and returns the results."""
 
-    async def ask(kv: ScriptedKv, question: Any) -> list[Probe]:
+    async def run(kv: ScriptedKv, probe_function: Any) -> list[Probe]:
         async def connect_to(address: str) -> ScriptedKv:
             return kv
 
         found: list[Probe] = []
         monkeypatch.setattr(probes, "connect_to", connect_to)
-        monkeypatch.setattr(probes, "COME_BACK_S", 0.0)
-        await question(CLUSTER, {"n1": "k"}, found.append)
+        monkeypatch.setattr(probes, "RESUME_S", 0.0)
+        await probe_function(CLUSTER, {"n1": "k"}, found.append)
         return found
 
-    return ask
+    return run
 
 
 @pytest.mark.parametrize(
-    ("write", "is_right"), [(Overloaded("full"), True), (OutcomeUnknown("perhaps"), False), (None, False)]
+    ("write", "is_ok"), [(Overloaded("full"), True), (OutcomeUnknown("perhaps"), False), (None, False)]
 )
 async def test_writes_below_the_reserve_must_be_rejected_as_not_applied(
-    asked: Any, write: KvError | None, is_right: bool
+    run_probe: Any, write: KvError | None, is_ok: bool
 ) -> None:
-    found = await asked(ScriptedKv(write), probes.be_refused)
+    found = await run_probe(ScriptedKv(write), probes.expect_rejected)
     assert len(found) == 5
-    assert {probe.is_right for probe in found} == {is_right}
+    assert {probe.is_ok for probe in found} == {is_ok}
+
+
+@pytest.mark.parametrize(("read", "is_ok"), [("before", True), ("no", False), (None, False), (Overloaded("x"), False)])
+async def test_reads_below_the_reserve_must_return_the_earlier_value(run_probe: Any, read: Any, is_ok: bool) -> None:
+    found = await run_probe(ScriptedKv(read=read), probes.read)
+    assert [probe.is_ok for probe in found] == [is_ok] * 2
 
 
 @pytest.mark.parametrize(
-    ("read", "is_right"), [("before", True), ("no", False), (None, False), (Overloaded("x"), False)]
-)
-async def test_reads_below_the_reserve_must_return_the_earlier_value(asked: Any, read: Any, is_right: bool) -> None:
-    found = await asked(ScriptedKv(read=read), probes.read)
-    assert [probe.is_right for probe in found] == [is_right] * 2
-
-
-@pytest.mark.parametrize(
-    ("write", "read", "is_right"),
+    ("write", "read", "is_ok"),
     [(None, "before", True), (None, "no", False), (Overloaded("full"), "before", False)],
 )
 async def test_after_freeing_space_writes_must_succeed_and_rejected_ones_stay_invisible(
-    asked: Any, write: KvError | None, read: str, is_right: bool
+    run_probe: Any, write: KvError | None, read: str, is_ok: bool
 ) -> None:
-    (found,) = await asked(ScriptedKv(write, read), probes.write)
-    assert found.is_right == is_right
+    (found,) = await run_probe(ScriptedKv(write, read), probes.write)
+    assert found.is_ok == is_ok
 
 
-@pytest.mark.parametrize(("failure", "is_right"), [(OutcomeUnknown("perhaps"), True), (Overloaded("full"), False)])
+@pytest.mark.parametrize(("failure", "is_ok"), [(OutcomeUnknown("perhaps"), True), (Overloaded("full"), False)])
 async def test_failed_write_may_be_visible_only_if_its_outcome_was_unknown(
-    asked: Any, monkeypatch: pytest.MonkeyPatch, failure: KvError, is_right: bool
+    run_probe: Any, monkeypatch: pytest.MonkeyPatch, failure: KvError, is_ok: bool
 ) -> None:
     class Held(ScriptedKv):
         """Fails the first write but stores its value anyway."""
@@ -99,9 +97,9 @@ async def test_failed_write_may_be_visible_only_if_its_outcome_was_unknown(
             if failed is not None:
                 raise failed
 
-    async def ask(*args: Any) -> None:
-        monkeypatch.setattr(probes, "COME_BACK_S", 5.0)
+    async def run(*args: Any) -> None:
+        monkeypatch.setattr(probes, "RESUME_S", 5.0)
         await probes.write(*args)
 
-    (found,) = await asked(Held(failure), ask)
-    assert found.is_right == is_right
+    (found,) = await run_probe(Held(failure), run)
+    assert found.is_ok == is_ok

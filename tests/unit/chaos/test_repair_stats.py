@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from kvnode.admin.probe import ProbeError
-from scripts.harness.chaos.repair_stats import Counts, Tally
+from scripts.harness.chaos.repair_stats import RepairCounts, RepairTracker
 
 
 def stats(node: str, process: int, hints: int, repaired: int = 0, by_reads: int = 0) -> dict[str, Any]:
@@ -21,11 +21,11 @@ def stats(node: str, process: int, hints: int, repaired: int = 0, by_reads: int 
 
 
 def test_counts_from_before_a_restart_are_kept() -> None:
-    tally = Tally(list)
-    assert tally.counts == Counts()
-    tally.look([stats("n1", 1, 5, 3, 2), stats("n2", 1, 1)])
-    before = tally.counts
-    assert before == Counts(hints=6, comparisons=3, reads=2)
-    tally.look([ProbeError("connection refused"), stats("n2", 1, 4)])
-    tally.look([stats("n1", 2, 1)])
-    assert tally.counts.since(before) == Counts(hints=4)
+    tracker = RepairTracker(list)
+    assert tracker.counts == RepairCounts()
+    tracker.record([stats("n1", 1, 5, 3, 2), stats("n2", 1, 1)])
+    before = tracker.counts
+    assert before == RepairCounts(hints=6, comparisons=3, reads=2)
+    tracker.record([ProbeError("connection refused"), stats("n2", 1, 4)])
+    tracker.record([stats("n1", 2, 1)])
+    assert tracker.counts.since(before) == RepairCounts(hints=4)

@@ -14,13 +14,13 @@ from kvnode.local import daemon, statefile
 from kvnode.local.child import Child
 from scripts.harness.chaos import cluster, report, schedule, verdict
 from scripts.harness.chaos.client_stats import SECOND_NS
-from scripts.harness.chaos.cluster import Death, Lost
-from scripts.harness.chaos.convergence import Healed, Held, State
+from scripts.harness.chaos.cluster import LostDisk, NodeExit
+from scripts.harness.chaos.convergence import Convergence, KeyReplicas, ReplicaState
 from scripts.harness.chaos.cpu_pressure import Cpu
-from scripts.harness.chaos.crdt_check import Added, Shown
+from scripts.harness.chaos.crdt_check import CrdtHistory, Observation
 from scripts.harness.chaos.nemeses.registry import NEMESES
-from scripts.harness.chaos.run import Course, Window
-from scripts.harness.chaos.workload import Complaint, Unread
+from scripts.harness.chaos.run import RunLog, Window
+from scripts.harness.chaos.workload import FailedOperation, FailedRead
 from scripts.harness.checkers.operation import Mode, Operation
 from scripts.harness.checkers.report import CheckerResult, Report
 
@@ -43,9 +43,9 @@ class Balance(HTMLParser):
 
 
 @pytest.fixture
-def course() -> Course:
+def run_log() -> RunLog:
     plan = schedule.make(28, 1)
-    made = Course(plan, 3, "simulated", 0, 9 * SECOND_NS, 9 * SECOND_NS, 10 * SECOND_NS)
+    made = RunLog(plan, 3, "simulated", 0, 9 * SECOND_NS, 9 * SECOND_NS, 10 * SECOND_NS)
     made.windows = [Window(plan.windows[0], 4 * SECOND_NS, 6 * SECOND_NS, [(4 * SECOND_NS, "<n1> & n2")])]
     made.operations = [
         Operation(number, 0, "write", "k", f"v{number}", call_ns=number * SECOND_NS // 4,
@@ -55,8 +55,8 @@ def course() -> Course:
     return made
 
 
-def test_report_is_well_formed_and_self_contained(course: Course) -> None:
-    page = report.page(course, verdict.of(course))
+def test_report_is_well_formed_and_self_contained(run_log: RunLog) -> None:
+    page = report.page(run_log, verdict.check_run(run_log))
     balance = Balance()
     balance.feed(page)
     assert balance.open == []
@@ -64,25 +64,25 @@ def test_report_is_well_formed_and_self_contained(course: Course) -> None:
     assert "prefers-color-scheme: dark" in page
 
 
-def test_event_messages_are_html_escaped(course: Course) -> None:
-    assert "&lt;n1&gt; &amp; n2" in report.page(course, verdict.of(course))
+def test_event_messages_are_html_escaped(run_log: RunLog) -> None:
+    assert "&lt;n1&gt; &amp; n2" in report.page(run_log, verdict.check_run(run_log))
 
 
-def test_clean_run_reports_no_violation(course: Course) -> None:
-    judged = verdict.of(course)
-    assert judged.is_ok
-    assert "No violation" in report.page(course, judged)
+def test_clean_run_reports_no_violation(run_log: RunLog) -> None:
+    result = verdict.check_run(run_log)
+    assert result.is_ok
+    assert "No violation" in report.page(run_log, result)
 
 
-def test_lost_write_is_a_violation_with_a_timeline(course: Course) -> None:
-    last = course.operations[-1]
-    course.operations.append(
+def test_lost_write_is_a_violation_with_a_timeline(run_log: RunLog) -> None:
+    last = run_log.operations[-1]
+    run_log.operations.append(
         Operation(40, 1, "read", "k", call_ns=last.call_ns + 2_000_000, return_ns=last.call_ns + 3_000_000,
                   status="ok", saw="v3")
     )  # fmt: skip
-    judged = verdict.of(course)
-    page = report.page(course, judged)
-    assert not judged.is_ok
+    result = verdict.check_run(run_log)
+    page = report.page(run_log, result)
+    assert not result.is_ok
     assert '<div class="timeline"><svg' in page
     assert 'class="banner bad"' in page
 
@@ -90,58 +90,62 @@ def test_lost_write_is_a_violation_with_a_timeline(course: Course) -> None:
 @pytest.mark.parametrize(
     ("where", "what"),
     [
-        ("deaths", Death("n1", "exited with code 1")),
-        ("troubles", "n1 does not serve"),
-        ("unread", Unread("k", "strong", "n1", "n1 did not answer in time")),
+        ("unexpected_exits", NodeExit("n1", "exited with code 1")),
+        ("errors", "n1 does not serve"),
+        ("failed_reads", FailedRead("k", "strong", "n1", "n1 did not answer in time")),
     ],
 )
 def test_node_exits_harness_errors_and_failed_final_reads_are_violations(
-    course: Course, where: str, what: object
+    run_log: RunLog, where: str, what: object
 ) -> None:
-    getattr(course, where).append(what)
-    assert len(verdict.of(course).violations) == 1
+    getattr(run_log, where).append(what)
+    assert len(verdict.check_run(run_log).violations) == 1
 
 
-def test_divergent_replicas_are_reported_with_states_and_recent_operations(course: Course) -> None:
-    held = tuple(Held(node, (version, ""), f"1 byte ({version})") for node, version in (("n1", "5"), ("n2", "4")))
-    course.healed = {"at the end": Healed(40, None, [State("k", held)], ["n1 has 3 pending hints for n2"])}
-    judged = verdict.of(course)
-    assert judged.violations == [
+def test_divergent_replicas_are_reported_with_states_and_recent_operations(run_log: RunLog) -> None:
+    held = tuple(
+        ReplicaState(node, (version, ""), f"1 byte ({version})") for node, version in (("n1", "5"), ("n2", "4"))
+    )
+    run_log.converged = {
+        "at the end": Convergence(40, None, [KeyReplicas("k", held)], ["n1 has 3 pending hints for n2"])
+    }
+    result = verdict.check_run(run_log)
+    assert result.violations == [
         "convergence: k: at the end, its replicas did not converge: n1 holds 1 byte (5); n2 holds 1 byte (4)",
         "pending work: n1: at the end, n1 has 3 pending hints for n2",
     ]
-    finding = next(j for j in judged.judgements if j.name == "convergence").violations[0].finding
+    finding = next(j for j in result.checks if j.name == "convergence").violations[0].finding
     assert finding is not None
     assert [operation.index for operation in finding.evidence] == list(range(28, 40))
-    page = report.page(course, judged)
+    page = report.page(run_log, result)
     assert "1 differ" in page
     assert '<div class="timeline"><svg' in page
 
 
-def test_converged_replicas_are_reported_with_their_timings(course: Course) -> None:
-    course.healed = {"after the last fault": Healed(40, 1.25), "at the end": Healed(41, 0.0)}
-    judged = verdict.of(course)
-    assert judged.is_ok
-    told = {judgement.name: (judgement.verdict, judgement.judged) for judgement in judged.judgements}
-    assert told["convergence"] == ("holds", "40 keys after the last fault: 1.2 s, 41 keys at the end: 0.0 s")
-    assert told["pending work"] == ("holds", "3 nodes")
+def test_converged_replicas_are_reported_with_their_timings(run_log: RunLog) -> None:
+    run_log.converged = {"after the last fault": Convergence(40, 1.25), "at the end": Convergence(41, 0.0)}
+    result = verdict.check_run(run_log)
+    assert result.is_ok
+    results = {check.name: (check.verdict, check.checked) for check in result.checks}
+    assert results["convergence"] == ("holds", "40 keys after the last fault: 1.2 s, 41 keys at the end: 0.0 s")
+    assert results["pending work"] == ("holds", "3 nodes")
 
 
 @pytest.mark.parametrize(("keys", "unknown", "is_ok"), [(40, 1, True), (40, 2, False), (300, 3, True), (300, 4, False)])
 def test_too_many_unchecked_keys_are_a_violation(
-    course: Course, monkeypatch: pytest.MonkeyPatch, keys: int, unknown: int, is_ok: bool
+    run_log: RunLog, monkeypatch: pytest.MonkeyPatch, keys: int, unknown: int, is_ok: bool
 ) -> None:
     """Unchecked keys weaken the result, so they are reported even when the run passes."""
     result = CheckerResult("linear", "It is.", keys, unknown=[f"k{number}" for number in range(unknown)])
     monkeypatch.setattr(verdict, "check_history", lambda operations: Report(1, keys, {}, [result]))
-    judged = verdict.of(course)
-    assert judged.is_ok == is_ok
-    assert f"NOT CHECKED: {unknown} keys (k0 by linear" in str(judged)
-    assert f"{unknown} keys not checked" in report.page(course, judged)
+    run_result = verdict.check_run(run_log)
+    assert run_result.is_ok == is_ok
+    assert f"NOT CHECKED: {unknown} keys (k0 by linear" in str(run_result)
+    assert f"{unknown} keys not checked" in report.page(run_log, run_result)
 
 
 @pytest.mark.parametrize(
-    ("outcomes", "answer", "at_rest", "words"),
+    ("outcomes", "reply", "final_values", "message"),
     [
         (["applied", "unknown", "not applied"], 1, [5, 5], ""),
         (["applied", "unknown", "not applied"], 1, [1, 1], ""),
@@ -155,16 +159,18 @@ def test_too_many_unchecked_keys_are_a_violation(
     ],
 )
 def test_crdt_operations_must_count_according_to_their_outcomes(
-    course: Course, outcomes: list[str], answer: Any, at_rest: list[Any], words: str
+    run_log: RunLog, outcomes: list[str], reply: Any, final_values: list[Any], message: str
 ) -> None:
     """R88: an applied operation counts once, an unknown one at most once, a rejected one never. All replicas agree."""
-    shown = dict(zip(("n1", "n2"), at_rest, strict=True))
-    course.added = {"k": Added(outcomes, answers=[Shown("a reply", answer, frozenset({0}))], at_rest=shown)}
-    assert verdict.of(course).violations[:1] == ([f"CRDTs: k: {words}"] if words else [])
+    by_node = dict(zip(("n1", "n2"), final_values, strict=True))
+    run_log.crdt_history = {
+        "k": CrdtHistory(outcomes, observations=[Observation("a reply", reply, frozenset({0}))], final_values=by_node)
+    }
+    assert verdict.check_run(run_log).violations[:1] == ([f"CRDTs: k: {message}"] if message else [])
 
 
 @pytest.mark.parametrize(
-    ("outcome", "at_rest", "is_ok"),
+    ("outcome", "final_values", "is_ok"),
     [
         ("applied", 4**2, True),
         ("applied", 4**1 + 4**2, True),  # an eventual add that the delete may not have observed
@@ -177,17 +183,17 @@ def test_crdt_operations_must_count_according_to_their_outcomes(
     ],
 )
 def test_crdt_delete_removes_observed_adds_and_keeps_later_ones(
-    course: Course, outcome: str, at_rest: int, is_ok: bool
+    run_log: RunLog, outcome: str, final_values: int, is_ok: bool
 ) -> None:
     """R84, R87: a quorum acknowledged the first add and one replica the second; the third follows the delete."""
-    added = Added(["applied", "applied"], at_rest={"n1": at_rest})
-    added.on_delete(frozenset({0}), outcome)
-    added.outcomes[added.begin()] = "applied"
-    course.added = {"k": added}
-    assert verdict.of(course).is_ok == is_ok
+    crdt_history = CrdtHistory(["applied", "applied"], final_values={"n1": final_values})
+    crdt_history.on_delete(frozenset({0}), outcome)
+    crdt_history.outcomes[crdt_history.begin()] = "applied"
+    run_log.crdt_history = {"k": crdt_history}
+    assert verdict.check_run(run_log).is_ok == is_ok
 
 
-LOST = Lost("n1", 2 * SECOND_NS, 3 * SECOND_NS)
+LOST = LostDisk("n1", 2 * SECOND_NS, 3 * SECOND_NS)
 
 
 @pytest.mark.parametrize(
@@ -204,18 +210,20 @@ LOST = Lost("n1", 2 * SECOND_NS, 3 * SECOND_NS)
     ],
 )
 def test_lost_disk_excuses_only_eventual_writes_with_no_other_copy(
-    course: Course, at_s: float, node: str, copies: int, lost: Lost, is_ok: bool
+    run_log: RunLog, at_s: float, node: str, copies: int, lost: LostDisk, is_ok: bool
 ) -> None:
     """R44: writes stored on several disks, or on another node, must survive."""
     at_ns, end_ns = round(at_s * SECOND_NS), round((at_s + 0.2) * SECOND_NS)
     write = Operation(0, 0, "write", "e", "x", mode="eventual", call_ns=at_ns, return_ns=end_ns, status="ok", node=node)
     read = Operation(1, 1, "read", "e", call_ns=8 * SECOND_NS, return_ns=9 * SECOND_NS, status="ok", is_final=True)
-    course.operations = [write, read]
-    course.alone, course.lost = {0} if copies == 1 else set(), [lost]
-    assert verdict.of(course).is_ok == is_ok
-    added = Added(["applied"], at_rest={"n1": 0}, alone={0: (node, at_ns, end_ns)} if copies == 1 else {})
-    course.operations, course.added = [], {"k": added}
-    assert verdict.of(course).is_ok == is_ok
+    run_log.operations = [write, read]
+    run_log.single_copy, run_log.lost = {0} if copies == 1 else set(), [lost]
+    assert verdict.check_run(run_log).is_ok == is_ok
+    crdt_history = CrdtHistory(
+        ["applied"], final_values={"n1": 0}, single_copy={0: (node, at_ns, end_ns)} if copies == 1 else {}
+    )
+    run_log.operations, run_log.crdt_history = [], {"k": crdt_history}
+    assert verdict.check_run(run_log).is_ok == is_ok
 
 
 @pytest.mark.parametrize(
@@ -223,12 +231,12 @@ def test_lost_disk_excuses_only_eventual_writes_with_no_other_copy(
     [("join", 5, False), ("join", 7, True), ("kill-one", 5, True), ("join+kill-one", 5, True)],
 )
 def test_strong_failure_during_only_a_membership_change_is_a_violation(
-    course: Course, faults: str, at_s: int, is_ok: bool
+    run_log: RunLog, faults: str, at_s: int, is_ok: bool
 ) -> None:
-    course.windows[0].nemeses = tuple(NEMESES[name] for name in faults.split("+"))
-    course.complaints = [Complaint(at_s * SECOND_NS, f"read of k{number}: unknown: late") for number in range(3)]
-    words = ["changes: join: 3 strong operations failed (read of k0, ...): unknown: late"]
-    assert verdict.of(course).violations == ([] if is_ok else words)
+    run_log.windows[0].nemeses = tuple(NEMESES[name] for name in faults.split("+"))
+    run_log.failures = [FailedOperation(at_s * SECOND_NS, f"read of k{number}: unknown: late") for number in range(3)]
+    message = ["changes: join: 3 strong operations failed (read of k0, ...): unknown: late"]
+    assert verdict.check_run(run_log).violations == ([] if is_ok else message)
 
 
 @pytest.mark.parametrize(
@@ -242,77 +250,77 @@ def test_strong_failure_during_only_a_membership_change_is_a_violation(
     ],
 )
 def test_any_failure_during_only_a_certificate_rotation_is_a_violation(
-    course: Course, faults: str, at_s: int, is_ok: bool
+    run_log: RunLog, faults: str, at_s: int, is_ok: bool
 ) -> None:
     """S7: certificate rotation must not affect clients."""
-    course.windows[0].nemeses = tuple(NEMESES[name] for name in faults.split("+"))
-    course.complaints = [Complaint(at_s * SECOND_NS, "add to k: unknown: late", needs_majority_only=False)]
-    words = [f"rotation: {faults}: 1 operations failed (add to k, ...): unknown: late"]
-    assert verdict.of(course).violations == ([] if is_ok else words)
+    run_log.windows[0].nemeses = tuple(NEMESES[name] for name in faults.split("+"))
+    run_log.failures = [FailedOperation(at_s * SECOND_NS, "add to k: unknown: late", needs_majority_only=False)]
+    message = [f"rotation: {faults}: 1 operations failed (add to k, ...): unknown: late"]
+    assert verdict.check_run(run_log).violations == ([] if is_ok else message)
 
 
-def test_incomplete_membership_change_is_a_violation(course: Course) -> None:
-    course.unsettled = []
-    assert verdict.of(course).is_ok
-    course.unsettled = ["n2 is dropping moved data"]
-    assert verdict.of(course).violations == ["ring: ring: n2 is dropping moved data"]
+def test_incomplete_membership_change_is_a_violation(run_log: RunLog) -> None:
+    run_log.unsettled = []
+    assert verdict.check_run(run_log).is_ok
+    run_log.unsettled = ["n2 is dropping moved data"]
+    assert verdict.check_run(run_log).violations == ["ring: ring: n2 is dropping moved data"]
 
 
-def test_reads_with_the_same_error_are_one_violation(course: Course) -> None:
-    course.unread = [Unread(f"k{number}", "strong", "n1", "late") for number in range(100)]
-    (words,) = verdict.of(course).violations
-    assert words == "liveness: n1: 100 strong reads failed (k0, k1, k2, ...): late"
+def test_reads_with_the_same_error_are_one_violation(run_log: RunLog) -> None:
+    run_log.failed_reads = [FailedRead(f"k{number}", "strong", "n1", "late") for number in range(100)]
+    (message,) = verdict.check_run(run_log).violations
+    assert message == "liveness: n1: 100 strong reads failed (k0, k1, k2, ...): late"
 
 
 @pytest.mark.parametrize("mode", ["strong", "eventual"])
-def test_node_that_accepts_no_writes_after_recovery_is_a_violation(course: Course, mode: Mode) -> None:
-    refused = Operation(0, 0, "write", "k", mode=mode, call_ns=course.rest_ns, return_ns=course.rest_ns, status="fail",
-                        node="n1", error="no")  # fmt: skip
-    course.operations += [replace(refused, index=100 + number, value=f"w{number}") for number in range(3)]
-    (words,) = verdict.of(course).violations
-    assert words == f"liveness: n1: after recovery, none of 3 {mode} writes succeeded: no"
+def test_node_that_accepts_no_writes_after_recovery_is_a_violation(run_log: RunLog, mode: Mode) -> None:
+    refused = Operation(0, 0, "write", "k", mode=mode, call_ns=run_log.rest_ns, return_ns=run_log.rest_ns,
+                        status="fail", node="n1", error="no")  # fmt: skip
+    run_log.operations += [replace(refused, index=100 + number, value=f"w{number}") for number in range(3)]
+    (message,) = verdict.check_run(run_log).violations
+    assert message == f"liveness: n1: after recovery, none of 3 {mode} writes succeeded: no"
 
 
-def test_outage_is_a_violation_only_if_a_majority_is_healthy(course: Course) -> None:
-    window = course.windows[0]
-    course.operations.clear()
+def test_outage_is_a_violation_only_if_a_majority_is_healthy(run_log: RunLog) -> None:
+    window = run_log.windows[0]
+    run_log.operations.clear()
     for names, is_ok in ((("kill-one",), False), (("kill-all",), True), (("kill-one", "partition"), True)):
         nemeses = tuple(NEMESES[name] for name in names)
-        course.windows = [Window(nemeses, window.begin_ns, window.begin_ns + 6 * SECOND_NS)]
-        assert verdict.of(course).is_ok == is_ok
+        run_log.windows = [Window(nemeses, window.begin_ns, window.begin_ns + 6 * SECOND_NS)]
+        assert verdict.check_run(run_log).is_ok == is_ok
 
 
-@pytest.mark.parametrize(("slowness", "is_ok"), [(1.0, False), (1.4, False), (1.6, True), (20.0, True)])
-def test_allowed_outage_grows_with_cpu_slowdown(course: Course, slowness: float, is_ok: bool) -> None:
+@pytest.mark.parametrize(("slowdown", "is_ok"), [(1.0, False), (1.4, False), (1.6, True), (20.0, True)])
+def test_allowed_outage_grows_with_cpu_slowdown(run_log: RunLog, slowdown: float, is_ok: bool) -> None:
     """The allowed gap is the 3 s client timeout plus 2 s multiplied by the slowdown."""
-    course.operations.clear()
-    course.windows = [Window((NEMESES["kill-one"],), 0, 6 * SECOND_NS, slowness=slowness)]
-    assert verdict.of(course).is_ok == is_ok
+    run_log.operations.clear()
+    run_log.windows = [Window((NEMESES["kill-one"],), 0, 6 * SECOND_NS, slowdown=slowdown)]
+    assert verdict.check_run(run_log).is_ok == is_ok
 
 
 def test_slowdown_is_computed_from_run_queue_wait_and_cpu_time() -> None:
-    assert Cpu(30, 100).slowness(Cpu(10, 40)) == 4
-    assert Cpu().slowness(Cpu()) == 1
+    assert Cpu(30, 100).slowdown(Cpu(10, 40)) == 4
+    assert Cpu().slowdown(Cpu()) == 1
 
 
 def test_node_exits_are_parsed_from_the_supervisor_log(tmp_path: Path) -> None:
     """If the log format and the parser disagreed, no node exit would ever be detected."""
     config = cluster.plan_cluster(tmp_path, 3)
-    hurt = cluster.Cluster(config, None)
-    log = hurt.directory / statefile.LOGS / daemon.LOG_NAME
+    chaos_cluster = cluster.ChaosCluster(config, None)
+    log = chaos_cluster.directory / statefile.LOGS / daemon.LOG_NAME
     log.parent.mkdir(parents=True)
-    nodes = [Child(node.id, f"node {node.id}", node.address, hurt.directory) for node in config.nodes]
+    nodes = [Child(node.id, f"node {node.id}", node.address, chaos_cluster.directory) for node in config.nodes]
     log.write_text("".join(f"{node.exit_message(7, code)}\n" for node, code in zip(nodes, (1, -9, 0), strict=True)))
-    assert [death.node for death in hurt.deaths()] == ["n1", "n2", "n3"]
-    hurt.excuse("n2", "SIGKILL")
-    assert len(hurt.deaths()) == 3, "expect_exit must not apply to earlier exits"
+    assert [node_exit.node for node_exit in chaos_cluster.unexpected_exits()] == ["n1", "n2", "n3"]
+    chaos_cluster.expect_exit("n2", "SIGKILL")
+    assert len(chaos_cluster.unexpected_exits()) == 3, "expect_exit must not apply to earlier exits"
     with log.open("a") as again:
         again.write(f"{nodes[1].exit_message(8, -9)}\n{nodes[0].exit_message(8, -9)}\n")
-    assert [death.node for death in hurt.deaths()] == ["n1", "n2", "n3", "n1"]
-    hurt.excuse("n2", "SIGKILL")
-    hurt.end_excuses()
+    assert [node_exit.node for node_exit in chaos_cluster.unexpected_exits()] == ["n1", "n2", "n3", "n1"]
+    chaos_cluster.expect_exit("n2", "SIGKILL")
+    chaos_cluster.clear_expected_exits()
     with log.open("a") as again:
         again.write(f"{nodes[1].exit_message(9, -9)}\n")
-    assert [death.node for death in hurt.deaths()] == ["n1", "n2", "n3", "n1", "n2"], (
+    assert [node_exit.node for node_exit in chaos_cluster.unexpected_exits()] == ["n1", "n2", "n3", "n1", "n2"], (
         "a cleared expectation must not apply"
     )

@@ -20,7 +20,7 @@ def test_plan_is_determined_by_the_seed() -> None:
 @pytest.mark.parametrize("seconds", [28, 60, 600, 3600])
 def test_plan_lasts_about_the_requested_time(seconds: float) -> None:
     plan = schedule.make(seconds, 1)
-    assert seconds - plan.window_s - plan.mend_s <= plan.seconds <= seconds
+    assert seconds - plan.window_s - plan.recovery_s <= plan.seconds <= seconds
 
 
 def test_long_run_has_every_short_fault_alone_and_then_pairs() -> None:
@@ -31,13 +31,13 @@ def test_long_run_has_every_short_fault_alone_and_then_pairs() -> None:
     assert all(len(window) == 2 for window in windows[len(alone) :])
     assert windows[len(alone) :]
     assert ("kill-one", "partition") in names(schedule.make(700, 3))
-    assert all(set(window) in map(set, schedule.FAMOUS_PAIRS) for window in windows[len(alone) :])
+    assert all(set(window) in map(set, schedule.PRIORITY_PAIRS) for window in windows[len(alone) :])
 
 
 def test_paired_nemeses_use_different_resources() -> None:
     for window in schedule.make(3600, 4).windows:
-        means = [mean for nemesis in window for mean in nemesis.means]
-        assert len(means) == len(set(means))
+        resources = [resource for nemesis in window for resource in nemesis.resources]
+        assert len(resources) == len(set(resources))
 
 
 def test_only_the_requested_faults_are_used() -> None:
@@ -54,9 +54,9 @@ def test_faults_joined_with_plus_run_together() -> None:
 
 
 @pytest.mark.parametrize(
-    ("fault", "said"),
+    ("fault", "message"),
     [("plague", 'unknown fault "plague"; choose from: kill-one'), ("pause+restart", "both inject process faults")],
 )
-def test_unknown_and_conflicting_faults_are_rejected(fault: str, said: str) -> None:
-    with pytest.raises(ValueError, match=said):
+def test_unknown_and_conflicting_faults_are_rejected(fault: str, message: str) -> None:
+    with pytest.raises(ValueError, match=message):
         schedule.make(60, 7, (fault,))

@@ -13,7 +13,7 @@ from kvclient import DeadlineExceeded, EtagMismatch, Item, OutcomeUnknown
 from kvclient.wire.values import VERSION_BYTES, Version
 from scripts.harness.chaos import workload
 from scripts.harness.chaos.keys import IN_FLIGHT_MAX, KEYS_PER_KIND, KINDS, OPERATIONS_MAX, UNKNOWN_MAX, Keys
-from scripts.harness.chaos.workload import Client, Temper
+from scripts.harness.chaos.workload import Client, ClientProfile
 from scripts.harness.checkers.history import Recorder
 
 
@@ -24,15 +24,15 @@ def item(key: str, value: str) -> Item:
 class ScriptedKv:
     """A fake client whose `put` raises the scripted exception or succeeds. A list scripts successive calls."""
 
-    def __init__(self, answer: Any) -> None:
-        self.answer = answer
+    def __init__(self, reply: Any) -> None:
+        self.reply = reply
         self.calls: list[dict[str, Any]] = []
 
     async def put(self, key: str, value: str, **options: Any) -> Item:
         self.calls.append(options)
-        answer = self.answer.pop(0) if isinstance(self.answer, list) else self.answer
-        if isinstance(answer, Exception):
-            raise answer
+        reply = self.reply.pop(0) if isinstance(self.reply, list) else self.reply
+        if isinstance(reply, Exception):
+            raise reply
         return item(key, value)
 
 
@@ -51,14 +51,14 @@ async def recorded(kv: Any, monkeypatch: pytest.MonkeyPatch, f: str = "write", s
     go = asyncio.Event()
     go.set()
     recorder, ticks = Recorder(iter(range(1000)).__next__), random.Random(seed)
-    temper = Temper({"register": {f: 1}})
-    await Client("c1", kv, Keys(), recorder, ticks, temper=temper).run(OnlyOnce(), go)
+    profile = ClientProfile({"register": {f: 1}})
+    await Client("c1", kv, Keys(), recorder, ticks, profile=profile).run(OnlyOnce(), go)
     (operation,) = recorder.operations
     return operation
 
 
 @pytest.mark.parametrize(
-    ("answer", "status", "result"),
+    ("reply", "status", "result"),
     [
         (None, "ok", True),
         (EtagMismatch("lost", None), "ok", False),
@@ -67,9 +67,9 @@ async def recorded(kv: Any, monkeypatch: pytest.MonkeyPatch, f: str = "write", s
     ],
 )
 async def test_result_is_recorded_with_the_matching_status(
-    monkeypatch: pytest.MonkeyPatch, answer: Any, status: str, result: bool
+    monkeypatch: pytest.MonkeyPatch, reply: Any, status: str, result: bool
 ) -> None:
-    operation = await recorded(ScriptedKv(answer), monkeypatch)
+    operation = await recorded(ScriptedKv(reply), monkeypatch)
     assert (operation.f, operation.value, operation.status, operation.result) == ("write", "c1-1", status, result)
 
 
@@ -83,15 +83,15 @@ async def test_retry_with_the_same_operation_id_is_recorded_as_one_operation(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """R23: half of the operations with an unknown outcome are retried with the same operation id."""
-    seen: Counter[str] = Counter()
+    statuses: Counter[str] = Counter()
     for seed in range(20):
         kv = ScriptedKv([OutcomeUnknown("no reply", "id-7"), None])
         operation = await recorded(kv, monkeypatch, seed=seed)
-        seen[operation.status] += 1
+        statuses[operation.status] += 1
         assert len(kv.calls) == (2 if operation.status == "ok" else 1)
         assert kv.calls[-1].get("operation_id") == ("id-7" if operation.status == "ok" else None)
-    assert seen["ok"]
-    assert seen["info"]
+    assert statuses["ok"]
+    assert statuses["info"]
 
 
 async def test_exhausted_key_is_replaced_and_retired_after_its_last_operation() -> None:
@@ -106,12 +106,12 @@ async def test_exhausted_key_is_replaced_and_retired_after_its_last_operation() 
         assert key.operations <= OPERATIONS_MAX + 1
         keys.release(key)
     assert len(keys.names) == len(KINDS) * KEYS_PER_KIND + 1
-    assert keys.take_quiet() == []
+    assert keys.take_retired() == []
     assert not keys.idle.is_set()
     keys.release(first)
     assert keys.idle.is_set()
-    assert keys.take_quiet() == [first.name]
-    assert keys.take_quiet() == []
+    assert keys.take_retired() == [first.name]
+    assert keys.take_retired() == []
 
 
 async def test_operations_in_flight_per_key_are_limited() -> None:

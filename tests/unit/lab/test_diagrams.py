@@ -9,15 +9,15 @@ from kvclient.wire import messages as m
 from kvclient.wire.frames import HEADER_BYTES, encode
 from kvnode.cli.lab import _Terminal
 from kvnode.lab import diagrams
-from kvnode.lab.message_flow import USUAL, Arrow, arrows_of
-from kvnode.lab.narrator import ClaimError, Teller
+from kvnode.lab.message_flow import DEFAULT_KINDS, Arrow, parse_trace
+from kvnode.lab.narrator import ClaimError, Narrator
 from kvnode.server import message_trace
 
 
 def test_message_is_drawn_once_and_crossed_out_unless_it_arrived(tmp_path: Path) -> None:
-    tape, nodes = tmp_path / "trace", ["n1", "n2", "n3"]
+    trace, nodes = tmp_path / "trace", ["n1", "n2", "n3"]
     read, digest = m.Read(7, 1, b"k", m.READ_DIGEST), m.Digest(7, b"")
-    tape.touch()
+    trace.touch()
     for source, target, has_arrived, messages in (
         ("n3", "n2", True, [read]),  # sent before the recording started
         ("n2", "n3", False, [digest]),
@@ -28,9 +28,9 @@ def test_message_is_drawn_once_and_crossed_out_unless_it_arrived(tmp_path: Path)
         ("n2", "n1", True, [digest]),
     ):
         message_trace.append(
-            tape, message_trace.TraceRecord(source, target, has_arrived, encode(messages, 1024)[HEADER_BYTES:])
+            trace, message_trace.TraceRecord(source, target, has_arrived, encode(messages, 1024)[HEADER_BYTES:])
         )
-    assert diagrams.text(nodes, arrows_of(tape.read_bytes(), nodes, USUAL)) == [
+    assert diagrams.text(nodes, parse_trace(trace.read_bytes(), nodes, DEFAULT_KINDS)) == [
         "  n1           n2          n3",
         "   |--------- read --------x|",
         "   |--- read -->|           |",
@@ -56,7 +56,7 @@ def test_svg_labels_are_escaped() -> None:
 
 
 def test_false_claim_ends_the_experiment_and_appears_in_the_report() -> None:
-    teller = Teller(_Terminal(interactive=False))
+    narrator = Narrator(_Terminal(interactive=False))
     with pytest.raises(ClaimError, match="Bob read 10"):
-        teller.claim(False, "Bob read 10.")
-    assert "NOT observed: Bob read 10." in teller.html[-1]
+        narrator.claim(False, "Bob read 10.")
+    assert "NOT observed: Bob read 10." in narrator.html[-1]

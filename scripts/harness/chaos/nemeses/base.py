@@ -9,28 +9,28 @@ from dataclasses import dataclass, field
 from itertools import permutations
 from typing import Literal, NamedTuple
 
-from scripts.harness.chaos.cluster import Cluster
+from scripts.harness.chaos.cluster import ChaosCluster
 from scripts.harness.chaos.probes import Probe
 
-Means = Literal["process", "cut", "pace", "clock", "disk", "ring", "certificates"]
+Resource = Literal["process", "cut", "pace", "clock", "disk", "ring", "certificates"]
 MAJORITY_SERVES = "A majority stays available: no lost acknowledged write, stale strong read or duplicate operation."
-NOBODY_NOTICES = MAJORITY_SERVES + " No strong operation fails: membership changes are invisible to clients."
-NOTHING_FAILS = MAJORITY_SERVES + " No operation of any kind fails on any node."
+NO_STRONG_FAILURES = MAJORITY_SERVES + " No strong operation fails: membership changes are invisible to clients."
+NO_FAILURES = MAJORITY_SERVES + " No operation of any kind fails on any node."
 NOTHING_LOST = "No acknowledged write is lost, and every unknown outcome is resolved permanently."
 CLOCK_FREE = "Safety is unaffected: strong operations do not rely on clocks, and no timestamp is reused."
 
 
 @dataclass(frozen=True)
-class Attack:
+class FaultContext:
     """The cluster, random generator, duration and callbacks available to one run of a nemesis."""
 
-    cluster: Cluster
+    cluster: ChaosCluster
     rng: random.Random
     seconds: float
-    say: Callable[[str], None]
-    show: Callable[[Probe], None]
+    log: Callable[[str], None]
+    record_probe: Callable[[Probe], None]
     """Records the result of a probe."""
-    spread: Callable[[], Awaitable[int]]
+    wait_replicated: Callable[[], Awaitable[int]]
     """Waits until earlier acknowledged writes have reached all replicas, and returns the cutoff time in
     monotonic ns.
     """
@@ -51,7 +51,7 @@ class Attack:
         """Return the names of `count` distinct random nodes."""
         return self.rng.sample(self.cluster.names, count)
 
-    def everyone(self) -> set[tuple[str, str]]:
+    def all_links(self) -> set[tuple[str, str]]:
         """Return all directed links between nodes, as (source, target) pairs."""
         return set(permutations(self.cluster.names, 2))
 
@@ -60,10 +60,10 @@ class Nemesis(NamedTuple):
     """A fault scenario: its name, the resources it uses, a description, and the guarantee that must hold during it."""
 
     name: str
-    means: frozenset[Means]
+    resources: frozenset[Resource]
     what: str
-    promise: str
-    run: Callable[[Attack], Awaitable[None]]
+    guarantee: str
+    run: Callable[[FaultContext], Awaitable[None]]
     is_long: bool = False
     """Whether the scenario takes over a minute regardless of the window length. It then runs only if
     requested by name.
@@ -71,15 +71,15 @@ class Nemesis(NamedTuple):
 
 
 NEMESES: dict[str, Nemesis] = {}
-Run = Callable[[Attack], Awaitable[None]]
+Run = Callable[[FaultContext], Awaitable[None]]
 
 
-def nemesis(promise: str, *means: Means, is_long: bool = False) -> Callable[[Run], Run]:
+def nemesis(guarantee: str, *resources: Resource, is_long: bool = False) -> Callable[[Run], Run]:
     """Return a decorator that registers a nemesis under the function's name, with its docstring as the description."""
 
     def enter(run: Run) -> Run:
         name = run.__name__.replace("_", "-")
-        NEMESES[name] = Nemesis(name, frozenset(means), (run.__doc__ or "").strip(), promise, run, is_long)
+        NEMESES[name] = Nemesis(name, frozenset(resources), (run.__doc__ or "").strip(), guarantee, run, is_long)
         return run
 
     return enter

@@ -19,40 +19,40 @@ from kvnode.local import statefile
 from kvnode.local.fault_cluster import REQUEST_TIMEOUT_S
 from kvnode.security import certificates
 from kvnode.server.process import RELOADED
-from scripts.harness.chaos.cluster import Cluster, LocalError
-from scripts.harness.chaos.nemeses.base import NOTHING_FAILS, Attack, nemesis
+from scripts.harness.chaos.cluster import ChaosCluster, LocalError
+from scripts.harness.chaos.nemeses.base import NO_FAILURES, FaultContext, nemesis
 
 _POLL_S: Final = 0.5
 
 
-@nemesis(NOTHING_FAILS, "certificates")
-async def rotate_certs(attack: Attack) -> None:
+@nemesis(NO_FAILURES, "certificates")
+async def rotate_certs(ctx: FaultContext) -> None:
     """Give every node a new key and a certificate from the same CA, three times."""
     for _ in range(3):
-        await _step(attack, _make_anew, "every node has a new certificate")
-    await _check_shown(attack)
+        await _step(ctx, _reissue_all, "every node has a new certificate")
+    await _check_presented(ctx)
 
 
-@nemesis(NOTHING_FAILS, "certificates")
-async def rotate_ca(attack: Attack) -> None:
+@nemesis(NO_FAILURES, "certificates")
+async def rotate_ca(ctx: FaultContext) -> None:
     """Rotate the CA in three steps: add a new CA, reissue all certificates, remove the old CA."""
-    await _step(attack, certificates.create_ca, "every node trusts the new CA")
-    await _step(attack, certificates.make, "every node has a certificate from the new CA")
-    await _step(attack, certificates.remove_old_cas, "the old CA is no longer trusted")
-    await _check_shown(attack)
+    await _step(ctx, certificates.create_ca, "every node trusts the new CA")
+    await _step(ctx, certificates.make, "every node has a certificate from the new CA")
+    await _step(ctx, certificates.remove_old_cas, "the old CA is no longer trusted")
+    await _check_presented(ctx)
 
 
-def _make_anew(config: Config) -> None:
+def _reissue_all(config: Config) -> None:
     for node in config.nodes:
         config.pair(node.id)[0].unlink(missing_ok=True)
     certificates.make(config)
 
 
-async def _step(attack: Attack, change: Callable[[Config], object], words: str) -> None:
+async def _step(ctx: FaultContext, change: Callable[[Config], object], message: str) -> None:
     """Apply `change` to the certificate files and reload until every node has read them. Raises
     LocalError on timeout.
     """
-    cluster = attack.cluster
+    cluster = ctx.cluster
     config = configuration.load(cluster.directory / statefile.CONFIG_FILE)  # includes nodes that joined later
     await asyncio.to_thread(change, config)
     before, began_s = _renewals(cluster), time.monotonic()
@@ -61,28 +61,28 @@ async def _step(attack: Attack, change: Callable[[Config], object], words: str) 
             raise LocalError(f"{', '.join(behind)} did not reload the certificates within {REQUEST_TIMEOUT_S:g} s")
         await cluster.reload()
         await asyncio.sleep(_POLL_S)
-    attack.say(words)
-    await attack.wait(0.28)
+    ctx.log(message)
+    await ctx.wait(0.28)
 
 
-def _renewals(cluster: Cluster) -> dict[str, int]:
+def _renewals(cluster: ChaosCluster) -> dict[str, int]:
     """Return the number of successful certificate reloads in each node's log."""
     logs = cluster.directory / statefile.LOGS
     return {name: (logs / f"{name}.log").read_text("utf-8", "replace").count(RELOADED) for name in cluster.names}
 
 
-async def _check_shown(attack: Attack) -> None:
+async def _check_presented(ctx: FaultContext) -> None:
     """Raise LocalError or OSError unless every node presents the certificate in its file.
 
     The check is skipped if another nemesis is running, because a node may then be down.
     """
-    if not attack.is_alone:
+    if not ctx.is_alone:
         return
-    cluster = attack.cluster
+    cluster = ctx.cluster
     context = make_context(ssl.PROTOCOL_TLS_CLIENT, str(cluster.config.ca))
     for name, (host, port) in zip(cluster.names, cluster.hosts, strict=True):
         _, writer = await asyncio.open_connection(host, port, ssl=context)
-        shown = writer.get_extra_info("ssl_object").getpeercert(binary_form=True)
+        presented = writer.get_extra_info("ssl_object").getpeercert(binary_form=True)
         writer.transport.abort()
-        if shown != ssl.PEM_cert_to_DER_cert(cluster.config.pair(name)[0].read_text()):
+        if presented != ssl.PEM_cert_to_DER_cert(cluster.config.pair(name)[0].read_text()):
             raise LocalError(f"{name} still presents its old certificate")
