@@ -46,8 +46,12 @@ from types import MappingProxyType
 from typing import Any, NamedTuple
 from unittest.mock import patch
 
-import psutil  # type: ignore[import-untyped]
 import uvloop
+
+try:
+    import psutil  # type: ignore[import-untyped]
+except ModuleNotFoundError:
+    sys.exit("this benchmark needs psutil: pip install psutil")
 
 sys.path.append(str(Path(__file__).resolve().parents[1]))  # `scripts` is imported from the clone; it is not installed
 
@@ -58,7 +62,7 @@ from kvnode import is_compiled
 from kvnode.admin import output, probe
 from kvnode.local import daemon, plan
 from kvnode.local.statefile import State
-from scripts.benchmarks import cpu_profile, gateway, membership, overload, repair, transactions
+from scripts.benchmarks import cpu_profile, membership, overload, repair, transactions
 from scripts.benchmarks.common import (
     WARM_UP_S,
     closed_loop,
@@ -67,6 +71,7 @@ from scripts.benchmarks.common import (
     load_json,
     machine,
     markdown,
+    progress,
     quantile_ms,
     write_into,
 )
@@ -335,12 +340,6 @@ async def measure_memory(arguments: argparse.Namespace, state: State) -> dict[st
 # -- output
 
 
-def progress(message: str) -> None:
-    """Print a progress message to stderr if stderr is a terminal."""
-    if output.is_terminal(sys.stderr):
-        print(message, file=sys.stderr)
-
-
 HEADERS = ("workload", "ops/s", "p50 ms", "p99 ms", "p99.9", "syncs/s", "CPU µs/op client", "nodes", "each", "vs floor")
 
 
@@ -440,8 +439,12 @@ def main() -> None:
         print_result({"machine": machine(), **found}, ("change", "what", "value"), repair.rows(found))
         return
     if arguments.gateway:
-        ways = uvloop.run(gateway.measure(arguments, progress))
-        print_result(gateway.json_report(ways), gateway.HEADERS, gateway.rows(ways))
+        try:
+            from scripts.benchmarks import gateway
+        except ModuleNotFoundError as error:
+            sys.exit(f"--gateway needs {error.name}: pip install '.[gateway]'")
+        results = uvloop.run(gateway.measure(arguments, progress))
+        print_result(gateway.json_report(results), gateway.HEADERS, gateway.rows(results))
         return
     with running_cluster(arguments.nodes) as state, ExitStack() as stack:
         if arguments.memory:

@@ -30,7 +30,6 @@ import uvloop
 sys.path.append(str(Path(__file__).resolve().parents[1]))  # `scripts` is imported from the clone; it is not installed
 
 from kvnode.admin import output
-from scripts.bench import progress
 from scripts.benchmarks import chart
 from scripts.benchmarks.common import (
     WARM_UP_S,
@@ -39,6 +38,7 @@ from scripts.benchmarks.common import (
     load_json,
     machine,
     markdown,
+    progress,
     quantile_ms,
     write_into,
 )

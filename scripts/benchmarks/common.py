@@ -9,15 +9,18 @@ import os
 import platform
 import random
 import statistics
+import sys
 import tempfile
 import time
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from pathlib import Path
-from typing import Any
-
-import psutil  # type: ignore[import-untyped]
+from typing import TYPE_CHECKING, Any
 
 from kvnode import is_compiled
+from kvnode.admin import output
+
+if TYPE_CHECKING:  # chaos.py and compare.py import this module and must run without psutil
+    import psutil  # type: ignore[import-untyped]
 
 WARM_UP_S = 1.0
 _WORKERS = 256
@@ -106,6 +109,12 @@ def _sync_ms() -> float:
             os.fsync(file.fileno())
             times_s.append(time.perf_counter() - begin)
     return statistics.median(times_s) * 1e3
+
+
+def progress(message: str) -> None:
+    """Print a progress message to stderr if stderr is a terminal."""
+    if output.is_terminal(sys.stderr):
+        print(message, file=sys.stderr)
 
 
 def load_json(file: str) -> Any:

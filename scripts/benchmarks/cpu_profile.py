@@ -38,12 +38,25 @@ LIBRARIES: Final = (
     (re.compile(r"uvloop"), "event loop"),
 )
 """Patterns that map a stack frame's symbol and library to a component. The first match wins."""
-OURS: Final = re.compile(r"\bCPy(?:Def|Py)_(\w+?)___")
-"""Matches a mypyc-compiled function and captures its module, or its package if two modules have the same name."""
-PACKAGES: Final = {
-    module.name.partition(".")[0]: module.parent.name
-    for module in Path(kvnode.__path__[0]).parent.glob("kv*/**/*.so")  # the installed kvnode and kvclient packages
-}
+OURS: Final = re.compile(r"\bCPy(?:Def|Py)_(\w+)")
+"""Matches a mypyc-compiled function and captures its module, class and function names, joined by "___"."""
+
+
+def packages_by_prefix(modules: Iterable[Path]) -> dict[str, str]:
+    """Map each symbol prefix that mypyc may use for these compiled modules to the module's top-level package.
+
+    mypyc identifies a module by the shortest unique suffix of its dotted name. `modules` are relative paths, such as
+    `kvnode/core/paxos/register.so`, whose package is "core".
+    """
+    packages = {}
+    for module in modules:
+        names = [name.partition(".")[0] for name in module.parts if not name.startswith("__init__.")]
+        packages |= {"___".join(names[start:]): names[1] for start in range(len(names))}
+    return packages
+
+
+_INSTALLED: Final = Path(kvnode.__path__[0]).parent
+PACKAGES: Final = packages_by_prefix(path.relative_to(_INSTALLED) for path in _INSTALLED.glob("kv*/**/*.so"))
 
 Operation = Callable[[random.Random, str], Awaitable[object]]
 Parts = dict[str, dict[str, float]]
@@ -107,7 +120,9 @@ def classify_stack(stack: Iterable[str]) -> str:
     """
     for function in stack:
         if ours := OURS.search(function):
-            return f"kvnode: {PACKAGES.get(ours[1], ours[1])}"
+            names = ours[1].split("___")
+            prefixes = ("___".join(names[:end]) for end in range(len(names) - 1, 0, -1))
+            return "kvnode: " + next((PACKAGES[prefix] for prefix in prefixes if prefix in PACKAGES), names[0])
         for pattern, part in LIBRARIES:
             if pattern.search(function):
                 return part

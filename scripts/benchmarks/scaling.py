@@ -10,6 +10,7 @@ at a time.
 from __future__ import annotations
 
 import argparse
+import sys
 import tempfile
 import time
 from collections import Counter
@@ -18,7 +19,11 @@ from dataclasses import replace
 from typing import TypeVar
 
 import msgpack  # type: ignore[import-untyped]
-import psutil  # type: ignore[import-untyped]
+
+try:
+    import psutil  # type: ignore[import-untyped]
+except ModuleNotFoundError:
+    sys.exit("this benchmark needs psutil: pip install psutil")
 
 import kvclient.sync
 from kvclient.net.routing import Router, Table

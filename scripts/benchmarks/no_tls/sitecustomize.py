@@ -9,6 +9,10 @@ file is not installed.
 from kvnode.security.authentication import Authenticator
 from kvnode.security.credentials import Credentials
 
+# Assigning to a renamed method would succeed silently, so check that each one exists.
+assert hasattr(Credentials, "accepted")
 Credentials.accepted = lambda self, link: link
+assert hasattr(Credentials, "dialled")
 Credentials.dialled = lambda self, link, name: link
+assert hasattr(Authenticator, "_check_node")
 Authenticator._check_node = lambda self, link, name: None

@@ -85,3 +85,21 @@ def test_missing_dependencies_are_listed_with_install_commands(monkeypatch: pyte
 )
 def test_sample_is_attributed_to_the_innermost_recognized_function(stack: list[str], part: str) -> None:
     assert cpu_profile.classify_stack(stack) == part
+
+
+@pytest.mark.parametrize(
+    ("symbol", "package"),
+    [
+        ("register___promise", "core"),
+        ("txn___coordinator___Run___step", "core"),
+        ("model___crdt___join", "core"),
+        ("eventual___crdt___Merges___add", "coordinator"),
+    ],
+)
+def test_module_in_a_subpackage_is_attributed_to_its_top_level_package(
+    monkeypatch: pytest.MonkeyPatch, symbol: str, package: str
+) -> None:
+    modules = ["core/paxos/register", "core/txn/coordinator", "core/model/crdt", "coordinator/eventual/crdt"]
+    packages = cpu_profile.packages_by_prefix(Path(f"kvnode/{module}.cpython-311.so") for module in modules)
+    monkeypatch.setattr(cpu_profile, "PACKAGES", packages)
+    assert cpu_profile.classify_stack([f"CPyDef_{symbol} (x.so)"]) == f"kvnode: {package}"
