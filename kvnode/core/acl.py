@@ -30,17 +30,17 @@ class User(NamedTuple):
 
     def has_store_access(self, store: str) -> bool:
         """Return whether any of the user's rules covers keys in `store`."""
-        return any(begin.startswith(f"{store}\0".encode()) or not begin for begin in self.readable)
+        return any(name_prefix.startswith(f"{store}\0".encode()) or not name_prefix for name_prefix in self.readable)
 
-    def is_allowed(self, wanted: str, name: bytes = b"") -> bool:
+    def is_allowed(self, action: str, name: bytes = b"") -> bool:
         """Return whether the user may perform an action (READ, WRITE, COUNT or ADMIN) on the wire name or prefix
         `name`.
         """
-        if wanted == READ:
+        if action == READ:
             return name.startswith(self.readable)
-        if wanted == ADMIN:
+        if action == ADMIN:
             return self.is_admin
-        return name.startswith(self.writable) or (wanted == COUNT and name in self.counters)
+        return name.startswith(self.writable) or (action == COUNT and name in self.counters)
 
 
 def make_user(name: str, rules: Iterable[tuple[str, str, str]]) -> User:
@@ -48,12 +48,12 @@ def make_user(name: str, rules: Iterable[tuple[str, str, str]]) -> User:
 
     Write access implies read access, because a failed ETag check returns the current value.
     """
-    begins = [(do, b"" if do == ADMIN else f"{store}\0{prefix}".encode()) for do, store, prefix in rules]
-    writable = tuple(begin for do, begin in begins if do != READ)
+    grants = [(action, b"" if action == ADMIN else f"{store}\0{prefix}".encode()) for action, store, prefix in rules]
+    writable = tuple(name_prefix for action, name_prefix in grants if action != READ)
     return User(
         name,
-        tuple(begin for _, begin in begins),
+        tuple(name_prefix for _, name_prefix in grants),
         writable,
-        frozenset(begin.partition(b"\0")[0] + LOCK_TOKENS for begin in writable),
-        any(do == ADMIN for do, _ in begins),
+        frozenset(name_prefix.partition(b"\0")[0] + LOCK_TOKENS for name_prefix in writable),
+        any(action == ADMIN for action, _ in grants),
     )

@@ -27,14 +27,14 @@ _ERFC_SIGMAS_MAX: Final = 25.0
 """Beyond this many standard deviations, `erfc` is too close to 0 for a logarithm, and its asymptote is used instead."""
 
 
-def phi_of(sigmas: float) -> float:
+def compute_phi(sigmas: float) -> float:
     """Return phi for a delay that exceeds the mean interval by `sigmas` standard deviations."""
     if sigmas < _ERFC_SIGMAS_MAX:
         return max(0.0, -math.log10(0.5 * math.erfc(sigmas / math.sqrt(2.0))))
     return sigmas * sigmas / 2.0 / math.log(10.0) + math.log10(sigmas * math.sqrt(2.0 * math.pi))
 
 
-class _Heard:
+class _Arrivals:
     """Arrival statistics of one node's heartbeat replies."""
 
     __slots__ = ("deviation_s", "intervals_s", "last_s", "mean_s")
@@ -51,11 +51,11 @@ class FailureDetector:
 
     def __init__(self, interval_s: float) -> None:
         self._interval_s = interval_s
-        self._heard: defaultdict[int, _Heard] = defaultdict(partial(_Heard, interval_s))
+        self._arrivals: defaultdict[int, _Arrivals] = defaultdict(partial(_Arrivals, interval_s))
 
     def record_heartbeat(self, index: int, now_s: float) -> None:
         """Record a heartbeat reply from node `index`."""
-        node = self._heard[index]
+        node = self._arrivals[index]
         last_s, node.last_s = node.last_s, now_s
         if last_s is None or now_s < last_s:
             return
@@ -68,21 +68,21 @@ class FailureDetector:
 
     def lost(self, index: int) -> None:
         """Stop expecting heartbeats from a disconnected node, so that the outage is not sampled as an interval."""
-        self._heard[index].last_s = None
+        self._arrivals[index].last_s = None
 
     def discount_pause(self, pause_s: float) -> None:
         """Exclude a local pause of `pause_s` seconds, in which no reply could be received, from every node's delay."""
-        for node in self._heard.values():
+        for node in self._arrivals.values():
             if node.last_s is not None:
                 node.last_s += pause_s
 
     def phi(self, index: int, now_s: float) -> float:
         """Return the suspicion level of node `index`, or 0 if no heartbeat is expected from it."""
-        node = self._heard[index]
+        node = self._arrivals[index]
         if node.last_s is None:
             return 0.0
-        return phi_of((now_s - node.last_s - node.mean_s) / node.deviation_s)
+        return compute_phi((now_s - node.last_s - node.mean_s) / node.deviation_s)
 
     def suspects(self, now_s: float) -> int:
         """Return a bitmask of the nodes whose phi has reached `THRESHOLD`."""
-        return sum(1 << index for index in self._heard if self.phi(index, now_s) >= THRESHOLD)
+        return sum(1 << index for index in self._arrivals if self.phi(index, now_s) >= THRESHOLD)

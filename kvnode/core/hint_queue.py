@@ -136,7 +136,7 @@ class HintQueues:
     @property
     def total(self) -> int:
         """Number of pending hints for all nodes."""
-        return sum(len(ledger) for ledger in self.by_node.values())
+        return sum(len(queue) for queue in self.by_node.values())
 
     @property
     def has_room(self) -> bool:
@@ -147,29 +147,29 @@ class HintQueues:
         self, target: int, key: bytes, now_ms: int, version: Version = NO_VERSION, entry_bytes: int = 0
     ) -> EnqueueResult:
         """Queue a hint that `target` may lack `key`: the entry with `version` if given, else this node's state."""
-        ledger = self.by_node[target]
-        held, sent = ledger.waiting.get(key), ledger.sent.get(key)
-        if held is not None and held.version >= version:
+        queue = self.by_node[target]
+        waiting, sent = queue.waiting.get(key), queue.sent.get(key)
+        if waiting is not None and waiting.version >= version:
             return EnqueueResult.DUPLICATE
         if version and sent is not None and sent.version >= version:
             return EnqueueResult.DUPLICATE
         size_bytes = len(key) + HINT_BYTES + entry_bytes
-        is_known = held is not None or sent is not None
-        if ledger.size_bytes + size_bytes - (held.size_bytes if held is not None else 0) > self._bytes_max or (
+        is_known = waiting is not None or sent is not None
+        if queue.size_bytes + size_bytes - (waiting.size_bytes if waiting is not None else 0) > self._bytes_max or (
             not is_known and not self.has_room
         ):
-            ledger.dropped += 1
+            queue.dropped += 1
             return EnqueueResult.FULL
         since_ms = now_ms
-        if held is not None:
-            since_ms = held.since_ms
-            ledger.size_bytes -= held.size_bytes
-        ledger.waiting[key] = Hint(since_ms, size_bytes, version)
-        ledger.size_bytes += size_bytes
+        if waiting is not None:
+            since_ms = waiting.since_ms
+            queue.size_bytes -= waiting.size_bytes
+        queue.waiting[key] = Hint(since_ms, size_bytes, version)
+        queue.size_bytes += size_bytes
         return EnqueueResult.DUPLICATE if sent is not None and not version else EnqueueResult.NEW
 
     def restore(self, target: int, key: bytes, hint: Hint) -> None:
         """Add a hint loaded from disk to the back of its queue, without checking the limits."""
-        ledger = self.by_node[target]
-        ledger.waiting[key] = hint
-        ledger.size_bytes += hint.size_bytes
+        queue = self.by_node[target]
+        queue.waiting[key] = hint
+        queue.size_bytes += hint.size_bytes

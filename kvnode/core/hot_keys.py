@@ -26,14 +26,14 @@ class HotKeys:
         self._counts: dict[bytes, int] = {}
         self._before: dict[bytes, int] = {}
         self._total = self._total_before = 0
-        self._began_s = self._turned_s = now_s
+        self._began_s = self._rotated_s = now_s
 
     def add(self, name: bytes, weight: int, now_s: float) -> None:
         """Count one sampled request that represents `weight` requests.
 
         The first sample of a key counts as 1. Otherwise, with very many keys, every sampled key would appear hot.
         """
-        self._turn(now_s)
+        self._rotate(now_s)
         self._total += weight
         counts = self._counts
         counts[name] = counts[name] + weight if name in counts else 1
@@ -43,15 +43,15 @@ class HotKeys:
 
     def rates(self, now_s: float) -> list[tuple[bytes, float]]:
         """Return the recently hot keys with their requests per second, hottest first."""
-        self._turn(now_s)
-        span_s = max(1.0, min(now_s - self._began_s, now_s - self._turned_s + PERIOD_S))
+        self._rotate(now_s)
+        span_s = max(1.0, min(now_s - self._began_s, now_s - self._rotated_s + PERIOD_S))
         counts = Counter(self._before) + Counter(self._counts)
         least = max(1.0, SHARE_MIN * (self._total + self._total_before))
         return [(name, count / span_s) for name, count in counts.most_common() if count > least]
 
-    def _turn(self, now_s: float) -> None:
-        periods = int((now_s - self._turned_s) / PERIOD_S)
+    def _rotate(self, now_s: float) -> None:
+        periods = int((now_s - self._rotated_s) / PERIOD_S)
         if periods > 0:
             self._before, self._total_before = (self._counts, self._total) if periods == 1 else ({}, 0)
             self._counts, self._total = {}, 0
-            self._turned_s += periods * PERIOD_S
+            self._rotated_s += periods * PERIOD_S

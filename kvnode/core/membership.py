@@ -74,7 +74,7 @@ class Epoch(NamedTuple):
 
     def pack(self) -> bytes:
         """Serialize the epoch for the network and for disk."""
-        rings = [_plain(ring) for ring in (self.ring, self.next) if ring is not None]
+        rings = [_ring_to_list(ring) for ring in (self.ring, self.next) if ring is not None]
         addresses = {name: list(address) for name, address in self.addresses.items()}
         packed: bytes = msgpack.packb(
             [_FORMAT, self.number, rings, addresses, list(self.dead), list(self.former), bytes(self.base)]
@@ -88,7 +88,7 @@ def unpack(packed: bytes) -> Epoch:
         form, number, rings, addresses, dead, former, base = msgpack.unpackb(packed)
         if form != _FORMAT or not 1 <= len(rings) <= 2 or number < 1 or len(base) not in (0, BALLOT_BYTES):
             raise ValueError(f"form {form}, epoch {number}, {len(rings)} rings")
-        ring, *following = map(_record, rings)
+        ring, *following = map(_ring_from_list, rings)
         places = {str(name): (str(host), int(port)) for name, (host, port) in addresses.items()}
         if {node.id for each in (ring, *following) for node in each.nodes} - set(places):
             raise ValueError("a node without an address")
@@ -102,19 +102,19 @@ def unpack(packed: bytes) -> Epoch:
 
 def pack_ring(ring: RingRecord) -> bytes:
     """Serialize a requested ring for `unpack_ring`."""
-    packed: bytes = msgpack.packb(_plain(ring))
+    packed: bytes = msgpack.packb(_ring_to_list(ring))
     return packed
 
 
 def unpack_ring(packed: bytes) -> RingRecord:
     """Decode the output of `pack_ring`. Raises ValueError if it is malformed."""
     try:
-        return _record(msgpack.unpackb(packed))
+        return _ring_from_list(msgpack.unpackb(packed))
     except (TypeError, ValueError, msgpack.exceptions.UnpackException) as error:
         raise ValueError(f"a ring was expected: {error}") from error
 
 
-def _plain(ring: RingRecord) -> list[Any]:
+def _ring_to_list(ring: RingRecord) -> list[Any]:
     return [
         ring.partitions,
         [list(node) for node in ring.nodes],
@@ -122,15 +122,15 @@ def _plain(ring: RingRecord) -> list[Any]:
     ]
 
 
-def _record(plain: list[Any]) -> RingRecord:
+def _ring_from_list(plain: list[Any]) -> RingRecord:
     partitions, nodes, stores = plain
-    made = tuple(RingNode(str(a), str(b), float(c), int(d), str(e)) for a, b, c, d, e in nodes)
+    ring_nodes = tuple(RingNode(str(a), str(b), float(c), int(d), str(e)) for a, b, c, d, e in nodes)
     numbers = {str(name): Quorums(*map(int, sizes)) for name, sizes in stores.items()}
-    if not 1 <= partitions <= 4096 or not made or "default" not in numbers:
-        raise ValueError(f"a ring of {len(made)} nodes and {partitions} partitions")
-    if any(q1 + q2 <= n or not 1 <= n <= len(made) for n, q1, q2 in numbers.values()):
+    if not 1 <= partitions <= 4096 or not ring_nodes or "default" not in numbers:
+        raise ValueError(f"a ring of {len(ring_nodes)} nodes and {partitions} partitions")
+    if any(q1 + q2 <= n or not 1 <= n <= len(ring_nodes) for n, q1, q2 in numbers.values()):
         raise ValueError(f"quorums that can miss each other, or more copies than nodes: {numbers}")
-    return RingRecord(partitions, made, numbers)
+    return RingRecord(partitions, ring_nodes, numbers)
 
 
 # -- Epoch transitions
@@ -142,9 +142,9 @@ def bind_node_ids(epoch: Epoch, ids: Mapping[str, int]) -> Epoch:
     The first epoch contains only names (R1). Raises ChangeRejected if a node's id is unknown because it has never
     connected.
     """
-    if unmet := [node.id for node in epoch.ring.nodes if not node.node_id and not ids.get(node.id)]:
+    if unknown := [node.id for node in epoch.ring.nodes if not node.node_id and not ids.get(node.id)]:
         raise ChangeRejected(
-            f"nobody has met {' and '.join(unmet)} of the cluster file yet: whoever is in it must have run once before"
+            f"nobody has met {' and '.join(unknown)} of the cluster file yet: whoever is in it must have run once before"
             " the first change"
         )
     nodes = tuple(node if node.node_id else node._replace(node_id=ids[node.id]) for node in epoch.ring.nodes)
@@ -158,7 +158,7 @@ def begin_change(epoch: Epoch, ring: RingRecord, addresses: Mapping[str, Address
     """
     check_idle(epoch)
     gone = tuple(dict.fromkeys([*epoch.dead, *dead]))
-    _check_room(epoch, ring, gone)
+    _check_enough_nodes(epoch, ring, gone)
     return epoch._replace(number=epoch.number + 1, next=ring, addresses={**epoch.addresses, **addresses}, dead=gone)
 
 
@@ -167,7 +167,7 @@ def finish_change(epoch: Epoch, base: Ballot) -> Epoch:
     assert epoch.next is not None
     stay = {node.node_id for node in epoch.next.nodes}
     gone = [node.node_id for node in epoch.ring.nodes if node.node_id not in stay]
-    return _settled(epoch, epoch.next)._replace(
+    return _next_stable_epoch(epoch, epoch.next)._replace(
         dead=tuple(one for one in epoch.dead if one in stay),
         former=(*epoch.former, *gone)[-_FORMER_MAX:],
         base=max(epoch.base, base),
@@ -181,15 +181,15 @@ def abort_change(epoch: Epoch) -> Epoch:
     """
     if epoch.next is None:
         raise ChangeRejected(f"nothing is under way; the ring is {epoch.number}")
-    return _settled(epoch, epoch.ring)
+    return _next_stable_epoch(epoch, epoch.ring)
 
 
-def _settled(epoch: Epoch, ring: RingRecord) -> Epoch:
+def _next_stable_epoch(epoch: Epoch, ring: RingRecord) -> Epoch:
     addresses = {node.id: epoch.addresses[node.id] for node in ring.nodes}
     return epoch._replace(number=epoch.number + 1, ring=ring, next=None, addresses=addresses)
 
 
-def _check_room(epoch: Epoch, ring: RingRecord, dead: tuple[int, ...]) -> None:
+def _check_enough_nodes(epoch: Epoch, ring: RingRecord, dead: tuple[int, ...]) -> None:
     """Raise ChangeRejected if `ring` has fewer nodes than a store has replicas.
 
     Dead nodes do not count, unless the change keeps or increases the number of live nodes.
@@ -226,11 +226,11 @@ def begin_join(epoch: Epoch, candidate: Candidate) -> Epoch:
     """Return the joint epoch that adds `candidate` to the ring."""
     node = candidate.node
     check_new(epoch, node.id)
-    ring = epoch.ring._replace(nodes=(*epoch.ring.nodes, _placed(epoch, node)))
+    ring = epoch.ring._replace(nodes=(*epoch.ring.nodes, _with_unique_place(epoch, node)))
     return begin_change(epoch, ring, {node.id: candidate.address})
 
 
-def _placed(epoch: Epoch, node: RingNode) -> RingNode:
+def _with_unique_place(epoch: Epoch, node: RingNode) -> RingNode:
     """Return a joining node with a unique placement key. Its name may be in use as the placement key of a replacement
     node.
     """
@@ -240,9 +240,9 @@ def _placed(epoch: Epoch, node: RingNode) -> RingNode:
 
 def begin_leave(epoch: Epoch, name: str, *, is_dead: bool, accepts_loss: bool = False) -> Epoch:
     """Return the joint epoch that removes the node `name`. `is_dead` declares it and its disk permanently lost."""
-    node = _named(epoch, name)
+    node = _find_node(epoch, name)
     dead = (node.node_id,) if is_dead else ()
-    _check_copies(epoch, dead, accepts_loss=accepts_loss)
+    _check_no_data_loss(epoch, dead, accepts_loss=accepts_loss)
     ring = epoch.ring._replace(nodes=tuple(other for other in epoch.ring.nodes if other != node))
     return begin_change(epoch, ring, {}, dead)
 
@@ -254,14 +254,14 @@ def check_replaceable(epoch: Epoch, name: str, new: str) -> RingNode:
     """
     if new != name:
         check_new(epoch, new)
-    return _named(epoch, name)
+    return _find_node(epoch, name)
 
 
 def begin_replace(epoch: Epoch, name: str, candidate: Candidate, *, is_dead: bool, accepts_loss: bool = False) -> Epoch:
     """Return the joint epoch in which `candidate` replaces the node `name` and takes over exactly its partitions."""
     old, new = check_replaceable(epoch, name, candidate.node.id), candidate.node
     dead = (old.node_id,) if is_dead or new.id == name else ()
-    _check_copies(epoch, dead, accepts_loss=accepts_loss)
+    _check_no_data_loss(epoch, dead, accepts_loss=accepts_loss)
     new = new._replace(place=old.place or old.id, weight=old.weight, zone=new.zone or old.zone)
     if new.place == new.id:
         new = new._replace(place="")
@@ -269,37 +269,37 @@ def begin_replace(epoch: Epoch, name: str, candidate: Candidate, *, is_dead: boo
     return begin_change(epoch, ring, {new.id: candidate.address}, dead)
 
 
-def begin_apply(epoch: Epoch, wanted: RingRecord, waiting: Mapping[str, Candidate]) -> Epoch:
+def begin_apply(epoch: Epoch, target: RingRecord, waiting: Mapping[str, Candidate]) -> Epoch:
     """Return the joint epoch that applies a cluster file's zones, weights, replica counts, quorums and new nodes.
 
     Members that the file omits are kept; only `begin_leave` removes a node.
     """
-    if wanted.partitions != epoch.ring.partitions:
+    if target.partitions != epoch.ring.partitions:
         raise ChangeRejected(
-            f"the cluster has {epoch.ring.partitions} partitions for ever, not {wanted.partitions}: `kvnode export"
+            f"the cluster has {epoch.ring.partitions} partitions for ever, not {target.partitions}: `kvnode export"
             " --all` and `kvnode import` take the data to a new cluster"
         )
-    said, known = {node.id: node for node in wanted.nodes}, {node.id for node in epoch.ring.nodes}
-    if unknown := [name for name in said if name not in known and name not in waiting]:
+    listed, known = {node.id: node for node in target.nodes}, {node.id for node in epoch.ring.nodes}
+    if unknown := [name for name in listed if name not in known and name not in waiting]:
         raise ChangeRejected(
             f"the cluster file has {' and '.join(unknown)}, which the ring has not, and nobody of that name asks to"
             " join: start who is new, and take out who has left (`kvnode ring --toml` prints the nodes)"
         )
-    newcomers = [waiting[name] for name in said if name not in known]
+    joining = [waiting[name] for name in listed if name not in known]
     nodes = [
-        node._replace(zone=said[node.id].zone, weight=said[node.id].weight) if node.id in said else node
+        node._replace(zone=listed[node.id].zone, weight=listed[node.id].weight) if node.id in listed else node
         for node in epoch.ring.nodes
     ]
-    for who in newcomers:
-        zone, weight = said[who.node.id].zone, said[who.node.id].weight
-        nodes.append(_placed(epoch, who.node)._replace(zone=zone, weight=weight))
-    ring = RingRecord(epoch.ring.partitions, tuple(nodes), wanted.stores)
+    for candidate in joining:
+        zone, weight = listed[candidate.node.id].zone, listed[candidate.node.id].weight
+        nodes.append(_with_unique_place(epoch, candidate.node)._replace(zone=zone, weight=weight))
+    ring = RingRecord(epoch.ring.partitions, tuple(nodes), target.stores)
     if ring == epoch.ring:
         raise ChangeRejected(f"ring {epoch.number} is what the cluster file says already")
-    return begin_change(epoch, ring, {who.node.id: who.address for who in newcomers})
+    return begin_change(epoch, ring, {candidate.node.id: candidate.address for candidate in joining})
 
 
-def _named(epoch: Epoch, name: str) -> RingNode:
+def _find_node(epoch: Epoch, name: str) -> RingNode:
     for node in epoch.ring.nodes:
         if node.id == name:
             return node
@@ -307,7 +307,7 @@ def _named(epoch: Epoch, name: str) -> RingNode:
     raise ChangeRejected(f"there is no node {name} in the ring; its nodes are {names}")
 
 
-def _check_copies(epoch: Epoch, dead: tuple[int, ...], *, accepts_loss: bool) -> None:
+def _check_no_data_loss(epoch: Epoch, dead: tuple[int, ...], *, accepts_loss: bool) -> None:
     """Raise ChangeRejected if an acknowledged strong write may exist only on the disks of dead nodes."""
     gone = {*epoch.dead, *dead}
     if not dead or accepts_loss:
@@ -332,20 +332,20 @@ def describe(epoch: Epoch) -> str:
     if epoch.next is None:
         return "nobody is joining or leaving"
     old, new = ({node.node_id: node for node in ring.nodes} for ring in (epoch.ring, epoch.next))
-    comes = [node for key, node in new.items() if key not in old]
-    goes = [node for key, node in old.items() if key not in new]
-    places = {node.place or node.id: node.id for node in goes}
-    said = []
-    for node in comes:
+    added = [node for key, node in new.items() if key not in old]
+    removed = [node for key, node in old.items() if key not in new]
+    places = {node.place or node.id: node.id for node in removed}
+    changes = []
+    for node in added:
         before = places.pop(node.place or node.id, None)
         if before is None:
-            said.append(f"{node.id} joins")
+            changes.append(f"{node.id} joins")
         else:
-            said.append(f"{node.id} replaces {before}" if before != node.id else f"{node.id} is replaced")
-    said += [f"{name} leaves" for name in places.values()]
-    if not said and (found := epoch.ring.difference(epoch.next)):
-        said = [f"copies or weights change ({found.field} = {found.now}, not {found.was})"]
-    return ", ".join(said) or "nothing changes"
+            changes.append(f"{node.id} replaces {before}" if before != node.id else f"{node.id} is replaced")
+    changes += [f"{name} leaves" for name in places.values()]
+    if not changes and (found := epoch.ring.difference(epoch.next)):
+        changes = [f"copies or weights change ({found.field} = {found.now}, not {found.was})"]
+    return ", ".join(changes) or "nothing changes"
 
 
 class Role(NamedTuple):

@@ -36,19 +36,19 @@ def key_position(key: bytes) -> int:
     return xxh3_64_intdigest(key[2:])
 
 
-def item_hash(key: bytes, image: KeyState) -> int:
+def item_hash(key: bytes, state: KeyState) -> int:
     """Return the hash that a key contributes to its tree, or 0 if it has nothing to replicate.
 
     Promises and accepted proposals are excluded (R13), and a settled tombstone equals an absent key (R38). The hash is
     odd if and only if the key has a value, which lets the tree count live keys.
     """
-    body, overlay, settled = image.committed.body, image.overlay, image.settled
+    body, overlay, settled = state.committed.body, state.overlay, state.settled
     if overlay:
         if settled or not body:
             item, has_value = xxh3_64_intdigest(key + overlay[1:45], 1), not body_is_absent(overlay, 1)
         else:
             item = xxh3_64_intdigest(key + body[:44] + overlay[1:45], 1)
-            has_value = not body_is_absent(visible_body(image))
+            has_value = not body_is_absent(visible_body(state))
     elif settled or not body:
         return 0
     else:

@@ -118,17 +118,17 @@ class Voters:
         """Bitmask of the nodes that are in the new replica set but not in the current one."""
         return self.joining & ~self.members
 
-    def to_prepare(self, asked: int) -> Tally:
+    def to_prepare(self, min_replies: int) -> Tally:
         """Return a tally for promises. It needs Q1 votes, or `min_replies` if greater, capped at the
         set's size (R27).
         """
-        return self._tally(max(self.quorums.q1, asked), max(self.joining_quorums.q1, asked))
+        return self._tally(max(self.quorums.q1, min_replies), max(self.joining_quorums.q1, min_replies))
 
-    def to_accept(self, asked: int) -> Tally:
+    def to_accept(self, min_replies: int) -> Tally:
         """Return a tally for accepts. It needs Q2 votes, or `min_replies` if greater, capped at the
         set's size (R27).
         """
-        return self._tally(max(self.quorums.q2, asked), max(self.joining_quorums.q2, asked))
+        return self._tally(max(self.quorums.q2, min_replies), max(self.joining_quorums.q2, min_replies))
 
     def _tally(self, need: int, joining_need: int) -> Tally:
         if need > self._size:
@@ -137,17 +137,19 @@ class Voters:
             return Tally(self.members, need)
         return Tally(self.members, need, self.joining, min(joining_need, self.joining.bit_count()))
 
-    def can_complete_round(self, nodes: int, asked: int = 0) -> bool:
+    def can_complete_round(self, nodes: int, min_replies: int = 0) -> bool:
         """Return whether the nodes in the bitmask `nodes` form both a prepare quorum and an accept quorum."""
         mine, joining = self.quorums, self.joining_quorums
-        return self._tally(max(mine.q1, mine.q2, asked), max(joining.q1, joining.q2, asked)).is_won_by(nodes)
+        return self._tally(max(mine.q1, mine.q2, min_replies), max(joining.q1, joining.q2, min_replies)).is_won_by(
+            nodes
+        )
 
-    def lacks_only_joining(self, nodes: int, asked: int = 0) -> bool:
+    def lacks_only_joining(self, nodes: int, min_replies: int = 0) -> bool:
         """Return whether a membership change is in progress and `nodes` could complete a round in the old replica set.
 
         Waiting for the new replicas is then worthwhile: a change aborts itself if they stay unavailable (R43).
         """
-        return bool(self.joining) and self.old.can_complete_round(nodes, asked)
+        return bool(self.joining) and self.old.can_complete_round(nodes, min_replies)
 
     def includes_at_least(self, nodes: int, count: int) -> bool:
         """Return whether the bitmask `nodes` includes `count` replicas of each set, or all of a smaller set (for R and
@@ -155,7 +157,7 @@ class Voters:
         """
         return self._tally(count, count).is_won_by(nodes)
 
-    def proves_chosen(self, holders: int, heard: int, is_marked: bool) -> bool:
+    def proves_chosen(self, holders: int, responders: int, is_committed: bool) -> bool:
         """Return whether the greatest ballot among a set of replies is provably chosen (R17).
 
         `holders` and `responders` are bitmasks of the replicas that hold the ballot and of those that replied. The
@@ -164,7 +166,7 @@ class Voters:
         """
         if self._tally(self.quorums.q2, self.joining_quorums.q2).is_won_by(holders):
             return True
-        return is_marked and self._tally(self.quorums.evidence, self.joining_quorums.evidence).is_won_by(heard)
+        return is_committed and self._tally(self.quorums.evidence, self.joining_quorums.evidence).is_won_by(responders)
 
     def has_enough_sources(self, sources: int) -> bool:
         """Return whether a new replica has all data once the nodes in `sources`, including itself, have streamed to it.
@@ -175,20 +177,20 @@ class Voters:
         needed = min(quorums.n + 1 - min(quorums.q1, quorums.q2, quorums.read), self.members.bit_count())
         return (sources & self.members).bit_count() >= needed
 
-    def can_finish_change(self, whole: int) -> bool:
+    def can_finish_change(self, complete: int) -> bool:
         """Return whether the new replica set can take over, given the bitmask of the replicas that have all data.
 
         Every joining node must have all data, and so must an accept quorum, which every read intersects (R42).
         """
-        return not self.joining_only & ~whole and (self.joining & whole).bit_count() >= self.joining_quorums.q2
+        return not self.joining_only & ~complete and (self.joining & complete).bit_count() >= self.joining_quorums.q2
 
-    def can_read(self, heard: int) -> bool:
+    def can_read(self, responders: int) -> bool:
         """Return whether the nodes in the bitmask `responders` intersect every accept quorum (R20)."""
-        return self._tally(self.quorums.read, self.joining_quorums.read).is_won_by(heard)
+        return self._tally(self.quorums.read, self.joining_quorums.read).is_won_by(responders)
 
-    def can_scan(self, heard: int) -> bool:
+    def can_scan(self, responders: int) -> bool:
         """Return whether the nodes in the bitmask `responders` intersect every accept quorum and every
         majority (R71).
         """
         halves = self._tally((self.quorums.n + 1) // 2, (self.joining_quorums.n + 1) // 2)
-        return self.can_read(heard) and halves.is_won_by(heard)
+        return self.can_read(responders) and halves.is_won_by(responders)

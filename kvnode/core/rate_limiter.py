@@ -22,13 +22,13 @@ from typing import Final
 
 SHARE_MIN: Final = 1 / 16
 _INCREASE: Final = 0.1
-_HURT: Final = 1.5
+_SLOWDOWN_FACTOR: Final = 1.5
 """The share is halved when p99 exceeds the baseline by this factor, well before latency has doubled."""
-_LEVEL_MS_MIN: Final = 7.0
+_BASELINE_MS_MIN: Final = 7.0
 """Lower bound for the baseline. A p99 below it is noise from garbage collection or scheduling."""
 SAMPLES_MIN: Final = 20
 """Minimum number of requests in a latency observation. With fewer, the node counts as idle and the share rises."""
-_LEARN: Final = 0.3
+_SMOOTHING: Final = 0.3
 _DRIFT: Final = 1.01
 _DRIFT_AT_MIN: Final = 1.15
 """Baseline growth per observation at the minimum share. With almost no repair running, a high p99 has another cause and
@@ -46,9 +46,9 @@ class RateLimiter:
     __slots__ = (
         "_bytes",
         "_bytes_per_s",
+        "_filled_s",
         "_operations",
         "_operations_per_s",
-        "_then_s",
         "_was_used",
         "baseline_ms",
         "share",
@@ -61,7 +61,7 @@ class RateLimiter:
         self._operations_per_s = operations_per_s
         self._bytes = bytes_per_s * _BUCKET_S
         self._operations = operations_per_s * _BUCKET_S
-        self._then_s = now_s
+        self._filled_s = now_s
         self._was_used = False
         self.share = 1.0
         self.baseline_ms = 0.0
@@ -97,19 +97,19 @@ class RateLimiter:
         self._fill(now_s)
         bytes_s = -self._bytes / (self._bytes_per_s * self.share) if self._bytes <= 0.0 else -1.0
         operations_s = -self._operations / (self._operations_per_s * self.share) if self._operations <= 0.0 else -1.0
-        debt_s = max(bytes_s, operations_s)
-        if debt_s < 0.0:
+        deficit_s = max(bytes_s, operations_s)
+        if deficit_s < 0.0:
             return 0.0
         self._was_used = True  # A throttled repair still counts as repair activity.
-        return debt_s + 0.001
+        return deficit_s + 0.001
 
     def _fill(self, now_s: float) -> None:
-        elapsed_s = (now_s - self._then_s) * self.share
+        elapsed_s = (now_s - self._filled_s) * self.share
         if elapsed_s > 0.0:
             bytes_max, operations_max = self._bytes_per_s * _BUCKET_S, self._operations_per_s * _BUCKET_S
             self._bytes = min(bytes_max, self._bytes + elapsed_s * self._bytes_per_s)
             self._operations = min(operations_max, self._operations + elapsed_s * self._operations_per_s)
-        self._then_s = max(self._then_s, now_s)
+        self._filled_s = max(self._filled_s, now_s)
 
     def _spend(self, size_bytes: int, operations: int) -> None:
         self._bytes -= size_bytes
@@ -130,12 +130,12 @@ class RateLimiter:
         if not self.baseline_ms:
             self.baseline_ms = p99_ms
         elif not was_used:
-            self.baseline_ms += (p99_ms - self.baseline_ms) * _LEARN
-        is_hurt = was_used and p99_ms > max(self.baseline_ms, _LEVEL_MS_MIN) * _HURT
+            self.baseline_ms += (p99_ms - self.baseline_ms) * _SMOOTHING
+        is_slowed = was_used and p99_ms > max(self.baseline_ms, _BASELINE_MS_MIN) * _SLOWDOWN_FACTOR
         if was_used:
             drift = _DRIFT_AT_MIN if self.share <= SHARE_MIN else _DRIFT
             self.baseline_ms = min(p99_ms, self.baseline_ms * drift)
-        self.share = max(SHARE_MIN, self.share / 2) if is_hurt else min(1.0, self.share + _INCREASE)
+        self.share = max(SHARE_MIN, self.share / 2) if is_slowed else min(1.0, self.share + _INCREASE)
 
     def invariants(self) -> None:
         """Raise AssertionError if the share or a bucket is out of bounds."""

@@ -61,12 +61,14 @@ class RingRecord(NamedTuple):
         if mine != others:
             return Difference("[[nodes]]", mine, others)
         for store in ("default", *sorted({*self.stores, *other.stores} - {"default"})):
-            for field, was, now in zip(_NUMBERS, self.quorums(store), other.quorums(store), strict=True):
+            for field, was, now in zip(_QUORUM_FIELDS, self.quorums(store), other.quorums(store), strict=True):
                 if was != now:
                     return Difference(f"[stores.{store}] {field}", str(was), str(now))
         before, after = ({(node.id, node.zone, node.weight) for node in ring.nodes} for ring in (self, other))
         if before != after:
-            return Difference("zone and weight of [[nodes]]", _said(before - after), _said(after - before))
+            return Difference(
+                "zone and weight of [[nodes]]", _format_nodes(before - after), _format_nodes(after - before)
+            )
         return None
 
 
@@ -78,10 +80,10 @@ class Difference(NamedTuple):
     now: str
 
 
-_NUMBERS: Final = ("replicas", "q1", "q2")
+_QUORUM_FIELDS: Final = ("replicas", "q1", "q2")
 
 
-def _said(nodes: set[tuple[str, str, float]]) -> str:
+def _format_nodes(nodes: set[tuple[str, str, float]]) -> str:
     return ", ".join(f'{name} "{zone}" {weight:g}' for name, zone, weight in sorted(nodes))
 
 

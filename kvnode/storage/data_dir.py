@@ -134,12 +134,12 @@ class DataDirectory:
         if not self.identity.is_bound:
             self._replace(is_bound=True)
 
-    def save_ring(self, stats: dict[str, Any]) -> None:
+    def save_ring(self, fields: dict[str, Any]) -> None:
         """Durably save the ring that this node serves in `ring.json`, if it has changed."""
-        if stats["epoch"] > 1 and self.identity.format != CHANGED_FORMAT:
+        if fields["epoch"] > 1 and self.identity.format != CHANGED_FORMAT:
             self._replace(format=CHANGED_FORMAT)
-        if read_ring(self.path) != stats:
-            _write(self.path, RING_FILE, stats)
+        if read_ring(self.path) != fields:
+            _write(self.path, RING_FILE, fields)
 
     def mark_clean(self) -> None:
         """Durably record a clean shutdown. Call this after the engine has closed without an error."""
@@ -161,8 +161,8 @@ def read_ring(path: Path) -> dict[str, Any] | None:
     cluster file, which is no reason to keep a node down. Raises StorageError if it cannot be read.
     """
     try:
-        stats = _read(path / RING_FILE)
-        return None if stats is None else _verified(stats)
+        fields = _read(path / RING_FILE)
+        return None if fields is None else _verified(fields)
     except ValueError:
         return None
 
@@ -250,17 +250,17 @@ def _loss_text(path: Path) -> str:
 def _read_identity(path: Path) -> DirectoryIdentity | None:
     file = path / IDENTITY_FILE
     try:
-        stats = _read(file)
-        if stats is None:
+        fields = _read(file)
+        if fields is None:
             return None
-        if stats.get("format") == 1:
-            return DirectoryIdentity(**{**_verified(stats), "format": FORMAT, "since": stats["incarnation"] + 1})
-        if stats.get("format") not in (FORMAT, CHANGED_FORMAT):
+        if fields.get("format") == 1:
+            return DirectoryIdentity(**{**_verified(fields), "format": FORMAT, "since": fields["incarnation"] + 1})
+        if fields.get("format") not in (FORMAT, CHANGED_FORMAT):
             raise StorageError(
-                f"the data directory {path} has format {stats.get('format')}, this version reads up to"
+                f"the data directory {path} has format {fields.get('format')}, this version reads up to"
                 f" {CHANGED_FORMAT}; use the version of kvnode that wrote it"
             )
-        return DirectoryIdentity(**_verified(stats))
+        return DirectoryIdentity(**_verified(fields))
     except (ValueError, TypeError) as error:
         raise DamagedRow(f"the file {file} is damaged ({error})") from error
 
@@ -271,32 +271,32 @@ def _read(file: Path) -> dict[str, Any] | None:
     Raises ValueError if the file is malformed, and StorageError if it cannot be read.
     """
     try:
-        stats = json.loads(file.read_bytes())
+        fields = json.loads(file.read_bytes())
     except FileNotFoundError:
         return None
     except OSError as error:
         raise StorageError(f"the file {file} cannot be read: {error.strerror}") from error
-    if not isinstance(stats, dict):
+    if not isinstance(fields, dict):
         raise ValueError("it holds no object")
-    return stats
+    return fields
 
 
-def _verified(stats: dict[str, Any]) -> dict[str, Any]:
+def _verified(fields: dict[str, Any]) -> dict[str, Any]:
     """Remove the checksum from `fields` and return them. Raises ValueError if the checksum does not match."""
-    if stats.pop("crc32c", None) != _checksum(stats):
+    if fields.pop("crc32c", None) != _checksum(fields):
         raise ValueError("its checksum is wrong")
-    return stats
+    return fields
 
 
-def _write(path: Path, name: str, stats: dict[str, Any]) -> None:
+def _write(path: Path, name: str, fields: dict[str, Any]) -> None:
     try:
-        files.replace(path / name, json.dumps({**stats, "crc32c": _checksum(stats)}, indent=1).encode())
+        files.replace(path / name, json.dumps({**fields, "crc32c": _checksum(fields)}, indent=1).encode())
     except OSError as error:
         raise StorageError(f"the file {path / name} cannot be written: {error.strerror}") from error
 
 
-def _checksum(stats: dict[str, Any]) -> int:
-    return crc32c(json.dumps(stats, sort_keys=True).encode())
+def _checksum(fields: dict[str, Any]) -> int:
+    return crc32c(json.dumps(fields, sort_keys=True).encode())
 
 
 def _boot_id() -> str:

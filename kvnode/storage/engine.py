@@ -45,7 +45,7 @@ class Engine(Protocol):
     def load(self, key: bytes) -> KeyState | None:
         """Return the state stored under `key`, or None. Raises DamagedRow if the row is corrupt."""
 
-    def put(self, key: bytes, image: KeyState, *, sync: bool, callback: Callable[[], None] | None) -> None:
+    def put(self, key: bytes, state: KeyState, *, sync: bool, callback: Callable[[], None] | None) -> None:
         """Queue a row for the next group commit. The group is synced if any of its writes sets `sync`."""
 
     def remove(self, key: bytes, *, sync: bool, callback: Callable[[], None] | None) -> None:

@@ -30,18 +30,18 @@ GROUP_ROWS_MAX: Final = 4096
 GROUP_BYTES_MAX: Final = 8 << 20
 """Half of the default write buffer, or about 10 ms of writing on a slow disk. Larger groups gain nothing."""
 
-Then = Callable[[], None]
+Callback = Callable[[], None]
 
 
 class Group:
     """Rows that are written or removed as one atomic batch. A later write to a key replaces an earlier one."""
 
-    __slots__ = ("bytes", "rows", "sync", "thens")
+    __slots__ = ("bytes", "callbacks", "rows", "sync")
 
     def __init__(self) -> None:
         self.rows: dict[bytes, bytes | None] = {}
         """Encoded rows by key. None removes the row."""
-        self.thens: list[Then] = []
+        self.callbacks: list[Callback] = []
         self.bytes = 0
         self.sync = False
 
@@ -56,7 +56,7 @@ class GroupCommitter:
 
     def __init__(
         self,
-        call_soon: Callable[[Then], object],
+        call_soon: Callable[[Callback], object],
         write: Callable[[Group], None],
         fatal: Callable[[BaseException], None],
     ) -> None:
@@ -84,24 +84,24 @@ class GroupCommitter:
         """True if no write is pending or in progress, or if a write has failed."""
         return self.failure is not None or not (self._scheduled or self._written or self._full or self._open.rows)
 
-    def put(self, key: bytes, image: KeyState, *, sync: bool, callback: Then | None) -> None:
+    def put(self, key: bytes, state: KeyState, *, sync: bool, callback: Callback | None) -> None:
         """Encode a key's state and add it to the open group."""
-        self.add(key, row_codec.encode(key, image), sync, callback)
+        self.add(key, row_codec.encode(key, state), sync, callback)
 
-    def remove(self, key: bytes, *, sync: bool, callback: Then | None) -> None:
+    def remove(self, key: bytes, *, sync: bool, callback: Callback | None) -> None:
         """Add the removal of a row to the open group."""
         self.add(key, None, sync, callback)
 
-    def put_meta(self, name: str, value: bytes, *, sync: bool, callback: Then | None) -> None:
+    def put_meta(self, name: str, value: bytes, *, sync: bool, callback: Callback | None) -> None:
         """Add a metadata value to the open group."""
         key = row_codec.meta_key(name)
         self.add(key, row_codec.encode_meta(key, value), sync, callback)
 
-    def remove_meta(self, name: str, *, sync: bool, callback: Then | None) -> None:
+    def remove_meta(self, name: str, *, sync: bool, callback: Callback | None) -> None:
         """Add the removal of a metadata value to the open group."""
         self.add(row_codec.meta_key(name), None, sync, callback)
 
-    def add(self, key: bytes, row: bytes | None, sync: bool, callback: Then | None) -> None:
+    def add(self, key: bytes, row: bytes | None, sync: bool, callback: Callback | None) -> None:
         """Add an encoded row, or None for a removal, to the open group. `callback` runs when the group is complete."""
         if self._is_closed:
             return
@@ -116,7 +116,7 @@ class GroupCommitter:
         if sync:
             group.sync = True
         if callback is not None:
-            group.thens.append(callback)
+            group.callbacks.append(callback)
         if not self._scheduled and self._written is None:
             # Defer the write, so that all rows of this event-loop iteration join the group.
             self._scheduled = True
@@ -136,7 +136,7 @@ class GroupCommitter:
         if not self._scheduled and (self._full or self._open.rows):
             self._scheduled = True
             self._call_soon(self._start)
-        for callback in group.thens:
+        for callback in group.callbacks:
             callback()
         if self._idle is not None and self.is_idle:
             self._end_wait(self._idle)

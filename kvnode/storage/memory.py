@@ -16,7 +16,7 @@ from collections.abc import Callable, Generator
 
 from kvnode.core.model.record import KeyState
 from kvnode.storage import row_codec
-from kvnode.storage.group_commit import Group, GroupCommitter, Then
+from kvnode.storage.group_commit import Callback, Group, GroupCommitter
 
 
 class MemoryDisk:
@@ -64,7 +64,7 @@ class MemoryEngine:
 
     def __init__(
         self,
-        call_soon: Callable[[Then], object],
+        call_soon: Callable[[Callback], object],
         fatal: Callable[[BaseException], None],
         disk: MemoryDisk | None = None,
     ) -> None:

@@ -49,17 +49,17 @@ from kvnode.storage.errors import REPLACE_NODE_ADVICE, DamagedRow, StorageError
 from kvnode.storage.group_commit import Group, GroupCommitter
 from kvnode.storage.wal_check import check_logs
 
-_LOOK_S = 0.05
+_SPACE_CHECK_S = 0.05
 """Minimum interval between free-space checks. Only part of the reserve can be written in this time. Each system call in
 the sync thread releases the GIL, and reacquiring it costs both threads about 20 us.
 """
-_LOOK_BYTES = 16 * 1024
+_SPACE_CHECK_BYTES = 16 * 1024
 """An unsynced group of this size also triggers a free-space check. Smaller groups cannot fill the disk between two
 generation updates, which are synced.
 """
 _WRITE_BUFFERS = 3
 """One buffer is being filled, one is being flushed, and a spare keeps a slow disk from stalling writes immediately."""
-_APART_BYTES_MIN = 32 * 1024
+_BLOB_BYTES_MIN = 32 * 1024
 """Rows of at least this size are stored in blob files. Otherwise every seek reads the next row of each table file,
 however large: 256 seeks among eight 8 MiB keys, each written twelve times, take minutes instead of 0.3 s.
 """
@@ -132,7 +132,7 @@ class RocksEngine:
             options = _options(limits)
             database = Rdict(str(path), options, {"default": options})
         except Exception as error:  # rocksdict raises the base class `Exception`.
-            _refuse(error, f"the rows in {path} cannot be opened", path)
+            _raise_storage_error(error, f"the rows in {path} cannot be opened", path)
         return cls(database, path, limits, fatal, loop)
 
     @property
@@ -212,7 +212,7 @@ class RocksEngine:
         try:
             return self._get(key)
         except Exception as error:
-            _refuse(error, f"the row of {row_codec.describe(key)} cannot be read", self.path)
+            _raise_storage_error(error, f"the row of {row_codec.describe(key)} cannot be read", self.path)
 
     def _rows(self, start: bytes, options: ReadOptions, decode: Decode[T]) -> Generator[T, None, None]:
         snapshot = self._db.snapshot()
@@ -228,7 +228,7 @@ class RocksEngine:
         except DamagedRow:
             raise
         except Exception as error:
-            _refuse(error, f"the rows after {row_codec.describe(start)} cannot be read", self.path)
+            _raise_storage_error(error, f"the rows after {row_codec.describe(start)} cannot be read", self.path)
         finally:
             del cursor, snapshot
 
@@ -245,7 +245,7 @@ class RocksEngine:
         except BaseException as error:  # Report any failure, so that no writer waits forever.
             self.groups.failed(error)
             return
-        if group.sync or group.bytes >= _LOOK_BYTES:
+        if group.sync or group.bytes >= _SPACE_CHECK_BYTES:
             self._written.put(group.sync)
         if not group.sync:
             self._loop.call_soon(self.groups.completed)
@@ -269,12 +269,12 @@ class RocksEngine:
     # -- Sync thread
 
     def _run(self) -> None:
-        look_s = 0.0
+        next_check_s = 0.0
         while (is_synced := self._written.get()) is not None:
             # Check in this thread, because the event loop must not block on the disk.
-            if self.groups.has_space and self._loop.time() >= look_s:
+            if self.groups.has_space and self._loop.time() >= next_check_s:
                 self.groups.has_space = self._has_space()
-                look_s = self._loop.time() + _LOOK_S
+                next_check_s = self._loop.time() + _SPACE_CHECK_S
             if is_synced and self._sync():
                 self._report(self._on_synced)
         if self.groups.failure is None:
@@ -316,7 +316,7 @@ def _options(limits: Limits) -> Options:
     options.set_bytes_per_sync(1 << 20)  # Write large files incrementally, so that no sync waits for a whole file.
     options.set_max_open_files(limits.files_open_max)
     options.set_enable_blob_files(True)
-    options.set_min_blob_size(_APART_BYTES_MIN)
+    options.set_min_blob_size(_BLOB_BYTES_MIN)
     options.set_enable_blob_gc(True)
     options.set_compression_type(DBCompressionType.lz4())
     options.set_keep_log_file_num(4)
@@ -347,13 +347,13 @@ def _row(key: bytes, row: bytes) -> tuple[bytes, KeyState]:
     return key, row_codec.decode(key, row)
 
 
-def _refuse(error: Exception, what: str, path: Path) -> NoReturn:
+def _raise_storage_error(error: Exception, problem: str, path: Path) -> NoReturn:
     """Translate a RocksDB error: raise DamagedRow, naming the file, for corruption, and StorageError otherwise."""
     reason = str(error)
     if "Corruption" not in reason:
         hint = "; another process has it open" if "lock" in reason.lower() else ""
-        raise StorageError(f"{what}: {reason}{hint}") from error
-    raise DamagedRow(f"{what}: the file {_damaged_file(reason, path)} is damaged ({reason})") from error
+        raise StorageError(f"{problem}: {reason}{hint}") from error
+    raise DamagedRow(f"{problem}: the file {_damaged_file(reason, path)} is damaged ({reason})") from error
 
 
 def _damaged_file(reason: str, path: Path) -> str:

@@ -48,23 +48,23 @@ _COMMITTED: Final = 4
 _SETTLED: Final = 8
 _ANCHORED: Final = 16
 _FLAGS: Final = _PROMISED | _ACCEPTED | _COMMITTED | _SETTLED | _ANCHORED
-_THREE: Final = _PROMISED | _ACCEPTED | _COMMITTED
-_QUIET: Final = _PROMISED | _COMMITTED
+_BALLOT_FLAGS: Final = _PROMISED | _ACCEPTED | _COMMITTED
+_NO_PROPOSAL: Final = _PROMISED | _COMMITTED
 _pack_head: Final = _HEAD.pack
 _unpack: Final = _HEAD.unpack_from
 
 
-def encode(key: bytes, image: KeyState) -> bytes:
+def encode(key: bytes, state: KeyState) -> bytes:
     """Encode a key's state as a row, with a checksum that also covers the row key `key`."""
-    promised, accepted_ballot, committed_ballot = image.promised, image.accepted_ballot, image.committed_ballot
-    accepted, committed, overlay, anchored_ms = image.accepted, image.committed, image.overlay, image.anchored_ms
+    promised, accepted_ballot, committed_ballot = state.promised, state.accepted_ballot, state.committed_ballot
+    accepted, committed, overlay, anchored_ms = state.accepted, state.committed, state.overlay, state.anchored_ms
     accepted_body, accepted_window = accepted.body, accepted.window
     committed_body, committed_window = committed.body, committed.window
     flags = (
         (_PROMISED if promised else 0)
         | (_ACCEPTED if accepted_ballot else 0)
         | (_COMMITTED if committed_ballot else 0)
-        | (_SETTLED if image.settled else 0)
+        | (_SETTLED if state.settled else 0)
         | (_ANCHORED if anchored_ms else 0)
     )
     head = _pack_head(
@@ -91,16 +91,16 @@ def decode(key: bytes, row: bytes) -> KeyState:
     _check_crc(key, row, _ROW_BYTES_MIN)
     form, flags, accepted_bytes, accepted_window, committed_bytes, committed_window, overlay_bytes = _unpack(row)
     if form != ROW_FORMAT or flags & ~_FLAGS:
-        refuse(key, f"has format {form} and flags {flags}, which this version does not know")
+        raise_damaged(key, f"has format {form} and flags {flags}, which this version does not know")
     ballots = _BALLOTS[(flags & 1) + (flags >> 1 & 1) + (flags >> 2 & 1)]
     anchor_at = _HEAD_BYTES + ballots.size
     accepted_at = anchor_at + (_ANCHOR.size if flags & _ANCHORED else 0)
     committed_at = accepted_at + accepted_bytes + accepted_window
     overlay_at = committed_at + committed_bytes + committed_window
     if overlay_at + overlay_bytes + _CRC_BYTES != len(row):
-        refuse(key, f"has {len(row)} bytes, which is not what its head says")
+        raise_damaged(key, f"has {len(row)} bytes, which is not what its head says")
     found = ballots.unpack_from(row, _HEAD_BYTES)
-    if flags & _THREE == _QUIET:  # Fast path for the common case: no pending proposal.
+    if flags & _BALLOT_FLAGS == _NO_PROPOSAL:  # Fast path for the common case: no pending proposal.
         promised, committed_ballot = found
         accepted_ballot = NO_BALLOT
     else:
@@ -141,20 +141,20 @@ def decode_meta(key: bytes, row: bytes) -> bytes:
     """Decode a metadata value. Raises DamagedRow unless `encode_meta` produced the row for this key."""
     _check_crc(key, row, 1 + _CRC_BYTES)
     if row[0] != META_FORMAT:
-        refuse(key, f"has format {row[0]}, which this version does not know")
+        raise_damaged(key, f"has format {row[0]}, which this version does not know")
     return row[1:-_CRC_BYTES]
 
 
 def _check_crc(key: bytes, row: bytes, bytes_min: int) -> None:
     if len(row) < bytes_min:
-        refuse(key, f"has {len(row)} bytes and needs at least {bytes_min}")
+        raise_damaged(key, f"has {len(row)} bytes and needs at least {bytes_min}")
     if crc32c(row[:-_CRC_BYTES], crc32c(key)) != _CRC.unpack_from(row, len(row) - _CRC_BYTES)[0]:
-        refuse(key, "fails its CRC32C")
+        raise_damaged(key, "fails its CRC32C")
 
 
-def refuse(key: bytes, what: str) -> NoReturn:
+def raise_damaged(key: bytes, problem: str) -> NoReturn:
     """Raise DamagedRow with a message that names the row `key` and the problem."""
-    raise DamagedRow(f"the row of {describe(key)} {what}")
+    raise DamagedRow(f"the row of {describe(key)} {problem}")
 
 
 def describe(key: bytes) -> str:
@@ -162,5 +162,5 @@ def describe(key: bytes) -> str:
     if key.startswith(META_PREFIX):
         return f"meta value {key[2:].decode('utf-8', 'replace')!r}"
     store, _, name = key[2:].partition(b"\0")
-    shown = f"key {name.decode('utf-8', 'replace')!r} of store {store.decode('utf-8', 'replace')!r}"
-    return f"{shown} (partition {int.from_bytes(key[:2], 'big')})"
+    text = f"key {name.decode('utf-8', 'replace')!r} of store {store.decode('utf-8', 'replace')!r}"
+    return f"{text} (partition {int.from_bytes(key[:2], 'big')})"

@@ -54,14 +54,14 @@ def _check_log(log: Path, data: bytes, following: int) -> int:
         _, length, kind = _HEADER.unpack_from(data, at)
         if kind == 0 and length == 0:
             if data[at:].strip(b"\0"):
-                _refuse(log, at, "zeros stand where a record should, and records follow")
+                _raise_damaged(log, at, "zeros stand where a record should, and records follow")
             return following
         if kind > _LAST:  # RocksDB would treat this as stale data of a recycled log, or hang.
-            _refuse(log, at, f"a record is of kind {kind}, which is never written here")
+            _raise_damaged(log, at, f"a record is of kind {kind}, which is never written here")
         end = at + _HEADER.size + length
         if end > len(data):  # A torn tail. If a newer log follows, its first batch reveals any gap.
-            if _is_whole(data, at):
-                _refuse(log, at, "the length of a record is wrong")
+            if _is_complete(data, at):
+                _raise_damaged(log, at, "the length of a record is wrong")
             return following
         start = at + _HEADER.size
         if kind in (_FULL, _FIRST):
@@ -70,13 +70,13 @@ def _check_log(log: Path, data: bytes, following: int) -> int:
         if kind in (_FULL, _LAST) and len(head) >= _BATCH.size:
             sequence, count = _BATCH.unpack_from(head)
             if following and sequence != following:
-                _refuse(log, at, f"batch {sequence} follows where {following} should")
+                _raise_damaged(log, at, f"batch {sequence} follows where {following} should")
             following = sequence + count
         at = end
     return following
 
 
-def _is_whole(data: bytes, at: int) -> bool:
+def _is_complete(data: bytes, at: int) -> bool:
     """Return whether the record at offset `at` is complete, regardless of its length field.
 
     The CRC covers the type and payload, so the CRC of a torn record matches no prefix of the remaining data. A chance
@@ -91,5 +91,7 @@ def _is_whole(data: bytes, at: int) -> bool:
     return False
 
 
-def _refuse(log: Path, at: int, what: str) -> None:
-    raise DamagedRow(f"the write-ahead log {log} is damaged at byte {at} ({what}), so acknowledged rows may be missing")
+def _raise_damaged(log: Path, at: int, problem: str) -> None:
+    raise DamagedRow(
+        f"the write-ahead log {log} is damaged at byte {at} ({problem}), so acknowledged rows may be missing"
+    )

@@ -43,7 +43,7 @@ def acknowledged_after_the_backup(between: Between) -> None:
     run(world, main())
 
 
-async def nothing(world: SimWorld) -> None:
+async def idle(world: SimWorld) -> None:
     """Take the backup a while after the last write."""
     await asyncio.sleep(3)
 
@@ -55,17 +55,17 @@ async def writes(world: SimWorld) -> None:
         await asyncio.sleep(0.3)
 
 
-def lost_after_a_quiet_time() -> None:
-    acknowledged_after_the_backup(nothing)
+def a_backup_taken_while_idle_is_rejected() -> None:
+    acknowledged_after_the_backup(idle)
 
 
-def lost_in_the_midst_of_writes() -> None:
+def a_backup_taken_during_writes_is_rejected() -> None:
     acknowledged_after_the_backup(writes)
 
 
 CASES = [
-    Case("R1, R44", lost_after_a_quiet_time, durability.stale_data_directory_is_not_detected),
-    Case("R1, R44", lost_in_the_midst_of_writes, durability.stale_data_directory_is_not_detected),
+    Case("R1, R44", a_backup_taken_while_idle_is_rejected, durability.stale_data_directory_is_not_detected),
+    Case("R1, R44", a_backup_taken_during_writes_is_rejected, durability.stale_data_directory_is_not_detected),
 ]
 
-test_the_counterexample_is_excluded, test_it_comes_back_without_its_rule = both_ways(CASES)
+test_the_scenario_passes, test_the_scenario_fails_with_its_mutant = both_ways(CASES)

@@ -12,12 +12,12 @@ from schedule import Case, both_ways, catch, claim, finished, isolated, put, rea
 from kvclient.wire import messages as m
 from kvnode.config import StoreConfig
 from kvnode.core import membership
-from scripts.harness.simulator.mutants import membership as rings
+from scripts.harness.simulator.mutants import membership as mutants
 
 # -- Rows
 
 
-def what_is_handed_over_again_is_not_let_go() -> None:
+def data_that_is_streamed_again_is_not_dropped() -> None:
     """A change is aborted and immediately repeated.
 
     The joining node receives all data again while it is still returning an eventual write from the first attempt.
@@ -43,7 +43,7 @@ def what_is_handed_over_again_is_not_let_go() -> None:
         claim(shows(finished(world, world.get("k", b)), b"new"), "a write was lost")
 
 
-def who_has_let_go_takes_nothing_back() -> None:
+def a_former_replica_stores_no_late_commit() -> None:
     """R43: a node coordinates a write, and the acknowledgements arrive after it has stopped being a replica."""
     world, a, b, c, d = four()
     world.exchange(c, d, a, b, c, d)
@@ -58,7 +58,7 @@ def who_has_let_go_takes_nothing_back() -> None:
     claim(removed_at(world, c), "a row is left that nobody will ever remove")
 
 
-def who_has_let_go_lists_no_keys() -> None:
+def a_former_replica_serves_no_scan() -> None:
     """R43: a client with an outdated ring scans a former replica. An empty page would wrongly mean that there are no
     keys.
     """
@@ -74,7 +74,7 @@ def who_has_let_go_lists_no_keys() -> None:
 # -- Eventual writes that only the leaving node has
 
 
-def write_at_who_leaves() -> tuple[MembershipWorld, int, int, int]:
+def write_at_leaving_replica() -> tuple[MembershipWorld, int, int, int]:
     """Return a world in which the leaving replica has the only copy of an eventual write, and the three
     old replicas.
     """
@@ -86,17 +86,17 @@ def write_at_who_leaves() -> tuple[MembershipWorld, int, int, int]:
     return world, a, b, c
 
 
-def who_leaves_gives_back_what_it_has_alone() -> None:
+def a_leaving_replica_transfers_its_eventual_writes() -> None:
     """J6: an eventual write was acknowledged only by the replica that leaves."""
-    world, a, b, c = write_at_who_leaves()
+    world, a, b, c = write_at_leaving_replica()
     world.adopt(world.membership, c)
     world.run(1.0)
     claim(b"v" in (read_local(world, a), read_local(world, b)), "a write was lost")
 
 
-def who_leaves_gives_it_back_after_a_crash() -> None:
+def a_leaving_replica_transfers_its_writes_after_a_crash() -> None:
     """J6: the leaving replica loses power as soon as the new ring is on disk."""
-    world, a, b, c = write_at_who_leaves()
+    world, a, b, c = write_at_leaving_replica()
     hints = catch(world, m.Hints, source=c)
     world.hold_disk(c)
     world.adopt(world.membership, c)
@@ -109,7 +109,7 @@ def who_leaves_gives_it_back_after_a_crash() -> None:
     claim(b"v" in (read_local(world, a), read_local(world, b)), "a write was lost")
 
 
-def who_leaves_waits_for_its_disk() -> None:
+def a_leaving_replica_waits_for_its_disk() -> None:
     """J6: the new ring reaches the disk before the write does, and the write is acknowledged afterwards."""
     world, a, b, c, d = four()
     world.exchange(c, d, a, b, c, d)
@@ -131,69 +131,69 @@ def who_leaves_waits_for_its_disk() -> None:
 # -- Hints for replicas that are unreachable
 
 
-def keep_for_who_leaves() -> tuple[MembershipWorld, int, int]:
+def hint_for_leaving_replica() -> tuple[MembershipWorld, int, int]:
     """Return a world in which the only replica of "k" leaves while another node holds a hint for it.
 
     Also return the replacement node and the node with the hint.
     """
     world = MembershipWorld(store=StoreConfig("default", replicas=1))
     (owner,) = world.owners("k")
-    keeper = (owner + 1) % 3
-    world.cut(owner, keeper)
-    write(world, b"v", keeper, w=0)
+    holder = (owner + 1) % 3
+    world.cut(owner, holder)
+    write(world, b"v", holder, w=0)
     world.exchange(owner, 3, *range(4))
-    return world, 3, keeper
+    return world, 3, holder
 
 
-def what_is_kept_for_who_leaves_reaches_the_next_owner() -> None:
+def a_hint_for_a_leaving_node_reaches_its_replacement() -> None:
     """J6: the hint is the only copy of the write."""
-    world, owner, _ = keep_for_who_leaves()
+    world, owner, _ = hint_for_leaving_replica()
     world.finish_change(*range(4))
     world.run(2.0)
     claim(read_local(world, owner) == b"v", "a write was lost")
 
 
-def what_is_kept_for_who_has_left_outlives_a_crash() -> None:
+def a_hint_for_a_former_member_survives_a_crash() -> None:
     """J6: the node with the hint restarts after the hint's target has left the cluster."""
-    world, owner, keeper = keep_for_who_leaves()
+    world, owner, holder = hint_for_leaving_replica()
     with isolated(world, owner):
         world.finish_change(*range(4))
-    world.crash(keeper)
-    world.restart(keeper)
+    world.crash(holder)
+    world.restart(holder)
     world.run(2.0)
     claim(read_local(world, owner) == b"v", "a write was lost")
 
 
-def what_is_kept_stays_while_the_keeper_takes_no_part() -> None:
+def a_hint_is_kept_while_its_holder_is_inactive() -> None:
     """R42: the target returns while the node with the hint is inactive, clearing its old rows of other keys."""
     world = MembershipWorld(store=StoreConfig("default", replicas=1))
     (owner,) = world.owners("k")
-    keeper, leaver = (owner + 1) % 3, (owner + 2) % 3
-    world.cut(owner, keeper)
-    write(world, b"v", keeper, w=0)
+    holder, leaver = (owner + 1) % 3, (owner + 2) % 3
+    world.cut(owner, holder)
+    write(world, b"v", holder, w=0)
     left = membership.begin_leave(world.membership, world.config.nodes[leaver].id, is_dead=False)
-    stall_before_activation(world, keeper, left)
-    world.reconnect(owner, keeper)
+    stall_before_activation(world, holder, left)
+    world.reconnect(owner, holder)
     world.run(1.0)
-    world.release_disk(keeper)
+    world.release_disk(holder)
     world.adopt(left, owner, leaver)
     world.run(2.0)
     claim(read_local(world, owner) == b"v", "a write was lost")
 
 
 CASES = [
-    Case("R43", what_is_handed_over_again_is_not_let_go, rings.cleanup_ignores_epoch_change),
-    Case("R43", who_has_let_go_takes_nothing_back, rings.former_replica_accepts_key),
-    Case("R43", who_has_let_go_lists_no_keys, rings.former_replicas_serve_scans),
-    Case("R43", who_leaves_gives_back_what_it_has_alone, rings.leaving_node_drops_eventual_writes),
-    Case("R43", who_leaves_gives_it_back_after_a_crash, rings.restart_skips_cleanup),
-    Case("R43", who_leaves_waits_for_its_disk, rings.streaming_skips_pending_writes),
-    Case("R43", what_is_kept_for_who_leaves_reaches_the_next_owner, rings.hints_for_former_replica_are_dropped),
-    Case("R43", what_is_kept_for_who_has_left_outlives_a_crash, rings.hints_for_former_replica_are_dropped),
-    Case("R42", what_is_kept_stays_while_the_keeper_takes_no_part, rings.non_participant_keeps_participating),
+    Case("R43", data_that_is_streamed_again_is_not_dropped, mutants.cleanup_ignores_epoch_change),
+    Case("R43", a_former_replica_stores_no_late_commit, mutants.former_replica_accepts_key),
+    Case("R43", a_former_replica_serves_no_scan, mutants.former_replicas_serve_scans),
+    Case("R43", a_leaving_replica_transfers_its_eventual_writes, mutants.leaving_node_drops_eventual_writes),
+    Case("R43", a_leaving_replica_transfers_its_writes_after_a_crash, mutants.restart_skips_cleanup),
+    Case("R43", a_leaving_replica_waits_for_its_disk, mutants.streaming_skips_pending_writes),
+    Case("R43", a_hint_for_a_leaving_node_reaches_its_replacement, mutants.hints_for_former_replica_are_dropped),
+    Case("R43", a_hint_for_a_former_member_survives_a_crash, mutants.hints_for_former_replica_are_dropped),
+    Case("R42", a_hint_is_kept_while_its_holder_is_inactive, mutants.non_participant_keeps_participating),
 ]
 
-test_the_counterexample_is_excluded, test_it_comes_back_without_its_rule = both_ways(CASES)
+test_the_scenario_passes, test_the_scenario_fails_with_its_mutant = both_ways(CASES)
 
 
 def test_a_new_replica_keeps_a_hint_while_no_old_replica_is_reachable() -> None:

@@ -94,7 +94,7 @@ def promises_above_the_ceiling_are_synced() -> None:
 # -- R45, R6: replies contain only durable state
 
 
-def acknowledged_is_synced() -> None:
+def an_acknowledged_write_is_synced() -> None:
     """Every node loses power right after the acknowledgement, which must not have been sent before the fsync."""
     world, a, b, c = trio(old=b"old")
     for index in (a, b, c):
@@ -114,7 +114,7 @@ def all_nodes_lose_power_after_an_acknowledgement() -> None:
     claim(world.read("k", b) == b"new", "an acknowledged write was lost")
 
 
-def nothing_is_shown_before_it_is_durable() -> None:
+def nothing_is_visible_before_it_is_durable() -> None:
     """R6: a value that is read before its sync could be lost in a crash."""
     world, a, b, c = trio(old=b"old")
     world.hold_disk(a)
@@ -134,9 +134,9 @@ CASES = [
     Case("R1, R3, R5", a_ballot_is_never_issued_twice, durability.restart_reuses_incarnation),
     Case("R11", promises_survive_a_crash, durability.restart_ignores_promise_ceiling),
     Case("R9", promises_above_the_ceiling_are_synced, durability.promises_are_never_synced),
-    Case("R45", acknowledged_is_synced, durability.reply_before_sync),
+    Case("R45", an_acknowledged_write_is_synced, durability.reply_before_sync),
     Case("R45", all_nodes_lose_power_after_an_acknowledgement, durability.disk_never_syncs),
-    Case("R6", nothing_is_shown_before_it_is_durable, durability.reads_expose_unsynced_state),
+    Case("R6", nothing_is_visible_before_it_is_durable, durability.reads_expose_unsynced_state),
 ]
 
-test_the_counterexample_is_excluded, test_it_comes_back_without_its_rule = both_ways(CASES)
+test_the_scenario_passes, test_the_scenario_fails_with_its_mutant = both_ways(CASES)

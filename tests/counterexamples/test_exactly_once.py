@@ -44,7 +44,7 @@ def retried_after(between) -> None:  # type: ignore[no-untyped-def]
     claim(world.read("k", a) == before, "an applied operation was applied again")
 
 
-def a_fold_keeps_the_window() -> None:
+def a_fold_keeps_the_dedup_table() -> None:
     """R15, R24: folding an eventual write must keep the deduplication table."""
 
     def eventual_write(world: World, a: int, b: int, c: int) -> None:
@@ -54,17 +54,17 @@ def a_fold_keeps_the_window() -> None:
     retried_after(eventual_write)
 
 
-def an_overwrite_keeps_the_window() -> None:
+def an_overwrite_keeps_the_dedup_table() -> None:
     """C14: an unconditional write must keep the deduplication table."""
     retried_after(lambda world, a, b, c: put(world, b"blind", b, series=RIVAL))
 
 
-def a_delete_keeps_the_window() -> None:
+def a_delete_keeps_the_dedup_table() -> None:
     """R34: a tombstone must keep the deduplication table."""
     retried_after(lambda world, a, b, c: finished(world, world.delete("k", c, series=RIVAL)))
 
 
-def a_transaction_keeps_the_window() -> None:
+def a_transaction_keeps_the_dedup_table() -> None:
     """R24: a transaction must keep the deduplication table."""
     steps = change_steps([[m.PUT, 0, "", b"\0t", 0], [m.DELETE, 0, "", b"", 0]])
     retried_after(lambda world, a, b, c: finished(world, world.mutate("k", m.TRANSACT, steps, a, series=RIVAL)))
@@ -77,7 +77,7 @@ def change_steps(steps: list[list[object]]) -> bytes:
 # -- R18: the base record already contains the operation
 
 
-def an_own_proposal_in_the_base_is_finished() -> None:
+def a_retry_completes_its_own_proposal() -> None:
     """C3: one replica accepts a CAS. The retry finds its own record, and must not report the visible
     write as failed.
     """
@@ -102,7 +102,7 @@ def stamped(world: World, at: int) -> bytes:
     return bytes(call.reply.stamp)
 
 
-def a_stamped_write_happens_once() -> None:
+def a_timestamped_write_takes_effect_once() -> None:
     """C2, M7f: a write that is resent through another coordinator must not overwrite a CAS that was based on it."""
     world, a, b, c = trio(old=b"old")
     stamp = stamped(world, a)
@@ -137,7 +137,7 @@ def refused_on(etag: str) -> None:
     claim(call.kind is not m.Conflict or call.value == now, f"a refusal showed {call.reply}, and then {now!r} was read")
 
 
-def a_failed_check_is_anchored() -> None:
+def a_failed_check_returns_only_a_chosen_value() -> None:
     """C8, M3 (CASSANDRA-12126): a failing CAS must not return a value that is at one replica only and
     later vanishes.
     """
@@ -181,7 +181,7 @@ def a_read_never_joins_one_already_sent() -> None:
     claim(second.value == b"new", "a strong read was stale")
 
 
-def what_a_series_has_an_answer_for_is_not_run_again() -> None:
+def an_acknowledged_operation_is_not_run_again() -> None:
     """R23: a duplicate request arrives after its series has advanced and its outcome was dropped."""
     world, a, b, _c = trio()
     issued = world.now_ms()
@@ -193,18 +193,18 @@ def what_a_series_has_an_answer_for_is_not_run_again() -> None:
 
 CASES = [
     Case("R23", a_refusal_outlives_a_delayed_first_attempt, retries.dedup_records_only_applied_operations),
-    Case("R15, R24", a_fold_keeps_the_window, retries.fold_drops_dedup_table),
-    Case("R24", an_overwrite_keeps_the_window, retries.write_drops_dedup_table),
-    Case("R34", a_delete_keeps_the_window, retries.write_drops_dedup_table),
-    Case("R24", a_transaction_keeps_the_window, retries.write_drops_dedup_table),
-    Case("R23, M1b", an_overwrite_keeps_the_window, retries.dedup_lookup_always_misses),
-    Case("R23", what_a_series_has_an_answer_for_is_not_run_again, retries.dedup_ignores_first_incomplete),
-    Case("R18", an_own_proposal_in_the_base_is_finished, retries.dedup_lookup_always_misses),
-    Case("R25, R29", a_stamped_write_happens_once, retries.retried_write_gets_new_timestamp),
-    Case("R17", a_failed_check_is_anchored, retries.promises_always_prove_base_chosen),
+    Case("R15, R24", a_fold_keeps_the_dedup_table, retries.fold_drops_dedup_table),
+    Case("R24", an_overwrite_keeps_the_dedup_table, retries.write_drops_dedup_table),
+    Case("R34", a_delete_keeps_the_dedup_table, retries.write_drops_dedup_table),
+    Case("R24", a_transaction_keeps_the_dedup_table, retries.write_drops_dedup_table),
+    Case("R23, M1b", an_overwrite_keeps_the_dedup_table, retries.dedup_lookup_always_misses),
+    Case("R23", an_acknowledged_operation_is_not_run_again, retries.dedup_ignores_first_incomplete),
+    Case("R18", a_retry_completes_its_own_proposal, retries.dedup_lookup_always_misses),
+    Case("R25, R29", a_timestamped_write_takes_effect_once, retries.retried_write_gets_new_timestamp),
+    Case("R17", a_failed_check_returns_only_a_chosen_value, retries.promises_always_prove_base_chosen),
     Case("R17", an_unparsable_etag_needs_evidence_too, retries.promises_always_prove_base_chosen),
     Case("R17, R34", deleting_nothing_changes_nothing, retries.promises_never_prove_base_chosen),
     Case("R14", a_read_never_joins_one_already_sent, retries.read_joins_read_in_progress),
 ]
 
-test_the_counterexample_is_excluded, test_it_comes_back_without_its_rule = both_ways(CASES)
+test_the_scenario_passes, test_the_scenario_fails_with_its_mutant = both_ways(CASES)

@@ -16,7 +16,7 @@ from kvnode.core.model.version import version_eventual
 from scripts.harness.simulator.mutants import hints, purge
 
 
-def a_hint_is_no_vote() -> None:
+def a_hint_is_not_a_vote() -> None:
     """R28, C10: one replica plus a hint for another does not count as two replicas."""
     world, a, b, c = trio(old=b"old")
     world.cut(a, c)
@@ -50,7 +50,7 @@ def a_hint_carries_no_proposal() -> None:
     claim({read_local(world, index) for index in (a, b, c)} == {b"other"}, "the replicas differ")
 
 
-def an_old_hint_brings_nothing_back() -> None:
+def an_old_hint_does_not_revive_a_deleted_key() -> None:
     """R37: the key was deleted and its tombstone purged while a fallback node held a hint for it."""
     world = World(3, store=StoreConfig("default", replicas=3, gc_grace_s=60))
     a, b, _ = world.owners("k")
@@ -84,10 +84,10 @@ def a_hint_is_kept_until_it_has_arrived() -> None:
 
 
 CASES = [
-    Case("R28, C10", a_hint_is_no_vote, hints.hints_count_toward_accept_quorum),
+    Case("R28, C10", a_hint_is_not_a_vote, hints.hints_count_toward_accept_quorum),
     Case("R13, C9", a_hint_carries_no_proposal, hints.hints_carry_proposals),
-    Case("R37", an_old_hint_brings_nothing_back, purge.stale_writes_are_accepted),
+    Case("R37", an_old_hint_does_not_revive_a_deleted_key, purge.stale_writes_are_accepted),
     Case("R32", a_hint_is_kept_until_it_has_arrived, hints.missing_reply_counts_as_hint_delivery),
 ]
 
-test_the_counterexample_is_excluded, test_it_comes_back_without_its_rule = both_ways(CASES)
+test_the_scenario_passes, test_the_scenario_fails_with_its_mutant = both_ways(CASES)

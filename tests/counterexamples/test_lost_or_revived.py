@@ -15,7 +15,7 @@ from scripts.harness.simulator.mutants import rounds
 # -- R12: a commit atomically records the ballot and drops the accepted record
 
 
-def a_dead_proposal_below_an_acknowledged_write() -> tuple[World, int, int]:
+def old_proposal_below_a_write() -> tuple[World, int, int]:
     """Return a world whose primary crashed after a write, and the two other nodes. The second has an older proposal."""
     world, a, b, c = trio(old=b"old")
     propose_and_die(world, c, lambda: world.put("k", b"dead", c))
@@ -26,18 +26,18 @@ def a_dead_proposal_below_an_acknowledged_write() -> tuple[World, int, int]:
     return world, b, c
 
 
-def a_commit_marks_and_drops_at_once() -> None:
+def a_commit_is_atomic() -> None:
     """R12: if a replica dropped `accepted` without recording the commit, the next round would adopt an old proposal."""
-    world, b, _c = a_dead_proposal_below_an_acknowledged_write()
+    world, b, _c = old_proposal_below_a_write()
     claim(world.read("k", b) == b"acked", "an acknowledged write was lost")
 
 
 # -- R15: selecting the base record
 
 
-def accepted_below_committed_is_dead() -> None:
+def a_proposal_below_the_committed_ballot_is_ignored() -> None:
     """R15: a proposal accepted below the greatest committed ballot is ignored."""
-    world, _b, c = a_dead_proposal_below_an_acknowledged_write()
+    world, _b, c = old_proposal_below_a_write()
     call = world.put("k", b"late", c, etag="not an etag")
     world.run(2.0)
     claim(call.value == b"acked", "a dead proposal came back over an acknowledged write")
@@ -83,7 +83,7 @@ def the_cached_ballot_is_exactly_the_promised_one() -> None:
 # -- R26: every accept quorum intersects every prepare quorum
 
 
-def q2_acknowledgements_choose() -> None:
+def a_write_needs_q2_acknowledgements() -> None:
     """C7, M10c: with fewer than Q2 acknowledgements, a later round could miss the write."""
     world, a, b, _c = trio(old=b"old")
     catch(world, m.Accept, source=a)
@@ -120,7 +120,7 @@ def repair_carries_no_undecided_proposal() -> None:
 # -- R20: quorum reads
 
 
-def a_primary_does_not_answer_alone() -> None:
+def a_primary_does_not_serve_a_strong_read_alone() -> None:
     """R20: a primary that served a strong read alone would return a stale value after a partition."""
     world, a, b, _c = trio(old=b"old")
     with world.silenced(a):
@@ -167,7 +167,7 @@ def lagging_replicas_prove_nothing() -> None:
 # -- R12: a commit piggybacked on an Accept
 
 
-def a_commit_on_a_refused_accept_stands() -> None:
+def a_piggybacked_commit_survives_a_rejected_accept() -> None:
     """R12: the piggybacked commit is applied first, and remains even if the Accept is rejected."""
     world, a, b, c = trio(old=b"old")
     put(world, b"chosen", a)  # Its commit notification waits for the next Accept.
@@ -182,16 +182,16 @@ def a_commit_on_a_refused_accept_stands() -> None:
 
 
 CASES = [
-    Case("R12", a_commit_marks_and_drops_at_once, rounds.commit_is_not_recorded),
-    Case("R15", accepted_below_committed_is_dead, rounds.accepted_record_outranks_committed),
+    Case("R12", a_commit_is_atomic, rounds.commit_is_not_recorded),
+    Case("R15", a_proposal_below_the_committed_ballot_is_ignored, rounds.accepted_record_outranks_committed),
     Case("R15, R24", the_base_is_chosen_by_ballot, rounds.base_is_chosen_by_version),
     Case("R19", the_cached_ballot_is_exactly_the_promised_one, rounds.cached_ballot_exceeds_promise),
-    Case("R26", q2_acknowledgements_choose, rounds.accept_quorum_is_one),
+    Case("R26", a_write_needs_q2_acknowledgements, rounds.accept_quorum_is_one),
     Case("R13", repair_carries_no_undecided_proposal, rounds.read_repair_commits_accepted_record),
-    Case("R20", a_primary_does_not_answer_alone, rounds.read_quorum_is_one),
+    Case("R20", a_primary_does_not_serve_a_strong_read_alone, rounds.read_quorum_is_one),
     Case("R20", lagging_replicas_prove_nothing, rounds.read_quorum_is_too_small),
     Case("R20", a_read_proves_what_it_returns, rounds.read_returns_highest_unchosen_ballot),
-    Case("R12", a_commit_on_a_refused_accept_stands, rounds.rejected_accept_drops_piggybacked_commit),
+    Case("R12", a_piggybacked_commit_survives_a_rejected_accept, rounds.rejected_accept_drops_piggybacked_commit),
 ]
 
-test_the_counterexample_is_excluded, test_it_comes_back_without_its_rule = both_ways(CASES)
+test_the_scenario_passes, test_the_scenario_fails_with_its_mutant = both_ways(CASES)

@@ -15,7 +15,7 @@ RIVAL = b"rival..."
 # -- R21: outcomes
 
 
-def a_lone_accept_is_unknown_when_links_go() -> None:
+def a_lone_accept_is_unknown_after_a_disconnect() -> None:
     """C15: a write without a quorum of acknowledgements can still take effect if another proposer adopts it."""
     world, a, b, c = trio(old=b"old")
     catch(world, m.Accept, source=a)
@@ -98,7 +98,7 @@ def a_deadline_is_kept_on_any_clock() -> None:
     )
 
 
-def what_is_forgotten_is_not_denied() -> None:
+def an_expired_outcome_is_reported_as_unknown() -> None:
     """R24: an applied operation whose outcome has expired must not be reported as not applied."""
     world, a, b, _c = trio()
     issued = world.now_ms()
@@ -137,7 +137,7 @@ def too_few_replicas_for_w_are_refused_at_once() -> None:
 # -- R63: expiry
 
 
-def what_has_expired_stays_expired() -> None:
+def an_expired_value_stays_expired() -> None:
     """R63: a node whose clock is 400 ms ahead finds a value expired. No later read on any node may return it."""
     world, a, b, c = trio()
     put(world, b"v", a, ttl_ms=5000)
@@ -153,15 +153,15 @@ def what_has_expired_stays_expired() -> None:
 
 
 CASES = [
-    Case("R21", a_lone_accept_is_unknown_when_links_go, outcomes.may_be_chosen_is_always_cleared),
+    Case("R21", a_lone_accept_is_unknown_after_a_disconnect, outcomes.may_be_chosen_is_always_cleared),
     Case("R21", a_lone_accept_is_unknown_at_the_deadline, outcomes.may_be_chosen_is_never_set),
     Case("R21", refused_by_all_is_not_applied, outcomes.may_be_chosen_is_never_cleared),
     Case("R21", refused_by_all_is_not_applied_at_the_deadline, outcomes.may_be_chosen_is_never_cleared),
     Case("R24", a_deadline_is_kept_on_any_clock, outcomes.wall_clock_replaces_ballot_time),
-    Case("R24", what_is_forgotten_is_not_denied, outcomes.deadline_rejection_is_always_final),
+    Case("R24", an_expired_outcome_is_reported_as_unknown, outcomes.deadline_rejection_is_always_final),
     Case("R67", too_few_links_are_refused_at_once, outcomes.quorum_reachability_is_not_checked),
     Case("R67", too_few_replicas_for_w_are_refused_at_once, outcomes.quorum_reachability_is_not_checked),
-    Case("R63", what_has_expired_stays_expired, outcomes.expiry_uses_reader_clock),
+    Case("R63", an_expired_value_stays_expired, outcomes.expiry_uses_reader_clock),
 ]
 
-test_the_counterexample_is_excluded, test_it_comes_back_without_its_rule = both_ways(CASES)
+test_the_scenario_passes, test_the_scenario_fails_with_its_mutant = both_ways(CASES)

@@ -47,7 +47,7 @@ def a_cached_ballot_is_not_a_time() -> None:
         claim(read_local(world, index) == b"12:10", "an eventual write beat a later strong one")
 
 
-def a_clock_behind_loses_nothing_its_client_saw() -> None:
+def a_slow_clock_keeps_the_order_of_a_clients_writes() -> None:
     """C5: a client's second write goes through a node with a slow clock, and carries the token of its first write."""
     world, a, b, c = trio()
     put(world, b"old", b)
@@ -76,7 +76,7 @@ def a_write_on_a_strong_one_carries_its_ballot() -> None:
     claim(world.read("k", c) == b"w", "an acknowledged write was dropped silently")
 
 
-def what_was_acked_at_one_is_read_when_it_is_there() -> None:
+def a_strong_read_makes_a_w1_write_permanent() -> None:
     """C1, M8d: after a write with W=1, a strong read without that replica returns the old value, as documented.
 
     A strong read that includes the replica folds the write in by an Accept, so it survives the loss of its only holder.
@@ -198,7 +198,7 @@ def a_token_is_confirmed_before_it_is_a_base() -> None:
     claim(read_local(world, b) == b"next", "a write lost to one that its client had seen")
 
 
-def a_token_that_names_nothing_is_no_base() -> None:
+def a_forged_token_is_not_used_as_a_base() -> None:
     """R7: a base ballot known only from a token is verified first, and is not used unless a chosen change has it."""
     world, a, b, c = trio(old=b"old")
     forged = b"\x02" + bytes(BALLOT_BYTES - 1) + bytes(16)
@@ -235,7 +235,7 @@ def a_cached_round_sees_the_overlay() -> None:
 # -- R15: a quorum that missed a chosen change
 
 
-def an_entry_above_the_base_sends_the_round_back() -> None:
+def an_entry_above_the_base_forces_a_round() -> None:
     """R15, R20: an entry that is based on a chosen change that the replies missed is never ignored."""
     digests = [
         register.make_digest(EMPTY_KEY_STATE._replace(overlay=_entry(b"\x05")), register.NO_BALLOT),
@@ -257,19 +257,19 @@ def _quorums() -> quorum_read.Quorums:
 CASES = [
     Case("R8, R15", an_older_eventual_write_never_beats_a_strong_one, overlay.overlay_is_ordered_by_timestamp_only),
     Case("R7, R19", a_cached_ballot_is_not_a_time, overlay.overlay_is_ordered_by_timestamp_only),
-    Case("R29", a_clock_behind_loses_nothing_its_client_saw, overlay.hlc_ignores_observed_timestamps),
+    Case("R29", a_slow_clock_keeps_the_order_of_a_clients_writes, overlay.hlc_ignores_observed_timestamps),
     Case("R7", a_write_on_a_strong_one_carries_its_ballot, overlay.overlay_is_ordered_by_timestamp_only),
-    Case("R20", what_was_acked_at_one_is_read_when_it_is_there, overlay.strong_read_returns_unfolded_overlay),
-    Case("R15", what_was_acked_at_one_is_read_when_it_is_there, overlay.overlays_are_never_folded),
+    Case("R20", a_strong_read_makes_a_w1_write_permanent, overlay.strong_read_returns_unfolded_overlay),
+    Case("R15", a_strong_read_makes_a_w1_write_permanent, overlay.overlays_are_never_folded),
     Case("R29", a_superseded_write_is_acknowledged_and_not_kept, overlay.superseded_overlay_is_visible),
     Case("R30", a_commit_hides_the_entries_that_missed_it, overlay.superseded_overlay_is_visible),
     Case("R7", the_base_of_an_entry_is_chosen, overlay.eventual_write_builds_on_unchosen_proposal),
     Case("R7", a_write_waits_for_the_commit_that_its_client_knows, overlay.eventual_write_ignores_undecided_proposal),
     Case("R7", a_write_waits_50_ms_at_most, overlay.wait_for_undecided_proposal_is_unbounded),
     Case("R7", a_token_is_confirmed_before_it_is_a_base, overlay.client_token_is_not_confirmed),
-    Case("R7", a_token_that_names_nothing_is_no_base, overlay.client_token_is_used_as_base),
+    Case("R7", a_forged_token_is_not_used_as_a_base, overlay.client_token_is_used_as_base),
     Case("R10", a_cached_round_sees_the_overlay, overlay.accept_never_reports_unseen_overlay),
-    Case("R15, R20", an_entry_above_the_base_sends_the_round_back, overlay.fast_read_ignores_overlays),
+    Case("R15, R20", an_entry_above_the_base_forces_a_round, overlay.fast_read_ignores_overlays),
 ]
 
-test_the_counterexample_is_excluded, test_it_comes_back_without_its_rule = both_ways(CASES)
+test_the_scenario_passes, test_the_scenario_fails_with_its_mutant = both_ways(CASES)

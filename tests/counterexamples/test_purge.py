@@ -41,7 +41,7 @@ def a_purge_keeps_the_promise() -> None:
     claim([nine.kind, seven.kind].count(m.Applied) <= 1, "two creates of one key succeeded")
 
 
-def all_replicas_take_part() -> None:
+def a_purge_needs_all_replicas() -> None:
     """R35: a replica with the old value is unreachable during the purge, and would bring the value back."""
     world, a, b, c = purge_world(deleted=False)
     with isolated(world, c):
@@ -106,7 +106,7 @@ def tombstones_wait_for_late_writes() -> None:
     stays_deleted(world, a, b)
 
 
-def late_writes_meet_no_change() -> None:
+def a_late_write_is_rejected_despite_a_neutral_record() -> None:
     """R37: a write delayed past a purge finds a record that does not supersede it.
 
     That record is either the deduplication table of a rejected retry (R23), or an undecided proposal.
@@ -150,7 +150,7 @@ def a_refusal_deletes_nothing() -> None:
     assert again.kind is m.Conflict
 
 
-def a_purged_base_is_no_missed_change() -> None:
+def a_purged_base_is_not_a_missed_change() -> None:
     """R7, R15, R38: a replica that still has the settled tombstone takes an eventual write after the others removed it.
 
     To them, the write's base appears to be a change that they missed, and folding it would produce a smaller version.
@@ -186,7 +186,7 @@ def a_purged_base_is_no_missed_change() -> None:
         claim(finished(world, world.put("k", b"x", c)).kind is m.Applied, "no round of the key succeeds any more")
 
 
-def a_fold_of_a_new_life_missed_nothing() -> None:
+def a_purged_base_does_not_block_a_recreated_key() -> None:
     """R15: a write is based on a purged tombstone, and the other replicas have already folded a write that recreated
     the key.
     """
@@ -207,7 +207,7 @@ def a_fold_of_a_new_life_missed_nothing() -> None:
     claim(finished(world, world.put("k", b"x", a)).kind is m.Applied, "no round of the key succeeds any more")
 
 
-def late_writes_meet_a_new_life() -> None:
+def a_late_write_does_not_beat_a_recreated_key() -> None:
     """R37: a write delayed past a purge arrives after the key was recreated. The new value has no base ballot, so its
     version is smaller.
     """
@@ -221,7 +221,7 @@ def late_writes_meet_a_new_life() -> None:
     claim(world.read("k", b) == b"new", "a deleted value came back")
 
 
-def a_tombstone_keeps_what_retries_ask_for() -> None:
+def a_tombstone_is_kept_while_a_retry_may_arrive() -> None:
     """R23, R24: the reply to a create is lost. Its retry arrives after the key was deleted and gc_grace has passed."""
     world, a, b, _c = purge_world(deleted=False, put_first=False)
     issued = world.now_ms(a)
@@ -246,7 +246,7 @@ def a_floor_outlives_a_crash() -> None:
     stays_deleted(world, a, b)
 
 
-def nobody_repairs_what_is_being_purged() -> None:
+def read_repair_skips_a_settled_tombstone() -> None:
     """R38: a removed tombstone and a settled one are equivalent, so read repair does not copy the settled one."""
     world, a, b, c, removals = purge_world_at_step(m.Remove)
     removals.release(target=c)
@@ -260,23 +260,23 @@ def nobody_repairs_what_is_being_purged() -> None:
 
 CASES = [
     Case("R36, C11", a_purge_keeps_the_promise, purge.floor_ignores_promises),
-    Case("R35", all_replicas_take_part, purge.purge_skips_unreachable_replicas),
+    Case("R35", a_purge_needs_all_replicas, purge.purge_skips_unreachable_replicas),
     Case("R35", all_settle_before_one_removes, purge.purge_skips_settle_step),
     Case("R37", late_writes_are_refused, purge.stale_writes_are_accepted),
-    Case("R37", late_writes_meet_no_change, purge.stale_writes_are_accepted),
-    Case("R37", late_writes_meet_no_change, purge.staleness_is_checked_only_for_absent_keys),
+    Case("R37", a_late_write_is_rejected_despite_a_neutral_record, purge.stale_writes_are_accepted),
+    Case("R37", a_late_write_is_rejected_despite_a_neutral_record, purge.staleness_is_checked_only_for_absent_keys),
     Case("R17, R23, R38", a_refusal_deletes_nothing, purge.rejected_operation_rewrites_settled_tombstone),
-    Case("R7, R38", a_purged_base_is_no_missed_change, purge.fold_ignores_purged_tombstone),
-    Case("R15, R38", a_purged_base_is_no_missed_change, purge.fold_never_assumes_purge),
-    Case("R15", a_fold_of_a_new_life_missed_nothing, purge.fold_never_assumes_purge),
-    Case("R15", a_fold_of_a_new_life_missed_nothing, purge.fold_assumes_purge_only_for_absent_keys),
-    Case("R37", late_writes_meet_a_new_life, purge.staleness_is_unchecked_after_any_change),
+    Case("R7, R38", a_purged_base_is_not_a_missed_change, purge.fold_ignores_purged_tombstone),
+    Case("R15, R38", a_purged_base_is_not_a_missed_change, purge.fold_never_assumes_purge),
+    Case("R15", a_purged_base_does_not_block_a_recreated_key, purge.fold_never_assumes_purge),
+    Case("R15", a_purged_base_does_not_block_a_recreated_key, purge.fold_assumes_purge_only_for_absent_keys),
+    Case("R37", a_late_write_does_not_beat_a_recreated_key, purge.staleness_is_unchecked_after_any_change),
     Case("R35, R37", tombstones_wait_for_late_writes, purge.purge_skips_grace_period),
-    Case("R23, R24, R34", a_tombstone_keeps_what_retries_ask_for, purge.purge_drops_live_dedup_table),
+    Case("R23, R24, R34", a_tombstone_is_kept_while_a_retry_may_arrive, purge.purge_drops_live_dedup_table),
     Case("R36", a_floor_outlives_a_crash, purge.restart_loses_floors_and_promises),
     Case("R36", a_floor_outlives_a_crash, rounds.floors_are_ignored),
     Case("R12, R36", a_floor_outlives_a_crash, purge.commit_ignores_floor),
-    Case("R38", nobody_repairs_what_is_being_purged, purge.read_repair_spreads_settled_tombstones),
+    Case("R38", read_repair_skips_a_settled_tombstone, purge.read_repair_spreads_settled_tombstones),
 ]
 
-test_the_counterexample_is_excluded, test_it_comes_back_without_its_rule = both_ways(CASES)
+test_the_scenario_passes, test_the_scenario_fails_with_its_mutant = both_ways(CASES)

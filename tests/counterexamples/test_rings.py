@@ -16,7 +16,7 @@ from kvnode.config import StoreConfig
 from kvnode.core import membership
 from kvnode.core.load import Load
 from kvnode.core.quorum import Quorums
-from scripts.harness.simulator.mutants import membership as rings
+from scripts.harness.simulator.mutants import membership as mutants
 
 # -- R39: each ring has exactly one successor, even if nodes are down
 
@@ -43,7 +43,7 @@ def two_rings_never_have_one_number() -> None:
     )
 
 
-def who_comes_has_no_say() -> None:
+def a_joining_node_does_not_vote_on_the_change() -> None:
     """J9: an admitted node never starts, and the change is aborted without its vote."""
     world = MembershipWorld(1, store=StoreConfig("default", replicas=1))
     world.crash(1)
@@ -55,7 +55,7 @@ def who_comes_has_no_say() -> None:
 def the_first_change_names_no_empty_disk() -> None:
     """J17: the node that starts the first change has met one peer only after that peer lost its disk."""
     world = World(5)
-    emptied, stranger, leaver = 2, 4, 3
+    emptied, initiator, leaver = 2, 4, 3
     for host in world.hosts:
         host.node.identities.stop_waiting()
     known = world.hosts[emptied].node.identities
@@ -63,15 +63,15 @@ def the_first_change_names_no_empty_disk() -> None:
     for index in (0, 1, leaver):
         world.hosts[index].node.identities.bind(known.stats(), lambda: None)
     known.own, known.is_new = known.own._replace(node_id=7), True
-    world.hosts[stranger].node.identities.bind(known.stats(), lambda: None)
+    world.hosts[initiator].node.identities.bind(known.stats(), lambda: None)
     catch(world, m.Ring)
     name = world.config.nodes[leaver].id
-    finished(world, world.request(stranger, m.ChangeMembership, "leave", name, "", 0, b""))
-    record = world.hosts[stranger].node.view.membership
+    finished(world, world.request(initiator, m.ChangeMembership, "leave", name, "", 0, b""))
+    record = world.hosts[initiator].node.view.membership
     claim(record.ring.nodes[emptied].node_id == known_id, "an empty disk is an owner")
 
 
-def a_dead_owner_can_go_while_others_let_go() -> None:
+def a_dead_replica_can_be_removed_during_cleanup() -> None:
     """R43: both new replicas must acknowledge a former replica's eventual write, but one of them is
     permanently down.
     """
@@ -96,7 +96,7 @@ def a_dead_owner_can_go_while_others_let_go() -> None:
     claim("refused" not in call.reply.stats, call.reply.stats)
 
 
-def a_node_that_cannot_follow_keeps_no_change_from_its_end() -> None:
+def a_stalled_node_does_not_block_a_change() -> None:
     """R39: the node that would normally drive the change cannot write the joint ring to its disk."""
     world = MembershipWorld()
     world.hold_disk(0)
@@ -108,7 +108,7 @@ def a_node_that_cannot_follow_keeps_no_change_from_its_end() -> None:
     claim(world.membership.number == 3, "a change never ends")
 
 
-def a_change_that_takes_service_away_ends_itself() -> None:
+def a_change_that_blocks_a_quorum_aborts_itself() -> None:
     """R39: a key's new replica is connected, but its disk is stalled."""
     world = MembershipWorld(store=StoreConfig("default", replicas=1))
     (owner,) = world.owners("k")
@@ -139,7 +139,7 @@ def _scan(world: World, at: int, store: str = "default") -> Call:
     return world.request(at, m.Scan, store, "", [partition], "", 10, m.SCAN_VALUES | m.SCAN_COMPLETE)
 
 
-def owners_that_missed_the_end_of_a_change_make_no_scan_complete() -> None:
+def a_complete_scan_fails_in_an_outdated_joint_ring() -> None:
     """J18: two replicas form a quorum of the old ring, but the others have finished the change without them."""
     world, a, b, c, d = four()
     world.exchange(c, d, a, b, c, d)
@@ -152,7 +152,7 @@ def owners_that_missed_the_end_of_a_change_make_no_scan_complete() -> None:
         claim(kinds == {m.Failed}, "a backup lacks an acknowledged write")
 
 
-def an_owner_that_missed_a_whole_change_makes_no_scan_complete() -> None:
+def a_complete_scan_fails_after_a_missed_change() -> None:
     """J18: a client that also missed the change would count this replica together with a lagging new one."""
     world, a, b, c, d = four()
     catch(world, m.Ring, target=c)
@@ -175,7 +175,7 @@ def test_a_complete_scan_waits_for_replicas_that_are_about_to_adopt_its_ring() -
     assert finished(world, call).kind is m.Page
 
 
-def an_owner_that_has_handed_over_accepts_nothing_of_before() -> None:
+def a_replica_rejects_accepts_from_an_earlier_epoch() -> None:
     """J4: a write is accepted by one replica in each of two epochs, and a quorum of the next ring includes neither."""
     world, a, b, c, d = four()
     world.exchange(c, d, a, b, d)
@@ -207,7 +207,7 @@ def a_ring_is_durable_before_it_is_used() -> None:
         claim(shows(finished(world, world.get("k", b)), b"new"), "a write was lost")
 
 
-def what_is_stored_is_not_refused() -> None:
+def a_stored_accept_is_not_reported_as_rejected() -> None:
     """J15: all replicas adopt the next ring before the record is on their disks, and then the
     coordinator is isolated.
     """
@@ -234,7 +234,7 @@ def what_is_stored_is_not_refused() -> None:
     claim(not is_applied or call.outcome != "not applied", "what was reported as not applied took effect")
 
 
-def one_owner_of_another_ring_stops_nobody() -> None:
+def one_replica_in_another_epoch_blocks_no_request() -> None:
     """R40: a joining node stays inactive, and its rejection arrives before the replies of the slower replicas."""
     world, a, b, c, d = four()
     joint = membership.begin_replace(world.membership, world.config.nodes[c].id, world.candidate(d), is_dead=False)
@@ -247,7 +247,7 @@ def one_owner_of_another_ring_stops_nobody() -> None:
     claim([call.kind for call in calls] == [m.Applied, m.ItemReply], f"all wait for one owner: {calls}")
 
 
-def what_is_refused_for_its_ring_is_owed() -> None:
+def a_write_rejected_for_its_epoch_gets_a_hint() -> None:
     """R40: an eventual write goes to the only replica that missed both a change and its abort."""
     world, a, b, c, d = four()
     catch(world, m.TreeRoots)
@@ -279,7 +279,7 @@ def test_an_inactive_node_coordinates_writes_during_a_join() -> None:
 # -- R41: every quorum must be met among both the old and the new replicas
 
 
-def a_read_of_a_joint_ring_asks_both_sets() -> None:
+def a_read_in_a_joint_ring_queries_both_sets() -> None:
     """J10: two old replicas do not know that the change has finished."""
     world, a, b, c, d = four()
     world.exchange(c, d, a, b, c, d)
@@ -302,7 +302,7 @@ def a_write_of_a_joint_ring_is_held_by_both_sets() -> None:
     claim(call.kind is not m.Applied or shows(finished(world, world.get("k", b)), b"new"), "a write was lost")
 
 
-def nobody_waits_for_the_dead() -> None:
+def no_quorum_waits_for_a_dead_node() -> None:
     """J16: one of two disks is lost, and the change that would replace it is aborted."""
     world = MembershipWorld(2, store=StoreConfig("default", replicas=2, q1=2, q2=1))
     a, b = world.owners("k")
@@ -316,23 +316,23 @@ def nobody_waits_for_the_dead() -> None:
 
 
 CASES = [
-    Case("R39", two_rings_never_have_one_number, rings.non_participant_proposes_under_wrong_epoch),
-    Case("R39", who_comes_has_no_say, rings.joining_nodes_vote_on_next_ring),
-    Case("R39", the_first_change_names_no_empty_disk, rings.node_serves_without_identity_check),
-    Case("R39", a_dead_owner_can_go_while_others_let_go, rings.ring_change_waits_for_all_cleanup),
-    Case("R39", a_node_that_cannot_follow_keeps_no_change_from_its_end, rings.lagging_node_can_lead_ring_change),
-    Case("R39", a_change_that_takes_service_away_ends_itself, rings.connected_nodes_count_as_serving),
-    Case("R40", a_stale_coordinator_reads_nothing, rings.replicas_accept_any_epoch),
-    Case("R40", an_owner_that_has_handed_over_accepts_nothing_of_before, rings.replicas_accept_any_epoch),
-    Case("R40", a_ring_is_durable_before_it_is_used, rings.ring_is_used_before_sync),
-    Case("R40", what_is_stored_is_not_refused, rings.stored_write_is_rejected_after_ring_change),
-    Case("R40", one_owner_of_another_ring_stops_nobody, rings.quorum_requires_all_replicas),
-    Case("R40", what_is_refused_for_its_ring_is_owed, rings.stale_epoch_rejection_counts_as_delivery),
-    Case("R41", a_read_of_a_joint_ring_asks_both_sets, rings.joint_read_queries_old_replicas_only),
-    Case("R41", a_write_of_a_joint_ring_is_held_by_both_sets, rings.joint_quorum_ignores_new_replicas),
-    Case("R41", nobody_waits_for_the_dead, rings.quorums_include_dead_nodes),
-    Case("R71", owners_that_missed_the_end_of_a_change_make_no_scan_complete, rings.scan_skips_coverage_check),
-    Case("R71", an_owner_that_missed_a_whole_change_makes_no_scan_complete, rings.scan_skips_coverage_check),
+    Case("R39", two_rings_never_have_one_number, mutants.non_participant_proposes_under_wrong_epoch),
+    Case("R39", a_joining_node_does_not_vote_on_the_change, mutants.joining_nodes_vote_on_next_ring),
+    Case("R39", the_first_change_names_no_empty_disk, mutants.node_serves_without_identity_check),
+    Case("R39", a_dead_replica_can_be_removed_during_cleanup, mutants.ring_change_waits_for_all_cleanup),
+    Case("R39", a_stalled_node_does_not_block_a_change, mutants.lagging_node_can_lead_ring_change),
+    Case("R39", a_change_that_blocks_a_quorum_aborts_itself, mutants.connected_nodes_count_as_serving),
+    Case("R40", a_stale_coordinator_reads_nothing, mutants.replicas_accept_any_epoch),
+    Case("R40", a_replica_rejects_accepts_from_an_earlier_epoch, mutants.replicas_accept_any_epoch),
+    Case("R40", a_ring_is_durable_before_it_is_used, mutants.ring_is_used_before_sync),
+    Case("R40", a_stored_accept_is_not_reported_as_rejected, mutants.stored_write_is_rejected_after_ring_change),
+    Case("R40", one_replica_in_another_epoch_blocks_no_request, mutants.quorum_requires_all_replicas),
+    Case("R40", a_write_rejected_for_its_epoch_gets_a_hint, mutants.stale_epoch_rejection_counts_as_delivery),
+    Case("R41", a_read_in_a_joint_ring_queries_both_sets, mutants.joint_read_queries_old_replicas_only),
+    Case("R41", a_write_of_a_joint_ring_is_held_by_both_sets, mutants.joint_quorum_ignores_new_replicas),
+    Case("R41", no_quorum_waits_for_a_dead_node, mutants.quorums_include_dead_nodes),
+    Case("R71", a_complete_scan_fails_in_an_outdated_joint_ring, mutants.scan_skips_coverage_check),
+    Case("R71", a_complete_scan_fails_after_a_missed_change, mutants.scan_skips_coverage_check),
 ]
 
-test_the_counterexample_is_excluded, test_it_comes_back_without_its_rule = both_ways(CASES)
+test_the_scenario_passes, test_the_scenario_fails_with_its_mutant = both_ways(CASES)

@@ -24,7 +24,7 @@ from kvclient.wire import messages as m
 from kvnode.config import Limits, StoreConfig
 from kvnode.core import membership
 from kvnode.core.quorum import Quorums
-from scripts.harness.simulator.mutants import membership as rings
+from scripts.harness.simulator.mutants import membership as mutants
 
 # -- Data that the new replicas must have
 
@@ -50,7 +50,7 @@ def promises_of_the_old_ring_hold_in_the_new_one() -> None:
         claim(shows(finished(world, world.get("k", b)), b"new"), "a write was lost")
 
 
-def a_new_owner_hears_enough_of_the_old_ones() -> None:
+def a_new_replica_streams_from_enough_old_replicas() -> None:
     """J12: only one old replica has streamed its data, and that replica missed the last write."""
     world, a, b, c, d = four()
     with isolated(world, b):
@@ -64,7 +64,7 @@ def a_new_owner_hears_enough_of_the_old_ones() -> None:
         claim(shows(finished(world, world.get("k", b)), b"new"), "a write was lost")
 
 
-def two_of_four_owners_are_not_left_behind() -> None:
+def no_read_quorum_is_left_in_the_old_ring() -> None:
     """R42: two of four replicas are not a Paxos quorum, but they are a read quorum."""
     world = MembershipWorld(5, store=StoreConfig("default", replicas=4))
     a, b, c, d = world.owners("k")
@@ -79,7 +79,7 @@ def two_of_four_owners_are_not_left_behind() -> None:
         claim(call.kind is not m.Applied or shows(finished(world, world.get("k", c)), b"new"), "a stale value was read")
 
 
-def not_only_newcomers_are_brought_up() -> None:
+def existing_replicas_receive_streamed_data_too() -> None:
     """J3: no node joins or leaves, but the read quorum shrinks to one replica."""
     world, a, b, c, _ = four()
     with isolated(world, c):
@@ -93,7 +93,7 @@ def not_only_newcomers_are_brought_up() -> None:
     claim(shows(finished(world, world.get("k", c)), b"new"), "a stale value was read")
 
 
-def what_is_undecided_is_decided_before_it_is_handed_over() -> None:
+def an_undecided_proposal_is_resolved_before_streaming() -> None:
     """J14: the only replica that streams a chosen write does not know that it is chosen."""
     world, a, b, c, d = four()
     catch(world, m.Commits, source=c)
@@ -107,7 +107,7 @@ def what_is_undecided_is_decided_before_it_is_handed_over() -> None:
         claim(shows(finished(world, world.get("k", b)), b"new"), "a write was lost")
 
 
-def an_absent_key_is_handed_over_with_its_ballot() -> None:
+def an_absent_key_is_streamed_with_its_ballot() -> None:
     """J2: a proposal was reported as not applied. A new replica without the ballot of that decision would revive it."""
     world = MembershipWorld()
     a, b, c = world.owners("k")
@@ -127,7 +127,7 @@ def an_absent_key_is_handed_over_with_its_ballot() -> None:
         claim(shows_nothing(finished(world, world.get("k", d))), "what was reported as not applied took effect")
 
 
-def what_is_on_its_way_to_the_disk_is_handed_over() -> None:
+def a_pending_disk_write_is_streamed() -> None:
     """J8: a replica accepts a write before it adopts the joint ring, and acknowledges it afterwards."""
     world, a, b, c, d = four()
     world.exchange(c, d, b, d)
@@ -150,7 +150,7 @@ def what_is_on_its_way_to_the_disk_is_handed_over() -> None:
         claim(shows(finished(world, world.get("k", b)), b"new"), "a write was lost")
 
 
-def what_is_handed_over_counts_once_it_is_durable() -> None:
+def streamed_data_counts_only_once_it_is_durable() -> None:
     """R42: the joining node receives all data, and loses power before the last of it is on disk."""
     world, a, b, c, d = four()
     last = world.config.partitions - 1
@@ -207,7 +207,7 @@ def nothing_is_purged_while_a_ring_is_joint() -> None:
         claim(shows_nothing(finished(world, world.get("k", b))), "a deleted value came back")
 
 
-def a_floor_of_before_turns_nothing_away() -> None:
+def an_old_floor_does_not_reject_streamed_data() -> None:
     """R42: a returning replica has purged another key of the partition since the write, so its floor is higher.
 
     One of the other replicas lacks the write and has not been repaired.
@@ -233,18 +233,18 @@ def a_floor_of_before_turns_nothing_away() -> None:
 
 
 CASES = [
-    Case("R42", promises_of_the_old_ring_hold_in_the_new_one, rings.old_ring_promises_are_lost),
-    Case("R42", promises_of_the_old_ring_hold_in_the_new_one, rings.ring_change_does_not_raise_promises),
-    Case("R42", a_new_owner_hears_enough_of_the_old_ones, rings.streaming_completes_with_too_few_sources),
-    Case("R42", two_of_four_owners_are_not_left_behind, rings.streaming_completes_with_too_few_sources),
-    Case("R42", not_only_newcomers_are_brought_up, rings.only_joining_nodes_must_finish_streaming),
-    Case("R42", what_is_undecided_is_decided_before_it_is_handed_over, rings.streaming_skips_undecided_proposals),
-    Case("R42", an_absent_key_is_handed_over_with_its_ballot, rings.streaming_skips_records_without_value),
-    Case("R42", what_is_on_its_way_to_the_disk_is_handed_over, rings.streaming_skips_pending_writes),
-    Case("R42", what_is_handed_over_counts_once_it_is_durable, rings.streamed_data_counts_before_sync),
-    Case("R42", an_old_row_does_not_come_back, rings.returning_replica_keeps_old_rows),
-    Case("R42", nothing_is_purged_while_a_ring_is_joint, rings.purge_runs_during_joint_ring),
-    Case("R42", a_floor_of_before_turns_nothing_away, rings.old_floors_reject_streamed_records),
+    Case("R42", promises_of_the_old_ring_hold_in_the_new_one, mutants.old_ring_promises_are_lost),
+    Case("R42", promises_of_the_old_ring_hold_in_the_new_one, mutants.ring_change_does_not_raise_promises),
+    Case("R42", a_new_replica_streams_from_enough_old_replicas, mutants.streaming_completes_with_too_few_sources),
+    Case("R42", no_read_quorum_is_left_in_the_old_ring, mutants.streaming_completes_with_too_few_sources),
+    Case("R42", existing_replicas_receive_streamed_data_too, mutants.only_joining_nodes_must_finish_streaming),
+    Case("R42", an_undecided_proposal_is_resolved_before_streaming, mutants.streaming_skips_undecided_proposals),
+    Case("R42", an_absent_key_is_streamed_with_its_ballot, mutants.streaming_skips_records_without_value),
+    Case("R42", a_pending_disk_write_is_streamed, mutants.streaming_skips_pending_writes),
+    Case("R42", streamed_data_counts_only_once_it_is_durable, mutants.streamed_data_counts_before_sync),
+    Case("R42", an_old_row_does_not_come_back, mutants.returning_replica_keeps_old_rows),
+    Case("R42", nothing_is_purged_while_a_ring_is_joint, mutants.purge_runs_during_joint_ring),
+    Case("R42", an_old_floor_does_not_reject_streamed_data, mutants.old_floors_reject_streamed_records),
 ]
 
-test_the_counterexample_is_excluded, test_it_comes_back_without_its_rule = both_ways(CASES)
+test_the_scenario_passes, test_the_scenario_fails_with_its_mutant = both_ways(CASES)

@@ -34,7 +34,7 @@ NODES = range(3)
 HORIZON = ballot(0, ms=1 << 40)
 
 
-class Wrong(Exception):
+class Violation(Exception):
     """A replica exposed a wrong value or lost an operation."""
 
 
@@ -49,7 +49,7 @@ class Event(NamedTuple):
 Events = dict[tuple[Any, int], Event]
 
 
-def meaning(tag: int, events: Events) -> Any:
+def expected_value(tag: int, events: Events) -> Any:
     """Return the value that a set of operations defines, without joins: the latest put plus what it had not seen."""
 
     def is_seen(dot: Any, by: Events) -> list[Event]:
@@ -69,11 +69,11 @@ def meaning(tag: int, events: Events) -> Any:
     return sorted(event.what for dot, event in events.items() if event.what and not is_seen(dot, events))
 
 
-def parts(act: CrdtOp, seen: dict[Any, int]) -> list[Event]:
+def parts(op: CrdtOp, seen: dict[Any, int]) -> list[Event]:
     """Split a CRDT operation into events, one for each element that it adds to a set."""
-    if act.tag != TAG_SET or act.action == REMOVE or len(act.operand) < 2:
-        return [Event(act.action, act.operand, seen)]
-    return [Event(ADD if at else act.action, (element,), seen) for at, element in enumerate(act.operand)]
+    if op.tag != TAG_SET or op.action == REMOVE or len(op.operand) < 2:
+        return [Event(op.action, op.operand, seen)]
+    return [Event(ADD if at else op.action, (element,), seen) for at, element in enumerate(op.operand)]
 
 
 class Replica:
@@ -81,7 +81,7 @@ class Replica:
 
     def __init__(self, node: int) -> None:
         self.node = node
-        self.life = self.since = 1
+        self.incarnation = self.since = 1
         self.register = Register(EMPTY_KEY_STATE, NO_BALLOT)
         self.disk = EMPTY_KEY_STATE
         self.rows: list[KeyState] = []
@@ -100,17 +100,17 @@ class Replica:
 
     def crash(self, kept: int) -> None:
         self.disk = [self.disk, *self.rows][min(kept, len(self.rows))]
-        self.rows, self.cached, self.life = [], None, self.life + 1
-        self.since = self.life
+        self.rows, self.cached, self.incarnation = [], None, self.incarnation + 1
+        self.since = self.incarnation
         self.register = Register(self.disk, self.disk.promised, self.register.floor)
 
-    def who(self, stamp: int) -> Origin:
+    def origin(self, timestamp: int) -> Origin:
         node_id = (self.node + 1) << 32
-        return Origin(writer_id(node_id, self.life), writer_id(node_id, self.since), stamp)
+        return Origin(writer_id(node_id, self.incarnation), writer_id(node_id, self.since), timestamp)
 
     def state(self) -> ReplicaState:
-        _, *shown, _ = self.register.durable
-        return ReplicaState(*shown, self.register.floor if self.register.is_absent else NO_BALLOT)
+        _, *visible, _ = self.register.durable
+        return ReplicaState(*visible, self.register.floor if self.register.is_absent else NO_BALLOT)
 
 
 class Schedule:
@@ -128,7 +128,7 @@ class Schedule:
         self.checked: set[bytes] = set()
         self.known: dict[Operation, dict[Any, int]] = {}
         self.purge: Iterator[None] | None = None
-        self.excused: dict[Any, int] = {}
+        self.purged: dict[Any, int] = {}
 
     # -- Correctness checks
 
@@ -139,9 +139,9 @@ class Schedule:
         self.checked.add(content)
         state = decode(content)
         known = {(actor, n): self.events[actor, n] for actor, last in state.seen.items() for n in range(1, last + 1)}
-        shown, right = state.value, meaning(self.tag, known)
-        if (sorted(shown) if self.tag == TAG_SIBLINGS else shown) != right:
-            raise Wrong(f"{where} shows {shown}, its operations mean {right}")
+        visible, right = state.value, expected_value(self.tag, known)
+        if (sorted(visible) if self.tag == TAG_SIBLINGS else visible) != right:
+            raise Violation(f"{where} shows {visible}, its operations mean {right}")
 
     # -- Operations
 
@@ -161,17 +161,17 @@ class Schedule:
         """Apply an eventual operation to a replica's latest state, durable or not, and send the result
         to the others.
         """
-        register, act = replica.register, self.draw(strong=False)
+        register, op = replica.register, self.draw(strong=False)
         body = visible_body(register.latest)
-        stamp = max(MS + self.now << 16, version_timestamp(body[:44]) + 1)  # type: ignore[arg-type]
-        after = crdt.apply_op(body, act, replica.who(stamp))
+        timestamp = max(MS + self.now << 16, version_timestamp(body[:44]) + 1)  # type: ignore[arg-type]
+        after = crdt.apply_op(body, op, replica.origin(timestamp))
         if after == body:
             return
         before, state = decode(body_content(body)).seen if body_content(body) else {}, decode(body_content(after))
         actor = next(actor for actor, last in state.seen.items() if last != before.get(actor, 0))
-        for number, event in enumerate(parts(act, before), before.get(actor, 0) + 1):
+        for number, event in enumerate(parts(op, before), before.get(actor, 0) + 1):
             if (actor, number) in self.events:
-                raise Wrong("two operations have one name")
+                raise Violation("two operations have one name")
             self.events[actor, number] = event
         entry, born = Entry(b"\x03" + after), self.now
         self.take(replica, entry, born)
@@ -190,26 +190,29 @@ class Schedule:
         if (self.now - born <= GRACE_MS or is_known) and replica.register.store(entry) is Verdict.DONE:
             replica.put()
 
-    def round(self, home: Replica, identity: int = 0, act: CrdtOp | None = None) -> None:
+    def round(self, coordinator: Replica, identity: int = 0, op: CrdtOp | None = None) -> None:
         """Start a Paxos round, whose messages are delivered at random later times."""
-        act = act or self.draw(strong=True)
+        op = op or self.draw(strong=True)
         now_ms = MS + self.now
         if identity:
-            act = DELETES[self.tag]
+            op = DELETES[self.tag]
             operation = identity_read(identity, len(NODES) if identity == ANCHOR else 0, now_ms, 5, lambda result: None)
         else:
-            edit = Edit(CHECK_NONE, NO_VERSION, b"", 0, crdt_op=act)
+            edit = Edit(CHECK_NONE, NO_VERSION, b"", 0, crdt_op=op)
             operation = Operation((edit,), b"%08d" % self.now, 1, 1, 0, now_ms, now_ms + GRACE_MS)
-        cached, home.cached = None if identity == ANCHOR else home.cached, None
-        ballots = [ballot(2 * self.now, home.node + 1, now_ms), ballot(2 * self.now + 1, home.node + 1, now_ms)]
+        cached, coordinator.cached = None if identity == ANCHOR else coordinator.cached, None
+        ballots = [
+            ballot(2 * self.now, coordinator.node + 1, now_ms),
+            ballot(2 * self.now + 1, coordinator.node + 1, now_ms),
+        ]
         self.now += 1
         self.known[operation] = self.known_to_two()
         round_ = Round(cached.ballot if cached else ballots[0], ballots[1], [operation], Voters(7, Quorums(3, 2, 2)))
-        if cached and round_.begin_cached(cached, home.register.durable.overlay, now_ms) is Next.PROPOSE:
-            self.propose(home, round_, act)
+        if cached and round_.begin_cached(cached, coordinator.register.durable.overlay, now_ms) is Next.PROPOSE:
+            self.propose(coordinator, round_, op)
             return
         round_ = Round(ballots[0], ballots[1], [operation], Voters(7, Quorums(3, 2, 2)))
-        self.late += [lambda other=other: self.prepare(home, other, round_, act) for other in self.replicas]
+        self.late += [lambda other=other: self.prepare(coordinator, other, round_, op) for other in self.replicas]
 
     def known_to_two(self) -> dict[Any, int]:
         """Return the version vector of the operations that are durable on a majority, which every quorum must see."""
@@ -218,16 +221,16 @@ class Schedule:
         ]
         return {actor: sorted(each.get(actor, 0) for each in seen)[-2] for actor in {*chain(*seen)} if len(seen) > 1}
 
-    def tell(self, round_: Round, body: bytes, chosen: Ballot) -> None:
+    def check_result(self, round_: Round, body: bytes, chosen: Ballot) -> None:
         """Check that a round's result includes every operation that was durable on a majority when the round began."""
         self.events |= self.lineage[chosen]
         self.check(body, "the register")
         seen = decode(body_content(body)).seen if body_content(body) else {}
         for actor, number in self.known[round_.operations[0]].items():
-            if max(seen.get(actor, 0), self.excused.get(actor, 0)) < number:
-                raise Wrong("a round has passed over what a majority held")
+            if max(seen.get(actor, 0), self.purged.get(actor, 0)) < number:
+                raise Violation("a round has passed over what a majority held")
 
-    def prepare(self, home: Replica, other: Replica, round_: Round, act: CrdtOp) -> None:
+    def prepare(self, coordinator: Replica, other: Replica, round_: Round, op: CrdtOp) -> None:
         if other.register.prepare(round_.ballot, 1 << 40, 0) is not Verdict.DONE:
             return
         other.put()
@@ -237,35 +240,35 @@ class Schedule:
         def promise() -> None:
             step = round_.on_promise(other.node, state, ballot_ms(round_.ballot))
             if step is Next.PROPOSE:
-                self.propose(home, round_, act)
+                self.propose(coordinator, round_, op)
             elif step is Next.ANSWERED:
-                self.tell(round_, round_.base.body, round_.base_ballot)
+                self.check_result(round_, round_.base.body, round_.base_ballot)
 
         self.late.append(promise)
 
-    def propose(self, home: Replica, round_: Round, act: CrdtOp) -> None:
+    def propose(self, coordinator: Replica, round_: Round, op: CrdtOp) -> None:
         """Record the operations that the register has applied if this record is chosen, and send the Accepts."""
         lineage = self.lineage[round_.ballot] = dict(self.lineage[round_.base_ballot])
         content = body_content(round_.record.body)
         seen = decode(content).seen if content else {}
         actor = max((actor for actor in seen if not int.from_bytes(actor[8:], "big")), default=None)
         new = [n for n in range(1, seen.get(actor, 0) + 1) if not {(actor, n)} & (lineage.keys() | self.events.keys())]
-        has_expired = len(new) > len(parts(act, {}))
-        if has_expired or (body_is_absent(round_.record.body) and (act.action == REMOVE or not act.operand)):
+        has_expired = len(new) > len(parts(op, {}))
+        if has_expired or (body_is_absent(round_.record.body) and (op.action == REMOVE or not op.operand)):
             new = self.note(lineage, seen, actor, new, DELETES[self.tag])
-        self.note(lineage, seen, actor, new, act)
-        self.late += [lambda other=other: self.accept(home, other, round_) for other in self.replicas]
+        self.note(lineage, seen, actor, new, op)
+        self.late += [lambda other=other: self.accept(coordinator, other, round_) for other in self.replicas]
 
-    def note(self, lineage: Events, seen: dict[Any, int], actor: Any, new: list[int], act: CrdtOp) -> list[int]:
+    def note(self, lineage: Events, seen: dict[Any, int], actor: Any, new: list[int], op: CrdtOp) -> list[int]:
         """Assign the numbers `new` to the events of an operation, and return the numbers left over.
 
         If the record was overtaken and cannot be chosen, some of its numbers may already be in use.
         """
-        whole = parts(act, {**seen, actor: new[0] - 1}) if new else []
+        whole = parts(op, {**seen, actor: new[0] - 1}) if new else []
         lineage.update({(actor, number): event for number, event in zip(new, whole, strict=False)})
         return new[len(whole) :]
 
-    def accept(self, home: Replica, other: Replica, round_: Round) -> None:
+    def accept(self, coordinator: Replica, other: Replica, round_: Round) -> None:
         register, record = other.register, round_.record
         verdict = register.accept(round_.ballot, record, round_.base_version, round_.next_ballot)
         if verdict not in (Verdict.DONE, Verdict.REPEAT):
@@ -276,16 +279,16 @@ class Schedule:
 
         def accepted() -> None:
             if not round_.tally.won and round_.on_accepted(other.node, overlay) is Next.CHOSEN:
-                self.choose(home, round_)
+                self.choose(coordinator, round_)
 
         self.late.append(accepted)
 
-    def choose(self, home: Replica, round_: Round) -> None:
-        self.tell(round_, round_.record.body, round_.ballot)
+    def choose(self, coordinator: Replica, round_: Round) -> None:
+        self.check_result(round_, round_.record.body, round_.ballot)
         if round_.operations[0].identity == ANCHOR:
-            self.purge = self.purge or self.walk(round_)
+            self.purge = self.purge or self.purge_steps(round_)
         else:
-            home.cached = round_.cached_promise()
+            coordinator.cached = round_.cached_promise()
         self.late += [lambda other=other: self.commit(other, round_) for other in self.replicas]
 
     def commit(self, other: Replica, round_: Round) -> None:
@@ -294,12 +297,12 @@ class Schedule:
 
     # -- Purge (R35)
 
-    def bury(self, home: Replica) -> None:
+    def delete_and_anchor(self, coordinator: Replica) -> None:
         """Delete the key with no concurrent activity, let its deduplication table expire, and anchor the tombstone."""
-        for act, identity in ((DELETES[self.tag], 0), (None, ANCHOR)):
+        for op, identity in ((DELETES[self.tag], 0), (None, ANCHOR)):
             self.exchange()
             self.now += KEEP_AFTER_DEADLINE_MS + GRACE_MS
-            self.round(home, identity, act)
+            self.round(coordinator, identity, op)
             self.exchange()
 
     def exchange(self) -> None:
@@ -311,13 +314,13 @@ class Schedule:
                 if one.register.latest.overlay:
                     self.take(other, one.register.latest.overlay, self.now)
 
-    def walk(self, round_: Round) -> Iterator[None]:
+    def purge_steps(self, round_: Round) -> Iterator[None]:
         """Run the three purge steps, yielding so that other events can interleave. Any replica may abort the purge."""
         ballot, body = round_.anchor(), round_.record.body
         if not ballot:
             return
         for actor, last in decode(body_content(body)).seen.items() if body_content(body) else ():
-            self.excused[actor] = max(last, self.excused.get(actor, 0))
+            self.purged[actor] = max(last, self.purged.get(actor, 0))
         for replica in self.replicas:
             self.commit(replica, round_)
             yield
@@ -360,7 +363,7 @@ class Schedule:
         elif dice < 0.90:
             replica.crash(rng.randint(0, 3))
         elif self.purge is None and dice < 0.92:
-            self.bury(replica)
+            self.delete_and_anchor(replica)
         elif self.purge is not None and next(self.purge, self) is self:
             self.purge = None
         self.now += 1
@@ -370,9 +373,9 @@ class Schedule:
             self.step()
             for replica in self.replicas:
                 self.check(visible_body(replica.register.durable), f"replica {replica.node}")
-        self.rest()
+        self.quiesce()
 
-    def rest(self) -> None:
+    def quiesce(self) -> None:
         """Stop the faults, let the replicas converge, and check that no acknowledged operation is missing."""
         self.late.clear()
         self.now += 100
@@ -384,11 +387,11 @@ class Schedule:
             self.exchange()
             self.now += 1
         bodies = [visible_body(replica.register.latest) for replica in self.replicas]
-        shown = {b"" if body_is_absent(body) else body for body in bodies}  # A purge may be in progress.
-        if len(shown) > 1:
-            raise Wrong(f"replicas differ in the end: {shown}")
+        visible = {b"" if body_is_absent(body) else body for body in bodies}  # A purge may be in progress.
+        if len(visible) > 1:
+            raise Violation(f"replicas differ in the end: {visible}")
         content = body_content(max(bodies))
         seen = decode(content).seen if content else {}
         for actor, number in self.acked:
-            if max(seen.get(actor, 0), self.excused.get(actor, 0)) < number:
-                raise Wrong("an acknowledged operation is lost")
+            if max(seen.get(actor, 0), self.purged.get(actor, 0)) < number:
+                raise Violation("an acknowledged operation is lost")

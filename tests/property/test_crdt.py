@@ -12,7 +12,7 @@ from kvnode.core.model.crdt import DELETES, CrdtOp, Origin, apply_op, join, merg
 
 NODES = 3
 ELEMENTS = st.lists(st.sampled_from("abc"), min_size=1, max_size=2, unique=True).map(tuple)
-ACTS = {
+OPS = {
     TAG_COUNTER: st.tuples(st.just(TAG_COUNTER), st.just(ADD), st.integers(-3, 9)),
     TAG_SET: st.tuples(st.just(TAG_SET), st.sampled_from([ADD, REMOVE, PUT]), ELEMENTS),
     TAG_SIBLINGS: st.tuples(st.just(TAG_SIBLINGS), st.just(PUT), st.sampled_from([b"\x00x", b"\x00y", b""])),
@@ -25,16 +25,16 @@ def histories(draw: st.DrawFn, tag: int = 0) -> list[bytes]:
     """Generate all states that some replicas pass through by applying local operations and joining each
     other's states.
     """
-    tag = tag or draw(st.sampled_from(sorted(ACTS)))
-    shown, states = [b""] * NODES, [b""]
-    for stamp in range(1, draw(st.integers(2, 12))):
+    tag = tag or draw(st.sampled_from(sorted(OPS)))
+    visible, states = [b""] * NODES, [b""]
+    for timestamp in range(1, draw(st.integers(2, 12))):
         at, source = draw(AT), draw(AT)
         if source == at:
-            act = CrdtOp(*draw(ACTS[tag]), draw(st.sampled_from([0, 5, 9])))
-            shown[at] = apply_op(shown[at], act, Origin(at + 1, 0, stamp << 16))
+            op = CrdtOp(*draw(OPS[tag]), draw(st.sampled_from([0, 5, 9])))
+            visible[at] = apply_op(visible[at], op, Origin(at + 1, 0, timestamp << 16))
         else:
-            shown[at] = join(shown[at], shown[source])
-        states.append(shown[at])
+            visible[at] = join(visible[at], visible[source])
+        states.append(visible[at])
     return states
 
 
@@ -69,8 +69,8 @@ def test_one_state_has_one_encoding(states: list[bytes]) -> None:
 
 def test_different_states_with_equal_operation_counts_have_different_versions() -> None:
     """R86: otherwise diverged replicas would appear equal."""
-    act = CrdtOp(TAG_COUNTER, ADD, 1)
-    one, other = (apply_op(b"", act, Origin(writer, 0, 1 << 16)) for writer in (1, 2))
+    op = CrdtOp(TAG_COUNTER, ADD, 1)
+    one, other = (apply_op(b"", op, Origin(writer, 0, 1 << 16)) for writer in (1, 2))
     assert body_version(one) != body_version(other)
 
 

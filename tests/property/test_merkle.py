@@ -11,7 +11,7 @@ from kvnode.core.model.record import EMPTY_KEY_STATE, NO_RECORD, KeyState, Recor
 from kvnode.core.model.version import ballot_make, version_eventual, version_strong
 from kvnode.core.paxos.register import visible_body
 
-_BALLOTS = [ballot_make(stamp << 16, 1, 1, 1) for stamp in range(1, 5)]
+_BALLOTS = [ballot_make(timestamp << 16, 1, 1, 1) for timestamp in range(1, 5)]
 _SALT = 0x9E3779B97F4A7C15
 
 
@@ -42,7 +42,7 @@ def _tree(states: dict[bytes, KeyState], bits: int) -> MerkleTree:
     return tree
 
 
-def _walk(one: MerkleTree, other: MerkleTree) -> tuple[int, list[int]]:
+def _compare(one: MerkleTree, other: MerkleTree) -> tuple[int, list[int]]:
     """Compare two trees level by level, as two nodes do. Return the last level and the nodes that differ in it."""
     level, numbers = 0, [0] if one.root != other.root else []
     for deeper in comparison_levels(min(one.bits, other.bits), max(one.count, other.count)):
@@ -62,7 +62,7 @@ def _differing_keys(one: dict[bytes, KeyState], other: dict[bytes, KeyState]) ->
 def test_a_comparison_finds_exactly_the_nodes_with_differing_keys(
     one: dict[bytes, KeyState], other: dict[bytes, KeyState], bits: int, other_bits: int
 ) -> None:
-    level, numbers = _walk(_tree(one, bits), _tree(other, other_bits))
+    level, numbers = _compare(_tree(one, bits), _tree(other, other_bits))
     differing = _differing_keys(one, other)
     assert set(numbers) == {key_position(key) >> (64 - level) for key in differing}
 
@@ -123,5 +123,5 @@ def test_one_difference_among_a_million_keys_costs_a_few_hashes() -> None:
     other = _tree({**states, b"\0\1store\0key7": _image(2, 0)}, 12)
     levels = comparison_levels(12, 4000)
     assert levels == [6, 9, 12]
-    level, numbers = _walk(one, other)
+    level, numbers = _compare(one, other)
     assert (level, len(numbers)) == (12, 1)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 import pytest
-from property.onekey import Schedule, Wrong
+from property.onekey import Schedule, Violation
 
 from scripts.harness.simulator.mutants import crdt
 
@@ -23,7 +23,7 @@ def test_every_visible_value_matches_its_operations(first: int) -> None:
 
 @pytest.mark.patches
 @pytest.mark.parametrize(
-    "plant",
+    "mutant",
     [
         crdt.actor_id_is_reused_after_crash,
         crdt.register_actor_id_is_constant,
@@ -34,7 +34,7 @@ def test_every_visible_value_matches_its_operations(first: int) -> None:
         crdt.removal_does_not_advance_version_vector,
     ],
 )
-def test_each_mutant_is_caught(plant: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch) -> None:
-    plant(monkeypatch)
-    with pytest.raises(Wrong):
+def test_each_mutant_is_caught(mutant: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch) -> None:
+    mutant(monkeypatch)
+    with pytest.raises(Violation):
         run(range(1000))

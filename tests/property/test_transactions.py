@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 import pytest
-from property.transactions import Walk, Wrong
+from property.transactions import Schedule, Violation
 
 from kvnode.core.model import dedup
 from scripts.harness.simulator.mutants import transactions
@@ -13,7 +13,7 @@ from scripts.harness.simulator.mutants import transactions
 
 def run(seeds: range) -> None:
     for seed in seeds:
-        Walk(seed).run()
+        Schedule(seed).run()
 
 
 @pytest.mark.sampled(3)
@@ -31,7 +31,7 @@ def test_transactions_are_atomic_when_dedup_tables_are_always_full(monkeypatch: 
 
 @pytest.mark.patches
 @pytest.mark.parametrize(
-    "plant",
+    "mutant",
     [
         transactions.intent_keeps_old_run_number,
         transactions.status_check_leaves_no_fence,
@@ -48,7 +48,7 @@ def test_transactions_are_atomic_when_dedup_tables_are_always_full(monkeypatch: 
         transactions.check_only_key_is_not_locked,
     ],
 )
-def test_each_mutant_is_caught(plant: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch) -> None:
-    plant(monkeypatch)
-    with pytest.raises(Wrong):
+def test_each_mutant_is_caught(mutant: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch) -> None:
+    mutant(monkeypatch)
+    with pytest.raises(Violation):
         run(range(2000))

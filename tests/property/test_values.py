@@ -59,8 +59,8 @@ def versions(
 
 CLOSE_VERSIONS = versions(CLOSE_BALLOTS, STAMPS)
 ENTRIES = st.builds(
-    lambda ballot, stamp, absent: entry_make(
-        body_pack(version_eventual(ballot, stamp, 1), 0, 0, b"\x00e"), absent=absent
+    lambda ballot, timestamp, absent: entry_make(
+        body_pack(version_eventual(ballot, timestamp, 1), 0, 0, b"\x00e"), absent=absent
     ),
     st.one_of(CLOSE_BALLOTS, st.just(NO_BALLOT)),
     STAMPS,
@@ -103,12 +103,12 @@ def test_ballots_sort_bytewise_in_the_order_of_their_fields(one: tuple[int, ...]
 
 @given(BALLOTS, U64, U64, BALLOTS, U64, U64)
 def test_versions_sort_by_base_ballot_then_timestamp_then_node(
-    ballot: Ballot, stamp: int, node: int, other: Ballot, other_stamp: int, other_node: int
+    ballot: Ballot, timestamp: int, node: int, other: Ballot, other_stamp: int, other_node: int
 ) -> None:
     """R7."""
-    one, two = version_eventual(ballot, stamp, node), version_eventual(other, other_stamp, other_node)
-    assert (one < two) == ((ballot, stamp, node) < (other, other_stamp, other_node))
-    assert (version_base_ballot(one), version_timestamp(one)) == (ballot, stamp)
+    one, two = version_eventual(ballot, timestamp, node), version_eventual(other, other_stamp, other_node)
+    assert (one < two) == ((ballot, timestamp, node) < (other, other_stamp, other_node))
+    assert (version_base_ballot(one), version_timestamp(one)) == (ballot, timestamp)
 
 
 @given(versions(), versions())
@@ -214,9 +214,9 @@ def test_a_truncated_or_extended_digest_is_rejected(image: KeyState, data: st.Da
 
 
 @given(images(), images())
-def test_digests_agree_implies_that_a_fast_read_proves_the_same_ballot(home: KeyState, other: KeyState) -> None:
+def test_digests_agree_implies_that_a_fast_read_proves_the_same_ballot(local: KeyState, other: KeyState) -> None:
     """R20: the optimized check is equivalent to the general one."""
-    first, second = make_digest(home, NO_BALLOT), make_digest(other, NO_BALLOT)
+    first, second = make_digest(local, NO_BALLOT), make_digest(other, NO_BALLOT)
     if digests_agree(first, second):
         read = FastRead(Quorums(3, 2, 2))
         read.on_digest(0, first)
@@ -259,11 +259,11 @@ OPERATIONS = st.lists(
 )
 
 
-def window_of(operations: list[tuple[bytes, int, int, int, int, Version]]) -> DedupTable:
+def make_table(operations: list[tuple[bytes, int, int, int, int, Version]]) -> DedupTable:
     window = DedupTable()
-    for series, mark, sequence, result, deadline_ms, version in operations:
+    for series, first_incomplete, sequence, result, deadline_ms, version in operations:
         if not window.is_acknowledged(series, sequence):
-            window.record(series, min(mark, sequence), sequence, completed(result, 1, deadline_ms, version))
+            window.record(series, min(first_incomplete, sequence), sequence, completed(result, 1, deadline_ms, version))
         window.invariants()
     return window
 
@@ -271,7 +271,7 @@ def window_of(operations: list[tuple[bytes, int, int, int, int, Version]]) -> De
 @given(OPERATIONS)
 def test_a_dedup_table_round_trips(operations: list[tuple[bytes, int, int, int, int, Version]]) -> None:
     """R23."""
-    window = window_of(operations)
+    window = make_table(operations)
     again = DedupTable.decode(window.encode())
     again.invariants()
     assert again.encode() == window.encode()
@@ -299,14 +299,14 @@ def test_no_outcome_is_dropped_while_a_retry_may_arrive(
     An operation that is already acknowledged when it arrives is not recorded.
     """
     window = DedupTable()
-    told: dict[tuple[bytes, int], int] = {}
-    for series, mark, sequence, result, deadline_ms, version in operations:
+    recorded: dict[tuple[bytes, int], int] = {}
+    for series, first_incomplete, sequence, result, deadline_ms, version in operations:
         if not window.is_acknowledged(series, sequence):
-            window.record(series, min(mark, sequence), sequence, completed(result, 1, deadline_ms, version))
-            told[series, sequence] = deadline_ms
+            window.record(series, min(first_incomplete, sequence), sequence, completed(result, 1, deadline_ms, version))
+            recorded[series, sequence] = deadline_ms
     window.expire(ballot_ms)
     window.invariants()
-    for one, deadline_ms in told.items():
+    for one, deadline_ms in recorded.items():
         if ballot_ms < deadline_ms + 60_000:
             assert window.is_acknowledged(*one) or window.find(*one)
 

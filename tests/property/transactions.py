@@ -41,21 +41,21 @@ from kvnode.core.model.record import NO_ENTRY, NO_RECORD, Entry, entry_make, ent
 from kvnode.core.model.version import entry_counts, version_base_ballot, version_eventual, version_is_absent
 from kvnode.core.paxos import change
 from kvnode.core.paxos.change import Change
-from kvnode.core.txn import coordinator as transactions
+from kvnode.core.txn import coordinator as txn_coordinator
 from kvnode.core.txn.coordinator import Next
 from kvnode.core.txn.participant import CheckTxnStatus, CommitPrimary, DropCommitRecords, Prewrite, ResolveIntent
 
 SERIES: Final = b"session1"
-FOR_EVER_MS: Final = 1 << 62
+FOREVER_MS: Final = 1 << 62
 TIMEOUT_MS: Final = 5000
 _DIGIT_BITS: Final = 2
 _DIGIT: Final = 3
 _WRITERS_MAX: Final = 14
 
-Then = Callable[[Result], None]
+Callback = Callable[[Result], None]
 
 
-class Wrong(Exception):
+class Violation(Exception):
     """A transaction was applied partly or twice, a write was lost, or a client received a wrong outcome."""
 
 
@@ -67,7 +67,7 @@ class Key:
         self.record = NO_RECORD
         self.entry = NO_ENTRY
         self.limbo: Callable[[], None] | None = None
-        self.shown = 0
+        self.visible = 0
 
     @property
     def intent(self) -> Intent | None:
@@ -80,24 +80,24 @@ class Key:
         return self.entry if self.entry and entry_counts(self.entry, version, version_is_absent(version)) else NO_ENTRY
 
 
-def number_of(body: bytes) -> int:
+def parse_number(body: bytes) -> int:
     return parse_integer(body_content(body)) or 0
 
 
-class Wanted:
+class Transaction:
     """A client's transaction request. The key at position 0 is the primary."""
 
-    def __init__(self, walk: Walk, keys: list[Key]) -> None:
-        rng = walk.rng
+    def __init__(self, schedule: Schedule, keys: list[Key]) -> None:
+        rng = schedule.rng
         self.keys = keys
-        self.writer = walk.new_writer()
-        self.first_incomplete = walk.first_incomplete()
-        self.issued_ms = walk.now_ms
-        self.deadline_ms = walk.now_ms + TIMEOUT_MS
+        self.writer = schedule.new_writer()
+        self.first_incomplete = schedule.first_incomplete()
+        self.issued_ms = schedule.now_ms
+        self.deadline_ms = schedule.now_ms + TIMEOUT_MS
         self.attempt = 0
-        self.told = ""
+        self.reported = ""
         is_careful = rng.random() < 0.5
-        self.seen = {key: number_of(key.record.body) for key in keys if is_careful and rng.random() < 0.7}
+        self.seen = {key: parse_number(key.record.body) for key in keys if is_careful and rng.random() < 0.7}
         """The values that must be unchanged when the transaction commits."""
         self.only_checked = {key for key in keys[1:] if key in self.seen and rng.random() < 0.5}
         self.steps = {key: self._step(key) for key in keys}
@@ -119,82 +119,80 @@ class Wanted:
 class Coordinator:
     """The coordinator of one attempt, modelled on `kvnode.coordinator.txn.two_phase_commit`."""
 
-    def __init__(self, walk: Walk, wanted: Wanted) -> None:
-        self.walk, self.wanted, self.attempt = walk, wanted, wanted.attempt
-        self.core = transactions.TxnStateMachine(wanted.attempt, len(wanted.keys))
+    def __init__(self, schedule: Schedule, txn: Transaction) -> None:
+        self.schedule, self.txn, self.attempt = schedule, txn, txn.attempt
+        self.core = txn_coordinator.TxnStateMachine(txn.attempt, len(txn.keys))
         self.is_over = False
-        self.unfinished = set(wanted.keys[1:])
-        self.obey(Next.PREWRITE)
+        self.unfinished = set(txn.keys[1:])
+        self.perform(Next.PREWRITE)
 
-    def tell(self, on_answer: Callable[[], Next]) -> None:
+    def on_reply(self, handle: Callable[[], Next]) -> None:
         """Handle a result, unless this coordinator has crashed or finished."""
         if not self.is_over:
-            self.obey(on_answer())
+            self.perform(handle())
 
-    def obey(self, step: Next) -> None:
+    def perform(self, step: Next) -> None:
         """Perform the action that the state machine requests."""
-        walk, wanted, core = self.walk, self.wanted, self.core
+        schedule, txn, core = self.schedule, self.txn, self.core
         if step is Next.PREWRITE:
-            for at in range(1, len(wanted.keys)):
-                walk.send(partial(self.intend, at, core.run))
+            for at in range(1, len(txn.keys)):
+                schedule.send(partial(self.prewrite, at, core.run))
         elif step is Next.COMMIT_PRIMARY:
-            followers = [key.name for key in wanted.keys[1:]]
+            secondaries = [key.name for key in txn.keys[1:]]
             self.submit(
-                CommitPrimary(core.run, wanted.issued_ms, followers),
+                CommitPrimary(core.run, txn.issued_ms, secondaries),
                 core.on_commit_result,
-                (wanted.steps[wanted.keys[0]],),
+                (txn.steps[txn.keys[0]],),
             )
         elif step is Next.CHECK_STATUS:
-            self.submit(CheckTxnStatus(core.run_to_fence, wanted.deadline_ms), core.on_status_result)
+            self.submit(CheckTxnStatus(core.run_to_fence, txn.deadline_ms), core.on_status_result)
         elif step is not Next.WAIT:
             self.is_over = True
             if step is Next.UNKNOWN and core.failure is not None and core.failure[1].kind not in (UNKNOWN, NOT_APPLIED):
-                raise Wrong("a client is told what is not known")  # Here NOT_APPLIED covers only one attempt.
-            walk.answer(wanted, self.attempt, step)
+                raise Violation("a client is told what is not known")  # Here NOT_APPLIED covers only one attempt.
+            schedule.report(txn, self.attempt, step)
             if step is not Next.UNKNOWN:
                 self.finish(step)
 
-    def intend(self, at: int, run: int) -> None:
+    def prewrite(self, at: int, run: int) -> None:
         """Deliver a Prewrite to the secondary at position `at`."""
-        wanted = self.wanted
-        part = Prewrite(run, wanted.issued_ms, b"digested", wanted.keys[0].name)
-        then = self.answered(lambda result: self.core.on_prewrite_result(at, run, result))
-        self.walk.round(wanted.keys[at], self.operation(part, (wanted.steps[wanted.keys[at]],), 1), then)
+        txn = self.txn
+        part = Prewrite(run, txn.issued_ms, b"digested", txn.keys[0].name)
+        callback = self.reply_callback(lambda result: self.core.on_prewrite_result(at, run, result))
+        self.schedule.round(txn.keys[at], self.operation(part, (txn.steps[txn.keys[at]],), 1), callback)
 
-    def answered(self, on_result: Callable[[Result], Next]) -> Then:
+    def reply_callback(self, on_result: Callable[[Result], Next]) -> Callback:
         """Return a callback that sends a result back to this coordinator over the unreliable network."""
-        return lambda result: self.walk.send(lambda: self.tell(partial(on_result, result)))
+        return lambda result: self.schedule.send(lambda: self.on_reply(partial(on_result, result)))
 
     def submit(self, part: TxnStep, on_result: Callable[[Result], Next], steps: tuple[Edit, ...] = ()) -> None:
         """Run a step at the primary. The primary is local, so the step runs once, though its result may be in doubt."""
         operation = self.operation(part, steps, self.attempt)
-        then = lambda result: self.tell(partial(on_result, result))  # noqa: E731
-        self.walk.send(partial(self.walk.round, self.wanted.keys[0], operation, then), is_message=False)
+        callback = lambda result: self.on_reply(partial(on_result, result))  # noqa: E731
+        self.schedule.send(partial(self.schedule.round, self.txn.keys[0], operation, callback), is_message=False)
 
     def operation(self, part: TxnStep, steps: tuple[Edit, ...], attempt: int) -> Operation:
         """Wrap a transaction step in an operation."""
-        wanted = self.wanted
-        deadline_ms = wanted.deadline_ms if steps else FOR_EVER_MS
-        return Operation(
-            steps, *wanted.name, attempt, wanted.first_incomplete, wanted.issued_ms, deadline_ms, None, part
-        )
+        txn = self.txn
+        deadline_ms = txn.deadline_ms if steps else FOREVER_MS
+        return Operation(steps, *txn.name, attempt, txn.first_incomplete, txn.issued_ms, deadline_ms, None, part)
 
     def finish(self, step: Next) -> None:
         """Resolve the secondaries' intents. After a commit, drop the commit record once all have acknowledged."""
-        fate = Result(APPLIED) if step is Next.APPLIED else Result(FENCED, run=self.core.refused_up_to)
-        for key in self.wanted.keys[1:]:
-            then = partial(self.on_finished, key) if step is Next.APPLIED else None
-            self.walk.finish(key, self.wanted.name, fate, then)
+        status = Result(APPLIED) if step is Next.APPLIED else Result(FENCED, run=self.core.refused_up_to)
+        for key in self.txn.keys[1:]:
+            callback = partial(self.on_finished, key) if step is Next.APPLIED else None
+            self.schedule.finish(key, self.txn.name, status, callback)
 
     def on_finished(self, key: Key, result: Result) -> None:
         """Handle a secondary's acknowledgement that its intent is resolved."""
         if result.kind is APPLIED:
             self.unfinished.discard(key)
         if not self.unfinished:
-            self.walk.forget(self.wanted)
+            self.schedule.forget(self.txn)
 
 
-class Walk:
+class Schedule:
     """One random execution, determined by its seed."""
 
     def __init__(self, seed: int) -> None:
@@ -203,40 +201,40 @@ class Walk:
         self.rounds = self.writers = 0
         self.keys = {name: Key(name) for name in (b"a", b"b", b"c")[: self.rng.choice((2, 2, 3))]}
         self.late: list[tuple[Callable[[], None], bool]] = []
-        self.wanted: dict[TxnId, Wanted] = {}
+        self.txn: dict[TxnId, Transaction] = {}
         self.decided: set[TxnId] = set()
         self.coordinators: list[Coordinator] = []
         self.is_faulty = True
 
     # -- Correctness checks
 
-    def shown(self, key: Key) -> int:
+    def visible(self, key: Key) -> int:
         """Return the value that a linearizable read must see, including the intent of a committed transaction."""
         intent = key.intent
         is_over = intent is not None and intent.body and intent.name in self.decided
-        return number_of(intent.body if intent is not None and is_over else key.record.body)
+        return parse_number(intent.body if intent is not None and is_over else key.record.body)
 
     def check(self) -> None:
         """Check that every transaction is atomic and applied at most once, and that no write is lost."""
         for key in self.keys.values():
-            shown = self.shown(key)
+            visible = self.visible(key)
             for at in range(self.writers):
-                if shown >> at * _DIGIT_BITS & _DIGIT < key.shown >> at * _DIGIT_BITS & _DIGIT:
-                    raise Wrong(f"what writer {at} did at {key.name!r} is lost")
-            key.shown = shown
-        for name, wanted in self.wanted.items():
-            for key in wanted.keys:
-                times = key.shown >> wanted.writer * _DIGIT_BITS & _DIGIT
-                if times != (name in self.decided and key not in wanted.only_checked):
-                    raise Wrong(f"transaction {wanted.writer} is {times} times at {key.name!r}")
-            if wanted.told and (wanted.told == "applied") != (name in self.decided):
-                raise Wrong(f"the client of transaction {wanted.writer} was told {wanted.told!r}")
+                if visible >> at * _DIGIT_BITS & _DIGIT < key.visible >> at * _DIGIT_BITS & _DIGIT:
+                    raise Violation(f"what writer {at} did at {key.name!r} is lost")
+            key.visible = visible
+        for name, txn in self.txn.items():
+            for key in txn.keys:
+                times = key.visible >> txn.writer * _DIGIT_BITS & _DIGIT
+                if times != (name in self.decided and key not in txn.only_checked):
+                    raise Violation(f"transaction {txn.writer} is {times} times at {key.name!r}")
+            if txn.reported and (txn.reported == "applied") != (name in self.decided):
+                raise Violation(f"the client of transaction {txn.writer} was told {txn.reported!r}")
 
-    def decide(self, wanted: Wanted) -> None:
+    def decide(self, txn: Transaction) -> None:
         """Record that a commit was chosen, and check that the transaction's preconditions hold at this moment."""
-        if wanted.name not in self.decided and any(self.shown(key) != seen for key, seen in wanted.seen.items()):
-            raise Wrong(f"transaction {wanted.writer} is decided although a condition does not hold")
-        self.decided.add(wanted.name)
+        if txn.name not in self.decided and any(self.visible(key) != seen for key, seen in txn.seen.items()):
+            raise Violation(f"transaction {txn.writer} is decided although a condition does not hold")
+        self.decided.add(txn.name)
 
     # -- Messages and rounds
 
@@ -255,7 +253,7 @@ class Walk:
         if dice > 0.05:
             message()
 
-    def round(self, key: Key, operation: Operation, then: Then | None = None) -> None:
+    def round(self, key: Key, operation: Operation, callback: Callback | None = None) -> None:
         """Run an operation in a round on `key`. Sometimes the proposal stays undecided until the next round."""
         limbo, key.limbo = key.limbo, None
         if limbo is not None and self.rng.random() < 0.5:
@@ -264,51 +262,51 @@ class Walk:
         clock_ms = self.now_ms + self.rng.randint(-2, 2)
         made = change.apply(ballot(self.rounds, ms=self.now_ms), key.record, key.folds, [operation], clock_ms)
         if made.results[0] is LOCKED:
-            self.send(partial(self.round, key, operation, then), is_message=False)
-            self.send(partial(self.ask, key))
+            self.send(partial(self.round, key, operation, callback), is_message=False)
+            self.send(partial(self.check_status, key))
         elif made.needs_accept and self.is_faulty and self.rng.random() < 0.08:
             operation.was_proposed = True
             key.limbo = partial(self.choose, key, made, operation)
-            if then is not None and self.rng.random() < 0.5:
-                then(Result(UNKNOWN, code="in doubt"))
+            if callback is not None and self.rng.random() < 0.5:
+                callback(Result(UNKNOWN, code="in doubt"))
             else:
-                self.send(partial(self.round, key, operation, then), is_message=False)
+                self.send(partial(self.round, key, operation, callback), is_message=False)
         else:
             if made.needs_accept:
                 self.choose(key, made, operation)
-            if then is not None:
-                then(made.results[0])
+            if callback is not None:
+                callback(made.results[0])
 
     def choose(self, key: Key, made: Change, operation: Operation) -> None:
         """Make a proposed record the key's chosen record, and check the invariants."""
         if isinstance(operation.part, CommitPrimary) and made.results[0].kind is APPLIED:
-            self.decide(self.wanted[operation.name])
+            self.decide(self.txn[operation.name])
         key.record = made.record
         self.check()
 
-    def ask(self, key: Key) -> None:
+    def check_status(self, key: Key) -> None:
         """If `key` has an intent, check its transaction's status at the primary and resolve it."""
         intent = key.intent
         if intent is None:
             return
 
-        def on_fate(fate: Result) -> None:
-            if fate.kind in (APPLIED, FENCED):
-                self.finish(key, intent.name, fate)
+        def on_status(status: Result) -> None:
+            if status.kind in (APPLIED, FENCED):
+                self.finish(key, intent.name, status)
 
         part = CheckTxnStatus(intent.run, intent.deadline_ms)
-        operation = Operation((), *intent.name, 1, 0, intent.issued_ms, FOR_EVER_MS, None, part)
-        self.send(partial(self.round, self.keys[intent.txn_primary], operation, on_fate))
+        operation = Operation((), *intent.name, 1, 0, intent.issued_ms, FOREVER_MS, None, part)
+        self.send(partial(self.round, self.keys[intent.txn_primary], operation, on_status))
 
-    def finish(self, key: Key, name: TxnId, fate: Result, then: Then | None = None) -> None:
+    def finish(self, key: Key, name: TxnId, status: Result, callback: Callback | None = None) -> None:
         """Send a transaction's outcome to a secondary."""
-        part = ResolveIntent(fate.kind is APPLIED, fate.run)
-        self.send(lambda: self.round(key, Operation((), *name, 1, 0, 0, FOR_EVER_MS, None, part), then))
+        part = ResolveIntent(status.kind is APPLIED, status.run)
+        self.send(lambda: self.round(key, Operation((), *name, 1, 0, 0, FOREVER_MS, None, part), callback))
 
-    def forget(self, wanted: Wanted) -> None:
+    def forget(self, txn: Transaction) -> None:
         """Drop a transaction's commit record after all secondaries have resolved their intents."""
-        operation = Operation((), *wanted.name, 1, 0, 0, FOR_EVER_MS, None, DropCommitRecords([wanted.name]))
-        self.send(partial(self.round, wanted.keys[0], operation), is_message=False)
+        operation = Operation((), *txn.name, 1, 0, 0, FOREVER_MS, None, DropCommitRecords([txn.name]))
+        self.send(partial(self.round, txn.keys[0], operation), is_message=False)
 
     # -- Clients
 
@@ -319,23 +317,23 @@ class Walk:
 
     def first_incomplete(self) -> int:
         """Return the series' first incomplete sequence number (R23). The client has the results of all lower ones."""
-        return min([self.writers, *(each.writer + 1 for each in self.wanted.values() if not each.told)])
+        return min([self.writers, *(each.writer + 1 for each in self.txn.values() if not each.reported)])
 
     def transact(self) -> None:
         """Start a new transaction."""
-        wanted = Wanted(self, self.rng.sample(list(self.keys.values()), self.rng.randint(2, len(self.keys))))
-        self.wanted[wanted.name] = wanted
-        self.ask_a_node(wanted)
+        txn = Transaction(self, self.rng.sample(list(self.keys.values()), self.rng.randint(2, len(self.keys))))
+        self.txn[txn.name] = txn
+        self.start_attempt(txn)
 
-    def ask_a_node(self, wanted: Wanted) -> None:
+    def start_attempt(self, txn: Transaction) -> None:
         """Start the next attempt of a transaction at a new coordinator."""
-        wanted.attempt += 1
-        self.coordinators.append(Coordinator(self, wanted))
+        txn.attempt += 1
+        self.coordinators.append(Coordinator(self, txn))
 
-    def answer(self, wanted: Wanted, attempt: int, step: Next) -> None:
+    def report(self, txn: Transaction, attempt: int, step: Next) -> None:
         """Report an outcome to the client, which ignores earlier attempts and retries unknown outcomes."""
-        if attempt == wanted.attempt and not wanted.told and step is not Next.UNKNOWN:
-            wanted.told = "applied" if step is Next.APPLIED else "refused"
+        if attempt == txn.attempt and not txn.reported and step is not Next.UNKNOWN:
+            txn.reported = "applied" if step is Next.APPLIED else "refused"
             self.check()
 
     def put(self, key: Key) -> None:
@@ -348,10 +346,10 @@ class Walk:
     def write(self, key: Key) -> None:
         """Apply an eventual write at a replica that may not know about any intent."""
         body = key.folds[1:] or key.record.body
-        content = integer_content(number_of(body) + (1 << self.new_writer() * _DIGIT_BITS))
+        content = integer_content(parse_number(body) + (1 << self.new_writer() * _DIGIT_BITS))
         base = key.record.version
-        stamp = (self.now_ms << 16) + self.writers
-        version: Version = version_eventual(version_base_ballot(base), stamp, 1)
+        timestamp = (self.now_ms << 16) + self.writers
+        version: Version = version_eventual(version_base_ballot(base), timestamp, 1)
         is_absent = version_is_absent(base)
         entry = entry_make(body_pack(version, 0, self.now_ms, content), absent=is_absent)
         if not key.entry or entry_version(entry) > entry_version(key.entry):
@@ -367,11 +365,11 @@ class Walk:
         elif dice < 0.8:
             self.begin()
         elif dice < 0.86:
-            self.ask(rng.choice(list(self.keys.values())))
-        elif dice < 0.90 and (open_ := [each for each in self.wanted.values() if not each.told and each.attempt < 4]):
-            self.ask_a_node(rng.choice(open_))
+            self.check_status(rng.choice(list(self.keys.values())))
+        elif dice < 0.90 and (open_ := [each for each in self.txn.values() if not each.reported and each.attempt < 4]):
+            self.start_attempt(rng.choice(open_))
         elif dice < 0.93 and self.coordinators:
-            self.spoil(rng.choice(self.coordinators))
+            self.disrupt(rng.choice(self.coordinators))
         else:
             self.now_ms += rng.choice((1, 1, 10, 10, 600, TIMEOUT_MS, KEEP_AFTER_DEADLINE_MS + TIMEOUT_MS))
 
@@ -386,22 +384,22 @@ class Walk:
         elif dice < 0.9:
             self.write(key)
 
-    def spoil(self, coordinator: Coordinator) -> None:
+    def disrupt(self, coordinator: Coordinator) -> None:
         """Crash a coordinator, or make one of its prewrites time out."""
         if self.rng.random() < 0.5:
             coordinator.is_over = True
         else:
-            at = self.rng.randrange(1, len(coordinator.wanted.keys))
+            at = self.rng.randrange(1, len(coordinator.txn.keys))
             late = Result(NOT_APPLIED, code="deadline-exceeded")
-            coordinator.tell(partial(coordinator.core.on_prewrite_result, at, coordinator.core.run, late))
+            coordinator.on_reply(partial(coordinator.core.on_prewrite_result, at, coordinator.core.run, late))
 
     def run(self) -> None:
         """Run a number of random events, then check the final state."""
         for _ in range(self.rng.choice((30, 80))):
             self.step()
-        self.rest()
+        self.quiesce()
 
-    def rest(self) -> None:
+    def quiesce(self) -> None:
         """Stop the faults and all coordinators, and check that readers can resolve every remaining intent."""
         self.is_faulty = False
         self.late.clear()
@@ -409,9 +407,9 @@ class Walk:
             coordinator.is_over = True
         for key in self.keys.values():
             self.round(key, identity_read(RESOLVE, 0, self.now_ms, 1, lambda result: None))
-            self.ask(key)
+            self.check_status(key)
             while self.late:
                 self.deliver()
             if key.intent is not None:
-                raise Wrong(f"{key.name!r} is held for ever")
+                raise Violation(f"{key.name!r} is held for ever")
         self.check()

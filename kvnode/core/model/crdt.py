@@ -71,7 +71,7 @@ class Origin(NamedTuple):
     writer: int
     since: int
     """This node's first writer id since its last unclean shutdown (`hlc.writer_id`). No later operation was lost."""
-    stamp: int
+    timestamp: int
     """HLC timestamp of the operation. It must be greater than that of the value being changed."""
 
 
@@ -116,68 +116,70 @@ def parse_op(tag: int, action: int, content: bytes, expires_at_ms: int, bytes_ma
     return CrdtOp(tag, action, parse_operand(tag, content), expires_at_ms, bytes_max, seen)
 
 
-def apply_op(body: bytes, act: CrdtOp, who: Origin) -> bytes:
+def apply_op(body: bytes, op: CrdtOp, origin: Origin) -> bytes:
     """Apply a CRDT operation to `body` and return the new body, or the same one if nothing changes.
 
     Raises LimitExceeded if the value would exceed its limits.
     """
-    state = _state(body, act.tag)
-    actor = _actor(state.seen, who)
+    state = _state(body, op.tag)
+    actor = _actor(state.seen, origin)
     number = state.seen.get(actor, 0) + 1
-    kept, new = _KINDS[act.tag](state, act, actor, who.stamp)
-    dots = kept | {(actor, number + at): shown for at, shown in enumerate(new)}
-    if dots == state.dots and not act.read:
+    kept, new = _KINDS[op.tag](state, op, actor, origin.timestamp)
+    dots = kept | {(actor, number + at): dot_value for at, dot_value in enumerate(new)}
+    if dots == state.dots and not op.read:
         return body
-    seen = _union(state.seen, act.read or {})
+    seen = _union(state.seen, op.read or {})
     seen[actor] = number + max(0, len(new) - 1)
-    content = encode(State(act.tag, seen, dots))
+    content = encode(State(op.tag, seen, dots))
     # Deletes are exempt: deleting a counter adds a subtotal that offsets the other actors.
-    if new and act.operand and len(content) > act.bytes_max:
+    if new and op.operand and len(content) > op.bytes_max:
         raise LimitExceeded
-    return _pack(seen, content, who.stamp, _times(body, content, act, who.stamp))
+    return _pack(seen, content, origin.timestamp, _times(body, content, op, origin.timestamp))
 
 
-def _actor(seen: dict[Actor, int], who: Origin) -> Actor:
+def _actor(seen: dict[Actor, int], origin: Origin) -> Actor:
     """Return the actor for a new operation: this node's existing one if no crash has intervened, else a new one."""
-    first, last = _PAIR.pack(0, who.since)[8:], _PAIR.pack(0, who.writer)[8:]
+    first, last = _PAIR.pack(0, origin.since)[8:], _PAIR.pack(0, origin.writer)[8:]
     own = [actor for actor in seen if actor[8:] == last or first <= actor[8:] < last]
-    return max(own, default=Actor(_PAIR.pack(who.stamp, who.writer)))
+    return max(own, default=Actor(_PAIR.pack(origin.timestamp, origin.writer)))
 
 
-def _count(state: State, act: CrdtOp, actor: Actor, stamp: int) -> tuple[Dots, list[DotValue]]:
+def _apply_counter(state: State, op: CrdtOp, actor: Actor, timestamp: int) -> tuple[Dots, list[DotValue]]:
     """Apply a counter operation, and return the dots to keep and the new dot values.
 
     A put, which only the register may apply, sets the total. Concurrent adds are counted on top of it.
     """
-    kept = {dot: shown for dot, shown in state.dots.items() if dot[0] != actor}
-    subtotal = act.operand - sum([part for _, part in kept.values()]) + (state.value if act.action == ADD else 0)
-    if act.action == ADD and abs(subtotal) > AMOUNT_MAX:
+    kept = {dot: dot_value for dot, dot_value in state.dots.items() if dot[0] != actor}
+    subtotal = op.operand - sum([part for _, part in kept.values()]) + (state.value if op.action == ADD else 0)
+    if op.action == ADD and abs(subtotal) > AMOUNT_MAX:
         raise LimitExceeded
     return kept, [("", subtotal)] if subtotal else []
 
 
-def _collect(state: State, act: CrdtOp, actor: Actor, stamp: int) -> tuple[Dots, list[DotValue]]:
+def _apply_set(state: State, op: CrdtOp, actor: Actor, timestamp: int) -> tuple[Dots, list[DotValue]]:
     """Apply a set operation, and return the dots to keep and the new dot values.
 
     An element gets a new dot even if it is present, so that a concurrent remove deletes only the old dot (add wins).
     """
-    replaced = frozenset(act.operand)
-    kept = {dot: shown for dot, shown in state.dots.items() if act.action != PUT and shown[0] not in replaced}
-    return kept, [] if act.action == REMOVE else [(element, None) for element in act.operand]
+    replaced = frozenset(op.operand)
+    kept = {
+        dot: dot_value for dot, dot_value in state.dots.items() if op.action != PUT and dot_value[0] not in replaced
+    }
+    return kept, [] if op.action == REMOVE else [(element, None) for element in op.operand]
 
 
-def _replace(state: State, act: CrdtOp, actor: Actor, stamp: int) -> tuple[Dots, list[DotValue]]:
-    read = state.seen if act.read is None else act.read
-    kept = {dot: shown for dot, shown in state.dots.items() if dot[1] > read.get(dot[0], 0)}
-    if act.operand and len(kept) >= SIBLINGS_MAX:
+def _apply_siblings(state: State, op: CrdtOp, actor: Actor, timestamp: int) -> tuple[Dots, list[DotValue]]:
+    read = state.seen if op.read is None else op.read
+    kept = {dot: dot_value for dot, dot_value in state.dots.items() if dot[1] > read.get(dot[0], 0)}
+    if op.operand and len(kept) >= SIBLINGS_MAX:
         raise LimitExceeded
-    return kept, [("", (stamp, act.operand))] if act.operand else []
+    return kept, [("", (timestamp, op.operand))] if op.operand else []
 
 
-_KINDS: Final = {TAG_COUNTER: _count, TAG_SET: _collect, TAG_SIBLINGS: _replace}
+_KINDS: Final = {TAG_COUNTER: _apply_counter, TAG_SET: _apply_set, TAG_SIBLINGS: _apply_siblings}
 
 
-def _times(body: bytes, content: bytes, act: CrdtOp, stamp: int) -> tuple[int, int]:
+def _times(body: bytes, content: bytes, op: CrdtOp, timestamp: int) -> tuple[int, int]:
     """Return the expiry and creation times of the value after an operation.
 
     An operation that leaves the value empty changes neither time. The later operation determines the times in a join,
@@ -186,9 +188,9 @@ def _times(body: bytes, content: bytes, act: CrdtOp, stamp: int) -> tuple[int, i
     expires_ms, created_ms = body_times(body) if body else (0, 0)
     if content[0] >= EMPTY_CRDT:
         return expires_ms, created_ms
-    sets = act.action == PUT or body_is_absent(body)
-    after_ms = act.expires_at_ms if sets else expires_ms
-    return after_ms, max(timestamp_to_ms(stamp), created_ms + (after_ms != expires_ms))
+    sets = op.action == PUT or body_is_absent(body)
+    after_ms = op.expires_at_ms if sets else expires_ms
+    return after_ms, max(timestamp_to_ms(timestamp), created_ms + (after_ms != expires_ms))
 
 
 # -- Joins
@@ -220,9 +222,9 @@ def join(one: bytes, other: bytes) -> bytes:
     if seen == right.seen:
         return other
     dots = _left(left, right) | _left(right, left)
-    stamp = max(version_timestamp(body_version(one)), version_timestamp(body_version(other)))
+    timestamp = max(version_timestamp(body_version(one)), version_timestamp(body_version(other)))
     times = max(body_times(one), body_times(other), key=lambda times: (times[1], times[0] or _NEVER))
-    return _pack(seen, encode(State(left.tag, seen, dots)), stamp, times)
+    return _pack(seen, encode(State(left.tag, seen, dots)), timestamp, times)
 
 
 def _union(one: dict[Actor, int], other: dict[Actor, int]) -> dict[Actor, int]:
@@ -231,7 +233,11 @@ def _union(one: dict[Actor, int], other: dict[Actor, int]) -> dict[Actor, int]:
 
 def _left(state: State, other: State) -> Dots:
     """Return the dots of `state` that survive a join. A dot that `other` has seen but lacks was removed."""
-    return {dot: shown for dot, shown in state.dots.items() if dot in other.dots or dot[1] > other.seen.get(dot[0], 0)}
+    return {
+        dot: dot_value
+        for dot, dot_value in state.dots.items()
+        if dot in other.dots or dot[1] > other.seen.get(dot[0], 0)
+    }
 
 
 def merge_overlay(record: bytes, one: Entry, other: Entry = NO_ENTRY) -> Entry:
@@ -266,7 +272,7 @@ def _state(body: bytes, tag: int) -> State:
     return decode(content) if content else State(tag, {}, {})
 
 
-def _pack(seen: dict[Actor, int], content: bytes, stamp: int, times: tuple[int, int]) -> bytes:
+def _pack(seen: dict[Actor, int], content: bytes, timestamp: int, times: tuple[int, int]) -> bytes:
     """Build a CRDT body with a version that increases with every added operation (R7).
 
     The version has no base ballot, because no CRDT write supersedes another. It consists of the latest operation's
@@ -274,4 +280,4 @@ def _pack(seen: dict[Actor, int], content: bytes, stamp: int, times: tuple[int, 
     so the count saturates instead of crashing the node.
     """
     count = min(sum(seen.values()), _COUNT_MAX) << _HASH_BITS | xxh3_64_intdigest(content) >> 64 - _HASH_BITS
-    return body_pack(Version(NO_BASE_BALLOT + _PAIR.pack(stamp, count)), *times, content)
+    return body_pack(Version(NO_BASE_BALLOT + _PAIR.pack(timestamp, count)), *times, content)

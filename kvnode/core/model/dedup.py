@@ -22,7 +22,7 @@ import struct
 from typing import ClassVar, Final
 
 from kvclient.wire.values import BALLOT_BYTES, VERSION_BYTES, Version
-from kvnode.core.model.intents import CommitRecord, Intent, TxnId, TxnState, tail_encode, tail_split
+from kvnode.core.model.intents import CommitRecord, Intent, TxnId, TxnState, encode_txn_state, split_txn_state
 from kvnode.core.model.record import KeyState
 from kvnode.core.model.value_object import ValueObject
 
@@ -34,7 +34,7 @@ KEPT_LATE_MAX: Final = 64
 
 KEEP_AFTER_DEADLINE_MS: Final = 60_000
 
-CROWDED_AFTER_MS: Final = 500
+EVICT_AFTER_MS: Final = 500
 """Minimum age of an outcome before it can be evicted, measured from its issue time to the ballot's time. An eviction
 also rejects queued operations that were issued earlier. This limits a key to about 2,000 series per second, regardless
 of their timeouts.
@@ -63,8 +63,8 @@ _ISSUED_END: Final = BALLOT_BYTES + 8
 _SPARE_AT: Final = BALLOT_BYTES - 8
 _SPARE_END: Final = BALLOT_BYTES - 6
 """The first two bytes of a ballot's issue number are free: a million ballots per second reach them after nine years."""
-_NO_STAMP: Final = bytes(8)
-_NOBODY: Final = bytes(8)
+_NO_TIMESTAMP: Final = bytes(8)
+_NO_SERIES: Final = bytes(8)
 
 
 class Completed(ValueObject):
@@ -92,7 +92,7 @@ class Completed(ValueObject):
         if self.result == ADDED:
             ballot = stamped[:_SPARE_AT] + bytes(2) + stamped[_SPARE_END:_ISSUED_AT]
             return Version(ballot + stamped[_ISSUED_END:] + bytes(6) + stamped[_SPARE_AT:_SPARE_END])
-        return Version(stamped[:_ISSUED_AT] + _NO_STAMP + stamped[_ISSUED_END:])
+        return Version(stamped[:_ISSUED_AT] + _NO_TIMESTAMP + stamped[_ISSUED_END:])
 
     @property
     def run(self) -> int:
@@ -123,12 +123,12 @@ class DedupTable:
     """The decoded deduplication table of one record. Modify it only while building a new record, then call `encode`."""
 
     __slots__ = (
-        "_earliest_ms", "_first_open", "_series", "commit_records", "forgot_issued_ms", "forgot_until_ms", "intent", "size",
+        "_earliest_ms", "_first_incomplete", "_series", "commit_records", "forgot_issued_ms", "forgot_until_ms", "intent", "size",
     )  # fmt: skip
 
     def __init__(self) -> None:
         self._series: dict[bytes, dict[int, Completed]] = {}
-        self._first_open: dict[bytes, int] = {}
+        self._first_incomplete: dict[bytes, int] = {}
         self._earliest_ms: dict[bytes, int] = {}
         """Cache of each series' earliest issue time, computed once for all the operations that a full table rejects."""
         self.size = 0
@@ -144,30 +144,32 @@ class DedupTable:
     @classmethod
     def decode(cls, encoded: bytes) -> DedupTable:
         """Decode the output of `encode`. Raises ValueError if it is malformed."""
-        window = cls()
+        table = cls()
         if len(encoded) % _ENTRY.size:
-            encoded, (window.intent, window.commit_records) = tail_split(encoded)
+            encoded, (table.intent, table.commit_records) = split_txn_state(encoded)
         for series, first_incomplete, sequence, result, deadline_ms, stamped in _ENTRY.iter_unpack(encoded):
             if result == FORGOTTEN:
-                window.forgot_until_ms, window.forgot_issued_ms = deadline_ms, sequence
+                table.forgot_until_ms, table.forgot_issued_ms = deadline_ms, sequence
                 continue
-            window._first_open[series] = max(first_incomplete, window._first_open.get(series, 0))
-            window._series.setdefault(series, {})[sequence] = Completed(result, deadline_ms, stamped)
-            window.size += 1
-        return window
+            table._first_open[series] = max(first_incomplete, table._first_open.get(series, 0))
+            table._series.setdefault(series, {})[sequence] = Completed(result, deadline_ms, stamped)
+            table.size += 1
+        return table
 
     def encode(self) -> bytes:
         """Encode the table as fixed-size entries, followed by any transaction state."""
-        pack, first_incomplete = _ENTRY.pack, self._first_open
+        pack, first_incomplete = _ENTRY.pack, self._first_incomplete
         entries = [
             pack(series, first_incomplete[series], sequence, entry.result, entry.deadline_ms, entry.stamped)
             for series, entries in self._series.items()
             for sequence, entry in entries.items()
         ]
         if self.forgot_until_ms:
-            entries.append(pack(_NOBODY, 0, self.forgot_issued_ms, FORGOTTEN, self.forgot_until_ms, NO_VERSION_PADDED))
+            entries.append(
+                pack(_NO_SERIES, 0, self.forgot_issued_ms, FORGOTTEN, self.forgot_until_ms, NO_VERSION_PADDED)
+            )
         if self.intent is not None or self.commit_records:
-            entries.append(tail_encode(self.intent, self.commit_records, _ENTRY.size))
+            entries.append(encode_txn_state(self.intent, self.commit_records, _ENTRY.size))
         return b"".join(entries)
 
     # -- Lookup
@@ -179,7 +181,7 @@ class DedupTable:
 
     def is_acknowledged(self, series: bytes, sequence: int) -> bool:
         """Return whether the client has already received this operation's result, so that it must never run again."""
-        return sequence < self._first_open.get(series, 0)
+        return sequence < self._first_incomplete.get(series, 0)
 
     def may_have_forgotten(self, issued_ms: int, deadline_ms: int, ballot_ms: int) -> bool:
         """Return whether an operation that is missing from the table may have completed, with its outcome since
@@ -188,8 +190,8 @@ class DedupTable:
         `ballot_ms` is the current round's time. An operation within its deadline can be affected only by eviction, not
         by expiry.
         """
-        is_crowded_out = issued_ms <= self.forgot_issued_ms
-        return deadline_ms <= self.forgot_until_ms and (is_crowded_out or ballot_ms > deadline_ms)
+        is_evicted = issued_ms <= self.forgot_issued_ms
+        return deadline_ms <= self.forgot_until_ms and (is_evicted or ballot_ms > deadline_ms)
 
     # -- Recording
 
@@ -208,10 +210,10 @@ class DedupTable:
             self._earliest_ms = {
                 each: min(entry.issued_ms for entry in entries.values()) for each, entries in self._series.items()
             }
-        before_ms = min(ballot_ms - CROWDED_AFTER_MS, self._earliest_ms.get(series, ballot_ms))
+        before_ms = min(ballot_ms - EVICT_AFTER_MS, self._earliest_ms.get(series, ballot_ms))
         if min(self._earliest_ms.values()) >= before_ms:
             return False
-        self._crowd_out(before_ms)
+        self._evict(before_ms)
         return True
 
     def _is_ahead(self, after_ms: int) -> bool:
@@ -219,7 +221,7 @@ class DedupTable:
         outcomes = [entry for entries in self._series.values() for entry in entries.values()]
         return sum(entry.issued_ms > after_ms for entry in outcomes) >= ENTRIES_MAX // 2
 
-    def _crowd_out(self, before_ms: int) -> None:
+    def _evict(self, before_ms: int) -> None:
         """Evict the earliest-issued outcomes, up to an eighth of the capacity, among those issued before
         `before_ms`.
         """
@@ -245,11 +247,11 @@ class DedupTable:
         entries = self._series.get(series)
         if entries is None:
             entries = self._series[series] = {}
-            self._first_open[series] = first_incomplete
+            self._first_incomplete[series] = first_incomplete
         else:
-            first_incomplete = self._first_open[series] = max(first_incomplete, self._first_open[series])
-            for answered in [known for known in entries if known < first_incomplete]:
-                outcome = _inheriting(outcome, entries.pop(answered))
+            first_incomplete = self._first_incomplete[series] = max(first_incomplete, self._first_incomplete[series])
+            for acknowledged in [known for known in entries if known < first_incomplete]:
+                outcome = _inheriting(outcome, entries.pop(acknowledged))
                 self.size -= 1
         self.size += sequence not in entries
         entries[sequence] = outcome
@@ -273,7 +275,7 @@ class DedupTable:
         self.size -= 1
         if not entries:
             del self._series[series]
-            del self._first_open[series]
+            del self._first_incomplete[series]
 
     @property
     def ends_ms(self) -> int:
@@ -292,7 +294,7 @@ class DedupTable:
         """
         assert self.size == sum(map(len, self._series.values())) <= 2 * ENTRIES_MAX
         for series, entries in self._series.items():
-            assert all(sequence >= self._first_open[series] for sequence in entries)
+            assert all(sequence >= self._first_incomplete[series] for sequence in entries)
 
 
 def _inheriting(outcome: Completed, replaced: Completed) -> Completed:
@@ -304,21 +306,21 @@ def _inheriting(outcome: Completed, replaced: Completed) -> Completed:
     return outcome
 
 
-def decode_txn_state(window: bytes) -> TxnState:
+def decode_txn_state(encoded: bytes) -> TxnState:
     """Return the intent and commit records stored in an encoded deduplication table."""
-    return tail_split(window)[1] if len(window) % ENTRY_BYTES else TxnState(None, {})
+    return split_txn_state(encoded)[1] if len(encoded) % ENTRY_BYTES else TxnState(None, {})
 
 
-def latest_intent(image: KeyState) -> Intent | None:
+def latest_intent(state: KeyState) -> Intent | None:
     """Return the intent in a replica's latest record of a key, or None. That record may be an unchosen proposal."""
-    return decode_txn_state((image.accepted if image.accepted_ballot else image.committed).window).intent
+    return decode_txn_state((state.accepted if state.accepted_ballot else state.committed).window).intent
 
 
-def has_write_intent(image: KeyState) -> bool:
+def has_write_intent(state: KeyState) -> bool:
     """Return whether a replica holds an intent to write the key, so that a transaction may already have changed it
     (R56).
     """
     # The record that resolves the intent may only be accepted here.
-    windows = image.accepted.window, image.committed.window
-    intents = [tail_split(window)[1].intent for window in windows if len(window) % ENTRY_BYTES]
+    tables = state.accepted.window, state.committed.window
+    intents = [split_txn_state(encoded)[1].intent for encoded in tables if len(encoded) % ENTRY_BYTES]
     return any(intent is not None and intent.body for intent in intents)

@@ -19,14 +19,14 @@ from __future__ import annotations
 from typing import Final
 
 COUNTER_BITS: Final = 16
-_TURNS: Final = 0x7F
+_ROLLBACK_MASK: Final = 0x7F
 _FAR: Final = 0x80
 """Writer-id flag that puts far-future timestamps in a separate sequence. Without it, a client token could cause one of
 them to be issued again once the clock approaches it.
 """
 TIMESTAMP_MAX: Final = (1 << 63) - 1
 """Largest valid timestamp. No clock produces a greater one, so a peer that sends one is faulty."""
-_CREDIBLE_MS: Final = 100 * 365 * 86_400_000
+_PLAUSIBLE_MS: Final = 100 * 365 * 86_400_000
 """How far ahead a client-supplied timestamp may be. The limit is generous because this node's clock may
 start in 1970.
 """
@@ -37,9 +37,9 @@ def timestamp_from_ms(ms: int) -> int:
     return ms << COUNTER_BITS
 
 
-def timestamp_to_ms(stamp: int) -> int:
+def timestamp_to_ms(timestamp: int) -> int:
     """Return the Unix milliseconds of an HLC timestamp."""
-    return stamp >> COUNTER_BITS
+    return timestamp >> COUNTER_BITS
 
 
 def writer_id(node_id: int, incarnation: int) -> int:
@@ -51,13 +51,13 @@ def writer_id(node_id: int, incarnation: int) -> int:
     return node_id & ~0xFFFFFF | (incarnation & 0xFFFF) << 8
 
 
-def is_plausible(stamp: int, physical_ms: int) -> bool:
+def is_plausible(timestamp: int, physical_ms: int) -> bool:
     """Return whether a client-supplied timestamp could have been issued by a node.
 
     The bound advances with time, so there are always valid timestamps above an accepted one, and a client cannot block
     later writes of the key.
     """
-    return stamp <= timestamp_from_ms(physical_ms + _CREDIBLE_MS)
+    return timestamp <= timestamp_from_ms(physical_ms + _PLAUSIBLE_MS)
 
 
 class HybridClock:
@@ -82,7 +82,7 @@ class HybridClock:
         self.writer &= ~_FAR
         if self.last > horizon:  # Time moved backwards: only this node's clock was ahead.
             self._far = self.last = 0
-            self.writer = self.writer & ~_TURNS | (self.writer + 1) & _TURNS
+            self.writer = self.writer & ~_ROLLBACK_MASK | (self.writer + 1) & _ROLLBACK_MASK
         if above > horizon:
             self.writer |= _FAR
             self._far = max(self._far, above) + 1
@@ -91,7 +91,7 @@ class HybridClock:
         self.last = max(timestamp_from_ms(physical_ms) - 1, self.last, above, reached) + 1
         return self.last
 
-    def observe(self, stamp: int, physical_ms: int) -> None:
+    def observe(self, timestamp: int, physical_ms: int) -> None:
         """Advance the clock to a timestamp received from another node, unless it is far in the future (R2)."""
-        if stamp > self.last and stamp <= timestamp_from_ms(physical_ms + self.max_offset_ms):
-            self.last = stamp
+        if timestamp > self.last and timestamp <= timestamp_from_ms(physical_ms + self.max_offset_ms):
+            self.last = timestamp

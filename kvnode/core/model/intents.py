@@ -20,7 +20,7 @@ import msgpack  # type: ignore[import-untyped]
 from kvnode.core.model.value_object import ValueObject
 
 _LENGTH_BYTES: Final = 4
-_NAMES_BYTES_MAX: Final = 8 << 20
+_KEYS_BYTES_MAX: Final = 8 << 20
 """Limit on the decompressed key list of one commit record. 4,096 keys of maximum length take 4 MiB."""
 
 TxnId = tuple[bytes, int]
@@ -97,12 +97,12 @@ class CommitRecord(NamedTuple):
     def keys(self) -> list[bytes]:
         """The row keys of the secondaries. Raises ValueError if they cannot be decoded."""
         try:
-            return list(msgpack.unpackb(zlib.decompressobj().decompress(self.packed, _NAMES_BYTES_MAX)))
+            return list(msgpack.unpackb(zlib.decompressobj().decompress(self.packed, _KEYS_BYTES_MAX)))
         except (TypeError, zlib.error, msgpack.exceptions.UnpackException) as error:
             raise ValueError(f"not the keys of a debt: {error}") from None
 
 
-def debt_of(series: bytes, sequence: int, keys: list[bytes]) -> CommitRecord:
+def make_commit_record(series: bytes, sequence: int, keys: list[bytes]) -> CommitRecord:
     """Build a commit record. The keys are compressed, which shrinks related keys about twentyfold."""
     return CommitRecord(series, sequence, zlib.compress(msgpack.packb(keys), 1))
 
@@ -114,37 +114,39 @@ class TxnState(NamedTuple):
     commit_records: dict[TxnId, CommitRecord]
 
 
-def tail_encode(intent: Intent | None, debts: dict[TxnId, CommitRecord], entry_bytes: int) -> bytes:
+def encode_txn_state(intent: Intent | None, commit_records: dict[TxnId, CommitRecord], entry_bytes: int) -> bytes:
     """Encode a key's transaction state. The result is empty, or its length is not a multiple of `entry_bytes`."""
-    if intent is None and not debts:
+    if intent is None and not commit_records:
         return b""
-    fields = [None if intent is None else list(intent), [list(debt) for debt in debts.values()]]
+    fields = [None if intent is None else list(intent), [list(record) for record in commit_records.values()]]
     packed: bytes = msgpack.packb(fields)
     if not (len(packed) + _LENGTH_BYTES) % entry_bytes:
         packed = msgpack.packb([*fields, None])
     return packed + len(packed).to_bytes(_LENGTH_BYTES, "big")
 
 
-def tail_split(window: bytes) -> tuple[bytes, TxnState]:
+def split_txn_state(encoded: bytes) -> tuple[bytes, TxnState]:
     """Split an encoded deduplication table into its entries and its transaction state.
 
     Raises ValueError if the transaction state is missing or malformed.
     """
-    entries_end = len(window) - _LENGTH_BYTES - int.from_bytes(window[-_LENGTH_BYTES:], "big")
+    entries_end = len(encoded) - _LENGTH_BYTES - int.from_bytes(encoded[-_LENGTH_BYTES:], "big")
     try:
-        fields: Any = msgpack.unpackb(window[max(0, entries_end) : -_LENGTH_BYTES])
+        fields: Any = msgpack.unpackb(encoded[max(0, entries_end) : -_LENGTH_BYTES])
         intent = None if fields[0] is None else Intent(*fields[0])
-        debts = {(series, sequence): CommitRecord(series, sequence, keys) for series, sequence, keys in fields[1]}
+        commit_records = {
+            (series, sequence): CommitRecord(series, sequence, keys) for series, sequence, keys in fields[1]
+        }
     except (TypeError, ValueError, KeyError, IndexError, msgpack.exceptions.UnpackException) as error:
-        raise ValueError(f"a request window of {len(window)} bytes is no whole number of entries: {error}") from None
-    return window[:entries_end], TxnState(intent, debts)
+        raise ValueError(f"a request window of {len(encoded)} bytes is no whole number of entries: {error}") from None
+    return encoded[:entries_end], TxnState(intent, commit_records)
 
 
-def validate_txn_state(window: bytes, entry_bytes: int) -> None:
+def validate_txn_state(encoded: bytes, entry_bytes: int) -> None:
     """Raise ValueError unless an encoded deduplication table ends in well-formed transaction state."""
-    entries, tail = tail_split(window)
-    intent, kinds = tail.intent, (bytes, int, int, int, int, int, int, bytes, bytes, bytes)
+    entries, txn_state = split_txn_state(encoded)
+    intent, kinds = txn_state.intent, (bytes, int, int, int, int, int, int, bytes, bytes, bytes)
     if len(entries) % entry_bytes or (intent is not None and tuple(map(type, intent)) != kinds):
         raise ValueError("a request window has an intent of other fields, or half an entry")
-    if any(type(key) is not bytes for debt in tail.commit_records.values() for key in debt.keys):
+    if any(type(key) is not bytes for record in txn_state.commit_records.values() for key in record.keys):
         raise ValueError("a debt to what is no key")

@@ -130,9 +130,9 @@ class Operation:
 
     def complete(self, result: Result) -> None:
         """Pass `result` to the operation's callback. Later calls do nothing."""
-        tell, self.on_result = self.on_result, None
-        if tell is not None:
-            tell(result)
+        callback, self.on_result = self.on_result, None
+        if callback is not None:
+            callback(result)
 
     @property
     def is_first_try(self) -> bool:
@@ -151,20 +151,22 @@ are (R35).
 """
 
 
-def identity_read(kind: int, wanted: int, now_ms: int, timeout_s: float, then: Callable[[Result], None]) -> Operation:
+def identity_read(
+    kind: int, min_replies: int, now_ms: int, timeout_s: float, callback: Callable[[Result], None]
+) -> Operation:
     """Return an internal read that forces an identity round of the given `kind`.
 
     `min_replies` is the number of replicas that must accept; 0 means a quorum.
     """
-    operation = read_operation(now_ms, 1000 * round(timeout_s), then, wanted)
+    operation = read_operation(now_ms, 1000 * round(timeout_s), callback, min_replies)
     operation.identity = kind
     return operation
 
 
-def read_operation(now_ms: int, timeout_ms: int, then: Callable[[Result], None], wanted: int = 0) -> Operation:
+def read_operation(now_ms: int, timeout_ms: int, callback: Callable[[Result], None], min_replies: int = 0) -> Operation:
     """Return a strong read operation that passes its result to `callback`."""
-    operation = Operation((), b"", 0, 1, 0, now_ms, now_ms + timeout_ms, then)
-    operation.min_replies = wanted
+    operation = Operation((), b"", 0, 1, 0, now_ms, now_ms + timeout_ms, callback)
+    operation.min_replies = min_replies
     return operation
 
 

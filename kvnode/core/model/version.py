@@ -24,9 +24,9 @@ _pack_tail: Final = _STRONG_TAIL.pack
 _stamp_in: Final = _STAMP.unpack_from
 
 
-def ballot_make(stamp: int, node_id: int, incarnation: int, number: int) -> Ballot:
+def ballot_make(timestamp: int, node_id: int, incarnation: int, number: int) -> Ballot:
     """Return a ballot. Ballots compare by the four arguments, in this order (R5)."""
-    return Ballot(_pack_ballot(stamp, node_id, incarnation, number))
+    return Ballot(_pack_ballot(timestamp, node_id, incarnation, number))
 
 
 def ballot_timestamp(ballot: Ballot) -> int:
@@ -46,17 +46,17 @@ def ballot_text(ballot: Ballot) -> str:
     """
     if not ballot:
         return "-"
-    stamp, node_id, incarnation, number = _BALLOT.unpack(ballot)
-    if ballot == ballot_greatest_at(stamp):
-        return f"up to {stamp >> 16}.{stamp & 0xFFFF}"
-    return f"{stamp >> 16}.{stamp & 0xFFFF}@{node_id:016x}/{incarnation}#{number}"
+    timestamp, node_id, incarnation, number = _BALLOT.unpack(ballot)
+    if ballot == ballot_greatest_at(timestamp):
+        return f"up to {timestamp >> 16}.{timestamp & 0xFFFF}"
+    return f"{timestamp >> 16}.{timestamp & 0xFFFF}@{node_id:016x}/{incarnation}#{number}"
 
 
-def ballot_greatest_at(stamp: int) -> Ballot:
+def ballot_greatest_at(timestamp: int) -> Ballot:
     """Return the greatest ballot with the given HLC timestamp. Promising it covers every ballot up to
     that time (R11).
     """
-    return Ballot(stamp.to_bytes(8, "big") + b"\xff" * (BALLOT_BYTES - 8))
+    return Ballot(timestamp.to_bytes(8, "big") + b"\xff" * (BALLOT_BYTES - 8))
 
 
 class BallotIssuer:
@@ -69,10 +69,10 @@ class BallotIssuer:
         self._incarnation = incarnation
         self._number = 0
 
-    def issue(self, stamp: int, seen: Ballot) -> Ballot:
+    def issue(self, timestamp: int, seen: Ballot) -> Ballot:
         """Return a new ballot with the given HLC timestamp, or one step above the ballot `seen` if that is later."""
         self._number += 1
-        return ballot_make(max(stamp, ballot_timestamp(seen) + 1), self._node_id, self._incarnation, self._number)
+        return ballot_make(max(timestamp, ballot_timestamp(seen) + 1), self._node_id, self._incarnation, self._number)
 
     def follow(self, ballot: Ballot) -> Ballot:
         """Return a new ballot just above this issuer's own `ballot`, for the next promise of an Accept (R16, R19)."""
@@ -85,9 +85,9 @@ def version_strong(ballot: Ballot, index: int) -> Version:
     return Version(ballot + _pack_tail(0, index))
 
 
-def version_eventual(sballot: Ballot, stamp: int, writer: int) -> Version:
+def version_eventual(base_ballot: Ballot, timestamp: int, writer: int) -> Version:
     """Return the version of an eventual write that is based on the change chosen at `base_ballot` (R7)."""
-    return Version((sballot or NO_BASE_BALLOT) + _pack_tail(stamp, writer))
+    return Version((base_ballot or NO_BASE_BALLOT) + _pack_tail(timestamp, writer))
 
 
 def version_fold(base: Version, entry: Version) -> Version:
@@ -125,10 +125,10 @@ def version_text(version: Version) -> str:
     """Format a version for display, or return "-" if it is empty."""
     if len(version) != VERSION_BYTES:
         return "-"
-    stamp, last = _STRONG_TAIL.unpack(version[BALLOT_BYTES:])
-    sballot = version_base_ballot(version)
-    base = "no strong change" if sballot == NO_BASE_BALLOT else ballot_text(sballot)
-    return f"{base} + {last}" if stamp == 0 else f"{base} + {stamp >> 16}.{stamp & 0xFFFF}@{last:016x}"
+    timestamp, last = _STRONG_TAIL.unpack(version[BALLOT_BYTES:])
+    base_ballot = version_base_ballot(version)
+    base = "no strong change" if base_ballot == NO_BASE_BALLOT else ballot_text(base_ballot)
+    return f"{base} + {last}" if timestamp == 0 else f"{base} + {timestamp >> 16}.{timestamp & 0xFFFF}@{last:016x}"
 
 
 def entry_counts(entry: Entry, base: Version, base_is_absent: bool) -> bool:

@@ -23,8 +23,7 @@ from kvclient.wire.values import (
     body_times,
     body_version,
 )
-from kvnode.core.model import crdt
-from kvnode.core.model import dedup as windows
+from kvnode.core.model import crdt, dedup
 from kvnode.core.model.dedup import Completed
 from kvnode.core.model.operation import (
     ACCEPT_AGAIN,
@@ -127,10 +126,10 @@ def _run(key: WorkingState, operation: Operation) -> Result:
 def mutate(key: WorkingState, operation: Operation) -> Result:
     """Run a mutation unless it is a duplicate, late, or blocked by a lock. Also commits a transaction's primary."""
     known = key.window.find(operation.series, operation.sequence)
-    if known is not None and known.result != windows.FENCED:
-        result, act = _repeat(key, known), operation.steps[0].crdt_op
-        if act is not None and result.kind == APPLIED and (act.action != PUT or _stands(key, result.version)):
-            return Result(APPLIED, version=merged_version(key, act))
+    if known is not None and known.result != dedup.FENCED:
+        result, op = _repeat(key, known), operation.steps[0].crdt_op
+        if op is not None and result.kind == APPLIED and (op.action != PUT or _is_current(key, result.version)):
+            return Result(APPLIED, version=merged_version(key, op))
         return result
     if key.window.is_acknowledged(operation.series, operation.sequence):
         return Result(UNKNOWN, code="answered")
@@ -139,7 +138,7 @@ def mutate(key: WorkingState, operation: Operation) -> Result:
     if max(key.ballot_ms, key.now_ms) > operation.deadline_ms:
         return _too_late(key, operation)
     if key.window.may_have_forgotten(operation.created_at_ms, operation.deadline_ms, key.ballot_ms):
-        return _crowded_out(operation)
+        return _reject_evicted(operation)
     if not key.window.make_room(operation.series, operation.first_incomplete, operation.created_at_ms, key.ballot_ms):
         # An earlier Accept for this operation may be in flight, so NOT_APPLIED is safe only once a record is chosen at
         # a higher ballot (R17, R21).
@@ -151,9 +150,9 @@ def mutate(key: WorkingState, operation: Operation) -> Result:
 def _repeat(key: WorkingState, known: Completed) -> Result:
     """Return the recorded outcome of a retried operation, and require an accept to make that outcome final (R18)."""
     key.must_accept = True
-    if known.result == windows.REFUSED:
+    if known.result == dedup.REFUSED:
         return Result(CONFLICT, body=key.body)
-    is_known = known.result in (windows.APPLIED, windows.ADDED)
+    is_known = known.result in (dedup.APPLIED, dedup.ADDED)
     return Result(APPLIED, version=known.version if is_known else key.version)
 
 
@@ -166,7 +165,7 @@ def _too_late(key: WorkingState, operation: Operation) -> Result:
     if operation.is_first_try:
         return Result(NOT_APPLIED, code="deadline-exceeded", is_final=True)
     is_forgotten = key.window.may_have_forgotten(operation.created_at_ms, operation.deadline_ms, key.ballot_ms)
-    if is_forgotten or key.ballot_ms >= operation.deadline_ms + windows.KEEP_AFTER_DEADLINE_MS:
+    if is_forgotten or key.ballot_ms >= operation.deadline_ms + dedup.KEEP_AFTER_DEADLINE_MS:
         return Result(UNKNOWN, code="too late to tell")
     if key.ballot_ms <= operation.deadline_ms:
         # Late only by this node's clock. A node whose clock is behind could still run it at a higher ballot with the
@@ -176,14 +175,14 @@ def _too_late(key: WorkingState, operation: Operation) -> Result:
     return Result(NOT_APPLIED, code="deadline-exceeded", is_final=True)
 
 
-def _crowded_out(operation: Operation) -> Result:
+def _reject_evicted(operation: Operation) -> Result:
     """Reject an operation that is within its deadline, but whose earlier outcome may have been evicted (R24)."""
     if operation.is_first_try:
         return Result(NOT_APPLIED, code="overloaded", is_final=True)
     return Result(UNKNOWN, code="crowded out")
 
 
-def _stands(key: WorkingState, known: Version) -> bool:
+def _is_current(key: WorkingState, known: Version) -> bool:
     """Return whether a CRDT value is unchanged since the operation that produced the version `known`.
 
     Only the last 8 bytes are compared, because the deduplication table has no space for the version's timestamp (R23).
@@ -196,12 +195,12 @@ def _execute(key: WorkingState, operation: Operation) -> Result:
     steps = operation.steps
     outcome, version = key.edit(steps, operation.created_at_ms)
     _remember(key, operation, outcome, version)
-    if outcome == windows.REFUSED:
+    if outcome == dedup.REFUSED:
         return Result(CONFLICT, body=key.body)
     if steps[0].crdt_op is not None:
         return Result(APPLIED, version=merged_version(key, steps[0].crdt_op))
     # If nothing changed, return the tombstone's version, so that the session cannot read an older value (R49).
-    return Result(APPLIED, version=key.version if outcome == windows.UNCHANGED else version)
+    return Result(APPLIED, version=key.version if outcome == dedup.UNCHANGED else version)
 
 
 def _remember(key: WorkingState, operation: Operation, result: int, version: Version) -> None:
@@ -210,8 +209,8 @@ def _remember(key: WorkingState, operation: Operation, result: int, version: Ver
     An outcome that changed nothing is recorded in only two cases: for a retry, because an earlier attempt in flight
     could otherwise run after the client got its reply (R17, R23), and for a transaction's primary (R55).
     """
-    if result in (windows.UNCHANGED, windows.REFUSED) and operation.is_first_try and operation.part is None:
+    if result in (dedup.UNCHANGED, dedup.REFUSED) and operation.is_first_try and operation.part is None:
         return
     key.must_accept = True
-    outcome = windows.completed(result, operation.created_at_ms, operation.deadline_ms, version)
+    outcome = dedup.completed(result, operation.created_at_ms, operation.deadline_ms, version)
     key.window.record(operation.series, operation.first_incomplete, operation.sequence, outcome)

@@ -9,8 +9,7 @@ from __future__ import annotations
 from kvclient.wire.integers import INTEGER_MAX, integer_content, parse_integer, with_sum
 from kvclient.wire.messages import PUT
 from kvclient.wire.values import Ballot, Version, body_content, body_expires_ms, body_is_absent, body_pack, body_version
-from kvnode.core.model import crdt
-from kvnode.core.model import dedup as windows
+from kvnode.core.model import crdt, dedup
 from kvnode.core.model.dedup import NO_VERSION_PADDED, DedupTable
 from kvnode.core.model.operation import CHECK_ABSENT, CHECK_ETAG, Edit
 from kvnode.core.model.record import Record
@@ -46,10 +45,10 @@ class WorkingState:
         self.version = body_version(body)
         self.content = b"" if body_is_absent(body) else body_content(body)
 
-    def do(self, act: crdt.CrdtOp) -> bool:
+    def do(self, op: crdt.CrdtOp) -> bool:
         """Apply a CRDT operation with the register as its actor. Return whether the value changed."""
-        stamp = max(ballot_timestamp(self.ballot), version_timestamp(self.version) + 1)
-        body = crdt.apply_op(self.body, act, crdt.Origin(0, 0, stamp))
+        timestamp = max(ballot_timestamp(self.ballot), version_timestamp(self.version) + 1)
+        body = crdt.apply_op(self.body, op, crdt.Origin(0, 0, timestamp))
         if body == self.body:
             return False
         self.take(body)
@@ -68,8 +67,8 @@ class WorkingState:
 
         For an add, the version includes the sum. REFUSED means that a precondition failed and nothing was changed.
         """
-        if (act := steps[0].crdt_op) is not None:
-            return self._merge(steps[0], act)
+        if (op := steps[0].crdt_op) is not None:
+            return self._merge(steps[0], op)
         content, changed, total = self.content, False, None
         expires_at_ms = body_expires_ms(self.body) if content else 0
         for step in steps:
@@ -79,32 +78,32 @@ class WorkingState:
                 or (step.check == CHECK_ETAG and not (content and self.content and step.version == self.version))
                 or (step.amount is not None and total is None)
             ):
-                return windows.REFUSED, NO_VERSION_PADDED
+                return dedup.REFUSED, NO_VERSION_PADDED
             if step.only_checks:
                 continue
             if total is None or not content:
                 expires_at_ms = step.expires_at_ms
-            made = step.content if total is None else integer_content(total)
-            changed = changed or bool(content or made)
-            content = made
+            new_content = step.content if total is None else integer_content(total)
+            changed = changed or bool(content or new_content)
+            content = new_content
         if not changed:
-            return windows.UNCHANGED, NO_VERSION_PADDED
+            return dedup.UNCHANGED, NO_VERSION_PADDED
         self.set(content, expires_at_ms, created_at_ms)
         if total is None:
-            return windows.APPLIED, self.version
-        return windows.ADDED, with_sum(self.version, total)
+            return dedup.APPLIED, self.version
+        return dedup.ADDED, with_sum(self.version, total)
 
-    def _merge(self, step: Edit, act: crdt.CrdtOp) -> tuple[int, Version]:
+    def _merge(self, step: Edit, op: crdt.CrdtOp) -> tuple[int, Version]:
         """Check the step's precondition and apply its CRDT operation. The register acts as one more replica (R87)."""
         if (step.check == CHECK_ABSENT and self.content) or (
             step.check == CHECK_ETAG and not (self.content and step.version == self.version)
         ):
-            return windows.REFUSED, NO_VERSION_PADDED
+            return dedup.REFUSED, NO_VERSION_PADDED
         try:
-            is_changed = self.do(act)
+            is_changed = self.do(op)
         except crdt.LimitExceeded:
-            return windows.REFUSED, NO_VERSION_PADDED
-        return (windows.APPLIED, self.version) if is_changed else (windows.UNCHANGED, NO_VERSION_PADDED)
+            return dedup.REFUSED, NO_VERSION_PADDED
+        return (dedup.APPLIED, self.version) if is_changed else (dedup.UNCHANGED, NO_VERSION_PADDED)
 
 
 def _sum(content: bytes, amount: int, least: int) -> int | None:
@@ -115,9 +114,9 @@ def _sum(content: bytes, amount: int, least: int) -> int | None:
 
 def precondition_fails(steps: tuple[Edit, ...], body: bytes) -> bool:
     """Return whether `steps` would be rejected if the key's current body were `body`."""
-    return WorkingState(ballot_make(0, 0, 0, 0), Record(body, b""), 0).edit(steps, 0)[0] == windows.REFUSED
+    return WorkingState(ballot_make(0, 0, 0, 0), Record(body, b""), 0).edit(steps, 0)[0] == dedup.REFUSED
 
 
-def merged_version(key: WorkingState, act: crdt.CrdtOp) -> Version:
+def merged_version(key: WorkingState, op: crdt.CrdtOp) -> Version:
     """Return the version field of the reply to a CRDT operation: the version for a put, else the whole body."""
-    return key.version if act.action == PUT else Version(key.body)
+    return key.version if op.action == PUT else Version(key.body)

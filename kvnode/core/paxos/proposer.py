@@ -160,16 +160,16 @@ class Round:
         """
         if not ballot:
             return True
-        holders, is_marked = 0, False
+        holders, is_committed = 0, False
         for replica, promise in self.promises.items():
             if ballot in (promise.accepted_ballot, promise.committed_ballot):
                 holders |= 1 << replica
-                is_marked = is_marked or promise.committed_ballot == ballot
-        return self.voters.proves_chosen(holders, self.tally.yes, is_marked)
+                is_committed = is_committed or promise.committed_ballot == ballot
+        return self.voters.proves_chosen(holders, self.tally.yes, is_committed)
 
     # -- Phase 2: accept
 
-    def begin_cached(self, cached: CachedPromise, home: Entry, now_ms: int) -> Next:
+    def begin_cached(self, cached: CachedPromise, local: Entry, now_ms: int) -> Next:
         """Start the round in phase 2 with a cached promise (R19).
 
         `local` is the overlay entry at this node's own replica. Return PROPOSE, or RETRY if the promise cannot be used,
@@ -179,7 +179,7 @@ class Round:
         self.base_ballot, self.base = cached.record_ballot, cached.record
         base = cached.record
         entry = NO_ENTRY
-        for candidate in (home, cached.overlay):
+        for candidate in (local, cached.overlay):
             if not candidate:
                 continue
             if entry_counts(candidate, base.version, False):
@@ -281,10 +281,10 @@ def _entry_to_fold(
         overlay = promise.overlay
         if not overlay:
             continue
-        sballot = version_base_ballot(entry_version(overlay))
+        base_ballot = version_base_ballot(entry_version(overlay))
         is_above = entry_is_above(overlay, version)
-        if entry_counts(overlay, version, is_absent) or (is_above and sballot < ballot):
+        if entry_counts(overlay, version, is_absent) or (is_above and base_ballot < ballot):
             entry = combine_entries(base.body, entry, overlay)
         elif is_above:
-            stale = max(stale, sballot)
+            stale = max(stale, base_ballot)
     return entry, stale

@@ -49,30 +49,30 @@ def latest_chosen(digests: Mapping[int, Digest], voters: Voters) -> Ballot | Non
     NO_BALLOT means that the key has no record. Unlike a strong read, this ignores the overlay, because recovery after a
     restart needs only the register (R65).
     """
-    heard = sum(1 << replica for replica in digests)
-    if not voters.can_read(heard):
+    responders = sum(1 << replica for replica in digests)
+    if not voters.can_read(responders):
         return None
     ballot = max(digest.greatest for digest in digests.values())
     if not ballot or any(digest.committed_ballot == ballot for digest in digests.values()):
         return ballot
     holders = sum(1 << replica for replica, digest in digests.items() if digest.accepted_ballot == ballot)
-    return ballot if voters.proves_chosen(holders, heard, False) else None
+    return ballot if voters.proves_chosen(holders, responders, False) else None
 
 
-def local_read_obstacle(image: KeyState, seen: Version, now_ms: int) -> str:
+def local_read_obstacle(state: KeyState, seen: Version, now_ms: int) -> str:
     """Return the reason why a replica cannot serve a session read by itself, or "" if it can (R49).
 
     `seen` is the latest version of the key that the session has seen. A settled tombstone does not count as a record,
     because the key may have been recreated with smaller versions (R38).
     """
-    committed = image.committed
-    if not image.committed_ballot or image.settled:
+    committed = state.committed
+    if not state.committed_ballot or state.settled:
         return "it has no record of the key"
     if committed.version < seen:
         return "the session has seen a later version"
-    if image.overlay:
+    if state.overlay:
         return "an eventual write stands over its record"
-    if has_write_intent(image):
+    if has_write_intent(state):
         return "a transaction may have changed the key"
     return "its record has expired" if 0 < committed.expires_at_ms <= now_ms else ""
 

@@ -76,10 +76,10 @@ class Register:
 
     __slots__ = ("digest", "durable", "floor", "latest", "pins", "promised")
 
-    def __init__(self, image: KeyState, promised: Ballot, floor: Ballot = NO_BALLOT) -> None:
-        self.latest = image
-        self.durable = image
-        self.promised = max(promised, image.promised)
+    def __init__(self, state: KeyState, promised: Ballot, floor: Ballot = NO_BALLOT) -> None:
+        self.latest = state
+        self.durable = state
+        self.promised = max(promised, state.promised)
         self.floor = floor
         self.digest = b""
         """Cached result of `make_digest(durable)`, cleared whenever `durable` changes."""
@@ -109,13 +109,10 @@ class Register:
         """Promise to accept no ballot below `ballot` (R9). An equal ballot is rejected: two rounds must not share a
         promise.
         """
-        standing = self.promise
-        if ballot <= standing:
+        current = self.promise
+        if ballot <= current:
             return Verdict.NACK
-        if (
-            ballot_ms(ballot) > physical_ms + max_offset_ms
-            and ballot_timestamp(ballot) > ballot_timestamp(standing) + 1
-        ):
+        if ballot_ms(ballot) > physical_ms + max_offset_ms and ballot_timestamp(ballot) > ballot_timestamp(current) + 1:
             return Verdict.SKEW
         self.promised = ballot
         return Verdict.DONE
@@ -133,28 +130,28 @@ class Register:
         ballot, so without the limit a coordinator whose clock is an hour ahead could block the key for all others (R5).
         Such an Accept gets SKEW and changes nothing, because accepting it with a smaller promise would break R19.
         """
-        image = self.latest
-        if ballot in (image.accepted_ballot, image.committed_ballot):
+        state = self.latest
+        if ballot in (state.accepted_ballot, state.committed_ballot):
             return self._repeat(ballot, record)
-        if ballot < self.promised or ballot <= image.committed_ballot:
+        if ballot < self.promised or ballot <= state.committed_ballot:
             return Verdict.NACK
         if self.floor and ballot <= self.floor and self.is_absent:
             return Verdict.NACK
-        if base and image.overlay and _is_unseen(image.overlay, record, base):
+        if base and state.overlay and _is_unseen(state.overlay, record, base):
             return Verdict.UNSEEN
         if next_ballot > horizon and ballot_timestamp(next_ballot) > ballot_timestamp(ballot) + 1:
             return Verdict.SKEW
         self.promised = next_ballot
         self.latest = KeyState(
-            next_ballot, ballot, record, image.committed_ballot, image.committed, image.overlay, False
+            next_ballot, ballot, record, state.committed_ballot, state.committed, state.overlay, False
         )
         return Verdict.DONE
 
     def _repeat(self, ballot: Ballot, record: Record) -> Verdict:
-        image = self.latest
-        held = image.accepted if ballot == image.accepted_ballot else image.committed
-        if held != record:
-            raise InvariantViolation(f"two records with one ballot {ballot.hex()}: {held!r:.200} and {record!r:.200}")
+        state = self.latest
+        stored = state.accepted if ballot == state.accepted_ballot else state.committed
+        if stored != record:
+            raise InvariantViolation(f"two records with one ballot {ballot.hex()}: {stored!r:.200} and {record!r:.200}")
         return Verdict.REPEAT
 
     def commit(self, ballot: Ballot, record: Record) -> Verdict:
@@ -163,20 +160,20 @@ class Register:
         `record` may be NO_RECORD if this replica holds the proposal. A commit neither checks nor lowers the promise,
         and need not be synced to disk.
         """
-        image = self.latest
-        if ballot <= image.committed_ballot:
+        state = self.latest
+        if ballot <= state.committed_ballot:
             return Verdict.REPEAT
         if self.floor and ballot <= self.floor and self.is_absent:
             return Verdict.FLOOR
-        if ballot == image.accepted_ballot:
-            if record is not NO_RECORD and record.body and record != image.accepted:
+        if ballot == state.accepted_ballot:
+            if record is not NO_RECORD and record.body and record != state.accepted:
                 raise InvariantViolation(f"the commit of {ballot.hex()} carries another record than was accepted")
-            record = image.accepted
+            record = state.accepted
         elif not record.body:
             return Verdict.UNKNOWN
         durable = self.durable
-        self.latest = _committed(image, ballot, record)
-        self.durable = self.latest if durable is image else _committed(durable, ballot, record)
+        self.latest = _committed(state, ballot, record)
+        self.durable = self.latest if durable is state else _committed(durable, ballot, record)
         self.digest = b""
         return Verdict.DONE
 
@@ -186,17 +183,17 @@ class Register:
         """Store an eventual write in the overlay if it is newer than the current state, regardless of promises (R29,
         R30).
         """
-        image = self.latest
+        state = self.latest
         if entry[0] & ENTRY_CRDT:
-            entry = crdt.merge_overlay(image.committed.body, image.overlay, entry)
-        version, held = entry_version(entry), entry_version(image.overlay)
-        if held == version:
+            entry = crdt.merge_overlay(state.committed.body, state.overlay, entry)
+        version, stored = entry_version(entry), entry_version(state.overlay)
+        if stored == version:
             return Verdict.REPEAT
-        if held > version or not entry_visible(entry, image.committed.version, image.settled):
+        if stored > version or not entry_visible(entry, state.committed.version, state.settled):
             return Verdict.SUPERSEDED
         self.latest = KeyState(
-            image.promised, image.accepted_ballot, image.accepted, image.committed_ballot, image.committed, entry,
-            image.settled,
+            state.promised, state.accepted_ballot, state.accepted, state.committed_ballot, state.committed, entry,
+            state.settled,
         )  # fmt: skip
         return Verdict.DONE
 
@@ -222,12 +219,12 @@ class Register:
         verdict = self._purgeable(ballot)
         if verdict is not Verdict.DONE:
             return verdict
-        image = self.latest
-        if image.settled:
+        state = self.latest
+        if state.settled:
             return Verdict.REPEAT
-        if not image.anchored_ms or now_ms < image.anchored_ms + grace_ms:
+        if not state.anchored_ms or now_ms < state.anchored_ms + grace_ms:
             return Verdict.TOO_EARLY
-        self.latest = image._replace(settled=True, overlay=NO_ENTRY)  # Any remaining overlay entry is superseded.
+        self.latest = state._replace(settled=True, overlay=NO_ENTRY)  # Any remaining overlay entry is superseded.
         return Verdict.DONE
 
     def remove(self, ballot: Ballot, horizon: Ballot) -> Verdict:
@@ -267,14 +264,14 @@ class Register:
         There must be no later proposal, no eventual write that applies to the tombstone, and no outcome that a retry
         may still need (R23).
         """
-        image = self.latest
+        state = self.latest
         if self.is_absent and self.floor >= ballot:
             return Verdict.GONE
-        committed = image.committed
-        if image.committed_ballot != ballot or image.accepted_ballot or committed.window or not committed.is_tombstone:
+        committed = state.committed
+        if state.committed_ballot != ballot or state.accepted_ballot or committed.window or not committed.is_tombstone:
             return Verdict.MISMATCH
-        overlay, version = image.overlay, committed.version
-        if overlay and (entry_counts(overlay, version, image.settled) or entry_is_above(overlay, version)):
+        overlay, version = state.overlay, committed.version
+        if overlay and (entry_counts(overlay, version, state.settled) or entry_is_above(overlay, version)):
             return Verdict.MISMATCH
         return Verdict.DONE
 
@@ -291,7 +288,7 @@ class Register:
             self.durable = self.latest
         self.digest = b""
 
-    def on_durable(self, image: KeyState) -> None:
+    def on_durable(self, state: KeyState) -> None:
         """Make a state visible after its row became durable, keeping any commit applied since the write (R6).
 
         Increment `pins` for every row write, and call this once per write, in order. When no write is pending,
@@ -300,24 +297,24 @@ class Register:
         self.pins -= 1
         if not self.pins:
             self.durable = self.latest
-        elif image.committed_ballot < self.durable.committed_ballot and not self.durable.settled:
-            self.durable = _committed(image, self.durable.committed_ballot, self.durable.committed)
+        elif state.committed_ballot < self.durable.committed_ballot and not self.durable.settled:
+            self.durable = _committed(state, self.durable.committed_ballot, self.durable.committed)
         else:
-            self.durable = image
+            self.durable = state
         self.digest = b""
 
     def invariants(self) -> None:
         """Raise InvariantViolation if the key is in a state that the protocol cannot reach."""
-        for image in (self.latest, self.durable):
-            if image.accepted_ballot and image.accepted_ballot <= image.committed_ballot:
+        for state in (self.latest, self.durable):
+            if state.accepted_ballot and state.accepted_ballot <= state.committed_ballot:
                 raise InvariantViolation("an accepted entry was kept at or below the committed ballot (R12)")
-            if bool(image.accepted_ballot) != bool(image.accepted.body):
+            if bool(state.accepted_ballot) != bool(state.accepted.body):
                 raise InvariantViolation("an accepted ballot without its record, or the reverse")
-            if bool(image.committed_ballot) != bool(image.committed.body):
+            if bool(state.committed_ballot) != bool(state.committed.body):
                 raise InvariantViolation("a committed ballot without its record, or the reverse")
-            if image.overlay and not (
-                entry_is_absent_based(image.overlay)
-                or entry_visible(image.overlay, image.committed.version, image.settled)
+            if state.overlay and not (
+                entry_is_absent_based(state.overlay)
+                or entry_visible(state.overlay, state.committed.version, state.settled)
             ):
                 raise InvariantViolation("an overlay entry is kept that the committed record hides (R30)")
         if self.durable.committed_ballot > self.latest.committed_ballot and not self.durable.settled:
@@ -336,13 +333,13 @@ def _is_unseen(overlay: Entry, record: Record, base: Version) -> bool:
     return entry_version(overlay) > base
 
 
-def _committed(image: KeyState, ballot: Ballot, record: Record) -> KeyState:
-    keeps = image.accepted_ballot > ballot
-    overlay = image.overlay and remaining_overlay(record.body, image.overlay)
+def _committed(state: KeyState, ballot: Ballot, record: Record) -> KeyState:
+    keeps = state.accepted_ballot > ballot
+    overlay = state.overlay and remaining_overlay(record.body, state.overlay)
     return KeyState(
-        image.promised,
-        image.accepted_ballot if keeps else NO_BALLOT,
-        image.accepted if keeps else NO_RECORD,
+        state.promised,
+        state.accepted_ballot if keeps else NO_BALLOT,
+        state.accepted if keeps else NO_RECORD,
         ballot,
         record,
         overlay,
@@ -360,12 +357,12 @@ def remaining_overlay(record: bytes, overlay: Entry) -> Entry:
     return overlay if entry_visible(overlay, body_version(record), False) else NO_ENTRY
 
 
-def visible_body(image: KeyState) -> bytes:
+def visible_body(state: KeyState) -> bytes:
     """Return the body that an eventual read sees: the overlay entry, the committed record, or empty if neither (R8)."""
-    overlay = image.overlay
-    if overlay and entry_visible(overlay, image.committed.version, image.settled):
+    overlay = state.overlay
+    if overlay and entry_visible(overlay, state.committed.version, state.settled):
         return overlay[1:]
-    return image.committed.body
+    return state.committed.body
 
 
 # -- Digests, which quorum reads request from the other replicas (R20)
@@ -377,7 +374,7 @@ _SETTLED: Final = 8
 _FLOOR: Final = 16
 _ENTRY_SHIFT: Final = 5
 """Bit position of the overlay entry's two flags within the digest's flag byte."""
-_HELD: Final = 128
+_LOCKED: Final = 128
 
 
 class Digest(NamedTuple):
@@ -402,37 +399,37 @@ class Digest(NamedTuple):
         return max(self.accepted_ballot, self.committed_ballot)
 
 
-def make_digest(image: KeyState, floor: Ballot) -> bytes:
+def make_digest(state: KeyState, floor: Ballot) -> bytes:
     """Encode the digest of a key's state. A flag byte selects the fields, so an idle key takes 73 bytes."""
     flags, parts = 0, []
-    if image.accepted_ballot:
+    if state.accepted_ballot:
         flags |= _ACCEPTED
-        parts += [image.accepted_ballot, image.accepted.version]
-    if image.committed_ballot:
-        flags |= _COMMITTED | (_SETTLED if image.settled else 0)
-        parts += [image.committed_ballot, image.committed.version]
-    if image.overlay:
-        flags |= _OVERLAY | image.overlay[0] << _ENTRY_SHIFT
-        parts.append(entry_version(image.overlay))
+        parts += [state.accepted_ballot, state.accepted.version]
+    if state.committed_ballot:
+        flags |= _COMMITTED | (_SETTLED if state.settled else 0)
+        parts += [state.committed_ballot, state.committed.version]
+    if state.overlay:
+        flags |= _OVERLAY | state.overlay[0] << _ENTRY_SHIFT
+        parts.append(entry_version(state.overlay))
     if floor and not flags & (_ACCEPTED | _COMMITTED):
         flags |= _FLOOR
         parts.append(floor)
-    if has_write_intent(image):
-        flags |= _HELD
+    if has_write_intent(state):
+        flags |= _LOCKED
     return bytes([flags]) + b"".join(parts)
 
 
 _PLAIN: Final = frozenset({_ACCEPTED, _COMMITTED, _ACCEPTED | _COMMITTED})
 
 
-def digests_agree(home: bytes, other: bytes) -> bool:
+def digests_agree(local: bytes, other: bytes) -> bool:
     """Return whether two encoded digests prove the current record for a read quorum of two (R20).
 
     This is the case if `local` has a committed record and nothing else, and `other` has the same greatest ballot with
     no overlay entry and no floor. The check needs no parsing, because the greatest ballot comes first in a digest. It
     is 4 times as fast as `FastRead`, and a property test checks that the two agree.
     """
-    return home[0] == _COMMITTED and other[0] in _PLAIN and other[1:29] == home[1:29]
+    return local[0] == _COMMITTED and other[0] in _PLAIN and other[1:29] == local[1:29]
 
 
 def digest_parse(encoded: bytes) -> Digest:
@@ -447,7 +444,7 @@ def digest_parse(encoded: bytes) -> Digest:
         width = size if flags & bit else 0
         fields.append(encoded[at : at + width])
         at += width
-    if at != len(encoded) or (flags & _HELD and not flags & (_ACCEPTED | _COMMITTED)):
+    if at != len(encoded) or (flags & _LOCKED and not flags & (_ACCEPTED | _COMMITTED)):
         raise ValueError(f"a digest of {len(encoded)} bytes, where its flags {flags:#x} say {at}")
-    fields += [flags >> _ENTRY_SHIFT & 3, bool(flags & _SETTLED), bool(flags & _HELD)]
+    fields += [flags >> _ENTRY_SHIFT & 3, bool(flags & _SETTLED), bool(flags & _LOCKED)]
     return Digest(*fields)

@@ -118,7 +118,7 @@ class TxnStateMachine:
                 self.failure = (0, Result(UNKNOWN, code="in doubt"))
             return Next.UNKNOWN  # A NOT_APPLIED failure covers only this attempt; others may have taken effect.
         self.refused_up_to = result.run
-        return self._begin_again(result.run) if self.failure is None else Next.REFUSED
+        return self._restart(result.run) if self.failure is None else Next.REFUSED
 
     def _on_applied(self, result: Result) -> Next:
         self.versions[0] = result.version
@@ -127,7 +127,7 @@ class TxnStateMachine:
     def _on_refusal(self, position: int, result: Result) -> Next:
         self._is_prewriting = False
         if result.kind is FENCED:
-            return self._begin_again(result.run)
+            return self._restart(result.run)
         self.failure = position, result
         if self._is_sure:
             self.refused_up_to = last_run(self._attempt)
@@ -136,7 +136,7 @@ class TxnStateMachine:
         self.run_to_fence = RUN_MAX if result.kind is CONFLICT else self.run
         return Next.CHECK_STATUS
 
-    def _begin_again(self, fence: int) -> Next:
+    def _restart(self, fence: int) -> Next:
         """Start a new run above `fence`, after a waiting request fenced the current one.
 
         If the fence belongs to a later attempt, another coordinator has taken over, and the outcome here is UNKNOWN.

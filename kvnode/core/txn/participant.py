@@ -22,8 +22,8 @@ from __future__ import annotations
 from typing import ClassVar, Final
 
 from kvclient.wire.values import NO_VERSION, Version, body_version
-from kvnode.core.model import dedup as windows
-from kvnode.core.model.intents import Intent, TxnId, debt_of
+from kvnode.core.model import dedup
+from kvnode.core.model.intents import Intent, TxnId, make_commit_record
 from kvnode.core.model.operation import APPLIED, CONFLICT, FENCED, LOCKED, NOT_APPLIED, Operation, Result
 from kvnode.core.model.value_object import ValueObject
 from kvnode.core.paxos.change import mutate
@@ -33,7 +33,7 @@ _RESTART_BITS: Final = 32
 RUN_MAX: Final = (1 << 63) - 1
 """The greatest run number. A fence at this run blocks every run."""
 ATTEMPT_MAX: Final = (RUN_MAX >> _RESTART_BITS) - 1
-DEBTS_BYTES_MAX: Final = 256 * 1024
+COMMIT_RECORDS_BYTES_MAX: Final = 256 * 1024
 """Size limit for a key's commit records. Above it the key commits no more transactions as a primary, because every
 record of the key carries them.
 """
@@ -68,92 +68,95 @@ class Prewrite(ValueObject):
 
     def do(self, key: WorkingState, operation: Operation) -> Result:
         """Write the intent. Return APPLIED if it exists or was already applied, or CONFLICT if a precondition fails."""
-        window, held = key.window, key.window.intent
-        known = window.find(*operation.name)
+        table, intent = key.window, key.window.intent
+        known = table.find(*operation.name)
         if known is not None:
             key.must_accept = True
-            return Result(APPLIED, version=_version_made(known))
-        if held is not None and held.name == operation.name:
-            return self._renew(key, held)
+            return Result(APPLIED, version=_written_version(known))
+        if intent is not None and intent.name == operation.name:
+            return self._renew(key, intent)
         if key.is_locked:
             return LOCKED
-        if code := _why_not(key, operation):
+        if code := _rejection_code(key, operation):
             return Result(NOT_APPLIED, code=code)
         before, changes = key.body, key.changes
         outcome, _ = key.edit(operation.steps, operation.created_at_ms)
-        made = key.body if outcome != windows.UNCHANGED else b""
+        new_body = key.body if outcome != dedup.UNCHANGED else b""
         key.take(before)
         key.changes = changes  # A prewrite is last in its round, so no other operation gets this version.
-        if outcome == windows.REFUSED:
+        if outcome == dedup.REFUSED:
             return Result(CONFLICT, body=before)
-        window.intent = Intent(
+        table.intent = Intent(
             operation.series, operation.sequence, self.run, operation.first_incomplete, operation.created_at_ms,
-            operation.deadline_ms, self.since_ms, self.digest, self.txn_primary, made,
+            operation.deadline_ms, self.since_ms, self.digest, self.txn_primary, new_body,
         )  # fmt: skip
         key.is_locked = key.must_accept = True
-        return Result(APPLIED, version=body_version(made))
+        return Result(APPLIED, version=body_version(new_body))
 
-    def _renew(self, key: WorkingState, held: Intent) -> Result:
+    def _renew(self, key: WorkingState, intent: Intent) -> Result:
         """Raise an existing intent of this transaction to the current run, so that aborting an earlier run keeps it."""
-        if held.digest != self.digest:
+        if intent.digest != self.digest:
             return Result(NOT_APPLIED, code="another operation")
-        if self.run > held.run:
-            key.window.intent = held._replace(run=self.run)
+        if self.run > intent.run:
+            key.window.intent = intent._replace(run=self.run)
         key.must_accept = True
-        return Result(APPLIED, version=body_version(held.body))
+        return Result(APPLIED, version=body_version(intent.body))
 
 
-def _version_made(known: windows.Completed | None) -> Version:
+def _written_version(known: dedup.Completed | None) -> Version:
     """Return the version that a transaction wrote to this key, or NO_VERSION if there is none on record."""
-    return known.version if known is not None and known.result == windows.APPLIED else NO_VERSION
+    return known.version if known is not None and known.result == dedup.APPLIED else NO_VERSION
 
 
-def _why_not(key: WorkingState, operation: Operation) -> str:
+def _rejection_code(key: WorkingState, operation: Operation) -> str:
     """Return the error code that prevents a transaction from locking the key, or "" if there is none (R24)."""
-    window, deadline_ms, created_ms = key.window, operation.deadline_ms, operation.created_at_ms
-    if window.is_acknowledged(*operation.name):
+    table, deadline_ms, created_ms = key.window, operation.deadline_ms, operation.created_at_ms
+    if table.is_acknowledged(*operation.name):
         return "answered"
     if max(key.ballot_ms, key.now_ms) > deadline_ms:
         return "deadline-exceeded"
-    if window.may_have_forgotten(created_ms, deadline_ms, key.ballot_ms):
+    if table.may_have_forgotten(created_ms, deadline_ms, key.ballot_ms):
         return "crowded out"
-    has_room = window.make_room(operation.series, operation.first_incomplete, created_ms, key.ballot_ms)
+    has_room = table.make_room(operation.series, operation.first_incomplete, created_ms, key.ballot_ms)
     return "" if has_room else "overloaded"
 
 
 class CommitPrimary(ValueObject):
     """The commit point of two-phase commit: commit the transaction if the primary's preconditions hold (R55)."""
 
-    __slots__ = ("followers", "run", "since_ms")
-    __match_args__: ClassVar[tuple[str, ...]] = ("run", "since_ms", "followers")
+    __slots__ = ("run", "secondaries", "since_ms")
+    __match_args__: ClassVar[tuple[str, ...]] = ("run", "since_ms", "secondaries")
 
-    def __init__(self, run: int, since_ms: int, followers: list[bytes]) -> None:
+    def __init__(self, run: int, since_ms: int, secondaries: list[bytes]) -> None:
         self.run = run
         self.since_ms = since_ms
-        self.followers = followers
+        self.secondaries = secondaries
         """Row keys of the secondaries, all of which have acknowledged the prewrite of this run."""
 
     def do(self, key: WorkingState, operation: Operation) -> Result:
         """Apply the primary's mutation and add a commit record, or return FENCED if a status check has
         fenced this run.
         """
-        window, name = key.window, operation.name
-        known = window.find(*name)
-        if known is None and name in window.commit_records:
+        table, name = key.window, operation.name
+        known = table.find(*name)
+        if known is None and name in table.commit_records:
             key.must_accept = True
             return Result(APPLIED)
-        if known is not None and known.result == windows.FENCED:
+        if known is not None and known.result == dedup.FENCED:
             if self.run <= known.run:
                 key.must_accept = True
                 return Result(FENCED, run=known.run)
             known = None
-        if known is None and sum(len(debt.packed) for debt in window.commit_records.values()) > DEBTS_BYTES_MAX:
+        if (
+            known is None
+            and sum(len(record.packed) for record in table.commit_records.values()) > COMMIT_RECORDS_BYTES_MAX
+        ):
             # As for a full deduplication table (R17, R21).
             key.must_accept = key.must_accept or not operation.is_first_try
             return Result(NOT_APPLIED, code="overloaded")
         result = mutate(key, operation)
         if result.kind == APPLIED and known is None:
-            window.commit_records[name] = debt_of(*name, self.followers)
+            table.commit_records[name] = make_commit_record(*name, self.secondaries)
         return result
 
 
@@ -177,37 +180,35 @@ class CheckTxnStatus(ValueObject):
         record. Intents can still be discarded then: there is no commit record, so no secondary has an intent of a
         committed transaction.
         """
-        window, name = key.window, operation.name
-        known = window.find(*name)
+        table, name = key.window, operation.name
+        known = table.find(*name)
         # Even if nothing is recorded: a commit accepted by one replica could otherwise be chosen later.
         key.must_accept = True
-        if name in window.commit_records or (
-            known is not None and known.result not in (windows.FENCED, windows.REFUSED)
-        ):
-            return Result(APPLIED, version=_version_made(known))
+        if name in table.commit_records or (known is not None and known.result not in (dedup.FENCED, dedup.REFUSED)):
+            return Result(APPLIED, version=_written_version(known))
         if known is None and self._is_forgotten(key, operation):
             return Result(FENCED, run=RUN_MAX)
-        if known is not None and known.result == windows.REFUSED:
+        if known is not None and known.result == dedup.REFUSED:
             return Result(FENCED, run=RUN_MAX, is_final=True)
         run = max(self.run, known.run if known is not None else 0)
         times = operation.created_at_ms, self.deadline_ms
-        refused = windows.completed(windows.REFUSED, *times) if run == RUN_MAX else windows.fenced(run, *times)
+        refused = dedup.completed(dedup.REFUSED, *times) if run == RUN_MAX else dedup.fenced(run, *times)
         # Record the fence even if the table is full, because the waiting request needs a result. The transaction's own
         # series may be evicted too.
         if known is None:
-            window.make_room(b"", 0, operation.created_at_ms, key.ballot_ms)
-        window.record(operation.series, 0, operation.sequence, refused)
+            table.make_room(b"", 0, operation.created_at_ms, key.ballot_ms)
+        table.record(operation.series, 0, operation.sequence, refused)
         return Result(FENCED, run=run, is_final=True)
 
     def _is_forgotten(self, key: WorkingState, operation: Operation) -> bool:
         """Return whether the outcome may have been dropped from the table, which then rejects every run
         anyway (R24).
         """
-        window, ballot_ms = key.window, key.ballot_ms
+        table, ballot_ms = key.window, key.ballot_ms
         return (
-            window.is_acknowledged(*operation.name)
-            or window.may_have_forgotten(operation.created_at_ms, self.deadline_ms, ballot_ms)
-            or ballot_ms >= self.deadline_ms + windows.KEEP_AFTER_DEADLINE_MS
+            table.is_acknowledged(*operation.name)
+            or table.may_have_forgotten(operation.created_at_ms, self.deadline_ms, ballot_ms)
+            or ballot_ms >= self.deadline_ms + dedup.KEEP_AFTER_DEADLINE_MS
         )
 
 
@@ -228,21 +229,21 @@ class ResolveIntent(ValueObject):
 
     def do(self, key: WorkingState, operation: Operation) -> Result:
         """Resolve the intent if it is present, and return APPLIED with the version that it wrote, if known."""
-        window, held = key.window, key.window.intent
+        table, intent = key.window, key.window.intent
         key.must_accept = True
-        if held is None or held.name != operation.name:
-            return Result(APPLIED, version=_version_made(window.find(*operation.name)))
+        if intent is None or intent.name != operation.name:
+            return Result(APPLIED, version=_written_version(table.find(*operation.name)))
         if self.is_applied:
-            outcome = windows.APPLIED if held.body else windows.UNCHANGED
-            version = body_version(held.body) if held.body else windows.NO_VERSION_PADDED
-            if held.body:
-                key.take(held.body)
-            done = windows.completed(outcome, held.issued_ms, held.deadline_ms, version)
-            window.record(held.series, held.first_incomplete, held.sequence, done)
-        elif held.run > self.run:
+            outcome = dedup.APPLIED if intent.body else dedup.UNCHANGED
+            version = body_version(intent.body) if intent.body else dedup.NO_VERSION_PADDED
+            if intent.body:
+                key.take(intent.body)
+            done = dedup.completed(outcome, intent.issued_ms, intent.deadline_ms, version)
+            table.record(intent.series, intent.first_incomplete, intent.sequence, done)
+        elif intent.run > self.run:
             return Result(APPLIED)
-        window.intent = None
-        return Result(APPLIED, version=body_version(held.body) if self.is_applied else NO_VERSION)
+        table.intent = None
+        return Result(APPLIED, version=body_version(intent.body) if self.is_applied else NO_VERSION)
 
 
 class DropCommitRecords(ValueObject):

@@ -23,7 +23,7 @@ def version(number: int, index: int = 0) -> Version:
     return version_strong(ballot(number), index)
 
 
-def stamp(number: int) -> int:
+def timestamp(number: int) -> int:
     return ((MS + 1) << 16) + number
 
 
@@ -38,7 +38,7 @@ def record(number: int, value: bytes = b"v", expires_at_ms: int = 0, window: byt
 
 def eventual(base: int, at: int, node: int = NODE) -> Version:
     """Return the version of an eventual write with timestamp `at`, based on `ballot(base)`, or on no record if 0."""
-    return version_eventual(ballot(base) if base else NO_BALLOT, stamp(at), node)
+    return version_eventual(ballot(base) if base else NO_BALLOT, timestamp(at), node)
 
 
 def entry(base: int, at: int, value: bytes = b"e", *, absent: bool | None = None, expires_at_ms: int = 0) -> Entry:
@@ -75,8 +75,8 @@ def promise(
     settled: bool = False,
 ) -> ReplicaState:
     made = image(accepted, committed, overlay, value=value, settled=settled)
-    _, *shown, _ = made
-    return ReplicaState(*shown, NO_BALLOT)
+    _, *visible, _ = made
+    return ReplicaState(*visible, NO_BALLOT)
 
 
 def register(state: KeyState = EMPTY_KEY_STATE, promised: int = 0, floor: int = 0) -> Register:
@@ -89,11 +89,11 @@ def operation(
     *steps: Edit,
     sequence: int = 1,
     attempt: int = 1,
-    mark: int = 0,
+    first_incomplete: int = 0,
     deadline_ms: int = MS + 5000,
     series: bytes = b"s" * 8,
 ) -> Operation:
-    return Operation(steps, series, sequence, attempt, mark, MS, deadline_ms)
+    return Operation(steps, series, sequence, attempt, first_incomplete, MS, deadline_ms)
 
 
 def put(value: bytes = b"new", expires_at_ms: int = 0) -> Edit:

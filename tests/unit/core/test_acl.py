@@ -11,8 +11,8 @@ from kvnode.core.acl import ADMIN, COUNT, READ, WRITE, make_user
 RULES = [("write", "orders", "eu-"), ("read", "users", "")]
 
 
-@pytest.mark.parametrize(
-    ("wanted", "name", "may"),
+@pytest.first_incomplete.parametrize(
+    ("action", "name", "allowed"),
     [
         (READ, b"users\0ada", True),
         (WRITE, b"users\0ada", False),
@@ -31,14 +31,14 @@ RULES = [("write", "orders", "eu-"), ("read", "users", "")]
         (ADMIN, b"", False),
     ],
 )
-def test_access_is_denied_unless_a_rule_grants_it(wanted: str, name: bytes, may: bool) -> None:
-    assert make_user("shop", RULES).is_allowed(wanted, name) is may
+def test_access_is_denied_unless_a_rule_grants_it(action: str, name: bytes, allowed: bool) -> None:
+    assert make_user("shop", RULES).is_allowed(action, name) is allowed
 
 
 def test_an_admin_may_do_everything_and_a_user_without_rules_nothing() -> None:
-    for wanted in (READ, WRITE, COUNT, ADMIN):
-        assert make_user("admin", [("admin", "", "")]).is_allowed(wanted, b"any\0key")
-        assert not make_user("nobody", []).is_allowed(wanted, b"any\0key")
+    for action in (READ, WRITE, COUNT, ADMIN):
+        assert make_user("admin", [("admin", "", "")]).is_allowed(action, b"any\0key")
+        assert not make_user("guest", []).is_allowed(action, b"any\0key")
 
 
 words = st.text("ab\0", max_size=3)
@@ -47,8 +47,8 @@ names = st.builds(lambda store, key: f"{store}\0{key}".encode(), st.text("ab", m
 
 
 @given(rules, rules, names, st.sampled_from([READ, WRITE, COUNT, ADMIN]))
-def test_adding_rules_never_removes_access(some: list, more: list, name: bytes, wanted: str) -> None:  # type: ignore[type-arg]
-    assert make_user("u", some).is_allowed(wanted, name) <= make_user("u", some + more).is_allowed(wanted, name)
+def test_adding_rules_never_removes_access(some: list, more: list, name: bytes, action: str) -> None:  # type: ignore[type-arg]
+    assert make_user("u", some).is_allowed(action, name) <= make_user("u", some + more).is_allowed(action, name)
 
 
 @given(rules, names, st.binary(max_size=3))

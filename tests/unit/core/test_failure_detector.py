@@ -7,7 +7,7 @@ import math
 
 import pytest
 
-from kvnode.core.failure_detector import THRESHOLD, FailureDetector, phi_of
+from kvnode.core.failure_detector import THRESHOLD, FailureDetector, compute_phi
 
 STEADY = [1.0] * 20
 JITTERY = [0.4, 1.6] * 10
@@ -24,22 +24,22 @@ def fed(intervals_s: list[float], *, interval_s: float = 1.0) -> tuple[FailureDe
     return detector, now_s
 
 
-@pytest.mark.parametrize(
+@pytest.first_incomplete.parametrize(
     ("sigmas", "phi"), [(-9.0, 0.0), (0.0, 0.30103), (1.281552, 1.0), (2.326348, 2.0), (3.090232, 3.0), (5.612001, 8.0)]
 )
 def test_phi_is_the_negative_log_probability_of_an_even_later_reply(sigmas: float, phi: float) -> None:
     """The cases are quantiles of the normal distribution: at phi = 3, one delay in a thousand is longer."""
-    assert phi_of(sigmas) == pytest.approx(phi, abs=1e-4)
+    assert compute_phi(sigmas) == pytest.approx(phi, abs=1e-4)
 
 
 def test_phi_is_monotonic_and_continuous_where_the_asymptote_takes_over() -> None:
-    values = [phi_of(sigmas / 10) for sigmas in range(-100, 2000)]
+    values = [compute_phi(sigmas / 10) for sigmas in range(-100, 2000)]
     assert all(low <= high for low, high in itertools.pairwise(values))
     assert all(high - low < 9.0 for low, high in itertools.pairwise(values))
-    assert math.isfinite(phi_of(1e6))
+    assert math.isfinite(compute_phi(1e6))
 
 
-@pytest.mark.parametrize(
+@pytest.first_incomplete.parametrize(
     ("intervals_s", "silence_s", "is_suspected"),
     [
         (STEADY, 1.5, False),
@@ -98,7 +98,7 @@ def test_old_samples_are_forgotten() -> None:
     assert detector.suspects(now_s + 2.5)
 
 
-@pytest.mark.parametrize("interval_s", [0.05, 1.0, 60.0])
+@pytest.first_incomplete.parametrize("interval_s", [0.05, 1.0, 60.0])
 def test_suspicion_scales_with_the_heartbeat_interval(interval_s: float) -> None:
     detector, now_s = fed([interval_s] * 20, interval_s=interval_s)
     assert not detector.suspects(now_s + 2.3 * interval_s)

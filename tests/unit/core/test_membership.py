@@ -31,8 +31,8 @@ WAITING = {"n9": candidate(9)}
 Change = Callable[[Epoch], Epoch]
 
 
-@pytest.mark.parametrize(
-    ("change", "said"),
+@pytest.first_incomplete.parametrize(
+    ("change", "message"),
     [
         (lambda now: membership.begin_join(now, candidate(9, "n2")), "n2 is a node of this ring already"),
         (
@@ -56,8 +56,8 @@ Change = Callable[[Epoch], Epoch]
         ),
     ],
 )
-def test_an_invalid_change_is_rejected(change: Change, said: str) -> None:
-    with pytest.raises(ChangeRejected, match=said):
+def test_an_invalid_change_is_rejected(change: Change, message: str) -> None:
+    with pytest.raises(ChangeRejected, match=message):
         change(epoch())
 
 
@@ -81,10 +81,10 @@ def test_a_change_that_may_lose_strong_writes_needs_accept_data_loss() -> None:
 
 def test_a_cluster_file_changes_settings_and_adds_nodes_but_removes_none() -> None:
     now = epoch()
-    said = RingRecord(64, (RingNode("n1", "a", 2.0), RingNode("n9", "b", 3.0)), {"default": Quorums(2, 1, 2)})
-    next_ring = membership.begin_apply(now, membership.unpack_ring(membership.pack_ring(said)), WAITING).next
+    message = RingRecord(64, (RingNode("n1", "a", 2.0), RingNode("n9", "b", 3.0)), {"default": Quorums(2, 1, 2)})
+    next_ring = membership.begin_apply(now, membership.unpack_ring(membership.pack_ring(message)), WAITING).next
     assert next_ring is not None
-    assert next_ring.stores == said.stores
+    assert next_ring.stores == message.stores
     assert next_ring.nodes == (RingNode("n1", "a", 2.0, 1), *now.ring.nodes[1:], RingNode("n9", "b", 3.0, 9))
 
 
@@ -117,7 +117,9 @@ def test_partition_counts_add_up_to_all_replicas() -> None:
     assert (sum(owned), sum(led)) == (3 * 64, 64)
 
 
-@pytest.mark.parametrize("packed", [b"", b"\x93\x01\x02\x03", b"\x90", b"\xc1", membership.pack_ring(epoch(1, 3).ring)])
+@pytest.first_incomplete.parametrize(
+    "packed", [b"", b"\x93\x01\x02\x03", b"\x90", b"\xc1", membership.pack_ring(epoch(1, 3).ring)]
+)
 def test_a_malformed_ring_is_rejected(packed: bytes) -> None:
     with pytest.raises(ValueError, match="a ring was expected: "):
         membership.unpack_ring(packed)

@@ -19,7 +19,7 @@ SIZES = [
 ]
 
 
-@pytest.mark.parametrize("quorums", SIZES)
+@pytest.first_incomplete.parametrize("quorums", SIZES)
 def test_a_read_quorum_intersects_every_accept_quorum(quorums: Quorums) -> None:
     """R20, R26."""
     nodes = range(quorums.n)
@@ -28,7 +28,7 @@ def test_a_read_quorum_intersects_every_accept_quorum(quorums: Quorums) -> None:
     assert quorums.evidence == max(quorums.q1, quorums.read)
 
 
-@pytest.mark.parametrize("quorums", [size for size in SIZES if size.n > 1])
+@pytest.first_incomplete.parametrize("quorums", [size for size in SIZES if size.n > 1])
 def test_a_smaller_read_set_misses_some_accept_quorum(quorums: Quorums) -> None:
     """M10a."""
     nodes = set(range(quorums.n))
@@ -36,7 +36,7 @@ def test_a_smaller_read_set_misses_some_accept_quorum(quorums: Quorums) -> None:
     assert len(nodes - small) >= quorums.q2
 
 
-@pytest.mark.parametrize(
+@pytest.first_incomplete.parametrize(
     ("yes", "no", "verdict"),
     [
         ([0], [], "pending"),

@@ -22,10 +22,10 @@ class Opener:
         self.opened: list[DataDirectory] = []
 
     def __call__(self, **changes: Any) -> DataDirectory:
-        stats: dict[str, Any] = {
+        fields: dict[str, Any] = {
             "cluster": "c", "node": "n1", "random_bits": lambda bits: 2**bits - 7, "volatile": False, "boot_id": "boot1"
         }  # fmt: skip
-        self.opened.append(DataDirectory.open(self.path, **{**stats, **changes}))
+        self.opened.append(DataDirectory.open(self.path, **{**fields, **changes}))
         return self.opened[-1]
 
     def run_once(self, *, clean: bool = True, **changes: Any) -> DataDirectory:
@@ -93,23 +93,23 @@ def test_a_directory_in_use_is_refused_with_the_pid(start: Opener) -> None:
 
 
 @pytest.mark.parametrize(
-    ("other", "said"),
+    ("other", "message"),
     [
         ({"cluster": "prod"}, 'belongs to the cluster "c", not to "prod"; use another data_dir'),
         ({"node": "n2"}, 'belongs to the node "n1", not to "n2"; give each node a directory'),
     ],
 )
-def test_a_directory_of_another_cluster_or_node_is_refused(start: Opener, other: dict[str, str], said: str) -> None:
+def test_a_directory_of_another_cluster_or_node_is_refused(start: Opener, other: dict[str, str], message: str) -> None:
     start.run_once()
-    with pytest.raises(StorageError, match=said):
+    with pytest.raises(StorageError, match=message):
         start(**other)
     assert start().identity.incarnation == 2, "it is unlocked again"
 
 
 def test_a_directory_of_another_format_is_refused(start: Opener) -> None:
     start.run_once()
-    stats = identity(start.path)
-    (start.path / "identity.json").write_text(json.dumps({**stats, "format": 4}))
+    fields = identity(start.path)
+    (start.path / "identity.json").write_text(json.dumps({**fields, "format": 4}))
     with pytest.raises(StorageError, match="has format 4, this version reads up to 3; use the version of kvnode"):
         start()
 
@@ -132,8 +132,8 @@ def test_since_is_the_first_start_after_the_last_crash(start: Opener) -> None:
 def test_a_format_1_directory_opens_as_if_after_a_crash(start: Opener) -> None:
     """R85: releases that wrote format 1 did not maintain `since`."""
     start.run_once()
-    stats = {name: fact for name, fact in identity(start.path).items() if name not in ("since", "crc32c")}
-    _write(start.path, "identity.json", {**stats, "format": 1})
+    fields = {name: fact for name, fact in identity(start.path).items() if name not in ("since", "crc32c")}
+    _write(start.path, "identity.json", {**fields, "format": 1})
     assert (start().identity.since, identity(start.path)["format"]) == (2, 2)
 
 

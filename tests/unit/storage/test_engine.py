@@ -36,18 +36,18 @@ async def test_callbacks_run_once_in_the_order_of_the_puts(engine: Engine) -> No
     ran: list[int] = []
     done = asyncio.Event()
 
-    def then(number: int) -> Callable[[], None]:
+    def make_callback(number: int) -> Callable[[], None]:
         def run() -> None:
             ran.append(number)
             if number < 300:  # Each callback puts another row, which joins a later group.
-                engine.put(key(number % 7), image(number), sync=number % 3 == 0, callback=then(number + 50))
+                engine.put(key(number % 7), image(number), sync=number % 3 == 0, callback=make_callback(number + 50))
             elif number == 349:
                 done.set()
 
         return run
 
     for number in range(50):
-        engine.put(key(number % 7), image(number), sync=number % 2 == 0, callback=then(number))
+        engine.put(key(number % 7), image(number), sync=number % 2 == 0, callback=make_callback(number))
     await done.wait()
     assert ran == sorted(ran)
     assert len(ran) == len(set(ran)) == 350

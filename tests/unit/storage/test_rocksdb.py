@@ -64,7 +64,7 @@ def reopened() -> Iterator[Callable[..., RocksEngine]]:
         engine._thread.join()
 
 
-def log_of(folder: Path) -> Path:
+def find_log(folder: Path) -> Path:
     (log,) = folder.glob("*.log")
     return log
 
@@ -94,7 +94,7 @@ async def test_a_killed_process_loses_nothing_that_it_acknowledged(
 
 async def test_a_torn_tail_costs_only_the_rows_in_it(copy: Path, killed: SimpleNamespace, reopened: Any) -> None:
     """R46: the last record was incomplete, so none of its rows was acknowledged."""
-    log = log_of(copy)
+    log = find_log(copy)
     whole = numbers(reopened(Path(shutil.copytree(copy, copy.with_name("whole")))))
     os.truncate(log, log.stat().st_size - 5)
     torn = numbers(reopened(copy))
@@ -103,11 +103,11 @@ async def test_a_torn_tail_costs_only_the_rows_in_it(copy: Path, killed: SimpleN
 
 
 async def test_rows_of_a_group_are_recovered_together_or_not_at_all(copy: Path, reopened: Any, tmp_path: Path) -> None:
-    size = log_of(copy).stat().st_size
+    size = find_log(copy).stat().st_size
     seen = set()
     for cut in range(0, 2400, 60):
         folder = Path(shutil.copytree(copy, tmp_path / f"cut{cut}"))
-        os.truncate(log_of(folder), size - cut)
+        os.truncate(find_log(folder), size - cut)
         engine = reopened(folder)
         seen.add(len(numbers(engine)))
     assert len(seen) <= 2400 // 260 + 2  # Only whole records are recovered, so all cuts inside one give the same rows.
@@ -116,7 +116,7 @@ async def test_rows_of_a_group_are_recovered_together_or_not_at_all(copy: Path, 
 @pytest.mark.parametrize("share", [0.1, 0.5, 0.9])
 async def test_a_flipped_bit_in_the_log_is_refused_and_the_file_named(copy: Path, share: float, reopened: Any) -> None:
     """R46, R47: this is not a torn tail, so the node must not start."""
-    log = log_of(copy)
+    log = find_log(copy)
     flip(log, share, 4)
     with pytest.raises(DamagedRow, match=rf"{log}.* it must stay out: move its directory away"):
         reopened(copy)
@@ -127,7 +127,7 @@ async def test_a_zeroed_block_of_the_log_is_refused_although_rocksdb_would_skip_
     copy: Path, block: int, reopened: Any
 ) -> None:
     """R46: acknowledged rows would otherwise be lost silently."""
-    log = log_of(copy)
+    log = find_log(copy)
     data = bytearray(log.read_bytes())
     data[block * BLOCK_BYTES : (block + 1) * BLOCK_BYTES] = bytes(BLOCK_BYTES)
     log.write_bytes(data)
@@ -138,7 +138,7 @@ async def test_a_zeroed_block_of_the_log_is_refused_although_rocksdb_would_skip_
 
 
 async def test_a_log_that_ends_in_zeros_is_a_torn_tail(copy: Path, reopened: Any) -> None:
-    with log_of(copy).open("ab") as log:
+    with find_log(copy).open("ab") as log:
         log.write(bytes(5000))
     assert numbers(reopened(copy))
 
@@ -233,7 +233,7 @@ async def test_a_missing_database_is_refused_unless_create_is_set(tmp_path: Path
 
 async def test_a_database_without_its_log_is_refused(copy: Path, reopened: Any) -> None:
     """R46: RocksDB would start a new log and silently lose the rows of the old one."""
-    log_of(copy).unlink()
+    find_log(copy).unlink()
     with pytest.raises(DamagedRow, match=r"there is no write-ahead log .*: move its directory away"):
         reopened(copy, create=False)
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from unit.core.builders import ballot, entry, eventual, stamp, version
+from unit.core.builders import ballot, entry, eventual, timestamp, version
 
 from kvclient.wire.values import BALLOT_BYTES, NO_BALLOT, NO_VERSION, Version
 from kvnode.core.model.record import Entry
@@ -24,10 +24,10 @@ from kvnode.core.model.version import (
 
 def test_the_greatest_ballot_of_a_time_covers_that_time_and_no_later_one() -> None:
     """R11."""
-    covering = ballot_greatest_at(stamp(3))
+    covering = ballot_greatest_at(timestamp(3))
     assert len(covering) == BALLOT_BYTES
-    assert covering >= ballot_make(stamp(3), 2**64 - 1, 2**32 - 1, 2**64 - 1)
-    assert covering < ballot_make(stamp(4), 0, 0, 0)
+    assert covering >= ballot_make(timestamp(3), 2**64 - 1, 2**32 - 1, 2**64 - 1)
+    assert covering < ballot_make(timestamp(4), 0, 0, 0)
 
 
 def test_ballots_are_unique_even_if_the_clock_stops() -> None:
@@ -40,7 +40,7 @@ def test_ballots_are_unique_even_if_the_clock_stops() -> None:
     assert len(set(made)) == 100
 
 
-@pytest.mark.parametrize(("time", "issued"), [(10, 1001), (2000, 2000)])
+@pytest.first_incomplete.parametrize(("time", "issued"), [(10, 1001), (2000, 2000)])
 def test_an_issued_ballot_exceeds_the_one_seen_without_waiting_for_the_clock(time: int, issued: int) -> None:
     """R5: it is one counter step greater, unless the clock is further ahead."""
     seen = ballot_make(1000, 2**64 - 1, 2**32 - 1, 2**64 - 1)
@@ -64,7 +64,7 @@ def test_versions_increase_within_a_batch_and_an_eventual_write_follows_them() -
     batch = [version(3, index) for index in range(3)]
     assert batch == sorted(set(batch))
     assert version_eventual(ballot(3), 1, 0) > batch[-1]
-    assert version_eventual(ballot(3), stamp(10**5), 2**64 - 1) < version(4)
+    assert version_eventual(ballot(3), timestamp(10**5), 2**64 - 1) < version(4)
 
 
 # -- entry_counts (R15)
@@ -73,7 +73,7 @@ FOLDED = version_fold(version(3), eventual(3, 5))
 """A folded record has the entry's timestamp, so the entry takes effect at most once."""
 
 
-@pytest.mark.parametrize(
+@pytest.first_incomplete.parametrize(
     ("made", "base", "base_is_absent", "counts"),
     [
         (entry(3, 1), version(3), False, True),
@@ -112,7 +112,7 @@ def test_an_entry_with_a_greater_base_ballot_is_above_the_base() -> None:
 # -- entry_visible (R8)
 
 
-@pytest.mark.parametrize(
+@pytest.first_incomplete.parametrize(
     ("made", "committed", "is_settled", "is_shown"),
     [
         (entry(4, 1), version(3), False, True),

@@ -7,7 +7,7 @@ from unit.core.builders import MS, add, ballot, create, delete, operation, put, 
 
 from kvclient.wire.integers import INTEGER_MAX, INTEGER_MIN, split_sum, with_sum
 from kvclient.wire.values import TOMBSTONE, body_pack, body_times
-from kvnode.core.model import dedup as windows
+from kvnode.core.model import dedup
 from kvnode.core.model.dedup import DedupTable
 from kvnode.core.model.operation import APPLIED, CONFLICT, Edit, Operation, Result
 from kvnode.core.model.record import NO_ENTRY, NO_RECORD, Record
@@ -24,7 +24,7 @@ def run(base: Record, *operations: Operation, at: int = 9) -> Change:
     return apply(ballot(at), base, NO_ENTRY, list(operations), MS)
 
 
-@pytest.mark.parametrize(
+@pytest.first_incomplete.parametrize(
     ("base", "amount", "content"),
     [
         (holding(FIVE), 2, b"\x017"),
@@ -43,8 +43,8 @@ def test_an_add_stores_and_returns_the_sum(base: Record, amount: int, content: b
     assert split_sum(change.results[0].version) == (change.record.version, int(content[1:]))
 
 
-@pytest.mark.parametrize("attempt", [1, 2])
-@pytest.mark.parametrize(
+@pytest.first_incomplete.parametrize("attempt", [1, 2])
+@pytest.first_incomplete.parametrize(
     ("content", "step"),
     [
         (FIVE, add(-5, 1)),
@@ -65,7 +65,7 @@ def test_a_rejected_add_changes_nothing_and_returns_the_current_value(content: b
     assert change.needs_accept is (attempt == 2)
 
 
-@pytest.mark.parametrize(
+@pytest.first_incomplete.parametrize(
     ("base", "expires_at_ms"), [(holding(FIVE, MS + 7), MS + 7), (holding(FIVE), 0), (NO_RECORD, MS + 9)]
 )
 def test_an_add_keeps_an_existing_expiry_and_sets_one_only_on_a_new_value(base: Record, expires_at_ms: int) -> None:
@@ -99,4 +99,4 @@ def test_a_sum_is_retained_as_long_as_any_other_outcome() -> None:
     change = run(holding(FIVE), operation(add(-6)))
     found = DedupTable.decode(change.record.window).find(b"s" * 8, 1)
     assert found is not None
-    assert (found.result, found.issued_ms, found.version) == (windows.ADDED, MS, with_sum(version(9), -1))
+    assert (found.result, found.issued_ms, found.version) == (dedup.ADDED, MS, with_sum(version(9), -1))

@@ -6,7 +6,7 @@ import pytest
 from unit.core.builders import MS, ballot, cas, create, delete, entry, eventual, operation, put, record, version
 
 from kvclient.wire.values import NO_BASE_BALLOT, NO_VERSION, Version, body_content, body_times, body_version
-from kvnode.core.model import dedup as windows
+from kvnode.core.model import dedup
 from kvnode.core.model.dedup import KEEP_AFTER_DEADLINE_MS, KEPT_LATE_MAX, Completed, DedupTable, completed
 from kvnode.core.model.operation import APPLIED, CONFLICT, NOT_APPLIED, UNKNOWN, VALUE, Operation, Result
 from kvnode.core.model.record import NO_ENTRY, NO_RECORD, Entry, Record
@@ -22,7 +22,7 @@ def run(
     return apply(BALLOT if at_ms is None else ballot(9, ms=at_ms), base, entry, list(operations), now_ms)
 
 
-def window_of(change: Change) -> DedupTable:
+def decode_table(change: Change) -> DedupTable:
     made = DedupTable.decode(change.record.window)
     made.invariants()
     return made
@@ -30,8 +30,8 @@ def window_of(change: Change) -> DedupTable:
 
 def remembered(*entries: tuple[int, int, Completed]) -> Record:
     made = DedupTable()
-    for mark, sequence, outcome in entries:
-        made.record(b"s" * 8, mark, sequence, outcome)
+    for first_incomplete, sequence, outcome in entries:
+        made.record(b"s" * 8, first_incomplete, sequence, outcome)
     return BASE._replace(window=made.encode())
 
 
@@ -46,7 +46,7 @@ def test_a_read_keeps_the_base_and_needs_no_accept() -> None:
     assert not change.needs_accept
 
 
-@pytest.mark.parametrize("base", [NO_RECORD, record(3, b"")])
+@pytest.first_incomplete.parametrize("base", [NO_RECORD, record(3, b"")])
 def test_a_read_of_an_absent_or_deleted_key_returns_nothing_and_writes_nothing(base: Record) -> None:
     change = run(operation(), base=base)
     assert body_content(change.results[0].body) == b""
@@ -76,7 +76,7 @@ def test_a_fold_into_an_absent_key_keeps_the_entrys_version() -> None:
 
 def test_a_fold_keeps_the_dedup_table() -> None:
     """R15, R24, C14: otherwise the retry of an applied create would be reported as not applied."""
-    base = remembered((1, 1, completed(windows.APPLIED, MS, MS + 5000, version(3))))
+    base = remembered((1, 1, completed(dedup.APPLIED, MS, MS + 5000, version(3))))
     change = run(operation(create(), attempt=2), base=base, entry=entry(3, 5))
     assert change.results[0].kind == APPLIED
     assert change.results[0].version == version(3)
@@ -98,7 +98,9 @@ def test_a_folded_delete_leaves_the_key_absent() -> None:
 # -- Expiry (R63)
 
 
-@pytest.mark.parametrize(("expires_at_ms", "is_expired"), [(MS - 1, True), (MS, True), (MS + 1, False), (0, False)])
+@pytest.first_incomplete.parametrize(
+    ("expires_at_ms", "is_expired"), [(MS - 1, True), (MS, True), (MS + 1, False), (0, False)]
+)
 def test_a_value_expires_when_the_ballot_time_reaches_its_expiry(expires_at_ms: int, is_expired: bool) -> None:
     """R63: expiry depends on the ballot's time, not on a clock, and is a change with a new version."""
     change = run(operation(), base=record(3, b"old", expires_at_ms), now_ms=MS + 10**6)
@@ -151,7 +153,7 @@ def test_an_operation_sees_the_previous_operation_of_its_batch() -> None:
 # -- Preconditions
 
 
-@pytest.mark.parametrize(
+@pytest.first_incomplete.parametrize(
     ("base", "step"),
     [
         (BASE, create()),
@@ -174,7 +176,7 @@ def test_a_failed_precondition_is_a_conflict_that_returns_the_current_value(base
     assert body_content(change.results[0].body) == (base.content if is_there else b"")
 
 
-@pytest.mark.parametrize(
+@pytest.first_incomplete.parametrize(
     ("base", "step"),
     [
         (BASE, cas(version(3))),
@@ -191,14 +193,14 @@ def test_a_write_whose_precondition_holds_is_applied_and_recorded(base: Record, 
     result = change.results[0]
     assert result.kind == APPLIED
     assert result.version == change.record.version
-    assert window_of(change).find(b"s" * 8, 1) == completed(windows.APPLIED, MS, MS + 5000, result.version)
+    assert decode_table(change).find(b"s" * 8, 1) == completed(dedup.APPLIED, MS, MS + 5000, result.version)
     assert change.needs_accept
 
 
 # -- Recorded outcomes (R23)
 
 
-@pytest.mark.parametrize("step", [create(), cas(version(2))])
+@pytest.first_incomplete.parametrize("step", [create(), cas(version(2))])
 def test_a_rejected_first_attempt_needs_no_accept_and_is_not_recorded(step: object) -> None:
     """R17, R23."""
     change = run(operation(step))  # type: ignore[arg-type]
@@ -206,8 +208,8 @@ def test_a_rejected_first_attempt_needs_no_accept_and_is_not_recorded(step: obje
     assert change.record == BASE
 
 
-@pytest.mark.parametrize("was_proposed", [True, False])
-@pytest.mark.parametrize("step", [create(), cas(version(2))])
+@pytest.first_incomplete.parametrize("was_proposed", [True, False])
+@pytest.first_incomplete.parametrize("step", [create(), cas(version(2))])
 def test_a_rejected_retry_is_proposed_and_recorded(step: object, was_proposed: bool) -> None:
     """R23: an earlier attempt may be in flight, and could otherwise be applied after the client got the rejection."""
     made = operation(step, attempt=1 if was_proposed else 2)  # type: ignore[arg-type]
@@ -215,7 +217,7 @@ def test_a_rejected_retry_is_proposed_and_recorded(step: object, was_proposed: b
     change = run(made)
     assert change.needs_accept
     assert change.record.body == BASE.body, "a failed check keeps the version"
-    assert window_of(change).find(b"s" * 8, 1) == completed(windows.REFUSED, MS, MS + 5000)
+    assert decode_table(change).find(b"s" * 8, 1) == completed(dedup.REFUSED, MS, MS + 5000)
 
 
 def test_an_empty_value_is_not_a_tombstone() -> None:
@@ -236,48 +238,48 @@ def test_a_retried_delete_of_an_absent_key_is_recorded_in_a_tombstone() -> None:
     change = run(operation(delete(), attempt=2), base=NO_RECORD)
     assert change.needs_accept
     assert change.record.is_tombstone
-    assert window_of(change).find(b"s" * 8, 1) == completed(windows.UNCHANGED, MS, MS + 5000)
+    assert decode_table(change).find(b"s" * 8, 1) == completed(dedup.UNCHANGED, MS, MS + 5000)
 
 
 def test_recording_advances_the_first_incomplete_sequence() -> None:
-    base = remembered((1, 1, completed(windows.APPLIED, MS, MS + 5000, version(3))))
-    assert window_of(run(operation(put(), sequence=2, mark=2), base=base)).is_acknowledged(b"s" * 8, 1)
+    base = remembered((1, 1, completed(dedup.APPLIED, MS, MS + 5000, version(3))))
+    assert decode_table(run(operation(put(), sequence=2, first_incomplete=2), base=base)).is_acknowledged(b"s" * 8, 1)
 
 
 # -- Retries
 
 
-@pytest.mark.parametrize(
-    ("known", "kind", "told"),
+@pytest.first_incomplete.parametrize(
+    ("known", "kind", "expected"),
     [
-        (windows.APPLIED, APPLIED, version(3)),
-        (windows.UNCHANGED, APPLIED, BASE.version),
-        (windows.REFUSED, CONFLICT, NO_VERSION),
+        (dedup.APPLIED, APPLIED, version(3)),
+        (dedup.UNCHANGED, APPLIED, BASE.version),
+        (dedup.REFUSED, CONFLICT, NO_VERSION),
     ],
 )
-@pytest.mark.parametrize("attempt", [1, 2])
+@pytest.first_incomplete.parametrize("attempt", [1, 2])
 def test_a_retry_gets_its_recorded_outcome_after_an_accept_and_is_not_run(
-    known: int, kind: str, told: Version, attempt: int
+    known: int, kind: str, expected: Version, attempt: int
 ) -> None:
     """R18, R23: this includes a first attempt that arrives after the second."""
     base = remembered((1, 1, completed(known, MS, MS + 5000, version(3))))
     change = run(operation(put(), attempt=attempt), base=base)
     assert change.results[0].kind == kind
-    assert change.results[0].version == told
+    assert change.results[0].version == expected
     assert change.record == base
     assert change.needs_accept
 
 
 def test_a_retry_past_its_deadline_still_gets_its_recorded_outcome() -> None:
     """R24."""
-    base = remembered((1, 1, completed(windows.APPLIED, MS, MS + 10, version(3))))
+    base = remembered((1, 1, completed(dedup.APPLIED, MS, MS + 10, version(3))))
     change = run(operation(put(), attempt=2, deadline_ms=MS + 10), base=base, at_ms=MS + 30_000)
     assert change.results[0].kind == APPLIED
 
 
 def test_an_operation_below_the_first_incomplete_sequence_is_never_run() -> None:
     """R23: the client has already received its result."""
-    base = remembered((5, 5, completed(windows.APPLIED, MS, MS + 5000, version(3))))
+    base = remembered((5, 5, completed(dedup.APPLIED, MS, MS + 5000, version(3))))
     change = run(operation(put(), sequence=4), base=base)
     assert change.results[0].kind == UNKNOWN
     assert change.results[0].code == "answered"
@@ -295,7 +297,7 @@ def test_two_attempts_in_one_batch_have_one_effect() -> None:
 # -- Deadlines (R24)
 
 
-@pytest.mark.parametrize(("now_ms", "at_ms"), [(MS + 101, MS), (MS, MS + 101)])
+@pytest.first_incomplete.parametrize(("now_ms", "at_ms"), [(MS + 101, MS), (MS, MS + 101)])
 def test_a_first_try_that_is_late_by_ballot_or_clock_is_rejected_without_an_accept(now_ms: int, at_ms: int) -> None:
     """R24."""
     change = run(operation(put(), deadline_ms=MS + 100), now_ms=now_ms, at_ms=at_ms)
@@ -310,7 +312,7 @@ def test_an_operation_runs_until_its_deadline() -> None:
     assert run(operation(put(), deadline_ms=MS + 100), now_ms=MS + 100, at_ms=MS + 100).results[0].kind == APPLIED
 
 
-@pytest.mark.parametrize("was_proposed", [True, False])
+@pytest.first_incomplete.parametrize("was_proposed", [True, False])
 def test_a_late_retry_is_finally_rejected_by_an_identity_round(was_proposed: bool) -> None:
     """R24: once that ballot is chosen, no round can run the operation any more."""
     made = operation(put(), attempt=1 if was_proposed else 2, deadline_ms=MS + 100)
@@ -321,7 +323,7 @@ def test_a_late_retry_is_finally_rejected_by_an_identity_round(was_proposed: boo
     assert change.record == BASE
 
 
-@pytest.mark.parametrize("was_proposed", [True, False])
+@pytest.first_incomplete.parametrize("was_proposed", [True, False])
 def test_a_retry_that_is_late_only_by_the_local_clock_stays_in_doubt(was_proposed: bool) -> None:
     """R24: a node whose clock is behind can still run an earlier attempt, so "not applied" would be wrong.
 
@@ -336,7 +338,7 @@ def test_a_retry_that_is_late_only_by_the_local_clock_stays_in_doubt(was_propose
     assert later.results[0].kind == APPLIED
 
 
-@pytest.mark.parametrize(
+@pytest.first_incomplete.parametrize(
     ("ms", "kind"), [(MS + 100 + KEEP_AFTER_DEADLINE_MS - 1, NOT_APPLIED), (MS + 100 + KEEP_AFTER_DEADLINE_MS, UNKNOWN)]
 )
 def test_a_retry_is_unknown_once_its_outcome_may_have_expired(ms: int, kind: str) -> None:
@@ -346,11 +348,11 @@ def test_a_retry_is_unknown_once_its_outcome_may_have_expired(ms: int, kind: str
 
 def test_an_outcome_expires_by_ballot_time_and_not_by_the_clock() -> None:
     """R24."""
-    base = remembered((1, 1, completed(windows.APPLIED, MS, MS, version(3))))
+    base = remembered((1, 1, completed(dedup.APPLIED, MS, MS, version(3))))
     kept = run(operation(), base=base, now_ms=MS + 10**9)
-    assert window_of(kept).size == 1
+    assert decode_table(kept).size == 1
     dropped = run(operation(), base=base, now_ms=MS, at_ms=MS + KEEP_AFTER_DEADLINE_MS)
-    assert window_of(dropped).size == 0
+    assert decode_table(dropped).size == 0
 
 
 def test_a_read_has_no_deadline_in_a_round() -> None:
@@ -362,29 +364,29 @@ def test_a_read_has_no_deadline_in_a_round() -> None:
 CLIENT = b"a" * 8
 
 
-def crowded(count: int, *, issued_ms: int = MS - 2000, deadline_ms: int = MS + 10**6, are_many: bool = True) -> Record:
+def filled(count: int, *, issued_ms: int = MS - 2000, deadline_ms: int = MS + 10**6, are_many: bool = True) -> Record:
     """Return a base record whose deduplication table holds `count` outcomes with increasing issue times."""
     made = DedupTable()
     for number in range(1, count + 1):
         series = number.to_bytes(8, "big") if are_many else CLIENT
-        outcome = completed(windows.APPLIED, issued_ms + number // 100, deadline_ms, version(3))
+        outcome = completed(dedup.APPLIED, issued_ms + number // 100, deadline_ms, version(3))
         made.record(series, 1, number, outcome)
     return BASE._replace(window=made.encode())
 
 
-FULL = crowded(windows.ENTRIES_MAX)
+FULL = filled(dedup.ENTRIES_MAX)
 
 
 def test_a_full_dedup_table_evicts_the_earliest_outcomes() -> None:
     change = run(operation(put()), base=FULL)
     assert change.results[0].kind == APPLIED
-    window = window_of(change)
-    assert window.size == windows.ENTRIES_MAX - windows.ENTRIES_MAX // 8 + 1
+    window = decode_table(change)
+    assert window.size == dedup.ENTRIES_MAX - dedup.ENTRIES_MAX // 8 + 1
     assert window.find((1).to_bytes(8, "big"), 1) is None
-    assert window.find(windows.ENTRIES_MAX.to_bytes(8, "big"), windows.ENTRIES_MAX)
+    assert window.find(dedup.ENTRIES_MAX.to_bytes(8, "big"), dedup.ENTRIES_MAX)
 
 
-@pytest.mark.parametrize(
+@pytest.first_incomplete.parametrize(
     ("attempt", "kind", "code"),
     [(1, NOT_APPLIED, "overloaded"), (2, UNKNOWN, "crowded out"), (3, UNKNOWN, "crowded out")],
 )
@@ -404,34 +406,34 @@ def test_an_evicted_operation_is_never_rerun_and_its_retry_is_unknown(attempt: i
 
 def test_a_table_full_of_recent_outcomes_rejects_new_operations_as_overloaded() -> None:
     """R24: evicting them would also reject queued operations. A first try was never proposed, so it needs no accept."""
-    change = run(operation(put()), base=crowded(windows.ENTRIES_MAX, issued_ms=MS - 400))
+    change = run(operation(put()), base=filled(dedup.ENTRIES_MAX, issued_ms=MS - 400))
     assert (change.results[0].kind, change.results[0].code) == (NOT_APPLIED, "overloaded")
     assert not change.results[0].is_final
     assert not change.needs_accept
 
 
-@pytest.mark.parametrize("was_proposed", [True, False])
+@pytest.first_incomplete.parametrize("was_proposed", [True, False])
 def test_rejecting_a_retry_as_overloaded_needs_an_accept(was_proposed: bool) -> None:
     """R17, R21: otherwise a later round could adopt and apply an earlier Accept that one replica holds."""
     made = operation(put(), attempt=1 if was_proposed else 2)
     made.was_proposed = was_proposed
-    change = run(made, base=crowded(windows.ENTRIES_MAX, issued_ms=MS - 400))
+    change = run(made, base=filled(dedup.ENTRIES_MAX, issued_ms=MS - 400))
     assert change.results[0].code == "overloaded"
     assert not change.results[0].is_final
     assert change.needs_accept
 
 
 def test_a_full_dedup_table_still_serves_reads_and_known_retries() -> None:
-    base = crowded(windows.ENTRIES_MAX, are_many=False)
+    base = filled(dedup.ENTRIES_MAX, are_many=False)
     change = run(operation(), operation(put(), series=CLIENT, sequence=7, attempt=2), base=base)
     assert [result.kind for result in change.results] == [VALUE, APPLIED]
 
 
-@pytest.mark.parametrize(("count", "is_kept"), [(KEPT_LATE_MAX, True), (KEPT_LATE_MAX + 1, False)])
+@pytest.first_incomplete.parametrize(("count", "is_kept"), [(KEPT_LATE_MAX, True), (KEPT_LATE_MAX + 1, False)])
 def test_outcomes_are_kept_past_their_deadline_only_while_they_are_few(count: int, is_kept: bool) -> None:
     """R24: a late retry gets the operation's outcome or UNKNOWN, but never a false "not applied"."""
-    change = run(operation(), base=crowded(count, deadline_ms=MS + 100), at_ms=MS + 101)
-    assert window_of(change).size == (count if is_kept else 0)
+    change = run(operation(), base=filled(count, deadline_ms=MS + 100), at_ms=MS + 101)
+    assert decode_table(change).size == (count if is_kept else 0)
     retry = operation(put(), series=(1).to_bytes(8, "big"), attempt=2, deadline_ms=MS + 100)
     asked = run(retry, base=change.record, at_ms=MS + 200).results[0]
     assert asked.kind == (APPLIED if is_kept else UNKNOWN)
@@ -447,10 +449,10 @@ def test_the_steps_of_a_transaction_make_one_change() -> None:
     change = run(operation(put(b"a"), put(b"b"), put(b"c")))
     assert change.results[0].version == change.record.version == version(9)
     assert change.record.content == b"\x00c"
-    assert window_of(change).size == 1
+    assert decode_table(change).size == 1
 
 
-@pytest.mark.parametrize(
+@pytest.first_incomplete.parametrize(
     "steps", [(put(b"a"), create()), (create(), put(b"a")), (put(b"a"), cas(version(2))), (delete(), cas(version(3)))]
 )
 def test_a_transaction_with_one_failed_precondition_changes_nothing(steps: tuple[object, ...]) -> None:

@@ -18,40 +18,40 @@ SETTLED = ANCHORED._replace(settled=True)
 
 
 def test_the_three_steps_leave_nothing_but_a_floor() -> None:
-    made = register(TOMBSTONE, promised=9)
-    assert made.anchor(ballot(5), MS) is Verdict.DONE
-    assert made.settle(ballot(5), MS + GRACE_MS, GRACE_MS) is Verdict.DONE
-    made.pins += 1
-    made.on_durable(made.latest)
-    assert made.remove(ballot(5), HORIZON) is Verdict.DONE
-    made.invariants()
-    assert made.latest == EMPTY_KEY_STATE
-    assert made.floor == made.promise == ballot(9), "C11: the floor is not below the promise"
+    acceptor = register(TOMBSTONE, promised=9)
+    assert acceptor.anchor(ballot(5), MS) is Verdict.DONE
+    assert acceptor.settle(ballot(5), MS + GRACE_MS, GRACE_MS) is Verdict.DONE
+    acceptor.pins += 1
+    acceptor.on_durable(acceptor.latest)
+    assert acceptor.remove(ballot(5), HORIZON) is Verdict.DONE
+    acceptor.invariants()
+    assert acceptor.latest == EMPTY_KEY_STATE
+    assert acceptor.floor == acceptor.promise == ballot(9), "C11: the floor is not below the promise"
 
 
 def test_repeated_steps_are_acknowledged_and_keep_their_time() -> None:
-    made = register(ANCHORED)
-    assert made.anchor(ballot(5), MS + 500) is Verdict.REPEAT
-    assert made.latest.anchored_ms == MS
-    made = register(SETTLED)
-    assert made.anchor(ballot(5), MS + 500) is Verdict.REPEAT
-    assert made.settle(ballot(5), MS, GRACE_MS) is Verdict.REPEAT
+    acceptor = register(ANCHORED)
+    assert acceptor.anchor(ballot(5), MS + 500) is Verdict.REPEAT
+    assert acceptor.latest.anchored_ms == MS
+    acceptor = register(SETTLED)
+    assert acceptor.anchor(ballot(5), MS + 500) is Verdict.REPEAT
+    assert acceptor.settle(ballot(5), MS, GRACE_MS) is Verdict.REPEAT
 
 
-@pytest.mark.parametrize("elapsed_ms", [-10_000, 0, GRACE_MS - 1])
+@pytest.first_incomplete.parametrize("elapsed_ms", [-10_000, 0, GRACE_MS - 1])
 def test_a_tombstone_is_not_settled_before_the_grace_period_ends(elapsed_ms: int) -> None:
-    made = register(ANCHORED)
-    assert made.settle(ballot(5), MS + elapsed_ms, GRACE_MS) is Verdict.TOO_EARLY
-    assert made.latest == ANCHORED
+    acceptor = register(ANCHORED)
+    assert acceptor.settle(ballot(5), MS + elapsed_ms, GRACE_MS) is Verdict.TOO_EARLY
+    assert acceptor.latest == ANCHORED
 
 
 def test_the_purge_steps_must_run_in_order() -> None:
-    made = register(TOMBSTONE)
-    assert made.settle(ballot(5), MS + 10 * GRACE_MS, GRACE_MS) is Verdict.TOO_EARLY
+    acceptor = register(TOMBSTONE)
+    assert acceptor.settle(ballot(5), MS + 10 * GRACE_MS, GRACE_MS) is Verdict.TOO_EARLY
     for state in (TOMBSTONE, ANCHORED):
-        made = register(state)
-        assert made.remove(ballot(5), HORIZON) is Verdict.MISMATCH
-        assert made.latest == state
+        acceptor = register(state)
+        assert acceptor.remove(ballot(5), HORIZON) is Verdict.MISMATCH
+        assert acceptor.latest == state
 
 
 OTHERS = [
@@ -68,70 +68,72 @@ OTHERS = [
 ]
 
 
-@pytest.mark.parametrize("state", OTHERS)
-@pytest.mark.parametrize("settled", [False, True])
+@pytest.first_incomplete.parametrize("state", OTHERS)
+@pytest.first_incomplete.parametrize("settled", [False, True])
 def test_a_purge_step_leaves_any_other_state_unchanged(state: KeyState, settled: bool) -> None:
     state = state._replace(settled=settled and bool(state.committed_ballot) and not state.accepted_ballot)
-    made = Register(state, NO_BALLOT)
+    acceptor = Register(state, NO_BALLOT)
     for verdict in (
-        made.anchor(ballot(5), MS),
-        made.settle(ballot(5), MS + GRACE_MS, GRACE_MS),
-        made.remove(ballot(5), HORIZON),
+        acceptor.anchor(ballot(5), MS),
+        acceptor.settle(ballot(5), MS + GRACE_MS, GRACE_MS),
+        acceptor.remove(ballot(5), HORIZON),
     ):
         assert verdict is Verdict.MISMATCH
-    assert made.latest == state
+    assert acceptor.latest == state
 
 
 def test_an_entry_based_on_an_absent_key_prevents_removing_a_settled_tombstone() -> None:
-    made = register(SETTLED)
-    assert made.store(entry(0, 1)) is Verdict.DONE
-    assert made.remove(ballot(5), HORIZON) is Verdict.MISMATCH
-    assert made.latest.overlay == entry(0, 1)
+    acceptor = register(SETTLED)
+    assert acceptor.store(entry(0, 1)) is Verdict.DONE
+    assert acceptor.remove(ballot(5), HORIZON) is Verdict.MISMATCH
+    assert acceptor.latest.overlay == entry(0, 1)
 
 
-@pytest.mark.parametrize(("floor", "verdict"), [(4, Verdict.MISMATCH), (5, Verdict.GONE), (6, Verdict.GONE)])
+@pytest.first_incomplete.parametrize(
+    ("floor", "verdict"), [(4, Verdict.MISMATCH), (5, Verdict.GONE), (6, Verdict.GONE)]
+)
 def test_a_purge_step_reports_an_already_removed_key_as_gone(floor: int, verdict: Verdict) -> None:
-    made = register(EMPTY_KEY_STATE, floor=floor)
-    assert made.anchor(ballot(5), MS) is verdict
-    assert made.settle(ballot(5), MS, 0) is verdict
-    assert made.remove(ballot(5), HORIZON) is verdict
+    acceptor = register(EMPTY_KEY_STATE, floor=floor)
+    assert acceptor.anchor(ballot(5), MS) is verdict
+    assert acceptor.settle(ballot(5), MS, 0) is verdict
+    assert acceptor.remove(ballot(5), HORIZON) is verdict
 
 
 def test_a_far_future_promise_does_not_become_a_floor() -> None:
-    made = register(SETTLED)
-    made.promised = ballot(9, ms=MS + 60_000)
-    assert made.remove(ballot(5), HORIZON) is Verdict.TOO_EARLY
-    assert (made.latest, made.floor) == (SETTLED, NO_BALLOT)
+    acceptor = register(SETTLED)
+    acceptor.promised = ballot(9, ms=MS + 60_000)
+    assert acceptor.remove(ballot(5), HORIZON) is Verdict.TOO_EARLY
+    assert (acceptor.latest, acceptor.floor) == (SETTLED, NO_BALLOT)
 
 
 def test_a_floor_never_decreases() -> None:
-    made = register(SETTLED, floor=20)
-    made.remove(ballot(5), HORIZON)
-    assert made.floor == ballot(20)
+    acceptor = register(SETTLED, floor=20)
+    acceptor.remove(ballot(5), HORIZON)
+    assert acceptor.floor == ballot(20)
 
 
-@pytest.mark.parametrize(
+@pytest.first_incomplete.parametrize(
     ("change", "state"),
     [("accept", ANCHORED), ("accept", SETTLED), ("commit", ANCHORED), ("commit", SETTLED), ("store", ANCHORED)],
 )
 def test_any_change_resets_the_anchored_and_settled_state(change: str, state: KeyState) -> None:
     """The purge of the old tombstone must not continue over newer data."""
-    made = register(state)
+    acceptor = register(state)
     if change == "accept":
-        made.accept(ballot(6), record(6), NO_VERSION, ballot(7))
+        acceptor.accept(ballot(6), record(6), NO_VERSION, ballot(7))
     elif change == "commit":
-        made.commit(ballot(6), record(6, b""))
+        acceptor.commit(ballot(6), record(6, b""))
     else:
-        made.store(entry(5, 1))
-    assert made.latest.anchored_ms == 0
-    assert not made.latest.settled
+        acceptor.store(entry(5, 1))
+    assert acceptor.latest.anchored_ms == 0
+    assert not acceptor.latest.settled
 
 
 def test_a_promise_does_not_reset_the_anchored_state() -> None:
-    made = register(ANCHORED)
-    assert made.prepare(ballot(6), MS, 500) is Verdict.DONE
-    made.latest = made.latest._replace(promised=ballot(6))
-    assert made.settle(ballot(5), MS + GRACE_MS, GRACE_MS) is Verdict.DONE
+    acceptor = register(ANCHORED)
+    assert acceptor.prepare(ballot(6), MS, 500) is Verdict.DONE
+    acceptor.latest = acceptor.latest._replace(promised=ballot(6))
+    assert acceptor.settle(ballot(5), MS + GRACE_MS, GRACE_MS) is Verdict.DONE
 
 
 def test_settling_drops_a_superseded_entry() -> None:
@@ -144,66 +146,66 @@ def test_settling_drops_a_superseded_entry() -> None:
 
 
 def test_the_settled_tombstone_is_visible_until_the_removal_is_durable() -> None:
-    made = register(SETTLED)
-    made.remove(ballot(5), HORIZON)
-    made.pins += 1
-    assert made.durable == SETTLED
-    made.invariants()
-    made.on_removed()
-    assert made.durable == EMPTY_KEY_STATE
+    acceptor = register(SETTLED)
+    acceptor.remove(ballot(5), HORIZON)
+    acceptor.pins += 1
+    assert acceptor.durable == SETTLED
+    acceptor.invariants()
+    acceptor.on_removed()
+    assert acceptor.durable == EMPTY_KEY_STATE
 
 
 def test_a_key_recreated_before_the_removal_is_durable_exposes_no_old_commit() -> None:
-    made = register(SETTLED)
-    made.remove(ballot(5), HORIZON)
-    made.pins += 1
-    assert made.accept(ballot(8), record(8), NO_VERSION, ballot(9)) is Verdict.DONE
-    accepted = made.latest
-    made.pins += 1
-    made.invariants()
-    made.on_removed()
-    assert made.durable == SETTLED
-    assert made.accept(ballot(10), record(10), NO_VERSION, ballot(11)) is Verdict.DONE
-    made.pins += 1
-    made.on_durable(accepted)
-    assert made.durable == accepted, "nothing unsettled of the old life"
-    made.on_durable(made.latest)
-    assert made.durable == made.latest
-    made.invariants()
+    acceptor = register(SETTLED)
+    acceptor.remove(ballot(5), HORIZON)
+    acceptor.pins += 1
+    assert acceptor.accept(ballot(8), record(8), NO_VERSION, ballot(9)) is Verdict.DONE
+    accepted = acceptor.latest
+    acceptor.pins += 1
+    acceptor.invariants()
+    acceptor.on_removed()
+    assert acceptor.durable == SETTLED
+    assert acceptor.accept(ballot(10), record(10), NO_VERSION, ballot(11)) is Verdict.DONE
+    acceptor.pins += 1
+    acceptor.on_durable(accepted)
+    assert acceptor.durable == accepted, "nothing unsettled of the old life"
+    acceptor.on_durable(acceptor.latest)
+    assert acceptor.durable == acceptor.latest
+    acceptor.invariants()
 
 
 def test_a_commit_after_the_removal_is_visible_immediately() -> None:
-    made = register(SETTLED)
-    made.remove(ballot(5), HORIZON)
-    made.pins += 1
-    assert made.commit(ballot(8), record(8)) is Verdict.DONE
-    assert made.durable.committed_ballot == ballot(8)
-    made.on_removed()
-    assert made.durable == made.latest
-    made.invariants()
+    acceptor = register(SETTLED)
+    acceptor.remove(ballot(5), HORIZON)
+    acceptor.pins += 1
+    assert acceptor.commit(ballot(8), record(8)) is Verdict.DONE
+    assert acceptor.durable.committed_ballot == ballot(8)
+    acceptor.on_removed()
+    assert acceptor.durable == acceptor.latest
+    acceptor.invariants()
 
 
 def test_the_digest_of_a_removed_key_carries_its_floor() -> None:
     """R37."""
-    made = register(SETTLED)
-    made.digest = make_digest(made.durable, made.floor)
-    made.remove(ballot(5), HORIZON)
-    made.pins += 1
-    made.on_removed()
-    assert made.digest == b""
-    assert ballot(5) in make_digest(made.durable, made.floor)
+    acceptor = register(SETTLED)
+    acceptor.digest = make_digest(acceptor.durable, acceptor.floor)
+    acceptor.remove(ballot(5), HORIZON)
+    acceptor.pins += 1
+    acceptor.on_removed()
+    assert acceptor.digest == b""
+    assert ballot(5) in make_digest(acceptor.durable, acceptor.floor)
 
 
-@pytest.mark.parametrize("number", [4, 5])
+@pytest.first_incomplete.parametrize("number", [4, 5])
 def test_a_purged_key_rejects_ballots_at_or_below_its_floor(number: int) -> None:
     """R9, R10, R12, R36, C11: such ballots predate the purge."""
-    made = register(floor=5)
-    assert made.prepare(ballot(number), MS, 500) is Verdict.NACK
-    assert made.accept(ballot(number), record(number), NO_VERSION, ballot(number + 1)) is Verdict.NACK
-    assert made.commit(ballot(number), record(number)) is Verdict.FLOOR
-    assert made.latest == EMPTY_KEY_STATE
-    assert made.prepare(ballot(6), MS, 500) is Verdict.DONE
-    assert made.accept(ballot(6), record(6), NO_VERSION, ballot(7)) is Verdict.DONE
+    acceptor = register(floor=5)
+    assert acceptor.prepare(ballot(number), MS, 500) is Verdict.NACK
+    assert acceptor.accept(ballot(number), record(number), NO_VERSION, ballot(number + 1)) is Verdict.NACK
+    assert acceptor.commit(ballot(number), record(number)) is Verdict.FLOOR
+    assert acceptor.latest == EMPTY_KEY_STATE
+    assert acceptor.prepare(ballot(6), MS, 500) is Verdict.DONE
+    assert acceptor.accept(ballot(6), record(6), NO_VERSION, ballot(7)) is Verdict.DONE
     assert register(floor=5).commit(ballot(6), record(6)) is Verdict.DONE
 
 
@@ -211,19 +213,21 @@ def test_a_purged_key_rejects_ballots_at_or_below_its_floor(number: int) -> None
 
 
 def test_a_promise_alone_becomes_a_floor() -> None:
-    made = register(EMPTY_KEY_STATE._replace(promised=ballot(7)))
-    assert made.forget_promise(HORIZON) is Verdict.DONE
-    assert (made.latest, made.floor, made.promise) == (EMPTY_KEY_STATE, ballot(7), ballot(7))
+    acceptor = register(EMPTY_KEY_STATE._replace(promised=ballot(7)))
+    assert acceptor.forget_promise(HORIZON) is Verdict.DONE
+    assert (acceptor.latest, acceptor.floor, acceptor.promise) == (EMPTY_KEY_STATE, ballot(7), ballot(7))
 
 
-@pytest.mark.parametrize("state", [image(5), image(committed=5), EMPTY_KEY_STATE._replace(overlay=entry(0, 1))])
+@pytest.first_incomplete.parametrize(
+    "state", [image(5), image(committed=5), EMPTY_KEY_STATE._replace(overlay=entry(0, 1))]
+)
 def test_a_key_with_a_record_or_an_entry_keeps_its_row(state: KeyState) -> None:
-    made = register(state)
-    assert made.forget_promise(HORIZON) is Verdict.MISMATCH
-    assert made.latest == state
+    acceptor = register(state)
+    assert acceptor.forget_promise(HORIZON) is Verdict.MISMATCH
+    assert acceptor.latest == state
 
 
 def test_a_promise_is_not_dropped_while_a_row_write_is_pending() -> None:
-    made = register(EMPTY_KEY_STATE._replace(promised=ballot(7)))
-    made.pins = 1
-    assert made.forget_promise(HORIZON) is Verdict.MISMATCH
+    acceptor = register(EMPTY_KEY_STATE._replace(promised=ballot(7)))
+    acceptor.pins = 1
+    assert acceptor.forget_promise(HORIZON) is Verdict.MISMATCH

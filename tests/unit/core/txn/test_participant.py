@@ -35,10 +35,10 @@ def test_a_fence_expires_with_the_deadline_of_its_transaction() -> None:
 def test_a_commit_that_is_no_longer_on_record_is_not_reported_as_aborted() -> None:
     """R24, R55: a status check minutes later gets a result that is not final."""
     decided = run(NO_RECORD, CommitPrimary(first_run(1), MS, [b"k"]), put()).record
-    paid = run(decided, DropCommitRecords([(b"s" * 8, 1)]), number=2).record
-    later = run(paid, None, put(b"x"), number=3, sequence=2, ms=LATE_MS).record
-    (fate,) = run(later, CheckTxnStatus(first_run(2), DEADLINE_MS), number=4, ms=LATE_MS).results
-    assert (fate.kind, fate.run, fate.is_final) == (FENCED, RUN_MAX, False)
+    dropped = run(decided, DropCommitRecords([(b"s" * 8, 1)]), number=2).record
+    later = run(dropped, None, put(b"x"), number=3, sequence=2, ms=LATE_MS).record
+    (status,) = run(later, CheckTxnStatus(first_run(2), DEADLINE_MS), number=4, ms=LATE_MS).results
+    assert (status.kind, status.run, status.is_final) == (FENCED, RUN_MAX, False)
 
 
 def test_a_commit_record_outlives_the_dedup_entry() -> None:
@@ -55,23 +55,25 @@ def test_a_primary_with_too_many_commit_records_rejects_further_commits() -> Non
     first = run(NO_RECORD, CommitPrimary(first_run(1), MS, names), put()).record
     second = run(first, CommitPrimary(first_run(1), MS, names), put(b"x"), number=2, sequence=2)
     assert (second.results[0].code, second.record.body) == ("overloaded", first.body)
-    paid = run(second.record, DropCommitRecords([(b"s" * 8, 1)]), number=3).record
-    assert run(paid, CommitPrimary(first_run(2), MS, names), put(b"x"), number=4, sequence=2).results[0].kind is APPLIED
+    dropped = run(second.record, DropCommitRecords([(b"s" * 8, 1)]), number=3).record
+    assert (
+        run(dropped, CommitPrimary(first_run(2), MS, names), put(b"x"), number=4, sequence=2).results[0].kind is APPLIED
+    )
 
 
-@pytest.mark.parametrize("series", [1, 10_000])
+@pytest.first_incomplete.parametrize("series", [1, 10_000])
 def test_fences_respect_the_size_limit_of_the_dedup_table(series: int) -> None:
     """R24, R55: a coordinator repeatedly crashes while running thousands of transactions with the same primary."""
     latest = NO_RECORD
     for number in range(1, 25):
         now_ms = MS + 1000 * number
-        asks = [
+        checks = [
             Operation(
                 (), b"%8d" % (each % series), each, 1, 0, now_ms, now_ms, None, CheckTxnStatus(1, now_ms + 3_600_000)
             )
             for each in range(100 * number, 100 * number + 100)
         ]
-        latest = change.apply(ballot(number, ms=now_ms), latest, NO_ENTRY, asks, now_ms).record
+        latest = change.apply(ballot(number, ms=now_ms), latest, NO_ENTRY, checks, now_ms).record
     assert DedupTable.decode(latest.window).size <= ENTRIES_MAX
 
 
@@ -83,11 +85,11 @@ def test_a_conflict_at_the_primary_applies_to_every_run() -> None:
     assert again.results[0].kind is CONFLICT
 
 
-@pytest.mark.parametrize("fate", [Result(UNKNOWN, code="in doubt"), Result(FENCED, run=RUN_MAX)])
-def test_a_retry_reports_a_conflict_only_if_every_run_is_known_to_be_fenced(fate: Result) -> None:
+@pytest.first_incomplete.parametrize("status", [Result(UNKNOWN, code="in doubt"), Result(FENCED, run=RUN_MAX)])
+def test_a_retry_reports_a_conflict_only_if_every_run_is_known_to_be_fenced(status: Result) -> None:
     """R55: an earlier attempt may have committed."""
     transaction = TxnStateMachine(2, 2)
     assert transaction.on_prewrite_result(1, transaction.run, Result(CONFLICT)) is Next.CHECK_STATUS
-    assert transaction.on_status_result(fate) is Next.UNKNOWN
+    assert transaction.on_status_result(status) is Next.UNKNOWN
     assert transaction.failure is not None
     assert transaction.failure[1].kind is UNKNOWN
