@@ -26,8 +26,8 @@ from kvnode.repair.anti_entropy.responder import Responder
 from kvnode.repair.anti_entropy.trees import Trees
 from kvnode.repair.proposal_resolver import Resolver
 from kvnode.repair.purge import Purge
-from kvnode.repair.row_scanner import RowWalk
-from kvnode.repair.txn_recovery import Leftovers
+from kvnode.repair.row_scanner import RowScanner
+from kvnode.repair.txn_recovery import TxnRecovery
 from kvnode.replica.acceptor import Acceptor
 from kvnode.replica.register_cache import Registers
 from kvnode.replica.tombstones import Tombstones
@@ -50,7 +50,7 @@ class BackgroundTasks:
         tombstones: Tombstones,
         hints: Hints,
         strong: Strong,
-        decisions: Recovery,
+        recovery: Recovery,
         transactions: Transactions,
         budget: RepairBudget,
         runtime: Runtime,
@@ -61,15 +61,15 @@ class BackgroundTasks:
         self._acceptor = acceptor
         self.trees = Trees(config, view, registers, engine, budget)
         self.responder = Responder(rpcs, self.trees, acceptor, registers, budget, runtime)
-        self.anti_entropy = AntiEntropy(rpcs, self.trees, self.responder, hints, decisions, clock, limits)
-        self.resolver = Resolver(view, registers, strong, decisions, budget, runtime, limits)
+        self.anti_entropy = AntiEntropy(rpcs, self.trees, self.responder, hints, recovery, clock, limits)
+        self.resolver = Resolver(view, registers, strong, recovery, budget, runtime, limits)
         self.purge = Purge(rpcs, registers, strong, budget, runtime, limits)
         self.streaming = Streaming(rpcs, engine, registers, acceptor, self.responder, strong, clock)
         self.reconfiguration = Reconfiguration(rpcs, epochs, identities, self.streaming, strong, runtime)
-        self.leftovers = Leftovers(view, registers, transactions)
-        registers.listeners += [self.trees.on_change, self.purge.on_change, self.leftovers.on_change]
-        listeners = (self.resolver, self.purge, tombstones, self.leftovers)
-        self.rows = RowWalk(registers, runtime.rng, limits.scan_pause_s, listeners, clock.monotonic_s())
+        self.txn_recovery = TxnRecovery(view, registers, transactions)
+        registers.listeners += [self.trees.on_change, self.purge.on_change, self.txn_recovery.on_change]
+        listeners = (self.resolver, self.purge, tombstones, self.txn_recovery)
+        self.rows = RowScanner(registers, runtime.rng, limits.scan_pause_s, listeners, clock.monotonic_s())
 
     def handlers(self) -> dict[type[m.Message], Any]:
         """Return the handlers of all background tasks, by message type."""
@@ -107,7 +107,7 @@ class BackgroundTasks:
         if is_serving:
             self.resolver.tick(now_s)
             self.purge.tick(now_s)
-            self.leftovers.tick(now_s)
+            self.txn_recovery.tick(now_s)
             self.rows.tick(now_s)
             self.reconfiguration.tick(now_s)
 
@@ -119,6 +119,6 @@ class BackgroundTasks:
             "anti_entropy": self.anti_entropy.stats(),
             "proposals": self.resolver.stats(),
             "tombstones": self.purge.stats(),
-            "transactions": self.leftovers.stats(),
+            "transactions": self.txn_recovery.stats(),
             "stale": self._acceptor.stale,
         }

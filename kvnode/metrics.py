@@ -81,7 +81,7 @@ class Statistics:
         self.in_flight = 0
         self.value_bytes_in_flight = 0
         """Bytes of large values in flight. Each is sent to every replica, so together they must fit in the outboxes."""
-        self._answers: dict[str, dict[str, dict[str, int]]] = {
+        self._counts: dict[str, dict[str, dict[str, int]]] = {
             outcome: {store_class: {} for store_class in (NO_STORE, "value", *TYPES)} for outcome in _OUTCOMES
         }
         self.refusals: dict[str, int] = dict.fromkeys(_REASONS, 0)
@@ -97,7 +97,7 @@ class Statistics:
         self.joined = 0
         """Number of CRDT reads whose merged result contained more than any single replica had (R87)."""
         self._latencies_s: deque[float] = deque(maxlen=_SAMPLES)
-        self.answered = 0
+        self.completed = 0
         """Number of operations completed since the node started."""
         self._observed = 0
         self._rates: tuple[float, dict[str, int], dict[str, float]] = (clock.monotonic_s(), {}, {})
@@ -137,7 +137,7 @@ class Statistics:
         """Count a request that admission control rejected."""
         self.on_refusal(code)
         if kind != STATUS:
-            counts = self._answers[TURNED_AWAY][NO_STORE]
+            counts = self._counts[TURNED_AWAY][NO_STORE]
             counts[kind] = counts.get(kind, 0) + 1
 
     def on_reply(self, kind: str, started_s: float, store_class: str = NO_STORE, outcome: str = "ok") -> None:
@@ -147,9 +147,9 @@ class Statistics:
             self.on_idle()
         if kind == STATUS:
             return
-        counts = self._answers[outcome][store_class]
+        counts = self._counts[outcome][store_class]
         counts[kind] = counts.get(kind, 0) + 1
-        self.answered = count = self.answered + 1
+        self.completed = count = self.completed + 1
         if not count % _SAMPLE_EVERY:
             self._latencies_s.append(self._clock.monotonic_s() - started_s)
 
@@ -157,7 +157,7 @@ class Statistics:
         """Return the number of completed requests since startup, by kind, store class and outcome."""
         return {
             (kind, store_class, outcome): count
-            for outcome, classes in self._answers.items()
+            for outcome, classes in self._counts.items()
             for store_class, counts in classes.items()
             for kind, count in counts.items()
         }
@@ -174,12 +174,12 @@ class Statistics:
     @property
     def samples(self) -> int:
         """Number of latency samples since the last call of `recent_p99_ms`."""
-        return self.answered // _SAMPLE_EVERY - self._observed
+        return self.completed // _SAMPLE_EVERY - self._observed
 
     def recent_p99_ms(self) -> tuple[float, int]:
         """Return the p99 latency of the samples taken since the last call, and the number of those samples."""
         count = min(self.samples, len(self._latencies_s))
-        self._observed = self.answered // _SAMPLE_EVERY
+        self._observed = self.completed // _SAMPLE_EVERY
         if not count:
             return 0.0, 0
         recent = sorted(islice(reversed(self._latencies_s), count))

@@ -72,11 +72,12 @@ from kvnode.storage.engine import Engine
 
 _TIME: Final = "time"
 _VOTES: Final[m.Kinds] = (
-    m.Prepare, m.Accept, m.Read, m.ReadMany, m.Anchor, m.Settle, m.Remove, m.Prewrite, m.CheckTxnStatus, m.ResolveIntent,
+    m.Prepare, m.Accept, m.Read, m.ReadMany, m.Anchor, m.Settle, m.Remove, m.Prewrite, m.CheckTxnStatus,
+    m.ResolveIntent,
 )  # fmt: skip
 """Message types that count as votes. A node must not handle them if its data directory may have lost state."""
 
-_NEWS_S: Final = 1.0
+_RING_UPDATE_JITTER_S: Final = 1.0
 _PRIVATE: Final = ("incarnation", "process", "found", "age", "ring", "placing")
 """Identity fields that only nodes may see (R1). Clients get 0 for each, because older clients require the fields."""
 
@@ -109,35 +110,35 @@ class Node:
         self.view = View(config, config.node_index(identity.name), load_epoch(engine) or first)
         self.config = config = replace(config, partitions=self.view.partitions)
         limits = config.limits
-        shown_ms = int.from_bytes(engine.load_meta(_TIME) or b"", "big")
-        self.clock = clock = ClusterClock(runtime.clock, limits.max_offset_ms, shown_ms)
+        confirmed_ms = int.from_bytes(engine.load_meta(_TIME) or b"", "big")
+        self.clock = clock = ClusterClock(runtime.clock, limits.max_offset_ms, confirmed_ms)
         self.runtime = runtime = Runtime(clock, runtime.rng, runtime.timers)
         self.engine = engine
-        self.age = DirectoryGeneration(engine, clock)
-        self.age.on_put = self._keep_time
+        self.generation = DirectoryGeneration(engine, clock)
+        self.generation.on_put = self._persist_time
         self._credentials = credentials
         self.audit = audit = Audit(config.security.audit, clock.monotonic_s)
-        self.gate, self._permission = Authenticator(config, audit, credentials.trusts), Authorizer(audit)
-        self.identities = Identities(config, self.view, identity, engine, self.age, is_new=is_new)
+        self.authenticator, self._authorizer = Authenticator(config, audit, credentials.trusts), Authorizer(audit)
+        self.identities = Identities(config, self.view, identity, engine, self.generation, is_new=is_new)
         self.statistics = Statistics(clock)
         self._table: dict[type[Message], Callable[[Any, Any], None]] = {}
         self._build_network(dialled)
-        self._build_rooms(identity, since)
+        self._build_components(identity, since)
         self._table.update(self._handlers())
-        self._untold: set[peers.Link] = set()
+        self._stale_clients: set[peers.Link] = set()
         """Clients that have not been sent the current ring yet."""
         self._table_for_clients = table_for_clients(config, self.view)
         self.state = "joining"
         self.on_serving: Callable[[], None] = lambda: None
         self.on_refusal: Callable[[str], None] = _log.error
-        self.process_facts: Callable[[], dict[str, Any]] = dict
+        self.process_stats: Callable[[], dict[str, Any]] = dict
         self.on_ring: Callable[[], None] = lambda: None
         """Called when the node adopts a new ring."""
         self.on_left: Callable[[str], None] = _log.info
         """Called with a log message once this node has left the cluster and transferred all its data."""
         self.on_waiting: Callable[[str], None] = _log.warning
         """Called with the peer's explanation when this node is rejected until an operator admits it."""
-        self._said = ""
+        self._waiting_reason = ""
         """The latest reason that a peer gave for not admitting this node."""
         self.epochs.on_nodes = self.on_nodes
         self.epochs.enter = self.repair.streaming.enter
@@ -149,22 +150,24 @@ class Node:
     def _build_network(self, dialled: Callable[[], Mapping[str, tuple[str, int]]]) -> None:
         """Create the listener, the dialer, the loopback link and the RPC layer."""
         nodes, view, limits, runtime = self.config.nodes, self.view, self.config.limits, self.runtime
-        home, credentials = nodes[view.local], self._credentials
-        self.listener = Listener(home.listens_on, home.port, self, limits, runtime, credentials.accepted)
+        local, credentials = nodes[view.local], self._credentials
+        self.listener = Listener(local.listens_on, local.port, self, limits, runtime, credentials.accepted)
         self.listener.on_tls_failure = lambda link: self.audit.refuse("refused", link, link.reason)
         self._dialled = dialled
         self.dialer = Dialer(
             self._addresses(), self, limits, runtime, lambda link: credentials.dialled(link, view.names[link.index])
         )
-        led = dialled()
-        self.dialer.elsewhere = {at: (node.host, node.port) for at, node in enumerate(nodes) if node.id not in led}
-        self.peers = Peers(view, limits, self.statistics, self.age, self.dialer)
+        overridden = dialled()
+        self.dialer.alternate_addresses = {
+            at: (node.host, node.port) for at, node in enumerate(nodes) if node.id not in overridden
+        }
+        self.peers = Peers(view, limits, self.statistics, self.generation, self.dialer)
         self.peers.on_up(view.local, LoopbackLink(view.local, self._table))
         self.rpcs = RpcTable(self.peers, runtime)
         self.epochs = Epochs(self.peers, self.engine, self.identities.own)
-        self.absences = UnreachableLog(view, self._absence)
+        self.unreachable_log = UnreachableLog(view, self._outage)
 
-    def _go(self) -> None:
+    def _on_not_member(self) -> None:
         """Handle a ring that does not contain this node.
 
         A former member starts leaving, and exits once its data is transferred. Any other node asks to join again.
@@ -184,7 +187,7 @@ class Node:
             found[index] = dialled.get(name) or view.membership.addresses[name]
         return found
 
-    def _hear_address(self, name: str, address: Any) -> None:
+    def _update_address(self, name: str, address: Any) -> None:
         """Adopt the address that a peer reports for itself, both for dialling it and for routing clients (R44)."""
         epoch = self.view.membership
         match address:
@@ -193,15 +196,15 @@ class Node:
                 self.view.membership = epoch._replace(addresses={**epoch.addresses, name: address})
                 self.dialer.follow(self._addresses())
                 self._table_for_clients = table_for_clients(self.config, self.view)
-                self._tell_clients()
+                self._announce_ring()
 
-    def _build_rooms(self, identity: ProcessIdentity, since: int) -> None:
+    def _build_components(self, identity: ProcessIdentity, since: int) -> None:
         """Create the replica, the coordinator and the background tasks."""
         config, view, engine, runtime, clock = self.config, self.view, self.engine, self.runtime, self.clock
         limits, peers, rpcs, statistics = config.limits, self.peers, self.rpcs, self.statistics
         issuer = BallotIssuer(identity.node_id, identity.incarnation)
-        self.ceiling = ceiling = Ceiling(engine, clock, issuer, limits.max_offset_ms, self.age)
-        self.hlc = stamps = HybridClock(limits.max_offset_ms, writer_id(identity.node_id, identity.incarnation))
+        self.ceiling = ceiling = Ceiling(engine, clock, issuer, limits.max_offset_ms, self.generation)
+        self.hlc = hlc = HybridClock(limits.max_offset_ms, writer_id(identity.node_id, identity.incarnation))
         self.budget = budget = RepairBudget(limits, clock, statistics)
         disk = DiskSpace(engine)
         self.registers = registers = Registers(
@@ -215,50 +218,50 @@ class Node:
         self.commits = commits = Commits(peers, registers, hints, budget, runtime.timers, limits)
         reads = StrongReads(rpcs, registers, commits, statistics, runtime, limits)
         self.strong = strong = Strong(rpcs, registers, ceiling, commits, hints, reads, runtime, limits)
-        self.holds = holds = IntentResolver(rpcs, registers, strong, runtime, limits)
-        self.transactions = Transactions(rpcs, registers, strong, holds, runtime, limits)
-        self.recovery = decisions = Recovery(rpcs, registers, strong, runtime)
+        self.intent_resolver = intent_resolver = IntentResolver(rpcs, registers, strong, runtime, limits)
+        self.transactions = Transactions(rpcs, registers, strong, intent_resolver, runtime, limits)
+        self.recovery = recovery = Recovery(rpcs, registers, strong, runtime)
         self.eventual = eventual = Eventual(
-            rpcs, registers, disk, stamps, commits, strong, decisions, hints, statistics, runtime
+            rpcs, registers, disk, hlc, commits, strong, recovery, hints, statistics, runtime
         )
 
         self.acceptor = acceptor = Acceptor(
-            view, engine, disk, registers, ceiling, stamps, self.age, budget, clock, decisions.learn
+            view, engine, disk, registers, ceiling, hlc, self.generation, budget, clock, recovery.learn
         )
-        self.tombstones = Tombstones(acceptor, registers, view, self.age, budget, clock)
+        self.tombstones = Tombstones(acceptor, registers, view, self.generation, budget, clock)
         self.repair = BackgroundTasks(
             config, rpcs, self.epochs, self.identities, engine, registers, acceptor, self.tombstones, hints,
-            strong, decisions, self.transactions, budget, runtime,
+            strong, recovery, self.transactions, budget, runtime,
         )  # fmt: skip
         registers.listeners.append(self.epochs.on_change)
 
         since = writer_id(identity.node_id, since or identity.incarnation)
-        self.crdts = merges = CrdtWrites(rpcs, registers, stamps, since, strong, decisions, hints, runtime)
-        defects = rpcs.errors
-        questions = SlowRequestQueue(runtime, defects)
-        scans = Scans(rpcs, registers, decisions, questions, runtime, limits, self._tell_client)
+        self.crdts = crdts = CrdtWrites(rpcs, registers, hlc, since, strong, recovery, hints, runtime)
+        errors = rpcs.errors
+        slow_requests = SlowRequestQueue(runtime, errors)
+        scans = Scans(rpcs, registers, recovery, slow_requests, runtime, limits, self._send_ring)
         self.admission = Admission(
-            rpcs, strong, eventual, merges, self.transactions, scans, Explanations(rpcs, clock),
-            questions, self.repair, statistics, runtime, limits, self.stats, self._permission,
+            rpcs, strong, eventual, crdts, self.transactions, scans, Explanations(rpcs, clock),
+            slow_requests, self.repair, statistics, runtime, limits, self.stats, self._authorizer,
         )  # fmt: skip
 
     def _handlers(self) -> dict[type[Message], Callable[[Any, Any], None]]:
         replies = (
-            m.Promise, m.Accepted, m.Nack, m.UnseenOverlay, m.Digest, m.Digests, m.Written, m.ForwardReply, m.PurgeReply, m.HintsReply,
-            m.TreeDiff, m.TreeKeysReply, m.RecordsReply, m.CheckCommitsReply,
+            m.Promise, m.Accepted, m.Nack, m.UnseenOverlay, m.Digest, m.Digests, m.Written, m.ForwardReply,
+            m.PurgeReply, m.HintsReply, m.TreeDiff, m.TreeKeysReply, m.RecordsReply, m.CheckCommitsReply,
         )  # fmt: skip
         return {
             **self.acceptor.handlers(),
             **self.tombstones.handlers(),
             **self.admission.handlers(),
-            **self.holds.handlers(),
+            **self.intent_resolver.handlers(),
             **self.repair.handlers(),
             **dict.fromkeys(replies, self.rpcs.on_reply),
             m.UnknownBallot: self.commits.on_unknown_ballot,
             m.Refused: self.hints.on_refused,
-            m.PendingHints: lambda link, owed: self.recovery.on_pending_hints(link.index, owed.hints),
-            m.GenerationUpdate: lambda link, aged: self.identities.on_generation(
-                self.view.names[link.index], aged.process, aged.generation
+            m.PendingHints: lambda link, message: self.recovery.on_pending_hints(link.index, message.hints),
+            m.GenerationUpdate: lambda link, message: self.identities.on_generation(
+                self.view.names[link.index], message.process, message.generation
             ),
             m.Ring: self.epochs.on_ring,
         }
@@ -269,15 +272,14 @@ class Node:
         """Listen and dial, and start serving as soon as that is safe. Raises AddressError if the address is in use."""
         self._hold_votes()
         if self.view.membership.member(self.identities.own.name) is None:
-            self._go()
+            self._on_not_member()
             self.dialer.follow(self._addresses())
-        self.repair.streaming.enter(
-            self.repair.streaming.start
-        )  # clears stale rows before streamed data and hints arrive
-        self.age.on_raised = self._tell_age
+        # Clear stale rows before streamed data and hints arrive.
+        self.repair.streaming.enter(self.repair.streaming.start)
+        self.generation.on_raised = self._broadcast_generation
         await self.listener.start()
         await self.dialer.start()
-        self.runtime.timers.call_later(self.config.limits.heartbeat_s, self._wait_no_longer)
+        self.runtime.timers.call_later(self.config.limits.heartbeat_s, self._stop_waiting)
         self._sweep()
         self.repair.anti_entropy.start()
         self._serve_if_allowed()
@@ -288,7 +290,7 @@ class Node:
         self.hints.on_epoch()
         self.identities.on_epoch()
         if self.view.membership.member(self.identities.own.name) is None:
-            self._go()
+            self._on_not_member()
         self.dialer.follow(self._addresses())
 
     def on_epoch(self) -> None:
@@ -296,30 +298,32 @@ class Node:
         self.registers.promise_all(self.view.membership.base)
         self.strong.on_epoch()
         self._table_for_clients = table_for_clients(self.config, self.view)
-        self._said = ""
-        self._untold = {
-            link for link in self.listener.clients if link.stats.get("version", 1) >= m.MIN_VERSION_MEMBERSHIP
+        self._waiting_reason = ""
+        self._stale_clients = {
+            link for link in self.listener.clients if link.greeting.get("version", 1) >= m.MIN_VERSION_MEMBERSHIP
         }
         if not self.view.membership.is_joint:
-            self._tell_clients()
+            self._announce_ring()
             self.eventual.watches.leave(lambda key: self.view.of_key(key).is_local)
         self.repair.on_epoch()
         self.on_ring()
         self._serve_if_allowed()  # peers may have recorded its identity before it learned that it is a member
 
-    def _tell_clients(self) -> None:
+    def _announce_ring(self) -> None:
         """Send the current ring to each client after a short random delay. Older clients are not notified."""
         for link in self.listener.clients:
-            if link in self._untold:
-                self.runtime.timers.call_later(_NEWS_S * self.runtime.rng.random(), partial(self._tell_client, link))
+            if link in self._stale_clients:
+                self.runtime.timers.call_later(
+                    _RING_UPDATE_JITTER_S * self.runtime.rng.random(), partial(self._send_ring, link)
+                )
 
-    def _tell_client(self, link: peers.Link) -> bool:
+    def _send_ring(self, link: peers.Link) -> bool:
         """Send a client the current ring if it lacks it, and return whether the client is now up to date."""
-        if link in self._untold:
+        if link in self._stale_clients:
             assert isinstance(link, Link)
             if link.send(m.Welcome(self._welcome(to_client=True, user=link.user))):
-                self._untold.remove(link)
-        return link not in self._untold
+                self._stale_clients.remove(link)
+        return link not in self._stale_clients
 
     def _serve_if_allowed(self) -> None:
         if self.state == "joining" and self.identities.may_serve:
@@ -341,7 +345,7 @@ class Node:
 
         self._table.update(dict.fromkeys(_VOTES, refuse))
 
-    def _wait_no_longer(self) -> None:
+    def _stop_waiting(self) -> None:
         """Stop waiting for peers that have not confirmed this node's identity yet, because they may be down."""
         self.identities.stop_waiting()
         self._serve_if_allowed()
@@ -383,8 +387,8 @@ class Node:
             return
         now_s = self.runtime.clock.monotonic_s()
         self.peers.tick(now_s)
-        self.absences.tick(now_s, serves=self.admission.is_serving)
-        self.age.tick(now_s)
+        self.unreachable_log.tick(now_s, serves=self.admission.is_serving)
+        self.generation.tick(now_s)
         self.identities.tick(now_s)
         self.strong.tick(now_s)
         self.rpcs.tick(now_s)
@@ -401,7 +405,7 @@ class Node:
         self.clock.on_offsets(self.peers.offsets_ms(), 1 + len(self.view.others))
         self.runtime.timers.call_later(TICK_S, self._sweep)
 
-    def _keep_time(self) -> None:
+    def _persist_time(self) -> None:
         """Persist the cluster time with each new generation, so that it is no older than the data
         written so far (R24).
         """
@@ -409,34 +413,34 @@ class Node:
 
     # -- called by the listener
 
-    def admit(self, link: Link, hello: dict[str, Any], then: Callable[[dict[str, Any] | Refusal], None]) -> None:
+    def admit(self, link: Link, hello: dict[str, Any], callback: Callable[[dict[str, Any] | Refusal], None]) -> None:
         """Authenticate and validate a HELLO. A node's identity is recorded durably before it gets its WELCOME (R1)."""
-        if why_not := self.gate.refusal(link, hello):
-            then(Refusal(m.DENIED, why_not))
+        if why_not := self.authenticator.authenticate(link, hello):
+            callback(Refusal(m.DENIED, why_not))
             return
         if hello["role"] == "client":
             if hello["cluster"] not in ("", self.config.cluster_name):
                 text = f"this is cluster {self.config.cluster_name!r}, not {hello['cluster']!r}; check the addresses"
-                then(Refusal("cluster", text))
+                callback(Refusal("cluster", text))
             else:
-                then(self._welcome(to_client=True, user=link.user))
+                callback(self._welcome(to_client=True, user=link.user))
             return
         refusal = self.identities.check_handshake(hello)
         if refusal is not None:
-            then(Refusal(*refusal))
+            callback(Refusal(*refusal))
             return
         link.index = self.view.index_of(hello["name"])
         self.peers.on_epoch()
-        self._hear_address(hello["name"], (hello.get("host"), hello.get("port")))
-        self.dialer.on_shown(link.index, link.certificate)
+        self._update_address(hello["name"], (hello.get("host"), hello.get("port")))
+        self.dialer.on_certificate(link.index, link.certificate)
         self.dialer.nudge(link.index)
 
-        self.identities.bind(hello, lambda: then(self._welcome(to_client=False)))
+        self.identities.bind(hello, lambda: callback(self._welcome(to_client=False)))
 
-    def judge_again(self) -> None:
+    def reauthenticate(self) -> None:
         """Close all links that would no longer pass authentication (S7)."""
         links = (*self.listener.links, *self.dialer.connections)
-        self.gate.judge_again(links, self.clock.machine_ms() / 1000)
+        self.authenticator.reauthenticate(links, self.clock.machine_ms() / 1000)
 
     def _welcome(self, *, to_client: bool, user: User | None = None) -> dict[str, Any]:
         """Return the WELCOME fields for a node or a client. A user sees only the stores for which it has a rule."""
@@ -487,7 +491,7 @@ class Node:
 
     def on_lost(self, link: Link) -> None:
         """Handle the end of an inbound link. Its requests run to completion, and their replies are dropped."""
-        if link.kind == "node" and link.was_dismissed and link.code == "identity":
+        if link.kind == "node" and link.closed_by_peer and link.code == "identity":
             self.on_refused(link.index, link.code, link.reason)
 
     # -- called by the dialer
@@ -512,22 +516,22 @@ class Node:
         """
         self.clock.on_offsets(self.peers.offsets_ms(), 1 + len(self.view.others))
         name = self.view.names[index]
-        self.identities.bind(link.stats, lambda: None)
+        self.identities.bind(link.greeting, lambda: None)
         self.identities.on_bound_by(name)
         self.peers.on_up(index, link)
-        self.peers.nodes[index].version = link.stats.get("version", 1)
+        self.peers.nodes[index].version = link.greeting.get("version", 1)
         self.repair.anti_entropy.on_peer_up(index)
-        link.send(m.GenerationUpdate(self.identities.own.process, self.age.durable))
+        link.send(m.GenerationUpdate(self.identities.own.process, self.generation.durable))
         _log.log(logging.WARNING if self.peers.nodes[index].losses else logging.INFO, "node %s is up", name)
         self._serve_if_allowed()
 
-    def _tell_age(self, age: int) -> None:
+    def _broadcast_generation(self, generation: int) -> None:
         for link in self.dialer.links:
             if link is not None:
-                link.send(m.GenerationUpdate(self.identities.own.process, age))
+                link.send(m.GenerationUpdate(self.identities.own.process, generation))
 
-    def _absence(self, index: int) -> Unreachable | None:
-        return self.dialer.absence(index) if self.peers.nodes[index].link is None else None
+    def _outage(self, index: int) -> Unreachable | None:
+        return self.dialer.outage(index) if self.peers.nodes[index].link is None else None
 
     def on_unreachable(self, index: int) -> None:
         """Stop waiting for an unreachable peer to accept or reject this node's identity."""
@@ -550,17 +554,17 @@ class Node:
         self.peers.on_lost(index)
         return partial(self.rpcs.on_lost, index, self.rpcs.last_number)
 
-    def on_heartbeat(self, index: int, pulse: m.HeartbeatReply) -> None:
+    def on_heartbeat(self, index: int, reply: m.HeartbeatReply) -> None:
         """Record a peer's heartbeat reply, which carries its epoch, its load and the cluster time."""
         self.peers.detector.record_heartbeat(index, self.runtime.clock.monotonic_s())
-        self.hints.on_heartbeat(index, pulse.sent_ns / 1e9)
-        self.peers.on_heartbeat_reply(index, pulse.epoch, Load(pulse.in_flight, pulse.loop_us, pulse.commit_us))
-        self.clock.learn(pulse.majority_time_ms)
-        if pulse.epoch != self.view.membership.number and (link := self.dialer.links[index]) is not None:
+        self.hints.on_heartbeat(index, reply.sent_ns / 1e9)
+        self.peers.on_heartbeat_reply(index, reply.epoch, Load(reply.in_flight, reply.loop_us, reply.commit_us))
+        self.clock.learn(reply.majority_time_ms)
+        if reply.epoch != self.view.membership.number and (link := self.dialer.links[index]) is not None:
             self.epochs.send_ring(link)
         self._serve_if_allowed()
 
-    def pulse(self) -> tuple[int, int, int, int, int]:
+    def heartbeat_fields(self) -> tuple[int, int, int, int, int]:
         """Return the fields of a heartbeat reply: this node's epoch, its load and the majority-confirmed time."""
         return (self.view.membership.number, *self.peers.load(), self.clock.majority_time_ms())
 
@@ -568,8 +572,8 @@ class Node:
         """Handle a peer rejecting this node. A rejection of its identity is fatal (R1)."""
         if code == CANDIDATE:
             self.identities.is_new = True  # whatever its own ring says, a majority must admit it before it serves
-            if text != self._said:
-                self._said = text
+            if text != self._waiting_reason:
+                self._waiting_reason = text
                 self.on_waiting(text)
             return
         _log.error("node %s refuses this node: %s", self.view.names[index], text)
@@ -579,13 +583,13 @@ class Node:
     # -- status
 
     @property
-    def _state_shown(self) -> str:
-        return "waiting" if self.state == "joining" and self._said else self.state
+    def _reported_state(self) -> str:
+        return "waiting" if self.state == "joining" and self._waiting_reason else self.state
 
     def why_not_ready(self) -> str:
         """Return why this node cannot serve strong operations on all its keys, or "" if it can."""
         if self.state != "serving":
-            return f"this node is {self._state_shown}"
+            return f"this node is {self._reported_state}"
         short = self.peers.without_quorum()
         return f"{short} of this node's partitions have no quorum" if short else ""
 
@@ -594,16 +598,16 @@ class Node:
         clock, statistics, config = self.runtime.clock, self.statistics, self.config
         node, own_ms = config.nodes[self.view.local], self.clock.machine_ms() - clock.wall_ms()
         rates, without_quorum = statistics.rates(), self.peers.without_quorum()
-        have, wanted = self.repair.streaming.progress()
+        received, total = self.repair.streaming.progress()
         middle_ms = median_low([own_ms, *(offset for offset, _ in self.peers.offsets_ms())])
         return {
             "node": node.id,
-            "state": self._state_shown,
+            "state": self._reported_state,
             "address": f"{node.host}:{node.port}",
             "is_ready": self.state == "serving" and not without_quorum,
             "without_quorum": without_quorum,
             "epoch": self.view.epoch,
-            "change": {"is_joint": self.view.membership.is_joint, "have": have, "wanted": wanted},
+            "change": {"is_joint": self.view.membership.is_joint, "have": received, "wanted": total},
             "bytes": self.engine.stored_bytes(),
             "disk": {
                 "free_bytes": self.engine.free_bytes(),
@@ -637,7 +641,7 @@ class Node:
             "superseded": self.acceptor.superseded,
             "defects": self.rpcs.errors.count,
             "incarnation": self.identities.own.incarnation,
-            "age": self.age.durable,
+            "age": self.generation.durable,
             "uptime_s": round(clock.monotonic_s() - self._started_s, 3),
-            **self.process_facts(),
+            **self.process_stats(),
         }

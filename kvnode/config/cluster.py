@@ -28,7 +28,7 @@ from kvnode.config.schema import (
     check_keys,
     check_mapping,
     choice,
-    first_twice,
+    first_duplicate,
     integer,
     is_store,
     number,
@@ -130,14 +130,14 @@ class Limits:
         return 4 * self.value_bytes_max + MIB
 
     @property
-    def strangers_max(self) -> int:
+    def handshakes_max(self) -> int:
         """Maximum number of connections that are still in their handshake, in addition to `connections_max`."""
         return max(8, min(128, self.connections_max // 8))
 
     @property
-    def places_max(self) -> int:
+    def sockets_max(self) -> int:
         """Maximum number of accepted sockets: clients, pending handshakes and connections that are closing."""
-        return self.connections_max + 2 * self.strangers_max
+        return self.connections_max + 2 * self.handshakes_max
 
 
 @dataclass(frozen=True)
@@ -375,8 +375,10 @@ class Config:
         tables += [("[[nodes]]", _file_keys(node)) for node in self.nodes]
         tables += [(f"[stores.{_toml(name)}]", _file_keys(store)) for name, store in self.stores.items()]
         tables += [("[gateway]", _file_keys(self.gateway)), ("[security]", _file_keys(self.security))]
-        if said := {key: value for key, value in vars(self.metrics).items() if value != getattr(MetricsConfig, key)}:
-            tables += [("[metrics]", said)]  # omitted by default: older versions reject this table
+        if overrides := {
+            key: value for key, value in vars(self.metrics).items() if value != getattr(MetricsConfig, key)
+        }:
+            tables += [("[metrics]", overrides)]  # omitted by default: older versions reject this table
         tables += [("[limits]", _file_keys(self.limits))]
         tables += [(f"[users.{_toml(name)}]", vars(user)) for name, user in self.users.items()]
         lines = [line for head, keys in tables for line in ("", head, *(f"{k} = {_toml(v)}" for k, v in keys.items()))]
@@ -392,7 +394,7 @@ def load(path: str | Path) -> Config:
     """
     path = Path(path)
     try:
-        return parse(_text_of(path), path.parent)
+        return parse(_read_text(path), path.parent)
     except ConfigError as error:
         raise ConfigError(f"{path}: {error}") from error
 
@@ -418,11 +420,11 @@ def local(nodes: int, data_dir: str | Path = ".kvnode", *, port: int = LOCAL_POR
     limit = min(NODES_MAX, 65536 - port)
     if not 1 <= nodes <= limit:
         raise ConfigError(f"{nodes} nodes from port {port} are not possible; 1 to {limit} are")
-    made = tuple(NodeConfig(f"n{i}", "127.0.0.1", port + i - 1, zone=f"zone{i}") for i in range(1, nodes + 1))
+    members = tuple(NodeConfig(f"n{i}", "127.0.0.1", port + i - 1, zone=f"zone{i}") for i in range(1, nodes + 1))
     store = StoreConfig(replicas=min(StoreConfig.replicas, nodes))
     stores = {DEFAULT_STORE: store, DAPR_STORE: replace(store, name=DAPR_STORE)}
     stores |= {name: replace(store, name=name, type=type_) for name, type_ in MERGING_STORES}
-    return _checked(Config(name, made, Path(data_dir), stores=stores))
+    return _checked(Config(name, members, Path(data_dir), stores=stores))
 
 
 def partitions_for(nodes: int) -> int:
@@ -430,7 +432,7 @@ def partitions_for(nodes: int) -> int:
     return max(_ClusterTable.partitions, min(4096, 1 << (64 * nodes - 1).bit_length()))
 
 
-def _text_of(path: Path) -> str:
+def _read_text(path: Path) -> str:
     try:
         return path.read_text("utf-8")
     except FileNotFoundError as error:
@@ -490,7 +492,7 @@ def _stores(raw: Mapping[str, Any]) -> dict[str, StoreConfig]:
 def _checked(config: Config) -> Config:
     """Return `config` after checking the constraints between its settings. Raises ConfigError."""
     if config.security.clients == "local":
-        _check_reach(config.nodes)
+        _check_loopback(config.nodes)
     _check_nodes(config.nodes)
     for store in config.stores.values():
         _check_store(store, len(config.nodes))
@@ -502,7 +504,7 @@ def _checked(config: Config) -> Config:
     return config
 
 
-def _check_reach(nodes: tuple[NodeConfig, ...]) -> None:
+def _check_loopback(nodes: tuple[NodeConfig, ...]) -> None:
     """Reject non-loopback listen addresses, so that an unauthenticated cluster is never exposed by accident (S4)."""
     for node in nodes:
         if not is_loopback(node.listens_on):
@@ -521,11 +523,11 @@ def _check_nodes(nodes: tuple[NodeConfig, ...]) -> None:
         if not NAME.fullmatch(node.id):
             raise ConfigError(f'[[nodes]] id = "{node.id}" is not a name; use letters, digits, ".", "_" and "-"')
         _check_host(node)
-    if (twice := first_twice(node.id for node in nodes)) is not None:
-        raise ConfigError(f'two [[nodes]] have the id "{twice}"; every node needs an id of its own')
-    if (twice := first_twice(_address(node.host, node.port) for node in nodes)) is not None:
-        both = " and ".join(node.id for node in nodes if _address(node.host, node.port) == twice)
-        raise ConfigError(f"{both} have the same address {twice}; every node needs a port of its own on its host")
+    if (duplicate := first_duplicate(node.id for node in nodes)) is not None:
+        raise ConfigError(f'two [[nodes]] have the id "{duplicate}"; every node needs an id of its own')
+    if (duplicate := first_duplicate(_address(node.host, node.port) for node in nodes)) is not None:
+        both = " and ".join(node.id for node in nodes if _address(node.host, node.port) == duplicate)
+        raise ConfigError(f"{both} have the same address {duplicate}; every node needs a port of its own on its host")
 
 
 def _check_host(node: NodeConfig) -> None:
@@ -629,9 +631,9 @@ def _check_metrics(config: Config) -> None:
     taken |= {_address(gateway.host, port): "the gateway's" for port in (gateway.http_port, gateway.grpc_port)}
     for node in config.nodes if metrics.port > 0 else ():
         _, port = config.metrics_address(node.id)
-        if wrong := "above 65535" if port > 65535 else taken.get(_address(node.host, port)):
+        if conflict := "above 65535" if port > 65535 else taken.get(_address(node.host, port)):
             raise ConfigError(
-                f"[metrics] port = {metrics.port} gives {node.id} port {port}, which is {wrong}; choose another"
+                f"[metrics] port = {metrics.port} gives {node.id} port {port}, which is {conflict}; choose another"
             )
 
 

@@ -112,7 +112,7 @@ def check_keys(raw: Mapping[str, Any], known: Iterable[str], where: str) -> None
 def check_mapping(raw: object, where: str) -> Mapping[str, Any]:
     """Return `raw` if it is a table; raise ConfigError otherwise."""
     if not isinstance(raw, Mapping):
-        raise ConfigError(f"{where} is {_shown(raw)}; a table is expected")
+        raise ConfigError(f"{where} is {_describe_value(raw)}; a table is expected")
     return raw
 
 
@@ -135,19 +135,19 @@ def read_table(table: type, raw: object, where: str) -> dict[str, Any]:
 
 def _checked(value: Any, spec: Spec, where: str) -> Any:
     if not spec.accepts_type(value):
-        raise ConfigError(f"{where} = {_shown(value)}; {spec.expected()} is expected")
+        raise ConfigError(f"{where} = {_describe_value(value)}; {spec.expected()} is expected")
     if not spec.accepts(value):
         verb = "is not one of the choices" if spec.choices else "is out of bounds"
-        raise ConfigError(f"{where} = {_shown(value)} {verb}; {spec.expected()} is expected")
+        raise ConfigError(f"{where} = {_describe_value(value)} {verb}; {spec.expected()} is expected")
     return spec.kind(value)
 
 
-def _shown(value: object) -> str:
+def _describe_value(value: object) -> str:
     if isinstance(value, bool):
         return f"{str(value).lower()} (a boolean)"
     names = {int: "an integer", float: "a number", str: "a string", list: "an array", dict: "a table"}
-    shown = f'"{value}"' if isinstance(value, str) else f"{value}"
-    return f"{shown:.60} ({names.get(type(value), type(value).__name__)})"
+    formatted = f'"{value}"' if isinstance(value, str) else f"{value}"
+    return f"{formatted:.60} ({names.get(type(value), type(value).__name__)})"
 
 
 def is_store(name: str) -> bool:
@@ -155,6 +155,6 @@ def is_store(name: str) -> bool:
     return 1 <= len(name.encode()) <= STORE_BYTES_MAX and "\0" not in name
 
 
-def first_twice(names: Iterable[str]) -> str | None:
+def first_duplicate(names: Iterable[str]) -> str | None:
     """Return the first name that occurs more than once, or None."""
     return next((name for name, times in Counter(names).items() if times > 1), None)

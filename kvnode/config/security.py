@@ -12,7 +12,17 @@ from pathlib import Path
 
 from kvclient.errors import ConfigError
 from kvclient.wire.values import KEY_BYTES_MAX, STORE_BYTES_MAX
-from kvnode.config.schema import NAME, check_keys, check_mapping, choice, first_twice, is_store, read_table, text, texts
+from kvnode.config.schema import (
+    NAME,
+    check_keys,
+    check_mapping,
+    choice,
+    first_duplicate,
+    is_store,
+    read_table,
+    text,
+    texts,
+)
 
 _DIGEST = re.compile(r"[0-9a-f]{64}")
 _NAME_MAX = 64
@@ -92,8 +102,8 @@ def check_users(security: SecurityConfig, users: Mapping[str, UserConfig]) -> No
                 )
         for rule in user.may:
             _check_rule(name, rule)
-    if (twice := first_twice(digest for user in users.values() for digest in user.token_sha256)) is not None:
-        both = " and ".join(name for name, user in users.items() if twice in user.token_sha256)
+    if (duplicate := first_duplicate(digest for user in users.values() for digest in user.token_sha256)) is not None:
+        both = " and ".join(name for name, user in users.items() if duplicate in user.token_sha256)
         raise ConfigError(f"{both} have the same token: `kvnode token NAME` makes one for each")
 
 

@@ -20,7 +20,7 @@ from prometheus_client.registry import Collector
 from kvnode.metrics import BOUNDS_S, Histogram
 from kvnode.node import Node
 
-_FACTS: Final = (
+_METRICS: Final = (
     ("kvnode_ready", "is_ready", "1 while /readyz answers 200."),
     ("kvnode_partitions_without_quorum", "without_quorum", "Own partitions with too few owners in reach."),
     ("kvnode_requests_in_flight", "in_flight", "Requests accepted and not yet answered."),
@@ -65,7 +65,7 @@ text.
 """
 
 
-def text_of(node: Node) -> str:
+def render(node: Node) -> str:
     """Return the node's current metrics in the Prometheus text format."""
     return generate_latest(_NodeCollector(node)).decode()
 
@@ -76,11 +76,11 @@ class _NodeCollector(Collector):
 
     def collect(self) -> Iterator[Metric]:
         stats, statistics = self._node.stats(), self._node.statistics
-        who = (self._node.config.cluster_name, stats["node"], stats["version"])
-        yield _family("kvnode_build_info cluster node version", "Who this is; always 1.", {who: 1})
-        for name, path, text in _FACTS:
-            fact: Any = reduce(getitem, path.split("."), stats)
-            values = {(label,): each for label, each in fact.items()} if isinstance(fact, dict) else {(): fact}
+        identity = (self._node.config.cluster_name, stats["node"], stats["version"])
+        yield _family("kvnode_build_info cluster node version", "Who this is; always 1.", {identity: 1})
+        for name, path, text in _METRICS:
+            value: Any = reduce(getitem, path.split("."), stats)
+            values = {(label,): each for label, each in value.items()} if isinstance(value, dict) else {(): value}
             yield _family(name, text, values, 1000 if path.endswith("_ms") else 1)
         up = {(peer,): state == "up" for peer, state in stats["peers"].items()}
         yield _family("kvnode_peer_up peer", "1 while another node is linked and not silent.", up)

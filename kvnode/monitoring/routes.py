@@ -28,7 +28,7 @@ class Routes:
         self._host = node.config.nodes[node.view.local].host.lower()
         self._text, self._made_s = "", -math.inf
 
-    def answer(self, request: Request) -> Response:
+    def handle(self, request: Request) -> Response:
         """Return the response to a GET request."""
         match request.path:
             case "/livez":
@@ -37,14 +37,14 @@ class Routes:
                 why_not = self._node.why_not_ready()
                 return Response(HTTPStatus.SERVICE_UNAVAILABLE if why_not else HTTPStatus.OK, f"{why_not or 'ok'}\n")
             case "/metrics":
-                return self._refusal(request) or self._metrics()
+                return self._check_access(request) or self._metrics()
         return Response(HTTPStatus.NOT_FOUND, "there are /metrics, /livez and /readyz\n")
 
-    def _refusal(self, request: Request) -> Response | None:
+    def _check_access(self, request: Request) -> Response | None:
         if self._node.config.security.clients == "users":
             scheme, _, token = request.headers.get("authorization", "").partition(" ")
             token = token.strip() if scheme.lower() == "bearer" else ""
-            if self._node.gate.lets_scrape(request.address, request.certificate, token, request.is_sealed):
+            if self._node.authenticator.may_scrape(request.address, request.certificate, token, request.is_tls):
                 return None
             text = "metrics are for users of the cluster: use https, with a user's Bearer token or certificate\n"
             return Response(HTTPStatus.UNAUTHORIZED, text)
@@ -61,5 +61,5 @@ class Routes:
         if self._node.state == "stopped":  # the storage engine is closing
             return Response(HTTPStatus.SERVICE_UNAVAILABLE, "this node is stopped\n")
         if time.monotonic() - self._made_s > FRESH_S:
-            self._text, self._made_s = exposition.text_of(self._node), time.monotonic()
+            self._text, self._made_s = exposition.render(self._node), time.monotonic()
         return Response(HTTPStatus.OK, self._text, _TEXT_FORMAT)

@@ -43,7 +43,7 @@ class Request(NamedTuple):
     path: str
     headers: Mapping[str, str]
     address: str
-    is_sealed: bool
+    is_tls: bool
     certificate: Mapping[str, Any]
 
 
@@ -59,13 +59,13 @@ class Server:
     """An HTTP server that handles its connections one at a time, pausing between them to limit its CPU use."""
 
     def __init__(
-        self, answer: Callable[[Request], Response], context: Callable[[], ssl.SSLContext], timeout_s: float
+        self, handler: Callable[[Request], Response], context: Callable[[], ssl.SSLContext], timeout_s: float
     ) -> None:
         """Create a server that responds with `handler`.
 
         `context` returns the current TLS context. Every connection is closed at most `timeout_s` after it was accepted.
         """
-        self.answer, self.context, self._timeout_s = answer, context, timeout_s
+        self.handler, self.context, self._timeout_s = handler, context, timeout_s
         self._loop = asyncio.get_running_loop()
         self._open: dict[_Connection, asyncio.TimerHandle] = {}
         self._waiting: dict[_Connection, bytes] = {}
@@ -142,7 +142,7 @@ class _Connection(asyncio.Protocol):
     def feed(self, data: bytes) -> None:
         self.transport.resume_reading()
         if self._reader is None:
-            self._reader = _Exchange(self._server.answer, self.address)
+            self._reader = _Exchange(self._server.handler, self.address)
             if data[0] == FIRST_BYTE:
                 self._reader = Channel(self._reader, self._server.context(), is_server=True)
             self._reader.connection_made(self.transport)
@@ -157,8 +157,8 @@ class _Connection(asyncio.Protocol):
 class _Exchange(asyncio.Protocol):
     """Parses one HTTP request and writes its response."""
 
-    def __init__(self, answer: Callable[[Request], Response], address: str) -> None:
-        self._answer, self._address = answer, address
+    def __init__(self, handler: Callable[[Request], Response], address: str) -> None:
+        self._handler, self._address = handler, address
         self._received = ""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -182,10 +182,10 @@ class _Exchange(asyncio.Protocol):
         self._transport.close()
 
     def _response(self, first: str, *lines: str) -> Response:
-        if not (asked := _LINE.fullmatch(first)):
+        if not (match := _LINE.fullmatch(first)):
             return Response(HTTPStatus.BAD_REQUEST, "this port speaks HTTP/1.1\n")
-        if asked[1] not in ("GET", "HEAD"):
+        if match[1] not in ("GET", "HEAD"):
             return Response(HTTPStatus.METHOD_NOT_ALLOWED, "use GET or HEAD\n")
         headers = {name.lower(): value.strip() for name, _, value in (line.partition(":") for line in lines)}
-        is_sealed, certificate = map(self._transport.get_extra_info, ("ssl_object", "peercert"))
-        return self._answer(Request(asked[2], headers, self._address, bool(is_sealed), certificate or {}))
+        is_tls, certificate = map(self._transport.get_extra_info, ("ssl_object", "peercert"))
+        return self._handler(Request(match[2], headers, self._address, bool(is_tls), certificate or {}))

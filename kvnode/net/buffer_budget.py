@@ -12,7 +12,7 @@ from __future__ import annotations
 from kvnode.net.connection import Link
 
 
-class Held:
+class BufferBudget:
     """Tracks the buffered bytes of all client links against a shared limit."""
 
     def __init__(self, bytes_max: int) -> None:
@@ -20,12 +20,12 @@ class Held:
         self._bytes_max = bytes_max
         self._links: dict[Link, int] = {}
 
-    def weigh(self, link: Link) -> None:
+    def update(self, link: Link) -> None:
         """Record a link's buffered bytes, then disconnect the largest consumers while the total exceeds the limit."""
-        held_bytes = link.held_bytes if link.is_open else 0
-        self.total_bytes += held_bytes - self._links.pop(link, 0)
-        if held_bytes:
-            self._links[link] = held_bytes
+        buffered_bytes = link.held_bytes if link.is_open else 0
+        self.total_bytes += buffered_bytes - self._links.pop(link, 0)
+        if buffered_bytes:
+            self._links[link] = buffered_bytes
         while self.total_bytes > self._bytes_max:
             largest = max(self._links, key=self._links.__getitem__)
             self.total_bytes -= self._links.pop(largest)

@@ -54,7 +54,7 @@ _log = logging.getLogger(__name__)
 _OWN_KINDS: Final = (*m.HANDSHAKES, *m.HEARTBEATS)
 """Message types that the link handles itself."""
 _OWN: Final = frozenset[type[Message]](_OWN_KINDS)
-_read_stranger: Final = m.reader(_OWN_KINDS)
+_read_handshake: Final = m.reader(_OWN_KINDS)
 _read_client: Final = m.reader((m.Goodbye,), m.HEARTBEATS, m.CLIENT_REQUESTS)
 _read_node: Final = m.reader((m.Goodbye,), m.HEARTBEATS, m.BETWEEN_NODES)
 
@@ -69,7 +69,7 @@ class Refusal(NamedTuple):
 class Handler(Protocol):
     """Callbacks that the listener invokes for inbound links. The node implements them."""
 
-    def admit(self, link: Link, hello: dict[str, Any], then: Callable[[dict[str, Any] | Refusal], None]) -> None:
+    def admit(self, link: Link, hello: dict[str, Any], callback: Callable[[dict[str, Any] | Refusal], None]) -> None:
         """Validate a well-formed HELLO, and invoke the callback once, now or later, with WELCOME fields or a Refusal.
 
         `link.kind` is already set; the handler sets `link.index` if it knows the node. If the link ends in the
@@ -88,7 +88,7 @@ class Handler(Protocol):
     def on_lost(self, link: Link) -> None:
         """Handle the end of an admitted link; `link.reason` gives the cause. Called once per admitted link."""
 
-    def pulse(self) -> tuple[int, int, int, int, int]:
+    def heartbeat_fields(self) -> tuple[int, int, int, int, int]:
         """Return this node's epoch, load (three numbers) and cluster time, for a heartbeat reply."""
 
 
@@ -116,7 +116,7 @@ class PeerHandler(Protocol):
     def on_batch(self, link: Link, batch: list[Any]) -> None:
         """Handle the messages of one frame. Raises MessageError for malformed content, which closes the link."""
 
-    def on_heartbeat(self, index: int, pulse: m.HeartbeatReply) -> None:
+    def on_heartbeat(self, index: int, reply: m.HeartbeatReply) -> None:
         """Handle a heartbeat reply from node `index`, which confirms that it received everything sent
         before the PING.
         """
@@ -139,19 +139,19 @@ class Owner(Protocol):
     def on_greeting(self, link: Link, fields: dict[str, Any]) -> None:
         """Handle the peer's HELLO or WELCOME, whose fields are not validated yet. May raise MessageError."""
 
-    def answer_ping(self, link: Link, sent_ns: int) -> Message:
+    def reply_to_ping(self, link: Link, sent_ns: int) -> Message:
         """Return the reply to a PING."""
 
-    def on_heartbeat_reply(self, link: Link, pulse: m.HeartbeatReply) -> None:
+    def on_heartbeat_reply(self, link: Link, reply: m.HeartbeatReply) -> None:
         """Handle the reply to a PING on an outbound link."""
 
     def may_read(self, link: Link, data: bytes) -> bool:
         """Return whether a large read may be decoded now. If not, the owner passes `data` to `link.receive` later."""
 
-    def on_growth(self, link: Link) -> None:
+    def on_buffered(self, link: Link) -> None:
         """Handle a link that has buffered many bytes, as unsent replies or as an incomplete frame."""
 
-    def on_room(self, link: Link) -> None:
+    def on_writable(self, link: Link) -> None:
         """Handle a full link becoming writable again."""
 
     def on_ended(self, link: Link) -> None:
@@ -179,16 +179,16 @@ class Link(asyncio.Protocol):
     """
 
     __slots__ = (
-        "_advanced",
-        "_asked",
         "_call_soon",
         "_decoder",
         "_frame_s",
         "_full_s",
         "_greeting_s",
-        "_heard",
+        "_has_frame",
+        "_has_received",
+        "_has_requested",
+        "_is_blocked",
         "_is_greeted",
-        "_is_held",
         "_is_reading",
         "_limits",
         "_linger_s",
@@ -201,7 +201,9 @@ class Link(asyncio.Protocol):
         "_pings",
         "_silence_s_max",
         "_transport",
+        "closed_by_peer",
         "code",
+        "greeting",
         "idle_s",
         "index",
         "is_admitted",
@@ -213,23 +215,21 @@ class Link(asyncio.Protocol):
         "quiet_s",
         "reason",
         "requests",
-        "stats",
         "user",
-        "was_dismissed",
     )  # fmt: skip
 
     def __init__(self, owner: Owner, limits: Limits, *, dialled_index: int = -1) -> None:
         self.kind = ""
         self.index = dialled_index
-        self.stats: dict[str, Any] = {}
+        self.greeting: dict[str, Any] = {}
         self.code = self.reason = ""
         self.requests = 0
         self.user: Any = None
         self.is_dialled = dialled_index >= 0
-        self.is_open = self.is_admitted = self.was_dismissed = False
+        self.is_open = self.is_admitted = self.closed_by_peer = False
         self._owner, self._limits = owner, limits
         self._loop = asyncio.get_running_loop()
-        self._decoder = Decoder(HANDSHAKE_BYTES_MAX, _read_stranger)
+        self._decoder = Decoder(HANDSHAKE_BYTES_MAX, _read_handshake)
         self._call_soon = self._loop.call_soon
         self._outbox: list[bytes] = []
         self._outbox_bytes = 0
@@ -237,8 +237,8 @@ class Link(asyncio.Protocol):
         self._on_batch: Callable[[Link, list[Any]], None]
         self._transport: asyncio.Transport
         self.is_full = self.is_waiting = self._is_greeted = False
-        self._is_held = self._is_reading = True
-        self._heard = self._advanced = self._asked = False
+        self._is_blocked = self._is_reading = True
+        self._has_received = self._has_frame = self._has_requested = False
         self.idle_s = 0.0
         self._pings = 0
         self.quiet_s = self._greeting_s = self._frame_s = self._full_s = self._linger_s = self._silence_s_max = 0.0
@@ -252,7 +252,7 @@ class Link(asyncio.Protocol):
         frame limit. True does not guarantee delivery. The message is serialized immediately, so the caller may modify
         it afterwards.
         """
-        if self._is_held and not (self.is_open and self.unsent_bytes < self._outbox_bytes_max):
+        if self._is_blocked and not (self.is_open and self.unsent_bytes < self._outbox_bytes_max):
             return False
         packed = pack(message)
         outbox = self._outbox
@@ -267,9 +267,9 @@ class Link(asyncio.Protocol):
 
         Returns False if the link has ended.
         """
-        is_held, self._is_held = self._is_held, False
+        is_held, self._is_blocked = self._is_blocked, False
         is_queued = self.is_open and self.send(message)
-        self._is_held = is_held or self._is_held
+        self._is_blocked = is_held or self._is_blocked
         return is_queued
 
     def _outbox_grew(self) -> bool:
@@ -287,7 +287,7 @@ class Link(asyncio.Protocol):
             _log.error("a message for the %s at the other end was dropped: %s", self.kind or "stranger", error)
             return False
         self.flush()
-        self._owner.on_growth(self)
+        self._owner.on_buffered(self)
         return True
 
     def close(self, code: str, reason: str) -> None:
@@ -302,7 +302,7 @@ class Link(asyncio.Protocol):
         self._transport.write(self._take_outbox())
         # Shut down only the write side, and keep discarding input. Closing a socket with unread bytes resets the
         # connection, and the reset could overtake the GOODBYE.
-        self._read_or_not()
+        self._update_reading()
         try:
             self._transport.write_eof()
         except (OSError, RuntimeError):  # the peer has reset the connection, which asyncio has not reported yet
@@ -327,7 +327,7 @@ class Link(asyncio.Protocol):
     def wait(self, is_waiting: bool) -> None:
         """Set whether this link has requests waiting in the fair queue, which pauses reading. Called by the owner."""
         self.is_waiting = is_waiting
-        self._read_or_not()
+        self._update_reading()
 
     def _has_ended(self) -> bool:
         return not self.is_open
@@ -336,7 +336,7 @@ class Link(asyncio.Protocol):
         """Write the queued messages now instead of at the end of this loop iteration."""
         if self.is_open and self._outbox:
             self._transport.write(self._take_outbox())
-            self._is_held = self.is_full
+            self._is_blocked = self.is_full
 
     def _take_outbox(self) -> bytes:
         data = join(self._outbox, self._outbox_bytes)
@@ -345,7 +345,7 @@ class Link(asyncio.Protocol):
 
     def _end(self, code: str, reason: str) -> None:
         self.is_open = False
-        self._is_held = True
+        self._is_blocked = True
         self.code, self.reason = code, reason
         self._loop.call_soon(self._owner.on_ended, self)
 
@@ -382,13 +382,13 @@ class Link(asyncio.Protocol):
         return str((self._transport.get_extra_info("peername") or ("",))[0])
 
     @property
-    def is_sealed(self) -> bool:
+    def is_tls(self) -> bool:
         """Whether the connection uses TLS."""
         return self._transport.get_extra_info("ssl_object") is not None
 
     # -- called by the transport
 
-    def go_over(self, transport: asyncio.Transport) -> None:
+    def set_transport(self, transport: asyncio.Transport) -> None:
         """Switch to another transport, such as a TLS channel. Must be called before any message is exchanged."""
         self._transport = transport
 
@@ -397,12 +397,12 @@ class Link(asyncio.Protocol):
         self._transport = cast("asyncio.Transport", transport)
         self._transport.set_write_buffer_limits(high=WRITE_HIGH_WATER_BYTES)
         self.is_open = True
-        self._is_held = False
+        self._is_blocked = False
         self._owner.on_connected(self)
 
     def data_received(self, data: bytes) -> None:
         """Decode received bytes, unless the owner defers them. Called by asyncio."""
-        self._heard = True
+        self._has_received = True
         if not self.is_open or (len(data) > SHORT_BYTES and not self._owner.may_read(self, data)):
             return
         try:
@@ -416,16 +416,16 @@ class Link(asyncio.Protocol):
         decoder = self._decoder
         decoder.take(data)
         while (batch := decoder.next()) is not None:
-            is_whole = self._advanced = True
+            is_whole = self._has_frame = True
             if _OWN.isdisjoint(map(type, batch)):  # true for nearly every frame
-                self._asked = True
+                self._has_requested = True
                 self._on_batch(self, batch)
             else:
                 self._take_mixed(batch)
             if not self.is_open:
                 return
         if not is_whole:
-            self._owner.on_growth(self)
+            self._owner.on_buffered(self)
 
     def begins_small(self, data: bytes) -> bool:
         """Return whether `data` starts with a frame under an eighth of its size, which suggests many small frames."""
@@ -464,19 +464,19 @@ class Link(asyncio.Protocol):
 
     def pause_writing(self) -> None:
         """Mark the link as full because the peer reads too slowly. Called by asyncio."""
-        self.is_full = self._is_held = True
-        self._read_or_not()
+        self.is_full = self._is_blocked = True
+        self._update_reading()
 
     def resume_writing(self) -> None:
         """Mark the link as writable again. Called by asyncio."""
         self.is_full = False
         self._full_s = 0.0
         if self.is_open:
-            self._is_held = False
-            self._owner.on_room(self)
-            self._read_or_not()
+            self._is_blocked = False
+            self._owner.on_writable(self)
+            self._update_reading()
 
-    def _read_or_not(self) -> None:
+    def _update_reading(self) -> None:
         """Pause or resume reading.
 
         An inbound link is paused while it is full or has queued requests. An ended link is read in order to detect EOF.
@@ -509,14 +509,14 @@ class Link(asyncio.Protocol):
 
     def _take_own(self, message: Message) -> None:
         if isinstance(message, m.Goodbye):
-            self.was_dismissed = True
+            self.closed_by_peer = True
             self._end(message.code[:REASON_CHARACTERS_MAX], message.reason[:REASON_CHARACTERS_MAX])
             self._transport.close()
         elif self.is_admitted and isinstance(message, m.Ping):
             self._pings += 1
             if self._pings > PINGS_MAX:
                 raise MessageError(f"more than {PINGS_MAX} PINGs came at once")
-            self.send(self._owner.answer_ping(self, message.sent_ns))
+            self.send(self._owner.reply_to_ping(self, message.sent_ns))
         elif self.is_admitted and self.is_dialled and isinstance(message, m.HeartbeatReply):
             self._owner.on_heartbeat_reply(self, message)
         elif not self._is_greeted and isinstance(message, m.Welcome if self.is_dialled else m.Hello):
@@ -536,12 +536,12 @@ class Link(asyncio.Protocol):
                 self._transport.abort()
             self.idle_s = 0.0
             return
-        self.quiet_s = 0.0 if self._heard or not self._is_reading else self.quiet_s + elapsed_s
-        self._frame_s = self._frame_s + elapsed_s if self._decoder.is_mid_frame and not self._advanced else 0.0
+        self.quiet_s = 0.0 if self._has_received or not self._is_reading else self.quiet_s + elapsed_s
+        self._frame_s = self._frame_s + elapsed_s if self._decoder.is_mid_frame and not self._has_frame else 0.0
         self._full_s = self._full_s + elapsed_s if self.is_full else 0.0
-        is_idle = self.kind == "client" and not (self._asked or self.requests or self.is_full)
+        is_idle = self.kind == "client" and not (self._has_requested or self.requests or self.is_full)
         self.idle_s = self.idle_s + elapsed_s if is_idle else 0.0
-        self._heard = self._advanced = self._asked = False
+        self._has_received = self._has_frame = self._has_requested = False
         self._pings = 0
         overdue = self._overdue(elapsed_s)
         if overdue is not None:

@@ -34,11 +34,11 @@ from kvclient.wire.messages import WELCOME_FIELDS, HeartbeatReply, Hello, Messag
 from kvnode.config import Limits
 from kvnode.net.connection import Link, PeerHandler
 from kvnode.net.listener import greeting_check, node_fields_check
-from kvnode.net.timeouts import Sweep
+from kvnode.net.timeouts import LinkTicker
 from kvnode.runtime import Runtime, TimerHandle
 
 _SAMPLES: Final = 5
-_CLOSE: Final = 0.25
+_EXACT_RTT_FRACTION: Final = 0.25
 """A clock sample is treated as exact if its round trip took at most this fraction of `max_offset_ms`."""
 _RTT_S_MAX: Final = 60.0
 """Heartbeat replies with a longer round trip are ignored."""
@@ -47,13 +47,13 @@ _MS_MAX: Final = 1 << 47
 """Largest clock reading accepted from a peer: half the range of an HLC timestamp."""
 
 
-class Absence(NamedTuple):
+class Outage(NamedTuple):
     """Where, since when and why a peer is unreachable."""
 
     address: str
     since_s: float
     """Monotonic time at which the link was lost, or at which this node started."""
-    complaint: str
+    last_error: str
     """The error of the last connection attempt, or "" if no attempt has finished yet."""
 
 
@@ -61,8 +61,22 @@ class _Peer:
     """Connection state and clock samples for one peer."""
 
     __slots__ = (
-        "attempt", "complaint", "connection", "failures", "host", "index", "is_gone", "is_stale", "port", "rough_ms",
-        "rtt_ms", "samples_ms", "shown", "since_s", "successor", "timer",
+        "attempt",
+        "certificate",
+        "connection",
+        "failures",
+        "host",
+        "index",
+        "is_gone",
+        "is_stale",
+        "last_error",
+        "port",
+        "rough_ms",
+        "rtt_ms",
+        "samples_ms",
+        "since_s",
+        "successor",
+        "timer",
     )  # fmt: skip
 
     def __init__(self, index: int, host: str, port: int, since_s: float) -> None:
@@ -70,7 +84,7 @@ class _Peer:
         self.is_gone = False
         """Whether the peer was removed and is no longer dialled."""
         self.failures = 0
-        self.complaint = ""
+        self.last_error = ""
         self.samples_ms: deque[float] = deque(maxlen=_SAMPLES)
         """Recent samples of the peer's wall clock minus the local monotonic clock."""
         self.rough_ms: deque[tuple[float, float]] = deque(maxlen=_SAMPLES)
@@ -82,7 +96,7 @@ class _Peer:
         If it displaced this link, this link would go silent, be closed by the peer, and trigger another reconnection.
         """
         self.timer: TimerHandle | None = None
-        self.shown: Mapping[str, Any] = {}
+        self.certificate: Mapping[str, Any] = {}
         """The certificate that the peer presented on its latest inbound connection."""
         self.is_stale = False
         """Whether certificates have changed since `connection` was opened."""
@@ -103,18 +117,18 @@ class Dialer:
         handler: PeerHandler,
         limits: Limits,
         runtime: Runtime,
-        behind: Callable[[Link], asyncio.Protocol],
+        wrap: Callable[[Link], asyncio.Protocol],
     ) -> None:
         """Create a dialer. `wrap` returns the protocol, such as TLS, to put between a link and its transport."""
-        self._behind = behind
+        self._wrap = wrap
         self.links: list[Link | None] = [None] * (1 + max(addresses, default=0))
-        self.elsewhere: Mapping[int, tuple[str, int]] = {}
+        self.alternate_addresses: Mapping[int, tuple[str, int]] = {}
         """Alternative addresses by node index. Connection attempts alternate between these and the usual ones."""
         self._handler, self._limits, self._runtime = handler, limits, runtime
         self._peers = {
             index: _Peer(index, host, port, runtime.clock.monotonic_s()) for index, (host, port) in addresses.items()
         }
-        self._sweep = Sweep(runtime, limits.heartbeat_s, self._heartbeat)
+        self._ticker = LinkTicker(runtime, limits.heartbeat_s, self._heartbeat)
         self._retired: dict[Link, Callable[[], None]] = {}
         """Links that were replaced, each with the callback to invoke when it ends."""
         self._cut_off_s = 2 * limits.heartbeat_s
@@ -125,7 +139,7 @@ class Dialer:
     async def start(self) -> None:
         """Start dialling every peer and return immediately. The calling task must also call `close`."""
         self._tasks = await self._stack.enter_async_context(asyncio.TaskGroup())
-        self._sweep.start()
+        self._ticker.start()
         self._is_started = True
         for peer in self._peers.values():
             self._dial(peer)
@@ -169,7 +183,7 @@ class Dialer:
                 peer.timer.cancel()
             if peer.attempt is not None:
                 peer.attempt.cancel()
-        await self._sweep.close("shutdown", "the node is shutting down")
+        await self._ticker.close("shutdown", "the node is shutting down")
         await self._stack.aclose()
 
     def offset_ms(self, index: int) -> tuple[int, int] | None:
@@ -192,12 +206,12 @@ class Dialer:
         """Return the latest round-trip time to node `index` in milliseconds, or None if it is unmeasured."""
         return self._peers[index].rtt_ms
 
-    def absence(self, index: int) -> Absence | None:
+    def outage(self, index: int) -> Outage | None:
         """Return why node `index` is unreachable, or None if its link is up."""
         if self.links[index] is not None:
             return None
         peer = self._peers[index]
-        return Absence(f"{peer.host}:{peer.port}", peer.since_s, peer.complaint)
+        return Outage(f"{peer.host}:{peer.port}", peer.since_s, peer.last_error)
 
     def nudge(self, index: int) -> None:
         """Skip any backoff and dial node `index` now. Called when that node has connected to this one."""
@@ -210,17 +224,17 @@ class Dialer:
     @property
     def connections(self) -> list[Link]:
         """All open links, including those that are not up yet or were replaced."""
-        return [link for link in self._sweep.links if link.is_open]
+        return [link for link in self._ticker.links if link.is_open]
 
     def renew(self) -> None:
         """Replace every link without interruption, because this node's certificates have changed."""
         for peer in self._peers.values():
             self._renew(peer)
 
-    def on_shown(self, index: int, certificate: Mapping[str, Any]) -> None:
+    def on_certificate(self, index: int, certificate: Mapping[str, Any]) -> None:
         """Record the certificate with which node `index` connected, and replace the outbound link if it is new."""
         if (peer := self._peers.get(index)) is not None:
-            before, peer.shown = peer.shown, certificate
+            before, peer.certificate = peer.certificate, certificate
             if before and before != certificate:
                 self._renew(peer)
 
@@ -228,7 +242,7 @@ class Dialer:
 
     def on_connected(self, link: Link) -> None:
         """Send HELLO on a new connection, or close the connection if it is no longer needed."""
-        self._sweep.links[link] = None
+        self._ticker.links[link] = None
         peer = self._peers[link.index]
         if link is peer.successor and not self._is_closing:
             link.send(Hello(self._handler.hello()))
@@ -242,7 +256,7 @@ class Dialer:
         """Validate a WELCOME and send the first PING. The peer is up once it replies with its time."""
         greeting_check("WELCOME", welcome, WELCOME_FIELDS)
         node_fields_check("WELCOME", welcome)
-        link.kind, link.stats = "node", welcome
+        link.kind, link.greeting = "node", welcome
         refusal = self._handler.accept_welcome(link.index, welcome)
         if refusal is not None:
             link.close(refusal.code, refusal.text)
@@ -252,28 +266,28 @@ class Dialer:
         link.admit("node", limits.frame_bytes_max, self._handler.on_batch, silence_s_max)
         self._ping(link)
 
-    def answer_ping(self, link: Link, sent_ns: int) -> Message:
+    def reply_to_ping(self, link: Link, sent_ns: int) -> Message:
         """Reply with PONG, although normally only the dialling side sends PINGs."""
         return Pong(sent_ns, self._runtime.clock.machine_ms())
 
-    def on_heartbeat_reply(self, link: Link, pulse: HeartbeatReply) -> None:
+    def on_heartbeat_reply(self, link: Link, reply: HeartbeatReply) -> None:
         """Record a clock sample from a heartbeat reply, and mark the link as up after the first one.
 
         The sample assumes that the peer read its clock half a round trip ago.
         """
-        latest_ms = max(pulse.time_ms, pulse.majority_time_ms)
+        latest_ms = max(reply.time_ms, reply.majority_time_ms)
         if latest_ms > _MS_MAX:
             raise MessageError(f"a clock that says {latest_ms} ms")
         clock = self._runtime.clock
         now_s = clock.monotonic_s()
-        rtt_s = now_s - pulse.sent_ns / 1e9
+        rtt_s = now_s - reply.sent_ns / 1e9
         if not 0 <= rtt_s <= _RTT_S_MAX:
             return
         peer = self._peers[link.index]
         peer.rtt_ms = rtt_s * 1e3
         peer.failures = 0
-        ahead_ms = pulse.time_ms - (now_s * 1e3 - peer.rtt_ms / 2)
-        if peer.rtt_ms <= _CLOSE * self._limits.max_offset_ms:
+        ahead_ms = reply.time_ms - (now_s * 1e3 - peer.rtt_ms / 2)
+        if peer.rtt_ms <= _EXACT_RTT_FRACTION * self._limits.max_offset_ms:
             peer.samples_ms.append(ahead_ms)
             peer.rough_ms.clear()
         else:  # a slow reply (pause, load or distance) may be off by half its round trip
@@ -287,19 +301,19 @@ class Dialer:
         if link is not peer.connection:
             return
         is_first, self.links[link.index] = self.links[link.index] is None, link
-        self._handler.on_heartbeat(link.index, pulse)
+        self._handler.on_heartbeat(link.index, reply)
         if is_first:
-            peer.complaint = ""
+            peer.last_error = ""
             self._handler.on_peer_up(link.index, link)
 
     def may_read(self, link: Link, data: bytes) -> bool:
         """Return True, because traffic between nodes is never deferred."""
         return True
 
-    def on_growth(self, link: Link) -> None:
+    def on_buffered(self, link: Link) -> None:
         """Do nothing, because links between nodes have their own buffer limits."""
 
-    def on_room(self, link: Link) -> None:
+    def on_writable(self, link: Link) -> None:
         """Do nothing, because no work waits for an outbound link to become writable."""
 
     def on_ended(self, link: Link) -> None:
@@ -317,7 +331,7 @@ class Dialer:
             self.links[link.index] = None
             peer.since_s = self._runtime.clock.monotonic_s()
             self._handler.on_peer_lost(link.index, link)
-        elif link.was_dismissed:
+        elif link.closed_by_peer:
             self._handler.on_refused(link.index, link.code, link.reason)
             if link.code == "identity":
                 return
@@ -326,7 +340,7 @@ class Dialer:
 
     def on_disconnected(self, link: Link) -> None:
         """Stop tracking a link whose socket is closed."""
-        self._sweep.links.pop(link, None)
+        self._ticker.links.pop(link, None)
 
     # -- internals
 
@@ -380,13 +394,13 @@ class Dialer:
     async def _connect(self, peer: _Peer, link: Link) -> None:
         host, port = peer.host, peer.port
         if peer.failures % 2:
-            host, port = self.elsewhere.get(peer.index, (host, port))
+            host, port = self.alternate_addresses.get(peer.index, (host, port))
         try:
             async with asyncio.timeout(self._limits.handshake_timeout_s):
                 try:
-                    await asyncio.get_running_loop().create_connection(lambda: self._behind(link), host, port)
+                    await asyncio.get_running_loop().create_connection(lambda: self._wrap(link), host, port)
                 except BaseException:
-                    if link in self._sweep.links:  # it had just connected, and uvloop closes it without a callback
+                    if link in self._ticker.links:  # it had just connected, and uvloop closes it without a callback
                         link.connection_lost(None)
                     raise
         except (OSError, UnicodeError) as error:  # includes TimeoutError
@@ -398,10 +412,10 @@ class Dialer:
         finally:
             peer.attempt = None
 
-    def _retry(self, peer: _Peer, complaint: str) -> None:
+    def _retry(self, peer: _Peer, last_error: str) -> None:
         if self._is_closing or peer.is_gone or peer.timer is not None:
             return
-        peer.complaint = complaint
+        peer.last_error = last_error
         shortest_s = self._limits.reconnect_min_s
         longest_s = min(self._limits.reconnect_max_s, shortest_s * 2.0 ** (peer.failures + 1))
         pause_s = shortest_s + (longest_s - shortest_s) * self._runtime.rng.random()

@@ -17,9 +17,9 @@ from typing import Any, Final
 
 from kvnode.net.connection import Link
 
-REQUESTS_A_TURN: Final = 1024
+REQUESTS_PER_ITERATION: Final = 1024
 """About 10 ms of eventual reads or 80 ms of strong writes, far below the seconds after which peers time out a node."""
-BYTES_A_REQUEST: Final = 4096
+BYTES_PER_REQUEST: Final = 4096
 """Decoding this many bytes takes about as long as a small request, and is charged as one."""
 SHARE_MIN: Final = 32
 """Minimum number of requests served at a time from a waiting client; smaller shares are not worth their overhead."""
@@ -31,12 +31,12 @@ Beyond it, the client with the most is disconnected. A waiting link is not read,
 _REQUEST_BYTES: Final = 300
 _PIECE_BYTES: Final = 16 * 1024
 """Bytes of queued input that are decoded at a time. They can hold 2,000 single-request frames."""
-_HALF: Final = REQUESTS_A_TURN // 2
+_HALF: Final = REQUESTS_PER_ITERATION // 2
 
 Batch = list[Any]
 
 
-class _Wait:
+class _Backlog:
     """One client's queued work: decoded requests, followed by bytes that are not decoded yet."""
 
     __slots__ = ("batch", "data")
@@ -51,7 +51,7 @@ class _Wait:
         return len(self.batch) + len(self.data) // _REQUEST_BYTES
 
 
-class Turns:
+class FairQueue:
     """Schedules the requests of all clients of one listener round-robin."""
 
     def __init__(self, serve: Callable[[Link, Batch], int], call_soon: Callable[[Callable[[], None]], object]) -> None:
@@ -60,19 +60,19 @@ class Turns:
         """Number of queued requests of all clients."""
         self._serve = serve
         self._call_soon = call_soon
-        self._left = REQUESTS_A_TURN
+        self._left = REQUESTS_PER_ITERATION
         self._is_armed = False
-        self._waiting: dict[Link, _Wait] = {}
+        self._waiting: dict[Link, _Backlog] = {}
         """Clients with queued work, in the order in which they will be served."""
-        self._full: dict[Link, _Wait] = {}
+        self._full: dict[Link, _Backlog] = {}
         """Clients that are blocked until they read their replies."""
 
     def may_read(self, link: Link, data: bytes) -> bool:
         """Return whether `data` may be decoded now. If not, queue it for later iterations."""
         if (self._left <= 0 or link.begins_small(data)) and not link.is_waiting:
-            self._put_off(link, [], data)
+            self._enqueue(link, [], data)
             return False
-        self._spend(len(data) // BYTES_A_REQUEST)
+        self._spend(len(data) // BYTES_PER_REQUEST)
         return True
 
     def take(self, link: Link, batch: Batch) -> None:
@@ -87,54 +87,54 @@ class Turns:
             self._arm()
         done = self._serve(link, batch)
         if done < count:
-            self._put_off(link, batch[done:])
+            self._enqueue(link, batch[done:])
 
     def _take_part(self, link: Link, batch: Batch) -> None:
         left = self._left
         if left > 0 and not link.is_waiting:
             self.take(link, batch[:left])
-            self._put_off(link, batch[left:])
+            self._enqueue(link, batch[left:])
         else:
-            self._put_off(link, batch)
+            self._enqueue(link, batch)
 
-    def on_room(self, link: Link) -> None:
+    def on_writable(self, link: Link) -> None:
         """Unblock a client whose link is writable again."""
-        wait = self._full.pop(link, None)
-        if wait is not None:
-            self._waiting[link] = wait
+        backlog = self._full.pop(link, None)
+        if backlog is not None:
+            self._waiting[link] = backlog
             self._arm()
 
     def forget(self, link: Link) -> None:
         """Drop the queued requests of a link that has ended."""
         for queue in (self._waiting, self._full):
-            if (wait := queue.pop(link, None)) is not None:
-                self.count -= wait.count
+            if (backlog := queue.pop(link, None)) is not None:
+                self.count -= backlog.count
 
     def _spend(self, requests: int) -> None:
         self._left -= requests
         if self._left < _HALF:
             self._arm()
 
-    def _put_off(self, link: Link, batch: Batch, data: bytes = b"") -> None:
+    def _enqueue(self, link: Link, batch: Batch, data: bytes = b"") -> None:
         """Append requests or undecoded bytes to a link's queue."""
         if not link.is_open:
             return
         queue = self._full if link.is_full else self._waiting
-        wait = queue.get(link)
-        if wait is None:
-            wait = queue[link] = _Wait()
-        self.count -= wait.count
-        wait.batch += batch  # frame boundaries do not matter here
-        wait.data += data
-        self.count += wait.count
+        backlog = queue.get(link)
+        if backlog is None:
+            backlog = queue[link] = _Backlog()
+        self.count -= backlog.count
+        backlog.batch += batch  # frame boundaries do not matter here
+        backlog.data += data
+        self.count += backlog.count
         if not link.is_waiting:
             link.wait(True)
         if queue is self._waiting:
             self._arm()
         if self.count > WAITING_MAX:
-            self._send_away()
+            self._drop_largest()
 
-    def _send_away(self) -> None:
+    def _drop_largest(self) -> None:
         waiting = self._waiting | self._full
         largest = max(waiting, key=lambda link: waiting[link].count)
         self.forget(largest)
@@ -147,28 +147,28 @@ class Turns:
 
     def _next(self) -> None:
         """Reset the budget, and serve an equal share to each waiting client."""
-        self._left = REQUESTS_A_TURN
+        self._left = REQUESTS_PER_ITERATION
         self._is_armed = False
-        share = max(SHARE_MIN, REQUESTS_A_TURN // max(1, len(self._waiting)))
+        share = max(SHARE_MIN, REQUESTS_PER_ITERATION // max(1, len(self._waiting)))
         for link in list(self._waiting):
             if self._left <= 0:
                 break
             if link in self._waiting:
-                link.guard(partial(self._go_on, link, min(share, self._left)))
+                link.guard(partial(self._resume, link, min(share, self._left)))
         if self._waiting:
             self._arm()
 
-    def _go_on(self, link: Link, share: int) -> None:
+    def _resume(self, link: Link, share: int) -> None:
         """Serve up to `share` requests of a waiting link, and move any remainder to the back of the queue."""
-        wait = self._waiting.pop(link)
-        self.count -= wait.count
+        backlog = self._waiting.pop(link)
+        self.count -= backlog.count
         link.wait(False)
-        if wait.batch:
-            self.take(link, wait.batch[:share])
-            rest, data = wait.batch[share:], wait.data
+        if backlog.batch:
+            self.take(link, backlog.batch[:share])
+            rest, data = backlog.batch[share:], backlog.data
         else:
             self._spend(SHARE_MIN)
-            link.receive(wait.data[:_PIECE_BYTES])
-            rest, data = [], wait.data[_PIECE_BYTES:]
+            link.receive(backlog.data[:_PIECE_BYTES])
+            rest, data = [], backlog.data[_PIECE_BYTES:]
         if rest or data:
-            self._put_off(link, rest, data)
+            self._enqueue(link, rest, data)

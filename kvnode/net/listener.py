@@ -34,10 +34,10 @@ from kvclient.wire.messages import (
     short_repr,
 )
 from kvnode.config import Limits
-from kvnode.net.buffer_budget import Held
+from kvnode.net.buffer_budget import BufferBudget
 from kvnode.net.connection import Handler, Link, Refusal
-from kvnode.net.fair_queue import Turns
-from kvnode.net.timeouts import Sweep
+from kvnode.net.fair_queue import FairQueue
+from kvnode.net.timeouts import LinkTicker
 from kvnode.runtime import Runtime
 
 _IDLE_S_MIN: Final = 5.0
@@ -65,16 +65,16 @@ class Listener:
         handler: Handler,
         limits: Limits,
         runtime: Runtime,
-        behind: Callable[[Link], asyncio.Protocol],
+        wrap: Callable[[Link], asyncio.Protocol],
     ) -> None:
         """Create a listener. `wrap` returns the protocol, such as TLS, to put between a link and its transport."""
         self.host, self.port = host, port
-        self._behind = behind
+        self._wrap = wrap
         self._handler, self._limits, self._runtime = handler, limits, runtime
         shortest_s = min(limits.handshake_timeout_s, limits.frame_timeout_s, limits.link_silence_s)
-        self._sweep = Sweep(runtime, min(1.0, shortest_s / 4), self._weigh)
-        self._turns: Turns
-        self._held = Held(limits.clients_bytes_max)
+        self._ticker = LinkTicker(runtime, min(1.0, shortest_s / 4), self._update_buffers)
+        self._queue: FairQueue
+        self._buffers = BufferBudget(limits.clients_bytes_max)
         self._clients = 0
         self.connections = 0
         """Number of admitted links, from both clients and nodes."""
@@ -95,7 +95,7 @@ class Listener:
     @property
     def links(self) -> list[Link]:
         """The open, admitted links of clients and nodes."""
-        return [link for link in self._sweep.links if link.is_admitted and link.is_open]
+        return [link for link in self._ticker.links if link.is_admitted and link.is_open]
 
     @property
     def clients(self) -> list[Link]:
@@ -105,21 +105,21 @@ class Listener:
     async def start(self) -> None:
         """Start listening. With port 0, the system chooses a port and `port` is updated. Raises AddressError."""
         loop = asyncio.get_running_loop()
-        self._turns = Turns(self._handler.on_requests, loop.call_soon)
+        self._queue = FairQueue(self._handler.on_requests, loop.call_soon)
         try:
             # The loop accepts the whole backlog before any connection can be rejected, so it must fit the handshake
             # limit.
             self._server = await loop.create_server(
-                lambda: self._behind(Link(self, self._limits)),
+                lambda: self._wrap(Link(self, self._limits)),
                 self.host,
                 self.port,
-                backlog=self._limits.strangers_max,
+                backlog=self._limits.handshakes_max,
             )
         except (OSError, OverflowError, UnicodeError) as error:
-            raise AddressError(f"cannot listen on {self.host}:{self.port}: {_trouble(error)}") from error
+            raise AddressError(f"cannot listen on {self.host}:{self.port}: {_describe_bind_error(error)}") from error
         self.port = self._server.sockets[0].getsockname()[1]
         _log.info("listens on %s, port %d", ", ".join(self.addresses), self.port)
-        self._sweep.start()
+        self._ticker.start()
 
     def stop_accepting(self) -> None:
         """Stop accepting connections. Established connections stay open."""
@@ -129,8 +129,8 @@ class Listener:
 
     async def drain(self) -> bool:
         """Wait up to `drain_timeout_s` until all replies are written to their sockets, and return whether they were."""
-        links = self._sweep.links
-        return await self._sweep.until(
+        links = self._ticker.links
+        return await self._ticker.until(
             lambda: not any(link.is_open and link.unsent_bytes for link in links), self._limits.drain_timeout_s
         )
 
@@ -141,15 +141,15 @@ class Listener:
             # DRAINED lets the client resend unanswered requests elsewhere, even non-idempotent ones
             if not link.requests:
                 link.close(DRAINED, "the node is shutting down")
-        await self._sweep.close("shutdown", "the node is shutting down")
+        await self._ticker.close("shutdown", "the node is shutting down")
 
     # -- link callbacks
 
     def on_connected(self, link: Link) -> None:
         """Track a new connection. If too many are in their handshake, drop the oldest."""
-        links, limits = self._sweep.links, self._limits
+        links, limits = self._ticker.links, self._limits
         links[link] = None
-        if len(links) > self.connections + limits.strangers_max:
+        if len(links) > self.connections + limits.handshakes_max:
             first = next(other for other in links if not (other.is_admitted and other.is_open))
             self.turned_away += 1
             first.abort("overloaded", "others came while it had not said hello")
@@ -162,10 +162,10 @@ class Listener:
             raise MessageError(f'HELLO has role = {short_repr(role)}, expected "client" or "node"')
         if role == "node":
             node_fields_check("HELLO", hello)
-        link.kind, link.stats = role, hello
-        self._handler.admit(link, hello, partial(self._answer, link))
+        link.kind, link.greeting = role, hello
+        self._handler.admit(link, hello, partial(self._finish_handshake, link))
 
-    def answer_ping(self, link: Link, sent_ns: int) -> Message:
+    def reply_to_ping(self, link: Link, sent_ns: int) -> Message:
         """Return the reply to a PING.
 
         A node gets this machine's clock, for measuring offsets (R4), and this node's state. A client gets the cluster
@@ -173,53 +173,53 @@ class Listener:
         """
         clock = self._runtime.clock
         if link.kind == "node":
-            return HeartbeatReply(sent_ns, clock.machine_ms(), *self._handler.pulse())
+            return HeartbeatReply(sent_ns, clock.machine_ms(), *self._handler.heartbeat_fields())
         return Pong(sent_ns, clock.wall_ms())
 
-    def on_heartbeat_reply(self, link: Link, pulse: HeartbeatReply) -> None:
+    def on_heartbeat_reply(self, link: Link, reply: HeartbeatReply) -> None:
         """Do nothing, because only the dialling side sends heartbeats."""
 
     def may_read(self, link: Link, data: bytes) -> bool:
         """Return whether `data` may be decoded now. Only client traffic goes through the fair queue."""
-        return link.kind != "client" or self._turns.may_read(link, data)
+        return link.kind != "client" or self._queue.may_read(link, data)
 
-    def on_growth(self, link: Link) -> None:
+    def on_buffered(self, link: Link) -> None:
         """Count a client's buffered bytes against the shared limit."""
         if link.kind == "client":
-            self._held.weigh(link)
+            self._buffers.update(link)
 
-    def on_room(self, link: Link) -> None:
+    def on_writable(self, link: Link) -> None:
         """Resume the queued requests of a client whose link is writable again."""
-        self._turns.on_room(link)
+        self._queue.on_writable(link)
 
     def on_ended(self, link: Link) -> None:
         """Release an admitted link's resources and notify the handler, or log why a link was never admitted."""
         if not link.is_admitted:
-            if link.code == "tls" and not link.was_dismissed:
+            if link.code == "tls" and not link.closed_by_peer:
                 self.on_tls_failure(link)
-            if not link.was_dismissed and link.code != "lost":
+            if not link.closed_by_peer and link.code != "lost":
                 self._log(f"turned a connection away: {link.code}: {link.reason}")
             return
         self.connections -= 1
         if link.kind == "client":
             self._clients -= 1
-            self._turns.forget(link)
-            self._held.weigh(link)
+            self._queue.forget(link)
+            self._buffers.update(link)
         if link.code == "protocol":
             self._log(f"closed the link of a {link.kind}: {link.reason}")
         self._handler.on_lost(link)
 
     def on_disconnected(self, link: Link) -> None:
         """Stop tracking a link whose socket is closed."""
-        self._sweep.links.pop(link, None)
+        self._ticker.links.pop(link, None)
 
     # -- internals
 
-    def _weigh(self) -> None:
-        for link in tuple(self._sweep.links):
-            self.on_growth(link)
+    def _update_buffers(self) -> None:
+        for link in tuple(self._ticker.links):
+            self.on_buffered(link)
 
-    def _make_room(self, links: Iterable[Link]) -> bool:
+    def _evict_idle(self, links: Iterable[Link]) -> bool:
         """Disconnect the client in `links` that has been idle longest. Returns False if all were active recently."""
         idle = max((link for link in links if link.is_open), key=lambda link: link.idle_s)
         if idle.idle_s < _IDLE_S_MIN:
@@ -228,33 +228,33 @@ class Listener:
         idle.close(IDLE, "another client needs the place; connect again when there is something to ask")
         return True
 
-    def _answer(self, link: Link, answer: dict[str, Any] | Refusal) -> None:
+    def _finish_handshake(self, link: Link, result: dict[str, Any] | Refusal) -> None:
         if not link.is_open or link.is_admitted:
             return
-        if isinstance(answer, Refusal):
-            link.close(answer.code, answer.text)
+        if isinstance(result, Refusal):
+            link.close(result.code, result.text)
             return
         limits = self._limits
         own = [other for other in self.clients if other.user == link.user] if link.user else ()
-        if 2 * len(own) >= limits.connections_max and not self._make_room(own):
+        if 2 * len(own) >= limits.connections_max and not self._evict_idle(own):
             self.turned_away += 1
             link.close("overloaded", f"this user has {len(own)} connections here, half of all that there may be")
             return
         is_full = link.kind == "client" and self._clients >= limits.connections_max
         # checked last, so that no client is evicted for one that is then rejected
-        if is_full and not self._make_room(self._sweep.links):
+        if is_full and not self._evict_idle(self._ticker.links):
             self.turned_away += 1
             link.close("overloaded", f"this node serves {self._clients} clients, its limit; try another node")
             return
         self.connections += 1
         if link.kind == "client":
             self._clients += 1
-            link.admit("client", client_frame_bytes_max(limits.value_bytes_max), self._turns.take, 0.0)
+            link.admit("client", client_frame_bytes_max(limits.value_bytes_max), self._queue.take, 0.0)
         else:
             # The dialling side sends a PING every heartbeat_s.
             silence_s_max = max(limits.link_silence_s, 3 * limits.heartbeat_s)
             link.admit("node", limits.frame_bytes_max, self._handler.on_batch, silence_s_max)
-        link.send(Welcome(answer))
+        link.send(Welcome(result))
 
     def _log(self, text: str) -> None:
         now_s = self._runtime.clock.monotonic_s()
@@ -266,7 +266,7 @@ class Listener:
         self._logged_s, self._unlogged = now_s, 0
 
 
-def _trouble(error: Exception) -> str:
+def _describe_bind_error(error: Exception) -> str:
     if isinstance(error, OSError) and error.errno == errno.EADDRINUSE:
         return "the address is in use by another process; stop that, or give the node another port"
     return f"{getattr(error, 'strerror', None) or error}; give the node another host and port"

@@ -12,7 +12,7 @@ from kvnode.runtime import Runtime, TimerHandle
 _POLL_S: Final = 0.01
 
 
-class Sweep:
+class LinkTicker:
     """Tracks links in connection order. Every `period_s`, it calls each link's `tick` and then `on_tick`."""
 
     def __init__(self, runtime: Runtime, period_s: float, on_tick: Callable[[], None]) -> None:

@@ -16,10 +16,10 @@ from typing import Final, cast
 from kvclient.net.tls import FIRST_BYTE, Channel
 from kvnode.net.connection import Link
 
-HANDSHAKES_A_TURN: Final = 4
+HANDSHAKES_PER_ITERATION: Final = 4
 
 
-class Porter:
+class HandshakeLimiter:
     """Starts a few queued TLS handshakes per loop iteration. The listener's limit on pending connections bounds the
     queue.
     """
@@ -27,24 +27,24 @@ class Porter:
     def __init__(self) -> None:
         self._waiting: deque[Callable[[], None]] = deque()
 
-    def ring(self, enter: Callable[[], None]) -> None:
+    def submit(self, start: Callable[[], None]) -> None:
         """Queue a callback that starts a handshake, to run in a later loop iteration."""
-        self._waiting.append(enter)
+        self._waiting.append(start)
         if len(self._waiting) == 1:
-            asyncio.get_running_loop().call_soon(self._open)
+            asyncio.get_running_loop().call_soon(self._start_some)
 
-    def _open(self) -> None:
-        for enter in [self._waiting.popleft() for _ in range(min(HANDSHAKES_A_TURN, len(self._waiting)))]:
-            enter()
+    def _start_some(self) -> None:
+        for start in [self._waiting.popleft() for _ in range(min(HANDSHAKES_PER_ITERATION, len(self._waiting)))]:
+            start()
         if self._waiting:
-            asyncio.get_running_loop().call_soon(self._open)
+            asyncio.get_running_loop().call_soon(self._start_some)
 
 
-class Doorstep(asyncio.Protocol):
+class TlsDetector(asyncio.Protocol):
     """A temporary protocol that inspects a connection's first byte, then hands over to a TLS channel or to the link."""
 
-    def __init__(self, link: Link, context: ssl.SSLContext, porter: Porter) -> None:
-        self._link, self._context, self._porter = link, context, porter
+    def __init__(self, link: Link, context: ssl.SSLContext, limiter: HandshakeLimiter) -> None:
+        self._link, self._context, self._limiter = link, context, limiter
         self._transport: asyncio.Transport
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -56,17 +56,17 @@ class Doorstep(asyncio.Protocol):
         """Switch to TLS or plaintext, depending on the first byte. Called by asyncio."""
         if data[0] == FIRST_BYTE and self._link.is_open:
             self._transport.pause_reading()
-            self._porter.ring(partial(self._shake_hands, data))
+            self._limiter.submit(partial(self._start_handshake, data))
         else:
             self._transport.set_protocol(self._link)
             self._link.data_received(data)
 
-    def _shake_hands(self, data: bytes) -> None:
+    def _start_handshake(self, data: bytes) -> None:
         if not self._link.is_open:
             return
         channel = Channel(self._link, self._context, is_server=True)
         channel.attach(self._transport)
-        self._link.go_over(cast(asyncio.Transport, channel))
+        self._link.set_transport(cast(asyncio.Transport, channel))
         self._transport.set_protocol(channel)
         self._transport.resume_reading()
         channel.data_received(data)

@@ -51,7 +51,7 @@ class Reconfiguration:
         rpcs: RpcTable,
         epochs: Epochs,
         identities: Identities,
-        handover: Streaming,
+        streaming: Streaming,
         strong: Strong,
         runtime: Runtime,
     ) -> None:
@@ -60,7 +60,7 @@ class Reconfiguration:
         self._view = rpcs.peers.view
         self._epochs = epochs
         self._identities = identities
-        self._handover = handover
+        self._streaming = streaming
         self._strong = strong
         self._clock, self._rng = runtime.clock, runtime.rng
         self._next_s = 0.0
@@ -80,17 +80,18 @@ class Reconfiguration:
 
     def report(self) -> dict[str, Any]:
         """Return this node's epoch, its streaming and cleanup progress, and the nodes that have asked it to join."""
-        have, wanted = self._handover.progress()
+        received, total = self._streaming.progress()
         return {
             "epoch": self._view.epoch,
             "ids": self._identities.bound,
-            "have": have,
-            "wanted": wanted,
-            "leaving": len(self._handover.leaving),
-            "bytes": self._handover.stored_bytes,
-            "promised": bytes(self._handover.promised),
+            "have": received,
+            "wanted": total,
+            "leaving": len(self._streaming.leaving),
+            "bytes": self._streaming.stored_bytes,
+            "promised": bytes(self._streaming.promised),
             "waiting": [
-                [list(who.node), list(who.address), silent_s] for who, silent_s in self._identities.candidates()
+                [list(candidate.node), list(candidate.address), silent_s]
+                for candidate, silent_s in self._identities.candidates()
             ],
         }
 
@@ -101,9 +102,9 @@ class Reconfiguration:
         others = tuple(index for index in self._view.others if names[index] not in self._outdated())
         rpc.send(others, self._clock.monotonic_s() + _REPORT_S, _progress)
         for _ in others:
-            index, answer = yield
-            if isinstance(answer, m.ProgressReply):
-                reports[names[index]] = _checked(answer.stats)
+            index, reply = yield
+            if isinstance(reply, m.ProgressReply):
+                reports[names[index]] = _checked(reply.stats)
         return reports
 
     def _outdated(self) -> list[str]:
@@ -134,7 +135,7 @@ class Reconfiguration:
             if failure:
                 request.reply(m.Result(request.number, {"refused": failure}))
                 return
-        request.reply(m.Result(request.number, self._facts(after, reports)))
+        request.reply(m.Result(request.number, self._describe(after, reports)))
 
     def _next(self, epoch: Epoch, reports: Reports, change: m.ChangeMembership) -> Epoch:
         """Return the epoch that results from `change`. Raises Refusal if the change is not allowed."""
@@ -152,12 +153,12 @@ class Reconfiguration:
         is_gone = change.what in ("leave", "replace") and not is_up
         self._check_ready(epoch, reports, waits=not is_gone)  # the others may be waiting for that very node
         epoch = membership.bind_node_ids(epoch, self._ids(reports))
-        waiting = {name: who for name, (who, _) in self._waiting(reports).items()}
+        waiting = {name: candidate for name, (candidate, _) in self._waiting(reports).items()}
         loses = bool(change.options & m.CHANGE_ACCEPT_LOSS)
         if change.what == "join":
             membership.check_new(epoch, change.node)
             if change.node not in waiting:
-                raise _not_asking(change.node)
+                raise _no_candidate_error(change.node)
             return membership.begin_join(epoch, waiting[change.node])
         if change.what == "leave":
             is_dead = bool(change.options & m.CHANGE_DEAD)
@@ -180,10 +181,10 @@ class Reconfiguration:
                     " its place to another node"
                 )
             if by not in waiting:
-                raise _not_asking(by)
+                raise _no_candidate_error(by)
             return membership.begin_replace(epoch, change.node, waiting[by], is_dead=not is_up, accepts_loss=loses)
         if change.what == "apply":
-            return membership.begin_apply(epoch, _wanted(change.ring), waiting)
+            return membership.begin_apply(epoch, _parse_ring(change.ring), waiting)
         raise ChangeRejected(f"there is no change {change.what!r}")
 
     def _check_ready(self, epoch: Epoch, reports: Reports, *, waits: bool) -> None:
@@ -222,15 +223,15 @@ class Reconfiguration:
         epoch, found = self._view.membership, dict[str, tuple[Candidate, float]]()
         known = {*epoch.dead, *epoch.former, *(node.node_id for node in epoch.live_nodes)}
         for node, (host, port), silent_s in chain.from_iterable(report["waiting"] for report in reports.values()):
-            who = RingNode(*node)
-            if who.node_id not in known and (who.id not in found or silent_s < found[who.id][1]):
-                found[who.id] = Candidate(who, (host, port)), silent_s
+            candidate = RingNode(*node)
+            if candidate.node_id not in known and (candidate.id not in found or silent_s < found[candidate.id][1]):
+                found[candidate.id] = Candidate(candidate, (host, port)), silent_s
         return found
 
-    def _facts(self, epoch: Epoch, reports: Reports) -> dict[str, Any]:
+    def _describe(self, epoch: Epoch, reports: Reports) -> dict[str, Any]:
         """Return the description of a ring and its progress that the CLI displays."""
         ring = epoch.next or epoch.ring
-        shares, there = membership.partition_counts(ring), {*reports, *self._outdated()}
+        shares, reachable = membership.partition_counts(ring), {*reports, *self._outdated()}
         return {
             "epoch": epoch.number,
             "is_joint": epoch.is_joint,
@@ -244,7 +245,7 @@ class Reconfiguration:
                     "zone": node.zone,
                     "weight": node.weight,
                     "address": "{}:{}".format(*epoch.addresses[node.id]),
-                    "state": state if node.id in there or state == "dead" else "down",
+                    "state": state if node.id in reachable or state == "dead" else "down",
                     "stays": stays,
                     "owns": shares[node.id] if stays else [0, 0],
                 }
@@ -258,12 +259,12 @@ class Reconfiguration:
             "waits_for": self._waits_for(epoch, reports),
             "candidates": {
                 name: {
-                    "address": "{}:{}".format(*who.address),
-                    "id": f"{who.node.node_id:016x}",
-                    "zone": who.node.zone,
+                    "address": "{}:{}".format(*candidate.address),
+                    "id": f"{candidate.node.node_id:016x}",
+                    "zone": candidate.node.zone,
                     "silent_s": round(silent_s, 1),
                 }
-                for name, (who, silent_s) in self._waiting(reports).items()
+                for name, (candidate, silent_s) in self._waiting(reports).items()
             },
         }
 
@@ -273,13 +274,13 @@ class Reconfiguration:
             return []
         if not epoch.is_joint:
             return [f"{name} lets go of what others own now" for name, report in reports.items() if report["leaving"]]
-        said = [f"{node.id} does not answer" for node in epoch.live_nodes if node.id not in reports]
+        reasons = [f"{node.id} does not answer" for node in epoch.live_nodes if node.id not in reports]
         for name, report in reports.items():
             if report["epoch"] != epoch.number:
-                said.append(f"{name} has not adopted ring {epoch.number}")
+                reasons.append(f"{name} has not adopted ring {epoch.number}")
             elif report["have"] < report["wanted"]:
-                said.append(f"{name} has {report['have']} of {report['wanted']} partitions")
-        return said
+                reasons.append(f"{name} has {report['have']} of {report['wanted']} partitions")
+        return reasons
 
     # -- proposing the next ring
 
@@ -315,7 +316,7 @@ class Reconfiguration:
             return
         self._next_s, self._is_driving = now_s + _STEP_S, True
         rpc = self._rpcs.begin()
-        rpc.run(self._carry_on(rpc))
+        rpc.run(self._drive(rpc))
 
     def _is_driver(self) -> bool:
         """Return whether this node is the first member, in name order, that is up and has adopted the current ring.
@@ -331,7 +332,7 @@ class Reconfiguration:
                 return False
         return False
 
-    def _carry_on(self, rpc: Rpc) -> Steps:
+    def _drive(self, rpc: Rpc) -> Steps:
         try:
             reports = yield from self._gather(rpc)
             epoch = self._view.membership
@@ -371,14 +372,14 @@ class Reconfiguration:
         return now_s - self._served_s > _WITHOUT_QUORUM_S
 
 
-def _not_asking(name: str) -> ChangeRejected:
+def _no_candidate_error(name: str) -> ChangeRejected:
     return ChangeRejected(
         f"{name} does not ask to join: start it with `kvnode node {name}`, an empty data directory, and a certificate"
         " of this cluster, which `kvnode certs` makes once the cluster file names it"
     )
 
 
-def _wanted(packed: bytes) -> RingRecord:
+def _parse_ring(packed: bytes) -> RingRecord:
     try:
         return membership.unpack_ring(packed)
     except ValueError as error:

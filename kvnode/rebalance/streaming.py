@@ -32,7 +32,7 @@ from kvnode.coordinator.strong.rounds import Strong
 from kvnode.core.model.operation import ACCEPT_AGAIN
 from kvnode.core.model.record import EMPTY_KEY_STATE, Entry, KeyState
 from kvnode.core.quorum import Voters
-from kvnode.repair.anti_entropy.responder import ANSWER_S, Delivery, Responder, Sending
+from kvnode.repair.anti_entropy.responder import REPLY_TIMEOUT_S, Delivery, Responder, Sending
 from kvnode.replica.acceptor import Acceptor, make_repair_record
 from kvnode.replica.register_cache import Registers
 from kvnode.runtime import Clock
@@ -42,19 +42,19 @@ _HANDED: Final = "handed/"
 _LEFT: Final = "left"
 """Meta key for the number of the latest ring whose cleanup of unowned rows has finished."""
 _ENTERED: Final = "entered"
-NOWHERE: Final = 0
+NO_EPOCH: Final = 0
 """Epoch number of a node that is not participating in any ring."""
 _ROWS: Final = 128
 _BYTES: Final = 1 << 20
 """A scan pauses after this many bytes, or after `_ROWS` rows."""
-_AT_ONCE: Final = 2
+_STREAMS_PER_NODE: Final = 2
 """Partitions streamed concurrently to each new replica. A single stream mostly waits for replies; 8 streams measured no
 faster and increased client latency.
 """
 _PAUSE_S: Final = 0.002
 _RETRY_S: Final = 0.25
 _UNDECIDED_S: Final = 0.02
-_TURN_S: Final = 0.2
+_STAGGER_S: Final = 0.2
 """How long each replica leaves an undecided proposal to those before it in the preference list."""
 
 
@@ -67,7 +67,7 @@ class Streaming:
         engine: Engine,
         registers: Registers,
         acceptor: Acceptor,
-        records: Responder,
+        responder: Responder,
         strong: Strong,
         clock: Clock,
     ) -> None:
@@ -77,10 +77,10 @@ class Streaming:
         self._engine = engine
         self._registers = registers
         self._acceptor = acceptor
-        self._records = records
+        self._responder = responder
         self._strong = strong
         self._clock = clock
-        self._wanted = 0
+        self._expected = 0
         """Number of partitions that this node must receive in the current ring."""
         self._lacking: dict[int, set[Voters]] = {}
         """The partitions that were incomplete at the last check, each with the voter sets of its keys."""
@@ -89,7 +89,7 @@ class Streaming:
         disk.
         """
         self._heard: dict[int, dict[str, Ballot]] = {}
-        """Like `_durable`, but including updates that are not yet on disk."""
+        """The same, but including updates that are not yet on disk."""
         self._promised = NO_BALLOT
         """Upper bound on the ballots that this node promised in earlier rings, excluding promises stored in rows."""
         self.leaving: list[int] = []
@@ -102,51 +102,57 @@ class Streaming:
     def start(self) -> None:
         """Resume the streaming or cleanup that a previous process left unfinished."""
         for name, row in self._engine.scan_meta(_HANDED):
-            epoch, noted = msgpack.unpackb(row)
+            epoch, senders = msgpack.unpackb(row)
             if epoch == self._view.epoch:
-                self._noted[int(name[len(_HANDED) :])] = {who: Ballot(promised) for who, promised in noted.items()}
+                self._noted[int(name[len(_HANDED) :])] = {
+                    sender: Ballot(promised) for sender, promised in senders.items()
+                }
         self._heard = dict(self._noted)
         self._expect()
         if self._view.membership.is_joint:
             self._registers.when_written(self._begin)
-        elif self._view.membership.number > EPOCH and self._engine.load_meta(_LEFT) != self._mark:
+        elif self._view.membership.number > EPOCH and self._engine.load_meta(_LEFT) != self._ring_number:
             self._start_cleanup()
 
     # -- ring changes
 
-    def enter(self, then: Callable[[], None]) -> None:
+    def enter(self, callback: Callable[[], None]) -> None:
         """Invoke the callback once this node may participate in the current ring.
 
         The node must not keep rows from an earlier ring for ranges that it gains (R42). It replies to no request until
         they are durably removed.
         """
-        view, number, mark = self._view, self._view.membership.number, self._mark
+        view, number, ring_number = self._view, self._view.membership.number, self._ring_number
         is_new = any(self._is_new_to_some(partition) for partition in range(view.partitions))
-        if not is_new or self._engine.load_meta(_ENTERED) == mark:
-            then()
+        if not is_new or self._engine.load_meta(_ENTERED) == ring_number:
+            callback()
             return
-        view.epoch = NOWHERE
+        view.epoch = NO_EPOCH
 
         def on_durable() -> None:
             if view.membership.number == number:
                 view.epoch = number
-                then()
+                callback()
 
         rpc = self._rpcs.begin()
-        rpc.run(self._clear(number, partial(self._engine.put_meta, _ENTERED, mark, sync=True, callback=on_durable)))
+        rpc.run(
+            self._clear(number, partial(self._engine.put_meta, _ENTERED, ring_number, sync=True, callback=on_durable))
+        )
 
-    def _clear(self, number: int, then: Callable[[], None]) -> Steps:
+    def _clear(self, number: int, callback: Callable[[], None]) -> Steps:
         for partition in filter(self._is_new_to_some, range(self._view.partitions)):
-            for rows in self._foreign(partition, self._is_new_to):
+            for rows in self._scan_rows(partition, self._is_new_to):
                 for key, image in rows:
                     self._registers.drop(key)
                     if image.overlay and not self._acceptor.is_old(key, image.overlay):
-                        kept = EMPTY_KEY_STATE._replace(overlay=image.overlay)  # an eventual write may exist only here
-                        self._engine.put(key, kept, sync=False, callback=None)
+                        stored = EMPTY_KEY_STATE._replace(
+                            overlay=image.overlay
+                        )  # an eventual write may exist only here
+                        self._engine.put(key, stored, sync=False, callback=None)
                 yield _PAUSE_S
                 if self._view.membership.number != number:
                     return
-        then()
+        callback()
 
     def on_epoch(self) -> None:
         """Reset the progress for a new ring, then start streaming if it is joint, or cleanup if it is not."""
@@ -164,7 +170,7 @@ class Streaming:
             self._start_cleanup()
 
     @property
-    def _mark(self) -> bytes:
+    def _ring_number(self) -> bytes:
         """The current ring number, encoded as a meta value."""
         return self._view.membership.number.to_bytes(8, "big")
 
@@ -179,56 +185,56 @@ class Streaming:
     def _begin(self) -> None:
         """Start streaming each partition that this node replicates to its new replicas."""
         self._promised = self._registers.promised()
-        home = self._view.local
-        wanted: dict[int, list[int]] = {}
+        local = self._view.local
+        outgoing: dict[int, list[int]] = {}
         for partition in range(self._view.partitions):
             joining = 0
             for placement in self._view.placements(partition):
-                if placement.voters.members >> home & 1:
+                if placement.voters.members >> local & 1:
                     joining |= placement.voters.joining
             for index in self._view.others:
                 if joining >> index & 1:
-                    wanted.setdefault(index, []).append(partition)
-        for index, partitions in wanted.items():
-            first = len(partitions) * home // len(self._view.names)
+                    outgoing.setdefault(index, []).append(partition)
+        for index, partitions in outgoing.items():
+            first = len(partitions) * local // len(self._view.names)
             left = iter(partitions[first:] + partitions[:first])
-            for _ in range(_AT_ONCE):
+            for _ in range(_STREAMS_PER_NODE):
                 rpc = self._rpcs.begin()
-                rpc.run(self._give(Delivery(rpc, index), left))
+                rpc.run(self._stream(Delivery(rpc, index), left))
 
-    def _give(self, delivery: Delivery, partitions: Iterator[int]) -> Steps:
+    def _stream(self, delivery: Delivery, partitions: Iterator[int]) -> Steps:
         """Stream partitions to one node in sequence, retrying each until it succeeds or the ring changes.
 
         Each old replica starts at a different partition, so that later senders mostly need to send only commit
         notifications.
         """
         for partition in partitions:
-            while not (yield from self._give_partition(delivery, partition)):
+            while not (yield from self._stream_partition(delivery, partition)):
                 if delivery.rpc.epoch != self._view.epoch:
                     return
                 yield _RETRY_S
 
-    def _give_partition(self, delivery: Delivery, partition: int) -> Sending:
+    def _stream_partition(self, delivery: Delivery, partition: int) -> Sending:
         """Stream this node's state of one partition to a new replica. Returns False if that must be retried."""
         prefix, promised = partition.to_bytes(2, "big"), self._promised
         after, is_last = prefix, False
         while not is_last:
             rows, is_last = self._registers.some_rows(after, prefix + b"\xff", _ROWS, _BYTES, durable_only=True)
-            wanted = [(key, image) for key, image in rows if self._is_for(key, delivery.index)]
-            undecided = {key: image.accepted_ballot for key, image in wanted if image.accepted_ballot}
+            outgoing = [(key, image) for key, image in rows if self._is_for(key, delivery.index)]
+            undecided = {key: image.accepted_ballot for key, image in outgoing if image.accepted_ballot}
             promised = max([promised, *[image.promised for _, image in rows]])
             if undecided and not (yield from self._decide(delivery.rpc, undecided)):
                 return False
             records = [
-                _whole(key, self._registers.durable(key) if key in undecided else image) for key, image in wanted
+                _whole(key, self._registers.durable(key) if key in undecided else image) for key, image in outgoing
             ]
-            if not (yield from self._records.send(delivery, [record for record in records if any(record[1:])])):
+            if not (yield from self._responder.send(delivery, [record for record in records if any(record[1:])])):
                 return False
             if not is_last:
                 after = rows[-1][0] + b"\0"
                 yield _PAUSE_S
-        answer = yield from self._records.ask(delivery, m.PartitionStreamed, partition, promised)
-        return isinstance(answer, m.RecordsReply)
+        reply = yield from self._responder.request(delivery, m.PartitionStreamed, partition, promised)
+        return isinstance(reply, m.RecordsReply)
 
     def _is_for(self, key: bytes, index: int) -> bool:
         """Return whether this node must stream `key` to node `index`."""
@@ -249,11 +255,11 @@ class Streaming:
                     del left[key]
             if not left:
                 return True
-            turns = (self._clock.monotonic_s() - since_s) / _TURN_S
+            periods = (self._clock.monotonic_s() - since_s) / _STAGGER_S
             begun = sum(
                 self._strong.resolve(key, placement, ACCEPT_AGAIN, rpc.notify)
                 for key in left
-                if turns > 1 + (placement := self._view.of_key(key)).owners.index(self._view.local)
+                if periods > 1 + (placement := self._view.of_key(key)).owners.index(self._view.local)
             )
             for _ in range(begun):
                 yield
@@ -273,34 +279,34 @@ class Streaming:
             raise m.MessageError(
                 f"partition {partition} was handed over with {m.short_repr(message.promised)} for a ballot"
             )
-        heard = {**self._heard.get(partition, {}), self._view.names[link.index]: message.promised}
-        self._heard[partition] = heard
-        row = msgpack.packb([message.epoch, {name: bytes(promised) for name, promised in heard.items()}])
+        received = {**self._heard.get(partition, {}), self._view.names[link.index]: message.promised}
+        self._heard[partition] = received
+        row = msgpack.packb([message.epoch, {name: bytes(promised) for name, promised in received.items()}])
 
         def on_durable() -> None:  # all earlier writes are now durable too
             if self._view.epoch == message.epoch:
-                self._noted[partition] = heard
+                self._noted[partition] = received
             link.send(m.RecordsReply(number, 0))
 
         self._engine.put_meta(f"{_HANDED}{partition}", row, sync=True, callback=on_durable)
 
     def progress(self) -> tuple[int, int]:
         """Return the number of partitions received completely, and the total number to receive."""
-        names, home = self._view.names, self._view.local_bit
+        names, local = self._view.names, self._view.local_bit
         for partition, voters in list(self._lacking.items()):
-            sources = sum(1 << names.index(name) for name in self._noted.get(partition, {})) | home
+            sources = sum(1 << names.index(name) for name in self._noted.get(partition, {})) | local
             if all(each.has_enough_sources(sources) for each in voters):
                 del self._lacking[partition]
-        return self._wanted - len(self._lacking), self._wanted
+        return self._expected - len(self._lacking), self._expected
 
     def _expect(self) -> None:
         """Compute the partitions that this node must receive in the current ring."""
-        home, lacking = self._view.local_bit, {}
+        local, lacking = self._view.local_bit, {}
         for partition in range(self._view.partitions):
-            voters = {each.voters for each in self._view.placements(partition) if each.voters.joining & home}
+            voters = {each.voters for each in self._view.placements(partition) if each.voters.joining & local}
             if voters:
                 lacking[partition] = voters
-        self._lacking, self._wanted = lacking, len(lacking)
+        self._lacking, self._expected = lacking, len(lacking)
 
     @property
     def stored_bytes(self) -> int:
@@ -310,7 +316,7 @@ class Streaming:
     @property
     def promised(self) -> Ballot:
         """The highest ballot promised by this node or by any node that has streamed a partition to it."""
-        return max([self._promised, *[ballot for noted in self._noted.values() for ballot in noted.values()]])
+        return max([self._promised, *[ballot for senders in self._noted.values() for ballot in senders.values()]])
 
     # -- cleanup
 
@@ -333,9 +339,9 @@ class Streaming:
         Stops if the ring changes, because the node may then replicate them again.
         """
         yield 0.0
-        home = self._view.local_bit
+        local = self._view.local_bit
         while self.leaving and self._view.membership.number == number:
-            for rows in self._foreign(self.leaving[0], lambda placement: not placement.members & home):
+            for rows in self._scan_rows(self.leaving[0], lambda placement: not placement.members & local):
                 for entries in self._by_owners(rows):
                     while entries and self._view.membership.number == number:
                         entries = yield from self._return_entries(rpc, entries)
@@ -350,10 +356,10 @@ class Streaming:
                     return
             self.leaving.pop(0)
         if self._view.membership.number == number:
-            self._engine.put_meta(_LEFT, self._mark, sync=False, callback=None)
+            self._engine.put_meta(_LEFT, self._ring_number, sync=False, callback=None)
 
-    def _foreign(
-        self, partition: int, is_wanted: Callable[[Placement], bool]
+    def _scan_rows(
+        self, partition: int, matches: Callable[[Placement], bool]
     ) -> Generator[list[tuple[bytes, KeyState]], None, None]:
         """Yield, in batches, the rows of a partition whose placement satisfies the predicate."""
         prefix = partition.to_bytes(2, "big")
@@ -362,7 +368,7 @@ class Streaming:
             rows, is_last = self._registers.some_rows(after, prefix + b"\xff", _ROWS, _BYTES)
             if rows:
                 after = rows[-1][0] + b"\0"
-                yield [(key, image) for key, image in rows if is_wanted(self._view.of_key(key))]
+                yield [(key, image) for key, image in rows if matches(self._view.of_key(key))]
 
     def _by_owners(self, rows: list[tuple[bytes, KeyState]]) -> list[dict[bytes, Entry]]:
         """Return the overlay entries (eventual writes) in `rows`, grouped by replica set."""
@@ -375,18 +381,22 @@ class Streaming:
     def _return_entries(self, rpc: Rpc, entries: dict[bytes, Entry]) -> Generator[Any, Any, dict[bytes, Entry]]:
         """Send eventual writes that may exist only here to their replicas, and return those that no majority stored."""
         placement = rpc.place(next(iter(entries)))
-        most = len(placement.owners) // 2 + 1
+        majority = len(placement.owners) // 2 + 1
         fields = [field for key, entry in entries.items() for field in (key, NO_BALLOT, b"", b"", entry)]
-        rpc.send(placement.owners, self._clock.monotonic_s() + ANSWER_S, m.Hints, fields)
-        kept = dict.fromkeys(entries, 0)
+        rpc.send(placement.owners, self._clock.monotonic_s() + REPLY_TIMEOUT_S, m.Hints, fields)
+        stored = dict.fromkeys(entries, 0)
         for _ in placement.owners:
-            index, answer = yield
-            if isinstance(answer, m.HintsReply):
-                for key, outcome in zip(entries, answer.outcomes, strict=False):
-                    kept[key] |= (outcome != m.HINT_LATER) << index
-            if all(placement.voters.includes_at_least(nodes, most) for nodes in kept.values()):
+            index, reply = yield
+            if isinstance(reply, m.HintsReply):
+                for key, outcome in zip(entries, reply.outcomes, strict=False):
+                    stored[key] |= (outcome != m.HINT_LATER) << index
+            if all(placement.voters.includes_at_least(nodes, majority) for nodes in stored.values()):
                 return {}
-        return {key: entries[key] for key, nodes in kept.items() if not placement.voters.includes_at_least(nodes, most)}
+        return {
+            key: entries[key]
+            for key, nodes in stored.items()
+            if not placement.voters.includes_at_least(nodes, majority)
+        }
 
 
 def _whole(key: bytes, image: KeyState) -> list[bytes]:

@@ -28,16 +28,16 @@ from kvnode.core.model.record import KeyState
 from kvnode.replica.register_cache import Registers
 from kvnode.runtime import Runtime
 
-_ASK_AFTER_S = 0.2
+_QUERY_AFTER_S = 0.2
 """Age at which a proposal is queried: ten times the usual delay of a commit notification."""
 _SLACK = 4.0
 """A proposal is not queried until it is this many round durations old, because notifications are also
 late under load.
 """
-_TURNS_S = 2.0
+_STAGGER_S = 2.0
 """Additional delay for each position in the key's preference list, so that its replicas do not act at once."""
 _RETRY_S, _RETRY_MAX_S = 2.0, 60.0
-_LOOKED_AT_MAX = 128
+_CHECKED_MAX = 128
 """Maximum number of keys checked per tick."""
 _ROUNDS_MAX = 32
 """Maximum number of concurrent rounds."""
@@ -58,7 +58,7 @@ class Resolver:
         view: View,
         registers: Registers,
         strong: Strong,
-        decisions: Recovery,
+        recovery: Recovery,
         budget: RepairBudget,
         runtime: Runtime,
         limits: Limits,
@@ -66,7 +66,7 @@ class Resolver:
         self._view = view
         self._registers = registers
         self._strong = strong
-        self._decisions = decisions
+        self._recovery = recovery
         self._budget = budget
         self._clock, self._timers, self._rng = runtime.clock, runtime.timers, runtime.rng
         self._after_s = limits.resolve_after_s
@@ -74,7 +74,7 @@ class Resolver:
         self._due: list[tuple[float, bytes]] = []
         self._tries: dict[bytes, int] = {}
         """Keys that are scheduled for a round or have one running, each with its number of attempts."""
-        self._asked: set[bytes] = set()
+        self._querying: set[bytes] = set()
         """Keys whose outcome is being queried from the other replicas."""
         self._running = 0
         self.resolved = 0
@@ -85,23 +85,23 @@ class Resolver:
     def on_row(self, key: bytes, image: KeyState) -> None:
         """Query the outcome of a scanned row's proposal, if it has one."""
         if image.accepted_ballot:
-            self.ask(key)
+            self.query(key)
 
     @property
     def has_room(self) -> bool:
         """Whether more keys from the row scanner can be tracked."""
-        return len(self._tries) < self._keys_max and self._decisions.has_room
+        return len(self._tries) < self._keys_max and self._recovery.has_room
 
     def tick(self, now_s: float) -> None:
         """Query the proposals that are old enough, and start the rounds that are due."""
         undecided = self._registers.undecided
         undecided.now_s = now_s
-        if self._decisions.has_room:
-            after_s = max(min(self._after_s, _ASK_AFTER_S), _SLACK * self._strong.round_s)
-            for key in undecided.oldest(now_s - after_s, _LOOKED_AT_MAX):
-                self.ask(key)
+        if self._recovery.has_room:
+            after_s = max(min(self._after_s, _QUERY_AFTER_S), _SLACK * self._strong.round_s)
+            for key in undecided.oldest(now_s - after_s, _CHECKED_MAX):
+                self.query(key)
         due = self._due
-        for _ in range(_LOOKED_AT_MAX):
+        for _ in range(_CHECKED_MAX):
             if not due or due[0][0] > now_s or self._running >= _ROUNDS_MAX:
                 return
             key = due[0][1]
@@ -114,17 +114,17 @@ class Resolver:
             else:
                 del self._tries[key]
 
-    def ask(self, key: bytes) -> None:
+    def query(self, key: bytes) -> None:
         """Query the other replicas for the outcome of a key's proposal, unless it is recent or already
         being resolved.
         """
         is_known = key in self._tries or key in self._registers.undecided
-        if not is_known and self._decisions.has_room and self._view.of_key(key).is_local:
-            self._asked.add(key)
-            self._decisions.check_status(key, partial(self._on_answer, key))
+        if not is_known and self._recovery.has_room and self._view.of_key(key).is_local:
+            self._querying.add(key)
+            self._recovery.check_status(key, partial(self._on_query_result, key))
 
-    def _on_answer(self, key: bytes, is_known: bool) -> None:
-        self._asked.discard(key)
+    def _on_query_result(self, key: bytes, is_known: bool) -> None:
+        self._querying.discard(key)
         if not self._registers.get(key).latest.accepted_ballot:
             self.resolved += is_known
         elif key not in self._tries and key not in self._registers.undecided and len(self._tries) < self._keys_max:
@@ -132,9 +132,9 @@ class Resolver:
 
     def _add(self, key: bytes) -> None:
         owners = self._view.of_key(key).owners
-        turn_s = _TURNS_S * (owners.index(self._view.local) + 0.5 * self._rng.random())
+        stagger_s = _STAGGER_S * (owners.index(self._view.local) + 0.5 * self._rng.random())
         self._tries[key] = 0
-        self._wait(key, self._clock.monotonic_s(), max(0.0, self._after_s - _ASK_AFTER_S) + turn_s)
+        self._wait(key, self._clock.monotonic_s(), max(0.0, self._after_s - _QUERY_AFTER_S) + stagger_s)
 
     def _wait(self, key: bytes, now_s: float, delay_s: float) -> None:
         heapq.heappush(self._due, (now_s + delay_s, key))
@@ -180,11 +180,11 @@ class Resolver:
     def _accept_below(self) -> None:
         for key in list(islice(self._below, _BELOW_TOGETHER)):
             image = self._registers.known(key)
-            is_wanted = bool(image.committed_ballot) and not image.settled
-            if is_wanted and not self._budget.take(_ROUND_BYTES + len(image.committed.body)):
+            is_live = bool(image.committed_ballot) and not image.settled
+            if is_live and not self._budget.take(_ROUND_BYTES + len(image.committed.body)):
                 break
             del self._below[key]
-            if is_wanted:
+            if is_live:
                 self._strong.resolve(key, self._view.of_key(key), ACCEPT_AGAIN)
         if self._below and not self._is_armed:
             self._is_armed = True
@@ -198,7 +198,7 @@ class Resolver:
         """Return the proposal fields of STATUS."""
         undecided = self._registers.undecided
         return {
-            "undecided": len(undecided) + len(self._asked) + len(self._tries),
+            "undecided": len(undecided) + len(self._querying) + len(self._tries),
             "resolved": self.resolved,
             "overflowed": undecided.overflowed,
         }

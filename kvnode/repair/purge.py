@@ -42,15 +42,15 @@ _QUIET_S: Final = 1.0
 """Initial delay before a deleted key is checked, because some keys are rewritten immediately."""
 _RETRY_S: Final = 10.0
 """Average delay before a blocked key is retried."""
-_ANSWER_S: Final = 5.0
+_REPLY_TIMEOUT_S: Final = 5.0
 """Timeout for the replies to one purge step."""
 _RUNNING_MAX: Final = 64
 """Maximum number of concurrent rounds and step sequences. It bounds the purge work in one loop iteration."""
 _NOTICED_MAX: Final = 512
 """Maximum number of newly noticed keys scheduled per tick, which takes about a millisecond."""
-_LOOKED_AT_MAX: Final = 256
+_CHECKED_MAX: Final = 256
 """Maximum number of due keys checked at a time, including those that are blocked or need no work."""
-_FOR_EVER_MS: Final = 1 << 62
+_INFINITE_MS: Final = 1 << 62
 _STEP_BYTES: Final = 600
 """Estimated cost of one key's purge steps, charged to the repair budget."""
 
@@ -75,7 +75,7 @@ class Purge:
         self._budget = budget
         self._clock, self._timers, self._rng = runtime.clock, runtime.timers, runtime.rng
         self._keys_max = limits.purge_keys_max
-        self._row_walk_ms = limits.scan_pause_s * 1000
+        self._scan_pause_ms = limits.scan_pause_s * 1000
         self._noticed: dict[bytes, None] = {}
         self._known: set[bytes] = set()
         """Keys that are scheduled or being processed."""
@@ -83,7 +83,7 @@ class Purge:
         self._running = 0
         """Number of rounds and step sequences in progress."""
         self._is_armed = False
-        self._overtaken: set[bytes] = set()
+        self._diverged: set[bytes] = set()
         """Keys for which some replica has a different record. The version may be equal, so hash trees miss this."""
         self._blocked: dict[bytes, int] = {}
         """For each blocked key, the index of the replica that it is waiting for."""
@@ -143,7 +143,7 @@ class Purge:
         due = self._due
         if self._view.membership.is_joint or self._view.membership.dead:
             return  # streamed data may predate the delete (R42), and a purge needs all N replicas (R35)
-        for _ in range(_LOOKED_AT_MAX):
+        for _ in range(_CHECKED_MAX):
             if not due or due[0][0] > now_s or self._running >= _RUNNING_MAX:
                 break
             key = due[0][1]
@@ -173,7 +173,7 @@ class Purge:
     def _wait_ms(self, key: bytes, wait_ms: int) -> None:
         """Check a key again after `wait_ms`, or leave it to the row scanner if the next scan comes sooner."""
         self._blocked.pop(key, None)
-        if wait_ms > self._row_walk_ms:
+        if wait_ms > self._scan_pause_ms:
             self._forget(key)
             return
         now_s = self._clock.monotonic_s()
@@ -188,7 +188,7 @@ class Purge:
 
     def _forget(self, key: bytes) -> None:
         self._known.discard(key)
-        self._overtaken.discard(key)
+        self._diverged.discard(key)
         self._blocked.pop(key, None)
 
     # -- choosing the next action
@@ -203,7 +203,7 @@ class Purge:
         elif image.accepted_ballot:
             self._blocked.pop(key, None)
             self._retry(key)  # the resolver or the proposer must decide the proposal first
-        elif image.settled and not image.overlay and key not in self._overtaken:
+        elif image.settled and not image.overlay and key not in self._diverged:
             self._start(key, placement, image.committed_ballot, is_settled=True)
         elif not body_is_absent(body):
             self._await_expiry(key, placement, body_expires_ms(body), now_ms)
@@ -225,8 +225,8 @@ class Purge:
         ends_ms = DedupTable.decode(image.committed.window).ends_ms
         if ends_ms > now_ms:
             self._wait_ms(key, ends_ms - now_ms)
-        elif not image.anchored_ms or key in self._overtaken:
-            self._overtaken.discard(key)
+        elif not image.anchored_ms or key in self._diverged:
+            self._diverged.discard(key)
             self._run_round(key, placement, ANCHOR)
         elif now_ms - image.anchored_ms < self._view.settle_after_ms(key):
             self._wait_ms(key, image.anchored_ms + self._view.settle_after_ms(key) - now_ms)
@@ -282,24 +282,24 @@ class Purge:
         self._forget(key)
 
     def _run_step(
-        self, rpc: Rpc, asked: tuple[int, ...], kind: type[m.PurgeStep], key: bytes, ballot: Ballot
+        self, rpc: Rpc, replicas: tuple[int, ...], kind: type[m.PurgeStep], key: bytes, ballot: Ballot
     ) -> Generator[Any, Any, int]:
         """Send one purge step to the given replicas, all of which must perform it.
 
         Returns the shortest time, in milliseconds, for which any of them has had the tombstone anchored. If one fails
         or does not reply, returns -1 and schedules a retry.
         """
-        age_ms = _FOR_EVER_MS
-        rpc.send(asked, self._clock.monotonic_s() + _ANSWER_S, kind, key, ballot)
-        for _ in asked:
-            index, answer = yield
-            outcome = answer.outcome if isinstance(answer, m.PurgeReply) else m.PURGE_SOON
+        age_ms = _INFINITE_MS
+        rpc.send(replicas, self._clock.monotonic_s() + _REPLY_TIMEOUT_S, kind, key, ballot)
+        for _ in replicas:
+            index, reply = yield
+            outcome = reply.outcome if isinstance(reply, m.PurgeReply) else m.PURGE_SOON
             if outcome == m.PURGE_DONE:
-                age_ms = min(age_ms, answer.age_ms)
+                age_ms = min(age_ms, reply.age_ms)
             elif outcome != m.PURGE_GONE or kind is m.Anchor or not self._has_settled(key, ballot):
                 is_new = outcome == m.PURGE_SOON and kind is m.Settle and self._has_settled(key, ballot)
                 if outcome == m.PURGE_OTHER or is_new:  # start over with a round that all N accept
-                    self._overtaken.add(key)
+                    self._diverged.add(key)
                 self._blocked[key] = index
                 self._retry(key)
                 return -1

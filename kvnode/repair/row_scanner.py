@@ -24,7 +24,7 @@ REST_S = 0.2
 """Pause between batches, which gives 1,280 rows per second at 0.5% of a core. Smaller batches would cost more, because
 the CPU caches are cold after each pause.
 """
-SWEEP_BYTES = 1 << 20
+BATCH_BYTES = 1 << 20
 """Maximum bytes of records and entries per batch. 256 keys with full deduplication tables would take 150 KiB each."""
 _FIRST_S = 2.0
 _END = b"\xff\xff"
@@ -41,7 +41,7 @@ class RowReader(Protocol):
         """Handle one scanned row."""
 
 
-class _Place:
+class _Cursor:
     """One listener's position in its scan."""
 
     __slots__ = ("from_s", "listener", "next")
@@ -53,7 +53,7 @@ class _Place:
         self.from_s = from_s
 
 
-class RowWalk:
+class RowScanner:
     """Scans all local rows in small batches and passes them to its listeners."""
 
     def __init__(
@@ -69,32 +69,32 @@ class RowWalk:
         self._rng = rng
         self._pause_s = pause_s
         from_s = now_s + _FIRST_S * (1.0 + rng.random())
-        self._places = [_Place(listener, from_s) for listener in listeners]
+        self._cursors = [_Cursor(listener, from_s) for listener in listeners]
         self._rests_until_s = from_s
-        self.walks = 0
+        self.scans = 0
         """Number of times that any cursor has reached the end of the rows."""
 
     def tick(self, now_s: float) -> None:
         """Read one batch for the next listener that is ready, and for all others at its position. Raises DamagedRow."""
         if now_s < self._rests_until_s:
             return
-        for place in self._places:
-            if (place.next or place.from_s <= now_s) and place.listener.has_room:
-                start = place.next
+        for cursor in self._cursors:
+            if (cursor.next or cursor.from_s <= now_s) and cursor.listener.has_room:
+                start = cursor.next
                 break
         else:
             return
         self._rests_until_s = now_s + REST_S
-        here = [place for place in self._places if place.next == start and place.listener.has_room]
-        self._places = [place for place in self._places if place not in here] + here  # round-robin
-        rows, is_end = self._registers.some_rows(start, _END, ROWS, SWEEP_BYTES)
+        here = [cursor for cursor in self._cursors if cursor.next == start and cursor.listener.has_room]
+        self._cursors = [cursor for cursor in self._cursors if cursor not in here] + here  # round-robin
+        rows, is_end = self._registers.some_rows(start, _END, ROWS, BATCH_BYTES)
         for key, image in rows:
             if not self._registers.is_row_key(key):
                 continue  # written with a different partition count
-            for place in here:
-                place.listener.on_row(key, image)
-        self.walks += is_end
+            for cursor in here:
+                cursor.listener.on_row(key, image)
+        self.scans += is_end
         from_s = now_s + self._pause_s * (0.9 + 0.2 * self._rng.random()) if is_end else now_s
-        for place in here:
-            place.next = b"" if is_end else rows[-1][0] + b"\0"
-            place.from_s = from_s
+        for cursor in here:
+            cursor.next = b"" if is_end else rows[-1][0] + b"\0"
+            cursor.from_s = from_s

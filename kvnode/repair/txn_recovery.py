@@ -21,14 +21,14 @@ from kvnode.replica.register_cache import Registers
 
 _AFTER_S: Final = 1.0
 """Grace period before a transaction is checked. Most finish within a few milliseconds."""
-_TURN_S: Final = 2.0
+_STAGGER_S: Final = 2.0
 """Additional delay for each position in the key's preference list, so that its replicas do not act at once."""
 _KEYS_MAX: Final = 65_536
-_LOOKED_AT_MAX: Final = 64
+_CHECKED_MAX: Final = 64
 """Maximum number of keys checked per tick."""
 
 
-class Leftovers:
+class TxnRecovery:
     """Tracks this node's keys that have an intent or a commit record, and resolves abandoned ones."""
 
     def __init__(self, view: View, registers: Registers, transactions: Transactions) -> None:
@@ -60,8 +60,8 @@ class Leftovers:
     def tick(self, now_s: float) -> None:
         """Check the tracked keys, and resolve the transactions whose grace period has passed."""
         self._now_s = now_s
-        for key, (looked_s, since_s, before) in list(islice(self._known.items(), _LOOKED_AT_MAX)):
-            if now_s - looked_s < _AFTER_S:
+        for key, (checked_s, since_s, before) in list(islice(self._known.items(), _CHECKED_MAX)):
+            if now_s - checked_s < _AFTER_S:
                 return
             del self._known[key]
             placement, tail = self._view.of_key(key), decode_txn_state(self._registers.known(key).committed.window)
@@ -70,7 +70,7 @@ class Leftovers:
                 continue
             still = names & before if before else names
             self._known[key] = now_s, since_s if still else now_s, still or names
-            if still and now_s - since_s >= _AFTER_S + _TURN_S * placement.owners.index(self._view.local):
+            if still and now_s - since_s >= _AFTER_S + _STAGGER_S * placement.owners.index(self._view.local):
                 self._end(key, tail, still)
 
     def _end(self, key: bytes, tail: TxnState, names: frozenset[TxnId]) -> None:

@@ -19,7 +19,7 @@ _ADDRESSES_MAX: Final = 1024
 _log = logging.getLogger("kvnode.audit")
 
 
-class Stranger(NamedTuple):
+class Anonymous(NamedTuple):
     """An unauthenticated caller that has no link, identified only by its address."""
 
     address: str
@@ -37,22 +37,22 @@ class Audit:
         of the key so that unauthenticated traffic cannot hide the denials of a user at the same address.
         """
 
-    def note(self, event: str, client: ClientLink | Stranger | None = None, **stats: Any) -> None:
+    def note(self, event: str, client: ClientLink | Anonymous | None = None, **fields: Any) -> None:
         """Log an event with extra fields, and with the client's user and address if a client is given."""
         if not self._is_on:
             return
         if client is not None:
-            stats = {"user": client.user.name if client.user else None, "address": client.address, **stats}
-        _log.info("%s", event, extra={"audit": {"event": event, **stats}})
+            fields = {"user": client.user.name if client.user else None, "address": client.address, **fields}
+        _log.info("%s", event, extra={"audit": {"event": event, **fields}})
 
-    def refuse(self, event: str, client: ClientLink | Stranger, why: str) -> None:
+    def refuse(self, event: str, client: ClientLink | Anonymous, why: str) -> None:
         """Log a denial, unless one was logged for the same address and user within the last second."""
-        who = client.address, client.user.name if client.user else ""
-        last_s, more = self._refused.pop(who, (-_PERIOD_S, 0))
+        caller = client.address, client.user.name if client.user else ""
+        last_s, suppressed = self._refused.pop(caller, (-_PERIOD_S, 0))
         if self._now_s() - last_s < _PERIOD_S:
-            self._refused[who] = last_s, more + 1
+            self._refused[caller] = last_s, suppressed + 1
             return
         if len(self._refused) >= _ADDRESSES_MAX:
             del self._refused[next(iter(self._refused))]
-        self._refused[who] = self._now_s(), 0
-        self.note(event, client, why=why, **({"more": more} if more else {}))
+        self._refused[caller] = self._now_s(), 0
+        self.note(event, client, why=why, **({"more": suppressed} if suppressed else {}))

@@ -19,9 +19,9 @@ from kvclient.wire.messages import DENIED, check_fields
 from kvnode.config import Config
 from kvnode.core.acl import User, make_user
 from kvnode.net.connection import Link
-from kvnode.security.audit import Audit, Stranger
+from kvnode.security.audit import Anonymous, Audit
 
-_HOW = "give ca=... with cert=... and key=..., or token=... (docs/security.md)"
+_REMEDY = "give ca=... with cert=... and key=..., or token=... (docs/security.md)"
 
 
 class DeniedError(Exception):
@@ -38,12 +38,12 @@ class Authenticator:
         connection.
         """
         self._cluster, self._audit, self._trusts = config.cluster_name, audit, trusts
-        self._is_asked = config.security.clients == "users"
+        self._requires_user = config.security.clients == "users"
         self._by_uri: dict[str, User] = {}
         self._by_digest: dict[str, User] = {}
-        self.go_by(config)
+        self.load_users(config)
 
-    def go_by(self, config: Config) -> None:
+    def load_users(self, config: Config) -> None:
         """Replace the set of accepted users with those of `config`."""
         users = [
             (settings, make_user(name, [(rule.do, rule.store, rule.prefix) for rule in settings.may]))
@@ -52,7 +52,7 @@ class Authenticator:
         self._by_uri = {make_uri(self._cluster, "user", user.name): user for _, user in users}
         self._by_digest = {digest: user for settings, user in users for digest in settings.token_sha256}
 
-    def refusal(self, link: Link, hello: dict[str, Any]) -> str:
+    def authenticate(self, link: Link, hello: dict[str, Any]) -> str:
         """Authenticate a HELLO, and return the reason for rejecting it or "" on success.
 
         On success, `link.user` is set for a client.
@@ -64,7 +64,7 @@ class Authenticator:
             else:
                 check_fields("HELLO", {"token": "", **hello}, {"token": str})
                 hello["token"] = hash_token(hello.get("token", ""))  # keep only the hash of the token from here on
-                self._recognize(link)
+                self._identify(link)
         except DeniedError as denied:
             self._audit.refuse("refused", link, str(denied))
             return str(denied)
@@ -72,16 +72,16 @@ class Authenticator:
             self._audit.note("admitted", link)
         return ""
 
-    def lets_scrape(self, address: str, certificate: Mapping[str, Any], token: str, is_sealed: bool) -> bool:
+    def may_scrape(self, address: str, certificate: Mapping[str, Any], token: str, is_tls: bool) -> bool:
         """Return whether a caller of the metrics port is a known user (S14). Failures are written to the audit log."""
         try:
-            self._user(certificate_uri(certificate), hash_token(token), is_sealed)
+            self._user(certificate_uri(certificate), hash_token(token), is_tls)
         except DeniedError as denied:
-            self._audit.refuse("refused", Stranger(address), f"/metrics: {denied}")
+            self._audit.refuse("refused", Anonymous(address), f"/metrics: {denied}")
             return False
         return True
 
-    def judge_again(self, links: Iterable[Link], now_s: float) -> None:
+    def reauthenticate(self, links: Iterable[Link], now_s: float) -> None:
         """Close the links that would no longer pass authentication. `now_s` is this machine's Unix time.
 
         Links between nodes stay open when a certificate expires: all node certificates expire together, which would
@@ -92,7 +92,7 @@ class Authenticator:
                 self._check_issuer(link)
                 if link.kind == "client":
                     _check_time(link.certificate, now_s)
-                    self._recognize(link)
+                    self._identify(link)
             except DeniedError as denied:
                 self._audit.refuse("refused", link, str(denied))
                 link.close(DENIED, str(denied))
@@ -106,24 +106,24 @@ class Authenticator:
         if uri != make_uri(self._cluster, "node", name):
             raise DeniedError(f"who says that he is node {name!r:.80} has to prove it, and shows {uri or 'nothing'}")
 
-    def _recognize(self, link: Link) -> None:
+    def _identify(self, link: Link) -> None:
         """Authenticate a client and set `link.user`, which is None (unrestricted) if authentication is disabled."""
-        uri, digest = certificate_uri(link.certificate), link.stats["token"]
-        link.user = self._user(uri, digest, link.is_sealed) if self._is_asked else None
+        uri, digest = certificate_uri(link.certificate), link.greeting["token"]
+        link.user = self._user(uri, digest, link.is_tls) if self._requires_user else None
 
-    def _user(self, uri: str, digest: str, is_sealed: bool) -> User:
+    def _user(self, uri: str, digest: str, is_tls: bool) -> User:
         """Return the user identified by a certificate URI, a token hash or both; "" means not given. Raises
         DeniedError.
         """
-        if not is_sealed:
-            raise DeniedError(f"this cluster is used over TLS only: {_HOW}")
+        if not is_tls:
+            raise DeniedError(f"this cluster is used over TLS only: {_REMEDY}")
         if not (uri or digest):
-            raise DeniedError(f"this cluster asks who its clients are: {_HOW}")
-        shown = {self._by_uri.get(uri)} if uri else set()
-        shown |= {self._by_digest.get(digest)} if digest else set()
-        if len(shown) > 1:
+            raise DeniedError(f"this cluster asks who its clients are: {_REMEDY}")
+        users = {self._by_uri.get(uri)} if uri else set()
+        users |= {self._by_digest.get(digest)} if digest else set()
+        if len(users) > 1:
             raise DeniedError("the certificate and the token are not of the same user: show one of them")
-        if (user := shown.pop()) is None:
+        if (user := users.pop()) is None:
             raise DeniedError(f"no [users.*] of the cluster file has {f'the name of {uri}' if uri else 'this token'}")
         return user
 

@@ -29,24 +29,24 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from kvclient.errors import ConfigError
 from kvclient.net.tls import make_uri
 from kvnode.config import GATEWAY_SERVER, Config
-from kvnode.config.schema import first_twice
+from kvnode.config.schema import first_duplicate
 from kvnode.util import files
 
 CA_DAYS: Final = 3650
 DAYS: Final = 365
-_SKEW: Final = timedelta(hours=1)
+_BACKDATE: Final = timedelta(hours=1)
 """Certificates are backdated by this much, to tolerate machines whose clocks are behind."""
-_DUE: Final = 1 / 3
+_RENEW_FRACTION: Final = 1 / 3
 """A certificate is renewed when less than this fraction of its validity period remains."""
-_DIAL, _SERVE = ExtendedKeyUsageOID.CLIENT_AUTH, ExtendedKeyUsageOID.SERVER_AUTH
-_USES: Final = {"node": [_DIAL, _SERVE], "user": [_DIAL], "gateway": [_SERVE]}
+_CLIENT_AUTH, _SERVER_AUTH = ExtendedKeyUsageOID.CLIENT_AUTH, ExtendedKeyUsageOID.SERVER_AUTH
+_USES: Final = {"node": [_CLIENT_AUTH, _SERVER_AUTH], "user": [_CLIENT_AUTH], "gateway": [_SERVER_AUTH]}
 _SIGNS_CERTIFICATES: Final = x509.KeyUsage(False, False, False, False, False, True, False, False, False)
 """Key usage of a CA. Strict verifiers (the default from Python 3.13) require it, along with key identifiers."""
 
 Key = ec.EllipticCurvePrivateKey
 
 
-class _Owner(NamedTuple):
+class _Subject(NamedTuple):
     role: str
     name: str
     names: x509.SubjectAlternativeName
@@ -68,23 +68,23 @@ def make(config: Config, days: int = DAYS, users: Iterable[str] = ()) -> list[st
     files.make_private(config.ca.parent)
     with files.open_own(config.ca.with_suffix(".lock")) as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)  # the nodes of a local cluster may all start at once
-        key, ca = _authority(config)
-        due = [owner for owner in _owners(config, users) if _is_due(*config.pair(owner.name), owner, ca)]
+        key, ca = _load_ca(config)
+        due = [owner for owner in _subjects(config, users) if _is_due(*config.pair(owner.name), owner, ca)]
         for owner in due:
             _issue(*config.pair(owner.name), owner, key, ca, days)
     return [owner.name for owner in due]
 
 
-def _owners(config: Config, users: Iterable[str]) -> list[_Owner]:
-    def owner(role: str, name: str, hosts: Iterable[str] = ()) -> _Owner:
+def _subjects(config: Config, users: Iterable[str]) -> list[_Subject]:
+    def owner(role: str, name: str, hosts: Iterable[str] = ()) -> _Subject:
         uri = x509.UniformResourceIdentifier(make_uri(config.cluster_name, role, name))
-        return _Owner(role, name, x509.SubjectAlternativeName([uri, *map(_host_name, dict.fromkeys(hosts))]))
+        return _Subject(role, name, x509.SubjectAlternativeName([uri, *map(_host_name, dict.fromkeys(hosts))]))
 
     owners = [owner("node", node.id, [node.host]) for node in config.nodes]
     owners += [owner("user", name) for name in dict.fromkeys([*config.users, *users])]
     if config.gateway.has_tls and not config.gateway.cert:
         owners.append(owner("gateway", GATEWAY_SERVER, config.gateway_hosts))
-    if path := first_twice([str(config.ca), *(str(file) for each in owners for file in config.pair(each.name))]):
+    if path := first_duplicate([str(config.ca), *(str(file) for each in owners for file in config.pair(each.name))]):
         raise ConfigError(f"two certificates would be {path}: give nodes and users names of their own")
     return owners
 
@@ -98,7 +98,7 @@ def _host_name(host: str) -> x509.GeneralName:
         raise ConfigError(f'the host "{host}" is neither an address nor a name: mend it in the cluster file') from error
 
 
-def _authority(config: Config) -> tuple[Key, x509.Certificate]:
+def _load_ca(config: Config) -> tuple[Key, x509.Certificate]:
     """Return the CA's private key and its certificate, which is the first in the CA file."""
     path = config.ca.with_suffix(".key")
     if not path.exists() and config.ca.exists():
@@ -123,8 +123,8 @@ def create_ca(config: Config) -> None:
     """Create a CA with a unique name. Existing CAs remain trusted, and follow the new one in the CA file."""
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, f"kvnode CA {secrets.token_hex(8)}")])
-    made = (
-        _draft(name, name, key, CA_DAYS)
+    certificate = (
+        _builder(name, name, key, CA_DAYS)
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
         .add_extension(_SIGNS_CERTIFICATES, critical=True)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
@@ -133,12 +133,12 @@ def create_ca(config: Config) -> None:
     files.make_private(config.ca.parent)
     before = config.ca.read_bytes() if config.ca.exists() else b""
     files.replace(config.ca.with_suffix(".key"), _pem(key))
-    files.replace(config.ca, made.public_bytes(serialization.Encoding.PEM) + before)
+    files.replace(config.ca, certificate.public_bytes(serialization.Encoding.PEM) + before)
 
 
 def remove_old_cas(config: Config) -> None:
     """Remove all but the newest CA from the CA file. Raises ConfigError if that would lock a node out."""
-    _, ca = _authority(config)
+    _, ca = _load_ca(config)
     if old := [node.id for node in config.nodes if not _signed_by(ca, config.pair(node.id)[0])]:
         raise ConfigError(
             f"without the old CA {', '.join(old)} would be locked out: run `kvnode certs` first, and let the nodes take"
@@ -164,7 +164,7 @@ def _is_key_of(certificate: x509.Certificate, path: Path) -> bool:
         return False
 
 
-def _is_due(cert: Path, key: Path, owner: _Owner, ca: x509.Certificate) -> bool:
+def _is_due(cert: Path, key: Path, owner: _Subject, ca: x509.Certificate) -> bool:
     """Return whether a certificate must be issued or reissued.
 
     A missing key is no reason, because it may have been moved to its host. A mismatched key is one: a crash in `_issue`
@@ -175,27 +175,27 @@ def _is_due(cert: Path, key: Path, owner: _Owner, ca: x509.Certificate) -> bool:
         return True
     begins, ends = found.not_valid_before_utc, found.not_valid_after_utc
     has_names = any(extension.value == owner.names for extension in found.extensions)
-    return not has_names or ends - datetime.now(UTC) < (ends - begins) * _DUE
+    return not has_names or ends - datetime.now(UTC) < (ends - begins) * _RENEW_FRACTION
 
 
-def _issue(cert: Path, key: Path, owner: _Owner, ca_key: Key, ca: x509.Certificate, days: int) -> None:
+def _issue(cert: Path, key: Path, owner: _Subject, ca_key: Key, ca: x509.Certificate, days: int) -> None:
     own = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, owner.name)])
-    made = (
-        _draft(name, ca.subject, own, days)
+    certificate = (
+        _builder(name, ca.subject, own, days)
         .add_extension(owner.names, critical=False)
         .add_extension(x509.ExtendedKeyUsage(_USES[owner.role]), critical=False)
         .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(ca_key.public_key()), critical=False)
         .sign(ca_key, hashes.SHA256())
     )
     files.replace(key, _pem(own))
-    files.replace(cert, made.public_bytes(serialization.Encoding.PEM))
+    files.replace(cert, certificate.public_bytes(serialization.Encoding.PEM))
 
 
-def _draft(subject: x509.Name, issuer: x509.Name, key: Key, days: int) -> x509.CertificateBuilder:
+def _builder(subject: x509.Name, issuer: x509.Name, key: Key, days: int) -> x509.CertificateBuilder:
     now = datetime.now(UTC)
     return x509.CertificateBuilder(
-        issuer, subject, key.public_key(), x509.random_serial_number(), now - _SKEW, now + timedelta(days=days)
+        issuer, subject, key.public_key(), x509.random_serial_number(), now - _BACKDATE, now + timedelta(days=days)
     )
 
 

@@ -20,7 +20,7 @@ from kvclient.errors import ConfigError
 from kvclient.net.tls import Channel, certificate_uri, make_context, make_uri
 from kvnode.config import Config
 from kvnode.net.connection import Link
-from kvnode.net.tls_detection import Doorstep, Porter
+from kvnode.net.tls_detection import HandshakeLimiter, TlsDetector
 from kvnode.util import files
 
 _FLIGHTS: Final = 3
@@ -38,7 +38,7 @@ class Credentials:
         """
         self._cluster, self._name = config.cluster_name, name
         self._paths = (config.ca, *config.pair(name))
-        self._porter = Porter()
+        self._limiter = HandshakeLimiter()
         self._read: list[bytes] = []
         try:
             self.renew()
@@ -71,34 +71,36 @@ class Credentials:
             # a peer without a certificate may send a token, or gets a readable error
             accepting.verify_mode = ssl.CERT_OPTIONAL
             accepting.num_tickets = 0  # sessions are never resumed
-            shown = _shown(accepting, dialling)
+            certificate = _test_handshake(accepting, dialling)
         except ssl.SSLError as error:
             why = getattr(error, "verify_message", "") or error.reason or error
             raise ConfigError(f"{cert} with {key.name} and {ca.name} cannot be used: {why}") from error
-        if (uri := certificate_uri(shown)) != self._uri_of(self._name):
+        if (uri := certificate_uri(certificate)) != self._uri_of(self._name):
             raise ConfigError(f"{cert} is the certificate of {uri or 'nobody'}, not of {self._uri_of(self._name)}")
         issuers: dict[Any, Any] = {each["subject"]: each for each in dialling.get_ca_certs()}
-        if shown["issuer"] not in issuers:  # otherwise `trusts` could not detect the issuer's removal
+        if certificate["issuer"] not in issuers:  # otherwise `trusts` could not detect the issuer's removal
             raise ConfigError(f"{cert} is signed by an intermediate CA that is not in {ca}: add it there")
         self.accepting, self._dialling, self._read, self._issuers = accepting, dialling, read, issuers
-        self._begins_s = ssl.cert_time_to_seconds(shown["notBefore"])
-        self.ends_s = min(ssl.cert_time_to_seconds(each["notAfter"]) for each in (shown, issuers[shown["issuer"]]))
+        self._begins_s = ssl.cert_time_to_seconds(certificate["notBefore"])
+        self.ends_s = min(
+            ssl.cert_time_to_seconds(each["notAfter"]) for each in (certificate, issuers[certificate["issuer"]])
+        )
         return True
 
     def accepted(self, link: Link) -> asyncio.Protocol:
         """Wrap an accepted link in a protocol that detects and terminates TLS."""
-        return Doorstep(link, self.accepting, self._porter)
+        return TlsDetector(link, self.accepting, self._limiter)
 
     def dialled(self, link: Link, name: str) -> asyncio.Protocol:
         """Wrap an outbound link in TLS. No data is sent unless the peer's certificate identifies it as node `name`."""
         expected = self._uri_of(name)
 
-        def judge(uri: str) -> str:
+        def check_uri(uri: str) -> str:
             if uri == expected:
                 return ""
             return f"the certificate there is that of {uri}, not of {name}: are the files of two hosts exchanged?"
 
-        return Channel(link, self._dialling, judge)
+        return Channel(link, self._dialling, check_uri)
 
     def trusts(self, certificate: Mapping[str, Any]) -> bool:
         """Return whether the CA of a previously verified certificate is still trusted; True if there is
@@ -107,7 +109,7 @@ class Credentials:
         return not certificate or certificate["issuer"] in self._issuers
 
     @property
-    def is_ending(self) -> bool:
+    def is_expiring(self) -> bool:
         """Whether less than a third of the certificate's validity period remains."""
         return self.ends_s - time.time() < (self.ends_s - self._begins_s) / 3
 
@@ -115,10 +117,10 @@ class Credentials:
         return make_uri(self._cluster, "node", name)
 
 
-def _shown(accepting: ssl.SSLContext, dialling: ssl.SSLContext) -> dict[str, Any]:
+def _test_handshake(accepting: ssl.SSLContext, dialling: ssl.SSLContext) -> dict[str, Any]:
     """Run an in-memory handshake between the two contexts and return the client's certificate. Raises SSLError."""
-    there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
-    ends = dialling.wrap_bio(back, there), accepting.wrap_bio(there, back, server_side=True)
+    to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
+    ends = dialling.wrap_bio(to_client, to_server), accepting.wrap_bio(to_server, to_client, server_side=True)
     for _ in range(_FLIGHTS):
         for end in ends:
             with suppress(ssl.SSLWantReadError):

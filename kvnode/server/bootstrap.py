@@ -18,7 +18,7 @@ from typing import Any
 
 from kvnode.cluster.view import EPOCH, initial_epoch, ring_record
 from kvnode.config import Config, StoreConfig
-from kvnode.coordinator.hints import store as hint_rows
+from kvnode.coordinator.hints import store as hint_store
 from kvnode.core.membership import Epoch
 from kvnode.core.quorum import Quorums
 from kvnode.core.ring import RingNode, RingRecord
@@ -27,15 +27,15 @@ from kvnode.storage.engine import Engine
 from kvnode.storage.errors import StorageError
 
 _TYPES = "types"
-_NOWHERE = ("", 0)
+_UNKNOWN_ADDRESS = ("", 0)
 """Placeholder address of a node that is in neither the snapshot nor the file. It is replaced when that
 node connects.
 """
 
-Note = dict[str, Any]
+Snapshot = dict[str, Any]
 
 
-def make_snapshot(epoch: Epoch) -> Note:
+def make_snapshot(epoch: Epoch) -> Snapshot:
     """Return a JSON-compatible snapshot of the ring. During a membership change it lists the nodes of both rings."""
     nodes = {node.id: node for ring in (epoch.ring, epoch.next or epoch.ring) for node in ring.nodes}
     return {
@@ -49,31 +49,36 @@ def make_snapshot(epoch: Epoch) -> Note:
     }
 
 
-def latest_snapshot(data_dir: Path, cluster: str, started_with: Config | None = None) -> Note | None:
+def latest_snapshot(data_dir: Path, cluster: str, started_with: Config | None = None) -> Snapshot | None:
     """Return the newest ring snapshot that any node of `cluster` saved under `data_dir`, or None if none has served.
 
     Older versions saved no snapshot. If `started_with` is given, their directories are assumed to use its ring.
     """
     paths = sorted(path.parent for path in data_dir.glob(f"*/{directory.IDENTITY_FILE}"))
-    notes = [note for path in paths if (note := _noted(path, cluster, started_with)) is not None]
-    return max(notes, key=lambda note: int(note["epoch"]), default=None)
+    snapshots = [snapshot for path in paths if (snapshot := _read_snapshot(path, cluster, started_with)) is not None]
+    return max(snapshots, key=lambda snapshot: int(snapshot["epoch"]), default=None)
 
 
 def first_epoch(config: Config, name: str) -> Epoch:
     """Return the epoch that node `name` uses if it has learned of no membership change."""
-    note = _noted(config.data_dir / name, config.cluster_name) or latest_snapshot(config.data_dir, config.cluster_name)
-    if note is None:
+    snapshot = _read_snapshot(config.data_dir / name, config.cluster_name) or latest_snapshot(
+        config.data_dir, config.cluster_name
+    )
+    if snapshot is None:
         return initial_epoch(config)
-    said = {node.id: (node.host, node.port) for node in config.nodes}
-    addresses = {node["name"]: said.get(node["name"]) or tuple(node.get("address", _NOWHERE)) for node in note["nodes"]}
-    return Epoch(EPOCH, parse_ring(note), None, addresses)
+    configured = {node.id: (node.host, node.port) for node in config.nodes}
+    addresses = {
+        node["name"]: configured.get(node["name"]) or tuple(node.get("address", _UNKNOWN_ADDRESS))
+        for node in snapshot["nodes"]
+    }
+    return Epoch(EPOCH, parse_ring(snapshot), None, addresses)
 
 
-def parse_ring(note: Note) -> RingRecord:
+def parse_ring(snapshot: Snapshot) -> RingRecord:
     """Return the ring that a snapshot describes."""
-    nodes = tuple(RingNode(node["name"], node["zone"], node["weight"]) for node in note["nodes"])
-    stores = {name: Quorums(each["replicas"], each["q1"], each["q2"]) for name, each in note["stores"].items()}
-    return RingRecord(note["partitions"], nodes, stores)
+    nodes = tuple(RingNode(node["name"], node["zone"], node["weight"]) for node in snapshot["nodes"])
+    stores = {name: Quorums(each["replicas"], each["q1"], each["q2"]) for name, each in snapshot["stores"].items()}
+    return RingRecord(snapshot["partitions"], nodes, stores)
 
 
 def difference(config: Config, ring: RingRecord) -> str:
@@ -81,11 +86,11 @@ def difference(config: Config, ring: RingRecord) -> str:
     found = ring.difference(ring_record(config))
     if found is None:
         return ""
-    mend = "`kvnode ring --toml` prints its nodes" if found.field == "[[nodes]]" else "`kvnode apply` lets it follow"
-    return f"the cluster file has {found.field} = {found.now}, and the ring {found.was}, which counts; {mend}"
+    remedy = "`kvnode ring --toml` prints its nodes" if found.field == "[[nodes]]" else "`kvnode apply` lets it follow"
+    return f"the cluster file has {found.field} = {found.now}, and the ring {found.was}, which counts; {remedy}"
 
 
-def _noted(path: Path, cluster: str, started_with: Config | None = None) -> Note | None:
+def _read_snapshot(path: Path, cluster: str, started_with: Config | None = None) -> Snapshot | None:
     """Return the ring snapshot in the data directory `path`, or None if that directory has not served `cluster`."""
     try:
         if directory.cluster_served(path) != cluster:
@@ -95,7 +100,7 @@ def _noted(path: Path, cluster: str, started_with: Config | None = None) -> Note
         return None
 
 
-def keep_types(config: Config, engine: Engine) -> None:
+def check_store_types(config: Config, engine: Engine) -> None:
     """Record the type of each store in the storage engine.
 
     Raises StorageError if a store's type changed while it has rows, because they cannot be read as the new type (R89).
@@ -120,4 +125,4 @@ def _has_rows(engine: Engine, partitions: int, store: str) -> bool:
         with closing(engine.scan(prefix + b"\0", prefix + b"\1")) as rows:
             if any(image.accepted_ballot or image.committed_ballot or image.overlay for _, image in rows):
                 return True
-    return hint_rows.keeps_entries(engine, store)
+    return hint_store.keeps_entries(engine, store)

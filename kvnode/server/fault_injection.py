@@ -60,25 +60,25 @@ _EXPECTED: dict[str, tuple[str, Callable[[Any], bool]]] = {
 def load(path: Path) -> Faults:
     """Read the faults from a JSON file; a missing file means no faults. Raises ConfigError if the file is invalid."""
     try:
-        stats = json.loads(path.read_text("utf-8"))
+        fields = json.loads(path.read_text("utf-8"))
     except FileNotFoundError:
         return HEALTHY
     except OSError as error:
         raise ConfigError(f"{path} cannot be read: {error.strerror}") from error
     except ValueError as error:
         raise ConfigError(f"{path} is not JSON: {error}") from error
-    if not isinstance(stats, dict):
-        raise ConfigError(f"{path} holds {_shown(stats)}; an object with what is wrong with a node is expected")
-    for name, value in stats.items():
+    if not isinstance(fields, dict):
+        raise ConfigError(f"{path} holds {_format(fields)}; an object with what is wrong with a node is expected")
+    for name, value in fields.items():
         if name not in _EXPECTED:
             raise ConfigError(f'{path}: there is no fault "{name}"; there are {", ".join(_EXPECTED)}')
-        expected, is_possible = _EXPECTED[name]
-        if not is_possible(value):
-            raise ConfigError(f"{path}: {name} = {_shown(value)}; {expected} is expected")
-    return Faults(**stats)
+        expected, is_valid = _EXPECTED[name]
+        if not is_valid(value):
+            raise ConfigError(f"{path}: {name} = {_format(value)}; {expected} is expected")
+    return Faults(**fields)
 
 
-def _shown(value: object) -> str:
+def _format(value: object) -> str:
     return f"{json.dumps(value):.60}"
 
 
@@ -119,7 +119,7 @@ class FaultyDatabase:
             time.sleep(faults.sync_delay_s)
 
 
-class Follower:
+class FaultInjector:
     """Polls a node's fault file and applies its faults to the node's clock and storage engine."""
 
     def __init__(self, path: Path, clock: RealClock, loop: asyncio.AbstractEventLoop) -> None:
@@ -128,7 +128,7 @@ class Follower:
         self._loop = loop
         self._clock_offset_ms = clock.offset_ms
         self.engine: FaultyEngine | None = None
-        self.follow()
+        self.poll()
 
     def open_engine(self, *where: Any, create: bool) -> FaultyEngine:
         """Open a storage engine that this injector controls. Takes the arguments of `RocksEngine.open`."""
@@ -136,10 +136,10 @@ class Follower:
         self.engine.faults = load(self._path)
         return self.engine
 
-    def follow(self) -> None:
+    def poll(self) -> None:
         """Read the fault file, apply it, and schedule the next poll."""
         faults = load(self._path)
         self._clock.offset_ms = self._clock_offset_ms + faults.clock_offset_ms
         if self.engine is not None:
             self.engine.faults = faults
-        self._loop.call_later(POLL_S, self.follow)
+        self._loop.call_later(POLL_S, self.poll)

@@ -19,7 +19,7 @@ from kvnode.config import Config
 from kvnode.net.connection import Link
 from kvnode.security.credentials import Credentials
 
-TAPE_BYTES_MAX = 64 << 20
+TRACE_BYTES_MAX = 64 << 20
 
 
 class TraceRecord(NamedTuple):
@@ -31,37 +31,37 @@ class TraceRecord(NamedTuple):
     payload: bytes
 
 
-def append(tape: Path, record: TraceRecord) -> None:
+def append(path: Path, record: TraceRecord) -> None:
     """Append a record to the trace file, unless the file is missing or has reached its size limit."""
-    with suppress(FileNotFoundError), open(os.open(tape, os.O_WRONLY | os.O_APPEND), "ab", buffering=0) as file:
-        if file.tell() < TAPE_BYTES_MAX:
+    with suppress(FileNotFoundError), open(os.open(path, os.O_WRONLY | os.O_APPEND), "ab", buffering=0) as file:
+        if file.tell() < TRACE_BYTES_MAX:
             file.write(msgpack.encode(record))
 
 
-class Tapped(Credentials):
+class TracingCredentials(Credentials):
     """Credentials that insert a tracer between each link and its TLS layer."""
 
-    def __init__(self, config: Config, name: str, tape: Path) -> None:
+    def __init__(self, config: Config, name: str, path: Path) -> None:
         super().__init__(config, name)
-        self._tape, self._frame_bytes_max = tape, config.limits.frame_bytes_max
+        self._trace_path, self._frame_bytes_max = path, config.limits.frame_bytes_max
 
-    def _tap(self, link: Link) -> Link:
-        return cast(Link, _Tap(link, self._name, self._tape, self._frame_bytes_max))
+    def _trace(self, link: Link) -> Link:
+        return cast(Link, _Tracer(link, self._name, self._trace_path, self._frame_bytes_max))
 
     def accepted(self, link: Link) -> asyncio.Protocol:
         """Wrap an accepted link in a tracer and in TLS detection."""
-        return super().accepted(self._tap(link))
+        return super().accepted(self._trace(link))
 
     def dialled(self, link: Link, name: str) -> asyncio.Protocol:
         """Wrap an outbound link to node `name` in a tracer and in TLS."""
-        return super().dialled(self._tap(link), name)
+        return super().dialled(self._trace(link), name)
 
 
-class _Tap:
+class _Tracer:
     """A proxy between a link and its transport that records all frames. A compiled link cannot be patched instead."""
 
-    def __init__(self, link: Link, name: str, tape: Path, frame_bytes_max: int) -> None:
-        self._link, self._name, self._tape = link, name, tape
+    def __init__(self, link: Link, name: str, path: Path, frame_bytes_max: int) -> None:
+        self._link, self._name, self._trace_path = link, name, path
         self._in, self._out = (Decoder(frame_bytes_max, lambda payload: [bytes(payload)]) for _ in range(2))
         self._transport: Any = None
 
@@ -69,7 +69,7 @@ class _Tap:
         is_of_link = name == "is_open" or hasattr(asyncio.Protocol, name)
         return getattr(self._link if is_of_link else self._transport, name)
 
-    def go_over(self, transport: asyncio.BaseTransport) -> None:
+    def set_transport(self, transport: asyncio.BaseTransport) -> None:
         self._transport = transport
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -85,9 +85,9 @@ class _Tap:
         self._transport.write(data)
 
     def _record(self, frames: Decoder, data: bytes) -> None:
-        other, has_arrived = str(self._link.stats.get("name", "client")), frames is self._in
+        other, has_arrived = str(self._link.greeting.get("name", "client")), frames is self._in
         source, target = (other, self._name) if has_arrived else (self._name, other)
         with suppress(FrameError):  # the link detects the same error and closes
             for (payload,) in frames.feed(data):
                 if self._link.is_admitted:  # skip the handshake, because a HELLO may contain a token
-                    append(self._tape, TraceRecord(source, target, has_arrived, payload))
+                    append(self._trace_path, TraceRecord(source, target, has_arrived, payload))

@@ -36,7 +36,7 @@ from kvnode.node import Node
 from kvnode.runtime import RealClock, Runtime, real_runtime
 from kvnode.security.credentials import Credentials
 from kvnode.server import bootstrap, systemd
-from kvnode.server.fd_limits import fitted
+from kvnode.server.fd_limits import fit_limits
 from kvnode.storage.data_dir import DataDirectory
 from kvnode.storage.engine import Engine
 from kvnode.storage.rocksdb import RocksEngine
@@ -47,7 +47,7 @@ SWITCH_INTERVAL_S = 0.0005
 event loop would delay every acknowledgement by that long.
 """
 RELOADED = "goes by what the files hold now"
-RENEW_S = 60.0
+RELOAD_S = 60.0
 """Interval between checks for changed or expired certificates."""
 CLOCK_OFFSET_VARIABLE = "KVNODE_CLOCK_OFFSET_MS"
 """Environment variable that shifts the node's wall clock by some milliseconds, for clock skew tests."""
@@ -92,7 +92,7 @@ async def run(config: Config, node_id: str, reread: Callable[[], Config], *, acc
     _warn_of_faults()
     runtime = real_runtime(int(os.environ.get(CLOCK_OFFSET_VARIABLE, "0")))
     metrics_address = _metrics_address(config, node_id)
-    config = replace(config, limits=fitted(config.limits, len(config.nodes)))
+    config = replace(config, limits=fit_limits(config.limits, len(config.nodes)))
     credentials = _credentials(config, node_id)
     open_engine = _engine_opener(node_id, runtime)
     directory = DataDirectory.open(
@@ -118,7 +118,7 @@ async def run(config: Config, node_id: str, reread: Callable[[], Config], *, acc
         )
         directory.mark_rows()
         first = bootstrap.first_epoch(config, node_id)
-        bootstrap.keep_types(replace(config, partitions=first.ring.partitions), engine)
+        bootstrap.check_store_types(replace(config, partitions=first.ring.partitions), engine)
         kept = directory.identity
         identity = ProcessIdentity(node_id, kept.node_id, kept.incarnation, runtime.rng.getrandbits(63))
         peers = partial(_peers, os.environ.get(PEERS_VARIABLE, ""), node_id)
@@ -129,12 +129,12 @@ async def run(config: Config, node_id: str, reread: Callable[[], Config], *, acc
         if difference := bootstrap.difference(config, node.view.membership.ring):
             _log.warning("%s", difference)
         node.on_refusal = die
-        node.process_facts = lambda: process_facts() | _facts_of_security(config, credentials)
-        node.on_waiting = lambda text: _tell(f"kvnode {node_id} waits to be let in: {text}")
+        node.process_stats = lambda: process_stats() | _security_stats(config, credentials)
+        node.on_waiting = lambda text: _report_state(f"kvnode {node_id} waits to be let in: {text}")
         node.on_serving = lambda: _announce(node, directory)
         node.on_ring = lambda: directory.save_ring(bootstrap.make_snapshot(node.view.membership))
         async with _monitored(node, credentials, *metrics_address):
-            await _serve(node, loop, partial(_renew, node, credentials), reread)
+            await _serve(node, loop, partial(_reload, node, credentials), reread)
         directory.mark_clean()
     finally:
         directory.close()
@@ -143,10 +143,10 @@ async def run(config: Config, node_id: str, reread: Callable[[], Config], *, acc
 def _metrics_address(config: Config, node_id: str) -> tuple[str, int]:
     """Return the host and port of the metrics endpoint; port 0 means disabled. Raises ConfigError."""
     host, port = config.metrics_address(node_id)
-    said = os.environ.get(METRICS_VARIABLE) or str(port)
-    if not said.isdecimal() or int(said) > 65535:
-        raise ConfigError(f"{METRICS_VARIABLE} is {said!r}; a port from 1 to 65535 is expected, or 0 for none")
-    return host, int(said)
+    text = os.environ.get(METRICS_VARIABLE) or str(port)
+    if not text.isdecimal() or int(text) > 65535:
+        raise ConfigError(f"{METRICS_VARIABLE} is {text!r}; a port from 1 to 65535 is expected, or 0 for none")
+    return host, int(text)
 
 
 @asynccontextmanager
@@ -155,7 +155,7 @@ async def _monitored(node: Node, credentials: Credentials, host: str, port: int)
     if not port:
         yield
         return
-    server = Server(Routes(node).answer, lambda: credentials.accepting, node.config.limits.handshake_timeout_s)
+    server = Server(Routes(node).handle, lambda: credentials.accepting, node.config.limits.handshake_timeout_s)
     with closing(await server.listen(host, port)):
         _log.info("answers /metrics, /livez and /readyz on %s, port %d", host, port)
         yield
@@ -170,13 +170,13 @@ def _warn_of_faults() -> None:
 
 def _credentials(config: Config, node_id: str) -> Credentials:
     """Return the node's TLS credentials, with message tracing if KVNODE_TAP is set."""
-    tape = os.environ.get(TRACE_VARIABLE)
-    if not tape:
+    trace_path = os.environ.get(TRACE_VARIABLE)
+    if not trace_path:
         return Credentials(config, node_id)
-    from kvnode.server.message_trace import Tapped
+    from kvnode.server.message_trace import TracingCredentials
 
-    _log.warning("%s=%s: this node records keys and values there; unset it in production", TRACE_VARIABLE, tape)
-    return Tapped(config, node_id, Path(tape))
+    _log.warning("%s=%s: this node records keys and values there; unset it in production", TRACE_VARIABLE, trace_path)
+    return TracingCredentials(config, node_id, Path(trace_path))
 
 
 def _engine_opener(node_id: str, runtime: Runtime) -> Callable[..., Engine]:
@@ -184,10 +184,10 @@ def _engine_opener(node_id: str, runtime: Runtime) -> Callable[..., Engine]:
     faults = os.environ.get(FAULTS_VARIABLE)
     if not faults:
         return RocksEngine.open
-    from kvnode.server.fault_injection import Follower
+    from kvnode.server.fault_injection import FaultInjector
 
     assert isinstance(runtime.clock, RealClock)
-    return Follower(Path(faults) / f"{node_id}.json", runtime.clock, asyncio.get_running_loop()).open_engine
+    return FaultInjector(Path(faults) / f"{node_id}.json", runtime.clock, asyncio.get_running_loop()).open_engine
 
 
 def _peers(file: str, name: str) -> dict[str, tuple[str, int]]:
@@ -195,8 +195,8 @@ def _peers(file: str, name: str) -> dict[str, tuple[str, int]]:
     if not file:
         return {}
     try:
-        told = json.loads(Path(file).read_bytes())[name]
-        return {other: (str(host), int(port)) for other, (host, port) in told.items()}
+        overrides = json.loads(Path(file).read_bytes())[name]
+        return {other: (str(host), int(port)) for other, (host, port) in overrides.items()}
     except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
         raise ConfigError(f"{PEERS_VARIABLE} is {file}, which does not say where {name} dials others") from error
 
@@ -209,30 +209,30 @@ def _loss_text(directory: DataDirectory) -> str:
     )
 
 
-def _renew(node: Node, credentials: Credentials, reread: Callable[[], Config] | None = None) -> None:
+def _reload(node: Node, credentials: Credentials, reread: Callable[[], Config] | None = None) -> None:
     """Reload the certificates and, if `reread` is given, the users. On an error, keep the previous settings.
 
     The two are reloaded independently, so that a broken certificate cannot prevent the removal of a user.
     """
-    taken = []
-    with _or_as_before():
+    reloaded = []
+    with _keep_previous_on_error():
         if credentials.renew():
             node.dialer.renew()
-            taken.append("certificates")
+            reloaded.append("certificates")
     if reread:
-        with _or_as_before():
+        with _keep_previous_on_error():
             config = reread()
             node.config.check_reload(config)
-            node.gate.go_by(config)
-            taken.append("users")
-    node.judge_again()  # even if nothing changed, because certificates expire
-    if taken:
-        node.audit.note("reloaded", what=taken)
-        _log.info("%s: %s", RELOADED, " and ".join(taken))
+            node.authenticator.load_users(config)
+            reloaded.append("users")
+    node.reauthenticate()  # even if nothing changed, because certificates expire
+    if reloaded:
+        node.audit.note("reloaded", what=reloaded)
+        _log.info("%s: %s", RELOADED, " and ".join(reloaded))
 
 
 @contextmanager
-def _or_as_before() -> Iterator[None]:
+def _keep_previous_on_error() -> Iterator[None]:
     try:
         yield
     except (ConfigError, OSError) as error:
@@ -240,12 +240,12 @@ def _or_as_before() -> Iterator[None]:
 
 
 async def _serve(
-    node: Node, loop: asyncio.AbstractEventLoop, renew: Callable[..., None], reread: Callable[[], Config]
+    node: Node, loop: asyncio.AbstractEventLoop, reload: Callable[..., None], reread: Callable[[], Config]
 ) -> None:
     stopped = asyncio.Event()
 
-    def leave(sentence: str) -> None:
-        _log.info("%s", sentence)
+    def leave(message: str) -> None:
+        _log.info("%s", message)
         stopped.set()
 
     node.on_left = leave
@@ -254,40 +254,40 @@ async def _serve(
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     systemd.notify(STATUS="waits for the other nodes")
     await node.start()
-    loop.add_signal_handler(signal.SIGHUP, renew, reread)
+    loop.add_signal_handler(signal.SIGHUP, reload, reread)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGHUP])  # the CLI has blocked it until now
     node.audit.note("started", clients=node.config.security.clients, listens_on=node.listener.addresses)
-    _warn_of_reach(node)
+    _warn_of_exposure(node)
     systemd.notify(READY=1)
     gc.collect()
     gc.freeze()
     gc.set_threshold(20_000, 20, 100)  # there are few cycles; the default collects 30 times as often
     while not stopped.is_set():
         try:
-            await asyncio.wait_for(stopped.wait(), RENEW_S)
+            await asyncio.wait_for(stopped.wait(), RELOAD_S)
         except TimeoutError:
-            renew()
+            reload()
     _log.info("draining")
     systemd.notify(STOPPING=1, STATUS="draining")
     await node.stop()
 
 
-def _warn_of_reach(node: Node) -> None:
+def _warn_of_exposure(node: Node) -> None:
     """Warn if the node is exposed without authentication, or listens only on loopback in a multi-host cluster.
 
     The latter is common because many systems resolve their own host name to 127.0.1.1.
     """
     own, listens_on = node.config.nodes[node.view.local], node.listener.addresses
-    others_reach = [address for address in listens_on if not is_loopback(address)]
-    if others_reach and node.config.security.clients != "users":
+    exposed = [address for address in listens_on if not is_loopback(address)]
+    if exposed and node.config.security.clients != "users":
         _log.warning(
             'whoever reaches %s port %d can read and change everything, for [security] clients = "%s": let the network'
             ' pass only what uses this cluster, or set it to "users" (docs/security.md)',
-            ", ".join(others_reach),
+            ", ".join(exposed),
             own.port,
             node.config.security.clients,
         )
-    if not others_reach and not all(is_loopback(other.host) for other in node.config.nodes):
+    if not exposed and not all(is_loopback(other.host) for other in node.config.nodes):
         _log.warning(
             "other machines cannot reach this node: its host %s is %s on this machine, which is all that it listens on;"
             ' set listen = "0.0.0.0" beside host in its [[nodes]]',
@@ -302,15 +302,15 @@ def _announce(node: Node, directory: DataDirectory) -> None:
     )  # first, so that a directory that has served always has a ring snapshot
     directory.mark_bound()
     address = node.config.nodes[node.view.local]
-    _tell(f"kvnode {address.id} serves on {address.address}")
+    _report_state(f"kvnode {address.id} serves on {address.address}")
 
 
-def _tell(state: str) -> None:
+def _report_state(state: str) -> None:
     logs.announce(state)
     systemd.notify(STATUS=state)
 
 
-def process_facts() -> dict[str, Any]:
+def process_stats() -> dict[str, Any]:
     """Return the version, pid, CPU seconds and resident bytes of this process."""
     usage = resource.getrusage(resource.RUSAGE_SELF)
     try:
@@ -322,11 +322,11 @@ def process_facts() -> dict[str, Any]:
     return {"version": __version__, "pid": os.getpid(), "cpu_s": cpu_s, "rss_bytes": rss_bytes}
 
 
-def _facts_of_security(config: Config, credentials: Credentials) -> dict[str, Any]:
+def _security_stats(config: Config, credentials: Credentials) -> dict[str, Any]:
     """Return the STATUS fields for the access mode and certificate expiry, with the days left if expiry is near."""
     days = round((credentials.ends_s - time.time()) / 86_400, 1)
     stats = {"clients": config.security.clients, "certificate_ends_s": credentials.ends_s}
-    return stats | ({"certificate_days": days} if credentials.is_ending else {})
+    return stats | ({"certificate_days": days} if credentials.is_expiring else {})
 
 
 def die(reason: str) -> NoReturn:

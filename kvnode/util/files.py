@@ -47,33 +47,33 @@ def open_found(path: Path, *, append: bool = False) -> IO[bytes]:
     except OSError as error:
         if error.errno != errno.ELOOP:
             raise
-        raise _strange(path, "it is a link") from None
+        raise _unsafe_file_error(path, "it is a link") from None
     found = os.fstat(descriptor)
     if not stat.S_ISREG(found.st_mode) or found.st_uid not in _trusted() or found.st_nlink > 1:
         os.close(descriptor)
-        raise _strange(path, "it is another user's, or has a second name")
+        raise _unsafe_file_error(path, "it is another user's, or has a second name")
     return os.fdopen(descriptor, "ab" if append else "r+b")
 
 
-def _strange(path: Path, what: str) -> OSError:
-    return PermissionError(errno.EPERM, f"{what}, and may be there to lead a write astray: remove {path}")
+def _unsafe_file_error(path: Path, problem: str) -> OSError:
+    return PermissionError(errno.EPERM, f"{problem}, and may be there to lead a write astray: remove {path}")
 
 
 def replace(path: Path, data: bytes) -> None:
     """Replace a file atomically and durably: readers see the old or the new content, even after a crash. Raises
     OSError.
     """
-    draft = path.with_name(path.name + ".new")
-    draft.unlink(missing_ok=True)
+    temporary = path.with_name(path.name + ".new")
+    temporary.unlink(missing_ok=True)
     try:
-        with open(draft, "xb", opener=partial(os.open, mode=0o600)) as file:
+        with open(temporary, "xb", opener=partial(os.open, mode=0o600)) as file:
             file.write(data)
             file.flush()
             os.fsync(file.fileno())
-        draft.replace(path)
+        temporary.replace(path)
     except OSError:
         with suppress(OSError):
-            draft.unlink()
+            temporary.unlink()
         raise
     sync_folder(path.parent)
 
@@ -140,8 +140,8 @@ def read_key(path: Path) -> bytes:
     As in PostgreSQL, a key owned by root may be group-readable, because Kubernetes can mount secrets in no other way.
     """
     found = path.stat()
-    is_lent = found.st_uid == _ROOT != os.geteuid()
-    if found.st_mode & UMASK & ~(stat.S_IRGRP if is_lent else 0):
-        mend = f"chgrp {os.getegid()} and chmod 640" if is_lent else "chmod 600"
-        raise ConfigError(f"other users of this machine can read {path}, and pass for its owner: {mend} {path}")
+    is_root_owned = found.st_uid == _ROOT != os.geteuid()
+    if found.st_mode & UMASK & ~(stat.S_IRGRP if is_root_owned else 0):
+        remedy = f"chgrp {os.getegid()} and chmod 640" if is_root_owned else "chmod 600"
+        raise ConfigError(f"other users of this machine can read {path}, and pass for its owner: {remedy} {path}")
     return path.read_bytes()

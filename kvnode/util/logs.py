@@ -20,7 +20,7 @@ from kvnode.util.sanitize import sanitize, sanitize_line
 LEVELS = ("debug", "info", "warning", "error")
 LEVEL_VARIABLE = "KVNODE_LOG_LEVEL"
 JSON_VARIABLE = "KVNODE_LOG_JSON"
-_CHATTY = ("asyncio", "grpc", "uvicorn")
+_LIBRARIES = ("asyncio", "grpc", "uvicorn")
 """Libraries whose info messages duplicate those of kvnode."""
 _HEAD = re.compile(r"\S+Z [A-Z]+ +\S+ ")
 
@@ -46,7 +46,7 @@ class _Json(_Text):
     def format(self, record: logging.LogRecord) -> str:
         if hasattr(record, "audit"):
             return super().format(record)
-        stats = {
+        fields = {
             "time": _time(record),
             "level": record.levelname.lower(),
             "node": self.name,
@@ -54,7 +54,7 @@ class _Json(_Text):
             "message": record.getMessage(),
         }
         trace = _trace(self, record)
-        return json.dumps(stats | ({"traceback": trace} if trace else {}))
+        return json.dumps(fields | ({"traceback": trace} if trace else {}))
 
 
 def _time(record: logging.LogRecord) -> str:
@@ -79,7 +79,7 @@ def configure(name: str, level: str, *, as_json: bool, is_kept: bool) -> None:
     logging.captureWarnings(True)
     # gRPC's C core bypasses `logging`. Silencing it loses nothing, because failed calls are raised and logged anyway.
     os.environ.setdefault("GRPC_VERBOSITY", "INFO" if level == "debug" else "NONE")
-    for library in _CHATTY:
+    for library in _LIBRARIES:
         logging.getLogger(library).setLevel(logging.NOTSET if level == "debug" else logging.WARNING)
 
 
@@ -102,11 +102,11 @@ def log_version(what: str) -> None:
     logging.getLogger("kvnode").info("kvnode %s: %s", version, what)
 
 
-def announce(sentence: str) -> None:
+def announce(message: str) -> None:
     """Log that this process is serving or waiting to join, and print the same line to stdout.
 
     A parent process waits for that line.
     """
-    logging.getLogger("kvnode").info("%s", sentence)
+    logging.getLogger("kvnode").info("%s", message)
     with suppress(OSError):  # the parent process may have exited
-        os.write(1, f"{sentence}\n".encode())
+        os.write(1, f"{message}\n".encode())

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 
-_ORDERS = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2060-\u206f\ufeff\ud800-\udfff]")
+_CONTROLS = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2060-\u206f\ufeff\ud800-\udfff]")
 
 
 def sanitize(text: str) -> str:
@@ -16,7 +16,7 @@ def sanitize(text: str) -> str:
 
     JSON text still decodes to the same value.
     """
-    return _ORDERS.sub(lambda found: f"\\u{ord(found[0]):04x}", text)
+    return _CONTROLS.sub(lambda found: f"\\u{ord(found[0]):04x}", text)
 
 
 def sanitize_line(text: str) -> str:

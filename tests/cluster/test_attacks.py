@@ -26,34 +26,34 @@ MIB = 1 << 20
 HELLO = {"protocol": m.PROTOCOL_VERSION, "cluster": "", "role": "client", "version": m.VERSION, "token": ""}
 
 
-class Stranger:
+class RawClient:
     """A raw socket client that sends messages without validating them."""
 
     def __init__(self, connection: socket.socket, hello: dict[str, Any]) -> None:
         self.socket = connection
         self._decoder = Decoder(16 * MIB, m.reader(m.HANDSHAKES, m.HEARTBEATS, m.CLIENT_REPLIES))
-        self._heard: deque[Any] = deque()
-        self.greeting = self.ask(m.Hello(hello))
+        self._inbox: deque[Any] = deque()
+        self.greeting = self.request(m.Hello(hello))
 
-    def say(self, *messages: m.Message) -> None:
+    def send(self, *messages: m.Message) -> None:
         self.socket.sendall(encode(list(messages), 16 * MIB))
 
-    def hear(self) -> Any:
-        while not self._heard:
+    def receive(self) -> Any:
+        while not self._inbox:
             if not (data := self.socket.recv(MIB)):
                 raise ConnectionResetError
-            self._heard.extend(message for batch in self._decoder.feed(data) for message in batch)
-        return self._heard.popleft()
+            self._inbox.extend(message for batch in self._decoder.feed(data) for message in batch)
+        return self._inbox.popleft()
 
-    def ask(self, message: m.Message) -> Any:
-        self.say(message)
-        return self.hear()
+    def request(self, message: m.Message) -> Any:
+        self.send(message)
+        return self.receive()
 
     def put(self, name: bytes, content: bytes) -> None:
-        assert type(self.ask(m.Write(1, name, 3, 30_000, content, 0, b"", b""))) is m.Applied
+        assert type(self.request(m.Write(1, name, 3, 30_000, content, 0, b"", b""))) is m.Applied
 
 
-Dial = Callable[..., Stranger]
+Dial = Callable[..., RawClient]
 
 
 @pytest.fixture(scope="module")
@@ -74,24 +74,24 @@ def dial(attacked: RealCluster) -> Iterator[Dial]:
     """
     with ExitStack() as sockets:
 
-        def connect(at: int = 0, **changes: Any) -> Stranger:
+        def connect(at: int = 0, **changes: Any) -> RawClient:
             node = attacked.config.nodes[at]
-            return Stranger(
+            return RawClient(
                 sockets.enter_context(socket.create_connection((node.host, node.port), 60)), HELLO | changes
             )
 
         yield connect
         sockets.close()
         for at in range(3):
-            stats = connect(at).ask(m.Status(1)).stats
+            stats = connect(at).request(m.Status(1)).stats
             assert (stats["state"], stats["incarnation"], stats["defects"]) == ("serving", 1, 0)
 
 
 def test_client_cannot_impersonate_a_node_by_replaying_its_welcome(dial: Dial) -> None:
     """S1"""
-    told = dial(1).greeting.fields
-    assert not any(told.get(name) for name in ("incarnation", "process", "found", "age", "ring"))
-    assert dial(**{name: told[name] for name in ("cluster", *m.NODE_FIELDS)}, role="node").greeting.code == m.DENIED
+    result = dial(1).greeting.fields
+    assert not any(result.get(name) for name in ("incarnation", "process", "found", "age", "ring"))
+    assert dial(**{name: result[name] for name in ("cluster", *m.NODE_FIELDS)}, role="node").greeting.code == m.DENIED
 
 
 @pytest.mark.parametrize("command", [("node", "n1"), ("gateway",), ("up",)], ids=" ".join)
@@ -102,9 +102,9 @@ def test_non_loopback_address_is_rejected_without_explicit_security(tmp_path: Pa
         '[cluster]\nname = "open"\ndata_dir = "data"\n[stores.default]\nreplicas = 1\n'
         '[[nodes]]\nid = "n1"\nhost = "192.0.2.1"\nport = 7401\n'
     )
-    told = kvnode(*command, "--config", str(file))
-    assert told.returncode == 2
-    assert '[security] clients = "local"' in told.stderr
+    result = kvnode(*command, "--config", str(file))
+    assert result.returncode == 2
+    assert '[security] clients = "local"' in result.stderr
 
 
 def test_data_and_exports_are_accessible_only_to_their_owner(attacked: RealCluster, tmp_path: Path) -> None:
@@ -115,13 +115,13 @@ def test_data_and_exports_are_accessible_only_to_their_owner(attacked: RealClust
 
 def test_invalid_json_value_affects_only_reads_of_that_key(attacked: RealCluster, dial: Dial) -> None:
     """S9"""
-    stranger = dial()
-    stranger.put(b"default\0a", b"\x01\xff\xfe")
-    stranger.put(b"default\0b", b'\x011},{"key":"c","data":"forged"')
-    stranger.put(b"default\0c", b'\x01"good"')
+    client = dial()
+    client.put(b"default\0a", b"\x01\xff\xfe")
+    client.put(b"default\0b", b'\x011},{"key":"c","data":"forged"')
+    client.put(b"default\0c", b'\x01"good"')
     for command in (["export"], ["scan", "--values"], ["scan", "--json"]):
-        told = attacked.kvnode(*command)
-        assert (told.returncode, "good" in told.stdout) == (0, True), told.stderr
+        result = attacked.kvnode(*command)
+        assert (result.returncode, "good" in result.stdout) == (0, True), result.stderr
     assert "Traceback" not in attacked.kvnode("get", "a").stderr
     with run_gateway(make_settings(attacked)) as gateway, Http(gateway) as http:
         items = http.post("/v1.0/state/statestore/bulk", json={"keys": ["b", "c"]}).json()
@@ -134,12 +134,12 @@ def test_invalid_json_value_affects_only_reads_of_that_key(attacked: RealCluster
 def test_other_client_is_served_during_a_frame_of_scans(dial: Dial) -> None:
     """S11 (a): the first scan does not see the other client's write, but a later one does."""
     busy, other = dial(), dial()
-    busy.say(*(m.Write(n, b"heavy\0k%d" % n, 1, 30_000, b"\0v", 0, b"", b"") for n in range(500)))
+    busy.send(*(m.Write(n, b"heavy\0k%d" % n, 1, 30_000, b"\0v", 0, b"", b"") for n in range(500)))
     for _ in range(500):
-        busy.hear()
+        busy.receive()
     partitions = list(range(len(busy.greeting.fields["preference"])))
-    busy.say(*(m.Scan(n, "heavy", "", partitions, "", 1000, 0) for n in range(300)))
-    pages = (answer for answer in (busy.hear() for _ in range(300)) if type(answer) is m.Page)
+    busy.send(*(m.Scan(n, "heavy", "", partitions, "", 1000, 0) for n in range(300)))
+    pages = (answer for answer in (busy.receive() for _ in range(300)) if type(answer) is m.Page)
     assert next(pages).rows[0][0] != "a"
     other.put(b"heavy\0a", b"\0v")
     assert any(page.rows[0][0] == "a" for page in pages)
@@ -152,13 +152,13 @@ def test_memory_buffered_for_all_clients_is_bounded(attacked: RealCluster, dial:
     dial().put(b"large\0k", bytes(size))
     before = process.memory_info().rss
     for _ in range(64):
-        stranger = dial()
+        client = dial()
         with suppress(ConnectionError):
             if what == "unread answers":
-                stranger.say(*(m.Get(n, b"large\0k", 0, 1, 30_000, 0) for n in range(8)))
-                stranger.socket.recv(1)
+                client.send(*(m.Get(n, b"large\0k", 0, 1, 30_000, 0) for n in range(8)))
+                client.socket.recv(1)
             else:
-                stranger.socket.sendall((size + 1).to_bytes(4, "big") + bytes(size))
+                client.socket.sendall((size + 1).to_bytes(4, "big") + bytes(size))
     assert process.memory_info().rss - before < 2 * attacked.config.limits.clients_bytes_max
 
 
@@ -171,14 +171,14 @@ def test_hello_with_wrong_field_type_is_rejected(dial: Dial, name: str) -> None:
 
 def test_requests_with_extreme_values_do_not_crash_a_node(dial: Dial) -> None:
     """`tests/unit/cluster/test_fuzz.py` fuzzes more thoroughly; this test adds sockets, the fair queue and RocksDB."""
-    fuzzer, stranger = Fuzzer(0), dial()
-    now_ms, name = stranger.greeting.fields["time_ms"], b"fuzzed\0k"
+    fuzzer, client = Fuzzer(0), dial()
+    now_ms, name = client.greeting.fields["time_ms"], b"fuzzed\0k"
     fuzzer.learn(m.Mutate(1, name, bytes(8), 1, 1, 0, now_ms, now_ms + 30_000, m.PUT, 0, "", b"\0v", 0, 0))
     fuzzer.learn(m.Write(1, name, 1, 1000, b"\0v", 0, b"", b""))
     fuzzer.learn(m.Get(1, name, 1, 1, 1000, 0))
     fuzzer.learn(m.Scan(1, "fuzzed", "", [], "", 10, 0))
     for _ in range(100):
-        stranger.say(*map(fuzzer.generate, (*m.CLIENT_REQUESTS, m.Ping)))
-        while type(stranger.hear()) is not m.Pong:
+        client.send(*map(fuzzer.generate, (*m.CLIENT_REQUESTS, m.Ping)))
+        while type(client.receive()) is not m.Pong:
             pass
     dial().put(b"fuzzed\0afterwards", b"\0v")

@@ -24,8 +24,8 @@ class Clocks:
         self._faults = faults
 
     def set(self, node: str, offset_ms: int) -> None:
-        stats = json.dumps({"clock_offset_ms": offset_ms})
-        files.replace(self._faults / f"{node}.json", stats.encode())
+        faults = json.dumps({"clock_offset_ms": offset_ms})
+        files.replace(self._faults / f"{node}.json", faults.encode())
 
     async def restart(self, *nodes: str) -> None:
         """Kill all the given nodes, then restart them."""

@@ -25,7 +25,7 @@ OPERATIONS_PER_FAULT = 60
 
 
 @dataclass
-class Book:
+class History:
     """The outcomes that the clients observed."""
 
     acknowledged: dict[str, list[str]] = field(default_factory=dict)
@@ -40,94 +40,94 @@ class Book:
     operations: int = 0
 
 
-async def _write(kv: kvclient.Kv, book: Book, key: str, value: str) -> None:
+async def _write(kv: kvclient.Kv, history: History, key: str, value: str) -> None:
     try:
         await kv.put(key, value, consistency="strong", timeout=20)
     except OutcomeUnknown:
-        book.maybe.setdefault(key, set()).add(value)
+        history.maybe.setdefault(key, set()).add(value)
     except KvError as error:
-        book.refusals.append(error)
+        history.refusals.append(error)
     else:
-        book.acknowledged.setdefault(key, []).append(value)
-        book.maybe.pop(key, None)  # an acknowledged write supersedes earlier unknown ones
+        history.acknowledged.setdefault(key, []).append(value)
+        history.maybe.pop(key, None)  # an acknowledged write supersedes earlier unknown ones
 
 
-async def _increment(kv: kvclient.Kv, book: Book, key: str) -> None:
+async def _increment(kv: kvclient.Kv, history: History, key: str) -> None:
     try:
         await kv.update(key, lambda count: count + 1, default=0, timeout=20)
     except OutcomeUnknown:
-        book.unresolved[key] = book.unresolved.get(key, 0) + 1
+        history.unresolved[key] = history.unresolved.get(key, 0) + 1
     except KvError as error:
-        book.refusals.append(error)
+        history.refusals.append(error)
     else:
-        book.increments[key] = book.increments.get(key, 0) + 1
+        history.increments[key] = history.increments.get(key, 0) + 1
 
 
-async def _create(kv: kvclient.Kv, book: Book, key: str, who: str) -> None:
+async def _create(kv: kvclient.Kv, history: History, key: str, worker: str) -> None:
     try:
-        await kv.put(key, who, create=True, timeout=20)
+        await kv.put(key, worker, create=True, timeout=20)
     except KvError as error:
-        book.refusals.append(error)
+        history.refusals.append(error)
     else:
-        book.winners.setdefault(key, []).append(who)
+        history.winners.setdefault(key, []).append(worker)
 
 
 @asynccontextmanager
-async def load(kv: kvclient.Kv, seed: int) -> AsyncIterator[Book]:
+async def load(kv: kvclient.Kv, seed: int) -> AsyncIterator[History]:
     """Run writers, incrementers and creators during the block. Each finishes its current operation on exit."""
-    book, rng = Book(), random.Random(seed)
+    history, rng = History(), random.Random(seed)
     running = True
 
-    async def until_told(step: Callable[[int], Awaitable[None]]) -> None:
-        turn = 0
+    async def run_until_stopped(step: Callable[[int], Awaitable[None]]) -> None:
+        step_number = 0
         while running:
-            await step(turn)
-            book.operations += 1
-            turn += 1
+            await step(step_number)
+            history.operations += 1
+            step_number += 1
 
-    def writer(who: int) -> Callable[[int], Awaitable[None]]:
-        keys = [f"key-{number}" for number in range(who, KEYS, WRITERS)]
-        return lambda turn: _write(kv, book, rng.choice(keys), f"{who}/{turn}")
+    def writer(worker: int) -> Callable[[int], Awaitable[None]]:
+        keys = [f"key-{number}" for number in range(worker, KEYS, WRITERS)]
+        return lambda step_number: _write(kv, history, rng.choice(keys), f"{worker}/{step_number}")
 
-    def incrementer(who: int) -> Callable[[int], Awaitable[None]]:
-        return lambda turn: _increment(kv, book, f"counter-{who % COUNTERS}")
+    def incrementer(worker: int) -> Callable[[int], Awaitable[None]]:
+        return lambda step_number: _increment(kv, history, f"counter-{worker % COUNTERS}")
 
-    def creator(who: int) -> Callable[[int], Awaitable[None]]:
-        return lambda turn: _create(kv, book, f"race-{turn}", f"creator {who}")
+    def creator(worker: int) -> Callable[[int], Awaitable[None]]:
+        return lambda step_number: _create(kv, history, f"race-{step_number}", f"creator {worker}")
 
     async with asyncio.TaskGroup() as group:
-        for who in range(WRITERS):
-            group.create_task(until_told(writer(who)))
-        for who in range(INCREMENTERS):
-            group.create_task(until_told(incrementer(who)))
-        for who in range(2):
-            group.create_task(until_told(creator(who)))
-        yield book
+        for worker in range(WRITERS):
+            group.create_task(run_until_stopped(writer(worker)))
+        for worker in range(INCREMENTERS):
+            group.create_task(run_until_stopped(incrementer(worker)))
+        for worker in range(2):
+            group.create_task(run_until_stopped(creator(worker)))
+        yield history
         running = False
 
 
-async def _some_operations(book: Book) -> None:
+async def _some_operations(history: History) -> None:
     """Wait until the workload has completed OPERATIONS_PER_FAULT more operations."""
-    until = book.operations + OPERATIONS_PER_FAULT
-    while book.operations < until:
+    until = history.operations + OPERATIONS_PER_FAULT
+    while history.operations < until:
         await asyncio.sleep(0.02)
 
 
-async def _check(kv: kvclient.Kv, book: Book) -> None:
+async def _check(kv: kvclient.Kv, history: History) -> None:
     """Check strong reads of all keys against the recorded outcomes."""
 
     async def value(key: str) -> Any:
         item: Item | None = await kv.get(key, consistency="strong", timeout=20)
         return None if item is None else item.value
 
-    assert {error.outcome for error in book.refusals} <= {"not applied", "unknown"}
-    for key, values in book.acknowledged.items():
-        allowed = {values[-1]} | book.maybe.get(key, set())
+    assert {error.outcome for error in history.refusals} <= {"not applied", "unknown"}
+    for key, values in history.acknowledged.items():
+        allowed = {values[-1]} | history.maybe.get(key, set())
         assert await value(key) in allowed, f"{key}: the last acknowledged write is lost"
-    for key, count in book.increments.items():
+    for key, count in history.increments.items():
         found = await value(key)
-        assert count <= found <= count + book.unresolved.get(key, 0), f"{key} is {found}, {count} were applied"
-    for key, winners in book.winners.items():
+        assert count <= found <= count + history.unresolved.get(key, 0), f"{key} is {found}, {count} were applied"
+    for key, winners in history.winners.items():
         assert len(winners) == 1, f"{key} was created by {winners}"
         assert await value(key) == winners[0]
 
@@ -139,31 +139,31 @@ async def test_no_acknowledged_write_is_lost_when_nodes_are_killed_paused_or_res
         await asyncio.to_thread(cluster.control, what, node)
 
     async with kvclient.connect(cluster.addresses) as kv:
-        async with load(kv, seed=1) as book:
-            await _some_operations(book)
-            for hurt, heal in (("kill", "restart"), ("pause", "resume"), ("restart", "")):
+        async with load(kv, seed=1) as history:
+            await _some_operations(history)
+            for fault, heal in (("kill", "restart"), ("pause", "resume"), ("restart", "")):
                 for node in ("n1", "n2", "n3"):
-                    await control(hurt, node)
-                    await _some_operations(book)
+                    await control(fault, node)
+                    await _some_operations(history)
                     if heal:
                         await control(heal, node)
-                    await _some_operations(book)
-        assert sum(map(len, book.acknowledged.values())) > 0
-        assert sum(book.increments.values()) > 0
-        await _check(kv, book)
+                    await _some_operations(history)
+        assert sum(map(len, history.acknowledged.values())) > 0
+        assert sum(history.increments.values()) > 0
+        await _check(kv, history)
 
 
 async def test_killing_a_majority_at_once_loses_no_write(cluster: Any) -> None:
     """R45, R11: two of three nodes are killed under load, then the third. All recover from their disks."""
     async with kvclient.connect(cluster.addresses) as kv:
-        async with load(kv, seed=2) as book:
-            await _some_operations(book)
+        async with load(kv, seed=2) as history:
+            await _some_operations(history)
             for node in ("n1", "n2", "n3"):
                 await asyncio.to_thread(cluster.control, "kill", node)
             for node in ("n3", "n1", "n2"):
                 await asyncio.to_thread(cluster.control, "restart", node)
-            await _some_operations(book)
-        await _check(kv, book)
+            await _some_operations(history)
+        await _check(kv, history)
 
 
 async def test_eventual_write_survives_restart_of_all_nodes(cluster: Any) -> None:

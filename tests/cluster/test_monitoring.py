@@ -122,7 +122,7 @@ def test_prometheus_fires_exactly_the_expected_alert_for_each_problem(
     text = max((get(url).text for url in urls(shared_cluster)), key=len)
     subprocess.run(["promtool", "check", "metrics"], input=text, text=True, check=True)
     well = {
-        f"{name}{{{','.join(f'{label}={json.dumps(said)}' for label, said in labels.items())}}}": f"{value:f}x70"
+        f"{name}{{{','.join(f'{label}={json.dumps(text_value)}' for label, text_value in labels.items())}}}": f"{value:f}x70"
         for name, labels, value, *_ in samples
     } | {'kvnode_requests_total{outcome="unknown"}': "0x70", 'up{job="kvnode"}': "1x70"}
     firing = {"expr": 'group by (alertname) (ALERTS{alertstate="firing"})', "eval_time": "70m"}
@@ -152,11 +152,11 @@ def test_node_without_quorum_is_live_but_not_ready(cluster: RealCluster) -> None
     until(lambda: total(scraped(before[0]), "peer_up") == 1 and get(ready).status_code == 200)
     with kvclient.sync.connect(cluster.addresses) as kv:
         store = kv.store("default")
-        with cluster.start("hot", "--json") as asking:
-            while asking.poll() is None:
+        with cluster.start("hot", "--json") as command:
+            while command.poll() is None:
                 store.get("ada", consistency="strong")
-            told = json.loads(asking.communicate()[0])
-        assert ([key["key"] for key in told["hot"]], told["not_counted"]) == (["ada"], ["n3"])
+            result = json.loads(command.communicate()[0])
+        assert ([key["key"] for key in result["hot"]], result["not_counted"]) == (["ada"], ["n3"])
         cluster.control("kill", "n2")
         until(lambda: get(ready).status_code == 503)
         assert (get(ready).text, get(live).status_code) == ("256 of this node's partitions have no quorum\n", 200)
@@ -180,8 +180,8 @@ def test_metrics_require_a_user_and_hot_keys_require_read_access(tmp_path: Path)
         plain, context = url.replace("https", "http"), ssl.create_default_context(cafile=ca)
         assert get(plain.replace("metrics", "readyz")).status_code == 200
         assert get(plain, authorization="Bearer secret").status_code == 401
-        for said, status in (("", 401), ("Bearer wrong", 401), ("Basic secret", 401), ("Bearer secret", 200)):
-            assert get(url, context, authorization=said).status_code == status
+        for value, status in (("", 401), ("Bearer wrong", 401), ("Basic secret", 401), ("Bearer secret", 200)):
+            assert get(url, context, authorization=value).status_code == status
         context.load_cert_chain(cert, key)
         assert get(url, context).status_code == 200
         with (

@@ -50,14 +50,14 @@ class ManualTimers:
 
     clock: ManualClock
     waiting: list[ManualTimer] = field(default_factory=list)
-    _asked: int = 0
+    _scheduled: int = 0
 
     def call_soon(self, fn: Callable[[], object]) -> object:
         return self.call_later(0.0, fn)
 
     def call_later(self, delay_s: float, fn: Callable[[], object]) -> ManualTimer:
-        self._asked += 1
-        timer = ManualTimer(self.clock.now_s + delay_s, self._asked, fn)
+        self._scheduled += 1
+        timer = ManualTimer(self.clock.now_s + delay_s, self._scheduled, fn)
         self.waiting.append(timer)
         return timer
 

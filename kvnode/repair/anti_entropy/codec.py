@@ -27,7 +27,7 @@ _KEY = struct.Struct(">QIQQ")
 _NUMBERS = 1 << 16
 
 
-class Listed(NamedTuple):
+class KeySummary(NamedTuple):
     """The peer's summary of one key: its shortened item hash and the two times of its visible version."""
 
     item: int
@@ -85,13 +85,13 @@ def unpack_positions(packed: bytes) -> list[int]:
 
 def pack_key(position: int, shortened: int, image: KeyState) -> bytes:
     """Encode the summary of one key: its position, its shortened item hash and the times of its visible version."""
-    return _KEY.pack(position, shortened, *times_of(image))
+    return _KEY.pack(position, shortened, *version_times(image))
 
 
-def unpack_keys(packed: bytes) -> dict[int, Listed]:
+def unpack_keys(packed: bytes) -> dict[int, KeySummary]:
     """Decode concatenated `pack_key` summaries, by position. Raises MessageError if they are malformed."""
     _check(packed, _KEY.size)
-    return {position: Listed(item, (base, stamp)) for position, item, base, stamp in _KEY.iter_unpack(packed)}
+    return {position: KeySummary(item, (base, stamp)) for position, item, base, stamp in _KEY.iter_unpack(packed)}
 
 
 def _check(packed: bytes, size: int) -> None:
@@ -99,7 +99,7 @@ def _check(packed: bytes, size: int) -> None:
         raise MessageError(f"{len(packed)} bytes are no list of {size} bytes each")
 
 
-def times_of(image: KeyState) -> tuple[int, int]:
+def version_times(image: KeyState) -> tuple[int, int]:
     """Return the base ballot's time and the HLC timestamp of a key's visible version, which roughly order versions."""
     version = max(image.committed.body[:VERSION_BYTES], entry_version(image.overlay))
     return int.from_bytes(version[:8], "big"), int.from_bytes(version[BALLOT_BYTES : BALLOT_BYTES + 8], "big")

@@ -38,7 +38,7 @@ _KEYS_MAX = 16_384
 """Target number of keys per list: about 450 KiB on the wire, and a few MiB of memory while it is built."""
 _SALT = 0x9E3779B97F4A7C15
 
-RETURN_S = 1.0
+RECONNECT_DELAY_S = 1.0
 """Delay between a peer's reconnection and the session, so that its links settle and hint delivery starts first."""
 RETRY_S = 2.0
 NEVER_S = float("inf")
@@ -58,9 +58,9 @@ class AntiEntropy:
         self,
         rpcs: RpcTable,
         trees: Trees,
-        records: Responder,
+        responder: Responder,
         hints: Hints,
-        decisions: Recovery,
+        recovery: Recovery,
         clock: Clock,
         limits: Limits,
     ) -> None:
@@ -69,19 +69,19 @@ class AntiEntropy:
         self._view = view = rpcs.peers.view
         self._names = view.names
         self._trees = trees
-        self._records = records
+        self._responder = responder
         self._hints = hints
-        self._decisions = decisions
+        self._recovery = recovery
         self._clock = clock
         self._rebuild_s = limits.tree_rebuild_s
         self._every_s = limits.repair_interval_s
-        self._asked: list[int] = []
+        self._targets: list[int] = []
         self._partners: dict[int, Partner] = {}
-        self._keeping = rpcs.begin()
+        self._tree_task = rpcs.begin()
         self._find_partners()
         self._active = -1
         self._salt = 1
-        self.demand = Demand()
+        self.manual = ManualRepair()
         self.comparisons = 0
         self.differing = 0
         """Number of ranges found to differ."""
@@ -90,29 +90,29 @@ class AntiEntropy:
 
     def start(self) -> None:
         """Start building the hash trees. Sessions begin once they are ready."""
-        self._keeping = self._rpcs.begin()
-        self._keeping.run(self._keep_trees())
+        self._tree_task = self._rpcs.begin()
+        self._tree_task.run(self._maintain_trees())
 
     def on_epoch(self) -> None:
         """Adapt to a new ring: build the missing trees, and update the set of peers that share ranges."""
         self._trees.on_epoch()
         self._find_partners()
-        self._keeping.end()
+        self._tree_task.end()
         self.start()
 
     def _find_partners(self) -> None:
         names, before = self._names, self._partners
         sharing = [index for index in self._view.others if self._shared(index)]
-        self._asked = [index for index in sharing if names[index] > names[self._view.local]]
+        self._targets = [index for index in sharing if names[index] > names[self._view.local]]
         for index in before.keys() - set(sharing):  # a session with this peer may still be finishing
             before[index].due_s = NEVER_S
         self._partners = before | {
-            index: Partner(self._every_s if index in self._asked else NEVER_S)
+            index: Partner(self._every_s if index in self._targets else NEVER_S)
             for index in sharing
             if index not in before or before[index].due_s == NEVER_S
         }
 
-    def _keep_trees(self) -> Steps:
+    def _maintain_trees(self) -> Steps:
         """Build all trees, then keep rebuilding them one partition at a time, with a full pass every
         `tree_rebuild_s`.
         """
@@ -125,22 +125,22 @@ class AntiEntropy:
 
     def on_peer_up(self, index: int) -> None:
         """Schedule an early session with a peer that has connected, if this node is the initiator of the pair."""
-        if index in self._asked:
+        if index in self._targets:
             self._partners[index].soon(self._clock.monotonic_s())
 
     def catch_up(self) -> None:
         """Schedule early sessions with all peers, because this node missed writes for which no hints exist."""
         now_s = self._clock.monotonic_s()
         for partner in self._partners.values():
-            if partner.due_s > now_s + RETURN_S:  # a disk that fills repeatedly must not keep postponing it
+            if partner.due_s > now_s + RECONNECT_DELAY_S:  # a disk that fills repeatedly must not keep postponing it
                 partner.soon(now_s)
 
     def tick(self, now_s: float) -> None:
         """Start the next session that is due, unless one is running."""
         if not self._trees.is_ready or self._active >= 0:
             return
-        if self.demand.is_running:
-            self._go_on(self.demand)
+        if self.manual.is_running:
+            self._continue_manual(self.manual)
             return
         for index, partner in self._partners.items():
             if partner.due_s <= now_s and self._peers.up >> index & 1:
@@ -152,12 +152,12 @@ class AntiEntropy:
     def _compare(self, index: int, store: str) -> None:
         self._active = index
         rpc = self._rpcs.begin()
-        rpc.run(self._in_turn(Delivery(rpc, index), store))
+        rpc.run(self._run_exclusively(Delivery(rpc, index), store))
 
-    def _in_turn(self, delivery: Delivery, store: str) -> Steps:
+    def _run_exclusively(self, delivery: Delivery, store: str) -> Steps:
         yield 0.0
         try:
-            yield from self._comparison(delivery, store)
+            yield from self._session(delivery, store)
         finally:
             self._active = -1
 
@@ -165,29 +165,29 @@ class AntiEntropy:
 
     def repair(self, store: str) -> None:
         """Start a manual repair of `store` ("" for all stores) with every partner, unless one is running."""
-        if not self.demand.is_running:
-            self.demand = Demand(store, self._asked, is_running=True)
-            self.demand.ranges = sum(len(self._shared(index)) for index in self._asked)
+        if not self.manual.is_running:
+            self.manual = ManualRepair(store, self._targets, is_running=True)
+            self.manual.ranges = sum(len(self._shared(index)) for index in self._targets)
 
-    def _go_on(self, demand: Demand) -> None:
-        if demand.waiting:
-            self._compare(demand.waiting.pop(0), demand.store)
+    def _continue_manual(self, manual: ManualRepair) -> None:
+        if manual.waiting:
+            self._compare(manual.waiting.pop(0), manual.store)
         else:
-            demand.is_running = False
+            manual.is_running = False
 
     def repair_progress(self) -> dict[str, Any]:
         """Return the progress of the current or latest manual repair."""
-        demand = self.demand
+        manual = self.manual
         return {
-            "running": demand.is_running,
+            "running": manual.is_running,
             "trees": self.progress(),
-            "partners": [self._names[index] for index in self._asked],
-            "ranges": demand.ranges,
-            "compared": demand.compared + demand.current,
-            "differing": demand.differing,
-            "sent": demand.sent,
-            "repaired": demand.repaired,
-            "failed": demand.failed,
+            "partners": [self._names[index] for index in self._targets],
+            "ranges": manual.ranges,
+            "compared": manual.compared + manual.current,
+            "differing": manual.differing,
+            "sent": manual.sent,
+            "repaired": manual.repaired,
+            "failed": manual.failed,
         }
 
     # -- one session
@@ -201,35 +201,35 @@ class AntiEntropy:
             if placement.is_local and placement.voters.members >> index & 1
         ]
 
-    def _comparison(self, delivery: Delivery, store: str) -> Steps:
+    def _session(self, delivery: Delivery, store: str) -> Steps:
         index, ranges = delivery.index, self._shared(delivery.index)
-        demand = self.demand if self.demand.is_running else Demand()
+        manual = self.manual if self.manual.is_running else ManualRepair()
         try:
-            is_whole = yield from self._until_equal(delivery, ranges, store, demand)
+            is_complete = yield from self._until_equal(delivery, ranges, store, manual)
         except m.MessageError:
-            demand.failed.append(self._names[index])
+            manual.failed.append(self._names[index])
             raise
         partner = self._partners[index]
         now_s = self._clock.monotonic_s()
-        demand.sent += delivery.sent
-        demand.repaired += delivery.changed
-        if is_whole:
+        manual.sent += delivery.sent
+        manual.repaired += delivery.changed
+        if is_complete:
             self.comparisons += 1
-            demand.compared += len(ranges)
+            manual.compared += len(ranges)
             if not store:
                 partner.on_compared(now_s)
                 self._hints.on_compared(index)
-                self._decisions.on_pending_hints(index, 0)
-        elif not demand.is_running:
+                self._recovery.on_pending_hints(index, 0)
+        elif not manual.is_running:
             partner.on_failure(now_s)
-        elif demand.may_retry(index) and self._peers.up >> index & 1:
+        elif manual.may_retry(index) and self._peers.up >> index & 1:
             yield RETRY_S
-            demand.waiting.append(index)
+            manual.waiting.append(index)
         else:
-            demand.failed.append(self._names[index])
-        demand.current = 0
+            manual.failed.append(self._names[index])
+        manual.current = 0
 
-    def _until_equal(self, delivery: Delivery, ranges: list[Range], store: str, demand: Demand) -> Sending:
+    def _until_equal(self, delivery: Delivery, ranges: list[Range], store: str, manual: ManualRepair) -> Sending:
         """Repair `ranges` until they match or no progress is made. Returns False if the peer is silent or not ready."""
         for attempt in range(_ROUNDS_MAX):
             differing = yield from self._differing(delivery, ranges)
@@ -238,17 +238,17 @@ class AntiEntropy:
             if not differing:
                 return True
             if attempt == 0:
-                demand.current = len(ranges) - len(differing)
+                manual.current = len(ranges) - len(differing)
                 yield _SETTLE_S
             else:
                 changed = delivery.changed
                 if attempt == 1:
                     self.differing += len(differing)
-                    demand.differing += len(differing)
-                for of in differing:
-                    if not (yield from self._repair_range(delivery, of, store, sends_all=attempt > 2)):
+                    manual.differing += len(differing)
+                for range_id in differing:
+                    if not (yield from self._repair_range(delivery, range_id, store, sends_all=attempt > 2)):
                         return False
-                    demand.current += attempt == 1
+                    manual.current += attempt == 1
                 if changed == delivery.changed and attempt > 2:
                     return True
             ranges = differing
@@ -262,46 +262,61 @@ class AntiEntropy:
             if tree is None:
                 return None
             roots.append((copies, partition, tree.root))
-        answer = yield from self._records.ask(delivery, m.TreeRoots, codec.pack_roots(roots))
-        if not isinstance(answer, m.TreeDiff) or not answer.bits:
+        reply = yield from self._responder.request(delivery, m.TreeRoots, codec.pack_roots(roots))
+        if not isinstance(reply, m.TreeDiff) or not reply.bits:
             return None
-        if not LEVELS[0] <= answer.bits <= BITS_MAX:
-            raise m.MessageError(f"trees of 2 ** {answer.bits} leaves")
-        self._partners[delivery.index].bits = answer.bits
-        return [ranges[number] for number in codec.unpack_numbers(answer.numbers, len(ranges))]
+        if not LEVELS[0] <= reply.bits <= BITS_MAX:
+            raise m.MessageError(f"trees of 2 ** {reply.bits} leaves")
+        self._partners[delivery.index].bits = reply.bits
+        return [ranges[number] for number in codec.unpack_numbers(reply.numbers, len(ranges))]
 
-    def _repair_range(self, delivery: Delivery, of: Range, store: str, *, sends_all: bool) -> Sending:
+    def _repair_range(self, delivery: Delivery, range_id: Range, store: str, *, sends_all: bool) -> Sending:
         """Descend both trees of one range and exchange the differing keys. Returns False if that fails."""
-        tree = self._trees.get(*of)
+        tree = self._trees.get(*range_id)
         if tree is None:
             return False
         self._salt = salt = (self._salt + _SALT) % (1 << 64) | 1
         level, numbers, count = 0, [0], tree.count
         for below in comparison_levels(min(tree.bits, self._partners[delivery.index].bits), count):
-            tree = self._trees.get(*of) or tree
+            tree = self._trees.get(*range_id) or tree
             nodes = [shorten(node, salt) for node in tree.nodes(below, children(level, below, numbers))]
-            answer = yield from self._records.ask(
-                delivery, m.TreeNodes, *of, level, below, salt, codec.pack_numbers(numbers), codec.pack_nodes(nodes)
+            reply = yield from self._responder.request(
+                delivery,
+                m.TreeNodes,
+                *range_id,
+                level,
+                below,
+                salt,
+                codec.pack_numbers(numbers),
+                codec.pack_nodes(nodes),
             )
-            if not isinstance(answer, m.TreeDiff):
+            if not isinstance(reply, m.TreeDiff):
                 return False
-            level, numbers = below, codec.unpack_numbers(answer.numbers, 1 << below)
+            level, numbers = below, codec.unpack_numbers(reply.numbers, 1 << below)
         per_list = max(1, _KEYS_MAX * (1 << level) // max(1, count))
         for at in range(0, len(numbers), per_list):
             some = numbers[at : at + per_list]
-            if not (yield from self._exchange(delivery, of, level, some, store, salt, sends_all=sends_all)):
+            if not (yield from self._exchange(delivery, range_id, level, some, store, salt, sends_all=sends_all)):
                 return False
         return True
 
     def _exchange(
-        self, delivery: Delivery, of: Range, level: int, numbers: list[int], store: str, salt: int, *, sends_all: bool
+        self,
+        delivery: Delivery,
+        range_id: Range,
+        level: int,
+        numbers: list[int],
+        store: str,
+        salt: int,
+        *,
+        sends_all: bool,
     ) -> Sending:
         """List the keys under the given tree nodes for the peer, which sends its newer records, then send those it
         lacks.
         """
         keys: dict[int, bytes] = {}
-        told: list[bytes] = []
-        for rows in self._records.read(*of, level, frozenset(numbers), store):
+        summaries: list[bytes] = []
+        for rows in self._responder.read(*range_id, level, frozenset(numbers), store):
             if isinstance(rows, float):
                 yield rows
                 continue
@@ -309,16 +324,24 @@ class AntiEntropy:
                 item = item_hash(key, image)
                 if item:
                     keys[position] = key
-                    told.append(codec.pack_key(position, shorten(item, salt), image))
-        answer = yield from self._records.ask(
-            delivery, m.TreeKeys, *of, level, salt, int(sends_all), store, codec.pack_numbers(numbers), b"".join(told)
+                    summaries.append(codec.pack_key(position, shorten(item, salt), image))
+        reply = yield from self._responder.request(
+            delivery,
+            m.TreeKeys,
+            *range_id,
+            level,
+            salt,
+            int(sends_all),
+            store,
+            codec.pack_numbers(numbers),
+            b"".join(summaries),
         )
-        if not isinstance(answer, m.TreeKeysReply):
+        if not isinstance(reply, m.TreeKeysReply):
             return False
-        delivery.sent += answer.sent
-        delivery.changed += answer.changed
-        lacked = [keys[position] for position in codec.unpack_positions(answer.lacking) if position in keys]
-        return (yield from self._records.send(delivery, self._records.records_of(lacked)))
+        delivery.sent += reply.sent
+        delivery.changed += reply.changed
+        lacked = [keys[position] for position in codec.unpack_positions(reply.lacking) if position in keys]
+        return (yield from self._responder.send(delivery, self._responder.read_records(lacked)))
 
     # -- status
 
@@ -333,16 +356,16 @@ class AntiEntropy:
         return {
             "comparisons": self.comparisons,
             "differing": self.differing,
-            "sent": self._records.sent,
-            "marked": self._records.marked,
-            "repaired": self._records.repaired,
-            "sent_bytes": self._records.sent_bytes,
-            "sent_messages": self._records.sent_messages,
+            "sent": self._responder.sent,
+            "marked": self._responder.commits_sent,
+            "repaired": self._responder.repaired,
+            "sent_bytes": self._responder.sent_bytes,
+            "sent_messages": self._responder.sent_messages,
             "trees": self.progress(),
             "drifted": self._trees.drifted,
             "roots": self._trees.roots(),
             "comparing": self._names[self._active] if self._active >= 0 else "",
-            "since_s": {self._names[index]: self._partners[index].since_s(now_s) for index in self._asked},
+            "since_s": {self._names[index]: self._partners[index].since_s(now_s) for index in self._targets},
         }
 
 
@@ -368,7 +391,7 @@ class Partner:
     def soon(self, now_s: float) -> None:
         """Schedule a session in RETURN_S seconds and reset the backoff."""
         self.returned_s = now_s
-        self.due_s = now_s + RETURN_S
+        self.due_s = now_s + RECONNECT_DELAY_S
         self._failures = 0
 
     def on_compared(self, now_s: float) -> None:
@@ -387,7 +410,7 @@ class Partner:
         return None if self.compared_s is None else round(now_s - self.compared_s, 1)
 
 
-class Demand:
+class ManualRepair:
     """The progress of a repair that an operator requested. Scheduled sessions use a throwaway instance."""
 
     def __init__(self, store: str = "", partners: Iterable[int] = (), *, is_running: bool = False) -> None:

@@ -37,25 +37,25 @@ from kvnode.replica.acceptor import Acceptor, make_repair_record
 from kvnode.replica.register_cache import Registers
 from kvnode.runtime import Runtime
 
-ANSWER_S = 120.0
+REPLY_TIMEOUT_S = 120.0
 """Reply timeout. It is long because the peer may have to read a partition and wait for its repair budget."""
 _BATCH_BYTES = 64 * 1024
-_GUEST_S = 5.0
+_SESSION_IDLE_S = 5.0
 """How long the current initiator may be silent before another may start a session with this node."""
-_MARKS_PER_OPERATION = 4
+_COMMITS_PER_OPERATION = 4
 """Commit notifications per operation of the repair budget. They are cheap because they change only memory."""
-_UNMARKED_MAX = 15
+_SKIPPED_BATCHES_MAX = 15
 """Maximum number of consecutive batches that skip commit notifications."""
 
-Asking = Generator[Any, Any, "m.Message | NoReply"]
+Requesting = Generator[Any, Any, "m.Message | NoReply"]
 Sending = Generator[Any, Any, bool]
-Marking = Generator[Any, Any, "list[list[bytes]] | None"]
+Notifying = Generator[Any, Any, "list[list[bytes]] | None"]
 
 
 class Delivery:
     """The state and counters of one transfer of records to node `index`."""
 
-    __slots__ = ("changed", "index", "rpc", "sent", "unmarked", "unmarked_next")
+    __slots__ = ("changed", "index", "rpc", "sent", "skip_commits", "skip_commits_next")
 
     def __init__(self, rpc: Rpc, index: int) -> None:
         self.rpc = rpc
@@ -63,9 +63,9 @@ class Delivery:
         self.sent = 0
         """Number of records sent, plus commit notifications that made sending the record unnecessary."""
         self.changed = 0
-        self.unmarked = 0
+        self.skip_commits = 0
         """Number of upcoming batches that skip commit notifications."""
-        self.unmarked_next = 1
+        self.skip_commits_next = 1
         """Number of batches to skip the next time that commit notifications mostly fail to help."""
 
 
@@ -90,12 +90,12 @@ class Responder:
         self._clock, self._timers = runtime.clock, runtime.timers
         self._listing: set[int] = set()
         """Indexes of the nodes whose key lists are being processed."""
-        self._guest = -1
-        self._guest_until_s = 0.0
+        self._initiator = -1
+        self._initiator_until_s = 0.0
         """Until this time only the current initiator may repair this node, because two would send the same records."""
         self.sent = 0
         """Number of records sent to other replicas, plus commit notifications that made sending unnecessary."""
-        self.marked = 0
+        self.commits_sent = 0
         """The part of `sent` that consists of commit notifications."""
         self.repaired = 0
         """Number of received records that changed this node's state."""
@@ -126,15 +126,15 @@ class Responder:
             if tree is not None and tree.root != root:
                 differing.append(at)
         now_s = self._clock.monotonic_s()
-        if differing and link.index != self._guest and now_s < self._guest_until_s:
+        if differing and link.index != self._initiator and now_s < self._initiator_until_s:
             link.send(m.Refused(number, "busy", "another node is being compared with this one"))
             return
         if differing:
-            self._guest, self._guest_until_s = link.index, now_s + _GUEST_S
-        elif link.index == self._guest:
-            self._guest_until_s = 0.0
+            self._initiator, self._initiator_until_s = link.index, now_s + _SESSION_IDLE_S
+        elif link.index == self._initiator:
+            self._initiator_until_s = 0.0
         bits = self._trees.bits if self._trees.is_ready else 0
-        self._answer(link, m.TreeDiff(number, bits, codec.pack_numbers(differing)))
+        self._send_reply(link, m.TreeDiff(number, bits, codec.pack_numbers(differing)))
 
     def on_nodes(self, link: Link, walk: m.TreeNodes) -> None:
         """Reply with the descendants of the given tree nodes whose local hashes differ from the initiator's."""
@@ -143,8 +143,8 @@ class Responder:
         if not self._acceptor.takes(link, walk.number, walk.epoch):
             return
         tree = self._trees.get(walk.copies, walk.partition)
-        if link.index == self._guest:
-            self._guest_until_s = self._clock.monotonic_s() + _GUEST_S
+        if link.index == self._initiator:
+            self._initiator_until_s = self._clock.monotonic_s() + _SESSION_IDLE_S
         numbers: list[int] = []
         if tree is not None:
             if not 0 <= level < below <= tree.bits or len(shortened) != len(parents) << (below - level):
@@ -152,7 +152,7 @@ class Responder:
             if any(parent >> level for parent in parents):
                 raise m.MessageError(f"a walk below a node that level {level} does not have")
             numbers = tree.differing(below, children(level, below, parents), shortened, walk.salt)
-        self._answer(link, m.TreeDiff(walk.number, self._trees.bits, codec.pack_numbers(numbers)))
+        self._send_reply(link, m.TreeDiff(walk.number, self._trees.bits, codec.pack_numbers(numbers)))
 
     def on_list(self, link: Link, message: m.TreeKeys) -> None:
         """Compare the initiator's key list with the local keys, send the records it lacks, and reply with those missing
@@ -169,9 +169,9 @@ class Responder:
             return
         self._listing.add(link.index)
         rpc = self._rpcs.begin()
-        rpc.run(self._answer_list(Delivery(rpc, link.index), link, message))
+        rpc.run(self._handle_list(Delivery(rpc, link.index), link, message))
 
-    def _answer_list(self, delivery: Delivery, link: Link, message: m.TreeKeys) -> Steps:
+    def _handle_list(self, delivery: Delivery, link: Link, message: m.TreeKeys) -> Steps:
         yield 0.0
         try:
             yield from self._list(delivery, link, message)
@@ -180,21 +180,21 @@ class Responder:
 
     def _list(self, delivery: Delivery, link: Link, message: m.TreeKeys) -> Steps:
         salt, sends_all = message.salt, message.sends
-        wanted = frozenset(codec.unpack_numbers(message.numbers))
+        tree_nodes = frozenset(codec.unpack_numbers(message.numbers))
         theirs = codec.unpack_keys(message.keys)
         lacked: list[int] = []
         batch: list[list[bytes]] = []
-        for rows in self.read(message.copies, message.partition, message.level, wanted, message.store):
+        for rows in self.read(message.copies, message.partition, message.level, tree_nodes, message.store):
             if isinstance(rows, float):
                 yield rows
                 continue
             for key, position, image in rows:
-                goes, comes = _sync_directions(
+                should_send, should_fetch = _sync_directions(
                     item_hash(key, image), image, theirs.pop(position, None), salt, sends_all
                 )
-                if goes:
+                if should_send:
                     batch.append(make_repair_record(key, image))
-                if comes:
+                if should_fetch:
                     lacked.append(position)
             if _is_full(len(batch), sum(map(_size_bytes, batch))):
                 full, batch = batch, []
@@ -204,12 +204,12 @@ class Responder:
             if (yield from self.send(delivery, batch)):
                 lacked.extend(theirs)
                 packed = codec.pack_positions(lacked)
-                self._answer(link, m.TreeKeysReply(message.number, delivery.sent, delivery.changed, packed))
+                self._send_reply(link, m.TreeKeysReply(message.number, delivery.sent, delivery.changed, packed))
                 return
         link.send(m.Refused(message.number, "not-connected", "the node that asked does not answer"))
 
     def read(
-        self, copies: int, partition: int, level: int, wanted: frozenset[int], store: str
+        self, copies: int, partition: int, level: int, tree_nodes: frozenset[int], store: str
     ) -> Generator[float | list[tuple[bytes, int, KeyState]], None, None]:
         """Yield lists of (key, position, state) for the keys under the given tree nodes of a range.
 
@@ -224,7 +224,7 @@ class Responder:
             found = []
             for key, image in rows:
                 position = key_position(key)
-                if position >> shift in wanted and trees.copies_of(key) == copies and key.startswith(head):
+                if position >> shift in tree_nodes and trees.replication_factor(key) == copies and key.startswith(head):
                     found.append((key, position, image))
             yield found
             if not is_last:
@@ -246,58 +246,58 @@ class Responder:
                 batch, batch_bytes = [], 0
         return not batch or (yield from self._send_batch(delivery, batch))
 
-    def records_of(self, keys: list[bytes]) -> Iterator[list[bytes]]:
+    def read_records(self, keys: list[bytes]) -> Iterator[list[bytes]]:
         """Yield the current record of each key, reading it lazily."""
         for key in keys:
             yield make_repair_record(key, self._registers.durable(key))
 
     def _send_batch(self, delivery: Delivery, batch: list[list[bytes]]) -> Sending:
-        if delivery.unmarked:
-            delivery.unmarked -= 1
+        if delivery.skip_commits:
+            delivery.skip_commits -= 1
         else:
-            rest = yield from self._mark(delivery, batch)
+            rest = yield from self._send_commits(delivery, batch)
             if rest is None:
                 return False
             batch = rest
         if batch:
             fields = [field for record in batch for field in record]
-            answer = yield from self._ask_paced(delivery, m.Records, fields, len(batch))
-            if not isinstance(answer, m.RecordsReply):
+            reply = yield from self._request_paced(delivery, m.Records, fields, len(batch))
+            if not isinstance(reply, m.RecordsReply):
                 return False
-            self._on_sent(delivery, len(batch), answer.changed)
+            self._on_sent(delivery, len(batch), reply.changed)
         return True
 
-    def _mark(self, delivery: Delivery, batch: list[list[bytes]]) -> Marking:
+    def _send_commits(self, delivery: Delivery, batch: list[list[bytes]]) -> Notifying:
         """Send commit notifications for the records without an overlay, and return the records that must still be sent.
 
         Returns None if the peer does not reply.
         """
-        marked = [record for record in batch if record[1] and not record[4]]
-        if not marked:
+        notified = [record for record in batch if record[1] and not record[4]]
+        if not notified:
             return batch
-        commits = [part for record in marked for part in record[:2]]
-        answer = yield from self._ask_paced(delivery, m.CheckCommits, commits, _operations(len(marked)))
-        if not isinstance(answer, m.CheckCommitsReply):
+        commits = [part for record in notified for part in record[:2]]
+        reply = yield from self._request_paced(delivery, m.CheckCommits, commits, _operations(len(notified)))
+        if not isinstance(reply, m.CheckCommitsReply):
             return None
-        lacking = codec.unpack_numbers(answer.lacking, len(marked))
+        lacking = codec.unpack_numbers(reply.lacking, len(notified))
         if len(set(lacking)) < len(lacking):
-            raise m.MessageError(f"{len(lacking)} numbers of {len(marked)} marks, some of them twice")
-        if 2 * len(lacking) > len(marked):
-            delivery.unmarked = delivery.unmarked_next
-            delivery.unmarked_next = min(2 * delivery.unmarked_next + 1, _UNMARKED_MAX)
+            raise m.MessageError(f"{len(lacking)} numbers of {len(notified)} marks, some of them twice")
+        if 2 * len(lacking) > len(notified):
+            delivery.skip_commits = delivery.skip_commits_next
+            delivery.skip_commits_next = min(2 * delivery.skip_commits_next + 1, _SKIPPED_BATCHES_MAX)
         else:
-            delivery.unmarked_next = 1
-        self.marked += answer.changed
-        self._on_sent(delivery, answer.changed, answer.changed)
-        return [record for record in batch if not record[1] or record[4]] + [marked[number] for number in lacking]
+            delivery.skip_commits_next = 1
+        self.commits_sent += reply.changed
+        self._on_sent(delivery, reply.changed, reply.changed)
+        return [record for record in batch if not record[1] or record[4]] + [notified[number] for number in lacking]
 
-    def _ask_paced(
+    def _request_paced(
         self, delivery: Delivery, kind: Callable[[int, int, list[bytes]], m.Message], fields: list[bytes], cost: int
-    ) -> Asking:
+    ) -> Requesting:
         """Wait until the repair budget allows `cost` operations, then send a request and return its reply."""
         while not self._budget.take(_size_bytes(fields), cost):
             yield self._budget.wait_s()
-        return (yield from self.ask(delivery, kind, fields))
+        return (yield from self.request(delivery, kind, fields))
 
     def _on_sent(self, delivery: Delivery, count: int, changed: int) -> None:
         self.sent += count
@@ -364,20 +364,22 @@ class Responder:
         self._budget.charge(size_bytes, operations)
         wait_s = self._budget.wait_s()
         if wait_s:
-            self._timers.call_later(wait_s, lambda: self._answer(link, reply))
+            self._timers.call_later(wait_s, lambda: self._send_reply(link, reply))
         else:
-            self._answer(link, reply)
+            self._send_reply(link, reply)
 
     # -- helpers
 
-    def ask(self, delivery: Delivery, kind: Callable[[int, int, *Fields], m.Message], *fields: *Fields) -> Asking:
+    def request(
+        self, delivery: Delivery, kind: Callable[[int, int, *Fields], m.Message], *fields: *Fields
+    ) -> Requesting:
         """Send a request to the transfer's peer, count it as anti-entropy traffic, and return the reply."""
-        if delivery.rpc.send((delivery.index,), self._clock.monotonic_s() + ANSWER_S, kind, *fields):
+        if delivery.rpc.send((delivery.index,), self._clock.monotonic_s() + REPLY_TIMEOUT_S, kind, *fields):
             self._count(kind(0, 0, *fields))
-        _, answer = yield
-        return cast("m.Message | NoReply", answer)
+        _, reply = yield
+        return cast("m.Message | NoReply", reply)
 
-    def _answer(self, link: Link, reply: m.Message) -> None:
+    def _send_reply(self, link: Link, reply: m.Message) -> None:
         if link.send(reply):
             self._count(reply)
 
@@ -386,8 +388,8 @@ class Responder:
         self.sent_bytes += len(pack(message))
 
 
-def _operations(marks: int) -> int:
-    return 1 + marks // _MARKS_PER_OPERATION
+def _operations(commits: int) -> int:
+    return 1 + commits // _COMMITS_PER_OPERATION
 
 
 def _size_bytes(record: list[bytes]) -> int:
@@ -399,13 +401,13 @@ def _is_full(records: int, size_bytes: int) -> bool:
 
 
 def _sync_directions(
-    item: int, image: KeyState, theirs: codec.Listed | None, salt: int, sends_all: int
+    item: int, image: KeyState, theirs: codec.KeySummary | None, salt: int, sends_all: int
 ) -> tuple[bool, bool]:
     """Return whether to send a key's record to the peer, and whether to fetch it from the peer."""
     if theirs is None:
         return bool(item), False
     # with a CRDT, each side may lack updates
-    times, sends_all = codec.times_of(image), sends_all or is_crdt(visible_body(image))
+    times, sends_all = codec.version_times(image), sends_all or is_crdt(visible_body(image))
     if not item:  # R38: do not fetch a settled tombstone again, but fetch any later write
         return False, not image.settled or bool(sends_all) or times != theirs.times
     if shorten(item, salt) == theirs.item:

@@ -35,7 +35,7 @@ SLICE_BYTES: Final = 1 << 20
 PAUSE_S: Final = 0.002
 """Pause between slices, at which a million rows take 20 seconds. It grows while clients are slowed or hints arrive."""
 _BARRIER_S: Final = 0.005
-_NOTED_MAX: Final = 65_536
+_CHANGES_MAX: Final = 65_536
 _BARRIER_META: Final = "trees/barrier"
 
 Pauses = Generator[float, None, None]
@@ -46,23 +46,23 @@ _log: Final = logging.getLogger(__name__)
 class _Building:
     """The trees of one partition while they are being built."""
 
-    __slots__ = ("cursor", "noted", "partition", "trees")
+    __slots__ = ("changes", "cursor", "partition", "trees")
 
     def __init__(self, partition: int, trees: dict[int, MerkleTree]) -> None:
         self.partition = partition
         self.trees = trees
         self.cursor = b""
-        self.noted: dict[bytes, tuple[int, int, int]] = {}
+        self.changes: dict[bytes, tuple[int, int, int]] = {}
         """Maps each changed row key that no slice has read yet to (replication factor, position, item hash)."""
 
     def on_change(self, key: bytes, copies: int, position: int, old: int, new: int) -> None:
-        if key <= self.cursor and key not in self.noted:
+        if key <= self.cursor and key not in self.changes:
             self.trees[copies].replace(position, old, new)
         else:
-            self.noted[key] = (copies, position, new)
+            self.changes[key] = (copies, position, new)
 
     def finish(self) -> None:
-        for copies, position, item in self.noted.values():
+        for copies, position, item in self.changes.values():
             self.trees[copies].replace(position, 0, item)
 
 
@@ -140,7 +140,7 @@ class Trees:
                 roots[copies] ^= tree.root
         return {str(copies): f"{root:016x}" for copies, root in roots.items()}
 
-    def copies_of(self, key: bytes) -> int:
+    def replication_factor(self, key: bytes) -> int:
         """Return the replication factor of the store that a row key belongs to."""
         if not self._is_mixed:
             return self._copies_default
@@ -158,7 +158,7 @@ class Trees:
         if trees is None and not is_building:
             return
         old, new = item_hash(key, before), item_hash(key, after)
-        copies = self.copies_of(key)
+        copies = self.replication_factor(key)
         if old == new or copies not in self._owned[partition]:
             return
         position = key_position(key)
@@ -188,14 +188,14 @@ class Trees:
         while True:
             rows, is_last = self.slice(prefix, after, is_shown=False)
             for key, image in rows:
-                copies = self.copies_of(key)
-                building.noted.pop(key, None)
+                copies = self.replication_factor(key)
+                building.changes.pop(key, None)
                 if copies in building.trees:
                     building.trees[copies].replace(key_position(key), 0, item_hash(key, image))
             if is_last:
                 break
             building.cursor = after = rows[-1][0]
-            if len(building.noted) > _NOTED_MAX:
+            if len(building.changes) > _CHANGES_MAX:
                 self._building = None
                 return False
             yield self.pause_s()

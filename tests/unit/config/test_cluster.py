@@ -418,7 +418,7 @@ def test_gc_grace_below_twice_the_link_timeout_is_rejected(tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize(
-    ("text", "said"),
+    ("text", "expected"),
     [
         (GOOD + "[gateway]\nhttp_port = 50001\n", "[gateway] grpc_port = 50001 is [gateway] http_port too"),
         (GOOD + "[gateway]\ngrpc_port = 7401\n", "[gateway] grpc_port = 7401 is the port of node n1 too"),
@@ -428,5 +428,5 @@ def test_gc_grace_below_twice_the_link_timeout_is_rejected(tmp_path: Path) -> No
         ),
     ],
 )
-def test_conflicting_gateway_settings_are_rejected(tmp_path: Path, text: str, said: str) -> None:
-    assert said in refusal(tmp_path, text)
+def test_conflicting_gateway_settings_are_rejected(tmp_path: Path, text: str, expected: str) -> None:
+    assert expected in refusal(tmp_path, text)

@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 import uvloop
-from unit.net import harness as houses
-from unit.net.harness import House, Plain, Sealed, opened
+from unit.net import harness
+from unit.net.harness import ListenerFixture, Plain, Tls, open_listener
 
 from kvnode.util import files
 
@@ -21,20 +21,20 @@ def pytest_asyncio_loop_factories() -> Mapping[str, Callable[[], asyncio.Abstrac
 
 
 @pytest.fixture(scope="session")
-def sealed(tmp_path_factory: pytest.TempPathFactory) -> Sealed:
+def tls(tmp_path_factory: pytest.TempPathFactory) -> Tls:
     before = os.umask(files.UMASK)
     try:
-        return Sealed(tmp_path_factory.mktemp("sealed"))
+        return Tls(tmp_path_factory.mktemp("tls"))
     finally:
         os.umask(before)
 
 
 @pytest.fixture(autouse=True, params=["plain", "tls"])
-def way(request: Any, sealed: Sealed, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(houses, "way", sealed if request.param == "tls" else Plain())
+def mode(request: Any, tls: Tls, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(harness, "mode", tls if request.param == "tls" else Plain())
 
 
 @pytest.fixture
-async def house() -> AsyncIterator[House]:
-    async with opened() as one:
+async def server() -> AsyncIterator[ListenerFixture]:
+    async with open_listener() as one:
         yield one

@@ -31,14 +31,14 @@ BIG = 1 << 26
 class Plain(PlaintextCredentials):
     """Connects links and raw peers without TLS."""
 
-    def stranger(self, inner: asyncio.Protocol, *, is_server: bool) -> asyncio.Protocol:
+    def remote(self, inner: asyncio.Protocol, *, is_server: bool) -> asyncio.Protocol:
         return inner
 
-    def has_met(self, listener: Listener) -> bool:
+    def handshakes_done(self, listener: Listener) -> bool:
         return True
 
 
-class Sealed:
+class Tls:
     """Connects links and raw peers over TLS, all with the same node certificate."""
 
     def __init__(self, folder: Path) -> None:
@@ -49,11 +49,11 @@ class Sealed:
     def dialled(self, link: Link) -> asyncio.Protocol:
         return self._dialled(link, "n1")
 
-    def stranger(self, inner: asyncio.Protocol, *, is_server: bool) -> asyncio.Protocol:
+    def remote(self, inner: asyncio.Protocol, *, is_server: bool) -> asyncio.Protocol:
         return _Channel(inner, self._contexts[is_server], is_server=is_server)
 
-    def has_met(self, listener: Listener) -> bool:
-        return all(link.certificate for link in listener._sweep.links)
+    def handshakes_done(self, listener: Listener) -> bool:
+        return all(link.certificate for link in listener._ticker.links)
 
 
 class _Channel(Channel):
@@ -63,23 +63,23 @@ class _Channel(Channel):
         return self._transport.is_closing()
 
 
-way: Plain | Sealed = Plain()
+mode: Plain | Tls = Plain()
 """The connection mode of the current test. `conftest` runs each test in both modes."""
 READ = m.reader(m.HANDSHAKES, m.HEARTBEATS, m.CLIENT_REQUESTS, m.CLIENT_REPLIES, m.BETWEEN_NODES)
 
 
-async def settled(is_true: Callable[[], bool], each_turn: Callable[[], object] = lambda: None) -> None:
+async def run_until(is_true: Callable[[], bool], each_iteration: Callable[[], object] = lambda: None) -> None:
     """Run the event loop until `is_true()`. Fails instead of hanging if that never happens."""
     for _ in range(200_000):
         if is_true():
             return
-        each_turn()
+        each_iteration()
         await asyncio.sleep(0)
     raise AssertionError("it never came true")
 
 
 @contextlib.asynccontextmanager
-async def passing(timers: ManualTimers) -> AsyncIterator[None]:
+async def advancing_time(timers: ManualTimers) -> AsyncIterator[None]:
     """Advance manual time continuously during the block."""
 
     async def pass_on() -> None:
@@ -94,19 +94,19 @@ async def passing(timers: ManualTimers) -> AsyncIterator[None]:
         clock.cancel()
 
 
-class Hearing:
+class Recorder:
     """Base class that lets a test wait for events that a handler records."""
 
     def __init__(self) -> None:
-        self._heard = asyncio.Event()
+        self._changed = asyncio.Event()
 
     async def until(self, is_true: Callable[[], bool]) -> None:
         while not is_true():
-            self._heard.clear()
-            await asyncio.wait_for(self._heard.wait(), 20)
+            self._changed.clear()
+            await asyncio.wait_for(self._changed.wait(), 20)
 
 
-class Door(Hearing):
+class RecordingHandler(Recorder):
     """A listener handler that records its calls, and admits every link by default."""
 
     def __init__(self) -> None:
@@ -119,20 +119,20 @@ class Door(Hearing):
         self.answer: dict[str, Any] | Refusal | None = WELCOME_FIELDS
         self.on_batch_do: Callable[[Link, list[Any]], object] = lambda link, batch: None
 
-    def admit(self, link: Link, hello: dict[str, Any], then: Callable[[dict[str, Any] | Refusal], None]) -> None:
+    def admit(self, link: Link, hello: dict[str, Any], callback: Callable[[dict[str, Any] | Refusal], None]) -> None:
         self.links.append(link)
         link.user = self.user
         if hello.get("cluster") == "malformed":
             raise MessageError("HELLO names a malformed cluster")
         if self.answer is None:
-            self.pending.append(then)
+            self.pending.append(callback)
         else:
-            then(self.answer)
-        self._heard.set()
+            callback(self.answer)
+        self._changed.set()
 
     def on_batch(self, link: Link, batch: list[Any]) -> None:
         self.batches.append(batch)
-        self._heard.set()
+        self._changed.set()
         self.on_batch_do(link, batch)
 
     def on_requests(self, link: Link, batch: list[Any]) -> int:
@@ -141,21 +141,21 @@ class Door(Hearing):
 
     def on_lost(self, link: Link) -> None:
         self.lost.append(link)
-        self._heard.set()
+        self._changed.set()
 
-    def pulse(self) -> tuple[int, int, int, int, int]:
+    def heartbeat_fields(self) -> tuple[int, int, int, int, int]:
         return (1, 17, 2500, 900, 5)
 
     @property
     def messages(self) -> list[Any]:
         return [message for batch in self.batches for message in batch]
 
-    def answer_with(self, size: int) -> None:
+    def reply_with(self, size: int) -> None:
         """Reply to each request with a body of `size` bytes."""
         self.on_batch_do = lambda link, batch: [link.send(m.ItemReply(each.number, bytes(size), {})) for each in batch]
 
 
-class Stranger:
+class RawPeer:
     """The remote end of a connection, which can send messages or arbitrary bytes."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -163,7 +163,7 @@ class Stranger:
         self._decoder = Decoder(BIG, READ)
         self._inbox: list[Any] = []
 
-    async def say(self, *messages: Any) -> None:
+    async def send(self, *messages: Any) -> None:
         await self.write(encode(list(messages), BIG))
 
     async def write(self, data: bytes) -> None:
@@ -171,7 +171,7 @@ class Stranger:
         with contextlib.suppress(ConnectionError):
             await self.writer.drain()
 
-    async def hear(self) -> Any:
+    async def receive(self) -> Any:
         """Return the next message, or None at EOF."""
         while not self._inbox:
             data = await asyncio.wait_for(self.reader.read(1 << 16), 20)
@@ -180,9 +180,9 @@ class Stranger:
             self._inbox += [message for batch in self._decoder.feed(data) for message in batch]
         return self._inbox.pop(0)
 
-    async def hear_all(self) -> list[Any]:
+    async def receive_all(self) -> list[Any]:
         got = []
-        while (message := await self.hear()) is not None:
+        while (message := await self.receive()) is not None:
             got.append(message)
         return got
 
@@ -193,51 +193,51 @@ class Stranger:
         self.writer.transport.abort()
 
 
-def met_by(then: Callable[[Stranger], object], *, is_server: bool) -> asyncio.Protocol:
+def raw_peer_protocol(callback: Callable[[RawPeer], object], *, is_server: bool) -> asyncio.Protocol:
     """Return a protocol that passes its connection to the callback as a `RawPeer`."""
     reader = asyncio.StreamReader()
-    protocol = asyncio.StreamReaderProtocol(reader, lambda reader, writer: then(Stranger(reader, writer)))
-    return way.stranger(protocol, is_server=is_server)
+    protocol = asyncio.StreamReaderProtocol(reader, lambda reader, writer: callback(RawPeer(reader, writer)))
+    return mode.remote(protocol, is_server=is_server)
 
 
 @dataclass
-class House:
+class ListenerFixture:
     """A listener on a free port, with its handler, manual clock and timers."""
 
     listener: Listener
-    door: Door
+    handler: RecordingHandler
     clock: ManualClock
     timers: ManualTimers
-    strangers: list[Stranger] = field(default_factory=list)
+    remotes: list[RawPeer] = field(default_factory=list)
 
-    async def stranger(self) -> Stranger:
-        met: list[Stranger] = []
+    async def remote(self) -> RawPeer:
+        met: list[RawPeer] = []
         await asyncio.get_running_loop().create_connection(
-            lambda: met_by(met.append, is_server=False), "127.0.0.1", self.listener.port
+            lambda: raw_peer_protocol(met.append, is_server=False), "127.0.0.1", self.listener.port
         )
-        await settled(lambda: bool(met) and way.has_met(self.listener))
-        self.strangers += met
-        return self.strangers[-1]
+        await run_until(lambda: bool(met) and mode.handshakes_done(self.listener))
+        self.remotes += met
+        return self.remotes[-1]
 
-    async def guest(self, hello: dict[str, Any] = CLIENT_HELLO) -> Stranger:
+    async def client(self, hello: dict[str, Any] = CLIENT_HELLO) -> RawPeer:
         """Return a raw peer that has completed the handshake."""
-        one = await self.stranger()
-        await one.say(Hello(hello))
-        assert isinstance(await one.hear(), Welcome)
+        one = await self.remote()
+        await one.send(Hello(hello))
+        assert isinstance(await one.receive(), Welcome)
         return one
 
 
 @contextlib.asynccontextmanager
-async def opened(**limits: Any) -> AsyncIterator[House]:
+async def open_listener(**limits: Any) -> AsyncIterator[ListenerFixture]:
     runtime, clock, timers = manual_runtime()
-    door = Door()
-    listener = Listener("127.0.0.1", 0, door, Limits(**limits), runtime, way.accepted)
+    handler = RecordingHandler()
+    listener = Listener("127.0.0.1", 0, handler, Limits(**limits), runtime, mode.accepted)
     await listener.start()
-    house = House(listener, door, clock, timers)
+    server = ListenerFixture(listener, handler, clock, timers)
     try:
-        yield house
+        yield server
     finally:
-        for one in house.strangers:
+        for one in server.remotes:
             one.hang_up()
-        async with passing(timers):
+        async with advancing_time(timers):
             await listener.close()

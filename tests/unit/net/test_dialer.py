@@ -10,8 +10,18 @@ from typing import Any
 
 import pytest
 from unit.fakes import ManualClock, ManualTimers, manual_runtime
-from unit.net import harness as houses
-from unit.net.harness import NODE, NODE_HELLO, WELCOME_FIELDS, Hearing, Stranger, met_by, opened, passing, settled
+from unit.net import harness
+from unit.net.harness import (
+    NODE,
+    NODE_HELLO,
+    WELCOME_FIELDS,
+    RawPeer,
+    Recorder,
+    advancing_time,
+    open_listener,
+    raw_peer_protocol,
+    run_until,
+)
 
 from kvclient.wire.messages import (
     PROTOCOL_VERSION,
@@ -28,19 +38,19 @@ from kvnode.net.connection import Link, Refusal
 from kvnode.net.dialer import Dialer
 
 
-class Caller(Hearing):
+class RecordingPeerHandler(Recorder):
     """A peer handler that records its calls."""
 
     def __init__(self) -> None:
         super().__init__()
-        self.heard: list[tuple[Any, ...]] = []
+        self.received: list[tuple[Any, ...]] = []
         self.reasons: list[str] = []
         self.unreachable = 0
         self.verdict: Refusal | None = None
 
     def _note(self, *what: Any) -> None:
-        self.heard.append(what)
-        self._heard.set()
+        self.received.append(what)
+        self._changed.set()
 
     def hello(self) -> dict[str, Any]:
         return NODE_HELLO
@@ -63,152 +73,152 @@ class Caller(Hearing):
     def on_batch(self, link: Link, batch: list[Any]) -> None:
         self._note("batch", link.index, batch)
 
-    def on_heartbeat(self, index: int, pulse: HeartbeatReply) -> None:
-        self._note("heartbeat", index, pulse)
+    def on_heartbeat(self, index: int, reply: HeartbeatReply) -> None:
+        self._note("heartbeat", index, reply)
 
     def on_unreachable(self, index: int) -> None:
         self.unreachable += 1
-        self._heard.set()
+        self._changed.set()
 
     def on_refused(self, index: int, code: str, text: str) -> None:
         self._note("refused", index, code, text)
 
     def count(self, *what: Any) -> int:
-        return sum(one[: len(what)] == what for one in self.heard)
+        return sum(one[: len(what)] == what for one in self.received)
 
 
 @dataclass
-class Street:
+class DialerFixture:
     """A dialer on manual time, and a server on which the test plays the peer."""
 
     peers: Dialer
-    caller: Caller
+    handler: RecordingPeerHandler
     clock: ManualClock
     timers: ManualTimers
-    calls: asyncio.Queue[Stranger]
+    calls: asyncio.Queue[RawPeer]
 
-    async def call(self) -> Stranger:
+    async def call(self) -> RawPeer:
         """Return the next incoming connection, after reading its HELLO."""
         one = await asyncio.wait_for(self.calls.get(), 20)
-        assert await one.hear() == Hello(NODE_HELLO)
+        assert await one.receive() == Hello(NODE_HELLO)
         return one
 
-    async def answered(self) -> Stranger:
+    async def established(self) -> RawPeer:
         """Return the next connection once it is up and its second heartbeat is in flight."""
         one = await self.welcomed()
         await self.come_up(one)
         self.peers._heartbeat()
         return one
 
-    async def welcomed(self) -> Stranger:
+    async def welcomed(self) -> RawPeer:
         """Return the next connection, after sending it a WELCOME."""
         one = await self.call()
-        await one.say(Welcome(WELCOME_FIELDS))
+        await one.send(Welcome(WELCOME_FIELDS))
         return one
 
-    async def come_up(self, one: Stranger) -> None:
+    async def come_up(self, one: RawPeer) -> None:
         """Reply to a connection's first heartbeat with the local time, and wait until the link is up."""
-        before = self.caller.count("up", 0)
-        ping = await one.hear()
-        await one.say(HeartbeatReply(ping.sent_ns, self.clock.wall_ms(), 1, 0, 0, 0, 0))
-        await self.caller.until(lambda: self.caller.count("up", 0) == before + 1)
+        before = self.handler.count("up", 0)
+        ping = await one.receive()
+        await one.send(HeartbeatReply(ping.sent_ns, self.clock.wall_ms(), 1, 0, 0, 0, 0))
+        await self.handler.until(lambda: self.handler.count("up", 0) == before + 1)
 
     async def idle(self) -> None:
         """Run the event loop until a reconnection is scheduled."""
-        await settled(lambda: bool(any(delay_s <= Limits().reconnect_max_s for delay_s in self._dials_s())))
+        await run_until(lambda: bool(any(delay_s <= Limits().reconnect_max_s for delay_s in self._dials_s())))
 
     def _dials_s(self) -> list[float]:
         return [peer.timer.due_s - self.clock.now_s for peer in self.peers._peers.values() if peer.timer]  # type: ignore[attr-defined]
 
 
 @contextlib.asynccontextmanager
-async def street(*, listen: bool = True, **limits: Any) -> AsyncIterator[Street]:
+async def open_dialer(*, listen: bool = True, **limits: Any) -> AsyncIterator[DialerFixture]:
     runtime, clock, timers = manual_runtime()
-    calls: asyncio.Queue[Stranger] = asyncio.Queue()
-    strangers: list[Stranger] = []
+    calls: asyncio.Queue[RawPeer] = asyncio.Queue()
+    remotes: list[RawPeer] = []
 
-    def on_call(stranger: Stranger) -> None:
-        strangers.append(stranger)
-        calls.put_nowait(stranger)
+    def on_call(remote: RawPeer) -> None:
+        remotes.append(remote)
+        calls.put_nowait(remote)
 
     loop = asyncio.get_running_loop()
-    server = await loop.create_server(lambda: met_by(on_call, is_server=True), "127.0.0.1", 0)
-    port = server.sockets[0].getsockname()[1]
+    tcp_server = await loop.create_server(lambda: raw_peer_protocol(on_call, is_server=True), "127.0.0.1", 0)
+    port = tcp_server.sockets[0].getsockname()[1]
     if not listen:
-        server.close()
-    caller = Caller()
-    peers = Dialer({0: ("127.0.0.1", port)}, caller, Limits(**limits), runtime, houses.way.dialled)
+        tcp_server.close()
+    handler = RecordingPeerHandler()
+    peers = Dialer({0: ("127.0.0.1", port)}, handler, Limits(**limits), runtime, harness.mode.dialled)
     await peers.start()
     try:
-        yield Street(peers, caller, clock, timers, calls)
+        yield DialerFixture(peers, handler, clock, timers, calls)
     finally:
-        for one in strangers:
+        for one in remotes:
             one.hang_up()
-        async with passing(timers):
+        async with advancing_time(timers):
             await peers.close()
-        server.close()
+        tcp_server.close()
 
 
 async def test_peer_is_up_after_its_first_heartbeat_reply() -> None:
-    async with street() as one:
-        stranger = await one.welcomed()
-        await one.caller.until(lambda: one.caller.count("welcome", 0) == 1)
+    async with open_dialer() as one:
+        remote = await one.welcomed()
+        await one.handler.until(lambda: one.handler.count("welcome", 0) == 1)
         assert one.peers.links == [None], "its clock is not known"
-        await one.come_up(stranger)
-        assert [each[0] for each in one.caller.heard] == ["welcome", "heartbeat", "up"]
+        await one.come_up(remote)
+        assert [each[0] for each in one.handler.received] == ["welcome", "heartbeat", "up"]
         link = one.peers.links[0]
-        assert (link.kind, link.index, link.stats) == ("node", 0, WELCOME_FIELDS)
+        assert (link.kind, link.index, link.greeting) == ("node", 0, WELCOME_FIELDS)
         assert link.send(Prepare(1, 1, b"k", b"b"))
-        assert await stranger.hear() == Prepare(1, 1, b"k", b"b")
-        await stranger.say(Accepted(1, b""))
-        await one.caller.until(lambda: ("batch", 0, [Accepted(1, b"")]) in one.caller.heard)
+        assert await remote.receive() == Prepare(1, 1, b"k", b"b")
+        await remote.send(Accepted(1, b""))
+        await one.handler.until(lambda: ("batch", 0, [Accepted(1, b"")]) in one.handler.received)
 
 
 async def test_link_is_replaced_without_a_gap_and_still_delivers_replies() -> None:
     """S7"""
-    async with street() as one:
-        first = await one.answered()
-        old, ping = one.peers.links[0], await first.hear()
+    async with open_dialer() as one:
+        first = await one.established()
+        old, ping = one.peers.links[0], await first.receive()
         one.peers.renew()
         second = await one.welcomed()
         assert one.peers.links == [old]
         await one.come_up(second)
-        new, heartbeats = one.peers.links[0], one.caller.count("heartbeat")
-        assert [each[0] for each in one.caller.heard[-3:]] == ["relinked", "heartbeat", "up"]
+        new, heartbeats = one.peers.links[0], one.handler.count("heartbeat")
+        assert [each[0] for each in one.handler.received[-3:]] == ["relinked", "heartbeat", "up"]
         assert one.peers.connections == [old, new]
-        await first.say(HeartbeatReply(ping.sent_ns, 0, 1, 0, 0, 0, 0), Accepted(1, b""))
+        await first.send(HeartbeatReply(ping.sent_ns, 0, 1, 0, 0, 0, 0), Accepted(1, b""))
         first.hang_up()
-        await one.caller.until(lambda: one.caller.count("retired") == 1)
-        assert ("batch", 0, [Accepted(1, b"")]) in one.caller.heard
-        assert (one.peers.links, one.caller.count("heartbeat"), one.caller.count("lost")) == ([new], heartbeats, 0)
+        await one.handler.until(lambda: one.handler.count("retired") == 1)
+        assert ("batch", 0, [Accepted(1, b"")]) in one.handler.received
+        assert (one.peers.links, one.handler.count("heartbeat"), one.handler.count("lost")) == ([new], heartbeats, 0)
 
 
 async def test_link_stays_up_while_its_successors_fail() -> None:
-    async with street() as one:
-        await one.answered()
+    async with open_dialer() as one:
+        await one.established()
         old, peer = one.peers.links[0], one.peers._peers[0]
         for serial in "112":
             assert peer.successor is None
-            one.peers.on_shown(0, {"serialNumber": serial})
+            one.peers.on_certificate(0, {"serialNumber": serial})
         (await one.call()).hang_up()
-        await settled(lambda: peer.successor is None)
-        assert (one.peers.links, one.caller.unreachable) == ([old], 0)
-        await settled(lambda: peer.attempt is None)
+        await run_until(lambda: peer.successor is None)
+        assert (one.peers.links, one.handler.unreachable) == ([old], 0)
+        await run_until(lambda: peer.attempt is None)
         one.peers._heartbeat()
         await one.come_up(await one.welcomed())
-        assert one.caller.count("relinked") == 1
+        assert one.handler.count("relinked") == 1
 
 
 async def test_link_that_ends_before_its_successor_is_up_is_lost_and_redialled() -> None:
-    async with street() as one:
-        first = await one.answered()
+    async with open_dialer() as one:
+        first = await one.established()
         one.peers.renew()
         second = await one.call()
         first.hang_up()
-        assert type(await second.hear()) is Goodbye
+        assert type(await second.receive()) is Goodbye
         one.peers.nudge(0)
-        await one.answered()
-        assert (one.caller.count("lost"), one.caller.count("relinked")) == (1, 0)
+        await one.established()
+        assert (one.handler.count("lost"), one.handler.count("relinked")) == (1, 0)
 
 
 async def test_abandoned_attempt_that_connects_does_not_displace_the_link() -> None:
@@ -216,70 +226,70 @@ async def test_abandoned_attempt_that_connects_does_not_displace_the_link() -> N
 
     With two links, one would get no heartbeats, be closed as silent and be redialled, indefinitely.
     """
-    async with street() as one:
-        await one.answered()
+    async with open_dialer() as one:
+        await one.established()
         link = one.peers.links[0]
         one.peers._attempt(one.peers._peers[0])
         other = await asyncio.wait_for(one.calls.get(), 20)
-        assert type(await other.hear()) is Goodbye
-        assert await other.hear() is None
+        assert type(await other.receive()) is Goodbye
+        assert await other.receive() is None
         other.hang_up()
-        await settled(lambda: len(one.peers._sweep.links) == 1)
+        await run_until(lambda: len(one.peers._ticker.links) == 1)
         assert one.peers.links[0] is link
-        assert one.caller.count("lost", 0) == 0
+        assert one.handler.count("lost", 0) == 0
         assert one.peers._peers[0].timer is None
 
 
 async def test_attempt_cancelled_as_it_connects_leaves_no_link() -> None:
     """uvloop closes such a connection without a callback, so a later write would raise and stop the node."""
-    async with street() as one:
-        peer, say_hello = one.peers._peers[0], one.caller.hello
+    async with open_dialer() as one:
+        peer, say_hello = one.peers._peers[0], one.handler.hello
 
         def hello() -> dict[str, Any]:
-            one.caller.hello = say_hello  # type: ignore[method-assign]
+            one.handler.hello = say_hello  # type: ignore[method-assign]
             peer.attempt.cancel()
             return say_hello()
 
-        one.caller.hello = hello  # type: ignore[method-assign]
-        await one.caller.until(lambda: one.caller.unreachable == 1)
-        assert not one.peers._sweep.links
+        one.handler.hello = hello  # type: ignore[method-assign]
+        await one.handler.until(lambda: one.handler.unreachable == 1)
+        assert not one.peers._ticker.links
         assert peer.connection is None
         await one.idle()
         (await one.calls.get()).hang_up()
         one.timers.advance(Limits().reconnect_max_s)
-        await one.answered()
+        await one.established()
 
 
 async def test_dialer_and_listener_exchange_messages() -> None:
-    async with opened() as house:
-        caller = Caller()
+    async with open_listener() as server:
+        handler = RecordingPeerHandler()
         runtime, _, timers = manual_runtime()
-        peers = Dialer({0: ("127.0.0.1", house.listener.port)}, caller, Limits(), runtime, houses.way.dialled)
+        peers = Dialer({0: ("127.0.0.1", server.listener.port)}, handler, Limits(), runtime, harness.mode.dialled)
         await peers.start()
-        await caller.until(lambda: caller.count("up", 0) == 1)
+        await handler.until(lambda: handler.count("up", 0) == 1)
         link = peers.links[0]
-        house.door.on_batch_do = lambda back, batch: [back.send(Accepted(each.number, b"")) for each in batch]
+        server.handler.on_batch_do = lambda back, batch: [back.send(Accepted(each.number, b"")) for each in batch]
         assert link.send(Prepare(7, 1, b"k", b"b"))
-        await caller.until(lambda: ("batch", 0, [Accepted(7, b"")]) in caller.heard)
-        async with passing(timers):
+        await handler.until(lambda: ("batch", 0, [Accepted(7, b"")]) in handler.received)
+        async with advancing_time(timers):
             await peers.close()
-        await house.door.until(lambda: bool(house.door.lost))
-        assert house.door.lost[0].code == "shutdown"
-        assert caller.count("lost", 0) == 1
+        await server.handler.until(lambda: bool(server.handler.lost))
+        assert server.handler.lost[0].code == "shutdown"
+        assert handler.count("lost", 0) == 1
 
 
 async def test_offset_is_the_median_of_recent_samples_and_outlives_the_link() -> None:
     """R4: an unreachable peer keeps its last measured offset; an unmeasured offset is None."""
-    async with street() as one:
-        stranger = await one.welcomed()
+    async with open_dialer() as one:
+        remote = await one.welcomed()
         assert one.peers.offset_ms(0) is None
         assert one.peers.rtt_ms(0) is None
         for offset_ms in (100, 300, -50, 9_999, 120):
-            await answer_after(one, stranger, 0.01, offset_ms)
+            await reply_after(one, remote, 0.01, offset_ms)
         assert one.peers.offset_ms(0) == (120, 0)
         assert one.peers.rtt_ms(0) == pytest.approx(10, abs=0.1)
-        stranger.hang_up()
-        await one.caller.until(lambda: one.caller.count("lost", 0) == 1)
+        remote.hang_up()
+        await one.handler.until(lambda: one.handler.count("lost", 0) == 1)
         assert one.peers.offset_ms(0) == (120, 0)
         one.clock.now_s += 30
         one.clock.offset_ms += 5_000  # a local clock step shows immediately, even for unreachable peers
@@ -288,16 +298,16 @@ async def test_offset_is_the_median_of_recent_samples_and_outlives_the_link() ->
 
 async def test_heartbeat_reply_is_reported_with_its_send_time_and_fields() -> None:
     """The reply confirms that everything sent before that time was received."""
-    async with street() as one:
-        stranger = await one.answered()
-        ping = await stranger.hear()
+    async with open_dialer() as one:
+        remote = await one.established()
+        ping = await remote.receive()
         sent_s = one.clock.now_s
         one.clock.now_s += 0.5
-        await stranger.say(HeartbeatReply(ping.sent_ns, one.clock.wall_ms(), 1, 17, 2500, 900, 5))
-        await one.caller.until(lambda: one.caller.count("heartbeat") == 2)
-        (*_, pulse) = one.caller.heard[-1]
-        assert pulse.sent_ns / 1e9 == pytest.approx(sent_s)
-        assert (pulse.epoch, pulse.in_flight, pulse.loop_us, pulse.commit_us, pulse.majority_time_ms) == (
+        await remote.send(HeartbeatReply(ping.sent_ns, one.clock.wall_ms(), 1, 17, 2500, 900, 5))
+        await one.handler.until(lambda: one.handler.count("heartbeat") == 2)
+        (*_, reply) = one.handler.received[-1]
+        assert reply.sent_ns / 1e9 == pytest.approx(sent_s)
+        assert (reply.epoch, reply.in_flight, reply.loop_us, reply.commit_us, reply.majority_time_ms) == (
             1,
             17,
             2500,
@@ -308,64 +318,64 @@ async def test_heartbeat_reply_is_reported_with_its_send_time_and_fields() -> No
 
 @pytest.mark.parametrize("sent_ns", [-1, 0, 1 << 62])
 async def test_reply_with_implausible_send_time_is_not_sampled(sent_ns: int) -> None:
-    async with street() as one:
-        stranger = await one.answered()
-        await stranger.say(HeartbeatReply(sent_ns, 5, 1, 0, 0, 0, 0), Accepted(1, b""))
-        await one.caller.until(lambda: one.caller.count("batch") == 1)
+    async with open_dialer() as one:
+        remote = await one.established()
+        await remote.send(HeartbeatReply(sent_ns, 5, 1, 0, 0, 0, 0), Accepted(1, b""))
+        await one.handler.until(lambda: one.handler.count("batch") == 1)
         assert one.peers.offset_ms(0) == (0, 0)
 
 
-async def answer_after(one: Street, stranger: Stranger, rtt_s: float, ahead_ms: int) -> None:
+async def reply_after(one: DialerFixture, remote: RawPeer, rtt_s: float, ahead_ms: int) -> None:
     """Reply to the next PING after `rtt_s`, with a clock that is `ahead_ms` ahead and was read halfway."""
-    ping = await stranger.hear()
+    ping = await remote.receive()
     one.clock.now_s = ping.sent_ns / 1e9 + rtt_s
     wall_ms = round(one.clock.wall_ms() - rtt_s * 500 + ahead_ms)
-    heard = one.caller.count("heartbeat")
-    await stranger.say(HeartbeatReply(ping.sent_ns, wall_ms, 1, 0, 0, 0, 0))
-    await one.caller.until(lambda: one.caller.count("heartbeat") > heard)
+    received = one.handler.count("heartbeat")
+    await remote.send(HeartbeatReply(ping.sent_ns, wall_ms, 1, 0, 0, 0, 0))
+    await one.handler.until(lambda: one.handler.count("heartbeat") > received)
     one.timers.advance(Limits().heartbeat_s)
 
 
 async def test_slow_reply_bounds_the_offset_by_half_its_round_trip() -> None:
     """R4: a paused node must not be mistaken for a skewed one, but high latency must not hide skew indefinitely."""
-    async with street() as one:
-        stranger = await one.welcomed()
-        await answer_after(one, stranger, 0.5, 40_000)
+    async with open_dialer() as one:
+        remote = await one.welcomed()
+        await reply_after(one, remote, 0.5, 40_000)
         assert one.peers.offset_ms(0) == (40_000, 250)
-        await answer_after(one, stranger, 0.3, 40_020)
-        await answer_after(one, stranger, 0.9, 40_300)
+        await reply_after(one, remote, 0.3, 40_020)
+        await reply_after(one, remote, 0.9, 40_300)
         assert one.peers.offset_ms(0) == (40_020, 150)  # the sample with the smallest error
-        await answer_after(one, stranger, 0.01, 40_060)
+        await reply_after(one, remote, 0.01, 40_060)
         assert one.peers.offset_ms(0) == (40_060, 0)
 
 
 async def test_slow_reply_is_ignored_unless_it_proves_a_clock_change() -> None:
-    async with street() as one:
-        stranger = await one.welcomed()
-        await answer_after(one, stranger, 0.01, 100)
-        await answer_after(one, stranger, 0.4, 250)
+    async with open_dialer() as one:
+        remote = await one.welcomed()
+        await reply_after(one, remote, 0.01, 100)
+        await reply_after(one, remote, 0.4, 250)
         assert one.peers.offset_ms(0) == (100, 0)
-        await answer_after(one, stranger, 0.3, 60_000)
+        await reply_after(one, remote, 0.3, 60_000)
         assert one.peers.offset_ms(0) == (60_000, 150)
 
 
 async def test_unreachable_peer_is_reported_to_the_handler() -> None:
     """R1: a restarted node need not wait for an unreachable peer to accept its identity."""
-    async with street(listen=False) as one:
-        await one.caller.until(lambda: one.caller.unreachable == 1)
-    async with street() as one:
-        stranger = await one.call()
-        assert one.caller.unreachable == 0
-        stranger.hang_up()
-        await one.caller.until(lambda: one.caller.unreachable == 1)
+    async with open_dialer(listen=False) as one:
+        await one.handler.until(lambda: one.handler.unreachable == 1)
+    async with open_dialer() as one:
+        remote = await one.call()
+        assert one.handler.unreachable == 0
+        remote.hang_up()
+        await one.handler.until(lambda: one.handler.unreachable == 1)
 
 
 async def test_peer_that_connects_inbound_is_dialled_immediately() -> None:
     """A restarted node becomes reachable at once, instead of after the longest backoff."""
-    async with street() as one:
-        stranger = await one.answered()
-        stranger.hang_up()
-        await one.caller.until(lambda: one.caller.count("lost", 0) == 1)
+    async with open_dialer() as one:
+        remote = await one.established()
+        remote.hang_up()
+        await one.handler.until(lambda: one.handler.count("lost", 0) == 1)
         assert one.peers._peers[0].timer is not None
         one.peers.nudge(0)
         assert one.peers._peers[0].timer is None
@@ -373,56 +383,56 @@ async def test_peer_that_connects_inbound_is_dialled_immediately() -> None:
 
 
 async def test_silent_peer_is_lost_once_and_redialled() -> None:
-    async with street() as one:
-        await one.answered()
+    async with open_dialer() as one:
+        await one.established()
         one.timers.advance(Limits().link_silence_s + 1)
-        await one.caller.until(lambda: one.caller.count("lost", 0) == 1)
-        assert ("lost", 0, "silent") in one.caller.heard
+        await one.handler.until(lambda: one.handler.count("lost", 0) == 1)
+        assert ("lost", 0, "silent") in one.handler.received
         assert one.peers.links == [None]
         one.timers.advance(Limits().reconnect_max_s)
-        await one.answered()
-        assert one.caller.count("lost", 0) == 1
-        assert one.caller.count("up", 0) == 2
+        await one.established()
+        assert one.handler.count("lost", 0) == 1
+        assert one.handler.count("up", 0) == 2
 
 
 async def test_links_time_out_sooner_when_most_peers_are_silent() -> None:
     """The node is probably partitioned, and its clients still have time to try another node."""
     limits = Limits()
-    async with street() as one:
-        await one.answered()
+    async with open_dialer() as one:
+        await one.established()
         one.timers.advance(4 * limits.heartbeat_s)
         assert 4 * limits.heartbeat_s < limits.link_silence_s
-        await one.caller.until(lambda: one.caller.count("lost", 0) == 1)
-        assert "from most nodes" in one.caller.reasons[0]
+        await one.handler.until(lambda: one.handler.count("lost", 0) == 1)
+        assert "from most nodes" in one.handler.reasons[0]
 
 
 async def test_peer_that_replies_to_pings_stays_up() -> None:
-    async with street() as one:
-        stranger = await one.answered()
+    async with open_dialer() as one:
+        remote = await one.established()
         for _ in range(30):
-            ping = await stranger.hear()
-            await stranger.say(HeartbeatReply(ping.sent_ns, 0, 1, 0, 0, 0, 0), Accepted(1, b""))
-            before = one.caller.count("batch")
-            await one.caller.until(lambda before=before: one.caller.count("batch") > before)  # type: ignore[misc]
+            ping = await remote.receive()
+            await remote.send(HeartbeatReply(ping.sent_ns, 0, 1, 0, 0, 0, 0), Accepted(1, b""))
+            before = one.handler.count("batch")
+            await one.handler.until(lambda before=before: one.handler.count("batch") > before)  # type: ignore[misc]
             one.timers.advance(Limits().heartbeat_s)
-        assert one.caller.count("lost") == 0
+        assert one.handler.count("lost") == 0
 
 
 async def test_lost_link_is_reported_once_and_redialled() -> None:
-    async with street() as one:
+    async with open_dialer() as one:
         for round_number in range(1, 4):
-            stranger = await one.answered()
+            remote = await one.established()
             link = one.peers.links[0]
-            stranger.reset()
-            await one.caller.until(lambda n=round_number: one.caller.count("lost", 0) == n)  # type: ignore[misc]
+            remote.reset()
+            await one.handler.until(lambda n=round_number: one.handler.count("lost", 0) == n)  # type: ignore[misc]
             assert not link.is_open
             assert link.send(Prepare(1, 1, b"k", b"b")) is False
             one.timers.advance(Limits().reconnect_max_s)
-        await one.answered()
+        await one.established()
 
 
 async def test_reconnect_backoff_grows_with_jitter_up_to_its_limit() -> None:
-    async with street(listen=False) as one:
+    async with open_dialer(listen=False) as one:
         pauses = []
         for _ in range(12):
             await one.idle()
@@ -437,54 +447,54 @@ async def test_reconnect_backoff_grows_with_jitter_up_to_its_limit() -> None:
 
 
 async def test_healthy_link_resets_the_backoff() -> None:
-    async with street() as one:
+    async with open_dialer() as one:
         one.peers._peers[0].failures = 12
-        stranger = await one.answered()
-        ping = await stranger.hear()
-        await stranger.say(HeartbeatReply(ping.sent_ns, 0, 1, 0, 0, 0, 0))
-        await settled(lambda: not one.peers._peers[0].failures)
-        stranger.hang_up()
+        remote = await one.established()
+        ping = await remote.receive()
+        await remote.send(HeartbeatReply(ping.sent_ns, 0, 1, 0, 0, 0, 0))
+        await run_until(lambda: not one.peers._peers[0].failures)
+        remote.hang_up()
         await one.idle()
         assert one._dials_s()[0] <= 2 * Limits().reconnect_min_s
 
 
 async def test_rejection_by_the_peer_is_reported_and_retried() -> None:
-    async with street() as one:
-        stranger = await one.call()
-        await stranger.say(Goodbye("cluster", "this is cluster b"))
-        await one.caller.until(lambda: bool(one.caller.heard))
-        assert one.caller.heard == [("refused", 0, "cluster", "this is cluster b")]
+    async with open_dialer() as one:
+        remote = await one.call()
+        await remote.send(Goodbye("cluster", "this is cluster b"))
+        await one.handler.until(lambda: bool(one.handler.received))
+        assert one.handler.received == [("refused", 0, "cluster", "this is cluster b")]
         one.timers.advance(Limits().reconnect_max_s)
-        await one.answered()
+        await one.established()
 
 
 async def test_identity_rejection_is_not_retried() -> None:
     """R1: the rejected node stops and logs the reason."""
-    async with street() as one:
-        stranger = await one.call()
-        await stranger.say(Goodbye("identity", "n2 is known under another id"))
-        await one.caller.until(lambda: bool(one.caller.heard))
-        assert one.caller.heard == [("refused", 0, "identity", "n2 is known under another id")]
+    async with open_dialer() as one:
+        remote = await one.call()
+        await remote.send(Goodbye("identity", "n2 is known under another id"))
+        await one.handler.until(lambda: bool(one.handler.received))
+        assert one.handler.received == [("refused", 0, "identity", "n2 is known under another id")]
         assert one._dials_s() == []
         assert one.peers._peers[0].attempt is None
 
 
 async def test_goodbye_on_an_established_link_is_a_loss_not_a_rejection() -> None:
-    async with street() as one:
-        stranger = await one.answered()
-        await stranger.say(Goodbye("shutdown", "the node is shutting down"))
-        await one.caller.until(lambda: one.caller.count("lost", 0) == 1)
-        assert one.caller.count("refused") == 0
+    async with open_dialer() as one:
+        remote = await one.established()
+        await remote.send(Goodbye("shutdown", "the node is shutting down"))
+        await one.handler.until(lambda: one.handler.count("lost", 0) == 1)
+        assert one.handler.count("refused") == 0
         await one.idle()
 
 
 async def test_welcome_rejected_by_the_handler_gets_a_goodbye_with_the_reason() -> None:
-    async with street() as one:
-        one.caller.verdict = Refusal("cluster", "that is another cluster")
-        stranger = await one.call()
-        await stranger.say(Welcome(WELCOME_FIELDS))
-        assert await stranger.hear() == Goodbye("cluster", "that is another cluster")
-        assert one.caller.heard == [("welcome", 0)]
+    async with open_dialer() as one:
+        one.handler.verdict = Refusal("cluster", "that is another cluster")
+        remote = await one.call()
+        await remote.send(Welcome(WELCOME_FIELDS))
+        assert await remote.receive() == Goodbye("cluster", "that is another cluster")
+        assert one.handler.received == [("welcome", 0)]
         assert one.peers.links == [None]
         await one.idle()
 
@@ -500,78 +510,78 @@ async def test_welcome_rejected_by_the_handler_gets_a_goodbye_with_the_reason() 
     ],
 )
 async def test_malformed_welcome_is_rejected_with_the_cause(welcome: dict[str, Any], text: str) -> None:
-    async with street() as one:
-        stranger = await one.call()
-        await stranger.say(Welcome(welcome))
-        heard = await stranger.hear()
-        assert (type(heard), heard.code) == (Goodbye, "protocol")
-        assert text in heard.reason
-        assert one.caller.heard == []
+    async with open_dialer() as one:
+        remote = await one.call()
+        await remote.send(Welcome(welcome))
+        received = await remote.receive()
+        assert (type(received), received.code) == (Goodbye, "protocol")
+        assert text in received.reason
+        assert one.handler.received == []
 
 
 @pytest.mark.parametrize("answer", [b"HTTP/1.1 400 Bad Request\r\n\r\n", b"\x00\x00\x00\x01\xc1", b"SSH-2.0-x\r\n"])
 async def test_server_with_another_protocol_is_disconnected_and_redialled(answer: bytes) -> None:
-    async with street() as one:
-        stranger = await one.call()
-        await stranger.write(answer)
-        assert isinstance(await stranger.hear(), Goodbye)
+    async with open_dialer() as one:
+        remote = await one.call()
+        await remote.write(answer)
+        assert isinstance(await remote.receive(), Goodbye)
         await one.idle()
-        assert one.caller.heard == []
+        assert one.handler.received == []
 
 
 async def test_peer_without_welcome_is_closed_after_the_handshake_timeout() -> None:
-    async with street() as one:
-        stranger = await one.call()
+    async with open_dialer() as one:
+        remote = await one.call()
         one.timers.advance(Limits().handshake_timeout_s + 1)
-        assert await stranger.hear() == Goodbye("protocol", "no handshake within 5 s")
+        assert await remote.receive() == Goodbye("protocol", "no handshake within 5 s")
         await one.idle()
-        assert one.caller.heard == []
+        assert one.handler.received == []
 
 
 @pytest.mark.parametrize("message", [Status("x"), Hello(NODE_HELLO), (999,)])
 async def test_peer_that_sends_a_forbidden_message_is_disconnected(message: Any) -> None:
-    async with street() as one:
-        stranger = await one.answered()
-        await stranger.say(message)
-        await one.caller.until(lambda: one.caller.count("lost", 0, "protocol") == 1)
+    async with open_dialer() as one:
+        remote = await one.established()
+        await remote.send(message)
+        await one.handler.until(lambda: one.handler.count("lost", 0, "protocol") == 1)
 
 
 async def test_peer_that_never_reads_is_still_read_and_its_outbox_is_bounded() -> None:
     """If both ends stopped reading while they cannot write, they would deadlock."""
-    async with street(outbox_bytes_max=1 << 21) as one:
-        stranger = await one.answered()
-        stranger.writer.transport.pause_reading()  # type: ignore[attr-defined]
+    async with open_dialer(outbox_bytes_max=1 << 21) as one:
+        remote = await one.established()
+        remote.writer.transport.pause_reading()  # type: ignore[attr-defined]
         link = one.peers.links[0]
         while link.send(Prepare(1, 1, bytes(100_000), b"b")):
             await asyncio.sleep(0)
         assert link.unsent_bytes <= (1 << 21) + 200_000
-        await stranger.say(Accepted(1, b""))
-        await one.caller.until(lambda: one.caller.count("batch", 0) == 1)
+        await remote.send(Accepted(1, b""))
+        await one.handler.until(lambda: one.handler.count("batch", 0) == 1)
         one.timers.advance(Limits().link_silence_s + 2)
-        await one.caller.until(lambda: one.caller.count("lost", 0, "silent") == 1)
+        await one.handler.until(lambda: one.handler.count("lost", 0, "silent") == 1)
 
 
 async def test_outage_reports_address_start_time_and_error() -> None:
-    async with street() as one:
-        await one.answered()
-        assert one.peers.absence(0) is None
-    async with street(listen=False) as one:
+    async with open_dialer() as one:
+        await one.established()
+        assert one.peers.outage(0) is None
+    async with open_dialer(listen=False) as one:
         for _ in range(6):
             await one.idle()
             one.timers.advance(Limits().reconnect_max_s)
-        absence = one.peers.absence(0)
-        assert absence is not None
-        assert absence.address.startswith("127.0.0.1:")
-        assert absence.since_s <= one.clock.now_s - 5 * Limits().reconnect_max_s
-        assert "refused" in absence.complaint or "Connect call failed" in absence.complaint
+        outage = one.peers.outage(0)
+        assert outage is not None
+        assert outage.address.startswith("127.0.0.1:")
+        assert outage.since_s <= one.clock.now_s - 5 * Limits().reconnect_max_s
+        assert "refused" in outage.last_error or "Connect call failed" in outage.last_error
 
 
 async def test_close_sends_goodbye_on_every_link_and_stops_dialling() -> None:
-    async with street() as one:
-        stranger = await one.answered()
-        async with passing(one.timers):
+    async with open_dialer() as one:
+        remote = await one.established()
+        async with advancing_time(one.timers):
             await one.peers.close()
-        assert (await stranger.hear_all())[-1] == Goodbye("shutdown", "the node is shutting down")
-        assert ("lost", 0, "shutdown") in one.caller.heard
+        assert (await remote.receive_all())[-1] == Goodbye("shutdown", "the node is shutting down")
+        assert ("lost", 0, "shutdown") in one.handler.received
         assert one.peers.links == [None]
         assert one._dials_s() == []

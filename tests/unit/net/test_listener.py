@@ -9,7 +9,16 @@ from typing import Any
 
 import pytest
 from unit.fakes import manual_runtime
-from unit.net.harness import CLIENT_HELLO, NODE_HELLO, WELCOME_FIELDS, House, Stranger, opened, passing, settled
+from unit.net.harness import (
+    CLIENT_HELLO,
+    NODE_HELLO,
+    WELCOME_FIELDS,
+    ListenerFixture,
+    RawPeer,
+    advancing_time,
+    open_listener,
+    run_until,
+)
 
 from kvclient.wire.frames import encode
 from kvclient.wire.messages import (
@@ -33,64 +42,64 @@ from kvnode.net.listener import AddressError, Listener
 from kvnode.simulation.plaintext import PlaintextCredentials
 
 
-async def goodbye(stranger: Stranger) -> tuple[str, str]:
+async def goodbye(remote: RawPeer) -> tuple[str, str]:
     """Read until EOF, and return the code and reason of the final GOODBYE."""
-    heard = await stranger.hear_all()
-    assert heard, "closed without a GOODBYE"
-    assert type(heard[-1]) is Goodbye
-    return heard[-1].code, heard[-1].reason
+    received = await remote.receive_all()
+    assert received, "closed without a GOODBYE"
+    assert type(received[-1]) is Goodbye
+    return received[-1].code, received[-1].reason
 
 
 # -- the handshake
 
 
-async def test_client_is_welcomed_and_its_requests_reach_the_handler(house: House) -> None:
-    guest = await house.guest()
-    await guest.say(Get(1, b"default\0k", 0, 1, 5000, 0), Status(2))
-    await house.door.until(lambda: len(house.door.messages) == 2)
-    assert house.door.batches == [[Get(1, b"default\0k", 0, 1, 5000, 0), Status(2)]]
-    (link,) = house.door.links
-    assert (link.kind, link.index, link.stats, link.is_open) == ("client", -1, CLIENT_HELLO, True)
-    assert house.listener.connections == 1
+async def test_client_is_welcomed_and_its_requests_reach_the_handler(server: ListenerFixture) -> None:
+    client = await server.client()
+    await client.send(Get(1, b"default\0k", 0, 1, 5000, 0), Status(2))
+    await server.handler.until(lambda: len(server.handler.messages) == 2)
+    assert server.handler.batches == [[Get(1, b"default\0k", 0, 1, 5000, 0), Status(2)]]
+    (link,) = server.handler.links
+    assert (link.kind, link.index, link.greeting, link.is_open) == ("client", -1, CLIENT_HELLO, True)
+    assert server.listener.connections == 1
 
 
-async def test_node_is_admitted_as_a_node(house: House) -> None:
-    guest = await house.guest(NODE_HELLO)
-    await guest.say(Prepare(1, 1, b"key", b"b" * 28))
-    await house.door.until(lambda: bool(house.door.messages))
-    assert house.door.links[0].kind == "node"
+async def test_node_is_admitted_as_a_node(server: ListenerFixture) -> None:
+    client = await server.client(NODE_HELLO)
+    await client.send(Prepare(1, 1, b"key", b"b" * 28))
+    await server.handler.until(lambda: bool(server.handler.messages))
+    assert server.handler.links[0].kind == "node"
 
 
-async def test_admission_can_be_deferred_and_nothing_is_sent_before_it(house: House) -> None:
+async def test_admission_can_be_deferred_and_nothing_is_sent_before_it(server: ListenerFixture) -> None:
     """R1: the node may have to write a peer's identity to disk first."""
-    house.door.answer = None
-    stranger = await house.stranger()
-    await stranger.say(Hello(NODE_HELLO))
-    await house.door.until(lambda: bool(house.door.pending))
-    assert house.listener.connections == 0
-    house.timers.advance(Limits().handshake_timeout_s * 2)
-    house.door.pending[0](WELCOME_FIELDS)
-    assert await stranger.hear() == Welcome(WELCOME_FIELDS)
+    server.handler.answer = None
+    remote = await server.remote()
+    await remote.send(Hello(NODE_HELLO))
+    await server.handler.until(lambda: bool(server.handler.pending))
+    assert server.listener.connections == 0
+    server.timers.advance(Limits().handshake_timeout_s * 2)
+    server.handler.pending[0](WELCOME_FIELDS)
+    assert await remote.receive() == Welcome(WELCOME_FIELDS)
 
 
-async def test_rejection_sends_code_and_reason_and_is_not_reported_as_a_loss(house: House) -> None:
-    house.door.answer = Refusal("identity", "n2 is known under another id")
-    stranger = await house.stranger()
-    await stranger.say(Hello(NODE_HELLO))
-    assert await goodbye(stranger) == ("identity", "n2 is known under another id")
-    assert house.door.lost == []
+async def test_rejection_sends_code_and_reason_and_is_not_reported_as_a_loss(server: ListenerFixture) -> None:
+    server.handler.answer = Refusal("identity", "n2 is known under another id")
+    remote = await server.remote()
+    await remote.send(Hello(NODE_HELLO))
+    assert await goodbye(remote) == ("identity", "n2 is known under another id")
+    assert server.handler.lost == []
 
 
-async def test_admission_after_the_link_ended_is_ignored(house: House) -> None:
-    house.door.answer = None
-    stranger = await house.stranger()
-    await stranger.say(Hello(CLIENT_HELLO))
-    await house.door.until(lambda: bool(house.door.pending))
-    link = house.door.links[0]
+async def test_admission_after_the_link_ended_is_ignored(server: ListenerFixture) -> None:
+    server.handler.answer = None
+    remote = await server.remote()
+    await remote.send(Hello(CLIENT_HELLO))
+    await server.handler.until(lambda: bool(server.handler.pending))
+    link = server.handler.links[0]
     link.close("test", "enough")
-    house.door.pending[0](WELCOME_FIELDS)
-    assert await goodbye(stranger) == ("test", "enough")
-    assert house.door.lost == []
+    server.handler.pending[0](WELCOME_FIELDS)
+    assert await goodbye(remote) == ("test", "enough")
+    assert server.handler.lost == []
     assert not link.is_admitted
 
 
@@ -115,10 +124,12 @@ async def test_admission_after_the_link_ended_is_ignored(house: House) -> None:
         ({}, "HELLO lacks the field 'protocol'"),
     ],
 )
-async def test_malformed_hello_is_rejected_with_the_cause(house: House, hello: dict[str, Any], text: str) -> None:
-    stranger = await house.stranger()
-    await stranger.say(Hello(hello))
-    code, reason = await goodbye(stranger)
+async def test_malformed_hello_is_rejected_with_the_cause(
+    server: ListenerFixture, hello: dict[str, Any], text: str
+) -> None:
+    remote = await server.remote()
+    await remote.send(Hello(hello))
+    code, reason = await goodbye(remote)
     assert code == "protocol"
     assert text in reason
 
@@ -136,26 +147,26 @@ async def test_malformed_hello_is_rejected_with_the_cause(house: House, hello: d
     ],
     ids=repr,
 )
-async def test_first_message_must_be_hello_or_goodbye(house: House, message: Any) -> None:
-    stranger = await house.stranger()
-    await stranger.say(message)
-    code, _ = await goodbye(stranger)
+async def test_first_message_must_be_hello_or_goodbye(server: ListenerFixture, message: Any) -> None:
+    remote = await server.remote()
+    await remote.send(message)
+    code, _ = await goodbye(remote)
     assert code == "protocol"
-    assert house.door.links == []
+    assert server.handler.links == []
 
 
-async def test_requests_before_the_welcome_are_rejected(house: House) -> None:
-    house.door.answer = None
-    stranger = await house.stranger()
-    await stranger.say(Hello(CLIENT_HELLO), Status(1))
-    assert (await goodbye(stranger))[0] == "protocol"
-    assert house.door.messages == []
+async def test_requests_before_the_welcome_are_rejected(server: ListenerFixture) -> None:
+    server.handler.answer = None
+    remote = await server.remote()
+    await remote.send(Hello(CLIENT_HELLO), Status(1))
+    assert (await goodbye(remote))[0] == "protocol"
+    assert server.handler.messages == []
 
 
-async def test_goodbye_before_hello_closes_the_link_without_a_reply(house: House) -> None:
-    stranger = await house.stranger()
-    await stranger.say(Goodbye("done", "nothing to ask"))
-    assert await stranger.hear_all() == []
+async def test_goodbye_before_hello_closes_the_link_without_a_reply(server: ListenerFixture) -> None:
+    remote = await server.remote()
+    await remote.send(Goodbye("done", "nothing to ask"))
+    assert await remote.receive_all() == []
 
 
 NOT_OURS = {
@@ -171,23 +182,25 @@ NOT_OURS = {
 
 
 @pytest.mark.parametrize("name", NOT_OURS)
-async def test_foreign_protocol_is_closed_with_a_goodbye(house: House, name: str) -> None:
-    stranger = await house.stranger()
-    await stranger.write(NOT_OURS[name])
-    code, reason = await goodbye(stranger)
+async def test_foreign_protocol_is_closed_with_a_goodbye(server: ListenerFixture, name: str) -> None:
+    remote = await server.remote()
+    await remote.write(NOT_OURS[name])
+    code, reason = await goodbye(remote)
     assert code == "protocol"
     assert "this port speaks the kvnode protocol 1" in reason
 
 
-async def test_rejections_are_logged_at_most_once_per_second(house: House, caplog: pytest.LogCaptureFixture) -> None:
+async def test_rejections_are_logged_at_most_once_per_second(
+    server: ListenerFixture, caplog: pytest.LogCaptureFixture
+) -> None:
     caplog.set_level(logging.INFO)
     for number in range(6):
         if number == 5:
             assert len([one for one in caplog.records if "turned a connection away" in one.message]) == 1
-            house.timers.advance(1.5)
-        stranger = await house.stranger()
-        await stranger.write(b"GET / HTTP/1.1\r\n\r\n")
-        await goodbye(stranger)
+            server.timers.advance(1.5)
+        remote = await server.remote()
+        await remote.write(b"GET / HTTP/1.1\r\n\r\n")
+        await goodbye(remote)
     assert "and 4 more" in caplog.records[-1].message
 
 
@@ -212,311 +225,311 @@ async def test_rejections_are_logged_at_most_once_per_second(house: House, caplo
     ],
     ids=repr,
 )
-async def test_message_forbidden_for_clients_closes_the_link(house: House, message: Any, text: str) -> None:
-    guest = await house.guest()
-    await guest.say(message)
-    code, reason = await goodbye(guest)
+async def test_message_forbidden_for_clients_closes_the_link(server: ListenerFixture, message: Any, text: str) -> None:
+    client = await server.client()
+    await client.send(message)
+    code, reason = await goodbye(client)
     assert code == "protocol"
     assert text in reason
-    await house.door.until(lambda: len(house.door.lost) == 1)
-    assert text in house.door.lost[0].reason
-    assert house.door.messages == []
+    await server.handler.until(lambda: len(server.handler.lost) == 1)
+    assert text in server.handler.lost[0].reason
+    assert server.handler.messages == []
 
 
-async def test_bad_message_discards_its_frame_but_not_earlier_frames(house: House) -> None:
-    guest = await house.guest()
-    await guest.write(encode([Status(1)], 1000) + encode([Status(2), Status("x")], 1000))
-    assert (await goodbye(guest))[0] == "protocol"
-    assert house.door.messages == [Status(1)]
+async def test_bad_message_discards_its_frame_but_not_earlier_frames(server: ListenerFixture) -> None:
+    client = await server.client()
+    await client.write(encode([Status(1)], 1000) + encode([Status(2), Status("x")], 1000))
+    assert (await goodbye(client))[0] == "protocol"
+    assert server.handler.messages == [Status(1)]
 
 
 async def test_oversized_frame_is_rejected_before_it_is_buffered() -> None:
-    async with opened(value_bytes_max=1024 * 1024) as house:
-        guest = await house.guest()
-        await guest.write((1024 * 1024 + 66 * 1024).to_bytes(4, "big"))
-        assert "exceeds the limit of" in (await goodbye(guest))[1]
+    async with open_listener(value_bytes_max=1024 * 1024) as server:
+        client = await server.client()
+        await client.write((1024 * 1024 + 66 * 1024).to_bytes(4, "big"))
+        assert "exceeds the limit of" in (await goodbye(client))[1]
 
 
-async def test_largest_allowed_value_is_accepted(house: House) -> None:
-    guest = await house.guest()
+async def test_largest_allowed_value_is_accepted(server: ListenerFixture) -> None:
+    client = await server.client()
     message = Write(1, b"default\0" + b"k" * 1024, 1, 5000, b"v" * (8 * 1024 * 1024), 0, b"", b"")
-    await guest.say(message)
-    await house.door.until(lambda: bool(house.door.messages))
-    assert house.door.messages == [message]
+    await client.send(message)
+    await server.handler.until(lambda: bool(server.handler.messages))
+    assert server.handler.messages == [message]
 
 
-async def test_frames_sent_byte_by_byte_are_decoded(house: House) -> None:
-    stranger = await house.stranger()
+async def test_frames_sent_byte_by_byte_are_decoded(server: ListenerFixture) -> None:
+    remote = await server.remote()
     data = encode([Hello(CLIENT_HELLO)], 1 << 16) + b""
     for at in range(len(data)):
-        await stranger.write(data[at : at + 1])
+        await remote.write(data[at : at + 1])
         await asyncio.sleep(0)
-    assert isinstance(await stranger.hear(), Welcome)
+    assert isinstance(await remote.receive(), Welcome)
     data = encode([Status(1)], 1 << 16) + encode([Status(2)], 1 << 16)
     for at in range(len(data)):
-        await stranger.write(data[at : at + 1])
+        await remote.write(data[at : at + 1])
         await asyncio.sleep(0)
-    await house.door.until(lambda: len(house.door.messages) == 2)
-    assert house.door.messages == [Status(1), Status(2)]
+    await server.handler.until(lambda: len(server.handler.messages) == 2)
+    assert server.handler.messages == [Status(1), Status(2)]
 
 
-async def test_reset_in_mid_frame_is_reported_as_one_loss(house: House) -> None:
-    guest = await house.guest()
-    await guest.write(encode([Status(1)], 1000) + b"\x00\x00\x01\x00half")
-    await house.door.until(lambda: bool(house.door.messages))
-    guest.reset()
-    await house.door.until(lambda: bool(house.door.lost))
-    link = house.door.lost[0]
+async def test_reset_in_mid_frame_is_reported_as_one_loss(server: ListenerFixture) -> None:
+    client = await server.client()
+    await client.write(encode([Status(1)], 1000) + b"\x00\x00\x01\x00half")
+    await server.handler.until(lambda: bool(server.handler.messages))
+    client.reset()
+    await server.handler.until(lambda: bool(server.handler.lost))
+    link = server.handler.lost[0]
     assert not link.is_open
     assert link.send(ItemReply(1, b"", {})) is False
     assert link.code == "lost"
 
 
-async def test_goodbye_sets_the_reason_and_earlier_messages_are_handled(house: House) -> None:
-    guest = await house.guest()
-    await guest.say(Status(1), Goodbye("done", "leaving"), Status(2))
-    await house.door.until(lambda: bool(house.door.lost))
-    assert (house.door.lost[0].code, house.door.lost[0].reason) == ("done", "leaving")
-    assert house.door.lost[0].was_dismissed
-    assert house.door.messages == [Status(1)]
+async def test_goodbye_sets_the_reason_and_earlier_messages_are_handled(server: ListenerFixture) -> None:
+    client = await server.client()
+    await client.send(Status(1), Goodbye("done", "leaving"), Status(2))
+    await server.handler.until(lambda: bool(server.handler.lost))
+    assert (server.handler.lost[0].code, server.handler.lost[0].reason) == ("done", "leaving")
+    assert server.handler.lost[0].closed_by_peer
+    assert server.handler.messages == [Status(1)]
 
 
-async def test_node_ping_gets_wall_clock_epoch_load_and_cluster_time(house: House) -> None:
+async def test_node_ping_gets_wall_clock_epoch_load_and_cluster_time(server: ListenerFixture) -> None:
     """R4"""
-    guest = await house.guest(NODE_HELLO)
-    house.clock.offset_ms = 4321
-    await guest.say(Ping(17), Prepare(1, 1, b"k", b"b" * 28), Ping(18))
-    assert await guest.hear() == HeartbeatReply(17, house.clock.wall_ms(), 1, 17, 2500, 900, 5)
-    assert (await guest.hear()).sent_ns == 18
-    assert house.door.messages == [Prepare(1, 1, b"k", b"b" * 28)]
+    client = await server.client(NODE_HELLO)
+    server.clock.offset_ms = 4321
+    await client.send(Ping(17), Prepare(1, 1, b"k", b"b" * 28), Ping(18))
+    assert await client.receive() == HeartbeatReply(17, server.clock.wall_ms(), 1, 17, 2500, 900, 5)
+    assert (await client.receive()).sent_ns == 18
+    assert server.handler.messages == [Prepare(1, 1, b"k", b"b" * 28)]
 
 
-async def test_client_ping_gets_only_the_time(house: House) -> None:
+async def test_client_ping_gets_only_the_time(server: ListenerFixture) -> None:
     """R24: clients are not sent the load or the epoch."""
-    guest = await house.guest()
-    await guest.say(Ping(17))
-    assert await guest.hear() == Pong(17, house.clock.wall_ms())
+    client = await server.client()
+    await client.send(Ping(17))
+    assert await client.receive() == Pong(17, server.clock.wall_ms())
 
 
-async def test_replies_sent_from_on_batch_in_one_iteration_form_one_frame(house: House) -> None:
-    house.door.answer_with(4)
-    guest = await house.guest()
-    await guest.say(*[Status(number) for number in range(40)])
-    data = await guest.reader.readexactly(4)
-    await guest.reader.readexactly(int.from_bytes(data, "big"))
-    assert not guest.reader._buffer  # type: ignore[attr-defined]
+async def test_replies_sent_from_on_batch_in_one_iteration_form_one_frame(server: ListenerFixture) -> None:
+    server.handler.reply_with(4)
+    client = await server.client()
+    await client.send(*[Status(number) for number in range(40)])
+    data = await client.reader.readexactly(4)
+    await client.reader.readexactly(int.from_bytes(data, "big"))
+    assert not client.reader._buffer  # type: ignore[attr-defined]
 
 
-async def test_message_error_in_the_handler_closes_the_link_with_its_text(house: House) -> None:
+async def test_message_error_in_the_handler_closes_the_link_with_its_text(server: ListenerFixture) -> None:
     def refuse(link: Link, batch: list[Any]) -> None:
         raise MessageError("a SCAN of partition 999")
 
-    house.door.on_batch_do = refuse
-    guest = await house.guest()
-    await guest.say(Status(1))
-    assert await goodbye(guest) == ("protocol", "a SCAN of partition 999")
+    server.handler.on_batch_do = refuse
+    client = await server.client()
+    await client.send(Status(1))
+    assert await goodbye(client) == ("protocol", "a SCAN of partition 999")
 
 
 @pytest.mark.parametrize("error", [AssertionError("invariant"), OSError("disk"), KeyError("bug")])
-async def test_handler_bug_reaches_the_loop_exception_handler(house: House, error: Exception) -> None:
+async def test_handler_bug_reaches_the_loop_exception_handler(server: ListenerFixture, error: Exception) -> None:
     caught: list[Any] = []
     asyncio.get_running_loop().set_exception_handler(lambda loop, context: caught.append(context["exception"]))
 
     def fail(link: Link, batch: list[Any]) -> None:
         raise error
 
-    house.door.on_batch_do = fail
-    guest = await house.guest()
-    await guest.say(Status(1))
-    await house.door.until(lambda: bool(house.door.lost))
+    server.handler.on_batch_do = fail
+    client = await server.client()
+    await client.send(Status(1))
+    await server.handler.until(lambda: bool(server.handler.lost))
     assert caught == [error]
 
 
-async def test_close_is_idempotent_and_the_loss_is_reported_once(house: House) -> None:
-    guest = await house.guest()
-    link = house.door.links[0]
+async def test_close_is_idempotent_and_the_loss_is_reported_once(server: ListenerFixture) -> None:
+    client = await server.client()
+    link = server.handler.links[0]
     link.close("first", "reason one")
     link.close("second", "reason two")
     assert not link.is_open
-    assert await goodbye(guest) == ("first", "reason one")
-    guest.hang_up()
-    await house.door.until(lambda: bool(house.door.lost))
-    assert house.door.lost == [link]
+    assert await goodbye(client) == ("first", "reason one")
+    client.hang_up()
+    await server.handler.until(lambda: bool(server.handler.lost))
+    assert server.handler.lost == [link]
     assert (link.code, link.reason) == ("first", "reason one")
 
 
-async def test_messages_queued_before_close_arrive_before_the_goodbye(house: House) -> None:
-    guest = await house.guest()
-    link = house.door.links[0]
+async def test_messages_queued_before_close_arrive_before_the_goodbye(server: ListenerFixture) -> None:
+    client = await server.client()
+    link = server.handler.links[0]
     assert link.send(ItemReply(1, b"x" * 3_000_000, {}))
     link.close("test", "bye")
-    assert [type(message) for message in await guest.hear_all()] == [ItemReply, Goodbye]
+    assert [type(message) for message in await client.receive_all()] == [ItemReply, Goodbye]
 
 
 # -- timeouts
 
 
-async def test_link_without_hello_is_closed_after_the_handshake_timeout(house: House) -> None:
-    stranger = await house.stranger()
-    await settled(lambda: bool(house.listener._sweep.links))
-    house.timers.advance(Limits().handshake_timeout_s + 1)
-    assert await goodbye(stranger) == ("protocol", "no handshake within 5 s")
+async def test_link_without_hello_is_closed_after_the_handshake_timeout(server: ListenerFixture) -> None:
+    remote = await server.remote()
+    await run_until(lambda: bool(server.listener._ticker.links))
+    server.timers.advance(Limits().handshake_timeout_s + 1)
+    assert await goodbye(remote) == ("protocol", "no handshake within 5 s")
 
 
-async def test_incomplete_frame_is_closed_after_the_frame_timeout(house: House) -> None:
-    guest = await house.guest()
-    await guest.write(encode([Status(1)], 1000) + b"\x00\x00\x01\x00half")
-    await house.door.until(lambda: bool(house.door.messages))
-    house.timers.advance(Limits().frame_timeout_s - 2)
-    assert house.door.links[0].is_open
-    house.timers.advance(4)
-    assert await goodbye(guest) == ("protocol", "a frame was not completed within 30 s")
+async def test_incomplete_frame_is_closed_after_the_frame_timeout(server: ListenerFixture) -> None:
+    client = await server.client()
+    await client.write(encode([Status(1)], 1000) + b"\x00\x00\x01\x00half")
+    await server.handler.until(lambda: bool(server.handler.messages))
+    server.timers.advance(Limits().frame_timeout_s - 2)
+    assert server.handler.links[0].is_open
+    server.timers.advance(4)
+    assert await goodbye(client) == ("protocol", "a frame was not completed within 30 s")
 
 
-async def test_idle_client_stays_connected(house: House) -> None:
-    await house.guest()
-    house.timers.advance(100_000)
-    assert house.door.links[0].is_open
+async def test_idle_client_stays_connected(server: ListenerFixture) -> None:
+    await server.client()
+    server.timers.advance(100_000)
+    assert server.handler.links[0].is_open
 
 
-async def test_silent_node_is_disconnected(house: House) -> None:
-    guest = await house.guest(NODE_HELLO)
-    house.timers.advance(Limits().link_silence_s + 2)
-    assert await goodbye(guest) == ("silent", "nothing was heard for 5 s")
+async def test_silent_node_is_disconnected(server: ListenerFixture) -> None:
+    client = await server.client(NODE_HELLO)
+    server.timers.advance(Limits().link_silence_s + 2)
+    assert await goodbye(client) == ("silent", "nothing was heard for 5 s")
 
 
-async def test_late_tick_counts_as_one_period(house: House) -> None:
+async def test_late_tick_counts_as_one_period(server: ListenerFixture) -> None:
     """A node that was suspended for a minute must not time out every link when it resumes."""
-    await house.guest(NODE_HELLO)
-    house.clock.now_s += 60
-    house.timers.run_soon()
-    assert house.door.links[0].is_open
+    await server.client(NODE_HELLO)
+    server.clock.now_s += 60
+    server.timers.run_soon()
+    assert server.handler.links[0].is_open
 
 
-async def test_peer_that_stays_connected_after_goodbye_is_reset(house: House) -> None:
-    guest = await house.guest()
-    house.door.links[0].close("test", "bye")
-    assert (await goodbye(guest))[0] == "test"
-    house.timers.advance(LINGER_S + 2)
-    await settled(lambda: not house.listener._sweep.links)
+async def test_peer_that_stays_connected_after_goodbye_is_reset(server: ListenerFixture) -> None:
+    client = await server.client()
+    server.handler.links[0].close("test", "bye")
+    assert (await goodbye(client))[0] == "test"
+    server.timers.advance(LINGER_S + 2)
+    await run_until(lambda: not server.listener._ticker.links)
 
 
 # -- limits
 
 
 async def test_clients_over_the_limit_are_rejected_but_nodes_are_admitted() -> None:
-    async with opened(connections_max=8) as house:
-        guests = [await house.guest() for _ in range(8)]
-        late = await house.stranger()
-        await late.say(Hello(CLIENT_HELLO))
+    async with open_listener(connections_max=8) as server:
+        clients = [await server.client() for _ in range(8)]
+        late = await server.remote()
+        await late.send(Hello(CLIENT_HELLO))
         code, text = await goodbye(late)
         assert code == "overloaded"
         assert "serves 8 clients" in text
-        await house.guest(NODE_HELLO)
-        guests[0].hang_up()
-        await house.door.until(lambda: bool(house.door.lost))
-        await house.guest()
+        await server.client(NODE_HELLO)
+        clients[0].hang_up()
+        await server.handler.until(lambda: bool(server.handler.lost))
+        await server.client()
 
 
 async def test_longest_idle_client_is_evicted_for_a_new_one() -> None:
-    async with opened(connections_max=8) as house:
-        guests = [await house.guest() for _ in range(8)]
-        busy = house.door.links[0]
+    async with open_listener(connections_max=8) as server:
+        clients = [await server.client() for _ in range(8)]
+        busy = server.handler.links[0]
         busy.requests = 1
         for _ in range(6):
-            house.timers.advance(1.0)
-            await guests[1].say(Status(1))
-            count = len(house.door.batches)
-            await house.door.until(lambda count=count: len(house.door.batches) > count)  # type: ignore[misc]
-        await house.guest()
-        assert (await goodbye(guests[2]))[0] == "idle", "the first has a request under way, the second has just asked"
-        assert house.listener.turned_away == 1
+            server.timers.advance(1.0)
+            await clients[1].send(Status(1))
+            count = len(server.handler.batches)
+            await server.handler.until(lambda count=count: len(server.handler.batches) > count)  # type: ignore[misc]
+        await server.client()
+        assert (await goodbye(clients[2]))[0] == "idle", "the first has a request under way, the second has just asked"
+        assert server.listener.turned_away == 1
 
 
 async def test_one_user_gets_at_most_half_of_the_connections() -> None:
     """S11: beyond that, the user's own idle connections are evicted."""
-    async with opened(connections_max=8) as house:
-        house.door.user = "shop"
+    async with open_listener(connections_max=8) as server:
+        server.handler.user = "shop"
         for _ in range(4):
-            await house.guest()
-        late = await house.stranger()
-        await late.say(Hello(CLIENT_HELLO))
+            await server.client()
+        late = await server.remote()
+        await late.send(Hello(CLIENT_HELLO))
         assert (await goodbye(late))[1] == "this user has 4 connections here, half of all that there may be"
-        house.door.user = "other"
-        await house.guest()
-        house.timers.advance(6.0)
-        house.door.user = "shop"
-        await house.guest()
-        assert [link.user for link in house.listener.clients] == ["shop"] * 3 + ["other", "shop"]
+        server.handler.user = "other"
+        await server.client()
+        server.timers.advance(6.0)
+        server.handler.user = "shop"
+        await server.client()
+        assert [link.user for link in server.listener.clients] == ["shop"] * 3 + ["other", "shop"]
 
 
 async def test_each_new_client_evicts_a_different_idle_client() -> None:
-    async with opened(connections_max=8) as house:
+    async with open_listener(connections_max=8) as server:
         for _ in range(8):
-            await house.guest()
-        house.timers.advance(6.0)
-        await asyncio.gather(*(house.guest() for _ in range(5)))
-        assert house.listener.connections == 8
-        assert house.listener.turned_away == 5
+            await server.client()
+        server.timers.advance(6.0)
+        await asyncio.gather(*(server.client() for _ in range(5)))
+        assert server.listener.connections == 8
+        assert server.listener.turned_away == 5
 
 
 async def test_silent_connections_do_not_lock_others_out() -> None:
-    async with opened(connections_max=8) as house:
-        silent = [await house.stranger() for _ in range(40)]
-        await house.guest(NODE_HELLO)
-        await house.guest()
-        assert await silent[0].hear() is None
-        assert len(house.listener._sweep.links) <= house.listener._limits.places_max
+    async with open_listener(connections_max=8) as server:
+        silent = [await server.remote() for _ in range(40)]
+        await server.client(NODE_HELLO)
+        await server.client()
+        assert await silent[0].receive() is None
+        assert len(server.listener._ticker.links) <= server.listener._limits.sockets_max
 
 
 async def test_client_that_never_reads_is_paused_and_then_closed() -> None:
     """Memory stays bounded: its requests stay in its own buffers, and `send` returns False at the outbox limit."""
-    async with opened(outbox_bytes_max=1 << 21) as house:
+    async with open_listener(outbox_bytes_max=1 << 21) as server:
         answered: list[bool] = []
 
         def answer(link: Link, batch: list[Any]) -> None:
             answered.extend(link.send(ItemReply(message.number, bytes(100_000), {})) for message in batch)
 
-        house.door.on_batch_do = answer
-        guest = await house.guest()
-        guest.writer.transport.pause_reading()  # type: ignore[attr-defined]
-        link = house.door.links[0]
+        server.handler.on_batch_do = answer
+        client = await server.client()
+        client.writer.transport.pause_reading()  # type: ignore[attr-defined]
+        link = server.handler.links[0]
         number = 0
         while link._is_reading:
             number += 1
-            guest.writer.write(encode([Status(number)], 1000))
+            client.writer.write(encode([Status(number)], 1000))
             await asyncio.sleep(0)
         while link.send(ItemReply(0, bytes(100_000), {})):
             await asyncio.sleep(0)
         assert link.unsent_bytes <= (1 << 21) + 100_100
         assert all(answered)
-        house.timers.advance(Limits().frame_timeout_s + 3)
-        await house.door.until(lambda: bool(house.door.lost))
+        server.timers.advance(Limits().frame_timeout_s + 3)
+        await server.handler.until(lambda: bool(server.handler.lost))
         assert (link.code, link.reason) == ("overloaded", "answers were not read for 30 s")
 
 
-async def test_rejected_flood_still_receives_the_goodbye(house: House) -> None:
+async def test_rejected_flood_still_receives_the_goodbye(server: ListenerFixture) -> None:
     """Closing a socket with unread bytes resets the connection, and the reset could overtake the GOODBYE."""
-    stranger = await house.stranger()
-    stranger.writer.write(b"GET /" + bytes(20_000_000))
-    code, _ = await goodbye(stranger)
+    remote = await server.remote()
+    remote.writer.write(b"GET /" + bytes(20_000_000))
+    code, _ = await goodbye(remote)
     assert code == "protocol"
 
 
-async def test_slow_reader_gets_every_reply_and_is_read_again(house: House) -> None:
-    house.door.answer_with(1_000_000)
-    guest = await house.guest()
-    await guest.say(*[Status(number) for number in range(15)])
-    await house.door.until(lambda: not house.door.links[0]._is_reading)
-    await guest.say(Status(15))
+async def test_slow_reader_gets_every_reply_and_is_read_again(server: ListenerFixture) -> None:
+    server.handler.reply_with(1_000_000)
+    client = await server.client()
+    await client.send(*[Status(number) for number in range(15)])
+    await server.handler.until(lambda: not server.handler.links[0]._is_reading)
+    await client.send(Status(15))
     for number in range(16):
-        assert (await guest.hear()).number == number
+        assert (await client.receive()).number == number
 
 
 async def test_sends_in_one_iteration_stop_at_the_outbox_limit() -> None:
-    async with opened(outbox_bytes_max=1 << 21) as house:
-        await house.guest()
-        link = house.door.links[0]
+    async with open_listener(outbox_bytes_max=1 << 21) as server:
+        await server.client()
+        link = server.handler.links[0]
         sent = 0
         while sent < 1000 and link.send(ItemReply(sent, bytes(10_000), {})):
             sent += 1
@@ -524,82 +537,89 @@ async def test_sends_in_one_iteration_stop_at_the_outbox_limit() -> None:
         assert (1 << 18) < link.unsent_bytes <= (1 << 19) + 20_000, "a client gets a quarter"
 
 
-async def test_message_over_the_frame_limit_is_dropped_and_the_link_survives(house: House) -> None:
-    guest = await house.guest()
-    link = house.door.links[0]
+async def test_message_over_the_frame_limit_is_dropped_and_the_link_survives(server: ListenerFixture) -> None:
+    client = await server.client()
+    link = server.handler.links[0]
     assert link.send(ItemReply(1, b"", {}))
     assert link.send(ItemReply(2, bytes(Limits().frame_bytes_max), {})) is False
     assert link.send(ItemReply(3, b"", {}))
-    assert [(await guest.hear()).number, (await guest.hear()).number] == [1, 3]
+    assert [(await client.receive()).number, (await client.receive()).number] == [1, 3]
 
 
-async def test_unserializable_message_raises_and_the_link_survives(house: House) -> None:
-    guest = await house.guest()
-    link = house.door.links[0]
+async def test_unserializable_message_raises_and_the_link_survives(server: ListenerFixture) -> None:
+    client = await server.client()
+    link = server.handler.links[0]
     with pytest.raises(TypeError):
         link.send(ItemReply(1, object(), {}))  # type: ignore[arg-type]
     assert link.send(ItemReply(2, b"", {}))
-    assert (await guest.hear()).number == 2
+    assert (await client.receive()).number == 2
 
 
 # -- start and shutdown
 
 
-async def test_port_in_use_raises_an_error_that_names_the_address(house: House) -> None:
+async def test_port_in_use_raises_an_error_that_names_the_address(server: ListenerFixture) -> None:
     second = Listener(
-        "127.0.0.1", house.listener.port, house.door, Limits(), manual_runtime()[0], PlaintextCredentials().accepted
+        "127.0.0.1",
+        server.listener.port,
+        server.handler,
+        Limits(),
+        manual_runtime()[0],
+        PlaintextCredentials().accepted,
     )
     with pytest.raises(
-        AddressError, match=f"cannot listen on 127.0.0.1:{house.listener.port}: the address is in use by "
+        AddressError, match=f"cannot listen on 127.0.0.1:{server.listener.port}: the address is in use by "
     ):
         await second.start()
 
 
 @pytest.mark.parametrize("host", ["203.0.113.1", "no such host", "x" * 100 + ".invalid"])
-async def test_non_local_host_raises_an_error_that_names_it(house: House, host: str) -> None:
+async def test_non_local_host_raises_an_error_that_names_it(server: ListenerFixture, host: str) -> None:
     with pytest.raises(AddressError, match=f"cannot listen on {host}:7401"):
-        await Listener(host, 7401, house.door, Limits(), manual_runtime()[0], PlaintextCredentials().accepted).start()
+        await Listener(
+            host, 7401, server.handler, Limits(), manual_runtime()[0], PlaintextCredentials().accepted
+        ).start()
 
 
-async def test_shutdown_stops_accepting_then_drains_then_closes(house: House) -> None:
-    guest = await house.guest()
-    house.listener.stop_accepting()
+async def test_shutdown_stops_accepting_then_drains_then_closes(server: ListenerFixture) -> None:
+    client = await server.client()
+    server.listener.stop_accepting()
     with pytest.raises(OSError):
-        await asyncio.open_connection("127.0.0.1", house.listener.port)
-    await guest.say(Status(1))
-    await house.door.until(lambda: bool(house.door.messages))
-    assert house.door.links[0].send(ItemReply(1, b"answer", {}))
+        await asyncio.open_connection("127.0.0.1", server.listener.port)
+    await client.send(Status(1))
+    await server.handler.until(lambda: bool(server.handler.messages))
+    assert server.handler.links[0].send(ItemReply(1, b"answer", {}))
 
-    async with passing(house.timers):
-        assert await house.listener.drain()
-    assert (await guest.hear()).number == 1
+    async with advancing_time(server.timers):
+        assert await server.listener.drain()
+    assert (await client.receive()).number == 1
 
-    closing = asyncio.ensure_future(house.listener.close())
-    assert await guest.hear() == Goodbye("drained", "the node is shutting down")
-    guest.hang_up()
-    async with passing(house.timers):
+    closing = asyncio.ensure_future(server.listener.close())
+    assert await client.receive() == Goodbye("drained", "the node is shutting down")
+    client.hang_up()
+    async with advancing_time(server.timers):
         await closing
-    assert [link.reason for link in house.door.lost] == ["the node is shutting down"]
-    assert house.listener.connections == 0
+    assert [link.reason for link in server.handler.lost] == ["the node is shutting down"]
+    assert server.listener.connections == 0
 
 
 async def test_drain_times_out() -> None:
-    async with opened(drain_timeout_s=1.0) as house:
-        guest = await house.guest()
-        guest.writer.transport.pause_reading()  # type: ignore[attr-defined]
-        link = house.door.links[0]
+    async with open_listener(drain_timeout_s=1.0) as server:
+        client = await server.client()
+        client.writer.transport.pause_reading()  # type: ignore[attr-defined]
+        link = server.handler.links[0]
         while link.unsent_bytes < 1 << 20:
             assert link.send(ItemReply(0, bytes(1_000_000), {}))
             await asyncio.sleep(0)
-        async with passing(house.timers):
-            assert await house.listener.drain() is False
+        async with advancing_time(server.timers):
+            assert await server.listener.drain() is False
 
 
-async def test_close_sends_drained_only_to_clients_without_requests_in_flight(house: House) -> None:
+async def test_close_sends_drained_only_to_clients_without_requests_in_flight(server: ListenerFixture) -> None:
     """R21."""
-    guests = [await house.guest(), await house.guest()]
-    house.door.links[1].requests = 1
-    closing = asyncio.ensure_future(house.listener.close())
-    assert [(await guest.hear()).code for guest in guests] == ["drained", "shutdown"]
-    async with passing(house.timers):
+    clients = [await server.client(), await server.client()]
+    server.handler.links[1].requests = 1
+    closing = asyncio.ensure_future(server.listener.close())
+    assert [(await client.receive()).code for client in clients] == ["drained", "shutdown"]
+    async with advancing_time(server.timers):
         await closing

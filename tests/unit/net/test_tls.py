@@ -10,48 +10,48 @@ from functools import partial
 from typing import Any
 
 import pytest
-from unit.net import harness as houses
-from unit.net.harness import House, Sealed, Stranger, settled
+from unit.net import harness
+from unit.net.harness import ListenerFixture, RawPeer, Tls, run_until
 
 from kvclient.wire.frames import encode
 from kvclient.wire.messages import ItemReply, Status
-from kvnode.net.tls_detection import Porter
+from kvnode.net.tls_detection import HandshakeLimiter
 
 
 @pytest.fixture
-def way(sealed: Sealed, monkeypatch: pytest.MonkeyPatch) -> None:
+def mode(tls: Tls, monkeypatch: pytest.MonkeyPatch) -> None:
     """Run the tests of this module only over TLS."""
-    monkeypatch.setattr(houses, "way", sealed)
+    monkeypatch.setattr(harness, "mode", tls)
 
 
-def sealed_by(stranger: Stranger, data: bytes) -> bytes:
+def encrypt(remote: RawPeer, data: bytes) -> bytes:
     """Encrypt `data` with the peer's TLS session, and return the records without sending them."""
-    channel: Any = stranger.writer.transport
+    channel: Any = remote.writer.transport
     channel._tls.write(data)
     return bytes(channel._out.read())
 
 
-def send(stranger: Stranger, data: bytes) -> None:
+def send_raw(remote: RawPeer, data: bytes) -> None:
     """Write bytes directly to the socket, bypassing TLS."""
-    channel: Any = stranger.writer.transport
+    channel: Any = remote.writer.transport
     channel._transport.write(data)
 
 
 @pytest.mark.parametrize("damage", ["forged", "flipped", "cut", "garbage"])
-async def test_corrupt_record_after_a_request_closes_only_its_link(house: House, damage: str) -> None:
+async def test_corrupt_record_after_a_request_closes_only_its_link(server: ListenerFixture, damage: str) -> None:
     """The reply to the request is queued after the TLS session has already failed."""
     raised: list[Any] = []
     asyncio.get_running_loop().set_exception_handler(lambda loop, context: raised.append(context))
-    house.door.on_batch_do = lambda link, batch: link.send(ItemReply(1, b"x", {}))
-    guest = await house.guest()
-    link, transport = house.door.links[0], guest.writer.transport
+    server.handler.on_batch_do = lambda link, batch: link.send(ItemReply(1, b"x", {}))
+    client = await server.client()
+    link, transport = server.handler.links[0], client.writer.transport
     transport.pause_reading()  # type: ignore[attr-defined]
     while not link.unsent_bytes:  # otherwise the connection closes before the reply is queued
         link.send(ItemReply(0, bytes(100_000), {}))
         await asyncio.sleep(0)
-    first, second = (sealed_by(guest, encode([Status(number)], 1000)) for number in (1, 2))
-    send(
-        guest,
+    first, second = (encrypt(client, encode([Status(number)], 1000)) for number in (1, 2))
+    send_raw(
+        client,
         first
         + {
             "forged": b"\x17\x03\x03\x00\x40" + os.urandom(64),
@@ -60,35 +60,35 @@ async def test_corrupt_record_after_a_request_closes_only_its_link(house: House,
             "garbage": os.urandom(300),
         }[damage],
     )
-    await house.door.until(lambda: bool(house.door.messages))
+    await server.handler.until(lambda: bool(server.handler.messages))
     await asyncio.sleep(0)
     transport.resume_reading()  # type: ignore[attr-defined]
     with suppress(ConnectionError):
-        while await guest.reader.read(1 << 20):
+        while await client.reader.read(1 << 20):
             pass
-    await house.door.until(lambda: bool(house.door.lost))
-    await settled(lambda: not house.listener._sweep.links)
-    assert house.door.messages[:1] == [Status(1)]
-    assert house.door.lost[0].code == "tls"
+    await server.handler.until(lambda: bool(server.handler.lost))
+    await run_until(lambda: not server.listener._ticker.links)
+    assert server.handler.messages[:1] == [Status(1)]
+    assert server.handler.lost[0].code == "tls"
     assert not raised
 
 
-async def test_bytes_after_close_notify_end_the_link(house: House) -> None:
+async def test_bytes_after_close_notify_end_the_link(server: ListenerFixture) -> None:
     """OpenSSL consumes none of them, so a loop that reads until all are consumed would never end."""
-    guest = await house.guest()
-    channel: Any = guest.writer.transport
+    client = await server.client()
+    channel: Any = client.writer.transport
     with suppress(ssl.SSLWantReadError):
         channel._tls.unwrap()
-    send(guest, channel._out.read() + b"more")
-    await house.door.until(lambda: bool(house.door.lost))
-    assert not house.door.messages
+    send_raw(client, channel._out.read() + b"more")
+    await server.handler.until(lambda: bool(server.handler.lost))
+    assert not server.handler.messages
 
 
 async def test_only_a_few_handshakes_start_per_iteration() -> None:
     """Each takes 1-2 ms, so a hundred at once would starve the established connections."""
-    porter, done = Porter(), []
+    limiter, done = HandshakeLimiter(), []
     for number in range(10):
-        porter.ring(partial(done.append, number))
+        limiter.submit(partial(done.append, number))
     turns = []
     for _ in range(5):
         await asyncio.sleep(0)
@@ -97,12 +97,12 @@ async def test_only_a_few_handshakes_start_per_iteration() -> None:
     assert done == list(range(10))
 
 
-async def test_records_are_reassembled_from_single_bytes_and_for_large_values(house: House) -> None:
-    guest = await house.guest()
-    data = sealed_by(guest, encode([Status(1)], 1000) + encode([Status(2)], 1000))
+async def test_records_are_reassembled_from_single_bytes_and_for_large_values(server: ListenerFixture) -> None:
+    client = await server.client()
+    data = encrypt(client, encode([Status(1)], 1000) + encode([Status(2)], 1000))
     for at in range(len(data)):
-        send(guest, data[at : at + 1])
+        send_raw(client, data[at : at + 1])
         await asyncio.sleep(0)
-    await house.door.until(lambda: len(house.door.messages) == 2)
-    house.door.links[0].send(ItemReply(1, b"x" * 300_000, {}))
-    assert len((await guest.hear()).body) == 300_000
+    await server.handler.until(lambda: len(server.handler.messages) == 2)
+    server.handler.links[0].send(ItemReply(1, b"x" * 300_000, {}))
+    assert len((await client.receive()).body) == 300_000

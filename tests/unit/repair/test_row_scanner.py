@@ -12,7 +12,7 @@ from kvclient.wire.values import NO_BALLOT, Ballot
 from kvnode.config import Limits
 from kvnode.core.model.record import EMPTY_KEY_STATE, KeyState, Record
 from kvnode.repair import row_scanner
-from kvnode.repair.row_scanner import REST_S, ROWS, RowWalk
+from kvnode.repair.row_scanner import REST_S, ROWS, RowScanner
 from kvnode.replica.register_cache import Registers
 from kvnode.storage.memory import MemoryEngine
 
@@ -36,7 +36,7 @@ class Bench:
         self.settle()
         self.registers = Registers(self.engine, lambda key: True, Limits(), NO_BALLOT)
         self.listener, self.other = Listener(), Listener()
-        self.scan = RowWalk(self.registers, Random(1), 60.0, [self.listener, self.other], 0.0)
+        self.scan = RowScanner(self.registers, Random(1), 60.0, [self.listener, self.other], 0.0)
 
     def settle(self) -> None:
         while self.soon:
@@ -50,12 +50,12 @@ def row(number: int) -> KeyState:
 @pytest.mark.parametrize("rows", [0, 1, ROWS - 1, ROWS, ROWS + 1, 5 * ROWS])
 def test_every_row_is_delivered_once_per_scan(rows: int) -> None:
     bench = Bench(rows)
-    sweeps = 0
-    while not bench.scan.walks:
-        bench.scan.tick(10.0 + sweeps)
-        sweeps += 1
+    ticks = 0
+    while not bench.scan.scans:
+        bench.scan.tick(10.0 + ticks)
+        ticks += 1
     assert [key for key, _ in bench.listener.seen] == sorted(bench.keys)
-    assert sweeps == rows // ROWS + 1
+    assert ticks == rows // ROWS + 1
 
 
 def test_scan_starts_after_a_delay_and_repeats_after_a_pause() -> None:
@@ -83,15 +83,15 @@ def test_scan_pauses_while_no_listener_has_capacity() -> None:
 @pytest.mark.parametrize("stops_after", [0, 1, 3, 6])
 def test_full_listener_blocks_no_other_and_misses_no_row(stops_after: int) -> None:
     bench = Bench(5 * ROWS)
-    for sweep in range(12):
-        if sweep == stops_after:
+    for tick in range(12):
+        if tick == stops_after:
             bench.listener.has_room = False
-        bench.scan.tick(10.0 + sweep)
+        bench.scan.tick(10.0 + tick)
     assert [key for key, _ in bench.other.seen] == sorted(bench.keys)
     assert len(bench.listener.seen) == min(stops_after, 5) * ROWS
     bench.listener.has_room = True
-    for sweep in range(12):
-        bench.scan.tick(30.0 + sweep)
+    for tick in range(12):
+        bench.scan.tick(30.0 + tick)
     assert [key for key, _ in bench.listener.seen] == sorted(bench.keys)
 
 
@@ -101,11 +101,11 @@ def test_lagging_listener_alternates_with_the_others_and_rejoins_them() -> None:
     bench.scan.tick(10.0)
     bench.scan.tick(11.0)
     bench.listener.has_room = True
-    for sweep in range(4):
-        bench.scan.tick(12.0 + sweep)
+    for tick in range(4):
+        bench.scan.tick(12.0 + tick)
     assert (len(bench.listener.seen), len(bench.other.seen)) == (2 * ROWS, 4 * ROWS)
-    for sweep in range(8):
-        bench.scan.tick(20.0 + sweep)
+    for tick in range(8):
+        bench.scan.tick(20.0 + tick)
     assert len(bench.listener.seen) == len(bench.other.seen) == 5 * ROWS
     bench.scan.tick(100.0)
     assert len(bench.listener.seen) == len(bench.other.seen) == 6 * ROWS
@@ -120,7 +120,7 @@ def test_scan_prefers_cached_state_and_does_not_fill_the_cache() -> None:
 
 
 def test_batch_is_limited_by_bytes_and_followed_by_a_pause(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(row_scanner, "SWEEP_BYTES", 1000)
+    monkeypatch.setattr(row_scanner, "BATCH_BYTES", 1000)
     bench = Bench(10)
     large = EMPTY_KEY_STATE._replace(committed=Record(b"v" * 200, b"w" * 200))
     for key in bench.keys:

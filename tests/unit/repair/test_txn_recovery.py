@@ -11,13 +11,13 @@ from world import Call, World
 from kvclient.wire import messages as m
 from kvnode.core.model.dedup import DedupTable
 
-DECIDER, FOLLOWER = 0, 1
+PRIMARY, SECONDARY = 0, 1
 
 
 def keys_of(world: World) -> tuple[str, str]:
     """Return one key whose primary replica is the first node, and one whose primary replica is the second."""
     keys = [f"k{number}" for number in range(100)]
-    return tuple(next(key for key in keys if world.owners(key)[0] == node) for node in (DECIDER, FOLLOWER))  # type: ignore[return-value]
+    return tuple(next(key for key in keys if world.owners(key)[0] == node) for node in (PRIMARY, SECONDARY))  # type: ignore[return-value]
 
 
 def is_open(world: World, key: str) -> bool:
@@ -35,29 +35,31 @@ def without(world: World, kind: type[m.Message]) -> Iterator[None]:
 
 
 def begin(world: World, lost: type[m.Message]) -> tuple[Call, str, str]:
-    decider, follower = keys_of(world)
+    primary, secondary = keys_of(world)
     with without(world, lost):
-        call = world.transact({decider: b"1", follower: b"1"})
+        call = world.transact({primary: b"1", secondary: b"1"})
         world.run(0.1)
-    return call, decider, follower
+    return call, primary, secondary
 
 
-@pytest.mark.parametrize(("lost", "stands"), [(m.ForwardReply, None), (m.ResolveIntent, b"1")])
-def test_replica_resolves_the_transaction_of_a_failed_coordinator(lost: type[m.Message], stands: bytes | None) -> None:
+@pytest.mark.parametrize(("lost", "expected"), [(m.ForwardReply, None), (m.ResolveIntent, b"1")])
+def test_replica_resolves_the_transaction_of_a_failed_coordinator(
+    lost: type[m.Message], expected: bytes | None
+) -> None:
     """A failure before the commit point applies none of the writes, and a failure after it applies all."""
     world = World()
-    _, decider, follower = begin(world, lost)
-    world.crash(DECIDER)
-    assert is_open(world, follower)
+    _, primary, secondary = begin(world, lost)
+    world.crash(PRIMARY)
+    assert is_open(world, secondary)
     world.run(8.0)
-    assert not is_open(world, follower)
-    assert not is_open(world, decider)
-    assert [world.read(key, 1) for key in (decider, follower)] == [stands, stands]
+    assert not is_open(world, secondary)
+    assert not is_open(world, primary)
+    assert [world.read(key, 1) for key in (primary, secondary)] == [expected, expected]
 
 
 def test_row_scanner_finds_the_transaction_after_all_nodes_restart() -> None:
     world = World()
-    _, decider, follower = begin(world, m.ResolveIntent)
+    _, primary, secondary = begin(world, m.ResolveIntent)
     world.run(0.1)
     for index in range(3):
         world.hosts[index].node.registers.flush()
@@ -67,15 +69,15 @@ def test_row_scanner_finds_the_transaction_after_all_nodes_restart() -> None:
     for index in range(3):
         world.restart(index)
     world.run(20.0)
-    assert not is_open(world, follower)
-    assert not is_open(world, decider)
+    assert not is_open(world, secondary)
+    assert not is_open(world, primary)
 
 
 def test_active_transaction_is_not_recovered() -> None:
     world = World()
-    leftovers = world.hosts[FOLLOWER].node.repair.leftovers
+    txn_recovery = world.hosts[SECONDARY].node.repair.txn_recovery
     for number in range(20):
         world.transact(dict.fromkeys(keys_of(world), b"%d" % number))
         world.run(0.2)
-    assert leftovers.ended == 0
-    assert leftovers.stats()["oldest_s"] < 1.0
+    assert txn_recovery.ended == 0
+    assert txn_recovery.stats()["oldest_s"] < 1.0

@@ -45,8 +45,8 @@ def test_anonymous_denials_do_not_suppress_those_of_a_user_at_the_same_address(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     caplog.set_level(logging.INFO)
-    audit, stranger = Audit("access", lambda: 0.0), Client()
-    stranger.user = None  # type: ignore[assignment]
-    for client in (stranger, Client()):
+    audit, anonymous = Audit("access", lambda: 0.0), Client()
+    anonymous.user = None  # type: ignore[assignment]
+    for client in (anonymous, Client()):
         audit.refuse("denied", client, "no")  # type: ignore[arg-type]
     assert len(caplog.records) == 2

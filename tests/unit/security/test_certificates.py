@@ -45,12 +45,12 @@ def test_user_name_cannot_collide_with_other_certificate_files(config: Config, n
 def test_expiring_certificate_is_reissued(config: Config) -> None:
     certificates.make(config, days=365)
     credentials = Credentials(config, "n1")
-    assert not credentials.is_ending
+    assert not credentials.is_expiring
     config.pair("n1")[0].unlink()
     certificates.make(config, days=0)
     with pytest.raises(ConfigError, match="certificate has expired"):
         credentials.renew()
-    assert not credentials.is_ending, "the one before still counts"
+    assert not credentials.is_expiring, "the one before still counts"
     assert certificates.make(config) == ["n1"]
     assert credentials.renew()
 

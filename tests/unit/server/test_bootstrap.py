@@ -23,7 +23,12 @@ Change = Callable[[Config], Config]
 
 
 def start(
-    config: Config, name: str = "n1", *, serves: bool = True, notes: bool = True, note: bootstrap.Note | None = None
+    config: Config,
+    name: str = "n1",
+    *,
+    serves: bool = True,
+    saves_ring: bool = True,
+    snapshot: bootstrap.Snapshot | None = None,
 ) -> None:
     """Simulate starting and stopping a node of `config`. Older versions, with `saves_ring` false, save no snapshot."""
     directory = DataDirectory.open(
@@ -33,8 +38,8 @@ def start(
         random_bits=lambda bits: bits,
         volatile=False,
     )
-    if serves and notes:
-        directory.save_ring(note or bootstrap.make_snapshot(initial_epoch(config)))
+    if serves and saves_ring:
+        directory.save_ring(snapshot or bootstrap.make_snapshot(initial_epoch(config)))
     if serves:
         directory.mark_bound()
     directory.close()
@@ -58,7 +63,7 @@ def names(epoch: Epoch) -> list[str]:
 
 
 @pytest.mark.parametrize(
-    ("change", "said"),
+    ("change", "expected"),
     [
         (lambda config: replace(config, partitions=128), "[cluster] partitions = 128, and the ring 256,"),
         (
@@ -73,7 +78,7 @@ def names(epoch: Epoch) -> list[str]:
     ],
 )
 def test_saved_ring_overrides_an_edited_file_and_the_difference_is_reported(
-    config: Config, change: Change, said: str
+    config: Config, change: Change, expected: str
 ) -> None:
     """R26, R27: reads still go to the replicas that have the acknowledged writes."""
     start(config)
@@ -81,7 +86,7 @@ def test_saved_ring_overrides_an_edited_file_and_the_difference_is_reported(
     epoch = bootstrap.first_epoch(edited, "n1")
     assert epoch.ring == initial_epoch(config).ring
     assert bootstrap.difference(config, epoch.ring) == ""
-    assert said in bootstrap.difference(edited, epoch.ring)
+    assert expected in bootstrap.difference(edited, epoch.ring)
 
 
 def test_address_comes_from_the_file_or_else_from_the_snapshot(config: Config) -> None:
@@ -109,7 +114,7 @@ def test_new_directory_prefers_sibling_snapshots_to_a_file_with_renamed_nodes(
 
 
 def test_directory_without_a_snapshot_uses_the_startup_config_or_the_file(config: Config) -> None:
-    start(config, notes=False)
+    start(config, saves_ring=False)
     assert bootstrap.first_epoch(config, "n1") == initial_epoch(config)
     assert bootstrap.latest_snapshot(config.data_dir, "local") is None
     assert bootstrap.latest_snapshot(config.data_dir, "local", config) == bootstrap.make_snapshot(initial_epoch(config))
@@ -117,17 +122,17 @@ def test_directory_without_a_snapshot_uses_the_startup_config_or_the_file(config
 
 def test_snapshot_without_addresses_is_accepted(config: Config) -> None:
     """Versions without membership changes saved no addresses."""
-    note = bootstrap.make_snapshot(initial_epoch(config))
-    for node in note["nodes"]:
+    snapshot = bootstrap.make_snapshot(initial_epoch(config))
+    for node in snapshot["nodes"]:
         del node["address"]
-    start(config, note=note)
+    start(config, snapshot=snapshot)
     assert json.loads((config.data_dir / "n1" / "ring.json").read_text())["epoch"] == 1
     assert bootstrap.first_epoch(config, "n1") == initial_epoch(config)
 
 
 def test_latest_snapshot_wins_and_damaged_ones_are_ignored(config: Config) -> None:
     start(config)
-    start(config, "n2", note={**bootstrap.make_snapshot(initial_epoch(config)), "epoch": 7})
+    start(config, "n2", snapshot={**bootstrap.make_snapshot(initial_epoch(config)), "epoch": 7})
     latest = bootstrap.latest_snapshot(config.data_dir, "local")
     assert latest is not None
     assert latest["epoch"] == 7
@@ -141,13 +146,13 @@ def test_store_type_cannot_change_while_it_has_rows() -> None:
     engine, plain = MemoryEngine(lambda then: then(), lambda error: None), Config("c", (), Path("x"))
     typed = with_store(plain, StoreConfig("likes", type="counter"))
     for config in (plain, typed, plain, typed):
-        bootstrap.keep_types(config, engine)
+        bootstrap.check_store_types(config, engine)
     engine.put(b"\0\7likes\0k", EMPTY_KEY_STATE._replace(overlay=Entry(b"\3" + bytes(61))), sync=True, callback=None)
-    bootstrap.keep_types(typed, engine)
+    bootstrap.check_store_types(typed, engine)
     with pytest.raises(
         StorageError, match=r'"likes" holds data of type = "counter", .* says "value": put "counter" back'
     ):
-        bootstrap.keep_types(plain, engine)
+        bootstrap.check_store_types(plain, engine)
 
 
 def test_store_type_cannot_change_while_hints_hold_its_writes() -> None:
@@ -155,4 +160,4 @@ def test_store_type_cannot_change_while_hints_hold_its_writes() -> None:
     engine, plain = MemoryEngine(lambda then: then(), lambda error: None), Config("c", (), Path("x"))
     HintStore(["n1"], engine).put(0, b"\0\7likes\0a/b", 1, Entry(b"\1" + bytes(61)))
     with pytest.raises(StorageError, match='"likes" holds data of type = "value"'):
-        bootstrap.keep_types(with_store(plain, StoreConfig("likes", type="counter")), engine)
+        bootstrap.check_store_types(with_store(plain, StoreConfig("likes", type="counter")), engine)

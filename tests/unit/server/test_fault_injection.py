@@ -17,7 +17,7 @@ from kvnode.config import Limits
 from kvnode.core.model.record import EMPTY_KEY_STATE
 from kvnode.runtime import RealClock
 from kvnode.server import fault_injection, process
-from kvnode.server.fault_injection import HEALTHY, Faults, Follower
+from kvnode.server.fault_injection import HEALTHY, FaultInjector, Faults
 
 KEY = b"\0\1default\0k"
 IMAGE = EMPTY_KEY_STATE._replace(promised=Ballot(bytes(27) + b"\1"))
@@ -33,8 +33,8 @@ class Bench:
         self._failed = asyncio.Event()
         monkeypatch.setattr(fault_injection, "POLL_S", 0.0)
         loop = asyncio.get_running_loop()
-        self.follower = Follower(self.path, self.clock, loop)
-        self.engine = self.follower.open_engine(folder / "rows", Limits(), self._on_failure, loop, create=True)
+        self.injector = FaultInjector(self.path, self.clock, loop)
+        self.engine = self.injector.open_engine(folder / "rows", Limits(), self._on_failure, loop, create=True)
 
     def _on_failure(self, error: BaseException) -> None:
         self.failures.append(error)
@@ -100,7 +100,7 @@ def test_missing_file_means_no_faults(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "said"),
+    ("text", "expected"),
     [
         ("", "is not JSON: Expecting value"),
         ("\xff", "is not JSON"),
@@ -118,10 +118,10 @@ def test_missing_file_means_no_faults(tmp_path: Path) -> None:
         ('{"is_full": 1}', "is_full = 1; true or false is expected"),
     ],
 )
-def test_invalid_file_is_rejected_with_a_one_line_message(tmp_path: Path, text: str, said: str) -> None:
+def test_invalid_file_is_rejected_with_a_one_line_message(tmp_path: Path, text: str, expected: str) -> None:
     path = tmp_path / "n1.json"
     path.write_bytes(text.encode("latin-1"))
-    with pytest.raises(ConfigError, match=re.escape(said)) as refusal:
+    with pytest.raises(ConfigError, match=re.escape(expected)) as refusal:
         fault_injection.load(path)
     assert str(refusal.value).startswith(str(path))
     assert "\n" not in str(refusal.value)

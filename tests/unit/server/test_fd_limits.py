@@ -21,9 +21,9 @@ def system(monkeypatch: pytest.MonkeyPatch) -> dict[str, tuple[int, int]]:
 
 def test_default_limit_is_raised_to_fit_the_configuration(system: dict[str, tuple[int, int]]) -> None:
     limits = Limits()
-    assert fd_limits.fitted(limits, 3) == limits
+    assert fd_limits.fit_limits(limits, 3) == limits
     soft, hard = system["now"]
-    assert limits.places_max + limits.files_open_max < soft < 4096, "no more than it needs"
+    assert limits.sockets_max + limits.files_open_max < soft < 4096, "no more than it needs"
     assert hard == 1 << 20
 
 
@@ -33,8 +33,8 @@ def test_low_hard_limit_reduces_connections_and_logs_a_warning(
 ) -> None:
     system["now"] = (allowed // 2, allowed)
     with caplog.at_level(logging.WARNING):
-        fitting = fd_limits.fitted(Limits(), 3)
-    assert fitting.places_max + fitting.files_open_max + 40 <= allowed
+        fitting = fd_limits.fit_limits(Limits(), 3)
+    assert fitting.sockets_max + fitting.files_open_max + 40 <= allowed
     assert f"takes {fitting.connections_max} clients, not the 1024 of connections_max" in caplog.text
 
 

@@ -13,7 +13,7 @@ from kvnode.server import process
 
 
 @pytest.mark.parametrize(
-    ("listens_on", "others", "said"),
+    ("listens_on", "others", "expected"),
     [
         (["127.0.0.1"], "127.0.0.1", ""),
         (["::1", "127.0.0.1"], "localhost", ""),
@@ -23,20 +23,20 @@ from kvnode.server import process
     ],
 )
 def test_node_warns_if_it_is_exposed_or_unreachable(
-    caplog: pytest.LogCaptureFixture, listens_on: list[str], others: str, said: str
+    caplog: pytest.LogCaptureFixture, listens_on: list[str], others: str, expected: str
 ) -> None:
     config = configuration.local(3)
     config = replace(config, nodes=(config.nodes[0], *(replace(node, host=others) for node in config.nodes[1:])))
-    view, listener = SimpleNamespace(home=0), SimpleNamespace(addresses=listens_on)
-    process._warn_of_reach(SimpleNamespace(config=config, view=view, listener=listener))  # type: ignore[arg-type]
+    view, listener = SimpleNamespace(local=0), SimpleNamespace(addresses=listens_on)
+    process._warn_of_exposure(SimpleNamespace(config=config, view=view, listener=listener))  # type: ignore[arg-type]
     warnings = [record.getMessage() for record in caplog.records if record.levelname == "WARNING"]
-    assert len(warnings) == bool(said)
-    assert all(warning.startswith(said) for warning in warnings)
+    assert len(warnings) == bool(expected)
+    assert all(warning.startswith(expected) for warning in warnings)
 
 
 def test_node_with_authentication_does_not_warn_of_exposure(caplog: pytest.LogCaptureFixture) -> None:
     """S4"""
     config = replace(configuration.local(1), security=SecurityConfig(clients="users"))
-    view, listener = SimpleNamespace(home=0), SimpleNamespace(addresses=["192.0.2.1"])
-    process._warn_of_reach(SimpleNamespace(config=config, view=view, listener=listener))  # type: ignore[arg-type]
+    view, listener = SimpleNamespace(local=0), SimpleNamespace(addresses=["192.0.2.1"])
+    process._warn_of_exposure(SimpleNamespace(config=config, view=view, listener=listener))  # type: ignore[arg-type]
     assert not caplog.records

@@ -14,7 +14,7 @@ from kvnode.local import plan, statefile
 from kvnode.local.statefile import LocalError
 from kvnode.util import files
 
-STRANGER = 54321
+OTHER_UID = 54321
 
 
 @pytest.fixture(autouse=True)
@@ -47,11 +47,11 @@ def test_failed_replace_removes_its_temporary_file(tmp_path: Path) -> None:
 @pytest.mark.parametrize("lay", ["symlink_to", "hardlink_to"])
 @pytest.mark.parametrize("append", [False, True])
 def test_symlink_or_hard_link_is_not_opened(tmp_path: Path, lay: str, append: bool) -> None:
-    precious, planted = tmp_path / "precious", tmp_path / "planted"
+    precious, link = tmp_path / "precious", tmp_path / "link"
     precious.write_text("precious")
-    getattr(planted, lay)(precious)
-    with pytest.raises(PermissionError, match=f"remove {planted}"):
-        files.open_own(planted, append=append)
+    getattr(link, lay)(precious)
+    with pytest.raises(PermissionError, match=f"remove {link}"):
+        files.open_own(link, append=append)
     assert precious.read_text() == "precious"
 
 
@@ -109,12 +109,12 @@ def test_state_and_config_files_of_another_user_are_rejected(tmp_path: Path, mon
     plan.DEFAULT_CONFIG.write_text("")
     plan.check_file_owner(plan.DEFAULT_CONFIG)
     for path in (tmp_path / statefile.STATE_FILE, plan.DEFAULT_CONFIG):
-        os.chown(path, STRANGER, -1)
+        os.chown(path, OTHER_UID, -1)
     with pytest.raises(LocalError, match="run this command as that user"):
         statefile.load_trusted(tmp_path)
     with pytest.raises(LocalError, match=r"name it with --config cluster\.toml"):
         plan.make()
     with pytest.raises(PermissionError, match="another user's"):
         files.open_own(tmp_path / statefile.STATE_FILE)
-    monkeypatch.setenv("SUDO_UID", str(STRANGER))  # the user who invoked sudo is trusted
+    monkeypatch.setenv("SUDO_UID", str(OTHER_UID))  # the user who invoked sudo is trusted
     assert statefile.load_trusted(tmp_path) == state

@@ -62,11 +62,11 @@ def test_traceback_is_part_of_its_record(capsys: pytest.CaptureFixture[str], as_
 def test_libraries_log_only_warnings_unless_the_level_is_debug(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    for level, heard in (("info", ["late"]), ("debug", ["late", "Started server process"])):
+    for level, logged in (("info", ["late"]), ("debug", ["late", "Started server process"])):
         logs.configure("gateway", level, as_json=False, is_kept=True)
         logging.getLogger("uvicorn.error").warning("late")
         logging.getLogger("uvicorn.error").info("Started server process")
-        assert [logs.parse_message(line) for line in capsys.readouterr().err.splitlines()] == heard
+        assert [logs.parse_message(line) for line in capsys.readouterr().err.splitlines()] == logged
 
 
 def test_parse_message_returns_other_lines_unchanged() -> None:

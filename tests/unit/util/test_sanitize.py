@@ -10,7 +10,7 @@ from kvnode.util.sanitize import sanitize, sanitize_line
 
 
 @pytest.mark.parametrize(
-    "order",
+    "sequence",
     [
         "\x1b]0;title\x07",  # sets the title
         "\x1b[2J",  # clears the screen
@@ -22,10 +22,10 @@ from kvnode.util.sanitize import sanitize, sanitize_line
         "\ud800",  # a lone surrogate, which cannot be encoded
     ],
 )
-def test_control_sequences_are_escaped(order: str) -> None:
-    shown = sanitize(order)
-    assert "\\u" in shown
-    assert all(character.isprintable() for character in shown)
+def test_control_sequences_are_escaped(sequence: str) -> None:
+    escaped = sanitize(sequence)
+    assert "\\u" in escaped
+    assert all(character.isprintable() for character in escaped)
 
 
 def test_sanitized_json_decodes_to_the_same_value() -> None:

@@ -64,17 +64,17 @@ def test_replica_with_the_later_version_sends_it(
     _: str, here: KeyState, there: KeyState | None, expected: tuple[bool, bool]
 ) -> None:
     key = b"\0\1store\0key"
-    told = None
+    summary = None
     if there is not None:
         item = shorten(item_hash(key, there), 3)
-        told = codec.unpack_keys(codec.pack_key(1, item, there))[1]
-    assert responder._sync_directions(item_hash(key, here), here, told, 3, 0) == expected
+        summary = codec.unpack_keys(codec.pack_key(1, item, there))[1]
+    assert responder._sync_directions(item_hash(key, here), here, summary, 3, 0) == expected
 
 
 def test_retry_sends_in_both_directions() -> None:
     key, here, there = b"\0\1store\0key", _image(7, 0), _image(5, 0)
-    told = codec.Listed(shorten(item_hash(key, there), 3), codec.times_of(there))
-    assert responder._sync_directions(item_hash(key, here), here, told, 3, 1) == (True, True)
+    summary = codec.KeySummary(shorten(item_hash(key, there), 3), codec.version_times(there))
+    assert responder._sync_directions(item_hash(key, here), here, summary, 3, 1) == (True, True)
 
 
 def test_sent_record_contains_only_committed_state_and_overlay() -> None:

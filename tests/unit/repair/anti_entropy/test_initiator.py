@@ -25,7 +25,7 @@ LIMITS = Limits(repair_interval_s=5.0, tree_rebuild_s=1e6, tree_leaves_max=1 << 
 TREE_KINDS = {m.TreeRoots, m.TreeDiff, m.TreeNodes, m.TreeKeys, m.TreeKeysReply, m.Records, m.RecordsReply}
 
 
-def healing(limits: Limits = LIMITS, nodes: int = 3, seed: int = 0) -> World:
+def repairing_world(limits: Limits = LIMITS, nodes: int = 3, seed: int = 0) -> World:
     """Return a world whose nodes run anti-entropy."""
     world = World(nodes, seed, limits=limits)
     for host in world.hosts:
@@ -44,20 +44,20 @@ def behind(world: World, away: int, keys: int, *, strong: bool) -> None:
         world.run(0.1)
 
 
-def shown(world: World, index: int, key: str) -> tuple[bytes, bytes]:
+def durable_state(world: World, index: int, key: str) -> tuple[bytes, bytes]:
     image = world.register(index, key).durable
     return image.committed.body, image.overlay
 
 
 def differing(world: World, keys: int) -> list[str]:
     names = [f"k{number}" for number in range(keys)]
-    return [key for key in names if len({shown(world, index, key) for index in range(len(world.hosts))}) > 1]
+    return [key for key in names if len({durable_state(world, index, key) for index in range(len(world.hosts))}) > 1]
 
 
 @pytest.mark.parametrize("strong", [False, True])
 @pytest.mark.parametrize("away", [0, 1, 2])
 def test_node_that_was_partitioned_catches_up_without_reads(away: int, strong: bool) -> None:
-    world = healing()
+    world = repairing_world()
     behind(world, away, 40, strong=strong)
     assert len(differing(world, 40)) == 40
     world.run(20.0)
@@ -67,7 +67,7 @@ def test_node_that_was_partitioned_catches_up_without_reads(away: int, strong: b
 
 
 def test_both_sides_of_a_partition_exchange_their_writes() -> None:
-    world = healing()
+    world = repairing_world()
     with isolated(world, 2):
         for number in range(20):
             world.write(f"k{number}", b"left", 0)
@@ -78,12 +78,12 @@ def test_both_sides_of_a_partition_exchange_their_writes() -> None:
             world.run(0.01)
     world.run(20.0)
     assert differing(world, 60) == []
-    assert all(shown(world, 0, f"k{number + 40}")[1].endswith(b"later") for number in range(20))
+    assert all(durable_state(world, 0, f"k{number + 40}")[1].endswith(b"later") for number in range(20))
     assert trees_are_right(world)
 
 
 def test_equal_replicas_cost_one_round_trip_per_pair() -> None:
-    world = healing()
+    world = repairing_world()
     behind(world, 2, 10, strong=True)
     world.run(20.0)
     seen = watch(world, *TREE_KINDS)
@@ -94,7 +94,7 @@ def test_equal_replicas_cost_one_round_trip_per_pair() -> None:
 
 
 def test_few_differences_among_many_keys_cost_little_traffic() -> None:
-    world = healing(replace(LIMITS, tree_leaves_max=1 << 16))
+    world = repairing_world(replace(LIMITS, tree_leaves_max=1 << 16))
     for number in range(600):
         world.put(f"k{number}", b"old", number % 3)
     world.run(10.0)
@@ -112,7 +112,7 @@ def test_few_differences_among_many_keys_cost_little_traffic() -> None:
 @pytest.mark.patches
 def test_undecided_proposal_is_never_copied_to_another_replica() -> None:
     """R13, counterexample C9: copies of an unchosen proposal would count as votes for it."""
-    world = healing()
+    world = repairing_world()
     world.put("k0", b"old", 0)
     world.run(10.0)
     propose_and_die(world, 0, lambda: world.put("k0", b"dead", 0))
@@ -126,7 +126,7 @@ def test_undecided_proposal_is_never_copied_to_another_replica() -> None:
 
 
 def test_lost_messages_only_delay_repair() -> None:
-    world = healing()
+    world = repairing_world()
     rng = random.Random(5)
     behind(world, 2, 40, strong=False)
     world.on_post = lambda source, target, message: type(message) not in TREE_KINDS or rng.random() < 0.8
@@ -140,7 +140,7 @@ def test_lost_messages_only_delay_repair() -> None:
 
 
 def test_small_budget_slows_repair_on_both_sides() -> None:
-    world = healing(replace(LIMITS, repair_operations_per_s=10))
+    world = repairing_world(replace(LIMITS, repair_operations_per_s=10))
     behind(world, 2, 100, strong=False)
     world.run(4.0)
     assert len(differing(world, 100)) > 20
@@ -151,7 +151,7 @@ def test_small_budget_slows_repair_on_both_sides() -> None:
 @pytest.mark.parametrize("seed", range(12))
 def test_replicas_converge_after_random_message_loss(seed: int) -> None:
     """Runs strong and eventual writes and deletes while entries, commit notifications and records are dropped."""
-    world = healing(seed=seed)
+    world = repairing_world(seed=seed)
     rng = random.Random(seed)
     lossy = {m.Entry, m.Commit, m.Commits, m.Accept}
     world.on_post = lambda source, target, message: type(message) not in lossy or rng.random() < 0.6
@@ -175,7 +175,7 @@ def test_replicas_converge_after_random_message_loss(seed: int) -> None:
 
 
 def test_restarted_node_builds_its_trees_from_its_rows() -> None:
-    world = healing()
+    world = repairing_world()
     for number in range(30):
         (world.put if number % 2 else world.write)(f"k{number}", b"v", number % 3)
     world.run(5.0)
@@ -217,7 +217,7 @@ def test_tree_built_during_concurrent_writes_is_correct() -> None:
 def test_slice_byte_limit_counts_all_parts_of_a_row(monkeypatch: pytest.MonkeyPatch) -> None:
     """A killed node has most values only as accepted, and a deduplication table may be larger than its value."""
     monkeypatch.setattr(trees, "SLICE_BYTES", 1000)
-    world = healing()
+    world = repairing_world()
     engine, prefix, ballot = world.hosts[0].engine, b"\0\1", Ballot(bytes(28))
     large = Record(b"v" * 200, b"w" * 200)
     accepted = EMPTY_KEY_STATE._replace(accepted_ballot=ballot, accepted=large)
@@ -235,7 +235,7 @@ def test_slice_byte_limit_counts_all_parts_of_a_row(monkeypatch: pytest.MonkeyPa
 
 
 def test_rebuild_detects_a_tree_that_drifted_from_its_rows() -> None:
-    world = healing(replace(LIMITS, tree_rebuild_s=16.0))
+    world = repairing_world(replace(LIMITS, tree_rebuild_s=16.0))
     world.put("k0", b"v", 0)
     world.run(20.0)
     trees = world.hosts[0].node.repair.trees
@@ -251,7 +251,7 @@ def test_rebuild_detects_a_tree_that_drifted_from_its_rows() -> None:
 
 def test_damaged_row_is_not_sent_to_another_replica() -> None:
     """R46: reading the row stops the node before any of it is sent."""
-    world = healing()
+    world = repairing_world()
     for number in range(10):
         world.put(f"k{number}", b"old", 0)
     world.run(10.0)
@@ -268,7 +268,7 @@ def test_damaged_row_is_not_sent_to_another_replica() -> None:
 
 def test_settled_tombstone_is_neither_sent_nor_fetched() -> None:
     """R38: otherwise a purge that has progressed further on one replica than on another would never finish."""
-    world = healing()
+    world = repairing_world()
     world.put("k0", b"v", 0)
     world.run(1.0)
     world.delete("k0", 0)
@@ -311,7 +311,7 @@ def test_write_over_a_settled_tombstone_is_fetched(is_strong: bool) -> None:
 
 def test_node_busy_with_another_session_is_not_marked_as_degraded() -> None:
     """R32: it rejects a second session, which must neither create hints for it nor hold back their delivery."""
-    world = healing(replace(LIMITS, hint_bytes_max=1 << 20))
+    world = repairing_world(replace(LIMITS, hint_bytes_max=1 << 20))
     tree = world.hosts[2].node.repair.trees.get(3, 0)
     assert tree is not None
     tree.replace(1, 0, 1)  # a difference that no record repairs, so both peers find it at once
@@ -323,7 +323,7 @@ def test_node_busy_with_another_session_is_not_marked_as_degraded() -> None:
 
 
 def test_records_for_an_unowned_key_are_ignored() -> None:
-    world = healing(nodes=4)
+    world = repairing_world(nodes=4)
     key = next(f"k{number}" for number in range(100) if 3 not in world.owners(f"k{number}"))
     world.put(key, b"v")
     world.run(5.0)
@@ -351,7 +351,7 @@ def progress(world: World, index: int) -> dict[str, Any]:
 
 
 def test_manual_repair_does_not_wait_for_the_schedule() -> None:
-    world = healing(replace(LIMITS, repair_interval_s=100_000.0))
+    world = repairing_world(replace(LIMITS, repair_interval_s=100_000.0))
     world.run(10.0)
     behind(world, 2, 10, strong=False)
     world.run(10.0)
@@ -368,7 +368,7 @@ def test_manual_repair_does_not_wait_for_the_schedule() -> None:
 
 
 def test_manual_repair_reports_unreachable_partners() -> None:
-    world = healing()
+    world = repairing_world()
     world.cut(0, 2)
     compare(world)
     world.run(20.0)
@@ -377,7 +377,7 @@ def test_manual_repair_reports_unreachable_partners() -> None:
 
 
 def test_manual_repair_of_one_store_repairs_only_that_store() -> None:
-    world = healing(replace(LIMITS, repair_interval_s=100_000.0))
+    world = repairing_world(replace(LIMITS, repair_interval_s=100_000.0))
     world.run(10.0)
     with isolated(world, 2):
         for store in ("one", "two"):
@@ -396,7 +396,7 @@ def test_manual_repair_of_one_store_repairs_only_that_store() -> None:
 
 
 def test_session_waits_for_pending_hints() -> None:
-    world = healing(replace(LIMITS, repair_interval_s=100_000.0, hint_bytes_max=1 << 20))
+    world = repairing_world(replace(LIMITS, repair_interval_s=100_000.0, hint_bytes_max=1 << 20))
     world.run(10.0)
     behind(world, 2, 10, strong=False)
     catch(world, m.Hints)
@@ -424,7 +424,7 @@ def killed(world: World, keys: int, value_bytes: int) -> list[int]:
 
 def test_killed_node_gets_only_commit_notifications_for_accepted_records() -> None:
     """R12: the node has every record on disk, and has lost only the knowledge that they were chosen."""
-    world = healing()
+    world = repairing_world()
     before = killed(world, 200, 1000)
     records = catch(world, m.Records)
     world.run(20.0)
@@ -433,7 +433,7 @@ def test_killed_node_gets_only_commit_notifications_for_accepted_records() -> No
     assert differing(world, 200) == []
     sent = [host.node.repair.responder.sent_bytes for host in world.hosts[:2]]
     assert sum(sent) - sum(before) < 60_000, "records of 200,000 bytes"
-    marked = sum(host.node.repair.responder.marked for host in world.hosts)
+    marked = sum(host.node.repair.responder.commits_sent for host in world.hosts)
     assert marked == world.hosts[2].node.repair.responder.repaired
     assert marked > 100, "the resolver of the killed node was not sooner"
     assert trees_are_right(world)
@@ -441,18 +441,18 @@ def test_killed_node_gets_only_commit_notifications_for_accepted_records() -> No
 
 
 def test_missing_records_are_sent_and_later_batches_skip_notifications() -> None:
-    world = healing()
+    world = repairing_world()
     marks = watch(world, m.CheckCommits)
     behind(world, 2, 600, strong=True)
     world.run(20.0)
     assert differing(world, 600) == []
     assert 0 < len(marks) <= 6, "most batches go without marks that are in vain"
-    assert sum(host.node.repair.responder.marked for host in world.hosts) == 0
+    assert sum(host.node.repair.responder.commits_sent for host in world.hosts) == 0
     assert trees_are_right(world)
 
 
 def test_commit_notifications_are_charged_to_the_repair_budget() -> None:
-    world = healing(replace(LIMITS, repair_operations_per_s=10))
+    world = repairing_world(replace(LIMITS, repair_operations_per_s=10))
     killed(world, 200, 10)
     marks = watch(world, m.CheckCommits)
     world.run(4.0)
@@ -463,7 +463,7 @@ def test_commit_notifications_are_charged_to_the_repair_budget() -> None:
 
 def test_overlay_entry_is_sent_together_with_its_record() -> None:
     """A commit notification alone would omit the entry, so such a key is sent in full."""
-    world = healing()
+    world = repairing_world()
     killed(world, 10, 10)
     with isolated(world, 2):
         for number in range(10):
@@ -477,7 +477,7 @@ def test_overlay_entry_is_sent_together_with_its_record() -> None:
 @pytest.mark.parametrize("numbers", [b"\xff\xff", bytes(20_000)])
 def test_malformed_reply_to_commit_notifications_ends_the_session(numbers: bytes) -> None:
     """This includes a reply that repeats a record's number, which would put many copies of it in one message."""
-    world = healing()
+    world = repairing_world()
     killed(world, 10, 10)
 
     def distort(source: int, target: int, message: Any) -> bool:
@@ -498,7 +498,7 @@ def test_malformed_reply_to_commit_notifications_ends_the_session(numbers: bytes
 @pytest.mark.parametrize("at", [0, 1, 2])
 def test_coordinator_with_a_full_disk_later_fetches_its_own_writes(at: int) -> None:
     """No hints exist for those writes, so it starts sessions even with peers that normally initiate."""
-    world = healing(replace(LIMITS, repair_interval_s=1e6))
+    world = repairing_world(replace(LIMITS, repair_interval_s=1e6))
     world.run(5.0)
     world.hosts[at].engine.writable = False
     call = world.write("k", b"v", at)
@@ -515,7 +515,7 @@ def test_coordinator_with_a_full_disk_later_fetches_its_own_writes(at: int) -> N
 
 @pytest.mark.parametrize("at", [0, 1, 2])
 def test_record_dropped_on_a_full_disk_is_fetched_once_there_is_space(at: int) -> None:
-    world = healing(replace(LIMITS, repair_interval_s=1e6))
+    world = repairing_world(replace(LIMITS, repair_interval_s=1e6))
     world.run(5.0)
     lost, records = catch(world, m.Accept, target=at), catch(world, m.Commit, target=at)
     call = world.put("k", b"v", (at + 1) % 3)
