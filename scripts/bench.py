@@ -337,6 +337,16 @@ async def measure_memory(arguments: argparse.Namespace, state: State) -> dict[st
         return stats
 
 
+def measure_gateway(arguments: argparse.Namespace) -> tuple[Any, tuple[str, ...], list[tuple[object, ...]]]:
+    """Run the gateway benchmark, which needs the `gateway` extra. Return its JSON report, table headers and rows."""
+    try:
+        from scripts.benchmarks import gateway
+    except ModuleNotFoundError as error:
+        sys.exit(f"--gateway needs {error.name}: pip install '.[gateway]'")
+    results = uvloop.run(gateway.measure(arguments, progress))
+    return gateway.json_report(results), gateway.HEADERS, gateway.rows(results)
+
+
 # -- output
 
 
@@ -439,12 +449,7 @@ def main() -> None:
         print_result({"machine": machine(), **found}, ("change", "what", "value"), repair.rows(found))
         return
     if arguments.gateway:
-        try:
-            from scripts.benchmarks import gateway
-        except ModuleNotFoundError as error:
-            sys.exit(f"--gateway needs {error.name}: pip install '.[gateway]'")
-        results = uvloop.run(gateway.measure(arguments, progress))
-        print_result(gateway.json_report(results), gateway.HEADERS, gateway.rows(results))
+        print_result(*measure_gateway(arguments))
         return
     with running_cluster(arguments.nodes) as state, ExitStack() as stack:
         if arguments.memory:
