@@ -87,13 +87,13 @@ def unpack(packed: bytes) -> Epoch:
     try:
         form, number, rings, addresses, dead, former, base = msgpack.unpackb(packed)
         if form != _FORMAT or not 1 <= len(rings) <= 2 or number < 1 or len(base) not in (0, BALLOT_BYTES):
-            raise ValueError(f"form {form}, epoch {number}, {len(rings)} rings")
+            raise ValueError(f"malformed epoch: format {form}, number {number}, {len(rings)} rings")
         ring, *following = map(_ring_from_list, rings)
         places = {str(name): (str(host), int(port)) for name, (host, port) in addresses.items()}
         if {node.id for each in (ring, *following) for node in each.nodes} - set(places):
-            raise ValueError("a node without an address")
+            raise ValueError("malformed epoch: a node has no address")
     except (TypeError, KeyError, AttributeError, msgpack.exceptions.UnpackException) as error:
-        raise ValueError(f"a ring was expected: {error!r}") from error
+        raise ValueError(f"malformed epoch: {error!r}") from error
     return Epoch(
         number, ring, following[0] if following else None, places, tuple(map(int, dead)), tuple(map(int, former)),
         Ballot(base),
@@ -111,7 +111,7 @@ def unpack_ring(packed: bytes) -> RingRecord:
     try:
         return _ring_from_list(msgpack.unpackb(packed))
     except (TypeError, ValueError, msgpack.exceptions.UnpackException) as error:
-        raise ValueError(f"a ring was expected: {error}") from error
+        raise ValueError(f"malformed ring: {error}") from error
 
 
 def _ring_to_list(ring: RingRecord) -> list[Any]:
@@ -127,9 +127,12 @@ def _ring_from_list(plain: list[Any]) -> RingRecord:
     ring_nodes = tuple(RingNode(str(a), str(b), float(c), int(d), str(e)) for a, b, c, d, e in nodes)
     numbers = {str(name): Quorums(*map(int, sizes)) for name, sizes in stores.items()}
     if not 1 <= partitions <= 4096 or not ring_nodes or "default" not in numbers:
-        raise ValueError(f"a ring of {len(ring_nodes)} nodes and {partitions} partitions")
+        raise ValueError(
+            f"a ring needs a node, 1 to 4096 partitions and a default store; got {len(ring_nodes)} nodes"
+            f" and {partitions} partitions"
+        )
     if any(q1 + q2 <= n or not 1 <= n <= len(ring_nodes) for n, q1, q2 in numbers.values()):
-        raise ValueError(f"quorums that can miss each other, or more copies than nodes: {numbers}")
+        raise ValueError(f"quorums do not intersect, or there are more replicas than nodes: {numbers}")
     return RingRecord(partitions, ring_nodes, numbers)
 
 
@@ -144,8 +147,8 @@ def bind_node_ids(epoch: Epoch, ids: Mapping[str, int]) -> Epoch:
     """
     if unknown := [node.id for node in epoch.ring.nodes if not node.node_id and not ids.get(node.id)]:
         raise ChangeRejected(
-            f"nobody has met {' and '.join(unknown)} of the cluster file yet: whoever is in it must have run once before"
-            " the first change"
+            f"the cluster file lists nodes that have never connected ({', '.join(unknown)}); start every listed node"
+            " once before the first membership change"
         )
     nodes = tuple(node if node.node_id else node._replace(node_id=ids[node.id]) for node in epoch.ring.nodes)
     return epoch._replace(ring=epoch.ring._replace(nodes=nodes))
@@ -180,7 +183,7 @@ def abort_change(epoch: Epoch) -> Epoch:
     Raises ChangeRejected if no change is in progress.
     """
     if epoch.next is None:
-        raise ChangeRejected(f"nothing is under way; the ring is {epoch.number}")
+        raise ChangeRejected(f"no membership change is in progress; the current ring is {epoch.number}")
     return _next_stable_epoch(epoch, epoch.ring)
 
 
@@ -200,8 +203,8 @@ def _check_enough_nodes(epoch: Epoch, ring: RingRecord, dead: tuple[int, ...]) -
     for store, (copies, _, _) in ring.stores.items():
         if copies > len(ring.nodes) or (copies > left and left < before):
             raise ChangeRejected(
-                f'store "{store}" has {copies} copies, and {left} nodes would be left: let another node join first, or'
-                " take the place (`kvnode replace`)"
+                f'store "{store}" has {copies} replicas, but only {left} nodes would be left; add another node'
+                " first, or use `kvnode replace`"
             )
 
 
@@ -211,15 +214,16 @@ def _check_enough_nodes(epoch: Epoch, ring: RingRecord, dead: tuple[int, ...]) -
 def check_idle(epoch: Epoch) -> None:
     """Raise ChangeRejected if a membership change is in progress."""
     if epoch.next is not None:
-        raise ChangeRejected(f"ring {epoch.number} is under way ({describe(epoch)}): wait for it, or `kvnode abort`")
+        raise ChangeRejected(
+            f"a membership change is in progress (ring {epoch.number}: {describe(epoch)}); wait for it to finish, or"
+            " run `kvnode abort`"
+        )
 
 
 def check_new(epoch: Epoch, name: str) -> None:
     """Raise ChangeRejected if the ring already has a node called `name`."""
     if any(name == other.id for other in epoch.ring.nodes):
-        raise ChangeRejected(
-            f"{name} is a node of this ring already; a new one in its place is `kvnode replace {name}`"
-        )
+        raise ChangeRejected(f"{name} is already a member of the ring; to replace it, run `kvnode replace {name}`")
 
 
 def begin_join(epoch: Epoch, candidate: Candidate) -> Epoch:
@@ -276,14 +280,14 @@ def begin_apply(epoch: Epoch, target: RingRecord, waiting: Mapping[str, Candidat
     """
     if target.partitions != epoch.ring.partitions:
         raise ChangeRejected(
-            f"the cluster has {epoch.ring.partitions} partitions for ever, not {target.partitions}: `kvnode export"
-            " --all` and `kvnode import` take the data to a new cluster"
+            f"cannot change the number of partitions from {epoch.ring.partitions} to {target.partitions}; move the"
+            " data to a new cluster with `kvnode export --all` and `kvnode import`"
         )
     listed, known = {node.id: node for node in target.nodes}, {node.id for node in epoch.ring.nodes}
     if unknown := [name for name in listed if name not in known and name not in waiting]:
         raise ChangeRejected(
-            f"the cluster file has {' and '.join(unknown)}, which the ring has not, and nobody of that name asks to"
-            " join: start who is new, and take out who has left (`kvnode ring --toml` prints the nodes)"
+            f"the cluster file lists nodes that are neither members nor waiting to join ({', '.join(unknown)}); start"
+            " new nodes, and remove former ones from the file (`kvnode ring --toml` prints the members)"
         )
     joining = [waiting[name] for name in listed if name not in known]
     nodes = [
@@ -295,7 +299,7 @@ def begin_apply(epoch: Epoch, target: RingRecord, waiting: Mapping[str, Candidat
         nodes.append(_with_unique_place(epoch, candidate.node)._replace(zone=zone, weight=weight))
     ring = RingRecord(epoch.ring.partitions, tuple(nodes), target.stores)
     if ring == epoch.ring:
-        raise ChangeRejected(f"ring {epoch.number} is what the cluster file says already")
+        raise ChangeRejected(f"ring {epoch.number} already matches the cluster file")
     return begin_change(epoch, ring, {candidate.node.id: candidate.address for candidate in joining})
 
 
@@ -318,9 +322,9 @@ def _check_no_data_loss(epoch: Epoch, dead: tuple[int, ...], *, accepts_loss: bo
     for store, sizes in epoch.ring.stores.items():
         if any(len(indexes & set(order[: sizes.n])) >= sizes.q2 for order in table.preference):
             raise ChangeRejected(
-                f'store "{store}" has keys of which {sizes.q2} of {sizes.n} copies were enough for an answer, and'
-                f" {' and '.join(names)} may have had those: what was acknowledged may be lost; --accept-data-loss goes"
-                " on without it"
+                f'acknowledged writes may be lost: store "{store}" acknowledges a write at {sizes.q2} of {sizes.n}'
+                f" replicas, so some may exist only on {' and '.join(names)}; use --accept-data-loss to continue"
+                " without them"
             )
 
 
@@ -330,7 +334,7 @@ def _check_no_data_loss(epoch: Epoch, dead: tuple[int, ...], *, accepts_loss: bo
 def describe(epoch: Epoch) -> str:
     """Describe the membership change in progress, for example "n4 joins"."""
     if epoch.next is None:
-        return "nobody is joining or leaving"
+        return "no membership change in progress"
     old, new = ({node.node_id: node for node in ring.nodes} for ring in (epoch.ring, epoch.next))
     added = [node for key, node in new.items() if key not in old]
     removed = [node for key, node in old.items() if key not in new]
@@ -344,7 +348,7 @@ def describe(epoch: Epoch) -> str:
             changes.append(f"{node.id} replaces {before}" if before != node.id else f"{node.id} is replaced")
     changes += [f"{name} leaves" for name in places.values()]
     if not changes and (found := epoch.ring.difference(epoch.next)):
-        changes = [f"copies or weights change ({found.field} = {found.now}, not {found.was})"]
+        changes = [f"replicas or weights change ({found.field} = {found.now}, not {found.was})"]
     return ", ".join(changes) or "nothing changes"
 
 

@@ -181,8 +181,8 @@ def _make(path: Path) -> None:
         files.sync_folder(path)
     except OSError as error:
         raise StorageError(
-            f"the data directory {path} cannot be made or written: {error.strerror}; choose another with data_dir in"
-            " [cluster], or mend its rights"
+            f"cannot create or write the data directory {path}: {error.strerror}; fix its permissions, or change"
+            " data_dir in [cluster]"
         ) from error
 
 
@@ -192,7 +192,7 @@ def _locked(path: Path) -> IO[str]:
         lock = open(path / "lock", "a+", encoding="ascii")  # noqa: SIM115
     except OSError as error:
         raise StorageError(
-            f"the data directory {path} is not writable: {error.strerror}; mend its rights or choose another"
+            f"the data directory {path} is not writable: {error.strerror}; fix its permissions or choose another"
         ) from error
     try:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -210,8 +210,8 @@ def _locked(path: Path) -> IO[str]:
 def _new_identity(path: Path, cluster: str, node: str, random_bits: Callable[[int], int]) -> DirectoryIdentity:
     if any((path / "rows").iterdir()):
         raise StorageError(
-            f"the data directory {path} holds rows but no identity.json, so it cannot be told whose they are; put"
-            f" the whole directory back, as its node left it, or {REPLACE_NODE_ADVICE} (docs/protocol.md R44)"
+            f"the data directory {path} contains data but no identity.json, so its node is unknown; restore the"
+            f" whole directory exactly as the node left it, or {REPLACE_NODE_ADVICE}"
         )
     # On the wire, 0 means "no node".
     node_id = random_bits(NODE_ID_BITS) or 1
@@ -222,10 +222,10 @@ def _new_identity(path: Path, cluster: str, node: str, random_bits: Callable[[in
 
 def _check_owner(path: Path, found: DirectoryIdentity, cluster: str, node: str) -> None:
     if found.cluster != cluster:
-        removable = "" if found.is_bound else ", or remove the directory: its node has never served"
+        removable = "" if found.is_bound else ", or remove the directory (its node has never served)"
         raise StorageError(
             f'the data directory {path} belongs to the cluster "{found.cluster}", not to "{cluster}"; use another'
-            f" data_dir, or the name that the cluster had{removable}"
+            f" data_dir, or restore the cluster's name{removable}"
         )
     if found.node != node:
         raise StorageError(
@@ -234,16 +234,16 @@ def _check_owner(path: Path, found: DirectoryIdentity, cluster: str, node: str) 
         )
     if found.has_rows and not any((path / "rows").iterdir()):
         raise StorageError(
-            f'the rows of node "{node}" are gone from {path}: it must not come back empty under its old identity:'
-            f" {REPLACE_NODE_ADVICE} (docs/protocol.md R44)"
+            f'the data of node "{node}" is missing from {path}, and the node cannot rejoin empty under its old'
+            f" identity; {REPLACE_NODE_ADVICE}"
         )
 
 
 def _loss_text(path: Path) -> str:
     return (
         f'the machine was restarted while {path} was in use, and some stores have durability "os", so the last'
-        " acknowledged writes may be lost and promises forgotten (docs/protocol.md R48); start with --accept-data-loss"
-        " to go on without them"
+        " acknowledged writes and Paxos promises may be lost; start with --accept-data-loss"
+        " to continue without them"
     )
 
 
@@ -257,7 +257,7 @@ def _read_identity(path: Path) -> DirectoryIdentity | None:
             return DirectoryIdentity(**{**_verified(fields), "format": FORMAT, "since": fields["incarnation"] + 1})
         if fields.get("format") not in (FORMAT, CHANGED_FORMAT):
             raise StorageError(
-                f"the data directory {path} has format {fields.get('format')}, this version reads up to"
+                f"the data directory {path} has format {fields.get('format')}, but this version reads up to"
                 f" {CHANGED_FORMAT}; use the version of kvnode that wrote it"
             )
         return DirectoryIdentity(**_verified(fields))
@@ -277,14 +277,14 @@ def _read(file: Path) -> dict[str, Any] | None:
     except OSError as error:
         raise StorageError(f"the file {file} cannot be read: {error.strerror}") from error
     if not isinstance(fields, dict):
-        raise ValueError("it holds no object")
+        raise ValueError("it is not a JSON object")
     return fields
 
 
 def _verified(fields: dict[str, Any]) -> dict[str, Any]:
     """Remove the checksum from `fields` and return them. Raises ValueError if the checksum does not match."""
     if fields.pop("crc32c", None) != _checksum(fields):
-        raise ValueError("its checksum is wrong")
+        raise ValueError("checksum mismatch")
     return fields
 
 

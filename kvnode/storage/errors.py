@@ -1,7 +1,8 @@
 """Errors of the storage layer."""
 
 REPLACE_NODE_ADVICE = (
-    "move its directory away, start it with an empty one, and let `kvnode replace` give it what the other replicas have"
+    "move the data directory aside, start the node with an empty one, and run `kvnode replace` to rebuild it from the"
+    " other replicas"
 )
 """The remedy, for error messages, when a node has lost data (R44)."""
 
@@ -17,7 +18,4 @@ class DamagedRow(StorageError):
     """
 
     def __init__(self, damage: str) -> None:
-        super().__init__(
-            f"{damage}; this node's data cannot be trusted, so it must stay out: {REPLACE_NODE_ADVICE}"
-            " (docs/protocol.md R44, R46, R47)"
-        )
+        super().__init__(f"{damage}; this node cannot serve from damaged data: {REPLACE_NODE_ADVICE}")

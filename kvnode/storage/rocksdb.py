@@ -122,17 +122,17 @@ class RocksEngine:
         """
         if not create and not (path / "CURRENT").exists():
             raise StorageError(
-                f"there are no rows in {path}, where this node had stored some; a node that lost its disk must not come"
-                f" back under its old identity: {REPLACE_NODE_ADVICE} (docs/protocol.md R44)"
+                f"the database in {path} is missing, and the node cannot rejoin empty under its old identity;"
+                f" {REPLACE_NODE_ADVICE}"
             )
         if not create and not any(path.glob("*.log")):
-            raise DamagedRow(f"there is no write-ahead log (*.log) in {path}, where there always is one")
+            raise DamagedRow(f"the write-ahead log (*.log) is missing from {path}")
         check_logs(path)
         try:
             options = _options(limits)
             database = Rdict(str(path), options, {"default": options})
         except Exception as error:  # rocksdict raises the base class `Exception`.
-            _raise_storage_error(error, f"the rows in {path} cannot be opened", path)
+            _raise_storage_error(error, f"the database in {path} cannot be opened", path)
         return cls(database, path, limits, fatal, loop)
 
     @property
@@ -364,4 +364,4 @@ def _damaged_file(reason: str, path: Path) -> str:
     if not named:
         with contextlib.suppress(OSError):
             named = _DROPPED.findall((path / "LOG").read_text("utf-8", "replace"))[-1:]
-    return str(path / Path(named[0]).name) if named else f"(not named) in {path}"
+    return str(path / Path(named[0]).name) if named else f"(name unknown) in {path}"

@@ -91,14 +91,14 @@ def decode(key: bytes, row: bytes) -> KeyState:
     _check_crc(key, row, _ROW_BYTES_MIN)
     form, flags, accepted_bytes, accepted_window, committed_bytes, committed_window, overlay_bytes = _unpack(row)
     if form != ROW_FORMAT or flags & ~_FLAGS:
-        raise_damaged(key, f"has format {form} and flags {flags}, which this version does not know")
+        raise_damaged(key, f"has format {form} and flags {flags}, which this version does not support")
     ballots = _BALLOTS[(flags & 1) + (flags >> 1 & 1) + (flags >> 2 & 1)]
     anchor_at = _HEAD_BYTES + ballots.size
     accepted_at = anchor_at + (_ANCHOR.size if flags & _ANCHORED else 0)
     committed_at = accepted_at + accepted_bytes + accepted_window
     overlay_at = committed_at + committed_bytes + committed_window
     if overlay_at + overlay_bytes + _CRC_BYTES != len(row):
-        raise_damaged(key, f"has {len(row)} bytes, which is not what its head says")
+        raise_damaged(key, f"has {len(row)} bytes, which does not match its header")
     found = ballots.unpack_from(row, _HEAD_BYTES)
     if flags & _BALLOT_FLAGS == _NO_PROPOSAL:  # Fast path for the common case: no pending proposal.
         promised, committed_ballot = found
@@ -141,7 +141,7 @@ def decode_meta(key: bytes, row: bytes) -> bytes:
     """Decode a metadata value. Raises DamagedRow unless `encode_meta` produced the row for this key."""
     _check_crc(key, row, 1 + _CRC_BYTES)
     if row[0] != META_FORMAT:
-        raise_damaged(key, f"has format {row[0]}, which this version does not know")
+        raise_damaged(key, f"has format {row[0]}, which this version does not support")
     return row[1:-_CRC_BYTES]
 
 
@@ -149,7 +149,7 @@ def _check_crc(key: bytes, row: bytes, bytes_min: int) -> None:
     if len(row) < bytes_min:
         raise_damaged(key, f"has {len(row)} bytes and needs at least {bytes_min}")
     if crc32c(row[:-_CRC_BYTES], crc32c(key)) != _CRC.unpack_from(row, len(row) - _CRC_BYTES)[0]:
-        raise_damaged(key, "fails its CRC32C")
+        raise_damaged(key, "fails its CRC32C check")
 
 
 def raise_damaged(key: bytes, problem: str) -> NoReturn:

@@ -54,14 +54,14 @@ def _check_log(log: Path, data: bytes, following: int) -> int:
         _, length, kind = _HEADER.unpack_from(data, at)
         if kind == 0 and length == 0:
             if data[at:].strip(b"\0"):
-                _raise_damaged(log, at, "zeros stand where a record should, and records follow")
+                _raise_damaged(log, at, "a record header is zeroed, but more data follows")
             return following
         if kind > _LAST:  # RocksDB would treat this as stale data of a recycled log, or hang.
-            _raise_damaged(log, at, f"a record is of kind {kind}, which is never written here")
+            _raise_damaged(log, at, f"unexpected record type {kind}")
         end = at + _HEADER.size + length
         if end > len(data):  # A torn tail. If a newer log follows, its first batch reveals any gap.
             if _is_complete(data, at):
-                _raise_damaged(log, at, "the length of a record is wrong")
+                _raise_damaged(log, at, "invalid record length")
             return following
         start = at + _HEADER.size
         if kind in (_FULL, _FIRST):
@@ -70,7 +70,7 @@ def _check_log(log: Path, data: bytes, following: int) -> int:
         if kind in (_FULL, _LAST) and len(head) >= _BATCH.size:
             sequence, count = _BATCH.unpack_from(head)
             if following and sequence != following:
-                _raise_damaged(log, at, f"batch {sequence} follows where {following} should")
+                _raise_damaged(log, at, f"expected sequence number {following}, found {sequence}")
             following = sequence + count
         at = end
     return following

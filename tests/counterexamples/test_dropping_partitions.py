@@ -55,7 +55,7 @@ def a_former_replica_stores_no_late_commit() -> None:
     late.release()
     world.run(5.0)
     assert call.kind is m.Applied
-    claim(removed_at(world, c), "a row is left that nobody will ever remove")
+    claim(removed_at(world, c), "the former replica kept a row that will never be removed")
 
 
 def a_former_replica_serves_no_scan() -> None:

@@ -134,7 +134,9 @@ def refused_on(etag: str) -> None:
         caught.stop()
     world.crash(c)
     now = world.read("k", a)
-    claim(call.kind is not m.Conflict or call.value == now, f"a refusal showed {call.reply}, and then {now!r} was read")
+    claim(
+        call.kind is not m.Conflict or call.value == now, f"a conflict returned {call.reply}, and then {now!r} was read"
+    )
 
 
 def a_failed_check_returns_only_a_chosen_value() -> None:
@@ -158,7 +160,10 @@ def deleting_nothing_changes_nothing() -> None:
     folded = finished(world, world.write("k", b"eventual", b))
     settle(world)
     deleted = finished(world, world.delete("k", a))
-    claim(folded.kind is m.Applied and deleted.reply is not None and deleted.reply.version != b"", "no fold before")
+    claim(
+        folded.kind is m.Applied and deleted.reply is not None and deleted.reply.version != b"",
+        "the delete did not fold the entry",
+    )
     claim(world.read("k", c) is None, "the deleted value is still there")
 
 

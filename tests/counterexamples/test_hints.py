@@ -43,7 +43,7 @@ def a_hint_carries_no_proposal() -> None:
     assert late.messages
     world.reconnect(a, c)
     world.run(0.3)
-    claim(read_local(world, c) is None, "a proposal that nobody has chosen is shown")
+    claim(read_local(world, c) is None, "an unchosen proposal is visible")
     late.release()
     world.reconnect(a, b)
     settle(world, 8.0)

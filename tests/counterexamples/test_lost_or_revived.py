@@ -60,7 +60,7 @@ def the_base_is_chosen_by_ballot() -> None:
     with world.silenced(a):
         check = world.put("k", b"x", c, etag="not an etag")
         world.run(2.0)
-    claim(check.kind is m.Conflict and check.value == b"old", "what was reported as not applied took effect")
+    claim(check.kind is m.Conflict and check.value == b"old", "a write reported as not applied took effect")
 
 
 # -- R19: cached promises

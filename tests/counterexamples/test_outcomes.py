@@ -26,7 +26,7 @@ def a_lone_accept_is_unknown_after_a_disconnect() -> None:
     settle(world)
     with world.silenced(c):
         now = world.read("k", b)
-    claim(not (now == b"lone" and call.outcome == "not applied"), "what was reported as not applied took effect")
+    claim(not (now == b"lone" and call.outcome == "not applied"), "a write reported as not applied took effect")
     claim(call.outcome != "not applied" or now == b"old", str(call.reply))
 
 
@@ -58,7 +58,7 @@ def refused_by_all_is_not_applied() -> None:
     world.cut(a, b)
     world.cut(a, c)
     world.run(0.4)
-    claim(slow.messages == [] or call.reply is not None, "no answer")
+    claim(slow.messages == [] or call.reply is not None, "no reply")
     claim(call.reply is not None and call.outcome == "not applied", str(call.reply))
 
 
@@ -107,7 +107,7 @@ def an_expired_outcome_is_reported_as_unknown() -> None:
     world.run(70.0)
     put(world, b"later", b, series=RIVAL)
     late = finished(world, world.put("k", b"once", a, sequence=700, attempt=2, issued_at_ms=issued))
-    claim(late.outcome == "unknown", f"of what took effect was said: {late.reply}")
+    claim(late.outcome == "unknown", f"wrong outcome for an applied operation: {late.reply}")
 
 
 # -- R67: requests that cannot succeed are rejected before anything is sent
@@ -149,7 +149,7 @@ def an_expired_value_stays_expired() -> None:
     claim(world.read("k", a) is None and world.read("k", c) is None, "an expired value came back")
     created = world.put("k", b"again", c, create=True)
     world.run(1.0)
-    claim(created.kind is m.Applied, "an expired key exists for a create")
+    claim(created.kind is m.Applied, "a create failed on an expired key")
 
 
 CASES = [

@@ -101,10 +101,10 @@ def a_superseded_write_is_acknowledged_and_not_kept() -> None:
     settle(world)
     call = write(world, b"late", c, stamp=stamp.reply.stamp, w=3)  # type: ignore[index]
     settle(world)
-    claim(call.reply is not None and call.reply.superseded == 1, f"not called superseded: {call.reply}")
+    claim(call.reply is not None and call.reply.superseded == 1, f"not reported as superseded: {call.reply}")
     for index in (a, b, c):
         claim(not world.register(index, "k").latest.overlay, "a superseded entry was stored")
-        claim(read_local(world, index) == b"strong", "a superseded entry is shown")
+        claim(read_local(world, index) == b"strong", "a superseded entry is visible")
 
 
 def a_commit_hides_the_entries_that_missed_it() -> None:
@@ -115,7 +115,7 @@ def a_commit_hides_the_entries_that_missed_it() -> None:
         put(world, b"strong", a)
     world.crash(a)  # b has accepted the write, but does not know that it is chosen.
     write(world, b"w", c)
-    claim(read_local(world, b) in (b"w", b"old"), "an undecided proposal was shown")
+    claim(read_local(world, b) in (b"w", b"old"), "an undecided proposal was visible")
     call = world.read("k", b)
     settle(world)
     claim(
@@ -209,7 +209,7 @@ def a_forged_token_is_not_used_as_a_base() -> None:
     claim(call.kind is m.Applied, f"no strong write is possible any more: {call.reply}")
     settle(world)
     for index in (a, b, c):
-        claim(read_local(world, index) == b"strong", "a forged token beats every strong write to come")
+        claim(read_local(world, index) == b"strong", "a forged token supersedes all later strong writes")
 
 
 # -- R10: consecutive strong writes from one coordinator
@@ -229,7 +229,7 @@ def a_cached_round_sees_the_overlay() -> None:
     world.run(0.5)
     world.release_disk(a)
     world.run(0.5)
-    claim(call.kind is m.Conflict and call.value == b"w", f"a write that all hold was passed over: {call.reply}")
+    claim(call.kind is m.Conflict and call.value == b"w", f"a write on all replicas was ignored: {call.reply}")
 
 
 # -- R15: a quorum that missed a chosen change
@@ -243,7 +243,7 @@ def an_entry_above_the_base_forces_a_round() -> None:
     ]
     read = quorum_read.FastRead(_quorums())
     outcomes = [read.on_digest(index, digest) for index, digest in enumerate(digests)]
-    claim(outcomes[-1] is quorum_read.Evidence.ROUND, f"answered {outcomes[-1].name} past a chosen change")
+    claim(outcomes[-1] is quorum_read.Evidence.ROUND, f"got {outcomes[-1].name} despite a missed change")
 
 
 def _entry(first: bytes) -> register.Entry:

@@ -51,8 +51,8 @@ def a_purge_needs_all_replicas() -> None:
     settle(world)
     for at in (c, b):
         claim(world.read("k", at) is None, "a deleted value came back")
-    claim(read_local(world, c) is None, "an eventual read shows what was deleted")
-    claim(stats["waits_for"] == {world.config.nodes[c].id: 1}, f"nobody says who is waited for: {stats}")
+    claim(read_local(world, c) is None, "an eventual read returned a deleted value")
+    claim(stats["waits_for"] == {world.config.nodes[c].id: 1}, f"the unreachable node is not reported: {stats}")
     world.run(300.0)
     claim(absent_everywhere(world), "the tombstone was never purged")
 
@@ -93,7 +93,7 @@ def late_writes_are_refused() -> None:
     entries.release()
     world.run()
     stays_deleted(world, a, b)
-    claim(world.hosts[a].node.acceptor.stale == 1, "nobody counted it")
+    claim(world.hosts[a].node.acceptor.stale == 1, "the stale write was not counted")
 
 
 def tombstones_wait_for_late_writes() -> None:
@@ -182,7 +182,7 @@ def a_purged_base_is_not_a_missed_change() -> None:
         for at in (a, b, c):
             got = finished(world, world.get("k", at))
             claim(got.kind is m.ItemReply and got.value == b"new", "no round of the key succeeds any more")
-            claim(not world.register(at, "k").latest.overlay, "a write lies above its own fold")
+            claim(not world.register(at, "k").latest.overlay, "an entry outranks the record that it was folded into")
         claim(finished(world, world.put("k", b"x", c)).kind is m.Applied, "no round of the key succeeds any more")
 
 
@@ -232,7 +232,7 @@ def a_tombstone_is_kept_while_a_retry_may_arrive() -> None:
     retry = world.put("k", b"v", b, create=True, sequence=900, attempt=2, issued_at_ms=issued, timeout_ms=900_000)
     world.run(2.0)
     claim(world.read("k", a) is None, "a create took effect twice")
-    claim(retry.kind is m.Applied, f"the retry is not told that its first attempt was applied: {retry.reply}")
+    claim(retry.kind is m.Applied, f"the retry of an applied create was not reported as applied: {retry.reply}")
 
 
 def a_floor_outlives_a_crash() -> None:

@@ -39,7 +39,7 @@ def two_rings_never_have_one_number() -> None:
     is_given_up = "refused" not in call.reply.stats
     claim(
         world.membership.number == 3 and is_given_up == (len(world.membership.ring.nodes) == 3),
-        "two rings are the third",
+        "two different rings have epoch 3",
     )
 
 
@@ -68,7 +68,7 @@ def the_first_change_names_no_empty_disk() -> None:
     name = world.config.nodes[leaver].id
     finished(world, world.request(initiator, m.ChangeMembership, "leave", name, "", 0, b""))
     record = world.hosts[initiator].node.view.membership
-    claim(record.ring.nodes[emptied].node_id == known_id, "an empty disk is an owner")
+    claim(record.ring.nodes[emptied].node_id == known_id, "the ring names the node id of an empty disk")
 
 
 def a_dead_replica_can_be_removed_during_cleanup() -> None:
@@ -117,7 +117,7 @@ def a_change_that_blocks_a_quorum_aborts_itself() -> None:
     world.adopt(joint, 0, 1, 2)
     world.end()
     world.run(40.0)
-    claim(finished(world, world.put("k", b"v", owner)).kind is m.Applied, "a key is without its owners for ever")
+    claim(finished(world, world.put("k", b"v", owner)).kind is m.Applied, "a key stays unavailable")
 
 
 # -- R40: a replica rejects requests from another epoch
@@ -231,7 +231,7 @@ def a_stored_accept_is_not_reported_as_rejected() -> None:
         finished(world, call)
     world.adopt(world.membership, d)
     is_applied = finished(world, world.get("k", a)).value == b"new"
-    claim(not is_applied or call.outcome != "not applied", "what was reported as not applied took effect")
+    claim(not is_applied or call.outcome != "not applied", "a write reported as not applied took effect")
 
 
 def one_replica_in_another_epoch_blocks_no_request() -> None:
@@ -244,7 +244,7 @@ def one_replica_in_another_epoch_blocks_no_request() -> None:
     delay(world, 0.02, b, c)
     calls = [world.write("k", b"new", a, w=2, timeout_ms=1000), world.get("k", a, strong=False, r=2, timeout_ms=1000)]
     world.run(1.0)
-    claim([call.kind for call in calls] == [m.Applied, m.ItemReply], f"all wait for one owner: {calls}")
+    claim([call.kind for call in calls] == [m.Applied, m.ItemReply], f"requests wait for the inactive replica: {calls}")
 
 
 def a_write_rejected_for_its_epoch_gets_a_hint() -> None:
@@ -256,7 +256,7 @@ def a_write_rejected_for_its_epoch_gets_a_hint() -> None:
     write(world, b"new", a)
     world.adopt(world.membership, a)
     world.run(2.0)
-    claim(read_local(world, b) == b"new", "a replica is not told what it has refused")
+    claim(read_local(world, b) == b"new", "a replica never received the write that it rejected")
 
 
 def test_an_inactive_node_coordinates_writes_during_a_join() -> None:
@@ -312,7 +312,7 @@ def no_quorum_waits_for_a_dead_node() -> None:
     calls = [world.put("k", b"v", a), world.write("l", b"v", a, w=2), world.get("m", a)]
     world.run(1.0)
     kinds = [call.kind for call in calls]
-    claim(kinds == [m.Applied, m.Applied, m.ItemReply], f"a key waits for a disk that is gone: {calls}")
+    claim(kinds == [m.Applied, m.Applied, m.ItemReply], f"requests wait for a dead node: {calls}")
 
 
 CASES = [

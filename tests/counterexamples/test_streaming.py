@@ -124,7 +124,7 @@ def an_absent_key_is_streamed_with_its_ballot() -> None:
         world.finish_change(b, c, d)
     with isolated(world, b):
         world.adopt(world.membership, a)
-        claim(shows_nothing(finished(world, world.get("k", d))), "what was reported as not applied took effect")
+        claim(shows_nothing(finished(world, world.get("k", d))), "a write reported as not applied took effect")
 
 
 def a_pending_disk_write_is_streamed() -> None:

@@ -41,8 +41,8 @@ def paused(world: World, steps: dict[str, Any], at: int = 0, **options: Any) -> 
     replies = catch(world, m.ForwardReply, target=at)
     call = world.transact(steps, at, **options)
     world.run()
-    assert replies.messages, "no follower has answered"
-    assert call.reply is None, "it did not wait for its followers"
+    assert replies.messages, "no secondary has replied"
+    assert call.reply is None, "the coordinator did not wait for its secondaries"
     return call, replies
 
 
@@ -59,7 +59,7 @@ def older(world: World, secondary: str, step: Any = b"older") -> Call:
 def claim_atomic(world: World, *keys: str) -> None:
     """Check that "new" was written to all of `keys` or to none."""
     values = [world.read(key) for key in keys]
-    claim(values.count(b"new") in (0, len(keys)), f"half of a transaction is there: {values}")
+    claim(values.count(b"new") in (0, len(keys)), f"a transaction was partly applied: {values}")
 
 
 # -- R55: a fenced run never commits, and a fence affects no later run
@@ -71,7 +71,7 @@ def a_fenced_run_does_not_commit() -> None:
     call, replies = paused(world, {primary: b"new", secondary: b"new"})
     assert finished(world, older(world, secondary), 0.1).kind is m.Committed
     replies.release()
-    claim(finished(world, call).kind is m.Committed, f"it did not begin again: {call.reply}")
+    claim(finished(world, call).kind is m.Committed, f"the transaction did not restart: {call.reply}")
     claim_atomic(world, primary, secondary)
 
 
@@ -98,7 +98,7 @@ def a_late_abort_spares_a_later_run() -> None:
     statuses = catch(world, m.ForwardReply, source=0, target=1)
     older(world, secondary, keep(etag))
     world.run()
-    assert statuses.messages, "nobody has asked"
+    assert statuses.messages, "no status check was sent"
     resolves = catch(world, m.ResolveIntent)
     assert finished(world, world.transact(steps, 2, attempt=2, **name)).kind is m.Committed
     statuses.release()
@@ -128,7 +128,7 @@ def an_operation_id_names_one_transaction() -> None:
     paused(world, {primary: b"new", secondary: b"new"}, **name)
     finished(world, world.transact({primary: b"other", secondary: b"other"}, 2, attempt=2, **name))
     world.run(0.1)
-    claim((world.read(primary), world.read(secondary)) != (b"other", b"new"), "halves of two transactions are there")
+    claim((world.read(primary), world.read(secondary)) != (b"other", b"new"), "parts of two transactions were applied")
 
 
 def a_commit_needs_every_prewrite() -> None:
@@ -173,7 +173,7 @@ def a_commit_record_outlives_the_dedup_entry() -> None:
     put(world, b"later", world.owners(primary)[0], primary)
     for index in away:
         world.restart(index)
-    claim(world.read(secondary) == b"new", "half of a transaction is there")
+    claim(world.read(secondary) == b"new", "a transaction was partly applied")
 
 
 def a_commit_record_stays_until_resolution_is_chosen() -> None:
@@ -188,7 +188,7 @@ def a_commit_record_stays_until_resolution_is_chosen() -> None:
     accepts = catch(world, m.Accept, source=one)
     resolves.release()
     world.run()
-    assert accepts.messages, "nobody has finished"
+    assert accepts.messages, "no intent resolution was proposed"
     accepts.stop()
     world.hold(coordinator, other)
     world.hold(third, other)
@@ -208,7 +208,7 @@ def a_commit_record_stays_until_resolution_is_chosen() -> None:
     for link in links:
         world.reconnect(*link)
     put(world, b"later", world.owners(primary)[0], primary)
-    claim(world.read(secondary, other) == b"new", "half of a transaction is there")
+    claim(world.read(secondary, other) == b"new", "a transaction was partly applied")
 
 
 def an_expired_outcome_is_not_reported_as_aborted() -> None:
@@ -220,7 +220,7 @@ def an_expired_outcome_is_not_reported_as_aborted() -> None:
     for index, key in enumerate((primary, secondary)):
         put(world, b"later", index, key)
     again = finished(world, world.transact(steps, 2, attempt=2, **name))
-    claim(again.outcome != "not applied", "what took effect was reported as not applied")
+    claim(again.outcome != "not applied", "an applied transaction was reported as not applied")
 
 
 def an_expired_transaction_does_not_commit_later() -> None:
@@ -234,7 +234,7 @@ def an_expired_transaction_does_not_commit_later() -> None:
     accepts = catch(world, m.Accept, source=0)
     replies.release()
     world.run()
-    assert accepts.messages, "nothing was decided"
+    assert accepts.messages, "no commit was proposed"
     accepts.stop()
     for index in range(3):
         world.crash(index)
@@ -271,7 +271,7 @@ def a_refused_retry_ends_the_first_attempt() -> None:
     assert (retry.code, retry.outcome) == ("quorum-unreachable", "not applied")
     replies.release()
     world.run(0.5)
-    claim(world.read(primary, first) == b"old", "what was reported as not applied took effect")
+    claim(world.read(primary, first) == b"old", "a write reported as not applied took effect")
 
 
 def a_waiting_commit_may_already_be_chosen() -> None:
@@ -291,7 +291,7 @@ def a_waiting_commit_may_already_be_chosen() -> None:
     accepts = catch(world, m.Accept, source=first_replica)
     resolves.release()
     world.run()
-    assert accepts.messages, "nobody has finished"
+    assert accepts.messages, "no intent resolution was proposed"
     for index in world.owners(remote_key):
         world.crash(index)
     with isolated(world, first_replica):
@@ -301,7 +301,7 @@ def a_waiting_commit_may_already_be_chosen() -> None:
     accepts = catch(world, m.Accept, source=first_replica)
     replies.release()
     world.run()
-    assert accepts.messages, "nothing was decided"
+    assert accepts.messages, "no commit was proposed"
     world.hold_disk(first_replica)
     accepts.stop()
     world.run(2.3)
@@ -311,8 +311,8 @@ def a_waiting_commit_may_already_be_chosen() -> None:
         world.restart(index)
     finished(world, call, 5.0)
     values = [world.read(key, first_replica) for key in (primary, secondary)]
-    claim(values.count(b"new") in (0, 2), f"half of a transaction is there: {values}")
-    claim(call.outcome != "not applied" or b"new" not in values, "what was reported as not applied took effect")
+    claim(values.count(b"new") in (0, 2), f"a transaction was partly applied: {values}")
+    claim(call.outcome != "not applied" or b"new" not in values, "a write reported as not applied took effect")
 
 
 # -- R54: locks and waiting
@@ -350,7 +350,7 @@ def claim_unseen(world: World, secondary: str, call: Call, replies: Caught) -> N
     values = {read.value for read in reads if read.reply is not None}
     replies.release()
     is_applied = finished(world, call).kind is m.Committed
-    claim(not is_applied or values <= {b"checked"}, f"{values} was read before the check, which held all the same")
+    claim(not is_applied or values <= {b"checked"}, f"{values} was read, yet the transaction's precondition held")
 
 
 def a_locked_key_folds_no_eventual_write() -> None:
@@ -386,7 +386,7 @@ def a_locked_key_is_not_purged() -> None:
     for index in world.owners(primary):
         world.restart(index)
     world.run(5.0)
-    claim(world.read(secondary) == b"new", "half of a transaction is there")
+    claim(world.read(secondary) == b"new", "a transaction was partly applied")
 
 
 def write_skew_is_prevented() -> None:
@@ -396,7 +396,7 @@ def write_skew_is_prevented() -> None:
     calls = [world.transact({one: b"new", other: keep(etags[other])}),
              world.transact({other: b"new", one: keep(etags[one])})]  # fmt: skip
     kinds = [finished(world, call).kind for call in calls]
-    claim(kinds.count(m.Committed) < 2, "both have won, and neither check held in the end")
+    claim(kinds.count(m.Committed) < 2, "write skew: both transactions committed")
 
 
 def the_older_transaction_wins_a_deadlock() -> None:
@@ -419,7 +419,7 @@ def the_lock_holder_goes_before_its_waiters() -> None:
     assert finished(world, older(world, contested), 0.01).kind is m.Committed
     replies.release()
     world.run(0.1)
-    claim(call.kind is m.Committed, f"who holds a key waits for those who wait for it: {call.reply}")
+    claim(call.kind is m.Committed, f"the lock holder is queued behind its waiters: {call.reply}")
 
 
 def an_aborted_waiter_does_not_take_the_lock() -> None:
@@ -432,7 +432,7 @@ def an_aborted_waiter_does_not_take_the_lock() -> None:
     assert finished(world, holder).kind is m.Committed
     write = world.put(secondary, b"later")
     world.run()
-    claim(write.kind is m.Applied, "a key is held for nobody")
+    claim(write.kind is m.Applied, "an aborted transaction locked the key")
 
 
 # -- R56: reads and eventual writes after the commit is acknowledged
@@ -457,7 +457,7 @@ def an_eventual_write_beats_an_earlier_commit() -> None:
     world, secondary = acknowledged_but_unresolved()
     assert finished(world, world.write(secondary, b"later")).kind is m.Applied
     world.run(0.1)
-    claim(world.read(secondary) == b"later", "a write has lost to one that was over before")
+    claim(world.read(secondary) == b"later", "a write lost to an earlier transaction")
 
 
 def an_eventual_read_sees_an_acknowledged_commit() -> None:

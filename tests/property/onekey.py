@@ -141,7 +141,7 @@ class Schedule:
         known = {(actor, n): self.events[actor, n] for actor, last in state.seen.items() for n in range(1, last + 1)}
         visible, right = state.value, expected_value(self.tag, known)
         if (sorted(visible) if self.tag == TAG_SIBLINGS else visible) != right:
-            raise Violation(f"{where} shows {visible}, its operations mean {right}")
+            raise Violation(f"{where} has the value {visible}, but its operations imply {right}")
 
     # -- Operations
 
@@ -171,7 +171,7 @@ class Schedule:
         actor = next(actor for actor, last in state.seen.items() if last != before.get(actor, 0))
         for number, event in enumerate(parts(op, before), before.get(actor, 0) + 1):
             if (actor, number) in self.events:
-                raise Violation("two operations have one name")
+                raise Violation("two operations have the same id")
             self.events[actor, number] = event
         entry, born = Entry(b"\x03" + after), self.now
         self.take(replica, entry, born)
@@ -228,7 +228,7 @@ class Schedule:
         seen = decode(body_content(body)).seen if body_content(body) else {}
         for actor, number in self.known[round_.operations[0]].items():
             if max(seen.get(actor, 0), self.purged.get(actor, 0)) < number:
-                raise Violation("a round has passed over what a majority held")
+                raise Violation("a round missed an operation that was durable on a majority")
 
     def prepare(self, coordinator: Replica, other: Replica, round_: Round, op: CrdtOp) -> None:
         if other.register.prepare(round_.ballot, 1 << 40, 0) is not Verdict.DONE:
@@ -389,7 +389,7 @@ class Schedule:
         bodies = [visible_body(replica.register.latest) for replica in self.replicas]
         visible = {b"" if body_is_absent(body) else body for body in bodies}  # A purge may be in progress.
         if len(visible) > 1:
-            raise Violation(f"replicas differ in the end: {visible}")
+            raise Violation(f"the replicas did not converge: {visible}")
         content = body_content(max(bodies))
         seen = decode(content).seen if content else {}
         for actor, number in self.acked:

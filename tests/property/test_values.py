@@ -127,7 +127,7 @@ def test_an_entry_is_exactly_one_of_applicable_superseded_or_ahead_of_the_base(e
     """R15."""
     counts, is_above = entry_counts(entry, base, False), entry_is_above(entry, base)
     assert not (counts and is_above)
-    assert entry_visible(entry, base, False) == (counts or is_above), "what R8 shows is what R15 folds"
+    assert entry_visible(entry, base, False) == (counts or is_above), "visibility (R8) must match folding (R15)"
 
 
 @given(ENTRIES, CLOSE_VERSIONS)
@@ -191,7 +191,7 @@ def test_a_digest_round_trips(image: KeyState, floor: Ballot) -> None:
     assert digest.overlay_flags == (image.overlay[0] if image.overlay else 0)
     assert digest.is_settled == image.settled
     assert digest.greatest == max(image.accepted_ballot, image.committed_ballot)
-    assert digest.floor == (NO_BALLOT if digest.greatest else floor), "a floor speaks of absent keys only (R36)"
+    assert digest.floor == (NO_BALLOT if digest.greatest else floor), "only absent keys have a floor (R36)"
 
 
 @given(st.binary(max_size=260))
@@ -314,7 +314,7 @@ def test_no_outcome_is_dropped_while_a_retry_may_arrive(
 @given(st.binary(max_size=400))
 def test_a_malformed_dedup_table_is_rejected(encoded: bytes) -> None:
     is_whole = len(encoded) % struct.calcsize(">8sQQBQ44s") == 0
-    with nullcontext() if is_whole else pytest.raises(ValueError, match="request window"):
+    with nullcontext() if is_whole else pytest.raises(ValueError, match="deduplication table"):
         DedupTable.decode(encoded)
 
 

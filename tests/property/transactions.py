@@ -149,7 +149,9 @@ class Coordinator:
         elif step is not Next.WAIT:
             self.is_over = True
             if step is Next.UNKNOWN and core.failure is not None and core.failure[1].kind not in (UNKNOWN, NOT_APPLIED):
-                raise Violation("a client is told what is not known")  # Here NOT_APPLIED covers only one attempt.
+                raise Violation(
+                    "a definite outcome was reported although the outcome is unknown"
+                )  # Here NOT_APPLIED covers only one attempt.
             schedule.report(txn, self.attempt, step)
             if step is not Next.UNKNOWN:
                 self.finish(step)
@@ -220,20 +222,20 @@ class Schedule:
             visible = self.visible(key)
             for at in range(self.writers):
                 if visible >> at * _DIGIT_BITS & _DIGIT < key.visible >> at * _DIGIT_BITS & _DIGIT:
-                    raise Violation(f"what writer {at} did at {key.name!r} is lost")
+                    raise Violation(f"the write of writer {at} to {key.name!r} was lost")
             key.visible = visible
         for name, txn in self.txn.items():
             for key in txn.keys:
                 times = key.visible >> txn.writer * _DIGIT_BITS & _DIGIT
                 if times != (name in self.decided and key not in txn.only_checked):
-                    raise Violation(f"transaction {txn.writer} is {times} times at {key.name!r}")
+                    raise Violation(f"transaction {txn.writer} was applied {times} times to {key.name!r}")
             if txn.reported and (txn.reported == "applied") != (name in self.decided):
-                raise Violation(f"the client of transaction {txn.writer} was told {txn.reported!r}")
+                raise Violation(f"transaction {txn.writer} was wrongly reported as {txn.reported!r}")
 
     def decide(self, txn: Transaction) -> None:
         """Record that a commit was chosen, and check that the transaction's preconditions hold at this moment."""
         if txn.name not in self.decided and any(self.visible(key) != seen for key, seen in txn.seen.items()):
-            raise Violation(f"transaction {txn.writer} is decided although a condition does not hold")
+            raise Violation(f"transaction {txn.writer} committed although a precondition does not hold")
         self.decided.add(txn.name)
 
     # -- Messages and rounds
@@ -411,5 +413,5 @@ class Schedule:
             while self.late:
                 self.deliver()
             if key.intent is not None:
-                raise Violation(f"{key.name!r} is held for ever")
+                raise Violation(f"{key.name!r} stays locked")
         self.check()

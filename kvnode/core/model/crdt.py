@@ -107,12 +107,14 @@ def parse_op(tag: int, action: int, content: bytes, expires_at_ms: int, bytes_ma
     if action == DELETE:
         return DELETES[tag]
     if action not in _ACTIONS[tag]:
-        raise ValueError(f"action {action} is none of this type")
+        raise ValueError(f"action {action} is not supported by this CRDT type")
     if read and tag != TAG_SIBLINGS:
-        raise ValueError("only siblings are replaced as they were read")
+        raise ValueError("only a write of siblings can carry a version vector")
     seen = decode(read).seen if read else None
     if seen and not 0 < min(seen.values()) <= max(seen.values()) <= _NUMBER_MAX:
-        raise ValueError("no client can have read that")  # Such a version vector would hide future operations.
+        raise ValueError(
+            "the version vector has an operation number that is out of range"
+        )  # Such a version vector would hide future operations.
     return CrdtOp(tag, action, parse_operand(tag, content), expires_at_ms, bytes_max, seen)
 
 

@@ -123,7 +123,8 @@ class DedupTable:
     """The decoded deduplication table of one record. Modify it only while building a new record, then call `encode`."""
 
     __slots__ = (
-        "_earliest_ms", "_first_incomplete", "_series", "commit_records", "forgot_issued_ms", "forgot_until_ms", "intent", "size",
+        "_earliest_ms", "_first_incomplete", "_series", "commit_records", "forgot_issued_ms", "forgot_until_ms",
+        "intent", "size",
     )  # fmt: skip
 
     def __init__(self) -> None:

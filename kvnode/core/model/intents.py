@@ -43,7 +43,8 @@ class Intent(ValueObject):
         "txn_primary",
     )  # fmt: skip
     __match_args__: ClassVar[tuple[str, ...]] = (
-        "series", "sequence", "run", "first_incomplete", "issued_ms", "deadline_ms", "since_ms", "digest", "txn_primary", "body",
+        "series", "sequence", "run", "first_incomplete", "issued_ms", "deadline_ms", "since_ms", "digest",
+        "txn_primary", "body",
     )  # fmt: skip
 
     def __init__(
@@ -99,7 +100,7 @@ class CommitRecord(NamedTuple):
         try:
             return list(msgpack.unpackb(zlib.decompressobj().decompress(self.packed, _KEYS_BYTES_MAX)))
         except (TypeError, zlib.error, msgpack.exceptions.UnpackException) as error:
-            raise ValueError(f"not the keys of a debt: {error}") from None
+            raise ValueError(f"malformed key list in a commit record: {error}") from None
 
 
 def make_commit_record(series: bytes, sequence: int, keys: list[bytes]) -> CommitRecord:
@@ -138,7 +139,7 @@ def split_txn_state(encoded: bytes) -> tuple[bytes, TxnState]:
             (series, sequence): CommitRecord(series, sequence, keys) for series, sequence, keys in fields[1]
         }
     except (TypeError, ValueError, KeyError, IndexError, msgpack.exceptions.UnpackException) as error:
-        raise ValueError(f"a request window of {len(encoded)} bytes is no whole number of entries: {error}") from None
+        raise ValueError(f"malformed deduplication table of {len(encoded)} bytes: {error}") from None
     return encoded[:entries_end], TxnState(intent, commit_records)
 
 
@@ -147,6 +148,6 @@ def validate_txn_state(encoded: bytes, entry_bytes: int) -> None:
     entries, txn_state = split_txn_state(encoded)
     intent, kinds = txn_state.intent, (bytes, int, int, int, int, int, int, bytes, bytes, bytes)
     if len(entries) % entry_bytes or (intent is not None and tuple(map(type, intent)) != kinds):
-        raise ValueError("a request window has an intent of other fields, or half an entry")
+        raise ValueError("malformed deduplication table: invalid intent fields or a partial entry")
     if any(type(key) is not bytes for record in txn_state.commit_records.values() for key in record.keys):
-        raise ValueError("a debt to what is no key")
+        raise ValueError("malformed commit record: a key is not a byte string")

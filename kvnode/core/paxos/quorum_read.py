@@ -71,7 +71,7 @@ def local_read_obstacle(state: KeyState, seen: Version, now_ms: int) -> str:
     if committed.version < seen:
         return "the session has seen a later version"
     if state.overlay:
-        return "an eventual write stands over its record"
+        return "it has an eventual write that is newer than its record"
     if has_write_intent(state):
         return "a transaction may have changed the key"
     return "its record has expired" if 0 < committed.expires_at_ms <= now_ms else ""

@@ -167,7 +167,9 @@ class Register:
             return Verdict.FLOOR
         if ballot == state.accepted_ballot:
             if record is not NO_RECORD and record.body and record != state.accepted:
-                raise InvariantViolation(f"the commit of {ballot.hex()} carries another record than was accepted")
+                raise InvariantViolation(
+                    f"the commit of {ballot.hex()} carries a record that differs from the accepted one"
+                )
             record = state.accepted
         elif not record.body:
             return Verdict.UNKNOWN
@@ -307,20 +309,20 @@ class Register:
         """Raise InvariantViolation if the key is in a state that the protocol cannot reach."""
         for state in (self.latest, self.durable):
             if state.accepted_ballot and state.accepted_ballot <= state.committed_ballot:
-                raise InvariantViolation("an accepted entry was kept at or below the committed ballot (R12)")
+                raise InvariantViolation("an accepted record was kept at or below the committed ballot")
             if bool(state.accepted_ballot) != bool(state.accepted.body):
-                raise InvariantViolation("an accepted ballot without its record, or the reverse")
+                raise InvariantViolation("the accepted ballot and its record are not both set")
             if bool(state.committed_ballot) != bool(state.committed.body):
-                raise InvariantViolation("a committed ballot without its record, or the reverse")
+                raise InvariantViolation("the committed ballot and its record are not both set")
             if state.overlay and not (
                 entry_is_absent_based(state.overlay)
                 or entry_visible(state.overlay, state.committed.version, state.settled)
             ):
-                raise InvariantViolation("an overlay entry is kept that the committed record hides (R30)")
+                raise InvariantViolation("an overlay entry was kept although the committed record supersedes it")
         if self.durable.committed_ballot > self.latest.committed_ballot and not self.durable.settled:
-            raise InvariantViolation("a commit is shown that the image does not have")
+            raise InvariantViolation("a commit is visible but missing from the latest state")
         if max(self.latest.promised, self.latest.accepted_ballot) > self.promised:
-            raise InvariantViolation("the promise fell")
+            raise InvariantViolation("the promise decreased")
 
 
 def _is_unseen(overlay: Entry, record: Record, base: Version) -> bool:
@@ -435,7 +437,7 @@ def digests_agree(local: bytes, other: bytes) -> bool:
 def digest_parse(encoded: bytes) -> Digest:
     """Decode a digest. Raises ValueError if it is malformed."""
     if not encoded:
-        raise ValueError("an empty digest")
+        raise ValueError("the digest is empty")
     flags, at = encoded[0], 1
     sizes = (28, 44) * 2 + (44, 28)
     bits = (_ACCEPTED, _ACCEPTED, _COMMITTED, _COMMITTED, _OVERLAY, _FLOOR)
@@ -445,6 +447,6 @@ def digest_parse(encoded: bytes) -> Digest:
         fields.append(encoded[at : at + width])
         at += width
     if at != len(encoded) or (flags & _LOCKED and not flags & (_ACCEPTED | _COMMITTED)):
-        raise ValueError(f"a digest of {len(encoded)} bytes, where its flags {flags:#x} say {at}")
+        raise ValueError(f"malformed digest: it has {len(encoded)} bytes, and its flags {flags:#x} imply {at}")
     fields += [flags >> _ENTRY_SHIFT & 3, bool(flags & _SETTLED), bool(flags & _LOCKED)]
     return Digest(*fields)

@@ -11,7 +11,7 @@ from kvnode.core.acl import ADMIN, COUNT, READ, WRITE, make_user
 RULES = [("write", "orders", "eu-"), ("read", "users", "")]
 
 
-@pytest.first_incomplete.parametrize(
+@pytest.mark.parametrize(
     ("action", "name", "allowed"),
     [
         (READ, b"users\0ada", True),
@@ -56,4 +56,4 @@ def test_access_to_a_prefix_implies_access_to_its_keys(some: list, begin: bytes,
     """A scan is authorized by its prefix."""
     user = make_user("u", some)
     assert user.is_allowed(READ, begin) <= user.is_allowed(READ, begin + rest)
-    assert user.is_allowed(WRITE, begin) <= user.is_allowed(READ, begin), "who writes may read"
+    assert user.is_allowed(WRITE, begin) <= user.is_allowed(READ, begin), "write access implies read access"

@@ -24,7 +24,7 @@ def fed(intervals_s: list[float], *, interval_s: float = 1.0) -> tuple[FailureDe
     return detector, now_s
 
 
-@pytest.first_incomplete.parametrize(
+@pytest.mark.parametrize(
     ("sigmas", "phi"), [(-9.0, 0.0), (0.0, 0.30103), (1.281552, 1.0), (2.326348, 2.0), (3.090232, 3.0), (5.612001, 8.0)]
 )
 def test_phi_is_the_negative_log_probability_of_an_even_later_reply(sigmas: float, phi: float) -> None:
@@ -39,7 +39,7 @@ def test_phi_is_monotonic_and_continuous_where_the_asymptote_takes_over() -> Non
     assert math.isfinite(compute_phi(1e6))
 
 
-@pytest.first_incomplete.parametrize(
+@pytest.mark.parametrize(
     ("intervals_s", "silence_s", "is_suspected"),
     [
         (STEADY, 1.5, False),
@@ -98,7 +98,7 @@ def test_old_samples_are_forgotten() -> None:
     assert detector.suspects(now_s + 2.5)
 
 
-@pytest.first_incomplete.parametrize("interval_s", [0.05, 1.0, 60.0])
+@pytest.mark.parametrize("interval_s", [0.05, 1.0, 60.0])
 def test_suspicion_scales_with_the_heartbeat_interval(interval_s: float) -> None:
     detector, now_s = fed([interval_s] * 20, interval_s=interval_s)
     assert not detector.suspects(now_s + 2.3 * interval_s)

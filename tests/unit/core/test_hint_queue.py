@@ -51,7 +51,7 @@ def test_a_key_written_while_its_hint_is_in_flight_stays_pending() -> None:
     queues.enqueue(1, b"k", 5)
     queue.take()
     assert queues.enqueue(1, b"k", 9) is EnqueueResult.DUPLICATE
-    assert queue.take() is None, "the answer to the first would be taken for that to the second"
+    assert queue.take() is None, "the two acknowledgements could not be distinguished"
     assert not queue.acknowledge(b"k")
     assert queue.contains(b"k")
     queue.take()
@@ -59,7 +59,7 @@ def test_a_key_written_while_its_hint_is_in_flight_stays_pending() -> None:
     assert queue.size_bytes == queues.total == 0
 
 
-@pytest.first_incomplete.parametrize("is_first", [True, False])
+@pytest.mark.parametrize("is_first", [True, False])
 def test_an_undelivered_hint_is_requeued(*, is_first: bool) -> None:
     queues, queue = hints()
     queues.enqueue(1, b"a", 1)
@@ -96,8 +96,8 @@ def test_hints_over_a_targets_byte_limit_are_dropped_and_counted() -> None:
     results = [queues.enqueue(1, b"%02d" % number, 0) for number in range(5)]
     assert results == [EnqueueResult.NEW] * 3 + [EnqueueResult.FULL] * 2
     assert queue.dropped == 2
-    assert queues.enqueue(1, b"01", 0) is EnqueueResult.DUPLICATE, "what is held costs nothing"
-    assert queues.enqueue(2, b"01", 0) is EnqueueResult.NEW, "the bound is each target's own"
+    assert queues.enqueue(1, b"01", 0) is EnqueueResult.DUPLICATE, "a duplicate takes no space"
+    assert queues.enqueue(2, b"01", 0) is EnqueueResult.NEW, "the limit is per target"
 
 
 def test_hints_over_the_total_count_limit_are_dropped_and_counted() -> None:
@@ -117,7 +117,7 @@ def test_old_hints_expire() -> None:
     assert list(queue.waiting) == [b"2", b"3"]
 
 
-@pytest.first_incomplete.parametrize("seed", range(30))
+@pytest.mark.parametrize("seed", range(30))
 def test_random_operations_lose_no_hint_and_keep_the_size_correct(seed: int) -> None:
     """In the model, a key is dirty from its write until a delivery that started later is acknowledged."""
     rng = random.Random(seed)

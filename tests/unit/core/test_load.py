@@ -11,7 +11,7 @@ def loads(*loops_us: int | None) -> list[Load | None]:
     return [None if loop_us is None else Load(0, loop_us, 0) for loop_us in loops_us]
 
 
-@pytest.first_incomplete.parametrize(
+@pytest.mark.parametrize(
     ("loops_us", "expected"),
     [
         ((), 0),

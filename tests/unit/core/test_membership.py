@@ -31,28 +31,28 @@ WAITING = {"n9": candidate(9)}
 Change = Callable[[Epoch], Epoch]
 
 
-@pytest.first_incomplete.parametrize(
+@pytest.mark.parametrize(
     ("change", "message"),
     [
-        (lambda now: membership.begin_join(now, candidate(9, "n2")), "n2 is a node of this ring already"),
+        (lambda now: membership.begin_join(now, candidate(9, "n2")), "n2 is already a member of the ring"),
         (
             lambda now: membership.begin_leave(now, "n7", is_dead=False),
             "there is no node n7 in the ring; its nodes are n1,",
         ),
         (
             lambda now: membership.begin_replace(now, "n1", candidate(9, "n2"), is_dead=True),
-            "n2 is a node of this ring",
+            "n2 is already a member",
         ),
-        (membership.abort_change, "nothing is under way"),
-        (lambda now: membership.begin_apply(now, now.ring, {}), "ring 5 is what the cluster file says already"),
-        (lambda now: membership.begin_apply(now, now.ring._replace(partitions=8), {}), "64 partitions for ever, not 8"),
+        (membership.abort_change, "no membership change is in progress"),
+        (lambda now: membership.begin_apply(now, now.ring, {}), "ring 5 already matches the cluster file"),
+        (lambda now: membership.begin_apply(now, now.ring._replace(partitions=8), {}), "partitions from 64 to 8"),
         (
             lambda now: membership.begin_apply(now, now.ring._replace(nodes=(node(8), node(9))), WAITING),
-            "the cluster file has n8, which the ring has not",
+            r"neither members nor waiting to join \(n8\)",
         ),
         (
             lambda now: membership.begin_apply(now, now.ring._replace(stores={"default": Quorums(5, 3, 3)}), {}),
-            "has 5 copies, and 4 nodes would be left",
+            "has 5 replicas, but only 4 nodes would be left",
         ),
     ],
 )
@@ -63,18 +63,18 @@ def test_an_invalid_change_is_rejected(change: Change, message: str) -> None:
 
 def test_a_node_cannot_leave_if_too_few_live_nodes_would_remain() -> None:
     """R39."""
-    with pytest.raises(ChangeRejected, match="has 3 copies, and 2 nodes would be left"):
+    with pytest.raises(ChangeRejected, match="has 3 replicas, but only 2 nodes would be left"):
         membership.begin_leave(epoch(3), "n1", is_dead=False)
     given_up = membership.abort_change(membership.begin_leave(epoch(4), "n1", is_dead=True))
     assert given_up.dead == (1,)
-    with pytest.raises(ChangeRejected, match="has 3 copies, and 2 nodes would be left"):
+    with pytest.raises(ChangeRejected, match="has 3 replicas, but only 2 nodes would be left"):
         membership.begin_leave(given_up, "n2", is_dead=False)
     assert membership.begin_replace(given_up, "n1", candidate(9), is_dead=True).next is not None
 
 
 def test_a_change_that_may_lose_strong_writes_needs_accept_data_loss() -> None:
     one_copy = epoch(4, 1)
-    with pytest.raises(ChangeRejected, match="what was acknowledged may be lost; --accept-data-loss goes on"):
+    with pytest.raises(ChangeRejected, match=r"acknowledged writes may be lost: .*; use --accept-data-loss"):
         membership.begin_leave(one_copy, "n1", is_dead=True)
     assert membership.begin_leave(one_copy, "n1", is_dead=True, accepts_loss=True).dead == (1,)
 
@@ -117,9 +117,7 @@ def test_partition_counts_add_up_to_all_replicas() -> None:
     assert (sum(owned), sum(led)) == (3 * 64, 64)
 
 
-@pytest.first_incomplete.parametrize(
-    "packed", [b"", b"\x93\x01\x02\x03", b"\x90", b"\xc1", membership.pack_ring(epoch(1, 3).ring)]
-)
+@pytest.mark.parametrize("packed", [b"", b"\x93\x01\x02\x03", b"\x90", b"\xc1", membership.pack_ring(epoch(1, 3).ring)])
 def test_a_malformed_ring_is_rejected(packed: bytes) -> None:
-    with pytest.raises(ValueError, match="a ring was expected: "):
+    with pytest.raises(ValueError, match="malformed ring: "):
         membership.unpack_ring(packed)

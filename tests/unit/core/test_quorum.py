@@ -19,7 +19,7 @@ SIZES = [
 ]
 
 
-@pytest.first_incomplete.parametrize("quorums", SIZES)
+@pytest.mark.parametrize("quorums", SIZES)
 def test_a_read_quorum_intersects_every_accept_quorum(quorums: Quorums) -> None:
     """R20, R26."""
     nodes = range(quorums.n)
@@ -28,7 +28,7 @@ def test_a_read_quorum_intersects_every_accept_quorum(quorums: Quorums) -> None:
     assert quorums.evidence == max(quorums.q1, quorums.read)
 
 
-@pytest.first_incomplete.parametrize("quorums", [size for size in SIZES if size.n > 1])
+@pytest.mark.parametrize("quorums", [size for size in SIZES if size.n > 1])
 def test_a_smaller_read_set_misses_some_accept_quorum(quorums: Quorums) -> None:
     """M10a."""
     nodes = set(range(quorums.n))
@@ -36,7 +36,7 @@ def test_a_smaller_read_set_misses_some_accept_quorum(quorums: Quorums) -> None:
     assert len(nodes - small) >= quorums.q2
 
 
-@pytest.first_incomplete.parametrize(
+@pytest.mark.parametrize(
     ("yes", "no", "verdict"),
     [
         ([0], [], "pending"),

@@ -22,7 +22,7 @@ def taken(limiter: RateLimiter, begin_s: float, end_s: float, size_bytes: int) -
     )
 
 
-@pytest.first_incomplete.parametrize(("size_bytes", "expected"), [(1, 100), (10, 100), (100, 10), (500, 2)])
+@pytest.mark.parametrize(("size_bytes", "expected"), [(1, 100), (10, 100), (100, 10), (500, 2)])
 def test_the_tighter_of_the_two_rates_is_the_limit(size_bytes: int, expected: int) -> None:
     limiter = make_limiter()
     taken(limiter, 0, 2, size_bytes)
@@ -52,7 +52,7 @@ def test_received_repairs_cause_at_most_ten_seconds_of_deficit() -> None:
     assert limiter.used_bytes == 10_000_000
     assert limiter.take(DEFICIT_MAX_S + 0.1, 50_000)
     limiter.charge(DEFICIT_MAX_S + 0.1, 1_000_000)
-    assert 49 < limiter.wait_s(DEFICIT_MAX_S + 0.1) < 50, "what this node has sent itself is paid off in full"
+    assert 49 < limiter.wait_s(DEFICIT_MAX_S + 0.1) < 50, "the deficit from this node's own repairs is not capped"
 
 
 def test_the_bucket_does_not_refill_when_time_stops_or_moves_backwards() -> None:
@@ -67,14 +67,14 @@ def test_the_bucket_does_not_refill_when_time_stops_or_moves_backwards() -> None
 _TABLE = [
     ("as without repair", [(10, False)] * 9, (10, True), False),
     ("a little worse", [(10, False)] * 9, (14, True), False),
-    ("half as high again", [(10, False)] * 9, (16, True), True),
+    ("1.6 times the baseline", [(10, False)] * 9, (16, True), True),
     ("high, but nothing was repaired", [(10, False)] * 9, (40, False), False),
     ("the noise of a fast machine", [(0.5, False)] * 9, (3, True), False),
     ("as high as it was before repair began", [(50, False)] * 30, (60, True), False),
 ]
 
 
-@pytest.first_incomplete.parametrize(("_", "before", "last", "falls"), _TABLE)
+@pytest.mark.parametrize(("_", "before", "last", "falls"), _TABLE)
 def test_the_share_falls_when_repair_raises_latency(
     _: str, before: list[tuple[float, bool]], last: tuple[float, bool], falls: bool
 ) -> None:

@@ -25,14 +25,14 @@ def owners(members: list[RingNode], replicas: int) -> list[set[str]]:
     return [{members[index].id for index in order[:replicas]} for order in ring.preference]
 
 
-@pytest.first_incomplete.parametrize("count", [1, 2, 3, 7])
-@pytest.first_incomplete.parametrize("zones", [1, 2, 3])
+@pytest.mark.parametrize("count", [1, 2, 3, 7])
+@pytest.mark.parametrize("zones", [1, 2, 3])
 def test_a_preference_list_names_every_node_once(count: int, zones: int) -> None:
     for order in Ring(nodes(count, zones), PARTITIONS).preference:
         assert sorted(order) == list(range(count))
 
 
-@pytest.first_incomplete.parametrize("zones", [1, 3])
+@pytest.mark.parametrize("zones", [1, 3])
 def test_placement_does_not_depend_on_the_order_of_the_node_list(zones: int) -> None:
     members = nodes(6, zones)
     names = [[members[index].id for index in order] for order in Ring(members, PARTITIONS).preference]
@@ -48,9 +48,9 @@ def test_ties_are_broken_by_node_name() -> None:
     assert Ring(members, 8).preference == [(1, 2, 0)] * 8
 
 
-@pytest.first_incomplete.parametrize(("count", "zones"), [(3, 1), (4, 2), (5, 3), (6, 2), (6, 6)])
-@pytest.first_incomplete.parametrize("replicas", [1, 2, 3])
-@pytest.first_incomplete.parametrize("zone", ["z0", "new"])
+@pytest.mark.parametrize(("count", "zones"), [(3, 1), (4, 2), (5, 3), (6, 2), (6, 6)])
+@pytest.mark.parametrize("replicas", [1, 2, 3])
+@pytest.mark.parametrize("zone", ["z0", "new"])
 def test_a_join_moves_partitions_only_to_the_joining_node(count: int, zones: int, replicas: int, zone: str) -> None:
     members = nodes(count, zones)
     before, after = owners(members, replicas), owners([*members, RingNode("joiner", zone, 1.0)], replicas)
@@ -58,7 +58,7 @@ def test_a_join_moves_partitions_only_to_the_joining_node(count: int, zones: int
     assert any("joiner" in new for new in after)
 
 
-@pytest.first_incomplete.parametrize("replicas", [1, 2, 3])
+@pytest.mark.parametrize("replicas", [1, 2, 3])
 def test_a_leave_moves_only_the_partitions_of_the_leaving_node(replicas: int) -> None:
     members = nodes(6, 3)
     before, after = owners(members, replicas), owners(members[:-1], replicas)
@@ -81,14 +81,14 @@ def test_shares_follow_the_weights() -> None:
     assert 0.45 < share[2] / 4096 < 0.55
 
 
-@pytest.first_incomplete.parametrize(("zones", "copies", "counts"), [(3, 3, [1, 1, 1]), (3, 2, [1, 1]), (2, 3, [1, 2])])
+@pytest.mark.parametrize(("zones", "copies", "counts"), [(3, 3, [1, 1, 1]), (3, 2, [1, 1]), (2, 3, [1, 2])])
 def test_every_zone_has_a_copy_before_any_has_two(zones: int, copies: int, counts: list[int]) -> None:
     members = nodes(7, zones)
     for order in Ring(members, PARTITIONS).preference:
         assert sorted(Counter(members[index].zone for index in order[:copies]).values()) == counts
 
 
-@pytest.first_incomplete.parametrize("digest", [0, 1, 2**63, 2**64 - 2, 2**64 - 1])
+@pytest.mark.parametrize("digest", [0, 1, 2**63, 2**64 - 2, 2**64 - 1])
 def test_no_hash_value_breaks_the_score(digest: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """The greatest hashes must not round to 1, whose logarithm is 0."""
     monkeypatch.setattr(xxhash, "xxh3_64_intdigest", lambda name: digest)
@@ -102,7 +102,7 @@ INITIAL = RingRecord(
 )
 
 
-@pytest.first_incomplete.parametrize(
+@pytest.mark.parametrize(
     ("change", "found"),
     [
         ({"partitions": 128}, Difference("[cluster] partitions", "256", "128")),
@@ -131,7 +131,7 @@ def test_a_differing_setting_is_reported_with_both_values(change: Any, found: Di
     assert INITIAL.difference(INITIAL._replace(**change)) == found
 
 
-@pytest.first_incomplete.parametrize(
+@pytest.mark.parametrize(
     "change", [{"nodes": INITIAL.nodes[::-1]}, {"stores": {**INITIAL.stores, "x": Quorums(3, 2, 2)}}]
 )
 def test_node_order_and_a_store_with_default_quorums_are_not_differences(change: Any) -> None:

@@ -103,14 +103,14 @@ def test_a_directory_of_another_cluster_or_node_is_refused(start: Opener, other:
     start.run_once()
     with pytest.raises(StorageError, match=message):
         start(**other)
-    assert start().identity.incarnation == 2, "it is unlocked again"
+    assert start().identity.incarnation == 2, "the failed open must release the lock"
 
 
 def test_a_directory_of_another_format_is_refused(start: Opener) -> None:
     start.run_once()
     fields = identity(start.path)
     (start.path / "identity.json").write_text(json.dumps({**fields, "format": 4}))
-    with pytest.raises(StorageError, match="has format 4, this version reads up to 3; use the version of kvnode"):
+    with pytest.raises(StorageError, match="has format 4, but this version reads up to 3; use the version of kvnode"):
         start()
 
 
@@ -153,14 +153,14 @@ def test_an_identity_with_a_changed_digit_is_refused(start: Opener) -> None:
     start.run_once()
     file = start.path / "identity.json"
     file.write_text(file.read_text().replace('"incarnation": 1', '"incarnation": 0'))
-    with pytest.raises(DamagedRow, match=r"its checksum is wrong.* must stay out: move its directory away"):
+    with pytest.raises(DamagedRow, match=r"checksum mismatch.* damaged data: move the data directory aside"):
         start()
 
 
 def test_rows_without_an_identity_are_refused(start: Opener) -> None:
     start.run_once()
     (start.path / "identity.json").unlink()
-    with pytest.raises(StorageError, match=r"holds rows but no identity\.json, so it cannot be told whose they are"):
+    with pytest.raises(StorageError, match=r"contains data but no identity\.json, so its node is unknown"):
         start()
 
 
@@ -168,7 +168,7 @@ def test_an_identity_without_its_rows_is_refused(start: Opener) -> None:
     """R44: an emptied directory must never restart under the old id."""
     start.run_once()
     (start.path / "rows" / "CURRENT").unlink()
-    with pytest.raises(StorageError, match=r'the rows of node "n1" are gone from .*: move its directory away.* R44'):
+    with pytest.raises(StorageError, match=r'the data of node "n1" is missing from .*; move the data directory aside'):
         start()
 
 
@@ -179,21 +179,21 @@ def test_a_node_that_crashed_before_creating_rows_can_restart(start: Opener) -> 
 
 def test_a_directory_that_cannot_be_created_is_refused_with_the_reason(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("x")
-    with pytest.raises(StorageError, match="cannot be made or written: Not a directory; choose another with data_dir"):
+    with pytest.raises(StorageError, match=r"cannot create or write .*: Not a directory; .* change data_dir"):
         Opener(tmp_path / "file" / "n1")()
 
 
 @pytest.mark.skipif(os.geteuid() == 0, reason="root may write anywhere")
 def test_an_unwritable_directory_is_refused_with_the_reason(tmp_path: Path) -> None:
     (tmp_path / "data").mkdir(mode=0o500)
-    with pytest.raises(StorageError, match="cannot be made or written: Permission denied"):
+    with pytest.raises(StorageError, match=r"cannot create or write .*: Permission denied"):
         Opener(tmp_path / "data" / "n1")()
 
 
 def test_an_unclean_stop_and_a_reboot_with_unsynced_acknowledgements_is_refused(start: Opener) -> None:
     """R48: the page cache is lost, and with it the writes that were acknowledged without a sync."""
     start.run_once(clean=False, volatile=True)
-    with pytest.raises(StorageError, match=r'durability "os".* R48.*; start with --accept-data-loss to go on'):
+    with pytest.raises(StorageError, match=r'durability "os".* may be lost; start with --accept-data-loss to continue'):
         start(boot_id="boot2", volatile=True)
 
 
@@ -206,7 +206,7 @@ def test_data_loss_can_be_accepted_and_is_then_reported(start: Opener) -> None:
 def test_the_loss_check_uses_the_previous_durability_setting(start: Opener) -> None:
     """R48: changing durability to "fsync" after the power failure does not restore the data."""
     start.run_once(clean=False, volatile=True)
-    with pytest.raises(StorageError, match="R48"):
+    with pytest.raises(StorageError, match="--accept-data-loss"):
         start(boot_id="boot2", volatile=False)
 
 

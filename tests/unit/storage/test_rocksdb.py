@@ -118,7 +118,7 @@ async def test_a_flipped_bit_in_the_log_is_refused_and_the_file_named(copy: Path
     """R46, R47: this is not a torn tail, so the node must not start."""
     log = find_log(copy)
     flip(log, share, 4)
-    with pytest.raises(DamagedRow, match=rf"{log}.* it must stay out: move its directory away"):
+    with pytest.raises(DamagedRow, match=rf"{log}.* damaged data: move the data directory aside"):
         reopened(copy)
 
 
@@ -132,7 +132,7 @@ async def test_a_zeroed_block_of_the_log_is_refused_although_rocksdb_would_skip_
     data[block * BLOCK_BYTES : (block + 1) * BLOCK_BYTES] = bytes(BLOCK_BYTES)
     log.write_bytes(data)
     with pytest.raises(
-        DamagedRow, match=rf"the write-ahead log {log} is damaged at byte .* must stay out: move its directory away"
+        DamagedRow, match=rf"the write-ahead log {log} is damaged at byte .* damaged data: move the data directory"
     ):
         reopened(copy)
 
@@ -227,14 +227,14 @@ async def test_a_reopened_database_uses_the_current_limits(
 
 async def test_a_missing_database_is_refused_unless_create_is_set(tmp_path: Path, reopened: Any) -> None:
     """R44: lost data must not be mistaken for a new node."""
-    with pytest.raises(StorageError, match=r"there are no rows in .*: move its directory away.* R44"):
+    with pytest.raises(StorageError, match=r"the database in .* is missing.*; move the data directory aside"):
         reopened(tmp_path, create=False)
 
 
 async def test_a_database_without_its_log_is_refused(copy: Path, reopened: Any) -> None:
     """R46: RocksDB would start a new log and silently lose the rows of the old one."""
     find_log(copy).unlink()
-    with pytest.raises(DamagedRow, match=r"there is no write-ahead log .*: move its directory away"):
+    with pytest.raises(DamagedRow, match=r"the write-ahead log .* is missing .*: move the data directory aside"):
         reopened(copy, create=False)
 
 
@@ -346,7 +346,7 @@ async def test_below_the_reserve_the_disk_counts_as_full_until_there_is_space_ag
     free.f_bavail = 499
     assert not engine.has_reserve
     free.f_bavail = 500
-    assert engine.has_reserve, "what frees space has half of the reserve"
+    assert engine.has_reserve, "writes that free space may use half of the reserve"
     assert not engine.writable
     free.f_bavail = 1000
     assert engine.writable

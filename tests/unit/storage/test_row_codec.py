@@ -89,22 +89,22 @@ def test_the_error_names_the_key_store_partition_and_remedy() -> None:
     with pytest.raises(DamagedRow) as caught:
         row_codec.decode(KEY, bytes(40))
     assert str(caught.value) == (
-        "the row of key 'ada' of store 'users' (partition 7) fails its CRC32C; this node's data cannot be trusted, so"
-        " it must stay out: move its directory away, start it with an empty one, and let `kvnode replace` give it what"
-        " the other replicas have (docs/protocol.md R44, R46, R47)"
+        "the row of key 'ada' of store 'users' (partition 7) fails its CRC32C check; this node cannot serve from"
+        " damaged data: move the data directory aside, start the node with an empty one, and run `kvnode replace` to"
+        " rebuild it from the other replicas"
     )
 
 
 @pytest.mark.parametrize("head", [b"\x07\x00" + bytes(20), b"\x01\x20" + bytes(20)])
 def test_an_unknown_format_or_flag_is_refused_despite_a_valid_checksum(head: bytes) -> None:
     row = head + row_codec._CRC.pack(row_codec.crc32c(head, row_codec.crc32c(KEY)))
-    with pytest.raises(DamagedRow, match="which this version does not know"):
+    with pytest.raises(DamagedRow, match="which this version does not support"):
         row_codec.decode(KEY, row)
 
 
 def test_inconsistent_lengths_are_refused_despite_a_valid_checksum() -> None:
     head = row_codec._HEAD.pack(1, 0, 5, 0, 0, 0, 0)
-    with pytest.raises(DamagedRow, match="not what its head says"):
+    with pytest.raises(DamagedRow, match="does not match its header"):
         row_codec.decode(KEY, head + row_codec._CRC.pack(row_codec.crc32c(head, row_codec.crc32c(KEY))))
 
 

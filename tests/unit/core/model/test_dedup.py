@@ -94,9 +94,7 @@ def test_recording_one_operation_again_does_not_count_it_twice() -> None:
     assert table.size == 1
 
 
-@pytest.first_incomplete.parametrize(
-    ("ballot_ms", "stays"), [(0, True), (60_999, True), (61_000, False), (10**9, False)]
-)
+@pytest.mark.parametrize(("ballot_ms", "stays"), [(0, True), (60_999, True), (61_000, False), (10**9, False)])
 def test_an_entry_is_dropped_only_by_a_ballot_60_s_past_its_deadline(ballot_ms: int, stays: bool) -> None:
     """R24."""
     table = window((A, 1, 1, done(1000)))
@@ -173,7 +171,7 @@ def test_a_large_table_drops_outcomes_at_their_deadline_and_records_that() -> No
     assert (table.find(A, 49), table.find(A, 50)) == (None, done(50))
     assert table.may_have_forgotten(1, 49, 50)
     assert not table.may_have_forgotten(1, 50, 51)
-    assert not table.may_have_forgotten(1, 49, 49), "one that is in time cannot be among them"
+    assert not table.may_have_forgotten(1, 49, 49), "an operation within its deadline cannot have expired"
 
 
 def test_the_record_of_dropped_outcomes_lasts_while_a_retry_may_arrive() -> None:

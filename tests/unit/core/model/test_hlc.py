@@ -19,14 +19,14 @@ def test_timestamps_increase_when_time_stops_or_moves_back_slightly() -> None:
     assert stamps == sorted(set(stamps))
 
 
-@pytest.first_incomplete.parametrize("above_ms", [NOW_MS - 9000, NOW_MS + 20, NOW_MS + 500, NOW_MS + 501, FAR_MS])
+@pytest.mark.parametrize("above_ms", [NOW_MS - 9000, NOW_MS + 20, NOW_MS + 500, NOW_MS + 501, FAR_MS])
 def test_a_timestamp_exceeds_the_given_lower_bound(above_ms: int) -> None:
     """R29: the bound may come from any clock."""
     above = timestamp_from_ms(above_ms) + 5
     assert HybridClock(500).issue(NOW_MS, above) == max(above + 1, timestamp_from_ms(NOW_MS))
 
 
-@pytest.first_incomplete.parametrize("ahead_ms", [501, 5_000, 10**9])
+@pytest.mark.parametrize("ahead_ms", [501, 5_000, 10**9])
 def test_a_far_future_timestamp_does_not_advance_the_clock(ahead_ms: int) -> None:
     """R2: neither when it is received, nor when a key needs a timestamp above it."""
     clock = HybridClock(500)
@@ -36,7 +36,7 @@ def test_a_far_future_timestamp_does_not_advance_the_clock(ahead_ms: int) -> Non
     assert clock.issue(NOW_MS) == timestamp_from_ms(NOW_MS)
 
 
-@pytest.first_incomplete.parametrize(
+@pytest.mark.parametrize(
     ("received", "following"),
     [
         (timestamp_from_ms(NOW_MS) + 9, timestamp_from_ms(NOW_MS) + 10),
@@ -63,7 +63,7 @@ def test_a_clock_that_was_ahead_recovers_immediately() -> None:
     assert timestamp_to_ms(clock.issue(NOW_MS)) == NOW_MS
 
 
-@pytest.first_incomplete.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", range(20))
 def test_no_key_gets_a_version_twice_however_the_clock_jumps(seed: int) -> None:
     """R3: each timestamp exceeds the key's current one. Some are issued but never stored."""
     rng = random.Random(seed)

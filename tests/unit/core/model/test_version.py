@@ -40,7 +40,7 @@ def test_ballots_are_unique_even_if_the_clock_stops() -> None:
     assert len(set(made)) == 100
 
 
-@pytest.first_incomplete.parametrize(("time", "issued"), [(10, 1001), (2000, 2000)])
+@pytest.mark.parametrize(("time", "issued"), [(10, 1001), (2000, 2000)])
 def test_an_issued_ballot_exceeds_the_one_seen_without_waiting_for_the_clock(time: int, issued: int) -> None:
     """R5: it is one counter step greater, unless the clock is further ahead."""
     seen = ballot_make(1000, 2**64 - 1, 2**32 - 1, 2**64 - 1)
@@ -73,7 +73,7 @@ FOLDED = version_fold(version(3), eventual(3, 5))
 """A folded record has the entry's timestamp, so the entry takes effect at most once."""
 
 
-@pytest.first_incomplete.parametrize(
+@pytest.mark.parametrize(
     ("made", "base", "base_is_absent", "counts"),
     [
         (entry(3, 1), version(3), False, True),
@@ -112,7 +112,7 @@ def test_an_entry_with_a_greater_base_ballot_is_above_the_base() -> None:
 # -- entry_visible (R8)
 
 
-@pytest.first_incomplete.parametrize(
+@pytest.mark.parametrize(
     ("made", "committed", "is_settled", "is_shown"),
     [
         (entry(4, 1), version(3), False, True),

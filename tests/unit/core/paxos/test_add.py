@@ -24,7 +24,7 @@ def run(base: Record, *operations: Operation, at: int = 9) -> Change:
     return apply(ballot(at), base, NO_ENTRY, list(operations), MS)
 
 
-@pytest.first_incomplete.parametrize(
+@pytest.mark.parametrize(
     ("base", "amount", "content"),
     [
         (holding(FIVE), 2, b"\x017"),
@@ -43,8 +43,8 @@ def test_an_add_stores_and_returns_the_sum(base: Record, amount: int, content: b
     assert split_sum(change.results[0].version) == (change.record.version, int(content[1:]))
 
 
-@pytest.first_incomplete.parametrize("attempt", [1, 2])
-@pytest.first_incomplete.parametrize(
+@pytest.mark.parametrize("attempt", [1, 2])
+@pytest.mark.parametrize(
     ("content", "step"),
     [
         (FIVE, add(-5, 1)),
@@ -65,7 +65,7 @@ def test_a_rejected_add_changes_nothing_and_returns_the_current_value(content: b
     assert change.needs_accept is (attempt == 2)
 
 
-@pytest.first_incomplete.parametrize(
+@pytest.mark.parametrize(
     ("base", "expires_at_ms"), [(holding(FIVE, MS + 7), MS + 7), (holding(FIVE), 0), (NO_RECORD, MS + 9)]
 )
 def test_an_add_keeps_an_existing_expiry_and_sets_one_only_on_a_new_value(base: Record, expires_at_ms: int) -> None:

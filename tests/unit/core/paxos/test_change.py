@@ -46,7 +46,7 @@ def test_a_read_keeps_the_base_and_needs_no_accept() -> None:
     assert not change.needs_accept
 
 
-@pytest.first_incomplete.parametrize("base", [NO_RECORD, record(3, b"")])
+@pytest.mark.parametrize("base", [NO_RECORD, record(3, b"")])
 def test_a_read_of_an_absent_or_deleted_key_returns_nothing_and_writes_nothing(base: Record) -> None:
     change = run(operation(), base=base)
     assert body_content(change.results[0].body) == b""
@@ -98,9 +98,7 @@ def test_a_folded_delete_leaves_the_key_absent() -> None:
 # -- Expiry (R63)
 
 
-@pytest.first_incomplete.parametrize(
-    ("expires_at_ms", "is_expired"), [(MS - 1, True), (MS, True), (MS + 1, False), (0, False)]
-)
+@pytest.mark.parametrize(("expires_at_ms", "is_expired"), [(MS - 1, True), (MS, True), (MS + 1, False), (0, False)])
 def test_a_value_expires_when_the_ballot_time_reaches_its_expiry(expires_at_ms: int, is_expired: bool) -> None:
     """R63: expiry depends on the ballot's time, not on a clock, and is a change with a new version."""
     change = run(operation(), base=record(3, b"old", expires_at_ms), now_ms=MS + 10**6)
@@ -153,7 +151,7 @@ def test_an_operation_sees_the_previous_operation_of_its_batch() -> None:
 # -- Preconditions
 
 
-@pytest.first_incomplete.parametrize(
+@pytest.mark.parametrize(
     ("base", "step"),
     [
         (BASE, create()),
@@ -176,7 +174,7 @@ def test_a_failed_precondition_is_a_conflict_that_returns_the_current_value(base
     assert body_content(change.results[0].body) == (base.content if is_there else b"")
 
 
-@pytest.first_incomplete.parametrize(
+@pytest.mark.parametrize(
     ("base", "step"),
     [
         (BASE, cas(version(3))),
@@ -200,7 +198,7 @@ def test_a_write_whose_precondition_holds_is_applied_and_recorded(base: Record, 
 # -- Recorded outcomes (R23)
 
 
-@pytest.first_incomplete.parametrize("step", [create(), cas(version(2))])
+@pytest.mark.parametrize("step", [create(), cas(version(2))])
 def test_a_rejected_first_attempt_needs_no_accept_and_is_not_recorded(step: object) -> None:
     """R17, R23."""
     change = run(operation(step))  # type: ignore[arg-type]
@@ -208,8 +206,8 @@ def test_a_rejected_first_attempt_needs_no_accept_and_is_not_recorded(step: obje
     assert change.record == BASE
 
 
-@pytest.first_incomplete.parametrize("was_proposed", [True, False])
-@pytest.first_incomplete.parametrize("step", [create(), cas(version(2))])
+@pytest.mark.parametrize("was_proposed", [True, False])
+@pytest.mark.parametrize("step", [create(), cas(version(2))])
 def test_a_rejected_retry_is_proposed_and_recorded(step: object, was_proposed: bool) -> None:
     """R23: an earlier attempt may be in flight, and could otherwise be applied after the client got the rejection."""
     made = operation(step, attempt=1 if was_proposed else 2)  # type: ignore[arg-type]
@@ -249,7 +247,7 @@ def test_recording_advances_the_first_incomplete_sequence() -> None:
 # -- Retries
 
 
-@pytest.first_incomplete.parametrize(
+@pytest.mark.parametrize(
     ("known", "kind", "expected"),
     [
         (dedup.APPLIED, APPLIED, version(3)),
@@ -257,7 +255,7 @@ def test_recording_advances_the_first_incomplete_sequence() -> None:
         (dedup.REFUSED, CONFLICT, NO_VERSION),
     ],
 )
-@pytest.first_incomplete.parametrize("attempt", [1, 2])
+@pytest.mark.parametrize("attempt", [1, 2])
 def test_a_retry_gets_its_recorded_outcome_after_an_accept_and_is_not_run(
     known: int, kind: str, expected: Version, attempt: int
 ) -> None:
@@ -297,7 +295,7 @@ def test_two_attempts_in_one_batch_have_one_effect() -> None:
 # -- Deadlines (R24)
 
 
-@pytest.first_incomplete.parametrize(("now_ms", "at_ms"), [(MS + 101, MS), (MS, MS + 101)])
+@pytest.mark.parametrize(("now_ms", "at_ms"), [(MS + 101, MS), (MS, MS + 101)])
 def test_a_first_try_that_is_late_by_ballot_or_clock_is_rejected_without_an_accept(now_ms: int, at_ms: int) -> None:
     """R24."""
     change = run(operation(put(), deadline_ms=MS + 100), now_ms=now_ms, at_ms=at_ms)
@@ -312,7 +310,7 @@ def test_an_operation_runs_until_its_deadline() -> None:
     assert run(operation(put(), deadline_ms=MS + 100), now_ms=MS + 100, at_ms=MS + 100).results[0].kind == APPLIED
 
 
-@pytest.first_incomplete.parametrize("was_proposed", [True, False])
+@pytest.mark.parametrize("was_proposed", [True, False])
 def test_a_late_retry_is_finally_rejected_by_an_identity_round(was_proposed: bool) -> None:
     """R24: once that ballot is chosen, no round can run the operation any more."""
     made = operation(put(), attempt=1 if was_proposed else 2, deadline_ms=MS + 100)
@@ -323,7 +321,7 @@ def test_a_late_retry_is_finally_rejected_by_an_identity_round(was_proposed: boo
     assert change.record == BASE
 
 
-@pytest.first_incomplete.parametrize("was_proposed", [True, False])
+@pytest.mark.parametrize("was_proposed", [True, False])
 def test_a_retry_that_is_late_only_by_the_local_clock_stays_in_doubt(was_proposed: bool) -> None:
     """R24: a node whose clock is behind can still run an earlier attempt, so "not applied" would be wrong.
 
@@ -338,7 +336,7 @@ def test_a_retry_that_is_late_only_by_the_local_clock_stays_in_doubt(was_propose
     assert later.results[0].kind == APPLIED
 
 
-@pytest.first_incomplete.parametrize(
+@pytest.mark.parametrize(
     ("ms", "kind"), [(MS + 100 + KEEP_AFTER_DEADLINE_MS - 1, NOT_APPLIED), (MS + 100 + KEEP_AFTER_DEADLINE_MS, UNKNOWN)]
 )
 def test_a_retry_is_unknown_once_its_outcome_may_have_expired(ms: int, kind: str) -> None:
@@ -386,7 +384,7 @@ def test_a_full_dedup_table_evicts_the_earliest_outcomes() -> None:
     assert window.find(dedup.ENTRIES_MAX.to_bytes(8, "big"), dedup.ENTRIES_MAX)
 
 
-@pytest.first_incomplete.parametrize(
+@pytest.mark.parametrize(
     ("attempt", "kind", "code"),
     [(1, NOT_APPLIED, "overloaded"), (2, UNKNOWN, "crowded out"), (3, UNKNOWN, "crowded out")],
 )
@@ -412,7 +410,7 @@ def test_a_table_full_of_recent_outcomes_rejects_new_operations_as_overloaded() 
     assert not change.needs_accept
 
 
-@pytest.first_incomplete.parametrize("was_proposed", [True, False])
+@pytest.mark.parametrize("was_proposed", [True, False])
 def test_rejecting_a_retry_as_overloaded_needs_an_accept(was_proposed: bool) -> None:
     """R17, R21: otherwise a later round could adopt and apply an earlier Accept that one replica holds."""
     made = operation(put(), attempt=1 if was_proposed else 2)
@@ -429,7 +427,7 @@ def test_a_full_dedup_table_still_serves_reads_and_known_retries() -> None:
     assert [result.kind for result in change.results] == [VALUE, APPLIED]
 
 
-@pytest.first_incomplete.parametrize(("count", "is_kept"), [(KEPT_LATE_MAX, True), (KEPT_LATE_MAX + 1, False)])
+@pytest.mark.parametrize(("count", "is_kept"), [(KEPT_LATE_MAX, True), (KEPT_LATE_MAX + 1, False)])
 def test_outcomes_are_kept_past_their_deadline_only_while_they_are_few(count: int, is_kept: bool) -> None:
     """R24: a late retry gets the operation's outcome or UNKNOWN, but never a false "not applied"."""
     change = run(operation(), base=filled(count, deadline_ms=MS + 100), at_ms=MS + 101)
@@ -438,7 +436,7 @@ def test_outcomes_are_kept_past_their_deadline_only_while_they_are_few(count: in
     asked = run(retry, base=change.record, at_ms=MS + 200).results[0]
     assert asked.kind == (APPLIED if is_kept else UNKNOWN)
     later = operation(put(), series=CLIENT, attempt=2, deadline_ms=MS + 101)
-    assert run(later, base=change.record, at_ms=MS + 200).results[0].kind == NOT_APPLIED, "no such was forgotten"
+    assert run(later, base=change.record, at_ms=MS + 200).results[0].kind == NOT_APPLIED, "this one cannot have expired"
 
 
 # -- Several steps, applied all or nothing
@@ -452,7 +450,7 @@ def test_the_steps_of_a_transaction_make_one_change() -> None:
     assert decode_table(change).size == 1
 
 
-@pytest.first_incomplete.parametrize(
+@pytest.mark.parametrize(
     "steps", [(put(b"a"), create()), (create(), put(b"a")), (put(b"a"), cas(version(2))), (delete(), cas(version(3)))]
 )
 def test_a_transaction_with_one_failed_precondition_changes_nothing(steps: tuple[object, ...]) -> None:

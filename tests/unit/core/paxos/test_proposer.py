@@ -44,7 +44,7 @@ def proposing(*operations: Operation, quorums: Quorums = N3) -> Round:
 # -- Promises
 
 
-@pytest.first_incomplete.parametrize("quorums", [N3, N4, N5, Quorums(5, 3, 3), Quorums(1, 1, 1)])
+@pytest.mark.parametrize("quorums", [N3, N4, N5, Quorums(5, 3, 3), Quorums(1, 1, 1)])
 def test_a_round_proposes_with_q1_promises_and_not_before(quorums: Quorums) -> None:
     """R15."""
     round_ = make_round(quorums=quorums)
@@ -54,7 +54,7 @@ def test_a_round_proposes_with_q1_promises_and_not_before(quorums: Quorums) -> N
     assert round_.on_promise(quorums.q1 - 1, NOTHING, MS) is PROPOSE
     assert round_.sent
     assert round_.record.version == version(9)
-    assert round_.base_version == NO_VERSION, "it came with a prepare (R10)"
+    assert round_.base_version == NO_VERSION, "the round ran a prepare (R10)"
 
 
 def test_duplicate_promises_and_promises_from_non_members_do_not_count() -> None:
@@ -73,7 +73,7 @@ def test_a_promise_after_the_proposal_changes_nothing() -> None:
     assert round_.record == before
 
 
-@pytest.first_incomplete.parametrize("order", list(permutations(range(3))))
+@pytest.mark.parametrize("order", list(permutations(range(3))))
 def test_the_base_is_the_record_with_the_greatest_ballot_in_any_reply_order(order: tuple[int, ...]) -> None:
     """R15."""
     states = [promise(committed=3), promise(accepted=5, value=b"five"), promise(accepted=4)]
@@ -111,7 +111,7 @@ def test_an_applicable_entry_is_folded_and_needs_an_accept() -> None:
     assert round_.record.version == Version(ballot(3) + eventual(3, 1)[28:])
 
 
-@pytest.first_incomplete.parametrize("order", list(permutations(range(3))))
+@pytest.mark.parametrize("order", list(permutations(range(3))))
 def test_the_latest_of_several_applicable_entries_is_folded(order: tuple[int, ...]) -> None:
     """R15: last write wins."""
     states = [promise(committed=3, overlay=entry(3, at)) for at in (1, 7, 4)]
@@ -120,7 +120,7 @@ def test_the_latest_of_several_applicable_entries_is_folded(order: tuple[int, ..
     assert round_.record.version[28:] == eventual(3, 7)[28:]
 
 
-@pytest.first_incomplete.parametrize("late", [entry(2, 99), entry(0, 99)])
+@pytest.mark.parametrize("late", [entry(2, 99), entry(0, 99)])
 def test_an_entry_that_had_not_seen_the_base_is_superseded(late: Entry) -> None:
     """R15, C4: its timestamp does not matter."""
     round_ = make_round(operation())
@@ -144,13 +144,13 @@ def test_an_applicable_entry_does_not_hide_one_that_proves_the_round_stale() -> 
     assert promised(round_, *states) is RETRY
 
 
-@pytest.first_incomplete.parametrize("base", [NOTHING, promise(committed=3)])
+@pytest.mark.parametrize("base", [NOTHING, promise(committed=3)])
 def test_an_entry_based_on_a_purged_change_below_the_round_is_folded(base: ReplicaState) -> None:
     """R15: a change chosen below the round's ballot is in the base's history, so it must have been purged."""
     round_ = make_round(operation(), number=6)
     assert promised(round_, base, base._replace(overlay=entry(5, 1, b"e"))) is PROPOSE
     assert round_.record.content == b"\x00e"
-    assert round_.record.version == eventual(5, 1), "its copies would lie above the fold for ever"
+    assert round_.record.version == eventual(5, 1), "other copies of the entry would outrank the fold"
 
 
 def test_an_absent_flagged_entry_applies_to_no_record_and_to_a_settled_tombstone() -> None:
@@ -205,8 +205,8 @@ EVIDENCE = [
 ]
 
 
-@pytest.first_incomplete.parametrize(("quorums", "promises", "expected"), EVIDENCE)
-@pytest.first_incomplete.parametrize("work", [operation(), operation(cas(version(1)))])
+@pytest.mark.parametrize(("quorums", "promises", "expected"), EVIDENCE)
+@pytest.mark.parametrize("work", [operation(), operation(cas(version(1)))])
 def test_a_no_op_skips_the_accept_only_if_the_promises_prove_the_base_chosen(
     quorums: Quorums, promises: list[ReplicaState], expected: Next, work: Operation
 ) -> None:
@@ -233,7 +233,7 @@ def test_the_dedup_table_of_an_absent_key_is_kept_in_a_neutral_tombstone() -> No
 # -- Acknowledgements (R16)
 
 
-@pytest.first_incomplete.parametrize("quorums", [N3, N4, N5, Quorums(4, 3, 2)])
+@pytest.mark.parametrize("quorums", [N3, N4, N5, Quorums(4, 3, 2)])
 def test_a_round_is_chosen_by_q2_acknowledgements_and_not_before(quorums: Quorums) -> None:
     round_ = proposing(quorums=quorums)
     for replica in range(quorums.q2 - 1):
@@ -330,7 +330,7 @@ def test_doubt_is_cleared_only_if_every_acceptor_reached_rejected_the_record() -
     assert work.was_proposed
 
 
-@pytest.first_incomplete.parametrize("reached", [0b001, 0b111])
+@pytest.mark.parametrize("reached", [0b001, 0b111])
 def test_a_lost_connection_is_not_a_rejection(reached: int) -> None:
     work = operation(put())
     round_ = proposing(work)
@@ -381,7 +381,7 @@ def test_a_chosen_round_caches_exactly_the_ballot_that_its_acceptors_promised() 
     round_.on_accepted(1, entry(9, 1))
     left = round_.cached_promise()
     assert left == CachedPromise(ballot(10), round_.record, ballot(9), entry(9, 2)), (
-        "the latest entry that the acks showed"
+        "the latest entry in the acknowledgements"
     )
 
 
@@ -400,7 +400,7 @@ def test_a_cached_promise_is_used_at_its_own_ballot_only() -> None:
         make_round(operation()).begin_cached(cached(8), NO_ENTRY, MS)
 
 
-@pytest.first_incomplete.parametrize(
+@pytest.mark.parametrize(
     ("local", "acks", "folded"),
     [
         (entry(3, 5), NO_ENTRY, 5),
@@ -420,14 +420,14 @@ def test_a_cached_round_folds_entries_from_the_local_replica_and_the_acks(
     assert round_.record.version[28:] == eventual(3, folded)[28:]
 
 
-@pytest.first_incomplete.parametrize("late", [entry(2, 99), entry(0, 99)])
+@pytest.mark.parametrize("late", [entry(2, 99), entry(0, 99)])
 def test_a_cached_round_ignores_entries_that_had_not_seen_its_base(late: Entry) -> None:
     round_ = make_round(operation())
     assert round_.begin_cached(cached(overlay=late), late, MS) is PROPOSE
     assert round_.record == record(3)
 
 
-@pytest.first_incomplete.parametrize(
+@pytest.mark.parametrize(
     ("local", "acks"), [(entry(5, 1), NO_ENTRY), (NO_ENTRY, entry(5, 1)), (entry(3, 1), entry(5, 1))]
 )
 def test_a_cached_promise_is_not_used_if_an_entry_is_based_on_a_later_change(local: Entry, acks: Entry) -> None:
@@ -438,7 +438,7 @@ def test_a_cached_promise_is_not_used_if_an_entry_is_based_on_a_later_change(loc
     assert not round_.operations[0].was_proposed
 
 
-@pytest.first_incomplete.parametrize(
+@pytest.mark.parametrize(
     ("base", "local"),
     [(record(3, expires_at_ms=MS + 10**9), NO_ENTRY), (record(3), entry(3, 1, expires_at_ms=MS + 10**9))],
 )

@@ -33,14 +33,14 @@ def gather(quorums: Quorums, *states: KeyState, floor: int = 0, is_second: bool 
     return read, reading
 
 
-@pytest.first_incomplete.parametrize("quorums", SIZES)
+@pytest.mark.parametrize("quorums", SIZES)
 def test_fewer_replies_than_a_read_quorum_prove_nothing(quorums: Quorums) -> None:
     """R20, M10a."""
     for count in range(1, quorums.read):
         assert gather(quorums, *[C3] * count)[1] is PENDING
 
 
-@pytest.first_incomplete.parametrize("quorums", SIZES)
+@pytest.mark.parametrize("quorums", SIZES)
 def test_one_commit_of_the_greatest_ballot_in_a_read_quorum_proves_it(quorums: Quorums) -> None:
     """R20, R26: also for N=5 (2,4), where two replies suffice."""
     read, reading = gather(quorums, *[NOTHING] * (quorums.read - 1), C3)
@@ -49,7 +49,7 @@ def test_one_commit_of_the_greatest_ballot_in_a_read_quorum_proves_it(quorums: Q
     assert read.laggards == list(range(quorums.read - 1))
 
 
-@pytest.first_incomplete.parametrize("quorums", SIZES)
+@pytest.mark.parametrize("quorums", SIZES)
 def test_q2_accepts_prove_a_ballot_and_one_fewer_does_not(quorums: Quorums) -> None:
     """R20, C9: each accepted copy counts as a vote."""
     held = max(quorums.q2, quorums.read)
@@ -58,7 +58,7 @@ def test_q2_accepts_prove_a_ballot_and_one_fewer_does_not(quorums: Quorums) -> N
     assert gather(quorums, *fewer)[1] is (UNPROVED if quorums.q2 > 1 else SETTLED)
 
 
-@pytest.first_incomplete.parametrize("quorums", SIZES)
+@pytest.mark.parametrize("quorums", SIZES)
 def test_no_record_in_a_read_set_means_absent(quorums: Quorums) -> None:
     """R20."""
     read, reading = gather(quorums, *[NOTHING] * quorums.read)
@@ -129,7 +129,7 @@ def test_a_malformed_digest_raises_value_error_and_is_not_counted() -> None:
 # -- Overlay
 
 
-@pytest.first_incomplete.parametrize(
+@pytest.mark.parametrize(
     "states",
     [
         (C3, image(committed=3, overlay=entry(3, 1))),
@@ -148,7 +148,7 @@ def test_an_applicable_or_newer_based_entry_forces_a_round(
         assert gather(N3, *order)[1] is ROUND
 
 
-@pytest.first_incomplete.parametrize("late", [entry(2, 99), entry(0, 99)])
+@pytest.mark.parametrize("late", [entry(2, 99), entry(0, 99)])
 def test_an_entry_that_had_not_seen_the_record_does_not_force_a_round(late: object) -> None:
     assert gather(N3, C3, image(overlay=late))[1] is SETTLED  # type: ignore[arg-type]
 

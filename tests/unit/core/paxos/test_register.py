@@ -57,7 +57,7 @@ def test_a_prepare_above_the_promise_is_promised() -> None:
     assert acceptor.latest == EMPTY_KEY_STATE, "a promise below the ceiling needs no row (R11)"
 
 
-@pytest.first_incomplete.parametrize("number", [3, 2])
+@pytest.mark.parametrize("number", [3, 2])
 def test_a_prepare_at_or_below_the_promise_is_rejected(number: int) -> None:
     """R9, M5: the ballot must be strictly greater, because two rounds must not share a promise."""
     acceptor = register(promised=3)
@@ -65,7 +65,7 @@ def test_a_prepare_at_or_below_the_promise_is_rejected(number: int) -> None:
     assert acceptor.promise == ballot(3)
 
 
-@pytest.first_incomplete.parametrize(
+@pytest.mark.parametrize(
     "state", [image(accepted=5), image(committed=5), image(5, 4), image(accepted=0, committed=5, overlay=entry(5, 1))]
 )
 def test_a_prepare_at_or_below_the_accepted_or_committed_ballot_is_rejected(state: KeyState) -> None:
@@ -129,25 +129,23 @@ def test_an_accept_at_the_promise_is_accepted_and_promises_the_next_ballot() -> 
     assert accept(acceptor, 8) is Verdict.DONE
 
 
-@pytest.first_incomplete.parametrize(
-    "state", [register(promised=4), register(image(accepted=4)), register(image(committed=4))]
-)
+@pytest.mark.parametrize("state", [register(promised=4), register(image(accepted=4)), register(image(committed=4))])
 def test_an_accept_below_the_promise_is_rejected(state: Register) -> None:
     before = state.latest
     assert accept(state, 3) is Verdict.NACK
     assert state.latest == before
 
 
-@pytest.first_incomplete.parametrize("state", [image(accepted=4), image(committed=4)])
-@pytest.first_incomplete.parametrize("other", [record(4, b"other"), record(4, window=b"another window")])
+@pytest.mark.parametrize("state", [image(accepted=4), image(committed=4)])
+@pytest.mark.parametrize("other", [record(4, b"other"), record(4, window=b"another window")])
 def test_a_different_record_at_the_same_ballot_violates_an_invariant(state: KeyState, other: Record) -> None:
     """R10, R18: the process must stop."""
     with pytest.raises(InvariantViolation, match="two records"):
         register(state).accept(ballot(4), other, NO_VERSION, ballot(5))
-    assert not issubclass(InvariantViolation, ValueError), "nothing may catch it as bad input"
+    assert not issubclass(InvariantViolation, ValueError), "it must not be caught as invalid input"
 
 
-@pytest.first_incomplete.parametrize("state", [image(accepted=4), image(committed=4), image(6, 4)])
+@pytest.mark.parametrize("state", [image(accepted=4), image(committed=4), image(6, 4)])
 def test_a_repeated_accept_is_acknowledged_and_changes_nothing(state: KeyState) -> None:
     """R10: this holds even below a greater promise, because the record was accepted earlier."""
     acceptor = register(state, promised=9)
@@ -174,7 +172,7 @@ def test_an_accept_replaces_an_older_accepted_record() -> None:
 # -- Unseen overlay entries (R10, R19)
 
 
-@pytest.first_incomplete.parametrize("late", [entry(3, 1), entry(4, 1)])
+@pytest.mark.parametrize("late", [entry(3, 1), entry(4, 1)])
 def test_an_accept_without_a_prepare_is_rejected_if_an_entry_is_later_than_its_base(late: Entry) -> None:
     """R10: otherwise consecutive strong writes could overwrite eventual writes that all N replicas hold."""
     acceptor = register(image(committed=3, overlay=late))
@@ -184,7 +182,7 @@ def test_an_accept_without_a_prepare_is_rejected_if_an_entry_is_later_than_its_b
     assert acceptor.promise == promise
 
 
-@pytest.first_incomplete.parametrize("base", [eventual(3, 1), eventual(3, 2), version(4)])
+@pytest.mark.parametrize("base", [eventual(3, 1), eventual(3, 2), version(4)])
 def test_an_accept_without_a_prepare_ignores_folded_and_older_entries(base: bytes) -> None:
     acceptor = register(image(committed=3, overlay=entry(3, 1)))
     assert accept(acceptor, 5, base=base) is Verdict.DONE
@@ -203,13 +201,13 @@ def test_a_nack_takes_precedence_over_an_unseen_entry() -> None:
 # -- Commit (R12)
 
 
-@pytest.first_incomplete.parametrize("with_record", [False, True])
+@pytest.mark.parametrize("with_record", [False, True])
 def test_a_commit_of_the_accepted_ballot_needs_no_record(with_record: bool) -> None:
     acceptor = register(image(accepted=4))
     assert commit(acceptor, 4, with_record=with_record) is Verdict.DONE
     assert acceptor.latest.committed == record(4)
     assert acceptor.latest.committed_ballot == ballot(4)
-    assert not acceptor.latest.accepted_ballot, "mark and drop are one step"
+    assert not acceptor.latest.accepted_ballot, "a commit also drops the accepted record"
 
 
 def test_a_commit_without_record_of_an_unknown_ballot_changes_nothing() -> None:
@@ -237,7 +235,7 @@ def test_a_commit_drops_a_lower_accepted_record_and_keeps_a_higher_one() -> None
     assert above.latest.accepted == record(6)
 
 
-@pytest.first_incomplete.parametrize("number", [5, 4, 1])
+@pytest.mark.parametrize("number", [5, 4, 1])
 def test_a_commit_at_or_below_the_committed_ballot_changes_nothing(number: int) -> None:
     acceptor = register(image(committed=5))
     before = acceptor.latest
@@ -262,7 +260,7 @@ def test_a_commit_above_the_promise_raises_the_effective_promise() -> None:
 
 def test_a_commit_with_a_different_record_than_was_accepted_violates_an_invariant() -> None:
     acceptor = register(image(accepted=4))
-    with pytest.raises(InvariantViolation, match="another record"):
+    with pytest.raises(InvariantViolation, match="differs from the accepted one"):
         acceptor.commit(ballot(4), record(4, b"other"))
 
 
@@ -284,7 +282,7 @@ def test_the_same_entry_again_is_a_repeat() -> None:
     assert acceptor.store(entry(0, 1)) is Verdict.REPEAT
 
 
-@pytest.first_incomplete.parametrize(
+@pytest.mark.parametrize(
     ("state", "late"),
     [
         (image(overlay=entry(0, 2)), entry(0, 1)),
@@ -316,7 +314,7 @@ def test_an_entry_is_stored_beside_an_undecided_proposal_and_a_greater_promise()
     assert acceptor.promise == ballot(99)
 
 
-@pytest.first_incomplete.parametrize(
+@pytest.mark.parametrize(
     ("held", "stays"), [(entry(3, 9), False), (entry(0, 9), False), (entry(5, 1), True), (entry(6, 1), True)]
 )
 def test_a_commit_drops_exactly_the_entries_that_it_supersedes(held: object, stays: bool) -> None:
@@ -453,7 +451,7 @@ def test_a_loaded_row_is_visible_and_keeps_its_promise() -> None:
 # -- Invariants
 
 
-@pytest.first_incomplete.parametrize(
+@pytest.mark.parametrize(
     "broken",
     [
         image(accepted=3, committed=3),
@@ -472,11 +470,11 @@ def test_an_unreachable_state_violates_an_invariant(broken: KeyState) -> None:
 def test_a_lowered_promise_or_a_visible_but_missing_commit_violates_an_invariant() -> None:
     acceptor = register(image(accepted=3))
     acceptor.promised = ballot(2)
-    with pytest.raises(InvariantViolation, match="promise fell"):
+    with pytest.raises(InvariantViolation, match="promise decreased"):
         acceptor.invariants()
     acceptor = register()
     acceptor.durable = image(committed=3)
-    with pytest.raises(InvariantViolation, match="a commit is shown"):
+    with pytest.raises(InvariantViolation, match="a commit is visible"):
         acceptor.invariants()
 
 
@@ -495,13 +493,13 @@ STATES = [
 ]
 
 
-@pytest.first_incomplete.parametrize("flags", [128, 128 | 16])
+@pytest.mark.parametrize("flags", [128, 128 | 16])
 def test_a_digest_with_an_intent_but_no_record_is_rejected(flags: int) -> None:
     with pytest.raises(ValueError, match="flags"):
         digest_parse(bytes([flags]) + bytes(2 * 72 + 44 + 28 if flags == 255 else 0))
 
 
-@pytest.first_incomplete.parametrize("other", STATES)
+@pytest.mark.parametrize("other", STATES)
 def test_digests_agree_only_on_a_local_commit_and_the_same_greatest_ballot(other: KeyState) -> None:
     """R20."""
     local = make_digest(image(committed=3), NO_BALLOT)

@@ -38,7 +38,7 @@ def test_repeated_steps_are_acknowledged_and_keep_their_time() -> None:
     assert acceptor.settle(ballot(5), MS, GRACE_MS) is Verdict.REPEAT
 
 
-@pytest.first_incomplete.parametrize("elapsed_ms", [-10_000, 0, GRACE_MS - 1])
+@pytest.mark.parametrize("elapsed_ms", [-10_000, 0, GRACE_MS - 1])
 def test_a_tombstone_is_not_settled_before_the_grace_period_ends(elapsed_ms: int) -> None:
     acceptor = register(ANCHORED)
     assert acceptor.settle(ballot(5), MS + elapsed_ms, GRACE_MS) is Verdict.TOO_EARLY
@@ -68,8 +68,8 @@ OTHERS = [
 ]
 
 
-@pytest.first_incomplete.parametrize("state", OTHERS)
-@pytest.first_incomplete.parametrize("settled", [False, True])
+@pytest.mark.parametrize("state", OTHERS)
+@pytest.mark.parametrize("settled", [False, True])
 def test_a_purge_step_leaves_any_other_state_unchanged(state: KeyState, settled: bool) -> None:
     state = state._replace(settled=settled and bool(state.committed_ballot) and not state.accepted_ballot)
     acceptor = Register(state, NO_BALLOT)
@@ -89,9 +89,7 @@ def test_an_entry_based_on_an_absent_key_prevents_removing_a_settled_tombstone()
     assert acceptor.latest.overlay == entry(0, 1)
 
 
-@pytest.first_incomplete.parametrize(
-    ("floor", "verdict"), [(4, Verdict.MISMATCH), (5, Verdict.GONE), (6, Verdict.GONE)]
-)
+@pytest.mark.parametrize(("floor", "verdict"), [(4, Verdict.MISMATCH), (5, Verdict.GONE), (6, Verdict.GONE)])
 def test_a_purge_step_reports_an_already_removed_key_as_gone(floor: int, verdict: Verdict) -> None:
     acceptor = register(EMPTY_KEY_STATE, floor=floor)
     assert acceptor.anchor(ballot(5), MS) is verdict
@@ -112,7 +110,7 @@ def test_a_floor_never_decreases() -> None:
     assert acceptor.floor == ballot(20)
 
 
-@pytest.first_incomplete.parametrize(
+@pytest.mark.parametrize(
     ("change", "state"),
     [("accept", ANCHORED), ("accept", SETTLED), ("commit", ANCHORED), ("commit", SETTLED), ("store", ANCHORED)],
 )
@@ -168,7 +166,7 @@ def test_a_key_recreated_before_the_removal_is_durable_exposes_no_old_commit() -
     assert acceptor.accept(ballot(10), record(10), NO_VERSION, ballot(11)) is Verdict.DONE
     acceptor.pins += 1
     acceptor.on_durable(accepted)
-    assert acceptor.durable == accepted, "nothing unsettled of the old life"
+    assert acceptor.durable == accepted, "the purged tombstone must not reappear"
     acceptor.on_durable(acceptor.latest)
     assert acceptor.durable == acceptor.latest
     acceptor.invariants()
@@ -196,7 +194,7 @@ def test_the_digest_of_a_removed_key_carries_its_floor() -> None:
     assert ballot(5) in make_digest(acceptor.durable, acceptor.floor)
 
 
-@pytest.first_incomplete.parametrize("number", [4, 5])
+@pytest.mark.parametrize("number", [4, 5])
 def test_a_purged_key_rejects_ballots_at_or_below_its_floor(number: int) -> None:
     """R9, R10, R12, R36, C11: such ballots predate the purge."""
     acceptor = register(floor=5)
@@ -218,9 +216,7 @@ def test_a_promise_alone_becomes_a_floor() -> None:
     assert (acceptor.latest, acceptor.floor, acceptor.promise) == (EMPTY_KEY_STATE, ballot(7), ballot(7))
 
 
-@pytest.first_incomplete.parametrize(
-    "state", [image(5), image(committed=5), EMPTY_KEY_STATE._replace(overlay=entry(0, 1))]
-)
+@pytest.mark.parametrize("state", [image(5), image(committed=5), EMPTY_KEY_STATE._replace(overlay=entry(0, 1))])
 def test_a_key_with_a_record_or_an_entry_keeps_its_row(state: KeyState) -> None:
     acceptor = register(state)
     assert acceptor.forget_promise(HORIZON) is Verdict.MISMATCH

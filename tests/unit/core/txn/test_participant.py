@@ -61,7 +61,7 @@ def test_a_primary_with_too_many_commit_records_rejects_further_commits() -> Non
     )
 
 
-@pytest.first_incomplete.parametrize("series", [1, 10_000])
+@pytest.mark.parametrize("series", [1, 10_000])
 def test_fences_respect_the_size_limit_of_the_dedup_table(series: int) -> None:
     """R24, R55: a coordinator repeatedly crashes while running thousands of transactions with the same primary."""
     latest = NO_RECORD
@@ -85,7 +85,7 @@ def test_a_conflict_at_the_primary_applies_to_every_run() -> None:
     assert again.results[0].kind is CONFLICT
 
 
-@pytest.first_incomplete.parametrize("status", [Result(UNKNOWN, code="in doubt"), Result(FENCED, run=RUN_MAX)])
+@pytest.mark.parametrize("status", [Result(UNKNOWN, code="in doubt"), Result(FENCED, run=RUN_MAX)])
 def test_a_retry_reports_a_conflict_only_if_every_run_is_known_to_be_fenced(status: Result) -> None:
     """R55: an earlier attempt may have committed."""
     transaction = TxnStateMachine(2, 2)
