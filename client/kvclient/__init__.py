@@ -41,6 +41,7 @@ import logging
 from kvclient import _moved
 from kvclient.client import Connecting, Kv, Session, connect
 from kvclient.content import RawJson
+from kvclient.crdt_store import MergingStore
 from kvclient.errors import (
     AccessDenied,
     ClockSkew,
@@ -61,7 +62,7 @@ from kvclient.health import Health
 from kvclient.item import Item
 from kvclient.operation_ids import OperationId
 from kvclient.ops.atomically import Transaction
-from kvclient.ops.lock import Lease
+from kvclient.ops.lock import Lease, Loss
 from kvclient.options import Concurrency, Consistency, Copies, Ttl
 from kvclient.store import Store
 from kvclient.transaction import Add, Check, Delete, Put
@@ -92,6 +93,8 @@ __all__ = [
     "KvError",
     "Lease",
     "LockNotAcquired",
+    "Loss",
+    "MergingStore",
     "NotConnected",
     "OperationId",
     "OperationRefused",

@@ -25,8 +25,16 @@ class KvError(Exception):
 
 
 class InvalidRequest(KvError, ValueError):
-    """An argument is invalid; the message names it and its limits. The operation was not applied."""
+    """An argument is invalid; the message names it and its limits. The operation was not applied.
+
+    Attributes:
+        argument: The name of the keyword argument at fault. Set only for some errors, so that a tool can report them
+            in terms of its own options; otherwise empty.
+        detail: If `argument` is set, a description of the problem that is worded to follow the argument's name.
+    """
 
     __module__ = "kvclient.errors"
 
     code = "invalid-request"
+    argument: str = ""
+    detail: str = ""

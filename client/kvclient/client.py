@@ -102,7 +102,7 @@ def connect(
         raise InvalidRequest(f"cache_bytes_max must be a number of bytes, 0 or more, not {cache_bytes_max!r:.80}")
     seeds = parse_seeds(where)
     connect_timeout_s = seconds("connect_timeout", connect_timeout, CONNECT_TIMEOUT_S_MAX)
-    utf8("the name of a cluster", cluster)
+    utf8("the cluster name", cluster)
     identity = credentials.find(ca, cert, key, token, known_ca=seeds.ca)
     seeds = seeds._replace(cluster=cluster or seeds.cluster)
     return Connecting(seeds, identity, options, connect_timeout_s, cache_bytes_max)
@@ -133,7 +133,9 @@ class Connecting:
         return self
 
     def __getattr__(self, name: str) -> NoReturn:
-        raise AttributeError(f"no {name!r} before it is connected: `async with kvclient.connect(...) as kv`")
+        raise AttributeError(
+            f"{name!r} is not available before connecting: use `async with kvclient.connect(...) as kv`"
+        )
 
     def __await__(self) -> Generator[Any, None, Kv]:
         return self._open().__await__()
@@ -232,7 +234,7 @@ class Session(Store):
         if self._cluster.table.settings(name).type != "value":
             return MergingStore(self._cluster, self._updates, name, options, self._seen, merge)
         if merge is not None:
-            raise InvalidRequest(f"store {name!r} has no siblings to merge: its type is set in the cluster file")
+            raise InvalidRequest(f"merge= requires a siblings store, and {name!r} is not one: see the cluster file")
         return Store(self._cluster, self._updates, name, options, self._seen)
 
 
@@ -286,9 +288,7 @@ class Kv(Session):
         timeout_s = self._timeout_s if timeout is None else self._checked_timeout(timeout)
         link = next(iter((self._cluster.links or self._cluster.idle_closed).values()), None)
         if link is None:
-            raise NotConnected(
-                "no node of the cluster is connected, so the time of the cluster is not known: try again"
-            )
+            raise NotConnected("cannot create an operation id: no node is connected to provide the time; try again")
         now_ms = link.server_ms(self._loop.time())
         made = OperationId(runtime.random_bytes(SERIES_BYTES), 1, now_ms, now_ms + max(1, int(timeout_s * 1000)))
         self._cluster.issued.note_issued(made)

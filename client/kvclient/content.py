@@ -63,7 +63,7 @@ def encode(value: Any) -> bytes:
     try:
         text: str = _to_json(value)
     except ValueError as error:
-        raise InvalidRequest(f"the value holds a number that JSON cannot express, or none reads: {error}") from error
+        raise InvalidRequest(f"cannot serialize a number in the value as JSON: {error}") from error
     return _JSON_PREFIX + _utf8(text)
 
 
@@ -80,13 +80,11 @@ def decode(content: bytes) -> Any:
     except (json.JSONDecodeError, UnicodeDecodeError, RecursionError) as error:
         raise _invalid_json(raw, error) from error
     except ValueError as error:
-        raise KvError(
-            f"the value holds an integer that Python does not read ({error}); the item has its text"
-        ) from error
+        raise KvError(f"the value contains an integer that is too large to decode ({error}); use Item.text") from error
 
 
 def _invalid_json(raw: bytes, error: Exception) -> KvError:
-    return KvError(f"the value is marked as JSON and is none ({error}): {raw[:60]!r}; the item has its bytes as `raw`")
+    return KvError(f"the value is tagged as JSON but is invalid ({error}): {raw[:60]!r}; use Item.raw for its bytes")
 
 
 def is_json(content: bytes) -> bool:
@@ -140,7 +138,7 @@ def _check(value: Any, depth: int) -> None:
         for key, element in value.items():
             if not isinstance(key, str):
                 raise InvalidRequest(
-                    f"the key {key!r:.80} in the value is {type(key).__name__}, but JSON has only str keys"
+                    f"cannot serialize the {type(key).__name__} key {key!r:.80}: JSON object keys must be str"
                 )
             if type(element) not in _SCALARS:
                 _check(element, depth + 1)
@@ -150,26 +148,26 @@ def _check(value: Any, depth: int) -> None:
             if type(element) not in _SCALARS:
                 _check(element, depth + 1)
     elif isinstance(value, tuple):
-        raise InvalidRequest(f"the value holds the tuple {value!r:.80}, which would come back as a list: store a list")
+        raise InvalidRequest(f"cannot serialize the tuple {value!r:.80}, which would read back as a list: pass a list")
     elif isinstance(value, RawJson):
-        raise InvalidRequest("RawJson must be the whole value: build the text around it instead of nesting it")
+        raise InvalidRequest("RawJson cannot be nested in another value: pass the whole value as one RawJson")
     elif not isinstance(value, str | int | float | None):
-        raise InvalidRequest(f"{value!r:.80} is {type(value).__name__}: store bytes, or what JSON can express")
+        raise InvalidRequest(f"cannot serialize type {type(value).__name__}: pass bytes or a JSON-compatible value")
 
 
 def _check_depth(depth: int) -> None:
     if depth >= NESTING_MAX:
-        raise InvalidRequest(f"the value is nested deeper than {NESTING_MAX} levels, or holds itself")
+        raise InvalidRequest(f"the value is nested deeper than {NESTING_MAX} levels, or contains a circular reference")
 
 
 def _refuse_constant(name: str) -> NoReturn:
-    raise InvalidRequest(f"the JSON text holds {name}, which is not JSON")
+    raise InvalidRequest(f"the JSON text contains {name}, which is not valid JSON")
 
 
 def _finite(text: str) -> float:
     number = float(text)
     if number - number != 0.0:
-        raise InvalidRequest(f"the JSON text holds {text:.80}, which readers would get as infinity")
+        raise InvalidRequest(f"the JSON text contains {text:.80}, which would be decoded as infinity")
     return number
 
 
@@ -181,7 +179,7 @@ def _checked_text(text: RawJson) -> bytes:
     try:
         _check(_validator.decode(text), 0)
     except json.JSONDecodeError as error:
-        raise InvalidRequest(f"RawJson is not JSON: {error}") from error
+        raise InvalidRequest(f"RawJson is not valid JSON: {error}") from error
     except RecursionError as error:
         raise InvalidRequest(f"the JSON text is nested deeper than {NESTING_MAX} levels") from error
     return _utf8(text)

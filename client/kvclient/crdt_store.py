@@ -67,9 +67,7 @@ class MergingStore(Store):
         super().__init__(cluster, updates, name, options, seen)
         self._merge_function = merge
         if merge is not None and self._settings.type != "siblings":
-            raise InvalidRequest(
-                f"store {name!r} holds values of type {self._settings.type!r}, which merge by themselves"
-            )
+            raise InvalidRequest(f"merge= requires a siblings store, but {name!r} is of type {self._settings.type!r}")
 
     async def get(self, key: str, **options: Any) -> Item | None:
         """Read `key`, combining its siblings with the store's `merge` function if it has one.
@@ -206,7 +204,9 @@ class MergingStore(Store):
             KvError: The write was not applied, for example because of `QuorumUnreachable` or `DeadlineExceeded`.
         """
         if least is not None:
-            raise InvalidRequest("least= needs a store of values: no replica knows what the others add at this moment")
+            raise InvalidRequest(
+                "least= is not supported in a CRDT store, where replicas add independently: use a store of type 'value'"
+            )
         what = amount if isinstance(amount, int) else _elements(amount)
         return await self._operate(
             key, ADD, what, consistency=consistency, w=w, ttl=ttl, timeout=timeout, operation_id=operation_id
@@ -291,7 +291,7 @@ class MergingStore(Store):
         left_s = began_s + READ_AGE_S_MAX - self._loop.time()
         if left_s <= 0:
             raise InvalidRequest(
-                f"`function` has taken longer than {READ_AGE_S_MAX:g} s: what it was given is out of date"
+                f"the update function took longer than {READ_AGE_S_MAX:g} s, so its input is out of date"
             )
         state = State(TAG_SIBLINGS, {}, {}) if item is None else decode(item.state)._replace(dots={})
         timeout = min(left_s, self._timeout_s if timeout is None else timeout)
@@ -318,11 +318,13 @@ class MergingStore(Store):
         read: bytes = b"",
     ) -> Item:
         if exactly_once:
-            raise InvalidRequest('exactly_once needs consistency="strong" where values merge')
+            raise InvalidRequest('exactly_once requires consistency="strong" in a CRDT store')
         name = self._row_name(key)
         if action not in _SUPPORTED_ACTIONS[self._settings.type]:
-            takes = ", ".join(_ACTION_NAMES[each] for each in _SUPPORTED_ACTIONS[self._settings.type])
-            raise InvalidRequest(f"store {self._name!r} is of type {self._settings.type!r}, which takes {takes}")
+            supported = ", ".join(_ACTION_NAMES[each] for each in _SUPPORTED_ACTIONS[self._settings.type])
+            raise InvalidRequest(
+                f"store {self._name!r} is of type {self._settings.type!r}, which supports only {supported}"
+            )
         content = b"" if action == DELETE else self._encode(what)
         ttl_ms = self._ttl_ms if ttl is None else parse_ttl_ms(ttl)
         timeout_s = self._timeout_s if timeout is None else self._checked_timeout(timeout)
@@ -337,7 +339,7 @@ class MergingStore(Store):
         body: bytes = reply.version if isinstance(reply, Applied) else reply.body
         if isinstance(reply, Conflict):
             raise OperationRefused(
-                f"{key!r:.80} in store {self._name!r} would outgrow its bounds: use one key for each part, and scan()",
+                f"{key!r:.80} in store {self._name!r} would exceed its size limit: split it over several keys",
                 item_from_body(key, body),
             )
         if not body:

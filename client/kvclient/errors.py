@@ -70,11 +70,13 @@ class OutcomeUnknown(KvError):
         operation_id: The id to retry with. It is empty for eventual writes and for `atomically`, which have none.
         retryable: False if repeating the call cannot determine the outcome, for example because it is too late and the
             nodes no longer have a record of the operation.
+        reason: If the message advises a retry with the operation id, the message without that advice; otherwise empty.
     """
 
     code = "outcome-unknown"
     outcome = "unknown"
     retryable = True
+    reason: str = ""
 
     def __init__(self, message: str, operation_id: str = "", *, retryable: bool = True) -> None:
         super().__init__(message)
@@ -129,6 +131,7 @@ class NotConnected(KvError):
 
     code = "not-connected"
     retryable = True
+    all_refused: bool = False
 
 
 class InternalError(KvError):

@@ -26,6 +26,7 @@ class Health(NamedTuple):
     ok: bool
     """True if every partition has a quorum."""
     partitions: int
+    """Total number of partitions."""
     without_quorum: int
     """Number of partitions in which at least one of the checked stores has no quorum."""
     nodes: Mapping[str, str]

@@ -100,7 +100,7 @@ def parse_operation_id(given: str | OperationId) -> OperationId:
         return check_operation_id(OperationId(bytes.fromhex(series), *map(int, numbers)))
     except (AttributeError, TypeError, ValueError) as error:
         raise InvalidRequest(
-            f"{given!r:.100} is not an operation id: take it from new_operation_id() or an error"
+            f"{given!r:.100} is not an operation id: use one from new_operation_id() or OutcomeUnknown"
         ) from error
 
 
@@ -117,7 +117,7 @@ def check_operation_id(operation: OperationId) -> OperationId:
         raise InvalidRequest(f"the sequence {operation.sequence} of an operation id must be 1 to {_NUMBER_MAX}")
     if not 0 < operation.issued_at_ms < operation.deadline_ms < _TIME_MS_MAX:
         raise InvalidRequest(
-            f"the times of the operation id {operation} must be milliseconds since 1970, deadline last"
+            f"the times of operation id {operation} must be milliseconds since 1970, and the deadline must be later"
         )
     return operation
 

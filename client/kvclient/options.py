@@ -152,7 +152,7 @@ def _check_copies(name: str, copies: object, replicas: int) -> None:
         expected = "int or 'any'" if name == "w" else "int"
         raise InvalidRequest(f"{name} must be {expected}, not {copies!r:.80}")
     if not 1 <= copies <= replicas:
-        raise InvalidRequest(f"{name}={copies} must be 1 to {replicas}, the number of replicas of this store")
+        raise invalid_argument(name, f"must be between 1 and {replicas} (the store's replica count), not {copies}")
 
 
 class Plans:
@@ -202,7 +202,7 @@ def select_check(plan: WritePlan, etag: str | None, create: bool) -> int:
     """Return the CHECK_* condition of a strong write; first-write without an ETag creates. Raises InvalidRequest."""
     if etag is not None:
         if create:
-            raise InvalidRequest("create=True says that the key is absent, etag= that it is there: give one of them")
+            raise invalid_argument("create", "cannot be combined with an ETag: pass only one of them")
         if not isinstance(etag, str):
             raise InvalidRequest(f"etag must be str, not {etag!r:.80}")
         return CHECK_ETAG
@@ -229,12 +229,19 @@ def parse_max_age_s(max_age: float | None) -> float:
     return 0.0 if max_age is None or max_age == 0 else seconds("max_age", max_age, MAX_AGE_S_MAX)
 
 
+def invalid_argument(argument: str, detail: str) -> InvalidRequest:
+    """Build the error "`argument` `detail`", with both parts also available as attributes."""
+    error = InvalidRequest(f"{argument} {detail}")
+    error.argument, error.detail = argument, detail
+    return error
+
+
 def seconds(name: str, given: object, most: float) -> float:
     """Validate the argument `name` as a number of seconds in (0, `most`] and return it. Raises InvalidRequest."""
     if isinstance(given, bool) or not isinstance(given, int | float):
         raise InvalidRequest(f"{name} must be a number of seconds, not {given!r:.80}")
     if not 0 < given <= most:  # also rejects NaN
-        raise InvalidRequest(f"{name}={given} must be above 0 and at most {most:.15g} seconds")
+        raise invalid_argument(name, f"must be greater than 0 and at most {most:.15g} seconds, not {given}")
     return float(given)
 
 
@@ -250,11 +257,11 @@ def utf8(what: str, given: object) -> bytes:
 
 def store_prefix(store: object) -> bytes:
     """Return the prefix of a store's wire names: its name and a zero byte. Raises InvalidRequest."""
-    raw = utf8("the name of a store", store)
+    raw = utf8("a store name", store)
     if not 0 < len(raw) <= STORE_BYTES_MAX:
-        raise InvalidRequest(f"the name of a store must have 1 to {STORE_BYTES_MAX} bytes of UTF-8, not {len(raw)}")
+        raise InvalidRequest(f"a store name must have 1 to {STORE_BYTES_MAX} bytes of UTF-8, not {len(raw)}")
     if 0 in raw:
-        raise InvalidRequest(f"the name {store!r:.80} of a store must not hold the character NUL")
+        raise InvalidRequest(f"the store name {store!r:.80} must not contain NUL")
     return raw + b"\0"
 
 

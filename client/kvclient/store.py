@@ -17,13 +17,12 @@ from kvclient.item import Item, item_from_body
 from kvclient.net.pool import ConnectionPool
 from kvclient.net.routing import Table
 from kvclient.operation_ids import OperationId
-from kvclient.ops import add, lock, results, retry, update, watch, write
-from kvclient.ops import explain as explaining
-from kvclient.ops import read as reading
+from kvclient.ops import add, lock, results, retry, transact, update, watch, write
 from kvclient.ops import scan as scans
-from kvclient.ops import transact as transactions
 from kvclient.ops.atomically import Transaction, TxnRetryLoop
 from kvclient.ops.batch import each, unique_keys
+from kvclient.ops.explain import explain_key
+from kvclient.ops.read import cached_or_session
 from kvclient.ops.update import Update
 from kvclient.ops.update_queue import UpdateQueue
 from kvclient.ops.write import Mutation
@@ -37,6 +36,7 @@ from kvclient.options import (
     StoreSettings,
     Ttl,
     etag_on_wire,
+    invalid_argument,
     key_bytes,
     parse_max_age_s,
     parse_ttl_ms,
@@ -50,7 +50,7 @@ from kvclient.wire.messages import ADD, CHECK_NONE, DELETE, PUT, Conflict, Get
 from kvclient.wire.values import KEY_BYTES_MAX, body_version, version_stamp_ms
 
 TOTAL_TIMEOUT_S_MAX = 86_400.0
-NOT_PICKLED = "a client cannot be copied or sent to another process: connect there"
+NOT_PICKLED = "a client cannot be copied or pickled: connect separately in each process"
 
 Key = TypeVar("Key")
 T = TypeVar("T")
@@ -174,7 +174,7 @@ class Store:
         max_age_s = self._max_age_s if max_age is None else parse_max_age_s(max_age)
         if max_age_s or plan is SESSION_READ:
             max_age_s = 0.0 if explain else max_age_s
-            reply = await reading.cached_or_session(self._cluster, self._seen, message, plan, max_age_s, deadline_s)
+            reply = await cached_or_session(self._cluster, self._seen, message, plan, max_age_s, deadline_s)
         else:
             reply = await retry.get(self._cluster, message, deadline_s)
         body = reply.body
@@ -309,7 +309,7 @@ class Store:
         """
         name = self._row_name(key)
         deadline_s = self._loop.time() + (self._timeout_s if timeout is None else self._checked_timeout(timeout))
-        return await explaining.explain(self._cluster, self._name, key, name, deadline_s)
+        return await explain_key(self._cluster, self._name, key, name, deadline_s)
 
     # -- writes
 
@@ -474,7 +474,7 @@ class Store:
         plan = self._plans.for_write(consistency, concurrency, w)
         once = plan.exactly_once if exactly_once is None else exactly_once
         if concurrency == "first-write" and etag is None:
-            raise InvalidRequest("delete with concurrency='first-write' needs etag=: which version is to be deleted?")
+            raise invalid_argument("etag", "is required to delete with first-write concurrency")
         if not plan.strong and etag is None and operation_id is None:
             applied = await write.write(self._cluster, name, plan.w, b"", 0, timeout_s, exactly_once=once)
             self._seen.note(name, applied.version)
@@ -562,7 +562,9 @@ class Store:
             OutcomeUnknown: The write may or may not have been applied.
             KvError: The write was not applied, for example because of `QuorumUnreachable` or `DeadlineExceeded`.
         """
-        raise InvalidRequest(f"store {self._name!r} holds no sets: name one that does, such as 'sets', or use update()")
+        raise InvalidRequest(
+            f"store {self._name!r} is not a set store: use one that is, such as 'sets', or call update()"
+        )
 
     def lock(
         self, key: str, *, ttl: float, wait: float | None = None, value: Any = None
@@ -591,10 +593,10 @@ class Store:
         self._row_name(key)
         if self.type != "value":
             raise InvalidRequest(
-                f"the values of store {self._name!r} merge, so nobody can hold a lock there: use another"
+                f"store {self._name!r} holds CRDTs and does not support locks: use a store of type 'value'"
             )
         if key == lock.TOKENS:
-            raise InvalidRequest(f"{key!r} counts the tokens of this store's locks: give the lock another name")
+            raise InvalidRequest(f"{key!r} is reserved for the fencing token counter: choose another lock name")
         ttl_s = seconds("ttl", ttl, TOTAL_TIMEOUT_S_MAX)
         wait_s = wait if wait is None or wait == 0 else seconds("wait", wait, TOTAL_TIMEOUT_S_MAX)
         return lock.hold(self._cluster, self, key, value, ttl_s, min(ttl_s, self._timeout_s), wait_s)
@@ -720,7 +722,7 @@ class Store:
             )
         parts = [self._part(*each) for each in (key.items() if isinstance(key, Mapping) else [(key, operations)])]
         timeout_s = self._timeout_s if timeout is None else self._checked_timeout(timeout)
-        made = await transactions.run(self._cluster, self._seen, parts, timeout_s, operation_id)
+        made = await transact.run(self._cluster, self._seen, parts, timeout_s, operation_id)
         return made if isinstance(key, Mapping) else made.get(key)
 
     async def atomically(
@@ -787,17 +789,17 @@ class Store:
         timeout_s = self._timeout_s if timeout is None else self._checked_timeout(timeout)
         return TxnRetryLoop(self._cluster, self._seen, self._part, timeout_s)
 
-    def _part(self, label: Any, operations: Operations = ()) -> transactions.KeySteps:
+    def _part(self, label: Any, operations: Operations = ()) -> transact.KeySteps:
         """Build a transaction's steps for one key, given as a string or as `(store, key)`. Raises InvalidRequest."""
         store, key = label if isinstance(label, tuple) and len(label) == 2 else (self._name, label)
         if store != self._name:
             other = Store(self._cluster, self._updates, store, self._cluster.options, self._seen)
             return other._part(key, operations)._replace(label=label)
         name = self._row_name(key)
-        steps = transactions.make_steps(operations, self._ttl_ms, is_first_write=self._plans.write.first_write)
+        steps = transact.make_steps(operations, self._ttl_ms, is_first_write=self._plans.write.first_write)
         if self.type != "value" and len(steps) > 1:
-            raise InvalidRequest(f"store {store!r} takes one operation at a time, for its values merge")
-        return transactions.KeySteps(label, key, name, steps)
+            raise InvalidRequest(f"store {store!r} holds CRDTs and allows only one operation per key in a transaction")
+        return transact.KeySteps(label, key, name, steps)
 
     def _row_name(self, key: str) -> bytes:
         if get_running_loop() is not self._loop:
@@ -823,9 +825,7 @@ class Store:
         def next_timeout() -> float:
             left_s = until_s - self._loop.time()
             if left_s <= 0:
-                raise DeadlineExceeded(
-                    f"the {total_timeout:g} seconds for all keys were up before it was this one's turn"
-                )
+                raise DeadlineExceeded(f"the total_timeout of {total_timeout:g} s expired before this key was started")
             return min(each_s, left_s)
 
         return next_timeout
@@ -834,5 +834,5 @@ class Store:
         content = contents.encode(value)
         size, most = len(content) - 1, self._table.value_bytes_max
         if size > most:
-            raise InvalidRequest(f"the value has {size} bytes, more than the {most} that the cluster takes")
+            raise InvalidRequest(f"the value has {size} bytes, more than the cluster's limit of {most}")
         return content

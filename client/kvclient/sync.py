@@ -116,17 +116,16 @@ def connect(
 
 
 def _blocking(
-    call: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]], doc: str, *, has_effect: bool = False
+    call: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]], *, has_effect: bool = False
 ) -> Callable[Concatenate[Any, P], T]:
     """Return a blocking method that wraps the async method `call`, and has its signature and docstring."""
 
-    @wraps(call, assigned=("__name__", "__qualname__", "__annotations__"))
+    @wraps(call, assigned=("__name__", "__qualname__", "__annotations__", "__doc__"))
     def wait(self: Store, /, *arguments: P.args, **options: P.kwargs) -> T:
         thread, store = self._here()
         work: Coroutine[Any, Any, T] = getattr(store, call.__name__)(*arguments, **options)  # respects overrides
         return thread.run(work, options.get("timeout"), has_effect=has_effect)
 
-    wait.__doc__ = doc
     return wait
 
 
@@ -166,7 +165,7 @@ class Store:
         """The longest `timeout` that the cluster accepts, in seconds."""
         return self._here()[1].timeout_max
 
-    get = _blocking(AsyncStore.get, "Return the item of `key`, or None if it is absent, deleted or expired.")
+    get = _blocking(AsyncStore.get)
 
     def get_many(
         self,
@@ -276,25 +275,13 @@ class Store:
         while chunk := thread.run(next_chunk(items, count)):
             yield from chunk
 
-    explain = _blocking(
-        AsyncStore.explain, "Return where `key` lives, what each replica holds of it, and what a strong read would do."
-    )
-    put = _blocking(AsyncStore.put, "Write `value` and return the item that it became.", has_effect=True)
-    put_many = _blocking(
-        AsyncStore.put_many, "Put each key with its value, and return for each its item or its error.", has_effect=True
-    )
-    delete = _blocking(AsyncStore.delete, "Delete `key`.  That it is absent already is no error.", has_effect=True)
-    add = _blocking(
-        AsyncStore.add, "Add `amount` to the integer under `key`, and return the item with the sum.", has_effect=True
-    )
-    remove = _blocking(
-        AsyncStore.remove, "Remove elements of a set, and return the item with the others.", has_effect=True
-    )
-    update = _blocking(
-        AsyncStore.update,
-        "Replace the value of `key` by `function(value)`; it runs on the client's thread and must not block.",
-        has_effect=True,
-    )
+    explain = _blocking(AsyncStore.explain)
+    put = _blocking(AsyncStore.put, has_effect=True)
+    put_many = _blocking(AsyncStore.put_many, has_effect=True)
+    delete = _blocking(AsyncStore.delete, has_effect=True)
+    add = _blocking(AsyncStore.add, has_effect=True)
+    remove = _blocking(AsyncStore.remove, has_effect=True)
+    update = _blocking(AsyncStore.update, has_effect=True)
 
     @overload
     def transact(
@@ -377,7 +364,7 @@ class Store:
             KvError: A read or the commit failed. Nothing was changed.
         """
         if iscoroutinefunction(function):  # its body would silently never run
-            raise InvalidRequest("atomically() of kvclient.sync takes a plain function: write def, and no await")
+            raise InvalidRequest("atomically() of kvclient.sync takes a plain function, not an async one")
         thread, store = self._here()
         retry_loop = thread.call(lambda: store._txn_retry_loop(timeout))
         try:
@@ -642,8 +629,8 @@ class Kv(Session):
         thread = self._shared.here()
         return thread.call(lambda: thread.kv.new_operation_id(timeout=timeout))
 
-    stores = _blocking(aio.Kv.stores, "Return for each store, by name, its settings and whether it holds a key.")
-    status = _blocking(aio.Kv.status, "Return for each node, by name, what it says about itself.")
+    stores = _blocking(aio.Kv.stores)
+    status = _blocking(aio.Kv.status)
 
     def health(self, stores: Iterable[str] = (aio.DEFAULT_STORE,), *, timeout: float = aio.HEALTH_TIMEOUT_S) -> Health:
         """Check whether every key of the given stores currently has a quorum for reads and writes.

@@ -45,7 +45,7 @@ class Thread:
             self._thread.start()
         except RuntimeError as error:  # too many threads, or the interpreter is shutting down
             self._loop.close()
-            raise NotConnected(f"no thread could be started for the client: {error}") from error
+            raise NotConnected(f"cannot start the client's background thread: {error}") from error
 
         async def connected() -> Kv:
             return await connecting
@@ -75,7 +75,7 @@ class Thread:
         try:
             return self._wait(future, timeout, has_effect=has_effect)
         except concurrent.futures.CancelledError as error:
-            raise OutcomeUnknown("the client was closed during the call, which may or may not take effect") from error
+            raise OutcomeUnknown("the client was closed during the call, which may or may not be applied") from error
         except BaseException:
             future.cancel()
             raise
@@ -108,13 +108,13 @@ class Thread:
     def _check_caller(self) -> None:
         if threading.get_ident() == self._thread.ident:
             raise InvalidRequest(
-                "a function given to update() called the client, which waits for that function: it must only compute, "
-                "so read what it needs before the call"
+                "a function passed to update() called the client, which would deadlock: "
+                "read what it needs before calling update()"
             )
         if self._process != os.getpid():
-            raise NotConnected("this was begun before the process forked, and belongs to its parent: begin it again")
+            raise NotConnected("this operation started before a fork and belongs to the parent process: restart it")
         if sys.is_finalizing():
-            raise NotConnected("the interpreter is ending, and the client's thread has ended: call it earlier")
+            raise NotConnected("the interpreter is shutting down and the client's thread has stopped: call it earlier")
 
     def _wait(self, future: concurrent.futures.Future[T], timeout: object, *, has_effect: bool) -> T:
         wait_s = timeout if isinstance(timeout, int | float) and 0 < timeout < threading.TIMEOUT_MAX else DEFAULT_WAIT_S
@@ -127,7 +127,7 @@ class Thread:
             responsive = threading.Event()
             self._loop.call_soon_threadsafe(responsive.set)
             if not responsive.wait(HELD_S) and not future.done():
-                text = "the client's thread did not answer: does a function of update() hold it? It must only compute"
+                text = "the client's background thread is not responding: a function passed to update() must not block"
                 raise OutcomeUnknown(text) if has_effect else DeadlineExceeded(text)
             wait_s = 0
 
@@ -195,8 +195,8 @@ def _check_threads() -> None:
         eventlet and any(map(eventlet.is_monkey_patched, ("thread", "select")))
     ):
         raise ConfigError(
-            "kvclient.sync needs real threads, which gevent or eventlet has replaced: patch with thread=False and "
-            "select=False (a call then holds up the other greenlets), or use workers of another kind"
+            "kvclient.sync needs real threads, but gevent or eventlet has patched them: patch with thread=False and "
+            "select=False (calls then block the other greenlets), or use another worker type"
         )
 
 

@@ -19,8 +19,8 @@ except ModuleNotFoundError as error:
     if error.name != "kvnode":
         raise
     raise ModuleNotFoundError(
-        "kvclient.testing runs nodes, so it needs the package kvnode too: install that as docs/install.md says, and "
-        "begin conftest.py with `import kvnode`",
+        "kvclient.testing runs nodes, so it needs the package kvnode too: install it (see docs/how-to/install.md) and "
+        "start conftest.py with `import kvnode`",
         name="kvnode",
     ) from error
 

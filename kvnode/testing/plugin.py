@@ -20,8 +20,8 @@ from kvnode.testing.simulated import Simulator
 def pytest_addoption(parser: pytest.Parser) -> None:
     """Add the options that select simulation seeds."""
     group = parser.getgroup("kvclient")
-    group.addoption("--kv-seed", type=int, metavar="SEED", help="replay simulated scenarios with this seed alone")
-    group.addoption("--kv-seeds", type=int, metavar="COUNT", help="run each simulated scenario with so many seeds")
+    group.addoption("--kv-seed", type=int, metavar="SEED", help="replay simulated scenarios with only this seed")
+    group.addoption("--kv-seeds", type=int, metavar="COUNT", help="run each simulated scenario with this many seeds")
 
 
 def pytest_configure(config: pytest.Config) -> None:

@@ -114,7 +114,7 @@ class RealFaults(Faults):
 
         def __getattr__(self, name: str) -> NoReturn:
             hint = ": use the fixture `simulated`" if hasattr(SimulatedFaults, name) else ""
-            raise AttributeError(f"real nodes have no fault {name!r}{hint}")
+            raise AttributeError(f"real nodes do not support the fault {name!r}{hint}")
 
     def heal(self) -> None:
         """Remove all faults. Raises LocalError, with the node's last log lines, if a node fails to restart."""

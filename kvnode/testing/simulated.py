@@ -64,7 +64,7 @@ class SimulatedFaults(Faults):
         Raises:
             ValueError: No node is given, or a name is unknown.
         """
-        for host in self._hosts("hold the answers of", nodes):
+        for host in self._hosts("block the replies of", nodes):
             self._world.network.wire(host.name, MAIN).is_blocked = True
 
     def reset_connections(self, *nodes: str) -> None:
@@ -316,10 +316,10 @@ class Simulator:
         """
         __tracebackhide__ = True
         if asyncio._get_running_loop() is not None:
-            raise RuntimeError("simulated() brings its own event loop: call it from a `def` test, not an `async def`")
+            raise RuntimeError("simulated() runs its own event loop: call it from a `def` test, not an `async def`")
         chosen = self.chosen or (range(seeds) if isinstance(seeds, int) else seeds)
         if not chosen:
-            raise ValueError(f"seeds={seeds!r} would run nothing: give a count of 1 or more, or a list of seeds")
+            raise ValueError(f"seeds={seeds!r} would run nothing: pass a count of 1 or more, or a list of seeds")
         config = _virtual(self.config)
         for seed in chosen:
             with _seeded(seed), closing(SimWorld(seed, config, fifo=True)) as world:

@@ -49,9 +49,9 @@ def parse_seeds(where: str | os.PathLike[str] | Iterable[str]) -> Seeds:
     try:
         addresses = tuple(dict.fromkeys(_address(text) for text in where))
     except TypeError as error:
-        raise InvalidRequest(f"{where!r:.80} is neither addresses (host:port) nor a path to cluster.toml") from error
+        raise InvalidRequest(f"expected host:port addresses or a path to cluster.toml, not {where!r:.80}") from error
     if not addresses:
-        raise InvalidRequest("no address is given: name at least one node as host:port")
+        raise InvalidRequest("no address given: pass at least one node as host:port")
     return Seeds(addresses, "")
 
 
@@ -59,11 +59,11 @@ def _address(text: object) -> Address:
     if not isinstance(text, str):
         raise InvalidRequest(f"an address must be str, not {text!r:.80}")
     if "/" in text:
-        raise InvalidRequest(f"the address {text!r:.80} must be host:port alone, without a scheme or a path")
+        raise InvalidRequest(f"invalid address {text!r:.80}: use host:port, without a scheme or a path")
     host, colon, port = text.strip().rpartition(":")
     host = host.removeprefix("[").removesuffix("]")
     if not colon or not host or not _is_port(port):
-        raise InvalidRequest(f"the address {text!r:.80} is not host:port with a port of 1 to {_PORT_MAX}")
+        raise InvalidRequest(f"invalid address {text!r:.80}: use host:port with a port from 1 to {_PORT_MAX}")
     return Address(host, int(port))
 
 
@@ -77,10 +77,10 @@ def _read_cluster_file(path: Path) -> Seeds:
     except OSError as error:
         raise ConfigError(f"{path} cannot be read: {error.strerror or error}") from error
     except ValueError as error:
-        raise ConfigError(f"{path} is not TOML: {error}") from error
+        raise ConfigError(f"{path} is not valid TOML: {error}") from error
     nodes = table.get("nodes")
     if not isinstance(nodes, list) or not nodes:
-        raise ConfigError(f"{path} names no [[nodes]]: a client needs host and port of at least one")
+        raise ConfigError(f"{path} has no [[nodes]]: the client needs the host and port of at least one node")
     cluster = table.get("cluster", {})
     name = cluster.get("name", "") if isinstance(cluster, dict) else None
     if not isinstance(name, str):
@@ -100,5 +100,5 @@ def _ca_path(path: Path, table: dict[str, Any]) -> str:
 def _node_address(path: Path, node: Any) -> Address:
     host, port = (node.get("host"), node.get("port")) if isinstance(node, dict) else (None, None)
     if not isinstance(host, str) or not host or type(port) is not int or not 0 < port <= _PORT_MAX:
-        raise ConfigError(f"{path}: [[nodes]] with host {host!r:.80} and port {port!r:.80} is no address")
+        raise ConfigError(f"{path}: invalid address in [[nodes]]: host {host!r:.80}, port {port!r:.80}")
     return Address(host, port)

@@ -31,9 +31,9 @@ from kvclient.wire import messages as m
 class NoReply(Enum):
     """The result of a request for which the node sent no reply."""
 
-    UNSENT = "the connection was gone before the request left: it cannot have had any effect"
-    LOST = "the request left, and the connection was lost or fell silent before an answer came"
-    EXPIRED = "the request left, and no answer came before its deadline"
+    UNSENT = "the connection closed before the request was sent, so it had no effect"
+    LOST = "the request was sent, but the connection was lost or became unresponsive before the reply"
+    EXPIRED = "the request was sent, but no reply arrived before its deadline"
 
 
 UNSENT: Final = NoReply.UNSENT
@@ -91,7 +91,7 @@ _NOTHING: Final = frozenset[type[m.Message]]()
 _FINAL_REPLIES: Final = frozenset(m.CLIENT_REPLIES) - {m.TimestampReply}
 """Reply types that complete a request. A `TimestampReply` does not: the write follows it (see `send_request`)."""
 _NO_CREDENTIALS: Final[Mapping[str, str]] = {}
-_FULL: Final = f"{OUTBOX_BYTES_MAX} bytes wait to be sent to the node: send less at once"
+_FULL: Final = f"the send buffer is full ({OUTBOX_BYTES_MAX} bytes): send less data at once"
 
 
 class NodeConnection(asyncio.Protocol):
@@ -188,7 +188,9 @@ class NodeConnection(asyncio.Protocol):
                 f"{len(pending)} requests are in flight to {self.name}, which is its limit: send fewer at once"
             )
         if self._is_full:
-            raise Overloaded(f"{OUTBOX_BYTES_MAX} bytes wait to be sent to {self.name}: send less at once")
+            raise Overloaded(
+                f"the send buffer for {self.name} is full ({OUTBOX_BYTES_MAX} bytes): send less data at once"
+            )
         future: asyncio.Future[Reply] = self.loop.create_future()
         if not self.is_open:
             future.set_result(UNSENT)
@@ -209,9 +211,9 @@ class NodeConnection(asyncio.Protocol):
         return future
 
     def _admit_large(self, size: int) -> None:
-        entry = sum(self._large.values())
-        if entry and entry + size > LARGE_BYTES_MAX:
-            raise Overloaded(f"values of {entry} bytes are in flight to {self.name}: send fewer large values at once")
+        total = sum(self._large.values())
+        if total and total + size > LARGE_BYTES_MAX:
+            raise Overloaded(f"{total} bytes of values are in flight to {self.name}: send fewer large values at once")
 
     @property
     def is_accepted(self) -> bool:
@@ -340,10 +342,10 @@ class NodeConnection(asyncio.Protocol):
             self.is_refused = message.code in ("protocol", m.DENIED)
             self.was_idle = message.code == m.IDLE
             self._has_all_replies = message.code in (m.IDLE, m.DRAINED)
-            self.close(f"it said goodbye ({message.code}): {message.reason}")
+            self.close(f"it closed the connection ({message.code}): {message.reason}")
             return False
         else:
-            self._reject(f"{type(message).__name__.upper()} is not for a client, or not yet")
+            self._reject(f"unexpected {type(message).__name__} message")
             return False
         return True
 
@@ -370,7 +372,7 @@ class NodeConnection(asyncio.Protocol):
         try:
             self._check_welcome(stats)
         except (KeyError, TypeError) as error:
-            return self._reject(f"its WELCOME has no usable {error}")
+            return self._reject(f"its WELCOME has a missing or invalid {error}")
         limits = stats["limits"]
         self.name = stats["name"]
         self.version = stats.get("version", 1)
@@ -389,7 +391,7 @@ class NodeConnection(asyncio.Protocol):
             self.is_serving = stats["serving"]
             self.on_welcome(stats)
         except (KeyError, TypeError, NotConnected) as error:
-            self._reject(f"its second WELCOME cannot be used: {error}")
+            self._reject(f"it sent an invalid WELCOME update: {error}")
 
     def _check_welcome(self, stats: dict[str, Any]) -> None:
         expected = {
@@ -407,7 +409,7 @@ class NodeConnection(asyncio.Protocol):
         if type(stats.get("version", 1)) is not int:
             raise KeyError("version")
         if stats["protocol"] != m.PROTOCOL_VERSION:
-            raise KeyError(f"protocol: it speaks {stats['protocol']}, this client {m.PROTOCOL_VERSION}")
+            raise KeyError(f"protocol: the node uses {stats['protocol']}, this client uses {m.PROTOCOL_VERSION}")
         if self._cluster and stats["cluster"] != self._cluster:
             raise KeyError(f"cluster: it is {stats['cluster']!r:.80}, not {self._cluster!r:.80}")
         for name in ("value_bytes_max", "timeout_s", "timeout_s_max", "link_requests_max", "scan_page_max"):
@@ -497,7 +499,7 @@ class NodeConnection(asyncio.Protocol):
 
     def _check_liveness(self) -> None:
         if self._ping_ticks > DEAD_TICKS:
-            self._reason = f"it was silent for {DEAD_TICKS * TICK_S:g} seconds"
+            self._reason = f"it did not respond for {DEAD_TICKS * TICK_S:g} seconds"
             if self._transport is not None:
                 self._transport.abort()
             self._end()

@@ -16,7 +16,7 @@ from kvclient.errors import ConfigError, InvalidRequest
 from kvclient.net.tls import Channel, make_context, role_in
 
 VARIABLES = ("KVNODE_CA", "KVNODE_CERT", "KVNODE_KEY", "KVNODE_TOKEN", "KVNODE_TOKEN_FILE")
-_PEM_EXPECTED = "PEM files are expected, and with a certificate its own key (key=..., KVNODE_KEY), without a password"
+_PEM_EXPECTED = "expected PEM files, and for a certificate its matching unencrypted key (key=..., KVNODE_KEY)"
 File = str | os.PathLike[str]
 
 
@@ -39,7 +39,7 @@ class Credentials(NamedTuple):
         except OSError as error:
             files = ", ".join(filter(None, self[:3]))
             why = _PEM_EXPECTED if isinstance(error, ssl.SSLError) else error.strerror
-            raise ConfigError(f"no TLS can be made of {files}: {why}") from error
+            raise ConfigError(f"cannot set up TLS from {files}: {why}") from error
 
     def wrap_tls(self, inner: asyncio.Protocol) -> asyncio.Protocol:
         """Return `inner` wrapped in TLS, or unchanged if no CA is set. Raises ConfigError."""
@@ -57,7 +57,7 @@ ANONYMOUS = Credentials()
 
 def check_node_uri(uri: str) -> str:
     """Return "" if `uri`, from the server's certificate, identifies a node, otherwise the reason to reject it."""
-    return "" if role_in(uri) == "node" else f"its certificate is that of {uri or 'nobody'}, which is no node"
+    return "" if role_in(uri) == "node" else f"its certificate is not a node certificate ({uri or 'no kvnode URI'})"
 
 
 def find(ca: File = "", cert: File = "", key: File = "", token: str = "", *, known_ca: str = "") -> Credentials:
@@ -71,7 +71,7 @@ def find(ca: File = "", cert: File = "", key: File = "", token: str = "", *, kno
         given[2] = given[2] or token_in_file("KVNODE_TOKEN_FILE")
     found = Credentials(os.fspath(ca) or os.environ.get("KVNODE_CA", "") or known_ca, *given)
     if any(given) and not found.ca:
-        raise InvalidRequest("a certificate or a token is shown over TLS only: give ca=..., or set KVNODE_CA")
+        raise InvalidRequest("a certificate or a token requires TLS: pass ca=..., or set KVNODE_CA")
     found.context()
     return found
 
@@ -87,5 +87,5 @@ def token_in_file(variable: str) -> str:
     except UnicodeDecodeError:
         token = ""
     if not token:  # a user who names a token file does not intend to connect anonymously
-        raise ConfigError(f"{variable} is {file}, which holds no token: one line of text is expected")
+        raise ConfigError(f"{variable} is {file}, which contains no token: expected one line of text")
     return token

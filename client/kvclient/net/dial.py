@@ -86,7 +86,7 @@ async def _race(
             task.cancel()
     links = [outcome for outcome in outcomes if isinstance(outcome, NodeConnection)]
     for late in links[1:]:
-        late.close("another address of the name was faster")
+        late.close("another address of the host connected first")
     return links[0] if links else outcomes[-1]
 
 
@@ -109,10 +109,12 @@ async def _handshake(
     except ConfigError as error:  # a certificate file may be in the middle of being replaced
         raise NotConnected(str(error)) from error
     except TimeoutError as error:
-        what = "accepted the connection but did not say it is a kvnode node" if link.is_accepted else "did not answer"
+        what = "accepted the connection but did not complete the handshake" if link.is_accepted else "did not respond"
         raise NotConnected(f"{address} {what} within {timeout_s:g} seconds: check the address") from error
     except ConnectionRefusedError as error:
-        raise NotConnected(f"nobody listens at {address} (is the node up?)") from error
+        refused = NotConnected(f"connection refused by {address} (is the node up?)")
+        refused.all_refused = True
+        raise refused from error
     except OSError as error:
         reason = os.strerror(error.errno) if error.errno else error
         raise NotConnected(f"{address} cannot be reached: {reason} (is the node up?)") from error

@@ -149,8 +149,8 @@ class ConnectionPool:
         """
         if asyncio.get_running_loop() is not self.loop:
             raise InvalidRequest(
-                "this client was made on another event loop, and works on that one only (each asyncio.run makes a new "
-                "one): connect where it is used, or use kvclient.sync"
+                "this client belongs to another event loop (each asyncio.run creates a new one): "
+                "connect on the loop that uses it, or use kvclient.sync"
             )
 
     def start(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
@@ -218,7 +218,10 @@ class ConnectionPool:
                 break
             await self.wait_for_change(left_s)
         if self._router is None:
-            raise NotConnected("; ".join(str(self._failures.get(address, f"{address} is silent")) for address in seeds))
+            failures = [self._failures.get(address) or NotConnected(f"{address} did not respond") for address in seeds]
+            error = NotConnected("; ".join(map(str, failures)))
+            error.all_refused = all(failure is not None and failure.all_refused for failure in failures)
+            raise error
         until_s = self.loop.time() + min(WARM_UP_S, self._connect_timeout_s)
         others = {address for address in self.table.addresses if address in self._reconnect_tasks}
         while others - set(self._failures) and (left_s := until_s - self.loop.time()) > 0:
@@ -269,17 +272,17 @@ class ConnectionPool:
             self._report(address, None)
             active = self.links[link.name]
             if active is not link:  # already connected to this node through another address
-                link.close("this client is connected already")
+                link.close("already connected to this node")
             _log.info("connected to %s at %s", link.name, address)
             await asyncio.wait((active.lost,))
-            _log.info("the connection to %s at %s has ended: %r", link.name, address, active.lost.result())
+            _log.info("the connection to %s at %s was closed: %r", link.name, address, active.lost.result())
             return active
         except NotConnected as error:  # its routing table is invalid
             error.retryable = False
             self._report(address, error)
             return None
         finally:
-            link.close("the client has no use for this connection")
+            link.close("the client no longer needs this connection")
             if self.links.get(link.name) is link:
                 del self.links[link.name]
                 self.on_change()
@@ -288,7 +291,7 @@ class ConnectionPool:
         """Record the result of a connection attempt; `failure` is None on success."""
         self._failures[address] = failure
         if failure is not None:
-            _log.debug("%r; trying again", str(failure))
+            _log.debug("%r; retrying", str(failure))
         self._notify_waiters()
 
     def _adopt(self, link: NodeConnection) -> None:

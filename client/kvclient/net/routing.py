@@ -40,9 +40,9 @@ class Table:
             fits = set(range(len(self.names))).issuperset(chain.from_iterable(self.preference))
             self._stores = {name: parse_settings(stats) for name, stats in welcome["stores"].items()}
         except (TypeError, ValueError, AttributeError) as error:
-            raise NotConnected(f"node {welcome['name']} describes its cluster in no usable way: {error}") from error
+            raise NotConnected(f"node {welcome['name']} sent an invalid cluster description: {error}") from error
         if not fits or len(self.preference) != self.partitions or not self.partitions:
-            raise NotConnected(f"node {welcome['name']} has a partition table that does not fit its list of nodes")
+            raise NotConnected(f"node {welcome['name']} sent a partition table that does not match its node list")
         self._default = self._stores.get("default", StoreSettings())
 
     def settings(self, store: str) -> StoreSettings:
@@ -96,7 +96,7 @@ class Router:
         if version > self.version:
             old = sorted(link.name for link in self.links.values() if link.version < version)
             raise NotConnected(
-                f"{' and '.join(old)} cannot do this yet, so nothing was sent: upgrade the whole cluster"
+                f"this operation is not supported by {' and '.join(old)}, so nothing was sent: upgrade all nodes"
             )
 
     def pick(self, name: bytes) -> NodeConnection | None:

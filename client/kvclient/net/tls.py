@@ -186,9 +186,9 @@ def describe_error(error: ssl.SSLError) -> str:
     """Return a readable description of a TLS error, phrased in terms of the peer."""
     reason = error.reason or str(error)
     if isinstance(error, ssl.SSLCertVerificationError):
-        return f"its certificate is not accepted here: {error.verify_message}"
+        return f"its certificate failed verification: {error.verify_message}"
     if reason in _PLAIN:
-        return "it does not speak TLS"
+        return "it does not use TLS"
     if "ALERT" in reason:
-        return f"it did not accept our certificate, or wants one ({reason.lower().replace('_', ' ')})"
+        return f"it rejected our certificate, or requires one ({reason.lower().replace('_', ' ')})"
     return f"TLS failed: {reason.lower().replace('_', ' ')}"

@@ -16,19 +16,20 @@ def make_operand(amount: object, least: int | None) -> bytes:
     """Validate `amount` and `least` and encode them as the operand of an add. Raises InvalidRequest."""
     for name, number in (("amount", amount), ("least", INTEGER_MIN if least is None else least)):
         if type(number) is not int:
-            raise InvalidRequest(f"{name} must be int, not {number!r:.80}: anything richer than a sum is update()")
+            raise InvalidRequest(f"{name} must be int, not {number!r:.80}: use update() for other kinds of change")
         if not INTEGER_MIN <= number <= INTEGER_MAX:
-            raise InvalidRequest(f"{name} must have at most 64 bits, from {INTEGER_MIN} to {INTEGER_MAX}")
+            raise InvalidRequest(f"{name} must fit in 64 bits ({INTEGER_MIN} to {INTEGER_MAX})")
     return operand_pack(cast(int, amount), INTEGER_MIN if least is None else least)
 
 
 def make_error(amount: Any, least: int | None, current: Item | None) -> OperationRefused:
     """Build the error for an add that the cluster rejected; `current` is the key's current item."""
-    stands = "nothing" if current is None else (current.text or repr(current.raw))[:80]
+    found = "the key does not exist" if current is None else f"the value is {(current.text or repr(current.raw))[:80]}"
     number = parse_integer(item_content(current))
     if number is None:
-        why = "which is no integer of 64 bits: put one there, or use another key"
+        reason = f"{found}, which is not a 64-bit integer; put an integer first, or use another key"
+    elif least is None or number + amount > INTEGER_MAX:
+        reason = f"{found} and the sum would overflow 64 bits"
     else:
-        is_over = least is None or number + amount > INTEGER_MAX
-        why = f"and the sum must {'fit 64 bits' if is_over else f'be at least {least}'}"
-    return OperationRefused(f"{amount} was not added: {stands} stands there, {why}", current)
+        reason = f"{found} and the minimum is {least}"
+    return OperationRefused(f"cannot add {amount}: {reason}", current)

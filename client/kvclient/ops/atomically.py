@@ -21,8 +21,7 @@ from kvclient import runtime
 from kvclient.errors import DeadlineExceeded, EtagMismatch, InvalidRequest, KvError, OutcomeUnknown
 from kvclient.item import Item, item_from_body
 from kvclient.net.pool import ConnectionPool
-from kvclient.ops import retry
-from kvclient.ops import transact as transactions
+from kvclient.ops import retry, transact
 from kvclient.ops.batch import each, unique_keys
 from kvclient.ops.transact import KeySteps, Step
 from kvclient.ops.update import RACE_PAUSE_S
@@ -176,7 +175,7 @@ class Transaction:
 
     def _part(self, key: Any, *operations: Operation) -> KeySteps:
         if self._run.is_over:
-            raise InvalidRequest("this transaction has ended: read and write only while its function runs")
+            raise InvalidRequest("this transaction has ended: use it only while its function is running")
         return self._make_steps(key if self._store is None else (self._store, key), operations)
 
 
@@ -225,7 +224,7 @@ class TxnRetryLoop:
         if left_s <= self._took_s:
             raise self._deadline_error() from self._last_conflict
         try:
-            await transactions.run(self._cluster, self._seen, parts, left_s, since_s=self._began_s)
+            await transact.run(self._cluster, self._seen, parts, left_s, since_s=self._began_s)
         except EtagMismatch as lost:
             self._last_conflict, self._conflicts, self._took_s = lost, self._conflicts + 1, left_s - self._left_s()
             name = next(part.name for part in parts if part.label == lost.key)
@@ -233,7 +232,7 @@ class TxnRetryLoop:
                 await asyncio.sleep(runtime.fraction() * RACE_PAUSE_S / self._conflicts)
             return False
         except OutcomeUnknown as error:
-            text = f"the transaction may or may not take effect ({error.__cause__ or error}): read its keys to see"
+            text = f"the transaction may or may not be applied ({error.__cause__ or error}): read its keys to check"
             raise OutcomeUnknown(text, retryable=False) from error
         return True
 
@@ -301,8 +300,8 @@ class TxnRetryLoop:
 
     def _deadline_error(self) -> DeadlineExceeded:
         if not self._conflicts:
-            return DeadlineExceeded(f"the function took more than {self._timeout_s:g} s: give it a longer timeout")
-        text = f"others changed what this transaction had read, {self._conflicts} times within {self._timeout_s:g} s"
+            return DeadlineExceeded(f"the transaction took more than {self._timeout_s:g} s: increase the timeout")
+        text = f"the transaction conflicted with other writes {self._conflicts} times within {self._timeout_s:g} s"
         return DeadlineExceeded(text)
 
     def _left_s(self) -> float:

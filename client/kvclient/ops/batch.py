@@ -22,7 +22,7 @@ Result = TypeVar("Result")
 def unique_keys(keys: Iterable[Key]) -> list[Key]:
     """Return the keys without duplicates. Raises InvalidRequest if `keys` is a single string."""
     if isinstance(keys, str | bytes):
-        raise InvalidRequest(f"several keys are expected, not {keys!r:.80}: give a list, or call get")
+        raise InvalidRequest(f"expected several keys, not {keys!r:.80}: pass a list, or call get()")
     return list(dict.fromkeys(keys))
 
 

@@ -18,6 +18,7 @@ from kvclient.wire.messages import Explain, Result
 REPLY_TIMEOUT_S = 2.0
 """Time limit for an EXPLAIN reply. A node itself waits up to one second for the other replicas."""
 _REFUSED = "is refused"
+"""Prefix with which nodes of every version start the verdict for a strong read that would fail."""
 
 Stats = dict[str, Any]
 
@@ -45,7 +46,7 @@ async def query_nodes(
     return replies, failures
 
 
-async def explain(cluster: ConnectionPool, store: str, key: str, name: bytes, deadline_s: float) -> Stats:
+async def explain_key(cluster: ConnectionPool, store: str, key: str, name: bytes, deadline_s: float) -> Stats:
     """Send EXPLAIN to every replica of a key and return the combined report."""
     table, links = cluster.table, cluster.links
     partition = table.partition(name)
@@ -72,7 +73,7 @@ def _combine(owners: Iterable[str], replies: Mapping[str, Stats], failures: Mapp
         sources = [*([replies[owner]] if owner in replies else []), *replies.values()]
         reports = (replica for stats in sources for replica in stats["replicas"] if replica["node"] == owner)
         found = next((replica for replica in reports if "error" not in replica), None)
-        replicas.append(found or {"node": owner, "error": failures.get(owner, "no answer")})
+        replicas.append(found or {"node": owner, "error": failures.get(owner, "no reply")})
     known = [replica for replica in replicas if "error" not in replica]
     differ = len({replica.get("digest") for replica in known}) > 1
     return {"replicas": replicas, "agree": not differ and len(known) == len(replicas), "differ": differ}
@@ -82,7 +83,7 @@ def _reads(usable: list[str], replies: Mapping[str, Stats]) -> Stats:
     """Return which node would serve a strong and an eventual read now: the first able one in routing order."""
     verdicts = [(owner, str(replies[owner]["strong_read"])) for owner in usable]
     able = [found for found in verdicts if not found[1].startswith(_REFUSED)]
-    by, strong = (able or verdicts or [("", f"{_REFUSED}: no replica answers")])[0]
+    by, strong = (able or verdicts or [("", f"{_REFUSED}: no replica replied")])[0]
     return {
         "strong_read": strong,
         "strong_read_by": by if able else "",

@@ -56,7 +56,7 @@ class Loss:
         self._event = asyncio.Event()
 
     def notify(self) -> None:
-        """Mark the lock as permanently lost and wake all waiters."""
+        """Mark the lock as permanently lost and wake all waiters. The client calls this; do not call it yourself."""
         self._is_over = True
         self._event.set()
 
@@ -208,6 +208,6 @@ async def _until_free(store: LockStore, key: str, taken: EtagMismatch, until_s: 
                 if item is None:
                     return
     except TimeoutError:
-        held = "somebody" if taken.current is None else str(taken.current.text)
-        text = f"the lock {key!r:.80} in store {store.name!r} is held by {held:.200}: try again later, or wait longer"
+        held = "another client" if taken.current is None else str(taken.current.text)
+        text = f"the lock {key!r:.80} in store {store.name!r} is held by {held:.200}: retry later, or increase wait"
         raise LockNotAcquired(text, taken.current) from taken

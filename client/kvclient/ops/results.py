@@ -50,8 +50,8 @@ def mismatch(seen: SessionVersions, key: str, change: Mutation, conflict: Confli
     current = current_item(seen, key, change, conflict)
     store = change.name.partition(b"\0")[0].decode()
     if change.check == CHECK_ABSENT and current is not None:
-        text = f"{key!r:.80} in store {store!r} exists already (ETag {current.etag}): read it and decide again"
+        text = f"{key!r:.80} in store {store!r} already exists (ETag {current.etag}): read it before retrying"
         return EtagMismatch(text, current, key)
-    stands = "is absent" if current is None else f"has the ETag {current.etag}"
-    expected = f"not {change.etag}" if change.etag else "which fails a check of this write"
-    return EtagMismatch(f"{key!r:.80} in store {store!r} {stands}, {expected}: read it and decide again", current, key)
+    found = "does not exist" if current is None else f"has the ETag {current.etag}"
+    expected = f"but {change.etag} was expected" if change.etag else "which fails a condition of this write"
+    return EtagMismatch(f"{key!r:.80} in store {store!r} {found}, {expected}: read it before retrying", current, key)

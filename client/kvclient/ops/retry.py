@@ -38,6 +38,7 @@ from kvclient.errors import (
     NotConnected,
     OutcomeUnknown,
     Overloaded,
+    QuorumUnreachable,
 )
 from kvclient.net.connection import EXPIRED, LOST, UNSENT, NodeConnection, Reply
 from kvclient.net.pool import ConnectionPool
@@ -62,10 +63,10 @@ def make_error(link: NodeConnection | None, reply: Reply) -> KvError:
         error.outcome = reply.outcome
         return error
     if link is None:
-        return NotConnected("no node of the cluster is connected: are the nodes up?")
+        return NotConnected("not connected to any node: check that the cluster is running")
     if reply is EXPIRED:
-        return DeadlineExceeded(f"{link.name} did not answer in time")
-    when = "before the request left" if reply is UNSENT else "while the request waited for its answer"
+        return DeadlineExceeded(f"{link.name} did not reply in time")
+    when = "before the request was sent" if reply is UNSENT else "while waiting for the reply"
     return NotConnected(f"the connection to {link.name} was lost {when}")
 
 
@@ -114,8 +115,8 @@ class Failover:
         cluster = self._cluster
         if len(self._deaths) >= DEATHS_MAX:
             raise InternalError(
-                f"the connections to {' and '.join(self._deaths)} died while this request waited there, so it is not "
-                "carried to another node: it may be what ends them; see their logs"
+                f"the connections to {' and '.join(self._deaths)} broke while this request was pending, so it is not "
+                "retried on another node: it may be crashing them; see their logs"
             )
         paused = False
         while True:
@@ -166,7 +167,7 @@ class Failover:
             return make_error(None, UNSENT)
         if isinstance(self._last, NotConnected | DeadlineExceeded):
             return self._last
-        error = DeadlineExceeded(f"the time was up; the last refusal was: {self._last}")
+        error = DeadlineExceeded(f"timed out; the last error was: {self._last}")
         error.__cause__ = self._last
         return error
 
@@ -247,6 +248,14 @@ class WriteRetryLoop:
 
         Raises OutcomeUnknown, or another KvError if the write was definitely not applied.
         """
+        try:
+            return await self._retry(link, reply, expected)
+        except QuorumUnreachable as error:
+            if error.outcome == "not applied":  # a node can speak only for one attempt, the client for all of them
+                error.args = (f"{error}; the write was not applied",)
+            raise
+
+    async def _retry(self, link: NodeConnection | None, reply: Reply, expected: tuple[type[Kind], ...]) -> Kind:
         failover = Failover(self.cluster, self.message.name, self.deadline_s)
         while not isinstance(reply, expected):
             error = failover.note(link, reply)
@@ -307,12 +316,15 @@ class WriteRetryLoop:
         return self.message.attempt if isinstance(self.message, Mutate) else 1
 
     def _permanently_unknown(self, error: KvError) -> OutcomeUnknown:
-        text = f"the write may or may not have taken effect, and no node can tell any more ({error})"
-        return OutcomeUnknown(f"{text}: read the key to see what stands there", self.operation_id, retryable=False)
+        text = f"the write may or may not have been applied, and the nodes no longer know which ({error})"
+        return OutcomeUnknown(f"{text}: read the key to check", self.operation_id, retryable=False)
 
     def unknown(self, error: KvError) -> OutcomeUnknown:
         """Build the OutcomeUnknown to raise when `error` ends a write that may have been applied."""
-        remedy = "ask again with its operation id" if self.operation_id else "read the key to see what stands there"
+        remedy = "retry with its operation id" if self.operation_id else "read the key to check"
         is_once = isinstance(self.message, Merge)  # a repeated CRDT operation would be applied twice
-        text = f"the write may or may not take effect ({error}): {remedy}"
-        return OutcomeUnknown(text, self.operation_id, retryable=not is_once)
+        reason = f"the write may or may not be applied ({error})"
+        unknown = OutcomeUnknown(f"{reason}: {remedy}", self.operation_id, retryable=not is_once)
+        if self.operation_id:
+            unknown.reason = reason
+        return unknown

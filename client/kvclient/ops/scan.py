@@ -134,7 +134,7 @@ class _Stream:
         """Buffer a page's rows and advance the cursor. Raises KvError if the page makes no progress."""
         rows, more = page.rows, page.more
         if more and (not rows or rows[-1][0] == self.after):
-            raise KvError(f"{self.link.name} sent an empty page that is not the last, and came no further")
+            raise KvError(f"{self.link.name} sent a scan page that is not the last but makes no progress")
         if rows:
             self.after = rows[-1][0]
         if more == MORE_AFTER_CURSOR:
@@ -250,7 +250,7 @@ class _Scan:
                     if reply is LOST and stream.link.has_died:
                         deaths.update(stream.partitions)
             if deaths and max(deaths.values()) >= DEATHS_MAX:
-                raise InternalError(f"{DEATHS_MAX} connections died while this scan waited there: see the nodes' logs")
+                raise InternalError(f"{DEATHS_MAX} connections broke while this scan was pending: see the nodes' logs")
             self._check_ring()  # a node announces a new ring before it replies
             if last is not None and self._all_replicas_failed(todo):
                 raise last
@@ -304,5 +304,5 @@ class _Scan:
             await cluster.wait_for_change(left_s)
         if self.copies > 1:
             few = f"fewer than {self.copies} replicas of partition {partition} are connected"
-            raise QuorumUnreachable(f"{few}: the scan cannot be complete")
-        raise NotConnected(f"no replica of partition {partition} is connected: the scan cannot be complete")
+            raise QuorumUnreachable(f"no quorum for a complete scan: {few}")
+        raise NotConnected(f"cannot finish the scan: no replica of partition {partition} is connected")

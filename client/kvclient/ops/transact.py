@@ -1,7 +1,7 @@
-"""The operations of a transaction: `Put`, `Delete`, `Add` and `Check`.
+"""Encodes and sends transactions on one or more keys, and converts their replies.
 
-The operations on a key run in order, each on the result of the previous one. If a condition fails on any key, none of
-the operations is applied.
+The steps of a key are encoded as msgpack, `[[action, check, etag, content, ttl_ms], ...]`. For several keys, this
+module also chooses the primary of the two-phase commit (R53). Interactive transactions are in `atomically`.
 """
 
 from __future__ import annotations
@@ -125,18 +125,16 @@ def _check(parts: Sequence[KeySteps], size: int, value_bytes_max: int) -> None:
     """Raise InvalidRequest for a transaction that the nodes would reject."""
     count = sum(len(part.steps) for part in parts)
     if not 1 <= count <= OPERATIONS_MAX or not all(part.steps for part in parts):
-        raise InvalidRequest(f"a transaction must have 1 to {OPERATIONS_MAX} operations, and one for each key at least")
+        raise InvalidRequest(f"a transaction must have 1 to {OPERATIONS_MAX} operations, and at least one for each key")
     most = value_bytes_max if len(parts) == 1 else value_bytes_max // 2  # nodes store both old and new values
     if size > most:
-        raise InvalidRequest(
-            f"a transaction of {size} bytes exceeds the {most} that the cluster takes: make it several"
-        )
+        raise InvalidRequest(f"a transaction of {size} bytes exceeds the cluster's limit of {most}: split it up")
     if len(parts) > 1 and any(action == ADD for part in parts for action, *_ in part.steps):
         raise InvalidRequest(
-            "over several keys nothing is added: read the number, and put the sum with its ETag, as atomically() does"
+            "Add is not supported in multi-key transactions: use atomically() to read the number and put the sum"
         )
     if len({part.name for part in parts}) < len(parts):
-        raise InvalidRequest("a key of the transaction is named twice: give all its operations in one list")
+        raise InvalidRequest("a key appears twice in the transaction: pass all of its operations in one list")
 
 
 def _step(operation: Operation, ttl_ms: int, is_first_write: bool) -> Step:
@@ -145,7 +143,7 @@ def _step(operation: Operation, ttl_ms: int, is_first_write: bool) -> Step:
     if isinstance(operation, Delete):
         return DELETE, _select_check(operation.etag, create=False), etag_on_wire(operation.etag), b"", 0
     if not isinstance(operation, Put | Add):
-        raise InvalidRequest(f"a transaction is made of kvclient.Put, Delete, Add and Check, not {operation!r:.80}")
+        raise InvalidRequest(f"an operation must be kvclient.Put, Delete, Add or Check, not {operation!r:.80}")
     ttl_ms = ttl_ms if operation.ttl is None else parse_ttl_ms(operation.ttl)
     if isinstance(operation, Add):
         return ADD, CHECK_NONE, "", add.make_operand(operation.amount, operation.least), ttl_ms
@@ -158,5 +156,5 @@ def _select_check(etag: str | None, *, create: bool) -> int:
     if etag is None:
         return CHECK_ABSENT if create else CHECK_NONE
     if create or not isinstance(etag, str):
-        raise InvalidRequest(f"etag must be str and without create=True, not {etag!r:.80}")
+        raise InvalidRequest(f"etag must be str and cannot be combined with create=True: got {etag!r:.80}")
     return CHECK_ETAG

@@ -25,8 +25,7 @@ from kvclient.errors import DeadlineExceeded, EtagMismatch, InvalidRequest, KvEr
 from kvclient.item import Item, item_content
 from kvclient.net.pool import ConnectionPool
 from kvclient.operation_ids import OperationId, parse_operation_id
-from kvclient.ops import results
-from kvclient.ops import write as mutations
+from kvclient.ops import results, write
 from kvclient.ops.write import Mutation
 from kvclient.wire.messages import CHECK_ABSENT, CHECK_ETAG, DELETE, PUT, Applied
 from kvclient.wire.values import Version
@@ -79,7 +78,9 @@ class Update:
         if made is None and isinstance(value, list | dict):
             before = contents.decode(content) if content else self.default
             if value != before:  # e.g. `list.append`; None would overwrite the whole value
-                raise InvalidRequest("the function of update changed the value and returned None: return the value")
+                raise InvalidRequest(
+                    "the update function modified the value in place and returned None: return the value"
+                )
         self.made = self.encode(made)
         return self.made
 
@@ -106,8 +107,10 @@ class Update:
         if self.operation_id is None:
             self.end(self.late())
         else:
-            text = f"the update of {self.key!r:.80} may or may not take effect: ask again with its operation id"
-            self.end(OutcomeUnknown(text, str(self.operation_id)))
+            reason = f"the update of {self.key!r:.80} may or may not be applied"
+            unknown = OutcomeUnknown(f"{reason}: retry with its operation id", str(self.operation_id))
+            unknown.reason = reason
+            self.end(unknown)
 
     def close(self) -> None:
         """End the call because its client was closed."""
@@ -122,7 +125,7 @@ class Update:
 
     def late(self) -> DeadlineExceeded:
         """Build the error for a call that timed out without being applied."""
-        what = f"was changed by others {self.races} times" if self.races else "could not be updated"
+        what = f"was changed by other writers {self.races} times" if self.races else "could not be updated"
         late = DeadlineExceeded(f"{self.key!r:.80} {what} within {self.timeout_s:g} s")
         late.__cause__ = self.lost
         return late
@@ -156,11 +159,11 @@ async def _settle(cluster: ConnectionPool, call: Update, operation: OperationId)
 
     Raises OutcomeUnknown.
     """
-    write = operation._replace(part=0)
+    shared = operation._replace(part=0)
     # This ETag never matches, so the write only uses up the operation id.
     never = Mutation(call.name, DELETE, CHECK_ETAG, "?", b"", 0)
     try:
-        reply, _ = await mutations.mutate(cluster, never, call.left_s(), str(write))
+        reply, _ = await write.mutate(cluster, never, call.left_s(), str(shared))
     except DeadlineExceeded:  # definite: the write was not applied before its deadline
         return None
     except OutcomeUnknown as error:
@@ -189,7 +192,7 @@ async def _run_named(cluster: ConnectionPool, call: Update, operation: Operation
             raise _unknown(operation, error) from error
         change = call.change(base)
         # The id is passed as a string, because other clients may have sent it.
-        reply, _ = await mutations.mutate(cluster, change, call.left_s(), str(name))
+        reply, _ = await write.mutate(cluster, change, call.left_s(), str(name))
         if isinstance(reply, Applied):
             return reply.version
         lost = results.mismatch(cluster.seen, call.key, change, reply)
@@ -210,5 +213,5 @@ async def _current_item(call: Update, operation: OperationId, version: Version) 
 
 def _unknown(operation: OperationId, error: Exception, *, is_retryable: bool = True) -> OutcomeUnknown:
     reason = str(error) if isinstance(error, KvError) else f"the function raised {error!r}"
-    text = f"the update {operation} may or may not have taken effect: {reason}"
+    text = f"the update {operation} may or may not have been applied: {reason}"
     return OutcomeUnknown(text, str(operation), retryable=is_retryable)

@@ -106,7 +106,7 @@ class _Key:
     def join(self, call: Update) -> None:
         """Add a call to the queue. Raises Overloaded, or NotConnected if the client is closed."""
         if len(self._calls) >= WAITING_MAX:
-            raise Overloaded(f"{WAITING_MAX} updates of {call.key!r:.80} wait already: send fewer at once")
+            raise Overloaded(f"{WAITING_MAX} updates of {call.key!r:.80} are already queued: send fewer at once")
         if self._task is None:
             self._task = self._cluster.start(self._serve())
         self._calls[call] = None

@@ -19,8 +19,7 @@ from kvclient.item import Item, item_from_body
 from kvclient.net.connection import EXPIRED, NodeConnection, NoReply
 from kvclient.net.pool import ConnectionPool
 from kvclient.ops import retry
-from kvclient.wire.messages import Failed, Get, Watch
-from kvclient.wire.messages import ItemReply as ItemMessage
+from kvclient.wire.messages import Failed, Get, ItemReply, Watch
 from kvclient.wire.values import Version, body_expires_ms, body_is_absent, body_version
 
 Note = Callable[[bytes, Version], None]
@@ -77,7 +76,7 @@ async def _wait_for_change(cluster: ConnectionPool, name: bytes, body: bytes) ->
             reply = Failed(0, error.code, "not applied", 0, str(error))
         finally:
             owners[0].watchers -= 1
-        if isinstance(reply, ItemMessage):
+        if isinstance(reply, ItemReply):
             return reply.body if body_version(reply.body) > seen else None
         if isinstance(reply, NoReply):  # if the connection was lost, the next poll goes to another replica
             return None if reply is EXPIRED else body

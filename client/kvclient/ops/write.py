@@ -185,7 +185,7 @@ async def _mutate_named(
     reported as "not applied". The first incomplete sequence is 0 in both cases.
     """
     if operation.part:
-        raise InvalidRequest(f"the operation id {operation} is that of an update: only update() can ask with it")
+        raise InvalidRequest(f"the operation id {operation} belongs to an update: only update() accepts it")
     await _wait_for_first_call(cluster, operation, deadline_s)
     attempt = cluster.issued.begin(operation, is_text=is_text)
     name, action, check, etag, content, ttl_ms, w, version, *_ = change
@@ -224,7 +224,7 @@ async def _wait_for_first_call(cluster: ConnectionPool, operation: OperationId, 
         await asyncio.wait((ending,), timeout=max(0.0, deadline_s - cluster.loop.time()))
         if not ending.done():
             raise OutcomeUnknown(
-                f"another call with the operation id {operation} has not ended: ask again later", str(operation)
+                f"another call with the operation id {operation} is still in progress: retry later", str(operation)
             )
 
 

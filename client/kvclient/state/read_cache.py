@@ -74,7 +74,9 @@ class ReadCache:
             if not known.answer.done():
                 await asyncio.wait((known.answer,), timeout=max(0.0, deadline_s - self._loop.time()))
                 if not known.answer.done():
-                    raise DeadlineExceeded("the request that this call shares with others was not answered in its time")
+                    raise DeadlineExceeded(
+                        "timed out waiting for a read of the same key that is shared with another call"
+                    )
             reply = known.answer.result()
             if isinstance(reply, KvError):
                 raise copy.copy(reply) from reply.__cause__

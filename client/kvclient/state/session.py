@@ -69,7 +69,7 @@ class SessionVersions:
 def _parse(token: str) -> tuple[dict[bytes, Version], bool]:
     """Return a token's versions and whether it is partial. An invalid token is treated as empty and partial."""
     if not isinstance(token, str):
-        raise InvalidRequest(f"the token of a session must be str, not {token!r:.80}")
+        raise InvalidRequest(f"a session token must be str, not {token!r:.80}")
     try:
         raw = urlsafe_b64decode(token.encode("ascii") + b"==")
     except ValueError:

@@ -88,11 +88,11 @@ def decode(content: bytes) -> State:
     try:
         seen, dots = _unpack(memoryview(content)[1:])
     except msgspec.DecodeError as error:
-        raise ValueError(f"a value that merges is damaged: {error}") from None
+        raise ValueError(f"corrupt CRDT state: {error}") from None
     actors, payload = [Actor(actor) for actor, _ in seen], _PAYLOADS.get(tag)
     are_actors = payload and all(len(actor) == ACTOR_BYTES for actor in actors)
     if not are_actors or any(not 0 <= at < len(actors) or type(value) is not payload for _, at, _, value in dots):
-        raise ValueError(f"a value that merges, with tag {tag}, has an actor or a payload that none can have")
+        raise ValueError(f"CRDT state with tag {tag} has an invalid actor or payload")
     return State(
         tag,
         dict(seen),  # type: ignore[arg-type]
@@ -115,7 +115,7 @@ def parse_operand(tag: int, content: bytes) -> Any:
         return content
     try:
         if content[0] != TAG_JSON:
-            raise ValueError("it is bytes")
+            raise ValueError("the operand is bytes, not JSON")
         return _amount(content[1:]) if tag == TAG_COUNTER else tuple(sorted(set(_elements(content[1:]))))
     except ValueError:
         given = content[1:81].decode(errors="replace")

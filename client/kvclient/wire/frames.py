@@ -148,7 +148,7 @@ class Decoder:
         length = data[at] << 24 | data[at + 1] << 16 | data[at + 2] << 8 | data[at + 3]
         if length > self.frame_bytes_max:
             if length == _HTTP:
-                raise FrameError("it speaks HTTP, as the gateway does: give the address of a node")
+                raise FrameError("it is an HTTP server, perhaps the gateway: use the address of a node")
             raise FrameError(f"a frame of {length} bytes exceeds the limit of {self.frame_bytes_max} bytes")
         return length
 
@@ -156,6 +156,6 @@ class Decoder:
         try:
             return self.read(payload)
         except ValidationError as error:
-            raise FrameError(f"a message has the wrong shape or does not belong here: {error}") from error
+            raise FrameError(f"a message has the wrong shape or an unexpected type: {error}") from error
         except (DecodeError, RecursionError) as error:
             raise FrameError(f"a frame of {len(payload)} bytes is not msgpack: {error}") from error

@@ -16,7 +16,7 @@ Conventions:
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import Annotated, Any, Final, Literal, Union, cast
+from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, Union, cast
 
 from msgspec import Meta, Struct, msgpack
 
@@ -861,24 +861,18 @@ Kinds = tuple[type[Message], ...]
 HANDSHAKES: Final[Kinds] = (Hello, Welcome, Goodbye)
 HEARTBEATS: Final[Kinds] = (Ping, Pong, HeartbeatReply)
 CLIENT_REQUESTS: Final[Kinds] = (
-    Get, Mutate, Write, GetTimestamp, Scan, Status, Explain, AntiEntropyRequest, SessionGet, Watch, Merge, ChangeMembership,
+    Get, Mutate, Write, GetTimestamp, Scan, Status, Explain, AntiEntropyRequest, SessionGet, Watch, Merge,
+    ChangeMembership,
 )  # fmt: skip
 CLIENT_REPLIES: Final[Kinds] = (
-    ItemReply,
-    Applied,
-    Conflict,
-    Failed,
-    Result,
-    TimestampReply,
-    Page,
-    Committed,
-    ConflictAt,
-)
+    ItemReply, Applied, Conflict, Failed, Result, TimestampReply, Page, Committed, ConflictAt,
+)  # fmt: skip
 BETWEEN_NODES: Final[Kinds] = (
-    Prepare, Promise, Accept, Accepted, Nack, UnseenOverlay, Commit, UnknownBallot, BelowFloor, Refused, Read, Digest, Entry,
-    Repair, Written, Forward, ForwardReply, Commits, GenerationUpdate, ReadMany, Digests, PendingHints, Anchor, Settle, Remove, PurgeReply, Hints,
-    HintsReply, TreeRoots, TreeDiff, TreeNodes, TreeKeys, TreeKeysReply, Records, RecordsReply, CheckCommits, CheckCommitsReply,
-    Ring, PartitionStreamed, Progress, ProgressReply, Prewrite, CheckTxnStatus, ResolveIntent,
+    Prepare, Promise, Accept, Accepted, Nack, UnseenOverlay, Commit, UnknownBallot, BelowFloor, Refused, Read, Digest,
+    Entry, Repair, Written, Forward, ForwardReply, Commits, GenerationUpdate, ReadMany, Digests, PendingHints, Anchor,
+    Settle, Remove, PurgeReply, Hints, HintsReply, TreeRoots, TreeDiff, TreeNodes, TreeKeys, TreeKeysReply, Records,
+    RecordsReply, CheckCommits, CheckCommitsReply, Ring, PartitionStreamed, Progress, ProgressReply, Prewrite,
+    CheckTxnStatus, ResolveIntent,
 )  # fmt: skip
 """Message types that nodes exchange. Client requests and replies travel only inside `Forward` and `ForwardReply`."""
 
@@ -915,3 +909,49 @@ def short_repr(value: Any) -> str:
     if isinstance(value, list | tuple | dict):
         return f"{type(value).__name__} of {len(value)} elements"
     return f"{value!r:.60}"
+
+
+_RENAMED: Final = {
+    "Pulse": "HeartbeatReply",
+    "Item": "ItemReply",
+    "Stamp": "GetTimestamp",
+    "Stamped": "TimestampReply",
+    "Compare": "AntiEntropyRequest",
+    "Change": "ChangeMembership",
+    "Unseen": "UnseenOverlay",
+    "Forwarded": "ForwardReply",
+    "Aged": "GenerationUpdate",
+    "Owed": "PendingHints",
+    "Part": "TxnRequest",
+    "Intend": "Prewrite",
+    "Ask": "CheckTxnStatus",
+    "Finish": "ResolveIntent",
+    "Purged": "PurgeReply",
+    "Hinted": "HintsReply",
+    "TreeDiffer": "TreeDiff",
+    "TreeList": "TreeKeys",
+    "TreeLacks": "TreeKeysReply",
+    "Recorded": "RecordsReply",
+    "Checked": "CheckCommitsReply",
+    "Handed": "PartitionStreamed",
+    "Report": "ProgressReply",
+    "KNOWS_CHANGES": "MIN_VERSION_MEMBERSHIP",
+    "KNOWS_ATOMIC": "MIN_VERSION_ATOMIC",
+    "KNOWS_UNDECIDED": "MIN_VERSION_UNDECIDED",
+    "CLIENT_ANSWERS": "CLIENT_REPLIES",
+    "GREETINGS": "HANDSHAKES",
+    "READ_SHOWN": "READ_RECOVERED",
+    "CHANGE_TRY": "CHANGE_DRY_RUN",
+    "CHANGE_LOSES": "CHANGE_ACCEPT_LOSS",
+    "MORE_BEHIND": "MORE_AFTER_CURSOR",
+    "fields_check": "check_fields",
+    "shown": "short_repr",
+}
+"""Maps the names of release 0.2 to their replacements, so that the old names can still be imported."""
+
+if not TYPE_CHECKING:  # otherwise type checkers would accept any attribute name
+
+    def __getattr__(name: str) -> Any:
+        if name not in _RENAMED:
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        return globals()[_RENAMED[name]]

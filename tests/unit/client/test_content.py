@@ -51,7 +51,7 @@ def test_a_huge_integer_is_rejected_but_preserved_in_raw_json() -> None:
         encode({"deep": [HUGE]})
     content = encode(RawJson("9" * 5000))
     assert json_text(content) == "9" * 5000
-    with pytest.raises(KvError, match="the item has its text"):
+    with pytest.raises(KvError, match=r"use Item\.text"):
         decode(content)
 
 
@@ -117,7 +117,7 @@ def test_values_that_would_not_round_trip_are_rejected(value: Any) -> None:
 def test_a_circular_value_is_rejected() -> None:
     endless: list[Any] = []
     endless.append(endless)
-    with pytest.raises(InvalidRequest, match="holds itself"):
+    with pytest.raises(InvalidRequest, match="circular reference"):
         encode(endless)
 
 
@@ -162,12 +162,12 @@ def test_an_item_without_a_value_has_empty_accessors() -> None:
 @pytest.mark.parametrize("raw", [b"\xff\xfe", b"{", b'1},{"key":"x"', b"", b"[" * 100_000])
 def test_invalid_json_from_another_client_raises_a_readable_error(raw: bytes) -> None:
     item = Item("k", NO_VERSION, b"\x01" + raw, 0, 0)
-    with pytest.raises(KvError, match="marked as JSON and is none"):
+    with pytest.raises(KvError, match="tagged as JSON but is invalid"):
         _ = item.value
     assert item.raw == raw
     assert checked_json(raw) is None
 
 
 def test_invalid_utf8_tagged_as_json_raises_an_error_from_text() -> None:
-    with pytest.raises(KvError, match="marked as JSON and is none"):
+    with pytest.raises(KvError, match="tagged as JSON but is invalid"):
         _ = Item("k", NO_VERSION, b"\x01\xff", 0, 0).text

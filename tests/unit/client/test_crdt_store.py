@@ -139,5 +139,5 @@ async def test_a_watch_yields_merged_siblings(kv: kvclient.Kv) -> None:
 
 @pytest.mark.parametrize("kind", ["counter", "set", "siblings"])
 async def test_crdt_stores_do_not_support_locks(kv: kvclient.Kv, kind: str) -> None:
-    with pytest.raises(InvalidRequest, match="merge, so nobody can hold a lock"):
+    with pytest.raises(InvalidRequest, match="holds CRDTs and does not support locks"):
         kv.store(kind).lock("k", ttl=1)

@@ -177,3 +177,10 @@ def test_a_configuration_without_addresses_is_a_config_error(tmp_path: Any, text
         parse_seeds(path)
     with pytest.raises(ConfigError, match="cannot be read"):
         parse_seeds(tmp_path / "absent.toml")
+
+
+def test_a_range_error_exposes_the_argument_and_the_detail() -> None:
+    with pytest.raises(InvalidRequest) as caught:
+        plan_read(FIVE, Options(r=6))
+    assert (caught.value.argument, str(caught.value)) == ("r", f"r {caught.value.detail}")
+    assert caught.value.detail.startswith("must be between 1 and 5")

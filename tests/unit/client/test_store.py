@@ -81,7 +81,7 @@ async def test_etag_mismatch_carries_the_current_item(cluster: Any, kv: kvclient
         assert lost.value.current == second
         assert lost.value.current.value == 2
         assert lost.value.outcome == "not applied"
-    with pytest.raises(kvclient.EtagMismatch, match=rf"^'k' in store 'default' exists already \(ETag {second.etag}\)"):
+    with pytest.raises(kvclient.EtagMismatch, match=rf"^'k' in store 'default' already exists \(ETag {second.etag}\)"):
         await kv.put("k", 3, create=True)
     with pytest.raises(kvclient.EtagMismatch) as lost:
         await kv.delete("absent", etag=first.etag)
@@ -286,6 +286,6 @@ async def test_common_usage_mistakes_raise_errors_with_a_remedy(cluster: Any, kv
         kvclient.connect(f"http://{cluster.nodes[0].address}")
     with pytest.raises(AttributeError, match="async with"):
         kvclient.connect(cluster.nodes[0].address).get("k")
-    with pytest.raises(TypeError, match="connect there"):
+    with pytest.raises(TypeError, match="connect separately in each process"):
         pickle.dumps(kv)
     assert (repr(kv), repr(kv.store("users"))) == ("Kv('default')", "Store('users')")

@@ -180,6 +180,16 @@ def test_both_interfaces_take_the_same_arguments(one: type, other: type) -> None
     )
 
 
+@pytest.mark.parametrize("module", [kvclient, kvclient.sync])
+def test_every_public_call_documents_each_of_its_arguments(module: Any) -> None:
+    calls = [module.connect]
+    for kind in (module.Kv, module.Transaction):
+        calls += [call for name, call in inspect.getmembers(kind, inspect.isfunction) if not name.startswith("_")]
+    for call in calls:
+        for name in inspect.signature(call).parameters.keys() - {"self"}:
+            assert f" {name}: " in call.__doc__, (call.__qualname__, name)
+
+
 # -- a blocked or missing background thread
 
 
@@ -201,9 +211,9 @@ def test_a_blocking_update_function_does_not_hang_other_callers(served: Any) -> 
         while not pool._threads or not kv._shared.here()._loop.is_running() or not _is_held(kv):
             pass
         try:
-            with pytest.raises(kvclient.DeadlineExceeded, match="must only compute"):
+            with pytest.raises(kvclient.DeadlineExceeded, match="must not block"):
                 kv.get("k", timeout=0.1)
-            with pytest.raises(kvclient.OutcomeUnknown, match="must only compute"):
+            with pytest.raises(kvclient.OutcomeUnknown, match="must not block"):
                 kv.put("k", 1, timeout=0.1)
         finally:
             release.set()
@@ -246,7 +256,9 @@ def test_a_forked_child_opens_its_own_connections(served: Any) -> None:
         with kv._shared.here()._lock:
             assert in_a_child(lambda: users.update("n", lambda n: n + 1).value) == "2"
         assert all(len(node.hellos) > before for node, before in zip(served.nodes, links, strict=True))
-        assert "belongs to its parent" in in_a_child(lambda: kv._shared._threads[os.getppid()].run(asyncio.sleep(0)))
+        assert "belongs to the parent process" in in_a_child(
+            lambda: kv._shared._threads[os.getppid()].run(asyncio.sleep(0))
+        )
         assert in_a_child(kv.close) == "None"
         assert in_a_child(lambda: (kv.close(), kv.get("n"))).startswith("NotConnected: the client is closed")
         assert users.update("n", lambda n: n + 1).value == 3
@@ -272,7 +284,7 @@ def test_closing_a_client_during_interpreter_shutdown_does_not_hang(served: Any)
         [sys.executable, "-c", AT_THE_END, served.nodes[0].address], capture_output=True, text=True, timeout=60
     )
     assert ended.stdout.splitlines() == [
-        "the interpreter is ending, and the client's thread has ended: call it earlier",
+        "the interpreter is shutting down and the client's thread has stopped: call it earlier",
         "closed",
     ], ended.stderr
 

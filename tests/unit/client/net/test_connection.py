@@ -39,12 +39,12 @@ def framed(message: Any) -> bytes:
 @pytest.mark.parametrize(
     ("greeting", "reason"),
     [
-        (b"HTTP/1.1 400 Bad Request\r\n\r\n", "it speaks HTTP"),
+        (b"HTTP/1.1 400 Bad Request\r\n\r\n", "it is an HTTP server"),
         (b"SSH-2.0-OpenSSH_9.6\r\n", "exceeds the limit"),
         (b"\x00\x00\x00\x04junk", "wrong shape"),
-        (framed(m.Page(1, [], 0)), "PAGE is not for a client, or not yet"),
-        (framed(m.Welcome({})), "no usable 'protocol'"),
-        (framed(m.Welcome({"protocol": 99})), "no usable 'cluster'"),
+        (framed(m.Page(1, [], 0)), "unexpected Page message"),
+        (framed(m.Welcome({})), "missing or invalid 'protocol'"),
+        (framed(m.Welcome({"protocol": 99})), "missing or invalid 'cluster'"),
         (framed(("hello", 1)), "wrong shape"),
         (framed(m.Goodbye("protocol", "this node speaks 2, you speak 1")), "this node speaks 2, you speak 1"),
     ],
@@ -58,7 +58,7 @@ async def test_a_server_that_is_not_a_node_raises_not_connected_with_the_reason(
 
 async def test_a_server_that_never_responds_raises_not_connected() -> None:
     server = await fake_server(b"")
-    with pytest.raises(kvclient.NotConnected, match=r"did not say it is a kvnode node within 0\.05 seconds"):
+    with pytest.raises(kvclient.NotConnected, match=r"did not complete the handshake within 0\.05 seconds"):
         await kvclient.connect(f"127.0.0.1:{get_port(server)}", connect_timeout=0.05)
     server.close()
 
@@ -72,16 +72,29 @@ async def test_the_connection_refused_error_names_every_address() -> None:
         await kvclient.connect(f"127.0.0.1:{port},localhost:{port}").once()
 
 
+async def test_all_refused_is_set_only_if_every_address_refuses_the_connection() -> None:
+    closed, other = await fake_server(b""), await fake_server(b"HTTP/1.1 400 Bad Request\r\n\r\n")
+    refusing, http = (f"127.0.0.1:{get_port(server)}" for server in (closed, other))
+    closed.close()
+    await closed.wait_closed()
+    for addresses, expected in (([refusing], True), ([refusing, http], False)):
+        with pytest.raises(kvclient.NotConnected) as failed:
+            await kvclient.connect(addresses).once()
+        assert failed.value.all_refused is expected
+    other.close()
+
+
 async def test_an_unresolvable_host_is_reported_as_such() -> None:
     with pytest.raises(kvclient.NotConnected, match=r"nowhere\.invalid:7401 does not resolve") as refused:
         await kvclient.connect("nowhere.invalid:7401").once()
-    assert "nobody listens" not in str(refused.value)
+    assert "connection refused" not in str(refused.value)
+    assert not refused.value.all_refused
 
 
 async def test_connect_waits_for_a_cluster_that_is_still_starting(cluster: Any) -> None:
     node = cluster.nodes[0]
     await node.stop()
-    with pytest.raises(kvclient.NotConnected, match="nobody listens"):
+    with pytest.raises(kvclient.NotConnected, match="connection refused"):
         await kvclient.connect(node.address, connect_timeout=0.2)
     waiting = asyncio.ensure_future(kvclient.connect(node.address, connect_timeout=60)._open())
     await asyncio.wait((waiting,), timeout=0.3)
@@ -360,7 +373,7 @@ async def test_an_idle_client_reconnects_only_when_it_has_a_request(cluster: Any
     greetings = [len(node.hellos) for node in cluster.nodes]
     for node in cluster.nodes:
         for peer in list(node.peers):
-            peer.send(m.Goodbye(m.IDLE, "somebody else"))
+            peer.send(m.Goodbye(m.IDLE, "another client needs the slot"))
     while len(kv._cluster.idle_closed) < 3:
         await asyncio.sleep(0.01)
     assert [len(node.hellos) for node in cluster.nodes] == greetings
@@ -402,5 +415,5 @@ async def test_an_invalid_later_welcome_closes_the_connection_and_is_ignored(
 ) -> None:
     link, before = kv._cluster.links["n1"], kv._cluster.table
     await send_welcome(cluster, kv, epoch=5, **changes)
-    assert "its second WELCOME cannot be used" in await link.lost
+    assert "invalid WELCOME update" in await link.lost
     assert kv._cluster.table.names == before.names

@@ -36,20 +36,20 @@ def test_arguments_override_the_environment_which_overrides_the_cluster_file(
     monkeypatch.setenv("KVNODE_TOKEN_FILE", str(tmp_path / "token"))
     monkeypatch.setenv("KVNODE_CA", ca)
     assert credentials.find(known_ca="absent") == (ca, "", "", "abc")
-    assert credentials.find(cert=cert, key=key) == (ca, cert, key, ""), "one says who one is in one way"
+    assert credentials.find(cert=cert, key=key) == (ca, cert, key, ""), "a certificate argument overrides the token too"
 
 
 def test_credentials_require_tls(config: Config) -> None:
     for given in ({"token": "abc"}, {"cert": config.pair("shop")[0]}):
-        with pytest.raises(InvalidRequest, match="over TLS only: give ca="):
+        with pytest.raises(InvalidRequest, match="requires TLS: pass ca="):
             credentials.find(**given)  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize("cluster", ["local", "node", "a/node/b"])
 def test_only_a_node_certificate_is_accepted_from_the_server(cluster: str) -> None:
     assert not credentials.check_node_uri(make_uri(cluster, "node", "user"))
-    assert "which is no node" in credentials.check_node_uri(make_uri(cluster, "user", "node"))
-    assert "that of nobody" in credentials.check_node_uri("")
+    assert "not a node certificate" in credentials.check_node_uri(make_uri(cluster, "user", "node"))
+    assert "no kvnode URI" in credentials.check_node_uri("")
 
 
 def test_the_error_names_the_unusable_file(config: Config, tmp_path: Path) -> None:

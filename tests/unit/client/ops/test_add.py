@@ -16,7 +16,7 @@ async def test_add_returns_the_same_item_as_a_later_get(kv: kvclient.Kv) -> None
     item = await kv.add("k", -1, least=2)
     assert item == await kv.get("k", consistency="strong")
     assert (item.value, item.is_json) == (2, True)
-    assert (await kv.put("k", 7, etag=item.etag)).value == 7, "its ETag is that of any write"
+    assert (await kv.put("k", 7, etag=item.etag)).value == 7, "its ETag works like that of any write"
 
 
 async def test_ttl_applies_to_a_new_key_and_an_existing_key_keeps_its_expiry(kv: kvclient.Kv) -> None:
@@ -31,11 +31,11 @@ async def test_ttl_applies_to_a_new_key_and_an_existing_key_keeps_its_expiry(kv:
 @pytest.mark.parametrize(
     ("value", "options", "why"),
     [
-        (3, {"least": 0}, "-5 was not added: 3 stands there, and the sum must be at least 0"),
-        (-INTEGER_MAX, {}, "the sum must fit 64 bits$"),
-        ("three", {}, '"three" stands there, which is no integer of 64 bits'),
-        (b"3", {}, "b'3' stands there, which is no integer"),
-        (None, {"least": -4}, "nothing stands there, and the sum must be at least -4"),
+        (3, {"least": 0}, "^cannot add -5: the value is 3 and the minimum is 0$"),
+        (-INTEGER_MAX, {}, "the sum would overflow 64 bits$"),
+        ("three", {}, 'the value is "three", which is not a 64-bit integer'),
+        (b"3", {}, "the value is b'3', which is not a 64-bit integer"),
+        (None, {"least": -4}, "the key does not exist and the minimum is -4"),
     ],
 )
 async def test_a_rejected_add_reports_the_reason_and_the_current_item(
@@ -95,7 +95,7 @@ async def test_add_is_not_sent_while_an_older_node_is_connected(cluster: Any, ca
     """A node that reports no version counts as version 1."""
     cluster.nodes[1].welcome_changes = {"version": 1}
     kv = await cluster.connect()
-    with pytest.raises(kvclient.NotConnected, match="n2 cannot do this yet, so nothing was sent: upgrade"):
+    with pytest.raises(kvclient.NotConnected, match="not supported by n2, so nothing was sent: upgrade"):
         await call(kv)
     assert not cluster.requests(m.Mutate)
     await kv.put("k", 1, consistency="strong")

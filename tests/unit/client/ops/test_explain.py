@@ -42,7 +42,7 @@ def test_the_state_of_an_unreachable_replica_is_taken_from_another_replica() -> 
     together = explain._combine(OWNERS, CUT, {"n3": "no connection"})
     assert together["replicas"][2]["digest"] == "new"
     alone = explain._combine(OWNERS, {"n1": CUT["n1"]}, {"n2": "no connection"})
-    assert [replica.get("error") for replica in alone["replicas"]] == [None, "no connection", "no answer"]
+    assert [replica.get("error") for replica in alone["replicas"]] == [None, "no connection", "no reply"]
     assert (alone["differ"], alone["agree"]) == (False, False)
 
 
@@ -62,7 +62,7 @@ async def test_a_node_lost_while_awaiting_another_gets_its_own_error(cluster: An
         await kv._cluster.wait_for_change(5)
     slow.release()
     stats = await asking
-    assert stats[lost.name]["error"] == "the connection to n2 was lost while the request waited for its answer"
+    assert stats[lost.name]["error"] == "the connection to n2 was lost while waiting for the reply"
 
 
 def test_transaction_details_from_a_node_are_included() -> None:

@@ -149,6 +149,21 @@ async def test_rejection_by_every_replica_is_raised_before_the_deadline(cluster:
     assert {request.attempt for request in cluster.requests(m.Mutate)} == {1, 2, 3, 4, 5, 6}
 
 
+async def test_a_no_quorum_error_says_not_applied_only_for_a_definitely_rejected_write(
+    cluster: Any, kv: kvclient.Kv
+) -> None:
+    cluster.everywhere(lambda message: cluster.nodes[0].failed(message, "quorum-unreachable", text="no quorum"))
+    for consistency in ("strong", "eventual"):
+        with pytest.raises(kvclient.QuorumUnreachable, match=r"^no quorum; the write was not applied$"):
+            await kv.put("k", 1, consistency=consistency)
+    with pytest.raises(kvclient.QuorumUnreachable, match=r"^no quorum$"):
+        await kv.get("k")
+    with pytest.raises(kvclient.OutcomeUnknown) as unknown:
+        await kv.put("k", 1, operation_id=OLD)
+    assert "not applied" not in str(unknown.value)
+    assert unknown.value.reason == "the write may or may not be applied (no quorum)"
+
+
 REFUSALS = [("quorum-unreachable", 0), ("invalid-request", 0), ("invalid-request", 1)]
 
 
@@ -183,10 +198,10 @@ async def test_a_final_unknown_outcome_is_not_retried(cluster: Any, kv: kvclient
     cluster.everywhere(lambda message: node.failed(message, "outcome-unknown", "unknown", settled=1))
     for options in ({"consistency": "strong"}, {"operation_id": kv.new_operation_id()}, {"operation_id": OLD}):
         before = len(cluster.requests(m.Mutate))
-        with pytest.raises(kvclient.OutcomeUnknown, match="no node can tell any more") as unknown:
+        with pytest.raises(kvclient.OutcomeUnknown, match="the nodes no longer know") as unknown:
             await kv.put("k", 1, timeout=60, **options)
         assert not unknown.value.retryable
-        assert "ask again" not in str(unknown.value)
+        assert "retry" not in str(unknown.value)
         assert len(cluster.requests(m.Mutate)) == before + 1
 
 
@@ -415,7 +430,7 @@ async def test_a_second_call_with_a_fresh_id_waits_for_the_first(cluster: Any, k
     once(node, m.Mutate, node.HOLD)
     first = asyncio.ensure_future(kv.put("k", 1, operation_id=operation))
     await node.received(1, m.Mutate)
-    with pytest.raises(kvclient.OutcomeUnknown, match="has not ended"):
+    with pytest.raises(kvclient.OutcomeUnknown, match="still in progress"):
         await kv.put("k", 1, operation_id=operation, timeout=0.01)
     second = asyncio.ensure_future(kv.put("k", 1, operation_id=str(operation)))
     await asyncio.wait((second,), timeout=0.01)
@@ -499,7 +514,7 @@ async def test_a_request_is_not_sent_to_a_third_node_after_two_connections_broke
         m.Mutate: lambda: kv.put("k", 1, consistency="strong"),
         m.Scan: lambda: anext(kv.scan()),
     }
-    with pytest.raises(kvclient.OutcomeUnknown if kind == m.Mutate else kvclient.InternalError, match="died while"):
+    with pytest.raises(kvclient.OutcomeUnknown if kind == m.Mutate else kvclient.InternalError, match="broke while"):
         await calls[kind]()
     if kind == m.Scan:
         asked = [partition for request in cluster.requests(kind) for partition in request.partitions]

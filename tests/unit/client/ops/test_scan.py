@@ -164,5 +164,5 @@ async def test_a_scan_continues_over_pages_that_contain_only_a_cursor(cluster: A
     assert [item.key async for item in kv.scan()] == keys
     for rows in ([["k", b""]], []):
         cluster.everywhere(lambda message, rows=rows: m.Page(message.number, rows, m.MORE_AFTER_CURSOR))
-        with pytest.raises(kvclient.KvError, match="came no further"):
+        with pytest.raises(kvclient.KvError, match="makes no progress"):
             _ = [item async for item in kv.scan()]

@@ -78,7 +78,7 @@ async def test_a_failed_check_names_its_key_and_changes_nothing(kv: kvclient.Kv)
         with pytest.raises(kvclient.EtagMismatch, match="'bob' in store 'default'") as lost:
             await kv.transact({"new": Put(0), "ada": Put(0, etag=before["ada"].etag), "bob": bob})
         assert (lost.value.key, lost.value.current, lost.value.outcome) == ("bob", before["bob"], "not applied")
-    for check, why in ((Check(), "exists already"), (Delete("x"), "has the ETag .*, not x: ")):
+    for check, why in ((Check(), "already exists"), (Delete("x"), "has the ETag .*, but x was expected: ")):
         with pytest.raises(kvclient.EtagMismatch, match=f"'bob' in store 'default' {why}"):
             await kv.transact({"ada": Put(0), "bob": check})
     with pytest.raises(kvclient.EtagMismatch) as lost:
@@ -100,14 +100,14 @@ async def test_a_mapping_with_one_key_is_a_single_key_transaction(cluster: Any, 
         ([("a", Put(1))], "or a mapping of keys"),
         ({"a": Put(1), "b": []}, "one for each key"),
         ({"a": [Put(1)] * 4096, "b": Delete()}, "4096"),
-        ({"a": Put(b"x" * (1 << 18)), "b": Put(b"x" * (1 << 18))}, "exceeds the 524288"),
-        ({"a": Put(1), "b": Add(1)}, "as atomically"),
-        ({"a": Put(1), ("default", "a"): Put(2)}, "named twice"),
-        ({"a": Put(1), "b": "put"}, "made of kvclient.Put, Delete, Add and Check"),
+        ({"a": Put(b"x" * (1 << 18)), "b": Put(b"x" * (1 << 18))}, "limit of 524288"),
+        ({"a": Put(1), "b": Add(1)}, "use atomically"),
+        ({"a": Put(1), ("default", "a"): Put(2)}, "appears twice"),
+        ({"a": Put(1), "b": "put"}, "must be kvclient.Put, Delete, Add or Check"),
         ({"a": Put(1), "b": Check(1)}, "etag must be str"),  # type: ignore[arg-type]
-        ({"a": Put(1), ("counter", "b"): [Put(1), Put(2)]}, "takes one operation at a time"),
+        ({"a": Put(1), ("counter", "b"): [Put(1), Put(2)]}, "only one operation per key"),
         ({"a": Put(1), 2: Put(1)}, "a key must be str"),
-        ({"a": Put(1), (2, "b"): Put(1)}, "the name of a store must be str"),
+        ({"a": Put(1), (2, "b"): Put(1)}, "a store name must be str"),
         ({"a": Put(1), "b": Put({1, 2})}, "set"),
     ],
 )
@@ -126,9 +126,9 @@ async def test_a_multi_key_transaction_is_not_sent_while_an_older_node_is_connec
     kv = await cluster.connect()
     for operations in ({"a": Put(1), "b": Put(1)}, {"a": Check()}):
         for operation_id in (None, kv.new_operation_id()):
-            with pytest.raises(kvclient.NotConnected, match="n2 cannot do this yet"):
+            with pytest.raises(kvclient.NotConnected, match="not supported by n2"):
                 await kv.transact(operations, operation_id=operation_id)
-        with pytest.raises(kvclient.OutcomeUnknown, match="n2 cannot do this yet"):
+        with pytest.raises(kvclient.OutcomeUnknown, match="not supported by n2"):
             await kv.transact(operations, operation_id=str(kv.new_operation_id()))
     assert not cluster.requests(m.Mutate)
     await kv.transact({"a": Put(1)})
@@ -426,7 +426,7 @@ async def test_a_transaction_that_always_conflicts_raises_deadline_exceeded(clus
         await move(tx)
         await kv.put("ada", 10_000, consistency="strong")
 
-    with pytest.raises(kvclient.DeadlineExceeded, match=r"others changed .*, \d+ times within 0.3 s"):
+    with pytest.raises(kvclient.DeadlineExceeded, match=r"conflicted with other writes \d+ times within 0.3 s"):
         await kv.atomically(lose, timeout=0.3)
     assert await read_value(kv, "bob") == 0
 
@@ -454,7 +454,7 @@ async def test_a_key_lock_acquired_after_its_call_ended_is_released(kv: kvclient
 
     with pytest.raises(LookupError):
         await kv.atomically(fail)
-    assert turn.locked(), "it was somebody else's"
+    assert turn.locked(), "another call holds it"
     turn.release()
     assert await left[0] is None
     assert not turn.locked()
@@ -537,7 +537,7 @@ async def test_a_snapshot_of_constantly_changing_keys_raises_deadline_exceeded(c
         return None
 
     cluster.everywhere(meddle)
-    with pytest.raises(kvclient.DeadlineExceeded, match=r"others changed .*, \d+ times within 0.2 s"):
+    with pytest.raises(kvclient.DeadlineExceeded, match=r"conflicted with other writes \d+ times within 0.2 s"):
         await kv.snapshot(["a", "b"], timeout=0.2)
 
 

@@ -284,7 +284,7 @@ async def test_an_update_that_always_conflicts_ends_as_not_applied(cluster: Any,
         return m.Conflict(message.number, current)
 
     cluster.everywhere(lose)
-    with pytest.raises(kvclient.DeadlineExceeded, match="changed by others 3 times") as late:
+    with pytest.raises(kvclient.DeadlineExceeded, match="changed by other writers 3 times") as late:
         await kv.update("k", plus_one, timeout=1)
     assert late.value.outcome == "not applied"
     assert isinstance(late.value.__cause__, kvclient.EtagMismatch)

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 import kvclient
-from kvclient.ops import watch as watching
+from kvclient.ops import watch
 from kvclient.wire import messages as m
 
 
@@ -42,7 +42,7 @@ async def test_a_watch_survives_the_loss_of_a_node(cluster: Any, kv: kvclient.Kv
     await cluster.primary("k").stop()
     while len(cluster.requests(m.Watch)) < 2:
         await asyncio.sleep(0)
-    assert [watch.seen for watch in cluster.requests(m.Watch)] == [item.version] * 2
+    assert [request.seen for request in cluster.requests(m.Watch)] == [item.version] * 2
     assert len(cluster.requests(m.Get)) == reads
     next_one.cancel()
 
@@ -73,7 +73,7 @@ async def test_a_poll_ends_when_the_value_expires(cluster: Any, kv: kvclient.Kv)
 async def test_a_watch_falls_back_to_periodic_reads_if_no_replica_can_be_polled(
     cluster: Any, kv: kvclient.Kv, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(watching, "PAUSE_S", 0.001)
+    monkeypatch.setattr(watch, "PAUSE_S", 0.001)
     cluster.everywhere(
         lambda message: cluster.nodes[0].failed(message, "overloaded") if type(message) is m.Watch else None
     )
@@ -103,7 +103,7 @@ async def test_watches_leave_connection_capacity_for_other_calls(
     make_cluster: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Abandoned watches count too, since nodes are not notified. Watches over the limit read periodically instead."""
-    monkeypatch.setattr(watching, "PAUSE_S", 0.001)
+    monkeypatch.setattr(watch, "PAUSE_S", 0.001)
     cluster = make_cluster()
     cluster.limits["link_requests_max"] = 64
     await cluster.start()

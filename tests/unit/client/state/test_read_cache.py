@@ -81,7 +81,7 @@ async def test_each_caller_of_a_shared_request_keeps_its_own_timeout(cluster: An
     primary.rule = lambda message: primary.HOLD
     long_call = asyncio.create_task(kv.get("k", max_age=LONG))
     await primary.received(1, m.Get)
-    with pytest.raises(DeadlineExceeded, match="shares with others"):
+    with pytest.raises(DeadlineExceeded, match="shared with another call"):
         await kv.get("k", max_age=LONG, timeout=0.01)
     cluster.everywhere(primary.rule)
     short_call = asyncio.create_task(kv.get("late", max_age=LONG, timeout=0.01))

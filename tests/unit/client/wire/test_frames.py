@@ -82,7 +82,7 @@ def test_an_incomplete_frame_is_buffered_until_the_rest_arrives() -> None:
 
 
 def test_an_http_response_is_reported_as_http_and_not_as_an_oversized_frame() -> None:
-    with pytest.raises(FrameError, match="it speaks HTTP, as the gateway does: give the address of a node"):
+    with pytest.raises(FrameError, match="it is an HTTP server, perhaps the gateway: use the address of a node"):
         list(Decoder(LIMIT, READ).feed(b"HTTP/1.1 400 Bad Request\r\n\r\n"))
 
 

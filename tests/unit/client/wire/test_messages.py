@@ -94,7 +94,7 @@ NOT_MESSAGES: tuple[Any, ...] = (
 
 @pytest.mark.parametrize("message", NOT_MESSAGES, ids=repr)
 def test_values_that_are_not_messages_are_rejected(message: Any) -> None:
-    with pytest.raises(FrameError, match="wrong shape or does not belong here"):
+    with pytest.raises(FrameError, match="wrong shape or an unexpected type"):
         list(Decoder(LIMIT, READ).feed(framed([message])))
 
 
@@ -154,3 +154,9 @@ def test_a_missing_hello_field_is_named_in_the_error(name: str) -> None:
 def test_a_mistyped_hello_field_is_reported_with_name_value_and_type(name: str, value: Any) -> None:
     with pytest.raises(MessageError, match=f"HELLO has {name} = .*, expected (int|str)"):
         check_fields("HELLO", {**HELLO, name: value}, HELLO_FIELDS)
+
+
+def test_the_names_of_release_0_2_resolve_to_their_replacements() -> None:
+    for old, new in m._RENAMED.items():
+        assert getattr(m, old) is getattr(m, new)
+    assert not hasattr(m, "NoSuchMessage")
