@@ -11,12 +11,12 @@ from kvnode.admin import output
 if TYPE_CHECKING:
     from kvclient import Kv
 
-LOOK_S = 1.0
+LIST_STORES_TIMEOUT_S = 1.0
 """How long a command looks which stores there are, before it goes on without."""
-START = "`kvnode up --detach` starts a cluster here"
+START_HINT = "`kvnode up --detach` starts a cluster here"
 
 
-async def say_if_new(kv: Kv, store: str, *, writes: bool = False) -> bool:
+async def warn_if_unknown_store(kv: Kv, store: str, *, writes: bool = False) -> bool:
     """Say that no store of this name holds a key, and which one may be meant; return whether it is so.
 
     `writes`: it will hold one now.
@@ -24,7 +24,7 @@ async def say_if_new(kv: Kv, store: str, *, writes: bool = False) -> bool:
     if kv.store(store).is_configured:
         return False
     try:
-        known = await kv.stores(timeout=LOOK_S)
+        known = await kv.stores(timeout=LIST_STORES_TIMEOUT_S)
     except KvError:  # this is advice, and must not stand in the way
         return False
     if store in known:

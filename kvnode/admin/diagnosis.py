@@ -11,7 +11,7 @@ from typing import Any
 
 from kvclient.health import SERVING, UP, Health, evaluate
 from kvclient.net.routing import Table
-from kvnode.admin.advice import START
+from kvnode.admin.advice import START_HINT
 from kvnode.admin.output import counted, duration, size
 from kvnode.config import is_loopback
 
@@ -21,19 +21,19 @@ CLOCK_OFF_MS = 250
 """Half of what nodes tolerate unless told otherwise (`max_offset_ms`)."""
 _NAMED_MAX = 8
 """Nodes in a list; of a large cluster it would hide what is wrong."""
-FULL = 0.95
+CONNECTIONS_WARN_FRACTION = 0.95
 """Part of the places for connections."""
-RESERVES_LEFT = 4
+DISK_WARN_RESERVES = 4
 """A disk is nearly full when so many times the reserve is free."""
 
 
-def all_is_well(table: Table, nodes: Sequence[Stats]) -> str:
+def healthy_summary(table: Table, nodes: Sequence[Stats]) -> str:
     """Return the sentence for a cluster without a problem: it also says what may still fail."""
     names = [str(node["node"]) for node in nodes]
-    who = f"{names[0]} serves" if len(names) == 1 else f"all {len(names)} nodes serve"
-    if any(_needed(table, nodes)):
-        return f"all is well: {who}, as long as none of them fails (there are too few copies for that)"
-    return f"all is well: {who}, and any one of them may fail"
+    subject = f"{names[0]} serves" if len(names) == 1 else f"all {len(names)} nodes serve"
+    if any(_critical_nodes(table, nodes)):
+        return f"all is well: {subject}, as long as none of them fails (there are too few copies for that)"
+    return f"all is well: {subject}, and any one of them may fail"
 
 
 def problems(table: Table | None, nodes: Sequence[Stats], *, is_local: bool) -> list[str]:
@@ -41,22 +41,22 @@ def problems(table: Table | None, nodes: Sequence[Stats], *, is_local: bool) -> 
 
     `table` is what some node says of the cluster, None if none answers; `is_local`: `kvnode restart` works here.
     """
-    if not is_local and all(node["state"] == "down" and _is_here(node) for node in nodes):
-        return [f"no node runs here: {START}"]
+    if not is_local and all(node["state"] == "down" and _is_named_local_node(node) for node in nodes):
+        return [f"no node runs here: {START_HINT}"]
     return [
         *(_quorums(table, nodes) if table else ()),
-        *(sentence for node in nodes for sentence in _state(node, is_local)),
-        *(_spares(table, nodes) if table else ()),
-        *(sentence for node in nodes for sentence in _disk(node)),
+        *(message for node in nodes for message in _state(node, is_local)),
+        *(_fault_tolerance(table, nodes) if table else ()),
+        *(message for node in nodes for message in _disk(node)),
         *_links(nodes, is_local),
         *_clocks(nodes),
-        *(sentence for node in nodes for sentence in _load(node)),
+        *(message for node in nodes for message in _load(node)),
         *_versions(nodes),
         *_security(nodes),
     ]
 
 
-def _is_here(node: Stats) -> bool:
+def _is_named_local_node(node: Stats) -> bool:
     """Return whether a node belongs to a cluster of this machine, and was not asked for by its address."""
     address = str(node["address"])
     return node["node"] != address and is_loopback(address.rpartition(":")[0])
@@ -64,7 +64,7 @@ def _is_here(node: Stats) -> bool:
 
 def is_up(table: Table | None, nodes: Sequence[Stats]) -> bool:
     """Return whether every node serves and every key has its quorum."""
-    return table is not None and all(node["state"] == SERVING for node in nodes) and _judged(table, nodes).ok
+    return table is not None and all(node["state"] == SERVING for node in nodes) and _health(table, nodes).ok
 
 
 def is_settled(table: Table | None, nodes: Sequence[Stats]) -> bool:
@@ -74,31 +74,31 @@ def is_settled(table: Table | None, nodes: Sequence[Stats]) -> bool:
     )
 
 
-def _judged(table: Table, nodes: Sequence[Stats]) -> Health:
+def _health(table: Table, nodes: Sequence[Stats]) -> Health:
     return evaluate(table, list(table.stores), {str(node["node"]): node for node in nodes})
 
 
 def _quorums(table: Table, nodes: Sequence[Stats]) -> Iterator[str]:
-    health = _judged(table, nodes)
-    away = " and ".join(name for name, state in health.nodes.items() if state != SERVING)
+    health = _health(table, nodes)
+    unavailable = " and ".join(name for name, state in health.nodes.items() if state != SERVING)
     if not health.ok:
         which = "any key" if health.without_quorum == health.partitions else "the keys there"
-        until = f"while {away} cannot be reached" if away else "until the nodes reach each other again"
+        until = f"while {unavailable} cannot be reached" if unavailable else "until the nodes reach each other again"
         yield (
             f"no quorum for {health.without_quorum:,} of {counted(health.partitions, 'partition')}: strong operations"
             f" on {which} are refused {until}"
         )
 
 
-def _spares(table: Table, nodes: Sequence[Stats]) -> Iterator[str]:
-    health = _judged(table, nodes)
-    away = " and ".join(name for name, state in health.nodes.items() if state != SERVING)
-    if away and health.ok and (needed := list(_needed(table, nodes))):
-        who = " and ".join(needed) if len(needed) <= _NAMED_MAX else f"each of {len(needed)} others"
-        yield f"without {away} no further node may fail: strong operations need {who} now"
+def _fault_tolerance(table: Table, nodes: Sequence[Stats]) -> Iterator[str]:
+    health = _health(table, nodes)
+    unavailable = " and ".join(name for name, state in health.nodes.items() if state != SERVING)
+    if unavailable and health.ok and (needed := list(_critical_nodes(table, nodes))):
+        subject = " and ".join(needed) if len(needed) <= _NAMED_MAX else f"each of {len(needed)} others"
+        yield f"without {unavailable} no further node may fail: strong operations need {subject} now"
 
 
-def _needed(table: Table, nodes: Sequence[Stats]) -> Iterator[str]:
+def _critical_nodes(table: Table, nodes: Sequence[Stats]) -> Iterator[str]:
     """Yield the serving nodes without which some key would have no quorum."""
     stores = [name for name in table.stores if table.settings(name).replicas > 1] or list(table.stores)
     for lost in (str(node["node"]) for node in nodes if node["state"] == SERVING):
@@ -143,7 +143,7 @@ def _disk(node: Stats) -> Iterator[str]:
             f"the disk of {node['node']} is full: {size(free)} free, and {size(reserve)} are kept in reserve; it"
             " refuses writes until there is room: free some, or delete keys"
         )
-    elif 0 <= free < RESERVES_LEFT * reserve:
+    elif 0 <= free < DISK_WARN_RESERVES * reserve:
         yield f"the disk of {node['node']} is nearly full: {size(free)} free; it refuses writes below {size(reserve)}"
 
 
@@ -180,9 +180,9 @@ def _clocks(nodes: Sequence[Stats]) -> Iterator[str]:
 
 
 def _load(node: Stats) -> Iterator[str]:
-    held, most = node.get("connections", 0), node.get("connections_max", 0)
-    if most and held > FULL * most:
-        yield f"{node['node']} holds {held:,} of {most:,} connections: close idle ones, or raise connections_max"
+    count, limit = node.get("connections", 0), node.get("connections_max", 0)
+    if limit and count > CONNECTIONS_WARN_FRACTION * limit:
+        yield f"{node['node']} holds {count:,} of {limit:,} connections: close idle ones, or raise connections_max"
     if node.get("defects"):
         failed = counted(node["defects"], "request")
         yield f"{failed} failed at {node['node']} by a defect of kvnode: its log has the traceback"
@@ -208,5 +208,5 @@ def _versions(nodes: Sequence[Stats]) -> Iterator[str]:
         if node.get("version"):
             versions.setdefault(node["version"], []).append(node["node"])
     if len(versions) > 1:
-        told = "; ".join(f"{version} on {', '.join(names)}" for version, names in sorted(versions.items()))
-        yield f"the nodes run different versions ({told}): finish the upgrade"
+        listed = "; ".join(f"{version} on {', '.join(names)}" for version, names in sorted(versions.items()))
+        yield f"the nodes run different versions ({listed}): finish the upgrade"

@@ -20,9 +20,9 @@ _WORDS = (
 )
 
 
-def sentence_of(error: KvError) -> str:
+def format_error(error: KvError) -> str:
     """Return what an error says, for somebody who typed a command."""
-    sentence = str(error)
+    message = str(error)
     for said, shown in _WORDS:
-        sentence = said.sub(shown, sentence)
-    return sentence
+        message = said.sub(shown, message)
+    return message

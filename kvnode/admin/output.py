@@ -44,7 +44,7 @@ def is_terminal(stream: IO[str] | None) -> bool:
     return stream is not None and stream.isatty()
 
 
-class Drawn(str):
+class SafeText(str):
     """Text that may hold colours of ours: all that it shows of others went through `visible`."""
 
     __slots__ = ()
@@ -57,7 +57,7 @@ def echo(text: str = "", *, err: bool = False) -> None:
     has no code for are escaped too.
     """
     stream = sys.stderr if err else sys.stdout
-    if not isinstance(text, Drawn) and (err or is_terminal(stream)):
+    if not isinstance(text, SafeText) and (err or is_terminal(stream)):
         text = sanitize(text)
     if is_terminal(stream):
         encoding = stream.encoding or "utf-8"
@@ -65,14 +65,14 @@ def echo(text: str = "", *, err: bool = False) -> None:
     click.echo(text, err=err, color=True)
 
 
-def notice(sentence: str) -> None:
+def notice(message: str) -> None:
     """Say something about the results, or why there are none, on stderr."""
-    echo(f"kvnode: {sentence}", err=True)
+    echo(f"kvnode: {message}", err=True)
 
 
-def paragraphs(parts: Iterable[str]) -> Drawn:
+def paragraphs(parts: Iterable[str]) -> SafeText:
     """Return texts one below the other, for `say`; those that are not drawn are made harmless."""
-    return Drawn("\n".join(part if isinstance(part, Drawn) else sanitize(part) for part in parts))
+    return SafeText("\n".join(part if isinstance(part, SafeText) else sanitize(part) for part in parts))
 
 
 _to_json = json.JSONEncoder(ensure_ascii=False, separators=(",", ":")).encode
@@ -83,14 +83,14 @@ def as_json(stats: Any) -> str:
     return _to_json(stats)
 
 
-def table(headers: Sequence[str], rows: Rows, *, turns: bool = False) -> Drawn:
+def table(headers: Sequence[str], rows: Rows, *, may_transpose: bool = False) -> SafeText:
     """Return a table in the form that stdout deserves: boxes and colour on a terminal, aligned columns when piped.
 
     `turns`: where the terminal is too narrow, rows become columns.
     """
     if not is_terminal(sys.stdout):
-        return Drawn(plain_table(headers, rows))
-    return Drawn(_rich_table(headers, rows, turns))
+        return SafeText(plain_table(headers, rows))
+    return SafeText(_rich_table(headers, rows, may_transpose))
 
 
 def plain_table(headers: Sequence[str], rows: Rows) -> str:
@@ -110,14 +110,14 @@ def _is_numeric(cells: Sequence[Sequence[str]], column: int) -> bool:
     return bool(cells) and all(_NUMERIC.fullmatch(row[column]) for row in cells)
 
 
-def _rich_table(headers: Sequence[str], rows: Rows, turns: bool) -> str:
+def _rich_table(headers: Sequence[str], rows: Rows, may_transpose: bool) -> str:
     from rich.console import Console
 
     console = Console(file=sys.stdout)
     made = rich_table(headers, rows)
-    if turns and rows and console.measure(made, options=console.options.update(width=1000)).minimum > console.width:
-        turned = list(zip(headers, *rows, strict=True))
-        made = rich_table([str(cell) for cell in turned[0]], turned[1:])
+    if may_transpose and rows and console.measure(made, options=console.options.update(width=1000)).minimum > console.width:
+        transposed = list(zip(headers, *rows, strict=True))
+        made = rich_table([str(cell) for cell in transposed[0]], transposed[1:])
     with console.capture() as capture:
         console.print(made)
     return capture.get().rstrip("\n")
@@ -179,7 +179,7 @@ def duration(seconds: float) -> str:
     return f"{seconds / 60:.0f} min" if seconds < 6000 else f"{seconds / 3600:.1f} h"
 
 
-def how_it_was_read(stats: Mapping[str, Any]) -> str:
+def describe_read(stats: Mapping[str, Any]) -> str:
     """Return who has answered a read, and how (`Item.explain`)."""
     path = {"eventual": "an eventual read", "digests": "a strong read in one round trip"}.get(stats["path"])
     text = f"{path or 'a strong read, ' + str(stats['path'])}, answered by {', '.join(stats.get('answered', ()))}"

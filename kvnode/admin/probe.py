@@ -59,7 +59,7 @@ async def table(addresses: Iterable[tuple[str, int]], cluster: str = "") -> Tabl
             return Table(await welcome(host, port, cluster))
         except ProbeError as error:
             errors.append(error)
-    raise _most_telling(errors)
+    raise _most_informative(errors)
 
 
 async def repair(host: str, port: int, cluster: str, begin: int, store: str, timeout_s: float = TIMEOUT_S) -> Stats:
@@ -67,18 +67,18 @@ async def repair(host: str, port: int, cluster: str, begin: int, store: str, tim
     return dict((await request(host, port, cluster, m.AntiEntropyRequest(1, begin, store), timeout_s)).message.stats)
 
 
-async def change(addresses: Iterable[tuple[str, int]], cluster: str, wish: m.ChangeMembership) -> Stats:
+async def change(addresses: Iterable[tuple[str, int]], cluster: str, change_request: m.ChangeMembership) -> Stats:
     """Change the set of nodes, or ask how things are, at the first of these nodes that serves.  Raises ProbeError."""
     errors = []
     for host, port in addresses:
         try:
-            return dict((await request(host, port, cluster, wish, CHANGE_TIMEOUT_S)).message.stats)
+            return dict((await request(host, port, cluster, change_request, CHANGE_TIMEOUT_S)).message.stats)
         except ProbeError as error:
             errors.append(error)
-    raise _most_telling(errors)
+    raise _most_informative(errors)
 
 
-def _most_telling(errors: list[ProbeError]) -> ProbeError:
+def _most_informative(errors: list[ProbeError]) -> ProbeError:
     """Return the last one; but a node that is down must not hide why the others refuse."""
     return min(reversed(errors), key=lambda error: error.state == "down", default=ProbeError("no node was asked"))
 
@@ -86,14 +86,14 @@ def _most_telling(errors: list[ProbeError]) -> ProbeError:
 def has_requested_join(stats: Mapping[str, Any], name: str, started_s: float) -> bool:
     """Return whether a node that was started so many seconds ago has asked to be let in since: this process, not one
     before it."""
-    who = stats["candidates"].get(name)
-    return who is not None and bool(who["silent_s"] < started_s)
+    candidate = stats["candidates"].get(name)
+    return candidate is not None and bool(candidate["silent_s"] < started_s)
 
 
 async def status(host: str, port: int, cluster: str = "", timeout_s: float = TIMEOUT_S) -> Stats:
     """Return a node's STATUS facts, and the name of its cluster as `cluster`.  Raises ProbeError."""
-    answer = await request(host, port, cluster, m.Status(1), timeout_s)
-    return {"cluster": answer.welcome["cluster"], **answer.message.stats}
+    reply = await request(host, port, cluster, m.Status(1), timeout_s)
+    return {"cluster": reply.welcome["cluster"], **reply.message.stats}
 
 
 async def statuses(addresses: Iterable[tuple[str, int]], cluster: str = "") -> list[Stats | ProbeError]:
@@ -108,19 +108,19 @@ async def statuses(addresses: Iterable[tuple[str, int]], cluster: str = "") -> l
     return await asyncio.gather(*(one(host, port) for host, port in addresses))
 
 
-async def request(host: str, port: int, cluster: str, question: m.Message | None, timeout_s: float) -> Reply:
+async def request(host: str, port: int, cluster: str, query: m.Message | None, timeout_s: float) -> Reply:
     """Ask one node one question, a client's request; None: only connect.  Raises ProbeError."""
     address = f"{host}:{port}"
     try:
         async with asyncio.timeout(timeout_s):
-            context = (shown := credentials.find()).context()
+            context = (identity := credentials.find()).context()
             reader, writer = await asyncio.open_connection(host, port, ssl=context)
             try:
                 if context and (
-                    complaint := credentials.check_node_uri(certificate_uri(writer.get_extra_info("peercert")))
+                    problem := credentials.check_node_uri(certificate_uri(writer.get_extra_info("peercert")))
                 ):
-                    raise ProbeError(f"{address} cannot be asked: {complaint}")
-                return await _exchange(reader, writer, {"cluster": cluster, **shown.hello_fields}, question)
+                    raise ProbeError(f"{address} cannot be asked: {problem}")
+                return await _exchange(reader, writer, {"cluster": cluster, **identity.hello_fields}, query)
             finally:
                 writer.close()
     except TimeoutError as error:
@@ -139,7 +139,7 @@ async def request(host: str, port: int, cluster: str, question: m.Message | None
 
 
 async def _exchange(
-    reader: asyncio.StreamReader, writer: asyncio.StreamWriter, greeting: Stats, question: m.Message | None
+    reader: asyncio.StreamReader, writer: asyncio.StreamWriter, greeting: Stats, query: m.Message | None
 ) -> Reply:
     hello = m.Hello({"protocol": m.PROTOCOL_VERSION, "role": "client", **greeting})
     writer.write(encode([hello], FRAME_BYTES_MAX))
@@ -153,11 +153,11 @@ async def _exchange(
             match message:
                 case m.Welcome():
                     welcome = message.fields
-                    if question is None:
+                    if query is None:
                         return Reply(welcome, message)
-                    if type(question) is m.ChangeMembership and welcome.get("version", 1) < m.MIN_VERSION_MEMBERSHIP:
+                    if type(query) is m.ChangeMembership and welcome.get("version", 1) < m.MIN_VERSION_MEMBERSHIP:
                         raise ProbeError(f"{welcome['name']} runs an earlier version, which cannot do this: upgrade it")
-                    writer.write(encode([question], FRAME_BYTES_MAX))
+                    writer.write(encode([query], FRAME_BYTES_MAX))
                 case m.Result() | m.ItemReply():
                     return Reply(welcome, message)
                 case m.Goodbye():

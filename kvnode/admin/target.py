@@ -51,11 +51,11 @@ def find(addresses: tuple[str, ...] = (), config: Path | None = None, data_dir: 
         return Target(seeds, tuple(str(seed) for seed in seeds))
     found = from_file(find_config(config, data_dir))
     if found.config is not None:
-        come_as(found.config, ADMIN)
+        use_credentials(found.config, ADMIN)
     return found
 
 
-def come_as(config: Config, user: str) -> None:
+def use_credentials(config: Config, user: str) -> None:
     """Let this process use a cluster as a user, by the certificate that lies beside the nodes', unless its environment
     says as whom."""
     if config.security.clients != "users":
@@ -88,12 +88,12 @@ def _check_one_cluster(config: Path | None, data_dir: Path | None) -> None:
     """Raise InvalidRequest if a file and a data directory name different clusters; `up` may have joined the two."""
     if config is None or data_dir is None or not (data_dir / statefile.CONFIG_FILE).exists():
         return
-    said, started = from_file(config), from_file(data_dir / statefile.CONFIG_FILE)
-    nodes = dict(zip(said.names, said.addresses, strict=True))
+    configured, started = from_file(config), from_file(data_dir / statefile.CONFIG_FILE)
+    nodes = dict(zip(configured.names, configured.addresses, strict=True))
     shared = [
         nodes[name] == address for name, address in zip(started.names, started.addresses, strict=True) if name in nodes
     ]
-    if said.cluster != started.cluster or not shared or not all(shared):
+    if configured.cluster != started.cluster or not shared or not all(shared):
         raise InvalidRequest(
             f"--config {config} and --data-dir {data_dir} name different clusters: give the one that is meant"
         )

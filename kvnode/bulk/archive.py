@@ -45,13 +45,13 @@ class Tally(msgspec.Struct):
     """Of the other keys: the sum of XXH3-64 over their lines, modulo 2^64, in hexadecimal."""
 
     @property
-    def lasting(self) -> int:
+    def permanent(self) -> int:
         """The keys that are in the digest."""
         return self.keys - self.expiring - (self.lock_tokens is not None)
 
     def add(self, store: str, items: list[Item]) -> list[bytes]:
         """Count some items, and return their lines as `export --all` has them."""
-        found = [jsonl.dump(item, jsonl.json_of(item), store=store, says_never=True).encode() for item in items]
+        found = [jsonl.dump(item, jsonl.json_text(item), store=store, explicit_expiry=True).encode() for item in items]
         digest = int(self.digest, 16)
         for item, line in zip(items, found, strict=True):
             if item.key == TOKENS and self.type == "value" and _is_count(item):
@@ -88,9 +88,9 @@ class Summary(msgspec.Struct):
         """Return it for machines."""
         return {"keys": self.keys, **msgspec.to_builtins(self)}
 
-    def sentence(self) -> str:
+    def describe(self) -> str:
         """Return it for people."""
-        stores = exporter.by_store({name: tally.keys for name, tally in self.stores.items() if tally.keys})
+        stores = exporter.format_store_counts({name: tally.keys for name, tally in self.stores.items() if tally.keys})
         return (
             f"{output.counted(self.keys, 'key')}{stores and f' ({stores})'}, taken from {self.since:%F %T} until"
             f" {self.until:%F %T} UTC; writes of that time may be in it or not"
@@ -123,7 +123,7 @@ class Writer:
         self._file.write(self._gzip.compress(data))
 
 
-def unpacked(file: IO[bytes]) -> IO[bytes]:
+def decompressed(file: IO[bytes]) -> IO[bytes]:
     """Return the text of a backup, from its beginning."""
     file.seek(0)
     return cast(IO[bytes], gzip.GzipFile(fileobj=file, mode="rb"))
@@ -136,7 +136,7 @@ def check(file: IO[bytes], name: str) -> Summary:
     if file.read(2) != b"\x1f\x8b":
         raise InvalidRequest(f"{name} is no backup: what `kvnode export` writes is for `kvnode import`")
     try:
-        return _summary(iter(partial(unpacked(file).readline, LINE_BYTES_MAX), b""))
+        return _summary(iter(partial(decompressed(file).readline, LINE_BYTES_MAX), b""))
     except (EOFError, gzip.BadGzipFile, zlib.error, ValueError) as error:
         why = "it is cut off" if isinstance(error, EOFError) else error
         raise InvalidRequest(f"{name} cannot be restored ({why}); nothing was written: take another copy") from error

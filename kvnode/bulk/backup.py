@@ -24,17 +24,17 @@ PAGE_KEYS = 1000
 PACED_PAGE_KEYS = 64
 """A node does nothing else while it makes a page: so many keys take it about as long as a strong write takes."""
 READERS_MAX = 16
-REST_S_MAX = 1.0
+PAUSE_S_MAX = 1.0
 """A page that has waited for a dead node has cost the others nothing."""
 
 OnPage = Callable[[list[Item], list[bytes]], None]
 """Is called with some items and their lines."""
 
 
-async def take(kv: Kv, output: Path, pace: float) -> Summary:
+async def take(kv: Kv, path: Path, pace: float) -> Summary:
     """Write a backup; `pace` as for `survey`.  Raises ConfigError or what a scan does, and leaves `output` as it is."""
-    draft = output.with_name(output.name + ".partial")
-    with exporter.drafted(output, draft, "backup") as file:
+    draft = path.with_name(path.name + ".partial")
+    with exporter.atomic_output(path, draft, "backup") as file:
         try:
             file.truncate(0)
             writer, since = Writer(file), datetime.now(UTC)
@@ -59,15 +59,15 @@ async def scan_all(kv: Kv, title: str, pace: float = 1.0, on_page: OnPage | None
 
     async def read() -> None:
         nonlocal done, keys
-        rested_s = time.monotonic()
+        resumed_s = time.monotonic()
         for partition in todo:
             async for store, items in partitions.pages(partition, page_keys):
                 exported = tallies.setdefault(store, Tally(table.settings(store).type)).add(store, items)
                 if on_page is not None:
                     on_page(items, exported)
                 keys += len(items)
-                await asyncio.sleep(min(REST_S_MAX, (time.monotonic() - rested_s) * (1 / pace - 1)))
-                rested_s = time.monotonic()
+                await asyncio.sleep(min(PAUSE_S_MAX, (time.monotonic() - resumed_s) * (1 / pace - 1)))
+                resumed_s = time.monotonic()
             done += 1
             advance(done, f"partitions, {show.counted(keys, 'key')}")
 

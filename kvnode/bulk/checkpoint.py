@@ -54,13 +54,13 @@ class Checkpoint:
         """So many of them were left out."""
         self.step = STEP
         """After so many lines it is put on disk."""
-        self._noted = 0
-        self._held: IO[bytes] | None = None  # the locked file
+        self._saved = 0
+        self._locked_file: IO[bytes] | None = None  # the locked file
 
-    def note(self, done: int) -> None:
+    def advance(self, done: int) -> None:
         """Note that all lines up to this one are done.  Raises ConfigError."""
         self.done = done
-        if done - self._noted >= self.step:
+        if done - self._saved >= self.step:
             self.save()
 
     def end(self, *, is_complete: bool) -> None:
@@ -74,29 +74,29 @@ class Checkpoint:
 
     def close(self) -> None:
         """Let another import have the file."""
-        held, self._held = self._held, None
-        if held is not None:
-            held.close()
+        file, self._locked_file = self._locked_file, None
+        if file is not None:
+            file.close()
 
     def save(self) -> None:
         """Put the journal on disk.  Raises ConfigError if it cannot be written."""
-        self._noted = self.done
+        self._saved = self.done
         if self.path is None:
             return
-        stats = {"format": FORMAT, "source": asdict(self.source), "done": self.done, "bad": self.bad}
+        fields = {"format": FORMAT, "source": asdict(self.source), "done": self.done, "bad": self.bad}
         try:
             draft = self.path.with_name(self.path.name + ".new")
-            held = _locked(draft, create=True)
-            held.truncate(0)
-            held.write(json.dumps(stats, indent=1).encode() + b"\n")
-            held.flush()
+            file = _locked(draft, create=True)
+            file.truncate(0)
+            file.write(json.dumps(fields, indent=1).encode() + b"\n")
+            file.flush()
             draft.replace(self.path)
         except OSError as error:
             raise ConfigError(
                 f"cannot note the import's progress in {self.path}: {error.strerror}; name another file with --progress"
             ) from error
         self.close()
-        self._held = held
+        self._locked_file = file
 
 
 def _locked(path: Path, *, create: bool = False) -> IO[bytes]:
@@ -120,15 +120,15 @@ def _locked(path: Path, *, create: bool = False) -> IO[bytes]:
 def load(path: Path) -> Checkpoint | None:
     """Return the journal in `path`, locked; None if there is no such file.  Raises ConfigError."""
     try:
-        held = _locked(path)
-        stats: dict[str, Any] = json.loads(held.read().decode())
-        if stats["format"] != FORMAT:
+        file = _locked(path)
+        fields: dict[str, Any] = json.loads(file.read().decode())
+        if fields["format"] != FORMAT:
             raise ConfigError(
-                f"{path} has format {stats['format']}, this kvnode writes {FORMAT}: remove it to start again"
+                f"{path} has format {fields['format']}, this kvnode writes {FORMAT}: remove it to start again"
             )
-        journal = Checkpoint(path, Source(**stats["source"]))
-        journal.done, journal.bad = int(stats["done"]), int(stats["bad"])
-        journal._held = held
+        checkpoint = Checkpoint(path, Source(**fields["source"]))
+        checkpoint.done, checkpoint.bad = int(fields["done"]), int(fields["bad"])
+        checkpoint._locked_file = file
     except FileNotFoundError:
         return None
     except OSError as error:
@@ -139,4 +139,4 @@ def load(path: Path) -> Checkpoint | None:
         raise ConfigError(
             f"{path} does not hold an import's progress: remove it, or name another with --progress"
         ) from error
-    return journal
+    return checkpoint

@@ -56,7 +56,7 @@ class Exported:
     """Lines of an interrupted run, on which this one went on."""
     stores: dict[str, int] = field(default_factory=dict)
     """The lines that were written of each store."""
-    misnamed: int = 0
+    invalid_json: int = 0
     """Values that were marked as JSON and are none, so that they went out as bytes."""
 
     @property
@@ -64,17 +64,17 @@ class Exported:
         """All lines that there are."""
         return self.before + sum(self.stores.values())
 
-    def sentence(self, output: Path | None) -> str:
+    def describe(self, path: Path | None) -> str:
         """Say it to people."""
-        text = f"{show.counted(self.lines, 'key')} exported" + (f" to {output}" if output else "")
+        text = f"{show.counted(self.lines, 'key')} exported" + (f" to {path}" if path else "")
         if len(self.stores) > 1:
-            text += f" ({by_store(self.stores)})"
-        if self.misnamed:
-            text += f"; {show.counted(self.misnamed, 'value')} marked as JSON and none went out as bytes"
+            text += f" ({format_store_counts(self.stores)})"
+        if self.invalid_json:
+            text += f"; {show.counted(self.invalid_json, 'value')} marked as JSON and none went out as bytes"
         return text
 
 
-def by_store(counts: Mapping[str, int]) -> str:
+def format_store_counts(counts: Mapping[str, int]) -> str:
     """Return how many of something each store has, for people."""
     named = [f"{name!r} {count:,}" for name, count in islice(counts.items(), STORES_NAMED_MAX)]
     more = len(counts) - len(named)
@@ -88,19 +88,19 @@ async def export(kv: Kv, job: ExportJob) -> Exported:
     """
     if job.output is None:
         return await _to_stdout(kv, job)
-    with drafted(job.output, partial_path(job), "export") as file:
-        last, count = _cut_to_whole_lines(file)
+    with atomic_output(job.output, partial_path(job), "export") as file:
+        last, count = _truncate_to_last_line(file)
         if last is not None:
             show.notice(f"going on after the {show.counted(count, 'line')} of an export that was interrupted")
         return await _write(kv, job, lambda line: file.write(line.encode() + b"\n"), last, count)
 
 
 @contextmanager
-def drafted(output: Path, draft: Path, command: str) -> Iterator[IO[bytes]]:
+def atomic_output(path: Path, draft: Path, command: str) -> Iterator[IO[bytes]]:
     """Open and lock `draft`, which becomes `output`, durably, if the block ends well.  Raises ConfigError."""
     try:
-        if output.exists() and not output.is_file():  # a device would be replaced, not written to
-            raise ConfigError(f"{output} is no regular file: name another")
+        if path.exists() and not path.is_file():  # a device would be replaced, not written to
+            raise ConfigError(f"{path} is no regular file: name another")
         with files.open_own(draft) as file:
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
             if not os.path.samestat(os.fstat(file.fileno()), draft.stat()):  # it has just become another's output
@@ -108,12 +108,12 @@ def drafted(output: Path, draft: Path, command: str) -> Iterator[IO[bytes]]:
             yield file
             file.flush()
             os.fsync(file.fileno())
-            draft.replace(output)
-        files.sync_folder(output.parent)
+            draft.replace(path)
+        files.sync_folder(path.parent)
     except BlockingIOError as error:
-        raise ConfigError(f"another {command} is writing {output}: wait for it, or name another file") from error
+        raise ConfigError(f"another {command} is writing {path}: wait for it, or name another file") from error
     except OSError as error:
-        raise ConfigError(f"cannot write {output}: {error.strerror or error}; name another file") from error
+        raise ConfigError(f"cannot write {path}: {error.strerror or error}; name another file") from error
 
 
 async def _to_stdout(kv: Kv, job: ExportJob) -> Exported:
@@ -137,7 +137,7 @@ def partial_path(job: ExportJob) -> Path:
     return job.output.with_name(f"{job.output.name}.{xxhash.xxh3_64_hexdigest(identity.encode())}.partial")
 
 
-def _cut_to_whole_lines(file: IO[bytes]) -> tuple[jsonl.Line | None, int]:
+def _truncate_to_last_line(file: IO[bytes]) -> tuple[jsonl.Line | None, int]:
     """Cut off half a line at the end, or everything if it is old; return the last line and the number of lines."""
     last, count, end = b"", 0, 0
     file.seek(0)
@@ -160,12 +160,12 @@ async def _write(kv: Kv, job: ExportJob, write: Write, last: jsonl.Line | None, 
     with show.progress("export", None, count) as advance:
         for name in names:
             after = last.key if last is not None and last.store in ("", name) else ""
-            says_never = not job.store or stores.get(name, stores["default"])["ttl_s"] > 0
+            explicit_expiry = not job.store or stores.get(name, stores["default"])["ttl_s"] > 0
             written = 0
             async for item in kv.store(name).scan(job.prefix, after=after, complete=job.is_complete):
-                text = jsonl.json_of(item)
-                exported.misnamed += item.is_json and text is None
-                write(jsonl.dump(item, text, store="" if job.store else name, says_never=says_never))
+                text = jsonl.json_text(item)
+                exported.invalid_json += item.is_json and text is None
+                write(jsonl.dump(item, text, store="" if job.store else name, explicit_expiry=explicit_expiry))
                 written += 1
                 advance(exported.lines + written, "keys")
             if written:

@@ -34,7 +34,7 @@ from kvclient.errors import InvalidRequest, KvError, OutcomeUnknown, QuorumUnrea
 from kvclient.operation_ids import OperationId
 from kvclient.options import Ttl
 from kvnode.admin import error_text, output, probe
-from kvnode.admin.advice import say_if_new
+from kvnode.admin.advice import warn_if_unknown_store
 from kvnode.admin.target import Target
 from kvnode.bulk import checkpoint, exporter, jsonl
 from kvnode.bulk.checkpoint import Checkpoint, Source
@@ -42,7 +42,7 @@ from kvnode.bulk.checkpoint import Checkpoint, Source
 TIMEOUT_S = 30.0
 """How long one line is tried: longer than the restart of a node takes."""
 PAUSE_S = 0.2
-BELIEVED_S = 3.0
+NO_QUORUM_RETRY_S = 3.0
 """How long a definite "too few replicas" is tried again: links come back within it, and what lasts longer is believed,
 because the next run can go on from there."""
 LINE_BYTES_MAX = 512 << 20
@@ -61,7 +61,7 @@ class ImportJob(NamedTuple):
     file: str
     store: str
     """Where the lines go that name no store."""
-    takes_others: bool
+    allows_other_stores: bool
     """False: a line that names another store is bad."""
     timeout: float
     consistency: Consistency
@@ -87,7 +87,7 @@ class Report:
     unknown: int = 0
     seconds: float = 0.0
     is_complete: bool = False
-    mend: str = ""
+    remedy: str = ""
     """What to do if it is not complete."""
     problems: list[str] = field(default_factory=list)
 
@@ -109,10 +109,10 @@ class Report:
         counts = {name: getattr(self, name) for name in names}
         return {**counts, "seconds": round(self.seconds, 3), "complete": self.is_complete, "problems": self.problems}
 
-    def sentence(self) -> str:
+    def describe(self) -> str:
         """Return the counts for people."""
         rate = f" ({self.written / self.seconds:,.0f}/s)" if self.seconds > 0.1 and self.written else ""
-        where = f"stores ({exporter.by_store(self.stores)})" if len(self.stores) > 1 else f"store {self._only_store!r}"
+        where = f"stores ({exporter.format_store_counts(self.stores)})" if len(self.stores) > 1 else f"store {self._only_store!r}"
         text = f"{output.counted(self.written, 'line')} written to {where} in {self.seconds:.1f} s{rate}"
         counts = (
             (self.before, "was imported before", "were imported before"),
@@ -123,7 +123,7 @@ class Report:
         )
         text += "".join(f"; {count:,} {one if count == 1 else more}" for count, one, more in counts if count)
         if not self.is_complete:
-            text += f"; not complete: {self.mend}"
+            text += f"; not complete: {self.remedy}"
         return text
 
     @property
@@ -151,21 +151,21 @@ def opened(name: str) -> Iterator[IO[bytes]]:
 
 
 async def _import(job: ImportJob, target: Target, file: IO[bytes]) -> Report:
-    with closing(await _journal(job, target, file)) as kept:
+    with closing(await _open_checkpoint(job, target, file)) as progress:
         where, connect_s = target.address_texts, min(job.timeout, CONNECT_TIMEOUT_S)
         connecting = kvclient.connect(where, cluster=target.cluster, timeout=job.timeout, connect_timeout=connect_s)
         async with connecting.once() as kv:
-            if not job.takes_others:
-                await say_if_new(kv, job.store, writes=True)
-            kept.save()
-            if kept.done:
-                output.notice(f"going on after line {kept.done:,}, where the import of {job.file} was interrupted")
-            report = await Importer(job, kv, kept, file).run("import")
-            kept.end(is_complete=report.is_complete)
+            if not job.allows_other_stores:
+                await warn_if_unknown_store(kv, job.store, writes=True)
+            progress.save()
+            if progress.done:
+                output.notice(f"going on after line {progress.done:,}, where the import of {job.file} was interrupted")
+            report = await Importer(job, kv, progress, file).run("import")
+            progress.end(is_complete=report.is_complete)
             return report
 
 
-async def _journal(job: ImportJob, target: Target, file: IO[bytes]) -> Checkpoint:
+async def _open_checkpoint(job: ImportJob, target: Target, file: IO[bytes]) -> Checkpoint:
     """Return the journal of this file's import: the one that an interrupted run left, or a new one."""
     if job.file == STDIN and job.progress is not None:
         raise InvalidRequest("--progress needs a FILE: what comes from stdin cannot be read again")
@@ -206,18 +206,18 @@ async def identities(target: Target, timeout_s: float) -> dict[str, int]:
             return None
         return stats["name"], stats["node_id"]
 
-    answers = await asyncio.gather(*(one(host, port) for host, port in target.addresses))
-    return dict(answer for answer in answers if answer is not None)
+    replies = await asyncio.gather(*(one(host, port) for host, port in target.addresses))
+    return dict(reply for reply in replies if reply is not None)
 
 
 class Importer:
     """One run of an import: `run` it once."""
 
-    def __init__(self, job: ImportJob, kv: Kv, kept: Checkpoint, file: IO[bytes]) -> None:
+    def __init__(self, job: ImportJob, kv: Kv, progress: Checkpoint, file: IO[bytes]) -> None:
         self._job = job
         self._kv = kv
         self._store = lru_cache(STORES_MAX)(partial(kv.store, consistency=job.consistency))
-        self._journal = kept
+        self._checkpoint = progress
         self._is_strong = job.consistency == "strong"
         self._lines = enumerate(iter(lambda: file.readline(LINE_BYTES_MAX + 1), b""), 1)
         self._finished: set[int] = set()
@@ -225,36 +225,36 @@ class Importer:
         self._bad_at = 0
         self._last_of_key: dict[tuple[str, str], asyncio.Event] = {}
         self._is_stopping = False
-        self.report = Report(job.store, before=kept.done - kept.bad, bad=kept.bad)
+        self.report = Report(job.store, before=progress.done - progress.bad, bad=progress.bad)
 
     async def run(self, title: str) -> Report:
         """Write every line that is not done; return what became of them."""
         started = time.monotonic()
-        total = self._journal.source.lines or None
+        total = self._checkpoint.source.lines or None
         try:
-            with output.progress(f"{title} {Path(self._job.file).name}", total, self._journal.done) as self._advance:
+            with output.progress(f"{title} {Path(self._job.file).name}", total, self._checkpoint.done) as self._advance:
                 async with asyncio.TaskGroup() as group:
                     for _ in range(self._job.concurrency):
                         group.create_task(self._work())
-            self._note_end()
+            self._finish_report()
         except asyncio.CancelledError:
-            if self._journal.path is not None:
-                output.notice(f"stopped after line {self._journal.done:,}; run the same command again to go on")
+            if self._checkpoint.path is not None:
+                output.notice(f"stopped after line {self._checkpoint.done:,}; run the same command again to go on")
             raise
         finally:
             self.report.seconds = time.monotonic() - started
-            self._journal.save()
+            self._checkpoint.save()
         return self.report
 
-    def _note_end(self) -> None:
+    def _finish_report(self) -> None:
         is_read = self._is_stopping or next(self._lines, None) is not None
         self.report.is_complete = not (is_read or self._failed_at)
         if self._bad_at and self._bad_at == self._failed_at:
-            self.report.mend = f"mend line {self._bad_at:,}, or use --keep-going"
-        elif self._journal.path is None:
-            self.report.mend = "give all lines again, which writes those that stand there once more"
+            self.report.remedy = f"mend line {self._bad_at:,}, or use --keep-going"
+        elif self._checkpoint.path is None:
+            self.report.remedy = "give all lines again, which writes those that stand there once more"
         else:
-            self.report.mend = "run the same command again to go on"
+            self.report.remedy = "run the same command again to go on"
 
     async def _work(self) -> None:
         while not self._is_stopping and (found := self._next()) is not None:
@@ -262,14 +262,14 @@ class Importer:
             try:
                 line = self._parse(raw)
                 if line is not None:
-                    await self._in_turn(line)
+                    await self._write_in_order(line)
             except KvError as error:
                 self._fail(number, error)
             else:
-                self._settle(number)
+                self._mark_done(number)
 
     def _next(self) -> tuple[int, bytes] | None:
-        return next((found for found in self._lines if found[0] > self._journal.done), None)
+        return next((found for found in self._lines if found[0] > self._checkpoint.done), None)
 
     def _parse(self, raw: bytes) -> jsonl.Line | None:
         if len(raw) > LINE_BYTES_MAX:
@@ -278,11 +278,11 @@ class Importer:
         line = jsonl.parse(raw)
         if line is None or line.store in ("", self._job.store):
             return line
-        if not self._job.takes_others:
+        if not self._job.allows_other_stores:
             raise InvalidRequest(f"it belongs to store {line.store!r}, not to {self._job.store!r}: leave --store out")
         return line
 
-    async def _in_turn(self, line: jsonl.Line) -> None:
+    async def _write_in_order(self, line: jsonl.Line) -> None:
         """Write a line once the one before it with the same key is through."""
         name = line.store or self._job.store, line.key
         before, mine = self._last_of_key.get(name), asyncio.Event()
@@ -301,16 +301,16 @@ class Importer:
         if line.older and store.type != "siblings":
             raise InvalidRequest(f"store {store.name!r} has no siblings: its type is set in the cluster file")
         # A sibling that is sent again would stand there twice.  So each try begins anew, and replaces what is there.
-        made = None if line.older else self._kv.new_operation_id(timeout=self._job.timeout)
-        if await self._persist(partial(self._try, store, line, made)):
+        shared_id = None if line.older else self._kv.new_operation_id(timeout=self._job.timeout)
+        if await self._retry(partial(self._try, store, line, shared_id)):
             self.report.stores[store.name] = self.report.stores.get(store.name, 0) + 1
         else:
             self.report.expired += 1
 
-    async def _try(self, store: Store, line: jsonl.Line, made: OperationId | None, left_s: float) -> bool:
+    async def _try(self, store: Store, line: jsonl.Line, shared_id: OperationId | None, left_s: float) -> bool:
         """Write the values of a line, under the id of all its tries if it has one; return False if it has expired."""
         for number, value in enumerate((*line.older, line.value)):
-            operation_id = made or self._kv.new_operation_id(timeout=left_s)
+            operation_id = shared_id or self._kv.new_operation_id(timeout=left_s)
             ttl = _ttl(line, operation_id.issued_at_ms)
             if ttl == EXPIRED:
                 return False
@@ -327,7 +327,7 @@ class Importer:
     async def _put(self, store: Store, line: jsonl.Line, value: Any, options: dict[str, Any]) -> None:
         await store.put(line.key, value, **options)
 
-    async def _persist(self, operation: Callable[[float], Awaitable[Any]]) -> Any:
+    async def _retry(self, operation: Callable[[float], Awaitable[Any]]) -> Any:
         """Try until it is done or the time is up.  Raises OutcomeUnknown if any try may have taken effect."""
         began = time.monotonic()
         give_up = began + self._job.timeout
@@ -338,32 +338,32 @@ class Importer:
             except KvError as error:
                 unknown = error if error.outcome == "unknown" else unknown
                 if unknown is None and isinstance(error, QuorumUnreachable):
-                    give_up = min(give_up, began + BELIEVED_S)
+                    give_up = min(give_up, began + NO_QUORUM_RETRY_S)
                 if not error.retryable or time.monotonic() + PAUSE_S >= give_up:
                     raise (unknown or error) from None
             await asyncio.sleep(PAUSE_S)
 
     # -- what became of a line
 
-    def _settle(self, number: int) -> None:
+    def _mark_done(self, number: int) -> None:
         """Count a line as done, and move the journal's mark over all that are done without a gap."""
-        kept = self._journal
+        progress = self._checkpoint
         if not self._failed_at or number < self._failed_at:
             self._finished.add(number)
-            done = kept.done
+            done = progress.done
             while done + 1 in self._finished:
                 done += 1
                 self._finished.remove(done)
-            kept.note(done)
-        self._advance(kept.done if self._failed_at == 0 else number, self._words())
+            progress.advance(done)
+        self._advance(progress.done if self._failed_at == 0 else number, self._progress_text())
 
     def _fail(self, number: int, error: KvError) -> None:
         if isinstance(error, InvalidRequest) and not isinstance(error, OutcomeUnknown):
             self.report.bad += 1
             self._bad_at = min(self._bad_at or number, number)
             if self._job.keep_going:
-                self._journal.bad += 1
-                self._settle(number)
+                self._checkpoint.bad += 1
+                self._mark_done(number)
         elif error.outcome == "unknown":
             self.report.unknown += 1
         else:
@@ -371,16 +371,16 @@ class Importer:
         if not isinstance(error, InvalidRequest) or not self._job.keep_going:
             self._failed_at = min(self._failed_at or number, number)
         self._is_stopping = self._is_stopping or not self._job.keep_going
-        self._tell(f"line {number}: {self._sentence(error)}")
+        self._report_problem(f"line {number}: {self._error_message(error)}")
 
-    def _sentence(self, error: KvError) -> str:
-        if not isinstance(error, OutcomeUnknown) or self._journal.path is None:
-            return error_text.sentence_of(error)
+    def _error_message(self, error: KvError) -> str:
+        if not isinstance(error, OutcomeUnknown) or self._checkpoint.path is None:
+            return error_text.format_error(error)
         return (
             f"it may or may not have been written ({error.__cause__ or error}): run the same command again to be sure"
         )
 
-    def _tell(self, problem: str) -> None:
+    def _report_problem(self, problem: str) -> None:
         problems = self.report.problems
         if len(problems) < PROBLEMS_SHOWN_MAX:
             problems.append(problem)
@@ -389,7 +389,7 @@ class Importer:
             problems.append("and more")
             output.notice(problems[-1])
 
-    def _words(self) -> str:
+    def _progress_text(self) -> str:
         report = self.report
         trouble = report.bad + report.refused + report.unknown
         return f"{output.counted(trouble, 'line')} in trouble" if trouble else ""

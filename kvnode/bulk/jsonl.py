@@ -53,7 +53,7 @@ class Line(NamedTuple):
     """The siblings of the value, the oldest first."""
 
 
-def value_of(text: str, kind: str | None = None) -> Any:
+def parse_value(text: str, kind: str | None = None) -> Any:
     """Return what to store for VALUE: JSON if it parses (or `kind` is "json"), otherwise the text, or its bytes.
 
     Raises InvalidRequest if it is not what `kind` says.
@@ -63,7 +63,7 @@ def value_of(text: str, kind: str | None = None) -> Any:
     if kind == "text":
         return text
     try:
-        json.loads(text, parse_int=len, parse_float=len, parse_constant=_refuse_constant)
+        json.loads(text, parse_int=len, parse_float=len, parse_constant=_reject_constant)
     except (ValueError, RecursionError) as error:
         if kind == "json":
             raise InvalidRequest(f"the value is not JSON: {error}") from error
@@ -71,17 +71,17 @@ def value_of(text: str, kind: str | None = None) -> Any:
     return RawJson(text)
 
 
-def value_of_bytes(data: bytes, kind: str | None = None) -> Any:
+def parse_value_bytes(data: bytes, kind: str | None = None) -> Any:
     """Return what to store for the content of a file: its bytes, unless `kind` says json or text."""
     if kind in (None, "bytes"):
         return data
     try:
-        return value_of(data.decode("utf-8"), kind)
+        return parse_value(data.decode("utf-8"), kind)
     except UnicodeDecodeError as error:
         raise InvalidRequest(f"the value is not UTF-8 text: {error.reason} at byte {error.start}") from error
 
 
-def _refuse_constant(name: str) -> None:
+def _reject_constant(name: str) -> None:
     raise ValueError(f"{name} is not JSON")
 
 
@@ -89,22 +89,22 @@ def parse(raw: bytes) -> Line | None:
     """Return what a line of an import says; None if it is about no key.  Raises InvalidRequest."""
     if not raw.strip():
         return None
-    fields, text = fields_of(raw)
+    fields, text = parse_fields(raw)
     if len(fields) == 1 and (BEGIN in fields or END in fields):
         return None
     _check_fields(fields)
-    *older, value = _siblings_of(fields, text) if "siblings" in fields else [content_of(fields, text)]
-    return Line(fields["key"], value, fields.get("store", ""), _expiry_of(fields), tuple(older))
+    *older, value = _parse_siblings(fields, text) if "siblings" in fields else [parse_content(fields, text)]
+    return Line(fields["key"], value, fields.get("store", ""), _parse_expiry(fields), tuple(older))
 
 
-def fields_of(raw: bytes) -> tuple[dict[str, Any], str]:
+def parse_fields(raw: bytes) -> tuple[dict[str, Any], str]:
     """Return the fields of a line, and the text where values stand as they are.  Raises InvalidRequest."""
     try:
         text = raw.decode("utf-8-sig")  # some editors begin a file with a byte order mark
     except UnicodeDecodeError as error:
         raise InvalidRequest(f"not UTF-8: {error.reason} at byte {error.start}; save the file as UTF-8") from error
     try:
-        fields = json.loads(text, parse_int=_short, parse_constant=_refuse_constant)
+        fields = json.loads(text, parse_int=_truncated_int, parse_constant=_reject_constant)
     except json.JSONDecodeError as error:  # its own text counts lines, and there is one
         raise InvalidRequest(f"not a JSON object: {error.msg} at character {error.pos + 1}") from error
     except (ValueError, RecursionError) as error:
@@ -114,7 +114,7 @@ def fields_of(raw: bytes) -> tuple[dict[str, Any], str]:
     return fields, text
 
 
-def _short(digits: str) -> int:
+def _truncated_int(digits: str) -> int:
     """Return an integer that is no value: none that is one need have so few digits."""
     return int(digits[:18])
 
@@ -131,7 +131,7 @@ def _check_fields(fields: dict[str, Any]) -> None:
         )
 
 
-def _siblings_of(fields: dict[str, Any], text: str) -> list[bytes | RawJson]:
+def _parse_siblings(fields: dict[str, Any], text: str) -> list[bytes | RawJson]:
     siblings = fields["siblings"]
     are_contents = isinstance(siblings, list) and all(
         isinstance(each, dict) and len(each) == 1 and not each.keys().isdisjoint(CONTENTS) for each in siblings
@@ -141,11 +141,11 @@ def _siblings_of(fields: dict[str, Any], text: str) -> list[bytes | RawJson]:
     written, at, found = _raw_member(text, "siblings"), 0, []
     for each in siblings:
         own, at = raw_json_at(written, written.index("{", at))
-        found.append(content_of(each, own))
+        found.append(parse_content(each, own))
     return found
 
 
-def content_of(fields: dict[str, Any], text: str) -> bytes | RawJson:
+def parse_content(fields: dict[str, Any], text: str) -> bytes | RawJson:
     """Return what is to be stored for fields that have one of CONTENTS; `text` is what they stand in."""
     if "value" in fields:
         return _raw_member(text, "value")
@@ -159,13 +159,13 @@ def content_of(fields: dict[str, Any], text: str) -> bytes | RawJson:
         raise InvalidRequest(f'"base64" is not base64: {error}') from error
 
 
-def _raw_member(text: str, wanted: str) -> RawJson:
+def _raw_member(text: str, member: str) -> RawJson:
     """Return a member as it is written, of what is known to be an object that has it."""
     found, at = RawJson(), text.index("{") + 1
     while True:
         name, at = _skimming.raw_decode(text, _after_space(text, at))
         at = _after_space(text, _after_space(text, at) + 1)
-        if name == wanted:  # the last one counts, as everywhere
+        if name == member:  # the last one counts, as everywhere
             found, at = raw_json_at(text, at)
         else:
             _, at = _skimming.raw_decode(text, at)
@@ -183,21 +183,21 @@ def _after_space(text: str, at: int) -> int:
     return match.end() if match else at
 
 
-def _expiry_of(fields: dict[str, Any]) -> int | None:
+def _parse_expiry(fields: dict[str, Any]) -> int | None:
     if "expires_at" not in fields:
         return None
-    said = fields["expires_at"]
-    if said is None:
+    value = fields["expires_at"]
+    if value is None:
         return NEVER
     try:
-        return max(1, (datetime.fromisoformat(said) - _EPOCH) // _MS)
+        return max(1, (datetime.fromisoformat(value) - _EPOCH) // _MS)
     except (TypeError, ValueError) as error:  # also a time without its offset
         raise InvalidRequest(
-            f'"expires_at" must be a time like "2030-12-31T23:59:59+00:00", or null, not {said!r:.80}'
+            f'"expires_at" must be a time like "2030-12-31T23:59:59+00:00", or null, not {value!r:.80}'
         ) from error
 
 
-def dump(item: Item, text: RawJson | None, *, store: str = "", says_never: bool = False) -> str:
+def dump(item: Item, text: RawJson | None, *, store: str = "", explicit_expiry: bool = False) -> str:
     """Return an item as a line of an export, without the line break; `parse` reads it back as it was.
 
     `text` is its `json_of`; `store` is named unless it is empty; `says_never`: also say of a value that it does not
@@ -205,14 +205,14 @@ def dump(item: Item, text: RawJson | None, *, store: str = "", says_never: bool 
     """
     head = f'"store":{as_json(store)},' if store else ""
     expires = item.expires_at
-    expiry = f',"expires_at":{as_json(expires.isoformat()) if expires else "null"}' if expires or says_never else ""
+    expiry = f',"expires_at":{as_json(expires.isoformat()) if expires else "null"}' if expires or explicit_expiry else ""
     siblings = item.apart()
     content = _content(item, text) if len(siblings) < 2 else f'"siblings":[{",".join(map(_sibling, siblings))}]'
     return f'{{{head}"key":{as_json(item.key)},{content}{expiry}}}'
 
 
 def _sibling(item: Item) -> str:
-    return f"{{{_content(item, json_of(item))}}}"
+    return f"{{{_content(item, json_text(item))}}}"
 
 
 def _content(item: Item, text: RawJson | None) -> str:
@@ -223,7 +223,7 @@ def _content(item: Item, text: RawJson | None) -> str:
     return f'"json":{as_json(text)}'
 
 
-def json_of(item: Item) -> RawJson | None:
+def json_text(item: Item) -> RawJson | None:
     """Return the JSON text of an item; None for bytes, and for what another client only marked as JSON."""
     return checked_json(item.raw) if item.is_json else None
 
@@ -234,13 +234,13 @@ def _base64(item: Item) -> str:
 
 def dump_value(item: Item) -> str:
     """Return an item's value for people: JSON on one line, or base64 of bytes, marked as that."""
-    text = json_of(item)
+    text = json_text(item)
     return f"base64:{_base64(item)}" if text is None else _on_one_line(text)
 
 
 def value_text(item: Item) -> str:
     """Return the JSON of an item on one line.  Raises KvError if it is none."""
-    text = json_of(item)
+    text = json_text(item)
     return as_json(item.value) if text is None else _on_one_line(text)
 
 
@@ -251,7 +251,7 @@ def _on_one_line(text: str) -> str:
 
 def item_json(item: Item) -> str:
     """Return an item as one JSON object: key, value (or base64 of its bytes), etag, created_at, expires_at."""
-    text, created, expires = json_of(item), item.created_at, item.expires_at
+    text, created, expires = json_text(item), item.created_at, item.expires_at
     content = f'"base64":"{_base64(item)}"' if text is None else f'"value":{_on_one_line(text)}'
     rest = {
         "etag": item.etag,

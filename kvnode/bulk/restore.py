@@ -33,41 +33,41 @@ TOKENS_SKIPPED = 2**32
 """More than were given since the backup: a thousand locks a second take 49 days for it."""
 
 
-async def fill(kv: Kv, target: Target, job: ImportJob, file: IO[bytes], summary: Summary) -> Report:
+async def run_restore(kv: Kv, target: Target, job: ImportJob, file: IO[bytes], summary: Summary) -> Report:
     """Restore a file that `archive.check` has passed, and return what became of it; if complete, it was compared.
 
     Raises InvalidRequest if the cluster does not fit (nothing is written) or differs in the end, ConfigError, and what
     reads and writes do.
     """
     names = sorted({*await kv.stores(complete=True), *summary.stores})
-    wanted = {name: summary.stores.get(name, Tally("")) for name in names}
-    for name, tally in wanted.items():
+    expected = {name: summary.stores.get(name, Tally("")) for name in names}
+    for name, tally in expected.items():
         if tally.keys and tally.type != kv.store(name).type:
             raise InvalidRequest(
                 f"store {name!r} has type {tally.type!r} in the backup and {kv.store(name).type!r} in this cluster:"
                 " start one with the [stores] of the old cluster file"
             )
     nodes = await importer.identities(target, job.timeout)
-    kept = await _journal(kv, job, names, Source(summary.sha256, summary.keys + 2, "", job.consistency, nodes))
-    kept.step += 4 * job.concurrency  # a line that is written again changes nothing, and notes cost a tenth of the time
-    with closing(kept):
-        kept.save()
+    progress = await _open_checkpoint(kv, job, names, Source(summary.sha256, summary.keys + 2, "", job.consistency, nodes))
+    progress.step += 4 * job.concurrency  # a line that is written again changes nothing, and notes cost a tenth of the time
+    with closing(progress):
+        progress.save()
         # First, so that the old count never stands there: the key's own line will find it taken.
-        await _raise_tokens(kv, {name: tally for name, tally in wanted.items() if tally.lock_tokens is not None})
-        report = await _Restorer(job, kv, kept, archive.unpacked(file)).run("restore")
+        await _raise_tokens(kv, {name: tally for name, tally in expected.items() if tally.lock_tokens is not None})
+        report = await _Restorer(job, kv, progress, archive.decompressed(file)).run("restore")
         report.before = min(max(0, report.before - 1), summary.keys)  # the first line and the last are no keys
         if report.is_complete:
-            await _compare(kv, wanted)
-            if any(tally.expiring for tally in wanted.values()):
-                await _compare_expiring(kv, file, wanted, job.timeout)
-            await _raise_tokens(kv, wanted)  # a store may have had its first lock after the backup
+            await _compare(kv, expected)
+            if any(tally.expiring for tally in expected.values()):
+                await _compare_expiring(kv, file, expected, job.timeout)
+            await _raise_tokens(kv, expected)  # a store may have had its first lock after the backup
         elif report.bad:
-            report.mend = "give the cluster the [limits] of the old one, and run the same command again to go on"
-        kept.end(is_complete=report.is_complete)
+            report.remedy = "give the cluster the [limits] of the old one, and run the same command again to go on"
+        progress.end(is_complete=report.is_complete)
     return report
 
 
-async def _journal(kv: Kv, job: ImportJob, stores: list[str], source: Source) -> Checkpoint:
+async def _open_checkpoint(kv: Kv, job: ImportJob, stores: list[str], source: Source) -> Checkpoint:
     """Return a new journal for an empty cluster, or the one of this backup in this cluster.  Raises InvalidRequest."""
     path = job.progress or Path(job.file + ".kvnode-restore")
     old = checkpoint.load(path)
@@ -104,8 +104,8 @@ class _Restorer(Importer):
     async def _write(self, line: Line) -> None:
         if line.older:  # siblings take several writes: a part of them is replaced, a stranger's value is not
             store = self._store(line.store)
-            found = await self._persist(lambda left_s: store.get(line.key, timeout=left_s))
-            if found is not None and not set(_held(found)) <= set(_said(line)):
+            found = await self._retry(lambda left_s: store.get(line.key, timeout=left_s))
+            if found is not None and not set(_item_values(found)) <= set(_line_values(line)):
                 return
         await super()._write(line)
 
@@ -114,29 +114,29 @@ class _Restorer(Importer):
             await store.put(line.key, value, create=not line.older, **options)
 
 
-def _held(item: Item) -> list[bytes]:
+def _item_values(item: Item) -> list[bytes]:
     return [item_content(sibling) for sibling in item.apart()]
 
 
-def _said(line: Line) -> list[bytes]:
+def _line_values(line: Line) -> list[bytes]:
     return [encode(value) for value in (*line.older, line.value)]
 
 
-async def _compare(kv: Kv, wanted: dict[str, Tally]) -> None:
+async def _compare(kv: Kv, expected: dict[str, Tally]) -> None:
     """Raise InvalidRequest unless each store has the count and the digest that it had."""
     found, empty = await scan_all(kv, "compare"), Tally("")
-    for name in sorted({*wanted, *found}):
-        was, now = wanted.get(name, empty), found.get(name, empty)
-        if (now.lasting, now.digest) != (was.lasting, was.digest):
-            keys = output.counted(now.lasting, "lasting key")
-            raise _differs(name, f"{keys} with digest {now.digest}, not {was.lasting:,} with {was.digest}")
+    for name in sorted({*expected, *found}):
+        was, now = expected.get(name, empty), found.get(name, empty)
+        if (now.permanent, now.digest) != (was.permanent, was.digest):
+            keys = output.counted(now.permanent, "lasting key")
+            raise _differs(name, f"{keys} with digest {now.digest}, not {was.permanent:,} with {was.digest}")
         if now.expiring > was.expiring:
             raise _differs(name, f"{output.counted(now.expiring, 'key')} with an expiry, not {was.expiring:,}")
         if now.lock_tokens is not None and now.lock_tokens < _raised(was):
             raise _differs(name, f"{TOKENS} {now.lock_tokens}, not {_raised(was)}")
 
 
-async def _compare_expiring(kv: Kv, file: IO[bytes], wanted: dict[str, Tally], spare_s: float) -> None:
+async def _compare_expiring(kv: Kv, file: IO[bytes], expected: dict[str, Tally], tolerance_s: float) -> None:
     """Raise InvalidRequest unless each key with an expiry is as it was, or its time is up.
 
     `spare_s`: how long a write may have taken; the expiry of siblings counts from their arrival.
@@ -146,17 +146,17 @@ async def _compare_expiring(kv: Kv, file: IO[bytes], wanted: dict[str, Tally], s
         item = await kv.store(line.store).get(line.key, consistency="strong")
         expires_s = (line.expires_ms or 0) / 1000
         if item is None:
-            is_right = expires_s <= kv.new_operation_id().issued_at_ms / 1000 + spare_s
+            is_right = expires_s <= kv.new_operation_id().issued_at_ms / 1000 + tolerance_s
         else:
-            is_on_time = item.expires_at is not None and abs(item.expires_at.timestamp() - expires_s) <= spare_s
-            is_right = is_on_time and _held(item) == _said(line)
+            is_on_time = item.expires_at is not None and abs(item.expires_at.timestamp() - expires_s) <= tolerance_s
+            is_right = is_on_time and _item_values(item) == _line_values(line)
         if not is_right:
             raise _differs(line.store, f"{'another value or expiry' if item else 'nothing'} under {line.key!r:.80}")
 
     expiring = (
         line
-        for line in map(parse, archive.unpacked(file))
-        if line and line.expires_ms and (line.key != TOKENS or wanted[line.store].lock_tokens is None)
+        for line in map(parse, archive.decompressed(file))
+        if line and line.expires_ms and (line.key != TOKENS or expected[line.store].lock_tokens is None)
     )
     while some := list(islice(expiring, IN_FLIGHT_MAX)):
         for result in (await each(some, compare)).values():

@@ -60,7 +60,7 @@ SECTIONS = {
 }
 
 
-class _ReaderGoneError(Exception):
+class _StdoutClosedError(Exception):
     """Whoever read our output has seen enough."""
 
 
@@ -88,7 +88,7 @@ class _Commands(click.Group):
         try:
             return super().invoke(ctx)
         except BrokenPipeError as error:
-            raise _ReaderGoneError from error
+            raise _StdoutClosedError from error
 
 
 @click.group(cls=_Commands, context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 110})
@@ -144,27 +144,27 @@ def _exit_code(error: BaseException) -> int:
             return _fail(error.format_message(), USAGE)
         case KeyboardInterrupt() | click.Abort():
             return _fail("interrupted", 130)
-        case _ReaderGoneError():
+        case _StdoutClosedError():
             return DONE
         case KvError():
-            return _fail(error_text.sentence_of(error), _exit_code_of_outcome(error))
+            return _fail(error_text.format_error(error), _client_exit_code(error))
         case LocalError():
             return _fail(str(error), FAILED)
         case OSError():
-            return _fail(_words_of(error), FAILED)
+            return _fail(_describe_os_error(error), FAILED)
     # Their modules are not imported for this.
     if type(error).__name__ in ("AddressError", "ProbeError", "StorageError", "DamagedRow"):
         return _fail(str(error), FAILED)
     raise error
 
 
-def _words_of(error: OSError) -> str:
+def _describe_os_error(error: OSError) -> str:
     if not error.strerror:
         return str(error)
     return f"{error.filename}: {error.strerror}" if error.filename else error.strerror
 
 
-def _exit_code_of_outcome(error: KvError) -> int:
+def _client_exit_code(error: KvError) -> int:
     if isinstance(error, ConfigError | InvalidRequest):
         return USAGE
     if isinstance(error, EtagMismatch | OperationRefused):
@@ -172,11 +172,11 @@ def _exit_code_of_outcome(error: KvError) -> int:
     return REFUSED if error.outcome == "not applied" else UNKNOWN
 
 
-def _fail(sentence: str, code: int) -> int:
+def _fail(message: str, code: int) -> int:
     if logs.is_kept() and not output.is_terminal(sys.stderr):
-        logging.getLogger("kvnode").critical("%s", sentence)
+        logging.getLogger("kvnode").critical("%s", message)
     else:
-        output.notice(sentence)
+        output.notice(message)
     return code
 
 
@@ -261,74 +261,74 @@ def up(
             " `kvnode join NODE` adds one"
         )
     if not no_gateway and not gateway.is_installed():
-        output.notice(f"starting the nodes only: the gateway is not installed; {gateway.HOW_TO_GET_IT}")
+        output.notice(f"starting the nodes only: the gateway is not installed; {gateway.INSTALL_HINT}")
         no_gateway = True
     start_options = ["--accept-data-loss"] if accept_data_loss else []
     if accept_data_loss:
         log = planned.data_dir / statefile.LOGS
         output.notice(f"a node that may have lost acknowledged writes says in its log in {log} which")
     if detach:
-        more = [*start_options, *(["--proxied"] if proxied else []), *(["--no-gateway"] if no_gateway else [])]
-        _up_detached(planned, plan.source_of(config, data_dir), nodes, more)
+        extra_options = [*start_options, *(["--proxied"] if proxied else []), *(["--no-gateway"] if no_gateway else [])]
+        _up_detached(planned, plan.find_source(config, data_dir), nodes, extra_options)
         return
     network = Network(planned) if proxied else None
     supervisor = supervision.Supervisor(
-        planned, _note, start_options=start_options, network=network, with_gateway=not no_gateway
+        planned, _log_warning, start_options=start_options, network=network, with_gateway=not no_gateway
     )
     code = asyncio.run(supervisor.run(_announce, owner))
     if code == 0:
-        _say("stopped")
+        _echo("stopped")
     sys.exit(code)
 
 
-def _say(sentence: str) -> None:
+def _echo(message: str) -> None:
     try:
-        output.echo(sentence)
+        output.echo(message)
     except OSError:  # the terminal or pipe has gone; the cluster goes on
         pass
 
 
-def _note(sentence: str) -> None:
-    logging.getLogger("kvnode").warning("%s", " ".join(sentence.split()))  # with a node's last words
+def _log_warning(message: str) -> None:
+    logging.getLogger("kvnode").warning("%s", " ".join(message.split()))  # with a node's last words
 
 
 def _announce(supervisor: Supervisor) -> None:
-    if _say_who_serves(supervisor.directory, supervisor.stats(), _note):
-        _say("Ctrl-C stops it")
+    if _print_processes(supervisor.directory, supervisor.stats(), _log_warning):
+        _echo("Ctrl-C stops it")
 
 
-def _say_who_serves(directory: Path, answer: dict[str, Any], complain: Callable[[str], None]) -> bool:
+def _print_processes(directory: Path, reply: dict[str, Any], warn: Callable[[str], None]) -> bool:
     """Print the table of processes and what those that do not serve said last; return whether any runs.
 
     `answer` is what the supervisor tells.
     """
-    children = statefile.parse_children(answer)
+    children = statefile.parse_children(reply)
     rows = [(child.id, child.state, child.address, child.pid or "-", child.log) for child in children]
-    _say(output.table(("node", "state", "address", "pid", "log"), rows))
-    for name, url in answer.get("metrics", {}).items():
-        _say(f"metrics of {name}: {url}")
+    _echo(output.table(("node", "state", "address", "pid", "log"), rows))
+    for name, url in reply.get("metrics", {}).items():
+        _echo(f"metrics of {name}: {url}")
     for child in children:
         if child.state != "serving":
-            reason = answer["last_words"].get(child.id) or " and said nothing"
-            complain(f"{child.id} does not serve{reason}")
-    if answer.get("page"):
-        _say(f"live page: {answer['page']}")
+            reason = reply["last_words"].get(child.id) or " and said nothing"
+            warn(f"{child.id} does not serve{reason}")
+    if reply.get("page"):
+        _echo(f"live page: {reply['page']}")
     running = any(child.pid for child in children)
-    _say(f"cluster on {directory}" if running else f"no node of the cluster on {directory} could be started")
+    _echo(f"cluster on {directory}" if running else f"no node of the cluster on {directory} could be started")
     return running
 
 
-def _up_detached(planned: Config, config: Path | None, nodes: int | None, more: list[str]) -> None:
+def _up_detached(planned: Config, config: Path | None, nodes: int | None, extra_options: list[str]) -> None:
     from kvnode.local import daemon
 
     directory = planned.data_dir
     options = ["--data-dir", str(directory)]
     options += ["--config", str(config.absolute())] if config else []
     options += ["--nodes", str(len(planned.nodes))] if nodes is not None else []
-    answer = daemon.start(planned, options + more)
-    if _say_who_serves(directory, answer, output.notice):
-        _say(f"stop it with `kvnode down --data-dir {directory}`")
-    if any(child.state != "serving" for child in statefile.parse_children(answer)):
+    reply = daemon.start(planned, options + extra_options)
+    if _print_processes(directory, reply, output.notice):
+        _echo(f"stop it with `kvnode down --data-dir {directory}`")
+    if any(child.state != "serving" for child in statefile.parse_children(reply)):
         sys.exit(FAILED)
 
 
@@ -340,6 +340,6 @@ def down(config: Path | None, data_dir: Path | None) -> None:
     from kvnode.local import daemon
 
     directory = target.find_directory(config, data_dir)
-    for sentence in daemon.stop(directory):
-        output.notice(sentence)
-    _say(f"the cluster on {directory} is stopped")
+    for message in daemon.stop(directory):
+        output.notice(message)
+    _echo(f"the cluster on {directory} is stopped")

@@ -10,11 +10,11 @@ import click
 from click.core import ParameterSource
 
 from kvnode.admin import output as show
-from kvnode.admin.advice import say_if_new
+from kvnode.admin.advice import warn_if_unknown_store
 from kvnode.cli.base import command
 from kvnode.cli.options import (
     NOT_FOUND,
-    Cluster,
+    ClusterOptions,
     json_option,
     store_options,
     target_options,
@@ -42,7 +42,7 @@ if TYPE_CHECKING:
 )
 @click.option("--again", is_flag=True, help="Forget earlier progress: write every line once more.")
 @json_option
-def import_(file: str, cluster: Cluster, as_json: bool, **choices: Any) -> None:
+def import_(file: str, cluster: ClusterOptions, as_json: bool, **choices: Any) -> None:
     """Load JSON Lines {"key": ..., "value": ...} from FILE, or from stdin if FILE is "-".
 
     Bytes stand as {"key": ..., "base64": ...}.  If a key occurs several times, its last line wins.  A line of `export
@@ -60,9 +60,9 @@ def import_(file: str, cluster: Cluster, as_json: bool, **choices: Any) -> None:
 
     tried_s = importer.TIMEOUT_S if cluster.timeout is None else cluster.timeout
     others = not _is_given("store")
-    job = importer.ImportJob(file=file, store=cluster.store, takes_others=others, timeout=tried_s, **choices)
+    job = importer.ImportJob(file=file, store=cluster.store, allows_other_stores=others, timeout=tried_s, **choices)
     report = importer.run_import(job, cluster.target)
-    show.echo(show.as_json(report.stats()) if as_json else report.sentence())
+    show.echo(show.as_json(report.stats()) if as_json else report.describe())
     sys.exit(report.exit_code)
 
 
@@ -78,7 +78,7 @@ def import_(file: str, cluster: Cluster, as_json: bool, **choices: Any) -> None:
     help="eventual: what single replicas have, also without a quorum.",
 )
 @click.option("--output", type=click.Path(path_type=Path, dir_okay=False), help="Write to this file.  Default: stdout.")
-def export(prefix: str, cluster: Cluster, every: bool, consistency: str, output: Path | None) -> None:
+def export(prefix: str, cluster: ClusterOptions, every: bool, consistency: str, output: Path | None) -> None:
     """Print every key that begins with PREFIX as JSON Lines {"key": ..., "value": ...}, in the order of the keys.
 
     `kvnode import` gives them back as they were: each value byte for byte, and with the time when it expires.
@@ -100,14 +100,14 @@ def export(prefix: str, cluster: Cluster, every: bool, consistency: str, output:
     job = exporter.ExportJob(store, prefix, output, cluster.target.cluster, consistency == "strong")
 
     async def work(kv: Kv) -> exporter.Exported | None:
-        if not every and await say_if_new(kv, cluster.store):
+        if not every and await warn_if_unknown_store(kv, cluster.store):
             return None
         return await exporter.export(kv, job)
 
     exported = cluster.run(work)
     if exported is None:
         sys.exit(NOT_FOUND)
-    show.echo(exported.sentence(output), err=True)
+    show.echo(exported.describe(output), err=True)
 
 
 @command(short_help="Write everything into one file.")
@@ -123,7 +123,7 @@ def export(prefix: str, cluster: Cluster, every: bool, consistency: str, output:
     help="The part of the time in which it reads; 100 is as fast as it can, and clients will notice.",
 )
 @json_option
-def backup(file: Path, cluster: Cluster, pace: int, as_json: bool) -> None:
+def backup(file: Path, cluster: ClusterOptions, pace: int, as_json: bool) -> None:
     """Write every key of every store into FILE, compressed and with checksums, while the cluster serves.
 
     Whatever a quorum had acknowledged when it began is in it, also if a replica lags or is dead.  It is no snapshot:
@@ -136,7 +136,7 @@ def backup(file: Path, cluster: Cluster, pace: int, as_json: bool) -> None:
     if str(file) == "-":
         raise click.UsageError("a backup needs a FILE; `kvnode export --all` writes to stdout")
     summary = cluster.run(lambda kv: take(kv, file, pace / 100))
-    show.echo(show.as_json(summary.stats()) if as_json else f"{file}: {summary.sentence()}")
+    show.echo(show.as_json(summary.stats()) if as_json else f"{file}: {summary.describe()}")
 
 
 @command(short_help="Fill an empty cluster from a backup.")
@@ -149,7 +149,7 @@ def backup(file: Path, cluster: Cluster, pace: int, as_json: bool) -> None:
     "--progress", type=click.Path(path_type=Path), help="Where to note progress.  Default: FILE.kvnode-restore."
 )
 @json_option
-def restore(file: str, cluster: Cluster, check: bool, concurrency: int, progress: Path | None, as_json: bool) -> None:
+def restore(file: str, cluster: ClusterOptions, check: bool, concurrency: int, progress: Path | None, as_json: bool) -> None:
     """Fill an empty cluster of any size from FILE, which `kvnode backup` wrote.  Keep clients away until it is done.
 
     Nothing is written if FILE is damaged or the cluster holds a key.  In the end everything is read back and compared
@@ -158,19 +158,19 @@ def restore(file: str, cluster: Cluster, check: bool, concurrency: int, progress
     The key lock-tokens of each store is raised by 2^32, so that no lock gets a token that was given after the backup.
     """
     from kvnode.bulk import archive, importer
-    from kvnode.bulk.restore import fill
+    from kvnode.bulk.restore import run_restore
 
     cluster.timeout = tried_s = cluster.timeout or importer.TIMEOUT_S
     job = importer.ImportJob(file, "default", True, tried_s, "strong", concurrency, False, progress, again=False)
     with importer.opened(file) as opened:
         summary = archive.check(opened, file)
         if check:
-            show.echo(show.as_json(summary.stats()) if as_json else f"{file} is whole: {summary.sentence()}")
+            show.echo(show.as_json(summary.stats()) if as_json else f"{file} is whole: {summary.describe()}")
             return
-        show.notice(f"{file}: {summary.sentence()}")
-        report = cluster.run(lambda kv: fill(kv, cluster.target, job, opened, summary))
+        show.notice(f"{file}: {summary.describe()}")
+        report = cluster.run(lambda kv: run_restore(kv, cluster.target, job, opened, summary))
     verdict = "; counts and digests are those of the backup" if report.is_complete else ""
-    show.echo(show.as_json(report.stats()) if as_json else report.sentence() + verdict)
+    show.echo(show.as_json(report.stats()) if as_json else report.describe() + verdict)
     sys.exit(report.exit_code)
 
 

@@ -24,7 +24,7 @@ from kvnode.local import partition, statefile
 FAULTS = ("kill", "restart", "pause", "resume", "cut", "heal")
 FAULT_TIMEOUT_S = 8.0
 """Less than the gateway has to drain; the supervisor goes on with what takes longer."""
-_SHOWN = ("node", "state", "address", "keys", "bytes", "ops_per_s", "p99_ms", "peers", "hints", "repairs")
+_NODE_FIELDS = ("node", "state", "address", "keys", "bytes", "ops_per_s", "p99_ms", "peers", "hints", "repairs")
 
 
 class DashboardBackend:
@@ -35,14 +35,14 @@ class DashboardBackend:
         self._table: Table | None = None
         self._ring: Stats = {}
         self._is_admin: bool | None = None if config.security.clients == "users" else True
-        self._hurting = asyncio.Lock()
+        self._fault_lock = asyncio.Lock()
 
     async def describe(self, kv: kvclient.Kv, nodes: Sequence[Stats]) -> Stats:
         """Return what the page shows of nodes that say this of themselves."""
         await self._follow_ring(nodes)
         state, table = self._supervised(), self._table
-        if self._is_admin is None and self._is_playground(state):
-            await self._ask_if_admin(kv)
+        if self._is_admin is None and self._allows_faults(state):
+            await self._check_admin(kv)
         known = {node.id: node.state for node in state.nodes if node.state != "serving"} if state else {}
         nodes = [{**node, "state": known.get(node["node"], node["state"])} for node in nodes]
         roles = {node["name"]: node["state"] for node in self._ring.get("nodes", ())}
@@ -50,24 +50,24 @@ class DashboardBackend:
         return {
             "cluster": self._config.cluster_name,
             # Its work grows with the square of the nodes, and requests must not wait for it.
-            **await asyncio.to_thread(_verdict, table, nodes, is_local=state is not None),
+            **await asyncio.to_thread(_diagnose, table, nodes, is_local=state is not None),
             "ring": table and {"epoch": table.epoch, "partitions": table.partitions, "arcs": _arcs(table)},
-            "nodes": [status.with_role({name: node.get(name) for name in _SHOWN}, roles) for node in nodes],
-            "healing": [*change, *(line for n in nodes for line in status.owed_lines(n)), *status.status_notes(nodes)],
+            "nodes": [status.with_role({name: node.get(name) for name in _NODE_FIELDS}, roles) for node in nodes],
+            "healing": [*change, *(line for n in nodes for line in status.hint_lines(n)), *status.status_notes(nodes)],
             "tombstones": sum(node.get("tombstones", {}).get("waiting", 0) for node in nodes),
-            "has_faults": self._is_playground(state) and bool(self._is_admin),
+            "has_faults": self._allows_faults(state) and bool(self._is_admin),
         }
 
     def explain(self, stats: Stats) -> Stats:
         """Return what `kvnode explain` says."""
-        return {"headers": explain.HEADERS, **explain.parts_of(stats)._asdict()}
+        return {"headers": explain.HEADERS, **explain.build_parts(stats)._asdict()}
 
     async def inject_fault(self, kv: kvclient.Kv, what: str, node: str) -> None:
         """Have the supervisor do one of `FAULTS`.  Raises kvclient.AccessDenied, kvclient.InvalidRequest."""
         state = self._supervised()
-        if state is None or not self._is_playground(state):
+        if state is None or not self._allows_faults(state):
             raise kvclient.AccessDenied("faults need `kvnode up --proxied`, and a gateway on the loopback address")
-        await self._ask_if_admin(kv)
+        await self._check_admin(kv)
         if not self._is_admin:
             raise kvclient.AccessDenied('faults need a gateway whose user has a rule with do = "admin"')
         names = [child.id for child in state.nodes]
@@ -75,14 +75,14 @@ class DashboardBackend:
             raise kvclient.InvalidRequest(f"there is no fault {what!r:.80}; there are {', '.join(FAULTS)}")
         if what != "heal" and node not in names:
             raise kvclient.InvalidRequest(f"there is no node {node!r:.80}; the nodes are {', '.join(names)}")
-        if self._hurting.locked():
+        if self._fault_lock.locked():
             raise kvclient.InvalidRequest("another fault is under way: try again in a moment")
-        async with self._hurting:
+        async with self._fault_lock:
             cuts = partition.links_to_cut(partition.parse_sides(node, names)) if what == "cut" else ()
-            before = (await self._ask(do="status"))["cuts"] if cuts else ()
-            await self._ask(do=what, node=node, links=[*before, *cuts])
+            before = (await self._request(do="status"))["cuts"] if cuts else ()
+            await self._request(do=what, node=node, links=[*before, *cuts])
 
-    async def _ask(self, **request: object) -> Stats:
+    async def _request(self, **request: object) -> Stats:
         try:
             return await asyncio.to_thread(statefile.send_request, self._config.data_dir, FAULT_TIMEOUT_S, **request)
         except statefile.LocalError as error:
@@ -98,7 +98,7 @@ class DashboardBackend:
                 ring = await probe.change(addresses, name, ChangeMembership(1, "", "", "", 0, b""))
                 self._ring, self._table = ring, await probe.table(addresses, name)  # the table is never the older
 
-    async def _ask_if_admin(self, kv: kvclient.Kv) -> None:
+    async def _check_admin(self, kv: kvclient.Kv) -> None:
         """Let the nodes judge, for only they know whose a token is: nobody but an admin may list the stores.
 
         If they cannot say, their last word stands, or a cluster that was killed could not be started again.
@@ -116,16 +116,16 @@ class DashboardBackend:
         directory = self._config.data_dir
         return statefile.load(directory) if statefile.is_supervised(directory) else None
 
-    def _is_playground(self, state: statefile.State | None) -> bool:
+    def _allows_faults(self, state: statefile.State | None) -> bool:
         return state is not None and state.is_proxied and is_loopback(self._config.gateway.host)
 
 
-def _verdict(table: Table | None, nodes: Sequence[Stats], *, is_local: bool) -> Stats:
+def _diagnose(table: Table | None, nodes: Sequence[Stats], *, is_local: bool) -> Stats:
     problems = diagnosis.problems(table, nodes, is_local=is_local)
     return {
         "has_quorum": table and evaluate(table, list(table.stores), {node["node"]: node for node in nodes}).ok,
         "problems": problems,
-        "well": diagnosis.all_is_well(table, nodes) if table and not problems else "",
+        "well": diagnosis.healthy_summary(table, nodes) if table and not problems else "",
     }
 
 

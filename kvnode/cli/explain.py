@@ -31,15 +31,15 @@ class Parts(NamedTuple):
     notes: list[str]
 
 
-def text_of(stats: Stats) -> str:
+def format_explanation(stats: Stats) -> str:
     """Return an explanation for a terminal."""
-    title, rows, notes = parts_of(stats)
+    title, rows, notes = build_parts(stats)
     return paragraphs((title, table(HEADERS, rows), *notes))
 
 
-def parts_of(stats: Stats) -> Parts:
+def build_parts(stats: Stats) -> Parts:
     """Return an explanation in words."""
-    names = _Names(stats)
+    names = _BallotNames(stats)
     first, *others = stats["preference"]
     return Parts(
         f"key {sanitize_line(as_json(stats['key']))} of store {stats['store']!r} is in partition {stats['partition']}:"
@@ -56,7 +56,7 @@ def parts_of(stats: Stats) -> Parts:
     )
 
 
-class _Names:
+class _BallotNames:
     """Short names for all ballots of an explanation, in their order."""
 
     def __init__(self, stats: Stats) -> None:
@@ -98,7 +98,7 @@ def _clock(at_ms: int) -> str:
     return f"{datetime.fromtimestamp(at_ms / 1000, UTC):%Y-%m-%d %H:%M:%S}.{at_ms % 1000:03}"
 
 
-def _rows(replica: Stats, names: _Names) -> Iterator[list[object]]:
+def _rows(replica: Stats, names: _BallotNames) -> Iterator[list[object]]:
     name = replica["node"]
     if "error" in replica:
         yield [name, "no answer", "-", replica["error"], "-"]
@@ -138,9 +138,9 @@ def _operations(stats: Stats) -> Iterator[str]:
         if "error" in replica:
             continue
         operations = (replica["shows"] or {}).get("operations", {})
-        whose = ", ".join(f"{count:,} of {names.get(who, who)}" for who, count in operations.items())
+        origins = ", ".join(f"{count:,} of {names.get(origin, origin)}" for origin, count in operations.items())
         lacks = everything - sum(operations.values())
-        has = f"{replica['node']} has operations: {whose}" if whose else f"{replica['node']} has no operation"
+        has = f"{replica['node']} has operations: {origins}" if origins else f"{replica['node']} has no operation"
         yield f"{has}; it lacks {lacks:,}" if lacks else has
     yield f"a round would fold them into {_value(together)}"
 
@@ -152,17 +152,17 @@ def _transactions(stats: Stats) -> Iterator[str]:
             f"held by transaction {held['transaction']}, {what}, for {held['for_s']:.1f} s;"
             f" decided at {sanitize_line(held['decided_at'])}"
         )
-    if owed := stats.get("owes"):
-        yield f"decided a transaction that may not be finished yet at {', '.join(map(sanitize_line, owed))}"
+    if unresolved := stats.get("owes"):
+        yield f"decided a transaction that may not be finished yet at {', '.join(map(sanitize_line, unresolved))}"
 
 
 def _agreement(stats: Stats) -> str:
     replicas = stats["replicas"]
-    silent = [replica["node"] for replica in replicas if "error" in replica]
+    unreachable = [replica["node"] for replica in replicas if "error" in replica]
     agree = "differ" if stats["differ"] else "agree"
-    if not silent:
+    if not unreachable:
         return f"the replicas {agree}"
-    return f"{', '.join(silent)} did not answer" + (f"; the others {agree}" if len(replicas) - len(silent) > 1 else "")
+    return f"{', '.join(unreachable)} did not answer" + (f"; the others {agree}" if len(replicas) - len(unreachable) > 1 else "")
 
 
 def _read(stats: Stats, consistency: str) -> str:
@@ -175,10 +175,10 @@ def _eventual(stats: Stats) -> str:
     by, read = stats.get("eventual_read_by"), _read(stats, "eventual")
     if not by:
         return f"{read}: no replica answers"
-    shows = next((replica.get("shows") for replica in stats["replicas"] if replica["node"] == by), None)
-    return f"{read}: {by} answers with {_value(shows) if shows else 'nothing: the key is absent'}"
+    visible = next((replica.get("shows") for replica in stats["replicas"] if replica["node"] == by), None)
+    return f"{read}: {by} answers with {_value(visible) if visible else 'nothing: the key is absent'}"
 
 
-def _strong(stats: Stats, names: _Names) -> str:
+def _strong(stats: Stats, names: _BallotNames) -> str:
     by = stats.get("strong_read_by")
     return f"{_read(stats, 'strong')}: {f'{by} ' if by else ''}{names.shorten(stats['strong_read'])}"

@@ -16,10 +16,10 @@ from kvnode.local import statefile
 
 RESTART_TIMEOUT_S = 700.0
 """A node may take up to `drain_timeout_s` (600 s at most) to stop; the supervisor bounds it and the start."""
-ASK_TIMEOUT_S = 100.0
+REQUEST_TIMEOUT_S = 100.0
 
 
-def _of_node(what: str, short_help: str, text: str, timeout_s: float = ASK_TIMEOUT_S) -> click.Command:
+def _node_command(what: str, short_help: str, text: str, timeout_s: float = REQUEST_TIMEOUT_S) -> click.Command:
     """Return the command that asks the supervisor to do something to one node."""
 
     @command(what, short_help=short_help, help=text)
@@ -27,8 +27,8 @@ def _of_node(what: str, short_help: str, text: str, timeout_s: float = ASK_TIMEO
     @config_option
     @data_dir_option
     def run(node_id: str, config: Path | None, data_dir: Path | None) -> None:
-        answer = statefile.send_request(target.find_directory(config, data_dir), timeout_s, do=what, node=node_id)
-        state = next((child for child in statefile.parse_children(answer) if child.id == node_id), None)
+        reply = statefile.send_request(target.find_directory(config, data_dir), timeout_s, do=what, node=node_id)
+        state = next((child for child in statefile.parse_children(reply) if child.id == node_id), None)
         if state is None:  # it was waiting to be let in, and asks no more
             output.echo(f"{node_id}: gone")
         else:
@@ -56,8 +56,8 @@ def partition(sides: str, one_way: bool, config: Path | None, data_dir: Path | N
     directory = target.find_directory(config, data_dir)
     names = [node.id for node in statefile.running(directory).nodes]
     cuts = partitions.links_to_cut(partitions.parse_sides(sides, names), one_way=one_way)
-    answer = statefile.send_request(directory, ASK_TIMEOUT_S, do="cut", links=sorted(cuts))
-    output.echo(f"cut: {partitions.describe(map(tuple, answer['cuts'])) or 'nothing'}; `kvnode heal` mends it")
+    reply = statefile.send_request(directory, REQUEST_TIMEOUT_S, do="cut", links=sorted(cuts))
+    output.echo(f"cut: {partitions.describe(map(tuple, reply['cuts'])) or 'nothing'}; `kvnode heal` mends it")
 
 
 @command(short_help="Mend it.")
@@ -65,23 +65,23 @@ def partition(sides: str, one_way: bool, config: Path | None, data_dir: Path | N
 @data_dir_option
 def heal(config: Path | None, data_dir: Path | None) -> None:
     """Mend the network of a local cluster: every node reaches every other at full speed."""
-    statefile.send_request(target.find_directory(config, data_dir), ASK_TIMEOUT_S, do="heal")
+    statefile.send_request(target.find_directory(config, data_dir), REQUEST_TIMEOUT_S, do="heal")
     output.echo("every node reaches every other")
 
 
 COMMANDS = (
-    _of_node(
+    _node_command(
         "kill",
         "Kill a node.",
         "Kill a node of a local cluster with SIGKILL; it stays down until `kvnode restart`.",
     ),
-    _of_node(
+    _node_command(
         "pause",
         "Stop a node in its tracks.",
         "Stop a node of a local cluster in its tracks (SIGSTOP): it keeps its connections and answers nothing.",
     ),
-    _of_node("resume", "Let a paused node go on.", "Let a paused node of a local cluster go on (SIGCONT)."),
-    _of_node(
+    _node_command("resume", "Let a paused node go on.", "Let a paused node of a local cluster go on (SIGCONT)."),
+    _node_command(
         "restart",
         "Start a node again.",
         "Start a node of a local cluster again, after draining it if it runs; returns when it serves.",

@@ -19,7 +19,7 @@ from kvclient.net.credentials import VARIABLES
 from kvnode import config as configuration
 from kvnode.admin import target
 from kvnode.cli.base import command
-from kvnode.cli.options import config_option, data_dir_option, given_of
+from kvnode.cli.options import config_option, data_dir_option, specified
 from kvnode.config import schema
 from kvnode.util import logs
 
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 REQUIRED = ("google.protobuf", "google.rpc", "grpc", "grpc_reflection", "httptools", "starlette", "uvicorn", "yaml")
 """What the extra `gateway` of `pyproject.toml` brings, by the names that are imported."""
-HOW_TO_GET_IT = "`pip install '.[gateway]'` in the checkout, or `pip install 'FILE.whl[gateway]'`, adds it"
+INSTALL_HINT = "`pip install '.[gateway]'` in the checkout, or `pip install 'FILE.whl[gateway]'`, adds it"
 
 
 def is_installed() -> bool:
@@ -40,12 +40,12 @@ def is_installed() -> bool:
         return False
 
 
-def _needs_extra() -> None:
+def _require_extra() -> None:
     if not is_installed():
-        raise click.ClickException(f"Dapr's API is an extra that is not installed: {HOW_TO_GET_IT}.")
+        raise click.ClickException(f"Dapr's API is an extra that is not installed: {INSTALL_HINT}.")
 
 
-def _as_in_the_file(context: click.Context, parameter: click.Parameter, text: str | None) -> str | None:
+def _validate_setting(context: click.Context, parameter: click.Parameter, text: str | None) -> str | None:
     """Refuse what the cluster file could not say either."""
     if text is not None:
         schema.read_table(configuration.GatewayConfig, {str(parameter.name): text}, "the option")
@@ -55,12 +55,12 @@ def _as_in_the_file(context: click.Context, parameter: click.Parameter, text: st
 @command(short_help="Serve Dapr's state API, HTTP and gRPC.")
 @config_option
 @data_dir_option
-@click.option("--host", callback=_as_in_the_file, help="Address to listen on.  Default: [gateway] host, 127.0.0.1.")
+@click.option("--host", callback=_validate_setting, help="Address to listen on.  Default: [gateway] host, 127.0.0.1.")
 @click.option("--http-port", type=click.IntRange(0, 65535), help="Default: [gateway] http_port, 3500; 0: any.")
 @click.option("--grpc-port", type=click.IntRange(0, 65535), help="Default: [gateway] grpc_port, 50001; 0: any.")
 @click.option(
     "--app-id",
-    callback=_as_in_the_file,
+    callback=_validate_setting,
     help="Its keys are prefixed with this, as Dapr does.  Default: [gateway] app_id, none.",
 )
 @click.option(
@@ -69,7 +69,7 @@ def _as_in_the_file(context: click.Context, parameter: click.Parameter, text: st
     help="A directory of Dapr component files: more stores, by their names.",
 )
 @click.option("--allow-shutdown", is_flag=True, help="Let a request to /v1.0/shutdown stop the gateway.")
-def gateway(config: Path | None, data_dir: Path | None, allow_shutdown: bool, **said: str | int | None) -> None:
+def gateway(config: Path | None, data_dir: Path | None, allow_shutdown: bool, **overrides: str | int | None) -> None:
     """Serve Dapr's state API, HTTP and gRPC, from a cluster.
 
     Programs in any language use the cluster through it: with Dapr's SDKs, which need no sidecar then, or with plain
@@ -79,11 +79,11 @@ def gateway(config: Path | None, data_dir: Path | None, allow_shutdown: bool, **
     """
     from kvnode.server.fd_limits import gateway_connections
 
-    _needs_extra()
+    _require_extra()
     loaded = configuration.load(target.find_config(config, data_dir))
-    table = replace(loaded.gateway, **given_of(**said))
+    table = replace(loaded.gateway, **specified(**overrides))
     table = replace(table, connections_max=gateway_connections(table.connections_max, len(loaded.nodes)))
-    _come_as_its_user(loaded)
+    _use_gateway_credentials(loaded)
     loaded = replace(loaded, gateway=table)
     settings = _settings(loaded, allow_shutdown=allow_shutdown)
 
@@ -96,7 +96,7 @@ def gateway(config: Path | None, data_dir: Path | None, allow_shutdown: bool, **
     uvloop.run(run(settings, DashboardBackend(loaded) if table.live_pages_max else None))
 
 
-def _come_as_its_user(config: Config) -> None:
+def _use_gateway_credentials(config: Config) -> None:
     """On one machine it may start before the first node has made the certificates: then it makes them itself."""
     config.check_gateway_user()
     needs_pair = config.security.clients == "users" and not any(name in os.environ for name in VARIABLES[1:])
@@ -104,7 +104,7 @@ def _come_as_its_user(config: Config) -> None:
         from kvnode.security import certificates
 
         certificates.make(config, certificates.CA_DAYS)
-    target.come_as(config, config.gateway.user)
+    target.use_credentials(config, config.gateway.user)
 
 
 def _settings(config: Config, *, allow_shutdown: bool) -> GatewaySettings:
@@ -114,7 +114,7 @@ def _settings(config: Config, *, allow_shutdown: bool) -> GatewaySettings:
     return GatewaySettings(
         seeds=tuple(node.address for node in config.nodes),
         cluster=config.cluster_name,
-        stores=stores_of(config, table),
+        stores=load_stores(config, table),
         app_id=table.app_id,
         host=table.host,
         http_port=table.http_port,
@@ -122,13 +122,13 @@ def _settings(config: Config, *, allow_shutdown: bool) -> GatewaySettings:
         is_local=configuration.is_loopback(table.host),
         allowed_hosts=table.allowed_hosts,
         token=table.token(),
-        tls=_certificate_of(config) if table.has_tls else None,
+        tls=_ensure_certificate(config) if table.has_tls else None,
         allow_shutdown=allow_shutdown,
         bounds=msgspec.convert(table, Bounds, from_attributes=True),
     )
 
 
-def _certificate_of(config: Config) -> tuple[Path, Path]:
+def _ensure_certificate(config: Config) -> tuple[Path, Path]:
     """Return its certificate and key, which on a cluster of one machine are made unasked, as those of nodes are."""
     if config.is_local and not config.gateway_pair[0].exists():
         from kvnode.security import certificates
@@ -137,7 +137,7 @@ def _certificate_of(config: Config) -> tuple[Path, Path]:
     return config.gateway_pair
 
 
-def stores_of(config: Config, table: GatewayConfig) -> dict[str, DaprStore]:
+def load_stores(config: Config, table: GatewayConfig) -> dict[str, DaprStore]:
     """Return every store under its Dapr name: those of the cluster file, and over them those of component files."""
     from kvnode.dapr import component_files
     from kvnode.dapr.settings import DaprStore
@@ -169,10 +169,10 @@ def component(socket: Path | None, memory: Path | None, config: Path | None, dat
     Start it before the sidecar, which looks for sockets once.  A component file for the sidecar says
     `spec.type: state.kvnode`; its metadata may have store, consistency and ttlInSeconds.
     """
-    _needs_extra()
+    _require_extra()
     loaded = configuration.load(target.find_config(config, data_dir))
 
-    _come_as_its_user(loaded)
+    _use_gateway_credentials(loaded)
 
     import uvloop
 

@@ -11,22 +11,22 @@ import click
 
 from kvnode.admin import output
 from kvnode.cli.base import command
-from kvnode.cli.options import Cluster, json_option, target_options
-from kvnode.cli.status import Stats, picture_of
+from kvnode.cli.options import ClusterOptions, json_option, target_options
+from kvnode.cli.status import Stats, fetch_status
 
 
 @command(short_help="Show the keys that are asked for most.")
 @target_options
 @json_option
 @click.option("--limit", type=click.IntRange(1, 20), default=10, show_default=True, help="Show at most so many keys.")
-def hot(cluster: Cluster, as_json: bool, limit: int) -> None:
+def hot(cluster: ClusterOptions, as_json: bool, limit: int) -> None:
     """Show the keys with the most requests in the last 5 to 10 seconds, and the nodes that answered them.
 
     The rates are estimates, and only of keys that you may read.  Exit code 1 if no node answers.
     """
     from kvnode.admin.probe import ProbeError
 
-    nodes = asyncio.run(picture_of(cluster.target)).nodes
+    nodes = asyncio.run(fetch_status(cluster.target)).nodes
     missing = {node["node"]: node.get("error", "it runs an earlier version") for node in nodes if "hot" not in node}
     for name, why in missing.items():
         output.notice(f"{name} is not counted: {why}")

@@ -74,7 +74,7 @@ def init(file: Path, hosts: str | None, nodes: int | None) -> None:
         raise ConfigError(f"{file} is there already: name another FILE, or move it away") from error
     except OSError as error:
         raise ConfigError(f"cannot write {file}: {error.strerror}") from error
-    output.echo(_what_now(file, config))
+    output.echo(_next_steps(file, config))
 
 
 def _on_hosts(text: str, hosts: list[str], nodes: int) -> str:
@@ -89,7 +89,7 @@ def _on_hosts(text: str, hosts: list[str], nodes: int) -> str:
     return text.replace(_FIRST_LINE, f"# A cluster of {len(tables)} nodes, {nodes} on each host.")
 
 
-def _what_now(file: Path, config: Config) -> str:
+def _next_steps(file: Path, config: Config) -> str:
     hosts, copies = len({node.host for node in config.nodes}), config.stores["default"].replicas
     first, described = config.nodes[0].id, f"{file} describes {len(config.nodes)} nodes on"
     if hosts == 1:

@@ -18,13 +18,13 @@ import click
 
 from kvclient.errors import InvalidRequest
 from kvnode.admin import output
-from kvnode.admin.advice import say_if_new
+from kvnode.admin.advice import warn_if_unknown_store
 from kvnode.cli.base import command
 from kvnode.cli.options import (
     NOT_FOUND,
-    Cluster,
+    ClusterOptions,
     consistency_option,
-    given_of,
+    specified,
     json_option,
     store_options,
     target_options,
@@ -78,7 +78,7 @@ def _print_bytes(value: bytes) -> None:
 @json_option
 def get(
     keys: tuple[str, ...],
-    cluster: Cluster,
+    cluster: ClusterOptions,
     consistency: str | None,
     r: int | None,
     at: str | None,
@@ -93,7 +93,7 @@ def get(
 
     if raw and as_json:
         raise click.UsageError("give either --raw or --json")
-    given = given_of(consistency=consistency, r=r)
+    given = specified(consistency=consistency, r=r)
     if snapshot and not (given or at or explained or raw):
         _print_snapshot(cluster, keys, as_json)
         return
@@ -105,7 +105,7 @@ def get(
 
     async def work(kv: Kv) -> Item | None:
         found = await kv.store(store).get(key, explain=explained, **given)
-        if found is None and not await say_if_new(kv, store):
+        if found is None and not await warn_if_unknown_store(kv, store):
             output.notice(absent)
         return found
 
@@ -120,14 +120,14 @@ def get(
     if item is None:
         sys.exit(NOT_FOUND)
     if explained and item.explain:
-        output.echo(output.how_it_was_read(item.explain), err=True)
+        output.echo(output.describe_read(item.explain), err=True)
     if as_json:
         output.echo(jsonl.item_json(item))
     else:
         _print_value(item, raw)
 
 
-def _print_snapshot(cluster: Cluster, keys: tuple[str, ...], as_json: bool) -> None:
+def _print_snapshot(cluster: ClusterOptions, keys: tuple[str, ...], as_json: bool) -> None:
     found = cluster.use(lambda store: store.snapshot(keys))
     for item in found.values():
         if item is not None:
@@ -141,7 +141,7 @@ def _print_snapshot(cluster: Cluster, keys: tuple[str, ...], as_json: bool) -> N
 @click.argument("key")
 @store_options
 @json_option
-def watch(key: str, cluster: Cluster, as_json: bool) -> None:
+def watch(key: str, cluster: ClusterOptions, as_json: bool) -> None:
     """Print the value of KEY now, and whenever it has changed the latest one, until Ctrl-C.
 
     An empty line says that there is no such key; with --json, null.  Values in between may be left out.
@@ -171,7 +171,7 @@ def watch(key: str, cluster: Cluster, as_json: bool) -> None:
 def put(
     key: str,
     value: str | None,
-    cluster: Cluster,
+    cluster: ClusterOptions,
     file: Any,
     kind: str | None,
     w: str | None,
@@ -189,10 +189,10 @@ def put(
     if (value is None) == (file is None):
         raise click.UsageError("give either VALUE or --file")
     if value is None or value == "-":
-        stored = jsonl.value_of_bytes((file or sys.stdin.buffer).read(), kind)
+        stored = jsonl.parse_value_bytes((file or sys.stdin.buffer).read(), kind)
     else:
-        stored = jsonl.value_of(value, kind)
-    given = given_of(w=_copies(w), **checks)
+        stored = jsonl.parse_value(value, kind)
+    given = specified(w=_parse_w(w), **checks)
     item = cluster.use(lambda store: store.put(key, stored, **given), writes=True)
     if item.explain and item.explain.get("superseded"):
         output.notice("the value is stored, but a later one stands over it (superseded)")
@@ -206,14 +206,14 @@ def put(
 @click.option("--least", type=int, metavar="N", help="Only if the sum is at least N; otherwise exit code 3.")
 @click.option("--ttl", type=float, metavar="SECONDS", help="How long a new value lives.  Default: the store's.")
 @json_option
-def add(key: str, what: tuple[str, ...], cluster: Cluster, as_json: bool, **bounds: Any) -> None:
+def add(key: str, what: tuple[str, ...], cluster: ClusterOptions, as_json: bool, **bounds: Any) -> None:
     """Add AMOUNT, which may be negative, to the integer under KEY and print the sum.  An absent key counts as 0.
 
     It counts once, whatever fails meanwhile.  In a store of counters any node takes it, also one that is cut off.  In a
     store of sets it adds elements, and prints all.
     """
-    given = given_of(**bounds)
-    _changed(cluster.use(lambda store: store.add(key, _operand(store.type, what), **given), writes=True), as_json)
+    given = specified(**bounds)
+    _print_updated(cluster.use(lambda store: store.add(key, _operand(store.type, what), **given), writes=True), as_json)
 
 
 def _operand(type_: str, what: tuple[str, ...]) -> int | list[str]:
@@ -228,7 +228,7 @@ def _operand(type_: str, what: tuple[str, ...]) -> int | list[str]:
     return int(what[0])
 
 
-def _changed(item: Item, as_json: bool) -> None:
+def _print_updated(item: Item, as_json: bool) -> None:
     output.echo(
         output.as_json({"key": item.key, "value": item.value, "etag": item.etag}) if as_json else item.text or ""
     )
@@ -239,23 +239,23 @@ def _changed(item: Item, as_json: bool) -> None:
 @click.argument("elements", nargs=-1, required=True, metavar="ELEMENT...")
 @store_options
 @json_option
-def remove(key: str, elements: tuple[str, ...], cluster: Cluster, as_json: bool) -> None:
+def remove(key: str, elements: tuple[str, ...], cluster: ClusterOptions, as_json: bool) -> None:
     """Remove each ELEMENT from the set under KEY, and print the others.  What is not in it is no error."""
-    _changed(cluster.use(lambda store: store.remove(key, elements), writes=True), as_json)
+    _print_updated(cluster.use(lambda store: store.remove(key, elements), writes=True), as_json)
 
 
 @command(short_help="Delete a key.")
 @click.argument("key")
 @write_options
-def delete(key: str, cluster: Cluster, w: str | None, as_json: bool, **checks: Any) -> None:
+def delete(key: str, cluster: ClusterOptions, w: str | None, as_json: bool, **checks: Any) -> None:
     """Delete KEY; deleting a key that does not exist is done, too."""
-    given = given_of(w=_copies(w), **checks)
+    given = specified(w=_parse_w(w), **checks)
     cluster.use(lambda store: store.delete(key, **given))
     if as_json:
         output.echo(output.as_json({"key": key, "deleted": True}))
 
 
-def _copies(text: str | None) -> int | str | None:
+def _parse_w(text: str | None) -> int | str | None:
     if text is None or text == "any":
         return text
     try:
@@ -270,7 +270,7 @@ def _copies(text: str | None) -> int | str | None:
 @click.option("--limit", type=click.IntRange(1), metavar="N", help="Stop after so many keys.")
 @click.option("--values", is_flag=True, help="Print values too: key, tab, value.")
 @json_option
-def scan(prefix: str, cluster: Cluster, limit: int | None, values: bool, as_json: bool) -> None:
+def scan(prefix: str, cluster: ClusterOptions, limit: int | None, values: bool, as_json: bool) -> None:
     """List the keys that begin with PREFIX, in order.
 
     The list is an eventual view: a write that is just under way, or one that only another replica has, may be missing.
@@ -283,7 +283,7 @@ def scan(prefix: str, cluster: Cluster, limit: int | None, values: bool, as_json
             has_any = True
             output.echo(_scan_line(item, values, as_json))
         if not has_any:
-            await say_if_new(kv, cluster.store)
+            await warn_if_unknown_store(kv, cluster.store)
 
     if output.is_terminal(sys.stdout):
         output.echo("an eventual view of the store:", err=True)
@@ -303,7 +303,7 @@ def _scan_line(item: Item, values: bool, as_json: bool) -> str:
 @click.argument("key")
 @store_options
 @json_option
-def explain(key: str, cluster: Cluster, as_json: bool) -> None:
+def explain(key: str, cluster: ClusterOptions, as_json: bool) -> None:
     """Show where KEY lives, what each replica holds of it, and who would answer a read now.
 
     Every replica is asked itself.  It may hold an accepted record, which is not known to be chosen, a committed one,
@@ -313,14 +313,14 @@ def explain(key: str, cluster: Cluster, as_json: bool) -> None:
     from kvnode.cli import explain as explanation
 
     stats = cluster.use(lambda store: store.explain(key))
-    output.echo(output.as_json(stats) if as_json else explanation.text_of(stats))
+    output.echo(output.as_json(stats) if as_json else explanation.format_explanation(stats))
 
 
 @command(short_help="List them.")
 @target_options
 @timeout_option
 @json_option
-def stores(cluster: Cluster, as_json: bool) -> None:
+def stores(cluster: ClusterOptions, as_json: bool) -> None:
     """List the stores: those that the cluster file names, and every other that holds a key.
 
     A store need not be made: it is there with its first key, and has the settings of [stores.default] unless it has a

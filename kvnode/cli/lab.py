@@ -84,11 +84,11 @@ class _Terminal:
     """The reader, at stdout and stdin."""
 
     def __init__(self, *, interactive: bool) -> None:
-        self._asks = interactive
+        self._interactive = interactive
 
     def show(self, text: str, style: str = "") -> None:
         if output.is_terminal(sys.stdout) and not os.environ.get("NO_COLOR"):
-            text = output.Drawn(click.style(sanitize(text), fg=_COLOURS.get(style), bold=style == "heading"))
+            text = output.SafeText(click.style(sanitize(text), fg=_COLOURS.get(style), bold=style == "heading"))
         output.echo(text)
 
     def table(self, headers: Sequence[str], rows: Sequence[Sequence[Any]]) -> None:
@@ -97,7 +97,7 @@ class _Terminal:
 
     async def choose(self, count: int) -> int | None:
         loop = asyncio.get_running_loop()
-        while self._asks:
+        while self._interactive:
             output.echo(f"Your guess (1 to {count}, or Enter to skip):")
             typed = asyncio.Event()
             loop.add_reader(sys.stdin, typed.set)  # `input` would stall the clients, and in a thread outlast Ctrl-C
@@ -105,10 +105,10 @@ class _Terminal:
                 await typed.wait()
             finally:
                 loop.remove_reader(sys.stdin)
-            answer = sys.stdin.readline().strip()
+            reply = sys.stdin.readline().strip()
             output.echo()
-            if not answer:
+            if not reply:
                 break
-            if answer.isdecimal() and 1 <= int(answer) <= count:
-                return int(answer) - 1
+            if reply.isdecimal() and 1 <= int(reply) <= count:
+                return int(reply) - 1
         return None

@@ -21,7 +21,7 @@ import click
 
 from kvnode.admin import output
 from kvnode.cli.base import command as a_command
-from kvnode.cli.options import Cluster, store_options
+from kvnode.cli.options import ClusterOptions, store_options
 
 if TYPE_CHECKING:
     from kvclient import Lease, Store
@@ -50,7 +50,7 @@ TOKEN_VARIABLE: Final = "KVNODE_LOCK_TOKEN"
 )
 @click.option("--value", help="Who holds it, for those who `kvnode watch NAME`.  Default: host and process.")
 def lock(
-    name: str, command: tuple[str, ...], cluster: Cluster, ttl: float, wait: float | None, value: str | None
+    name: str, command: tuple[str, ...], cluster: ClusterOptions, ttl: float, wait: float | None, value: str | None
 ) -> None:
     """Run COMMAND while holding the lock NAME, which one at a time can: `kvnode lock nightly -- ./backup.sh`.
 
@@ -71,9 +71,9 @@ async def _run(command: tuple[str, ...], lease: Lease) -> int:
     """Run a command until it ends or the lock is lost; return its exit code."""
     process = await asyncio.create_subprocess_exec(*command, env={**os.environ, TOKEN_VARIABLE: str(lease.token)})
     loop = asyncio.get_running_loop()
-    loop.add_signal_handler(signal.SIGTERM, partial(_tell, process.terminate))
+    loop.add_signal_handler(signal.SIGTERM, partial(_send_signal, process.terminate))
     loop.add_signal_handler(signal.SIGINT, lambda: None)  # Ctrl-C is for the command, which hears it, too
-    ended, lost = asyncio.ensure_future(process.wait()), asyncio.ensure_future(_loss(lease))
+    ended, lost = asyncio.ensure_future(process.wait()), asyncio.ensure_future(_wait_until_lost(lease))
     try:
         await asyncio.wait((ended, lost), return_when=asyncio.FIRST_COMPLETED)
         if ended.done():
@@ -83,21 +83,21 @@ async def _run(command: tuple[str, ...], lease: Lease) -> int:
         return LOST
     finally:
         lost.cancel()
-        await _end(process, ended)
+        await _stop(process, ended)
 
 
-async def _loss(lease: Lease) -> None:
+async def _wait_until_lost(lease: Lease) -> None:
     await lease.lost
 
 
-async def _end(process: Process, ended: asyncio.Future[int]) -> None:
+async def _stop(process: Process, ended: asyncio.Future[int]) -> None:
     """End a command: it is asked to, and then made to."""
     for end in (process.terminate, process.kill):
         if not ended.done():
-            _tell(end)
+            _send_signal(end)
             await asyncio.wait((ended,), timeout=GRACE_S)
 
 
-def _tell(end: Callable[[], None]) -> None:
+def _send_signal(end: Callable[[], None]) -> None:
     with suppress(ProcessLookupError):  # it has just ended
         end()

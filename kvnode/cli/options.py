@@ -14,7 +14,7 @@ import click
 from kvclient import options
 from kvclient.errors import NotConnected
 from kvnode.admin import target
-from kvnode.admin.advice import START, say_if_new
+from kvnode.admin.advice import START_HINT, warn_if_unknown_store
 from kvnode.config import is_loopback
 
 if TYPE_CHECKING:
@@ -39,7 +39,7 @@ json_option = click.option("--json", "as_json", is_flag=True, help="Print JSON, 
 
 
 @dataclass
-class Cluster:
+class ClusterOptions:
     """Where a command goes: what the options say that name a cluster, a store and a time."""
 
     config: Path | None
@@ -60,7 +60,7 @@ class Cluster:
         """
 
         async def worked(kv: Kv) -> T:
-            await say_if_new(kv, self.store, writes=writes)
+            await warn_if_unknown_store(kv, self.store, writes=writes)
             return await work(kv.store(self.store))
 
         return self.run(worked)
@@ -85,7 +85,7 @@ class Cluster:
             addresses = self.target.addresses
             is_here = all(is_loopback(address.host) for address in addresses)
             if is_here and str(error).count("nobody listens") == len(addresses):
-                raise NotConnected(f"nobody listens at {', '.join(map(str, addresses))}: {START}") from error
+                raise NotConnected(f"nobody listens at {', '.join(map(str, addresses))}: {START_HINT}") from error
             raise
 
 
@@ -109,8 +109,8 @@ def target_options(command: Callable[..., None]) -> Callable[..., None]:
 
     @wraps(command)
     def run(**given: Any) -> None:
-        where = {field.name: given.pop(field.name) for field in fields(Cluster) if field.name in given}
-        command(cluster=Cluster(**where), **given)
+        where = {field.name: given.pop(field.name) for field in fields(ClusterOptions) if field.name in given}
+        command(cluster=ClusterOptions(**where), **given)
 
     return _options(config_option, address_option, data_dir_option)(run)
 
@@ -139,6 +139,6 @@ write_options = _options(
 )
 
 
-def given_of(**options: Any) -> dict[str, Any]:
+def specified(**options: Any) -> dict[str, Any]:
     """Return the options that were given: the rest is the store's to decide."""
     return {name: value for name, value in options.items() if value is not None and value is not False}

@@ -18,12 +18,12 @@ import click
 from kvclient import options
 from kvclient.errors import KvError
 from kvnode.admin import output, target
-from kvnode.admin.advice import LOOK_S, say_if_new
+from kvnode.admin.advice import LIST_STORES_TIMEOUT_S, warn_if_unknown_store
 from kvnode.cli.base import command
-from kvnode.cli.options import Cluster, json_option, target_options
+from kvnode.cli.options import ClusterOptions, json_option, target_options
 
 POLL_S = 0.25
-_SILENT_MAX = 20
+_FAILED_POLLS_MAX = 20
 """Questions without an answer after which a node is given up."""
 HEADERS = ("node", "compared with", "not compared with", "ranges", "differing", "records sent", "repaired")
 
@@ -34,7 +34,7 @@ Stats = dict[str, Any]
 @click.option("--store", default="", help="Repair this store only; default: all stores.")
 @target_options
 @json_option
-def repair(cluster: Cluster, as_json: bool) -> None:
+def repair(cluster: ClusterOptions, as_json: bool) -> None:
     """Compare all copies of all keys now, and repair those that differ.
 
     Nodes do so by themselves every few minutes and when one comes back; this does not wait for that.  It keeps to the
@@ -48,7 +48,7 @@ def repair(cluster: Cluster, as_json: bool) -> None:
     if store:
         options.store_prefix(store)
         with suppress(KvError):  # a node that cannot be reached is said below
-            replace(cluster, timeout=LOOK_S).run(lambda kv: say_if_new(kv, store))
+            replace(cluster, timeout=LIST_STORES_TIMEOUT_S).run(lambda kv: warn_if_unknown_store(kv, store))
     started = time.monotonic()
     nodes = asyncio.run(_repair(found, store))
     seconds = round(time.monotonic() - started, 1)
@@ -74,32 +74,32 @@ def _summary(nodes: list[Stats], store: str, seconds: float, *, is_complete: boo
     differing = sum(stats.get("differing", 0) for stats in nodes)
     ranges = sum(stats.get("compared", 0) for stats in nodes)
     of_store = f" of store {store!r}" if store else ""
-    told = f"{output.counted(repaired, 'key')}{of_store} repaired; {differing:,} of {output.counted(ranges, 'range')} differed"
+    totals = f"{output.counted(repaired, 'key')}{of_store} repaired; {differing:,} of {output.counted(ranges, 'range')} differed"
     errors = [f"{stats['node']}: {stats['error']}" for stats in nodes if "error" in stats]
     if not is_complete:
-        told += "; not all copies were compared"
-    return output.paragraphs([output.table(HEADERS, rows, turns=True), *errors, f"{told}; {seconds:g} s"])
+        totals += "; not all copies were compared"
+    return output.paragraphs([output.table(HEADERS, rows, may_transpose=True), *errors, f"{totals}; {seconds:g} s"])
 
 
 async def _repair(found: target.Target, store: str) -> list[Stats]:
     """Let every node begin, and wait until all have ended."""
-    nodes = await asyncio.gather(*(_ask(found, at, store, 1) for at in range(len(found.names))))
-    silent = [0] * len(nodes)
+    nodes = await asyncio.gather(*(_poll(found, at, store, 1) for at in range(len(found.names))))
+    failures = [0] * len(nodes)
     with output.progress("repair", None) as advance:
         while any(stats.get("running") for stats in nodes):
             await asyncio.sleep(POLL_S)
             for at, stats in enumerate(nodes):
                 if not stats.get("running"):
                     continue
-                answer = await _ask(found, at, store, 0)
-                silent[at] = silent[at] + 1 if "error" in answer else 0
-                if not silent[at] or silent[at] > _SILENT_MAX:
-                    nodes[at] = answer
-            advance(sum(stats.get("compared", 0) for stats in nodes), _words(nodes))
+                reply = await _poll(found, at, store, 0)
+                failures[at] = failures[at] + 1 if "error" in reply else 0
+                if not failures[at] or failures[at] > _FAILED_POLLS_MAX:
+                    nodes[at] = reply
+            advance(sum(stats.get("compared", 0) for stats in nodes), _progress_text(nodes))
     return list(nodes)
 
 
-def _words(nodes: list[Stats]) -> str:
+def _progress_text(nodes: list[Stats]) -> str:
     ranges = sum(stats.get("ranges", 0) for stats in nodes)
     repaired = sum(stats.get("repaired", 0) for stats in nodes)
     unbuilt = [stats["node"] for stats in nodes if stats.get("trees", 1.0) < 1.0]
@@ -107,7 +107,7 @@ def _words(nodes: list[Stats]) -> str:
     return f"of {ranges} ranges, {repaired} keys repaired{waiting}"
 
 
-async def _ask(found: target.Target, at: int, store: str, begin: int) -> Stats:
+async def _poll(found: target.Target, at: int, store: str, begin: int) -> Stats:
     from kvnode.admin import probe
 
     host, port = found.addresses[at]

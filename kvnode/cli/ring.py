@@ -21,9 +21,9 @@ import click
 from kvclient.wire import messages as m
 from kvnode import config as configuration
 from kvnode.admin import output, target
-from kvnode.admin.advice import START
+from kvnode.admin.advice import START_HINT
 from kvnode.cli.base import command
-from kvnode.cli.options import Cluster, json_option, target_options
+from kvnode.cli.options import ClusterOptions, json_option, target_options
 from kvnode.local import plan as planning
 from kvnode.local import statefile
 from kvnode.local.statefile import LocalError
@@ -34,7 +34,7 @@ START_S = 90.0
 """A process that was started for a change asks to be let in by then; the supervisor's own bound is shorter."""
 STUCK_S = 5.0
 """Where nobody sees the progress, it is said what a change waits for if nothing has moved for so long."""
-SILENT_S = 30.0
+NO_REPLY_S = 30.0
 """If no node answers for so long the cluster has stopped, and with it the change."""
 HEADERS = ("node", "state", "address", "zone", "weight", "partitions", "primary")
 
@@ -42,7 +42,7 @@ Stats = Mapping[str, Any]
 
 
 @dataclass(frozen=True, slots=True)
-class Wish:
+class ChangeRequest:
     """A change that somebody asks for."""
 
     what: str
@@ -61,23 +61,23 @@ class Wish:
             "apply": f"the ring is as {self.node} says",
         }.get(self.what, "the change is given up")
 
-    def message(self, more: int = 0) -> m.ChangeMembership:
+    def message(self, extra: int = 0) -> m.ChangeMembership:
         """Return it as a request."""
-        return m.ChangeMembership(1, self.what, self.node, self.by, self.options | more, self.ring)
+        return m.ChangeMembership(1, self.what, self.node, self.by, self.options | extra, self.ring)
 
 
-LOOK = Wish("")
+QUERY = ChangeRequest("")
 
 
-def ask(found: target.Target, wish: Wish, more: int = 0) -> Stats:
+def send_change(found: target.Target, request: ChangeRequest, extra: int = 0) -> Stats:
     """Ask the first node that serves.  Raises ProbeError."""
     from kvnode.admin import probe
 
     try:
-        return asyncio.run(probe.change(found.addresses, found.cluster, wish.message(more)))
+        return asyncio.run(probe.change(found.addresses, found.cluster, request.message(extra)))
     except probe.ProbeError as error:
         if error.state == "down" and all(configuration.is_loopback(address.host) for address in found.addresses):
-            raise probe.ProbeError(f"{error}; {START}", error.state) from error
+            raise probe.ProbeError(f"{error}; {START_HINT}", error.state) from error
         raise
 
 
@@ -88,13 +88,13 @@ def ask(found: target.Target, wish: Wish, more: int = 0) -> Stats:
 @target_options
 @json_option
 @click.option("--toml", "as_toml", is_flag=True, help="Print the nodes as a cluster file has them.")
-def ring(cluster: Cluster, as_json: bool, as_toml: bool) -> None:
+def ring(cluster: ClusterOptions, as_json: bool, as_toml: bool) -> None:
     """Show which nodes there are, what each has, and what a change that is under way waits for.
 
     Partitions are those of which a node has a copy, primary those for which clients ask it first.
     """
-    stats = ask(cluster.target, LOOK)
-    output.echo(toml(stats) if as_toml else output.as_json(stats) if as_json else picture(stats))
+    stats = send_change(cluster.target, QUERY)
+    output.echo(toml(stats) if as_toml else output.as_json(stats) if as_json else format_ring(stats))
 
 
 def toml(stats: Stats) -> str:
@@ -108,7 +108,7 @@ def toml(stats: Stats) -> str:
     return "\n\n".join(tables)
 
 
-def picture(stats: Stats) -> str:
+def format_ring(stats: Stats) -> str:
     """Return a ring for people."""
     count = sum(node["stays"] for node in stats["nodes"])
     head = f"ring {stats['epoch']}: {output.counted(count, 'node')}, {stats['partitions']} partitions"
@@ -116,24 +116,24 @@ def picture(stats: Stats) -> str:
         [node["name"], node["state"], node["address"], node["zone"], f"{node['weight']:g}", *node["owns"]]
         for node in stats["nodes"]
     ]
-    lines = [f"{head}; {stats['what']}", output.table(HEADERS, rows, turns=True)]
+    lines = [f"{head}; {stats['what']}", output.table(HEADERS, rows, may_transpose=True)]
     lines += [f"it waits: {reason}" for reason in stats["waits_for"]]
-    return output.paragraphs([*lines, *(_waiting(name, who, stats) for name, who in stats["candidates"].items())])
+    return output.paragraphs([*lines, *(_candidate_note(name, candidate, stats) for name, candidate in stats["candidates"].items())])
 
 
-def _aim(stats: Stats) -> tuple[Any, ...]:
+def _target_ring(stats: Stats) -> tuple[Any, ...]:
     """Return what tells one ring from another: for a joint one, what it is to become."""
     nodes = {(node["id"], node["name"], node["zone"], node["weight"]) for node in stats["nodes"] if node["stays"]}
     return nodes, stats["stores"]
 
 
-def _waiting(name: str, who: Stats, stats: Stats) -> str:
+def _candidate_note(name: str, candidate: Stats, stats: Stats) -> str:
     if any(node["name"] == name for node in stats["nodes"]):
         return f"{name} runs with a new data directory: `kvnode replace {name}` gives it the place of the old one"
-    return f"{name} ({who['address']}) waits to join: `kvnode join {name}` lets it in"
+    return f"{name} ({candidate['address']}) waits to join: `kvnode join {name}` lets it in"
 
 
-def _changing(command: Any) -> Any:
+def _change_options(command: Any) -> Any:
     """Give a command what all changes have."""
     for option in (
         json_option,
@@ -152,68 +152,68 @@ loss_option = click.option(
 
 @command("join", short_help="Let a node in.")
 @click.argument("node")
-@_changing
-def join(node: str, cluster: Cluster, **how: bool) -> None:
+@_change_options
+def join(node: str, cluster: ClusterOptions, **flags: bool) -> None:
     """Let NODE into the cluster, which goes on serving: it gets its share of the data from the others.
 
     In a cluster of `kvnode up` this starts the node, too.  Elsewhere start it before, with `kvnode node NODE`, a
     cluster file that names it beside the others, and its certificate, which `kvnode certs` makes.
     """
-    Changing(cluster.target, Wish("join", node), **how).run(node)
+    ChangeRunner(cluster.target, ChangeRequest("join", node), **flags).run(node)
 
 
 @command("leave", short_help="Let a node go.")
 @click.argument("node")
 @click.option("--dead", is_flag=True, help="It is gone for good, with its disk: the others have what it had.")
 @loss_option
-@_changing
-def leave(node: str, cluster: Cluster, dead: bool, accept_data_loss: bool, **how: bool) -> None:
+@_change_options
+def leave(node: str, cluster: ClusterOptions, dead: bool, accept_data_loss: bool, **flags: bool) -> None:
     """Let NODE hand over what it has to the others, and go.  Its process ends by itself."""
     options = m.CHANGE_DEAD * dead | m.CHANGE_ACCEPT_LOSS * accept_data_loss
-    Changing(cluster.target, Wish("leave", node, options=options), **how).run()
+    ChangeRunner(cluster.target, ChangeRequest("leave", node, options=options), **flags).run()
 
 
 @command("replace", short_help="Give a node that has lost its disk a new one, or another machine.")
 @click.argument("old")
 @click.argument("new", required=False)
 @loss_option
-@_changing
-def replace(old: str, new: str | None, cluster: Cluster, accept_data_loss: bool, **how: bool) -> None:
+@_change_options
+def replace(old: str, new: str | None, cluster: ClusterOptions, accept_data_loss: bool, **flags: bool) -> None:
     """Let NEW take the place of OLD, and exactly its share of the data.
 
     Without NEW it is OLD itself, started again with an empty data directory because its disk was lost.  In a cluster of
     `kvnode up` this starts the node, too.
     """
-    wish = Wish("replace", old, new or "", m.CHANGE_ACCEPT_LOSS * accept_data_loss)
-    Changing(cluster.target, wish, **how).run(new or old)
+    request = ChangeRequest("replace", old, new or "", m.CHANGE_ACCEPT_LOSS * accept_data_loss)
+    ChangeRunner(cluster.target, request, **flags).run(new or old)
 
 
 @command("abort", short_help="Go back to the ring before a change.")
-@_changing
-def abort(cluster: Cluster, **how: bool) -> None:
+@_change_options
+def abort(cluster: ClusterOptions, **flags: bool) -> None:
     """End the change that is under way: the ring is again what it was before.  Nothing is lost by it."""
-    Changing(cluster.target, Wish("abort"), **how).run()
+    ChangeRunner(cluster.target, ChangeRequest("abort"), **flags).run()
 
 
 @command("plan", short_help="Say what `apply` would change.")
 @target_options
 @json_option
-def plan(cluster: Cluster, as_json: bool) -> None:
+def plan(cluster: ClusterOptions, as_json: bool) -> None:
     """Say what an edited cluster file would change in the ring, and who would get how much."""
     _apply(cluster, dry_run=True, yes=False, as_json=as_json)
 
 
 @command("apply", short_help="Let the ring follow an edited cluster file.")
-@_changing
-def apply(cluster: Cluster, **how: bool) -> None:
+@_change_options
+def apply(cluster: ClusterOptions, **flags: bool) -> None:
     """Let the ring follow the cluster file: zones, weights, copies and quorums of stores, and nodes that it adds.
 
     Nodes that the file does not name stay; `kvnode leave` lets them go.
     """
-    _apply(cluster, **how)
+    _apply(cluster, **flags)
 
 
-def _apply(cluster: Cluster, **how: bool) -> None:
+def _apply(cluster: ClusterOptions, **flags: bool) -> None:
     """Let the ring be as the file says that somebody edits: not what `kvnode up` has made of it."""
     from kvnode.cluster.view import ring_record
     from kvnode.core.membership import pack_ring
@@ -221,9 +221,9 @@ def _apply(cluster: Cluster, **how: bool) -> None:
     file = cluster.config or (cluster.data_dir / statefile.CONFIG_FILE if cluster.data_dir else planning.DEFAULT_CONFIG)
     if not (cluster.config or cluster.data_dir or file.exists()):
         file = planning.DEFAULT_DATA_DIR / statefile.CONFIG_FILE
-    wanted, known = ring_record(configuration.load(file)), {node["name"] for node in ask(cluster.target, LOOK)["nodes"]}
-    new = [node.id for node in wanted.nodes if node.id not in known]
-    Changing(cluster.target, Wish("apply", str(file), ring=pack_ring(wanted)), **how).run(*new)
+    desired, known = ring_record(configuration.load(file)), {node["name"] for node in send_change(cluster.target, QUERY)["nodes"]}
+    new = [node.id for node in desired.nodes if node.id not in known]
+    ChangeRunner(cluster.target, ChangeRequest("apply", str(file), ring=pack_ring(desired)), **flags).run(*new)
 
 
 COMMANDS = (ring, join, leave, replace, plan, apply, abort)
@@ -232,39 +232,39 @@ COMMANDS = (ring, join, leave, replace, plan, apply, abort)
 # -- a change from its plan to its end
 
 
-class Changing:
+class ChangeRunner:
     """One change that somebody has asked for on the command line."""
 
-    def __init__(self, found: target.Target, wish: Wish, *, dry_run: bool, yes: bool, as_json: bool) -> None:
-        self._found, self._wish = found, wish
+    def __init__(self, found: target.Target, request: ChangeRequest, *, dry_run: bool, yes: bool, as_json: bool) -> None:
+        self._found, self._request = found, request
         self._dry_run, self._yes, self._as_json = dry_run, yes, as_json
         self._supervised = found.data_dir if found.data_dir and statefile.is_supervised(found.data_dir) else None
 
     def run(self, *starts: str) -> None:
         """Plan it, ask, begin, and show it to its end; `starts` are the nodes that must run for it."""
-        are_there = [self._start(name) for name in starts] if self._supervised else []
-        if not all(are_there):
+        are_running = [self._start(name) for name in starts] if self._supervised else []
+        if not all(are_running):
             return
-        planned = self._ask(m.CHANGE_DRY_RUN)
+        planned = self._send(m.CHANGE_DRY_RUN)
         if self._dry_run or not self._as_json:
             output.echo(output.as_json(planned) if self._as_json else plan_text(planned))
         if self._dry_run:
             return
-        asks = not self._yes and output.is_terminal(sys.stdin) and output.is_terminal(sys.stderr)
-        if asks and not click.confirm("Go on?", err=True):
+        confirms = not self._yes and output.is_terminal(sys.stdin) and output.is_terminal(sys.stderr)
+        if confirms and not click.confirm("Go on?", err=True):
             output.notice("nothing was changed")
             sys.exit(ABORTED)
-        begun = self._ask()
+        begun = self._send()
         try:
             ended = self._follow(begun)
         except KeyboardInterrupt:
             output.notice("the change goes on: `kvnode ring` says how far it is, `kvnode abort` ends it")
             raise
-        self._tell(begun, ended)
+        self._print_outcome(begun, ended)
 
-    def _ask(self, more: int = 0) -> Stats:
+    def _send(self, extra: int = 0) -> Stats:
         """Return what a node answers; end with its sentence if it refuses."""
-        stats = ask(self._found, self._wish, more)
+        stats = send_change(self._found, self._request, extra)
         if "refused" in stats:
             if self._as_json:
                 output.echo(output.as_json(stats))
@@ -282,14 +282,14 @@ class Changing:
         if self._dry_run and not any(child.id == name and child.is_alive for child in children):
             output.echo(f"{name} does not run: without --dry-run it is started here first, and asks to be let in")
             return False
-        like = self._wish.node if self._wish.what == "replace" else ""
-        answer = statefile.send_request(self._supervised, START_S, do="start", node=name, like=like)
+        like = self._request.node if self._request.what == "replace" else ""
+        reply = statefile.send_request(self._supervised, START_S, do="start", node=name, like=like)
         began_s = time.monotonic()
-        while (state := _state_of(name, answer)) == "waiting" and time.monotonic() - began_s < START_S:
-            if probe.has_requested_join(ask(self._found, LOOK), name, time.monotonic() - began_s):
+        while (state := _child_state(name, reply)) == "waiting" and time.monotonic() - began_s < START_S:
+            if probe.has_requested_join(send_change(self._found, QUERY), name, time.monotonic() - began_s):
                 return True
             time.sleep(POLL_S)
-            answer = statefile.send_request(self._supervised, START_S, do="status")
+            reply = statefile.send_request(self._supervised, START_S, do="status")
         if state != "serving":
             raise LocalError(f"{name} was started, and does not ask to be let in: it is {state}, see its log")
         return True
@@ -298,43 +298,43 @@ class Changing:
         """Show how far a change is until it has ended, and everybody has let go of what is others' now."""
         from kvnode.admin import probe
 
-        title, done, told = f"ring {stats['epoch']}: {stats['what']}", -1, False
-        moved_s = heard_s = time.monotonic()
+        title, done, is_reported = f"ring {stats['epoch']}: {stats['what']}", -1, False
+        moved_s = replied_s = time.monotonic()
         with output.progress(f"ring {stats['epoch']}", None) as advance:  # the rest would not fit beside the reasons
             while stats["is_joint"] or stats["waits_for"]:
-                before, done = done, max(done, part_done(stats))
+                before, done = done, max(done, percent_done(stats))
                 advance(done, f"% done; {reasons(stats)}")
                 moved_s = time.monotonic() if done != before else moved_s
-                if time.monotonic() - moved_s > STUCK_S and not told and not output.is_terminal(sys.stderr):
-                    told = True
+                if time.monotonic() - moved_s > STUCK_S and not is_reported and not output.is_terminal(sys.stderr):
+                    is_reported = True
                     output.notice(f"{title}; it waits: {reasons(stats)}")
                 time.sleep(POLL_S)
                 try:
-                    stats, heard_s = ask(self._found, LOOK), time.monotonic()
+                    stats, replied_s = send_change(self._found, QUERY), time.monotonic()
                 except probe.ProbeError:  # whoever was asked may be the one that leaves
-                    if time.monotonic() - heard_s > SILENT_S:
+                    if time.monotonic() - replied_s > NO_REPLY_S:
                         raise
         return stats
 
-    def _tell(self, begun: Stats, ended: Stats) -> None:
+    def _print_outcome(self, begun: Stats, ended: Stats) -> None:
         """Say what came of it."""
         if self._supervised:
             statefile.send_request(self._supervised, START_S, do="status")  # it forgets who has left
-        is_done = _aim(begun) == _aim(ended)
+        is_done = _target_ring(begun) == _target_ring(ended)
         if self._as_json:
             output.echo(output.as_json({"done": is_done, **ended}))
         else:
             names = ", ".join(node["name"] for node in ended["nodes"])
-            output.echo(f"{self._wish.done if is_done else 'aborted'}: ring {ended['epoch']} has {names}")
+            output.echo(f"{self._request.done if is_done else 'aborted'}: ring {ended['epoch']} has {names}")
         if not is_done:
             sys.exit(ABORTED)
 
 
-def _state_of(name: str, answer: Stats) -> str:
-    return next((child.state for child in statefile.parse_children(answer) if child.id == name), "gone")
+def _child_state(name: str, reply: Stats) -> str:
+    return next((child.state for child in statefile.parse_children(reply) if child.id == name), "gone")
 
 
-def part_done(stats: Stats) -> int:
+def percent_done(stats: Stats) -> int:
     """Return how many percent of what is handed over have arrived."""
     have, wanted = (sum(report[name] for report in stats["progress"].values()) for name in ("have", "wanted"))
     return 100 * have // wanted if wanted else 0
@@ -342,18 +342,18 @@ def part_done(stats: Stats) -> int:
 
 def reasons(stats: Stats) -> str:
     """Say in a few words what a change waits for."""
-    first, *more = stats["waits_for"] or ["the next ring is being decided"]
-    return f"{first}, and {len(more)} more" if more else str(first)
+    first, *extra = stats["waits_for"] or ["the next ring is being decided"]
+    return f"{first}, and {len(extra)} more" if extra else str(first)
 
 
 def plan_text(planned: Stats) -> str:
     """Say what a change comes to: who gets how much."""
     if not planned["is_joint"]:
         return f"ring {planned['epoch']}: {', '.join(node['name'] for node in planned['nodes'])} again, as before"
-    held = sum(report["bytes"] for report in planned["progress"].values())
+    total_bytes = sum(report["bytes"] for report in planned["progress"].values())
     copies = sum(node["owns"][0] for node in planned["nodes"]) or 1
     gets = [
-        f"{name} gets {count} of {planned['partitions']} partitions, about {output.size(held * count / copies)}"
+        f"{name} gets {count} of {planned['partitions']} partitions, about {output.size(total_bytes * count / copies)}"
         for name, count in sorted(planned["gets"].items())
     ]
     return "; ".join([f"ring {planned['epoch']}: {planned['what']}", *gets])

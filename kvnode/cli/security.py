@@ -45,7 +45,7 @@ def certs(
     if new_ca + end_old_ca + bool(users) > 1:
         raise click.UsageError("--new-ca, --end-old-ca and --user are steps of their own: give one of them")
     loaded = configuration.load(target.find_config(config, data_dir))
-    if source := plan.source_of(config, data_dir):  # a cluster that runs does not know yet who was added there
+    if source := plan.find_source(config, data_dir):  # a cluster that runs does not know yet who was added there
         loaded = replace(loaded, users=configuration.load(source).users)
     for name in users:
         check_user_name(name)
@@ -58,7 +58,7 @@ def certs(
     if unknown := [name for name in users if name not in loaded.users]:
         output.notice(f"no [users.{unknown[0]}] says what {unknown[0]} may do yet: until then nodes refuse it")
     made = certificates.make(loaded, days, users)
-    rows = [(name, _host_of(loaded, name), ", ".join(path.name for path in loaded.pair(name))) for name in made]
+    rows = [(name, _host_label(loaded, name), ", ".join(path.name for path in loaded.pair(name))) for name in made]
     output.echo(output.table(("for", "host", "files"), rows) if rows else "every certificate is good for a while yet")
     if rows and not loaded.is_local:
         output.echo(
@@ -66,7 +66,7 @@ def certs(
         )
 
 
-def _host_of(config: Config, name: str) -> str:
+def _host_label(config: Config, name: str) -> str:
     return next((node.host for node in config.nodes if node.id == name), "wherever it runs")
 
 
@@ -100,12 +100,12 @@ def reload(node: str, config: Path | None, data_dir: Path | None) -> None:
     Who may not use it any more is disconnected at once.  On other hosts, send SIGHUP to each node.
     """
     directory = target.find_directory(config, data_dir)
-    file = plan.source_of(config, data_dir) or directory / statefile.CONFIG_FILE
-    answer = statefile.send_request(directory, 10.0, do="reload", config=str(file.absolute()), node=node)
+    file = plan.find_source(config, data_dir) or directory / statefile.CONFIG_FILE
+    reply = statefile.send_request(directory, 10.0, do="reload", config=str(file.absolute()), node=node)
     output.echo(
         f"{node or 'every node'} reads its certificates again, and the users of {file}; its log says how that went"
     )
-    for each in answer["nodes"]:
+    for each in reply["nodes"]:
         if each["state"] in ("down", "paused") and node in ("", each["id"]):
             output.notice(f"{each['id']} is {each['state']}, and does so when it runs again")
 

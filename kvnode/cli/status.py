@@ -18,7 +18,7 @@ import click
 from kvnode.admin import output, target
 from kvnode.admin.output import counted, duration, size
 from kvnode.cli.base import command
-from kvnode.cli.options import Cluster, json_option, target_options
+from kvnode.cli.options import ClusterOptions, json_option, target_options
 from kvnode.local import statefile
 
 if TYPE_CHECKING:
@@ -28,9 +28,9 @@ if TYPE_CHECKING:
 
 WATCH_INTERVAL_S = 1.0
 _WAIT_INTERVAL_S = 0.25
-_LEFT_S = 10.0
+_STUCK_TXN_S = 10.0
 """Who coordinates a transaction, or whoever finds what he has left, needs less."""
-_UNDECIDED_NOTED = 1000
+_UNDECIDED_MAX = 1000
 """Fewer are normal under load: a mark takes a moment."""
 
 Stats = Mapping[str, Any]
@@ -48,7 +48,7 @@ Stats = Mapping[str, Any]
     metavar="SECONDS",
     help="First wait, at most so long, until all nodes serve, reach each other and have what they missed.",
 )
-def status(cluster: Cluster, as_json: bool, wide: bool, watch: bool, wait_s: int | None) -> None:
+def status(cluster: ClusterOptions, as_json: bool, wide: bool, watch: bool, wait_s: int | None) -> None:
     """Say whether all is well with the cluster, or what is not and what to do; then show every node.
 
     Keys are those with a value that the node keeps a copy of, "-" until it has counted them after its start; data is
@@ -66,13 +66,13 @@ def status(cluster: Cluster, as_json: bool, wide: bool, watch: bool, wait_s: int
     deadline_s = time.monotonic() + (wait_s or 0)
     try:
         while True:
-            picture = asyncio.run(picture_of(found))
-            if not picture.is_settled and time.monotonic() < deadline_s:
+            current = asyncio.run(fetch_status(found))
+            if not current.is_settled and time.monotonic() < deadline_s:
                 time.sleep(_WAIT_INTERVAL_S)
                 continue
             if watch and output.is_terminal(sys.stdout):
-                output.echo(output.Drawn("\033[H\033[2J"))
-            output.echo(picture.as_json() if as_json else picture.text(wide=wide))
+                output.echo(output.SafeText("\033[H\033[2J"))
+            output.echo(current.as_json() if as_json else current.text(wide=wide))
             if not watch:
                 break
             time.sleep(WATCH_INTERVAL_S)
@@ -80,14 +80,14 @@ def status(cluster: Cluster, as_json: bool, wide: bool, watch: bool, wait_s: int
         if watch:  # this is how a watch ends
             return
         raise
-    if wait_s and not picture.is_settled:
+    if wait_s and not current.is_settled:
         raise click.ClickException(
             f"the cluster has not settled within {wait_s} s: --wide shows links, and what is owed"
         )
-    sys.exit(0 if picture.is_up else 1)
+    sys.exit(0 if current.is_up else 1)
 
 
-class Picture:
+class ClusterStatus:
     """What is known of a cluster at one moment."""
 
     def __init__(
@@ -111,19 +111,19 @@ class Picture:
             self._problems.append(f"the gateway is {self._gateway.state}: `kvnode restart gateway` starts it")
         self.is_up = diagnosis.is_up(table, nodes)
         self.is_settled = diagnosis.is_settled(table, nodes)
-        self._summary = [*self._problems] or ([diagnosis.all_is_well(table, nodes)] if table else [])
+        self._summary = [*self._problems] or ([diagnosis.healthy_summary(table, nodes)] if table else [])
         if ring is not None:
             if ring["is_joint"]:
                 self._summary.append(f"ring {ring['epoch']}: {ring['what']}; `kvnode ring` says how far that is")
-            self._summary += [f"{name} waits to join: `kvnode join {name}` lets it in" for name in newcomers(ring)]
+            self._summary += [f"{name} waits to join: `kvnode join {name}` lets it in" for name in new_candidates(ring)]
             if ring["differs"]:
                 self._summary.append(ring["differs"])
 
     def as_json(self) -> str:
         """Return it for machines."""
         gateway = self._gateway
-        shown = None if gateway is None else {"state": gateway.state, "pid": gateway.pid, "address": gateway.address}
-        stats = {"cluster": self._cluster or None, "problems": self._problems, "nodes": self.nodes, "gateway": shown}
+        value = None if gateway is None else {"state": gateway.state, "pid": gateway.pid, "address": gateway.address}
+        stats = {"cluster": self._cluster or None, "problems": self._problems, "nodes": self.nodes, "gateway": value}
         if self._ring is not None:
             stats["ring"] = {name: self._ring[name] for name in ("epoch", "is_joint", "what", "waits_for", "differs")}
         return output.as_json(stats)
@@ -132,16 +132,16 @@ class Picture:
         """Return it for people."""
         columns = (*COLUMNS, *WIDE) if wide else COLUMNS
         rows = [[_cell(node, column) for column in columns] for node in self.nodes]
-        lines = [*self._summary, output.table([name for name, _ in columns], rows, turns=True)]
+        lines = [*self._summary, output.table([name for name, _ in columns], rows, may_transpose=True)]
         if wide:
-            lines += [line for node in self.nodes for line in use_lines(node)]
-            lines += [*status_notes(self.nodes), *(line for node in self.nodes for line in owed_lines(node))]
+            lines += [line for node in self.nodes for line in usage_lines(node)]
+            lines += [*status_notes(self.nodes), *(line for node in self.nodes for line in hint_lines(node))]
         if self._gateway is not None:
             lines.append(f"gateway: {self._gateway.state} on {self._gateway.address}")
         return output.paragraphs(lines)
 
 
-def newcomers(ring: Stats) -> list[str]:
+def new_candidates(ring: Stats) -> list[str]:
     """Return who waits to be let in under a new name."""
     return sorted(set(ring["candidates"]) - {node["name"] for node in ring["nodes"]})
 
@@ -159,8 +159,8 @@ Column = tuple[str, Callable[[Stats], object]]
 
 def _cell(node: Stats, column: Column) -> object:
     """Return what a column shows; a node that does not answer has only its name, state and address."""
-    shown = column[1](node) if "epoch" in node or column in COLUMNS[:3] else None
-    return "-" if shown is None else shown
+    value = column[1](node) if "epoch" in node or column in COLUMNS[:3] else None
+    return "-" if value is None else value
 
 
 def _free(node: Stats) -> str | None:
@@ -213,12 +213,12 @@ def status_notes(nodes: Sequence[Stats]) -> list[str]:
         deleted, proposals = node.get("tombstones") or {}, node.get("proposals") or {}
         for other, count in sorted((deleted.get("waits_for") or {}).items()):
             notes.append(f"{node['node']}: {counted(count, 'deleted key')} to be purged once {other} takes part")
-        if proposals.get("undecided", 0) > _UNDECIDED_NOTED:
+        if proposals.get("undecided", 0) > _UNDECIDED_MAX:
             undecided = counted(proposals["undecided"], "proposal")
             notes.append(f"{node['node']}: {undecided} not known to be chosen yet; rounds settle them")
-        left = node.get("transactions") or {}
-        if left.get("open") and left["oldest_s"] >= _LEFT_S:
-            keys = counted(left["open"], "key")
+        transactions = node.get("transactions") or {}
+        if transactions.get("open") and transactions["oldest_s"] >= _STUCK_TXN_S:
+            keys = counted(transactions["open"], "key")
             notes.append(f"{node['node']}: {keys} held by transactions whose deciders lack a quorum; bring nodes back")
         notes += _link_notes(node)
     return notes
@@ -238,12 +238,12 @@ def _link_notes(node: Stats) -> list[str]:
     return notes
 
 
-def use_lines(node: Stats) -> list[str]:
+def usage_lines(node: Stats) -> list[str]:
     """Return what a node does for sessions, watchers and values that merge; often nothing."""
     ops, merging, lines = node.get("ops") or {}, node.get("merging") or {}, []
-    alone, sent_on = ops.get("session get", 0), ops.get("session get, sent on", 0)
-    if alone or sent_on:
-        lines.append(f"{node['node']} has answered {counted(alone, 'session read')} alone and sent {sent_on:,} on")
+    alone, forwarded = ops.get("session get", 0), ops.get("session get, sent on", 0)
+    if alone or forwarded:
+        lines.append(f"{node['node']} has answered {counted(alone, 'session read')} alone and sent {forwarded:,} on")
     if node.get("watchers"):
         lines.append(f"{node['node']} has {counted(node['watchers'], 'watcher')}")
     if ops.get("merge") or merging.get("joined_by_reads"):
@@ -255,13 +255,13 @@ def use_lines(node: Stats) -> list[str]:
     return lines
 
 
-def owed_lines(node: Stats) -> list[str]:
+def hint_lines(node: Stats) -> list[str]:
     """Return what a node owes to others, what of that it has dropped, and whom it hears nothing of; often nothing."""
-    owed, dropped = node.get("hints_owed") or {}, node.get("hints_dropped") or {}
+    pending, dropped = node.get("hints_owed") or {}, node.get("hints_dropped") or {}
     silent = [name for name, state in (node.get("peers") or {}).items() if state == "silent"]
     lines = []
-    if owed:
-        lines.append(f"{node['node']} owes hints: {', '.join(f'{name} {count:,}' for name, count in owed.items())}")
+    if pending:
+        lines.append(f"{node['node']} owes hints: {', '.join(f'{name} {count:,}' for name, count in pending.items())}")
     if any(dropped.values()):
         reasons = ", ".join(f"{count:,} {reason}" for reason, count in dropped.items() if count)
         lines.append(
@@ -275,10 +275,10 @@ def owed_lines(node: Stats) -> list[str]:
 # -- what is asked
 
 
-async def picture_of(found: target.Target) -> Picture:
+async def fetch_status(found: target.Target) -> ClusterStatus:
     """Ask every node; of one that is silent the supervisor and the socket tell."""
     state = _local_state(found)
-    nodes = await _ask(found, state)
+    nodes = await _query_nodes(found, state)
     table, ring = await asyncio.gather(_table(found, nodes), _ring(found, nodes))
     if table is not None:  # which nodes there are is not for a file to say
         here = {(name, str(address)) for name, address in zip(table.names, table.addresses, strict=True)}
@@ -288,22 +288,22 @@ async def picture_of(found: target.Target) -> Picture:
         others = [(at, name) for at, name in zip(table.addresses, table.names, strict=True) if name not in known]
         if others:
             addresses, names = zip(*others, strict=True)
-            nodes += await _ask(target.Target(addresses, names, table.cluster), None)
-    return Picture(table.cluster if table else found.cluster, nodes, table, state, ring)
+            nodes += await _query_nodes(target.Target(addresses, names, table.cluster), None)
+    return ClusterStatus(table.cluster if table else found.cluster, nodes, table, state, ring)
 
 
-async def _ask(found: target.Target, state: statefile.State | None) -> list[Stats]:
+async def _query_nodes(found: target.Target, state: statefile.State | None) -> list[Stats]:
     from kvnode.admin import probe
 
-    answers = await probe.statuses(found.addresses, found.cluster)
+    replies = await probe.statuses(found.addresses, found.cluster)
     supervised = {node.id: node for node in state.nodes} if state else {}
     return [
-        {**answer, "address": text} if isinstance(answer, dict) else _silent(name, text, answer, supervised.get(name))
-        for name, text, answer in zip(found.names, found.address_texts, answers, strict=True)
+        {**reply, "address": text} if isinstance(reply, dict) else _unreachable_node(name, text, reply, supervised.get(name))
+        for name, text, reply in zip(found.names, found.address_texts, replies, strict=True)
     ]
 
 
-def _silent(name: str, address: str, error: probe.ProbeError, supervised: statefile.NodeState | None) -> Stats:
+def _unreachable_node(name: str, address: str, error: probe.ProbeError, supervised: statefile.NodeState | None) -> Stats:
     state = supervised.state if supervised and supervised.state != "serving" else error.state
     pid = supervised.pid if supervised and supervised.is_alive else None
     return {"node": name, "state": state, "pid": pid, "address": address, "error": str(error)}
@@ -313,9 +313,9 @@ async def _table(found: target.Target, nodes: Sequence[Stats]) -> Table | None:
     """Return who owns what; None if no node says it."""
     from kvnode.admin import probe
 
-    answering = [address for address, node in zip(found.addresses, nodes, strict=True) if "epoch" in node]
+    reachable = [address for address, node in zip(found.addresses, nodes, strict=True) if "epoch" in node]
     try:
-        return await probe.table(answering, found.cluster)
+        return await probe.table(reachable, found.cluster)
     except probe.ProbeError:
         return None
 
@@ -325,9 +325,9 @@ async def _ring(found: target.Target, nodes: Sequence[Stats]) -> Stats | None:
     from kvclient.wire.messages import ChangeMembership
     from kvnode.admin import probe
 
-    answering = [address for address, node in zip(found.addresses, nodes, strict=True) if "epoch" in node]
+    reachable = [address for address, node in zip(found.addresses, nodes, strict=True) if "epoch" in node]
     try:
-        stats = await probe.change(answering, found.cluster, ChangeMembership(1, "", "", "", 0, b""))
+        stats = await probe.change(reachable, found.cluster, ChangeMembership(1, "", "", "", 0, b""))
     except probe.ProbeError:  # an earlier version does not know the question
         return None
     return {**stats, "differs": "" if found.config is None or stats["is_joint"] else _difference(found.config, stats)}
@@ -339,7 +339,7 @@ def _difference(config: Config, ring: Stats) -> str:
     sizes = {
         name: dict(zip(("replicas", "q1", "q2"), numbers, strict=True)) for name, numbers in ring["stores"].items()
     }
-    nodes = tuple(node for node in config.nodes if node.id not in newcomers(ring))  # of these it is said that they wait
+    nodes = tuple(node for node in config.nodes if node.id not in new_candidates(ring))  # of these it is said that they wait
     return bootstrap.difference(replace(config, nodes=nodes), bootstrap.parse_ring({**ring, "stores": sizes}))
 
 

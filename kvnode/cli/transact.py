@@ -13,7 +13,7 @@ import click
 from kvclient.errors import InvalidRequest
 from kvnode.admin import output
 from kvnode.cli.base import command
-from kvnode.cli.options import Cluster, json_option, store_options
+from kvnode.cli.options import ClusterOptions, json_option, store_options
 
 if TYPE_CHECKING:
     from kvclient.transaction import Operation
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 @click.argument("file", type=click.File("rb"), default="-")
 @store_options
 @json_option
-def transact(file: IO[bytes], cluster: Cluster, as_json: bool) -> None:
+def transact(file: IO[bytes], cluster: ClusterOptions, as_json: bool) -> None:
     """Do what the JSON Lines of FILE (default: stdin) say, all at one moment or not at all.
 
     \b
@@ -41,7 +41,7 @@ def transact(file: IO[bytes], cluster: Cluster, as_json: bool) -> None:
     for number, raw in enumerate(file, 1):
         if raw.strip():
             try:
-                key, operation = operation_of(raw)
+                key, operation = parse_operation(raw)
             except InvalidRequest as error:
                 raise InvalidRequest(f"line {number}: {error}; nothing was done") from error
             steps.setdefault(key, []).append(operation)
@@ -52,26 +52,26 @@ def transact(file: IO[bytes], cluster: Cluster, as_json: bool) -> None:
         if as_json:
             output.echo(output.as_json({"store": store, "key": name, "etag": item and item.etag}))
         else:
-            shown = name if name.isprintable() else output.as_json(name)
-            output.echo(f"{shown}\t{item.etag if item else 'deleted'}")
+            label = name if name.isprintable() else output.as_json(name)
+            output.echo(f"{label}\t{item.etag if item else 'deleted'}")
 
 
-def operation_of(raw: bytes) -> tuple[str | tuple[str, str], Operation]:
+def parse_operation(raw: bytes) -> tuple[str | tuple[str, str], Operation]:
     """Return the key that a line names, perhaps with a store, and what is done there.  Raises InvalidRequest."""
     from kvclient import Check, Delete, Put
     from kvnode.bulk import jsonl
 
-    fields, text = jsonl.fields_of(raw)
+    fields, text = jsonl.parse_fields(raw)
     key, store, etag = (fields.pop(name, None) for name in ("key", "store", "etag"))
     if isinstance(key, str) and isinstance(store, str | None):
-        said = key if store is None else (store, key)
+        address = key if store is None else (store, key)
         if fields == {"delete": True}:
-            return said, Delete(etag)
+            return address, Delete(etag)
         if fields == {"check": True}:
-            return said, Check(etag)
+            return address, Check(etag)
         create, ttl = fields.pop("create", None), fields.pop("ttl", None)
         if len(fields) == 1 and not fields.keys().isdisjoint(jsonl.CONTENTS) and isinstance(create, bool | None):
-            return said, Put(jsonl.content_of(fields, text), etag, create, ttl)
+            return address, Put(jsonl.parse_content(fields, text), etag, create, ttl)
     raise InvalidRequest(
         'a line must have "key" and one of "value" (or "json", "base64"), "delete": true and "check": true; it may have'
         ' "store" and "etag", beside a value also "create": true and "ttl", and nothing else'

@@ -22,7 +22,7 @@ from kvnode.util import files, logs
 
 LOG_LINES = 5
 
-Say = Callable[[str], None]
+Reporter = Callable[[str], None]
 Phase = Literal["starting", "serving", "waiting", "paused", "stopping", "down"]
 """Waiting: to be let in, `kvnode join` or `kvnode replace` does that."""
 
@@ -52,7 +52,7 @@ class Child:
         return self._process.pid if self._process is not None and self._process.returncode is None else 0
 
     @property
-    def settled_well(self) -> bool:
+    def has_started(self) -> bool:
         """False while it starts or waits, and when it is down: then its last words tell why."""
         return self.phase not in ("starting", "waiting", "down")
 
@@ -78,7 +78,7 @@ class Child:
         self.settled.clear()
         self.gone.clear()
 
-    async def watch(self, say: Say, changed: Callable[[], None]) -> None:
+    async def watch(self, report: Reporter, changed: Callable[[], None]) -> None:
         """Follow the current process to its end and say what becomes of it."""
         process = self._process
         assert process is not None
@@ -92,7 +92,7 @@ class Child:
         self.gone.set()
         changed()
         if not expected:
-            say(self.exit_message(process.pid, code))
+            report(self.exit_message(process.pid, code))
 
     async def _announced(self, process: asyncio.subprocess.Process) -> AsyncIterator[Phase]:
         """Yield what a process says of itself (`logs.announce`), until it serves or ends."""
@@ -104,7 +104,7 @@ class Child:
             if line.startswith(f"kvnode {self.name} waits ".encode()):
                 yield "waiting"
 
-    def last_words(self) -> str:
+    def log_tail(self) -> str:
         """Return the last lines that the current or last process wrote to the log."""
         lines = statefile.tail(self.log, LOG_LINES, self._log_from)
         return "".join(f"\n  {self.name}| {logs.parse_message(line)}" for line in lines)
@@ -114,7 +114,7 @@ class Child:
         if code < 0:
             how = f"was killed by {signal.Signals(-code).name}"
         else:
-            how = f"exited with code {code}, see {self.log}{self.last_words()}"
+            how = f"exited with code {code}, see {self.log}{self.log_tail()}"
         return f"{self.title} (pid {pid}) {how}"
 
     def send(self, number: signal.Signals) -> int:
@@ -125,7 +125,7 @@ class Child:
             self._process.send_signal(number)
         return self._process.pid
 
-    async def stop(self, grace_s: float, say: Say) -> None:
+    async def stop(self, grace_s: float, report: Reporter) -> None:
         """Ask the process to drain and stop; kill it after `grace_s`."""
         if self._process is None or not self.pid:
             return
@@ -136,7 +136,7 @@ class Child:
         try:
             await asyncio.wait_for(self._process.wait(), grace_s)
         except TimeoutError:
-            say(f"{self.title} (pid {self._process.pid}) did not stop in {grace_s:g} s and was killed")
+            report(f"{self.title} (pid {self._process.pid}) did not stop in {grace_s:g} s and was killed")
             await self.kill()
 
     async def kill(self) -> None:

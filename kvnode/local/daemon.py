@@ -64,7 +64,7 @@ def _wait_for_nodes(directory: Path, supervisor: subprocess.Popen[bytes], log: P
     try:
         return statefile.send_request(directory, START_TIMEOUT_S, do="wait")
     except LocalError:
-        raise _gave_up(supervisor, log, log_from) from None
+        raise _startup_error(supervisor, log, log_from) from None
 
 
 def _wait_for_control(directory: Path, supervisor: subprocess.Popen[bytes], log: Path, log_from: int) -> None:
@@ -74,11 +74,11 @@ def _wait_for_control(directory: Path, supervisor: subprocess.Popen[bytes], log:
         if state is not None and state.pid == supervisor.pid:
             return
         if supervisor.poll() is not None or time.monotonic() > deadline:
-            raise _gave_up(supervisor, log, log_from)
+            raise _startup_error(supervisor, log, log_from)
         time.sleep(statefile.POLL_S)
 
 
-def _gave_up(supervisor: subprocess.Popen[bytes], log: Path, log_from: int) -> LocalError:
+def _startup_error(supervisor: subprocess.Popen[bytes], log: Path, log_from: int) -> LocalError:
     try:
         supervisor.wait(STOP_MARGIN_S)  # it answers for itself in its log, and stops the nodes that did begin
     except subprocess.TimeoutExpired:
@@ -130,12 +130,12 @@ def cluster(
     plan.prepare(config, with_gateway=with_gateway)
     files.replace(directory / statefile.CONFIG_FILE, config.to_toml().encode())
     ours = ["--data-dir", str(directory), "--owner", str(os.getpid()), *([] if with_gateway else [NO_GATEWAY])]
-    answer = start(config, [*ours, *options], variables)
+    reply = start(config, [*ours, *options], variables)
     try:
-        idle = [child.id for child in statefile.parse_children(answer) if child.state != "serving"]
+        idle = [child.id for child in statefile.parse_children(reply) if child.state != "serving"]
         if idle:
-            words = "".join(answer["last_words"].get(name, "") for name in idle)
-            raise LocalError(f"{', '.join(idle)} did not begin to serve{words}")
+            tails = "".join(reply["last_words"].get(name, "") for name in idle)
+            raise LocalError(f"{', '.join(idle)} did not begin to serve{tails}")
         yield statefile.running(directory)
     finally:
         if statefile.is_supervised(directory):

@@ -60,8 +60,8 @@ class FaultCluster:
 
     async def status(self, name: str) -> str:
         """Return how a node is: serving, down, paused, ...; "gone" if it has left."""
-        answer = await self._request(do="status")
-        return str(next((node["state"] for node in answer["nodes"] if node["id"] == name), "gone"))
+        reply = await self._request(do="status")
+        return str(next((node["state"] for node in reply["nodes"] if node["id"] == name), "gone"))
 
     # -- network
 

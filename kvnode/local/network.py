@@ -70,10 +70,10 @@ class Network:
                 proxy = Proxy(link, self.links[target, source], self._targets[target], self._tasks)
                 self._proxies[source, target] = proxy
                 await proxy.start()
-        told: dict[str, dict[str, list[Any]]] = {name: {} for name in self._targets}
+        peers: dict[str, dict[str, list[Any]]] = {name: {} for name in self._targets}
         for (source, target), proxy in self._proxies.items():
-            told[source][target] = [proxy.host, proxy.port]
-        files.replace(self._file, json.dumps(told).encode())
+            peers[source][target] = [proxy.host, proxy.port]
+        files.replace(self._file, json.dumps(peers).encode())
 
     @staticmethod
     def _check(count: int) -> None:
@@ -100,7 +100,7 @@ class Network:
         """The links that are cut."""
         return [pair for pair, link in self.links.items() if link.condition.is_cut]
 
-    def answer(self, request: Mapping[str, Any]) -> None:
+    def handle(self, request: Mapping[str, Any]) -> None:
         """Do what a control request says.  Raises LocalError, or KeyError and its like if it makes no sense.
 
         Exactly the links that it names are cut, or slow, from now on.  A reset breaks the connections that were dialled

@@ -50,14 +50,14 @@ def make(file: Path | None = None, data_dir: Path | None = None, nodes: int | No
     before keeps its number, whatever the machine has become.
     Raises ConfigError, LocalError or StorageError with a sentence for the user.
     """
-    source = source_of(file, data_dir)
+    source = find_source(file, data_dir)
     if source is None:
         config = configuration.local(nodes or NODES_DEFAULT, data_dir or DEFAULT_DATA_DIR)
     else:
         config = configuration.load(source)
     config = replace(config, data_dir=(data_dir or config.data_dir).absolute())
     before = _started_with(config)
-    if (served := _as_served(config, before, nodes or AUTO)) is not None:
+    if (served := _from_saved_ring(config, before, nodes or AUTO)) is not None:
         return served
     if nodes == AUTO:
         nodes = len(before.nodes) if before else max(NODES_DEFAULT, len(config.nodes), cores())
@@ -68,7 +68,7 @@ def make(file: Path | None = None, data_dir: Path | None = None, nodes: int | No
     return config
 
 
-def _as_served(config: Config, before: Config | None, wanted: int) -> Config | None:
+def _from_saved_ring(config: Config, before: Config | None, requested: int) -> Config | None:
     """Return `config` with the nodes, partitions and copies that the cluster on its data directory has, whatever the
     file says of them; None if no node has served there.  Raises LocalError if another number of nodes is wanted."""
     from kvnode.server import bootstrap  # and with it storage, which no command needs that only asks a cluster
@@ -77,17 +77,17 @@ def _as_served(config: Config, before: Config | None, wanted: int) -> Config | N
     if note is None:
         return None
     ring = bootstrap.parse_ring(note)
-    if wanted not in (AUTO, len(ring.nodes)):
+    if requested not in (AUTO, len(ring.nodes)):
         raise LocalError(
-            f"the cluster on {config.data_dir} has {len(ring.nodes)} nodes, not {wanted}: start it without --nodes;"
+            f"the cluster on {config.data_dir} has {len(ring.nodes)} nodes, not {requested}: start it without --nodes;"
             " then `kvnode join NODE` adds one, and `kvnode leave NODE` takes one away"
         )
     if difference := bootstrap.difference(config, ring):
         _log.warning("%s", difference)
-    return by_ring(config, note, before.nodes if before else ())
+    return with_ring(config, note, before.nodes if before else ())
 
 
-def by_ring(config: Config, note: Mapping[str, Any], before: tuple[NodeConfig, ...] = ()) -> Config:
+def with_ring(config: Config, note: Mapping[str, Any], before: tuple[NodeConfig, ...] = ()) -> Config:
     """Return `config` with the nodes, partitions and copies of a ring that was noted (`founding.note_of`); `before` are
     nodes that it may have and `config` lacks."""
     known = {node.id: node for node in (*before, *config.nodes)}
@@ -103,7 +103,7 @@ def by_ring(config: Config, note: Mapping[str, Any], before: tuple[NodeConfig, .
     return replace(config, nodes=tuple(nodes), partitions=note["partitions"], stores=stores)
 
 
-def source_of(file: Path | None, data_dir: Path | None) -> Path | None:
+def find_source(file: Path | None, data_dir: Path | None) -> Path | None:
     """Return the cluster file that `up` goes by with these options, if any.  Raises LocalError for a stranger's."""
     if file is not None:
         return file
@@ -128,8 +128,8 @@ def cores() -> int:
 
 def check_file_owner(path: Path) -> None:
     """Raise LocalError for a configuration that nobody named and a stranger wrote, as one may lie in /tmp."""
-    if stranger := files.foreign_owner(path):
-        raise LocalError(f"{path} belongs to another user ({stranger}): name it with --config {path} if it is meant")
+    if owner := files.foreign_owner(path):
+        raise LocalError(f"{path} belongs to another user ({owner}): name it with --config {path} if it is meant")
 
 
 def checked(config: Config) -> Config:
@@ -163,7 +163,7 @@ def with_node(config: Config, name: str, like: str = "") -> Config:
     return checked(replace(config, nodes=(*config.nodes, node)))
 
 
-def put_aside(directory: Path) -> Path | None:
+def retire_directory(directory: Path) -> Path | None:
     """Rename the data directory of a node that has left, which is of no use to it any more; None if there is none."""
     if not (directory / "identity.json").exists():
         return None
@@ -244,7 +244,7 @@ def check_addresses(config: Config, *, with_gateway: bool = False) -> None:
         try:
             listen_once(node.listens_on, node.port)
         except OSError as error:
-            raise LocalError(_address_trouble(node, error)) from error
+            raise LocalError(_address_error(node, error)) from error
     if with_gateway:
         config.check_gateway_user()
         config.gateway.token()
@@ -264,7 +264,7 @@ def _check_gateway_addresses(gateway: GatewayConfig) -> None:
             ) from error
 
 
-def _address_trouble(node: NodeConfig, error: OSError) -> str:
+def _address_error(node: NodeConfig, error: OSError) -> str:
     if error.errno == errno.EADDRINUSE:
         return (
             f"port in use: {node.address} of node {node.id} is taken by another process; stop that or change the port"
@@ -288,7 +288,7 @@ def listen_once(host: str, port: int) -> None:
 
 def prepare(config: Config, *, with_gateway: bool = False) -> None:
     """Make the data directory if nothing stands in the way of a start.  Raises LocalError, having made nothing."""
-    statefile.refuse_second(config.data_dir)
+    statefile.check_not_running(config.data_dir)
     check_addresses(config, with_gateway=with_gateway)
     prepare_directory(config.data_dir)
 

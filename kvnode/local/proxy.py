@@ -24,9 +24,9 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final, cast
 
-HELD_BYTES_MAX: Final = 4 << 20
+BUFFER_BYTES_MAX: Final = 4 << 20
 CONNECT_TIMEOUT_S: Final = 5.0
-DRIP_S: Final = 0.02
+THROTTLE_INTERVAL_S: Final = 0.02
 """A drip lets through what its rate gives in this time, then waits as long."""
 _LINGER_ZERO: Final = struct.pack("ii", 1, 0)
 """Closing with this sends a reset in place of an orderly end."""
@@ -60,14 +60,14 @@ class Link:
         self.condition = CLEAR
         self.streams: set[Stream] = set()
         self._rng = rng
-        self.mended = asyncio.Event()
+        self.uncut = asyncio.Event()
         """Set while the link is not cut."""
-        self.mended.set()
+        self.uncut.set()
 
     def set(self, condition: Condition) -> None:
         """Put the link into this condition; what is held goes on as far as it may."""
         self.condition = condition
-        (self.mended.clear if condition.is_cut else self.mended.set)()
+        (self.uncut.clear if condition.is_cut else self.uncut.set)()
         for stream in tuple(self.streams):
             stream.pump(flush=condition.is_clear)
 
@@ -82,8 +82,8 @@ class Stream:
     def __init__(self, link: Link, source: End, sink: End) -> None:
         self._link, self._source, self._sink = link, source, sink
         self._loop = asyncio.get_running_loop()
-        self._held: deque[tuple[float, bytes]] = deque()
-        self.held_bytes = 0
+        self._buffer: deque[tuple[float, bytes]] = deque()
+        self.buffered_bytes = 0
         self._last_due_s = 0.0
         self._timer: asyncio.TimerHandle | None = None
         self.is_open = True
@@ -94,18 +94,18 @@ class Stream:
         if not self.is_open:
             return
         condition = self._link.condition
-        if condition.is_clear and not self._held and self._sink.is_connected:
+        if condition.is_clear and not self._buffer and self._sink.is_connected:
             self._deliver(data)
             return
         due_s = max(self._loop.time() + self._link.delay_s(), self._last_due_s)
-        step = max(1, int(condition.bytes_per_s * DRIP_S)) if condition.bytes_per_s else len(data) or 1
+        step = max(1, int(condition.bytes_per_s * THROTTLE_INTERVAL_S)) if condition.bytes_per_s else len(data) or 1
         for at in range(0, len(data) or 1, step):
             piece = data[at : at + step]
-            self._held.append((due_s, piece))
+            self._buffer.append((due_s, piece))
             if condition.bytes_per_s:
                 due_s += len(piece) / condition.bytes_per_s
         self._last_due_s = due_s
-        self.held_bytes += len(data)
+        self.buffered_bytes += len(data)
         self.pump()
 
     def pump(self, *, flush: bool = False) -> None:
@@ -115,22 +115,22 @@ class Stream:
         if self._link.condition.is_cut or not self._sink.is_connected:
             return
         now_s = self._loop.time()
-        while self._held and (flush or self._held[0][0] <= now_s):
-            _, data = self._held.popleft()
-            self.held_bytes -= len(data)
+        while self._buffer and (flush or self._buffer[0][0] <= now_s):
+            _, data = self._buffer.popleft()
+            self.buffered_bytes -= len(data)
             self._deliver(data)
-        if self._held:
-            self._timer = self._loop.call_at(self._held[0][0], self.pump)
+        if self._buffer:
+            self._timer = self._loop.call_at(self._buffer[0][0], self.pump)
         self.throttle()
 
     @property
     def is_ending(self) -> bool:
         """True while the source's end is on its way."""
-        return bool(self._held) and not self._held[-1][1]
+        return bool(self._buffer) and not self._buffer[-1][1]
 
     def throttle(self) -> None:
         """Read from the source only while there is room for what it says."""
-        self._source.read(not self._sink.is_full and self.held_bytes <= HELD_BYTES_MAX)
+        self._source.read(not self._sink.is_full and self.buffered_bytes <= BUFFER_BYTES_MAX)
 
     def _deliver(self, data: bytes) -> None:
         if data:
@@ -142,7 +142,7 @@ class Stream:
     def close(self) -> None:
         """Forget what is held; nothing is delivered any more."""
         self.is_open = False
-        self._held.clear()
+        self._buffer.clear()
         self._link.streams.discard(self)
         if self._timer is not None:
             self._timer.cancel()
@@ -216,12 +216,12 @@ class End(asyncio.Protocol):
         if self.is_connected:
             self._transport.close()
 
-    def read(self, wanted: bool) -> None:
+    def read(self, enabled: bool) -> None:
         """Read from the socket, or let the node wait."""
-        if wanted is self._is_reading or not self.is_connected or self._transport.is_closing():
+        if enabled is self._is_reading or not self.is_connected or self._transport.is_closing():
             return
-        self._is_reading = wanted
-        (self._transport.resume_reading if wanted else self._transport.pause_reading)()
+        self._is_reading = enabled
+        (self._transport.resume_reading if enabled else self._transport.pause_reading)()
 
     def reset(self) -> None:
         """Break the connection so that the node is told at once."""
@@ -237,24 +237,24 @@ class Connection:
     def __init__(self, proxy: Proxy) -> None:
         self._proxy = proxy
         self.near, self.far = End(self), End(self)
-        self.near.out = self.far.into = Stream(proxy.outward, self.near, self.far)
-        self.far.out = self.near.into = Stream(proxy.homeward, self.far, self.near)
+        self.near.out = self.far.into = Stream(proxy.outbound, self.near, self.far)
+        self.far.out = self.near.into = Stream(proxy.inbound, self.far, self.near)
         self._task: asyncio.Task[None] | None = None
 
     def on_made(self, end: End) -> None:
         """The dialler is there: reach its target.  The target is there: deliver what waited."""
         if end is self.near:
             self._proxy.connections.add(self)
-            self._task = self._proxy.tasks.create_task(self._reach())
+            self._task = self._proxy.tasks.create_task(self._connect_target())
         else:
             self.near.out.pump()
 
-    async def _reach(self) -> None:
+    async def _connect_target(self) -> None:
         """Connect to the target as soon as both links are mended, unless the dialler gives up before."""
         proxy = self._proxy
         try:
-            await proxy.outward.mended.wait()
-            await proxy.homeward.mended.wait()
+            await proxy.outbound.uncut.wait()
+            await proxy.inbound.uncut.wait()
             async with asyncio.timeout(CONNECT_TIMEOUT_S):
                 await asyncio.get_running_loop().create_connection(lambda: self.far, *proxy.target)
         except OSError:  # a timeout is one: nobody listens there
@@ -285,8 +285,8 @@ class Connection:
 class Proxy:
     """Listens for one node in place of another: what `source` dials to reach `target`."""
 
-    def __init__(self, outward: Link, homeward: Link, target: tuple[str, int], tasks: asyncio.TaskGroup) -> None:
-        self.outward, self.homeward, self.target, self.tasks = outward, homeward, target, tasks
+    def __init__(self, outbound: Link, inbound: Link, target: tuple[str, int], tasks: asyncio.TaskGroup) -> None:
+        self.outbound, self.inbound, self.target, self.tasks = outbound, inbound, target, tasks
         self.connections: set[Connection] = set()
         self.host, self.port = "127.0.0.1", 0
         self._server: asyncio.Server | None = None

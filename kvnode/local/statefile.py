@@ -97,8 +97,8 @@ def process_started(pid: int) -> str | None:
 
 
 def _process_started_ps(pid: int) -> str | None:
-    answer = subprocess.run(["ps", "-o", "stat=,lstart=", "-p", str(pid)], capture_output=True, text=True, check=False)
-    status, _, started = answer.stdout.strip().partition(" ")
+    reply = subprocess.run(["ps", "-o", "stat=,lstart=", "-p", str(pid)], capture_output=True, text=True, check=False)
+    status, _, started = reply.stdout.strip().partition(" ")
     return started.strip() if started and not status.startswith("Z") else None
 
 
@@ -155,7 +155,7 @@ def already_running(directory: Path) -> str:
     return f"a cluster runs on {directory} already{pid}: stop it with `kvnode down --data-dir {directory}`"
 
 
-def refuse_second(directory: Path) -> None:
+def check_not_running(directory: Path) -> None:
     """Raise LocalError if a cluster runs on `directory`, be it one whose supervisor is gone."""
     if not directory.is_dir():
         return
@@ -174,8 +174,8 @@ def refuse_second(directory: Path) -> None:
 def load_trusted(directory: Path) -> State | None:
     """Do the same for somebody who is going to signal what it names.  Raises LocalError if a stranger wrote it."""
     path = directory / STATE_FILE
-    if path.exists() and (stranger := files.foreign_owner(path)):
-        raise LocalError(f"{path} was written by {stranger}, and may name any process: run this command as that user")
+    if path.exists() and (owner := files.foreign_owner(path)):
+        raise LocalError(f"{path} was written by {owner}, and may name any process: run this command as that user")
     return load(directory)
 
 
@@ -210,19 +210,19 @@ def send_request(directory: Path, timeout_s: float, **request: Any) -> dict[str,
             line = connection.makefile("rb").readline()
             if not line:
                 raise ConnectionError("it hung up")
-            answer: dict[str, Any] = json.loads(line)
+            reply: dict[str, Any] = json.loads(line)
     except (OSError, ValueError) as error:
         raise LocalError(
             f"the supervisor of {directory} (pid {state.pid}) does not answer on {state.socket}: {error}"
         ) from error
-    if "error" in answer:
-        raise LocalError(answer["error"])
-    return answer
+    if "error" in reply:
+        raise LocalError(reply["error"])
+    return reply
 
 
-def parse_children(answer: Mapping[str, Any]) -> list[NodeState]:
+def parse_children(reply: Mapping[str, Any]) -> list[NodeState]:
     """Return the nodes, and the gateway if there is one, that an answer of the supervisor tells of."""
-    return [NodeState(**child) for child in (*answer["nodes"], answer["gateway"]) if child]
+    return [NodeState(**child) for child in (*reply["nodes"], reply["gateway"]) if child]
 
 
 def stop_orphans(nodes: tuple[NodeState, ...], timeout_s: float) -> list[str]:
@@ -232,11 +232,11 @@ def stop_orphans(nodes: tuple[NodeState, ...], timeout_s: float) -> list[str]:
         _signal(node, signal.SIGCONT)
     if wait_until_gone(nodes, timeout_s):
         return []
-    stubborn = [node for node in nodes if node.is_alive]
-    for node in stubborn:
+    survivors = [node for node in nodes if node.is_alive]
+    for node in survivors:
         _signal(node, signal.SIGKILL)
     wait_until_gone(nodes, timeout_s)
-    return [f"{node.id} (pid {node.pid}) did not stop in {timeout_s:g} s and was killed" for node in stubborn]
+    return [f"{node.id} (pid {node.pid}) did not stop in {timeout_s:g} s and was killed" for node in survivors]
 
 
 def wait_until_gone(nodes: tuple[NodeState, ...], timeout_s: float) -> bool:

@@ -32,14 +32,14 @@ from kvclient.errors import ConfigError
 from kvnode import config as configuration
 from kvnode.config import METRICS_VARIABLE, Config, NodeConfig
 from kvnode.local import plan, statefile
-from kvnode.local.child import Child, Phase, Say
+from kvnode.local.child import Child, Phase, Reporter
 from kvnode.local.network import Network
 from kvnode.local.statefile import LocalError
 from kvnode.util import files, logs
 
 START_TIMEOUT_S = 60.0
 """A node that does not serve by then is reported; it may still come (a large log to replay, peers that are missing)."""
-LEFT_BEHIND_S = 5.0
+START_AFTER_EXIT_S = 5.0
 """The same once another has gone: it may be the one that this one waits for."""
 STOP_GRACE_S = 5.0
 """On top of the node's own drain timeout, before it is killed."""
@@ -49,7 +49,7 @@ GATEWAY = "gateway"
 Command = Callable[[str, Path], list[str]]
 
 
-def command_of(name: str, config_path: Path) -> list[str]:
+def child_command(name: str, config_path: Path) -> list[str]:
     """Return the command line of a node's process, or of the gateway's."""
     what = [GATEWAY] if name == GATEWAY else ["node", name]
     return [sys.executable, "-P", "-m", "kvnode", *what, "--config", str(config_path)]
@@ -61,8 +61,8 @@ class Supervisor:
     def __init__(
         self,
         config: Config,
-        say: Say,
-        command: Command = command_of,
+        report: Reporter,
+        command: Command = child_command,
         start_options: Sequence[str] = (),
         network: Network | None = None,
         with_gateway: bool = False,
@@ -76,13 +76,13 @@ class Supervisor:
         self.directory = config.data_dir
         self.nodes = {node.id: Child(node.id, f"node {node.id}", node.address, self.directory) for node in config.nodes}
         self.gateway = Child(GATEWAY, "the gateway", config.gateway.address, self.directory) if with_gateway else None
-        self._say = say
+        self._report = report
         self._command = command
         self._start_options = start_options
         self._group: asyncio.TaskGroup
         self._stop = asyncio.Event()
         self._starting = asyncio.Lock()
-        self._hurry = asyncio.Event()
+        self._force = asyncio.Event()
         self._socket = ""
         self._metrics: dict[str, NodeConfig] = {}
         """Of each node, where it answers scrapers."""
@@ -120,14 +120,14 @@ class Supervisor:
 
     def request_stop(self) -> None:
         """Begin to stop; the second call stops waiting for nodes to drain."""
-        (self._hurry if self._stop.is_set() else self._stop).set()
+        (self._force if self._stop.is_set() else self._stop).set()
 
     async def _supervise(self, on_started: Callable[[Supervisor], None]) -> int:
         server = await self._listen()
         code = 0
         try:
             async with self.network or nullcontext(), asyncio.TaskGroup() as self._group:
-                self._group.create_task(self._stop_when_told())
+                self._group.create_task(self._stop_on_request())
                 await self._start_all()
                 if not self._stop.is_set():
                     on_started(self)
@@ -154,8 +154,8 @@ class Supervisor:
             if self._stop.is_set():
                 return
             command = [*self._command(child.name, self.config_path), *options]
-            is_hurt = self.network is not None and child is not self.gateway  # clients still reach every node
-            variables = self.network.variables() if self.network and is_hurt else {}
+            is_proxied = self.network is not None and child is not self.gateway  # clients still reach every node
+            variables = self.network.variables() if self.network and is_proxied else {}
             port = self._metrics[child.name].port if child.name in self._metrics else 0
             await child.start(command, {**variables, METRICS_VARIABLE: str(port)})
         self.save()
@@ -168,7 +168,7 @@ class Supervisor:
             self._metrics[node.id] = replace(node, host=host, port=claim.getsockname()[1])
 
     async def _watch(self, child: Child) -> None:
-        await child.watch(self._say, self.save)
+        await child.watch(self._report, self.save)
         self._follow_ring()
 
     # -- nodes come and go
@@ -188,8 +188,8 @@ class Supervisor:
         if self.network is not None:
             await self.network.add(name, (node.host, node.port))
         self.config = config
-        if aside := plan.put_aside(self.directory / name):
-            self._say(f"there was a node {name} before, whose place is taken: its directory is {aside} now")
+        if aside := plan.retire_directory(self.directory / name):
+            self._report(f"there was a node {name} before, whose place is taken: its directory is {aside} now")
         self.nodes[name] = child = Child(name, f"node {name}", node.address, self.directory)
         child.phase = "starting"
         self._write_config()
@@ -205,7 +205,7 @@ class Supervisor:
         present = {node["name"] for node in note["nodes"]}
         self.nodes = {name: child for name, child in self.nodes.items() if name in present or child.phase != "down"}
         others = [node for node in self.config.nodes if node.id in self.nodes and node.id not in present]
-        config = plan.by_ring(self.config, note)
+        config = plan.with_ring(self.config, note)
         config = replace(config, nodes=(*config.nodes, *others))
         if config != self.config:
             self.config = config
@@ -226,25 +226,25 @@ class Supervisor:
                 if not done:
                     return
                 if not all(waiting.pop(task).pid for task in done):
-                    until_s = min(until_s, loop.time() + LEFT_BEHIND_S)
+                    until_s = min(until_s, loop.time() + START_AFTER_EXIT_S)
         finally:
             for task in waiting:
                 task.cancel()
 
-    async def _stop_when_told(self) -> None:
+    async def _stop_on_request(self) -> None:
         await self._stop.wait()
         async with self._starting:  # else a process that is just being started would be missed
             nodes = [node for node in self.nodes.values() if node.pid]
         async with asyncio.TaskGroup() as group:
-            hurry = group.create_task(self._kill_in_a_hurry())
+            force = group.create_task(self._kill_on_force())
             if self.gateway:  # before the nodes: it answers what it has accepted
-                await self.gateway.stop(self._grace_s, self._say)
-            await asyncio.gather(*(node.stop(self._grace_s, self._say) for node in nodes))
-            hurry.cancel()
+                await self.gateway.stop(self._grace_s, self._report)
+            await asyncio.gather(*(node.stop(self._grace_s, self._report) for node in nodes))
+            force.cancel()
 
-    async def _kill_in_a_hurry(self) -> None:
-        await self._hurry.wait()
-        self._say("killing what has not drained yet")
+    async def _kill_on_force(self) -> None:
+        await self._force.wait()
+        self._report("killing what has not drained yet")
         await asyncio.gather(*(child.kill() for child in self.children))
 
     def _handle_signals(self) -> None:
@@ -257,7 +257,7 @@ class Supervisor:
         if os.getppid() == owner:
             asyncio.get_running_loop().call_later(OWNER_POLL_S, self._end_with, owner)
         else:
-            self._say(f"the program that started this cluster (pid {owner}) has ended: stopping")
+            self._report(f"the program that started this cluster (pid {owner}) has ended: stopping")
             self._stop.set()
 
     def save(self) -> None:
@@ -277,7 +277,7 @@ class Supervisor:
         try:
             statefile.save(self.directory, state)
         except OSError as error:
-            self._say(f"cannot write {self.directory / statefile.STATE_FILE}: {error.strerror}")
+            self._report(f"cannot write {self.directory / statefile.STATE_FILE}: {error.strerror}")
 
     # -- control: JSON lines over a unix socket
 
@@ -302,15 +302,15 @@ class Supervisor:
     async def _serve_control(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         try:
             request = json.loads(await reader.readline())
-            answer = await self._answer(request)
+            reply = await self._handle(request)
         except (LocalError, ConfigError) as error:
-            answer = {"error": str(error)}
+            reply = {"error": str(error)}
         except (ValueError, KeyError, TypeError, ConnectionError) as error:
-            answer = {"error": f"not a control request: {error!r}"}
-        writer.write(json.dumps(answer).encode() + b"\n")
+            reply = {"error": f"not a control request: {error!r}"}
+        writer.write(json.dumps(reply).encode() + b"\n")
         writer.close()
 
-    async def _answer(self, request: dict[str, Any]) -> dict[str, Any]:
+    async def _handle(self, request: dict[str, Any]) -> dict[str, Any]:
         match request["do"]:
             case "wait":
                 await self._wait_settled(self.children)
@@ -332,7 +332,7 @@ class Supervisor:
             case "restart":
                 await self._restart(self._child(request["node"]))
             case "cut" | "slow" | "reset" | "heal":
-                self._proxied().answer(request)
+                self._proxied().handle(request)
             case "status":
                 self._follow_ring()
             case other:
@@ -348,7 +348,7 @@ class Supervisor:
             },
             "nodes": [asdict(node.stats()) for node in self.nodes.values()],
             "gateway": asdict(self.gateway.stats()) if self.gateway else None,
-            "last_words": {child.name: child.last_words() for child in self.children if not child.settled_well},
+            "last_words": {child.name: child.log_tail() for child in self.children if not child.has_started},
             "page": f"{self.config.gateway.url}/" if self.gateway and self.gateway.pid else "",
             "cuts": self.network.cuts if self.network else [],
         }
@@ -374,20 +374,20 @@ class Supervisor:
         pid = child.send(number)
         child.phase = phase
         self.save()
-        self._say(f"{child.title} (pid {pid}) {what}, as asked")
+        self._report(f"{child.title} (pid {pid}) {what}, as asked")
 
     def _reload(self, file: str, name: str) -> None:
         """Let a node, or all (""), read its certificates again, and the users of a cluster file ("": its own)."""
         nodes = [self._child(name)] if name else list(self.nodes.values())
-        said = configuration.load(file or self.config_path)
-        self.config.check_reload(said)
-        self.config = plan.checked(replace(self.config, users=said.users))
+        loaded = configuration.load(file or self.config_path)
+        self.config.check_reload(loaded)
+        self.config = plan.checked(replace(self.config, users=loaded.users))
         self._write_config()
         for node in nodes:
-            self._group.create_task(self._hang_up(node))
+            self._group.create_task(self._send_sighup(node))
 
     @staticmethod
-    async def _hang_up(node: Child) -> None:
+    async def _send_sighup(node: Child) -> None:
         await node.settled.wait()  # one that starts may have read the file of before, or may end of the signal yet
         if node.pid:
             node.send(signal.SIGHUP)
@@ -396,16 +396,16 @@ class Supervisor:
         child = self.nodes.get(name) or await self._add(name, like)
         if not child.pid:
             await self._start(child)
-            self._say(f"{child.title} is started (pid {child.pid}), as asked")
+            self._report(f"{child.title} is started (pid {child.pid}), as asked")
         await self._wait_settled([child])
         if not child.pid:
-            raise LocalError(f"{child.title} does not start, see {child.log}{child.last_words()}")
+            raise LocalError(f"{child.title} does not start, see {child.log}{child.log_tail()}")
 
     async def _restart(self, child: Child) -> None:
-        await child.stop(self._grace_s, self._say)
+        await child.stop(self._grace_s, self._report)
         await child.gone.wait()
         await self._start(child)
-        self._say(f"{child.title} is started again (pid {child.pid}), as asked")
+        self._report(f"{child.title} is started again (pid {child.pid}), as asked")
         await self._wait_settled([child])
         if child.phase != "serving":
-            raise LocalError(f"{child.title} does not serve, see {child.log}{child.last_words()}")
+            raise LocalError(f"{child.title} does not serve, see {child.log}{child.log_tail()}")

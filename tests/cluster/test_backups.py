@@ -17,7 +17,7 @@ def directory(cluster: Any) -> Path:
     return Path(cluster.directory) / "n1"
 
 
-def put_back(cluster: Any, copy: Path) -> None:
+def restore_copy(cluster: Any, copy: Path) -> None:
     shutil.rmtree(directory(cluster))
     shutil.copytree(copy, directory(cluster))
 
@@ -33,10 +33,10 @@ async def write_for(kv: kvclient.Kv, seconds: float) -> int:
     return value
 
 
-async def refusal_of(cluster: Any, copy: Path, kv: kvclient.Kv, last: int) -> str:
+async def startup_error(cluster: Any, copy: Path, kv: kvclient.Kv, last: int) -> str:
     """Start n1 on a copy of its directory and return what it says; it must not serve, and the others still do."""
     await asyncio.to_thread(cluster.control, "kill", "n1")
-    put_back(cluster, copy)
+    restore_copy(cluster, copy)
     with pytest.raises(LocalError, match="does not serve") as refused:
         await asyncio.to_thread(cluster.control, "restart", "n1")
     item = await kv.get("k", consistency="strong")
@@ -51,7 +51,7 @@ async def test_a_copy_of_a_stopped_node_is_refused_once_the_node_went_on(cluster
     await asyncio.to_thread(cluster.control, "restart", "n1")
     async with kvclient.connect(cluster.addresses) as kv:
         last = await write_for(kv, 0.5)
-        assert "a copy or an old backup" in await refusal_of(cluster, tmp_path / "copy", kv, last)
+        assert "a copy or an old backup" in await startup_error(cluster, tmp_path / "copy", kv, last)
 
 
 async def test_a_snapshot_of_a_running_node_is_refused_once_the_node_went_on(cluster: Any, tmp_path: Path) -> None:
@@ -62,7 +62,7 @@ async def test_a_snapshot_of_a_running_node_is_refused_once_the_node_went_on(clu
         shutil.copytree(directory(cluster), tmp_path / "copy")
         await asyncio.to_thread(cluster.control, "resume", "n1")
         last = await write_for(kv, 2.5)
-        text = await refusal_of(cluster, tmp_path / "copy", kv, last)
+        text = await startup_error(cluster, tmp_path / "copy", kv, last)
         assert "it is a backup, or its machine went back to a snapshot" in text
         assert "put the newest copy back, or move its directory away" in text
 
@@ -74,5 +74,5 @@ async def test_a_snapshot_of_a_node_that_did_not_change_since_serves(cluster: An
         await asyncio.to_thread(cluster.control, "pause", "n1")
         shutil.copytree(directory(cluster), tmp_path / "copy")
         await asyncio.to_thread(cluster.control, "kill", "n1")
-        put_back(cluster, tmp_path / "copy")
+        restore_copy(cluster, tmp_path / "copy")
         await asyncio.to_thread(cluster.control, "restart", "n1")  # returns once it serves

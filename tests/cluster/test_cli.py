@@ -23,7 +23,7 @@ from kvnode.util import logs
 Run = Callable[..., subprocess.CompletedProcess[str]]
 
 
-def sentence(done: subprocess.CompletedProcess[str], code: int) -> str:
+def error_line(done: subprocess.CompletedProcess[str], code: int) -> str:
     """Check the exit code and that the error is one sentence without a traceback; return it."""
     assert done.returncode == code, done
     assert "Traceback" not in done.stderr
@@ -33,7 +33,7 @@ def sentence(done: subprocess.CompletedProcess[str], code: int) -> str:
     return lines[0]
 
 
-def last_words(done: subprocess.CompletedProcess[str], code: int) -> str:
+def fatal_message(done: subprocess.CompletedProcess[str], code: int) -> str:
     """Check the exit code of a process that logs, and return why it ended: its last line, with time, level and name."""
     assert done.returncode == code, done
     assert "Traceback" not in done.stderr
@@ -98,7 +98,7 @@ def test_the_etag_that_put_prints_guards_the_next_write(shared_cluster: Any) -> 
     assert second.returncode == 0
     etag = json.loads(second.stdout)["etag"]
     assert etag != first
-    assert etag in sentence(shared_cluster.kvnode("put", "guarded", "3", "--etag", first), 3)
+    assert etag in error_line(shared_cluster.kvnode("put", "guarded", "3", "--etag", first), 3)
     assert shared_cluster.kvnode("get", "guarded").stdout == "2\n"
 
 
@@ -106,7 +106,7 @@ def test_add_prints_the_sum_and_a_refused_one_ends_with_code_3(shared_cluster: A
     """R72."""
     assert shared_cluster.kvnode("add", "stock", "3").stdout == "3\n"
     assert json.loads(shared_cluster.kvnode("add", "stock", "-2", "--least", "0", "--json").stdout)["value"] == 1
-    assert "1 stands there, and the sum must be at least 0" in sentence(
+    assert "1 stands there, and the sum must be at least 0" in error_line(
         shared_cluster.kvnode("add", "stock", "-2", "--least", "0"), 3
     )
     assert shared_cluster.kvnode("get", "stock", "--consistency", "strong").stdout == "1\n"
@@ -128,25 +128,25 @@ def test_a_command_runs_while_the_lock_is_held_and_its_exit_code_is_passed_on(
 
 def test_a_lost_check_ends_with_code_3_and_changes_nothing(shared_cluster: Any) -> None:
     shared_cluster.kvnode("put", "there", "1", "--consistency", "strong")
-    said = sentence(shared_cluster.kvnode("put", "there", "2", "--create"), 3)
-    assert "'there' in store 'default' exists already" in said
-    sentence(shared_cluster.kvnode("put", "there", "2", "--etag", "not an etag"), 3)
-    sentence(shared_cluster.kvnode("delete", "there", "--etag", "not an etag"), 3)
+    message = error_line(shared_cluster.kvnode("put", "there", "2", "--create"), 3)
+    assert "'there' in store 'default' exists already" in message
+    error_line(shared_cluster.kvnode("put", "there", "2", "--etag", "not an etag"), 3)
+    error_line(shared_cluster.kvnode("delete", "there", "--etag", "not an etag"), 3)
     assert shared_cluster.kvnode("get", "there").stdout == "1\n"
 
 
 def test_an_absent_key_ends_with_code_1(shared_cluster: Any) -> None:
-    said = sentence(shared_cluster.kvnode("get", "absent"), 1)
-    assert said == "kvnode: there is no key \"absent\" in store 'default'"
+    message = error_line(shared_cluster.kvnode("get", "absent"), 1)
+    assert message == "kvnode: there is no key \"absent\" in store 'default'"
     shared_cluster.kvnode("put", "gone", "1", "--consistency", "strong")
     assert shared_cluster.kvnode("delete", "gone", "--consistency", "strong").returncode == 0
     assert shared_cluster.kvnode("delete", "gone", "--consistency", "strong").returncode == 0
-    sentence(shared_cluster.kvnode("get", "gone", "--consistency", "strong"), 1)
+    error_line(shared_cluster.kvnode("get", "gone", "--consistency", "strong"), 1)
 
 
 @pytest.mark.sampled(3)
 @pytest.mark.parametrize(
-    ("arguments", "said"),
+    ("arguments", "message"),
     [
         (("get", ""), "1 to 1024 bytes"),
         (("get", "k" * 1025), "1 to 1024 bytes"),
@@ -171,13 +171,13 @@ def test_an_absent_key_ends_with_code_1(shared_cluster: Any) -> None:
         (("kill", "n9"), "n1, n2, n3"),
     ],
 )
-def test_bad_arguments_are_refused_with_a_sentence(shared_cluster: Any, arguments: tuple[str, ...], said: str) -> None:
-    assert said in sentence(shared_cluster.kvnode(*arguments), 1 if arguments[0] == "kill" else 2)
+def test_bad_arguments_are_refused_with_a_sentence(shared_cluster: Any, arguments: tuple[str, ...], message: str) -> None:
+    assert message in error_line(shared_cluster.kvnode(*arguments), 1 if arguments[0] == "kill" else 2)
 
 
 def test_a_value_above_the_clusters_limit_is_refused(shared_cluster: Any) -> None:
     limit = shared_cluster.config.limits.value_bytes_max
-    assert str(limit) in sentence(shared_cluster.kvnode("put", "large", "-", stdin=bytes(limit + 1)), 2)
+    assert str(limit) in error_line(shared_cluster.kvnode("put", "large", "-", stdin=bytes(limit + 1)), 2)
 
 
 # -- many keys
@@ -212,7 +212,7 @@ def test_a_reader_that_has_seen_enough_is_no_failure(shared_cluster: Any) -> Non
 @pytest.mark.skipif(not Path("/dev/full").exists(), reason="no /dev/full here")
 def test_output_that_cannot_be_written_is_a_sentence(shared_cluster: Any) -> None:
     with open("/dev/full", "wb") as full:
-        assert sentence(scan(shared_cluster, stdout=full), 1) == "kvnode: No space left on device"
+        assert error_line(scan(shared_cluster, stdout=full), 1) == "kvnode: No space left on device"
 
 
 def test_output_that_was_closed_is_missed_by_nobody(shared_cluster: Any) -> None:
@@ -244,10 +244,10 @@ def test_a_transaction_does_what_its_lines_say_or_nothing(shared_cluster: Any, t
     file = tmp_path / "lines"
     checked = {"key": "tx/a", "value": 2, "etag": etags["tx/a"]}
     file.write_text("\n".join(map(json.dumps, (checked, {"key": "tx/b", "check": True}))))
-    assert "'tx/b' in store 'default' exists already" in sentence(shared_cluster.kvnode("transact", str(file)), 3)
+    assert "'tx/b' in store 'default' exists already" in error_line(shared_cluster.kvnode("transact", str(file)), 3)
     file.write_text('{"key":"tx/a","value":2}\n{"key":"tx/b","vlaue":2}')
-    assert "line 2: a line must have" in sentence(shared_cluster.kvnode("transact", str(file)), 2)
-    assert "there is no line" in sentence(shared_cluster.kvnode("transact", stdin=b"\n"), 2)
+    assert "line 2: a line must have" in error_line(shared_cluster.kvnode("transact", str(file)), 2)
+    assert "there is no line" in error_line(shared_cluster.kvnode("transact", stdin=b"\n"), 2)
     shown = shared_cluster.kvnode("get", "--snapshot", "tx/b", "tx/a")
     assert (shown.returncode, shown.stdout) == (0, 'tx/b\t{"b": 1.0}\ntx/a\t1\n')
 
@@ -256,9 +256,9 @@ def test_a_snapshot_without_one_of_its_keys_is_not_found(shared_cluster: Any) ->
     shared_cluster.kvnode("put", "there", "1", "--consistency", "strong")
     done = shared_cluster.kvnode("get", "--snapshot", "there", "nowhere", "--json")
     assert [json.loads(line)["key"] for line in done.stdout.splitlines()] == ["there"]
-    assert 'there is no key "nowhere"' in sentence(done, 1)
+    assert 'there is no key "nowhere"' in error_line(done, 1)
     for wrong in (["there", "nowhere"], ["--snapshot", "--raw", "there"]):
-        assert "--snapshot" in sentence(shared_cluster.kvnode("get", *wrong), 2)
+        assert "--snapshot" in error_line(shared_cluster.kvnode("get", *wrong), 2)
 
 
 # -- which cluster
@@ -274,23 +274,23 @@ def test_a_cluster_is_found_by_address_by_file_and_in_the_current_directory(
     (tmp_path / "cluster.toml").write_text(config.read_text())
     assert command("get", "found", cwd=tmp_path).stdout == "1\n"
     (tmp_path / "empty").mkdir()
-    assert "which cluster?" in sentence(command("get", "found", cwd=tmp_path / "empty"), 1)
+    assert "which cluster?" in error_line(command("get", "found", cwd=tmp_path / "empty"), 1)
 
 
 def test_nobody_listening_is_refused_with_code_4(command: Run) -> None:
     port = plan.free_ports(1)[0]
-    assert f"127.0.0.1:{port}" in sentence(command("get", "k", "--address", f"127.0.0.1:{port}"), 4)
+    assert f"127.0.0.1:{port}" in error_line(command("get", "k", "--address", f"127.0.0.1:{port}"), 4)
 
 
 def test_the_timeout_bounds_a_command_that_finds_a_silent_port(command: Run) -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         address = f"127.0.0.1:{listener.getsockname()[1]}"
-        said = sentence(command("get", "k", "--address", address, "--timeout", "0.25"), 4)
-    assert "within 0.25 seconds" in said
+        message = error_line(command("get", "k", "--address", address, "--timeout", "0.25"), 4)
+    assert "within 0.25 seconds" in message
 
 
 def test_a_name_that_does_not_resolve_is_named_as_that(command: Run) -> None:
-    assert "does not resolve" in sentence(command("get", "k", "--address", "nowhere.invalid:7401"), 4)
+    assert "does not resolve" in error_line(command("get", "k", "--address", "nowhere.invalid:7401"), 4)
     done = command("status", "--address", "nowhere.invalid:7401")
     assert "does not resolve" in done.stdout
     assert "nobody listens" not in done.stdout
@@ -313,12 +313,12 @@ def test_a_watch_ends_quietly_with_ctrl_c(shared_cluster: Any, arguments: tuple[
     watch = shared_cluster.start(*arguments)
     assert watch.stdout.readline().startswith(first)
     watch.send_signal(signal.SIGINT)
-    _, said = watch.communicate(timeout=60)
-    assert (watch.returncode, said) == (0, "")
+    _, message = watch.communicate(timeout=60)
+    assert (watch.returncode, message) == (0, "")
 
 
 @pytest.fixture
-def stranger() -> Iterator[str]:
+def http_server() -> Iterator[str]:
     """A server that speaks another protocol."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
 
@@ -337,9 +337,9 @@ def stranger() -> Iterator[str]:
         listener.shutdown(socket.SHUT_RDWR)
 
 
-def test_what_is_no_kvnode_is_named_as_that(stranger: str, command: Run) -> None:
-    assert stranger in sentence(command("put", "k", "v", "--address", stranger), 4)
-    done = command("status", "--address", stranger, "--json")
+def test_what_is_no_kvnode_is_named_as_that(http_server: str, command: Run) -> None:
+    assert http_server in error_line(command("put", "k", "v", "--address", http_server), 4)
+    done = command("status", "--address", http_server, "--json")
     (stats,) = json.loads(done.stdout)["nodes"]
     assert (done.returncode, stats["state"]) == (1, "unreachable")
     assert "not a kvnode" in stats["error"]
@@ -381,7 +381,7 @@ def test_status_tells_serving_paused_and_dead_nodes_apart(cluster: Any) -> None:
 def test_a_strong_write_without_a_majority_is_refused_with_code_4(cluster: Any) -> None:
     cluster.kvnode("kill", "n2")
     cluster.kvnode("kill", "n3")
-    sentence(cluster.kvnode("put", "k", "1", "--consistency", "strong"), 4)
+    error_line(cluster.kvnode("put", "k", "1", "--consistency", "strong"), 4)
     assert cluster.kvnode("put", "k", "1", "--consistency", "eventual").returncode == 0
     assert cluster.kvnode("get", "k", "--consistency", "eventual").stdout == "1\n"
     done = cluster.kvnode("export")  # R65: nobody can say whether that is all
@@ -399,7 +399,7 @@ def test_a_strong_write_that_nobody_answers_ends_with_code_5(new_cluster: Any) -
         cluster.control("pause", "n2")
         cluster.control("pause", "n3")
         done = cluster.kvnode("put", key, "1", "--consistency", "strong", "--timeout", "1")
-        assert "may or may not" in sentence(done, 5)
+        assert "may or may not" in error_line(done, 5)
 
 
 def test_killed_nodes_are_refused_by_kill_and_come_back_by_restart_with_what_they_had_shown(cluster: Any) -> None:
@@ -409,7 +409,7 @@ def test_killed_nodes_are_refused_by_kill_and_come_back_by_restart_with_what_the
     assert cluster.kvnode("put", "k", "1", "--consistency", "strong").returncode == 0
     for name in names:
         assert cluster.kvnode("kill", name).returncode == 0
-    assert "does not run" in sentence(cluster.kvnode("kill", "n1"), 1)
+    assert "does not run" in error_line(cluster.kvnode("kill", "n1"), 1)
     for name in names:
         assert cluster.kvnode("restart", name).returncode == 0
     assert all(cluster.node(name).pid not in (0, *before) for name in names)
@@ -451,11 +451,11 @@ def test_up_detaches_and_down_stops_it(tmp_path: Path, command: Run) -> None:
     config = str(small_config(tmp_path))
     assert command("up", "--no-gateway", "--config", config, "--detach").returncode == 0
     try:
-        assert "runs on" in sentence(command("up", "--no-gateway", "--config", config, "--detach"), 1)
-        assert "runs on" in sentence(command("up", "--no-gateway", "--config", config), 1)
+        assert "runs on" in error_line(command("up", "--no-gateway", "--config", config, "--detach"), 1)
+        assert "runs on" in error_line(command("up", "--no-gateway", "--config", config), 1)
     finally:
         assert command("down", "--config", config).returncode == 0
-    assert "no cluster runs" in sentence(command("down", "--config", config), 1)
+    assert "no cluster runs" in error_line(command("down", "--config", config), 1)
 
 
 @pytest.mark.parametrize("detach", [(), ("--detach",)])
@@ -464,7 +464,7 @@ def test_up_names_a_port_that_is_taken(tmp_path: Path, command: Run, detach: tup
     port = int(config.read_text().partition("port = ")[2].split()[0])
     with socket.create_server(("127.0.0.1", port)):
         done = command("up", "--no-gateway", "--config", str(config), *detach)
-    assert f"port in use: 127.0.0.1:{port} of node n1" in sentence(done, 1)
+    assert f"port in use: 127.0.0.1:{port} of node n1" in error_line(done, 1)
     assert not (tmp_path / "data").exists()
 
 
@@ -472,7 +472,7 @@ def test_a_node_whose_port_is_taken_ends_with_the_code_that_up_has(tmp_path: Pat
     config = small_config(tmp_path)
     port = int(config.read_text().partition("port = ")[2].split()[0])
     with socket.create_server(("127.0.0.1", port)):
-        assert f"cannot listen on 127.0.0.1:{port}" in last_words(command("node", "n1", "--config", str(config)), 1)
+        assert f"cannot listen on 127.0.0.1:{port}" in fatal_message(command("node", "n1", "--config", str(config)), 1)
 
 
 def power_cut(identity: Path) -> None:
@@ -490,17 +490,17 @@ def test_a_possible_loss_is_refused_until_it_is_accepted_and_then_told(tmp_path:
     path.write_text(path.read_text() + 'durability = "os"\n')
     config, identity = str(path), tmp_path / "data" / "n1" / "identity.json"
     log = tmp_path / "data" / "logs" / "n1.log"
-    told = "may be lost or undone here"
+    result = "may be lost or undone here"
     assert command("up", "--no-gateway", "--config", config, "--detach").returncode == 0
     assert command("down", "--config", config).returncode == 0
     power_cut(identity)
-    assert "start with --accept-data-loss" in last_words(command("node", "n1", "--config", config), 1)
+    assert "start with --accept-data-loss" in fatal_message(command("node", "n1", "--config", config), 1)
     assert "--accept-data-loss" in command("up", "--no-gateway", "--config", config, "--detach").stderr
     try:
         done = command("up", "--no-gateway", "--config", config, "--detach", "--accept-data-loss")
         assert done.returncode == 0, done.stderr
         assert str(log.parent) in done.stderr
-        assert told in log.read_text()
+        assert result in log.read_text()
         power_cut(identity)
         command("kill", "n1", "--config", config)
         assert "--accept-data-loss" in command("restart", "n1", "--config", config).stderr
@@ -509,7 +509,7 @@ def test_a_possible_loss_is_refused_until_it_is_accepted_and_then_told(tmp_path:
     running = start("node", "n1", "--config", config, "--accept-data-loss")
     assert "serves on" in running.stdout.readline()
     running.send_signal(signal.SIGTERM)
-    assert told in running.communicate(timeout=60)[1]
+    assert result in running.communicate(timeout=60)[1]
     assert running.returncode == 0
 
 
@@ -531,7 +531,7 @@ def test_an_unwritable_data_directory_is_named(tmp_path: Path, command: Run) -> 
     config = str(small_config(tmp_path))
     directory = tmp_path / "file" / "data"
     done = command("up", "--no-gateway", "--config", config, "--data-dir", str(directory))
-    assert str(directory) in sentence(done, 1)
+    assert str(directory) in error_line(done, 1)
 
 
 def test_up_with_more_nodes_than_the_file_adds_them(tmp_path: Path, command: Run) -> None:
@@ -543,19 +543,19 @@ def test_up_with_more_nodes_than_the_file_adds_them(tmp_path: Path, command: Run
     finally:
         command("down", "--config", config)
     done = command("up", "--no-gateway", "--config", config, "--nodes", "1", "--detach")
-    assert "has 2 nodes, not 1: start it without --nodes; then `kvnode join NODE`" in sentence(done, 1)
+    assert "has 2 nodes, not 1: start it without --nodes; then `kvnode join NODE`" in error_line(done, 1)
 
 
 def test_a_wrong_configuration_is_refused_with_its_mend(tmp_path: Path, command: Run) -> None:
     config = small_config(tmp_path)
     config.write_text(config.read_text().replace("replicas", "replcas"))
     for name in ("up", "status", "down"):
-        assert 'did you mean "replicas"?' in sentence(command(name, "--config", str(config)), 2)
-    assert 'did you mean "replicas"?' in last_words(command("node", "n1", "--config", str(config)), 2)
+        assert 'did you mean "replicas"?' in error_line(command(name, "--config", str(config)), 2)
+    assert 'did you mean "replicas"?' in fatal_message(command("node", "n1", "--config", str(config)), 2)
 
 
 def test_a_node_that_the_file_does_not_name_is_refused(tmp_path: Path, command: Run) -> None:
-    assert "n1" in last_words(command("node", "n7", "--config", str(small_config(tmp_path))), 2)
+    assert "n1" in fatal_message(command("node", "n7", "--config", str(small_config(tmp_path))), 2)
 
 
 def test_an_empty_node_stays_small(shared_cluster: Any) -> None:

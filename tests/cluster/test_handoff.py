@@ -10,7 +10,7 @@ from typing import Any
 import kvclient
 
 KEYS = 150
-PATIENCE_S = 60.0
+TIMEOUT_S = 60.0
 
 
 async def hints(kv: kvclient.Kv, *names: str) -> dict[str, int]:
@@ -19,20 +19,20 @@ async def hints(kv: kvclient.Kv, *names: str) -> dict[str, int]:
     return {name: stats[name].get("hints", -1) for name in names}
 
 
-async def handed_over(kv: kvclient.Kv, *names: str) -> None:
+async def wait_for_delivery(kv: kvclient.Kv, *names: str) -> None:
     """Wait until these nodes owe nothing."""
-    end_s = asyncio.get_running_loop().time() + PATIENCE_S
+    end_s = asyncio.get_running_loop().time() + TIMEOUT_S
     while any(left := await hints(kv, *names)) and set(left.values()) != {0}:
         assert asyncio.get_running_loop().time() < end_s, f"still owed: {left}"
         await asyncio.sleep(0.1)
 
 
-async def shown_by_n3_alone(cluster: Any, wanted: dict[str, Any]) -> None:
+async def check_n3_alone(cluster: Any, expected: dict[str, Any]) -> None:
     """Kill the others, and read what n3 has."""
     for name in ("n1", "n2"):
         await asyncio.to_thread(cluster.control, "kill", name)
     async with kvclient.connect([cluster.addresses[2]]) as kv:
-        for key, value in wanted.items():
+        for key, value in expected.items():
             item = await kv.get(key, consistency="eventual")
             assert item is not None, key
             assert item.value == value
@@ -49,15 +49,15 @@ async def test_a_node_that_was_away_is_handed_what_it_missed(cluster: Any) -> No
     await asyncio.to_thread(control, "kill", "n1")
     await asyncio.to_thread(control, "restart", "n1")
     async with kvclient.connect(cluster.addresses) as kv:
-        owed = await hints(kv, "n1", "n2")
-        assert sum(owed.values()) >= KEYS, "one for each key, however often it was written"
+        pending = await hints(kv, "n1", "n2")
+        assert sum(pending.values()) >= KEYS, "one for each key, however often it was written"
         shown = await asyncio.to_thread(cluster.kvnode, "status", "--wide")
         assert "n1 owes hints: n3 " in shown.stdout
         stats = json.loads((await asyncio.to_thread(cluster.kvnode, "status", "--json")).stdout)
         assert set(stats["nodes"][0]["hints_owed"]) == {"n3"}
         await asyncio.to_thread(control, "restart", "n3")
-        await handed_over(kv, "n1", "n2")
-    await shown_by_n3_alone(cluster, {f"key{number}": f"new{number}" for number in range(KEYS)})
+        await wait_for_delivery(kv, "n1", "n2")
+    await check_n3_alone(cluster, {f"key{number}": f"new{number}" for number in range(KEYS)})
 
 
 async def test_what_a_paused_node_lost_with_its_connection_is_handed_over(cluster: Any) -> None:
@@ -71,6 +71,6 @@ async def test_what_a_paused_node_lost_with_its_connection_is_handed_over(cluste
                 written[f"key{number}"] = number
         await asyncio.to_thread(cluster.control, "kill", "n3")
         await asyncio.to_thread(cluster.control, "restart", "n3")
-        await handed_over(kv, "n1", "n2")
+        await wait_for_delivery(kv, "n1", "n2")
     assert written
-    await shown_by_n3_alone(cluster, written)
+    await check_n3_alone(cluster, written)

@@ -22,7 +22,7 @@ from kvnode.local import supervisor as supervision
 from kvnode.local.statefile import LocalError
 from kvnode.local.supervisor import Supervisor
 
-STAND_IN = """
+STUB_NODE = """
 import signal, sys, time
 name, mood = sys.argv[1], sys.argv[2]
 if mood == "stubborn":
@@ -43,13 +43,13 @@ def config(tmp_path: Path) -> Config:
 
 
 class Running:
-    def __init__(self, supervisor: Supervisor, said: list[str]) -> None:
+    def __init__(self, supervisor: Supervisor, messages: list[str]) -> None:
         self.supervisor = supervisor
-        self.said = said
+        self.messages = messages
         self.directory = supervisor.directory
         self.code: int | None = None
 
-    async def ask(self, **request: Any) -> dict[str, Any]:
+    async def request(self, **request: Any) -> dict[str, Any]:
         return await asyncio.to_thread(statefile.send_request, self.directory, 20, **request)
 
     def node(self, name: str) -> statefile.NodeState:
@@ -59,14 +59,14 @@ class Running:
 
 
 @asynccontextmanager
-async def supervised(config: Config, *options: str, with_gateway: bool = False, **moods: str) -> AsyncIterator[Running]:
+async def supervised(config: Config, *options: str, with_gateway: bool = False, **modes: str) -> AsyncIterator[Running]:
     """Run a supervisor over stand-ins until the block ends; n1="broken" makes that one exit at once."""
-    said: list[str] = []
+    messages: list[str] = []
 
     def command(node_id: str, path: Path) -> list[str]:
-        return [sys.executable, "-c", STAND_IN, node_id, moods.get(node_id, "good")]
+        return [sys.executable, "-c", STUB_NODE, node_id, modes.get(node_id, "good")]
 
-    running = Running(Supervisor(config, said.append, command, options, with_gateway=with_gateway), said)
+    running = Running(Supervisor(config, messages.append, command, options, with_gateway=with_gateway), messages)
     started = asyncio.Event()
     async with asyncio.TaskGroup() as group:
         run = group.create_task(running.supervisor.run(lambda supervisor: started.set()))
@@ -92,9 +92,9 @@ async def test_a_node_that_ignores_sigterm_is_killed_with_a_message(
 ) -> None:
     monkeypatch.setattr(supervision, "STOP_GRACE_S", 0.1)
     async with supervised(config, n2="stubborn") as running:
-        stubborn = running.node("n2")
-    assert not stubborn.is_alive
-    assert any("n2" in sentence and "was killed" in sentence for sentence in running.said)
+        ignoring = running.node("n2")
+    assert not ignoring.is_alive
+    assert any("n2" in message and "was killed" in message for message in running.messages)
 
 
 async def test_a_killed_node_is_reported_and_stays_down_until_it_is_restarted(config: Config) -> None:
@@ -102,9 +102,9 @@ async def test_a_killed_node_is_reported_and_stays_down_until_it_is_restarted(co
         before = running.node("n1")
         os.kill(before.pid, signal.SIGKILL)
         await running.supervisor.nodes["n1"].gone.wait()
-        assert any(f"n1 (pid {before.pid}) was killed by SIGKILL" in sentence for sentence in running.said)
+        assert any(f"n1 (pid {before.pid}) was killed by SIGKILL" in message for message in running.messages)
         assert running.node("n1").state == "down"
-        await running.ask(do="restart", node="n1")
+        await running.request(do="restart", node="n1")
         assert running.node("n1").state == "serving"
         assert running.node("n1").pid != before.pid
 
@@ -113,9 +113,9 @@ async def test_a_node_that_does_not_start_is_reported_with_its_last_words_and_th
     async with supervised(config, n3="broken") as running:
         states = {node.id: node.state for node in statefile.running(config.data_dir).nodes}
         assert states == {"n1": "serving", "n2": "serving", "n3": "down"}
-        assert "belongs to another cluster" in (await running.ask(do="status"))["last_words"]["n3"]
+        assert "belongs to another cluster" in (await running.request(do="status"))["last_words"]["n3"]
         with pytest.raises(LocalError, match=r"n3 does not serve.*\n.*another cluster"):
-            await running.ask(do="restart", node="n3")
+            await running.request(do="restart", node="n3")
 
 
 async def test_a_cluster_of_which_no_node_starts_gives_up(config: Config) -> None:
@@ -126,33 +126,33 @@ async def test_a_cluster_of_which_no_node_starts_gives_up(config: Config) -> Non
 
 async def test_kill_pause_and_resume_reach_exactly_the_named_node(config: Config) -> None:
     async with supervised(config) as running:
-        await running.ask(do="pause", node="n1")
+        await running.request(do="pause", node="n1")
         async with asyncio.timeout(60):  # the signal is sent; the kernel stops the process when it next looks
             while Path(f"/proc/{running.node('n1').pid}/stat").read_text().rpartition(")")[2].split()[0] not in "Tt":
                 await asyncio.sleep(0.01)
         assert running.node("n1").state == "paused"
-        await running.ask(do="resume", node="n1")
+        await running.request(do="resume", node="n1")
         assert running.node("n1").state == "serving"
-        await running.ask(do="kill", node="n2")
+        await running.request(do="kill", node="n2")
         assert [running.node(name).state for name in ("n1", "n2", "n3")] == ["serving", "down", "serving"]
         with pytest.raises(LocalError, match="n2 does not run"):
-            await running.ask(do="pause", node="n2")
+            await running.request(do="pause", node="n2")
 
 
 async def test_a_paused_node_is_drained_like_any_other(config: Config) -> None:
     async with supervised(config) as running:
-        await running.ask(do="pause", node="n1")
-    assert not any("killed" in sentence for sentence in running.said)
+        await running.request(do="pause", node="n1")
+    assert not any("killed" in message for message in running.messages)
 
 
 async def test_an_unknown_node_or_request_is_refused_with_what_there_is(config: Config) -> None:
     async with supervised(config) as running:
         with pytest.raises(LocalError, match='no node "n9"; the nodes are n1, n2, n3'):
-            await running.ask(do="kill", node="n9")
+            await running.request(do="kill", node="n9")
         with pytest.raises(LocalError, match="another version"):
-            await running.ask(do="dance")
+            await running.request(do="dance")
         with pytest.raises(LocalError, match="not a control request"):
-            await running.ask(node="n1")
+            await running.request(node="n1")
 
 
 async def test_the_gateway_is_one_more_process_that_the_same_commands_reach(config: Config) -> None:
@@ -160,10 +160,10 @@ async def test_the_gateway_is_one_more_process_that_the_same_commands_reach(conf
         gateway = statefile.running(config.data_dir).gateway
         assert gateway is not None
         assert (gateway.id, gateway.state, gateway.address) == ("gateway", "serving", config.gateway.address)
-        await running.ask(do="kill", node="gateway")
-        answer = await running.ask(do="restart", node="gateway")
-        assert answer["gateway"]["state"] == "serving"
-        assert answer["gateway"]["pid"] != gateway.pid
+        await running.request(do="kill", node="gateway")
+        reply = await running.request(do="restart", node="gateway")
+        assert reply["gateway"]["state"] == "serving"
+        assert reply["gateway"]["pid"] != gateway.pid
     state = statefile.load(config.data_dir)
     assert state is not None
     assert state.orphans() == ()
@@ -171,10 +171,10 @@ async def test_the_gateway_is_one_more_process_that_the_same_commands_reach(conf
 
 async def test_a_gateway_that_does_not_start_leaves_the_nodes_alone(config: Config) -> None:
     async with supervised(config, with_gateway=True, gateway="broken") as running:
-        answer = await running.ask(do="wait")
-        assert answer["gateway"]["state"] == "down"
-        assert "another cluster" in answer["last_words"]["gateway"]
-        assert [node["state"] for node in answer["nodes"]] == ["serving"] * 3
+        reply = await running.request(do="wait")
+        assert reply["gateway"]["state"] == "down"
+        assert "another cluster" in reply["last_words"]["gateway"]
+        assert [node["state"] for node in reply["nodes"]] == ["serving"] * 3
     assert running.code == 0
 
 
@@ -198,14 +198,14 @@ async def test_a_second_supervisor_on_one_data_directory_is_refused(config: Conf
 async def test_options_of_a_start_are_for_the_first_start_of_each_node_only(config: Config) -> None:
     """R48: `restart` never accepts a loss by itself."""
     async with supervised(config, "--accept-data-loss") as running:
-        await running.ask(do="restart", node="n1")
+        await running.request(do="restart", node="n1")
     starts = running.supervisor.nodes["n1"].log.read_text().splitlines()
     assert starts == ["started with --accept-data-loss", "started with"]
 
 
 async def test_nodes_whose_supervisor_was_killed_are_refused_by_up_and_stopped_by_down(config: Config) -> None:
     plan.prepare_directory(config.data_dir)
-    orphan = await asyncio.create_subprocess_exec(sys.executable, "-c", STAND_IN, "n1", "good")
+    orphan = await asyncio.create_subprocess_exec(sys.executable, "-c", STUB_NODE, "n1", "good")
     started = statefile.process_started(orphan.pid)
     assert started is not None
     node = statefile.NodeState("n1", "127.0.0.1:1", orphan.pid, started, "serving", "n1.log")
@@ -228,7 +228,7 @@ async def test_a_data_directory_with_a_long_path_still_has_a_control_socket(tmp_
     async with supervised(replace(config, data_dir=deep)) as running:
         state = statefile.running(deep)
         assert not state.socket.startswith(str(deep))
-        assert (await running.ask(do="status"))["nodes"][0]["id"] == "n1"
+        assert (await running.request(do="status"))["nodes"][0]["id"] == "n1"
     assert not Path(state.socket).parent.exists()
 
 

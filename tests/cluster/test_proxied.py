@@ -29,9 +29,9 @@ async def peers(cluster: Any, name: str) -> dict[str, str]:
     return dict(stats["peers"])
 
 
-async def until_peers_of(cluster: Any, name: str, **wanted: str) -> None:
+async def wait_for_peers(cluster: Any, name: str, **expected: str) -> None:
     async with asyncio.timeout(30):
-        while await peers(cluster, name) != wanted:
+        while await peers(cluster, name) != expected:
             await asyncio.sleep(0.05)
 
 
@@ -45,31 +45,31 @@ async def test_a_majority_goes_on_through_a_partition_and_the_rest_catches_up_af
     """Section 3: the side with two of three replicas serves; the other never shows what is out of date."""
     async with strong(proxied) as kv:
         await kv.put("k", "before")
-        said = await asyncio.to_thread(proxied.kvnode, "partition", "n1,n2/n3")
-        assert said.returncode == 0
-        assert said.stdout.startswith("cut: n1 | n3, n2 | n3")
-        await until_peers_of(proxied, "n3", n1="down", n2="down")
+        message = await asyncio.to_thread(proxied.kvnode, "partition", "n1,n2/n3")
+        assert message.returncode == 0
+        assert message.stdout.startswith("cut: n1 | n3, n2 | n3")
+        await wait_for_peers(proxied, "n3", n1="down", n2="down")
         for number in range(60):  # of every primary
             await kv.put(f"k{number}", number)
         await kv.put("k", "during")
         assert (await kv.get("k")).value == "during"  # type: ignore[union-attr]
         for number in range(12):  # whoever is the primary: each replica speaks for itself, and n3 not for all
-            told = await kv.explain(f"k{number}")
-            assert all("error" not in replica for replica in told["replicas"])
-            assert told["strong_read_by"] in ("n1", "n2")
-            assert not told["strong_read"].startswith("is refused")
-        await until_peers_of(proxied, "n1", n2="up", n3="down")
-        said = await asyncio.to_thread(proxied.kvnode, "heal")
-        assert said.returncode == 0
-        await until_peers_of(proxied, "n3", n1="up", n2="up")
+            result = await kv.explain(f"k{number}")
+            assert all("error" not in replica for replica in result["replicas"])
+            assert result["strong_read_by"] in ("n1", "n2")
+            assert not result["strong_read"].startswith("is refused")
+        await wait_for_peers(proxied, "n1", n2="up", n3="down")
+        message = await asyncio.to_thread(proxied.kvnode, "heal")
+        assert message.returncode == 0
+        await wait_for_peers(proxied, "n3", n1="up", n2="up")
         assert (await kv.get("k")).value == "during"  # type: ignore[union-attr]
 
 
 async def test_a_bridge_serves_though_the_sides_do_not_hear_each_other(proxied: Any) -> None:
     """No stable leader is needed: n2 reaches a quorum with either side."""
     await asyncio.to_thread(proxied.kvnode, "partition", "n1,n2/n2,n3")
-    await until_peers_of(proxied, "n1", n2="up", n3="down")
-    await until_peers_of(proxied, "n3", n1="down", n2="up")
+    await wait_for_peers(proxied, "n1", n2="up", n3="down")
+    await wait_for_peers(proxied, "n3", n1="down", n2="up")
     async with strong(proxied) as kv:
         for number in range(60):
             await kv.put(f"k{number}", number)
@@ -78,8 +78,8 @@ async def test_a_bridge_serves_though_the_sides_do_not_hear_each_other(proxied: 
 
 async def test_a_one_way_cut_is_noticed_by_both_sides(proxied: Any) -> None:
     await asyncio.to_thread(proxied.kvnode, "partition", "--one-way", "n1")
-    await until_peers_of(proxied, "n1", n2="down", n3="down")
-    await until_peers_of(proxied, "n2", n1="down", n3="up")
+    await wait_for_peers(proxied, "n1", n2="down", n3="down")
+    await wait_for_peers(proxied, "n2", n1="down", n3="up")
     async with strong(proxied) as kv:
         await kv.put("k", 1)
 
@@ -102,7 +102,7 @@ async def test_under_resets_of_every_link_each_operation_happens_once_or_says_th
 async def test_a_node_alone_with_its_clients_never_shows_what_it_cannot_prove(proxied: Any) -> None:
     await asyncio.to_thread(proxied.kvnode, "partition", "n1/n2/n3")
     for name in ("n1", "n2", "n3"):
-        await until_peers_of(proxied, name, **dict.fromkeys({"n1", "n2", "n3"} - {name}, "down"))
+        await wait_for_peers(proxied, name, **dict.fromkeys({"n1", "n2", "n3"} - {name}, "down"))
     async with strong(proxied) as kv:
         with pytest.raises(KvError) as refused:
             await kv.get("k", timeout=1)
@@ -114,7 +114,7 @@ async def test_a_node_alone_with_its_clients_never_shows_what_it_cannot_prove(pr
 async def test_nodes_come_back_to_a_partition_that_stands(proxied: Any) -> None:
     await asyncio.to_thread(proxied.kvnode, "partition", "n3")
     await asyncio.to_thread(proxied.control, "restart", "n1")
-    await until_peers_of(proxied, "n1", n2="up", n3="down")
+    await wait_for_peers(proxied, "n1", n2="up", n3="down")
 
 
 def test_what_cannot_be_cut_is_refused_in_one_sentence(proxied: Any) -> None:
@@ -127,6 +127,6 @@ def test_what_cannot_be_cut_is_refused_in_one_sentence(proxied: Any) -> None:
 
 
 def test_without_proxies_the_network_cannot_be_cut(shared_cluster: Any) -> None:
-    said = shared_cluster.kvnode("partition", "n1")
-    assert said.returncode == 1
-    assert "`kvnode up --proxied`" in said.stderr
+    message = shared_cluster.kvnode("partition", "n1")
+    assert message.returncode == 1
+    assert "`kvnode up --proxied`" in message.stderr

@@ -64,9 +64,9 @@ def test_repair_says_whom_it_could_not_compare(cluster: Any) -> None:
     assert "Traceback" not in done.stderr
 
 
-@pytest.mark.parametrize(("store", "said"), [("x" * 129, "1 to 128 bytes"), (b"\xff", "not valid Unicode")])
-def test_what_is_no_name_of_a_store_is_refused(shared_cluster: Any, store: str | bytes, said: str) -> None:
+@pytest.mark.parametrize(("store", "message"), [("x" * 129, "1 to 128 bytes"), (b"\xff", "not valid Unicode")])
+def test_what_is_no_name_of_a_store_is_refused(shared_cluster: Any, store: str | bytes, message: str) -> None:
     done = shared_cluster.kvnode("repair", "--store", store)
     assert (done.returncode, done.stdout) == (2, "")
-    assert said in done.stderr
+    assert message in done.stderr
     assert "Traceback" not in done.stderr

@@ -46,13 +46,13 @@ def names(cluster: Any) -> list[str]:
     return sorted(node["name"] for node in ring(cluster)["nodes"])
 
 
-def ask(cluster: Any, *change: Any) -> Any:
+def send_change(cluster: Any, *change: Any) -> Any:
     found = target.find(data_dir=cluster.directory)
     return asyncio.run(probe.change(found.addresses, found.cluster, m.ChangeMembership(1, *change, b"")))
 
 
 @pytest.mark.parametrize(
-    ("command", "said"),
+    ("command", "message"),
     [
         ("leave n2", 'store "default" has 3 copies, and 2 nodes would be left'),
         ("leave n9", "there is no node n9 in the ring; its nodes are n1, n2, n3"),
@@ -63,15 +63,15 @@ def ask(cluster: Any, *change: Any) -> Any:
         ("abort", "nothing is under way"),
     ],
 )
-def test_what_would_make_no_sense_is_refused_and_changes_nothing(shared_cluster: Any, command: str, said: str) -> None:
+def test_what_would_make_no_sense_is_refused_and_changes_nothing(shared_cluster: Any, command: str, message: str) -> None:
     done = shared_cluster.kvnode(*command.split())
-    assert (done.returncode, said in done.stderr) == (4, True), done.stderr
+    assert (done.returncode, message in done.stderr) == (4, True), done.stderr
     stats = ring(shared_cluster)
     assert (stats["epoch"], stats["is_joint"]) == (1, False)
 
 
 @pytest.mark.parametrize(
-    ("command", "said"),
+    ("command", "message"),
     [
         ("replace n9", 'there is no node "n9"; the nodes are n1, n2, n3'),
         ("replace n9 n8", 'there is no node "n9"'),
@@ -79,10 +79,10 @@ def test_what_would_make_no_sense_is_refused_and_changes_nothing(shared_cluster:
         ("join a/b", 'kvnode: [[nodes]] id = "a/b" is not a name'),
     ],
 )
-def test_a_slip_in_a_name_starts_no_node(shared_cluster: Any, command: str, said: str) -> None:
+def test_a_slip_in_a_name_starts_no_node(shared_cluster: Any, command: str, message: str) -> None:
     before = [node.id for node in statefile.running(shared_cluster.directory).nodes]
     done = shared_cluster.kvnode(*command.split())
-    assert (done.returncode, said in done.stderr) == (1, True), done.stderr
+    assert (done.returncode, message in done.stderr) == (1, True), done.stderr
     assert [node.id for node in statefile.running(shared_cluster.directory).nodes] == before
 
 
@@ -146,7 +146,7 @@ def test_a_newcomer_that_does_not_answer_is_named_and_the_change_can_be_given_up
     while "n4" not in ring(filled)["candidates"]:
         time.sleep(0.1)
     filled.kvnode("pause", "n4")
-    assert ask(filled, "join", "n4", "", 0)["is_joint"]
+    assert send_change(filled, "join", "n4", "", 0)["is_joint"]
     shown = filled.kvnode("ring").stdout
     assert "ring 2: 4 nodes, 256 partitions; n4 joins" in shown
     assert "it waits: n4 does not answer" in shown
@@ -175,12 +175,12 @@ async def test_a_client_learns_which_nodes_there_are_and_sees_no_error(filled: A
         return count
 
     async def watch(kv: kvclient.Kv, number: int) -> list[Any]:
-        seen = []
+        values = []
         async for item in kv.watch(f"watched/{number}"):
-            seen.append(item and item.value)
-            if seen[-1] == "last":
+            values.append(item and item.value)
+            if values[-1] == "last":
                 break
-        return seen
+        return values
 
     async with kvclient.connect(filled.addresses) as kv, asyncio.TaskGroup() as group:
         for number in range(KEYS):

@@ -53,7 +53,7 @@ def pair(config: Config, name: str) -> tuple[str, str, str]:
     return str(config.ca), str(cert), str(key)
 
 
-def shown(config: Config, name: str) -> dict[str, str]:
+def credentials_for(config: Config, name: str) -> dict[str, str]:
     """Return the arguments of `connect` for a user with a certificate."""
     return dict(zip(("ca", "cert", "key"), pair(config, name), strict=True))
 
@@ -71,10 +71,10 @@ class Raw:
             self.socket = context.wrap_socket(self.socket)
         self._decoder = Decoder(1 << 24, READ)
 
-    def say(self, *messages: m.Message) -> None:
+    def send(self, *messages: m.Message) -> None:
         self.socket.sendall(encode(list(messages), 1 << 24))
 
-    def hear(self) -> list[Any]:
+    def receive(self) -> list[Any]:
         """Return what comes next; nothing at the end of the connection, however that ends."""
         try:
             return [message for batch in self._decoder.feed(self.socket.recv(1 << 20)) for message in batch]
@@ -134,10 +134,10 @@ def test_who_says_that_he_is_a_node_and_cannot_prove_it_is_refused(
         context.verify_mode = ssl.CERT_NONE
     raw = Raw(guarded.addresses[1], context)
     try:
-        raw.say(node_hello(guarded), m.Goodbye("identity", "you are a copy"))
+        raw.send(node_hello(guarded), m.Goodbye("identity", "you are a copy"))
     except (ssl.SSLError, ConnectionError):
         return  # the handshake was refused
-    assert [message.code for message in raw.hear()] in ([], [m.DENIED])
+    assert [message.code for message in raw.receive()] in ([], [m.DENIED])
 
 
 def test_an_impostor_is_logged_once(guarded: RealCluster) -> None:
@@ -145,8 +145,8 @@ def test_an_impostor_is_logged_once(guarded: RealCluster) -> None:
     log = guarded.directory / "logs/n3.log"
     for number in range(100):  # within a second of another refusal he is only counted
         raw = Raw(guarded.addresses[2], None)
-        raw.say(node_hello(guarded, name := f"impostor-{number}-"))
-        raw.hear()
+        raw.send(node_hello(guarded, name := f"impostor-{number}-"))
+        raw.receive()
         time.sleep(0.2)
         if notes := [line for line in log.read_text().splitlines() if name in line and line.startswith("{")]:
             break
@@ -156,18 +156,18 @@ def test_an_impostor_is_logged_once(guarded: RealCluster) -> None:
 def test_who_proves_it_is_judged_by_who_he_was_before(guarded: RealCluster) -> None:
     """R1; and so the test above would notice somebody who was let in."""
     raw = Raw(guarded.addresses[1], make_context(ssl.PROTOCOL_TLS_CLIENT, *pair(guarded.config, "n1")))
-    raw.say(node_hello(guarded))
-    assert [message.code for message in raw.hear()] == ["candidate"]
+    raw.send(node_hello(guarded))
+    assert [message.code for message in raw.receive()] == ["candidate"]
 
 
 def test_after_all_that_every_node_serves_also_when_it_starts_again(guarded: RealCluster) -> None:
     """R1: nothing was bound."""
     raw = Raw(guarded.addresses[2], None)
-    raw.say(node_hello(guarded))
-    raw.hear()
+    raw.send(node_hello(guarded))
+    raw.receive()
     guarded.control("restart", "n1")
-    told = json.loads(guarded.kvnode("status", "--json").stdout)
-    assert [node["state"] for node in told["nodes"]] == ["serving"] * 3
+    result = json.loads(guarded.kvnode("status", "--json").stdout)
+    assert [node["state"] for node in result["nodes"]] == ["serving"] * 3
 
 
 @pytest.mark.parametrize("data", [b"", b"\x16", b"\x16\x03\x01\x02\x00" + bytes(100), b"\x16" + os.urandom(5000)])
@@ -175,18 +175,18 @@ def test_a_handshake_that_breaks_off_harms_nobody(guarded: RealCluster, data: by
     raw = Raw(guarded.addresses[0], None)
     raw.socket.sendall(data)
     raw.socket.close()
-    with kvclient.sync.connect(guarded.addresses, **shown(guarded.config, "admin")) as kv:
+    with kvclient.sync.connect(guarded.addresses, **credentials_for(guarded.config, "admin")) as kv:
         kv.put("alive", 1, consistency="strong")
 
 
 def test_a_broken_record_behind_the_goodbye_harms_nobody(guarded: RealCluster) -> None:
     """TLS wants to answer it with an alert, and the node's half of the connection is shut."""
     raw = Raw(guarded.addresses[0], make_context(ssl.PROTOCOL_TLS_CLIENT, str(guarded.config.ca)))
-    raw.say(node_hello(guarded))
-    assert [message.code for message in raw.hear()] == [m.DENIED]
+    raw.send(node_hello(guarded))
+    assert [message.code for message in raw.receive()] == [m.DENIED]
     os.write(raw.socket.fileno(), b"\x17\x03\x03\x00\x20" + bytes(32))
-    told = json.loads(guarded.kvnode("status", "--json").stdout)
-    assert [node["state"] for node in told["nodes"]] == ["serving"] * 3
+    result = json.loads(guarded.kvnode("status", "--json").stdout)
+    assert [node["state"] for node in result["nodes"]] == ["serving"] * 3
 
 
 def test_a_node_whose_certificate_is_missing_or_anothers_does_not_start_and_says_why(
@@ -200,8 +200,8 @@ def test_a_node_whose_certificate_is_missing_or_anothers_does_not_start_and_says
     file.write_text(config.to_toml())
     cert, key = config.pair("n1")
     cert.write_bytes(config.pair("n2")[0].read_bytes())
-    told = command("node", "n1", "--config", str(file))
-    assert (told.returncode, "cannot be used" in told.stderr) == (2, True), told.stderr
+    result = command("node", "n1", "--config", str(file))
+    assert (result.returncode, "cannot be used" in result.stderr) == (2, True), result.stderr
     key.write_bytes(config.pair("n2")[1].read_bytes())
     assert "is the certificate of kvnode://local/node/n2" in command("node", "n1", "--config", str(file)).stderr
     key.chmod(0o644)
@@ -213,9 +213,9 @@ def test_a_node_whose_certificate_is_missing_or_anothers_does_not_start_and_says
 
 def test_a_user_gets_what_his_rules_allow(guarded: RealCluster) -> None:
     """S4-S6: the same by certificate and by token."""
-    with kvclient.sync.connect(guarded.addresses, **shown(guarded.config, "admin")) as kv:
+    with kvclient.sync.connect(guarded.addresses, **credentials_for(guarded.config, "admin")) as kv:
         kv.store("users").put("ada", 1, consistency="strong")
-    for how in (shown(guarded.config, "shop"), {"ca": str(guarded.config.ca), "token": TOKEN}):
+    for how in (credentials_for(guarded.config, "shop"), {"ca": str(guarded.config.ca), "token": TOKEN}):
         with kvclient.sync.connect(guarded.addresses, **how) as kv:
             orders, users = kv.store("orders"), kv.store("users")
             for consistency in ("strong", "eventual"):
@@ -242,7 +242,7 @@ def test_a_user_gets_what_his_rules_allow(guarded: RealCluster) -> None:
         (lambda config: {}, "over TLS only"),
         (lambda config: {"ca": str(config.ca)}, "asks who its clients are"),
         (lambda config: {"ca": str(config.ca), "token": "wrong"}, "this token"),
-        (lambda config: {**shown(config, "admin"), "token": TOKEN}, "not of the same user"),
+        (lambda config: {**credentials_for(config, "admin"), "token": TOKEN}, "not of the same user"),
     ],
 )
 def test_who_does_not_say_who_he_is_is_told_what_to_do(
@@ -255,11 +255,11 @@ def test_who_does_not_say_who_he_is_is_told_what_to_do(
 def test_a_client_tells_its_token_to_nobody_but_a_node(guarded: RealCluster) -> None:
     """S5: a user's certificate is of the same CA, and must not do."""
     context = make_context(ssl.PROTOCOL_TLS_SERVER, *pair(guarded.config, "shop"))
-    heard: list[bytes] = []
+    received: list[bytes] = []
 
     async def main() -> None:
         async def listen(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-            heard.append(await reader.read())
+            received.append(await reader.read())
 
         async with await asyncio.start_server(listen, "127.0.0.1", 0, ssl=context) as server:
             port = server.sockets[0].getsockname()[1]
@@ -267,23 +267,23 @@ def test_a_client_tells_its_token_to_nobody_but_a_node(guarded: RealCluster) -> 
                 await kvclient.connect(f"127.0.0.1:{port}", ca=str(guarded.config.ca), token=TOKEN).once()
 
     asyncio.run(main())
-    assert not any(heard)
+    assert not any(received)
 
 
 def test_no_secret_is_anywhere_but_in_the_hands_of_who_has_it(guarded: RealCluster) -> None:
     with kvclient.sync.connect(guarded.addresses, ca=str(guarded.config.ca), token=TOKEN) as kv:
         kv.store("orders").put("eu-1", "a marked value")
-        told = guarded.kvnode("status", "--json").stdout
+        result = guarded.kvnode("status", "--json").stdout
     processes = subprocess.run(["ps", "axeww"], capture_output=True, text=True, check=False).stdout
     written = [path.read_text("utf-8", "replace") for path in (guarded.directory / "logs").iterdir()]
     written.append((guarded.directory / "cluster.toml").read_text())
     assert hash_token(TOKEN) in written[-1], "else nothing was looked for"
-    for text in (told, processes, *written):
+    for text in (result, processes, *written):
         assert TOKEN not in text
         assert "a marked value" not in text
 
 
-def noted(cluster: RealCluster, event: str = "") -> list[dict[str, Any]]:
+def audit_entries(cluster: RealCluster, event: str = "") -> list[dict[str, Any]]:
     """Return what the audit logs of all nodes have, or have of one event."""
     lines = [line for log in cluster.directory.glob("logs/n*.log") for line in log.read_text().splitlines()]
     notes = [json.loads(line) for line in lines if line.startswith('{"time"')]
@@ -295,7 +295,7 @@ def test_the_audit_log_says_who_came_and_what_was_refused(guarded: RealCluster) 
     how = {"ca": str(guarded.config.ca), "token": TOKEN}
     with kvclient.sync.connect(guarded.addresses, **how) as kv, pytest.raises(kvclient.AccessDenied):
         kv.get("secret")
-    notes = noted(guarded)
+    notes = audit_entries(guarded)
     assert {(note["event"], note["user"]) for note in notes if note.get("user") == "shop"} >= {("admitted", "shop")}
     assert any(note["event"] == "denied" and note["address"] == "127.0.0.1" for note in notes)
 
@@ -330,7 +330,7 @@ async def test_a_user_who_is_taken_out_is_out_at_once(tmp_path: Path) -> None:
 async def test_a_reload_takes_what_is_good_and_opens_nothing(tmp_path: Path) -> None:
     with run_cluster(tmp_path / "cluster", nodes=1, users=USERS) as cluster:
         config, log = cluster.config, cluster.directory / "logs/n1.log"
-        assert [note["clients"] for note in noted(cluster, "started")] == ["users"]
+        assert [note["clients"] for note in audit_entries(cluster, "started")] == ["users"]
         kv = await kvclient.connect(cluster.addresses, ca=str(config.ca), token=TOKEN)
         pid = json.loads(cluster.kvnode("status", "--json").stdout)["nodes"][0]["pid"]
 
@@ -344,8 +344,8 @@ async def test_a_reload_takes_what_is_good_and_opens_nothing(tmp_path: Path) -> 
 
         config.pair("n1")[0].write_text("broken")
         reload(cluster, replace(config, users={"admin": USERS["admin"]}))
-        await until(lambda: not kv._cluster.links and noted(cluster, "reloaded"))
-        assert [note["what"] for note in noted(cluster, "reloaded")] == [["users"]]
+        await until(lambda: not kv._cluster.links and audit_entries(cluster, "reloaded"))
+        assert [note["what"] for note in audit_entries(cluster, "reloaded")] == [["users"]]
         await kv.close()
 
 
@@ -359,13 +359,13 @@ async def test_who_keeps_his_hello_until_his_ca_has_ended_is_refused(tmp_path: P
         certificates.make(config)
         certificates.remove_old_cas(config)
         reload(cluster, config)
-        await until(lambda: noted(cluster, "reloaded"))
+        await until(lambda: audit_entries(cluster, "reloaded"))
 
-        assert not Raw(cluster.addresses[0], old).hear()
-        await until(lambda: noted(cluster, "refused"))
-        assert noted(cluster, "refused")[0]["address"] == "127.0.0.1", "S12: also who fails in the handshake"
-        waiting.say(m.Hello({"protocol": m.PROTOCOL_VERSION, "role": "client", "cluster": ""}))
-        assert [message.code for message in waiting.hear()] == [m.DENIED]
+        assert not Raw(cluster.addresses[0], old).receive()
+        await until(lambda: audit_entries(cluster, "refused"))
+        assert audit_entries(cluster, "refused")[0]["address"] == "127.0.0.1", "S12: also who fails in the handshake"
+        waiting.send(m.Hello({"protocol": m.PROTOCOL_VERSION, "role": "client", "cluster": ""}))
+        assert [message.code for message in waiting.receive()] == [m.DENIED]
 
 
 def test_a_node_that_is_down_hides_no_refusal(guarded: RealCluster, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -395,7 +395,7 @@ async def test_certificates_and_their_ca_are_exchanged_under_load_and_nothing_fa
             await until(lambda: all(now > then + 20 for now, then in zip(done, before, strict=True)))
 
         async with (
-            kvclient.connect(cluster.addresses, **shown(config, "admin")) as kv,
+            kvclient.connect(cluster.addresses, **credentials_for(config, "admin")) as kv,
             asyncio.TaskGroup() as group,
         ):
             group.create_task(write(kv, 0, "strong"))
@@ -403,8 +403,8 @@ async def test_certificates_and_their_ca_are_exchanged_under_load_and_nothing_fa
             for step in (("--new-ca",), (), ("--end-old-ca",)):
                 await go_on()
                 before = config.ca.read_bytes(), config.pair("n1")[0].read_bytes()
-                told = await asyncio.to_thread(cluster.kvnode, "certs", *step)
-                assert not told.returncode, told.stderr
+                result = await asyncio.to_thread(cluster.kvnode, "certs", *step)
+                assert not result.returncode, result.stderr
                 assert before != (config.ca.read_bytes(), config.pair("n1")[0].read_bytes())
                 await asyncio.to_thread(reload, cluster, config)
             await go_on()

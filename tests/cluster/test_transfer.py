@@ -25,7 +25,7 @@ def write_lines(path: Path, count: int, prefix: str = "k", pad: int = 0) -> Path
     return path
 
 
-def report_of(done: Any) -> dict[str, Any]:
+def parse_report(done: Any) -> dict[str, Any]:
     stats: dict[str, Any] = json.loads(done.stdout)
     return stats
 
@@ -35,12 +35,12 @@ def test_an_import_is_exported_line_by_line_as_it_was(shared_cluster: Any, tmp_p
     with file.open("a") as more:
         more.write('{"key": "copy/é\\n", "value": null}\n{"key": "copy/~bytes", "base64": "AAECAw=="}\n\n')
     done = shared_cluster.kvnode("import", str(file), "--json")
-    stats = report_of(done)
+    stats = parse_report(done)
     assert (done.returncode, stats["written"], stats["complete"]) == (0, 3002, True)
     out = tmp_path / "out.jsonl"
     assert shared_cluster.kvnode("export", "copy/", "--output", str(out)).returncode == 0
-    wanted = sorted((json.loads(line) for line in file.read_text().splitlines() if line), key=lambda line: line["key"])
-    assert [json.loads(line) for line in out.read_text().splitlines()] == wanted
+    expected = sorted((json.loads(line) for line in file.read_text().splitlines() if line), key=lambda line: line["key"])
+    assert [json.loads(line) for line in out.read_text().splitlines()] == expected
     piped = shared_cluster.kvnode("export", "copy/")
     assert piped.stdout == out.read_text()
     assert "no snapshot" in piped.stderr
@@ -48,13 +48,13 @@ def test_an_import_is_exported_line_by_line_as_it_was(shared_cluster: Any, tmp_p
 
 async def fill(kv: kvclient.Kv) -> None:
     """Write every kind of value, in several stores."""
-    forever, mortal = kv.store("forever"), kv.store("mortal/é \x01", ttl=3600)
+    forever, expiring = kv.store("forever"), kv.store("mortal/é \x01", ttl=3600)
     texts = ("0.10000000000000000555", "9" * 5000, '{"a":\n1.0}', '"\\ud83d\x7f\u2028"', " null ", "-0.0")
     for number, text in enumerate(texts):
         await forever.put(f"json{number}\n\t\u202e", kvclient.RawJson(text), consistency="strong")
     for number, value in enumerate((b"", bytes(range(256)), 2**70, None, "é")):
-        await mortal.put(f"{number}", value, consistency="strong")
-    await mortal.put("never", 1, ttl="never", consistency="strong")
+        await expiring.put(f"{number}", value, consistency="strong")
+    await expiring.put("never", 1, ttl="never", consistency="strong")
     carts = kv.store("siblings")
     for value in (kvclient.RawJson('{"tea": 1.0}'), b"\xff", ["a {", "latest"]):
         await carts.put("cart", value, beside=True, ttl="never")
@@ -88,12 +88,12 @@ async def test_a_backup_gives_back_every_store_byte_for_byte_with_types_and_expi
             gone = '{"store": "forever", "key": "gone", "value": 1, "expires_at": "2001-01-01T00:00:00Z"}\n'
             file.write_bytes((exported.stdout + gone).encode("utf-8", "surrogateescape"))
             done = await asyncio.to_thread(two.kvnode, "import", str(file), "--json")
-            stats = report_of(done)
+            stats = parse_report(done)
             assert (done.returncode, stats["expired"]) == (0, 1), done.stderr
             assert list(stats["stores"].values()) == [6, 6, 1]
-            wanted = await everything(kv)
-            assert (len(wanted), len(wanted["siblings", "cart"][0])) == (13, 3)
-            assert await everything(copy) == wanted
+            expected = await everything(kv)
+            assert (len(expected), len(expected["siblings", "cart"][0])) == (13, 3)
+            assert await everything(copy) == expected
         refused = await asyncio.to_thread(two.kvnode, "import", str(file), "--store", "other", "--again")
         assert "it belongs to store 'forever', not to 'other': leave --store out" in refused.stderr
 
@@ -105,8 +105,8 @@ def test_a_mistyped_store_is_said_to_be_none_and_the_right_one_is_named(shared_c
     rows = json.loads(shared_cluster.kvnode("stores", "--json").stdout)
     assert {row["store"]: row["has_keys"] for row in rows}["orders"]
     for command in (["get", "k"], ["scan"], ["export"], ["explain", "k"], ["delete", "k"], ["repair"]):
-        said = shared_cluster.kvnode(*command, "--store", "order").stderr
-        assert "there is no store 'order' yet: did you mean 'orders'?" in said
+        message = shared_cluster.kvnode(*command, "--store", "order").stderr
+        assert "there is no store 'order' yet: did you mean 'orders'?" in message
     assert shared_cluster.kvnode("export", "--store", "order").returncode == 1
 
 
@@ -115,7 +115,7 @@ def test_a_file_may_be_imported_again(shared_cluster: Any, tmp_path: Path) -> No
     file = write_lines(tmp_path / "in.jsonl", 20, "twice/")
     shared_cluster.kvnode("import", str(file))
     shared_cluster.kvnode("delete", "twice/000003", "--consistency", "strong")
-    stats = report_of(shared_cluster.kvnode("import", str(file), "--json"))
+    stats = parse_report(shared_cluster.kvnode("import", str(file), "--json"))
     assert (stats["written"], stats["before"], stats["complete"]) == (20, 0, True)
     assert json.loads(shared_cluster.kvnode("get", "twice/000003").stdout)["n"] == 3
 
@@ -130,7 +130,7 @@ def test_a_killed_import_goes_on_near_where_it_was(cluster: Any, tmp_path: Path)
     importer.send_signal(signal.SIGKILL)
     importer.communicate()
     done = json.loads(journal.read_text())["done"]
-    stats = report_of(cluster.kvnode("import", str(file), "--json"))
+    stats = parse_report(cluster.kvnode("import", str(file), "--json"))
     assert (stats["before"], stats["written"], stats["complete"]) == (done, 10_000 - done, True)
     assert not journal.exists()
     assert json.loads(cluster.kvnode("get", f"k{done:06}").stdout)["n"] == done
@@ -142,10 +142,10 @@ def test_an_interrupted_import_says_how_to_go_on(cluster: Any, tmp_path: Path) -
     while not Path(f"{file}.kvnode-import").exists():
         time.sleep(0.01)
     importer.send_signal(signal.SIGINT)
-    _, said = importer.communicate(timeout=60)
+    _, message = importer.communicate(timeout=60)
     assert importer.returncode == 130
-    assert "Traceback" not in said
-    assert "again" in said
+    assert "Traceback" not in message
+    assert "again" in message
 
 
 async def test_an_import_survives_the_death_of_a_node(cluster: Any, tmp_path: Path) -> None:
@@ -154,8 +154,8 @@ async def test_an_import_survives_the_death_of_a_node(cluster: Any, tmp_path: Pa
     while not Path(f"{file}.kvnode-import").exists():
         time.sleep(0.01)
     cluster.control("kill", "n2")
-    out, said = importer.communicate(timeout=120)
-    assert importer.returncode == 0, said
+    out, message = importer.communicate(timeout=120)
+    assert importer.returncode == 0, message
     assert json.loads(out)["written"] == 5000
     cluster.control("restart", "n2")
     async with kvclient.connect(cluster.addresses, timeout=60) as kv:
@@ -169,7 +169,7 @@ def test_an_import_without_a_majority_ends_with_counts_and_goes_on_later(cluster
     cluster.control("kill", "n3")
     for _ in range(2):  # what was refused for certain may be given a new id by the next run: nobody sent that
         done = cluster.kvnode("import", str(file), "--timeout", "600", "--concurrency", "4", "--json")
-        stats = report_of(done)
+        stats = parse_report(done)
         assert (done.returncode, stats["refused"], stats["unknown"]) == (4, 4, 0)
         assert (stats["written"], stats["complete"]) == (0, False)
         assert stats["seconds"] < 60
@@ -177,7 +177,7 @@ def test_an_import_without_a_majority_ends_with_counts_and_goes_on_later(cluster
         assert "operation id" not in done.stderr
     assert cluster.kvnode("import", str(file)).stdout.endswith("run the same command again to go on\n")
     cluster.control("restart", "n2")
-    stats = report_of(cluster.kvnode("import", str(file), "--json"))
+    stats = parse_report(cluster.kvnode("import", str(file), "--json"))
     assert (stats["written"], stats["complete"]) == (300, True)
 
 
@@ -206,31 +206,31 @@ def test_every_bad_line_is_named_and_left_out_with_keep_going(shared_cluster: An
     file = tmp_path / "in.jsonl"
     file.write_text(BAD)
     done = shared_cluster.kvnode("import", str(file), "--keep-going", "--json")
-    stats = report_of(done)
+    stats = parse_report(done)
     assert (done.returncode, stats["written"], stats["bad"], stats["complete"]) == (2, 2, 8, True)
     named = [int(number) for number in re.findall(r"line (\d+): ", done.stderr)]
     assert sorted(named) == [2, 3, 4, 5, 6, 7, 8, 9]
     again = shared_cluster.kvnode("import", str(file), "--keep-going", "--json")
-    assert (again.returncode, report_of(again)["bad"]) == (2, 8)
+    assert (again.returncode, parse_report(again)["bad"]) == (2, 8)
 
 
 def test_a_bad_line_stops_an_import_otherwise(shared_cluster: Any, tmp_path: Path) -> None:
     file = tmp_path / "in.jsonl"
     file.write_text(BAD)
     done = shared_cluster.kvnode("import", str(file), "--concurrency", "1", "--json")
-    stats = report_of(done)
+    stats = parse_report(done)
     assert (done.returncode, stats["written"], stats["bad"], stats["complete"]) == (2, 1, 1, False)
     assert "line 2: " in done.stderr
-    said = shared_cluster.kvnode("import", str(file), "--concurrency", "1", "--again").stdout
-    assert said.startswith("1 line written to store 'default' in ")
-    assert said.endswith("; 1 is bad; not complete: mend line 2, or use --keep-going\n")
+    message = shared_cluster.kvnode("import", str(file), "--concurrency", "1", "--again").stdout
+    assert message.startswith("1 line written to store 'default' in ")
+    assert message.endswith("; 1 is bad; not complete: mend line 2, or use --keep-going\n")
 
 
 @pytest.mark.parametrize("consistency", ["strong", "eventual"])
 def test_stdin_is_imported_too(shared_cluster: Any, consistency: str) -> None:
     lines = b'{"key": "stdin/1", "value": 1}\n{"key": "stdin/2", "value": 2}'
     done = shared_cluster.kvnode("import", "-", "--json", "--consistency", consistency, stdin=lines)
-    assert (done.returncode, report_of(done)["written"]) == (0, 2)
+    assert (done.returncode, parse_report(done)["written"]) == (0, 2)
     assert shared_cluster.kvnode("get", "stdin/2", "--consistency", "strong").stdout == "2\n"
 
 
@@ -272,12 +272,12 @@ async def test_a_backup_is_restored_after_every_disk_is_deleted(
             await kv.store("sets").add("set", ["a", "b"])
             await kv.add("lock-tokens", 7)
             await kv.store("siblings").get("cart", consistency="strong")
-            wanted = await everything(kv, complete=True)
+            expected = await everything(kv, complete=True)
         old.control("kill", "n1")
         assert old.kvnode("backup", str(file), "--timeout", "1").returncode == 4
         old.control("restart", "n3")
         done = old.kvnode("backup", str(file), "--json", "--pace", "90", "--timeout", "30")
-        assert (done.returncode, done.stderr, report_of(done)["keys"]) == (0, "", len(wanted))
+        assert (done.returncode, done.stderr, parse_report(done)["keys"]) == (0, "", len(expected))
     shutil.rmtree(old.directory)
     cut.write_bytes(file.read_bytes()[:-1])
     with new_cluster("cluster", nodes=1, store={"ttl_s": 100}) as new:
@@ -290,10 +290,10 @@ async def test_a_backup_is_restored_after_every_disk_is_deleted(
         restorer.communicate()
         done = new.kvnode("restore", str(file), "--json")
         assert (done.returncode, "going on after" in done.stderr) == (0, True), done.stderr
-        assert report_of(done)["before"] + report_of(done)["written"] == len(wanted)
+        assert parse_report(done)["before"] + parse_report(done)["written"] == len(expected)
         async with kvclient.connect(new.addresses) as kv:
             for store, given in {"default": 7, "statestore": 0, "forever": 0, "mortal/é \x01": 0}.items():
-                wanted[store, "lock-tokens"] = [(b"%d" % (given + 2**32), True)], None
-            assert await everything(kv) == wanted
+                expected[store, "lock-tokens"] = [(b"%d" % (given + 2**32), True)], None
+            assert await everything(kv) == expected
         again = new.kvnode("restore", str(file))
         assert (again.returncode, "not empty" in again.stderr) == (2, True)

@@ -9,7 +9,7 @@ from kvclient.options import Options, StoreSettings, WritePlan, parse_ttl_ms, pl
 from kvnode.admin import error_text
 
 
-def refusal(call: object) -> KvError:
+def raised_by(call: object) -> KvError:
     with pytest.raises(InvalidRequest) as refused:
         call()  # type: ignore[operator]
     return refused.value
@@ -19,7 +19,7 @@ PLAN = WritePlan(True, False, 1, 0)
 
 
 @pytest.mark.parametrize(
-    ("call", "said"),
+    ("call", "message"),
     [
         (lambda: select_check(PLAN, "x", True), "--create says that the key is absent, --etag that it is there"),
         (lambda: plan_read(StoreSettings(), Options(r=4)), "-r 4 must be 1 to 3"),
@@ -27,11 +27,11 @@ PLAN = WritePlan(True, False, 1, 0)
         (lambda: parse_ttl_ms(-1), "--ttl -1 must be above 0 and at most 3153600000 seconds"),
     ],
 )
-def test_a_refused_argument_is_named_as_it_was_typed(call: object, said: str) -> None:
-    assert said in error_text.sentence_of(refusal(call))
+def test_a_refused_argument_is_named_as_it_was_typed(call: object, message: str) -> None:
+    assert message in error_text.format_error(raised_by(call))
 
 
 def test_an_unknown_outcome_names_what_can_be_done_here() -> None:
     error = OutcomeUnknown("it may or may not take effect (why): ask again with its operation id", "id")
-    assert "operation id" not in error_text.sentence_of(error)
-    assert "--consistency strong" in error_text.sentence_of(error)
+    assert "operation id" not in error_text.format_error(error)
+    assert "--consistency strong" in error_text.format_error(error)

@@ -54,7 +54,7 @@ def test_a_terminal_is_given_no_orders(monkeypatch: pytest.MonkeyPatch, is_error
     monkeypatch.setattr(sys, "stderr" if is_error else "stdout", screen)
     monkeypatch.setenv("NO_COLOR", "1")
     output.echo("k\x1b[2J", err=is_error)
-    output.echo(output.paragraphs([output.Drawn("\x1b[1mours"), "theirs\x1b[2J"]), err=is_error)
+    output.echo(output.paragraphs([output.SafeText("\x1b[1mours"), "theirs\x1b[2J"]), err=is_error)
     output.echo(output.table(["node\x1b[2J"], [["n1\x1b[2J\nn2"]]), err=is_error)
     assert "\x1b[2J" not in screen.getvalue()
     assert "\x1b[1mours" in screen.getvalue()

@@ -37,7 +37,7 @@ cluster = pytest.fixture(running, name="cluster")
 new = pytest.fixture(running, name="new")
 
 
-async def taken(kv: kvclient.Kv, file: Path) -> dict[str, Any]:
+async def take_backup(kv: kvclient.Kv, file: Path) -> dict[str, Any]:
     await backup.take(kv, file, 1.0)
     return {line.key: line.value for line in map(jsonl.parse, gzip.decompress(file.read_bytes()).splitlines()) if line}
 
@@ -48,10 +48,10 @@ async def restored(cluster: Any, file: Path) -> importer.Report:
         Target(parse_seeds([node.address for node in cluster.nodes]).addresses, ()),
         io.BytesIO(file.read_bytes()),
     )
-    return await restore.fill(await cluster.connect(), target, job, data, archive.check(data, job.file))
+    return await restore.run_restore(await cluster.connect(), target, job, data, archive.check(data, job.file))
 
 
-def refuse(cluster: Any, kind: type[m.Message], key: bytes) -> None:
+def reject(cluster: Any, kind: type[m.Message], key: bytes) -> None:
     def rule(message: Any) -> Any:
         is_meant = type(message) is kind and message.name.endswith(b"\0" + key)
         return cluster.nodes[0].failed(message, "invalid-request") if is_meant else None
@@ -67,7 +67,7 @@ async def test_what_a_replica_has_missed_is_in_a_backup(cluster: Any, kv: kvclie
     await kv.delete("deleted", consistency="strong")
     await kv.put("changed", b"new", consistency="quorum")
     await kv.store("young").put("made", b"new", consistency="strong")
-    assert await taken(kv, file) == {"changed": b"new", "made": b"new"}
+    assert await take_backup(kv, file) == {"changed": b"new", "made": b"new"}
 
 
 async def test_a_write_that_only_its_coordinator_knows_to_be_chosen_is_in_a_backup(
@@ -77,7 +77,7 @@ async def test_a_write_that_only_its_coordinator_knows_to_be_chosen_is_in_a_back
     for key in "abcdefghijkl":
         await kv.store(key).put(key, b"v", consistency="strong")
     await cluster.nodes[0].stop()
-    assert await taken(kv, file) == dict.fromkeys("abcdefghijkl", b"v")
+    assert await take_backup(kv, file) == dict.fromkeys("abcdefghijkl", b"v")
 
 
 async def test_a_transaction_of_which_followers_have_not_heard_the_end_is_in_a_backup(
@@ -85,22 +85,22 @@ async def test_a_transaction_of_which_followers_have_not_heard_the_end_is_in_a_b
 ) -> None:
     catch(cluster.world, m.ResolveIntent)
     await kv.transact({key: kvclient.Put(b"v") for key in "abcdef"})
-    assert await taken(kv, file) == dict.fromkeys("abcdef", b"v")
+    assert await take_backup(kv, file) == dict.fromkeys("abcdef", b"v")
 
 
 async def test_a_backup_that_fails_leaves_the_one_before(cluster: Any, kv: kvclient.Kv, file: Path) -> None:
     file.write_bytes(b"before")
     cluster.everywhere(lambda message: cluster.nodes[0].failed(message, "overloaded"))
     with pytest.raises(kvclient.Overloaded):
-        await taken(kv, file)
+        await take_backup(kv, file)
     assert [path.read_bytes() for path in file.parent.iterdir()] == [b"before"]
     with pytest.raises(ConfigError, match="no regular file"):
-        await taken(kv, file.parent)
+        await take_backup(kv, file.parent)
 
 
 async def test_a_file_that_is_cut_off_or_changed_anywhere_is_refused(kv: kvclient.Kv, file: Path) -> None:
     await kv.put_many({"a": 1, "b": 2}, w=3)
-    await taken(kv, file)
+    await take_backup(kv, file)
     whole = file.read_bytes()
     text = gzip.decompress(whole).splitlines(keepends=True)
     assert archive.check(io.BytesIO(gzip.compress(b"".join(text))), "file").keys == 2
@@ -120,10 +120,10 @@ async def test_lines_that_are_restored_twice_count_once(kv: kvclient.Kv, new: An
         await kv.store("siblings").put("cart", value, beside=True, w=3)
     await kv.add("lock-tokens", 5)
     await kv.put("mortal", 1, ttl=3600, w=3)
-    before = await taken(kv, file)
-    refuse(new, m.Merge, b"cart")  # after its first sibling
+    before = await take_backup(kv, file)
+    reject(new, m.Merge, b"cart")  # after its first sibling
     assert not (await restored(new, file)).is_complete
-    refuse(new, m.Get, b"mortal")  # in the comparison
+    reject(new, m.Get, b"mortal")  # in the comparison
     with pytest.raises(InvalidRequest):
         await restored(new, file)
     new.everywhere(None)
@@ -132,7 +132,7 @@ async def test_lines_that_are_restored_twice_count_once(kv: kvclient.Kv, new: An
     assert (await restored(new, file)).written == 5
     copy = await new.connect()
     assert (await copy.store("siblings").get("cart", r=3)).siblings == [1, 2, 3]
-    assert await taken(copy, file) == before | {"lock-tokens": str(2**32 + 5)}
+    assert await take_backup(copy, file) == before | {"lock-tokens": str(2**32 + 5)}
     assert not journal.exists()
 
 
@@ -144,31 +144,31 @@ async def test_what_a_stranger_wrote_meanwhile_is_found_and_not_overwritten(
 ) -> None:
     await kv.put_many({"lasting": 1, "lock-tokens": 1}, w=3)
     await kv.put("mortal", 1, ttl=3600, w=3)
-    await taken(kv, file)
-    refuse(new, m.Mutate, b"lasting")
+    await take_backup(kv, file)
+    reject(new, m.Mutate, b"lasting")
     assert not (await restored(new, file)).is_complete
     new.everywhere(None)
-    stranger = await new.connect()
-    await stranger.put(key, 2, ttl=ttl, consistency="strong")
+    other_client = await new.connect()
+    await other_client.put(key, 2, ttl=ttl, consistency="strong")
     with pytest.raises(InvalidRequest, match="differs from the backup: store 'default'"):
         await restored(new, file)
-    assert (await stranger.get(key, consistency="strong")).value == 2
+    assert (await other_client.get(key, consistency="strong")).value == 2
 
 
 async def test_a_restore_does_not_go_on_with_another_backup(kv: kvclient.Kv, new: Any, file: Path) -> None:
     await kv.put_many({"k": 1, "lock-tokens": 1}, w=3)
-    await taken(kv, file)
-    refuse(new, m.Mutate, b"k")
+    await take_backup(kv, file)
+    reject(new, m.Mutate, b"k")
     await restored(new, file)
     await kv.put("k", 2, w=3)
-    await taken(kv, file)
+    await take_backup(kv, file)
     with pytest.raises(InvalidRequest, match="not empty"):
         await restored(new, file)
 
 
 async def test_a_store_of_another_type_is_refused_before_any_write(kv: kvclient.Kv, new: Any, file: Path) -> None:
     await kv.store("counter").add("count", 7, w=3)
-    await taken(kv, file)
+    await take_backup(kv, file)
     file.write_bytes(gzip.compress(gzip.decompress(file.read_bytes()).replace(b'"type":"counter"', b'"type":"value"')))
     with pytest.raises(InvalidRequest, match="'value' in the backup and 'counter' in this cluster"):
         await restored(new, file)

@@ -26,15 +26,15 @@ def loaded(path: Path) -> Checkpoint:
 
 
 def test_it_is_written_after_so_many_lines_and_at_the_end(path: Path) -> None:
-    kept = Checkpoint(path, SOURCE)
-    kept.note(STEP - 1)
+    progress = Checkpoint(path, SOURCE)
+    progress.advance(STEP - 1)
     assert not path.exists()
-    kept.note(STEP)
-    kept.note(STEP + 1)
-    kept.close()
+    progress.advance(STEP)
+    progress.advance(STEP + 1)
+    progress.close()
     assert loaded(path).done == STEP
-    kept.end(is_complete=False)
-    kept.close()
+    progress.end(is_complete=False)
+    progress.close()
     again = loaded(path)
     assert (again.done, again.source) == (STEP + 1, SOURCE)
     again.end(is_complete=True)
@@ -42,14 +42,14 @@ def test_it_is_written_after_so_many_lines_and_at_the_end(path: Path) -> None:
 
 
 def test_two_imports_never_share_a_journal(path: Path) -> None:
-    kept = Checkpoint(path, SOURCE)
-    kept.save()
+    progress = Checkpoint(path, SOURCE)
+    progress.save()
     with pytest.raises(ConfigError, match="another import"):
         checkpoint.load(path)
-    kept.save()
+    progress.save()
     with pytest.raises(ConfigError, match="another import"):
         checkpoint.load(path)
-    kept.close()
+    progress.close()
     again = loaded(path)
     with pytest.raises(ConfigError, match="another import"):
         checkpoint.load(path)
@@ -58,9 +58,9 @@ def test_two_imports_never_share_a_journal(path: Path) -> None:
 
 
 def test_a_journal_without_a_path_is_kept_nowhere(tmp_path: Path) -> None:
-    kept = Checkpoint(None, SOURCE)
-    kept.save()
-    kept.save()
+    progress = Checkpoint(None, SOURCE)
+    progress.save()
+    progress.save()
     assert list(tmp_path.iterdir()) == []
 
 
@@ -94,8 +94,8 @@ def test_a_file_that_is_no_journal_is_refused_and_left_alone(path: Path, text: s
 
 @pytest.mark.parametrize("name", ["done", "bad", "source"])
 def test_a_journal_with_a_part_missing_or_damaged_is_refused(path: Path, name: str) -> None:
-    kept = Checkpoint(path, SOURCE)
-    kept.save()
+    progress = Checkpoint(path, SOURCE)
+    progress.save()
     stats = json.loads(path.read_text())
     for damaged in ({key: value for key, value in stats.items() if key != name}, {**stats, name: "damaged"}):
         path.write_text(json.dumps(damaged))
@@ -104,6 +104,6 @@ def test_a_journal_with_a_part_missing_or_damaged_is_refused(path: Path, name: s
 
 
 def test_a_directory_that_cannot_be_written_is_refused_before_anything_is_sent(tmp_path: Path) -> None:
-    kept = Checkpoint(tmp_path / "missing" / "file", SOURCE)
+    progress = Checkpoint(tmp_path / "missing" / "file", SOURCE)
     with pytest.raises(ConfigError, match="--progress"):
-        kept.save()
+        progress.save()

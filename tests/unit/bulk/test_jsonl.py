@@ -29,11 +29,11 @@ def item(key: str, value: object) -> Item:
     return Item(key, VERSION, encode(value), 0, 1)
 
 
-def dumped(stored: Item, **said: Any) -> str:
-    return jsonl.dump(stored, jsonl.json_of(stored), **said)
+def dumped(stored: Item, **message: Any) -> str:
+    return jsonl.dump(stored, jsonl.json_text(stored), **message)
 
 
-def content_of(line: jsonl.Line | None) -> bytes:
+def encoded_value(line: jsonl.Line | None) -> bytes:
     assert line is not None
     return encode(line.value)
 
@@ -44,7 +44,7 @@ def test_a_dumped_item_is_one_line_that_parses_back_to_it(key: str, value: objec
     assert "\n" not in text
     line = jsonl.parse(text.encode())
     assert line is not None
-    assert (line.key, content_of(line)) == (key, encode(value))
+    assert (line.key, encoded_value(line)) == (key, encode(value))
 
 
 @pytest.mark.parametrize(
@@ -65,27 +65,27 @@ def test_a_dumped_item_is_one_line_that_parses_back_to_it(key: str, value: objec
 )
 def test_stored_json_comes_back_byte_for_byte(text: str) -> None:
     """Numbers are never read and written again, and what has line breaks still is one line."""
-    line = dumped(item("k", RawJson(text)), store="s", says_never=True).encode()
+    line = dumped(item("k", RawJson(text)), store="s", explicit_expiry=True).encode()
     assert b"\n" not in line
     assert b"\r" not in line
-    assert content_of(jsonl.parse(line)) == b"\x01" + text.encode()
+    assert encoded_value(jsonl.parse(line)) == b"\x01" + text.encode()
 
 
 @pytest.mark.parametrize("raw", [b"\xff\xfe", b"{", b"NaN", b'1},{"key":"x"', b"", b"[" * 5000])
 def test_what_only_says_that_it_is_json_goes_out_as_the_bytes_that_it_is(raw: bytes) -> None:
     false = Item("k", VERSION, b"\x01" + raw, 0, 1)
-    assert content_of(jsonl.parse(dumped(false).encode())) == b"\x00" + raw
+    assert encoded_value(jsonl.parse(dumped(false).encode())) == b"\x00" + raw
     assert "base64" in jsonl.item_json(false)
     assert jsonl.dump_value(false).startswith("base64:")
 
 
 def test_a_line_says_when_its_value_expires_and_of_which_store_it_is_where_that_matters() -> None:
-    mortal = Item("k", VERSION, encode(1), 1_700_000_000_123, 1)
-    assert dumped(mortal) == '{"key":"k","value":1,"expires_at":"2023-11-14T22:13:20.123000+00:00"}'
-    assert jsonl.parse(dumped(mortal, store="s").encode()) == ("k", "1", "s", 1_700_000_000_123, ())
+    expiring = Item("k", VERSION, encode(1), 1_700_000_000_123, 1)
+    assert dumped(expiring) == '{"key":"k","value":1,"expires_at":"2023-11-14T22:13:20.123000+00:00"}'
+    assert jsonl.parse(dumped(expiring, store="s").encode()) == ("k", "1", "s", 1_700_000_000_123, ())
     assert dumped(item("k", 1)) == '{"key":"k","value":1}'
     assert jsonl.parse(dumped(item("k", 1)).encode()) == ("k", "1", "", None, ())
-    assert jsonl.parse(dumped(item("k", 1), says_never=True).encode()) == ("k", "1", "", jsonl.NEVER, ())
+    assert jsonl.parse(dumped(item("k", 1), explicit_expiry=True).encode()) == ("k", "1", "", jsonl.NEVER, ())
 
 
 @given(st.lists(JSON | st.binary(), min_size=2, max_size=4))
@@ -110,26 +110,26 @@ def test_an_item_as_json_is_one_object_with_its_times() -> None:
 
 @pytest.mark.parametrize("text", ["1", "-1.5e9", "true", "null", '"a"', '{"a": [1]}', " 1 ", "9" * 5000])
 def test_an_argument_that_is_json_is_stored_untouched(text: str) -> None:
-    value = jsonl.value_of(text)
+    value = jsonl.parse_value(text)
     assert isinstance(value, RawJson)
     assert value == text
 
 
 @pytest.mark.parametrize("text", ["", "hello", "{", "NaN", "Infinity", "1 2", "'a'", "[" * 100_000])
 def test_an_argument_that_is_not_json_is_text(text: str) -> None:
-    assert type(jsonl.value_of(text)) is str
+    assert type(jsonl.parse_value(text)) is str
     with pytest.raises(InvalidRequest, match="not JSON"):
-        jsonl.value_of(text, "json")
+        jsonl.parse_value(text, "json")
 
 
 def test_kinds_that_are_asked_for_are_kept_to() -> None:
-    assert jsonl.value_of("1", "text") == "1"
-    assert not isinstance(jsonl.value_of("1", "text"), RawJson)
-    assert jsonl.value_of("é", "bytes") == "é".encode()
-    assert jsonl.value_of_bytes(b"1") == b"1"
-    assert isinstance(jsonl.value_of_bytes(b"1", "json"), RawJson)
+    assert jsonl.parse_value("1", "text") == "1"
+    assert not isinstance(jsonl.parse_value("1", "text"), RawJson)
+    assert jsonl.parse_value("é", "bytes") == "é".encode()
+    assert jsonl.parse_value_bytes(b"1") == b"1"
+    assert isinstance(jsonl.parse_value_bytes(b"1", "json"), RawJson)
     with pytest.raises(InvalidRequest, match="not UTF-8"):
-        jsonl.value_of_bytes(b"\xff", "text")
+        jsonl.parse_value_bytes(b"\xff", "text")
 
 
 @pytest.mark.parametrize("raw", [b"\n", b"  \t\r\n", b""])
@@ -138,7 +138,7 @@ def test_a_blank_line_says_nothing(raw: bytes) -> None:
 
 
 @pytest.mark.parametrize(
-    ("raw", "said"),
+    ("raw", "message"),
     [
         (b"{", "not a JSON object"),
         (b"\xff", "not UTF-8: invalid start byte at byte 0"),
@@ -171,8 +171,8 @@ def test_a_blank_line_says_nothing(raw: bytes) -> None:
         (b'{"incomplete": "interrupted"}', "ended here before it was complete .interrupted.: export again"),
     ],
 )
-def test_a_bad_line_is_refused_with_what_is_wrong(raw: bytes, said: str) -> None:
-    with pytest.raises(InvalidRequest, match=said):
+def test_a_bad_line_is_refused_with_what_is_wrong(raw: bytes, message: str) -> None:
+    with pytest.raises(InvalidRequest, match=message):
         jsonl.parse(raw)
 
 

@@ -9,7 +9,7 @@ from kvnode.cli import explain
 OLD, NEW = "1795327893439.0@00000000000000aa/1#1", "1795327893500.2@00000000000000bb/1#7"
 
 
-def held(ballot: str, text: str, **more: Any) -> dict[str, Any]:
+def record(ballot: str, text: str, **more: Any) -> dict[str, Any]:
     return {"ballot": ballot, "version": f"{ballot} + 0", "value": f"{len(text)} bytes", "begins": text, **more}
 
 
@@ -18,7 +18,7 @@ def replica(name: str, state: dict[str, Any] | None, promised: str = "-", **more
     return {**base, **more}
 
 
-def shown(*replicas: dict[str, Any], **more: Any) -> list[str]:
+def explain_lines(*replicas: dict[str, Any], **more: Any) -> list[str]:
     stats = {
         "key": "k",
         "store": "s",
@@ -32,11 +32,11 @@ def shown(*replicas: dict[str, Any], **more: Any) -> list[str]:
         "strong_read_by": "n2",
         "eventual_read_by": "n1",
     }
-    return explain.text_of({**stats, **more}).splitlines()
+    return explain.format_explanation({**stats, **more}).splitlines()
 
 
 def test_ballots_have_short_names_in_their_order_and_a_legend() -> None:
-    lines = shown(replica("n1", held(OLD, "old"), NEW), replica("n2", held(NEW, "new"), NEW), differ=True)
+    lines = explain_lines(replica("n1", record(OLD, "old"), NEW), replica("n2", record(NEW, "new"), NEW), differ=True)
     assert lines[0] == "key \"k\" of store 's' is in partition 7: n1 (its primary), n2"
     assert [line.split() for line in lines[1:4]] == [
         ["replica", "holds", "ballot", "value", "promised"],
@@ -54,8 +54,8 @@ def test_ballots_have_short_names_in_their_order_and_a_legend() -> None:
 
 def test_a_silent_replica_is_named_with_the_reason() -> None:
     silent = {"node": "n2", "error": "no connection"}
-    assert "n2 did not answer" in shown(replica("n1", None), silent)
-    lines = shown(replica("n1", None), silent, replica("n3", None))
+    assert "n2 did not answer" in explain_lines(replica("n1", None), silent)
+    lines = explain_lines(replica("n1", None), silent, replica("n3", None))
     assert [line.split()[:4] for line in lines[2:4]] == [["n1", "nothing", "-", "-"], ["n2", "no", "answer", "-"]]
     assert "n2 did not answer; the others agree" in lines
     assert "a plain get (eventual): n1 answers with nothing: the key is absent" in lines
@@ -64,14 +64,14 @@ def test_a_silent_replica_is_named_with_the_reason() -> None:
 def test_an_eventual_write_says_over_which_change_it_was_made() -> None:
     entry = {"version": f"{OLD} + 1795327893999.0@00000000000000aa", "value": "1 byte", "begins": "e"}
     over, alone = entry, {**entry, "version": "no strong change + 1795327893999.0@00000000000000aa"}
-    lines = shown(replica("n1", held(OLD, "old"), overlay=over), replica("n2", None, overlay=alone))
+    lines = explain_lines(replica("n1", record(OLD, "old"), overlay=over), replica("n2", None, overlay=alone))
     assert lines[3].split() == ["n1", "eventual", "over", "b1", "e", "(1", "byte)", "-"]
     assert lines[4].split() == ["n2", "eventual", "-", "e", "(1", "byte)", "-"]
 
 
 def test_a_value_that_expires_says_when_and_a_promise_of_a_restart_until_when_it_reaches() -> None:
-    mortal = held(OLD, "x", expires_ms=1795327893439)
-    lines = shown(replica("n1", mortal, "up to 1795327893600.65535"), strong_read="runs a round")
+    expiring = record(OLD, "x", expires_ms=1795327893439)
+    lines = explain_lines(replica("n1", expiring, "up to 1795327893600.65535"), strong_read="runs a round")
     assert "until 2026-11-22T06:11:33Z" in lines[2]
     assert "b2: every ballot until 2026-11-22 06:11:33.600, promised when the node started" in lines
 
@@ -81,7 +81,7 @@ def test_a_value_that_merges_says_whose_operations_each_replica_has_and_what_a_r
         return {"version": "-", "value": "1 byte", "begins": begins, "operations": operations}
 
     few, all_of_them = counted("5", rounds=1), {**counted("7"), "operations": {"0000000000": 1200, "rounds": 1}}
-    lines = shown(replica("n1", few), replica("n2", None), {"node": "n3", "error": "down"}, together=all_of_them)
+    lines = explain_lines(replica("n1", few), replica("n2", None), {"node": "n3", "error": "down"}, together=all_of_them)
     assert lines[-6:-2] == [
         "n1 has operations: 1 of rounds; it lacks 1,200",
         "n2 has no operation; it lacks 1,201",
@@ -92,6 +92,6 @@ def test_a_value_that_merges_says_whose_operations_each_replica_has_and_what_a_r
 
 def test_a_key_that_a_transaction_holds_says_since_when_and_where_that_is_decided() -> None:
     held_by = {"transaction": "5f0c/17", "for_s": 0.84, "decided_at": "users/ada", "only_checks": False}
-    lines = shown(replica("n1", held(OLD, "old")), held_by=held_by, owes=["users/bob", "users/cy"])
+    lines = explain_lines(replica("n1", record(OLD, "old")), held_by=held_by, owes=["users/bob", "users/cy"])
     assert "held by transaction 5f0c/17, which changes it, for 0.8 s; decided at users/ada" in lines
     assert "decided a transaction that may not be finished yet at users/bob, users/cy" in lines

@@ -8,8 +8,8 @@ import pytest
 
 from kvclient.wire import messages as m
 from kvnode.cli import ring
-from kvnode.cli.ring import Wish
-from kvnode.cli.status import newcomers, with_role
+from kvnode.cli.ring import ChangeRequest
+from kvnode.cli.status import new_candidates, with_role
 
 
 def node(name: str, state: str = "serving", *, stays: bool = True) -> dict[str, Any]:
@@ -28,7 +28,7 @@ def stats(*nodes: dict[str, Any], **more: Any) -> dict[str, Any]:
 
 
 def test_a_ring_is_a_line_and_a_table() -> None:
-    assert ring.picture(stats(node("n1"), node("n2"))).splitlines() == [
+    assert ring.format_ring(stats(node("n1"), node("n2"))).splitlines() == [
         "ring 7: 2 nodes, 8 partitions; nobody is joining or leaving",
         "node  state    address  zone  weight  partitions  primary",
         "n1    serving  n1:7401  a          1           4        2",
@@ -42,7 +42,7 @@ def test_what_a_change_waits_for_is_named_and_so_is_who_waits_for_one() -> None:
         node("n1"), node("n2", "dead", stays=False), node("n3", "joining"),
         is_joint=True, what="n3 replaces n2", waits_for=["n3 does not answer"], candidates=candidates,
     )  # fmt: skip
-    head, *_, waits, empty, new = ring.picture(joint).splitlines()
+    head, *_, waits, empty, new = ring.format_ring(joint).splitlines()
     assert head == "ring 7: 2 nodes, 8 partitions; n3 replaces n2"
     assert waits == "it waits: n3 does not answer"
     assert empty == "n2 runs with a new data directory: `kvnode replace n2` gives it the place of the old one"
@@ -59,22 +59,22 @@ def test_a_plan_says_who_gets_how_much() -> None:
 
 
 @pytest.mark.parametrize(
-    ("wish", "done"),
+    ("change", "done"),
     [
-        (Wish("join", "n4"), "n4 has joined"),
-        (Wish("leave", "n4"), "n4 has left"),
-        (Wish("replace", "n4"), "n4 has the place of the old n4"),
-        (Wish("replace", "n4", "n5"), "n5 has the place of n4"),
-        (Wish("abort"), "the change is given up"),
+        (ChangeRequest("join", "n4"), "n4 has joined"),
+        (ChangeRequest("leave", "n4"), "n4 has left"),
+        (ChangeRequest("replace", "n4"), "n4 has the place of the old n4"),
+        (ChangeRequest("replace", "n4", "n5"), "n5 has the place of n4"),
+        (ChangeRequest("abort"), "the change is given up"),
     ],
 )
-def test_each_change_has_a_sentence_for_its_end(wish: Wish, done: str) -> None:
-    assert wish.done == done
+def test_each_change_has_a_sentence_for_its_end(change: ChangeRequest, done: str) -> None:
+    assert change.done == done
 
 
 def test_a_trial_has_the_options_of_the_change_and_one_more() -> None:
     assert (
-        Wish("leave", "n1", options=m.CHANGE_DEAD).message(m.CHANGE_DRY_RUN).options == m.CHANGE_DEAD | m.CHANGE_DRY_RUN
+        ChangeRequest("leave", "n1", options=m.CHANGE_DEAD).message(m.CHANGE_DRY_RUN).options == m.CHANGE_DEAD | m.CHANGE_DRY_RUN
     )
 
 
@@ -86,11 +86,11 @@ def test_a_node_that_comes_or_goes_is_shown_so_while_it_serves() -> None:
 
 
 def test_who_is_new_is_told_from_a_member_with_a_new_disk() -> None:
-    assert newcomers(stats(node("n1"), node("n2"), candidates={"n4": {}, "n2": {}, "n3": {}})) == ["n3", "n4"]
+    assert new_candidates(stats(node("n1"), node("n2"), candidates={"n4": {}, "n2": {}, "n3": {}})) == ["n3", "n4"]
 
 
 def test_progress_is_a_part_of_all_that_moves_and_the_first_reason_why_it_goes_on() -> None:
     progress = {"n1": {"have": 3, "wanted": 4}, "n2": {"have": 0, "wanted": 2}}
     moving = stats(progress=progress, waits_for=["n1 does not answer", "n2 has 0 of 2 partitions"])
-    assert (ring.part_done(moving), ring.reasons(moving)) == (50, "n1 does not answer, and 1 more")
-    assert (ring.part_done(stats()), ring.reasons(stats())) == (0, "the next ring is being decided")
+    assert (ring.percent_done(moving), ring.reasons(moving)) == (50, "n1 does not answer, and 1 more")
+    assert (ring.percent_done(stats()), ring.reasons(stats())) == (0, "the next ring is being decided")

@@ -50,9 +50,9 @@ def test_a_token_is_shown_once_and_the_file_gets_its_digest(tmp_path: Path) -> N
     assert first.stdout != second.stdout
     assert first.stderr == f'[users.shop]\ntoken_sha256 = ["{hash_token(first.stdout.strip())}"]\n'
     out = tmp_path / "shop.token"
-    told = run(token, "shop", "--out", str(out))
-    assert (told.stdout, out.stat().st_mode & 0o777) == ("", 0o600)
-    assert hash_token(out.read_text().strip()) in told.stderr
+    result = run(token, "shop", "--out", str(out))
+    assert (result.stdout, out.stat().st_mode & 0o777) == ("", 0o600)
+    assert hash_token(out.read_text().strip()) in result.stderr
     with pytest.raises(ConfigError, match="is there already"):
         run(token, "shop", "--out", str(out))
 
@@ -66,10 +66,10 @@ def test_certs_say_which_files_belong_where_and_commands_find_the_admins(
         monkeypatch.delenv(name)
     file = tmp_path / "cluster.toml"
     file.write_text(FILE)
-    told = run(certs, "--config", str(file), "--user", "shop")
-    assert "n1     10.0.0.1          n1.pem, n1.key" in told.stdout
-    assert "ca.key stays here" in told.stdout
-    assert "no [users.shop] says what shop may do yet" in told.stderr
+    result = run(certs, "--config", str(file), "--user", "shop")
+    assert "n1     10.0.0.1          n1.pem, n1.key" in result.stdout
+    assert "ca.key stays here" in result.stdout
+    assert "no [users.shop] says what shop may do yet" in result.stderr
     assert "good for a while yet" in run(certs, "--config", str(file)).stdout
     target.find(config=file)
     admin = [str(path) for path in configuration.load(file).pair("admin")]

@@ -50,18 +50,18 @@ def problems(nodes: list[dict[str, Any]], made: Table | None = None, *, is_local
 
 def test_a_cluster_without_a_problem_is_well_and_says_what_may_fail() -> None:
     assert problems(cluster()) == []
-    assert diagnosis.all_is_well(table(), cluster()) == "all is well: all 3 nodes serve, and any one of them may fail"
+    assert diagnosis.healthy_summary(table(), cluster()) == "all is well: all 3 nodes serve, and any one of them may fail"
     for count in (1, 2):
         made = table(count, count)
         assert problems(cluster(count), made) == []
-        assert "as long as none of them fails" in diagnosis.all_is_well(made, cluster(count))
+        assert "as long as none of them fails" in diagnosis.healthy_summary(made, cluster(count))
 
 
-@pytest.mark.parametrize("news", [{"hints": 1}, {"peers": {"n2": "down", "n3": "up"}}, {"state": "joining"}])
-def test_the_next_node_may_go_only_when_all_are_linked_and_have_caught_up(news: dict[str, Any]) -> None:
+@pytest.mark.parametrize("change", [{"hints": 1}, {"peers": {"n2": "down", "n3": "up"}}, {"state": "joining"}])
+def test_the_next_node_may_go_only_when_all_are_linked_and_have_caught_up(change: dict[str, Any]) -> None:
     first, *others = cluster()
     assert diagnosis.is_settled(table(), [first, *others])
-    assert not diagnosis.is_settled(table(), [first | news, *others])
+    assert not diagnosis.is_settled(table(), [first | change, *others])
 
 
 def test_a_node_that_is_down_is_named_with_what_to_do_and_what_may_no_more_fail() -> None:
@@ -78,7 +78,7 @@ def test_a_lost_quorum_comes_first() -> None:
     assert first == (
         "no quorum for 3 of 3 partitions: strong operations on any key are refused while n2 and n3 cannot be reached"
     )
-    assert [sentence.split(":")[0] for sentence in others] == ["n2 is down", "n3 is paused"]
+    assert [message.split(":")[0] for message in others] == ["n2 is down", "n3 is paused"]
 
 
 @pytest.mark.parametrize(
@@ -99,17 +99,17 @@ def test_a_lost_quorum_comes_first() -> None:
 def test_what_is_wrong_with_one_node_is_said_with_its_name(stats: dict[str, Any], said: str) -> None:
     nodes = cluster()
     nodes[0] |= stats
-    (sentence,) = problems(nodes)
-    assert said in sentence
+    (message,) = problems(nodes)
+    assert said in message
 
 
 @pytest.mark.parametrize(("ahead_ms", "said"), [(5000, "5 s ahead"), (-60_000, "60 s behind"), (200, None)])
 def test_a_clock_that_is_off_is_named(ahead_ms: int, said: str | None) -> None:
     nodes = cluster()
     nodes[2]["clock_offset_ms"] = ahead_ms
-    told = problems(nodes)
-    assert len(told) == (said is not None)
-    assert all(f"the clock of n3 is {said}" in sentence for sentence in told)
+    result = problems(nodes)
+    assert len(result) == (said is not None)
+    assert all(f"the clock of n3 is {said}" in message for message in result)
 
 
 def test_a_node_that_does_not_answer_has_only_its_name_state_and_address() -> None:
@@ -147,15 +147,15 @@ def test_what_is_owed_is_said_below_the_table() -> None:
         "hints_dropped": {"full": 5, "expired": 0, "stale": 1},
         "peers": {"n2": "up", "n3": "silent"},
     }
-    assert status.owed_lines(stats) == [
+    assert status.hint_lines(stats) == [
         "n1 owes hints: n3 1,200",
         "n1 has dropped hints since its start: 5 full, 1 stale; anti-entropy finds what they stood for",
         "n1 hears nothing of n3, which is connected",
     ]
     assert (
-        status.owed_lines({"node": "n1", "hints_owed": {}, "hints_dropped": {"full": 0}, "peers": {"n2": "up"}}) == []
+        status.hint_lines({"node": "n1", "hints_owed": {}, "hints_dropped": {"full": 0}, "peers": {"n2": "up"}}) == []
     )
-    assert status.owed_lines({"node": "n1", "state": "down"}) == []
+    assert status.hint_lines({"node": "n1", "state": "down"}) == []
 
 
 def test_a_node_of_another_epoch_and_one_that_reads_avoid_are_said_below_the_table() -> None:
@@ -173,7 +173,7 @@ def test_a_node_of_another_epoch_and_one_that_reads_avoid_are_said_below_the_tab
 
 
 def test_what_is_used_of_sessions_watches_and_merging_is_told_and_nothing_else() -> None:
-    assert status.use_lines({"node": "n1", "ops": {"strong put": 5}, "watchers": 0}) == []
+    assert status.usage_lines({"node": "n1", "ops": {"strong put": 5}, "watchers": 0}) == []
     node = {
         "node": "n1",
         "ops": {"session get": 1200, "session get, sent on": 3, "merge": 7},
@@ -181,7 +181,7 @@ def test_what_is_used_of_sessions_watches_and_merging_is_told_and_nothing_else()
         "watchers": 1,
         "merging": {"joined_by_reads": 1, "bytes_max": 2048, "siblings_max": 3},
     }
-    assert status.use_lines(node) == [
+    assert status.usage_lines(node) == [
         "n1 has answered 1,200 session reads alone and sent 3 on",
         "n1 has 1 watcher",
         "n1 merges: 2 operations/s, the largest value 2.0 KiB with 3 siblings at most; 1 read joined replicas",

@@ -8,7 +8,7 @@ import pytest
 
 from kvclient import Check, Delete, Put, RawJson
 from kvclient.errors import InvalidRequest
-from kvnode.cli.transact import operation_of
+from kvnode.cli.transact import parse_operation
 
 
 @pytest.mark.parametrize(
@@ -23,7 +23,7 @@ from kvnode.cli.transact import operation_of
     ],
 )
 def test_a_line_is_one_operation(line: str, key: Any, operation: Any) -> None:
-    assert operation_of(line.encode()) == (key, operation)
+    assert parse_operation(line.encode()) == (key, operation)
 
 
 @pytest.mark.parametrize(
@@ -49,4 +49,4 @@ def test_a_line_is_one_operation(line: str, key: Any, operation: Any) -> None:
 )
 def test_any_other_line_is_refused(line: str) -> None:
     with pytest.raises(InvalidRequest):
-        operation_of(line.encode())
+        parse_operation(line.encode())

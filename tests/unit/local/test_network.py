@@ -29,48 +29,48 @@ def dialled(network: Network, names: str) -> list[dict[str, tuple[str, int]]]:
 
 async def test_each_node_dials_every_other_through_a_port_of_its_own(config: Config) -> None:
     async with Network(config) as network:
-        told = dialled(network, "n1 n2 n3")
-    assert [sorted(peers) for peers in told] == [["n2", "n3"], ["n1", "n3"], ["n1", "n2"]]
-    assert len({address for peers in told for address in peers.values()}) == 6
+        result = dialled(network, "n1 n2 n3")
+    assert [sorted(peers) for peers in result] == [["n2", "n3"], ["n1", "n3"], ["n1", "n2"]]
+    assert len({address for peers in result for address in peers.values()}) == 6
 
 
 async def test_who_joins_is_reached_through_proxies_too_and_nobody_else_is_reached_elsewhere(config: Config) -> None:
     async with Network(config) as network:
         before = dialled(network, "n1 n2 n3")
         await network.add("n4", ("127.0.0.1", 4711))
-        told = dialled(network, "n1 n2 n3 n4")
-        network.answer({"do": "cut", "links": [["n4", "n1"]]})
+        result = dialled(network, "n1 n2 n3 n4")
+        network.handle({"do": "cut", "links": [["n4", "n1"]]})
         await network.add("n4", ("127.0.0.1", 4712))  # it left, and comes again
-        assert dialled(network, "n1 n2 n3 n4") == told
+        assert dialled(network, "n1 n2 n3 n4") == result
         assert network.cuts == [("n4", "n1")]
-    assert [sorted(set(after) - set(peers)) for peers, after in zip(before, told, strict=False)] == [["n4"]] * 3
-    assert all(after.items() >= peers.items() for peers, after in zip(before, told, strict=False))
-    assert sorted(told[3]) == ["n1", "n2", "n3"]
+    assert [sorted(set(after) - set(peers)) for peers, after in zip(before, result, strict=False)] == [["n4"]] * 3
+    assert all(after.items() >= peers.items() for peers, after in zip(before, result, strict=False))
+    assert sorted(result[3]) == ["n1", "n2", "n3"]
 
 
 async def test_a_cut_replaces_the_one_before_and_leaves_slow_links_slow(config: Config) -> None:
     async with Network(config) as network:
-        network.answer({"do": "slow", "links": BOTH, "delay_ms": 100, "jitter_ms": 50, "bytes_per_s": 0})
-        network.answer({"do": "cut", "links": [["n1", "n3"]]})
-        network.answer({"do": "cut", "links": BOTH})
+        network.handle({"do": "slow", "links": BOTH, "delay_ms": 100, "jitter_ms": 50, "bytes_per_s": 0})
+        network.handle({"do": "cut", "links": [["n1", "n3"]]})
+        network.handle({"do": "cut", "links": BOTH})
         assert sorted(network.cuts) == [("n1", "n2"), ("n2", "n1")]
         assert network.links["n1", "n2"].condition == Condition(True, 0.1, 0.05, 0)
-        network.answer({"do": "slow", "links": [], "delay_ms": 0, "jitter_ms": 0, "bytes_per_s": 0})
+        network.handle({"do": "slow", "links": [], "delay_ms": 0, "jitter_ms": 0, "bytes_per_s": 0})
         assert network.links["n1", "n2"].condition == Condition(is_cut=True)
 
 
 async def test_healing_ends_cuts_and_slowness_alike(config: Config) -> None:
     async with Network(config) as network:
-        network.answer({"do": "cut", "links": BOTH})
-        network.answer({"do": "slow", "links": [["n2", "n3"]], "delay_ms": 100, "jitter_ms": 50, "bytes_per_s": 0})
-        network.answer({"do": "heal"})
+        network.handle({"do": "cut", "links": BOTH})
+        network.handle({"do": "slow", "links": [["n2", "n3"]], "delay_ms": 100, "jitter_ms": 50, "bytes_per_s": 0})
+        network.handle({"do": "heal"})
         assert {link.condition for link in network.links.values()} == {CLEAR}
 
 
 async def test_an_unknown_link_is_refused_and_nothing_is_cut(config: Config) -> None:
     async with Network(config) as network:
         with pytest.raises(LocalError, match="no link from n1 to n9"):
-            network.answer({"do": "cut", "links": [["n1", "n2"], ["n1", "n9"]]})
+            network.handle({"do": "cut", "links": [["n1", "n2"], ["n1", "n9"]]})
         assert network.cuts == []
 
 

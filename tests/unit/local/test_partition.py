@@ -32,7 +32,7 @@ def test_in_a_ring_each_node_reaches_its_two_neighbours() -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "said"),
+    ("text", "message"),
     [
         ("n9/n1", 'no node "n9"; the nodes are n1, n2, n3'),
         ("n1/", "has no nodes"),
@@ -40,6 +40,6 @@ def test_in_a_ring_each_node_reaches_its_two_neighbours() -> None:
         ("n1,n2,n3", "all nodes on one side"),
     ],
 )
-def test_what_names_no_partition_is_refused_with_what_would(text: str, said: str) -> None:
-    with pytest.raises(InvalidRequest, match=said):
+def test_what_names_no_partition_is_refused_with_what_would(text: str, message: str) -> None:
+    with pytest.raises(InvalidRequest, match=message):
         parse_sides(text, THREE)

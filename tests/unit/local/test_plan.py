@@ -143,13 +143,13 @@ def test_a_cluster_that_was_started_grows_by_joins_only(tmp_path: Path) -> None:
 
 
 def test_the_directory_of_a_node_that_has_left_is_kept_under_another_name(tmp_path: Path) -> None:
-    assert plan.put_aside(tmp_path / "n1") is None
+    assert plan.retire_directory(tmp_path / "n1") is None
     for number in (1, 2):
         (tmp_path / "n1").mkdir()
         (tmp_path / "n1" / "identity.json").write_text(str(number))
-        assert plan.put_aside(tmp_path / "n1") == tmp_path / f"n1.left-{number}"
+        assert plan.retire_directory(tmp_path / "n1") == tmp_path / f"n1.left-{number}"
     (tmp_path / "logs").mkdir()
-    assert plan.put_aside(tmp_path / "logs") is None
+    assert plan.retire_directory(tmp_path / "logs") is None
 
 
 def test_one_more_node_has_a_zone_of_its_own_where_all_have_and_else_the_emptiest_or_that_of_whom_it_replaces() -> None:
@@ -161,8 +161,8 @@ def test_one_more_node_has_a_zone_of_its_own_where_all_have_and_else_the_empties
         three, nodes=tuple(replace(node, zone=zone) for node, zone in zip(three.nodes, "aab", strict=True))
     )
     assert plan.with_node(shared, "n4").nodes[3].zone == "b"
-    for name, said in (("n3", 'two .* have the id "n3"'), ("a b", "is not a name")):
-        with pytest.raises(ConfigError, match=said):
+    for name, message in (("n3", 'two .* have the id "n3"'), ("a b", "is not a name")):
+        with pytest.raises(ConfigError, match=message):
             plan.with_node(three, name)
 
 
@@ -183,8 +183,8 @@ def test_a_taken_port_is_named_with_its_node_and_nothing_is_made(tmp_path: Path)
     config = plan.make(None, tmp_path / "data", 2)
     config = plan.on_free_ports(config)
     taken = config.nodes[1]
-    said = f"port in use: {taken.address} of node n2"
-    with socket.create_server((taken.host, taken.port)), pytest.raises(LocalError, match=said):
+    message = f"port in use: {taken.address} of node n2"
+    with socket.create_server((taken.host, taken.port)), pytest.raises(LocalError, match=message):
         plan.prepare(config)
     assert not config.data_dir.exists()
     plan.prepare(config)

@@ -5,12 +5,12 @@ from __future__ import annotations
 import subprocess
 from pathlib import Path
 
-from kvnode.local.supervisor import command_of
+from kvnode.local.supervisor import child_command
 
 
 def test_a_node_runs_what_is_installed_not_what_lies_in_the_current_directory(tmp_path: Path) -> None:
     """As in a checkout, whose plain modules would run in place of the installed, compiled ones."""
     (tmp_path / "kvnode.py").write_text("raise SystemExit('not the installed one')")
-    *python, _, _, _, _ = command_of("n1", tmp_path / "cluster.toml")
+    *python, _, _, _, _ = child_command("n1", tmp_path / "cluster.toml")
     done = subprocess.run([*python, "--version"], cwd=tmp_path, capture_output=True, text=True, timeout=60, check=False)
     assert done.stdout.startswith("kvnode "), done.stderr
