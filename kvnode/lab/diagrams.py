@@ -18,6 +18,7 @@ svg { max-width: 100%; height: auto } table { border-collapse: collapse } h2 { m
 td, th { padding: .3em 1.2em .3em 0; border-bottom: 1px solid #d0d7de; text-align: left }
 pre, .seen, .failed, .guess { padding: .6em 1em; background: #f6f8fa; overflow-x: auto; white-space: pre-wrap }
 .seen { background: #dafbe1 } .failed { background: #ffebe9 } .guess { background: #fff8c5 } .aside { color: #59636e }
+summary { cursor: pointer; color: #0550ae; font-weight: 600 }
 """
 
 
@@ -82,13 +83,16 @@ def svg(lanes: list[str], arrows: list[Arrow], title: str) -> str:
         start, end = xs[arrow.source], xs[arrow.target]
         back = 8 if end < start else -8
         colour, tip = "#1a7f37" if arrow.is_reply else "#0550ae", f"m{back} -4l{-back} 4l{back} 4"
+        weight = ""
+        if arrow.is_error:  # bold as well as red, for readers who cannot distinguish red from green
+            colour, weight = "#cf222e", ' font-weight="bold"'
         if not arrow.has_arrived:
             colour, tip, end = "#cf222e", "m-5 -5l10 10m0 -10l-10 10", end + 2 * back
         parts.append(
             f'<g stroke="{colour}" stroke-width="1.5" fill="none"><path d="M{end} {y}{tip}"/>'
             f'<path d="M{start} {y}H{end}" stroke-dasharray="{4 if arrow.is_reply else 0}"/></g>'
             f'<text x="{(start + end) // 2}" y="{y - 6}" fill="{colour}" stroke="#fff" stroke-width="4"'
-            f' paint-order="stroke">{label}</text>'
+            f' paint-order="stroke"{weight}>{label}</text>'
         )
     return "\n".join([*parts, "</svg>"])
 

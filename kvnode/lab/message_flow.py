@@ -34,6 +34,7 @@ _REPLIES: m.Kinds = (
     m.ForwardReply, m.PurgeReply, m.HintsReply, m.TreeDiff, m.TreeKeysReply, m.RecordsReply, m.CheckCommitsReply,
     m.ProgressReply,
 )  # fmt: skip
+_ERRORS: m.Kinds = (m.Failed, m.Refused, m.Conflict, m.ConflictAt, m.Nack)
 _CHECKS = {m.CHECK_NONE: "(strong)", m.CHECK_ETAG: "if unchanged", m.CHECK_ABSENT: "if absent"}
 _LABELS: dict[type, str] = {m.Applied: "ok", m.Promise: "key state"}  # Promise is also the reply to a Read
 _read = m.reader(m.HANDSHAKES, m.HEARTBEATS, m.CLIENT_REQUESTS, m.CLIENT_REPLIES, m.BETWEEN_NODES)
@@ -52,6 +53,12 @@ class Arrow(NamedTuple):
     def is_reply(self) -> bool:
         """Whether the message is a reply to a request."""
         return isinstance(self.message, _REPLIES)
+
+    @property
+    def is_error(self) -> bool:
+        """Whether the message reports a failure, a rejection or a failed condition."""
+        reply = self.message.answer if isinstance(self.message, m.ForwardReply) else self.message
+        return isinstance(reply, _ERRORS)
 
 
 def parse_trace(trace: bytes, nodes: list[str], kinds: m.Kinds) -> list[Arrow]:

@@ -42,6 +42,8 @@ class Narrator:
         self.html: list[str] = []
         self._reader = reader
         self._solution, self._legend = "", diagrams.LEGEND
+        self._answer_start = 0
+        """Index in `html` of the first fragment after the latest guess."""
 
     def _emit(self, text: str, style: str = "", tag: str = "p") -> None:
         width = min(100, _width())
@@ -62,7 +64,8 @@ class Narrator:
     async def guess(self, question: str, *options: str, answer: str) -> None:
         """Prompt the user to predict a result, which may take minutes.
 
-        `answer` must be one of the options. It is revealed after the next claim.
+        `answer` must be one of the options. It is revealed after the next claim. In the HTML report, everything from
+        the question to the answer is collapsed until the reader opens it, because diagrams and results give it away.
         """
         right = options.index(answer)
         listed = "".join(f"\n  {number}. {option}" for number, option in enumerate(options, 1))
@@ -70,6 +73,7 @@ class Narrator:
         choice = await self._reader.choose(len(options))
         verdict = "" if choice is None else "You were right. " if choice == right else f"You guessed {choice + 1}. "
         self._solution = f"{verdict}The answer is {right + 1}: {answer}"
+        self._answer_start = len(self.html)
 
     def claim(self, holds: object, text: str) -> None:
         """Report an observation. Raises ClaimError if `holds` is false."""
@@ -80,6 +84,8 @@ class Narrator:
         if self._solution:
             self._emit(self._solution, "guess")
             self._solution = ""
+            self.html.insert(self._answer_start, "<details><summary>Show what happens</summary>")
+            self.html.append("</details>")
 
     def table(self, headers: Sequence[str], rows: Iterable[Sequence[Any]]) -> None:
         """Print a table and add it to the report."""
@@ -102,7 +108,10 @@ class Narrator:
         """Print a sequence diagram and add it to the report. The first diagram includes the legend."""
         self._emit(f"{title}. {self._legend}".strip(), "aside")
         self._legend = ""
-        styles = ("guess" if not arrow.source else "" if arrow.has_arrived else "failed" for arrow in arrows)
+        styles = (
+            "guess" if not arrow.source else "failed" if arrow.is_error or not arrow.has_arrived else ""
+            for arrow in arrows
+        )
         for line, style in zip(diagrams.text(lanes, arrows, _width()), ["heading", *styles], strict=True):
             self._reader.show(line, style)
         self._reader.show("")

@@ -60,3 +60,37 @@ def test_false_claim_ends_the_experiment_and_appears_in_the_report() -> None:
     with pytest.raises(ClaimError, match="Bob read 10"):
         narrator.claim(False, "Bob read 10.")
     assert "NOT observed: Bob read 10." in narrator.html[-1]
+
+
+async def test_report_hides_the_answer_and_its_evidence_until_opened() -> None:
+    narrator = Narrator(_Terminal(interactive=False))
+    for price in ("10", "12"):
+        await narrator.guess("What does Bob get?", "10", "12", answer=price)
+        narrator.draw("A read", ["Bob", "n1"], [Arrow("n1", "Bob", f"price {price}")])
+        narrator.claim(True, f"Bob read {price}.")
+        narrator.narrate("An explanation.")
+    report = ElementTree.fromstring(f"<body>{''.join(narrator.html)}</body>")
+    assert [element.tag for element in report] == ["p", "details", "p"] * 2
+    for details, price in zip(report.iter("details"), ("10", "12"), strict=True):
+        assert "open" not in details.attrib
+        hidden = "".join(details.itertext())
+        assert all(text in hidden for text in (f"price {price}", f"Bob read {price}.", "The answer is"))
+
+
+async def test_report_does_not_hide_a_false_claim() -> None:
+    narrator = Narrator(_Terminal(interactive=False))
+    await narrator.guess("What does Bob get?", "10", "12", answer="10")
+    with pytest.raises(ClaimError):
+        narrator.claim(False, "Bob read 10.")
+    assert "<details" not in "".join(narrator.html)
+
+
+@pytest.mark.parametrize(
+    "error", [m.Refused(1, "overloaded", ""), m.Conflict(1, b""), m.ForwardReply(1, m.Conflict(1, b""))]
+)
+def test_error_reply_is_drawn_differently_from_a_success(error: m.Message) -> None:
+    arrows = [Arrow("n1", "Bob", "success", message=m.Digest(1, b"")), Arrow("n1", "Bob", "error", message=error)]
+    picture = ElementTree.fromstring(diagrams.svg(["Bob", "n1"], arrows, "Replies"))
+    labels = {element.text: element.attrib for element in picture}
+    assert labels["error"]["fill"] != labels["success"]["fill"]
+    assert (labels["error"].get("font-weight"), labels["success"].get("font-weight")) == ("bold", None)
