@@ -33,7 +33,7 @@ from scripts.harness.checkers.operation import describe
 from scripts.harness.checkers.report import Finding, Report
 from scripts.harness.checkers.search import STEPS_MAX
 
-SHOWN_MAX = 5
+PRINTED_MAX = 5
 """Maximum number of findings printed to the terminal. The HTML page and the JSON report contain all of them."""
 STYLES = {"violated": "bold red", "holds": "green", "unknown": "yellow"}
 
@@ -71,21 +71,21 @@ def main(file: Path, keys: tuple[str, ...], as_json: bool, html: Path | None, st
     if as_json:
         click.echo(json.dumps(report.as_json(), indent=2))
     else:
-        show(console, report, file, html)
+        print_report(console, report, file, html)
     sys.exit(1 if report.findings else 3 if report.unknown else 0)
 
 
-def show(console: Console, report: Report, file: Path, html: Path | None) -> None:
+def print_report(console: Console, report: Report, file: Path, html: Path | None) -> None:
     """Print each checker's verdict and the first few findings."""
     counts = ", ".join(f"{count:,} {name}" for name, count in sorted(report.counts.items(), key=lambda item: -item[1]))
     console.print(f"{file}: {report.operations:,} operations on {report.keys:,} keys: {counts}", highlight=False)
-    console.print(verdicts(report))
-    for finding in report.findings[:SHOWN_MAX]:
+    console.print(verdict_table(report))
+    for finding in report.findings[:PRINTED_MAX]:
         console.print(f"\n[bold red]{finding.checker}[/] key [bold]{escape(finding.key)}[/]: {escape(finding.message)}")
-        console.print(evidence(finding))
-    if len(report.findings) > SHOWN_MAX:
-        console.print(f"\n... and {len(report.findings) - SHOWN_MAX} more; use --json or --html to see all")
-    for checker, key in report.unknown[:SHOWN_MAX]:
+        console.print(evidence_table(finding))
+    if len(report.findings) > PRINTED_MAX:
+        console.print(f"\n... and {len(report.findings) - PRINTED_MAX} more; use --json or --html to see all")
+    for checker, key in report.unknown[:PRINTED_MAX]:
         console.print(
             f"[yellow]{checker}[/] key [bold]{escape(key)}[/]: unknown: too many unknown outcomes (raise --steps)"
         )
@@ -93,7 +93,7 @@ def show(console: Console, report: Report, file: Path, html: Path | None) -> Non
         console.print(f"\ntimelines: {html}", highlight=False)
 
 
-def verdicts(report: Report) -> Table:
+def verdict_table(report: Report) -> Table:
     """Return a table with one row per checker."""
     table = Table("checker", "guarantee", "keys", "seconds", "verdict", box=None, padding=(0, 2, 0, 0))
     for column in table.columns[2:4]:
@@ -108,7 +108,7 @@ def verdicts(report: Report) -> Table:
     return table
 
 
-def evidence(finding: Finding) -> Table:
+def evidence_table(finding: Finding) -> Table:
     """Return a table of the operations that demonstrate a finding, with times relative to the first call."""
     table = Table("#", "process", "node", "call ms", "return ms", "operation", box=None, padding=(0, 2, 0, 0))
     for column in (table.columns[0], *table.columns[3:5]):
@@ -121,9 +121,9 @@ def evidence(finding: Finding) -> Table:
 
 def _row(operation: Operation, begin_ns: int) -> tuple[str, ...]:
     end_ns = returned_ns(operation)
-    answer = "never" if end_ns == NEVER_NS else f"{(end_ns - begin_ns) / 1e6:.3f}"
+    returned = "never" if end_ns == NEVER_NS else f"{(end_ns - begin_ns) / 1e6:.3f}"
     call = f"{(operation.call_ns - begin_ns) / 1e6:.3f}"
-    return str(operation.index), str(operation.process), operation.node, call, answer, escape(describe(operation))
+    return str(operation.index), str(operation.process), operation.node, call, returned, escape(describe(operation))
 
 
 if __name__ == "__main__":

@@ -36,8 +36,8 @@ from rich.table import Table
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "client"))
 
-from scripts.harness.simulator.campaign import Outcome, bias_of, campaign, planted, run_planted
-from scripts.harness.simulator.explain import Line, explain, key_of
+from scripts.harness.simulator.campaign import Outcome, apply_mutant, campaign, get_bias, run_with_mutant
+from scripts.harness.simulator.explain import Line, explain, find_key
 from scripts.harness.simulator.mutants.registry import BY_NAME, MUTANTS
 from scripts.harness.simulator.run import Verdict
 from scripts.harness.simulator.scenario import Scenario
@@ -45,7 +45,7 @@ from scripts.harness.simulator.shrink import shrink
 from scripts.harness.simulator.swarm import draw
 
 SEEDS_MAX = 10_000_000
-FAILURES_SHOWN = 10
+FAILURES_PRINTED = 10
 STYLES = {"fault": "yellow", "client": "bold cyan", "message": "", "disk": "green", "verdict": "bold red"}
 
 console = Console(highlight=False)
@@ -55,7 +55,11 @@ console = Console(highlight=False)
 @click.option("--seeds", default="200", show_default=True, metavar="N|A:B", help="Run seeds 0 to N-1, or A to B-1.")
 @click.option("--seconds", type=float, help="Run for this many seconds instead of a fixed number of seeds.")
 @click.option(
-    "--jobs", type=click.IntRange(1), default=max(1, (os.cpu_count() or 2) - 1), show_default=True, help="Number of worker processes."
+    "--jobs",
+    type=click.IntRange(1),
+    default=max(1, (os.cpu_count() or 2) - 1),
+    show_default=True,
+    help="Number of worker processes.",
 )
 @click.option("--seed", type=int, help="Replay one seed.")
 @click.option("--scenario", type=click.Path(exists=True, dir_okay=False, path_type=Path), help="Run a scenario file.")
@@ -83,16 +87,16 @@ def main(
     if mutant and mutant not in BY_NAME:
         raise click.BadParameter(f"unknown mutant {mutant!r}; see --mutant list", param_hint="--mutant")
     if seed is not None or scenario is not None:
-        chosen = draw(seed or 0, bias_of(mutant)) if scenario is None else scenario_of(scenario)
+        chosen = draw(seed or 0, get_bias(mutant)) if scenario is None else load_scenario(scenario)
         source = f"--seed {seed}" if scenario is None else f"--scenario {scenario}"
         sys.exit(run_one(chosen, source, mutant, out, key=key, is_shrunk=is_shrunk, is_json=is_json))
     if mutant and seconds is None and seeds == "200":
         seeds = str(BY_NAME[mutant].seeds)
-    run = Run(range_of(seeds, endless=seconds is not None), jobs, mutant, seconds, is_json=is_json)
-    sys.exit(run.go())
+    run = Run(parse_seeds(seeds, endless=seconds is not None), jobs, mutant, seconds, is_json=is_json)
+    sys.exit(run.execute())
 
 
-def scenario_of(path: Path) -> Scenario:
+def load_scenario(path: Path) -> Scenario:
     """Load a scenario from a JSON file."""
     try:
         return Scenario.from_json(path.read_text("utf-8"))
@@ -103,7 +107,7 @@ def scenario_of(path: Path) -> Scenario:
         ) from error
 
 
-def range_of(text: str, *, endless: bool) -> range:
+def parse_seeds(text: str, *, endless: bool) -> range:
     """Parse `--seeds`, which is `N` or `A:B`. With `endless`, only the start is used."""
     first, colon, end = text.partition(":")
     try:
@@ -135,7 +139,7 @@ class Run:
         self.totals: Counter[str] = Counter()
         self.slowest: Outcome | None = None
 
-    def go(self) -> int:
+    def execute(self) -> int:
         """Run the seeds and return the exit status."""
         started_s = time.monotonic()
         total = None if self.seconds is not None else len(self.seeds)
@@ -149,15 +153,15 @@ class Run:
         with bar:
             task = bar.add_task("", total=total, text="")
             for outcome in campaign(self.seeds, self.jobs, self.mutant):
-                self.take(outcome)
+                self.record(outcome)
                 elapsed_s = time.monotonic() - started_s
                 rate = self.totals["seeds"] / elapsed_s
                 bar.update(task, advance=1, text=f"{rate:.0f} seeds/s, {len(self.failures)} failed")
                 if (self.mutant and self.failures) or (self.seconds is not None and elapsed_s >= self.seconds):
                     break
-        return self.conclude(time.monotonic() - started_s)
+        return self.summarize(time.monotonic() - started_s)
 
-    def take(self, outcome: Outcome) -> None:
+    def record(self, outcome: Outcome) -> None:
         """Add one seed's outcome to the totals, and print it immediately if it failed."""
         self.totals["seeds"] += 1
         self.totals["operations"] += outcome.operations
@@ -170,11 +174,11 @@ class Run:
             click.echo(json.dumps(asdict(outcome)))
         if outcome.problem is not None:
             self.failures.append(outcome)
-            if not self.is_json and len(self.failures) <= FAILURES_SHOWN:
+            if not self.is_json and len(self.failures) <= FAILURES_PRINTED:
                 console.print(f"[bold red]seed {outcome.seed}[/]  {escape(outcome.problem.text)[:600]}")
-                console.print(f"  replay: {replay(f'--seed {outcome.seed}', self.mutant)}\n", soft_wrap=True)
+                console.print(f"  replay: {replay_command(f'--seed {outcome.seed}', self.mutant)}\n", soft_wrap=True)
 
-    def conclude(self, elapsed_s: float) -> int:
+    def summarize(self, elapsed_s: float) -> int:
         """Print the summary and return the exit status."""
         if not self.is_json:
             seeds, rate = self.totals["seeds"], self.totals["seeds"] / elapsed_s
@@ -188,16 +192,18 @@ class Run:
             for check, count in Counter(each.problem.check for each in self.failures if each.problem).most_common():
                 console.print(f"  [red]{count:5d}[/]  {escape(check)}")
             if not self.failures:
-                console.print("[bold red]the mutant was not caught[/]" if self.mutant else "[bold green]all checks passed[/]")
-            elif self.mutant and not any(each.is_mistake_found for each in self.failures):
+                console.print(
+                    "[bold red]the mutant was not caught[/]" if self.mutant else "[bold green]all checks passed[/]"
+                )
+            elif self.mutant and not any(each.is_mutant_caught for each in self.failures):
                 console.print("[bold red]the mutant only raised an exception; its patch may be out of date[/]")
-        return int(not any(each.is_mistake_found for each in self.failures) if self.mutant else bool(self.failures))
+        return int(not any(each.is_mutant_caught for each in self.failures) if self.mutant else bool(self.failures))
 
 
-def replay(source: str, mutant: str) -> str:
+def replay_command(source: str, mutant: str) -> str:
     """Return the command line that replays a failure."""
-    planting = f" --mutant {mutant}" if mutant else ""
-    return f"scripts/simulate.py {source}{planting} --explain auto"
+    mutant_flag = f" --mutant {mutant}" if mutant else ""
+    return f"scripts/simulate.py {source}{mutant_flag} --explain auto"
 
 
 # -- one scenario
@@ -207,23 +213,23 @@ def run_one(
     scenario: Scenario, source: str, mutant: str, out: Path | None, *, key: str | None, is_shrunk: bool, is_json: bool
 ) -> int:
     """Run one scenario, optionally shrink and explain it, and return the exit status."""
-    verdict = run_planted(scenario, mutant)
+    verdict = run_with_mutant(scenario, mutant)
     if is_shrunk and verdict.problem is not None:
-        verdict = shrunk(verdict, source, mutant, out)
+        verdict = shrink_and_save(verdict, source, mutant, out)
     if is_json:
-        click.echo(json.dumps(stats(verdict)))
+        click.echo(json.dumps(verdict_to_json(verdict)))
     else:
-        show(verdict)
+        print_verdict(verdict)
     if key is not None:
-        key = key_of(verdict.scenario, verdict.problem.text if verdict.problem else "") if key == "auto" else key
-        with planted(mutant):
-            timeline(key, explain(verdict.scenario, key))
+        key = find_key(verdict.scenario, verdict.problem.text if verdict.problem else "") if key == "auto" else key
+        with apply_mutant(mutant):
+            print_timeline(key, explain(verdict.scenario, key))
     return int((verdict.problem is not None) != bool(mutant))
 
 
-def shrunk(verdict: Verdict, source: str, mutant: str, out: Path | None) -> Verdict:
+def shrink_and_save(verdict: Verdict, source: str, mutant: str, out: Path | None) -> Verdict:
     """Shrink a failing scenario, save it to a file, and return its verdict."""
-    with console.status("shrinking") as status, planted(mutant):
+    with console.status("shrinking") as status, apply_mutant(mutant):
 
         def on_progress(smaller: Scenario, runs: int) -> None:
             status.update(f"after {runs} runs: {smaller.operations} operations, {len(smaller.faults)} faults")
@@ -231,11 +237,11 @@ def shrunk(verdict: Verdict, source: str, mutant: str, out: Path | None) -> Verd
         verdict = shrink(verdict, on_progress=on_progress)
     path = out or Path(f"seed-{verdict.scenario.seed}.json")
     path.write_text(verdict.scenario.to_json())
-    console.print(f"{source} was shrunk; replay: {replay(f'--scenario {path}', mutant)}")
+    console.print(f"{source} was shrunk; replay: {replay_command(f'--scenario {path}', mutant)}")
     return verdict
 
 
-def stats(verdict: Verdict) -> dict[str, object]:
+def verdict_to_json(verdict: Verdict) -> dict[str, object]:
     """Return a verdict as the dictionary that `--json` prints."""
     problem = asdict(verdict.problem) if verdict.problem else None
     counts = {status: verdict.count(status) for status in ("ok", "fail", "info")}
@@ -243,7 +249,7 @@ def stats(verdict: Verdict) -> dict[str, object]:
     return {"scenario": asdict(verdict.scenario), "problem": problem, "operations": counts, **known}
 
 
-def show(verdict: Verdict) -> None:
+def print_verdict(verdict: Verdict) -> None:
     """Print a scenario and its result."""
     scenario, cluster = verdict.scenario, verdict.scenario.cluster
     table = Table(box=None, show_header=False)
@@ -273,11 +279,11 @@ def _call(f: str, keys: Iterable[str], is_strong: bool) -> str:
     return f"{'' if is_strong else 'eventual '}{f} {' '.join(keys)}"
 
 
-def timeline(key: str, lines: list[Line]) -> None:
+def print_timeline(key: str, lines: list[Line]) -> None:
     """Print the timeline of one key."""
     console.rule(f"timeline of {key}")
     for line in lines:
-        style, text = STYLES[line.sort], escape(f"{line.at_ms:10.3f}  {line.who:12s} {line.what}")
+        style, text = STYLES[line.category], escape(f"{line.at_ms:10.3f}  {line.source:12s} {line.what}")
         console.print(f"[{style}]{text}[/]" if style else text, soft_wrap=True)
 
 

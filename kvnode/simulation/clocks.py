@@ -9,7 +9,7 @@ from collections.abc import Callable
 
 from kvnode.runtime import Runtime
 from kvnode.simulation.loop import EPOCH_S, SimLoop
-from kvnode.simulation.processes import Life, SimHandle
+from kvnode.simulation.processes import SimHandle, SimProcess
 
 WALL_EPOCH_MS = 1_700_000_000_000
 
@@ -95,21 +95,21 @@ class SimClock:
 class SimTimers:
     """The timers of one simulated process, measured on its host's monotonic clock."""
 
-    __slots__ = ("_clock", "_life", "_loop")
+    __slots__ = ("_clock", "_loop", "_process")
 
-    def __init__(self, loop: SimLoop, life: Life, clock: SimClock) -> None:
-        self._loop, self._life, self._clock = loop, life, clock
+    def __init__(self, loop: SimLoop, process: SimProcess, clock: SimClock) -> None:
+        self._loop, self._process, self._clock = loop, process, clock
 
     def call_soon(self, fn: Callable[[], object]) -> SimHandle:
         """Schedule `fn` to run as a separate event-loop callback."""
-        return self._loop.post(self._life, 0.0, fn)
+        return self._loop.post(self._process, 0.0, fn)
 
     def call_later(self, delay_s: float, fn: Callable[[], object]) -> SimHandle:
         """Call `fn` once, after `delay_s` seconds on the host's clock."""
         loop = self._loop
-        return loop.post(self._life, loop.now_s + delay_s / self._clock.rate, fn)
+        return loop.post(self._process, loop.now_s + delay_s / self._clock.rate, fn)
 
 
-def sim_runtime(loop: SimLoop, life: Life, clock: SimClock) -> Runtime:
+def sim_runtime(loop: SimLoop, process: SimProcess, clock: SimClock) -> Runtime:
     """Return the `Runtime` (clock, randomness and timers) for a simulated node process."""
-    return Runtime(clock, life.rng, SimTimers(loop, life, clock))
+    return Runtime(clock, process.rng, SimTimers(loop, process, clock))

@@ -21,13 +21,13 @@ from xxhash import xxh3_64_intdigest
 
 from kvnode.core.model.record import EMPTY_KEY_STATE, KeyState
 from kvnode.simulation.loop import SimLoop
-from kvnode.simulation.processes import Life, SimHandle
+from kvnode.simulation.processes import SimHandle, SimProcess
 from kvnode.storage import row_codec
 from kvnode.storage.errors import StorageError
 from kvnode.storage.group_commit import Group
 from kvnode.storage.memory import MemoryDisk, MemoryEngine
 
-HANDOVER_S = 0.0001
+COMPLETION_DELAY_S = 0.0001
 """Maximum delay between a group reaching the disk and the event loop being notified. Its rows are already readable."""
 
 OnRow = Callable[[int, bytes, KeyState], None]
@@ -48,7 +48,7 @@ class SimDisk(MemoryDisk):
         """If true, reading a row fails with EIO."""
         self.is_damaged = False
         """True once a fault was injected that the node may detect when it reads."""
-        self._is_held = self._is_full = False
+        self._is_stalled = self._is_full = False
         self.on_change: Callable[[], None] = lambda: None
         self.on_written: OnRow | None = None
         """Called for every written row, synced or not; such a row survives a process kill. A deleted row is passed as
@@ -59,13 +59,13 @@ class SimDisk(MemoryDisk):
         self._unsynced: list[Group] = []
 
     @property
-    def is_held(self) -> bool:
+    def is_stalled(self) -> bool:
         """Whether the disk is stalled: no group completes while this is true."""
-        return self._is_held
+        return self._is_stalled
 
-    @is_held.setter
-    def is_held(self, is_held: bool) -> None:
-        self._is_held = is_held
+    @is_stalled.setter
+    def is_stalled(self, is_held: bool) -> None:
+        self._is_stalled = is_held
         self.on_change()
 
     @property
@@ -82,7 +82,7 @@ class SimDisk(MemoryDisk):
         """Write a group without syncing it, and notify `on_written`."""
         super().write(group)
         if self.on_written is not None:
-            self._tell(self.on_written, group)
+            self._notify(self.on_written, group)
         if self.on_durable is not None:
             self._unsynced.append(group)
 
@@ -90,21 +90,21 @@ class SimDisk(MemoryDisk):
         """Simulate a power failure in which only the first `keep` unsynced groups survive."""
         super().lose(keep)
         if self.on_durable is not None:
-            self._settle(keep)
+            self._resolve_unsynced(keep)
 
     def sync(self) -> None:
         """Make all written groups durable."""
         super().sync()
-        self._settle(len(self._unsynced))
+        self._resolve_unsynced(len(self._unsynced))
 
-    def _settle(self, count: int) -> None:
+    def _resolve_unsynced(self, count: int) -> None:
         """Report the first `count` unsynced groups as durable and discard the rest."""
         groups, self._unsynced = self._unsynced[:count], []
         if self.on_durable is not None:
             for group in groups:
-                self._tell(self.on_durable, group)
+                self._notify(self.on_durable, group)
 
-    def _tell(self, listener: OnRow, group: Group) -> None:
+    def _notify(self, listener: OnRow, group: Group) -> None:
         for key, row in group.rows.items():
             if not key.startswith(row_codec.META_PREFIX):
                 listener(self.index, key, EMPTY_KEY_STATE if row is None else row_codec.decode(key, row))
@@ -128,7 +128,7 @@ class SimDisk(MemoryDisk):
 
     def repair(self) -> None:
         """Clear all injected faults. Corrupted rows stay corrupted."""
-        self.fails = self.is_unreadable = self.is_held = self.is_full = False
+        self.fails = self.is_unreadable = self.is_stalled = self.is_full = False
 
 
 class SimEngine(MemoryEngine):
@@ -136,9 +136,11 @@ class SimEngine(MemoryEngine):
 
     disk: SimDisk
 
-    def __init__(self, loop: SimLoop, life: Life, disk: SimDisk, fatal: Callable[[BaseException], None]) -> None:
-        super().__init__(lambda then: loop.post(life, 0.0, then), fatal, disk)
-        self._loop, self._life = loop, life
+    def __init__(
+        self, loop: SimLoop, process: SimProcess, disk: SimDisk, fatal: Callable[[BaseException], None]
+    ) -> None:
+        super().__init__(lambda callback: loop.post(process, 0.0, callback), fatal, disk)
+        self._loop, self._process = loop, process
         self._group: Group | None = None
         self._timer: SimHandle | None = None
         disk.on_change = self._on_change
@@ -147,7 +149,7 @@ class SimEngine(MemoryEngine):
         """Return the row of `key`, or None if there is none. Raises StorageError or DamagedRow if it cannot be read."""
         if self.disk.is_unreadable:
             self.disk.is_damaged = True
-            raise StorageError(f"the row of {row_codec.describe(key)} cannot be read: input/output error")
+            raise StorageError(f"the row of {row_codec.describe(key)} cannot be read: simulated input/output error")
         return super().load(key)
 
     def _write(self, group: Group) -> None:
@@ -157,18 +159,18 @@ class SimEngine(MemoryEngine):
             self._loop.note(xxh3_64_intdigest(row or b""))
         disk.write(group)
         self._group = group
-        if not disk.is_held:
+        if not disk.is_stalled:
             self._begin(group)
 
     def _begin(self, group: Group) -> None:
         disk = self.disk
         mean_s = disk.sync_s if group.sync else disk.write_s
         delay_s = mean_s * (0.5 - 0.5 * log(1.0 - disk.rng.random()))
-        self._timer = self._loop.post(self._life, self._loop.now_s + delay_s, self._complete, group)
+        self._timer = self._loop.post(self._process, self._loop.now_s + delay_s, self._complete, group)
 
     def _complete(self, group: Group) -> None:
         disk, self._timer = self.disk, None
-        if self._crashed or disk.is_held:
+        if self._crashed or disk.is_stalled:
             return
         self._group = None
         if disk.fails:
@@ -178,7 +180,7 @@ class SimEngine(MemoryEngine):
             disk.sync()
             self.syncs += 1
         loop = self._loop
-        loop.post(self._life, loop.now_s + HANDOVER_S * disk.rng.random(), self._report)
+        loop.post(self._process, loop.now_s + COMPLETION_DELAY_S * disk.rng.random(), self._report)
 
     def _report(self) -> None:
         if not self._crashed:
@@ -198,10 +200,10 @@ class SimEngine(MemoryEngine):
         """React to a change in the disk's faults: become writable again, or resume a stalled group."""
         if not self.disk.is_full:
             self.writable = True
-        if not self.disk.is_held and self._group is not None and self._timer is None:
+        if not self.disk.is_stalled and self._group is not None and self._timer is None:
             self._begin(self._group)
 
-    def cut(self, keep_unsynced: int | None) -> bool:
+    def crash_disk(self, keep_unsynced: int | None) -> bool:
         """Crash the engine and return whether any written data was lost.
 
         The first `keep_unsynced` groups since the last sync survive; None keeps all. If a sync is in progress, it

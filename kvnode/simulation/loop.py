@@ -29,7 +29,7 @@ from heapq import heappop, heappush
 from pathlib import Path
 from typing import Any, Protocol, TypeVar
 
-from kvnode.simulation.processes import LIFE, Life, SimHandle, SimTask
+from kvnode.simulation.processes import CURRENT_PROCESS, SimHandle, SimProcess, SimTask
 
 T = TypeVar("T")
 
@@ -37,9 +37,9 @@ EPOCH_S = 1000.0
 """Virtual time at the start of a run. It is not zero, so that no code can rely on small values."""
 STEP_S = 2e-6
 """Virtual time per callback, unless `SimLoop.step_s` is changed. A real callback takes about 10 us."""
-TASKS_KEPT_MIN = 256
+TASK_PRUNE_INTERVAL = 256
 """A process's finished tasks are discarded whenever its task list reaches a multiple of this length."""
-_LOOK_STEPS = 1 << 12
+_CHECK_STEPS = 1 << 12
 """Number of callbacks between two checks of the run's limits."""
 _COLLECT_STEPS = 1 << 18
 """Number of callbacks between two garbage collections; a multiple of `_CHECK_STEPS`."""
@@ -51,10 +51,10 @@ class Network(Protocol):
 
     cluster: str
 
-    def listen(self, life: Life, factory: Any, address: tuple[str, int], /) -> object:
+    def listen(self, process: SimProcess, factory: Any, address: tuple[str, int], /) -> object:
         """Accept connections at `address` for a simulated process, and return the server."""
 
-    async def connect(self, life: Life, factory: Any, address: tuple[str, int], /) -> object:
+    async def connect(self, process: SimProcess, factory: Any, address: tuple[str, int], /) -> object:
         """Connect a simulated process to `address`, and return the transport and the protocol."""
 
 
@@ -66,7 +66,7 @@ class SimStuck(SimError):
     """The simulation is deadlocked or has exceeded its step or time limit. The message lists the pending tasks."""
 
 
-class SimDefect(SimError):
+class SimUnhandledError(SimError):
     """A simulated process raised an exception that nothing handled. `__cause__` is that exception."""
 
 
@@ -83,10 +83,10 @@ class SimLoop(asyncio.AbstractEventLoop):
         """Limits on the number of callbacks (`step_max`) and on virtual time (`end_s`), checked periodically."""
         self.trace = 0
         self.network: Network
-        self.processes: list[Life] = []
+        self.processes: list[SimProcess] = []
         self.failure: SimError | None = None
         self._rng = rng
-        self._runnable: list[Life] = []
+        self._runnable: list[SimProcess] = []
         self._timers: list[tuple[float, int, SimHandle]] = []
         self._timer_count = self._task_count = 0
         self._is_over = self._is_disposed = False
@@ -95,50 +95,50 @@ class SimLoop(asyncio.AbstractEventLoop):
     # -- processes
 
     def new_process(
-        self, name: str, rng: random.Random, on_defect: Callable[[Life, BaseException], None] | None = None
-    ) -> Life:
+        self, name: str, rng: random.Random, on_error: Callable[[SimProcess, BaseException], None] | None = None
+    ) -> SimProcess:
         """Create a simulated process. Without `on_error`, an unhandled exception in it ends the run."""
-        life = Life(name, len(self.processes), rng, on_defect or self.fail)
-        self.processes.append(life)
-        return life
+        process = SimProcess(name, len(self.processes), rng, on_error or self.fail)
+        self.processes.append(process)
+        return process
 
-    def kill(self, life: Life) -> None:
+    def kill(self, process: SimProcess) -> None:
         """Kill a process without notifying it, like SIGKILL. It may be in the middle of a callback."""
-        life.is_dead = True
-        life.ready.clear()
-        self._withdraw(life)
+        process.is_dead = True
+        process.ready.clear()
+        self._remove_runnable(process)
 
-    def pause(self, life: Life) -> None:
+    def pause(self, process: SimProcess) -> None:
         """Suspend a process, like SIGSTOP. Callbacks that become due wait until it resumes."""
-        life.is_paused = True
-        self._withdraw(life)
+        process.is_paused = True
+        self._remove_runnable(process)
 
-    def resume(self, life: Life) -> None:
+    def resume(self, process: SimProcess) -> None:
         """Resume a paused process, like SIGCONT."""
-        life.is_paused = False
-        if life.ready and not life.is_dead and not life.is_runnable:
-            life.is_runnable = True
-            self._runnable.append(life)
+        process.is_paused = False
+        if process.ready and not process.is_dead and not process.is_runnable:
+            process.is_runnable = True
+            self._runnable.append(process)
 
-    def _withdraw(self, life: Life) -> None:
-        if life.is_runnable:
-            life.is_runnable = False
-            self._runnable.remove(life)
+    def _remove_runnable(self, process: SimProcess) -> None:
+        if process.is_runnable:
+            process.is_runnable = False
+            self._runnable.remove(process)
 
-    def fail(self, life: Life, error: BaseException) -> None:
+    def fail(self, process: SimProcess, error: BaseException) -> None:
         """End the run because `process` raised an unhandled exception. Only the first failure is kept."""
         if self.failure is None:
-            self.failure = SimDefect(f"unhandled exception in {life.name}: {error!r}")
+            self.failure = SimUnhandledError(f"unhandled exception in {process.name}: {error!r}")
             self.failure.__cause__ = error
         self._is_over = True
 
     # -- callbacks
 
-    def post(self, life: Life, when_s: float, callback: Callable[..., object], *args: Any) -> SimHandle:
+    def post(self, process: SimProcess, when_s: float, callback: Callable[..., object], *args: Any) -> SimHandle:
         """Schedule `callback` to run in `process` at virtual time `when_s`, or as soon as possible if
         that has passed.
         """
-        handle = SimHandle(callback, args, life.context, life)
+        handle = SimHandle(callback, args, process.context, process)
         if when_s <= self.now_s:
             self._enqueue(handle)
         else:
@@ -150,10 +150,10 @@ class SimLoop(asyncio.AbstractEventLoop):
         self, callback: Callable[..., object], *args: Any, context: Context | None = None
     ) -> SimHandle:
         if context is None:
-            life = self.current
-            handle = SimHandle(callback, args, life.context, life)
+            process = self.current
+            handle = SimHandle(callback, args, process.context, process)
         else:
-            handle = SimHandle(callback, args, context, context[LIFE])
+            handle = SimHandle(callback, args, context, context[CURRENT_PROCESS])
         self._enqueue(handle)
         return handle
 
@@ -165,40 +165,40 @@ class SimLoop(asyncio.AbstractEventLoop):
     def call_at(  # type: ignore[override]
         self, when: float, callback: Callable[..., object], *args: Any, context: Context | None = None
     ) -> SimHandle:
-        life = self.current if context is None else context[LIFE]
-        handle = SimHandle(callback, args, context or life.context, life)
+        process = self.current if context is None else context[CURRENT_PROCESS]
+        handle = SimHandle(callback, args, context or process.context, process)
         self._timer_count = count = self._timer_count + 1
         heappush(self._timers, (when, count, handle))
         return handle
 
     def _enqueue(self, handle: SimHandle) -> None:
-        life = handle.life
-        if life.is_dead or self._is_disposed:
+        process = handle.process
+        if process.is_dead or self._is_disposed:
             return
-        life.ready.append(handle)
-        if not life.is_runnable and not life.is_paused:
-            life.is_runnable = True
-            self._runnable.append(life)
+        process.ready.append(handle)
+        if not process.is_runnable and not process.is_paused:
+            process.is_runnable = True
+            self._runnable.append(process)
 
     # -- tasks and futures
 
     def create_task(  # type: ignore[override]
         self, coro: Coroutine[Any, Any, T], *, context: Context | None = None, **options: Any
     ) -> SimTask[T]:
-        life = self.current if context is None else context[LIFE]
-        return self._new_task(life, coro, context=context, **options)
+        process = self.current if context is None else context[CURRENT_PROCESS]
+        return self._new_task(process, coro, context=context, **options)
 
-    def start_task(self, life: Life, coroutine: Coroutine[Any, Any, T], name: str | None = None) -> SimTask[T]:
+    def start_task(self, process: SimProcess, coroutine: Coroutine[Any, Any, T], name: str | None = None) -> SimTask[T]:
         """Start a task in `process`, regardless of which process is currently running."""
-        return self._new_task(life, coroutine, name=name, context=life.context.copy())
+        return self._new_task(process, coroutine, name=name, context=process.context.copy())
 
-    def _new_task(self, life: Life, coroutine: Coroutine[Any, Any, T], **options: Any) -> SimTask[T]:
+    def _new_task(self, process: SimProcess, coroutine: Coroutine[Any, Any, T], **options: Any) -> SimTask[T]:
         self._task_count = number = self._task_count + 1
         task = SimTask(coroutine, number, loop=self, **options)
-        tasks = life.tasks
+        tasks = process.tasks
         tasks.append(task)
-        if not len(tasks) % TASKS_KEPT_MIN:
-            life.tasks = [task for task in tasks if not task.done()]
+        if not len(tasks) % TASK_PRUNE_INTERVAL:
+            process.tasks = [task for task in tasks if not task.done()]
         return task
 
     def create_future(self) -> asyncio.Future[Any]:
@@ -206,7 +206,7 @@ class SimLoop(asyncio.AbstractEventLoop):
 
     # -- running
 
-    def run(self, life: Life, coroutine: Coroutine[Any, Any, T]) -> T:
+    def run(self, process: SimProcess, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run the loop until `coroutine`, started as a task of `process`, finishes, and return its result.
 
         Raises:
@@ -215,33 +215,33 @@ class SimLoop(asyncio.AbstractEventLoop):
         """
         __tracebackhide__ = True  # hide this frame from pytest tracebacks
         self._is_over = False
-        task = self.start_task(life, coroutine, "main")
+        task = self.start_task(process, coroutine, "main")
         task.add_done_callback(self._finish, context=self.kernel.context)
         with self._running():
-            self._turn()
+            self._run_callbacks()
         for each in self.processes:
-            self._look_for_lost_exceptions(each)
+            self._report_unretrieved_exceptions(each)
         if self.failure is not None:
             raise self.failure
         return task.result()
 
-    def before_kill(self, life: Life) -> None:
+    def before_kill(self, process: SimProcess) -> None:
         """Report unretrieved task exceptions that killing `process` would hide, unless a ready callback may retrieve
         them.
         """
-        if not life.ready:
-            self._look_for_lost_exceptions(life)
+        if not process.ready:
+            self._report_unretrieved_exceptions(process)
 
-    def _look_for_lost_exceptions(self, life: Life) -> None:
+    def _report_unretrieved_exceptions(self, process: SimProcess) -> None:
         """Report each task whose exception was never retrieved.
 
         asyncio would report it when the task is garbage-collected, but the process keeps its tasks referenced.
         """
-        for task in () if life.is_dead else life.tasks:
+        for task in () if process.is_dead else process.tasks:
             if task.get_name() != "main" and task.done() and task._log_traceback:
                 error = task.exception()
                 assert error is not None
-                self._on_exception(life, error)
+                self._on_exception(process, error)
 
     def _finish(self, _: object) -> None:
         self._is_over = True
@@ -268,42 +268,42 @@ class SimLoop(asyncio.AbstractEventLoop):
         if not self._is_disposed:
             self.create_task(generator.aclose())
 
-    def _turn(self) -> None:
+    def _run_callbacks(self) -> None:
         """Run callbacks until the run is over. This is the simulator's hot loop, so its helpers are inlined."""
         timers, runnable, fifo, draw, step_s = self._timers, self._runnable, self.fifo, self._rng.random, self.step_s
         while not self._is_over:
             if not runnable:
-                handle = self._pass_time()
-                life = handle.life
-                if life.is_dead or life.is_paused or (timers and timers[0][0] <= self.now_s):
+                handle = self._advance_to_next_timer()
+                process = handle.process
+                if process.is_dead or process.is_paused or (timers and timers[0][0] <= self.now_s):
                     self._enqueue(handle)
                     continue
             elif timers and timers[0][0] <= self.now_s:
                 self._enqueue(heappop(timers)[2])
                 continue
             else:
-                life = runnable[int(draw() * len(runnable))] if len(runnable) > 1 else runnable[0]
-                ready = life.ready
+                process = runnable[int(draw() * len(runnable))] if len(runnable) > 1 else runnable[0]
+                ready = process.ready
                 if not fifo and len(ready) > 1:
                     ready.rotate(-int(draw() * len(ready)))
                 handle = ready.popleft()
                 if not ready:
-                    life.is_runnable = False
-                    runnable.remove(life)
+                    process.is_runnable = False
+                    runnable.remove(process)
                 if handle.is_cancelled:
                     continue
             self.now_s += step_s
             self.steps += 1
-            if not self.steps % _LOOK_STEPS:
-                self._look()
-            self.trace = hash((self.trace, life.number, self.now_s))
-            self.current = life
+            if not self.steps % _CHECK_STEPS:
+                self._run_periodic_checks()
+            self.trace = hash((self.trace, process.number, self.now_s))
+            self.current = process
             try:
                 handle.context.run(handle.callback, *handle.args)
             except Exception as error:
-                self._on_exception(life, error)
+                self._on_exception(process, error)
 
-    def _pass_time(self) -> SimHandle:
+    def _advance_to_next_timer(self) -> SimHandle:
         """Advance virtual time to the next timer and return that timer. Raises SimStuck if there is none."""
         timers = self._timers
         while timers:
@@ -317,7 +317,7 @@ class SimLoop(asyncio.AbstractEventLoop):
             return handle
         raise SimStuck(f"deadlock: no callback or timer is scheduled; pending tasks: {self.pending()}")
 
-    def _look(self) -> None:
+    def _run_periodic_checks(self) -> None:
         """Check the run's limits, and collect garbage at deterministic step counts."""
         if not self.steps % _COLLECT_STEPS:
             gc.collect()
@@ -326,12 +326,22 @@ class SimLoop(asyncio.AbstractEventLoop):
     def _check_limits(self) -> None:
         if self.steps > self.step_max or self.now_s > self.end_s:
             passed_s = self.now_s - EPOCH_S
-            raise SimStuck(f"still running after {self.steps} steps and {passed_s:.1f} s; pending tasks: {self.pending()}")
+            raise SimStuck(
+                f"still running after {self.steps} steps and {passed_s:.1f} s; pending tasks: {self.pending()}"
+            )
 
     def pending(self) -> str:
         """Return a readable list of up to 40 pending tasks and where each one is waiting."""
-        tasks = [(life, task) for life in self.processes if not life.is_dead for task in life.tasks if not task.done()]
-        return "\n".join(f"{life.name}: {task.get_name()}: {_waits_in(task.get_coro())}" for life, task in tasks[:40])
+        tasks = [
+            (process, task)
+            for process in self.processes
+            if not process.is_dead
+            for task in process.tasks
+            if not task.done()
+        ]
+        return "\n".join(
+            f"{process.name}: {task.get_name()}: {_format_await_chain(task.get_coro())}" for process, task in tasks[:40]
+        )
 
     def note(self, number: int) -> None:
         """Mix `number`, a hash of some event, into the run's digest."""
@@ -347,14 +357,14 @@ class SimLoop(asyncio.AbstractEventLoop):
         self._is_disposed = True
         self._runnable.clear()
         self._timers.clear()
-        for life in self.processes:
-            life.is_dead = True
-            for task in life.tasks:
+        for process in self.processes:
+            process.is_dead = True
+            for task in process.tasks:
                 if not task.done():
                     task._log_destroy_pending = False  # type: ignore[attr-defined]
                     _close(task.get_coro())
-            life.tasks.clear()
-            life.ready.clear()
+            process.tasks.clear()
+            process.ready.clear()
 
     # -- the rest of the `asyncio.AbstractEventLoop` interface
 
@@ -373,9 +383,9 @@ class SimLoop(asyncio.AbstractEventLoop):
     def call_exception_handler(self, context: dict[str, Any]) -> None:
         self._on_exception(self.current, context.get("exception") or SimError(str(context.get("message"))))
 
-    def _on_exception(self, life: Life, error: BaseException) -> None:
-        if not life.is_dead and not self._is_disposed:
-            life.on_defect(life, error)
+    def _on_exception(self, process: SimProcess, error: BaseException) -> None:
+        if not process.is_dead and not self._is_disposed:
+            process.on_error(process, error)
 
     def run_in_executor(self, *_: Any) -> Any:  # type: ignore[override]
         raise NotImplementedError("threads cannot be simulated deterministically; call the function directly")
@@ -401,7 +411,7 @@ def _close(coroutine: Any) -> None:
             continue
 
 
-def _waits_in(coroutine: Any) -> str:
+def _format_await_chain(coroutine: Any) -> str:
     """Return a suspended coroutine's chain of awaits, outermost first. `Task.get_stack` gives only the
     outermost frame.
     """

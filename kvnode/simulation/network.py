@@ -16,11 +16,11 @@ from random import Random
 from typing import Any
 
 from kvnode.simulation.loop import SimLoop
-from kvnode.simulation.processes import Life
+from kvnode.simulation.processes import SimProcess
 from kvnode.simulation.transport import Flow, OnBytes, SimTransport, Wire
 
 SOCKET_BYTES = 128 * 1024
-SYN_AGAIN_S = 0.5
+SYN_RETRY_S = 0.5
 """Mean interval at which an unanswered connection request is retransmitted, until the caller gives up."""
 
 Address = tuple[str, int]
@@ -30,9 +30,9 @@ Factory = Callable[[], asyncio.BaseProtocol]
 class SimServer:
     """A simulated listening socket, with the subset of `asyncio.Server` that kvnode uses."""
 
-    def __init__(self, network: SimNetwork, life: Life, factory: Factory, address: Address) -> None:
+    def __init__(self, network: SimNetwork, process: SimProcess, factory: Factory, address: Address) -> None:
         self._network = network
-        self.life, self.factory, self.address = life, factory, address
+        self.process, self.factory, self.address = process, factory, address
 
     @property
     def sockets(self) -> tuple[SimServer, ...]:
@@ -42,10 +42,10 @@ class SimServer:
         return self.address
 
     def close(self) -> None:
-        self._network.forget(self)
+        self._network.remove_listener(self)
 
     def is_serving(self) -> bool:
-        return self._network.listens(self)
+        return self._network.is_listening(self)
 
 
 class SimNetwork:
@@ -64,8 +64,8 @@ class SimNetwork:
         self._loop, self._rng, self._names = loop, rng, names
         self._wires: dict[tuple[str, str], Wire] = {}
         self._listeners: dict[Address, SimServer] = {}
-        self._transports: dict[Life, list[SimTransport]] = {}
-        self._dark: dict[str, list[SimTransport]] = {}
+        self._transports: dict[SimProcess, list[SimTransport]] = {}
+        self._powered_off: dict[str, list[SimTransport]] = {}
         self._connections = 0
 
     # -- faults
@@ -83,7 +83,7 @@ class SimNetwork:
             flow.cut()
             flow.reset()
 
-    def strand(self, one: str, other: str) -> None:
+    def black_hole(self, one: str, other: str) -> None:
         """Silently black-hole every existing connection between two hosts, like a middlebox that has lost its state."""
         for flow in self._between(one, other):
             flow.is_lost = True
@@ -93,76 +93,80 @@ class SimNetwork:
 
     # -- process start and exit
 
-    def on_process_exit(self, life: Life, *, silently: bool) -> None:
+    def on_process_exit(self, process: SimProcess, *, silently: bool) -> None:
         """Close the listeners and connections of a process that has exited.
 
         The kernel closes or resets each connection. With `silently`, the machine is powered off and peers receive
         nothing.
         """
-        for server in [server for server in self._listeners.values() if server.life is life]:
-            self.forget(server)
-        transports = self._transports.pop(life, [])
+        for server in [server for server in self._listeners.values() if server.process is process]:
+            self.remove_listener(server)
+        transports = self._transports.pop(process, [])
         if silently:
-            self._dark.setdefault(life.name, []).extend(transports)
+            self._powered_off.setdefault(process.name, []).extend(transports)
         for transport in transports:
             transport.die(silently=silently)
 
-    def on_birth(self, life: Life) -> None:
+    def on_process_start(self, process: SimProcess) -> None:
         """Mark the host of `process` as powered on, so that it responds to packets again."""
-        for transport in self._dark.pop(life.name, []):
-            transport.answer_again()
+        for transport in self._powered_off.pop(process.name, []):
+            transport.power_on()
 
     # -- called by the event loop
 
-    def listen(self, life: Life, factory: Factory, address: Address) -> SimServer:
+    def listen(self, process: SimProcess, factory: Factory, address: Address) -> SimServer:
         """Start listening on `address`. Raises OSError if the address is in use."""
         if address in self._listeners:
             raise OSError(errno.EADDRINUSE, "address already in use")
-        server = self._listeners[address] = SimServer(self, life, factory, address)
+        server = self._listeners[address] = SimServer(self, process, factory, address)
         return server
 
-    def forget(self, server: SimServer) -> None:
+    def remove_listener(self, server: SimServer) -> None:
         """Remove `server` from the listeners."""
-        if self.listens(server):
+        if self.is_listening(server):
             del self._listeners[server.address]
 
-    def listens(self, server: SimServer) -> bool:
+    def is_listening(self, server: SimServer) -> bool:
         """Return whether `server` still accepts connections."""
         return self._listeners.get(server.address) is server
 
-    async def connect(self, life: Life, factory: Factory, address: Address) -> tuple[SimTransport, Any]:
+    async def connect(self, process: SimProcess, factory: Factory, address: Address) -> tuple[SimTransport, Any]:
         """Connect to `address` or raise ConnectionRefusedError. Waits indefinitely while the host is unreachable."""
         waiter: asyncio.Future[tuple[SimTransport, Any]] = self._loop.create_future()
-        self._ask(life, factory, address, waiter)
+        self._send_syn(process, factory, address, waiter)
         return await waiter
 
-    def _ask(self, life: Life, factory: Factory, address: Address, waiter: asyncio.Future[Any]) -> None:
+    def _send_syn(self, process: SimProcess, factory: Factory, address: Address, waiter: asyncio.Future[Any]) -> None:
         target = self._names.get(address, "")
-        there, back = self.wire(life.name, target), self.wire(target, life.name)
-        at_s = self._loop.now_s + there.delay_s(self._rng)
+        forward, back = self.wire(process.name, target), self.wire(target, process.name)
+        at_s = self._loop.now_s + forward.delay_s(self._rng)
 
         def arrive() -> None:
-            if waiter.done() or life.is_dead:
+            if waiter.done() or process.is_dead:
                 return
-            if there.is_blocked or back.is_blocked or target in self._dark:
-                loop.post(loop.kernel, loop.now_s + SYN_AGAIN_S * (0.5 + self._rng.random()), arrive)
+            if forward.is_blocked or back.is_blocked or target in self._powered_off:
+                loop.post(loop.kernel, loop.now_s + SYN_RETRY_S * (0.5 + self._rng.random()), arrive)
                 return
             server = self._listeners.get(address)
-            if server is None or there.is_refused:
-                loop.post(life, loop.now_s + back.delay_s(self._rng), refuse, waiter)
+            if server is None or forward.is_refused:
+                loop.post(process, loop.now_s + back.delay_s(self._rng), refuse, waiter)
             else:
-                self._accept(life, factory, server, waiter)
+                self._accept(process, factory, server, waiter)
 
         loop = self._loop
         loop.post(loop.kernel, at_s, arrive)
 
-    def _accept(self, life: Life, factory: Factory, server: SimServer, waiter: asyncio.Future[Any]) -> None:
-        loop, there, back = self._loop, self.wire(life.name, server.life.name), self.wire(server.life.name, life.name)
+    def _accept(self, process: SimProcess, factory: Factory, server: SimServer, waiter: asyncio.Future[Any]) -> None:
+        loop, forward, back = (
+            self._loop,
+            self.wire(process.name, server.process.name),
+            self.wire(server.process.name, process.name),
+        )
         self._connections = number = self._connections + 1
-        out = Flow(there, self._rng, number, self.on_bytes)
+        out = Flow(forward, self._rng, number, self.on_bytes)
         into = Flow(back, self._rng, number, self.on_bytes)
-        dialler = SimTransport(loop, life, into, out, self.socket_bytes)
-        accepted = SimTransport(loop, server.life, out, into, self.socket_bytes)
+        dialler = SimTransport(loop, process, into, out, self.socket_bytes)
+        accepted = SimTransport(loop, server.process, out, into, self.socket_bytes)
         for flow, transport in ((out, dialler), (into, accepted)):
             self._remember(flow, transport)
 
@@ -172,15 +176,15 @@ class SimNetwork:
             else:
                 waiter.set_result((dialler, dialler.begin(factory)))
 
-        loop.post(server.life, 0.0, accepted.begin, server.factory)
-        loop.post(life, loop.now_s + back.delay_s(self._rng), establish)
+        loop.post(server.process, 0.0, accepted.begin, server.factory)
+        loop.post(process, loop.now_s + back.delay_s(self._rng), establish)
 
     def _remember(self, flow: Flow, transport: SimTransport) -> None:
-        wire, life = flow.wire, transport.life
-        wire.flows = {held: None for held in wire.flows if not held.is_over}
+        wire, process = flow.wire, transport.process
+        wire.flows = {other: None for other in wire.flows if not other.is_over}
         wire.flows[flow] = None
-        transports = self._transports.get(life, [])
-        self._transports[life] = [held for held in transports if not held.is_over] + [transport]
+        transports = self._transports.get(process, [])
+        self._transports[process] = [other for other in transports if not other.is_over] + [transport]
 
 
 def refuse(waiter: asyncio.Future[Any]) -> None:

@@ -15,10 +15,10 @@ from typing import Any, TypeVar
 
 T = TypeVar("T")
 
-LIFE: ContextVar[Life] = ContextVar("life")
+CURRENT_PROCESS: ContextVar[SimProcess] = ContextVar("process")
 
 
-class Life:
+class SimProcess:
     """A simulated process, from its start until it exits or is killed. `on_error` receives its unhandled exceptions."""
 
     __slots__ = (
@@ -28,28 +28,32 @@ class Life:
         "is_runnable",
         "name",
         "number",
-        "on_defect",
+        "on_error",
         "ready",
         "rng",
         "tasks",
     )
 
-    def __init__(self, name: str, number: int, rng: random.Random, on_defect: Callable[[Life, BaseException], None]):
-        self.name, self.number, self.rng, self.on_defect = name, number, rng, on_defect
+    def __init__(
+        self, name: str, number: int, rng: random.Random, on_error: Callable[[SimProcess, BaseException], None]
+    ):
+        self.name, self.number, self.rng, self.on_error = name, number, rng, on_error
         self.ready: deque[SimHandle] = deque()
         self.tasks: list[SimTask[Any]] = []
         self.is_dead = self.is_paused = self.is_runnable = False
         self.context = copy_context()
-        self.context.run(LIFE.set, self)
+        self.context.run(CURRENT_PROCESS.set, self)
 
 
 class SimHandle(asyncio.TimerHandle):
     """A scheduled callback and the simulated process that owns it."""
 
-    __slots__ = ("args", "callback", "context", "is_cancelled", "life")
+    __slots__ = ("args", "callback", "context", "is_cancelled", "process")
 
-    def __init__(self, callback: Callable[..., object], args: tuple[Any, ...], context: Context, life: Life) -> None:
-        self.callback, self.args, self.context, self.life = callback, args, context, life
+    def __init__(
+        self, callback: Callable[..., object], args: tuple[Any, ...], context: Context, process: SimProcess
+    ) -> None:
+        self.callback, self.args, self.context, self.process = callback, args, context, process
         self.is_cancelled = False
 
     def cancel(self) -> None:
@@ -59,7 +63,7 @@ class SimHandle(asyncio.TimerHandle):
         return self.is_cancelled
 
     def __repr__(self) -> str:
-        return f"<SimHandle {self.callback!r:.120} in {self.life.name}>"
+        return f"<SimHandle {self.callback!r:.120} in {self.process.name}>"
 
 
 class SimTask(asyncio.Task[T]):

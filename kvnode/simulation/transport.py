@@ -22,7 +22,7 @@ from xxhash import xxh3_64_intdigest
 
 from kvclient.net.tls import make_uri
 from kvnode.simulation.loop import SimLoop
-from kvnode.simulation.processes import Life
+from kvnode.simulation.processes import SimProcess
 
 RETRANSMIT_S, RETRANSMIT_S_MAX = 0.2, 5.0
 PIECES_MAX = 64
@@ -75,7 +75,7 @@ class Wire:
         if bytes_per_s != self._bytes_per_s:
             self._bytes_per_s = bytes_per_s
             for flow in tuple(self.flows):
-                flow.hasten()
+                flow.reschedule()
 
     @property
     def is_blocked(self) -> bool:
@@ -93,10 +93,10 @@ class Wire:
         """Draw the delivery time of one piece, in seconds, including retransmissions."""
         delay_s = self.latency_s - self.jitter_s * log(1.0 - rng.random())
         if self.loss:
-            again_s = RETRANSMIT_S
-            while again_s < RETRANSMIT_S_MAX and rng.random() < self.loss:
-                delay_s += again_s
-                again_s *= 2
+            retransmit_s = RETRANSMIT_S
+            while retransmit_s < RETRANSMIT_S_MAX and rng.random() < self.loss:
+                delay_s += retransmit_s
+                retransmit_s *= 2
         return delay_s
 
 
@@ -166,7 +166,7 @@ class Flow:
         self.queue.append((due_s, reach_s, data))
         self.queued_bytes += size
 
-    def hasten(self) -> None:
+    def reschedule(self) -> None:
         """Recompute arrival times after a bandwidth change. The piece in transit starts over."""
         due_s, bytes_per_s = self.sender.loop.now_s, self.wire._bytes_per_s
         pieces, self.queue = self.queue, deque()
@@ -185,7 +185,7 @@ class Flow:
             return
         self.armed_s = due_s = self.queue[0][0]
         loop = receiver.loop
-        loop.post(loop.kernel if receiver.life.is_dead else receiver.life, due_s, self._arrive, due_s)
+        loop.post(loop.kernel if receiver.process.is_dead else receiver.process, due_s, self._arrive, due_s)
 
     def _arrive(self, armed_s: float) -> None:
         """Deliver the pieces that are due, unless this callback was superseded by one scheduled for an earlier time."""
@@ -247,28 +247,30 @@ class Flow:
         receiver = self.receiver
         if self.reset_s > receiver.loop.now_s or self.wire._is_blocked or self.is_lost:
             return
-        receiver.loop.post(receiver.life, 0.0, receiver.lose, ConnectionResetError(errno.ECONNRESET, "reset by peer"))
+        receiver.loop.post(
+            receiver.process, 0.0, receiver.lose, ConnectionResetError(errno.ECONNRESET, "reset by peer")
+        )
 
 
 class SimTransport(asyncio.Transport):
     """One end of a simulated connection. It behaves like asyncio's socket transport."""
 
-    def __init__(self, loop: SimLoop, life: Life, into: Flow, out: Flow, socket_bytes: int) -> None:
-        self.loop, self.life, self._socket_bytes = loop, life, socket_bytes
+    def __init__(self, loop: SimLoop, process: SimProcess, into: Flow, out: Flow, socket_bytes: int) -> None:
+        self.loop, self.process, self._socket_bytes = loop, process, socket_bytes
         self._into, self._out = into, out
         into.receiver = out.sender = self
         self._protocol: asyncio.Protocol
         self._is_connected = self._is_closing = self._has_ended = self._is_gone = self._has_unread = False
         self._is_reading = True
         self._is_paused = False
-        self.is_dark = False
+        self.is_powered_off = False
         """True while the machine of the exited process is powered off and sends no responses."""
         self._high, self._low = 64 * 1024, 16 * 1024
 
     # -- the `asyncio.Transport` interface
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
-        if self._is_closing or self._has_ended or not data or self.life.is_dead:
+        if self._is_closing or self._has_ended or not data or self.process.is_dead:
             return
         self._out.push(bytes(data))
         if not self._is_paused and self._out.queued_bytes - self._socket_bytes > self._high:
@@ -276,13 +278,13 @@ class SimTransport(asyncio.Transport):
             self._protocol.pause_writing()
 
     def write_eof(self) -> None:
-        if self._is_closing or self._has_ended or self.life.is_dead:
+        if self._is_closing or self._has_ended or self.process.is_dead:
             return
         self._has_ended = True
         self._out.push(b"")
 
     def close(self) -> None:
-        if self._is_closing or self.life.is_dead:
+        if self._is_closing or self.process.is_dead:
             return
         self._is_closing = True
         if not self._has_ended:
@@ -292,18 +294,18 @@ class SimTransport(asyncio.Transport):
         self._finish_if_drained()
 
     def abort(self) -> None:
-        if self._is_gone or self.life.is_dead:
+        if self._is_gone or self.process.is_dead:
             return
         self._out.cut()
         self._out.reset()
         self._is_closing = self._has_ended = True
-        self.loop.post(self.life, 0.0, self.lose, None)
+        self.loop.post(self.process, 0.0, self.lose, None)
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
         """For "peercert", return a certificate with the peer's true host name, as TLS would. Otherwise return
         `default`.
         """
-        other = self._into.sender.life.name
+        other = self._into.sender.process.name
         return (
             {"subjectAltName": (("URI", make_uri(self.loop.network.cluster, "node", other)),)}
             if name == "peercert"
@@ -339,18 +341,18 @@ class SimTransport(asyncio.Transport):
     @property
     def takes_bytes(self) -> bool:
         """Whether bytes that arrive now would be read, or answered with a reset."""
-        if self.life.is_dead:
-            return not self.is_dark
+        if self.process.is_dead:
+            return not self.is_powered_off
         return self._is_closing or (self._is_connected and self._is_reading)
 
     @property
     def is_over(self) -> bool:
         """Whether this end is permanently closed or its process has exited."""
-        return self._is_gone or self.life.is_dead
+        return self._is_gone or self.process.is_dead
 
     def on_bytes(self, data: bytes) -> None:
         """Pass received bytes to the protocol. If this end is closed, the sender gets a reset."""
-        if self._is_gone or self.life.is_dead:
+        if self._is_gone or self.process.is_dead:
             self._out.reset()
         elif self._is_closing:
             self._has_unread = True
@@ -359,14 +361,14 @@ class SimTransport(asyncio.Transport):
 
     def on_end(self) -> None:
         """Handle the end of the peer's stream."""
-        if not (self._is_closing or self.life.is_dead) and not self._protocol.eof_received():
+        if not (self._is_closing or self.process.is_dead) and not self._protocol.eof_received():
             self.close()
 
     def on_drained(self) -> None:
         """Resume writing or finish closing, now that some of the sent bytes have been delivered."""
         waiting_bytes = self._out.queued_bytes - self._socket_bytes
         if self._is_paused and waiting_bytes <= self._low:
-            self.loop.post(self.life, 0.0, self._resume_writing)
+            self.loop.post(self.process, 0.0, self._resume_writing)
         if self._is_closing and waiting_bytes <= 0:
             self._finish_if_drained()
 
@@ -376,8 +378,8 @@ class SimTransport(asyncio.Transport):
             self._protocol.resume_writing()
 
     def _finish_if_drained(self) -> None:
-        if self._out.queued_bytes <= self._socket_bytes and not (self._is_gone or self.life.is_dead):
-            self.loop.post(self.life, 0.0, self.lose, None)
+        if self._out.queued_bytes <= self._socket_bytes and not (self._is_gone or self.process.is_dead):
+            self.loop.post(self.process, 0.0, self.lose, None)
 
     def lose(self, error: Exception | None) -> None:
         """Call the protocol's `connection_lost`, at most once."""
@@ -392,7 +394,7 @@ class SimTransport(asyncio.Transport):
 
     def die(self, *, silently: bool) -> None:
         """Handle the exit of the owning process: close or reset the connection, or with `silently` send nothing."""
-        self.is_dark = silently
+        self.is_powered_off = silently
         if self._is_gone:
             return
         self._out.cut()
@@ -404,7 +406,7 @@ class SimTransport(asyncio.Transport):
             self._out.reset()
         self._into.arm()
 
-    def answer_again(self) -> None:
+    def power_on(self) -> None:
         """Answer incoming bytes with a reset, now that the machine of the exited process is powered on again."""
-        self.is_dark = False
+        self.is_powered_off = False
         self._into.arm()

@@ -19,7 +19,7 @@ incarnation and cluster binding, refuses to start after data loss, and ends the 
 
 All code runs inside a simulated process. `run` uses one named "world", from which the caller injects faults and starts
 nodes; `spawn` runs a client on a separate host. A node is expected to exit after a failed write, on a corrupt or
-unreadable row, or when its peers reject an old copy of its data directory; `SimHost.exit_error` gives the reason. Any
+unreadable row, or when its peers reject an old copy of its data directory; `SimHost.death` gives the reason. Any
 other exception that reaches the loop is a bug and ends the run with SimUnhandledError.
 """
 
@@ -48,7 +48,7 @@ from kvnode.simulation.disks import OnRow, SimDisk, SimEngine
 from kvnode.simulation.loop import SimError, SimLoop
 from kvnode.simulation.network import SOCKET_BYTES, SimNetwork
 from kvnode.simulation.plaintext import PlaintextCredentials
-from kvnode.simulation.processes import Life, SimTask
+from kvnode.simulation.processes import SimProcess, SimTask
 from kvnode.storage.errors import StorageError
 
 T = TypeVar("T")
@@ -107,7 +107,7 @@ class SimHost:
         self.death: BaseException | None = None
         """The error that ended the last process, or None if it was killed or stopped."""
         self.clock = SimClock(world.loop)
-        self.life: Life | None = None
+        self.process: SimProcess | None = None
         self.node: Node
         self.engine: SimEngine
         """The node and engine of the current process, or of the last one if none is running."""
@@ -120,42 +120,44 @@ class SimHost:
     @property
     def is_up(self) -> bool:
         """Whether a node process is running on this host."""
-        return self.life is not None
+        return self.process is not None
 
     @property
     def is_serving(self) -> bool:
         """Whether a node process is running and serving requests."""
-        return self.life is not None and self.node.state == "serving"
+        return self.process is not None and self.node.state == "serving"
 
     def start(self, *, accept_data_loss: bool) -> None:
         """Start a node process from the data on the disk.
 
         Raises StorageError if the disk may have lost acknowledged rows and `accept_data_loss` is false (R48).
         """
-        assert self.life is None, f"{self.name} is already running"
+        assert self.process is None, f"{self.name} is already running"
         if self.has_lost and not accept_data_loss:
-            raise StorageError(f'{self.name} may have lost acknowledged writes to a store with durability "os"; '
-                "pass accept_data_loss=True to start it anyway")
+            raise StorageError(
+                f'{self.name} may have lost acknowledged writes to a store with durability "os"; '
+                "pass accept_data_loss=True to start it anyway"
+            )
         self.has_lost, self.has_run = False, True
         self.incarnation += 1
         self.death = None
         loop = self.world.loop
-        self.life = life = loop.new_process(self.name, self.rng, self.on_defect)
-        self.world.network.on_birth(life)
+        self.process = process = loop.new_process(self.name, self.rng, self.on_error)
+        self.world.network.on_process_start(process)
         if self.served.done():
             self.served = loop.create_future()
         self.ended, self._stopping = loop.create_future(), loop.create_future()
         try:
-            self._build(life)
+            self._build(process)
         except StorageError as error:
-            self.on_defect(life, error)
+            self.on_error(process, error)
             return
-        task = loop.start_task(life, self._live(self.node), f"node {self.name}")
-        task.add_done_callback(lambda task: self._on_end(life, task), context=loop.kernel.context)
+        task = loop.start_task(process, self._serve_until_stopped(self.node), f"node {self.name}")
+        task.add_done_callback(lambda task: self._on_end(process, task), context=loop.kernel.context)
 
-    def exchange_disk(self) -> None:
+    def replace_disk(self) -> None:
         """Replace the disk with an empty one, so that the next process has a new node id. The node must be down."""
-        assert self.life is None, f"{self.name} is running; stop it first"
+        assert self.process is None, f"{self.name} is running; stop it first"
         world, before = self.world, self.disk
         world.on_disk_lost(self.replica)
         self.replica = world.replicas
@@ -172,107 +174,107 @@ class SimHost:
 
     def restore(self, backup: Backup) -> None:
         """Replace the data directory with `backup`. The node must be down."""
-        assert self.life is None, f"{self.name} is running; stop it first"
+        assert self.process is None, f"{self.name} is running; stop it first"
         self.disk.rows, self.disk.keys = dict(backup.rows), sorted(backup.rows)
         self.incarnation, self.is_bound = backup.incarnation, backup.is_bound
         self.is_restored = True
 
-    def _build(self, life: Life) -> None:
+    def _build(self, process: SimProcess) -> None:
         """Construct the engine and the node, as `kvnode.server.process.run` does before it serves."""
         loop = self.world.loop
-        self.engine = SimEngine(loop, life, self.disk, partial(self._die, life))
+        self.engine = SimEngine(loop, process, self.disk, partial(self._die, process))
         identity = ProcessIdentity(self.name, self.node_id, self.incarnation, self.rng.getrandbits(63))
-        runtime = sim_runtime(loop, life, self.clock)
+        runtime = sim_runtime(loop, process, self.clock)
         self.since, self.is_clean = self.since if self.is_clean and self.since else self.incarnation, False
-        unsealed = cast(Credentials, PlaintextCredentials())
+        credentials = cast(Credentials, PlaintextCredentials())
         self.node = Node(
-            self.config, identity, self.engine, runtime, unsealed, is_new=not self.is_bound, since=self.since
+            self.config, identity, self.engine, runtime, credentials, is_new=not self.is_bound, since=self.since
         )
-        self.node.rpcs.errors.on_internal_error = _raise_again
-        self.node.on_serving = partial(self._on_serving, life)
-        self.node.on_refusal = lambda text: self._on_refusal(life, text)
-        self.node.on_left = lambda text: self._on_left(life)
+        self.node.rpcs.errors.on_internal_error = _reraise
+        self.node.on_serving = partial(self._on_serving, process)
+        self.node.on_refusal = lambda text: self._on_refusal(process, text)
+        self.node.on_left = lambda text: self._on_left(process)
 
-    async def _live(self, node: Node) -> None:
+    async def _serve_until_stopped(self, node: Node) -> None:
         await node.start()
         await self._stopping
         await node.stop()
         self.is_clean = True
 
-    def _on_serving(self, life: Life) -> None:
-        if not life.is_dead:
+    def _on_serving(self, process: SimProcess) -> None:
+        if not process.is_dead:
             self.is_bound = True
-            self._settle()
+            self._resolve_served()
 
-    def _on_left(self, life: Life) -> None:
-        if not life.is_dead and not self._stopping.done():
+    def _on_left(self, process: SimProcess) -> None:
+        if not process.is_dead and not self._stopping.done():
             self.has_left = True
             self._stopping.set_result(None)
 
-    def _settle(self) -> None:
+    def _resolve_served(self) -> None:
         if not self.served.done():
             self.served.set_result(None)
 
-    def _on_end(self, life: Life, task: asyncio.Task[None]) -> None:
+    def _on_end(self, process: SimProcess, task: asyncio.Task[None]) -> None:
         """Handle a node task that finished without being killed."""
-        if life.is_dead:
+        if process.is_dead:
             return
         error = task.exception()
         if error is not None:
-            self.on_defect(life, error)
+            self.on_error(process, error)
         else:
             self.disk.sync()
-            self._end(life, silently=False)
+            self._end(process, silently=False)
 
-    def on_defect(self, life: Life, error: BaseException) -> None:
+    def on_error(self, process: SimProcess, error: BaseException) -> None:
         """End a process that raised an unhandled exception (R45-R47). Unless an injected disk fault explains it, fail
         the run.
         """
         if not (isinstance(error, StorageError) and self.disk.is_damaged):
-            self.world.loop.fail(life, error)
-        self._die(life, error)
+            self.world.loop.fail(process, error)
+        self._die(process, error)
 
-    def _on_refusal(self, life: Life, text: str) -> None:
+    def _on_refusal(self, process: SimProcess, text: str) -> None:
         """End a process whose identity the other nodes rejected (R1). Unless a backup was restored, fail the run."""
         error = SimError(f"{self.name} was rejected by the cluster: {text}")
         if not self.is_restored:
-            self.world.loop.fail(life, error)
-        self._die(life, error)
+            self.world.loop.fail(process, error)
+        self._die(process, error)
 
-    def _die(self, life: Life, error: BaseException) -> None:
+    def _die(self, process: SimProcess, error: BaseException) -> None:
         """End the process immediately and record `error` as the cause."""
-        if not life.is_dead:
+        if not process.is_dead:
             self.death = error
-            self.world.tell("died", self.name, str(error))
+            self.world.emit_event("died", self.name, str(error))
             self.kill(None, silently=False)
 
     def kill(self, keep_unsynced: int | None, *, silently: bool) -> None:
         """Kill the process, if one is running. See `SimWorld.crash` for the arguments."""
-        if self.life is not None:
-            self.world.loop.before_kill(self.life)
-        if self.life is not None:  # `before_kill` may have found an exception that ended the process
+        if self.process is not None:
+            self.world.loop.before_kill(self.process)
+        if self.process is not None:  # `before_kill` may have found an exception that ended the process
             is_volatile = any(store.durability == "os" for store in self.world.config.stores.values())
-            self.has_lost |= self.engine.cut(keep_unsynced) and is_volatile
-            self._end(self.life, silently=silently)
+            self.has_lost |= self.engine.crash_disk(keep_unsynced) and is_volatile
+            self._end(self.process, silently=silently)
 
-    def _end(self, life: Life, *, silently: bool) -> None:
+    def _end(self, process: SimProcess, *, silently: bool) -> None:
         self.ends_s.append(self.world.loop.now_s)
-        self.world.loop.kill(life)
-        self.world.network.on_process_exit(life, silently=silently)
-        self.life = None
-        self._settle()
+        self.world.loop.kill(process)
+        self.world.network.on_process_exit(process, silently=silently)
+        self.process = None
+        self._resolve_served()
         self.ended.set_result(None)
 
     async def stop(self) -> None:
         """Shut the process down gracefully, like SIGTERM, and wait until it has ended."""
-        if self.life is None:
+        if self.process is None:
             return
         if not self._stopping.done():
             self._stopping.set_result(None)
         await asyncio.wait((self.ended,))
 
 
-class _Listener(logging.Handler):
+class _LogForwarder(logging.Handler):
     """A logging handler that forwards node log records to the world as events."""
 
     def __init__(self, world: SimWorld) -> None:
@@ -280,7 +282,7 @@ class _Listener(logging.Handler):
         self._world = world
 
     def emit(self, record: logging.LogRecord) -> None:
-        self._world.tell("log", self._world.loop.current.name, record.getMessage())
+        self._world.emit_event("log", self._world.loop.current.name, record.getMessage())
 
 
 class SimWorld:
@@ -307,18 +309,18 @@ class SimWorld:
         self.network.cluster = config.cluster_name
         self.network.socket_bytes = self.rng.choice(SOCKETS_BYTES)
         whole = replace(config, nodes=(*config.nodes, *more))
-        self._founders = len(config.nodes)
+        self._initial_node_count = len(config.nodes)
         self.hosts = [
             SimHost(self, index, config if index < len(config.nodes) else whole) for index in range(len(whole.nodes))
         ]
         self.replicas = len(self.hosts)
         """Number of disks created so far, including replaced ones."""
-        self.clients: dict[str, Life] = {}
+        self.clients: dict[str, SimProcess] = {}
         self.on_disk_lost: Callable[[int], None] = lambda replica: None
         """Called with the replica number of a disk that is permanently lost."""
         self.on_event: Callable[..., None] | None = None
         """Called for each event, for display, with its kind, its time and its details, all as strings."""
-        self._life = self.loop.new_process(MAIN, self.rng)
+        self._process = self.loop.new_process(MAIN, self.rng)
 
     def stream(self, purpose: str) -> Random:
         """Return a separate seeded random generator for `purpose`, so that draws for one purpose do not
@@ -334,14 +336,16 @@ class SimWorld:
     @property
     def members(self) -> list[SimHost]:
         """The hosts that are expected to serve. Excludes nodes that have left and spares that never ran."""
-        return [host for host in self.hosts if not host.has_left and (host.has_run or host.index < self._founders)]
+        return [
+            host for host in self.hosts if not host.has_left and (host.has_run or host.index < self._initial_node_count)
+        ]
 
     def owners(self, name: bytes) -> list[SimHost]:
         """Return the hosts that replicate the key with wire name `name`, according to the newest ring."""
         view = max((host.node.view for host in self.members if host.has_run), key=lambda view: view.membership.number)
         return [self.host(view.names[index]) for index in view.of(name).owners]
 
-    def living(self, key: bytes) -> int:
+    def live_replica_count(self, key: bytes) -> int:
         """Return how many replicas of a row key are not declared dead, taking the minimum over all serving nodes'
         rings.
         """
@@ -362,10 +366,10 @@ class SimWorld:
         for host in self.hosts:
             host.disk.on_durable, host.disk.on_written = on_durable, on_written
 
-    def tell(self, kind: str, *stats: str) -> None:
+    def emit_event(self, kind: str, *details: str) -> None:
         """Report an event to `on_event`, if it is set."""
         if self.on_event is not None:
-            self.on_event(kind, f"{self.now_ms:.3f}", *stats)
+            self.on_event(kind, f"{self.now_ms:.3f}", *details)
 
     # -- running
 
@@ -377,38 +381,38 @@ class SimWorld:
             SimUnhandledError: A process raised an unexpected exception.
         """
         __tracebackhide__ = True  # hide this frame from pytest tracebacks
-        with self._dealt(), self._overheard():
-            return self.loop.run(self._life, coroutine)
+        with self._patch_client_runtime(), self._capture_logs():
+            return self.loop.run(self._process, coroutine)
 
     @contextmanager
-    def _dealt(self) -> Generator[None, None, None]:
+    def _patch_client_runtime(self) -> Generator[None, None, None]:
         """Patch `kvclient` to use virtual time and the current simulated process's seeded random generator.
 
         Other threads, such as that of a `kvclient.sync` client, keep real time and real randomness.
         """
         loop, thread = self.loop, get_ident()
 
-        def here(real: Callable[..., T], virtual: Callable[..., T]) -> Callable[..., T]:
+        def on_this_thread(real: Callable[..., T], virtual: Callable[..., T]) -> Callable[..., T]:
             return lambda *arguments: virtual(*arguments) if get_ident() == thread else real(*arguments)
 
         def fraction() -> float:
             return loop.current.rng.random()
 
-        def some_bytes(count: int) -> bytes:
+        def random_bytes(count: int) -> bytes:
             return loop.current.rng.randbytes(count)
 
         with (
-            patch.object(client_runtime, "fraction", here(client_runtime.fraction, fraction)),
-            patch.object(client_runtime, "random_bytes", here(client_runtime.random_bytes, some_bytes)),
-            patch.object(client_runtime, "now_s", here(client_runtime.now_s, loop.time)),
-            patch.object(client_runtime, "slept_s", here(client_runtime.slept_s, lambda: 0.0)),
+            patch.object(client_runtime, "fraction", on_this_thread(client_runtime.fraction, fraction)),
+            patch.object(client_runtime, "random_bytes", on_this_thread(client_runtime.random_bytes, random_bytes)),
+            patch.object(client_runtime, "now_s", on_this_thread(client_runtime.now_s, loop.time)),
+            patch.object(client_runtime, "slept_s", on_this_thread(client_runtime.slept_s, lambda: 0.0)),
         ):
             yield
 
     @contextmanager
-    def _overheard(self) -> Generator[None, None, None]:
+    def _capture_logs(self) -> Generator[None, None, None]:
         """Redirect the "kvnode" logger to `on_event` and suppress its other output."""
-        log, handler = logging.getLogger("kvnode"), _Listener(self)
+        log, handler = logging.getLogger("kvnode"), _LogForwarder(self)
         before = log.level, log.propagate
         log.setLevel(logging.INFO if self.on_event is not None else logging.CRITICAL + 1)
         log.propagate = False
@@ -424,7 +428,7 @@ class SimWorld:
         """End the run and close all remaining coroutines. No further events are reported."""
         self.on_event = None
         self.watch()
-        with self._dealt(), self._overheard():
+        with self._patch_client_runtime(), self._capture_logs():
             self.loop.dispose()
 
     # -- nodes
@@ -437,7 +441,7 @@ class SimWorld:
         if offset_ms is not None:
             self.hosts[index].clock.offset_ms = offset_ms
         self.hosts[index].start(accept_data_loss=accept_data_loss)
-        self.tell("start", self.hosts[index].name)
+        self.emit_event("start", self.hosts[index].name)
 
     async def serving(self, *indexes: int) -> None:
         """Wait until each given node is serving or has exited. Without arguments, wait for all running nodes."""
@@ -455,33 +459,33 @@ class SimWorld:
             silently: Power the machine off, so that peers receive nothing. Otherwise the kernel closes or resets the
                 connections.
         """
-        self.tell("crash", self.hosts[index].name)
+        self.emit_event("crash", self.hosts[index].name)
         self.hosts[index].kill(keep_unsynced, silently=silently)
 
     async def stop(self, index: int) -> None:
         """Shut a node down gracefully, like SIGTERM, and wait until its process has ended."""
-        self.tell("stop", self.hosts[index].name)
+        self.emit_event("stop", self.hosts[index].name)
         await self.hosts[index].stop()
 
     def pause(self, index: int) -> None:
         """Suspend a node's process, like SIGSTOP."""
-        if (life := self.hosts[index].life) is not None:
-            self.loop.pause(life)
+        if (process := self.hosts[index].process) is not None:
+            self.loop.pause(process)
 
     def resume(self, index: int) -> None:
         """Resume a paused node, like SIGCONT."""
-        if (life := self.hosts[index].life) is not None:
-            self.loop.resume(life)
+        if (process := self.hosts[index].process) is not None:
+            self.loop.resume(process)
 
     # -- clients
 
     def spawn(self, name: str, client: Callable[[], Coroutine[Any, Any, T]]) -> SimTask[T]:
         """Start `client` on a separate host called `name`, and return its task."""
         assert name not in self.clients, f"client {name} is already running"
-        life = self.clients[name] = self.loop.new_process(name, self.stream(f"client {name}"))
-        return self.loop.start_task(life, client(), name)
+        process = self.clients[name] = self.loop.new_process(name, self.stream(f"client {name}"))
+        return self.loop.start_task(process, client(), name)
 
-    async def let(self, name: str, work: Callable[[kvclient.Kv], Coroutine[Any, Any, None]]) -> None:
+    async def run_client(self, name: str, work: Callable[[kvclient.Kv], Coroutine[Any, Any, None]]) -> None:
         """Connect a client on a separate host called `name`, run `work` with it, and wait for the result."""
 
         async def main() -> None:
@@ -492,20 +496,22 @@ class SimWorld:
         await asyncio.wait((task,))
         task.result()
 
-    async def let_at(self, host: SimHost, name: str, work: Callable[[kvclient.Kv], Coroutine[Any, Any, None]]) -> None:
+    async def run_client_at(
+        self, host: SimHost, name: str, work: Callable[[kvclient.Kv], Coroutine[Any, Any, None]]
+    ) -> None:
         """Like `run_client`, but the client can connect only to `host`."""
         for other in self.hosts:
             self.network.wire(name, other.name).is_refused = other is not host
-        await self.let(name, work)
+        await self.run_client(name, work)
 
     def kill_client(self, name: str) -> None:
         """Kill a client process immediately. Its task never completes."""
-        life = self.clients.pop(name)
-        self.loop.before_kill(life)
-        self.loop.kill(life)
-        self.network.on_process_exit(life, silently=False)
+        process = self.clients.pop(name)
+        self.loop.before_kill(process)
+        self.loop.kill(process)
+        self.network.on_process_exit(process, silently=False)
 
 
-def _raise_again(defect: Exception) -> None:
+def _reraise(error: Exception) -> None:
     """Re-raise an internal error that a real node would survive, so that it fails the run."""
-    raise defect
+    raise error

@@ -55,8 +55,8 @@ class TxnWorkload:
         seen = dict[str, tuple[int, ...]]()
         changed = {"append": keys, "skew": keys[-1:], "update": keys[:1], "peek": (), "read": ()}[what]
         self._last += 1
-        mark = self._last
-        start_s, appends, place = self._now_s(), dict.fromkeys(changed, mark), len(self.transactions)
+        append_id = self._last
+        start_s, appends, place = self._now_s(), dict.fromkeys(changed, append_id), len(self.transactions)
         self.transactions.append(Transaction(start_s, math.inf, "unknown", {}, appends))  # in case the client is killed
         outcome = "applied"
 
@@ -65,11 +65,11 @@ class TxnWorkload:
             for key in keys:
                 seen[key] = _list(await transaction.get(key))
             for key in changed:
-                transaction.put(key, [*seen[key], mark])
+                transaction.put(key, [*seen[key], append_id])
 
         def append_one(listed: list[int]) -> list[int]:
             seen[keys[0]] = tuple(listed)
-            return [*listed, mark]
+            return [*listed, append_id]
 
         try:
             if what == "update":
@@ -93,10 +93,10 @@ class TxnWorkload:
             transaction.put(accounts[0], source - 1)
             transaction.put(accounts[1], target + 1)
 
-        await self._tried(kv.atomically(move, timeout=timeout))
+        await self._record_failure(kv.atomically(move, timeout=timeout))
 
     async def _balance(self, kv: kvclient.Kv, timeout: float) -> None:
-        if (items := await self._tried(kv.snapshot(ACCOUNTS, timeout=timeout))) is not None:
+        if (items := await self._record_failure(kv.snapshot(ACCOUNTS, timeout=timeout))) is not None:
             self.balances.append({key: _balance(item) for key, item in items.items()})
 
     async def verify(self, read: Callable[[str], Awaitable[kvclient.Item | None]]) -> str:
@@ -109,7 +109,7 @@ class TxnWorkload:
             self.balances.append({key: _balance(await read(key)) for key in ACCOUNTS})
         return check(self.transactions, final) or check_total(self.balances, OPENING * len(ACCOUNTS)) or ""
 
-    async def _tried(self, call: Awaitable[Any]) -> Any:
+    async def _record_failure(self, call: Awaitable[Any]) -> Any:
         try:
             return await call
         except KvError as error:

@@ -29,13 +29,13 @@ class Bench:
     def __init__(self, seed: int = 0) -> None:
         self.loop = SimLoop(Random(seed))  # type: ignore[abstract]  # the methods that it does not implement raise
         self.disk = SimDisk(0, Random(seed))
-        self.life = self.loop.new_process("node", Random(seed))
-        self.engine = SimEngine(self.loop, self.life, self.disk, pytest.fail)
+        self.process = self.loop.new_process("node", Random(seed))
+        self.engine = SimEngine(self.loop, self.process, self.disk, pytest.fail)
         self.done: list[str] = []
         self.close = self.loop.dispose
 
     def run(self, main: Coroutine[Any, Any, None]) -> None:
-        self.loop.run(self.life, main)
+        self.loop.run(self.process, main)
 
     def put(self, key: bytes, number: int, *, sync: bool = True) -> None:
         self.engine.put(
@@ -71,15 +71,15 @@ async def test_row_is_readable_before_its_callback_runs(bench: Bench) -> None:
 
 @inside(Bench)
 async def test_stalled_disk_completes_nothing_until_released(bench: Bench) -> None:
-    bench.disk.is_held = True
+    bench.disk.is_stalled = True
     bench.put(A, 1)
     await asyncio.sleep(10)
     for _ in range(3):
-        bench.disk.is_held = False
-        bench.disk.is_held = True
+        bench.disk.is_stalled = False
+        bench.disk.is_stalled = True
     await asyncio.sleep(10)
     assert bench.done == []
-    bench.disk.is_held = False
+    bench.disk.is_stalled = False
     await asyncio.sleep(1)
     assert bench.done == ["a1"]
 
@@ -93,7 +93,7 @@ async def test_power_failure_keeps_a_prefix_of_unsynced_groups_and_kill_keeps_al
         bench.put(A, number, sync=number == 1)
         bench.put(B, number, sync=False)
         await asyncio.sleep(1)
-    assert bench.engine.cut(kept) == (last < 4)
+    assert bench.engine.crash_disk(kept) == (last < 4)
     assert bench.engine.load(A) == bench.engine.load(B) == image(last)
 
 
@@ -103,7 +103,7 @@ def test_sync_interrupted_by_power_failure_is_atomic_and_unacknowledged() -> Non
         bench.put(A, 1)
         bench.put(B, 1)
         await asyncio.sleep(0.1)
-        bench.engine.cut(0)
+        bench.engine.crash_disk(0)
         await asyncio.sleep(10)
         assert bench.done == []
         assert bench.engine.load(A) == bench.engine.load(B)
@@ -119,15 +119,15 @@ def test_sync_interrupted_by_power_failure_is_atomic_and_unacknowledged() -> Non
 async def test_listeners_receive_written_and_durable_rows_but_no_metadata(bench: Bench) -> None:
     written: list[int] = []
     durable: list[int] = []
-    bench.disk.on_written = lambda _, key, image: written.append(image.promised[-1])
-    bench.disk.on_durable = lambda _, key, image: durable.append(image.promised[-1])
+    bench.disk.on_written = lambda _, key, key_state: written.append(key_state.promised[-1])
+    bench.disk.on_durable = lambda _, key, key_state: durable.append(key_state.promised[-1])
     bench.engine.put_meta("m", b"1", sync=True, callback=None)
     for number, sync in ((1, False), (2, False), (3, True), (4, False), (5, False)):
         bench.put(A, number, sync=sync)
         await asyncio.sleep(1)
     assert written == [1, 2, 3, 4, 5]
     assert durable == [1, 2, 3]
-    bench.engine.cut(1)
+    bench.engine.crash_disk(1)
     assert durable == [1, 2, 3, 4]
 
 

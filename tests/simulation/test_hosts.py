@@ -11,7 +11,7 @@ from world import Call
 
 import kvclient
 from kvclient.wire import messages as m
-from kvnode.simulation.loop import SimDefect
+from kvnode.simulation.loop import SimUnhandledError
 from kvnode.simulation.world import SimWorld
 from kvnode.storage.errors import DamagedRow, StorageError
 
@@ -52,13 +52,13 @@ def test_crash_does_not_hide_an_earlier_task_exception() -> None:
         raise TypeError("a bug in the background")
 
     async def main() -> None:
-        life = world.hosts[0].life
-        assert life is not None
-        world.loop.start_task(life, die())
+        process = world.hosts[0].process
+        assert process is not None
+        world.loop.start_task(process, die())
         await asyncio.sleep(1)
         world.crash(0)
 
-    with pytest.raises(SimDefect, match="a bug in the background"):
+    with pytest.raises(SimUnhandledError, match="a bug in the background"):
         run(world, main())
 
 
@@ -147,7 +147,7 @@ def test_corruption_that_was_not_injected_fails_the_run() -> None:
         world.start(0)
         await asyncio.sleep(1)
 
-    with pytest.raises(SimDefect, match="DamagedRow"):
+    with pytest.raises(SimUnhandledError, match="DamagedRow"):
         run(world, main())
 
 

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 from simulation.small import inside, run
 
-from kvnode.simulation.loop import EPOCH_S, SimDefect, SimLoop, SimStuck
-from kvnode.simulation.processes import Life
+from kvnode.simulation.loop import EPOCH_S, SimLoop, SimStuck, SimUnhandledError
+from kvnode.simulation.processes import SimProcess
 
 
 class Bench:
@@ -20,20 +20,20 @@ class Bench:
     def __init__(self, seed: int = 0, *, fifo: bool = True) -> None:
         # the methods that it does not implement raise
         self.loop = SimLoop(Random(seed), fifo=fifo)  # type: ignore[abstract]
-        self.life = self.new_process("main")
+        self.process = self.new_process("main")
         self.close = self.loop.dispose
 
-    def new_process(self, name: str) -> Life:
+    def new_process(self, name: str) -> SimProcess:
         return self.loop.new_process(name, Random(name))
 
     def run(self, main: Coroutine[Any, Any, Any]) -> Any:
-        return self.loop.run(self.life, main)
+        return self.loop.run(self.process, main)
 
 
 # -- order
 
 
-def order_of(seed: int, *, fifo: bool) -> list[int]:
+def callback_order(seed: int, *, fifo: bool) -> list[int]:
     bench = Bench(seed, fifo=fifo)
 
     async def main() -> list[int]:
@@ -47,17 +47,17 @@ def order_of(seed: int, *, fifo: bool) -> list[int]:
 
 
 def test_callbacks_of_one_process_run_in_fifo_or_seeded_random_order() -> None:
-    assert order_of(1, fifo=True) == list(range(20)) == sorted(order_of(1, fifo=False))
-    assert order_of(1, fifo=False) == order_of(1, fifo=False) != order_of(2, fifo=False)
+    assert callback_order(1, fifo=True) == list(range(20)) == sorted(callback_order(1, fifo=False))
+    assert callback_order(1, fifo=False) == callback_order(1, fifo=False) != callback_order(2, fifo=False)
 
 
 @inside(Bench)
 async def test_processes_interleave_randomly_even_in_fifo_mode(bench: Bench) -> None:
     seen: list[str] = []
     for name in "ab":
-        life = bench.new_process(name)
+        process = bench.new_process(name)
         for _ in range(10):
-            bench.loop.post(life, 0.0, seen.append, name)
+            bench.loop.post(process, 0.0, seen.append, name)
     await asyncio.sleep(1)
     assert sorted(seen) == ["a"] * 10 + ["b"] * 10 != seen
 
@@ -69,20 +69,20 @@ async def test_processes_interleave_randomly_even_in_fifo_mode(bench: Bench) -> 
 async def test_task_stays_in_its_process_when_another_process_wakes_it(bench: Bench) -> None:
     other = bench.new_process("other")
     future = bench.loop.create_future()
-    lives: list[Life] = []
+    processes: list[SimProcess] = []
 
     async def wait() -> None:
         await future
-        lives.append(bench.loop.current)
-        bench.loop.call_soon(lambda: lives.append(bench.loop.current))
+        processes.append(bench.loop.current)
+        bench.loop.call_soon(lambda: processes.append(bench.loop.current))
         await asyncio.create_task(asyncio.sleep(0))
-        lives.append(bench.loop.current)
+        processes.append(bench.loop.current)
 
     task = bench.loop.start_task(other, wait())
     await asyncio.sleep(1)
     future.set_result(None)
     await task
-    assert lives == [other] * 3
+    assert processes == [other] * 3
 
 
 @inside(Bench)
@@ -155,7 +155,7 @@ def test_endless_run_is_stopped(pause_s: float) -> None:
 
 def test_unhandled_exception_ends_the_run() -> None:
     bench = Bench()
-    bench.loop.post(bench.life, 0.0, lambda: 1 / 0)
-    with pytest.raises(SimDefect, match="main: ZeroDivisionError") as caught:
+    bench.loop.post(bench.process, 0.0, lambda: 1 / 0)
+    with pytest.raises(SimUnhandledError, match="main: ZeroDivisionError") as caught:
         run(bench, asyncio.sleep(1))
     assert isinstance(caught.value.__cause__, ZeroDivisionError)

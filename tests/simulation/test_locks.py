@@ -10,7 +10,7 @@ import pytest
 import kvclient
 from kvclient import runtime
 from kvnode.simulation.world import SimWorld
-from scripts.harness.simulator.run import config_of
+from scripts.harness.simulator.run import make_config
 from scripts.harness.simulator.scenario import Cluster
 
 pytestmark = pytest.mark.patches
@@ -19,7 +19,7 @@ TTL_S = 2.0
 
 @pytest.fixture
 def world() -> SimWorld:
-    return SimWorld(1, config_of(Cluster(limits={"max_offset_ms": 100})))
+    return SimWorld(1, make_config(Cluster(limits={"max_offset_ms": 100})))
 
 
 def run(world: SimWorld, main: Any) -> None:
@@ -156,7 +156,7 @@ def test_closing_client_does_not_pass_the_lock_to_its_own_waiters(world: SimWorl
         task = world.spawn("closed", closed)
         await asyncio.wait((task,))
         task.result()
-        await world.let("next", next_one)
+        await world.run_client("next", next_one)
 
     async def next_one(kv: kvclient.Kv) -> None:
         async with kv.lock("leader", ttl=1, wait=0):
@@ -190,8 +190,8 @@ def test_lock_block_exits_promptly_while_the_cluster_is_unreachable(world: SimWo
         assert await kv.get("other", consistency="strong") is None
 
     async def main() -> None:
-        await world.let("renewed", renewed)
-        await world.let("holder", hold)
+        await world.run_client("renewed", renewed)
+        await world.run_client("holder", hold)
 
     run(world, main)
 
@@ -206,7 +206,7 @@ def test_lost_lease_stays_lost(world: SimWorld) -> None:
             lease.lost.at_s += TTL_S
             assert lease.lost
 
-    run(world, lambda: world.let("holder", hold))
+    run(world, lambda: world.run_client("holder", hold))
 
 
 def test_lease_ends_within_its_ttl_after_the_machine_was_suspended(world: SimWorld, monkeypatch: Any) -> None:
@@ -240,4 +240,4 @@ def test_key_without_expiry_cannot_be_used_as_a_lock(world: SimWorld) -> None:
         with pytest.raises(kvclient.InvalidRequest):
             kv.lock("lock-tokens", ttl=TTL_S)
 
-    run(world, lambda: world.let("holder", hold))
+    run(world, lambda: world.run_client("holder", hold))

@@ -46,7 +46,7 @@ async def _change_quorums(world: SimWorld, quorums: Quorums, *, until_epoch: int
     )
     joint = membership.begin_change(epoch, epoch.ring._replace(stores={"default": quorums}), {})
     for host in world.hosts:
-        world.loop.call_soon(host.node.epochs.take, joint, context=host.life.context)
+        world.loop.call_soon(host.node.epochs.take, joint, context=host.process.context)
     while any(host.node.view.epoch < until_epoch for host in world.hosts):
         await asyncio.sleep(0.001)
 
@@ -70,7 +70,7 @@ async def test_complete_scan_reads_as_many_replicas_as_the_current_ring_requires
     async with kvclient.connect(world.addresses) as kv:
         await _change_quorums(world, Quorums(3, 2, 2))
         _cut(world, first, second)
-        await world.let_at(second, "writer", lambda writer: writer.put("k", 1, consistency="strong"))
+        await world.run_client_at(second, "writer", lambda writer: writer.put("k", 1, consistency="strong"))
         assert kv._cluster.table.epoch == 1
         assert [item.key async for item in kv.scan(complete=True)] == ["k"]
 

@@ -18,7 +18,7 @@ def test_mutant_is_caught(mutant: Mutant) -> None:
     outcomes = campaign(range(mutant.seeds), mutant=mutant.name)
     found = next((outcome for outcome in outcomes if outcome.problem is not None), None)
     assert found is not None, f"{mutant.name} ({mutant.rule}) survived {mutant.seeds} seeds"
-    assert found.is_mistake_found, f"{mutant.name} only raised an exception: {found.problem}"
+    assert found.is_mutant_caught, f"{mutant.name} only raised an exception: {found.problem}"
 
 
 @pytest.mark.sampled(6)

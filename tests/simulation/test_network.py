@@ -13,7 +13,7 @@ from simulation.small import inside
 
 from kvnode.simulation.loop import SimLoop
 from kvnode.simulation.network import SOCKET_BYTES, SimNetwork
-from kvnode.simulation.processes import Life
+from kvnode.simulation.processes import SimProcess
 from kvnode.simulation.transport import SimTransport
 
 ADDRESS = ("host", 1)
@@ -65,12 +65,12 @@ class Pair:
     def run(self, main: Coroutine[Any, Any, None]) -> None:
         self.loop.run(self.processes["a"], main)
 
-    def listen(self, life: Life) -> None:
+    def listen(self, process: SimProcess) -> None:
         def accept() -> End:
             self.accepted.append(End())
             return self.accepted[-1]
 
-        self.network.listen(life, accept, ADDRESS)
+        self.network.listen(process, accept, ADDRESS)
 
     async def dial(self) -> tuple[End, End]:
         """Open a connection and return its client and server ends once both exist."""
@@ -250,7 +250,7 @@ async def test_reset_reaches_both_ends_and_truncates_the_stream(pair: Pair, seed
 @inside(Pair)
 async def test_black_holed_connection_is_silent_and_a_new_one_works(pair: Pair) -> None:
     dialled, accepted = await pair.dial()
-    pair.network.strand("a", "b")
+    pair.network.black_hole("a", "b")
     dialled.transport.write(b"lost")
     await asyncio.sleep(100)
     assert (accepted.received, accepted.events, dialled.events) == (b"", [], [])
@@ -285,7 +285,7 @@ async def test_powered_off_machine_is_silent_until_it_restarts(pair: Pair) -> No
     assert dialled.events == []
     assert not dialling.done()
     reborn = pair.loop.new_process("b", Random(1))
-    pair.network.on_birth(reborn)
+    pair.network.on_process_start(reborn)
     pair.listen(reborn)
     await asyncio.sleep(1)
     assert isinstance(dialled.error, ConnectionResetError)

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from scripts.harness.simulator.campaign import planted, run_planted
-from scripts.harness.simulator.explain import explain, key_of
+from scripts.harness.simulator.campaign import apply_mutant, run_with_mutant
+from scripts.harness.simulator.explain import explain, find_key
 from scripts.harness.simulator.run import run
 from scripts.harness.simulator.scenario import Scenario
 from scripts.harness.simulator.shrink import shrink
@@ -18,10 +18,10 @@ from scripts.harness.simulator.swarm import draw
 
 ROOT = Path(__file__).resolve().parents[2]
 SEEDS = (1, 6, 9, 22)
-MISTAKE = "accept_quorum_is_one"
+MUTANT = "accept_quorum_is_one"
 
 
-def digests_elsewhere(hash_seed: str) -> list[str]:
+def digests_in_subprocess(hash_seed: str) -> list[str]:
     """Return the digests of `SEEDS` as computed by a separate interpreter with the given PYTHONHASHSEED."""
     program = (
         f"from scripts.harness.simulator.campaign import run_seed; print(*[run_seed(seed).digest for seed in {SEEDS}])"
@@ -42,7 +42,7 @@ def test_the_same_seed_gives_the_same_run(seed: int) -> None:
 def test_the_same_seed_gives_the_same_run_in_every_interpreter() -> None:
     """No order may depend on memory addresses or string hashes."""
     here = [run(draw(seed)).digest for seed in SEEDS]
-    assert digests_elsewhere("1") == digests_elsewhere("2") == here
+    assert digests_in_subprocess("1") == digests_in_subprocess("2") == here
     assert len(set(here)) == len(SEEDS)
 
 
@@ -54,21 +54,21 @@ def test_scenario_round_trips_through_json(seed: int) -> None:
 
 @pytest.mark.patches
 def test_failure_can_be_shrunk_and_explained() -> None:
-    failed = next(verdict for seed in range(50) if (verdict := run_planted(draw(seed), MISTAKE)).problem)
-    with planted(MISTAKE):
+    failed = next(verdict for seed in range(50) if (verdict := run_with_mutant(draw(seed), MUTANT)).problem)
+    with apply_mutant(MUTANT):
         smaller = shrink(failed, runs_max=150)
         assert failed.problem is not None
         assert smaller.problem is not None
         assert smaller.problem.check == failed.problem.check
         assert smaller.scenario.operations < failed.scenario.operations
-        key = key_of(smaller.scenario, smaller.problem.text)
+        key = find_key(smaller.scenario, smaller.problem.text)
         lines = explain(smaller.scenario, key)
-    assert {"client", "message", "disk", "verdict"} <= {line.sort for line in lines}
+    assert {"client", "message", "disk", "verdict"} <= {line.category for line in lines}
     assert lines[-1].what == smaller.problem.text
 
 
 def test_event_listener_does_not_change_the_run() -> None:
     scenario = draw(SEEDS[1])
-    heard: list[tuple[object, ...]] = []
-    assert run(scenario, lambda *stats: heard.append(stats)).digest == run(scenario).digest
-    assert heard
+    events: list[tuple[object, ...]] = []
+    assert run(scenario, lambda *details: events.append(details)).digest == run(scenario).digest
+    assert events

@@ -10,11 +10,11 @@ import pytest
 from kvclient.wire.values import NO_BALLOT, Ballot, body_pack
 from kvnode.core.model.record import EMPTY_KEY_STATE, Record, entry_make
 from kvnode.core.model.version import ballot_make, version_eventual, version_strong
-from scripts.harness.simulator.faults import KINDS, LASTING, Weather, weather_of
-from scripts.harness.simulator.nemesis import BLOWS
+from scripts.harness.simulator.faults import KINDS, PERMANENT, FaultState, combine_faults
+from scripts.harness.simulator.nemesis import ONE_SHOT_ACTIONS
 from scripts.harness.simulator.oracle import Oracle
 from scripts.harness.simulator.scenario import Cluster, Fault
-from scripts.harness.simulator.swarm import FS, SHAPES, draw
+from scripts.harness.simulator.swarm import CALL_WEIGHTS, SHAPES, draw
 from scripts.harness.simulator.violation import Violation
 
 SEEDS = range(400)
@@ -26,7 +26,14 @@ def test_seeds_cover_every_fault_call_and_cluster_shape() -> None:
     faults = Counter(fault.kind for scenario in scenarios for fault in scenario.faults)
     assert set(faults) == set(KINDS)
     calls = {act.f if act.strong else f"weak {act.f}" for s in scenarios for acts in s.clients for act in acts}
-    assert calls == {f for kind in FS.values() for f in kind} | {"sum", "watch", "lock", "ledger", "join", "weak join"}
+    assert calls == {f for kind in CALL_WEIGHTS.values() for f in kind} | {
+        "sum",
+        "watch",
+        "lock",
+        "ledger",
+        "join",
+        "weak join",
+    }
     assert {(s.cluster.nodes, s.cluster.replicas, s.cluster.q1, s.cluster.q2) for s in scenarios} == set(SHAPES)
 
 
@@ -34,41 +41,43 @@ def test_no_more_nodes_are_damaged_than_the_quorums_tolerate() -> None:
     for seed in SEEDS:
         scenario = draw(seed)
         cluster = scenario.cluster
-        damaged = {node for fault in scenario.faults if fault.kind in LASTING for node in fault.nodes}
+        damaged = {node for fault in scenario.faults if fault.kind in PERMANENT for node in fault.nodes}
         assert len(damaged) <= cluster.replicas - max(cluster.q1, cluster.q2)
 
 
 def test_overlapping_fault_stays_in_effect_when_another_ends() -> None:
     cut = Fault("one-way", 0, 10, (0, 3))
     parted = Fault("partition", 0, 20, (0, 1))
-    assert (0, 3) in weather_of([cut], FIVE, 2).blocked
-    both = weather_of([cut, parted], FIVE, 2).blocked
-    assert both == weather_of([parted], FIVE, 2).blocked
-    assert weather_of([], FIVE, 2) == Weather()
+    assert (0, 3) in combine_faults([cut], FIVE, 2).blocked
+    both = combine_faults([cut, parted], FIVE, 2).blocked
+    assert both == combine_faults([parted], FIVE, 2).blocked
+    assert combine_faults([], FIVE, 2) == FaultState()
 
 
 @pytest.mark.parametrize("seed", range(50))
 def test_fault_state_is_independent_of_fault_order(seed: int) -> None:
     rng = random.Random(seed)
     drawn = [Fault(kind, 0, 1, *KINDS[kind].draw(rng, FIVE, 2)) for kind in rng.sample(tuple(KINDS), 8)]
-    weather = weather_of(drawn, FIVE, 2)
-    assert weather_of(drawn[::-1], FIVE, 2) == weather
+    state = combine_faults(drawn, FIVE, 2)
+    assert combine_faults(drawn[::-1], FIVE, 2) == state
     for fault in drawn:
-        assert weather_of([fault], FIVE, 2).blocked <= weather.blocked
+        assert combine_faults([fault], FIVE, 2).blocked <= state.blocked
 
 
 def test_every_drawn_ongoing_fault_has_an_effect() -> None:
-    blows = set(BLOWS) - {"crash", "power loss"}
+    one_shot = set(ONE_SHOT_ACTIONS) - {"crash", "power loss"}
     for seed in SEEDS:
         scenario = draw(seed)
-        clear = weather_of([], scenario.cluster, len(scenario.clients))
+        clear = combine_faults([], scenario.cluster, len(scenario.clients))
         for fault in scenario.faults:
-            if fault.kind not in blows and not (fault.kind == "steered" and len(fault.nodes) == scenario.cluster.nodes):
-                assert weather_of([fault], scenario.cluster, len(scenario.clients)) != clear, fault
+            if fault.kind not in one_shot and not (
+                fault.kind == "steered" and len(fault.nodes) == scenario.cluster.nodes
+            ):
+                assert combine_faults([fault], scenario.cluster, len(scenario.clients)) != clear, fault
 
 
 def test_partition_can_also_separate_clients() -> None:
-    blocked = weather_of([Fault("partition", 0, 1, (0,), 0b01)], FIVE, 2).blocked
+    blocked = combine_faults([Fault("partition", 0, 1, (0,), 0b01)], FIVE, 2).blocked
     first, second = 5, 6
     assert (first, 1) in blocked
     assert (first, 0) not in blocked
@@ -77,13 +86,13 @@ def test_partition_can_also_separate_clients() -> None:
 
 
 def test_each_node_reaches_a_majority_in_a_ring_partition() -> None:
-    blocked = weather_of([Fault("ring", 0, 1, (0,))], FIVE, 0).blocked
+    blocked = combine_faults([Fault("ring", 0, 1, (0,))], FIVE, 0).blocked
     for node in range(5):
         assert sum((node, other) not in blocked for other in range(5)) == 3
 
 
 def test_bridge_node_reaches_both_sides() -> None:
-    blocked = weather_of([Fault("bridge", 0, 1, (2, 0, 1))], FIVE, 0).blocked
+    blocked = combine_faults([Fault("bridge", 0, 1, (2, 0, 1))], FIVE, 0).blocked
     assert not any(2 in pair for pair in blocked)
     assert {(0, 3), (3, 0), (1, 4), (4, 1)} <= blocked
     assert (0, 1) not in blocked
@@ -104,10 +113,10 @@ def test_oracle_detects_two_records_with_one_ballot() -> None:
     oracle = Oracle(2)
     ballot, one = accepted(b"\0one", 1)
     _, other = accepted(b"\0other", 1)
-    image = EMPTY_KEY_STATE._replace(promised=ballot, accepted_ballot=ballot, accepted=one)
-    oracle.on_durable(0, KEY, image)
+    key_state = EMPTY_KEY_STATE._replace(promised=ballot, accepted_ballot=ballot, accepted=one)
+    oracle.on_durable(0, KEY, key_state)
     with pytest.raises(Violation, match="two records with one ballot"):
-        oracle.on_durable(1, KEY, image._replace(accepted=other))
+        oracle.on_durable(1, KEY, key_state._replace(accepted=other))
 
 
 def test_committed_record_must_be_chosen() -> None:
@@ -120,7 +129,7 @@ def test_committed_record_must_be_chosen() -> None:
         oracle.on_durable(2, KEY, marked)
     oracle.on_durable(1, KEY, held)
     oracle.on_durable(2, KEY, marked)
-    oracle.answered_applied(KEY, record.version)
+    oracle.check_strong_write(KEY, record.version)
 
 
 def test_replica_is_permanently_bound_by_its_promises() -> None:
@@ -140,7 +149,7 @@ def test_unchosen_proposal_must_not_be_returned() -> None:
     ballot, record = accepted(b"\0one", 1)
     oracle.on_durable(0, KEY, EMPTY_KEY_STATE._replace(promised=ballot, accepted_ballot=ballot, accepted=record))
     with pytest.raises(Violation, match="not chosen"):
-        oracle.answered_shown(KEY, record.version, is_strong=True)
+        oracle.check_read(KEY, record.version, is_strong=True)
 
 
 def test_eventual_write_is_lost_only_if_every_disk_that_had_it_is_lost() -> None:

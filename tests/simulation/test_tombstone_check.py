@@ -15,7 +15,7 @@ KEY = b"\0\0default\0k"
 REPLICAS = range(3)
 
 
-class Cemetery:
+class Replicas:
     """An oracle with a manual clock and three replicas that all hold the same tombstone."""
 
     def __init__(self) -> None:
@@ -23,17 +23,17 @@ class Cemetery:
         self.oracle = Oracle(2, replicas=3, now_ms=lambda: self.now_ms, grace_ms=2000)
         self.old = committed(1, b"\0old")
         self.tombstone = committed(2, b"")
-        for image in (self.old, self.tombstone):
+        for key_state in (self.old, self.tombstone):
             for replica in REPLICAS:
-                self.write(replica, accepted_of(image))
+                self.write(replica, as_accepted(key_state))
             for replica in REPLICAS:
-                self.write(replica, image)
+                self.write(replica, key_state)
 
-    def write(self, replica: int, image: KeyState) -> None:
+    def write(self, replica: int, key_state: KeyState) -> None:
         """Report a durable row on `replica` to the oracle."""
-        self.oracle.on_durable(replica, KEY, image)
+        self.oracle.on_durable(replica, KEY, key_state)
 
-    def bury(self, *, anchored: int = 3, settled: int = 3, after_ms: float = 2000) -> None:
+    def anchor_and_settle(self, *, anchored: int = 3, settled: int = 3, after_ms: float = 2000) -> None:
         """Anchor the tombstone on `anchored` replicas, and `after_ms` later settle it on `settled` replicas."""
         self.anchored = self.tombstone._replace(anchored_ms=1)
         self.settled = self.anchored._replace(settled=True)
@@ -51,66 +51,66 @@ def committed(number: int, content: bytes) -> KeyState:
     return EMPTY_KEY_STATE._replace(promised=ballot, committed_ballot=ballot, committed=record)
 
 
-def accepted_of(image: KeyState) -> KeyState:
+def as_accepted(key_state: KeyState) -> KeyState:
     """Return the row in which the committed record of `image` is only accepted."""
     return EMPTY_KEY_STATE._replace(
-        promised=image.promised, accepted_ballot=image.committed_ballot, accepted=image.committed
+        promised=key_state.promised, accepted_ballot=key_state.committed_ballot, accepted=key_state.committed
     )
 
 
 def test_tombstone_settled_on_all_replicas_may_be_removed() -> None:
-    cemetery = Cemetery()
-    cemetery.bury()
+    replicas = Replicas()
+    replicas.anchor_and_settle()
     for replica in REPLICAS:
-        cemetery.write(replica, EMPTY_KEY_STATE)
-    assert cemetery.oracle.graves.count == 3
+        replicas.write(replica, EMPTY_KEY_STATE)
+    assert replicas.oracle.tombstones.count == 3
 
 
 def test_settling_requires_all_replicas_to_have_anchored() -> None:
-    cemetery = Cemetery()
+    replicas = Replicas()
     with pytest.raises(Violation, match="settled before all replicas anchored it"):
-        cemetery.bury(anchored=2)
+        replicas.anchor_and_settle(anchored=2)
 
 
 def test_settling_requires_gc_grace_to_have_passed() -> None:
-    cemetery = Cemetery()
+    replicas = Replicas()
     with pytest.raises(Violation, match="settled before gc_grace"):
-        cemetery.bury(after_ms=1999)
+        replicas.anchor_and_settle(after_ms=1999)
 
 
 def test_removal_requires_all_replicas_to_have_settled() -> None:
-    cemetery = Cemetery()
-    cemetery.bury(settled=2)
+    replicas = Replicas()
+    replicas.anchor_and_settle(settled=2)
     with pytest.raises(Violation, match="removed before all replicas settled it"):
-        cemetery.write(0, EMPTY_KEY_STATE)
+        replicas.write(0, EMPTY_KEY_STATE)
 
 
 @pytest.mark.parametrize("what", ["old", "tombstone"])
 def test_purged_tombstone_and_older_values_must_not_reappear(what: str) -> None:
-    cemetery = Cemetery()
-    cemetery.bury()
-    cemetery.write(0, EMPTY_KEY_STATE)
+    replicas = Replicas()
+    replicas.anchor_and_settle()
+    replicas.write(0, EMPTY_KEY_STATE)
     with pytest.raises(Violation, match="purged data reappeared"):
-        cemetery.write(0, getattr(cemetery, what))
+        replicas.write(0, getattr(replicas, what))
 
 
 def test_removal_overwritten_in_the_same_group_is_still_counted() -> None:
-    cemetery = Cemetery()
-    cemetery.bury()
-    cemetery.write(0, committed(3, b"")._replace(committed_ballot=Ballot(b""), committed=EMPTY_KEY_STATE.committed))
-    assert cemetery.oracle.graves.count == 1
+    replicas = Replicas()
+    replicas.anchor_and_settle()
+    replicas.write(0, committed(3, b"")._replace(committed_ballot=Ballot(b""), committed=EMPTY_KEY_STATE.committed))
+    assert replicas.oracle.tombstones.count == 1
 
 
 def test_floor_must_cover_earlier_promises() -> None:
-    cemetery = Cemetery()
-    cemetery.bury()
-    cemetery.write(0, EMPTY_KEY_STATE)
-    tombstone, later = cemetery.tombstone.committed_ballot, committed(3, b"").committed_ballot
-    cemetery.oracle.on_removed(0, KEY, later, later)
+    replicas = Replicas()
+    replicas.anchor_and_settle()
+    replicas.write(0, EMPTY_KEY_STATE)
+    tombstone, later = replicas.tombstone.committed_ballot, committed(3, b"").committed_ballot
+    replicas.oracle.on_removed(0, KEY, later, later)
     with pytest.raises(Violation, match="floor is too low"):
-        cemetery.oracle.on_removed(0, KEY, later, tombstone)
+        replicas.oracle.on_removed(0, KEY, later, tombstone)
     with pytest.raises(Violation, match="floor is too low"):
-        cemetery.oracle.on_start(0, later, {})
+        replicas.oracle.on_start(0, later, {})
 
 
 def test_purge_scenarios_never_combine_eventual_writes_with_clock_faults() -> None:

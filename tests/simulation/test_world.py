@@ -8,7 +8,7 @@ import pytest
 from simulation.small import CONFIG, inside, put, read, run, serving, start_world
 
 import kvclient
-from kvnode.simulation.loop import SimDefect
+from kvnode.simulation.loop import SimUnhandledError
 from kvnode.simulation.world import SimWorld
 
 # -- node lifecycle
@@ -74,8 +74,8 @@ async def test_partitioned_minority_rejects_strong_writes_until_healed(world: Si
 
 def test_events_and_node_logs_go_to_the_event_listener(capfd: pytest.CaptureFixture[str]) -> None:
     world = start_world()
-    told: list[tuple[str, ...]] = []
-    world.on_event = lambda *stats: told.append(stats)
+    events: list[tuple[str, ...]] = []
+    world.on_event = lambda *details: events.append(details)
 
     async def main() -> None:
         await world.serving()
@@ -83,8 +83,8 @@ def test_events_and_node_logs_go_to_the_event_listener(capfd: pytest.CaptureFixt
         await asyncio.sleep(1)
 
     run(world, main())
-    assert ("crash", "n1") in [(kind, name) for kind, _, name, *_ in told]
-    assert any(kind == "log" and stats[0] == "n2" and "n1 is down" in stats[1] for kind, _, *stats in told)
+    assert ("crash", "n1") in [(kind, name) for kind, _, name, *_ in events]
+    assert any(kind == "log" and details[0] == "n2" and "n1 is down" in details[1] for kind, _, *details in events)
     assert capfd.readouterr().err == ""
 
 
@@ -124,5 +124,5 @@ def test_unretrieved_client_exception_ends_the_run() -> None:
         world.spawn("c1", client)
         await asyncio.sleep(1)
 
-    with pytest.raises(SimDefect, match="client error"):
+    with pytest.raises(SimUnhandledError, match="client error"):
         run(world, main())

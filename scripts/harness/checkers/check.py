@@ -72,9 +72,9 @@ class _Searches:
 
     def check(self, history: KeyHistory) -> Finding | Verdict:
         """Search for a linearization of one key's history. Return a finding if none exists, otherwise the verdict."""
-        anyway = STEPS_PER_OPERATION * len(history.operations)
-        verdict, looked = linear.verdict(history, anyway + min(self._steps_max, self._left))
-        self._left -= max(0, looked - anyway)
+        allowance = STEPS_PER_OPERATION * len(history.operations)
+        verdict, explored = linear.verdict(history, allowance + min(self._steps_max, self._left))
+        self._left -= max(0, explored - allowance)
         if verdict is not Verdict.CONTRADICTED:
             return verdict
         self._found += 1

@@ -31,9 +31,11 @@ def check(history: KeyHistory) -> Finding | None:
         first = reads[0]
         etags = {etag for etag in (first.saw_etag, read.saw_etag) if etag is not None}
         if read.saw != first.saw or len(etags) > 1:
-            what = f"final reads differ: {_where(first)} returned {first.saw!r}, {_where(read)} returned {read.saw!r}"
-            what += "" if read.saw != first.saw else " with a different ETag"
-            return Finding(NAME, history.key, what, [first, read])
+            message = (
+                f"final reads differ: {_where(first)} returned {first.saw!r}, {_where(read)} returned {read.saw!r}"
+            )
+            message += "" if read.saw != first.saw else " with a different ETag"
+            return Finding(NAME, history.key, message, [first, read])
     return None
 
 

@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterable
 from itertools import accumulate
 from typing import Final
 
-from scripts.harness.checkers.keyed import KeyHistory, returned_ns, shows
+from scripts.harness.checkers.keyed import KeyHistory, returned_ns, reveals_value
 from scripts.harness.checkers.operation import Operation, describe
 from scripts.harness.checkers.report import Finding
 
@@ -27,7 +27,9 @@ def check(history: KeyHistory) -> Finding | None:
     """Return a finding for two increments with the same result, a miscounted increment, or a read that is out of
     bounds.
     """
-    return (_given_twice(history) or _miscounted(history) or _out_of_bounds(history)) if history.is_counter else None
+    return (
+        (_duplicate_result(history) or _miscounted(history) or _out_of_bounds(history)) if history.is_counter else None
+    )
 
 
 def added(operation: Operation) -> int:
@@ -56,19 +58,19 @@ class _Sums:
 
 
 def _out_of_bounds(history: KeyHistory) -> Finding | None:
-    sure = _Sums((change for change in history.changes if change.is_ok), returned_ns)
-    asked = _Sums(history.changes, lambda change: change.call_ns)
+    acknowledged = _Sums((change for change in history.changes if change.is_ok), returned_ns)
+    invoked = _Sums(history.changes, lambda change: change.call_ns)
     for read in history.operations:
-        if not shows(read) or not (read.is_strong or read.is_final):
+        if not reveals_value(read) or not (read.is_strong or read.is_final):
             continue
-        up_sure, down_sure = sure.before(read.call_ns)
-        up_asked, down_asked = asked.until(returned_ns(read))
-        low, high = up_sure + down_asked, up_asked + down_sure
+        up_acknowledged, down_acknowledged = acknowledged.before(read.call_ns)
+        up_invoked, down_invoked = invoked.until(returned_ns(read))
+        low, high = up_acknowledged + down_invoked, up_invoked + down_acknowledged
         count = 0 if read.saw is None else read.saw
         if not isinstance(count, int) or not low <= count <= high:
-            what = f"operation {read.index}, {describe(read)}, is not between {low} (acknowledged earlier) "
-            what += f"and {high} (invoked by then)"
-            return Finding(NAME, history.key, what, [*_around(history, read), read])
+            message = f"operation {read.index}, {describe(read)}, is not between {low} (acknowledged earlier) "
+            message += f"and {high} (invoked by then)"
+            return Finding(NAME, history.key, message, [*_around(history, read), read])
     return None
 
 
@@ -77,15 +79,19 @@ def _miscounted(history: KeyHistory) -> Finding | None:
     are_digits = all(amount > 0 and amount.bit_count() == 1 and amount.bit_length() % 2 for amount in increments)
     if not are_digits or len(increments) < sum(operation.f == "incr" for operation in history.operations):
         return None
-    for shown in history.operations:
-        if not isinstance(shown.saw, int) or not (shown.is_strong or shown.is_final):
+    for observed in history.operations:
+        if not isinstance(observed.saw, int) or not (observed.is_strong or observed.is_final):
             continue
         for amount, increment in increments.items():
-            times = shown.saw // amount % 4
-            is_sure = increment.is_ok and (increment is shown or returned_ns(increment) < shown.call_ns)
-            if not (is_sure and increment.may_change) <= times <= increment.may_change:
-                what = f"operation {shown.index}, {describe(shown)}, includes {times} applications of operation "
-                return Finding(NAME, history.key, f"{what}{increment.index}, {describe(increment)}", [increment, shown])
+            times = observed.saw // amount % 4
+            is_required = increment.is_ok and (increment is observed or returned_ns(increment) < observed.call_ns)
+            if not (is_required and increment.may_change) <= times <= increment.may_change:
+                message = (
+                    f"operation {observed.index}, {describe(observed)}, includes {times} applications of operation "
+                )
+                return Finding(
+                    NAME, history.key, f"{message}{increment.index}, {describe(increment)}", [increment, observed]
+                )
     return None
 
 
@@ -94,7 +100,7 @@ def _around(history: KeyHistory, read: Operation) -> list[Operation]:
     return [change for change in history.changes if change.call_ns <= returned_ns(read)][-5:]
 
 
-def _given_twice(history: KeyHistory) -> Finding | None:
+def _duplicate_result(history: KeyHistory) -> Finding | None:
     if any(added(change) <= 0 for change in history.changes):
         return None
     given: dict[object, Operation] = {}
@@ -102,6 +108,8 @@ def _given_twice(history: KeyHistory) -> Finding | None:
         if change.is_ok and change.saw is not None:
             first = given.setdefault(change.saw, change)
             if first is not change:
-                what = f"operations {first.index} and {change.index} both returned {change.saw}: an increment was lost"
-                return Finding(NAME, history.key, what, [first, change])
+                message = (
+                    f"operations {first.index} and {change.index} both returned {change.saw}: an increment was lost"
+                )
+                return Finding(NAME, history.key, message, [first, change])
     return None

@@ -115,7 +115,7 @@ class Recorder:
         self._processes += 1
         return self._processes - 1
 
-    def _complete(self, index: int, status: Status, *, node: str = "", **shown: Any) -> Operation:
+    def _complete(self, index: int, status: Status, *, node: str = "", **observed: Any) -> Operation:
         client = self._open.pop(index)
         invoked = self._operations[index]
         at_ns = self._clock_ns()
@@ -124,7 +124,7 @@ class Recorder:
             status=status,
             return_ns=None if status == "info" else at_ns,
             node=node or invoked.node,
-            **shown,
+            **observed,
         )
         self._operations[index] = completed
         if status != "info":
@@ -154,7 +154,7 @@ def load(path: Path | str) -> list[Operation]:
     reader = Reader(str(path))
     with open(path, encoding="utf-8") as lines:
         for number, line in enumerate(lines, 1):
-            reader.take(number, line)
+            reader.parse_line(number, line)
     return reader.operations
 
 
@@ -162,5 +162,5 @@ def loads(text: str) -> list[Operation]:
     """Parse a history from a string, like `load`."""
     reader = Reader("history")
     for number, line in enumerate(text.splitlines(keepends=True), 1):
-        reader.take(number, line)
+        reader.parse_line(number, line)
     return reader.operations

@@ -25,12 +25,12 @@ def returned_ns(operation: Operation) -> int:
     return NEVER_NS if operation.return_ns is None else operation.return_ns
 
 
-def shows(operation: Operation) -> bool:
+def reveals_value(operation: Operation) -> bool:
     """Return whether the response reveals the key's value, as a successful read or a failed condition does."""
     return operation.is_ok and (operation.is_read or not operation.result)
 
 
-def value_left(operation: Operation) -> Value:
+def value_after(operation: Operation) -> Value:
     """Return the key's value after a mutation. For `incr` this is the returned sum, or ABSENT if none was returned."""
     if operation.f == "delete":
         return ABSENT
@@ -71,7 +71,7 @@ class KeyHistory:
     @cached_property
     def has_lost_sums(self) -> bool:
         """Whether an increment may have produced a value that was never returned to its client."""
-        return any(change.f == "incr" and not isinstance(value_left(change), int) for change in self.changes)
+        return any(change.f == "incr" and not isinstance(value_after(change), int) for change in self.changes)
 
     @cached_property
     def writers(self) -> dict[Value, list[Operation]]:
@@ -80,8 +80,8 @@ class KeyHistory:
         """
         writers: dict[Value, list[Operation]] = defaultdict(list)
         for change in self.changes:
-            if change.f != "incr" or value_left(change) is not ABSENT:
-                writers[value_left(change)].append(change)
+            if change.f != "incr" or value_after(change) is not ABSENT:
+                writers[value_after(change)].append(change)
             if change.ttl_ms:
                 writers[ABSENT].append(change)
         return dict(writers)
@@ -98,9 +98,9 @@ def by_key(operations: Iterable[Operation]) -> list[KeyHistory]:
 def _etags(operations: Iterable[Operation]) -> Iterable[tuple[str, Value]]:
     for operation in operations:
         if operation.saw_etag is not None:
-            yield operation.saw_etag, value_shown(operation)
+            yield operation.saw_etag, etag_value(operation)
 
 
-def value_shown(operation: Operation) -> Value:
+def etag_value(operation: Operation) -> Value:
     """Return the value that the ETag in an operation's response identifies."""
-    return operation.saw if shows(operation) else value_left(operation)
+    return operation.saw if reveals_value(operation) else value_after(operation)

@@ -21,8 +21,8 @@ from scripts.harness.checkers.operation import Operation, describe
 from scripts.harness.checkers.report import Finding
 from scripts.harness.checkers.search import STEPS_MAX, Verdict, explain
 from scripts.harness.checkers.shrink import STEPS_MAX as SHRINK_STEPS_MAX
-from scripts.harness.checkers.shrink import Judge, smallest_bad_part
-from scripts.harness.checkers.steps import steps_of
+from scripts.harness.checkers.shrink import PartChecker, smallest_bad_part
+from scripts.harness.checkers.steps import make_steps
 
 LINEAR: Final = "linear"
 MIXED: Final = "mixed"
@@ -37,7 +37,7 @@ def is_linearizable(history: KeyHistory) -> bool:
 
 def verdict(history: KeyHistory, steps_max: int = STEPS_MAX) -> tuple[Verdict, int]:
     """Search for a linearization of a key's history. Return the verdict and the number of configurations visited."""
-    initial, steps = steps_of(history, is_mixed=history.is_mixed)
+    initial, steps = make_steps(history, is_mixed=history.is_mixed)
     return explain(steps, initial, steps_max)
 
 
@@ -45,12 +45,12 @@ def finding(history: KeyHistory, steps_max: int = SHRINK_STEPS_MAX) -> Finding:
     """Return the finding for a non-linearizable history, with a minimal non-linearizable subset as evidence."""
     is_mixed = history.is_mixed
 
-    def judge(part: KeyHistory, steps_max: int) -> tuple[bool, int]:
-        initial, steps = steps_of(part, is_mixed=is_mixed)
-        found, looked = explain(steps, initial, steps_max)
-        return found is Verdict.CONTRADICTED, looked
+    def check_part(part: KeyHistory, steps_max: int) -> tuple[bool, int]:
+        initial, steps = make_steps(part, is_mixed=is_mixed)
+        found, explored = explain(steps, initial, steps_max)
+        return found is Verdict.CONTRADICTED, explored
 
-    core, last = _shortest(history, judge) or smallest_bad_part(history, judge, steps_max)
+    core, last = _shortest(history, check_part) or smallest_bad_part(history, check_part, steps_max)
     message = "these operations are not linearizable"
     if last is not None:
         message = f"operation {last.index}, {describe(last)}, cannot be linearized"
@@ -59,11 +59,11 @@ def finding(history: KeyHistory, steps_max: int = SHRINK_STEPS_MAX) -> Finding:
     return Finding(MIXED if is_mixed else LINEAR, history.key, message, core[-EVIDENCE_MAX:])
 
 
-def _shortest(history: KeyHistory, judge: Judge) -> tuple[list[Operation], Operation] | None:
+def _shortest(history: KeyHistory, check_part: PartChecker) -> tuple[list[Operation], Operation] | None:
     """Return a simpler checker's evidence and its last operation, if that evidence is itself not linearizable."""
     for simple in (origin, superseded):
         found = simple.check(history)
-        if found is not None and judge(history.part(found.evidence), 1000)[0]:
+        if found is not None and check_part(history.part(found.evidence), 1000)[0]:
             evidence = sorted(found.evidence, key=lambda operation: operation.call_ns)
             return evidence, max(evidence, key=returned_ns)
     return None

@@ -50,8 +50,8 @@ def completion_line(operation: Operation, at_ns: int) -> str:
         "time": at_ns,
     }
     if operation.status == "ok":
-        is_shown = operation.f in ("read", "incr") or not operation.result
-        line["value"] = operation.saw if is_shown else operation.value
+        has_value = operation.f in ("read", "incr") or not operation.result
+        line["value"] = operation.saw if has_value else operation.value
         line["result"] = operation.result
     optional = {"etag": operation.saw_etag, "node": operation.node, "error": operation.error}
     line.update((name, value) for name, value in optional.items() if value)
@@ -70,7 +70,7 @@ class Reader:
         self._retired: dict[int, int] = {}
         self.operations: list[Operation] = []
 
-    def take(self, number: int, text: str) -> None:
+    def parse_line(self, number: int, text: str) -> None:
         """Parse line `number` of the file. Raises HistoryError if it is invalid."""
         self._number = number
         if not text.strip():
@@ -80,30 +80,30 @@ class Reader:
         except ValueError as error:
             if not text.endswith("\n"):
                 return
-            raise self._wrong(f"is not JSON ({error}): write one object per line") from error
+            raise self._error(f"is not JSON ({error}): write one object per line") from error
         if not isinstance(line, dict):
-            raise self._wrong(f"is {line!r:.80}: expected a JSON object")
+            raise self._error(f"is {line!r:.80}: expected a JSON object")
         process, kind = self._integer(line, "process"), line.get("type")
         if kind == "invoke":
             self._invoke(process, line)
         elif kind in ("ok", "fail", "info"):
             self._complete(process, cast(Status, kind), line)
         else:
-            raise self._wrong(f'has "type" {kind!r}: expected invoke, ok, fail or info')
+            raise self._error(f'has "type" {kind!r}: expected invoke, ok, fail or info')
 
     def _invoke(self, process: int, line: dict[str, Any]) -> None:
         if process in self._open:
-            raise self._wrong(f"invokes on process {process}, which has an operation in flight: use another process")
+            raise self._error(f"invokes on process {process}, which has an operation in flight: use another process")
         if process in self._retired:
             line_number = self._retired[process]
-            raise self._wrong(f"uses process {process}, retired by the info on line {line_number}: use a new process")
+            raise self._error(f"uses process {process}, retired by the info on line {line_number}: use a new process")
         f, mode, key = line.get("f"), line.get("mode", "strong"), line.get("key")
         if f not in FUNCTIONS:
-            raise self._wrong(f'has "f" {f!r}: expected one of {", ".join(sorted(FUNCTIONS))}')
+            raise self._error(f'has "f" {f!r}: expected one of {", ".join(sorted(FUNCTIONS))}')
         if mode not in MODES:
-            raise self._wrong(f'has "mode" {mode!r}: expected strong or eventual')
+            raise self._error(f'has "mode" {mode!r}: expected strong or eventual')
         if not isinstance(key, str):
-            raise self._wrong(f'has "key" {key!r}: expected a string')
+            raise self._error(f'has "key" {key!r}: expected a string')
         self._open[process] = len(self.operations)
         self.operations.append(
             Operation(
@@ -127,22 +127,22 @@ class Reader:
 
     def _complete(self, process: int, status: Status, line: dict[str, Any]) -> None:
         if process not in self._open:
-            raise self._wrong(f"completes process {process}, which has no operation in flight: write the invoke first")
+            raise self._error(f"completes process {process}, which has no operation in flight: write the invoke first")
         at = self._open.pop(process)
         invoked = self.operations[at]
         at_ns = self._integer(line, "time")
         if at_ns < invoked.call_ns:
-            raise self._wrong(f"completes at {at_ns}, before its invoke at {invoked.call_ns}: use one monotonic clock")
+            raise self._error(f"completes at {at_ns}, before its invoke at {invoked.call_ns}: use one monotonic clock")
         if status == "info":
             self._retired[process] = self._number
         is_ok, result = status == "ok", line.get("result", True) is not False
-        is_shown = is_ok and (invoked.f in ("read", "incr") or not result)
+        has_value = is_ok and (invoked.f in ("read", "incr") or not result)
         self.operations[at] = replace(
             invoked,
             status=status,
             return_ns=None if status == "info" else at_ns,
             result=result,
-            saw=self._value(line) if is_shown else None,
+            saw=self._value(line) if has_value else None,
             saw_etag=self._text(line, "etag") or None if is_ok else None,
             node=self._text(line, "node") or invoked.node,
             error=self._text(line, "error"),
@@ -151,20 +151,20 @@ class Reader:
     def _integer(self, line: dict[str, Any], name: str) -> int:
         number = line.get(name)
         if not isinstance(number, int) or isinstance(number, bool):
-            raise self._wrong(f'has "{name}" {number!r}: expected an integer')
+            raise self._error(f'has "{name}" {number!r}: expected an integer')
         return number
 
     def _value(self, line: dict[str, Any]) -> Value:
         value = line.get("value")
         if value is not None and (not isinstance(value, str | int) or isinstance(value, bool)):
-            raise self._wrong(f'has "value" {value!r:.80}: expected a string, an integer or null')
+            raise self._error(f'has "value" {value!r:.80}: expected a string, an integer or null')
         return value
 
     def _text(self, line: dict[str, Any], name: str) -> str:
         text = line.get(name) or ""
         if not isinstance(text, str):
-            raise self._wrong(f'has "{name}" {text!r:.80}: expected a string or null')
+            raise self._error(f'has "{name}" {text!r:.80}: expected a string or null')
         return text
 
-    def _wrong(self, what: str) -> HistoryError:
-        return HistoryError(f"{self._name}, line {self._number} {what}.")
+    def _error(self, message: str) -> HistoryError:
+        return HistoryError(f"{self._name}, line {self._number} {message}.")

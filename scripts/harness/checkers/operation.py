@@ -94,9 +94,9 @@ def describe(operation: Operation) -> str:
     if operation.status != "ok":
         return f"{text} -> {'not applied' if operation.status == 'fail' else 'unknown'}"
     if not operation.result:
-        return f"{text} -> refused, saw {_shown(operation.saw)}"
-    return f"{text} -> {_shown(operation.saw)}" if operation.f in ("read", "incr") else f"{text} -> ok"
+        return f"{text} -> refused, saw {_format_value(operation.saw)}"
+    return f"{text} -> {_format_value(operation.saw)}" if operation.f in ("read", "incr") else f"{text} -> ok"
 
 
-def _shown(value: Value) -> str:
+def _format_value(value: Value) -> str:
     return "absent" if value is None else str(value)

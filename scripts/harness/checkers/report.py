@@ -12,7 +12,6 @@ from typing import Any
 
 from scripts.harness.checkers.operation import Operation, describe
 
-
 NOTHING_TO_CHECK = "nothing to check"
 """The verdict of a checker that applied to no key."""
 

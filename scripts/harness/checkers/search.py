@@ -38,7 +38,7 @@ from scripts.harness.checkers.steps import Kind, Step
 STEPS_MAX: Final = 200_000
 """Search budget for one key, in configurations: a few seconds. A valid history needs about one per operation."""
 
-LOOKS: Final = (Kind.OBSERVE, Kind.SWAP)
+VALUE_DEPENDENT: Final = (Kind.OBSERVE, Kind.SWAP)
 """The step kinds that can run only while the register holds the value that they need."""
 
 
@@ -50,11 +50,11 @@ class Verdict(Enum):
     TOO_HARD = "too many unknown outcomes"
 
 
-class _Nobody(Enum):
+class _Unneeded(Enum):
     VALUE = "a value that no step needs"
 
 
-_State = Value | _Nobody
+_State = Value | _Unneeded
 
 
 class _Configuration(NamedTuple):
@@ -75,7 +75,7 @@ def explain(steps: Sequence[Step], initial: Value = None, steps_max: int = STEPS
     """Search for a valid order of `steps`. Return the verdict and the number of configurations visited."""
     left = {initial, *(step.leaves for step in steps if step.kind > Kind.REFUTE)}
     is_certain = all(step.kind != Kind.ADD for step in steps)
-    if is_certain and any(step.is_must and step.kind in LOOKS and step.needs not in left for step in steps):
+    if is_certain and any(step.is_must and step.kind in VALUE_DEPENDENT and step.needs not in left for step in steps):
         return Verdict.CONTRADICTED, 0
     return _Search(steps, initial).run(steps_max)
 
@@ -86,15 +86,15 @@ class _Search:
     def __init__(self, steps: Sequence[Step], initial: Value) -> None:
         self._initial = initial
         self._has_adds = any(step.kind == Kind.ADD for step in steps)
-        self._once = set() if self._has_adds else left_once(steps, initial)
-        musts, mays = sort_out(steps, self._once)
+        self._once = set() if self._has_adds else written_once(steps, initial)
+        musts, mays = split_steps(steps, self._once)
         self._musts = musts
         self._mays = mays
         self._has_floats = any(step.floats_until < NEVER_NS for step in (*musts, *mays))
-        self._seers: dict[_State, list[int]] = defaultdict(list)
+        self._observers: dict[_State, list[int]] = defaultdict(list)
         for number, step in enumerate(musts):
-            if step.kind in LOOKS:
-                self._seers[step.needs].append(number)
+            if step.kind in VALUE_DEPENDENT:
+                self._observers[step.needs].append(number)
         self._is_all_needed = self._has_adds or any(step.kind == Kind.REFUTE for step in musts)
         needed = {step.needs for step in (*musts, *mays) if step.kind != Kind.WRITE}
         self._needed_by_mays = {step.needs for step in mays if step.kind == Kind.SWAP}
@@ -103,7 +103,7 @@ class _Search:
         ]
         self._may_swaps: dict[_State, list[list[int]]] = defaultdict(list)
         self._may_always: list[list[int]] = []
-        for group in _alike(mays):
+        for group in _group_by_effect(mays):
             step = mays[group[0]]
             (self._may_swaps[step.needs] if step.kind == Kind.SWAP else self._may_always).append(group)
 
@@ -113,23 +113,23 @@ class _Search:
         """
         stack = [_Configuration(0, 0, 0, self._initial, 0)]
         visited: set[_Configuration] = set()
-        looked = 0
+        explored = 0
         while stack:
-            if looked == steps_max:
-                return Verdict.TOO_HARD, looked
-            looked += 1
-            here, ready, horizon = self._look(stack.pop())
+            if explored == steps_max:
+                return Verdict.TOO_HARD, explored
+            explored += 1
+            here, ready, horizon = self._run_reads(stack.pop())
             if here.base == len(self._musts):
-                return Verdict.EXPLAINED, looked
+                return Verdict.EXPLAINED, explored
             moves = self._moves(here, ready, horizon)
             if len(moves) > 1:  # a configuration without a choice is cheap to revisit, so it is not memoized
                 if here in visited:
                     continue
                 visited.add(here)
             stack.extend(reversed(moves))
-        return Verdict.CONTRADICTED, looked
+        return Verdict.CONTRADICTED, explored
 
-    def _look(self, here: _Configuration) -> tuple[_Configuration, list[int], int]:
+    def _run_reads(self, here: _Configuration) -> tuple[_Configuration, list[int], int]:
         """Run every read-only step that can run now.
 
         Return the new configuration, the required writes that may come next, and the earliest deadline of a pending
@@ -171,7 +171,7 @@ class _Search:
     def _moves(self, here: _Configuration, ready: list[int], horizon: int) -> list[_Configuration]:
         """Return the configurations reachable by one write, most urgent first."""
         state, musts = here.state, self._musts
-        pending = self._undone_seers(here, state, 2) if state in self._once else []
+        pending = self._pending_observers(here, state, 2) if state in self._once else []
         blind = [number for number in ready if self._is_blind[number]]
         moves = [
             self._after(here, musts[number], blind, number=number)
@@ -183,9 +183,9 @@ class _Search:
         optional = self._optional(here, horizon)
         return moves + [self._after(here, self._mays[number], blind, used=1 << number) for number in optional]
 
-    def _undone_seers(self, here: _Configuration, state: _State, at_most: int) -> list[int]:
+    def _pending_observers(self, here: _Configuration, state: _State, at_most: int) -> list[int]:
         found: list[int] = []
-        for number in reversed(self._seers.get(state, ())):
+        for number in reversed(self._observers.get(state, ())):
             if number >= here.base and not here.mask >> (number - here.base) & 1:
                 found.append(number)
                 if len(found) == at_most:
@@ -220,7 +220,7 @@ class _Search:
             if step.leaves == here.state and step.kind != Kind.ADD:
                 continue
             first = self._first(group, here, horizon)
-            if first is not None and self._is_wanted(here, step):
+            if first is not None and self._is_needed(here, step):
                 chosen.append(first)
         return chosen
 
@@ -234,10 +234,10 @@ class _Search:
         floating = (n for n in left if not used >> n & 1 and mays[n].floats_until >= here.fence)
         return min(floating, key=lambda number: mays[number].floats_until, default=None)
 
-    def _is_wanted(self, here: _Configuration, step: Step) -> bool:
+    def _is_needed(self, here: _Configuration, step: Step) -> bool:
         if self._is_all_needed or step.leaves in self._needed_by_mays:
             return True
-        return bool(self._undone_seers(here, step.leaves, 1))
+        return bool(self._pending_observers(here, step.leaves, 1))
 
     def _after(
         self, here: _Configuration, step: Step, blind: list[int], *, number: int | None = None, used: int = 0
@@ -255,7 +255,7 @@ class _Search:
             mask |= 1 << (number - base)
             # a later delete checks for absence
             if self._is_blind[number] and not (self._has_floats and step.leaves is None):
-                state = _Nobody.VALUE
+                state = _Unneeded.VALUE
         if step.kind == Kind.WRITE and not is_idle:
             for hidden in blind:
                 if not self._has_floats or self._musts[hidden].fence <= fence:
@@ -264,7 +264,7 @@ class _Search:
         return _Configuration(base, mask, here.used | used, state, fence)
 
 
-def _alike(mays: Sequence[Step]) -> list[list[int]]:
+def _group_by_effect(mays: Sequence[Step]) -> list[list[int]]:
     """Group the indexes of optional steps by effect. Each group is in invocation order."""
     groups: dict[tuple[Kind, Value, Value, bool], list[int]] = defaultdict(list)
     for number, step in enumerate(mays):
@@ -279,7 +279,7 @@ def _advanced(base: int, mask: int) -> tuple[int, int]:
     return base, mask
 
 
-def left_once(steps: Iterable[Step], initial: Value) -> set[_State]:
+def written_once(steps: Iterable[Step], initial: Value) -> set[_State]:
     """Return the values that cannot reappear: those with exactly one writer, counting the initial value as a write."""
     times: dict[Value, int] = defaultdict(int, {initial: 1})
     for step in steps:
@@ -288,7 +288,7 @@ def left_once(steps: Iterable[Step], initial: Value) -> set[_State]:
     return {value for value, count in times.items() if count == 1}
 
 
-def sort_out(steps: Iterable[Step], once: set[_State]) -> tuple[list[Step], list[Step]]:
+def split_steps(steps: Iterable[Step], once: set[_State]) -> tuple[list[Step], list[Step]]:
     """Split steps into required ones and optional ones whose value some step needs, each sorted by invocation.
 
     If an observed value has only one possible writer, that write becomes required and must precede the observer's
@@ -298,10 +298,10 @@ def sort_out(steps: Iterable[Step], once: set[_State]) -> tuple[list[Step], list
     writers = {step.leaves: at for at, step in enumerate(known) if step.kind > Kind.REFUTE and step.leaves in once}
     waiting = [at for at, step in enumerate(known) if step.is_must]
     while waiting:
-        seer = known[waiting.pop()]
-        at = writers.get(seer.needs) if seer.kind in LOOKS else None
-        if at is not None and (not known[at].is_must or seer.by < known[at].by):
-            known[at] = known[at]._replace(is_must=True, by=min(seer.by, known[at].by))
+        observer = known[waiting.pop()]
+        at = writers.get(observer.needs) if observer.kind in VALUE_DEPENDENT else None
+        if at is not None and (not known[at].is_must or observer.by < known[at].by):
+            known[at] = known[at]._replace(is_must=True, by=min(observer.by, known[at].by))
             waiting.append(at)
     musts = sorted((step for step in known if step.is_must), key=lambda step: step.call)
     return musts, _needed([step for step in known if not step.is_must], musts)

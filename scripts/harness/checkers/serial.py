@@ -58,18 +58,18 @@ def check(transactions: Sequence[Transaction], final: Lists) -> str | None:
     if wrong := next(chain(_wrong_lists(transactions, final, places), _wrong_transactions(transactions, places)), None):
         return wrong
     order = _Order(transactions, final, places)
-    if not any(order.circles(reach=2)):
+    if not any(order.cycles(reach=2)):
         return None
-    circle = min(filter(None, order.circles(reach=None)), key=len)
-    steps = zip(circle, circle[1:] + circle[:1], strict=True)
-    return "no serial order exists: " + "; ".join(order.why(*step) for step in steps)
+    cycle = min(filter(None, order.cycles(reach=None)), key=len)
+    steps = zip(cycle, cycle[1:] + cycle[:1], strict=True)
+    return "no serial order exists: " + "; ".join(order.describe_edge(*step) for step in steps)
 
 
 def check_total(snapshots: Iterable[Mapping[str, int]], total: int) -> str | None:
     """Return a message about the first snapshot whose account balances do not add up to `total`, or None."""
     for number, accounts in enumerate(snapshots):
-        if (shown := sum(accounts.values())) != total:
-            return f"the accounts in snapshot {number} add up to {shown}, not {total}: {dict(accounts)}"
+        if (observed := sum(accounts.values())) != total:
+            return f"the accounts in snapshot {number} add up to {observed}, not {total}: {dict(accounts)}"
     return None
 
 
@@ -93,12 +93,12 @@ def _wrong_transactions(transactions: Sequence[Transaction], places: _Places) ->
     list.
     """
     for number, transaction in enumerate(transactions):
-        there = [key for key, one in transaction.appends.items() if (key, one) in places]
+        present = [key for key, one in transaction.appends.items() if (key, one) in places]
         for key, one in transaction.appends.items():
-            if key in there and transaction.outcome == "not applied":
+            if key in present and transaction.outcome == "not applied":
                 yield f"{key} holds id {one} of transaction {number}, which was not applied"
-            if key not in there and (there or transaction.outcome == "applied"):
-                why = f"{there[0]} holds its id {transaction.appends[there[0]]}" if there else "it was applied"
+            if key not in present and (present or transaction.outcome == "applied"):
+                why = f"{present[0]} holds its id {transaction.appends[present[0]]}" if present else "it was applied"
                 yield f"{key} lacks id {one} of transaction {number}, but {why}"
             if one in transaction.reads.get(key, ()):
                 yield f"transaction {number} saw its own id {one} in {key} before appending it"
@@ -117,35 +117,35 @@ class _Order:
 
     def __init__(self, transactions: Sequence[Transaction], final: Lists, places: _Places) -> None:
         self._transactions, self._final = transactions, final
-        self._stands: dict[int, list[tuple[str, int]]] = {}
+        self._positions: dict[int, list[tuple[str, int]]] = {}
         self._line: dict[tuple[str, int], list[int]] = defaultdict(list)
         for number, transaction in enumerate(transactions):
             wrote = [
                 (key, 2 * places[key, one] + 1) for key, one in transaction.appends.items() if (key, one) in places
             ]
             if wrote or transaction.outcome == "applied":
-                self._stands[number] = [*((key, 2 * len(seen)) for key, seen in transaction.reads.items()), *wrote]
-                for stand in self._stands[number]:
-                    self._line[stand].append(number)
+                self._positions[number] = [*((key, 2 * len(seen)) for key, seen in transaction.reads.items()), *wrote]
+                for position in self._positions[number]:
+                    self._line[position].append(number)
 
-    def circles(self, reach: int | None) -> Iterator[list[int]]:
+    def cycles(self, reach: int | None) -> Iterator[list[int]]:
         """Yield, for each transaction, the shortest cycle in which it began last, or an empty list.
 
         `reach` is how many positions to follow along a key's axis: 2 is enough to detect cycles, and None finds the
         shortest.
         """
-        return (self._circle(last, reach) for last in self._stands)
+        return (self._cycle(last, reach) for last in self._positions)
 
-    def _circle(self, last: int, reach: int | None) -> list[int]:
+    def _cycle(self, last: int, reach: int | None) -> list[int]:
         start_s = self._transactions[last].start_s
         came_from, queue = {last: last}, [last]
         for number in queue:
             later = set(self._later(number, reach))
             if number != last and (last in later or _end_s(self._transactions[number]) < start_s):
-                circle = [number]
-                while circle[-1] != last:
-                    circle.append(came_from[circle[-1]])
-                return circle[::-1]
+                cycle = [number]
+                while cycle[-1] != last:
+                    cycle.append(came_from[cycle[-1]])
+                return cycle[::-1]
             for other in later - came_from.keys():
                 if self._transactions[other].start_s <= start_s:
                     came_from[other] = number
@@ -153,14 +153,14 @@ class _Order:
         return []
 
     def _later(self, number: int, reach: int | None) -> Iterator[int]:
-        for key, at in self._stands[number]:
+        for key, at in self._positions[number]:
             for place in range(at + 1, 2 * len(self._final.get(key, ())) + 1)[:reach]:
                 yield from self._line.get((key, place), ())
 
-    def why(self, first: int, second: int) -> str:
+    def describe_edge(self, first: int, second: int) -> str:
         """Describe the dependency that orders transaction `first` before transaction `second`."""
         one, other = f"transaction {first}", f"transaction {second}"
-        for (key, at), (another, later) in product(self._stands[first], self._stands[second]):
+        for (key, at), (another, later) in product(self._positions[first], self._positions[second]):
             if key == another and at < later:
                 old, new = self._final[key][at // 2], self._final[key][(later - 1) // 2]
                 if at % 2 == 0:

@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import replace
 from typing import Final
 
-from scripts.harness.checkers.keyed import ABSENT, KeyHistory, returned_ns, shows
+from scripts.harness.checkers.keyed import ABSENT, KeyHistory, returned_ns, reveals_value
 from scripts.harness.checkers.operation import Operation, Value
 
 STEPS_MAX: Final = 600_000
@@ -26,31 +26,31 @@ STEPS_MAX: Final = 600_000
 not be minimal.
 """
 
-Judge = Callable[[KeyHistory, int], tuple[bool, int]]
+PartChecker = Callable[[KeyHistory, int], tuple[bool, int]]
 """Given a history and a search budget, returns whether the history is non-linearizable and how much budget was used."""
 Weaker = Callable[[Operation], Operation | None]
 
 
 def smallest_bad_part(
-    history: KeyHistory, judge: Judge, steps_max: int = STEPS_MAX
+    history: KeyHistory, check_part: PartChecker, steps_max: int = STEPS_MAX
 ) -> tuple[list[Operation], Operation | None]:
     """Return a minimal non-linearizable subset, as recorded, and the operation whose response completes
     the violation.
     """
-    shrinking = _Shrinking(history, judge, steps_max)
-    shrinking.forget()
-    last = shrinking.cut()
-    shrinking.leave_out(_without_looks)
-    shrinking.leave_out(_without_effect)
-    return shrinking.shown(), last
+    shrinking = _Shrinking(history, check_part, steps_max)
+    shrinking.weaken_prefix()
+    last = shrinking.cut_suffix()
+    shrinking.leave_out(_drop_if_read_only)
+    shrinking.leave_out(_make_optional)
+    return shrinking.evidence(), last
 
 
 class _Shrinking:
     """The state of one shrinking run: the smallest non-linearizable subset so far and the remaining budget."""
 
-    def __init__(self, history: KeyHistory, judge: Judge, steps_max: int) -> None:
+    def __init__(self, history: KeyHistory, check_part: PartChecker, steps_max: int) -> None:
         self._history = history
-        self._judge = judge
+        self._check_part = check_part
         self._part = list(history.operations)
         self._left = steps_max
 
@@ -58,13 +58,13 @@ class _Shrinking:
         granted = min(self._left, 500 + 30 * len(part))
         if granted <= 0:
             return False
-        is_bad, looked = self._judge(self._history.part(part), granted)
-        self._left -= looked + len(part)
+        is_bad, explored = self._check_part(self._history.part(part), granted)
+        self._left -= explored + len(part)
         if is_bad:
             self._part = part
         return is_bad
 
-    def forget(self) -> None:
+    def weaken_prefix(self) -> None:
         """Weaken the longest possible prefix of the history, which makes later searches faster."""
         whole, low, high = self._part, 0, len(self._part)
         while low < high:
@@ -75,20 +75,20 @@ class _Shrinking:
             else:
                 high = middle - 1
 
-    def cut(self) -> Operation | None:
+    def cut_suffix(self) -> Operation | None:
         """Drop everything after the first response that cannot be linearized, and return that operation."""
         whole = self._part
-        answered = sorted((operation for operation in whole if operation.return_ns is not None), key=returned_ns)
-        low, high = 0, len(answered) - 1
+        completed = sorted((operation for operation in whole if operation.return_ns is not None), key=returned_ns)
+        low, high = 0, len(completed) - 1
         while low < high:
             middle = (low + high) // 2
-            if self._try(_until(whole, returned_ns(answered[middle]))):
+            if self._try(_until(whole, returned_ns(completed[middle]))):
                 high = middle
             else:
                 low = middle + 1
-        if not answered or not self._try(_until(whole, returned_ns(answered[high]))):
+        if not completed or not self._try(_until(whole, returned_ns(completed[high]))):
             return None
-        return answered[high]
+        return completed[high]
 
     def leave_out(self, weaker: Weaker) -> None:
         """Replace operations with their `weaker` form, or drop them, in chunks that halve down to single operations."""
@@ -104,18 +104,18 @@ class _Shrinking:
                 end = start
             size //= 2
 
-    def shown(self) -> list[Operation]:
+    def evidence(self) -> list[Operation]:
         """Return the remaining operations, plus the writer of each value that they need if that writer is unique."""
         sure = [operation for operation in self._part if operation.is_ok]
         maybe = self._history.part(operation for operation in self._part if not operation.is_ok)
-        shown = {operation.index for operation in sure}
-        wanted = _needed(self._history, sure)
-        while wanted:
-            writers = maybe.writers.get(wanted.pop(), ())
-            if len(writers) == 1 and writers[0].index not in shown:
-                shown.add(writers[0].index)
-                wanted |= _needed(self._history, writers)
-        return [operation for operation in self._history.operations if operation.index in shown]
+        observed = {operation.index for operation in sure}
+        unresolved = _needed(self._history, sure)
+        while unresolved:
+            writers = maybe.writers.get(unresolved.pop(), ())
+            if len(writers) == 1 and writers[0].index not in observed:
+                observed.add(writers[0].index)
+                unresolved |= _needed(self._history, writers)
+        return [operation for operation in self._history.operations if operation.index in observed]
 
 
 def _until(operations: list[Operation], end_ns: int) -> list[Operation]:
@@ -130,16 +130,16 @@ def _until(operations: list[Operation], end_ns: int) -> list[Operation]:
     return part
 
 
-def _without_looks(operation: Operation) -> Operation | None:
+def _drop_if_read_only(operation: Operation) -> Operation | None:
     return operation if operation.may_change else None
 
 
 def _weakest(operation: Operation) -> Operation | None:
-    left = _without_looks(operation)
-    return None if left is None else _without_effect(left)
+    left = _drop_if_read_only(operation)
+    return None if left is None else _make_optional(left)
 
 
-def _without_effect(operation: Operation) -> Operation | None:
+def _make_optional(operation: Operation) -> Operation | None:
     return replace(operation, status="info") if operation.may_change and operation.is_ok else operation
 
 
@@ -149,6 +149,6 @@ def _unknown(operation: Operation) -> Operation:
 
 def _needed(history: KeyHistory, part: Iterable[Operation]) -> set[Value]:
     """Return the values that the operations in `part` observed or required as a condition."""
-    needed = {operation.saw for operation in part if shows(operation)}
+    needed = {operation.saw for operation in part if reveals_value(operation)}
     needed |= {history.etags[operation.etag] for operation in part if operation.etag in history.etags}
     return needed | {ABSENT for operation in part if operation.f == "create"}

@@ -21,7 +21,7 @@ from collections.abc import Iterator
 from enum import IntEnum
 from typing import NamedTuple
 
-from scripts.harness.checkers.keyed import ABSENT, NEVER_NS, KeyHistory, returned_ns, shows, value_left
+from scripts.harness.checkers.keyed import ABSENT, NEVER_NS, KeyHistory, returned_ns, reveals_value, value_after
 from scripts.harness.checkers.operation import Operation, Value
 
 
@@ -50,7 +50,7 @@ class Step(NamedTuple):
     floats_until: int = NEVER_NS
 
 
-def steps_of(history: KeyHistory, *, is_mixed: bool) -> tuple[Value, list[Step]]:
+def make_steps(history: KeyHistory, *, is_mixed: bool) -> tuple[Value, list[Step]]:
     """Return a key's initial value and the steps of its operations. Eventual writes are included only if `is_mixed`."""
     steps = list(strong_steps(history))
     if is_mixed:
@@ -73,18 +73,18 @@ def strong_steps(history: KeyHistory) -> Iterator[Step]:
     An eventual read never returns an unchosen proposal (docs/protocol.md, section 3). A strong write whose value such a
     read returned was therefore chosen by then, and every later operation sees it or a successor.
     """
-    shown = _shown_by(history)
+    observed = _eventual_read_times(history)
     for operation in history.operations:
         if not operation.is_strong or operation.status == "fail":
             continue
-        if shows(operation):
+        if reveals_value(operation):
             yield from _observed(operation)
         elif operation.may_change:
             step = change_step(history, operation)
-            shown_ns = NEVER_NS if step.kind is Kind.ADD else shown.get(step.leaves, NEVER_NS)
-            is_must = step.is_must or shown_ns != NEVER_NS
+            observed_ns = NEVER_NS if step.kind is Kind.ADD else observed.get(step.leaves, NEVER_NS)
+            is_must = step.is_must or observed_ns != NEVER_NS
             yield step._replace(
-                by=min(step.by, shown_ns),
+                by=min(step.by, observed_ns),
                 is_must=is_must,
                 fence=operation.call_ns,
                 floats_until=NEVER_NS if is_must else returned_ns(operation),
@@ -107,7 +107,7 @@ def floating_steps(history: KeyHistory) -> Iterator[Step]:
 def change_step(history: KeyHistory, operation: Operation) -> Step:
     """Return the step that a mutation performs if it takes effect."""
     call, by = operation.call_ns, returned_ns(operation)
-    leaves = value_left(operation)
+    leaves = value_after(operation)
     if operation.f == "incr":
         added = 1 if operation.value is None else int(operation.value)
         if not isinstance(leaves, int):
@@ -129,21 +129,21 @@ def expiry(operation: Operation) -> Iterator[Step]:
 def _observed(operation: Operation) -> Iterator[Step]:
     call, by, saw = operation.call_ns, returned_ns(operation), operation.saw
     yield Step(Kind.OBSERVE, saw, saw, call, by, True)
-    if not operation.result and _shows_what_was_asked_for(operation):
+    if not operation.result and _returned_expected_state(operation):
         yield Step(Kind.REFUTE, saw, saw, call, by, True)
 
 
-def _shows_what_was_asked_for(refused: Operation) -> bool:
+def _returned_expected_state(refused: Operation) -> bool:
     if refused.f == "create":
         return refused.saw is ABSENT
     return refused.etag is not None and refused.saw_etag == refused.etag
 
 
-def _shown_by(history: KeyHistory) -> dict[Value, int]:
+def _eventual_read_times(history: KeyHistory) -> dict[Value, int]:
     """Return, for each value with a single writer, the earliest time at which an eventual read returned it."""
-    shown: dict[Value, int] = {}
+    observed: dict[Value, int] = {}
     if history.has_lost_sums:  # an increment without a response may have produced any number
-        return shown
+        return observed
     for operation in history.operations:
         value = operation.saw
         if (
@@ -152,6 +152,6 @@ def _shown_by(history: KeyHistory) -> dict[Value, int]:
             and operation.is_ok
             and len(history.writers.get(value, ())) == 1
         ):
-            shown[value] = min(shown.get(value, NEVER_NS), returned_ns(operation))
-    shown.pop(ABSENT, None)
-    return shown
+            observed[value] = min(observed.get(value, NEVER_NS), returned_ns(operation))
+    observed.pop(ABSENT, None)
+    return observed

@@ -18,7 +18,7 @@ from collections.abc import Iterable
 from itertools import accumulate
 from typing import Final
 
-from scripts.harness.checkers.keyed import ABSENT, NEVER_NS, KeyHistory, returned_ns, shows
+from scripts.harness.checkers.keyed import ABSENT, NEVER_NS, KeyHistory, returned_ns, reveals_value
 from scripts.harness.checkers.operation import Operation, Value, describe
 from scripts.harness.checkers.report import Finding
 
@@ -63,10 +63,10 @@ class _Writers:
 
 def check(history: KeyHistory) -> Finding | None:
     """Return a finding for the first response that returned an overwritten value."""
-    return None if history.has_lost_sums else _Judge(history).check()
+    return None if history.has_lost_sums else _Checker(history).check()
 
 
-class _Judge:
+class _Checker:
     def __init__(self, history: KeyHistory) -> None:
         acknowledged = [change for change in history.changes if change.is_ok]
         strong = [change for change in acknowledged if change.is_strong]
@@ -79,45 +79,47 @@ class _Judge:
 
     def check(self) -> Finding | None:
         """Check every strong response and final read, and return the first finding."""
-        for shown in self._history.operations:
-            if shows(shown) and (shown.is_strong or shown.is_final):
-                finding = self._judge(shown)
+        for observed in self._history.operations:
+            if reveals_value(observed) and (observed.is_strong or observed.is_final):
+                finding = self._check_response(observed)
                 if finding is not None:
                     return finding
         return None
 
-    def _judge(self, shown: Operation) -> Finding | None:
+    def _check_response(self, observed: Operation) -> Finding | None:
         evidence: list[Operation] = []
-        strong, eventual = self._writers_of(shown.saw)
+        strong, eventual = self._get_writers(observed.saw)
         for writers, changes in ((strong, self._strong), (eventual, self._real)):
-            writer = writers.before(returned_ns(shown))
+            writer = writers.before(returned_ns(observed))
             if writer is not None:
-                replaced = self._replaced(changes, returned_ns(writer), shown)
+                replaced = self._replaced(changes, returned_ns(writer), observed)
                 if replaced is None:
                     return None
                 evidence = [writer, replaced]
-        if shown.saw is ABSENT:
-            replaced = self._replaced(self._all if shown.is_final else self._strong, -1, shown)
+        if observed.saw is ABSENT:
+            replaced = self._replaced(self._all if observed.is_final else self._strong, -1, observed)
             if replaced is None:
                 return None
             evidence = evidence or [replaced]
-        return self._finding(shown, evidence) if evidence else None
+        return self._finding(observed, evidence) if evidence else None
 
-    def _replaced(self, changes: _Changes, ended_ns: int, shown: Operation) -> Operation | None:
+    def _replaced(self, changes: _Changes, ended_ns: int, observed: Operation) -> Operation | None:
         change = changes.after(ended_ns) if ended_ns < NEVER_NS else None
-        return change if change is not None and returned_ns(change) < shown.call_ns else None
+        return change if change is not None and returned_ns(change) < observed.call_ns else None
 
-    def _writers_of(self, value: Value) -> tuple[_Writers, _Writers]:
+    def _get_writers(self, value: Value) -> tuple[_Writers, _Writers]:
         if value not in self._writers:
             writers = self._history.writers.get(value, [])
             strong = _Writers(writer for writer in writers if writer.is_strong)
             self._writers[value] = strong, _Writers(writer for writer in writers if not writer.is_strong)
         return self._writers[value]
 
-    def _finding(self, shown: Operation, evidence: list[Operation]) -> Finding:
+    def _finding(self, observed: Operation, evidence: list[Operation]) -> Finding:
         change = evidence[-1]
-        what = f"operation {shown.index}, {describe(shown)}, misses operation {change.index}, {describe(change)}"
-        what += ", which was acknowledged earlier"
+        message = (
+            f"operation {observed.index}, {describe(observed)}, misses operation {change.index}, {describe(change)}"
+        )
+        message += ", which was acknowledged earlier"
         if len(evidence) > 1:
-            what += f" and followed operation {evidence[0].index}, {describe(evidence[0])}"
-        return Finding(NAME, self._history.key, what, [*evidence, shown])
+            message += f" and followed operation {evidence[0].index}, {describe(evidence[0])}"
+        return Finding(NAME, self._history.key, message, [*evidence, observed])

@@ -140,11 +140,11 @@ def figures(finding: Finding, operations: Iterable[Operation]) -> str:
     """
     evidence = sorted(finding.evidence, key=lambda operation: operation.call_ns)
     around = _around(evidence, operations)
-    text = f'<div class="timeline">{picture(evidence, evidence)}</div>'
+    text = f'<div class="timeline">{render_svg(evidence, evidence)}</div>'
     if len(around) > len(evidence):
         others = len(around) - len(evidence)
         text += f"<details><summary>with {others} surrounding operations on this key</summary>"
-        text += f'<div class="timeline">{picture(around, evidence)}</div></details>'
+        text += f'<div class="timeline">{render_svg(around, evidence)}</div></details>'
     return text + _table(evidence)
 
 
@@ -175,7 +175,7 @@ class _Bar:
     is_open: bool
 
 
-def picture(operations: Sequence[Operation], evidence: Sequence[Operation]) -> str:
+def render_svg(operations: Sequence[Operation], evidence: Sequence[Operation]) -> str:
     """Return an SVG timeline of `operations`. Those that are not in `evidence` are drawn faintly."""
     bars, places = _laid_out(operations)
     lanes = 1 + max(bar.lane for bar in bars)
@@ -240,8 +240,8 @@ def _width(operation: Operation) -> float:
 
 def _label(operation: Operation) -> str:
     if not operation.result:
-        shown = "absent" if operation.saw is None else str(operation.saw)
-        return f"{operation.f} {operation.value or ''} \u2717 {shown}"
+        observed = "absent" if operation.saw is None else str(operation.saw)
+        return f"{operation.f} {operation.value or ''} \u2717 {observed}"
     if operation.f in ("read", "incr") and operation.is_ok:
         return f"{operation.f} \u2192 {'absent' if operation.saw is None else operation.saw}"
     return f"{operation.f} {'' if operation.value is None else operation.value}".strip()
@@ -292,7 +292,9 @@ def _tip(operation: Operation) -> str:
     if operation.node:
         lines[-1] += f", {operation.node}"
     took = (
-        "no response" if operation.return_ns is None else f"returned after {_ms(operation.return_ns - operation.call_ns)}"
+        "no response"
+        if operation.return_ns is None
+        else f"returned after {_ms(operation.return_ns - operation.call_ns)}"
     )
     lines.append(took + (f" ({operation.error})" if operation.error else ""))
     if operation.saw_etag:

@@ -24,10 +24,10 @@ def check(history: KeyHistory) -> Finding | None:
         if change.etag is not None:
             first = winners.setdefault(change.etag, change)
             if first is not change:
-                what = f"operations {first.index} and {change.index} both succeeded against ETag {change.etag}"
-                return Finding(NAME, history.key, what, [first, change])
+                message = f"operations {first.index} and {change.index} both succeeded against ETag {change.etag}"
+                return Finding(NAME, history.key, message, [first, change])
     ends = history.writers.get(ABSENT, [])
     if len(creates) > 1 + len(ends):
-        what = f"{len(creates)} creates succeeded, but the key was deleted or expired at most {len(ends)} times"
-        return Finding(NAME, history.key, what, sorted([*creates, *ends], key=lambda operation: operation.call_ns))
+        message = f"{len(creates)} creates succeeded, but the key was deleted or expired at most {len(ends)} times"
+        return Finding(NAME, history.key, message, sorted([*creates, *ends], key=lambda operation: operation.call_ns))
     return None

@@ -20,7 +20,15 @@ from itertools import accumulate
 from typing import Final
 
 from kvclient.wire.values import Version, parse_etag
-from scripts.harness.checkers.keyed import ABSENT, NEVER_NS, KeyHistory, returned_ns, shows, value_left, value_shown
+from scripts.harness.checkers.keyed import (
+    ABSENT,
+    NEVER_NS,
+    KeyHistory,
+    etag_value,
+    returned_ns,
+    reveals_value,
+    value_after,
+)
 from scripts.harness.checkers.operation import Operation, describe
 from scripts.harness.checkers.report import Finding
 
@@ -29,7 +37,7 @@ NAME: Final = "versions"
 
 def check(history: KeyHistory) -> Finding | None:
     """Return the first finding about a key's ETags, or None."""
-    return next((finding for rule in (_two_values, _never_shown, _not_rising) for finding in rule(history)), None)
+    return next((finding for rule in (_two_values, _unknown_etag, _not_increasing) for finding in rule(history)), None)
 
 
 def _two_values(history: KeyHistory) -> Iterator[Finding]:
@@ -37,39 +45,41 @@ def _two_values(history: KeyHistory) -> Iterator[Finding]:
     for operation in history.operations:
         if operation.saw_etag is not None:
             first = named.setdefault(operation.saw_etag, operation)
-            one, other = value_shown(first), value_shown(operation)
+            one, other = etag_value(first), etag_value(operation)
             if one != other:
-                what = f"ETag {operation.saw_etag} identifies two values, {one!r} and {other!r}"
-                yield Finding(NAME, history.key, what, [first, operation])
+                message = f"ETag {operation.saw_etag} identifies two values, {one!r} and {other!r}"
+                yield Finding(NAME, history.key, message, [first, operation])
 
 
-def _never_shown(history: KeyHistory) -> Iterator[Finding]:
+def _unknown_etag(history: KeyHistory) -> Iterator[Finding]:
     for change in history.changes:
         if change.is_ok and change.etag is not None and change.etag not in history.etags:
-            what = f"operation {change.index}, {describe(change)}, succeeded against an ETag that was never returned"
-            yield Finding(NAME, history.key, what, [change])
+            message = f"operation {change.index}, {describe(change)}, succeeded against an ETag that was never returned"
+            yield Finding(NAME, history.key, message, [change])
 
 
-def _not_rising(history: KeyHistory) -> Iterator[Finding]:
-    answers = [(version, operation) for version, operation in _versions(history) if operation.is_strong]
-    by_return = iter(sorted(answers, key=lambda answer: returned_ns(answer[1])))
+def _not_increasing(history: KeyHistory) -> Iterator[Finding]:
+    responses = [(version, operation) for version, operation in _versions(history) if operation.is_strong]
+    by_return = iter(sorted(responses, key=lambda response: returned_ns(response[1])))
     ended = next(by_return, None)
     greatest: tuple[Version, Operation] | None = None
-    absences = Absences(operation for operation in history.operations if _may_be_absent(operation))
-    for version, operation in answers:
+    absent_intervals = AbsentIntervals(operation for operation in history.operations if _may_be_absent(operation))
+    for version, operation in responses:
         while ended is not None and returned_ns(ended[1]) < operation.call_ns:
             greatest = ended if greatest is None or ended[0] > greatest[0] else greatest
             ended = next(by_return, None)
         if greatest is None or version > greatest[0] or (version == greatest[0] and not operation.may_change):
             continue
-        if absences.may_lie_between(greatest[1], operation):
+        if absent_intervals.may_lie_between(greatest[1], operation):
             continue
-        what = f"operation {operation.index}, {describe(operation)}, returned a version no greater than the one that "
-        what += f"operation {greatest[1].index}, {describe(greatest[1])}, returned earlier"
-        yield Finding(NAME, history.key, what, [greatest[1], operation])
+        message = (
+            f"operation {operation.index}, {describe(operation)}, returned a version no greater than the one that "
+        )
+        message += f"operation {greatest[1].index}, {describe(greatest[1])}, returned earlier"
+        yield Finding(NAME, history.key, message, [greatest[1], operation])
 
 
-class Absences:
+class AbsentIntervals:
     """The intervals in which a key may have been absent, because of a delete, an expiry or a read that
     found nothing.
     """
@@ -94,12 +104,12 @@ def _ended_ns(operation: Operation) -> int:
 
 
 def _may_be_absent(operation: Operation) -> bool:
-    return may_leave_absent(operation) or (shows(operation) and operation.saw is ABSENT)
+    return may_leave_absent(operation) or (reveals_value(operation) and operation.saw is ABSENT)
 
 
 def may_leave_absent(operation: Operation) -> bool:
     """Return whether an operation may make the key absent, by deleting it or by setting a TTL."""
-    is_removal = operation.f != "incr" and (value_left(operation) is ABSENT or operation.ttl_ms > 0)
+    is_removal = operation.f != "incr" and (value_after(operation) is ABSENT or operation.ttl_ms > 0)
     return operation.may_change and is_removal
 
 

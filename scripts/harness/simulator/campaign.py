@@ -38,7 +38,7 @@ class Outcome:
     unjudged: int = 0
 
     @property
-    def is_mistake_found(self) -> bool:
+    def is_mutant_caught(self) -> bool:
         """Whether a correctness check failed.
 
         An unexpected exception does not count. It may only mean that the mutant's patch no longer fits the product,
@@ -48,29 +48,29 @@ class Outcome:
 
 
 @contextmanager
-def planted(mutant: str) -> Iterator[None]:
+def apply_mutant(mutant: str) -> Iterator[None]:
     """Apply the named mutant for the duration of the context. An empty name applies none."""
     with Patcher() as patch:
         if mutant:
-            BY_NAME[mutant].plant(patch)
+            BY_NAME[mutant].apply(patch)
         yield
 
 
-def bias_of(mutant: str) -> Bias:
+def get_bias(mutant: str) -> Bias:
     """Return the scenario bias of the named mutant, or `NO_BIAS` for an empty name."""
     return BY_NAME[mutant].bias if mutant else NO_BIAS
 
 
-def run_planted(scenario: Scenario, mutant: str = "") -> Verdict:
+def run_with_mutant(scenario: Scenario, mutant: str = "") -> Verdict:
     """Run one scenario with a freshly applied mutant, so that the mutant carries no state between runs."""
-    with planted(mutant):
+    with apply_mutant(mutant):
         return run(scenario)
 
 
 def run_seed(seed: int, mutant: str = "") -> Outcome:
     """Generate the scenario for `seed`, run it, and return the summary."""
     started_s = time.perf_counter()
-    verdict = run_planted(draw(seed, bias_of(mutant)), mutant)
+    verdict = run_with_mutant(draw(seed, get_bias(mutant)), mutant)
     return Outcome(
         seed,
         verdict.problem,

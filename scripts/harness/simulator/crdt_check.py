@@ -18,15 +18,15 @@ from kvclient.item import item_from_body
 from kvnode.core.paxos.register import visible_body
 from kvnode.simulation.world import SimWorld
 from scripts.harness.checkers.tokens import TOKENS_MAX, applied, miscounts, operand, times
-from scripts.harness.simulator.scenario import Act
-from scripts.harness.simulator.violation import broken
+from scripts.harness.simulator.scenario import Action
+from scripts.harness.simulator.violation import fail_check
 
 TYPES: Final = ("counter", "set", "siblings")
 """The CRDT types, each with a store of the same name. The number in a key selects its store."""
 _TRIES_MAX: Final = 8
 
 
-def store_of(key: str) -> str:
+def store_name(key: str) -> str:
     """Return the name of the store that holds `key`."""
     return TYPES[int(key[1:]) % len(TYPES)]
 
@@ -36,7 +36,7 @@ def union(siblings: list[Any]) -> list[Any]:
     return sorted({*chain(*siblings)})
 
 
-class Joined:
+class CrdtWorkload:
     """Runs the CRDT operations of all clients in a run and checks the results."""
 
     def __init__(self, world: SimWorld) -> None:
@@ -44,14 +44,14 @@ class Joined:
         self.outcomes: dict[str, list[str]] = defaultdict(list)
         """The outcome of each operation on each key, in token order."""
 
-    async def operate(self, kv: kvclient.Kv, act: Act, key: str) -> None:
+    async def operate(self, kv: kvclient.Kv, act: Action, key: str) -> None:
         """Add the key's next token. Once a quorum has it, every later strong read must include it (R87)."""
         known = self.outcomes[key]
         token = len(known)
         if token == TOKENS_MAX:
             return
         known.append("unknown")
-        store = kv.store(store_of(key), merge=union if store_of(key) == "siblings" else None)
+        store = kv.store(store_name(key), merge=union if store_name(key) == "siblings" else None)
         try:
             item = await self._send(kv, store, act, key, token)
         except KvError as error:
@@ -59,31 +59,31 @@ class Joined:
             return
         known[token] = "applied"
         if times(item.value, token) != 1:
-            broken("CRDT operation is missing from its own response", f"{key}: {token} in {item.value!r}")
+            fail_check("CRDT operation is missing from its own response", f"{key}: {token} in {item.value!r}")
         settings = store._settings
         is_met = act.copies > settings.replicas - min(settings.q1, settings.q2)  # a round may skip phase 1 (R19)
         if is_met and not act.strong and store.type != "siblings":
-            await self._check_seen(store, act, key, token)
+            await self._check_strong_read(store, act, key, token)
         if (is_met or act.strong) and store.type == "set" and token % 2:
             await self._remove(store, act, key, token)
 
-    async def _send(self, kv: kvclient.Kv, store: kvclient.Store, act: Act, key: str, token: int) -> kvclient.Item:
+    async def _send(self, kv: kvclient.Kv, store: kvclient.Store, act: Action, key: str, token: int) -> kvclient.Item:
         timeout = act.timeout_ms / 1000
         if store.type == "siblings":
             return await store.update(key, lambda cart: [*cart, str(token)], default=[], timeout=timeout)
-        what = operand(store.type, token)
+        value = operand(store.type, token)
         if not act.strong:
-            return await store.add(key, what, w=act.copies or None, timeout=timeout)
+            return await store.add(key, value, w=act.copies or None, timeout=timeout)
         name = kv.new_operation_id(timeout=timeout)
         for _ in range(_TRIES_MAX):  # a retry with the same operation id is applied once
             try:
-                return await store.add(key, what, timeout=timeout, operation_id=name)
+                return await store.add(key, value, timeout=timeout, operation_id=name)
             except OutcomeUnknown as unknown:
                 if not unknown.retryable:
                     raise
-        return await store.add(key, what, timeout=timeout, operation_id=name)
+        return await store.add(key, value, timeout=timeout, operation_id=name)
 
-    async def _remove(self, store: kvclient.Store, act: Act, key: str, token: int) -> None:
+    async def _remove(self, store: kvclient.Store, act: Action, key: str, token: int) -> None:
         known = self.outcomes[key]
         known[token] = "unknown"
         try:
@@ -93,13 +93,13 @@ class Joined:
         else:
             known[token] = "deleted"
 
-    async def _check_seen(self, store: kvclient.Store, act: Act, key: str, token: int) -> None:
+    async def _check_strong_read(self, store: kvclient.Store, act: Action, key: str, token: int) -> None:
         try:
             item = await store.get(key, consistency="strong", timeout=act.timeout_ms / 1000)
         except KvError:
             return
         if times(item and item.value, token) != 1:
-            broken("strong read misses a CRDT operation that a quorum has", f"{key}: {token} in {item!r}")
+            fail_check("strong read misses a CRDT operation that a quorum has", f"{key}: {token} in {item!r}")
 
     # -- after quiescence
 
@@ -111,20 +111,20 @@ class Joined:
         """
         end_s = self._world.loop.now_s + within_s
         for key, outcomes in self.outcomes.items():
-            while len(held := self._held(key, whole)) > 1:
+            while len(bodies := self._visible_bodies(key, whole)) > 1:
                 if self._world.loop.now_s > end_s:
-                    broken("replicas do not converge", f"{key}: {held}")
+                    fail_check("replicas do not converge", f"{key}: {bodies}")
                 await asyncio.sleep(0.25)
-            item = item_from_body(key, held.pop()) if held else None
-            value = union(item.siblings) if item and store_of(key) == "siblings" else item and item.value
+            item = item_from_body(key, bodies.pop()) if bodies else None
+            value = union(item.siblings) if item and store_name(key) == "siblings" else item and item.value
             if not is_kept:  # a removed element may have reappeared
                 outcomes = ["unknown" if outcome == "deleted" else outcome for outcome in outcomes]
-            for words in miscounts(value, outcomes, applied(outcomes) if is_kept else ()):
-                broken("CRDT operation was miscounted", f"{key}: {words}")
+            for message in miscounts(value, outcomes, applied(outcomes) if is_kept else ()):
+                fail_check("CRDT operation was miscounted", f"{key}: {message}")
 
-    def _held(self, key: str, whole: set[int]) -> set[bytes]:
+    def _visible_bodies(self, key: str, whole: set[int]) -> set[bytes]:
         """Return the distinct visible bodies of `key` on its replicas among the nodes `whole`."""
-        name = f"{store_of(key)}\0{key}".encode()
+        name = f"{store_name(key)}\0{key}".encode()
         placement = self._world.hosts[0].node.view.of(name)
         hosts = [host for host in self._world.owners(name) if host.index in whole]
         return {visible_body(host.node.registers.get(placement.prefix + name).durable) for host in hosts}

@@ -20,11 +20,11 @@ from kvnode.simulation.clocks import WALL_EPOCH_MS
 from kvnode.simulation.loop import EPOCH_S
 from scripts.harness.checkers.operation import describe
 from scripts.harness.simulator.quiescence import own_key
-from scripts.harness.simulator.run import Trial, problems
+from scripts.harness.simulator.run import Trial, as_violations
 from scripts.harness.simulator.scenario import Scenario
 from scripts.harness.simulator.violation import Violation
 
-Sort = Literal["fault", "client", "message", "disk", "verdict"]
+Category = Literal["fault", "client", "message", "disk", "verdict"]
 
 _BALLOT: Final = struct.Struct(">QQIQ")
 _FRAME_BYTES_MAX: Final = 64 << 20
@@ -36,12 +36,12 @@ class Line:
     """One event in a timeline."""
 
     at_ms: float
-    sort: Sort
-    who: str
+    category: Category
+    source: str
     what: str
 
 
-def key_of(scenario: Scenario, text: str) -> str:
+def find_key(scenario: Scenario, text: str) -> str:
     """Return the key that the failure message `text` mentions, or else the scenario's first key."""
     words = text.replace("'", " ").replace("/", " ").replace(":", " ").replace(",", " ").split()
     keys = (*scenario.keys, *map(own_key, range(scenario.cluster.nodes)))
@@ -51,18 +51,18 @@ def key_of(scenario: Scenario, text: str) -> str:
 def explain(scenario: Scenario, key: str) -> list[Line]:
     """Replay a scenario and return the timeline of `key`."""
     trial = Trial(scenario)
-    telling = _Telling(trial, key)
+    timeline = _Timeline(trial, key)
     try:
-        with problems():
-            trial.go()
+        with as_violations():
+            trial.execute()
     except Violation as violation:
-        telling.tell("verdict", "", str(violation))
-    telling.tell_operations()
+        timeline.add("verdict", "", str(violation))
+    timeline.add_operations()
     trial.world.close()
-    return sorted(telling.lines, key=lambda line: line.at_ms)
+    return sorted(timeline.lines, key=lambda line: line.at_ms)
 
 
-class _Telling:
+class _Timeline:
     """Observes a run and collects the timeline of one key."""
 
     def __init__(self, trial: Trial, key: str) -> None:
@@ -70,44 +70,46 @@ class _Telling:
         self._trial, self._key = trial, key
         self._name = b"default\0" + key.encode()
         self._decoders: dict[tuple[str, str, int], Decoder] = {}
-        self._asked: set[tuple[str, str, int]] = set()
+        self._requests: set[tuple[str, str, int]] = set()
         """The (source, target, number) of each request about the key, used to recognize its replies."""
         self._disks: dict[int, str] = {}
         world = trial.world
         self._hosts = {host.node_id: host.name for host in world.hosts}
-        world.on_event = lambda kind, at, *stats: self.tell("fault", "", " ".join((kind, *stats)))
+        world.on_event = lambda kind, at, *details: self.add("fault", "", " ".join((kind, *details)))
         world.network.on_bytes = self._on_bytes
         for host in world.hosts:
-            host.disk.on_written = self._also(host.disk.on_written)
+            host.disk.on_written = self._wrap_on_written(host.disk.on_written)
 
-    def tell(self, sort: Sort, who: str, what: str) -> None:
+    def add(self, category: Category, actor: str, what: str) -> None:
         """Add a line at the current virtual time."""
-        self.lines.append(Line(self._trial.world.now_ms, sort, who, what))
+        self.lines.append(Line(self._trial.world.now_ms, category, actor, what))
 
-    def tell_operations(self) -> None:
+    def add_operations(self) -> None:
         """Add the clients' calls and responses. Call this after the run has ended."""
-        watch = self._trial.watch
-        for operation in (*watch.recorder.operations, *watch.last_writes.operations):
+        context = self._trial.context
+        for operation in (*context.recorder.operations, *context.last_writes.operations):
             if operation.key != self._key:
                 continue
-            who = f"process {operation.process}"
-            asked = describe(operation).partition(" -> ")[0]
-            self.lines.append(Line(operation.call_ns / 1e6 - EPOCH_S * 1000, "client", who, f"calls {asked}"))
+            actor = f"process {operation.process}"
+            request = describe(operation).partition(" -> ")[0]
+            self.lines.append(Line(operation.call_ns / 1e6 - EPOCH_S * 1000, "client", actor, f"calls {request}"))
             if operation.return_ns is not None:
                 at_ms = operation.return_ns / 1e6 - EPOCH_S * 1000
-                self.lines.append(Line(at_ms, "client", who, describe(operation)))
+                self.lines.append(Line(at_ms, "client", actor, describe(operation)))
 
     # -- disks
 
-    def _also(self, before: Callable[[int, bytes, KeyState], None] | None) -> Callable[[int, bytes, KeyState], None]:
-        def on_written(index: int, key: bytes, image: KeyState) -> None:
+    def _wrap_on_written(
+        self, before: Callable[[int, bytes, KeyState], None] | None
+    ) -> Callable[[int, bytes, KeyState], None]:
+        def on_written(index: int, key: bytes, key_state: KeyState) -> None:
             if key[2:] == self._name:
-                held = self._image(image)
-                if self._disks.get(index) != held:
-                    self._disks[index] = held
-                    self.tell("disk", self._disk_name(index), held)
+                state = self._key_state(key_state)
+                if self._disks.get(index) != state:
+                    self._disks[index] = state
+                    self.add("disk", self._disk_name(index), state)
             if before is not None:
-                before(index, key, image)
+                before(index, key, key_state)
 
         return on_written
 
@@ -115,14 +117,14 @@ class _Telling:
         hosts = self._trial.world.hosts
         return next((host.name for host in hosts if host.replica == replica), f"disk {replica}")
 
-    def _image(self, image: KeyState) -> str:
-        parts = [f"promised {self._ballot(image.promised)}"]
-        if image.accepted_ballot:
-            parts.append(f"accepted {self._ballot(image.accepted_ballot)} {self._body(image.accepted.body)}")
-        if image.committed_ballot:
-            parts.append(f"committed {self._ballot(image.committed_ballot)} {self._body(image.committed.body)}")
-        if image.overlay:
-            parts.append(f"overlay {self._body(image.overlay[1:])}")
+    def _key_state(self, key_state: KeyState) -> str:
+        parts = [f"promised {self._ballot(key_state.promised)}"]
+        if key_state.accepted_ballot:
+            parts.append(f"accepted {self._ballot(key_state.accepted_ballot)} {self._body(key_state.accepted.body)}")
+        if key_state.committed_ballot:
+            parts.append(f"committed {self._ballot(key_state.committed_ballot)} {self._body(key_state.committed.body)}")
+        if key_state.overlay:
+            parts.append(f"overlay {self._body(key_state.overlay[1:])}")
         return "; ".join(parts)
 
     # -- messages
@@ -137,18 +139,18 @@ class _Telling:
         if isinstance(message, m.Commits):
             for key, ballot in zip(message.commits[::2], message.commits[1::2], strict=True):
                 if key[2:] == self._name:
-                    self.tell("message", f"{source} > {target}", f"commit {self._ballot(ballot)}")
+                    self.add("message", f"{source} > {target}", f"commit {self._ballot(ballot)}")
             return
         number = getattr(message, "number", 0)
         if self._name in (getattr(message, "name", b""), getattr(message, "key", b"")[2:]):
-            self._asked.add((source, target, number))
-        elif not number or (target, source, number) not in self._asked:
+            self._requests.add((source, target, number))
+        elif not number or (target, source, number) not in self._requests:
             return
-        self.tell("message", f"{source} > {target}", self._message(message))
+        self.add("message", f"{source} > {target}", self._message(message))
 
     def _message(self, message: Any) -> str:
-        tell, name = _TELL.get(type(message)), type(message).__name__.lower()
-        return f"{name} {tell(self, message)}" if tell else name
+        formatter, name = _FORMATTERS.get(type(message)), type(message).__name__.lower()
+        return f"{name} {formatter(self, message)}" if formatter else name
 
     def _promise(self, promise: m.Promise) -> str:
         accepted, committed = promise.accepted_ballot, promise.committed_ballot
@@ -159,9 +161,9 @@ class _Telling:
 
     def _accept(self, accept: m.Accept) -> str:
         cached = " without a prepare" if accept.base else ""
-        mark = f", commit {self._ballot(accept.commit)}" if accept.commit else ""
+        commit = f", commit {self._ballot(accept.commit)}" if accept.commit else ""
         record = f"{self._ballot(accept.ballot)} {self._body(accept.body)}"
-        return f"{record}{cached}, next {self._ballot(accept.next_ballot)}{mark}"
+        return f"{record}{cached}, next {self._ballot(accept.next_ballot)}{commit}"
 
     def _digest(self, message: m.Digest) -> str:
         digest = digest_parse(message.digest)
@@ -177,11 +179,11 @@ class _Telling:
             return "-"
         stamp, node, incarnation, number = _BALLOT.unpack(ballot)
         if node == 0xFFFF_FFFF_FFFF_FFFF:
-            return f"<{self._stamp(stamp)}>"
-        return f"<{self._stamp(stamp)} {self._hosts.get(node, '?')}/{incarnation}#{number}>"
+            return f"<{self._timestamp(stamp)}>"
+        return f"<{self._timestamp(stamp)} {self._hosts.get(node, '?')}/{incarnation}#{number}>"
 
     @staticmethod
-    def _stamp(stamp: int) -> str:
+    def _timestamp(stamp: int) -> str:
         counter = stamp & 0xFFFF
         return f"{(stamp >> 16) - WALL_EPOCH_MS}" + (f".{counter}" if counter else "")
 
@@ -190,7 +192,7 @@ class _Telling:
             return "-"
         stamp, last = struct.unpack(">QQ", version[28:])
         base = self._ballot(version[:28]) if any(version[:28]) else "<>"
-        return f"{base}+{last}" if not stamp else f"{base}+{self._stamp(stamp)}@{self._hosts.get(last, '?')}"
+        return f"{base}+{last}" if not stamp else f"{base}+{self._timestamp(stamp)}@{self._hosts.get(last, '?')}"
 
     def _body(self, body: bytes) -> str:
         if not body:
@@ -200,27 +202,27 @@ class _Telling:
         return f"{value} {self._version(body_version(body))}"
 
 
-_TELL: Final[dict[type[m.Message], Callable[[_Telling, Any], str]]] = {
-    m.Prepare: lambda telling, message: telling._ballot(message.ballot),
-    m.Promise: _Telling._promise,
-    m.Accept: _Telling._accept,
-    m.Accepted: lambda telling, message: (
-        f"with overlay {telling._body(message.overlay[1:])}" if message.overlay else ""
+_FORMATTERS: Final[dict[type[m.Message], Callable[[_Timeline, Any], str]]] = {
+    m.Prepare: lambda timeline, message: timeline._ballot(message.ballot),
+    m.Promise: _Timeline._promise,
+    m.Accept: _Timeline._accept,
+    m.Accepted: lambda timeline, message: (
+        f"with overlay {timeline._body(message.overlay[1:])}" if message.overlay else ""
     ),
-    m.Nack: lambda telling, message: telling._ballot(message.promised),
-    m.Commit: lambda telling, message: f"{telling._ballot(message.ballot)} {telling._body(message.body)}",
-    m.UnknownBallot: lambda telling, message: telling._ballot(message.ballot),
-    m.Read: lambda telling, message: "full state" if message.what else "digest",
-    m.Digest: _Telling._digest,
-    m.Entry: lambda telling, message: telling._body(message.entry[1:]),
-    m.Written: lambda telling, message: "superseded" if message.superseded else "",
-    m.Refused: lambda telling, message: str(message.code),
-    m.Failed: lambda telling, message: f"{message.code}, {message.outcome}",
-    m.ItemReply: lambda telling, message: telling._body(message.body),
-    m.Conflict: lambda telling, message: telling._body(message.body),
-    m.Applied: lambda telling, message: telling._version(message.version),
-    m.TimestampReply: lambda telling, message: telling._version(message.stamp[1:]),
-    m.Mutate: lambda telling, message: f"attempt {message.attempt}",
-    m.Get: lambda telling, message: "strong" if message.strong else f"eventual r={message.r}",
-    m.Write: lambda telling, message: f"w={message.w}" + (" with timestamp" if message.stamp else ""),
+    m.Nack: lambda timeline, message: timeline._ballot(message.promised),
+    m.Commit: lambda timeline, message: f"{timeline._ballot(message.ballot)} {timeline._body(message.body)}",
+    m.UnknownBallot: lambda timeline, message: timeline._ballot(message.ballot),
+    m.Read: lambda timeline, message: "full state" if message.what else "digest",
+    m.Digest: _Timeline._digest,
+    m.Entry: lambda timeline, message: timeline._body(message.entry[1:]),
+    m.Written: lambda timeline, message: "superseded" if message.superseded else "",
+    m.Refused: lambda timeline, message: str(message.code),
+    m.Failed: lambda timeline, message: f"{message.code}, {message.outcome}",
+    m.ItemReply: lambda timeline, message: timeline._body(message.body),
+    m.Conflict: lambda timeline, message: timeline._body(message.body),
+    m.Applied: lambda timeline, message: timeline._version(message.version),
+    m.TimestampReply: lambda timeline, message: timeline._version(message.stamp[1:]),
+    m.Mutate: lambda timeline, message: f"attempt {message.attempt}",
+    m.Get: lambda timeline, message: "strong" if message.strong else f"eventual r={message.r}",
+    m.Write: lambda timeline, message: f"w={message.w}" + (" with timestamp" if message.stamp else ""),
 }

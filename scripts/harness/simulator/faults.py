@@ -32,7 +32,7 @@ Drawn = tuple[tuple[int, ...], float]
 
 
 @dataclass
-class Weather:
+class FaultState:
     """The combined effect of all active faults. Hosts are numbered nodes first, then clients; a pair is
     a one-way link.
     """
@@ -50,7 +50,7 @@ class Weather:
     """The packet loss rate of each link. Lost data is retransmitted, as in TCP."""
     bytes_per_s: dict[Pair, float] = field(default_factory=dict)
     slow_disks_ms: dict[int, float] = field(default_factory=dict)
-    held_disks: set[int] = field(default_factory=set)
+    stalled_disks: set[int] = field(default_factory=set)
     full_disks: set[int] = field(default_factory=set)
     unreadable_disks: set[int] = field(default_factory=set)
     offsets_ms: dict[int, int] = field(default_factory=dict)
@@ -63,10 +63,10 @@ class Weather:
 class Kind:
     """One kind of fault."""
 
-    what: str
+    description: str
     """A description that gives the meaning of the fault's `nodes` and `amount`."""
     draw: Callable[[random.Random, Cluster, int], Drawn]
-    spoil: Callable[[Weather, Fault, Size], None] = lambda weather, fault, size: None
+    apply: Callable[[FaultState, Fault, Size], None] = lambda state, fault, size: None
     """Adds the fault's ongoing effect to a `FaultState`. A purely one-shot fault (see `nemesis`) adds nothing."""
     fits: Callable[[Cluster], bool] = lambda cluster: True
     """Returns whether the fault applies to a cluster with the given settings."""
@@ -112,7 +112,7 @@ def _unsynced(rng: random.Random, cluster: Cluster, clients: int) -> Drawn:
     return (rng.randrange(cluster.nodes),), rng.choice((0, 0, 1, 3))
 
 
-def _apart(rng: random.Random, cluster: Cluster, clients: int) -> Drawn:
+def _partition_side(rng: random.Random, cluster: Cluster, clients: int) -> Drawn:
     """Draw one side of a partition: some nodes and a bitmask of clients. With mask 0, all clients reach all nodes."""
     nodes, _ = _side()(rng, cluster, clients)
     return nodes, rng.choice((0, rng.getrandbits(clients)))
@@ -147,91 +147,93 @@ def _between(one: set[int], other: set[int]) -> set[Pair]:
     return {(a, b) for a in one for b in other if a != b}
 
 
-def _partition(weather: Weather, fault: Fault, size: Size) -> None:
+def _partition(state: FaultState, fault: Fault, size: Size) -> None:
     side = set(fault.nodes)
     rest = set(range(size.nodes)) - side
     if fault.amount:
         for client in range(size.clients):
             (side if int(fault.amount) >> client & 1 else rest).add(size.nodes + client)
-    weather.blocked |= _between(side, rest) | _between(rest, side)
+    state.blocked |= _between(side, rest) | _between(rest, side)
 
 
-def _steer(weather: Weather, fault: Fault, size: Size) -> None:
+def _steer(state: FaultState, fault: Fault, size: Size) -> None:
     client = size.nodes + int(fault.amount)
-    weather.refused |= {(client, node) for node in range(size.nodes) if node not in fault.nodes}
+    state.refused |= {(client, node) for node in range(size.nodes) if node not in fault.nodes}
 
 
-def _bridge(weather: Weather, fault: Fault, size: Size) -> None:
+def _bridge(state: FaultState, fault: Fault, size: Size) -> None:
     """Partition the fault's other nodes from the rest. Its first node, the bridge, still reaches both sides."""
     _, *left = fault.nodes
     right = set(range(size.nodes)) - set(fault.nodes)
-    weather.blocked |= _between(set(left), right) | _between(right, set(left))
+    state.blocked |= _between(set(left), right) | _between(right, set(left))
 
 
-def _ring(weather: Weather, fault: Fault, size: Size) -> None:
+def _ring(state: FaultState, fault: Fault, size: Size) -> None:
     """Let each node reach only its two neighbours on a ring. With five nodes, each then sees a different majority."""
     far = {(a, b) for a in range(size.nodes) for b in range(size.nodes) if 1 < (a - b) % size.nodes < size.nodes - 1}
-    weather.blocked |= far
+    state.blocked |= far
 
 
-def _slow_links(weather: Weather, fault: Fault, size: Size) -> None:
+def _slow_links(state: FaultState, fault: Fault, size: Size) -> None:
     for node in fault.nodes:
         for other in range(size.nodes):
             for pair in ((node, other), (other, node)):
-                weather.delays_ms[pair] = max(fault.amount, weather.delays_ms.get(pair, 0.0))
+                state.delays_ms[pair] = max(fault.amount, state.delays_ms.get(pair, 0.0))
 
 
-def _slow_link(weather: Weather, fault: Fault, size: Size) -> None:
+def _slow_link(state: FaultState, fault: Fault, size: Size) -> None:
     pair = fault.nodes[0], fault.nodes[1]
-    weather.delays_ms[pair] = max(fault.amount, weather.delays_ms.get(pair, 0.0))
+    state.delays_ms[pair] = max(fault.amount, state.delays_ms.get(pair, 0.0))
 
 
-def _drip(weather: Weather, fault: Fault, size: Size) -> None:
-    weather.dripping |= {(node, other) for node in fault.nodes for other in range(size.nodes)}
+def _drip(state: FaultState, fault: Fault, size: Size) -> None:
+    state.dripping |= {(node, other) for node in fault.nodes for other in range(size.nodes)}
 
 
-def _lossy_link(weather: Weather, fault: Fault, size: Size) -> None:
+def _lossy_link(state: FaultState, fault: Fault, size: Size) -> None:
     pair = fault.nodes[0], fault.nodes[1]
-    weather.losses[pair] = max(fault.amount, weather.losses.get(pair, 0.0))
+    state.losses[pair] = max(fault.amount, state.losses.get(pair, 0.0))
 
 
-def _narrow_link(weather: Weather, fault: Fault, size: Size) -> None:
+def _narrow_link(state: FaultState, fault: Fault, size: Size) -> None:
     pair = fault.nodes[0], fault.nodes[1]
-    weather.bytes_per_s[pair] = min(fault.amount, weather.bytes_per_s.get(pair, inf))
+    state.bytes_per_s[pair] = min(fault.amount, state.bytes_per_s.get(pair, inf))
 
 
-def _slow_disk(weather: Weather, fault: Fault, size: Size) -> None:
+def _slow_disk(state: FaultState, fault: Fault, size: Size) -> None:
     for node in fault.nodes:
-        weather.slow_disks_ms[node] = max(fault.amount, weather.slow_disks_ms.get(node, 0.0))
+        state.slow_disks_ms[node] = max(fault.amount, state.slow_disks_ms.get(node, 0.0))
 
 
-def _wrong_clock(weather: Weather, fault: Fault, size: Size) -> None:
+def _wrong_clock(state: FaultState, fault: Fault, size: Size) -> None:
     for node in fault.nodes:
-        weather.offsets_ms[node] = weather.offsets_ms.get(node, 0) + int(fault.amount)
+        state.offsets_ms[node] = state.offsets_ms.get(node, 0) + int(fault.amount)
 
 
-def _drift(weather: Weather, fault: Fault, size: Size) -> None:
+def _drift(state: FaultState, fault: Fault, size: Size) -> None:
     for node in fault.nodes:
-        weather.drifts[node] = weather.drifts.get(node, 0.0) + fault.amount
+        state.drifts[node] = state.drifts.get(node, 0.0) + fault.amount
 
 
 KINDS: Final[dict[str, Kind]] = {
     "crash": Kind(
         "kill -9 and power loss of `nodes`; `amount` unsynced groups survive",
         _victims,
-        lambda weather, fault, size: weather.down.update(fault.nodes),
+        lambda state, fault, size: state.down.update(fault.nodes),
     ),
     "stop": Kind(
         "`nodes` are shut down gracefully and restarted",
         _one(),
-        lambda weather, fault, size: weather.stopped.update(fault.nodes),
+        lambda state, fault, size: state.stopped.update(fault.nodes),
     ),
     "pause": Kind(
         "`nodes` are suspended (SIGSTOP) and resumed",
         _side(),
-        lambda weather, fault, size: weather.paused.update(fault.nodes),
+        lambda state, fault, size: state.paused.update(fault.nodes),
     ),
-    "partition": Kind("`nodes` and the clients in bitmask `amount` are cut off from the rest", _apart, _partition),
+    "partition": Kind(
+        "`nodes` and the clients in bitmask `amount` are cut off from the rest", _partition_side, _partition
+    ),
     "bridge": Kind("two sides are partitioned, but both reach the first of `nodes`", _sides, _bridge),
     "ring": Kind("each node reaches only its two neighbours", _one(), _ring, lambda cluster: cluster.nodes > 3),
     "last copy": Kind(
@@ -242,14 +244,14 @@ KINDS: Final[dict[str, Kind]] = {
     "one-way": Kind(
         "the link from the first of `nodes` to the second is blocked",
         _pair(),
-        lambda weather, fault, size: weather.blocked.add((fault.nodes[0], fault.nodes[1])),
+        lambda state, fault, size: state.blocked.add((fault.nodes[0], fault.nodes[1])),
     ),
     "reset": Kind("the connections between the two `nodes` are reset", _pair()),
     "half-open": Kind("the connections between the two `nodes` silently drop all data", _pair()),
     "refuse": Kind(
         "the second of `nodes` refuses connections from the first",
         _pair(),
-        lambda weather, fault, size: weather.refused.add((fault.nodes[0], fault.nodes[1])),
+        lambda state, fault, size: state.refused.add((fault.nodes[0], fault.nodes[1])),
     ),
     "steered": Kind("client `amount` may connect to `nodes` only", _steered, _steer),
     "slow link": Kind(
@@ -271,12 +273,12 @@ KINDS: Final[dict[str, Kind]] = {
     "held disk": Kind(
         "the disks of `nodes` stall and complete no writes",
         _side(),
-        lambda weather, fault, size: weather.held_disks.update(fault.nodes),
+        lambda state, fault, size: state.stalled_disks.update(fault.nodes),
     ),
     "full disk": Kind(
         "the disks of `nodes` are full up to the reserve",
         _side(),
-        lambda weather, fault, size: weather.full_disks.update(fault.nodes),
+        lambda state, fault, size: state.full_disks.update(fault.nodes),
     ),
     "failing disk": Kind(
         "the next disk write on `nodes` fails; the node exits and is restarted",
@@ -285,12 +287,12 @@ KINDS: Final[dict[str, Kind]] = {
     "unreadable disk": Kind(
         "disk reads on `nodes` fail; the node exits on its next read and is restarted when the fault ends",
         _one(),
-        lambda weather, fault, size: weather.unreadable_disks.update(fault.nodes),
+        lambda state, fault, size: state.unreadable_disks.update(fault.nodes),
     ),
     "power loss": Kind(
         "`nodes` lose power while acknowledged writes are unsynced; `amount` groups survive",
         _unsynced,
-        lambda weather, fault, size: weather.down.update(fault.nodes),
+        lambda state, fault, size: state.down.update(fault.nodes),
         lambda cluster: cluster.durability == "os",
     ),
     "misdirected write": Kind(
@@ -307,7 +309,7 @@ KINDS: Final[dict[str, Kind]] = {
     "frozen clock": Kind(
         "the wall clocks of `nodes` stop",
         _one(),
-        lambda weather, fault, size: weather.frozen.update(fault.nodes),
+        lambda state, fault, size: state.frozen.update(fault.nodes),
     ),
     "hang up": Kind("all connections of client `amount` are reset", _client),
     "client": Kind("client `amount` is killed, possibly in the middle of a call", _client),
@@ -316,16 +318,16 @@ KINDS: Final[dict[str, Kind]] = {
 
 CLOCK_FAULTS: Final = ("clock", "drift", "frozen clock")
 """The fault kinds that make a node's clock unreliable."""
-LASTING: Final = ("bit flip", "misdirected write", "power loss")
+PERMANENT: Final = ("bit flip", "misdirected write", "power loss")
 """The fault kinds that may take a node out of service permanently (R46-R48)."""
 
 
-def weather_of(active: list[Fault], cluster: Cluster, clients: int) -> Weather:
+def combine_faults(active: list[Fault], cluster: Cluster, clients: int) -> FaultState:
     """Return the combined effect of the `active` faults and the cluster's initial clock offsets."""
     size = Size(cluster.nodes, clients)
-    weather = Weather()
+    state = FaultState()
     for node, offset_ms in enumerate(cluster.offsets_ms):
-        weather.offsets_ms[node] = offset_ms
+        state.offsets_ms[node] = offset_ms
     for fault in active:
-        KINDS[fault.kind].spoil(weather, fault, size)
-    return weather
+        KINDS[fault.kind].apply(state, fault, size)
+    return state

@@ -17,41 +17,41 @@ from kvnode.simulation.world import SimHost, SimWorld
 from scripts.harness.checkers.history import Operation
 from scripts.harness.simulator.scenario import Scenario
 
-UNVOUCHED_S: Final = 3.0
+UNACKED_S: Final = 3.0
 """How long after an operation its writes may remain unacknowledged, on top of the link silence timeout. It covers one
 tracking generation, one heartbeat, and one second for the disk.
 """
 _SLOW_DISKS: Final = ("slow disk", "held disk")
 
 
-def stop_comparing(host: SimHost) -> None:
+def disable_anti_entropy(host: SimHost) -> None:
     """Prevent the process that has just started on `host` from initiating anti-entropy sessions."""
     host.hints.append(host.node.hints)
-    comparison = host.node.repair.anti_entropy
-    comparison.tick = lambda now_s: None  # type: ignore[method-assign]
-    catch_up = comparison.catch_up
+    anti_entropy = host.node.repair.anti_entropy
+    anti_entropy.tick = lambda now_s: None  # type: ignore[method-assign]
+    catch_up = anti_entropy.catch_up
 
     def missed() -> None:
         host.has_missed = True
         catch_up()
 
-    comparison.catch_up = missed  # type: ignore[method-assign]
+    anti_entropy.catch_up = missed  # type: ignore[method-assign]
 
 
-def compare_again(world: SimWorld) -> None:
+def enable_anti_entropy(world: SimWorld) -> None:
     """Re-enable anti-entropy on every running node."""
     for host in world.hosts:
         if host.is_up:
             vars(host.node.repair.anti_entropy).pop("tick", None)
 
 
-def excuse(world: SimWorld, scenario: Scenario, operations: list[Operation]) -> str:
+def find_exemption(world: SimWorld, scenario: Scenario, operations: list[Operation]) -> str:
     """Return why hints were not guaranteed to repair every replica in this run, or "" if they were."""
     ends_s = [(at_s, host.name) for host in world.hosts for at_s in host.ends_s]
     if ends_s and any(fault.kind in _SLOW_DISKS for fault in scenario.faults):
         return "a process ended, and a disk was slow"
     longest_s = max((act.timeout_ms / 1000 for acts in scenario.clients for act in acts), default=0.0)
-    after_s = longest_s + UNVOUCHED_S + world.config.limits.link_silence_s
+    after_s = longest_s + UNACKED_S + world.config.limits.link_silence_s
     for operation in operations:
         if operation.is_read and operation.is_strong is False:
             continue

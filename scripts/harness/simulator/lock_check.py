@@ -7,10 +7,10 @@ fencing tokens must increase.
 from __future__ import annotations
 
 from kvclient import Item, Lease
-from scripts.harness.simulator.violation import broken
+from scripts.harness.simulator.violation import fail_check
 
 
-class Holders:
+class LockChecker:
     """Tracks and checks the lock leases of one run."""
 
     def __init__(self) -> None:
@@ -26,9 +26,13 @@ class Holders:
         leases = self._leases.setdefault(key, [])
         for other, held in leases:
             if held.token >= lease.token:
-                broken("fencing token did not increase", f"{key}: {name} has {lease.token} after {other} had {held.token}")
+                fail_check(
+                    "fencing token did not increase", f"{key}: {name} has {lease.token} after {other} had {held.token}"
+                )
             if not (held.lost or lease.lost or self.clocks_differ):
-                broken("two clients hold a lock", f"{key}: {name} with token {lease.token}, {other} with {held.token}")
+                fail_check(
+                    "two clients hold a lock", f"{key}: {name} with token {lease.token}, {other} with {held.token}"
+                )
         leases.append((name, lease))
 
     def check_key(self, key: str, name: str, lease: Lease, until_ms: float, item: Item | None) -> None:
@@ -40,6 +44,6 @@ class Holders:
         if lease.lost or self.clocks_differ:
             return
         if item is None or item.value["token"] != lease.token:
-            broken("lock key lacks the holder's token", f"{key}: {name} with token {lease.token}, {item}")
+            fail_check("lock key lacks the holder's token", f"{key}: {name} with token {lease.token}, {item}")
         elif item.expires_at is not None and (late_ms := until_ms - item.expires_at.timestamp() * 1000) > 0:
-            broken("lease outlasts the lock key", f"{key}: the lease of {name} ends {late_ms:.0f} ms later")
+            fail_check("lease outlasts the lock key", f"{key}: the lease of {name} ends {late_ms:.0f} ms later")

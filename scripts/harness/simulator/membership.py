@@ -18,22 +18,22 @@ from kvnode.core.quorum import Quorums
 from kvnode.simulation.world import SimHost, SimWorld
 from scripts.harness.simulator.nemesis import Nemesis
 from scripts.harness.simulator.scenario import Change, Scenario
-from scripts.harness.simulator.violation import broken
+from scripts.harness.simulator.violation import fail_check
 
-ASK_S: Final = 0.05
-ANSWER_S: Final = 8.0
-ABORTED_PART: Final = 0.1
+POLL_S: Final = 0.05
+REPLY_TIMEOUT_S: Final = 8.0
+ABORT_PROBABILITY: Final = 0.1
 """Probability that the operator aborts a change after requesting it."""
 END_S: Final = 120.0
 """Time within which a change must finish after all faults have ended."""
 
 
-class Rings:
+class Operator:
     """The operator that makes the membership changes of one run."""
 
     def __init__(self, world: SimWorld, scenario: Scenario, nemesis: Nemesis) -> None:
         self._world, self._changes, self._nemesis = world, scenario.changes, nemesis
-        self.said: dict[str, Any] = {}
+        self.last_response: dict[str, Any] = {}
         """The last response that the operator received, for failure messages."""
 
     async def run(self) -> None:
@@ -42,7 +42,7 @@ class Rings:
         async with kvclient.connect(self._world.addresses) as kv:
             for change in self._changes:
                 await asyncio.sleep(max(0.0, (start_ms + change.at_ms - self._world.now_ms) / 1000))
-                self._world.tell("change", change.what, str(change.node))
+                self._world.emit_event("change", change.what, str(change.node))
                 await _MAKE[change.what](self, kv, self._world.hosts[change.node])
 
     async def end(self) -> None:
@@ -52,8 +52,8 @@ class Rings:
         end_s = self._world.loop.now_s + END_S
         while left := self._unfinished():
             if self._world.loop.now_s > end_s:
-                broken("membership change never finishes", f"{left}; last response: {self.said}")
-            await asyncio.sleep(ASK_S)
+                fail_check("membership change never finishes", f"{left}; last response: {self.last_response}")
+            await asyncio.sleep(POLL_S)
 
     def _unfinished(self) -> str:
         nodes = [host.node for host in self._world.members if host.is_serving]
@@ -81,8 +81,8 @@ class Rings:
 
     async def _replace(self, kv: kvclient.Kv, host: SimHost) -> None:
         while self._unfinished() or not all(other.is_serving for other in self._world.members):
-            await asyncio.sleep(ASK_S)
-        self._nemesis.exchange_disk(host.index)
+            await asyncio.sleep(POLL_S)
+        self._nemesis.replace_disk(host.index)
         await self._until_done(kv, "replace", host, lambda: _is_member(self._world, host))
 
     async def _apply(self, kv: kvclient.Kv, host: SimHost) -> None:
@@ -102,26 +102,26 @@ class Rings:
             if not any(node.id == host.name for node in nodes):  # the node has left in the meantime
                 return
             stores = dict.fromkeys(record.ring.stores, sizes)
-            await self._ask(kv, "apply", host, pack_ring(record.ring._replace(nodes=tuple(nodes), stores=stores)))
-            await asyncio.sleep(ASK_S)
+            await self._request(kv, "apply", host, pack_ring(record.ring._replace(nodes=tuple(nodes), stores=stores)))
+            await asyncio.sleep(POLL_S)
 
     async def _until_done(self, kv: kvclient.Kv, what: str, host: SimHost, is_done: Callable[[], bool]) -> None:
         rng = self._world.loop.current.rng
         while not is_done():
-            await self._ask(kv, what, host)
-            if rng.random() < ABORTED_PART:
+            await self._request(kv, what, host)
+            if rng.random() < ABORT_PROBABILITY:
                 await asyncio.sleep(rng.random())
-                await self._ask(kv, "abort", host)
-            await asyncio.sleep(ASK_S)
+                await self._request(kv, "abort", host)
+            await asyncio.sleep(POLL_S)
 
-    async def _ask(self, kv: kvclient.Kv, what: str, host: SimHost, ring: bytes = b"") -> None:
+    async def _request(self, kv: kvclient.Kv, what: str, host: SimHost, ring: bytes = b"") -> None:
         """Send a change request to a random node. The reply may be lost, so callers check the ring instead."""
         links = [link for link in kv._cluster.links.values() if link.is_open]
         if links:
             link = self._world.loop.current.rng.choice(links)
-            question = m.ChangeMembership(0, what, host.name, "", 0, ring)
-            answer = await link.send_request(question, self._world.loop.now_s + ANSWER_S)
-            self.said = answer.stats if isinstance(answer, m.Result) else {"reply": repr(answer)}
+            request: Any = m.ChangeMembership(0, what, host.name, "", 0, ring)
+            reply = await link.send_request(request, self._world.loop.now_s + REPLY_TIMEOUT_S)
+            self.last_response = reply.stats if isinstance(reply, m.Result) else {"reply": repr(reply)}
 
 
 def _latest(world: SimWorld) -> Epoch:
@@ -139,11 +139,11 @@ def _is_member(world: SimWorld, host: SimHost) -> bool:
     return any(node.node_id == host.node_id for node in latest.ring.nodes)
 
 
-_MAKE: Final[dict[str, Callable[[Rings, kvclient.Kv, SimHost], Coroutine[Any, Any, None]]]] = {
-    "apply": Rings._apply,
-    "join": Rings._join,
-    "leave": Rings._leave,
-    "replace": Rings._replace,
+_MAKE: Final[dict[str, Callable[[Operator, kvclient.Kv, SimHost], Coroutine[Any, Any, None]]]] = {
+    "apply": Operator._apply,
+    "join": Operator._join,
+    "leave": Operator._leave,
+    "replace": Operator._replace,
 }
 
-__all__ = ["Change", "Rings"]
+__all__ = ["Change", "Operator"]

@@ -13,7 +13,7 @@ from math import inf
 from kvnode.simulation.world import SimHost, SimWorld
 from kvnode.storage.errors import StorageError
 from kvnode.storage.row_codec import META_PREFIX
-from scripts.harness.simulator.faults import ALL_GROUPS, Weather, weather_of
+from scripts.harness.simulator.faults import ALL_GROUPS, FaultState, combine_faults
 from scripts.harness.simulator.scenario import Fault, Scenario
 
 PIECE_BYTES_MAX = 40
@@ -38,7 +38,7 @@ class Nemesis:
         self._active: list[Fault] = []
         self._cuts: dict[Fault, Fault] = {}
         """The partition that each triggered "last copy" fault has created."""
-        self._weather = Weather()
+        self._state = FaultState()
         self._stopping: dict[int, asyncio.Task[None]] = {}
         self._rng = world.stream("nemesis")
         count = scenario.cluster.nodes
@@ -53,13 +53,13 @@ class Nemesis:
         self.world.start(node)
         self._on_start(self.world.hosts[node])
 
-    def exchange_disk(self, node: int) -> None:
+    def replace_disk(self, node: int) -> None:
         """Replace a node's disk with an empty one. The node restarts as soon as no fault keeps it down."""
         host = self.world.hosts[node]
         if host.is_up:
             self.world.crash(node)
-        host.exchange_disk()
-        self._change()
+        host.replace_disk()
+        self._apply_state()
 
     # -- scheduling
 
@@ -87,7 +87,7 @@ class Nemesis:
         self._active = []
         for host in self.world.hosts:
             host.disk.repair()
-        self._change()
+        self._apply_state()
         for task in list(self._stopping.values()):
             await asyncio.wait((task,))
         for host in self.world.hosts:
@@ -95,18 +95,18 @@ class Nemesis:
         await self.world.serving()
 
     def _begin(self, fault: Fault) -> None:
-        self.world.tell("fault", "begins", fault.kind, repr(fault.nodes), f"{fault.amount:g}")
+        self.world.emit_event("fault", "begins", fault.kind, repr(fault.nodes), f"{fault.amount:g}")
         self._active.append(fault)
-        if fault.kind in BLOWS:
-            BLOWS[fault.kind](self, fault)
-        self._change()
+        if fault.kind in ONE_SHOT_ACTIONS:
+            ONE_SHOT_ACTIONS[fault.kind](self, fault)
+        self._apply_state()
 
     def _end(self, fault: Fault) -> None:
-        self.world.tell("fault", "ends", fault.kind, repr(fault.nodes), f"{fault.amount:g}")
+        self.world.emit_event("fault", "ends", fault.kind, repr(fault.nodes), f"{fault.amount:g}")
         self._active.remove(fault)
         if (cut := self._cuts.pop(fault, None)) is not None:
             self._active.remove(cut)
-        self._change()
+        self._apply_state()
 
     def on_last_copy(self, node: int) -> None:
         """Isolate `node`, the last replica that still holds a purged tombstone, if a "last copy" fault is active.
@@ -115,10 +115,10 @@ class Nemesis:
         """
         for fault in self._active:
             if fault.kind == "last copy" and fault not in self._cuts:
-                self.world.tell("fault", "isolates the last copy", self._names[node])
+                self.world.emit_event("fault", "isolates the last copy", self._names[node])
                 self._cuts[fault] = cut = Fault("partition", fault.at_ms, fault.for_ms, (node,), fault.amount)
                 self._active.append(cut)
-                self._weather = self._weather_now()
+                self._state = self._current_state()
                 self._set_wires()
                 return
 
@@ -142,8 +142,8 @@ class Nemesis:
     def _wait(self, fault: Fault) -> None:
         """Do nothing: a "last copy" fault takes effect later, in `on_last_copy`."""
 
-    def _strand(self, fault: Fault) -> None:
-        self.world.network.strand(*(self._names[node] for node in fault.nodes))
+    def _black_hole(self, fault: Fault) -> None:
+        self.world.network.black_hole(*(self._names[node] for node in fault.nodes))
 
     def _fail_disk(self, fault: Fault) -> None:
         for node in fault.nodes:
@@ -182,50 +182,50 @@ class Nemesis:
 
     # -- applying the fault state
 
-    def _change(self) -> None:
+    def _apply_state(self) -> None:
         """Recompute the fault state and apply it to all links, disks, clocks and processes."""
-        self._weather = self._weather_now()
+        self._state = self._current_state()
         self._set_wires()
         for node, host in enumerate(self.world.hosts):
             self._set_disk(node, host)
             self._set_clock(node, host)
             self._set_process(node, host)
 
-    def _weather_now(self) -> Weather:
-        return weather_of(self._active, self.scenario.cluster, len(self.scenario.clients))
+    def _current_state(self) -> FaultState:
+        return combine_faults(self._active, self.scenario.cluster, len(self.scenario.clients))
 
     def _set_wires(self) -> None:
-        weather, network = self._weather, self.world.network
+        state, network = self._state, self.world.network
         low_ms, high_ms = self.scenario.cluster.delay_ms
         count = len(self._names)
         for a in range(count):
             for b in range(count):
                 pair, wire = (a, b), network.wire(self._names[a], self._names[b])
-                wire.latency_s = (low_ms + weather.delays_ms.get(pair, 0.0)) / 1000
+                wire.latency_s = (low_ms + state.delays_ms.get(pair, 0.0)) / 1000
                 wire.jitter_s = (high_ms - low_ms) / 2000
-                wire.loss = weather.losses.get(pair, 0.0)
-                wire.bytes_per_s = weather.bytes_per_s.get(pair, inf)
-                wire.is_refused = pair in weather.refused
-                wire.piece_bytes_max = PIECE_BYTES_MAX if pair in weather.dripping else 0
-                wire.is_blocked = pair in weather.blocked
+                wire.loss = state.losses.get(pair, 0.0)
+                wire.bytes_per_s = state.bytes_per_s.get(pair, inf)
+                wire.is_refused = pair in state.refused
+                wire.piece_bytes_max = PIECE_BYTES_MAX if pair in state.dripping else 0
+                wire.is_blocked = pair in state.blocked
 
     def _set_disk(self, node: int, host: SimHost) -> None:
-        weather, disk = self._weather, host.disk
-        disk.sync_s = self._sync_s + weather.slow_disks_ms.get(node, 0.0) / 1000
-        disk.is_held, disk.is_full = node in weather.held_disks, node in weather.full_disks
-        disk.is_unreadable = node in weather.unreadable_disks
+        state, disk = self._state, host.disk
+        disk.sync_s = self._sync_s + state.slow_disks_ms.get(node, 0.0) / 1000
+        disk.is_stalled, disk.is_full = node in state.stalled_disks, node in state.full_disks
+        disk.is_unreadable = node in state.unreadable_disks
 
     def _set_process(self, node: int, host: SimHost) -> None:
-        weather = self._weather
+        state = self._state
         if not host.is_up:
             if host not in self.world.members:
                 return
-            away = weather.down | weather.stopped | weather.unreadable_disks
+            away = state.down | state.stopped | state.unreadable_disks
             if node not in away and not self._is_lost(node, host):
                 self.start(node)
-        elif node in weather.stopped and node not in self._stopping and host.is_serving:
+        elif node in state.stopped and node not in self._stopping and host.is_serving:
             self._stopping[node] = asyncio.create_task(self._stop(node))
-        if node in weather.paused:
+        if node in state.paused:
             self.world.pause(node)
         else:
             self.world.resume(node)
@@ -236,21 +236,21 @@ class Nemesis:
     async def _stop(self, node: int) -> None:
         await self.world.stop(node)
         del self._stopping[node]
-        self._change()
+        self._apply_state()
 
     def _set_clock(self, node: int, host: SimHost) -> None:
-        weather, clock = self._weather, host.clock
-        clock.offset_ms = weather.offsets_ms.get(node, 0)
-        clock.rate = max(0.05, 1.0 + weather.drifts.get(node, 0.0))
-        clock.is_frozen = node in weather.frozen
+        state, clock = self._state, host.clock
+        clock.offset_ms = state.offsets_ms.get(node, 0)
+        clock.rate = max(0.05, 1.0 + state.drifts.get(node, 0.0))
+        clock.is_frozen = node in state.frozen
 
 
-BLOWS: dict[str, Callable[[Nemesis, Fault], None]] = {
+ONE_SHOT_ACTIONS: dict[str, Callable[[Nemesis, Fault], None]] = {
     "crash": Nemesis._crash,
     "last copy": Nemesis._wait,
     "reset": Nemesis._reset,
     "hang up": Nemesis._hang_up,
-    "half-open": Nemesis._strand,
+    "half-open": Nemesis._black_hole,
     "failing disk": Nemesis._fail_disk,
     "bit flip": Nemesis._flip,
     "misdirected write": Nemesis._misdirect,

@@ -37,8 +37,8 @@ from kvclient.wire.values import (
 )
 from kvnode.core.model.record import EMPTY_KEY_STATE, Entry, KeyState, Record
 from kvnode.core.model.version import ballot_ms, ballot_text, version_base_ballot, version_text
-from scripts.harness.simulator.tombstone_check import Graves
-from scripts.harness.simulator.violation import broken
+from scripts.harness.simulator.tombstone_check import TombstoneChecker
+from scripts.harness.simulator.violation import fail_check
 
 _WINDOW: Final = struct.Struct(">8sQQBQ28sQ8s")
 _FORGOTTEN: Final = 0
@@ -52,23 +52,23 @@ _MANY: Final = 1 << 16
 class Outcome(NamedTuple):
     """One operation's entry in a deduplication table."""
 
-    mark: int
+    first_incomplete: int
     result: int
     issued_ms: int
     deadline_ms: int
     version: Version
 
-    def may_be_forgotten(self, ballot: Ballot, window: Remembered, kept_ms: int) -> bool:
+    def may_be_forgotten(self, ballot: Ballot, window: DedupState, kept_ms: int) -> bool:
         """Return whether a round at `ballot` may drop this entry: it has expired, or the new table records the drop
         (R24).
         """
         at_ms = ballot_ms(ballot)
         is_noted = self.deadline_ms <= window.forgot_until_ms
-        is_crowded_out = self.issued_ms <= window.forgot_issued_ms
-        return at_ms >= self.deadline_ms + kept_ms or (is_noted and (is_crowded_out or at_ms > self.deadline_ms))
+        is_evicted = self.issued_ms <= window.forgot_issued_ms
+        return at_ms >= self.deadline_ms + kept_ms or (is_noted and (is_evicted or at_ms > self.deadline_ms))
 
 
-class Needed(NamedTuple):
+class AcceptQuorums(NamedTuple):
     """The accept quorums of a proposal in `epoch`, as (bitmask of replicas, votes required). All must be met."""
 
     epoch: int
@@ -85,7 +85,7 @@ class Needed(NamedTuple):
         return all((votes & members).bit_count() >= count for members, count in sets)
 
 
-class Remembered(NamedTuple):
+class DedupState(NamedTuple):
     """A decoded deduplication table: outcomes by (series, sequence), and the bounds of the entries that
     it has dropped.
     """
@@ -95,18 +95,20 @@ class Remembered(NamedTuple):
     forgot_issued_ms: int = 0
 
 
-def remembered(window: bytes) -> Remembered:
+def decode_dedup_table(window: bytes) -> DedupState:
     """Decode a deduplication table, independently of the product's decoder."""
     outcomes, forgot = {}, (0, 0)
     if len(window) % _WINDOW.size:  # transaction state and its length follow the entries
         window = window[: -4 - int.from_bytes(window[-4:], "big")]
-    for session, mark, sequence, result, deadline_ms, ballot, issued_ms, index in _WINDOW.iter_unpack(window):
+    for series, first_incomplete, sequence, result, deadline_ms, ballot, issued_ms, index in _WINDOW.iter_unpack(
+        window
+    ):
         if result == _FORGOTTEN:
             forgot = deadline_ms, sequence
         else:
             version = Version(ballot + bytes(8) + index)
-            outcomes[session, sequence] = Outcome(mark, result, issued_ms, deadline_ms, version)
-    return Remembered(outcomes, *forgot)
+            outcomes[series, sequence] = Outcome(first_incomplete, result, issued_ms, deadline_ms, version)
+    return DedupState(outcomes, *forgot)
 
 
 @dataclass
@@ -119,7 +121,7 @@ class _Key:
     """For each ballot, the bitmask of replicas that have ever accepted it durably."""
     ballots: list[Ballot] = field(default_factory=list)
     """The chosen ballots, in order."""
-    windows: dict[Ballot, Remembered] = field(default_factory=dict)
+    windows: dict[Ballot, DedupState] = field(default_factory=dict)
     """The deduplication table of each chosen record."""
     origins: dict[Ballot, tuple[Ballot, list[Version]]] = field(default_factory=dict)
     """For each proposal, the ballot of its base record and the versions that its round created."""
@@ -139,18 +141,18 @@ class _Key:
     """The version of each eventual write, by content. Clients write each content only once."""
     disks: dict[int, KeyState] = field(default_factory=dict)
     """The current durable state on each replica."""
-    shown: dict[int, Version] = field(default_factory=dict)
+    visible: dict[int, Version] = field(default_factory=dict)
     """The highest version that each replica has returned to an eventual read."""
     promises: dict[int, Ballot] = field(default_factory=dict)
     """The highest promise that each replica has ever sent."""
-    needed: dict[Ballot, Needed] = field(default_factory=dict)
+    needed: dict[Ballot, AcceptQuorums] = field(default_factory=dict)
     left: set[int] = field(default_factory=set)
     """The replicas that have ever dropped the key because a membership change moved it away."""
 
     def forget(self, replica: int) -> None:
         """Discard the tracked disk state, visible version and promise of a replica."""
-        for known in (self.disks, self.shown, self.promises):
-            known.pop(replica, None)  # type: ignore[attr-defined]
+        for known in (self.disks, self.visible, self.promises):
+            known.pop(replica, None)
 
 
 class Oracle:
@@ -170,14 +172,14 @@ class Oracle:
         """`kept_ms` is how long outcomes are kept after their deadlines. For `replicas` and `grace_ms`, see
         `TombstoneChecker`.
         """
-        self._usual, self._kept_ms, self._now_ms = Needed(0, [(~0, q2)]), kept_ms, now_ms
-        self.graves = Graves(replicas, grace_ms)
+        self._usual, self._kept_ms, self._now_ms = AcceptQuorums(0, [(~0, q2)]), kept_ms, now_ms
+        self.tombstones = TombstoneChecker(replicas, grace_ms)
         self.on_last_copy: Callable[[int], None] = lambda replica: None
         """Called with the last replica that still holds a tombstone after all others have removed it."""
         self._keys: dict[bytes, _Key] = defaultdict(_Key)
         self._ballots: dict[Ballot, bytes] = {}
-        self._stamps: dict[bytes, tuple[bytes, Entry]] = {}
-        self.living: Callable[[bytes], int] = lambda key: _MANY
+        self._timestamps: dict[bytes, tuple[bytes, Entry]] = {}
+        self.live_replica_count: Callable[[bytes], int] = lambda key: _MANY
         """Returns how many replicas of a key are not declared dead. Writes do not wait for dead replicas (R41)."""
         self._lost = 0
         """Bitmask of the replicas whose disks are permanently lost."""
@@ -186,48 +188,57 @@ class Oracle:
 
     # -- observations of disks and acceptors
 
-    def on_durable(self, replica: int, key: bytes, image: KeyState, *, is_synced: bool = True) -> None:
+    def on_durable(self, replica: int, key: bytes, key_state: KeyState, *, is_synced: bool = True) -> None:
         """Check and record a row on a replica's disk. An unsynced row, such as a commit notification, may still be
         lost.
         """
         known = self._keys[key]
-        if replica in known.left and image == EMPTY_KEY_STATE and not known.disks.get(replica, EMPTY_KEY_STATE).settled:
+        if (
+            replica in known.left
+            and key_state == EMPTY_KEY_STATE
+            and not known.disks.get(replica, EMPTY_KEY_STATE).settled
+        ):
             known.forget(replica)
             return
         if is_synced:
             before = known.disks.get(replica, EMPTY_KEY_STATE)
-            if before.settled and image.committed_ballot < before.committed_ballot and image != EMPTY_KEY_STATE:
+            if before.settled and key_state.committed_ballot < before.committed_ballot and key_state != EMPTY_KEY_STATE:
                 self.on_durable(replica, key, EMPTY_KEY_STATE)  # a later row in the same group overwrote the removal
                 before = EMPTY_KEY_STATE
-            if image != EMPTY_KEY_STATE:
-                self._check_kept(replica, key, before, image)
-            self.graves.on_row(replica, key, _name(key), known.disks, image, self._now_ms())
-            known.disks[replica] = image
-        if image.accepted_ballot:
-            self._check_promise(replica, key, known, image.accepted_ballot)
-            self._vote(replica, key, known, image.accepted_ballot, image.accepted)
-        if image.committed_ballot:
-            self._check_commit(key, known, image)
-        if image.overlay:
-            self._take_entry(replica, key, known, image.overlay)
+            if key_state != EMPTY_KEY_STATE:
+                self._check_kept(replica, key, before, key_state)
+            self.tombstones.on_row(replica, key, _name(key), known.disks, key_state, self._now_ms())
+            known.disks[replica] = key_state
+        if key_state.accepted_ballot:
+            self._check_promise(replica, key, known, key_state.accepted_ballot)
+            self._vote(replica, key, known, key_state.accepted_ballot, key_state.accepted)
+        if key_state.committed_ballot:
+            self._check_commit(key, known, key_state)
+        if key_state.overlay:
+            self._take_entry(replica, key, known, key_state.overlay)
 
-    def on_written(self, replica: int, key: bytes, image: KeyState) -> None:
+    def on_written(self, replica: int, key: bytes, key_state: KeyState) -> None:
         """Check a row that is written but may never be synced, because its committed record can already
         be read (R6).
         """
-        if image.committed_ballot:
+        if key_state.committed_ballot:
             known = self._keys[key]
-            self._check_commit(key, known, image)
-            self.graves.check_alive(replica, key, _name(key), known.disks.get(replica, EMPTY_KEY_STATE), image)
+            self._check_commit(key, known, key_state)
+            self.tombstones.check_not_resurrected(
+                replica, key, _name(key), known.disks.get(replica, EMPTY_KEY_STATE), key_state
+            )
 
-    def _check_commit(self, key: bytes, known: _Key, image: KeyState) -> None:
-        if image.committed_ballot not in known.windows and not self._is_chosen_since(
-            key, known, image.committed_ballot
+    def _check_commit(self, key: bytes, known: _Key, key_state: KeyState) -> None:
+        if key_state.committed_ballot not in known.windows and not self._is_chosen_since(
+            key, known, key_state.committed_ballot
         ):
-            broken("committed record was never chosen", f"{_name(key)}: {_record(image.committed)}")
-        held = known.records[image.committed_ballot]
-        if held != image.committed:
-            broken("committed record differs from the chosen one", f"{_name(key)}: {_record(held)}, {_record(image.committed)}")
+            fail_check("committed record was never chosen", f"{_name(key)}: {_record(key_state.committed)}")
+        stored = known.records[key_state.committed_ballot]
+        if stored != key_state.committed:
+            fail_check(
+                "committed record differs from the chosen one",
+                f"{_name(key)}: {_record(stored)}, {_record(key_state.committed)}",
+            )
 
     def on_start(self, replica: int, restart_promise: Ballot, floors: Mapping[bytes, Ballot] = NO_FLOORS) -> None:
         """Check that a starting replica still honours every promise that it ever sent (R9, R11).
@@ -235,35 +246,37 @@ class Oracle:
         For a purged key, the partition's floor must cover the promise (R36).
         """
         for key, known in self._keys.items():
-            given, image = known.promises.get(replica, NO_BALLOT), known.disks.get(replica, EMPTY_KEY_STATE)
-            floor = NO_BALLOT if image.accepted_ballot or image.committed_ballot else floors.get(key[:2], NO_BALLOT)
-            if not (image.accepted_ballot or image.committed_ballot):
-                self.graves.check_floor(replica, key, _name(key), NO_BALLOT, floor)
-            if given > max(restart_promise, image.promised, floor):
-                broken("promise was lost", f"{_name(key)} at replica {replica}: {ballot_text(given)}")
+            given, key_state = known.promises.get(replica, NO_BALLOT), known.disks.get(replica, EMPTY_KEY_STATE)
+            floor = (
+                NO_BALLOT if key_state.accepted_ballot or key_state.committed_ballot else floors.get(key[:2], NO_BALLOT)
+            )
+            if not (key_state.accepted_ballot or key_state.committed_ballot):
+                self.tombstones.check_floor(replica, key, _name(key), NO_BALLOT, floor)
+            if given > max(restart_promise, key_state.promised, floor):
+                fail_check("promise was lost", f"{_name(key)} at replica {replica}: {ballot_text(given)}")
 
     @staticmethod
     def _check_kept(replica: int, key: bytes, before: KeyState, after: KeyState) -> None:
-        held = max(before.accepted_ballot, before.committed_ballot)
-        if max(after.accepted_ballot, after.committed_ballot) < held or after.promised < before.promised:
-            broken("durable row regressed", f"{_name(key)} at replica {replica}, from {ballot_text(held)}")
+        stored = max(before.accepted_ballot, before.committed_ballot)
+        if max(after.accepted_ballot, after.committed_ballot) < stored or after.promised < before.promised:
+            fail_check("durable row regressed", f"{_name(key)} at replica {replica}, from {ballot_text(stored)}")
 
     @staticmethod
     def _check_promise(replica: int, key: bytes, known: _Key, ballot: Ballot) -> None:
         promise = known.promises.get(replica, ballot)
         if ballot < promise and not known.votes.get(ballot, 0) >> replica & 1:
             text = f"{ballot_text(ballot)} at replica {replica}, which had promised {ballot_text(promise)}"
-            broken("accepted below a promise", f"{_name(key)}: {text}")
+            fail_check("accepted below a promise", f"{_name(key)}: {text}")
 
     def _vote(self, replica: int, key: bytes, known: _Key, ballot: Ballot, record: Record) -> None:
         first = known.records.setdefault(ballot, record)
         if first is not record and first != record:
-            broken(
+            fail_check(
                 "two records with one ballot",
                 f"{_name(key)}, {ballot_text(ballot)}: {_record(first)}, {_record(record)}",
             )
         if self._ballots.setdefault(ballot, key) != key:
-            broken("ballot was used for two keys", f"{ballot_text(ballot)}: {_name(key)}")
+            fail_check("ballot was used for two keys", f"{ballot_text(ballot)}: {_name(key)}")
         votes = known.votes.get(ballot, 0)
         if votes >> replica & 1:
             return
@@ -286,7 +299,7 @@ class Oracle:
         self._sides[joint] = int(is_new)
 
     def _choose(self, key: bytes, known: _Key, ballot: Ballot, record: Record) -> None:
-        known.windows[ballot] = window = remembered(record.window)
+        known.windows[ballot] = window = decode_dedup_table(record.window)
         at = bisect_left(known.ballots, ballot)
         insort(known.ballots, ballot)
         for one, other in ((at - 1, at), (at, at + 1)):
@@ -297,7 +310,7 @@ class Oracle:
                 continue  # a later run may still be applied
             ended = known.outcomes.setdefault(operation, (outcome.result, outcome.version))
             if ended != (outcome.result, outcome.version):
-                broken("operation has two outcomes", f"{_name(key)}, {operation[0].hex()}/{operation[1]}")
+                fail_check("operation has two outcomes", f"{_name(key)}, {operation[0].hex()}/{operation[1]}")
             if outcome.result == _APPLIED:
                 self._note(known, outcome.version)
         self._note(known, record.version)
@@ -313,24 +326,26 @@ class Oracle:
 
     def _check_successor(self, key: bytes, known: _Key, earlier: Ballot, later: Ballot) -> None:
         """Check a chosen record against the previously chosen one, unless the key was purged between them."""
-        if earlier <= self.graves.purged(key) < later:
+        if earlier <= self.tombstones.purged(key) < later:
             return
         below, above = known.records[earlier], known.records[later]
         if below.version > above.version:
-            broken("chosen record was skipped", f"{_name(key)}: {_record(above)} follows {_record(below)}")
+            fail_check("chosen record was skipped", f"{_name(key)}: {_record(above)} follows {_record(below)}")
         if below.version == above.version and below.body != above.body:
-            broken("one version has two values", f"{_name(key)}: {_record(below)}, {_record(above)}")
+            fail_check("one version has two values", f"{_name(key)}: {_record(below)}, {_record(above)}")
         if version_base_ballot(above.version) > later:
-            broken("version is newer than its ballot", f"{_name(key)}: {_record(above)}")
+            fail_check("version is newer than its ballot", f"{_name(key)}: {_record(above)}")
         kept = known.windows[later]
-        marks: dict[bytes, int] = {}
-        for (session, _), outcome in kept.outcomes.items():
-            marks[session] = max(outcome.mark, marks.get(session, 0))
-        for (session, sequence), outcome in known.windows[earlier].outcomes.items():
-            if (session, sequence) in kept.outcomes or sequence < marks.get(session, 0):
+        acknowledged_below: dict[bytes, int] = {}
+        for (series, _), outcome in kept.outcomes.items():
+            acknowledged_below[series] = max(outcome.first_incomplete, acknowledged_below.get(series, 0))
+        for (series, sequence), outcome in known.windows[earlier].outcomes.items():
+            if (series, sequence) in kept.outcomes or sequence < acknowledged_below.get(series, 0):
                 continue
             if not outcome.may_be_forgotten(later, kept, self._kept_ms):
-                broken("deduplication entry was lost", f"{_name(key)}: {session.hex()}/{sequence} at {ballot_text(later)}")
+                fail_check(
+                    "deduplication entry was lost", f"{_name(key)}: {series.hex()}/{sequence} at {ballot_text(later)}"
+                )
 
     def _take_entry(self, replica: int, key: bytes, known: _Key, entry: Entry) -> None:
         version = Version(entry[1:45])
@@ -338,16 +353,18 @@ class Oracle:
         first = known.entries.get(version)
         if first is not None:
             if first != entry:
-                broken("two eventual writes with one version", f"{_name(key)}: {first[61:]!r:.80}, {entry[61:]!r:.80}")
+                fail_check(
+                    "two eventual writes with one version", f"{_name(key)}: {first[61:]!r:.80}, {entry[61:]!r:.80}"
+                )
             return
         known.entries[version] = entry
         content = entry[1 + BODY_HEADER_BYTES :]
         if content and known.written.setdefault(content, version) != version:
-            broken("eventual write was timestamped twice", f"{_name(key)}: {content[1:41]!r}")
+            fail_check("eventual write was timestamped twice", f"{_name(key)}: {content[1:41]!r}")
         if version_base_ballot(version) not in known.bases:
-            broken("eventual write has an unchosen base", f"{_name(key)}: {version_text(version)}")
-        if self._stamps.setdefault(version[BALLOT_BYTES:], (key, entry)) != (key, entry):
-            broken("timestamp was issued twice", f"{_name(key)}: {version_text(version)}")
+            fail_check("eventual write has an unchosen base", f"{_name(key)}: {version_text(version)}")
+        if self._timestamps.setdefault(version[BALLOT_BYTES:], (key, entry)) != (key, entry):
+            fail_check("timestamp was issued twice", f"{_name(key)}: {version_text(version)}")
 
     def on_entry(self, key: bytes, entry: Entry) -> None:
         """Record an eventual write that reaches a replica.
@@ -357,7 +374,9 @@ class Oracle:
         """
         self._keys[key].sent.add(entry[1 + BALLOT_BYTES : 1 + VERSION_BYTES])
 
-    def on_proposed(self, key: bytes, ballot: Ballot, base: Ballot, versions: list[Version], needed: Needed) -> None:
+    def on_proposed(
+        self, key: bytes, ballot: Ballot, base: Ballot, versions: list[Version], needed: AcceptQuorums
+    ) -> None:
         """Record an imminent proposal: the versions that its round derived from the record at `base`,
         and its quorums.
         """
@@ -387,8 +406,8 @@ class Oracle:
         one. If the disk shows a higher ballot, or the replica has dropped the key, the vote is counted here instead.
         """
         known = self._keys[key]
-        image = known.disks.get(replica, EMPTY_KEY_STATE)
-        if max(image.accepted_ballot, image.committed_ballot) > ballot or replica in known.left:
+        key_state = known.disks.get(replica, EMPTY_KEY_STATE)
+        if max(key_state.accepted_ballot, key_state.committed_ballot) > ballot or replica in known.left:
             self._vote(replica, key, known, ballot, record)
 
     def promised(self, replica: int, key: bytes) -> Ballot:
@@ -397,51 +416,53 @@ class Oracle:
 
     def on_removed(self, replica: int, key: bytes, promised: Ballot, floor: Ballot) -> None:
         """Check a replica's acknowledgement of a purge, given its earlier promise and the floor that remains."""
-        self.graves.check_floor(replica, key, _name(key), promised, floor)
-        left = [holder for holder, image in self._keys[key].disks.items() if image.committed_ballot]
+        self.tombstones.check_floor(replica, key, _name(key), promised, floor)
+        left = [holder for holder, key_state in self._keys[key].disks.items() if key_state.committed_ballot]
         if len(left) == 1 and replica not in left:
             self.on_last_copy(left[0])
 
-    def on_shown(self, replica: int, key: bytes, version: Version, *, is_vouched: bool) -> None:
+    def on_local_read(self, replica: int, key: bytes, version: Version, *, is_recovered: bool) -> None:
         """Check that the version a replica returns to eventual reads never decreases, even across restarts.
 
         The check is skipped if the replica could not recover the key because no quorum replied (R65), or if the key has
         been purged (R38).
         """
         known = self._keys[key]
-        before = known.shown.get(replica, NO_VERSION)
-        is_buried = self.graves.purged(key) or known.disks.get(replica, EMPTY_KEY_STATE).settled
-        if version < before and is_vouched and not is_buried:
+        before = known.visible.get(replica, NO_VERSION)
+        is_purged = self.tombstones.purged(key) or known.disks.get(replica, EMPTY_KEY_STATE).settled
+        if version < before and is_recovered and not is_purged:
             text = f"{version_text(version)} after {version_text(before)}"
-            broken("replica's visible version went backwards", f"{_name(key)} at replica {replica}: {text}")
-        known.shown[replica] = max(version, before)
+            fail_check("replica's visible version went backwards", f"{_name(key)} at replica {replica}: {text}")
+        known.visible[replica] = max(version, before)
 
     # -- checks of client responses
 
-    def answered_applied(self, key: bytes, version: Version) -> None:
+    def check_strong_write(self, key: bytes, version: Version) -> None:
         """Check that an acknowledged strong write is chosen (R16)."""
         known = self._keys[key]
         if version not in known.changes:
             for ballot in sorted(known.votes.keys() - known.windows.keys()):
                 self._is_chosen_since(key, known, ballot)
         if version not in known.changes:
-            broken("acknowledged write is not chosen", f"{_name(key)}: {version_text(version)}")
+            fail_check("acknowledged write is not chosen", f"{_name(key)}: {version_text(version)}")
 
-    def answered_written(self, key: bytes, version: Version, copies: int) -> None:
+    def check_eventual_write(self, key: bytes, version: Version, copies: int) -> None:
         """Check that an acknowledged eventual write, or a newer version, is on `copies` disks (R29)."""
         known = self._keys[key]
         if any(change >= version for change in known.changes):
             return
         holders = sum(
-            max(Version(image.overlay[1:45]), image.committed.version) >= version for image in known.disks.values()
+            max(Version(key_state.overlay[1:45]), key_state.committed.version) >= version
+            for key_state in known.disks.values()
         )
-        copies = min(copies, self.living(key))
+        copies = min(copies, self.live_replica_count(key))
         if holders + (known.holders.get(version, 0) & self._lost).bit_count() < copies:
-            broken(
-                "acknowledged write is not durable", f"{_name(key)}: {version_text(version)} on {holders} of {copies} disks"
+            fail_check(
+                "acknowledged write is not durable",
+                f"{_name(key)}: {version_text(version)} on {holders} of {copies} disks",
             )
 
-    def answered_shown(self, key: bytes, version: Version, *, is_strong: bool | None) -> None:
+    def check_read(self, key: bytes, version: Version, *, is_strong: bool | None) -> None:
         """Check that a version returned by a read or a failed condition is chosen, or is a durable eventual write (R6,
         R20).
 
@@ -458,7 +479,7 @@ class Oracle:
         is_folded = version[BALLOT_BYTES:] in known.sent and any(change > version for change in known.changes)
         if is_strong is not False and is_folded:
             return
-        broken(
+        fail_check(
             "dirty read" if not is_strong else "strong read returned a value that is not chosen",
             f"{_name(key)}: {version_text(version)}",
         )

@@ -21,19 +21,19 @@ from kvnode.core.model.version import version_text
 from kvnode.core.paxos.register import visible_body
 from kvnode.simulation.world import SimHost
 from scripts.harness.simulator.faults import CLOCK_FAULTS
-from scripts.harness.simulator.hints_only import compare_again, excuse
+from scripts.harness.simulator.hints_only import enable_anti_entropy, find_exemption
 from scripts.harness.simulator.nemesis import Nemesis
-from scripts.harness.simulator.restart_check import Revival
+from scripts.harness.simulator.restart_check import RestartCheck
 from scripts.harness.simulator.scenario import Scenario
-from scripts.harness.simulator.violation import broken
-from scripts.harness.simulator.watchers import SHOWN_S
-from scripts.harness.simulator.workload import Watch
+from scripts.harness.simulator.violation import fail_check
+from scripts.harness.simulator.watchers import FINAL_STATE_S
+from scripts.harness.simulator.workload import RunContext
 
 READ_TIMEOUT_S: Final = 10.0
 """Time within which a read must succeed."""
 WRITE_TIMEOUT_S: Final = 2.0
 """Timeout of one write attempt. Some attempt must succeed within `READ_TIMEOUT_S`."""
-HEAL_S: Final = 40.0
+CONVERGENCE_S: Final = 40.0
 """Time within which replicas must converge on their own. Anti-entropy runs every few seconds (`run.REPAIR_LIMITS`)."""
 AGREEMENT_S: Final = 10.0
 """Time within which replicas must agree after read repair."""
@@ -41,12 +41,12 @@ TRANSACTIONS_S: Final = 20.0
 """Time within which transactions whose coordinators crashed must be fully resolved."""
 PURGE_S: Final = 20.0
 """Time after gc_grace within which tombstones must be purged, given the waits in `short_timeouts`."""
-REVIVED_PART: Final = 0.3
+RESTART_CHECK_FRACTION: Final = 0.3
 """Fraction of the eligible runs that end with a `RestartCheck`."""
 POLL_S: Final = 0.25
 POLL_S_MAX: Final = 2.0
 
-Shown = str | int | None
+ReadValue = str | int | None
 
 
 def _latest(host: SimHost, key: bytes, row: KeyState) -> KeyState:
@@ -55,58 +55,58 @@ def _latest(host: SimHost, key: bytes, row: KeyState) -> KeyState:
     return row if register is None else register.latest
 
 
-class Rest:
+class QuiescenceCheck:
     """The checks at the end of a run, after all faults have been healed."""
 
-    def __init__(self, scenario: Scenario, watch: Watch, nemesis: Nemesis) -> None:
-        self._scenario, self._watch, self._nemesis = scenario, watch, nemesis
-        self._world = watch.world
+    def __init__(self, scenario: Scenario, context: RunContext, nemesis: Nemesis) -> None:
+        self._scenario, self._context, self._nemesis = scenario, context, nemesis
+        self._world = context.world
         self._ahead_s = clock_ahead_s(scenario)
 
-    async def come(self) -> None:
+    async def run(self) -> None:
         """Check that replicas converge, return the same values to all clients, and accept writes.
 
         Past clock faults must not delay this (R2-R5).
         """
-        await self._operations_end()
+        await self._wait_for_operations()
         if not self._scenario.cluster.compares:
-            await self._hints_heal()
-        if differing := await self._disagreement(HEAL_S):
-            broken("replicas do not converge", differing)
+            await self._check_hints_converge()
+        if differing := await self._wait_for_convergence(CONVERGENCE_S):
+            fail_check("replicas do not converge", differing)
         whole = {host.index for host in self._world.hosts if host.is_serving} - self._nemesis.damaged
         is_kept = len(whole) == len(self._world.members) and self._scenario.cluster.durability == "fsync"
         is_kept = is_kept and not any(change.what == "replace" for change in self._scenario.changes)
-        await self._watch.joined.check(HEAL_S, whole, is_kept=is_kept)
-        await self._world.let("reader", self._read_all)
-        if differing := await self._disagreement(AGREEMENT_S):
-            broken("replicas differ after read repair", differing)
+        await self._context.crdts.check(CONVERGENCE_S, whole, is_kept=is_kept)
+        await self._world.run_client("reader", self._read_all)
+        if differing := await self._wait_for_convergence(AGREEMENT_S):
+            fail_check("replicas differ after read repair", differing)
         self._check_registers()
-        await self._transactions_end()
+        await self._wait_for_transactions()
         ttls_ms = [act.ttl_ms for acts in self._scenario.clients for act in acts]
         if any(ttls_ms):  # wait until every TTL has expired on the slowest clock
             await asyncio.sleep(max(ttls_ms) / 1000 + self._ahead_s + clock_behind_s(self._scenario))
         if self._scenario.cluster.gc_grace_s:
-            await self._purges()
-        await self._world.let("judge", self._read_finally)
+            await self._check_purges()
+        await self._world.run_client("judge", self._make_final_reads)
         await self._write_everywhere()
-        if self._is_calm() and self._world.stream("revival?").random() < REVIVED_PART:
-            await Revival(self._world, self._nemesis).come()
+        if self._allows_restart_check() and self._world.stream("revival?").random() < RESTART_CHECK_FRACTION:
+            await RestartCheck(self._world, self._nemesis).run()
 
-    def _is_calm(self) -> bool:
+    def _allows_restart_check(self) -> bool:
         """Return whether the run has no lasting fault or setting that would invalidate a `RestartCheck`."""
         cluster = self._scenario.cluster
         is_whole = all(host.is_serving for host in self._world.members) and not self._nemesis.damaged
         is_usual = cluster.mix == "allow" and cluster.durability == "fsync"
-        return is_whole and is_usual and clocks_are_right(self._scenario)
+        return is_whole and is_usual and clocks_are_correct(self._scenario)
 
-    async def _hints_heal(self) -> None:
+    async def _check_hints_converge(self) -> None:
         """Check that hints alone make the replicas converge, unless the run is exempt. Then enable anti-entropy."""
-        differing = await self._disagreement(HEAL_S)
-        if differing and not excuse(self._world, self._scenario, self._watch.recorder.operations):
-            broken("hint was lost", differing)
-        compare_again(self._world)
+        differing = await self._wait_for_convergence(CONVERGENCE_S)
+        if differing and not find_exemption(self._world, self._scenario, self._context.recorder.operations):
+            fail_check("hint was lost", differing)
+        enable_anti_entropy(self._world)
 
-    async def _operations_end(self) -> None:
+    async def _wait_for_operations(self) -> None:
         """Wait until no node has a client request in flight.
 
         An operation reported as unknown keeps running until its deadline, which is set by its first coordinator's clock
@@ -115,10 +115,10 @@ class Rest:
         end_s = self._world.loop.now_s + READ_TIMEOUT_S + self._ahead_s + clock_behind_s(self._scenario)
         while busy := [host.name for host in self._world.hosts if host.is_serving and host.node.statistics.in_flight]:
             if self._world.loop.now_s > end_s:
-                broken("operation never finishes", ", ".join(busy))
+                fail_check("operation never finishes", ", ".join(busy))
             await asyncio.sleep(POLL_S)
 
-    async def _transactions_end(self) -> None:
+    async def _wait_for_transactions(self) -> None:
         """Wait until no intent or commit record remains (R55). Nodes with corrupted disks are skipped."""
         end_s = self._world.loop.now_s + TRANSACTIONS_S
         while left := [
@@ -129,10 +129,10 @@ class Rest:
             if len(_latest(host, key, row).committed.window) % ENTRY_BYTES
         ]:
             if self._world.loop.now_s > end_s:
-                broken("transaction is never resolved", ", ".join(left))
+                fail_check("transaction is never resolved", ", ".join(left))
             await asyncio.sleep(POLL_S)
 
-    async def _purges(self) -> None:
+    async def _check_purges(self) -> None:
         """Check that every tombstone is purged from every disk, and that a restart does not bring it back.
 
         A purge waits for all replicas, so the check is skipped if a node is down or corrupted. It allows extra time if
@@ -143,14 +143,14 @@ class Rest:
         end_s = self._world.loop.now_s + self._scenario.cluster.gc_grace_s + PURGE_S + 2 * self._ahead_s
         while left := self._tombstones():
             if self._world.loop.now_s > end_s:
-                broken("tombstone is never purged", left)
+                fail_check("tombstone is never purged", left)
             await asyncio.sleep(POLL_S)
         for host in self._world.members:
             self._world.crash(host.index)
             self._nemesis.start(host.index)
         await self._world.serving()
-        if differing := await self._disagreement(HEAL_S):
-            broken("replicas differ after a restart", differing)
+        if differing := await self._wait_for_convergence(CONVERGENCE_S):
+            fail_check("replicas differ after a restart", differing)
 
     def _tombstones(self) -> str:
         """Return a readable list of the tombstones and expired values that remain on any node, or ""."""
@@ -169,21 +169,23 @@ class Rest:
             await self._read(kv, key, "strong", lambda: 0)
             await self._read(kv, key, "eventual", partial(self._live_count, key))
 
-    async def _read_finally(self, kv: kvclient.Kv) -> None:
-        stands: dict[str, Shown] = {}
+    async def _make_final_reads(self, kv: kvclient.Kv) -> None:
+        final_values: dict[str, ReadValue] = {}
         for key in self._scenario.keys:
-            stands[key] = await self._read(kv, key, "strong", lambda: 0, is_final=True)
+            final_values[key] = await self._read(kv, key, "strong", lambda: 0, is_final=True)
             await self._read(kv, key, "eventual", lambda: 1, is_final=True)
-        if wrong := await self._watch.ledger.verify(partial(kv.get, consistency="strong", timeout=READ_TIMEOUT_S)):
-            broken("transactions are not serializable", wrong)
-        await self._check_scan(kv, stands)
-        await self._check_watchers(stands)
+        if wrong := await self._context.transactions.verify(
+            partial(kv.get, consistency="strong", timeout=READ_TIMEOUT_S)
+        ):
+            fail_check("transactions are not serializable", wrong)
+        await self._check_scan(kv, final_values)
+        await self._check_watchers(final_values)
 
     async def _read(
         self, kv: kvclient.Kv, key: str, consistency: Any, r: Callable[[], int], *, is_final: bool = False
-    ) -> Shown:
+    ) -> ReadValue:
         """Read a key and record the result, retrying for up to `READ_TIMEOUT_S`."""
-        recorder = self._watch.recorder
+        recorder = self._context.recorder
         end_s = self._world.loop.now_s + READ_TIMEOUT_S
         while True:
             index = recorder.invoke("reader", "read", key, mode=consistency, is_final=is_final)
@@ -192,33 +194,39 @@ class Rest:
             except KvError as error:
                 recorder.fail(index, error.code)
                 if not error.retryable or self._world.loop.now_s > end_s:
-                    broken("read fails after all faults have ended", f"{consistency} read of {key}, r={r()}: {error}")
+                    fail_check(
+                        "read fails after all faults have ended", f"{consistency} read of {key}, r={r()}: {error}"
+                    )
             else:
-                self._watch.check_shown(key, item, is_strong=consistency == "strong")
-                shown = self._watch.shown(item)
-                recorder.ok(index, shown, item.etag if item else None)
-                return shown
+                self._context.check_read(key, item, is_strong=consistency == "strong")
+                observed = self._context.history_value(item)
+                recorder.ok(index, observed, item.etag if item else None)
+                return observed
             await asyncio.sleep(POLL_S)
 
-    async def _check_scan(self, kv: kvclient.Kv, stands: dict[str, Shown]) -> None:
+    async def _check_scan(self, kv: kvclient.Kv, final_values: dict[str, ReadValue]) -> None:
         """Check that a scan returns the same values as single reads. Keys with a TTL are skipped, since they may
         expire.
         """
-        scanned = {item.key: self._watch.shown(item) async for item in kv.scan("")}
-        for key, shown in stands.items():
-            if not key.startswith("t") and scanned.get(key) != shown:
-                broken("scan differs from read", f"{key}: scan returned {scanned.get(key)!r}, read returned {shown!r}")
+        scanned = {item.key: self._context.history_value(item) async for item in kv.scan("")}
+        for key, observed in final_values.items():
+            if not key.startswith("t") and scanned.get(key) != observed:
+                fail_check(
+                    "scan differs from read", f"{key}: scan returned {scanned.get(key)!r}, read returned {observed!r}"
+                )
 
-    async def _check_watchers(self, stands: dict[str, Shown]) -> None:
+    async def _check_watchers(self, final_values: dict[str, ReadValue]) -> None:
         """Check that every live watcher eventually receives its key's final value."""
-        end_s = self._world.loop.now_s + SHOWN_S
-        for watcher in self._watch.watchers:
+        end_s = self._world.loop.now_s + FINAL_STATE_S
+        for watcher in self._context.watchers:
             if watcher.name in self._nemesis.dead_clients:
                 continue
-            while self._watch.shown(watcher.last) != stands[watcher.key]:
+            while self._context.history_value(watcher.last) != final_values[watcher.key]:
                 if self._world.loop.now_s > end_s:
-                    text = f"{watcher.key}: watch returned {watcher.last!r}, read returned {stands[watcher.key]!r}"
-                    broken("watch misses the final state", f"{watcher.name}, {text}")
+                    text = (
+                        f"{watcher.key}: watch returned {watcher.last!r}, read returned {final_values[watcher.key]!r}"
+                    )
+                    fail_check("watch misses the final state", f"{watcher.name}, {text}")
                 await asyncio.sleep(POLL_S)
 
     # -- writes
@@ -231,7 +239,7 @@ class Rest:
         for host in hosts:
             if host.is_serving:
                 some = (own_key(host.index), *keys[host.index :: len(hosts)])
-                await self._world.let_at(host, _writer_at(host), partial(self._write_at, host, some))
+                await self._world.run_client_at(host, _writer_at(host), partial(self._write_at, host, some))
             else:
                 self._check_damaged(host)
 
@@ -251,18 +259,18 @@ class Rest:
         end_s, poll_s = self._world.loop.now_s + READ_TIMEOUT_S, POLL_S
         while host.is_serving:
             value = f"{host.name} at {self._world.loop.now_s}".encode()  # the oracle requires unique values
-            index = self._watch.last_writes.invoke(_writer_at(host), "write", key, value.decode(), mode=consistency)
+            index = self._context.last_writes.invoke(_writer_at(host), "write", key, value.decode(), mode=consistency)
             w = None if is_strong else self._live_count(key)
             try:
                 item = await kv.put(key, value, consistency=consistency, w=w, timeout=WRITE_TIMEOUT_S)
             except KvError as error:
-                self._watch.last_writes.info(index, error.code)
+                self._context.last_writes.info(index, error.code)
                 if self._world.loop.now_s > end_s:
                     text = f"{consistency} write of {key} at {host.name}, w={w}: {error}"
-                    broken("write fails after all faults have ended", text)
+                    fail_check("write fails after all faults have ended", text)
             else:
-                self._watch.last_writes.ok(index, etag=item.etag)
-                self._watch.check_acknowledged(key, item, 0 if is_strong else w or 1)
+                self._context.last_writes.ok(index, etag=item.etag)
+                self._context.check_acknowledged(key, item, 0 if is_strong else w or 1)
                 return
             await asyncio.sleep(poll_s)
             poll_s = min(2 * poll_s, POLL_S_MAX)
@@ -271,32 +279,32 @@ class Rest:
     def _check_damaged(self, host: SimHost) -> None:
         """Check that a node that is not serving has a corrupted disk, which is the only valid reason."""
         if host.index not in self._nemesis.damaged:
-            broken("node does not serve after all faults have ended", f"{host.name}: {host.death}")
+            fail_check("node does not serve after all faults have ended", f"{host.name}: {host.death}")
 
     # -- convergence
 
-    async def _disagreement(self, within_s: float) -> str:
+    async def _wait_for_convergence(self, within_s: float) -> str:
         """Wait up to `within_s` seconds for all replicas to converge. Return the remaining differences, or ""."""
         end_s = self._world.loop.now_s + within_s
-        while (differing := self._differing()) and self._world.loop.now_s < end_s:
+        while (differing := self._describe_differences()) and self._world.loop.now_s < end_s:
             await asyncio.sleep(POLL_S)
         return differing
 
-    def _differing(self) -> str:
+    def _describe_differences(self) -> str:
         """Describe the keys whose replicas differ in version or hold an undecided proposal (R32), or return ""."""
         texts = []
         for key in self._scenario.keys:
-            shown = {}
+            observed = {}
             for host in self._live_owners(key):
                 if host.index not in self._nemesis.damaged:  # the read would make a corrupted node exit
-                    image = host.node.registers.get(self._watch.row_key(key)).durable
+                    key_state = host.node.registers.get(self._context.row_key(key)).durable
                     # settled means absent (R38)
-                    body = b"" if image.settled and not image.overlay else visible_body(image)
-                    shown[host.name] = version_text(body_version(body))
-                    if image.accepted_ballot:
+                    body = b"" if key_state.settled and not key_state.overlay else visible_body(key_state)
+                    observed[host.name] = version_text(body_version(body))
+                    if key_state.accepted_ballot:
                         texts.append(f"{key}: {host.name} has an undecided proposal")
-            if len(set(shown.values())) > 1:
-                texts.append(f"{key}: {', '.join(f'{name} {version}' for name, version in shown.items())}")
+            if len(set(observed.values())) > 1:
+                texts.append(f"{key}: {', '.join(f'{name} {version}' for name, version in observed.items())}")
         return "; ".join(texts)
 
     def _live_owners(self, key: str) -> list[SimHost]:
@@ -312,7 +320,7 @@ class Rest:
                 for register in host.node.registers._cache.values():
                     register.invariants()
                 if drifted := host.node.repair.trees.drifted:
-                    broken("Merkle tree does not match its rows", f"{drifted} on {host.name}")
+                    fail_check("Merkle tree does not match its rows", f"{drifted} on {host.name}")
 
 
 def own_key(node: int) -> str:
@@ -324,7 +332,7 @@ def _writer_at(host: SimHost) -> str:
     return f"writer at {host.name}"
 
 
-def clocks_are_right(scenario: Scenario) -> bool:
+def clocks_are_correct(scenario: Scenario) -> bool:
     """Return whether the scenario has no clock offsets and no clock faults."""
     return not (any(scenario.cluster.offsets_ms) or any(fault.kind in CLOCK_FAULTS for fault in scenario.faults))
 
@@ -336,8 +344,8 @@ def clock_ahead_s(scenario: Scenario) -> float:
 
 def clock_behind_s(scenario: Scenario) -> float:
     """Return an upper bound, in seconds, on how far any clock was behind."""
-    standing_ms = sum(fault.for_ms for fault in scenario.faults if fault.kind == "frozen clock")
-    return _clock_wrong_s(scenario, -1) + standing_ms / 1000
+    frozen_ms = sum(fault.for_ms for fault in scenario.faults if fault.kind == "frozen clock")
+    return _clock_wrong_s(scenario, -1) + frozen_ms / 1000
 
 
 def _clock_wrong_s(scenario: Scenario, sign: int) -> float:

@@ -15,48 +15,48 @@ import kvclient
 from kvclient.errors import KvError
 from kvnode.simulation.world import SimHost, SimWorld
 from scripts.harness.simulator.nemesis import Nemesis
-from scripts.harness.simulator.violation import broken
+from scripts.harness.simulator.violation import fail_check
 
 TIMEOUT_S: Final = 10.0
-HEARD_S: Final = 1.0
+PROPAGATION_S: Final = 1.0
 """Time within which all replicas learn of a write when there are no faults."""
 _KEYS: Final = {"r-new": False, "r-old": False, "r-gone": True}
 """The keys that this check uses, and whether the last strong write deletes each one."""
 
-Shown = bytes | None
+ReadValue = bytes | None
 
 
-class Revival:
+class RestartCheck:
     """Kills and restarts one node or all nodes, and checks their first responses."""
 
     def __init__(self, world: SimWorld, nemesis: Nemesis) -> None:
         self._world, self._nemesis = world, nemesis
         self._rng = world.stream("revival")
 
-    async def come(self) -> None:
+    async def run(self) -> None:
         """Write, kill and restart the nodes, then read and write again. Raises Violation on a stale or
         failed response.
         """
         try:
-            await self._come()
+            await self._run()
         except KvError as error:
-            broken("request fails after a restart", str(error))
+            fail_check("request fails after a restart", str(error))
 
-    async def _come(self) -> None:
+    async def _run(self) -> None:
         hosts = self._world.members
         killed = hosts if self._rng.random() < 0.5 else [self._rng.choice(hosts)]
-        await self._world.let("writer before the kill", self._write_before)
-        await asyncio.sleep(HEARD_S)
+        await self._world.run_client("writer before the kill", self._write_before)
+        await asyncio.sleep(PROPAGATION_S)
         for host in killed:
             self._world.crash(host.index, keep_unsynced=self._rng.choice((None, 0)))
         for host in killed:
             self._nemesis.start(host.index)
         await self._world.serving()
         for host in killed:
-            await self._world.let_at(host, f"reader after the kill at {host.name}", partial(self._read_at, host))
-        await self._world.let_at(killed[0], f"writer after the kill at {killed[0].name}", self._write_at)
-        await asyncio.sleep(HEARD_S)
-        await self._world.let("reader after the kill", self._read_after)
+            await self._world.run_client_at(host, f"reader after the kill at {host.name}", partial(self._read_at, host))
+        await self._world.run_client_at(killed[0], f"writer after the kill at {killed[0].name}", self._write_at)
+        await asyncio.sleep(PROPAGATION_S)
+        await self._world.run_client("reader after the kill", self._read_after)
 
     async def _write_before(self, kv: kvclient.Kv) -> None:
         await kv.put("r-old", b"first", consistency="strong", timeout=TIMEOUT_S)
@@ -70,9 +70,9 @@ class Revival:
 
     async def _read_at(self, host: SimHost, kv: kvclient.Kv) -> None:
         for key, is_deleted in _KEYS.items():
-            shown = await self._shown(kv, key, "eventual")
-            if shown != (None if is_deleted else b"before the kill"):
-                broken("restarted node returns a stale value", f"{key} at {host.name}: {shown!r}")
+            value = await self._read(kv, key, "eventual")
+            if value != (None if is_deleted else b"before the kill"):
+                fail_check("restarted node returns a stale value", f"{key} at {host.name}: {value!r}")
 
     async def _write_at(self, kv: kvclient.Kv) -> None:
         for key in _KEYS:
@@ -80,10 +80,10 @@ class Revival:
 
     async def _read_after(self, kv: kvclient.Kv) -> None:
         for key in _KEYS:
-            shown = await self._shown(kv, key, "strong")
-            if shown != b"after the kill":
-                broken("write after a restart was lost", f"{key}: {shown!r}")
+            value = await self._read(kv, key, "strong")
+            if value != b"after the kill":
+                fail_check("write after a restart was lost", f"{key}: {value!r}")
 
-    async def _shown(self, kv: kvclient.Kv, key: str, consistency: Any) -> Shown:
+    async def _read(self, kv: kvclient.Kv, key: str, consistency: Any) -> ReadValue:
         item = await kv.get(key, consistency=consistency, timeout=TIMEOUT_S)
         return None if item is None else bytes(item.value)

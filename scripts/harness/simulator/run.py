@@ -18,27 +18,27 @@ from kvclient.wire.values import parse_etag
 from kvnode.config import Config, Limits, NodeConfig, StoreConfig, local
 from kvnode.core.paxos.register import InvariantViolation
 from kvnode.simulation.clocks import WALL_EPOCH_MS
-from kvnode.simulation.loop import EPOCH_S, SimDefect, SimStuck
+from kvnode.simulation.loop import EPOCH_S, SimStuck, SimUnhandledError
 from kvnode.simulation.world import SimHost, SimWorld
 from scripts.harness.checkers.check import check_history
 from scripts.harness.checkers.history import Operation
 from scripts.harness.checkers.operation import describe
 from scripts.harness.simulator.crdt_check import TYPES
-from scripts.harness.simulator.hints_only import stop_comparing
-from scripts.harness.simulator.membership import END_S, Rings
+from scripts.harness.simulator.hints_only import disable_anti_entropy
+from scripts.harness.simulator.membership import END_S, Operator
 from scripts.harness.simulator.nemesis import Nemesis, client_name
 from scripts.harness.simulator.oracle import Oracle
-from scripts.harness.simulator.quiescence import POLL_S, Rest, clocks_are_right
-from scripts.harness.simulator.scenario import Act, Cluster, Scenario
-from scripts.harness.simulator.short_timeouts import hastened, kept_ms
-from scripts.harness.simulator.violation import Violation, broken
+from scripts.harness.simulator.quiescence import POLL_S, QuiescenceCheck, clocks_are_correct
+from scripts.harness.simulator.scenario import Action, Cluster, Scenario
+from scripts.harness.simulator.short_timeouts import kept_ms, short_timeouts
+from scripts.harness.simulator.violation import Violation, fail_check
 from scripts.harness.simulator.witness import witness
-from scripts.harness.simulator.workload import Watch, Worker
+from scripts.harness.simulator.workload import RunContext, Worker
 
 PARTITIONS: Final = 8
 EXCEPTION: Final = "unexpected exception"
 """Prefix of the check name when a run fails with an unexpected exception."""
-HEALING: Final[dict[str, Any]] = {"repair_interval_s": 3.0, "tree_rebuild_s": 24.0, "tree_leaves_max": 1 << 12}
+REPAIR_LIMITS: Final[dict[str, Any]] = {"repair_interval_s": 3.0, "tree_rebuild_s": 24.0, "tree_leaves_max": 1 << 12}
 """Limits that make repair run in seconds instead of minutes or days. A scenario's own limits take precedence."""
 _STEPS_MAX: Final = 3_000_000
 
@@ -79,8 +79,8 @@ def run(scenario: Scenario, on_event: OnEvent | None = None) -> Verdict:
     trial = Trial(scenario, on_event)
     problem = None
     try:
-        with problems():
-            trial.go()
+        with as_violations():
+            trial.execute()
     except Violation as violation:
         problem = Problem(violation.check, str(violation), violation.evidence)
     verdict = Verdict(
@@ -89,8 +89,8 @@ def run(scenario: Scenario, on_event: OnEvent | None = None) -> Verdict:
         trial.world.loop.digest,
         trial.world.loop.steps,
         trial.world.now_ms / 1000,
-        trial.watch.recorder.operations,
-        trial.oracle.graves.count,
+        trial.context.recorder.operations,
+        trial.oracle.tombstones.count,
         trial.unjudged,
     )
     trial.world.close()
@@ -98,24 +98,24 @@ def run(scenario: Scenario, on_event: OnEvent | None = None) -> Verdict:
 
 
 @contextmanager
-def problems() -> Iterator[None]:
+def as_violations() -> Iterator[None]:
     """Convert failures of the simulated cluster into Violation. Errors in the simulator itself propagate unchanged."""
     try:
         yield
     except SimStuck as stuck:
         raise Violation("run does not finish", str(stuck)) from stuck
-    except SimDefect as defect:
-        cause = defect.__cause__
+    except SimUnhandledError as error:
+        cause = error.__cause__
         if isinstance(cause, Violation):
-            raise cause from defect
+            raise cause from error
         if isinstance(cause, InvariantViolation):
-            raise Violation("invariant violated", str(cause)) from defect
-        raise Violation(f"{EXCEPTION}: {type(cause).__name__}", f"{defect}: {cause!r}") from defect
+            raise Violation("invariant violated", str(cause)) from error
+        raise Violation(f"{EXCEPTION}: {type(cause).__name__}", f"{error}: {cause!r}") from error
     except InvariantViolation as violation:
         raise Violation("invariant violated", str(violation)) from violation
 
 
-def config_of(cluster: Cluster) -> Config:
+def make_config(cluster: Cluster) -> Config:
     """Return the node configuration for a scenario's cluster. Its limits may be outside what a cluster file allows."""
     store = StoreConfig(
         replicas=cluster.replicas,
@@ -126,7 +126,7 @@ def config_of(cluster: Cluster) -> Config:
         gc_grace_s=cluster.gc_grace_s or StoreConfig.gc_grace_s,
     )
     nodes = tuple(NodeConfig(node.id, node.host, node.port) for node in local(cluster.nodes).nodes)
-    limits: dict[str, Any] = {**HEALING, **dict(cluster.limits)}
+    limits: dict[str, Any] = {**REPAIR_LIMITS, **dict(cluster.limits)}
     stores = {"default": store}
     if cluster.merges:
         stores |= {name: replace(store, name=name, type=name) for name in TYPES}
@@ -139,7 +139,7 @@ class Trial:
     def __init__(self, scenario: Scenario, on_event: OnEvent | None = None) -> None:
         self.scenario = scenario
         cluster = scenario.cluster
-        self.world = SimWorld(scenario.seed, config_of(cluster), spares=cluster.spares, fifo=cluster.is_fifo)
+        self.world = SimWorld(scenario.seed, make_config(cluster), spares=cluster.spares, fifo=cluster.is_fifo)
         self.world.on_event = on_event
         self.world.loop.step_max = _STEPS_MAX
         self.oracle = Oracle(
@@ -147,18 +147,18 @@ class Trial:
             replicas=cluster.replicas,
             now_ms=lambda: WALL_EPOCH_MS + self.world.now_ms,
             kept_ms=kept_ms(is_purged=cluster.gc_grace_s > 0),
-            grace_ms=1000 * cluster.gc_grace_s if clocks_are_right(scenario) else 0,
+            grace_ms=1000 * cluster.gc_grace_s if clocks_are_correct(scenario) else 0,
         )
         if cluster.durability == "os":
             self.world.watch(on_written=self.oracle.on_durable)
         else:
             self.world.watch(on_durable=self.oracle.on_durable, on_written=self.oracle.on_written)
-        self.watch = Watch(self.world, self.oracle, scenario.value_bytes)
-        self.watch.holders.clocks_differ = not clocks_are_right(scenario)
+        self.context = RunContext(self.world, self.oracle, scenario.value_bytes)
+        self.context.locks.clocks_differ = not clocks_are_correct(scenario)
         self.nemesis = Nemesis(self.world, scenario, self._on_start)
         self.world.on_disk_lost = self.oracle.on_disk_lost
-        self.oracle.living = self.world.living
-        self.rings = Rings(self.world, scenario, self.nemesis)
+        self.oracle.live_replica_count = self.world.live_replica_count
+        self.operator = Operator(self.world, scenario, self.nemesis)
         self.oracle.on_last_copy = self.nemesis.on_last_copy
         self.unjudged = 0
         self._tasks: dict[str, asyncio.Task[None]] = {}
@@ -169,14 +169,14 @@ class Trial:
         """
         witness(host, self.oracle)
         if host.is_up and not self.scenario.cluster.compares and not self.nemesis.is_over:
-            stop_comparing(host)
+            disable_anti_entropy(host)
 
-    def go(self) -> None:
+    def execute(self) -> None:
         """Run the scenario and check its history. Raises Violation if a check fails."""
         cluster = self.scenario.cluster
-        with hastened(is_purged=cluster.gc_grace_s > 0, outcomes=cluster.outcomes):
+        with short_timeouts(is_purged=cluster.gc_grace_s > 0, outcomes=cluster.outcomes):
             self.world.run(self._main())
-        self._judge()
+        self._check_history()
 
     async def _main(self) -> None:
         for index in range(self.scenario.cluster.nodes):
@@ -186,21 +186,21 @@ class Trial:
         faults = asyncio.create_task(self.nemesis.run())
         for number, acts in enumerate(self.scenario.clients):
             name = client_name(number)
-            self._tasks[name] = self.world.spawn(name, Worker(self.watch, name, acts).main)
-        operator = self.world.spawn("operator", self.rings.run) if self.scenario.changes else None
+            self._tasks[name] = self.world.spawn(name, Worker(self.context, name, acts).main)
+        operator = self.world.spawn("operator", self.operator.run) if self.scenario.changes else None
         while self._working() and not faults.done():
             await asyncio.wait([*self._working(), faults], timeout=POLL_S, return_when=asyncio.FIRST_COMPLETED)
         faults.cancel()
-        self.world.tell("heal")
+        self.world.emit_event("heal")
         await self.nemesis.heal()
-        await self._clients_end()
+        await self._wait_for_clients()
         if operator is not None:
             await asyncio.wait((operator,), timeout=END_S)
             if not operator.done():
-                broken("membership change is never accepted", f"last response: {self.rings.said}")
+                fail_check("membership change is never accepted", f"last response: {self.operator.last_response}")
             operator.result()
-            await self.rings.end()
-        await Rest(self.scenario, self.watch, self.nemesis).come()
+            await self.operator.end()
+        await QuiescenceCheck(self.scenario, self.context, self.nemesis).run()
 
     def _working(self) -> list[asyncio.Task[None]]:
         """Return the tasks of the clients that are still running. Re-raises the exception of any client that failed."""
@@ -210,7 +210,7 @@ class Trial:
         names = [name for name in self._tasks if name not in self.nemesis.dead_clients]
         return [self._tasks[name] for name in names if not self._tasks[name].done()]
 
-    async def _clients_end(self) -> None:
+    async def _wait_for_clients(self) -> None:
         """Wait for all clients to finish their calls, and fail if they take too long."""
         acts = [act for acts in self.scenario.clients for act in acts]
         bound_s = 30.0 + sum(_longest_s(act) for act in acts)
@@ -218,17 +218,17 @@ class Trial:
         while working := self._working():
             if self.world.loop.now_s > end_s:
                 names = ", ".join(task.get_name() for task in working)
-                broken("client never finishes", f"{names} still running {bound_s:.0f} s after all faults ended")
+                fail_check("client never finishes", f"{names} still running {bound_s:.0f} s after all faults ended")
             await asyncio.wait(working, timeout=1.0)
 
-    def _judge(self) -> None:
+    def _check_history(self) -> None:
         """Run the history checkers, and raise Violation for the first finding."""
-        report = check_history(map(self._owed, self.watch.recorder.operations))
+        report = check_history(map(self._unknown_if_lost, self.context.recorder.operations))
         self.unjudged = len(report.unknown)
         for finding in report.findings:
-            broken(finding.checker, f"{finding.key}: {finding.message}", map(_line, finding.evidence))
+            fail_check(finding.checker, f"{finding.key}: {finding.message}", map(_line, finding.evidence))
 
-    def _owed(self, operation: Operation) -> Operation:
+    def _unknown_if_lost(self, operation: Operation) -> Operation:
         """Return the operation, with its outcome changed to unknown if it is an eventual write whose disks were all
         lost.
         """
@@ -236,17 +236,17 @@ class Trial:
         if operation.is_strong or operation.is_read or version is None:
             return operation
         out = (1 << self.world.replicas) - 1 - sum(1 << host.replica for host in self.world.hosts if host.is_serving)
-        if not self.oracle.is_lost(self.watch.row_key(operation.key), version, out):
+        if not self.oracle.is_lost(self.context.row_key(operation.key), version, out):
             return operation
         return replace(operation, status="info", return_ns=None, error="all its disks were lost")
 
 
 def _line(operation: Operation) -> str:
     """Format an operation as a line of evidence: its times, its process and its description."""
-    asked_ms = operation.call_ns / 1e6 - EPOCH_S * 1000
+    call_ms = operation.call_ns / 1e6 - EPOCH_S * 1000
     until = "?" if operation.return_ns is None else f"{operation.return_ns / 1e6 - EPOCH_S * 1000:.3f}"
-    return f"{asked_ms:.3f} to {until} ms  process {operation.process}: {describe(operation)}"
+    return f"{call_ms:.3f} to {until} ms  process {operation.process}: {describe(operation)}"
 
 
-def _longest_s(act: Act) -> float:
+def _longest_s(act: Action) -> float:
     return (act.timeout_ms / 1000 + 1.0) * (len(act.keys) + 9) + act.pause_ms / 1000

@@ -46,7 +46,7 @@ class Cluster:
 
 
 @dataclass(frozen=True)
-class Act:
+class Action:
     """One client call. `copies` is R or W (0: the default, -1: "any"). Fields that do not apply to `f` are ignored."""
 
     f: str
@@ -96,7 +96,7 @@ class Scenario:
 
     seed: int
     cluster: Cluster
-    clients: tuple[tuple[Act, ...], ...]
+    clients: tuple[tuple[Action, ...], ...]
     faults: tuple[Fault, ...] = ()
     value_bytes: int = 0
     """Length in bytes to which values are padded."""

@@ -24,14 +24,14 @@ _WAITS: Final[tuple[tuple[Any, str, float], ...]] = (
     (dedup, "KEEP_AFTER_DEADLINE_MS", KEPT_MS),
     (purge, "_QUIET_S", 0.2),
     (purge, "_RETRY_S", 1.0),
-    (purge, "_ANSWER_S", 1.0),
+    (purge, "_REPLY_TIMEOUT_S", 1.0),
     (row_scanner, "_FIRST_S", 0.3),
 )
-CROWDED_AFTER_MS: Final = 20
+EVICT_AFTER_MS: Final = 20
 
 
 @contextmanager
-def hastened(*, is_purged: bool, outcomes: int = 0) -> Iterator[None]:
+def short_timeouts(*, is_purged: bool, outcomes: int = 0) -> Iterator[None]:
     """Patch the product's timeouts and limits for the duration of the context.
 
     `is_purged` also shortens the purge's waits. `outcomes` limits each key's deduplication table to that many entries,
@@ -40,7 +40,7 @@ def hastened(*, is_purged: bool, outcomes: int = 0) -> Iterator[None]:
     smaller = [(watch, "WAIT_S", WAIT_S), (reconfiguration, "_STEP_S", 0.05), *(_WAITS if is_purged else ())]
     if outcomes:
         smaller += [(dedup, "ENTRIES_MAX", outcomes), (dedup, "KEPT_LATE_MAX", outcomes // 2)]
-        smaller += [(dedup, "CROWDED_AFTER_MS", CROWDED_AFTER_MS)]
+        smaller += [(dedup, "EVICT_AFTER_MS", EVICT_AFTER_MS)]
     with Patcher() as patch:
         for module, name, small in smaller:
             patch.setattr(module, name, small)

@@ -13,7 +13,7 @@ from dataclasses import replace
 from typing import Final, TypeVar
 
 from scripts.harness.simulator.run import Verdict, run
-from scripts.harness.simulator.scenario import Act, Cluster, Scenario
+from scripts.harness.simulator.scenario import Action, Cluster, Scenario
 
 T = TypeVar("T")
 
@@ -29,7 +29,7 @@ def shrink(failed: Verdict, runs_max: int = 400, on_progress: OnProgress = lambd
     `on_progress` is called with each smaller scenario and the number of runs so far.
     """
     assert failed.problem is not None, "this scenario does not fail"
-    return _Shrinking(failed, runs_max, on_progress).go()
+    return _Shrinking(failed, runs_max, on_progress).execute()
 
 
 class _Shrinking:
@@ -40,12 +40,12 @@ class _Shrinking:
         self._best, self._check = failed, failed.problem.check
         self._runs, self._runs_max, self._on_progress = 0, runs_max, on_progress
 
-    def go(self) -> Verdict:
+    def execute(self) -> Verdict:
         """Apply all reductions until none succeeds, and return the verdict of the smallest failure."""
         is_better = True
         while is_better:
             is_better = False
-            for smaller in (_fewer_faults, _fewer_clients, _fewer_acts, _plainer):
+            for smaller in (_fewer_faults, _fewer_clients, _fewer_acts, _with_default_setting):
                 is_better = self._pass(smaller) or is_better
         return self._best
 
@@ -102,12 +102,12 @@ def _fewer_acts(scenario: Scenario) -> Iterator[Scenario]:
                 yield _with_acts(scenario, number, fewer)
 
 
-def _with_acts(scenario: Scenario, number: int, acts: tuple[Act, ...]) -> Scenario:
+def _with_acts(scenario: Scenario, number: int, acts: tuple[Action, ...]) -> Scenario:
     clients = (*scenario.clients[:number], acts, *scenario.clients[number + 1 :])
     return replace(scenario, clients=clients)
 
 
-def _plainer(scenario: Scenario) -> Iterator[Scenario]:
+def _with_default_setting(scenario: Scenario) -> Iterator[Scenario]:
     """Yield scenarios with one setting reset to its default, such as padding, clock offsets, delays or a limit."""
     plain, cluster = Cluster(), scenario.cluster
     if scenario.value_bytes:

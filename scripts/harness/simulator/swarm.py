@@ -16,8 +16,8 @@ from dataclasses import dataclass, field, replace
 from typing import Final
 
 from scripts.harness.simulator import faults
-from scripts.harness.simulator.faults import CLOCK_FAULTS, LASTING
-from scripts.harness.simulator.scenario import Act, Change, Cluster, Fault, Scenario
+from scripts.harness.simulator.faults import CLOCK_FAULTS, PERMANENT
+from scripts.harness.simulator.scenario import Action, Change, Cluster, Fault, Scenario
 from scripts.harness.txn_workload import ACCOUNTS, CALLS
 
 SHAPES: Final = (
@@ -76,17 +76,17 @@ class Bias:
     offsets_ms: tuple[int, ...] = ()
     """Choices for each node's clock error."""
     horizon_ms: float | None = None
-    compares: bool = True
+    has_anti_entropy: bool = True
     """If false, anti-entropy is disabled and hints alone must repair replicas."""
     copies: tuple[int, ...] = ()
     """Choices for W and R of eventual calls."""
     is_purged: bool = False
     """Whether tombstones are purged during the run."""
-    rest_ms: float = 0.0
+    pause_ms: float = 0.0
     """How long all clients pause in the middle of a run with purges."""
     outcomes: int = 0
     """Capacity of each key's deduplication table; 0 keeps the default."""
-    joins: bool = False
+    has_crdts: bool = False
     """Whether most calls are CRDT operations."""
     watchers: int = 0
     """Number of clients that watch a key."""
@@ -115,16 +115,16 @@ def draw(seed: int, bias: Bias = NO_BIAS) -> Scenario:
     if cluster.mix == "strong-only":
         kinds = [kind for kind in kinds if kind in ("strong", "ttl", "counter")] or ["strong"]
     chance = random.Random(f"purges and hints {seed}")  # a separate generator leaves the other draws unchanged
-    is_purged, compares = chance.random() < PURGED_PART, chance.random() >= HINTED_PART
+    is_purged, compares = chance.random() < PURGE_FRACTION, chance.random() >= HINTS_ONLY_FRACTION
     later = random.Random(f"outcomes and rests {seed}")
-    outcomes, rest_ms = later.choice(OUTCOMES), later.choice(RESTS_MS)
+    outcomes, rest_ms = later.choice(OUTCOMES), later.choice(PAUSES_MS)
     watching = random.Random(f"watchers {seed}")
     watchers, locks = watching.choice(WATCHERS), watching.choice(LOCKS)
     sums = bias.sums if bias != NO_BIAS else later.random() < 0.5
     sessions = random.Random(f"sessions {seed}")
-    has_sessions = sessions.random() < SESSIONS_PART if bias == NO_BIAS else bias.has_sessions
+    has_sessions = sessions.random() < SESSIONS_FRACTION if bias == NO_BIAS else bias.has_sessions
     if bias != NO_BIAS:
-        is_purged, compares, outcomes, rest_ms = bias.is_purged, bias.compares, bias.outcomes, bias.rest_ms
+        is_purged, compares, outcomes, rest_ms = bias.is_purged, bias.has_anti_entropy, bias.outcomes, bias.pause_ms
         watchers, locks = bias.watchers, bias.locks
     cluster = replace(cluster, compares=compares, outcomes=outcomes)
     is_free = bias == NO_BIAS
@@ -137,26 +137,30 @@ def draw(seed: int, bias: Bias = NO_BIAS) -> Scenario:
         clients = tuple(tuple(_as_sum(later, act) for act in acts) for acts in clients)
     joining = random.Random(f"joins {seed}")
     may_join = is_free and not is_purged  # runs with purges age late writes by clocks, which may be wrong
-    if (bias.joins or (may_join and joining.random() < JOINED_PART)) and cluster.mix == "allow":
+    if (bias.has_crdts or (may_join and joining.random() < CRDT_FRACTION)) and cluster.mix == "allow":
         cluster = replace(cluster, merges=True)
-        clients = tuple(tuple(_as_join(joining, act, cluster) for act in acts) for acts in clients)
+        clients = tuple(tuple(_as_crdt_operation(joining, act, cluster) for act in acts) for acts in clients)
     clients = _with_transactions(random.Random(f"transactions {seed}"), clients, None if is_free else bias.transactions)
     if has_sessions:
         share, max_age_ms = sessions.choice((0.0, 0.6, 1.0)), sessions.choice(MAX_AGES_MS)
         clients = tuple(tuple(_in_session(sessions, act, share, max_age_ms) for act in acts) for acts in clients)
     if is_purged and rest_ms:
-        clients, horizon_ms = tuple(_with_a_rest(acts, rest_ms) for acts in clients), horizon_ms + rest_ms
+        clients, horizon_ms = tuple(_with_a_pause(acts, rest_ms) for acts in clients), horizon_ms + rest_ms
     if not compares:
         horizon_ms += (quiet_ms := chance.choice(QUIET_MS))
         clients = (
             *clients,
-            (Act("get", _judged_alone(clients)[0], strong=False, pause_ms=horizon_ms if quiet_ms else 0),),
+            (
+                Action(
+                    "get", _individually_checked_keys(clients)[0], strong=False, pause_ms=horizon_ms if quiet_ms else 0
+                ),
+            ),
         )
     clients = tuple(_with_a_watch(watching, acts) if at < watchers else acts for at, acts in enumerate(clients))
     clients = tuple(_with_locks(watching, acts, locks) for acts in clients)
     wrong = _draw_faults(rng, bias, cluster, len(clients), horizon_ms)
     if not compares and chance.random() < 0.5:
-        wrong = (_absence(chance, cluster, horizon_ms), *wrong)
+        wrong = (_long_partition(chance, cluster, horizon_ms), *wrong)
     return Scenario(seed, cluster, clients, wrong, rng.choice((0, 0, 0, 0, 300, 20_000)), changes)
 
 
@@ -176,7 +180,7 @@ def _with_changes(
     if not count:
         return cluster, bias, ()
     drawn_faults = tuple(faults.KINDS) if bias.faults is None else bias.faults
-    bias = replace(bias, faults=tuple(kind for kind in drawn_faults if kind not in LASTING))
+    bias = replace(bias, faults=tuple(kind for kind in drawn_faults if kind not in PERMANENT))
     cluster = replace(cluster, durability="fsync", compares=True)
     members, spares = list(range(cluster.nodes)), rng.choice((0, 1, 2))
     waiting = [cluster.nodes + number for number in range(spares)]
@@ -205,27 +209,27 @@ OUTCOMES: Final = (0, 0, 0, 0, 3)
 """Choices for the deduplication table's capacity (0: the default). A tiny table mimics a thousand
 clients on one key.
 """
-HINTED_PART: Final = 0.15
+HINTS_ONLY_FRACTION: Final = 0.15
 """Fraction of scenarios in which hints alone repair replicas."""
 QUIET_MS: Final = (0.0, 8000.0, 16_000.0)
 """Choices for how long faults continue after most calls, in runs without anti-entropy.
 
 A process that ends in this period has pending hints but no writes in flight. A final reader keeps the run going.
 """
-RESTS_MS: Final = (0.0, 5000.0)
+PAUSES_MS: Final = (0.0, 5000.0)
 """Choices for a pause of all clients in runs with purges, after which they contend for keys that were just purged."""
-SESSIONS_PART: Final = 0.3
+SESSIONS_FRACTION: Final = 0.3
 """Fraction of scenarios with sessions and read caches."""
 MAX_AGES_MS: Final = (0, 20, 200, 2000)
-PURGED_PART: Final = 0.15
+PURGE_FRACTION: Final = 0.15
 """Fraction of scenarios that last long enough for purges, which take several seconds."""
 
 
-JOINED_PART: Final = 0.2
+CRDT_FRACTION: Final = 0.2
 """Fraction of scenarios with CRDT stores."""
 
 
-def _as_join(rng: random.Random, act: Act, cluster: Cluster) -> Act:
+def _as_crdt_operation(rng: random.Random, act: Action, cluster: Cluster) -> Action:
     """Replace a call with a CRDT operation, with probability 0.7."""
     if rng.random() < 0.3:
         return act
@@ -238,8 +242,8 @@ TRANSACTIONS: Final = (0.0, 0.0, 0.0, 0.3, 1.0)
 
 
 def _with_transactions(
-    rng: random.Random, clients: tuple[tuple[Act, ...], ...], share: float | None
-) -> tuple[tuple[Act, ...], ...]:
+    rng: random.Random, clients: tuple[tuple[Action, ...], ...], share: float | None
+) -> tuple[tuple[Action, ...], ...]:
     """Replace a fraction `share` of all calls with multi-key transactions. If `share` is None, it is drawn.
 
     Some transactions write keys that other clients also access with plain strong and eventual operations.
@@ -252,7 +256,7 @@ def _with_transactions(
     return tuple(tuple(_as_transaction(rng, act, share, lists, shared) for act in acts) for acts in clients)
 
 
-def _as_transaction(rng: random.Random, act: Act, share: float, lists: list[str], shared: list[str]) -> Act:
+def _as_transaction(rng: random.Random, act: Action, share: float, lists: list[str], shared: list[str]) -> Action:
     if act.f == "watch" or rng.random() >= share:
         return act
     if act.f == "put" and act.strong and len(shared) > 1:
@@ -265,12 +269,12 @@ def _as_transaction(rng: random.Random, act: Act, share: float, lists: list[str]
     return replace(act, f="ledger", strong=True, keys=tuple(keys), option=option, timeout_ms=max(300, act.timeout_ms))
 
 
-def _as_sum(rng: random.Random, act: Act) -> Act:
+def _as_sum(rng: random.Random, act: Action) -> Action:
     """Make a counter increment use `add` instead of `update`. Other calls are returned unchanged."""
     return act if act.f != "add" else replace(act, f="sum", option=rng.choice(("", "named", "settle", "settle")))
 
 
-def _in_session(rng: random.Random, act: Act, share: float, max_age_ms: int) -> Act:
+def _in_session(rng: random.Random, act: Action, share: float, max_age_ms: int) -> Action:
     """Put a strong single-key call in a session with probability `share`, and let most reads use the cache."""
     if not act.strong or len(act.keys) > 1 or act.f not in ("get", "put", "delete", "create"):
         return act
@@ -279,33 +283,33 @@ def _in_session(rng: random.Random, act: Act, share: float, max_age_ms: int) -> 
     return replace(act, in_session=rng.random() < share, max_age_ms=max_age_ms * may_be_old, option=option)
 
 
-def _with_a_rest(acts: tuple[Act, ...], rest_ms: float) -> tuple[Act, ...]:
+def _with_a_pause(acts: tuple[Action, ...], rest_ms: float) -> tuple[Action, ...]:
     """Insert a pause of `rest_ms` halfway through a client's calls."""
     half = len(acts) // 2
     return (*acts[:half], replace(acts[half], pause_ms=acts[half].pause_ms + rest_ms), *acts[half + 1 :])
 
 
-def _with_a_watch(rng: random.Random, acts: tuple[Act, ...]) -> tuple[Act, ...]:
+def _with_a_watch(rng: random.Random, acts: tuple[Action, ...]) -> tuple[Action, ...]:
     """Insert, at a random position, a call that starts watching one of the client's keys."""
     at = rng.randrange(len(acts))
-    return (*acts[:at], Act("watch", rng.choice(_judged_alone([acts]))), *acts[at:])
+    return (*acts[:at], Action("watch", rng.choice(_individually_checked_keys([acts]))), *acts[at:])
 
 
-def _judged_alone(clients: Iterable[tuple[Act, ...]]) -> list[tuple[str, ...]]:
+def _individually_checked_keys(clients: Iterable[tuple[Action, ...]]) -> list[tuple[str, ...]]:
     """Return the first key of each call, except for the transaction workload, whose keys are checked together."""
     return [act.keys[:1] for acts in clients for act in acts if act.f != "ledger"] or [("s0",)]
 
 
-def _with_locks(rng: random.Random, acts: tuple[Act, ...], count: int) -> tuple[Act, ...]:
+def _with_locks(rng: random.Random, acts: tuple[Action, ...], count: int) -> tuple[Action, ...]:
     """Insert `count` acquisitions of the shared lock, each held for less or more than its TTL."""
     for _ in range(count):
         at, ttl_ms = rng.randrange(len(acts) + 1), rng.choice((100, 300))
-        act = Act("lock", ("lock",), ttl_ms=ttl_ms, timeout_ms=3000, option=rng.choice(("0", "0.5", "2")))
+        act = Action("lock", ("lock",), ttl_ms=ttl_ms, timeout_ms=3000, option=rng.choice(("0", "0.5", "2")))
         acts = (*acts[:at], act, *acts[at:])
     return acts
 
 
-def _absence(rng: random.Random, cluster: Cluster, horizon_ms: float) -> Fault:
+def _long_partition(rng: random.Random, cluster: Cluster, horizon_ms: float) -> Fault:
     """Return a long partition that isolates one node from the start, so that hints accumulate."""
     return Fault("partition", 0.0, round(horizon_ms * rng.uniform(0.5, 1.0), 3), (rng.randrange(cluster.nodes),))
 
@@ -366,7 +370,7 @@ def _draw_cluster(rng: random.Random, bias: Bias) -> Cluster:
 
 # -- client calls
 
-FS: Final[dict[str, dict[str, float]]] = {
+CALL_WEIGHTS: Final[dict[str, dict[str, float]]] = {
     "strong": {"put": 3, "get": 4, "delete": 1, "cas": 3, "create": 2, "drop": 0.7, "both": 0.5, "weak get": 1},
     "mixed": {"put": 2, "get": 4, "cas": 2, "create": 1, "delete": 0.7, "weak put": 4, "weak get": 3, "weak delete": 1},
     "eventual": {"weak put": 4, "weak get": 4, "weak delete": 1},
@@ -376,24 +380,24 @@ FS: Final[dict[str, dict[str, float]]] = {
 """The weight of each call for each kind of key. "weak" means eventual, "drop" is a delete with an ETag, and "both" is a
 transaction of two writes.
 """
-MANY: Final = ("put", "get", "weak put", "weak get")
+BATCHABLE: Final = ("put", "get", "weak put", "weak get")
 """The calls that may be batched over several keys."""
 
 
 def _draw_clients(
     rng: random.Random, bias: Bias, cluster: Cluster, kinds: list[str], horizon_ms: float
-) -> tuple[tuple[Act, ...], ...]:
+) -> tuple[tuple[Action, ...], ...]:
     keys = [f"{kinds[n % len(kinds)][0]}{n}" for n in range(bias.keys or rng.choice((1, 2, 3, 5)))]
     total = bias.operations or rng.choice((20, 40, 60, 100))
     count = rng.choice((2, 3, 3, 5, 8))
-    weights = {f: rng.choice((0, 1, 1, 3)) for f in sorted({f for kind in FS.values() for f in kind})}
+    weights = {f: rng.choice((0, 1, 1, 3)) for f in sorted({f for kind in CALL_WEIGHTS.values() for f in kind})}
     pause_ms = horizon_ms * count / total * rng.choice((0.2, 0.6, 1.0))
-    drawing = _Drawing(rng, bias, cluster, keys, weights, pause_ms, is_batched=rng.random() < 0.2)
-    return tuple(tuple(drawing.act() for _ in range(max(1, total // count))) for _ in range(count))
+    generator = _CallGenerator(rng, bias, cluster, keys, weights, pause_ms, is_batched=rng.random() < 0.2)
+    return tuple(tuple(generator.act() for _ in range(max(1, total // count))) for _ in range(count))
 
 
 @dataclass
-class _Drawing:
+class _CallGenerator:
     """Draws client calls, using the parameters that all calls of one scenario share."""
 
     rng: random.Random
@@ -404,17 +408,17 @@ class _Drawing:
     pause_ms: float
     is_batched: bool
 
-    def act(self) -> Act:
+    def act(self) -> Action:
         """Draw one client call."""
         rng = self.rng
         key = rng.choice((self.keys[0], rng.choice(self.keys)))
         kind = next(kind for kind in KEY_KINDS if kind[0] == key[0])
-        f = self._call(FS[kind])
+        f = self._call(CALL_WEIGHTS[kind])
         is_strong = not f.startswith("weak")
         keys: tuple[str, ...] = (key,)
-        if self.is_batched and f in MANY and kind != "ttl":
+        if self.is_batched and f in BATCHABLE and kind != "ttl":
             keys = tuple(other for other in self.keys if other[0] == key[0])
-        return Act(
+        return Action(
             f=f.removeprefix("weak "),
             keys=keys,
             strong=is_strong,
@@ -462,7 +466,7 @@ def _draw_faults(
         for_ms = round(rng.expovariate(1.0) * horizon_ms * rng.choice((0.02, 0.2, 1.0)), 3)
         nodes, amount = faults.KINDS[kind].draw(rng, cluster, clients)
         drawn.append(Fault(kind, at_ms, min(for_ms, 8000.0), nodes, amount))
-    return tuple(sorted(_with_few_damaged(drawn, cluster), key=lambda fault: fault.at_ms))
+    return tuple(sorted(_limit_permanent_damage(drawn, cluster), key=lambda fault: fault.at_ms))
 
 
 def _steer(rng: random.Random, bias: Bias, cluster: Cluster, clients: int, horizon_ms: float) -> list[Fault]:
@@ -479,7 +483,7 @@ def _steer(rng: random.Random, bias: Bias, cluster: Cluster, clients: int, horiz
     return steered
 
 
-def _with_few_damaged(drawn: list[Fault], cluster: Cluster) -> list[Fault]:
+def _limit_permanent_damage(drawn: list[Fault], cluster: Cluster) -> list[Fault]:
     """Drop faults that would permanently damage more nodes than the quorums tolerate, which would rightly stop the
     cluster.
     """
@@ -487,7 +491,7 @@ def _with_few_damaged(drawn: list[Fault], cluster: Cluster) -> list[Fault]:
     damaged: set[int] = set()
     kept = []
     for fault in drawn:
-        if fault.kind in faults.LASTING:
+        if fault.kind in faults.PERMANENT:
             if len(damaged | set(fault.nodes)) > spare:
                 continue
             damaged |= set(fault.nodes)

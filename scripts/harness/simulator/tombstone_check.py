@@ -16,11 +16,11 @@ from kvclient.wire.values import NO_BALLOT, NO_VERSION, Ballot, Version
 from kvnode.core.model.hlc import timestamp_to_ms
 from kvnode.core.model.record import EMPTY_KEY_STATE, Entry, KeyState
 from kvnode.core.model.version import ballot_ms, ballot_text, version_text, version_timestamp
-from scripts.harness.simulator.violation import broken
+from scripts.harness.simulator.violation import fail_check
 
 
 @dataclass
-class Grave:
+class PurgeState:
     """The purge progress of one key's tombstones."""
 
     anchored: dict[Ballot, dict[int, int]] = field(default_factory=dict)
@@ -37,7 +37,7 @@ class Grave:
     version: Version = NO_VERSION
     """The version of the tombstone at `purged`."""
 
-    def check_buried(
+    def check_removal(
         self, replica: int, name: str, before: KeyState, disks: dict[int, KeyState], replicas: int
     ) -> Ballot | None:
         """Check that the row a replica removed was a tombstone that all N replicas had settled (R35).
@@ -49,22 +49,26 @@ class Grave:
             return None  # the row held only a promise, which the floor preserves
         if not before.settled or before.accepted_ballot or before.overlay or not before.committed.is_tombstone:
             text = f"{name} at replica {replica}: {version_text(before.committed.version)}"
-            broken("removed a row that is not a settled tombstone", text)
-        for other, image in disks.items():
-            if NO_BALLOT < max(image.accepted_ballot, image.committed_ballot) < ballot:
-                broken("tombstone removed before all replicas had it", f"{name} at {replica}, and not at {other}")
-            if image.committed_ballot == ballot and not (image.settled or image.accepted_ballot):
-                broken("tombstone removed before all replicas settled it", f"{name} at {replica}, and not at {other}")
-        above = sum(1 << other for other, image in disks.items() if image.accepted_ballot > ballot)
+            fail_check("removed a row that is not a settled tombstone", text)
+        for other, key_state in disks.items():
+            if NO_BALLOT < max(key_state.accepted_ballot, key_state.committed_ballot) < ballot:
+                fail_check("tombstone removed before all replicas had it", f"{name} at {replica}, and not at {other}")
+            if key_state.committed_ballot == ballot and not (key_state.settled or key_state.accepted_ballot):
+                fail_check(
+                    "tombstone removed before all replicas settled it", f"{name} at {replica}, and not at {other}"
+                )
+        above = sum(1 << other for other, key_state in disks.items() if key_state.accepted_ballot > ballot)
         if replicas and (self.settled.get(ballot, 0) | above).bit_count() < replicas:
-            broken("tombstone removed before all replicas settled it", f"{name} at {replica}, {ballot_text(ballot)}")
+            fail_check(
+                "tombstone removed before all replicas settled it", f"{name} at {replica}, {ballot_text(ballot)}"
+            )
         self.removed[replica] = ballot
         if ballot > self.purged:
             self.purged, self.version = ballot, before.committed.version
         return ballot
 
 
-class Graves:
+class TombstoneChecker:
     """Tracks and checks the tombstone purges of all keys."""
 
     def __init__(self, replicas: int, grace_ms: int) -> None:
@@ -72,89 +76,89 @@ class Graves:
         unreliable.
         """
         self._replicas, self._grace_ms = replicas, grace_ms
-        self._graves: dict[bytes, Grave] = {}
+        self._states: dict[bytes, PurgeState] = {}
         self.count = 0
         """Number of tombstone rows removed so far."""
 
     def purged(self, key: bytes) -> Ballot:
         """Return the highest ballot of a tombstone of `key` that any replica has removed, or `NO_BALLOT`."""
-        grave = self._graves.get(key)
-        return NO_BALLOT if grave is None else grave.purged
+        state = self._states.get(key)
+        return NO_BALLOT if state is None else state.purged
 
     def version(self, key: bytes) -> Version:
         """Return the version of the newest purged tombstone of `key`, or an empty version if there is none."""
-        grave = self._graves.get(key)
-        return NO_VERSION if grave is None else grave.version
+        state = self._states.get(key)
+        return NO_VERSION if state is None else state.version
 
     def on_row(
-        self, replica: int, key: bytes, name: str, disks: dict[int, KeyState], image: KeyState, now_ms: float
+        self, replica: int, key: bytes, name: str, disks: dict[int, KeyState], key_state: KeyState, now_ms: float
     ) -> None:
         """Check and record a durable row that replaces the replica's entry in `disks`."""
         before = disks.get(replica, EMPTY_KEY_STATE)
-        grave = self._graves.get(key)
-        if grave is None:
-            if not (image.anchored_ms or image.settled or image == EMPTY_KEY_STATE):
+        state = self._states.get(key)
+        if state is None:
+            if not (key_state.anchored_ms or key_state.settled or key_state == EMPTY_KEY_STATE):
                 return
-            grave = self._graves[key] = Grave()
-        if image == EMPTY_KEY_STATE:
+            state = self._states[key] = PurgeState()
+        if key_state == EMPTY_KEY_STATE:
             if before != EMPTY_KEY_STATE:
-                self.count += grave.check_buried(replica, name, before, disks, self._replicas) is not None
+                self.count += state.check_removal(replica, name, before, disks, self._replicas) is not None
             return
-        if image.anchored_ms:
-            grave.anchored.setdefault(image.committed_ballot, {}).setdefault(replica, image.anchored_ms)
-        if image.settled:
-            self._on_settled(grave, replica, name, disks, image, now_ms)
-        if grave.purged:
-            self.check_alive(replica, key, name, before, image)
+        if key_state.anchored_ms:
+            state.anchored.setdefault(key_state.committed_ballot, {}).setdefault(replica, key_state.anchored_ms)
+        if key_state.settled:
+            self._on_settled(state, replica, name, disks, key_state, now_ms)
+        if state.purged:
+            self.check_not_resurrected(replica, key, name, before, key_state)
 
     def _on_settled(
-        self, grave: Grave, replica: int, name: str, disks: dict[int, KeyState], image: KeyState, now_ms: float
+        self, state: PurgeState, replica: int, name: str, disks: dict[int, KeyState], key_state: KeyState, now_ms: float
     ) -> None:
         """Check that all N replicas had anchored a newly settled tombstone for at least gc_grace (R35)."""
-        ballot, bit = image.committed_ballot, 1 << replica
-        settled = grave.settled.get(ballot, 0)
+        ballot, bit = key_state.committed_ballot, 1 << replica
+        settled = state.settled.get(ballot, 0)
         if settled & bit:
             return
-        grave.settled[ballot] = settled | bit
-        anchored = grave.anchored.get(ballot, {})
+        state.settled[ballot] = settled | bit
+        anchored = state.anchored.get(ballot, {})
         above = {other for other, held in disks.items() if held.accepted_ballot > ballot}
         if len(anchored.keys() | above) < self._replicas:
             text = f"{name}, {ballot_text(ballot)} at replica {replica}; anchored at {sorted(anchored)}"
-            broken("tombstone settled before all replicas anchored it", text)
+            fail_check("tombstone settled before all replicas anchored it", text)
         if self._grace_ms and now_ms - max(anchored.values(), default=now_ms) < self._grace_ms:
-            broken("tombstone settled before gc_grace", f"{name}, {ballot_text(ballot)} at replica {replica}")
+            fail_check("tombstone settled before gc_grace", f"{name}, {ballot_text(ballot)} at replica {replica}")
 
-    def check_alive(self, replica: int, key: bytes, name: str, before: KeyState, image: KeyState) -> None:
+    def check_not_resurrected(self, replica: int, key: bytes, name: str, before: KeyState, key_state: KeyState) -> None:
         """Check that a row written after a purge contains nothing older than the purged tombstone (R36-R38)."""
-        grave = self._graves.get(key)
-        if grave is None or not grave.purged:
+        state = self._states.get(key)
+        if state is None or not state.purged:
             return
-        for ballot in (image.accepted_ballot, image.committed_ballot):
-            if NO_BALLOT < ballot < grave.purged or (ballot and grave.removed.get(replica) == ballot):
-                _back(name, replica, ballot_text(ballot), grave)
-        if image.overlay and image.overlay != before.overlay and self._is_dead(image.overlay, grave):
-            _back(name, replica, version_text(Version(image.overlay[1:45])), grave)
+        for ballot in (key_state.accepted_ballot, key_state.committed_ballot):
+            if NO_BALLOT < ballot < state.purged or (ballot and state.removed.get(replica) == ballot):
+                _fail_reappeared(name, replica, ballot_text(ballot), state)
+        if key_state.overlay and key_state.overlay != before.overlay and self._is_superseded(key_state.overlay, state):
+            _fail_reappeared(name, replica, version_text(Version(key_state.overlay[1:45])), state)
 
-    def _is_dead(self, entry: Entry, grave: Grave) -> bool:
+    def _is_superseded(self, entry: Entry, state: PurgeState) -> bool:
         """Return whether the purged tombstone had superseded the eventual write `entry`.
 
         A purged key may be recreated by an eventual write whose version is below all earlier ones (R8). Only its HLC
         timestamp distinguishes it from an old write, so the check needs reliable clocks.
         """
         version = Version(entry[1:45])
-        is_old = bool(self._grace_ms) and timestamp_to_ms(version_timestamp(version)) < ballot_ms(grave.purged)
-        return version < grave.version and is_old
+        is_old = bool(self._grace_ms) and timestamp_to_ms(version_timestamp(version)) < ballot_ms(state.purged)
+        return version < state.version and is_old
 
     def check_floor(self, replica: int, key: bytes, name: str, promised: Ballot, floor: Ballot) -> None:
         """Check that a replica's floor covers both its promise for a removed key and the tombstone's
         ballot (R36, C11).
         """
-        grave = self._graves.get(key)
-        removed = NO_BALLOT if grave is None else grave.removed.get(replica, NO_BALLOT)
+        state = self._states.get(key)
+        removed = NO_BALLOT if state is None else state.removed.get(replica, NO_BALLOT)
         if floor < max(promised, removed):
             text = f"{name} at replica {replica}: {ballot_text(floor)} is below {ballot_text(max(promised, removed))}"
-            broken("floor is too low", text)
+            fail_check("floor is too low", text)
 
 
-def _back(name: str, replica: int, what: str, grave: Grave) -> NoReturn:
-    broken("purged data reappeared", f"{name} at replica {replica}: {what}, purged at {ballot_text(grave.purged)}")
+def _fail_reappeared(name: str, replica: int, what: str, state: PurgeState) -> NoReturn:
+    fail_check("purged data reappeared", f"{name} at replica {replica}: {what}, purged at {ballot_text(state.purged)}")

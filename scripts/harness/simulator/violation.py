@@ -19,6 +19,6 @@ class Violation(AssertionError):
         self.evidence = tuple(evidence)
 
 
-def broken(check: str, text: str, evidence: Iterable[str] = ()) -> NoReturn:
+def fail_check(check: str, text: str, evidence: Iterable[str] = ()) -> NoReturn:
     """Raise a Violation of the check named `check`."""
     raise Violation(check, text, evidence)

@@ -13,11 +13,11 @@ from kvclient.errors import KvError
 from kvclient.wire.values import NO_VERSION, Version, version_stamp_ms
 from kvnode.core.model.version import version_base_ballot, version_text
 from scripts.harness.simulator.oracle import Oracle
-from scripts.harness.simulator.violation import broken
+from scripts.harness.simulator.violation import fail_check
 
 WAIT_S: Final = 3.0
 """The long-poll duration of a watch in the simulator. Replaces `kvclient.ops.watch.WAIT_S`."""
-SHOWN_S: Final = 2 * WAIT_S
+FINAL_STATE_S: Final = 2 * WAIT_S
 """Time within which a watch must return the final state after quiescence: one long poll plus one strong read."""
 
 
@@ -29,16 +29,16 @@ class ReadChecker(Protocol):
     def row_key(self, key: str) -> bytes:
         """Return the row key of `key` in the default store."""
 
-    def check_shown(self, key: str, item: kvclient.Item | None, *, is_strong: bool | None) -> None:
+    def check_read(self, key: str, item: kvclient.Item | None, *, is_strong: bool | None) -> None:
         """Report a violation if a client must not have received `item`."""
 
 
 class Watcher:
     """A watch on one key that restarts after every error."""
 
-    def __init__(self, watch: ReadChecker, name: str, kv: kvclient.Kv, key: str) -> None:
+    def __init__(self, context: ReadChecker, name: str, kv: kvclient.Kv, key: str) -> None:
         self.name, self.key = name, key
-        self._watch, self._kv = watch, kv
+        self._context, self._kv = context, kv
         self._latest = NO_VERSION
         """The highest version received so far."""
         self.last: kvclient.Item | None = None
@@ -58,17 +58,17 @@ class Watcher:
         self.last = item
         if item is None:
             return
-        self._watch.check_shown(self.key, item, is_strong=None)
+        self._context.check_read(self.key, item, is_strong=None)
         is_again = item.version == self._latest and (is_first or self.key.startswith("t"))
-        if item.version <= self._latest and not is_again and not self._may_come_back(item.version):
+        if item.version <= self._latest and not is_again and not self._may_regress_to(item.version):
             text = f"{version_text(item.version)} after {version_text(self._latest)}"
-            broken("watch went backwards", f"{self.name}, {self.key}: {text}")
+            fail_check("watch went backwards", f"{self.name}, {self.key}: {text}")
         self._latest = max(item.version, self._latest)
 
-    def _may_come_back(self, version: Version) -> bool:
+    def _may_regress_to(self, version: Version) -> bool:
         """Return whether `version` may follow a higher version: that one was an unreplicated eventual write, or was
         purged.
         """
         is_lost = version_stamp_ms(self._latest) and version_base_ballot(version) == version_base_ballot(self._latest)
-        is_purged = self._watch.oracle.graves.version(self._watch.row_key(self.key)) >= self._latest
+        is_purged = self._context.oracle.tombstones.version(self._context.row_key(self.key)) >= self._latest
         return bool(is_lost) or is_purged

@@ -17,7 +17,7 @@ from kvnode.core.model.operation import APPLIED
 from kvnode.core.model.record import Entry, Record
 from kvnode.core.paxos.register import visible_body
 from kvnode.simulation.world import SimHost
-from scripts.harness.simulator.oracle import Needed, Oracle
+from scripts.harness.simulator.oracle import AcceptQuorums, Oracle
 
 
 class _WitnessedLink:
@@ -48,10 +48,10 @@ def witness(host: SimHost, oracle: Oracle) -> None:
 
     def on_prepare(link: Any, message: m.Prepare) -> None:
         key, ballot = message.key, message.ballot
-        prepare(_WitnessedLink(link, m.Promise, lambda answer: oracle.on_promised(replica, key, ballot)), message)
+        prepare(_WitnessedLink(link, m.Promise, lambda reply: oracle.on_promised(replica, key, ballot)), message)
 
     def on_accept(link: Any, message: m.Accept) -> None:
-        def on_yes(answer: m.Accepted) -> None:
+        def on_yes(reply: m.Accepted) -> None:
             oracle.on_accepted(replica, message.key, message.ballot, Record(message.body, message.window))
             oracle.on_promised(replica, message.key, message.next_ballot)
 
@@ -65,20 +65,20 @@ def witness(host: SimHost, oracle: Oracle) -> None:
         key = message.key
         promised, floors = oracle.promised(replica, key), host.node.registers.floors
 
-        def on_yes(answer: m.PurgeReply) -> None:
-            if answer.outcome == m.PURGE_DONE:
+        def on_yes(reply: m.PurgeReply) -> None:
+            if reply.outcome == m.PURGE_DONE:
                 oracle.on_removed(replica, key, promised, floors.get(key[:2], NO_BALLOT))
 
         remove(_WitnessedLink(link, m.PurgeReply, on_yes), message)
 
     eventual, registers = host.node.eventual, host.node.registers
-    answer_from_home = eventual._reply_from_local
+    reply_from_local = eventual._reply_from_local
 
-    def on_shown(request: Any, key: bytes) -> None:
+    def on_local_read(request: Any, key: bytes) -> None:
         register = registers.get(key)
         version = body_version(visible_body(register.durable))
-        oracle.on_shown(replica, key, version, is_vouched=not register.needs_recovery)
-        answer_from_home(request, key)
+        oracle.on_local_read(replica, key, version, is_recovered=not register.needs_recovery)
+        reply_from_local(request, key)
 
     drop = registers.drop
 
@@ -87,14 +87,14 @@ def witness(host: SimHost, oracle: Oracle) -> None:
         drop(key)
 
     registers.drop = on_dropped  # type: ignore[method-assign]
-    eventual._reply_from_local = on_shown  # type: ignore[method-assign]
-    _see_proposals(host, oracle)
-    _see_rings(host, oracle)
+    eventual._reply_from_local = on_local_read  # type: ignore[method-assign]
+    _observe_proposals(host, oracle)
+    _observe_rings(host, oracle)
     table[m.Prepare], table[m.Accept], table[m.Entry] = on_prepare, on_accept, on_entry
     table[m.Remove] = on_remove
 
 
-def _see_rings(host: SimHost, oracle: Oracle) -> None:
+def _observe_rings(host: SimHost, oracle: Oracle) -> None:
     epochs, view = host.node.epochs, host.node.view
     use = epochs._use
 
@@ -107,7 +107,7 @@ def _see_rings(host: SimHost, oracle: Oracle) -> None:
     epochs._use = on_use  # type: ignore[method-assign]
 
 
-def _see_proposals(host: SimHost, oracle: Oracle) -> None:
+def _observe_proposals(host: SimHost, oracle: Oracle) -> None:
     strong, names, world = host.node.strong, host.node.view.names, host.world
     propose = strong._propose
 
@@ -119,7 +119,7 @@ def _see_proposals(host: SimHost, oracle: Oracle) -> None:
         versions = [with_sum(version, 0) for version in applied]  # an add's version embeds its sum (R72)
         voters = round_.voters
         sets = ((voters.members, voters.quorums.q2), (voters.joining, voters.joining_quorums.q2))
-        needed = Needed(queue.placement.epoch, [(replicas(members), count) for members, count in sets])
+        needed = AcceptQuorums(queue.placement.epoch, [(replicas(members), count) for members, count in sets])
         oracle.on_proposed(queue.key, round_.ballot, round_.base_ballot, [*versions, round_.record.version], needed)
         propose(queue, round_)
 

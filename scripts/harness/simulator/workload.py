@@ -23,11 +23,11 @@ from kvnode.simulation.world import SimWorld
 from kvnode.storage.row_codec import meta_key
 from scripts.harness.checkers.history import Recorder
 from scripts.harness.checkers.operation import Function, Value
-from scripts.harness.simulator.crdt_check import Joined
-from scripts.harness.simulator.lock_check import Holders
+from scripts.harness.simulator.crdt_check import CrdtWorkload
+from scripts.harness.simulator.lock_check import LockChecker
 from scripts.harness.simulator.oracle import Oracle
-from scripts.harness.simulator.scenario import Act
-from scripts.harness.simulator.violation import broken
+from scripts.harness.simulator.scenario import Action
+from scripts.harness.simulator.violation import fail_check
 from scripts.harness.simulator.watchers import Watcher
 from scripts.harness.txn_workload import TxnWorkload
 
@@ -41,10 +41,10 @@ _PADDING: Final = "."
 _HINT: Final = meta_key(PREFIX)
 
 Consistency = Literal["eventual", "strong"]
-Answer = kvclient.Item | None
+ReadResult = kvclient.Item | None
 
 
-class Watch:
+class RunContext:
     """The state that all clients of a run share: the history, the oracle and the per-feature workloads."""
 
     def __init__(self, world: SimWorld, oracle: Oracle, value_bytes: int) -> None:
@@ -52,17 +52,17 @@ class Watch:
         self.recorder = Recorder(lambda: round(world.loop.now_s * 1e9))
         self.last_writes = Recorder(lambda: round(world.loop.now_s * 1e9))
         """The writes made after the final reads. They appear in timelines but are not checked with the history."""
-        self.joined = Joined(world)
-        self.ledger = TxnWorkload(world.loop.time)
+        self.crdts = CrdtWorkload(world)
+        self.transactions = TxnWorkload(world.loop.time)
         self.watchers: list[Watcher] = []
-        self.holders = Holders()
+        self.locks = LockChecker()
         self.adds: Counter[str] = Counter()
         """Number of adds made to each key so far."""
         self._left: list[tuple[str, str]] = []
         """The (name, token) of each session that a client has released for another client to resume."""
         self._sessions = 0
 
-    def exchange(self, name: str, token: str) -> tuple[str, str | None]:
+    def exchange_session(self, name: str, token: str) -> tuple[str, str | None]:
         """Release the session `name`, if not empty. Return the (name, token) of a released session, or a new name and
         None.
         """
@@ -82,23 +82,23 @@ class Watch:
         """Return `value` encoded and padded to the scenario's value size."""
         return value.ljust(self._value_bytes, _PADDING).encode()
 
-    def shown(self, item: Answer) -> str | int | None:
+    def history_value(self, item: ReadResult) -> str | int | None:
         """Return an item's value without padding, as the history records it, or None for an absent key."""
         if item is None:
             return None
         return bytes(item.value).decode().rstrip(_PADDING) if isinstance(item.value, bytes) else item.value
 
-    def check_shown(self, key: str, item: Answer, *, is_strong: bool | None) -> None:
+    def check_read(self, key: str, item: ReadResult, *, is_strong: bool | None) -> None:
         """Check with the oracle that a read was allowed to return `item`."""
         if item is not None:
-            self.oracle.answered_shown(self.row_key(key), item.version, is_strong=is_strong)
+            self.oracle.check_read(self.row_key(key), item.version, is_strong=is_strong)
 
-    def check_written(self, act: Act, key: str, item: kvclient.Item) -> None:
+    def check_written(self, act: Action, key: str, item: kvclient.Item) -> None:
         """Check with the oracle that the write `act` was allowed to be acknowledged."""
-        if act.strong or act.copies >= 0 or not self._is_kept(key, item.version):
+        if act.strong or act.copies >= 0 or not self._is_hinted(key, item.version):
             self.check_acknowledged(key, item, 0 if act.strong else max(1, act.copies))
 
-    def _is_kept(self, key: str, version: Version) -> bool:
+    def _is_hinted(self, key: str, version: Version) -> bool:
         """Return whether some disk holds an eventual write as a hint, which is enough for w="any" (R28)."""
         end = f"/{self.row_key(key)[:2].hex()}/default\0{key}".encode()
         for host in self.world.hosts:
@@ -110,30 +110,31 @@ class Watch:
     def check_acknowledged(self, key: str, item: kvclient.Item, copies: int) -> None:
         """Check that an acknowledged write is on `copies` disks or, if `copies` is 0, that it is chosen."""
         if copies:
-            self.oracle.answered_written(self.row_key(key), item.version, copies)
+            self.oracle.check_eventual_write(self.row_key(key), item.version, copies)
         else:
-            self.oracle.answered_applied(self.row_key(key), item.version)
+            self.oracle.check_strong_write(self.row_key(key), item.version)
 
 
 class Worker:
     """One simulated client process."""
 
-    def __init__(self, watch: Watch, name: str, acts: tuple[Act, ...]) -> None:
-        self._watch, self._name, self._acts = watch, name, acts
-        self._loop = watch.world.loop
+    def __init__(self, context: RunContext, name: str, acts: tuple[Action, ...]) -> None:
+        self._context, self._name, self._acts = context, name, acts
+        self._loop = context.world.loop
         self._etags: dict[str, str] = {}
         self._seen: dict[str, Version] = {}
         """The highest version of each key that this client has received."""
         self._count = 0
         self._kv: kvclient.Kv
         self._watching: list[asyncio.Task[None]] = []
-        self._session, self._session_name = None, ""
+        self._session: kvclient.Session | None = None
+        self._session_name = ""
 
     async def main(self) -> None:
         """Connect, make all calls, and close the connection unless a watch is still running."""
         while True:
             try:
-                self._kv = await kvclient.connect(self._watch.world.addresses, connect_timeout=CONNECT_S)
+                self._kv = await kvclient.connect(self._context.world.addresses, connect_timeout=CONNECT_S)
                 break
             except KvError:
                 await asyncio.sleep(0.1)
@@ -143,14 +144,14 @@ class Worker:
         if not self._watching:
             await self._kv.close()
 
-    async def _make(self, act: Act) -> None:
+    async def _make(self, act: Action) -> None:
         begun_s = self._loop.time()
         if act.in_session and (self._session is None or act.option == "token"):
             token = "" if self._session is None else self._session.token
-            self._session_name, left = self._watch.exchange(self._session_name, token)
+            self._session_name, left = self._context.exchange_session(self._session_name, token)
             self._session = self._kv.session(left)
         if act.f == "ledger":
-            await self._watch.ledger.operate(self._kv, act.option, act.keys, act.timeout_ms / 1000)
+            await self._context.transactions.operate(self._kv, act.option, act.keys, act.timeout_ms / 1000)
         elif len(act.keys) > 1:
             await self._make_many(act)
         else:
@@ -161,9 +162,9 @@ class Worker:
         calls = len(act.keys) + (SETTLE_MAX if settles else 0) + (act.f == "cas")
         took_s = self._loop.time() - begun_s
         if took_s > calls * (act.timeout_ms / 1000 + SLACK_S):
-            broken("call exceeded its timeout", f"{self._name}: {act.f} of {act.keys[0]} took {took_s:.1f} s")
+            fail_check("call exceeded its timeout", f"{self._name}: {act.f} of {act.keys[0]} took {took_s:.1f} s")
 
-    def _store(self, act: Act) -> kvclient.Session:
+    def _store(self, act: Action) -> kvclient.Session:
         return self._session if act.in_session and self._session is not None else self._kv
 
     def _value(self) -> str:
@@ -172,28 +173,32 @@ class Worker:
 
     # -- making one call and recording its outcome
 
-    async def _tell(self, index: int, key: str, call: Awaitable[Any], done: Callable[[Any], None]) -> KvError | None:
+    async def _record_outcome(
+        self, index: int, key: str, call: Awaitable[Any], done: Callable[[Any], None]
+    ) -> KvError | None:
         """Await a call and record its outcome; `done` records a success. Return the error that it raised, or None."""
         try:
-            answer = await call
+            response = await call
         except (EtagMismatch, OperationRefused) as refusal:
             self._note(key, refusal.current)
-            self._watch.check_shown(key, refusal.current, is_strong=True)
+            self._context.check_read(key, refusal.current, is_strong=True)
             current = refusal.current
-            self._watch.recorder.refused(index, self._watch.shown(current), current.etag if current else None)
+            self._context.recorder.refused(
+                index, self._context.history_value(current), current.etag if current else None
+            )
             return refusal
         except KvError as error:
             if error.outcome == "not applied":
-                self._watch.recorder.fail(index, error.code)
+                self._context.recorder.fail(index, error.code)
             elif not (isinstance(error, OutcomeUnknown) and error.operation_id):
-                self._watch.recorder.info(index, error.code)
+                self._context.recorder.info(index, error.code)
             return error
-        done(answer)
+        done(response)
         return None
 
     async def _mutate(
         self,
-        act: Act,
+        act: Action,
         key: str,
         f: Function,
         value: Value,
@@ -203,7 +208,7 @@ class Worker:
         """Make a strong mutation. With the option "settle", retry under the same operation id until the outcome is
         known.
         """
-        recorder = self._watch.recorder
+        recorder = self._context.recorder
         session = self._session_name if act.in_session else ""
         index = recorder.invoke(self._name, f, key, value, etag=etag, ttl_ms=act.ttl_ms, session=session)
         options: dict[str, Any] = {"timeout": act.timeout_ms / 1000}
@@ -218,13 +223,13 @@ class Worker:
 
         def done(item: kvclient.Item | None) -> None:
             if item is not None:
-                self._watch.check_written(act, key, item)
+                self._context.check_written(act, key, item)
                 self._check_order(key, item, seen)
                 self._note(key, item)
             recorder.ok(index, item.value if item and f == "incr" else None, item.etag if item else None)
 
         for _ in range(SETTLE_MAX if act.option == "settle" else 1):
-            unknown = await self._tell(index, key, call(options), done)
+            unknown = await self._record_outcome(index, key, call(options), done)
             if not (isinstance(unknown, OutcomeUnknown) and unknown.operation_id):
                 return
             options["operation_id"] = unknown.operation_id
@@ -236,11 +241,11 @@ class Worker:
         """Check that a write's version exceeds all that its client had seen before the call, unless
         purged (R7, R29).
         """
-        if item.version <= seen and self._watch.oracle.graves.version(self._watch.row_key(key)) < seen:
+        if item.version <= seen and self._context.oracle.tombstones.version(self._context.row_key(key)) < seen:
             text = f"{version_text(item.version)} after {version_text(seen)}"
-            broken("write is older than a version its client had seen", f"{self._name}, {key}: {text}")
+            fail_check("write is older than a version its client had seen", f"{self._name}, {key}: {text}")
 
-    def _note(self, key: str, item: Answer) -> None:
+    def _note(self, key: str, item: ReadResult) -> None:
         if item is not None:
             self._etags[key] = item.etag
             self._seen[key] = max(item.version, self._seen.get(key, item.version))
@@ -249,7 +254,7 @@ class Worker:
 
     # -- the calls
 
-    async def put(self, act: Act, key: str) -> None:
+    async def put(self, act: Action, key: str) -> None:
         """Make a strong or eventual write."""
         value = self._value()
         if act.strong:
@@ -258,19 +263,19 @@ class Worker:
         else:
             await self._write(act, key, value)
 
-    def _put(self, act: Act, key: str, value: str, **options: Any) -> Awaitable[kvclient.Item]:
+    def _put(self, act: Action, key: str, value: str, **options: Any) -> Awaitable[kvclient.Item]:
         if act.ttl_ms:
             options["ttl"] = act.ttl_ms / 1000
-        return self._store(act).put(key, self._watch.padded(value), consistency="strong", **options)
+        return self._store(act).put(key, self._context.padded(value), consistency="strong", **options)
 
-    async def create(self, act: Act, key: str) -> None:
+    async def create(self, act: Action, key: str) -> None:
         """Write the key if it is absent."""
         value = self._value()
         await self._mutate(
             act, key, "create", value, lambda options: self._put(act, key, value, create=True, **options)
         )
 
-    async def cas(self, act: Act, key: str) -> None:
+    async def cas(self, act: Action, key: str) -> None:
         """Compare-and-set against the last ETag that this client saw, reading first if needed. Create the key if
         absent.
         """
@@ -285,7 +290,7 @@ class Worker:
             act, key, "cas", value, lambda options: self._put(act, key, value, etag=etag, **options), etag
         )
 
-    async def delete(self, act: Act, key: str) -> None:
+    async def delete(self, act: Action, key: str) -> None:
         """Make a strong or eventual delete."""
         if not act.strong:
             await self._write(act, key, None)
@@ -294,7 +299,7 @@ class Worker:
             act, key, "delete", None, lambda options: self._store(act).delete(key, consistency="strong", **options)
         )
 
-    async def drop(self, act: Act, key: str) -> None:
+    async def drop(self, act: Action, key: str) -> None:
         """Delete the key, conditional on the last ETag that this client saw."""
         etag = self._etags.get(key)
         if etag is not None:
@@ -302,20 +307,20 @@ class Worker:
                 act, key, "delete", None, lambda options: self._kv.delete(key, etag=etag, **options), etag
             )
 
-    async def both(self, act: Act, key: str) -> None:
+    async def both(self, act: Action, key: str) -> None:
         """Make two writes in one single-key transaction. Only the second may ever be visible."""
-        first, second = self._watch.padded(f"{self._name}-hidden"), self._value()
-        steps = (kvclient.Put(first), kvclient.Put(self._watch.padded(second)))
+        first, second = self._context.padded(f"{self._name}-hidden"), self._value()
+        steps = (kvclient.Put(first), kvclient.Put(self._context.padded(second)))
         await self._mutate(act, key, "write", second, lambda options: self._kv.transact(key, steps, **options))
 
-    async def add(self, act: Act, key: str) -> None:
+    async def add(self, act: Action, key: str) -> None:
         """Run two concurrent `update` increments. The client combines them into one write, but each resolves its own
         outcome.
         """
         await asyncio.gather(*(self._add(act, key) for _ in range(2)))
 
-    async def _add(self, act: Act, key: str) -> None:
-        recorder = self._watch.recorder
+    async def _add(self, act: Action, key: str) -> None:
+        recorder = self._context.recorder
         index = recorder.invoke(self._name, "incr", key, 1)
         options: dict[str, Any] = {"timeout": act.timeout_ms / 1000}
 
@@ -323,12 +328,12 @@ class Worker:
             if "operation_id" in options:  # a retry returns the current value, which others may have incremented
                 recorder.ok(index)
                 return
-            self._watch.oracle.answered_applied(self._watch.row_key(key), _standing(item.version))
+            self._context.oracle.check_strong_write(self._context.row_key(key), _stored_version(item.version))
             recorder.ok(index, item.value, item.etag)
 
         for _ in range(SETTLE_MAX):
             call = self._kv.update(key, lambda number: number + 1, default=0, **options)
-            unknown = await self._tell(index, key, call, done)
+            unknown = await self._record_outcome(index, key, call, done)
             if not isinstance(unknown, OutcomeUnknown):
                 return
             options["operation_id"] = unknown.operation_id
@@ -336,23 +341,23 @@ class Worker:
                 break
         recorder.info(index, "outcome-unknown")
 
-    async def sum(self, act: Act, key: str) -> None:
+    async def sum(self, act: Action, key: str) -> None:
         """Add a power of 4 that is unique for this key. Every fifth add sets a minimum that makes it fail."""
-        number = self._watch.adds[key]
+        number = self._context.adds[key]
         if number == ADDS_MAX:
             await self.get(act, key)
             return
-        self._watch.adds[key] += 1
+        self._context.adds[key] += 1
         amount, least = 4**number, 4**ADDS_MAX if number % 5 == 4 else None
         await self._mutate(act, key, "incr", amount, lambda options: self._kv.add(key, amount, least=least, **options))
 
-    async def join(self, act: Act, key: str) -> None:
+    async def join(self, act: Action, key: str) -> None:
         """Run one CRDT operation."""
-        await self._watch.joined.operate(self._kv, act, key)
+        await self._context.crdts.operate(self._kv, act, key)
 
-    async def get(self, act: Act, key: str) -> None:
+    async def get(self, act: Action, key: str) -> None:
         """Make a strong, eventual, session or cached read."""
-        recorder, consistency = self._watch.recorder, _consistency(act)
+        recorder, consistency = self._context.recorder, _consistency(act)
         options: dict[str, Any] = {"consistency": consistency, "timeout": act.timeout_ms / 1000}
         if act.in_session or act.max_age_ms:
             session = self._session_name if act.in_session else ""
@@ -363,33 +368,33 @@ class Worker:
             index = recorder.invoke(self._name, "read", key, mode=consistency)
         r = None if act.strong or act.copies < 1 else act.copies
         call = self._store(act).get(key, r=r, **options)
-        await self._tell(index, key, call, lambda item: self._on_read(act, index, key, item))
+        await self._record_outcome(index, key, call, lambda item: self._on_read(act, index, key, item))
 
-    def _on_read(self, act: Act, index: int, key: str, item: Answer) -> None:
-        self._watch.check_shown(key, item, is_strong=act.strong)
+    def _on_read(self, act: Action, index: int, key: str, item: ReadResult) -> None:
+        self._context.check_read(key, item, is_strong=act.strong)
         self._note(key, item)
-        self._watch.recorder.ok(index, self._watch.shown(item), item.etag if item else None)
+        self._context.recorder.ok(index, self._context.history_value(item), item.etag if item else None)
 
-    async def watch(self, act: Act, key: str) -> None:
+    async def watch(self, act: Action, key: str) -> None:
         """Start watching the key for the rest of the run."""
-        watcher = Watcher(self._watch, self._name, self._kv, key)
-        self._watch.watchers.append(watcher)
+        watcher = Watcher(self._context, self._name, self._kv, key)
+        self._context.watchers.append(watcher)
         self._watching.append(asyncio.create_task(watcher.main()))
 
-    async def lock(self, act: Act, key: str) -> None:
+    async def lock(self, act: Action, key: str) -> None:
         """Acquire the lock if it becomes free in time, check it, and hold it for a while."""
         with suppress(KvError):
             async with self._kv.lock(key, ttl=act.ttl_ms / 1000, wait=act.timeout_ms / 1000) as lease:
-                self._watch.holders.enter(key, self._name, lease)
+                self._context.locks.enter(key, self._name, lease)
                 until_ms = WALL_EPOCH_MS + (lease.lost.at_s - EPOCH_S) * 1000
                 item = await self._kv.get(key, consistency="strong", timeout=act.ttl_ms / 1000)
-                self._watch.holders.check_key(key, self._name, lease, until_ms, item)
+                self._context.locks.check_key(key, self._name, lease, until_ms, item)
                 await asyncio.sleep(act.ttl_ms / 1000 * float(act.option))
 
-    async def _write(self, act: Act, key: str, value: str | None) -> None:
+    async def _write(self, act: Action, key: str, value: str | None) -> None:
         """Make an eventual write, or an eventual delete if `value` is None."""
         f: Function = "delete" if value is None else "write"
-        recorder = self._watch.recorder
+        recorder = self._context.recorder
         index = recorder.invoke(self._name, f, key, value, mode="eventual", ttl_ms=act.ttl_ms)
         options: dict[str, Any] = {
             "consistency": "eventual",
@@ -401,58 +406,58 @@ class Worker:
         if value is None:
             call = self._kv.delete(key, **options)
         else:
-            call = self._kv.put(key, self._watch.padded(value), **options)
+            call = self._kv.put(key, self._context.padded(value), **options)
         seen = self._seen.get(key, NO_VERSION)
-        await self._tell(index, key, call, lambda item: self._on_written(act, index, key, item, seen))
+        await self._record_outcome(index, key, call, lambda item: self._on_written(act, index, key, item, seen))
 
-    def _on_written(self, act: Act, index: int, key: str, item: kvclient.Item | None, seen: Version) -> None:
+    def _on_written(self, act: Action, index: int, key: str, item: kvclient.Item | None, seen: Version) -> None:
         if item is not None:
-            self._watch.check_written(act, key, item)
+            self._context.check_written(act, key, item)
             self._check_order(key, item, seen)
             self._note(key, item)
-        self._watch.recorder.ok(index, etag=item.etag if item else None)
+        self._context.recorder.ok(index, etag=item.etag if item else None)
 
     # -- multi-key calls
 
-    async def _make_many(self, act: Act) -> None:
-        recorder, consistency, is_read = self._watch.recorder, _consistency(act), act.f == "get"
+    async def _make_many(self, act: Action) -> None:
+        recorder, consistency, is_read = self._context.recorder, _consistency(act), act.f == "get"
         values = {key: None if is_read else self._value() for key in act.keys}
         f: Function = "read" if is_read else "write"
         indexes = {key: recorder.invoke(self._name, f, key, values[key], mode=consistency) for key in act.keys}
         options: dict[str, Any] = {"consistency": consistency, "timeout": act.timeout_ms / 1000}
-        answers: dict[str, Any]
+        responses: dict[str, Any]
         seen = dict(self._seen)
         if is_read:
-            answers = dict(await self._kv.get_many(act.keys, **options))
+            responses = dict(await self._kv.get_many(act.keys, **options))
         elif act.option == "at once":
-            answers = await self._put_at_once(values, act.timeout_ms / 1000)
+            responses = await self._put_at_once(values, act.timeout_ms / 1000)
         else:
-            items = {key: self._watch.padded(value or "") for key, value in values.items()}
-            answers = dict(await self._kv.put_many(items, w=None if act.strong else _w(act), **options))
-        for key, answer in answers.items():
+            items = {key: self._context.padded(value or "") for key, value in values.items()}
+            responses = dict(await self._kv.put_many(items, w=None if act.strong else _w(act), **options))
+        for key, response in responses.items():
             index = indexes[key]
-            if isinstance(answer, KvError):
-                if answer.outcome == "not applied":
-                    recorder.fail(index, answer.code)
+            if isinstance(response, KvError):
+                if response.outcome == "not applied":
+                    recorder.fail(index, response.code)
                 else:
-                    recorder.info(index, answer.code)
+                    recorder.info(index, response.code)
             elif is_read:
-                self._on_read(act, index, key, answer)
-            elif answer is not None and not answer.version:  # applied, but no node remembers the version
+                self._on_read(act, index, key, response)
+            elif response is not None and not response.version:  # applied, but no node remembers the version
                 recorder.ok(index)
             else:
-                self._on_written(act, index, key, answer, seen.get(key, NO_VERSION))
+                self._on_written(act, index, key, response, seen.get(key, NO_VERSION))
 
     async def _put_at_once(self, values: dict[str, str | None], timeout: float) -> dict[str, Any]:
         """Write all `values` in one transaction. Return each key's item, or the error for every key."""
-        steps = {key: kvclient.Put(self._watch.padded(value or ""), create=False) for key, value in values.items()}
+        steps = {key: kvclient.Put(self._context.padded(value or ""), create=False) for key, value in values.items()}
         try:
             return dict(await self._kv.transact(steps, timeout=timeout))
         except KvError as error:
             return dict.fromkeys(values, error)
 
 
-def _standing(version: Version) -> Version:
+def _stored_version(version: Version) -> Version:
     """Return the version that was finally stored, given that of a value that may have been replaced in
     the same write.
     """
@@ -461,16 +466,16 @@ def _standing(version: Version) -> Version:
     return Version((int.from_bytes(version[:VERSION_BYTES], "big") + 1).to_bytes(VERSION_BYTES, "big"))
 
 
-def _consistency(act: Act) -> Consistency:
+def _consistency(act: Action) -> Consistency:
     return "strong" if act.strong else "eventual"
 
 
-def _w(act: Act) -> Any:
+def _w(act: Action) -> Any:
     """Return the `w` argument for the client call."""
     return "any" if act.copies < 0 else act.copies or None
 
 
-_CALLS: Final[dict[str, Callable[[Worker, Act, str], Awaitable[None]]]] = {
+_CALLS: Final[dict[str, Callable[[Worker, Action, str], Awaitable[None]]]] = {
     "put": Worker.put,
     "get": Worker.get,
     "cas": Worker.cas,

@@ -44,20 +44,20 @@ def read(saw: Value, call: int, ret: int, etag: str | None = None, **fields: obj
     return _operation("read", None, call, ret, "strong", saw=saw, saw_etag=etag, **fields)
 
 
-def weak_wrote(value: Value, call: int, ret: int | None, **fields: object) -> Operation:
+def eventual_write(value: Value, call: int, ret: int | None, **fields: object) -> Operation:
     return _operation("write", value, call, ret, "eventual", **fields)
 
 
-def weak_deleted(call: int, ret: int | None, **fields: object) -> Operation:
+def eventual_delete(call: int, ret: int | None, **fields: object) -> Operation:
     return _operation("delete", None, call, ret, "eventual", **fields)
 
 
-def weak_read(saw: Value, call: int, ret: int, **fields: object) -> Operation:
+def eventual_read(saw: Value, call: int, ret: int, **fields: object) -> Operation:
     return _operation("read", None, call, ret, "eventual", saw=saw, **fields)
 
 
-def at_rest(saw: Value, call: int, node: str, etag: str | None = None) -> Operation:
-    return weak_read(saw, call, call + 1, is_final=True, node=node, saw_etag=etag)
+def final_read(saw: Value, call: int, node: str, etag: str | None = None) -> Operation:
+    return eventual_read(saw, call, call + 1, is_final=True, node=node, saw_etag=etag)
 
 
 def history(*operations: Operation) -> list[Operation]:
@@ -65,7 +65,7 @@ def history(*operations: Operation) -> list[Operation]:
     return [replace(operation, index=number, process=number) for number, operation in enumerate(operations)]
 
 
-def of_key(*operations: Operation) -> KeyHistory:
+def key_history(*operations: Operation) -> KeyHistory:
     """Return the `KeyHistory` of operations that all use the same key."""
     [made] = by_key(history(*operations))
     return made
@@ -80,7 +80,7 @@ class Register:
         self._held: Value = None
         self._etag: str | None = None
         self._known: dict[int, str] = {}
-        self._afloat: list[Operation] = []
+        self._floating: list[Operation] = []
         self._operations: list[Operation] = []
 
     def run(self, count: int) -> list[Operation]:
@@ -92,15 +92,15 @@ class Register:
             ret = self._free[client] = call + rng.randint(1, 40)
             moments.append((rng.randint(call, ret), call, ret, client))
         for number, (_, call, ret, client) in enumerate(sorted(moments)):
-            self._take_up()
+            self._apply_floating_write()
             self._operations.append(self._do(client, f"c{client}-{number}", call, ret))
         return history(*sorted(self._operations, key=lambda operation: operation.call_ns))
 
     def _do(self, client: int, value: str, call: int, ret: int) -> Operation:
         rng = self._rng
         if rng.random() < self._weak:
-            write = weak_wrote(value, call, None if rng.random() < self._unknown else ret, saw_etag=f"E{value}")
-            self._afloat.append(write)
+            write = eventual_write(value, call, None if rng.random() < self._unknown else ret, saw_etag=f"E{value}")
+            self._floating.append(write)
             return write
         kind = rng.choice(["read", "read", "write", "cas", "cas", "create", "delete"])
         if kind == "read" or (kind == "cas" and client not in self._known):
@@ -109,27 +109,27 @@ class Register:
             return read(self._held, call, ret, self._etag)
         f: Function = kind  # type: ignore[assignment]
         etag = self._known[client] if f == "cas" else None
-        asked = _operation(f, None if f == "delete" else value, call, ret, "strong", etag=etag)
+        requested = _operation(f, None if f == "delete" else value, call, ret, "strong", etag=etag)
         is_refused = (f == "create" and self._held is not None) or (f == "cas" and etag != self._etag)
         if rng.random() < self._unknown:
             if not is_refused and rng.random() < 0.5:
-                self._change(asked)
-            return replace(asked, status="info", return_ns=None)
+                self._change(requested)
+            return replace(requested, status="info", return_ns=None)
         if is_refused:
-            return replace(asked, result=False, saw=self._held, saw_etag=self._etag)
-        self._change(asked)
-        return replace(asked, saw_etag=self._etag)
+            return replace(requested, result=False, saw=self._held, saw_etag=self._etag)
+        self._change(requested)
+        return replace(requested, saw_etag=self._etag)
 
     def _change(self, change: Operation) -> None:
         if change.f != "delete" or self._held is not None:
-            afloat = self._afloat
-            self._afloat = [w for w in afloat if w.return_ns is None or w.return_ns >= change.call_ns]
+            afloat = self._floating
+            self._floating = [w for w in afloat if w.return_ns is None or w.return_ns >= change.call_ns]
         self._held = change.value
         self._etag = None if change.f == "delete" else f"E{change.value}"
 
-    def _take_up(self) -> None:
-        if self._afloat and self._rng.random() < 0.4:
-            taken = self._afloat.pop(self._rng.randrange(len(self._afloat)))
+    def _apply_floating_write(self) -> None:
+        if self._floating and self._rng.random() < 0.4:
+            taken = self._floating.pop(self._rng.randrange(len(self._floating)))
             self._held, self._etag = taken.value, f"E{taken.value}"
 
 
@@ -143,10 +143,10 @@ def good_history(
 def damaged(operations: list[Operation], seed: int) -> list[Operation]:
     """Return the history with one read's result changed, which usually makes it non-linearizable."""
     rng = Random(seed)
-    looked = [at for at, operation in enumerate(operations) if operation.is_read]
-    if not looked:
+    reads = [at for at, operation in enumerate(operations) if operation.is_read]
+    if not reads:
         return operations
     values = [operation.value for operation in operations if not operation.is_read] + [None]
-    at = rng.choice(looked)
+    at = rng.choice(reads)
     changed = replace(operations[at], saw=rng.choice(values), saw_etag=None)
     return [*operations[:at], changed, *operations[at + 1 :]]

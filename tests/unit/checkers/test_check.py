@@ -10,18 +10,18 @@ from dataclasses import replace
 
 import pytest
 from unit.checkers.histories import (
-    at_rest,
     counted,
     created,
     deleted,
+    eventual_delete,
+    eventual_read,
+    eventual_write,
+    final_read,
     good_history,
     history,
     read,
     refused,
     swapped,
-    weak_deleted,
-    weak_read,
-    weak_wrote,
     wrote,
 )
 
@@ -38,51 +38,51 @@ def etagged(operation: Operation, number: int) -> Operation:
     return replace(operation, saw_etag=version(number))
 
 
-def told(saw: str | None, call: int, ret: int, number: int = 0) -> Operation:
+def session_read(saw: str | None, call: int, ret: int, number: int = 0) -> Operation:
     """Return a read in the session "s1"."""
-    return weak_read(saw, call, ret, session="s1", saw_etag=version(number) if number else None)
+    return eventual_read(saw, call, ret, session="s1", saw_etag=version(number) if number else None)
 
 
-PLANTED = {
+VIOLATIONS = {
     "a stale read": (["linear", "superseded"], [wrote("a", 0, 1), wrote("b", 2, 3), read("a", 4, 5)]),
     "a lost write": (["linear", "superseded"], [wrote("a", 0, 1), read(None, 2, 3)]),
     "a resurrection": (["linear", "superseded"], [wrote("a", 0, 1), deleted(2, 3), read("a", 4, 5)]),
-    "a resurrection in a final read": (["superseded"], [wrote("a", 0, 1), deleted(2, 3), at_rest("a", 9, "n1")]),
-    "a lost write in a final read": (["superseded"], [wrote("a", 0, 1), at_rest(None, 9, "n1")]),
-    "an old write in a final read": (["superseded"], [wrote("a", 0, 1), wrote("b", 2, 3), at_rest("a", 9, "n1")]),
-    "a lost eventual write": (["superseded"], [weak_wrote("a", 0, 1), at_rest(None, 9, "n1")]),
+    "a resurrection in a final read": (["superseded"], [wrote("a", 0, 1), deleted(2, 3), final_read("a", 9, "n1")]),
+    "a lost write in a final read": (["superseded"], [wrote("a", 0, 1), final_read(None, 9, "n1")]),
+    "an old write in a final read": (["superseded"], [wrote("a", 0, 1), wrote("b", 2, 3), final_read("a", 9, "n1")]),
+    "a lost eventual write": (["superseded"], [eventual_write("a", 0, 1), final_read(None, 9, "n1")]),
     "an eventual write that overrides a later strong write": (
         ["mixed", "superseded"],
-        [weak_wrote("w", 0, 1), wrote("a", 2, 3), read("w", 4, 5)],
+        [eventual_write("w", 0, 1), wrote("a", 2, 3), read("w", 4, 5)],
     ),
     "an eventual delete undone in a final read": (
         ["succession"],
-        [weak_wrote("a", 0, 1, node="n1"), weak_deleted(2, 3, node="n1"), at_rest("a", 9, "n2")],
+        [eventual_write("a", 0, 1, node="n1"), eventual_delete(2, 3, node="n1"), final_read("a", 9, "n2")],
     ),
     "an eventual write undone in a final read": (
         ["succession"],
-        [weak_wrote("a", 0, 1, node="n1"), weak_wrote("b", 2, 3, node="n1"), at_rest("a", 9, "n2")],
+        [eventual_write("a", 0, 1, node="n1"), eventual_write("b", 2, 3, node="n1"), final_read("a", 9, "n2")],
     ),
     "an old delete that wins": (
         ["succession"],
         [
-            weak_wrote("a", 0, 1),
-            weak_deleted(2, 3, node="n1"),
-            weak_wrote("b", 4, 5, node="n1"),
-            at_rest(None, 9, "n2"),
+            eventual_write("a", 0, 1),
+            eventual_delete(2, 3, node="n1"),
+            eventual_write("b", 4, 5, node="n1"),
+            final_read(None, 9, "n2"),
         ],
     ),
     "a value out of thin air": (["linear", "origin"], [read("a", 0, 1)]),
     "a value of a failed write": (["linear", "origin"], [wrote("a", 0, 1, status="fail"), read("a", 2, 3)]),
-    "a dirty read": (["origin"], [wrote("a", 0, 1, status="fail"), weak_read("a", 0, 1)]),
-    "a value before it was written": (["origin"], [weak_read("a", 0, 1), weak_wrote("a", 2, 3)]),
+    "a dirty read": (["origin"], [wrote("a", 0, 1, status="fail"), eventual_read("a", 0, 1)]),
+    "a value before it was written": (["origin"], [eventual_read("a", 0, 1), eventual_write("a", 2, 3)]),
     "a refused value": (
         ["linear", "origin"],
         [wrote("a", 0, 1), refused("create", "b", 2, 3, "a"), read("b", 4, 5)],
     ),
     "an unchosen value that was read": (
         ["linear"],
-        [wrote("a", 0, 1), wrote("b", 2, None), weak_read("b", 3, 4), read("a", 5, 6)],
+        [wrote("a", 0, 1), wrote("b", 2, None), eventual_read("b", 3, 4), read("a", 5, 6)],
     ),
     "one ETag, two winners": (
         ["linear", "unique"],
@@ -108,23 +108,28 @@ PLANTED = {
     ),
     "a session that reads an older version": (
         ["sessions"],
-        [etagged(wrote("a", 0, 1), 1), etagged(wrote("b", 2, 3), 2), told("b", 4, 5, 2), told("a", 6, 7, 1)],
+        [
+            etagged(wrote("a", 0, 1), 1),
+            etagged(wrote("b", 2, 3), 2),
+            session_read("b", 4, 5, 2),
+            session_read("a", 6, 7, 1),
+        ],
     ),
     "a session that misses a value it had read": (
         ["sessions"],
-        [etagged(wrote("a", 0, 1), 1), told("a", 2, 3, 1), told(None, 4, 5)],
+        [etagged(wrote("a", 0, 1), 1), session_read("a", 2, 3, 1), session_read(None, 4, 5)],
     ),
     "a session that misses its own delete": (
         ["sessions"],
-        [etagged(wrote("a", 0, 1), 1), deleted(2, 3, session="s1"), told("a", 4, 5, 1)],
+        [etagged(wrote("a", 0, 1), 1), deleted(2, 3, session="s1"), session_read("a", 4, 5, 1)],
     ),
     "a cached read that is too stale": (
         ["cached"],
-        [wrote("a", 0, 1), wrote("b", 2, 3), weak_read("a", 1_000_004, 1_000_005, max_age_ms=1)],
+        [wrote("a", 0, 1), wrote("b", 2, 3), eventual_read("a", 1_000_004, 1_000_005, max_age_ms=1)],
     ),
     "a cached read that misses its client's write": (
         ["cached"],
-        [wrote("a", 0, 1), wrote("b", 2, 3, client="c"), weak_read("a", 4, 5, client="c", max_age_ms=9)],
+        [wrote("a", 0, 1), wrote("b", 2, 3, client="c"), eventual_read("a", 4, 5, client="c", max_age_ms=9)],
     ),
     "a lost increment": (["linear", "counters"], [counted(1, 0, 1), counted(1, 2, 3)]),
     "an increment that counts twice": (["linear", "counters"], [counted(1, 0, 1), read(2, 2, 3)]),
@@ -142,35 +147,35 @@ PLANTED = {
     ),
     "a final read that misses an increment": (
         ["counters", "convergence"],
-        [counted(1, 0, 1), counted(2, 2, 3), at_rest(1, 9, "n1"), at_rest(2, 9, "n2")],
+        [counted(1, 0, 1), counted(2, 2, 3), final_read(1, 9, "n1"), final_read(2, 9, "n2")],
     ),
     "replicas that differ": (
         ["convergence"],
-        [weak_wrote("a", 0, 1), weak_wrote("b", 0, 1), at_rest("a", 9, "n1"), at_rest("b", 9, "n2")],
+        [eventual_write("a", 0, 1), eventual_write("b", 0, 1), final_read("a", 9, "n1"), final_read("b", 9, "n2")],
     ),
     "replicas with two versions": (
         ["convergence"],
-        [wrote("a", 0, 1), at_rest("a", 9, "n1", "A"), at_rest("a", 9, "n2", "B")],
+        [wrote("a", 0, 1), final_read("a", 9, "n1", "A"), final_read("a", 9, "n2", "B")],
     ),
 }
 
 
-@pytest.mark.parametrize("name", PLANTED)
+@pytest.mark.parametrize("name", VIOLATIONS)
 def test_violation_is_caught_by_the_expected_checkers(name: str) -> None:
-    caught_by, operations = PLANTED[name]
+    caught_by, operations = VIOLATIONS[name]
     report = check_history(history(*operations))
     caught = {finding.checker for finding in report.findings}
     assert not report.is_ok
     assert set(caught_by) <= caught, str(report)
 
 
-@pytest.mark.parametrize("name", PLANTED)
+@pytest.mark.parametrize("name", VIOLATIONS)
 def test_violation_is_found_among_valid_operations(name: str) -> None:
     """The history also contains many valid operations on another key."""
-    caught_by, operations = PLANTED[name]
+    caught_by, operations = VIOLATIONS[name]
     others = [replace(one, key="other") for one in good_history(1, 100)]
-    planted = [replace(one, key="planted") for one in operations]
-    report = check_history(history(*others, *planted))
+    violation = [replace(one, key="planted") for one in operations]
+    report = check_history(history(*others, *violation))
     assert {finding.key for finding in report.findings} == {"planted"}
     assert set(caught_by) <= {finding.checker for finding in report.findings}
     assert all({one.key for one in finding.evidence} == {"planted"} for finding in report.findings)
@@ -184,57 +189,76 @@ def test_violation_is_found_among_valid_operations(name: str) -> None:
         pytest.param([wrote("a", 0, 1), deleted(2, None), read(None, 4, 5)], id="an unknown delete"),
         pytest.param([wrote("a", 0, 1, ttl_ms=5), read(None, 4, 5)], id="an expiry"),
         pytest.param([created("a", 0, 1, ttl_ms=5), created("b", 2, 3)], id="a create after an expiry"),
-        pytest.param([created("a", 0, 1), weak_deleted(2, None), created("b", 4, 5)], id="a create after a delete"),
-        pytest.param([weak_wrote("a", 0, 1), deleted(2, 3), at_rest("a", 9, "n1")], id="a delete that found nothing"),
-        pytest.param([weak_wrote("a", 0, 1), weak_wrote("b", 2, 3), at_rest("a", 9, "n1")], id="a slow clock"),
+        pytest.param([created("a", 0, 1), eventual_delete(2, None), created("b", 4, 5)], id="a create after a delete"),
         pytest.param(
-            [weak_wrote("a", 0, 1, node="n1"), weak_deleted(2, 3, node="n2"), at_rest("a", 9, "n1")],
+            [eventual_write("a", 0, 1), deleted(2, 3), final_read("a", 9, "n1")], id="a delete that found nothing"
+        ),
+        pytest.param(
+            [eventual_write("a", 0, 1), eventual_write("b", 2, 3), final_read("a", 9, "n1")], id="a slow clock"
+        ),
+        pytest.param(
+            [eventual_write("a", 0, 1, node="n1"), eventual_delete(2, 3, node="n2"), final_read("a", 9, "n1")],
             id="a delete with a slow clock",
         ),
         pytest.param(
-            [weak_wrote("a", 0, 5, node="n1"), weak_deleted(2, 3, node="n1"), at_rest("a", 9, "n1")],
+            [eventual_write("a", 0, 5, node="n1"), eventual_delete(2, 3, node="n1"), final_read("a", 9, "n1")],
             id="a delete at the same time",
         ),
         pytest.param(
-            [weak_wrote("a", 0, 1, node="n1"), weak_deleted(2, None, node="n1"), at_rest("a", 9, "n1")],
+            [eventual_write("a", 0, 1, node="n1"), eventual_delete(2, None, node="n1"), final_read("a", 9, "n1")],
             id="an unknown eventual delete",
         ),
         pytest.param(
-            [weak_wrote("a", 0, 1, node="n1"), weak_deleted(2, 3, node="n1"), weak_read("a", 4, 5)],
+            [eventual_write("a", 0, 1, node="n1"), eventual_delete(2, 3, node="n1"), eventual_read("a", 4, 5)],
             id="a stale read of a deleted key",
         ),
         pytest.param(
             [
-                weak_deleted(0, 1, node="n1"),
-                weak_wrote("a", 2, 3, node="n1"),
-                weak_deleted(2, 5),
-                at_rest(None, 9, "n1"),
+                eventual_delete(0, 1, node="n1"),
+                eventual_write("a", 2, 3, node="n1"),
+                eventual_delete(2, 5),
+                final_read(None, 9, "n1"),
             ],
             id="another delete",
         ),
-        pytest.param([wrote("a", 0, 1), weak_read(None, 2, 3)], id="a stale eventual read"),
+        pytest.param([wrote("a", 0, 1), eventual_read(None, 2, 3)], id="a stale eventual read"),
         pytest.param(
-            [etagged(wrote("a", 0, 1), 1), etagged(wrote("b", 2, 3, session="s2"), 2), told("a", 4, 5, 1)],
+            [etagged(wrote("a", 0, 1), 1), etagged(wrote("b", 2, 3, session="s2"), 2), session_read("a", 4, 5, 1)],
             id="a session that had not seen the newer write",
         ),
         pytest.param(
-            [etagged(wrote("a", 0, 1), 2), told("a", 2, 3, 2), deleted(4, 9), told(None, 4, 5), told("a", 4, 5, 1)],
+            [
+                etagged(wrote("a", 0, 1), 2),
+                session_read("a", 2, 3, 2),
+                deleted(4, 9),
+                session_read(None, 4, 5),
+                session_read("a", 4, 5, 1),
+            ],
             id="a session that encounters a delete",
         ),
         pytest.param(
-            [etagged(wrote("a", 0, 1, ttl_ms=9), 2), told("a", 2, 3, 2), told(None, 10_000_000, 10_000_001)],
+            [
+                etagged(wrote("a", 0, 1, ttl_ms=9), 2),
+                session_read("a", 2, 3, 2),
+                session_read(None, 10_000_000, 10_000_001),
+            ],
             id="a session that encounters an expiry",
         ),
         pytest.param(
-            [etagged(wrote("a", 0, 1, client="d"), 1), deleted(2, 3), told("a", 4, 5, 1), told(None, 6, 7)],
+            [
+                etagged(wrote("a", 0, 1, client="d"), 1),
+                deleted(2, 3),
+                session_read("a", 4, 5, 1),
+                session_read(None, 6, 7),
+            ],
             id="a session that reads a deleted value from a lagging replica",
         ),
         pytest.param(
-            [wrote("a", 0, 1), wrote("b", 2, 3, client="d"), weak_read("a", 4, 5, client="c", max_age_ms=9)],
+            [wrote("a", 0, 1), wrote("b", 2, 3, client="d"), eventual_read("a", 4, 5, client="c", max_age_ms=9)],
             id="a cached read within max_age",
         ),
-        pytest.param([weak_wrote("a", 0, 1), read(None, 2, 3), at_rest("a", 9, "n1")], id="C1"),
-        pytest.param([counted(1, 0, 1), counted(None, 2, None), at_rest(1, 9, "n1")], id="an unknown increment"),
+        pytest.param([eventual_write("a", 0, 1), read(None, 2, 3), final_read("a", 9, "n1")], id="C1"),
+        pytest.param([counted(1, 0, 1), counted(None, 2, None), final_read(1, 9, "n1")], id="an unknown increment"),
         pytest.param([etagged(wrote("a", 0, 3), 9), etagged(wrote("b", 2, 5), 8)], id="concurrent versions"),
         pytest.param(
             [etagged(wrote("a", 0, 1), 9), deleted(2, 3), etagged(wrote("b", 4, 5), 8)],
@@ -242,15 +266,17 @@ def test_violation_is_found_among_valid_operations(name: str) -> None:
         ),
         pytest.param(
             [
-                etagged(weak_wrote("a", 0, 1, ttl_ms=9), 9),
+                etagged(eventual_write("a", 0, 1, ttl_ms=9), 9),
                 etagged(read("a", 3_000_000_000, 3_000_000_001), 9),
                 etagged(wrote("b", 4_000_000_000, 4_000_000_001), 8),
             ],
             id="a lower version after an expiry delayed by a slow clock",
         ),
-        pytest.param([weak_wrote("a", 0, 1), weak_wrote("a", 0, 1), at_rest("a", 9, "n1")], id="a value written twice"),
         pytest.param(
-            [wrote("a", 0, 1), at_rest("a", 9, "n1"), wrote("b", 10, 11), at_rest("b", 12, "n2")],
+            [eventual_write("a", 0, 1), eventual_write("a", 0, 1), final_read("a", 9, "n1")], id="a value written twice"
+        ),
+        pytest.param(
+            [wrote("a", 0, 1), final_read("a", 9, "n1"), wrote("b", 10, 11), final_read("b", 12, "n2")],
             id="a change between final reads",
         ),
         pytest.param(
@@ -301,7 +327,7 @@ def test_empty_history_has_nothing_to_check() -> None:
 
 
 def test_report_converts_to_json() -> None:
-    caught_by, operations = PLANTED["a stale read"]
+    caught_by, operations = VIOLATIONS["a stale read"]
     report = check_history(history(*operations)).as_json()
     assert report["ok"] is False
     [linear] = [checker for checker in report["checkers"] if checker["name"] == "linear"]

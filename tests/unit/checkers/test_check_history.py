@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 from click.testing import CliRunner, Result
-from unit.checkers.histories import counted, good_history, history, read, weak_wrote, wrote
+from unit.checkers.histories import counted, eventual_write, good_history, history, read, wrote
 
 from scripts import check_history
 from scripts.harness.checkers.history import dump
@@ -20,7 +20,7 @@ BAD = [
     wrote("<a>", 0, 1_000_000),
     wrote("b", 2_000_000, 3_000_000),
     read("<a>", 4_000_000, 5_000_000),
-    weak_wrote("c", 4_500_000, None),
+    eventual_write("c", 4_500_000, None),
 ]
 
 
@@ -46,14 +46,14 @@ def test_violation_exits_with_1_and_prints_the_evidence(tmp_path: Path) -> None:
 
 def test_unreadable_history_exits_with_2_and_names_the_line(tmp_path: Path) -> None:
     (tmp_path / "bad.jsonl").write_text('{"i":0}\n')
-    for name, words in (
+    for name, expected in (
         ("bad.jsonl", 'line 1 has "process" None'),
         ("missing.jsonl", "cannot read"),
         (".", "cannot read"),
     ):
         result = CliRunner().invoke(check_history.main, [str(tmp_path / name)])
         assert result.exit_code == 2
-        assert words in " ".join(result.output.split())
+        assert expected in " ".join(result.output.split())
 
 
 def test_key_that_exhausts_the_search_budget_exits_with_3(tmp_path: Path) -> None:

@@ -12,12 +12,12 @@ from unit.checkers.histories import (
     created,
     damaged,
     deleted,
+    eventual_read,
     good_history,
-    of_key,
+    key_history,
     read,
     refused,
     swapped,
-    weak_read,
     wrote,
 )
 
@@ -30,40 +30,43 @@ from scripts.harness.checkers.search import Verdict
 @pytest.mark.parametrize(
     ("is_good", "history"),
     [
-        (True, of_key(wrote("a", 0, 1), read("a", 2, 3))),
-        (False, of_key(wrote("a", 0, 1), read(None, 2, 3))),
-        (True, of_key(wrote("a", 0, 3), read(None, 1, 2), read("a", 2, 4))),
-        (False, of_key(wrote("a", 0, 5), read("a", 1, 2), read(None, 3, 4))),
-        (True, of_key(wrote("a", 0, None), read(None, 1, 2), read("a", 30, 40))),
-        (False, of_key(wrote("a", 5, None), read("a", 1, 2))),
-        (False, of_key(wrote("a", 0, 1, "A"), swapped("A", "b", 2, 9), swapped("A", "c", 2, 9))),
-        (True, of_key(wrote("a", 0, 1, "A"), swapped("A", "b", 2, 9), refused("cas", "c", 2, 9, "b", etag="A"))),
-        (False, of_key(wrote("a", 0, 1), refused("create", "b", 2, 3, None))),
-        (False, of_key(wrote("a", 0, 1, "A"), refused("cas", "b", 2, 3, "a", etag="A", saw_etag="A"))),
-        (True, of_key(wrote("a", 0, 1, "A"), deleted(2, 9), refused("cas", "b", 2, 9, "a", etag="A", saw_etag="A"))),
-        (False, of_key(wrote("a", 0, 1), wrote("b", 2, 3), read("a", 4, 5))),
-        (False, of_key(created("a", 0, 1), created("b", 2, 3))),
-        (True, of_key(created("a", 0, 1), deleted(0, None), created("b", 2, 3))),
-        (True, of_key(created("a", 0, 1, ttl_ms=1), created("b", 2, 3))),
-        (False, of_key(wrote("a", 0, 1, ttl_ms=1), wrote("b", 2, 3), read("a", 4, 5))),
-        (False, of_key(read("never written", 0, 1))),
-        (True, of_key(counted(1, 0, 5), counted(2, 0, 5), read(2, 6, 7))),
-        (True, of_key(counted(1, 0, 1), counted(None, 2, None), read(1, 3, 4), read(2, 5, 6))),
-        (True, of_key(counted(1, 0, 1), counted(None, 2, None), weak_read(1, 3, 4), read(1, 5, 6))),
+        (True, key_history(wrote("a", 0, 1), read("a", 2, 3))),
+        (False, key_history(wrote("a", 0, 1), read(None, 2, 3))),
+        (True, key_history(wrote("a", 0, 3), read(None, 1, 2), read("a", 2, 4))),
+        (False, key_history(wrote("a", 0, 5), read("a", 1, 2), read(None, 3, 4))),
+        (True, key_history(wrote("a", 0, None), read(None, 1, 2), read("a", 30, 40))),
+        (False, key_history(wrote("a", 5, None), read("a", 1, 2))),
+        (False, key_history(wrote("a", 0, 1, "A"), swapped("A", "b", 2, 9), swapped("A", "c", 2, 9))),
+        (True, key_history(wrote("a", 0, 1, "A"), swapped("A", "b", 2, 9), refused("cas", "c", 2, 9, "b", etag="A"))),
+        (False, key_history(wrote("a", 0, 1), refused("create", "b", 2, 3, None))),
+        (False, key_history(wrote("a", 0, 1, "A"), refused("cas", "b", 2, 3, "a", etag="A", saw_etag="A"))),
         (
             True,
-            of_key(
+            key_history(wrote("a", 0, 1, "A"), deleted(2, 9), refused("cas", "b", 2, 9, "a", etag="A", saw_etag="A")),
+        ),
+        (False, key_history(wrote("a", 0, 1), wrote("b", 2, 3), read("a", 4, 5))),
+        (False, key_history(created("a", 0, 1), created("b", 2, 3))),
+        (True, key_history(created("a", 0, 1), deleted(0, None), created("b", 2, 3))),
+        (True, key_history(created("a", 0, 1, ttl_ms=1), created("b", 2, 3))),
+        (False, key_history(wrote("a", 0, 1, ttl_ms=1), wrote("b", 2, 3), read("a", 4, 5))),
+        (False, key_history(read("never written", 0, 1))),
+        (True, key_history(counted(1, 0, 5), counted(2, 0, 5), read(2, 6, 7))),
+        (True, key_history(counted(1, 0, 1), counted(None, 2, None), read(1, 3, 4), read(2, 5, 6))),
+        (True, key_history(counted(1, 0, 1), counted(None, 2, None), eventual_read(1, 3, 4), read(1, 5, 6))),
+        (
+            True,
+            key_history(
                 counted(2, 0, 1, by=2),
                 counted(None, 2, None),
-                weak_read(3, 3, 4),
+                eventual_read(3, 3, 4),
                 counted(2, 5, 6, by=-1),
                 counted(3, 7, 8),
             ),
         ),
-        (False, of_key(counted(1, 0, 1), counted(1, 2, 3))),
-        (False, of_key(counted(1, 0, 1), counted(None, 2, None), read(3, 5, 6))),
-        (True, of_key(wrote("a", 0, None), weak_read("a", 1, 2), read("a", 3, 4))),
-        (False, of_key(wrote("a", 0, None), weak_read("a", 1, 2), read(None, 3, 4))),
+        (False, key_history(counted(1, 0, 1), counted(1, 2, 3))),
+        (False, key_history(counted(1, 0, 1), counted(None, 2, None), read(3, 5, 6))),
+        (True, key_history(wrote("a", 0, None), eventual_read("a", 1, 2), read("a", 3, 4))),
+        (False, key_history(wrote("a", 0, None), eventual_read("a", 1, 2), read(None, 3, 4))),
     ],
 )
 def test_valid_and_invalid_histories_are_distinguished(is_good: bool, history: KeyHistory) -> None:
@@ -71,20 +74,20 @@ def test_valid_and_invalid_histories_are_distinguished(is_good: bool, history: K
 
 
 def test_failed_operation_has_no_effect() -> None:
-    assert is_linearizable(of_key(wrote("a", 0, 1, status="fail"), read(None, 2, 3)))
-    assert not is_linearizable(of_key(wrote("a", 0, 1, status="fail"), read("a", 2, 3)))
+    assert is_linearizable(key_history(wrote("a", 0, 1, status="fail"), read(None, 2, 3)))
+    assert not is_linearizable(key_history(wrote("a", 0, 1, status="fail"), read("a", 2, 3)))
 
 
 @pytest.mark.parametrize("seed", range(40))
 def test_histories_of_a_correct_register_are_linearizable(seed: int) -> None:
     [history] = by_key(good_history(seed, 300, clients=2 + seed % 8, unknown=0.05))
-    found, looked = verdict(history)
+    found, explored = verdict(history)
     assert found is Verdict.EXPLAINED
-    assert looked <= 3 * len(history.operations)
+    assert explored <= 3 * len(history.operations)
 
 
 def test_finding_names_the_response_that_cannot_be_linearized() -> None:
-    history = of_key(
+    history = key_history(
         wrote("a", 0, 1), read("a", 2, 3), wrote("b", 4, 5), read("b", 6, 7), read("a", 8, 9), read("b", 8, 9)
     )
     found = finding(history)
@@ -105,8 +108,8 @@ def agrees(operations: Sequence[Operation]) -> bool:
         + [(operation.return_ns, 1, operation.index) for operation in operations if operation.return_ns is not None]
     )
     at = {(index, kind): number for number, (_, kind, index) in enumerate(moments, 1)}
-    asked = [translated(lin, history, operation, at) for operation in operations]
-    theirs = bool(lin.check(asked, lin.KV()).ok)
+    requested = [translated(lin, history, operation, at) for operation in operations]
+    theirs = bool(lin.check(requested, lin.KV()).ok)
     assert is_linearizable(history) is theirs
     return theirs
 

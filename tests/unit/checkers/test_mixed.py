@@ -13,14 +13,14 @@ from unit.checkers.histories import (
     created,
     damaged,
     deleted,
+    eventual_delete,
+    eventual_read,
+    eventual_write,
     good_history,
     history,
-    of_key,
+    key_history,
     read,
     swapped,
-    weak_deleted,
-    weak_read,
-    weak_wrote,
     wrote,
 )
 
@@ -35,56 +35,72 @@ MODEL = Path(__file__).parents[3] / "docs" / "model" / "regmodel.py"
 @pytest.mark.parametrize(
     ("is_good", "history"),
     [
-        pytest.param(True, of_key(weak_wrote("w", 0, 1), read(None, 2, 3)), id="C1: an acknowledged write is not yet visible"),
-        pytest.param(True, of_key(weak_wrote("w", 0, 1), read(None, 2, 3), read("w", 4, 5)), id="it becomes visible later"),
-        pytest.param(False, of_key(weak_wrote("w", 0, 1), read("w", 2, 3), read(None, 4, 5)), id="M8d: it appears and disappears"),
-        pytest.param(False, of_key(read("w", 0, 1), weak_wrote("w", 2, 3)), id="it is seen before it was invoked"),
+        pytest.param(
+            True,
+            key_history(eventual_write("w", 0, 1), read(None, 2, 3)),
+            id="C1: an acknowledged write is not yet visible",
+        ),
+        pytest.param(
+            True,
+            key_history(eventual_write("w", 0, 1), read(None, 2, 3), read("w", 4, 5)),
+            id="it becomes visible later",
+        ),
         pytest.param(
             False,
-            of_key(weak_wrote("w", 0, 1), wrote("u", 2, 3), read("w", 4, 5)),
+            key_history(eventual_write("w", 0, 1), read("w", 2, 3), read(None, 4, 5)),
+            id="M8d: it appears and disappears",
+        ),
+        pytest.param(
+            False, key_history(read("w", 0, 1), eventual_write("w", 2, 3)), id="it is seen before it was invoked"
+        ),
+        pytest.param(
+            False,
+            key_history(eventual_write("w", 0, 1), wrote("u", 2, 3), read("w", 4, 5)),
             id="C4, M8f: it overrides a later strong write",
         ),
         pytest.param(
             True,
-            of_key(weak_wrote("w", 0, 5), wrote("u", 2, 3), read("w", 6, 7)),
+            key_history(eventual_write("w", 0, 5), wrote("u", 2, 3), read("w", 6, 7)),
             id="it overrides a strong write that was invoked before its acknowledgement",
         ),
         pytest.param(
             True,
-            of_key(weak_wrote("w", 0, None), wrote("u", 2, 3), read("u", 4, 5), read("w", 6, 7)),
+            key_history(eventual_write("w", 0, None), wrote("u", 2, 3), read("u", 4, 5), read("w", 6, 7)),
             id="it was never acknowledged, and comes late",
         ),
         pytest.param(
             False,
-            of_key(
-                wrote("a", 0, 1, "A"), weak_wrote("w", 2, 9, saw_etag="W"), swapped("W", "x", 3, 4), read("w", 5, 6)
+            key_history(
+                wrote("a", 0, 1, "A"), eventual_write("w", 2, 9, saw_etag="W"), swapped("W", "x", 3, 4), read("w", 5, 6)
             ),
             id="C2, M7f: it takes effect twice",
         ),
         pytest.param(
             True,
-            of_key(weak_wrote("w", 0, 1), deleted(2, 3), read("w", 4, 5)),
+            key_history(eventual_write("w", 0, 1), deleted(2, 3), read("w", 4, 5)),
             id="a delete that found nothing supersedes nothing",
         ),
         pytest.param(
             True,
-            of_key(deleted(0, 1), weak_wrote("w", 2, 3), deleted(4, 5), read("w", 6, 7)),
+            key_history(deleted(0, 1), eventual_write("w", 2, 3), deleted(4, 5), read("w", 6, 7)),
             id="a repeated delete supersedes nothing",
         ),
         pytest.param(
             False,
-            of_key(wrote("a", 0, 1), weak_wrote("w", 2, 3), deleted(4, 5), read("w", 6, 7)),
+            key_history(wrote("a", 0, 1), eventual_write("w", 2, 3), deleted(4, 5), read("w", 6, 7)),
             id="a delete supersedes",
         ),
-        pytest.param(True, of_key(wrote("a", 0, 1), weak_deleted(2, 3), created("b", 4, 5)), id="an eventual delete"),
+        pytest.param(
+            True, key_history(wrote("a", 0, 1), eventual_delete(2, 3), created("b", 4, 5)), id="an eventual delete"
+        ),
         pytest.param(
             False,
-            of_key(wrote("a", 0, 1), weak_deleted(2, 3), read(None, 4, 5), wrote("b", 6, 7), read(None, 8, 9)),
+            key_history(wrote("a", 0, 1), eventual_delete(2, 3), read(None, 4, 5), wrote("b", 6, 7), read(None, 8, 9)),
             id="an eventual delete happens once",
         ),
         pytest.param(
             False,
-            of_key(weak_wrote("w", 0, 1), wrote("a", 2, None), weak_read("a", 3, 4), read("w", 5, 6)),
+            key_history(eventual_write("w", 0, 1), wrote("a", 2, None), eventual_read("a", 3, 4), read("w", 5, 6)),
             id="an eventual read shows that a strong write was chosen",
         ),
     ],
@@ -96,15 +112,15 @@ def test_valid_and_invalid_histories_are_distinguished(is_good: bool, history: K
 @pytest.mark.parametrize("seed", range(40))
 def test_histories_of_a_correct_register_with_eventual_writes_pass(seed: int) -> None:
     [made] = by_key(good_history(seed, 200, clients=2 + seed % 6, unknown=0.05, weak=0.3))
-    found, looked = verdict(made)
+    found, explored = verdict(made)
     assert found is Verdict.EXPLAINED
-    assert looked <= 20 * len(made.operations)
+    assert explored <= 20 * len(made.operations)
 
 
 def test_finding_contains_only_the_relevant_operations() -> None:
     operations = [*good_history(3, 30, weak=0.2)]
     end = max(operation.return_ns or operation.call_ns for operation in operations) + 1
-    late = [weak_wrote("w", end, end + 1), wrote("u", end + 2, end + 3), read("w", end + 4, end + 5)]
+    late = [eventual_write("w", end, end + 1), wrote("u", end + 2, end + 3), read("w", end + 4, end + 5)]
     [made] = by_key(history(*operations, *late))
     found = finding(made)
     assert found.checker == MIXED
@@ -132,7 +148,7 @@ def explained_by_the_model(regmodel: ModuleType, operations: list[Operation]) ->
     """Return the verdict of `lincheck` in docs/model, with the deadline rule for eventual writes enabled."""
     numbers = _numbers({value for one in operations for value in (one.value, one.saw)})
     etags = by_key(operations)[0].etags
-    asked: list[dict[str, object]] = []
+    requested: list[dict[str, object]] = []
     known: list[tuple[bool, int, object]] = []
     for operation in operations:
         before = sum(
@@ -141,14 +157,14 @@ def explained_by_the_model(regmodel: ModuleType, operations: list[Operation]) ->
             if other.return_ns is not None and other.return_ns < operation.call_ns
         )
         if operation.is_read:
-            asked.append({"kind": "r", "b": [1]})
+            requested.append({"kind": "r", "b": [1]})
             known.append((True, before, numbers[operation.saw]))
             continue
         kind = "ew" if not operation.is_strong else "w" if operation.f == "write" else "cas"
         needs = numbers[etags[operation.etag]] if operation.f == "cas" else 0
-        asked.append({"kind": kind, "new": numbers[operation.value], "exp": needs, "b": [1]})
+        requested.append({"kind": kind, "new": numbers[operation.value], "exp": needs, "b": [1]})
         known.append((operation.is_ok, before, "ok"))
-    return bool(regmodel.Model(asked, ew_deadline=True)._lin_raw(tuple(known)))
+    return bool(regmodel.Model(requested, ew_deadline=True)._lin_raw(tuple(known)))
 
 
 def test_reference_model_agrees() -> None:

@@ -99,9 +99,9 @@ def test_search_agrees_with_brute_force(seed: int) -> None:
 def test_search_reports_an_exhausted_budget() -> None:
     """No subset of the unknown increments gives the observed sum, so every subset would have to be tried."""
     lost = [Step(Kind.ADD, None, 2 << number, 0, NEVER_NS, False) for number in range(40)]
-    verdict, looked = explain([*lost, Step(Kind.OBSERVE, 1, 1, 5, 6, True)], 0, steps_max=1000)
+    verdict, explored = explain([*lost, Step(Kind.OBSERVE, 1, 1, 5, 6, True)], 0, steps_max=1000)
     assert verdict is Verdict.TOO_HARD
-    assert looked == 1000
+    assert explored == 1000
 
 
 def test_unwritten_value_is_rejected_without_searching() -> None:
@@ -114,9 +114,9 @@ def test_many_overlapping_blind_writes_are_checked_in_linear_time(count: int) ->
     """All writes overlap, only one is ever read, and many have unknown outcomes."""
     steps = [Step(Kind.WRITE, None, f"v{n}", 0, 9 if n % 2 else NEVER_NS, n % 2 == 1, 0) for n in range(count)]
     steps += [Step(Kind.OBSERVE, "v4", "v4", 20, 30, True), Step(Kind.OBSERVE, "v4", "v4", 40, 50, True)]
-    verdict, looked = explain(steps)
+    verdict, explored = explain(steps)
     assert verdict is Verdict.EXPLAINED
-    assert looked <= count
-    verdict, looked = explain([*steps, Step(Kind.OBSERVE, "v5", "v5", 45, 50, True)])
+    assert explored <= count
+    verdict, explored = explain([*steps, Step(Kind.OBSERVE, "v5", "v5", 45, 50, True)])
     assert verdict is Verdict.CONTRADICTED
-    assert looked <= 10 * count
+    assert explored <= 10 * count

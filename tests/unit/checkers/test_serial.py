@@ -46,7 +46,7 @@ def test_serializable_history_passes(transactions: list[Transaction], final: Fin
 
 
 @pytest.mark.parametrize(
-    ("transactions", "final", "words"),
+    ("transactions", "final", "expected"),
     [
         pytest.param(
             [did(0, 9, {"x": 1}, x=()), did(0, 9, {"x": 2}, x=())],
@@ -133,13 +133,13 @@ def test_serializable_history_passes(transactions: list[Transaction], final: Fin
     ],
 )
 def test_dependency_cycle_is_reported_with_every_edge(
-    transactions: list[Transaction], final: Final, words: list[str]
+    transactions: list[Transaction], final: Final, expected: list[str]
 ) -> None:
     found = check(transactions, final)
     assert found is not None
     start, _, reasons = found.partition(": ")
     assert start == "no serial order exists"
-    assert sorted(reasons.split("; ")) == words
+    assert sorted(reasons.split("; ")) == expected
 
 
 def test_shortest_cycle_is_reported() -> None:
@@ -152,7 +152,7 @@ def test_shortest_cycle_is_reported() -> None:
 
 
 @pytest.mark.parametrize(
-    ("transactions", "final", "words"),
+    ("transactions", "final", "expected"),
     [
         ([did(0, 1, {"x": 1})], {"x": (1, 1)}, "x holds id 1 twice"),
         ([did(0, 1, {"x": 1})], {"x": (1, 2)}, "x holds id 2, which no transaction appended"),
@@ -173,12 +173,23 @@ def test_shortest_cycle_is_reported() -> None:
             "transaction 1 saw id 1 at index 0 of x, unlike the final list",
         ),
     ],
-    ids=["twice", "never appended", "two", "lost", "torn", "torn, unknown", "refused", "its own", "another order", "dirty"],
+    ids=[
+        "twice",
+        "never appended",
+        "two",
+        "lost",
+        "torn",
+        "torn, unknown",
+        "refused",
+        "its own",
+        "another order",
+        "dirty",
+    ],
 )
 def test_invalid_list_or_transaction_is_reported_without_a_cycle(
-    transactions: list[Transaction], final: Final, words: str
+    transactions: list[Transaction], final: Final, expected: str
 ) -> None:
-    assert check(transactions, final) == words
+    assert check(transactions, final) == expected
 
 
 def test_account_total_must_stay_constant() -> None:
@@ -226,7 +237,7 @@ def good(rng: Random) -> tuple[list[Transaction], Final]:
     return transactions, held
 
 
-def spoilt(rng: Random, transactions: list[Transaction], final: Final) -> tuple[list[Transaction], Final]:
+def corrupt(rng: Random, transactions: list[Transaction], final: Final) -> tuple[list[Transaction], Final]:
     """Randomly alter one transaction's reads, times or outcome, or one key's final list."""
     at, key = rng.randrange(len(transactions)), rng.choice(list(final))
     one, ids = transactions[at], final[key]
@@ -253,9 +264,11 @@ def test_verdict_agrees_with_brute_force(seed: int) -> None:
         assert has_an_order(transactions, final)
         assert check(transactions, final) is None
         for _ in range(3):
-            transactions, final = spoilt(rng, transactions, final)
+            transactions, final = corrupt(rng, transactions, final)
             found = check(transactions, final)
             assert (found is None) is has_an_order(transactions, final), (found, transactions, final)
-            verdicts["good" if found is None else "no order" if found.startswith("no serial order") else "by itself"] += 1
+            verdicts[
+                "good" if found is None else "no order" if found.startswith("no serial order") else "by itself"
+            ] += 1
     assert len(verdicts) == 3
     assert min(verdicts.values()) > 100

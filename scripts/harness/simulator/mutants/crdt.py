@@ -10,7 +10,7 @@ from kvclient.ops import retry, write
 from kvclient.wire.crdt import Actor, decode, encode
 from kvclient.wire.messages import REMOVE, Conflict, ItemReply
 from kvclient.wire.values import ENTRY_CRDT, body_content, body_times, body_version
-from kvnode.coordinator.eventual import crdt as merges
+from kvnode.coordinator.eventual import crdt as crdt_writes
 from kvnode.coordinator.eventual.crdt import CrdtWrites
 from kvnode.core.model import crdt
 from kvnode.core.model.record import NO_ENTRY, entry_version
@@ -22,12 +22,12 @@ from scripts.harness.simulator.patching import Patcher
 
 def actor_id_is_reused_after_crash(patch: Patcher) -> None:
     actor = crdt._actor
-    patch.setattr(crdt, "_actor", lambda seen, who: actor(seen, who._replace(since=who.writer & ~0xFFFFFF)))
+    patch.setattr(crdt, "_actor", lambda seen, origin: actor(seen, origin._replace(since=origin.writer & ~0xFFFFFF)))
 
 
 def register_actor_id_is_constant(patch: Patcher) -> None:
     actor = crdt._actor
-    patch.setattr(crdt, "_actor", lambda seen, who: actor(seen, who) if who.writer else Actor(bytes(16)))
+    patch.setattr(crdt, "_actor", lambda seen, origin: actor(seen, origin) if origin.writer else Actor(bytes(16)))
 
 
 def crdt_overlays_replace_instead_of_merge(patch: Patcher) -> None:
@@ -63,8 +63,8 @@ def merge_keeps_removed_elements(patch: Patcher) -> None:
 def removal_does_not_advance_version_vector(patch: Patcher) -> None:
     done = crdt.apply_op
 
-    def uncounted(body: Any, act: Any, who: Any) -> Any:
-        after = done(body, act, who)
+    def uncounted(body: Any, act: Any, origin: Any) -> Any:
+        after = done(body, act, origin)
         if act.action != REMOVE or after == body:
             return after
         seen = decode(body_content(body)).seen
@@ -81,27 +81,27 @@ def crdt_version_omits_content_hash(patch: Patcher) -> None:
 # -- coordinator and client mutants, used only by the simulator
 
 
-class _Behind:
+class _StaleRegister:
     """A register wrapper whose first read of `latest` returns the durable state instead."""
 
     def __init__(self, register: Any) -> None:
         self._register = register
-        self._images = [register.durable]
+        self._key_states = [register.durable]
 
     @property
     def latest(self) -> Any:
-        return self._images.pop() if self._images else self._register.latest
+        return self._key_states.pop() if self._key_states else self._register.latest
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._register, name)
 
 
-class _AllBehind:
+class _StaleRegisters:
     def __init__(self, registers: Any) -> None:
         self._registers = registers
 
     def get(self, key: bytes) -> Any:
-        return _Behind(self._registers.get(key))
+        return _StaleRegister(self._registers.get(key))
 
 
 def crdt_op_ignores_unsynced_state(patch: Patcher) -> None:
@@ -109,19 +109,19 @@ def crdt_op_ignores_unsynced_state(patch: Patcher) -> None:
 
     def stale(merges: Any, *arguments: Any) -> Any:
         behind = copy(merges)
-        behind._registers = _AllBehind(merges._registers)
+        behind._registers = _StaleRegisters(merges._registers)
         return merge(behind, *arguments)
 
     patch.setattr(CrdtWrites, "_merge", stale)
 
 
-class _Alike:
+class _NeverUnequal:
     def __ne__(self, other: object) -> bool:
         return False
 
 
 def crdt_op_is_replicated_without_local_store(patch: Patcher) -> None:
-    patch.setattr(merges, "entry_version", lambda entry: _Alike())
+    patch.setattr(crdt_writes, "entry_version", lambda entry: _NeverUnequal())
 
 
 def client_retries_crdt_op(patch: Patcher) -> None:

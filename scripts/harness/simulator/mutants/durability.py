@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import Any
 
 from kvclient.wire.values import Ballot
-from kvnode.coordinator.strong.rounds import PromiseCache
+from kvnode.coordinator.strong.promise_cache import PromiseCache
 from kvnode.core.model.version import BallotIssuer
 from kvnode.core.paxos import register
 from kvnode.core.paxos.proposer import CachedPromise
@@ -45,17 +45,17 @@ def stale_data_directory_is_not_detected(patch: Patcher) -> None:
 
 
 def reply_before_sync(patch: Patcher) -> None:
-    honest: Any = Acceptor._put
+    original: Any = Acceptor._put
 
-    def hasty(replica: Any, *arguments: Any) -> Any:
+    def mutated(replica: Any, *arguments: Any) -> Any:
         *row, link, reply = arguments
         link.send(reply)
-        honest(replica, *row, _Nobody(), reply)
+        original(replica, *row, _NullLink(), reply)
 
-    patch.setattr(Acceptor, "_put", hasty)
+    patch.setattr(Acceptor, "_put", mutated)
 
 
-class _Nobody:
+class _NullLink:
     index = -1
 
     def send(self, message: object) -> bool:
@@ -65,15 +65,15 @@ class _Nobody:
 def disk_never_syncs(patch: Patcher) -> None:
     write = MemoryDisk.write
 
-    def lazy(disk: Any, group: Any) -> Any:
+    def mutated(disk: Any, group: Any) -> Any:
         group.sync = False
         write(disk, group)
 
-    patch.setattr(MemoryDisk, "write", lazy)
+    patch.setattr(MemoryDisk, "write", mutated)
 
 
 def reads_expose_unsynced_state(patch: Patcher) -> None:
-    patch.setattr(register.Register, "durable", property(lambda self: self.latest, lambda self, image: None))
+    patch.setattr(register.Register, "durable", property(lambda self: self.latest, lambda self, key_state: None))
     digest = property(lambda self: register.make_digest(self.latest, self.floor), lambda self, cached: None)
     patch.setattr(register.Register, "digest", digest)
 
@@ -81,14 +81,14 @@ def reads_expose_unsynced_state(patch: Patcher) -> None:
 def unreadable_row_is_treated_as_absent(patch: Patcher) -> None:
     init: Any = Registers.__init__
 
-    def hopeful(registers: Any, *arguments: Any, **options: Any) -> None:
+    def mutated(registers: Any, *arguments: Any, **options: Any) -> None:
         init(registers, *arguments, **options)
-        registers._engine = _Hopeful(registers._engine)
+        registers._engine = _ErrorHidingEngine(registers._engine)
 
-    patch.setattr(Registers, "__init__", hopeful)
+    patch.setattr(Registers, "__init__", mutated)
 
 
-class _Hopeful:
+class _ErrorHidingEngine:
     """A storage engine wrapper that reports an unreadable row as absent."""
 
     def __init__(self, engine: Any) -> None:

@@ -16,15 +16,15 @@ from scripts.harness.simulator.patching import Patcher
 
 
 def hints_carry_proposals(patch: Patcher) -> None:
-    held = Hints._local_record
+    original = Hints._local_record
 
-    def hopeful(handoff: Any, key: Any) -> Any:
-        image = handoff._registers.get(key).durable
-        if image.accepted_ballot:
-            return [key, image.accepted_ballot, *image.accepted, image.overlay]
-        return held(handoff, key)
+    def mutated(handoff: Any, key: Any) -> Any:
+        key_state = handoff._registers.get(key).durable
+        if key_state.accepted_ballot:
+            return [key, key_state.accepted_ballot, *key_state.accepted, key_state.overlay]
+        return original(handoff, key)
 
-    patch.setattr(Hints, "_local_record", hopeful)
+    patch.setattr(Hints, "_local_record", mutated)
 
 
 def hints_count_toward_accept_quorum(patch: Patcher) -> None:
@@ -32,8 +32,8 @@ def hints_count_toward_accept_quorum(patch: Patcher) -> None:
 
     def counting(strong: Any, queue: Any, round_: Any) -> None:
         propose(strong, queue, round_)
-        for index, answer in queue.rpc.take_replies():
-            queue.rpc.notify((index, m.Accepted(0, NO_ENTRY) if answer is UNSENT else answer))
+        for index, reply in queue.rpc.take_replies():
+            queue.rpc.notify((index, m.Accepted(0, NO_ENTRY) if reply is UNSENT else reply))
 
     patch.setattr(Strong, "_propose", counting)
 
@@ -42,11 +42,11 @@ def hints_never_expire(patch: Patcher) -> None:
     """Neither the sender nor the receiver checks the age of a hint."""
     take = HintQueue.take
 
-    def young(ledger: Any) -> Any:
-        taken = take(ledger)
+    def mutated(queue: Any) -> Any:
+        taken = take(queue)
         return taken and (taken[0], taken[1]._replace(since_ms=1 << 62))
 
-    patch.setattr(HintQueue, "take", young)
+    patch.setattr(HintQueue, "take", mutated)
     stale_writes_are_accepted(patch)
 
 
@@ -58,20 +58,20 @@ def hints_are_cleared_when_sent(patch: Patcher) -> None:
     """Delete a hint as soon as it is written to a connection, without waiting for an acknowledgement."""
     gather = Hints._gather
 
-    def hopeful(handoff: Any, target: Any, ledger: Any) -> Any:
-        records, size_bytes = gather(handoff, target, ledger)
+    def mutated(handoff: Any, target: Any, queue: Any) -> Any:
+        records, size_bytes = gather(handoff, target, queue)
         for key, *_ in records:
-            handoff._complete(target, ledger, key)
+            handoff._complete(target, queue, key)
         return records, size_bytes
 
-    patch.setattr(Hints, "_gather", hopeful)
+    patch.setattr(Hints, "_gather", mutated)
 
 
 def missing_reply_counts_as_hint_delivery(patch: Patcher) -> None:
-    on_answer = Hints._on_reply
+    original = Hints._on_reply
 
-    def trusting(handoff: Any, target: Any, keys: Any, answer: Any) -> Any:
+    def unchecked(handoff: Any, target: Any, keys: Any, reply: Any) -> Any:
         taken = m.HintsReply(0, 0, bytes(len(keys)))
-        return on_answer(handoff, target, keys, taken if isinstance(answer, NoReply) else answer)
+        return original(handoff, target, keys, taken if isinstance(reply, NoReply) else reply)
 
-    patch.setattr(Hints, "_on_reply", trusting)
+    patch.setattr(Hints, "_on_reply", unchecked)

@@ -10,18 +10,18 @@ from scripts.harness.simulator.patching import Patcher
 def lock_is_granted_before_first_renewal(patch: Patcher) -> None:
     write = Lease._write
 
-    async def hasty(lease: Lease, timeout_s: float) -> None:
+    async def mutated(lease: Lease, timeout_s: float) -> None:
         if not lease.token or lease.taken.done():
             await write(lease, timeout_s)
 
-    patch.setattr(Lease, "_write", hasty)
+    patch.setattr(Lease, "_write", mutated)
 
 
 def lease_is_timed_from_the_reply(patch: Patcher) -> None:
     write = Lease._write
 
-    async def generous(lease: Lease, timeout_s: float) -> None:
+    async def mutated(lease: Lease, timeout_s: float) -> None:
         await write(lease, timeout_s)
         lease.lost.at_s = runtime.now_s() + lease._ttl_s
 
-    patch.setattr(Lease, "_write", generous)
+    patch.setattr(Lease, "_write", mutated)

@@ -33,7 +33,7 @@ def old_ring_promises_are_lost(patch: Patcher) -> None:
 def replicas_accept_any_epoch(patch: Patcher) -> None:
     """A replica treats every message as if it carried the current epoch."""
     for name in ("on_prepare", "on_accept", "on_read", "on_commit", "on_commits", "on_read_many"):
-        patch.setattr(Acceptor, name, _of_now(getattr(Acceptor, name)))
+        patch.setattr(Acceptor, name, _with_current_epoch(getattr(Acceptor, name)))
     takes = Acceptor.takes
 
     def takes_all(acceptor: Any, link: Any, number: int, epoch: int, **options: Any) -> bool:
@@ -42,7 +42,7 @@ def replicas_accept_any_epoch(patch: Patcher) -> None:
     patch.setattr(Acceptor, "takes", takes_all)
 
 
-def _of_now(handle: Any) -> Any:
+def _with_current_epoch(handle: Any) -> Any:
     def on_message(acceptor: Any, link: Any, message: Any) -> None:
         message.epoch = acceptor._view.epoch
         handle(acceptor, link, message)
@@ -123,11 +123,11 @@ def lagging_node_can_lead_ring_change(patch: Patcher) -> None:
 def connected_nodes_count_as_serving(patch: Patcher) -> None:
     ends = Reconfiguration._blocks_quorum
 
-    def judge(change: Any, reports: Any) -> Any:
+    def mutated(change: Any, reports: Any) -> Any:
         number = change._view.membership.number
         return ends(change, {name: {"epoch": number} for name in reports})
 
-    patch.setattr(Reconfiguration, "_blocks_quorum", judge)
+    patch.setattr(Reconfiguration, "_blocks_quorum", mutated)
 
 
 def quorums_include_dead_nodes(patch: Patcher) -> None:
@@ -146,9 +146,9 @@ def only_joining_nodes_must_finish_streaming(patch: Patcher) -> None:
 
 
 def streaming_skips_undecided_proposals(patch: Patcher) -> None:
-    def decide(handover: Any, rpc: Any, undecided: Any) -> Any:
+    def decide(streaming: Any, rpc: Any, undecided: Any) -> Any:
+        yield from ()
         return True
-        yield
 
     patch.setattr(Streaming, "_decide", decide)
 
@@ -156,23 +156,23 @@ def streaming_skips_undecided_proposals(patch: Patcher) -> None:
 def streaming_skips_records_without_value(patch: Patcher) -> None:
     """Streaming skips the record of a key that has no value, as if the receiver did not need it."""
 
-    def whole(key: bytes, image: Any) -> list[bytes]:
-        known = image._replace(settled=False)
+    def whole(key: bytes, key_state: Any) -> list[bytes]:
+        known = key_state._replace(settled=False)
         return make_repair_record(key, EMPTY_KEY_STATE if version_is_absent(known.committed.version) else known)
 
     patch.setattr("kvnode.rebalance.streaming._whole", whole)
 
 
 def streaming_skips_pending_writes(patch: Patcher) -> None:
-    patch.setattr(Registers, "when_written", lambda registers, then: then())
+    patch.setattr(Registers, "when_written", lambda registers, callback: callback())
 
 
 def streamed_data_counts_before_sync(patch: Patcher) -> None:
     on_handed = Streaming.on_handed
 
-    def count(handover: Any, link: Any, message: Any) -> None:
-        on_handed(handover, link, message)
-        handover._noted |= handover._heard
+    def count(streaming: Any, link: Any, message: Any) -> None:
+        on_handed(streaming, link, message)
+        streaming._noted |= streaming._heard
 
     patch.setattr(Streaming, "on_handed", count)
 
@@ -183,7 +183,7 @@ def old_floors_reject_streamed_records(patch: Patcher) -> None:
 
 def stored_write_is_rejected_after_ring_change(patch: Patcher) -> None:
     """If the ring changes while a write is being synced, the replica rejects the write although it is stored."""
-    put = Acceptor._put
+    put: Any = Acceptor._put
 
     def fenced(acceptor: Any, register: Any, link: Any, reply: Any) -> None:
         put(acceptor, register, _Fenced(link, acceptor._view), reply)
@@ -203,18 +203,18 @@ class _Fenced:
 
 def returning_replica_keeps_old_rows(patch: Patcher) -> None:
     """A node that becomes a replica of a partition again keeps the stale rows that it had before."""
-    patch.setattr(Streaming, "enter", lambda handover, then: then())
-    patch.setattr(Streaming, "_start_cleanup", lambda handover: None)
+    patch.setattr(Streaming, "enter", lambda streaming, callback: callback())
+    patch.setattr(Streaming, "_start_cleanup", lambda streaming: None)
 
 
 def purge_runs_during_joint_ring(patch: Patcher) -> None:
     """Purge during a joint ring, contacting only the old replicas and not the new ones."""
 
-    class Calm:
+    class StableMembership:
         is_joint, dead = False, ()
 
-    class Old:
-        membership = Calm
+    class OldRingView:
+        membership = StableMembership
 
         def __init__(self, view: View) -> None:
             self._view = view
@@ -229,15 +229,15 @@ def purge_runs_during_joint_ring(patch: Patcher) -> None:
             others = tuple(index for index in owners if index != self._view.local)
             return placement._replace(owners=owners, others=others, members=old.members, voters=old)
 
-    go_on = Purge._go_on
+    original = Purge._go_on
 
-    def on(purge: Any, now_s: float) -> None:
+    def mutated(purge: Any, now_s: float) -> None:
         view = purge._view
-        purge._view = Old(view)
-        go_on(purge, now_s)
+        purge._view = OldRingView(view)
+        original(purge, now_s)
         purge._view = view
 
-    patch.setattr(Purge, "_go_on", on)
+    patch.setattr(Purge, "_go_on", mutated)
 
 
 def former_replica_accepts_key(patch: Patcher) -> None:
@@ -247,11 +247,11 @@ def former_replica_accepts_key(patch: Patcher) -> None:
 def stale_epoch_rejection_counts_as_delivery(patch: Patcher) -> None:
     on_refused = Hints.on_refused
 
-    def hear(hints: Any, link: Any, refused: Any) -> None:
+    def mutated(hints: Any, link: Any, refused: Any) -> None:
         if refused.number:
             on_refused(hints, link, refused)
 
-    patch.setattr(Hints, "on_refused", hear)
+    patch.setattr(Hints, "on_refused", mutated)
 
 
 def quorum_requires_all_replicas(patch: Patcher) -> None:
@@ -268,11 +268,11 @@ def former_replicas_serve_scans(patch: Patcher) -> None:
 
 
 def leaving_node_drops_eventual_writes(patch: Patcher) -> None:
-    def hand_back(handover: Any, rpc: Any, entries: Any) -> Any:
+    def mutated(streaming: Any, rpc: Any, entries: Any) -> Any:
+        yield from ()
         return {}
-        yield
 
-    patch.setattr(Streaming, "_return_entries", hand_back)
+    patch.setattr(Streaming, "_return_entries", mutated)
 
 
 class _AnyNumber(int):
@@ -289,15 +289,17 @@ class _AnyNumber(int):
 
 def cleanup_ignores_epoch_change(patch: Patcher) -> None:
     leave = Streaming._remove_unowned
-    patch.setattr(Streaming, "_remove_unowned", lambda handover, rpc, number: leave(handover, rpc, _AnyNumber(number)))
+    patch.setattr(
+        Streaming, "_remove_unowned", lambda streaming, rpc, number: leave(streaming, rpc, _AnyNumber(number))
+    )
 
 
 def restart_skips_cleanup(patch: Patcher) -> None:
     start = Streaming.start
 
-    def begin(handover: Any) -> None:
-        if handover._view.membership.is_joint:
-            start(handover)
+    def begin(streaming: Any) -> None:
+        if streaming._view.membership.is_joint:
+            start(streaming)
 
     patch.setattr(Streaming, "start", begin)
 
@@ -331,4 +333,4 @@ def ring_change_does_not_raise_promises(patch: Patcher) -> None:
 
 
 def scan_skips_coverage_check(patch: Patcher) -> None:
-    patch.setattr(Voters, "can_scan", lambda voters, heard: True)
+    patch.setattr(Voters, "can_scan", lambda voters, replied: True)

@@ -15,23 +15,23 @@ from scripts.harness.simulator.patching import Patcher
 
 
 def may_be_chosen_is_always_cleared(patch: Patcher) -> None:
-    def forgetful(round_: Any, reached: Any) -> Any:
+    def mutated(round_: Any, reached: Any) -> Any:
         for operation in round_.operations:
             operation.may_be_chosen = False
 
-    patch.setattr(Round, "clear_if_refused", forgetful)
+    patch.setattr(Round, "clear_if_refused", mutated)
 
 
 def may_be_chosen_is_never_set(patch: Patcher) -> None:
     propose = Round._propose
 
-    def sure(round_: Any, outcome: Any) -> Any:
+    def mutated(round_: Any, outcome: Any) -> Any:
         step = propose(round_, outcome)
         for operation in round_.operations:
             operation.may_be_chosen = False
         return step
 
-    patch.setattr(Round, "_propose", sure)
+    patch.setattr(Round, "_propose", mutated)
 
 
 def may_be_chosen_is_never_cleared(patch: Patcher) -> None:
@@ -62,7 +62,7 @@ def wall_clock_replaces_ballot_time(patch: Patcher) -> None:
 
 
 def quorum_reachability_is_not_checked(patch: Patcher) -> None:
-    patch.setattr(Voters, "can_complete_round", lambda voters, nodes, asked=0: True)
+    patch.setattr(Voters, "can_complete_round", lambda voters, nodes, targets=0: True)
     patch.setattr(Eventual, "_can_reach", lambda eventual, rpc, write: True)
 
 

@@ -24,9 +24,9 @@ def overlay_is_ordered_by_timestamp_only(patch: Patcher) -> None:
     def later(entry: Any, base: Any, *rest: Any) -> Any:
         return not base or stamp(entry[1:45]) > stamp(base)
 
-    for room in (proposer, register):
-        name = "entry_counts" if room is proposer else "entry_visible"
-        patch.setattr(room, name, later)
+    for component in (proposer, register):
+        name = "entry_counts" if component is proposer else "entry_visible"
+        patch.setattr(component, name, later)
 
 
 def hlc_ignores_observed_timestamps(patch: Patcher) -> None:
@@ -55,19 +55,19 @@ def superseded_overlay_is_visible(patch: Patcher) -> None:
 def eventual_write_builds_on_unchosen_proposal(patch: Patcher) -> None:
     stamp = Eventual._stamp
 
-    def hopeful(eventual: Any, write: Any, image: Any) -> Any:
-        if image.accepted_ballot:
-            image = image._replace(committed_ballot=image.accepted_ballot, committed=image.accepted)
-        return stamp(eventual, write, image)
+    def mutated(eventual: Any, write: Any, key_state: Any) -> Any:
+        if key_state.accepted_ballot:
+            key_state = key_state._replace(committed_ballot=key_state.accepted_ballot, committed=key_state.accepted)
+        return stamp(eventual, write, key_state)
 
-    patch.setattr(Eventual, "_stamp", hopeful)
+    patch.setattr(Eventual, "_stamp", mutated)
 
 
 def eventual_write_ignores_undecided_proposal(patch: Patcher) -> None:
-    def hurried(eventual: Any, key: bytes, token: Any) -> bool:
+    def mutated(eventual: Any, key: bytes, token: Any) -> bool:
         return not _is_unconfirmed(token, eventual._registers.get(key).latest)
 
-    patch.setattr(Eventual, "_is_clear", hurried)
+    patch.setattr(Eventual, "_is_clear", mutated)
     patch.setattr(Eventual, "_until_decided", lambda eventual, rpc, write: iter(()))
 
 
@@ -76,28 +76,28 @@ def wait_for_undecided_proposal_is_unbounded(patch: Patcher) -> None:
 
 
 def client_token_is_not_confirmed(patch: Patcher) -> None:
-    patch.setattr("kvnode.coordinator.eventual.lww._is_unconfirmed", lambda seen, image: False)
+    patch.setattr("kvnode.coordinator.eventual.lww._is_unconfirmed", lambda seen, key_state: False)
 
 
 def client_token_is_used_as_base(patch: Patcher) -> None:
     stamp = Eventual._stamp
 
-    def trusting(eventual: Any, write: Any, image: Any) -> Any:
+    def unchecked(eventual: Any, write: Any, key_state: Any) -> Any:
         if write.token:
-            image = image._replace(committed=Record(write.token + image.committed.body[44:], b""))
-        return stamp(eventual, write, image)
+            key_state = key_state._replace(committed=Record(write.token + key_state.committed.body[44:], b""))
+        return stamp(eventual, write, key_state)
 
-    patch.setattr("kvnode.coordinator.eventual.lww._is_unconfirmed", lambda seen, image: False)
-    patch.setattr(Eventual, "_stamp", trusting)
+    patch.setattr("kvnode.coordinator.eventual.lww._is_unconfirmed", lambda seen, key_state: False)
+    patch.setattr(Eventual, "_stamp", unchecked)
 
 
 def accept_never_reports_unseen_overlay(patch: Patcher) -> None:
     accept = register.Register.accept
 
-    def blind(self: Any, ballot: Any, record: Any, base: Any, *rest: Any) -> Any:
+    def mutated(self: Any, ballot: Any, record: Any, base: Any, *rest: Any) -> Any:
         return accept(self, ballot, record, NO_VERSION, *rest)
 
-    patch.setattr(register.Register, "accept", blind)
+    patch.setattr(register.Register, "accept", mutated)
 
 
 def fast_read_ignores_overlays(patch: Patcher) -> None:

@@ -53,11 +53,11 @@ def restart_loses_floors(patch: Patcher) -> None:
 
 
 def purge_skips_unreachable_replicas(patch: Patcher) -> None:
-    ask_all = Purge._run_step
+    original = Purge._run_step
 
-    def few(self: Any, rpc: Any, asked: Any, *step: Any) -> Any:
-        up = tuple(index for index in asked if self._peers.up >> index & 1)
-        return (yield from ask_all(self, rpc, up, *step))
+    def few(self: Any, rpc: Any, targets: Any, *step: Any) -> Any:
+        up = tuple(index for index in targets if self._peers.up >> index & 1)
+        return (yield from original(self, rpc, up, *step))
 
     def identity(kind: int, copies: int, *rest: Any) -> Any:
         return operation.identity_read(kind, 0, *rest)
@@ -74,12 +74,12 @@ def purge_skips_settle_step(patch: Patcher) -> None:
         return Verdict.REPEAT
 
     def at_once(self: Any, ballot: Any, horizon: Any) -> Any:
-        image = self.latest
-        if image.committed_ballot == ballot:
-            self.latest = image._replace(settled=True)
+        key_state = self.latest
+        if key_state.committed_ballot == ballot:
+            self.latest = key_state._replace(settled=True)
         verdict = remove(self, ballot, horizon)
         if verdict is not Verdict.DONE:
-            self.latest = image
+            self.latest = key_state
         return verdict
 
     patch.setattr(Register, "settle", settle)
@@ -108,8 +108,8 @@ def staleness_is_unchecked_after_any_change(patch: Patcher) -> None:
     is_stale = Acceptor._is_stale
 
     def stale(self: Any, key: bytes, register: Any, version: Any, now_ms: int) -> bool:
-        image = register.latest
-        is_late = image.settled or version_is_absent(image.committed.version)
+        key_state = register.latest
+        is_late = key_state.settled or version_is_absent(key_state.committed.version)
         return is_late and is_stale(self, key, register, version, now_ms)
 
     patch.setattr(Acceptor, "_is_stale", stale)
@@ -143,15 +143,15 @@ def purge_drops_live_dedup_table(patch: Patcher) -> None:
     patch.setattr(Round, "anchor", lambda self: self.ballot if self.record.body == self.base.body else NO_BALLOT)
     purgeable = Register._purgeable
 
-    def blind(self: Any, ballot: Any) -> Any:
-        image = self.latest
-        if image.committed_ballot:
-            self.latest = image._replace(committed=image.committed._replace(window=b""))
+    def mutated(self: Any, ballot: Any) -> Any:
+        key_state = self.latest
+        if key_state.committed_ballot:
+            self.latest = key_state._replace(committed=key_state.committed._replace(window=b""))
         verdict = purgeable(self, ballot)
-        self.latest = image
+        self.latest = key_state
         return verdict
 
-    patch.setattr(Register, "_purgeable", blind)
+    patch.setattr(Register, "_purgeable", mutated)
 
 
 def read_repair_spreads_settled_tombstones(patch: Patcher) -> None:
@@ -165,27 +165,32 @@ def read_repair_spreads_settled_tombstones(patch: Patcher) -> None:
 def commit_ignores_floor(patch: Patcher) -> None:
     commit = Register.commit
 
-    def deaf(self: Any, ballot: Any, record: Any = NO_RECORD) -> Any:
+    def mutated(self: Any, ballot: Any, record: Any = NO_RECORD) -> Any:
         floor, self.floor = self.floor, NO_BALLOT
         verdict = commit(self, ballot, record)
         self.floor = floor
         return verdict
 
-    patch.setattr(register.Register, "commit", deaf)
+    patch.setattr(register.Register, "commit", mutated)
 
 
 def expired_value_is_dropped_without_tombstone(patch: Patcher) -> None:
     """Each replica drops an expired value by its own clock, without a tombstone or any coordination."""
-    look = Tombstones.on_row
+    original = Tombstones.on_row
 
-    def drop(self: Any, key: bytes, image: Any) -> None:
-        expires_ms = body_times(image.committed.body)[0] if image.committed.body else 0
-        if expires_ms and expires_ms <= self._clock.wall_ms() and not image.accepted_ballot and not image.overlay:
+    def drop(self: Any, key: bytes, key_state: Any) -> None:
+        expires_ms = body_times(key_state.committed.body)[0] if key_state.committed.body else 0
+        if (
+            expires_ms
+            and expires_ms <= self._clock.wall_ms()
+            and not key_state.accepted_ballot
+            and not key_state.overlay
+        ):
             register = self._registers.get(key)
             horizon = ballot_greatest_at(timestamp_from_ms(self._clock.wall_ms() + self._view.max_offset_ms))
-            if not register.pins and register.latest == image and register._raise_floor(NO_BALLOT, horizon) == 0:
+            if not register.pins and register.latest == key_state and register._raise_floor(NO_BALLOT, horizon) == 0:
                 self._registers.remove(register, lambda: None)
                 return
-        look(self, key, image)
+        original(self, key, key_state)
 
     patch.setattr(Tombstones, "on_row", drop)

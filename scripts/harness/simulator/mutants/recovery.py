@@ -16,16 +16,16 @@ from kvnode.replica.register_cache import CachedRegister
 from scripts.harness.simulator.patching import Patcher
 
 
-def _for_ever(ask: Callable[..., bool], answer: bool) -> Callable[..., bool]:
+def _latched(predicate: Callable[..., bool], value: bool) -> Callable[..., bool]:
     """Wrap a predicate method so that, once it has returned `answer` for an object, it always does."""
     settled: dict[int, Any] = {}
 
-    def asked(of: Any, *arguments: Any) -> bool:
-        if ask(of, *arguments) is answer:
-            settled[id(of)] = of  # keep a reference so that the id is not reused
-        return answer if id(of) in settled else not answer
+    def latched(instance: Any, *arguments: Any) -> bool:
+        if predicate(instance, *arguments) is value:
+            settled[id(instance)] = instance  # keep a reference so that the id is not reused
+        return value if id(instance) in settled else not value
 
-    return asked
+    return latched
 
 
 def cluster_time_can_go_backwards(patch: Patcher) -> None:
@@ -37,15 +37,15 @@ def cluster_time_follows_clock_jumps(patch: Patcher) -> None:
 
 
 def write_stall_never_ends(patch: Patcher) -> None:
-    honest: Any = DiskSpace.is_write_stalled
-    patch.setattr(DiskSpace, "is_write_stalled", property(_for_ever(honest.fget, answer=True)))
+    original: Any = DiskSpace.is_write_stalled
+    patch.setattr(DiskSpace, "is_write_stalled", property(_latched(original.fget, value=True)))
 
 
 def restart_skips_key_recovery(patch: Patcher) -> None:
     make = CachedRegister.__init__
 
-    def make_certain(self: Any, *arguments: Any) -> None:
+    def mutated(self: Any, *arguments: Any) -> None:
         make(self, *arguments)
         self.needs_recovery = NO_BALLOT
 
-    patch.setattr(CachedRegister, "__init__", make_certain)
+    patch.setattr(CachedRegister, "__init__", mutated)

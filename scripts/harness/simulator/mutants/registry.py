@@ -33,14 +33,14 @@ from scripts.harness.simulator.mutants import (
 from scripts.harness.simulator.patching import Patcher
 from scripts.harness.simulator.swarm import NO_BIAS, Bias
 
-Plant = Callable[[Patcher], None]
+Patch = Callable[[Patcher], None]
 
 
 @dataclass(frozen=True)
 class Mutant:
     """A deliberate bug, and the simulator runs that must catch it."""
 
-    plant: Plant
+    apply: Patch
     rule: str
     """The protocol rules that the mutant breaks, and its tag in docs/testing.md."""
     breaks: str
@@ -54,49 +54,49 @@ class Mutant:
     @property
     def name(self) -> str:
         """The mutant's name in scripts and tests, which is the name of its patch function."""
-        return self.plant.__name__
+        return self.apply.__name__
 
 
-def together(*plants: Plant) -> Plant:
+def combine(*patches: Patch) -> Patch:
     """Combine several mutants into one, which takes the name of the first."""
 
-    def plant(patch: Patcher) -> None:
-        for each in plants:
+    def apply(patch: Patcher) -> None:
+        for each in patches:
             each(patch)
 
-    plant.__name__ = plants[0].__name__
-    return plant
+    apply.__name__ = patches[0].__name__
+    return apply
 
 
 LOST: Final = "an acknowledged write is lost"
 STALE: Final = "a strong read is stale"
 TWICE: Final = "an operation takes effect twice"
-FLICKER: Final = "a read returns a value that never takes effect"
+DIRTY_READ: Final = "a read returns a value that never takes effect"
 REVIVED: Final = "an abandoned proposal is revived"
-LIED: Final = "a write reported as not applied takes effect"
-BEATEN: Final = "a write loses to one that its client had seen"
+FALSE_FAILURE: Final = "a write reported as not applied takes effect"
+ORDER_INVERTED: Final = "a write loses to one that its client had seen"
 REFUSED: Final = "a healthy node rejects writes"
-BASELESS: Final = "an eventual write is based on an unchosen record"
-RISEN: Final = "a deleted value reappears"
+UNCHOSEN_BASE: Final = "an eventual write is based on an unchosen record"
+RESURRECTED: Final = "a deleted value reappears"
 LOST_HINT: Final = "a hint is lost"
-BACK: Final = "a session read goes backwards"
+SESSION_REGRESSED: Final = "a session read goes backwards"
 TORN: Final = "a transaction is partly applied"
-UNHEALED: Final = "replicas diverge until read repair"
+DIVERGED: Final = "replicas diverge until read repair"
 
 NO_CACHE: Final[dict[str, float]] = {"cached_promises_max": 0}
-SLOW_MARKS: Final[dict[str, float]] = {"commit_delay_s": 0.3}
+SLOW_COMMITS: Final[dict[str, float]] = {"commit_delay_s": 0.3}
 
 NO_HINTS: Final = Bias(limits={"hint_bytes_max": 0})
 """Hints are disabled, so only anti-entropy repairs a replica that missed a write."""
-DUELS: Final = Bias(
+CONTENDED: Final = Bias(
     key_kinds=("strong",), keys=1, operations=100, is_steered=True, fs=("put", "get", "cas"), horizon_ms=1000.0
 )
 """Several coordinators contend for one key."""
-CRASHES: Final = replace(DUELS, faults=("crash", "one-way", "slow link", "slow node"), fault_count=14)
-CUTS: Final = replace(DUELS, faults=("one-way", "partition", "crash", "reset"), fault_count=14)
-SLOW: Final = replace(DUELS, faults=("slow link", "slow node", "slow disk", "one-way"), fault_count=10)
-IN_DOUBT: Final = replace(
-    DUELS,
+CRASHES: Final = replace(CONTENDED, faults=("crash", "one-way", "slow link", "slow node"), fault_count=14)
+PARTITIONS: Final = replace(CONTENDED, faults=("one-way", "partition", "crash", "reset"), fault_count=14)
+SLOW: Final = replace(CONTENDED, faults=("slow link", "slow node", "slow disk", "one-way"), fault_count=10)
+PARTLY_ACCEPTED: Final = replace(
+    CONTENDED,
     is_steered=False,
     fs=("put", "get"),
     limits={"cached_promises_max": 65536},
@@ -117,16 +117,16 @@ RETRIED: Final = Bias(
 """Retried calls whose first attempts arrive late."""
 
 ADDS: Final = replace(RETRIED, key_kinds=("counter",), fs=(), sums=True)
-SESSIONS: Final = replace(DUELS, has_sessions=True, fs=("put", "get", "delete"), limits=SLOW_MARKS, faults=())
+SESSIONS: Final = replace(CONTENDED, has_sessions=True, fs=("put", "get", "delete"), limits=SLOW_COMMITS, faults=())
 """Sessions that move between clients, with replicas that receive commit notifications late."""
 
 PURGES: Final = Bias(
     is_purged=True, key_kinds=("strong",), keys=3, operations=40, fs=("put", "delete"), horizon_ms=8000.0
 )
 """Keys that are deleted and then left idle, so that they are purged while faults are active."""
-AWAY: Final = replace(PURGES, faults=("crash", "partition", "stop"), fault_count=6)
-OWED: Final = Bias(
-    compares=False,
+PURGES_WITH_OUTAGES: Final = replace(PURGES, faults=("crash", "partition", "stop"), fault_count=6)
+HINTS_ONLY: Final = Bias(
+    has_anti_entropy=False,
     key_kinds=("mixed",),
     operations=20,
     fs=("put", "weak put"),
@@ -137,7 +137,9 @@ OWED: Final = Bias(
 )
 """Replicas miss writes while anti-entropy is disabled, so only hints can repair them."""
 
-JOINS: Final = Bias(joins=True, key_kinds=("mixed",), keys=1, operations=60, faults=(), fault_count=0, horizon_ms=300.0)
+CRDTS: Final = Bias(
+    has_crdts=True, key_kinds=("mixed",), keys=1, operations=60, faults=(), fault_count=0, horizon_ms=300.0
+)
 """Many concurrent CRDT operations."""
 LOCKED: Final = Bias(
     key_kinds=("strong",),
@@ -152,7 +154,7 @@ LOCKED: Final = Bias(
     horizon_ms=3000.0,
 )
 """Clients that contend for one lock, get delayed responses, and crash."""
-WATCHED: Final = replace(CUTS, is_steered=False, fs=("put", "delete"), watchers=3)
+WATCHED: Final = replace(PARTITIONS, is_steered=False, fs=("put", "delete"), watchers=3)
 
 TRANSACTED: Final = Bias(transactions=1.0)
 """Almost every call is a multi-key transaction."""
@@ -160,7 +162,7 @@ TRANSACTED: Final = Bias(transactions=1.0)
 MUTANTS: Final = (
     Mutant(durability.promise_cache_survives_restart, "R19", "two records with one ballot"),
     Mutant(
-        together(durability.restart_reuses_incarnation, rounds.prepare_is_granted_at_equal_ballot),
+        combine(durability.restart_reuses_incarnation, rounds.prepare_is_granted_at_equal_ballot),
         "R3, R5, R9, M5",
         "a timestamp or ballot is issued twice",
         bias=replace(CRASHES, limits=NO_CACHE, faults=("crash", "one-way", "clock")),
@@ -180,7 +182,7 @@ MUTANTS: Final = (
     ),
     Mutant(durability.reply_before_sync, "R10, R45", LOST),
     Mutant(durability.disk_never_syncs, "R45", LOST),
-    Mutant(durability.reads_expose_unsynced_state, "R6", FLICKER, bias=replace(SLOW, sync_ms=8.0)),
+    Mutant(durability.reads_expose_unsynced_state, "R6", DIRTY_READ, bias=replace(SLOW, sync_ms=8.0)),
     Mutant(
         durability.unreadable_row_is_treated_as_absent,
         "R46",
@@ -188,35 +190,35 @@ MUTANTS: Final = (
         bias=Bias(keys=5, limits={"registers_max": 1}, faults=("unreadable disk", "misdirected write"), fault_count=6),
     ),
     Mutant(rounds.commit_is_not_recorded, "R12", LOST),
-    Mutant(rounds.accepted_record_outranks_committed, "R15", REVIVED, bias=CUTS),
-    Mutant(rounds.base_is_chosen_by_version, "R15, M4a", REVIVED, bias=CUTS),
+    Mutant(rounds.accepted_record_outranks_committed, "R15", REVIVED, bias=PARTITIONS),
+    Mutant(rounds.base_is_chosen_by_version, "R15, M4a", REVIVED, bias=PARTITIONS),
     Mutant(rounds.cached_ballot_exceeds_promise, "R19", LOST),
     Mutant(rounds.accept_quorum_is_one, "R16, R26, M10c", LOST),
     Mutant(
         rounds.read_repair_commits_accepted_record,
         "R13, M9a",
         "repair commits an unchosen proposal",
-        bias=replace(SLOW, fs=("put", "weak get"), limits=SLOW_MARKS, sync_ms=8.0),
+        bias=replace(SLOW, fs=("put", "weak get"), limits=SLOW_COMMITS, sync_ms=8.0),
     ),
-    Mutant(hints.hints_carry_proposals, "R13, C9", "repair commits an unchosen proposal", bias=CUTS),
-    Mutant(hints.hints_count_toward_accept_quorum, "R28, C10", LOST, bias=CUTS),
-    Mutant(rounds.read_quorum_is_one, "R20", STALE, bias=CUTS),
+    Mutant(hints.hints_carry_proposals, "R13, C9", "repair commits an unchosen proposal", bias=PARTITIONS),
+    Mutant(hints.hints_count_toward_accept_quorum, "R28, C10", LOST, bias=PARTITIONS),
+    Mutant(rounds.read_quorum_is_one, "R20", STALE, bias=PARTITIONS),
     Mutant(
         rounds.read_returns_highest_unchosen_ballot,
         "R20, M4b",
-        FLICKER,
-        bias=replace(SLOW, fs=("put", "get"), limits=SLOW_MARKS),
+        DIRTY_READ,
+        bias=replace(SLOW, fs=("put", "get"), limits=SLOW_COMMITS),
     ),
-    Mutant(rounds.read_quorum_is_too_small, "R20, M10a", STALE, bias=CUTS),
-    Mutant(outcomes.may_be_chosen_is_always_cleared, "R21", LIED, bias=IN_DOUBT),
-    Mutant(outcomes.may_be_chosen_is_never_set, "R21", LIED, bias=IN_DOUBT),
-    Mutant(outcomes.one_rejection_clears_may_be_chosen, "R21", LIED, bias=IN_DOUBT),
+    Mutant(rounds.read_quorum_is_too_small, "R20, M10a", STALE, bias=PARTITIONS),
+    Mutant(outcomes.may_be_chosen_is_always_cleared, "R21", FALSE_FAILURE, bias=PARTLY_ACCEPTED),
+    Mutant(outcomes.may_be_chosen_is_never_set, "R21", FALSE_FAILURE, bias=PARTLY_ACCEPTED),
+    Mutant(outcomes.one_rejection_clears_may_be_chosen, "R21", FALSE_FAILURE, bias=PARTLY_ACCEPTED),
     Mutant(
         outcomes.expiry_uses_reader_clock,
         "R63",
         "an expired value reappears",
         bias=replace(
-            DUELS, key_kinds=("ttl",), operations=60, fs=("put", "get"), offsets_ms=(0, 60, -60, 400), fault_count=0
+            CONTENDED, key_kinds=("ttl",), operations=60, fs=("put", "get"), offsets_ms=(0, 60, -60, 400), fault_count=0
         ),
     ),
     Mutant(
@@ -225,7 +227,7 @@ MUTANTS: Final = (
     Mutant(
         overlay.hlc_ignores_observed_timestamps,
         "R29, C5",
-        BEATEN,
+        ORDER_INVERTED,
         bias=replace(
             MIXED,
             fs=("weak put", "weak get"),
@@ -234,13 +236,13 @@ MUTANTS: Final = (
             fault_count=40,
         ),
     ),
-    Mutant(overlay.strong_read_returns_unfolded_overlay, "R20, M8d", FLICKER),
+    Mutant(overlay.strong_read_returns_unfolded_overlay, "R20, M8d", DIRTY_READ),
     Mutant(overlay.overlays_are_never_folded, "R15, M8d", LOST),
     Mutant(overlay.superseded_overlay_is_visible, "R8, R29, R30", "a superseded write is returned"),
     Mutant(
         overlay.eventual_write_builds_on_unchosen_proposal,
         "R7",
-        BASELESS,
+        UNCHOSEN_BASE,
         bias=replace(
             MIXED, is_steered=False, fs=("put", "weak put"), faults=("slow disk", "held disk"), fault_count=14
         ),
@@ -248,14 +250,14 @@ MUTANTS: Final = (
     Mutant(
         overlay.client_token_is_not_confirmed,
         "R7",
-        BEATEN,
+        ORDER_INVERTED,
         bias=replace(
             MIXED,
             is_steered=False,
             shapes=((3, 3, 3, 1),),
             copies=(1,),
             fs=("put", "weak put"),
-            limits={**SLOW_MARKS, "cached_promises_max": 65536},
+            limits={**SLOW_COMMITS, "cached_promises_max": 65536},
             faults=("steered", "hang up", "slow node", "slow link"),
             fault_count=60,
         ),
@@ -274,8 +276,8 @@ MUTANTS: Final = (
         TWICE,
         bias=replace(MIXED, fs=("weak put", "cas", "get"), faults=("reset", "one-way", "crash"), fault_count=14),
     ),
-    Mutant(retries.promises_always_prove_base_chosen, "R17, C8, M3", FLICKER, bias=CUTS),
-    Mutant(retries.condition_is_checked_on_local_replica_only, "R17, M6d", STALE, bias=CUTS),
+    Mutant(retries.promises_always_prove_base_chosen, "R17, C8, M3", DIRTY_READ, bias=PARTITIONS),
+    Mutant(retries.condition_is_checked_on_local_replica_only, "R17, M6d", STALE, bias=PARTITIONS),
     Mutant(
         recovery.cluster_time_can_go_backwards,
         "R4",
@@ -295,30 +297,30 @@ MUTANTS: Final = (
         "a replica's visible version goes backwards",
         bias=replace(MIXED, fs=("put", "weak get"), faults=("crash", "one-way"), fault_count=14),
     ),
-    Mutant(repair.anti_entropy_never_runs, "R32", UNHEALED, bias=NO_HINTS),
-    Mutant(repair.anti_entropy_ignores_overlays, "R32", UNHEALED, bias=NO_HINTS),
-    Mutant(repair.anti_entropy_is_one_way, "R32", UNHEALED, bias=NO_HINTS),
-    Mutant(repair.merkle_tree_misses_commits, "R32", UNHEALED, bias=NO_HINTS),
+    Mutant(repair.anti_entropy_never_runs, "R32", DIVERGED, bias=NO_HINTS),
+    Mutant(repair.anti_entropy_ignores_overlays, "R32", DIVERGED, bias=NO_HINTS),
+    Mutant(repair.anti_entropy_is_one_way, "R32", DIVERGED, bias=NO_HINTS),
+    Mutant(repair.merkle_tree_misses_commits, "R32", DIVERGED, bias=NO_HINTS),
     Mutant(
         repair.anti_entropy_carries_proposals,
         "R13, C9, M9a",
         "repair commits an unchosen proposal",
         bias=replace(
-            CUTS,
+            PARTITIONS,
             shapes=((3, 3, 1, 3),),
             keys=8,
             operations=60,
             is_steered=False,
             fs=("put",),
-            limits={**SLOW_MARKS, **NO_CACHE, "repair_interval_s": 0.1, "tree_rebuild_s": 0.5, "hint_bytes_max": 0},
+            limits={**SLOW_COMMITS, **NO_CACHE, "repair_interval_s": 0.1, "tree_rebuild_s": 0.5, "hint_bytes_max": 0},
             fault_count=30,
             horizon_ms=3000.0,
         ),
     ),
-    Mutant(purge.purge_skips_unreachable_replicas, "R35", RISEN, bias=AWAY),
-    Mutant(purge.purge_skips_settle_step, "R35", RISEN, bias=PURGES),
-    Mutant(purge.purge_skips_grace_period, "R35, R37", RISEN, bias=PURGES),
-    Mutant(purge.restart_loses_floors, "R36", RISEN, bias=replace(PURGES, faults=("crash",), fault_count=14)),
+    Mutant(purge.purge_skips_unreachable_replicas, "R35", RESURRECTED, bias=PURGES_WITH_OUTAGES),
+    Mutant(purge.purge_skips_settle_step, "R35", RESURRECTED, bias=PURGES),
+    Mutant(purge.purge_skips_grace_period, "R35, R37", RESURRECTED, bias=PURGES),
+    Mutant(purge.restart_loses_floors, "R36", RESURRECTED, bias=replace(PURGES, faults=("crash",), fault_count=14)),
     Mutant(
         purge.floor_ignores_promises,
         "R36, C11",
@@ -330,7 +332,7 @@ MUTANTS: Final = (
     Mutant(
         purge.expired_value_is_dropped_without_tombstone,
         "R35, R63",
-        RISEN,
+        RESURRECTED,
         bias=replace(PURGES, key_kinds=("ttl",), fs=("put",)),
     ),
     Mutant(
@@ -349,43 +351,43 @@ MUTANTS: Final = (
             faults=("last copy",),
             fault_count=30,
             horizon_ms=1000.0,
-            rest_ms=5000.0,
+            pause_ms=5000.0,
         ),
     ),
-    Mutant(crdt.crdt_op_ignores_unsynced_state, "R88", LOST, seeds=100, bias=replace(JOINS, sync_ms=8.0)),
+    Mutant(crdt.crdt_op_ignores_unsynced_state, "R88", LOST, seeds=100, bias=replace(CRDTS, sync_ms=8.0)),
     Mutant(
         crdt.crdt_op_is_replicated_without_local_store,
         "R88",
         LOST,
         seeds=100,
-        bias=replace(JOINS, faults=("full disk",), fault_count=6),
+        bias=replace(CRDTS, faults=("full disk",), fault_count=6),
     ),
     Mutant(
         crdt.client_retries_crdt_op,
         "R88",
         TWICE,
         seeds=100,
-        bias=replace(JOINS, faults=("hang up",), fault_count=60, sync_ms=8.0),
+        bias=replace(CRDTS, faults=("hang up",), fault_count=60, sync_ms=8.0),
     ),
-    Mutant(crdt.crdt_version_omits_content_hash, "R86", UNHEALED, seeds=100, bias=JOINS),
-    Mutant(crdt.crdt_overlays_replace_instead_of_merge, "R87", LOST, seeds=100, bias=JOINS),
-    Mutant(crdt.merge_keeps_removed_elements, "R84", LOST, seeds=100, bias=replace(JOINS, keys=3)),
-    Mutant(crdt.removal_does_not_advance_version_vector, "R84", LOST, seeds=100, bias=replace(JOINS, keys=3)),
-    Mutant(crdt.commit_drops_crdt_overlay, "R87", LOST, seeds=100, bias=JOINS),
+    Mutant(crdt.crdt_version_omits_content_hash, "R86", DIVERGED, seeds=100, bias=CRDTS),
+    Mutant(crdt.crdt_overlays_replace_instead_of_merge, "R87", LOST, seeds=100, bias=CRDTS),
+    Mutant(crdt.merge_keeps_removed_elements, "R84", LOST, seeds=100, bias=replace(CRDTS, keys=3)),
+    Mutant(crdt.removal_does_not_advance_version_vector, "R84", LOST, seeds=100, bias=replace(CRDTS, keys=3)),
+    Mutant(crdt.commit_drops_crdt_overlay, "R87", LOST, seeds=100, bias=CRDTS),
     Mutant(
         hints.hints_are_lost_on_restart,
         "R32",
         LOST_HINT,
-        bias=replace(OWED, shapes=((3, 3, 2, 2),), faults=("crash",), fault_count=2, horizon_ms=500.0),
+        bias=replace(HINTS_ONLY, shapes=((3, 3, 2, 2),), faults=("crash",), fault_count=2, horizon_ms=500.0),
     ),
     Mutant(
         hints.hints_never_expire,
         "R32, R37",
-        RISEN,
+        RESURRECTED,
         bias=replace(
             PURGES,
             shapes=((5, 3, 2, 2),),
-            compares=False,
+            has_anti_entropy=False,
             key_kinds=("mixed",),
             keys=3,
             operations=20,
@@ -401,7 +403,7 @@ MUTANTS: Final = (
         "R32",
         LOST_HINT,
         bias=replace(
-            OWED,
+            HINTS_ONLY,
             shapes=((3, 3, 2, 2),),
             keys=5,
             operations=40,
@@ -422,12 +424,14 @@ MUTANTS: Final = (
     Mutant(transactions.commit_after_first_prewrite, "R55", TORN, 100, TRANSACTED),
     Mutant(transactions.abort_rolls_back_every_run, "R55", TORN, 300, TRANSACTED),
     Mutant(watches.watch_polls_random_replica, "R80", "a watch goes backwards", seeds=100, bias=WATCHED),
-    Mutant(sessions.stale_replica_serves_session_read, "R49", BACK, 100, SESSIONS),
-    Mutant(sessions.session_token_is_single_timestamp, "R51", BACK, 100, replace(SESSIONS, keys=3)),
-    Mutant(sessions.session_read_returns_overlay, "R49", FLICKER, 100, replace(SESSIONS, key_kinds=("mixed",), fs=())),
-    Mutant(sessions.session_read_returns_accepted_record, "R49", FLICKER, 100, SESSIONS),
-    Mutant(sessions.session_ignores_deletes, "R49", BACK, 100, SESSIONS),
-    Mutant(sessions.truncated_session_token_is_trusted, "R51", BACK, 100, replace(SESSIONS, keys=3)),
+    Mutant(sessions.stale_replica_serves_session_read, "R49", SESSION_REGRESSED, 100, SESSIONS),
+    Mutant(sessions.session_token_is_single_timestamp, "R51", SESSION_REGRESSED, 100, replace(SESSIONS, keys=3)),
+    Mutant(
+        sessions.session_read_returns_overlay, "R49", DIRTY_READ, 100, replace(SESSIONS, key_kinds=("mixed",), fs=())
+    ),
+    Mutant(sessions.session_read_returns_accepted_record, "R49", DIRTY_READ, 100, SESSIONS),
+    Mutant(sessions.session_ignores_deletes, "R49", SESSION_REGRESSED, 100, SESSIONS),
+    Mutant(sessions.truncated_session_token_is_trusted, "R51", SESSION_REGRESSED, 100, replace(SESSIONS, keys=3)),
     Mutant(sessions.cache_keeps_read_overtaken_by_write, "R78", STALE, 100, replace(SESSIONS, fs=("put", "get"))),
 )
 """The mutants that the simulator must catch. The others are caught by counterexample and property tests."""

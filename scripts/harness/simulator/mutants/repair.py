@@ -16,11 +16,11 @@ def anti_entropy_never_runs(patch: Patcher) -> None:
 
 
 def anti_entropy_carries_proposals(patch: Patcher) -> None:
-    def item(key: bytes, image: KeyState) -> int:
-        return item_hash(key, _adopted(image))
+    def item(key: bytes, key_state: KeyState) -> int:
+        return item_hash(key, _adopted(key_state))
 
-    def record(key: bytes, image: KeyState) -> Any:
-        return make_repair_record(key, _adopted(image))
+    def record(key: bytes, key_state: KeyState) -> Any:
+        return make_repair_record(key, _adopted(key_state))
 
     for module in (trees, responder, initiator):
         patch.setattr(module, "item_hash", item)
@@ -34,28 +34,28 @@ def anti_entropy_carries_proposals(patch: Patcher) -> None:
     patch.setattr(trees.Trees, "_replace", unnoticed)
 
 
-def _adopted(image: KeyState) -> KeyState:
-    if not image.accepted_ballot:
-        return image
-    return image._replace(committed_ballot=image.accepted_ballot, committed=image.accepted)
+def _adopted(key_state: KeyState) -> KeyState:
+    if not key_state.accepted_ballot:
+        return key_state
+    return key_state._replace(committed_ballot=key_state.accepted_ballot, committed=key_state.accepted)
 
 
 def anti_entropy_ignores_overlays(patch: Patcher) -> None:
     for module in (trees, responder, initiator):
-        patch.setattr(module, "item_hash", lambda key, image: item_hash(key, image._replace(overlay=NO_ENTRY)))
+        patch.setattr(module, "item_hash", lambda key, key_state: item_hash(key, key_state._replace(overlay=NO_ENTRY)))
 
 
 def anti_entropy_is_one_way(patch: Patcher) -> None:
-    judge = responder._sync_directions
-    patch.setattr(responder, "_sync_directions", lambda *arguments: (judge(*arguments)[0], False))
+    original = responder._sync_directions
+    patch.setattr(responder, "_sync_directions", lambda *arguments: (original(*arguments)[0], False))
     patch.setattr(codec, "pack_positions", lambda positions: b"")
 
 
 def merkle_tree_misses_commits(patch: Patcher) -> None:
     on_change = trees.Trees.on_change
 
-    def forgetful(self: Any, key: bytes, before: KeyState, after: KeyState) -> None:
+    def mutated(self: Any, key: bytes, before: KeyState, after: KeyState) -> None:
         if before.committed_ballot == after.committed_ballot:
             on_change(self, key, before, after)
 
-    patch.setattr(trees.Trees, "on_change", forgetful)
+    patch.setattr(trees.Trees, "on_change", mutated)

@@ -8,7 +8,7 @@ from kvclient.wire.integers import parse_integer, with_sum
 from kvclient.wire.values import body_pack
 from kvnode.coordinator.eventual.lww import Eventual
 from kvnode.coordinator.strong.rounds import Strong
-from kvnode.core.model import dedup as windows
+from kvnode.core.model import dedup
 from kvnode.core.model.dedup import DedupTable
 from kvnode.core.model.operation import CHECK_ETAG, CONFLICT, Result
 from kvnode.core.model.record import Record
@@ -23,31 +23,31 @@ from scripts.harness.simulator.patching import Patcher
 def dedup_records_only_applied_operations(patch: Patcher) -> None:
     remember = change._remember
 
-    def careless(key: Any, operation: Any, result: Any, version: Any) -> Any:
-        if result == windows.APPLIED:
+    def mutated(key: Any, operation: Any, result: Any, version: Any) -> Any:
+        if result == dedup.APPLIED:
             remember(key, operation, result, version)
 
-    patch.setattr(change, "_remember", careless)
+    patch.setattr(change, "_remember", mutated)
 
 
 def fold_drops_dedup_table(patch: Patcher) -> None:
     fold = change._fold
 
-    def forgetful(key: Any, base: Any, entry: Any) -> Any:
+    def mutated(key: Any, base: Any, entry: Any) -> Any:
         fold(key, base, entry)
         key.window = DedupTable()
 
-    patch.setattr(change, "_fold", forgetful)
+    patch.setattr(change, "_fold", mutated)
 
 
 def write_drops_dedup_table(patch: Patcher) -> None:
-    honest = WorkingState.set
+    original = WorkingState.set
 
-    def forgetful(key: Any, *arguments: Any) -> Any:
-        honest(key, *arguments)
+    def mutated(key: Any, *arguments: Any) -> Any:
+        original(key, *arguments)
         key.window = DedupTable()
 
-    patch.setattr(WorkingState, "set", forgetful)
+    patch.setattr(WorkingState, "set", mutated)
 
 
 def dedup_lookup_always_misses(patch: Patcher) -> None:
@@ -57,24 +57,24 @@ def dedup_lookup_always_misses(patch: Patcher) -> None:
 def adds_are_not_deduplicated(patch: Patcher) -> None:
     find = DedupTable.find
 
-    def forgetful(window: Any, session: Any, sequence: Any) -> Any:
+    def mutated(window: Any, session: Any, sequence: Any) -> Any:
         known = find(window, session, sequence)
-        return None if known is not None and known.result == windows.ADDED else known
+        return None if known is not None and known.result == dedup.ADDED else known
 
-    patch.setattr(DedupTable, "find", forgetful)
+    patch.setattr(DedupTable, "find", mutated)
 
 
 def retried_add_returns_current_value(patch: Patcher) -> None:
     """A retried add returns the key's current value instead of the sum that it originally produced."""
     repeat = change._repeat
 
-    def forgetful(key: Any, known: Any) -> Any:
-        told = repeat(key, known)
-        if known.result != windows.ADDED:
-            return told
-        return told._replace(version=with_sum(told.version, parse_integer(key.content) or 0))
+    def mutated(key: Any, known: Any) -> Any:
+        result = repeat(key, known)
+        if known.result != dedup.ADDED:
+            return result
+        return result._replace(version=with_sum(result.version, parse_integer(key.content) or 0))
 
-    patch.setattr(change, "_repeat", forgetful)
+    patch.setattr(change, "_repeat", mutated)
 
 
 def dedup_ignores_first_incomplete(patch: Patcher) -> None:
@@ -94,7 +94,7 @@ def condition_is_checked_on_local_replica_only(patch: Patcher) -> None:
     """Reject an operation without a Paxos round if its condition fails on the local replica (M6d)."""
     submit = Strong.submit
 
-    def hasty(strong: Any, key: bytes, placement: Any, operation: Any) -> None:
+    def mutated(strong: Any, key: bytes, placement: Any, operation: Any) -> None:
         body = strong._registers.get(key).durable.committed.body
         step = operation.steps[0] if operation.steps else None
         if step is not None and step.check == CHECK_ETAG and body and step.version != body[:44]:
@@ -102,12 +102,12 @@ def condition_is_checked_on_local_replica_only(patch: Patcher) -> None:
         else:
             submit(strong, key, placement, operation)
 
-    patch.setattr(Strong, "submit", hasty)
+    patch.setattr(Strong, "submit", mutated)
 
 
 def retried_write_gets_new_timestamp(patch: Patcher) -> None:
-    honest = Eventual.write
-    patch.setattr(Eventual, "write", lambda eventual, write, stamp: honest(eventual, write, b""))
+    original = Eventual.write
+    patch.setattr(Eventual, "write", lambda eventual, write, stamp: original(eventual, write, b""))
 
 
 def promises_always_prove_base_chosen(patch: Patcher) -> None:

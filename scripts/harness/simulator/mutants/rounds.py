@@ -20,11 +20,11 @@ from scripts.harness.simulator.patching import Patcher
 def commit_is_not_recorded(patch: Patcher) -> None:
     committed = register._committed
 
-    def forgetful(image: Any, ballot: Any, record: Any) -> Any:
-        done = committed(image, ballot, record)
-        return done._replace(committed_ballot=image.committed_ballot, committed=image.committed)
+    def mutated(key_state: Any, ballot: Any, record: Any) -> Any:
+        done = committed(key_state, ballot, record)
+        return done._replace(committed_ballot=key_state.committed_ballot, committed=key_state.committed)
 
-    patch.setattr(register, "_committed", forgetful)
+    patch.setattr(register, "_committed", mutated)
 
 
 def accepted_record_outranks_committed(patch: Patcher) -> None:
@@ -45,17 +45,17 @@ def base_is_chosen_by_version(patch: Patcher) -> None:
 
 
 def cached_ballot_exceeds_promise(patch: Patcher) -> None:
-    honest, begin = Round.cached_promise, Round.begin_cached
+    original, begin = Round.cached_promise, Round.begin_cached
 
     def jumping(round_: Round) -> CachedPromise:
-        cached = honest(round_)
+        cached = original(round_)
         return cached._replace(
             ballot=Ballot((ballot_timestamp(cached.ballot) + (1 << 24)).to_bytes(8, "big") + bytes(20))
         )
 
-    def begin_above(round_: Any, cached: Any, home: Any, now_ms: Any) -> Any:
+    def begin_above(round_: Any, cached: Any, local: Any, now_ms: Any) -> Any:
         round_.next_ballot = Ballot(round_.ballot[:27] + b"\x01")
-        return begin(round_, cached, home, now_ms)
+        return begin(round_, cached, local, now_ms)
 
     patch.setattr(Round, "cached_promise", jumping)
     patch.setattr(Round, "begin_cached", begin_above)
@@ -64,12 +64,12 @@ def cached_ballot_exceeds_promise(patch: Patcher) -> None:
 def accept_quorum_is_one(patch: Patcher) -> None:
     propose = Round._propose
 
-    def hasty(round_: Any, outcome: Any) -> Any:
+    def mutated(round_: Any, outcome: Any) -> Any:
         step = propose(round_, outcome)
         round_.tally.need = 1
         return step
 
-    patch.setattr(Round, "_propose", hasty)
+    patch.setattr(Round, "_propose", mutated)
 
 
 def read_repair_commits_accepted_record(patch: Patcher) -> None:
@@ -81,7 +81,9 @@ def read_repair_commits_accepted_record(patch: Patcher) -> None:
 
 def floors_are_ignored(patch: Patcher) -> None:
     init = register.Register.__init__
-    patch.setattr(register.Register, "__init__", lambda self, image, promised, floor=b"": init(self, image, promised))
+    patch.setattr(
+        register.Register, "__init__", lambda self, key_state, promised, floor=b"": init(self, key_state, promised)
+    )
 
 
 def read_quorum_is_one(patch: Patcher) -> None:
@@ -89,16 +91,16 @@ def read_quorum_is_one(patch: Patcher) -> None:
 
 
 def read_returns_highest_unchosen_ballot(patch: Patcher) -> None:
-    judge = FastRead._evaluate
+    original = FastRead._evaluate
 
-    def credulous(read: Any) -> Evidence:
-        verdict = judge(read)
+    def mutated(read: Any) -> Evidence:
+        verdict = original(read)
         if verdict in (Evidence.PROVED, Evidence.ROUND) or read._has_crossed_a_purge():
             return verdict
         read.ballot = max(digest.greatest for digest in read._digests.values())
         return Evidence.PROVED
 
-    patch.setattr(FastRead, "_evaluate", credulous)
+    patch.setattr(FastRead, "_evaluate", mutated)
 
 
 def read_quorum_is_too_small(patch: Patcher) -> None:
@@ -106,23 +108,23 @@ def read_quorum_is_too_small(patch: Patcher) -> None:
 
 
 def rejected_accept_drops_piggybacked_commit(patch: Patcher) -> None:
-    honest = Acceptor.on_accept
+    original = Acceptor.on_accept
 
-    def careless(replica: Any, link: Any, message: Any) -> Any:
+    def mutated(replica: Any, link: Any, message: Any) -> Any:
         if message.ballot < replica._registers.get(message.key).promise:
             message = replace(message, commit=b"")
-        honest(replica, link, message)
+        original(replica, link, message)
 
-    patch.setattr(Acceptor, "on_accept", careless)
+    patch.setattr(Acceptor, "on_accept", mutated)
 
 
 def prepare_is_granted_at_equal_ballot(patch: Patcher) -> None:
     prepare = register.Register.prepare
 
-    def lax(self: register.Register, ballot: Ballot, physical_ms: int, max_offset_ms: int) -> register.Verdict:
+    def mutated(self: register.Register, ballot: Ballot, physical_ms: int, max_offset_ms: int) -> register.Verdict:
         if ballot == self.promise:
             self.promised = ballot
             return register.Verdict.DONE
         return prepare(self, ballot, physical_ms, max_offset_ms)
 
-    patch.setattr(register.Register, "prepare", lax)
+    patch.setattr(register.Register, "prepare", mutated)

@@ -18,54 +18,54 @@ from scripts.harness.simulator.patching import Patcher
 
 def stale_replica_serves_session_read(patch: Patcher) -> None:
     patch.setattr(
-        lww, "local_read_obstacle", lambda image, seen, now_ms: local_read_obstacle(image, NO_VERSION, now_ms)
+        lww, "local_read_obstacle", lambda key_state, seen, now_ms: local_read_obstacle(key_state, NO_VERSION, now_ms)
     )
 
 
 def session_token_is_single_timestamp(patch: Patcher) -> None:
     """Assume that a replica is up to date if it has committed any key at or after the session's newest version."""
-    answer = lww.Eventual.try_local_read
+    original = lww.Eventual.try_local_read
 
-    def by_time(room: Any, request: Any, key: bytes, seen: Any) -> str:
-        known = [register.durable.committed.version for register in room._registers._cache.values()]
-        return answer(room, request, key, NO_VERSION if max(known, default=NO_VERSION) >= seen else seen)
+    def by_time(component: Any, request: Any, key: bytes, seen: Any) -> str:
+        known = [register.durable.committed.version for register in component._registers._cache.values()]
+        return original(component, request, key, NO_VERSION if max(known, default=NO_VERSION) >= seen else seen)
 
     patch.setattr(SessionVersions, "version", lambda seen, name: max(seen._versions.values(), default=NO_VERSION))
     patch.setattr(lww.Eventual, "try_local_read", by_time)
 
 
 def session_read_returns_overlay(patch: Patcher) -> None:
-    _show(patch, visible_body)
+    _serve_session_reads_from(patch, visible_body)
 
 
 def session_read_returns_accepted_record(patch: Patcher) -> None:
-    _show(patch, lambda image: image.accepted.body or image.committed.body)
+    _serve_session_reads_from(patch, lambda key_state: key_state.accepted.body or key_state.committed.body)
 
 
-def _show(patch: Patcher, shown: Any) -> None:
+def _serve_session_reads_from(patch: Patcher, select: Any) -> None:
     """Make a replica serve session reads with the body that `select` picks from its key state, if that is recent
     enough.
     """
-    answer = lww.Eventual.try_local_read
+    original = lww.Eventual.try_local_read
 
-    def alone(room: Any, request: Any, key: bytes, seen: Any) -> str:
-        body = shown(room._registers.get(key).durable)
+    def mutated(component: Any, request: Any, key: bytes, seen: Any) -> str:
+        body = select(component._registers.get(key).durable)
         if not body or body_version(body) < seen:
-            return answer(room, request, key, seen)
-        room._reply(request, body, room._local_only, ())
+            return original(component, request, key, seen)
+        component._reply(request, body, component._local_only, ())
         return ""
 
-    patch.setattr(lww.Eventual, "try_local_read", alone)
+    patch.setattr(lww.Eventual, "try_local_read", mutated)
 
 
 def session_ignores_deletes(patch: Patcher) -> None:
     """A session does not record the versions of its own deletes or of the tombstones that it reads."""
     applied, note = results.version_applied, SessionVersions.note
 
-    def but_deletes(seen: SessionVersions, key: str, change: Any, answer: Any) -> Any:
-        return applied(SessionVersions() if not change.content else seen, key, change, answer)
+    def except_deletes(seen: SessionVersions, key: str, change: Any, original: Any) -> Any:
+        return applied(SessionVersions() if not change.content else seen, key, change, original)
 
-    patch.setattr(results, "version_applied", but_deletes)
+    patch.setattr(results, "version_applied", except_deletes)
     patch.setattr(store, "body_version", lambda body: body_version(body) if len(body) > 60 else NO_VERSION)
     patch.setattr(SessionVersions, "note", lambda seen, name, version: note(seen, name, version) if version else None)
 
@@ -78,9 +78,9 @@ def truncated_session_token_is_trusted(patch: Patcher) -> None:
 def cache_keeps_read_overtaken_by_write(patch: Patcher) -> None:
     written = ReadCache.on_written
 
-    def but_reads(memory: ReadCache, name: bytes, *rest: Any) -> None:
-        known = memory._known.get(name)
+    def except_pending_reads(cache: ReadCache, name: bytes, *rest: Any) -> None:
+        known = cache._known.get(name)
         if known is None or known.answer.done():
-            written(memory, name, *rest)
+            written(cache, name, *rest)
 
-    patch.setattr(ReadCache, "on_written", but_reads)
+    patch.setattr(ReadCache, "on_written", except_pending_reads)

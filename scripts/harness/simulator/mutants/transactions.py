@@ -8,7 +8,7 @@ from kvclient.wire.values import TOMBSTONE, body_expires_ms
 from kvnode.coordinator.eventual import lww
 from kvnode.coordinator.strong.key_queue import KeyQueue
 from kvnode.coordinator.strong.rounds import Strong
-from kvnode.coordinator.txn import two_phase_commit as coordinator
+from kvnode.coordinator.txn import two_phase_commit
 from kvnode.core.model.dedup import DedupTable
 from kvnode.core.model.operation import APPLIED, FENCED, Result
 from kvnode.core.model.record import NO_ENTRY, Record
@@ -16,8 +16,7 @@ from kvnode.core.paxos import change, register
 from kvnode.core.paxos.change import Change
 from kvnode.core.paxos.key_state import WorkingState
 from kvnode.core.paxos.proposer import Round
-from kvnode.core.txn import coordinator as transaction
-from kvnode.core.txn import participant
+from kvnode.core.txn import coordinator, participant
 from kvnode.core.txn.coordinator import Next, TxnStateMachine
 from kvnode.core.txn.participant import CheckTxnStatus, CommitPrimary, Prewrite, ResolveIntent
 from scripts.harness.simulator.patching import Patcher
@@ -27,33 +26,33 @@ def intent_keeps_old_run_number(patch: Patcher) -> None:
     """A later run that finds its transaction's intent leaves the earlier run number in it."""
     renew = Prewrite._renew
 
-    def lazy(intend: Prewrite, key: WorkingState, held: Any) -> Result:
-        result = renew(intend, key, held)
-        key.window.intent = held
+    def mutated(prewrite: Prewrite, key: WorkingState, intent: Any) -> Result:
+        result = renew(prewrite, key, intent)
+        key.window.intent = intent
         return result
 
-    patch.setattr(Prewrite, "_renew", lazy)
+    patch.setattr(Prewrite, "_renew", mutated)
 
 
 def intent_digest_is_not_compared(patch: Patcher) -> None:
     """A prewrite reuses an existing intent without checking that both attempts contain the same operations."""
     renew = Prewrite._renew
     patch.setattr(
-        Prewrite, "_renew", lambda intend, key, held: renew(intend, key, held._replace(digest=intend.digest))
+        Prewrite, "_renew", lambda prewrite, key, intent: renew(prewrite, key, intent._replace(digest=prewrite.digest))
     )  # fmt: skip
 
 
 def status_check_leaves_no_fence(patch: Patcher) -> None:
     do = CheckTxnStatus.do
 
-    def careless(ask: CheckTxnStatus, key: WorkingState, operation: Any) -> Result:
+    def mutated(check: CheckTxnStatus, key: WorkingState, operation: Any) -> Result:
         before = key.window.encode()
-        result = do(ask, key, operation)
+        result = do(check, key, operation)
         if result.kind is FENCED:
             key.window = DedupTable.decode(before)
         return result
 
-    patch.setattr(CheckTxnStatus, "do", careless)
+    patch.setattr(CheckTxnStatus, "do", mutated)
 
 
 def abort_rolls_back_every_run(patch: Patcher) -> None:
@@ -66,100 +65,100 @@ def secondary_does_not_record_outcome(patch: Patcher) -> None:
     """A secondary does not record in its deduplication table that the transaction was applied."""
     do = ResolveIntent.do
 
-    def forgetful(finish: ResolveIntent, key: WorkingState, operation: Any) -> Result:
+    def mutated(finish: ResolveIntent, key: WorkingState, operation: Any) -> Result:
         before = DedupTable.decode(key.window.encode())
         result = do(finish, key, operation)
         before.intent, key.window = key.window.intent, before
         return result
 
-    patch.setattr(ResolveIntent, "do", forgetful)
+    patch.setattr(ResolveIntent, "do", mutated)
 
 
 def commit_record_expires_with_dedup_entry(patch: Patcher) -> None:
     """A commit record expires together with its deduplication entry, even if secondaries are still unresolved."""
     expire = DedupTable.expire
 
-    def forgetful(window: DedupTable, ballot_ms: int) -> None:
+    def mutated(window: DedupTable, ballot_ms: int) -> None:
         expire(window, ballot_ms)
         window.commit_records = {
-            name: debt for name, debt in window.commit_records.items() if window.find(*name) is not None
+            name: record for name, record in window.commit_records.items() if window.find(*name) is not None
         }
 
-    patch.setattr(DedupTable, "expire", forgetful)
+    patch.setattr(DedupTable, "expire", mutated)
 
 
 def commit_record_is_not_kept(patch: Patcher) -> None:
     """The primary commits without a commit record, as if every secondary were already resolved."""
     do = CommitPrimary.do
 
-    def careless(decide: CommitPrimary, key: WorkingState, *rest: Any) -> Result:
-        result = do(decide, key, *rest)
+    def mutated(commit: CommitPrimary, key: WorkingState, *rest: Any) -> Result:
+        result = do(commit, key, *rest)
         key.window.commit_records = {}
         return result
 
-    patch.setattr(CommitPrimary, "do", careless)
+    patch.setattr(CommitPrimary, "do", mutated)
 
 
 def commit_record_is_cleared_without_acks(patch: Patcher) -> None:
     """The primary clears its commit record regardless of the secondaries' replies."""
-    finishes = coordinator._resolve_calls
+    finishes = two_phase_commit._resolve_calls
 
-    def hopeful(keys: Any, name: Any, refused_up_to: int, then: Any) -> Any:
-        return finishes(keys, name, refused_up_to, lambda at, result: then(at, Result(APPLIED)))
+    def mutated(keys: Any, name: Any, refused_up_to: int, callback: Any) -> Any:
+        return finishes(keys, name, refused_up_to, lambda at, result: callback(at, Result(APPLIED)))
 
-    patch.setattr(coordinator, "_resolve_calls", hopeful)
+    patch.setattr(two_phase_commit, "_resolve_calls", mutated)
 
 
 def intent_is_assumed_resolved_without_accept(patch: Patcher) -> None:
     """Treat a missing intent as resolved, without ensuring that its removal was chosen."""
     do, has_evidence = ResolveIntent.do, Round._has_evidence
 
-    def believing(finish: ResolveIntent, key: WorkingState, *rest: Any) -> Result:
+    def mutated(finish: ResolveIntent, key: WorkingState, *rest: Any) -> Result:
         is_there = key.window.intent is not None
         result = do(finish, key, *rest)
         key.must_accept = is_there
         return result
 
-    def trusting(round_: Round, ballot: Any) -> bool:
+    def unchecked(round_: Round, ballot: Any) -> bool:
         return isinstance(round_.operations[0].part, ResolveIntent) or has_evidence(round_, ballot)
 
-    patch.setattr(ResolveIntent, "do", believing)
-    patch.setattr(Round, "_has_evidence", trusting)
+    patch.setattr(ResolveIntent, "do", mutated)
+    patch.setattr(Round, "_has_evidence", unchecked)
 
 
 def fences_never_expire(patch: Patcher) -> None:
     do = CheckTxnStatus.do
-    patch.setattr(CheckTxnStatus, "do", lambda ask, *rest: do(ask._replace(deadline_ms=1 << 62), *rest))
+    patch.setattr(CheckTxnStatus, "do", lambda check, *rest: do(check._replace(deadline_ms=1 << 62), *rest))
 
 
 def commit_after_first_prewrite(patch: Patcher) -> None:
     """Commit as soon as one secondary has prewritten, without waiting for the others."""
-    on_intended = TxnStateMachine.on_prewrite_result
+    original = TxnStateMachine.on_prewrite_result
 
-    def hasty(self: TxnStateMachine, position: int, run: int, result: Result) -> Next:
-        step = on_intended(self, position, run, result)
+    def mutated(self: TxnStateMachine, position: int, run: int, result: Result) -> Next:
+        step = original(self, position, run, result)
         if step is Next.WAIT and result.kind is APPLIED and run == self.run and self._is_prewriting:
             self._is_prewriting = False
             return Next.COMMIT_PRIMARY
         return step
 
-    patch.setattr(TxnStateMachine, "on_prewrite_result", hasty)
+    patch.setattr(TxnStateMachine, "on_prewrite_result", mutated)
 
 
 def abort_is_reported_without_fence(patch: Patcher) -> None:
     """Report an abort immediately even on a retry, without fencing runs of earlier attempts that may be in flight."""
     begin = TxnStateMachine.__init__
 
-    def sure(self: TxnStateMachine, attempt: int, keys: int) -> None:
+    def mutated(self: TxnStateMachine, attempt: int, keys: int) -> None:
         begin(self, attempt, keys)
         self._is_sure = True
 
-    patch.setattr(TxnStateMachine, "__init__", sure)
+    patch.setattr(TxnStateMachine, "__init__", mutated)
 
 
 def restarted_run_outranks_next_attempt(patch: Patcher) -> None:
     """A coordinator that restarts a transaction uses run numbers that outrank the client's next attempt."""
-    for module in (participant, transaction):
+    for module in (participant, coordinator):
         patch.setattr(module, "first_run", lambda attempt: attempt)
         patch.setattr(module, "last_run", lambda attempt: participant.RUN_MAX - 1)
 
@@ -173,26 +172,26 @@ def forgotten_outcome_is_reported_without_accept(patch: Patcher) -> None:
     """A status check for an expired transaction is answered from the promises alone, without an accept phase."""
     do = CheckTxnStatus.do
 
-    def hasty(ask: CheckTxnStatus, key: WorkingState, *rest: Any) -> Result:
+    def mutated(check: CheckTxnStatus, key: WorkingState, *rest: Any) -> Result:
         before = key.must_accept
-        result = do(ask, key, *rest)
+        result = do(check, key, *rest)
         if result.kind is FENCED and not result.is_final:
             key.must_accept = before
         return result
 
-    patch.setattr(CheckTxnStatus, "do", hasty)
+    patch.setattr(CheckTxnStatus, "do", mutated)
 
 
 def writes_ignore_intents(patch: Patcher) -> None:
     mutate = change.mutate
 
-    def blind(key: WorkingState, operation: Any) -> Result:
+    def mutated(key: WorkingState, operation: Any) -> Result:
         is_held, key.is_locked = key.is_locked, key.is_locked and operation.part is not None
         result = mutate(key, operation)
         key.is_locked = is_held
         return result
 
-    patch.setattr(change, "mutate", blind)
+    patch.setattr(change, "mutate", mutated)
 
 
 def overlay_is_folded_under_intent(patch: Patcher) -> None:
@@ -212,13 +211,13 @@ def overlay_is_folded_under_intent(patch: Patcher) -> None:
 def check_only_key_is_not_locked(patch: Patcher) -> None:
     do = Prewrite.do
 
-    def careless(intend: Prewrite, key: WorkingState, operation: Any) -> Result:
-        result = do(intend, key, operation)
+    def mutated(prewrite: Prewrite, key: WorkingState, operation: Any) -> Result:
+        result = do(prewrite, key, operation)
         if key.window.intent is not None and not key.window.intent.body:
             key.window.intent = None
         return result
 
-    patch.setattr(Prewrite, "do", careless)
+    patch.setattr(Prewrite, "do", mutated)
 
 
 def values_expire_under_intents(patch: Patcher) -> None:
@@ -244,13 +243,13 @@ def lock_holder_waits_in_queue(patch: Patcher) -> None:
     """The next run of the transaction that has locked a key queues behind the requests that wait for that lock."""
     take_held = KeyQueue.take_while_locked
 
-    def fair(queue: KeyQueue, intent: Any) -> None:
+    def mutated(queue: KeyQueue, intent: Any) -> None:
         own = queue.intends.pop(intent.name, None)
         take_held(queue, intent)
         if own is not None:
             queue.intends[intent.name] = own
 
-    patch.setattr(KeyQueue, "take_while_locked", fair)
+    patch.setattr(KeyQueue, "take_while_locked", mutated)
 
 
 def abort_skips_queued_prewrites(patch: Patcher) -> None:
@@ -262,19 +261,19 @@ def blocked_round_clears_may_be_chosen(patch: Patcher) -> None:
     """A round that finds the key locked and accepts nothing clears `may_be_chosen` for earlier proposals."""
     finish = Strong._finish
 
-    def credulous(strong: Strong, queue: KeyQueue, *rest: Any) -> None:
+    def mutated(strong: Strong, queue: KeyQueue, *rest: Any) -> None:
         finish(strong, queue, *rest)
         for operation in queue.waiting:
             operation.may_be_chosen = False
 
-    patch.setattr(Strong, "_finish", credulous)
+    patch.setattr(Strong, "_finish", mutated)
 
 
 def strong_reads_ignore_intents(patch: Patcher) -> None:
     """Neither the key queue nor the replicas' digests report that the key is locked."""
     patch.setattr(Strong, "current_intent", lambda strong, queue: None)
-    patch.setattr(register, "has_write_intent", lambda image: False)
+    patch.setattr(register, "has_write_intent", lambda key_state: False)
 
 
 def eventual_operations_ignore_intents(patch: Patcher) -> None:
-    patch.setattr(lww, "has_write_intent", lambda image: False)
+    patch.setattr(lww, "has_write_intent", lambda key_state: False)

@@ -20,7 +20,7 @@ def watch_polls_random_replica(patch: Patcher) -> None:
         if not links:
             return body
         link = links[int(runtime.fraction() * len(links))]
-        answer = await link.send_request(m.Get(0, name, 0, 1, 1000, 0), cluster.loop.time() + 1.0)
-        return answer.body if isinstance(answer, m.ItemReply) else body
+        reply = await link.send_request(m.Get(0, name, 0, 1, 1000, 0), cluster.loop.time() + 1.0)
+        return reply.body if isinstance(reply, m.ItemReply) else body
 
     patch.setattr(watch, "_wait_for_change", polled)
